@@ -84,17 +84,6 @@ pub type Pairs<'a> = Box<dyn Iterator<Item = Result<(Bytes, Bytes), StorageFailu
 /// Is called with the key and the value of each pair, until it breaks.
 pub type Visitor<'a> = &'a mut dyn FnMut(&[u8], &[u8]) -> ControlFlow<()>;
 
-/// Calls `visit` with each of `pairs`, until it breaks.
-pub fn visit_pairs(pairs: Pairs<'_>, visit: Visitor<'_>) -> Result<(), StorageFailure> {
-    for pair in pairs {
-        let (key, value) = pair?;
-        if visit(&key, &value).is_break() {
-            break;
-        }
-    }
-    Ok(())
-}
-
 /// Merges the pairs of a table with newer changes of it, both in ascending order. A change hides the
 /// pair with the same key. Its value is `None` if the key was removed.
 pub fn with_changes<'a>(
@@ -151,7 +140,13 @@ pub trait StateView {
         to: Option<&[u8]>,
         visit: Visitor<'_>,
     ) -> Result<(), StorageFailure> {
-        visit_pairs(self.scan(table, from, to), visit)
+        for pair in self.scan(table, from, to) {
+            let (key, value) = pair?;
+            if visit(&key, &value).is_break() {
+                break;
+            }
+        }
+        Ok(())
     }
 
     /// The number of removed records that scans on this thread have skipped so far. A store may keep

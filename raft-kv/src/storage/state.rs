@@ -36,7 +36,7 @@ use crate::error::StorageFailure;
 use crate::histogram::Histogram;
 use crate::mutation;
 use crate::state_machine::store::{
-    Pairs, STORE, StateBatch, StateStore, StateView, Table, Visitor, visit_pairs,
+    Pairs, STORE, StateBatch, StateStore, StateView, Table, Visitor, with_changes,
 };
 
 /// The most removed records that a brief read skips at once.
@@ -356,16 +356,26 @@ pub(super) struct StateDbView<'a> {
     pub(super) is_too_long: Option<&'a Cell<bool>>,
 }
 
-impl StateDbView<'_> {
+impl<'v> StateDbView<'v> {
     fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageFailure> {
         let found = self.snapshot.get_pinned_cf_opt(family(self.db, table), key, self.options());
         let found = found.map_err(|error| self.failed(error))?;
         Ok(found.map(|value| Bytes::copy_from_slice(&value)))
     }
 
-    /// The most removed keys in memory that scans may step over. Then they end, and with them the read.
-    fn most_skipped(&self) -> u64 {
-        if self.is_too_long.is_some() { MAX_BRIEFLY_SKIPPED } else { u64::MAX }
+    /// The writes in this range that RocksDB does not have. Removed keys are counted. If a brief read has
+    /// stepped over too many of them, the result is incomplete, and the read is given up.
+    fn written_in<'a>(
+        &'a self,
+        table: Table,
+        from: &[u8],
+        to: Option<&[u8]>,
+    ) -> impl Iterator<Item = (&'a Bytes, &'a Option<Bytes>)> + use<'a, 'v> {
+        let written = self.version.map(|version| version.written_in(table, from, to));
+        written.into_iter().flatten().take_while(|(_, value)| {
+            self.skipped.set(self.skipped.get() + u64::from(value.is_none()));
+            self.is_too_long.is_none() || self.skipped.get() <= MAX_BRIEFLY_SKIPPED
+        })
     }
 
     fn options(&self) -> ReadOptions {
@@ -430,12 +440,7 @@ impl StateView for StateDbView<'_> {
             Ok((key, value)) => Ok((Bytes::from(key), Bytes::from(value))),
             Err(error) => Err(self.failed(error)),
         }));
-        match self.version {
-            Some(version) => {
-                version.with_written(stored, table, (from, to), (&self.skipped, self.most_skipped()))
-            }
-            None => stored,
-        }
+        with_changes(stored, self.written_in(table, from, to))
     }
 
     fn visit(
@@ -449,19 +454,28 @@ impl StateView for StateDbView<'_> {
             return Err(failure.clone());
         }
         let Some(options) = self.scan_options(from, to) else { return Ok(()) };
-        if self.version.is_some_and(|version| version.has_written(table, from, to)) {
-            // Those in memory are not copied.
-            return visit_pairs(self.scan(table, from, to), visit);
-        }
+        let mut written = self.written_in(table, from, to).peekable();
         let mut pairs = self.snapshot.raw_iterator_cf_opt(family(self.db, table), options);
         pairs.seek(from);
-        while let Some((key, value)) = pairs.item() {
-            if visit(key, value).is_break() {
+        loop {
+            let stored = pairs.item();
+            if stored.is_none() {
+                // A failure may hide a key that comes before the next one in memory.
+                pairs.status().map_err(|error| self.failed(error))?;
+            }
+            let is_next = |(key, _): &(&Bytes, _)| stored.is_none_or(|(stored, _)| key[..] <= *stored);
+            let (key, value) = match (written.next_if(is_next), stored) {
+                (Some((key, value)), _) => (&key[..], value.as_deref()),
+                (None, Some((key, value))) => (key, Some(value)),
+                (None, None) => return Ok(()),
+            };
+            if value.is_some_and(|value| visit(key, value).is_break()) {
                 return Ok(());
             }
-            pairs.next();
+            if stored.is_some_and(|(stored, _)| stored == key) {
+                pairs.next();
+            }
         }
-        pairs.status().map_err(|error| self.failed(error))
     }
 
     fn skipped(&self) -> u64 {

@@ -351,6 +351,46 @@ fn a_removed_key_is_gone_before_the_flush() {
     assert_eq!(skipped, 1, "a search for keys pays for removed ones");
 }
 
+/// Each key is stored, removed or untouched in each of three places: on disk, in a flush that has not
+/// ended, and in later writes. Reads must return the newest.
+#[test]
+fn ranges_merge_the_disk_with_a_running_flush_and_later_writes() {
+    let dir = TempDir::new().unwrap();
+    let state = StateDb::open(dir.path(), small()).unwrap();
+    let mut model = BTreeMap::new();
+    for (place, step) in [("disk", 1), ("flush", 3), ("later", 9)] {
+        for number in 0..27 {
+            let key = format!("{number:02}");
+            match number / step % 3 {
+                0 => continue,
+                1 => {
+                    write(&state, vec![put(Table::Live, &key, place)]);
+                    model.insert(Bytes::from(key), Bytes::from(place))
+                }
+                _ => {
+                    write(&state, vec![remove(Table::Live, &key)]);
+                    model.remove(key.as_bytes())
+                }
+            };
+        }
+        match place {
+            "disk" => state.flush().unwrap(),
+            "flush" => drop(state.shared.change(StateVersion::begin_flush)),
+            _ => {}
+        }
+    }
+    let expect: Vec<_> = model.into_iter().collect();
+    state.view(|read| {
+        assert_eq!(read.scan(Table::Live, b"", None).collect::<Result<Vec<_>, _>>().unwrap(), expect);
+        let mut visited = Vec::new();
+        let all = read.visit(Table::Live, b"", None, &mut |key, value| {
+            visited.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+            ControlFlow::Continue(())
+        });
+        assert_eq!((all, visited), (Ok(()), expect));
+    });
+}
+
 #[test]
 fn a_flush_is_due_before_writes_have_to_wait_for_it() {
     let dir = TempDir::new().unwrap();

@@ -4,17 +4,17 @@
 //! A write only changes the memory. A flush passes everything to RocksDB at once. So a key that was
 //! written many times reaches the disk once, and RocksDB gets its keys in ascending order.
 
-use std::cell::Cell;
+use std::cmp::Ordering;
 use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::shared_snapshot::SharedSnapshot;
 use crate::state_machine::CowMap;
-use crate::state_machine::store::{Pairs, StateBatch, Table, with_changes};
+use crate::state_machine::store::{StateBatch, Table};
 
 /// The memory that a record needs besides its key and value, in bytes: two references, their shared
-/// counter, free space in its chunk, and the overhead of two allocations.
+/// counter, its part of a node of the map, and the overhead of two allocations.
 const RECORD_OVERHEAD: usize = 144;
 
 /// Written records in memory. The value is `None` if the key was removed.
@@ -99,30 +99,26 @@ impl StateVersion {
         written.or_else(|| if table == Table::Live { self.flushed.get(key) } else { None })
     }
 
-    /// Whether RocksDB lacks writes in this range.
-    pub(super) fn has_written(&self, table: Table, from: &[u8], to: Option<&[u8]>) -> bool {
-        let mut layers = [self.flushing.as_deref(), Some(&self.recent)].into_iter().flatten();
-        layers.any(|writes| writes.tables[table as usize].range(from, to).next().is_some())
-    }
-
-    /// Merges a scan of RocksDB with the writes that it does not have. Adds the number of removed keys
-    /// that the scan steps over to `skipped`. If these are more than `most`, the result is incomplete.
-    pub(super) fn with_written<'a>(
+    /// The newest write of each key in this range that RocksDB does not have, in ascending order.
+    pub(super) fn written_in<'a>(
         &'a self,
-        stored: Pairs<'a>,
         table: Table,
-        (from, to): (&[u8], Option<&[u8]>),
-        (skipped, most): (&'a Cell<u64>, u64),
-    ) -> Pairs<'a> {
-        let mut pairs = stored;
-        for writes in [self.flushing.as_deref(), Some(&self.recent)].into_iter().flatten() {
-            let writes = writes.tables[table as usize].range(from, to).take_while(move |(_, value)| {
-                skipped.set(skipped.get() + u64::from(value.is_none()));
-                skipped.get() <= most
-            });
-            pairs = with_changes(pairs, writes);
-        }
-        pairs
+        from: &[u8],
+        to: Option<&[u8]>,
+    ) -> impl Iterator<Item = (&'a Bytes, &'a Option<Bytes>)> + use<'a> {
+        let range = |writes: &'a RecentWrites| writes.tables[table as usize].range(from, to);
+        let mut older = self.flushing.as_deref().map(range).into_iter().flatten().peekable();
+        let mut newer = range(&self.recent).peekable();
+        std::iter::from_fn(move || {
+            let (Some((old, _)), Some((new, _))) = (older.peek(), newer.peek()) else {
+                return newer.next().or_else(|| older.next());
+            };
+            match old.cmp(new) {
+                Ordering::Less => older.next(),
+                Ordering::Equal => older.next().and(newer.next()),
+                Ordering::Greater => newer.next(),
+            }
+        })
     }
 }
 

@@ -1,93 +1,69 @@
 //! An ordered map whose copies are cheap: a copy shares its records with the original until one of
 //! the two changes them. Readers can therefore keep a copy while the original is written.
+//!
+//! It is a B+ tree. A write copies the nodes on its path that are shared. Nodes are removed when they
+//! are empty, and never merged.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-/// The maximum number of records in a chunk. With larger ones, a write after a copy copies more. With
-/// smaller ones, each copy takes longer.
-const CHUNK_RECORDS: usize = 64;
+use super::sorted_keys::{MAX_KEYS, SortedKeys};
 
 /// An ordered map from byte strings.
 #[derive(Clone, Debug, Default)]
 pub struct CowMap<V> {
-    /// In ascending order. No chunk is empty.
-    chunks: Vec<Chunk<V>>,
+    root: Arc<TreeNode<V>>,
 }
 
-/// Records with adjacent keys.
+#[derive(Clone, Debug, Default)]
+struct TreeNode<V> {
+    /// Fewer than [`MAX_KEYS`].
+    keys: SortedKeys,
+    content: NodeContent<V>,
+}
+
 #[derive(Clone, Debug)]
-struct Chunk<V> {
-    /// The first key, so that a search opens only one chunk.
-    first: Bytes,
-    /// In ascending order.
-    records: Arc<Vec<(Bytes, V)>>,
+enum NodeContent<V> {
+    /// The value of each key.
+    Leaf(Vec<V>),
+    /// One more child than keys. Key `i` is above all keys in child `i`, and not above any in the next.
+    Branch(Vec<Arc<TreeNode<V>>>),
 }
 
-impl<V> Chunk<V> {
-    fn new(records: Vec<(Bytes, V)>) -> Self {
-        Self { first: records[0].0.clone(), records: Arc::new(records) }
+impl<V> Default for NodeContent<V> {
+    fn default() -> Self {
+        Self::Leaf(Vec::new())
     }
 }
 
-impl<V: Clone> CowMap<V> {
+/// The upper part of a node that was full, and the key that separates it from the lower part.
+type UpperNode<V> = (Bytes, Arc<TreeNode<V>>);
+
+impl<V: Clone + Default> CowMap<V> {
     /// Returns the value of `key`.
     pub fn get(&self, key: &[u8]) -> Option<&V> {
-        let records = &self.chunks.get(self.chunk_of(key))?.records;
-        let place = records.binary_search_by(|(known, _)| known[..].cmp(key)).ok()?;
-        Some(&records[place].1)
+        let (keys, values, _) = self.leaf_of(key);
+        keys.search(key).ok().map(|at| &values[at])
     }
 
     /// Writes a record. Returns the previous value of the key.
     pub fn insert(&mut self, key: Bytes, value: V) -> Option<V> {
-        let at = self.chunk_of(&key);
-        if self.chunks.is_empty() {
-            self.chunks.push(Chunk::new(vec![(key, value)]));
-            return None;
+        let (before, upper) = Arc::make_mut(&mut self.root).insert(key, value);
+        if let Some((separator, upper)) = upper {
+            let content = NodeContent::Branch(vec![self.root.clone(), upper]);
+            self.root = Arc::new(TreeNode { keys: SortedKeys::new(vec![separator]), content });
         }
-        let chunk = &mut self.chunks[at];
-        let records = Arc::make_mut(&mut chunk.records);
-        match records.binary_search_by(|(known, _)| known.cmp(&key)) {
-            Ok(place) => {
-                if place == 0 {
-                    chunk.first = key.clone();
-                }
-                Some(std::mem::replace(&mut records[place], (key, value)).1)
-            }
-            // Keys that come in ascending order leave full chunks behind.
-            Err(CHUNK_RECORDS) => {
-                self.chunks.insert(at + 1, Chunk::new(vec![(key, value)]));
-                None
-            }
-            Err(_) if records.len() == CHUNK_RECORDS => {
-                let rest = records.split_off(CHUNK_RECORDS / 2);
-                self.chunks.insert(at + 1, Chunk::new(rest));
-                self.insert(key, value)
-            }
-            Err(place) => {
-                if place == 0 {
-                    chunk.first = key.clone();
-                }
-                records.insert(place, (key, value));
-                None
-            }
-        }
+        before
     }
 
     /// Removes a record. Returns its value.
     pub fn remove(&mut self, key: &[u8]) -> Option<V> {
-        let at = self.chunk_of(key);
-        let chunk = self.chunks.get_mut(at)?;
-        let place = chunk.records.binary_search_by(|(known, _)| known[..].cmp(key)).ok()?;
-        if chunk.records.len() == 1 {
-            let chunk = self.chunks.remove(at);
-            return Some(chunk.records[0].1.clone());
+        let removed = Arc::make_mut(&mut self.root).remove(key);
+        if self.root.is_empty() {
+            *self = Self::default();
         }
-        let records = Arc::make_mut(&mut chunk.records);
-        let (_, value) = records.remove(place);
-        chunk.first = records[0].0.clone();
-        Some(value)
+        removed
     }
 
     /// Returns the records with `from <= key` and, if given, `key < to`, in ascending order.
@@ -96,27 +72,116 @@ impl<V: Clone> CowMap<V> {
         from: &[u8],
         to: Option<&[u8]>,
     ) -> impl Iterator<Item = (&'a Bytes, &'a V)> + use<'a, V> {
-        let first = self.lower_bound(from);
-        let end = to.map_or((self.chunks.len(), 0), |to| self.lower_bound(to));
-        let chunks = self.chunks.iter().enumerate().take(end.0 + 1).skip(first.0);
-        chunks.flat_map(move |(at, chunk)| {
-            let from = if at == first.0 { first.1 } else { 0 };
-            let to = if at == end.0 { end.1 } else { chunk.records.len() };
-            chunk.records[from..to.max(from)].iter().map(|record| (&record.0, &record.1))
+        // The end is recognized by its address, which is cheaper than comparing keys.
+        let end = to.and_then(|to| self.records_from(to.max(from)).next()).map(|(key, _)| key);
+        self.records_from(from).take_while(move |(key, _)| end.is_none_or(|end| !std::ptr::eq(*key, end)))
+    }
+
+    fn records_from<'a>(&'a self, from: &[u8]) -> impl Iterator<Item = (&'a Bytes, &'a V)> + use<'a, V> {
+        let rest_of_leaf = move |from: &[u8]| {
+            let (keys, values, next) = self.leaf_of(from);
+            let (Ok(at) | Err(at)) = keys.search(from);
+            (keys.all()[at..].iter().zip(&values[at..]), next)
+        };
+        let (mut records, mut next) = rest_of_leaf(from);
+        std::iter::from_fn(move || {
+            loop {
+                if let Some(record) = records.next() {
+                    return Some(record);
+                }
+                (records, next) = rest_of_leaf(next?);
+            }
         })
     }
 
-    /// The chunk that contains `key`, or into which it belongs.
-    fn chunk_of(&self, key: &[u8]) -> usize {
-        self.chunks.partition_point(|chunk| chunk.first <= *key).saturating_sub(1)
+    /// The keys and values of the leaf to which `key` belongs, and the key at which the next leaf
+    /// begins.
+    fn leaf_of(&self, key: &[u8]) -> (&SortedKeys, &[V], Option<&Bytes>) {
+        let (mut node, mut next) = (&*self.root, None);
+        loop {
+            match &node.content {
+                NodeContent::Leaf(values) => return (&node.keys, values, next),
+                NodeContent::Branch(children) => {
+                    let at = node.keys.count_up_to(key);
+                    next = node.keys.all().get(at).or(next);
+                    node = &children[at];
+                }
+            }
+        }
+    }
+}
+
+impl<V: Clone> TreeNode<V> {
+    /// Returns the previous value of the key, and the upper part of this node if it was split.
+    fn insert(&mut self, key: Bytes, value: V) -> (Option<V>, Option<UpperNode<V>>) {
+        let at = match &mut self.content {
+            NodeContent::Leaf(values) => match self.keys.search(&key) {
+                Ok(at) => {
+                    // The old key may share its memory with the old value.
+                    self.keys.replace(at, key);
+                    return (Some(std::mem::replace(&mut values[at], value)), None);
+                }
+                Err(at) => {
+                    self.keys.insert(at, key);
+                    values.insert(at, value);
+                    at
+                }
+            },
+            NodeContent::Branch(children) => {
+                let at = self.keys.count_up_to(&key);
+                let (before, upper) = Arc::make_mut(&mut children[at]).insert(key, value);
+                let Some((separator, upper)) = upper else { return (before, None) };
+                self.keys.insert(at, separator);
+                children.insert(at + 1, upper);
+                at
+            }
+        };
+        // Keys that come in ascending order leave full nodes behind.
+        let middle = if at == MAX_KEYS - 1 { at } else { MAX_KEYS / 2 };
+        (None, (self.keys.all().len() == MAX_KEYS).then(|| self.split(middle)))
     }
 
-    /// The first record whose key is not less than `key`: its chunk, and its place there. The place
-    /// may be after the last record of the chunk.
-    fn lower_bound(&self, key: &[u8]) -> (usize, usize) {
-        let at = self.chunk_of(key);
-        let place = |chunk: &Chunk<V>| chunk.records.partition_point(|(known, _)| *known < *key);
-        (at, self.chunks.get(at).map_or(0, place))
+    /// Moves the key `at` and all after it out of this node.
+    fn split(&mut self, at: usize) -> UpperNode<V> {
+        let mut keys = self.keys.split_off(at);
+        let (separator, content) = match &mut self.content {
+            // A copy, because a key may share its memory with a long value.
+            NodeContent::Leaf(values) => {
+                (Bytes::copy_from_slice(&keys.all()[0]), NodeContent::Leaf(values.split_off(at)))
+            }
+            NodeContent::Branch(children) => {
+                (keys.remove(0), NodeContent::Branch(children.split_off(at + 1)))
+            }
+        };
+        (separator, Arc::new(Self { keys, content }))
+    }
+
+    fn remove(&mut self, key: &[u8]) -> Option<V> {
+        match &mut self.content {
+            NodeContent::Leaf(values) => {
+                let at = self.keys.search(key).ok()?;
+                self.keys.remove(at);
+                Some(values.remove(at))
+            }
+            NodeContent::Branch(children) => {
+                let at = self.keys.count_up_to(key);
+                let removed = Arc::make_mut(&mut children[at]).remove(key);
+                if children[at].is_empty() {
+                    children.remove(at);
+                    if !children.is_empty() {
+                        self.keys.remove(at.saturating_sub(1));
+                    }
+                }
+                removed
+            }
+        }
+    }
+
+    fn is_empty(&self) -> bool {
+        match &self.content {
+            NodeContent::Leaf(values) => values.is_empty(),
+            NodeContent::Branch(children) => children.is_empty(),
+        }
     }
 }
 
@@ -139,6 +204,28 @@ mod tests {
         let expect: Vec<_> = model.iter().map(|(key, value)| (key.clone(), *value)).collect();
         prop_assert_eq!(all, expect);
         Ok(())
+    }
+
+    /// Enough keys for three levels of nodes are written and removed, in several orders.
+    #[test]
+    fn a_map_grows_and_becomes_empty_again() {
+        const KEYS: u32 = 5000;
+        let order = |step: u32| (0..KEYS).map(move |at| key((at * step % KEYS) as u16));
+        for (written, removed) in [(1, 1), (1, 1237), (KEYS - 1, 1), (1237, KEYS - 1), (1237, 3001)] {
+            let (mut map, mut model) = (CowMap::default(), Model::new());
+            for key in order(written) {
+                assert_eq!(map.insert(key.clone(), key[1]), model.insert(key.clone(), key[1]));
+            }
+            let full = (map.clone(), model.clone());
+            for (at, key) in order(removed).enumerate() {
+                if at % 500 == 0 {
+                    check(&map, &model).unwrap();
+                }
+                assert_eq!((map.remove(&key), map.get(&key)), (model.remove(&key), None));
+            }
+            check(&map, &model).unwrap();
+            check(&full.0, &full.1).unwrap();
+        }
     }
 
     proptest! {

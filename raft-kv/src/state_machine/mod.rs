@@ -47,6 +47,7 @@ mod request_budget;
 mod restore;
 #[cfg(feature = "sim")]
 mod sim_future_version;
+mod sorted_keys;
 mod space_check;
 pub mod store;
 #[cfg(test)]

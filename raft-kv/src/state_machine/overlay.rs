@@ -6,11 +6,15 @@
 use std::collections::BTreeMap;
 use std::ops::Bound;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
+use super::format::MAX_INLINE_BYTES;
 use super::store::{Pairs, StateBatch, StateView, Table, with_changes};
 use crate::codec::Wire;
 use crate::error::StorageFailure;
+
+/// The initial size of the buffer for records, in bytes. It is enough for every version of a key.
+const RECORD_BYTES: usize = 2 * MAX_INLINE_BYTES;
 
 type Pending = BTreeMap<Bytes, Option<Bytes>>;
 
@@ -20,12 +24,19 @@ pub struct Overlay<'a> {
     pending: [Pending; Table::ALL.len()],
     /// The pending value before each write since [`begin`](Self::begin), oldest first.
     undo: Vec<(Table, Bytes, Option<Option<Bytes>>)>,
+    /// Where records are encoded, so that each one needs a single allocation.
+    buffer: BytesMut,
 }
 
 impl<'a> Overlay<'a> {
     /// Creates an overlay without pending writes.
     pub fn new(base: &'a dyn StateView) -> Self {
-        Self { base, pending: Default::default(), undo: Vec::new() }
+        Self {
+            base,
+            pending: Default::default(),
+            undo: Vec::new(),
+            buffer: BytesMut::with_capacity(RECORD_BYTES),
+        }
     }
 
     /// Starts a section that [`undo`](Self::undo) can revert.
@@ -52,7 +63,9 @@ impl<'a> Overlay<'a> {
 
     /// Writes a record.
     pub fn put(&mut self, table: Table, key: impl Into<Bytes>, value: &impl Wire) {
-        self.write(table, key.into(), Some(value.to_bytes()));
+        self.buffer.clear();
+        value.encode(&mut self.buffer);
+        self.write(table, key.into(), Some(Bytes::copy_from_slice(&self.buffer)));
     }
 
     /// Removes a record.

@@ -11,6 +11,7 @@ pub mod load;
 pub mod members;
 pub mod memory_log;
 pub mod pair;
+pub mod program;
 pub mod stats;
 pub mod worker;
 pub mod workers;

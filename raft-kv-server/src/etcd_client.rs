@@ -94,7 +94,11 @@ impl EtcdEndpoint {
         self.tls
     }
 
-    async fn connect(&self, tls: Option<&Arc<ClientConfig>>) -> io::Result<Connection> {
+    /// Opens a connection for HTTP/2.
+    ///
+    /// # Errors
+    /// The connection or its TLS handshake failed, or the endpoint uses TLS and `tls` is `None`.
+    pub async fn connect(&self, tls: Option<&Arc<ClientConfig>>) -> io::Result<Box<dyn Stream>> {
         let stream = connect_tcp((self.host.as_str(), self.port)).await?;
         if !self.tls {
             return Ok(connection(stream));
@@ -127,12 +131,11 @@ pub(crate) async fn connect_tcp(host: impl ToSocketAddrs) -> io::Result<TcpStrea
 }
 
 /// A connection with or without TLS.
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+pub trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Stream for T {}
-type Connection = TokioIo<Box<dyn Stream>>;
 
-fn connection(stream: impl Stream + 'static) -> Connection {
-    TokioIo::new(Box::new(CoalescingStream::new(stream, InFlight::default())))
+fn connection(stream: impl Stream + 'static) -> Box<dyn Stream> {
+    Box::new(CoalescingStream::new(stream, InFlight::default()))
 }
 
 /// Creates the TLS configuration of an etcd client from PEM files: the root certificates, and the
@@ -196,7 +199,7 @@ pub fn channel(endpoints: &[EtcdEndpoint], first: usize, tls: Option<Arc<ClientC
                 }
             };
             let connected = connect_first(endpoints.len(), NEXT_ENDPOINT_DELAY, connect).await;
-            connected.map_err(|errors| io::Error::other(errors.join("; ")))
+            connected.map(TokioIo::new).map_err(|errors| io::Error::other(errors.join("; ")))
         }
     }))
 }

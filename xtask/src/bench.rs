@@ -72,9 +72,12 @@ fn compare(workspace: &Workspace, words: &[String]) -> Result<(), String> {
 
 /// Builds the program that loads many keys, and the server. Returns the program's command.
 pub fn scale(workspace: &Workspace, words: &[String]) -> Result<Command, String> {
-    let arguments = Arguments::parse(words, &[], &[&SCALE[..], &COMMON].concat())?;
+    let arguments = Arguments::parse(words, &["--scattered"], &[&SCALE[..], &COMMON].concat())?;
     let mut command = program(workspace, "scale", &arguments, &SCALE)?;
     command.arg("--bin").arg(built_server(workspace, &arguments)?);
+    if arguments.flag("--scattered") {
+        command.arg("--scattered");
+    }
     Ok(command)
 }
 

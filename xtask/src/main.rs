@@ -65,7 +65,7 @@ Benchmarks
      [--profile P]         the build of raft-kv: dist (default), pgo, release or dev
      [--noise]             compare etcd with itself
   bench scale [--keys N]   load 100 million keys, and measure memory, compaction, a restart and a new member
-     [--value-bytes N] [--members N] [--max-memory MB] [--dir DIR] [--profile P]
+     [--scattered] [--value-bytes N] [--members N] [--max-memory MB] [--dir DIR] [--profile P]
   bench counts [--keep]    compare the instruction counts of the hot paths with benches/counts.txt, or
                            save them there
 

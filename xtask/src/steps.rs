@@ -104,7 +104,7 @@ const STEPS: &[Step] = &[
     step(
         "memory with four million keys",
         Level::Ci,
-        Action::Scale(&["--profile", "release", "--keys", "4000000", "--max-memory", "512"]),
+        Action::Scale(&["--profile", "release", "--keys", "4000000", "--scattered", "--max-memory", "512"]),
     ),
     step("documentation without warnings", Level::Ci, Action::Docs),
     step("documentation site", Level::Ci, Action::Site),

@@ -3,7 +3,6 @@
 //! measured one after the other in one run, with the same client program, load, disk and kind of
 //! certificates.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -13,8 +12,8 @@ use etcd_api::etcdserverpb::kv_client::KvClient;
 use raft_kv_benches::compare::clusters::{Cluster, RaftKv};
 use raft_kv_benches::compare::etcd::Etcd;
 use raft_kv_benches::compare::keys::{LoadMode, caught_up, connections, fill, key, put_request, ready};
+use raft_kv_benches::program::{ClusterArgs, run_measurement};
 use raft_kv_benches::{data, host};
-use raft_kv_jepsen::run::until_signal;
 use raft_kv_server::etcd_client::channel;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
@@ -28,12 +27,8 @@ const SETTLED: Duration = Duration::from_secs(8);
 /// Measures how fast an empty member of etcd and of raft-kv catches up while clients write
 #[derive(Parser)]
 struct Args {
-    /// The raft-kv binary
-    #[arg(long)]
-    bin: PathBuf,
-    /// Directory for the members' data, on the disk to be measured; the data is removed at the end
-    #[arg(long)]
-    dir: PathBuf,
+    #[command(flatten)]
+    cluster: ClusterArgs,
     /// Number of keys, with values of 256 bytes
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
@@ -50,13 +45,12 @@ struct Args {
     without_etcd: bool,
 }
 
-#[tokio::main]
-async fn main() -> Result<(), String> {
-    until_signal(run(Args::parse())).await
+fn main() -> Result<(), String> {
+    run_measurement(run(Args::parse()))
 }
 
 async fn run(args: Args) -> Result<(), String> {
-    let dir = host::folder(&args.dir, "catchup-")?;
+    let dir = host::folder(&args.cluster.dir, "catchup-")?;
     let before = host::describe();
     let syncs = host::syncs_per_second(dir.path(), Duration::from_secs(1)).map_err(|e| e.to_string())?;
     let etcd = if args.without_etcd {
@@ -64,7 +58,7 @@ async fn run(args: Args) -> Result<(), String> {
     } else {
         Some(measure(&args, Etcd::start("etcd", &dir.path().join("etcd"))?).await?)
     };
-    let ours = measure(&args, RaftKv::start(&args.bin, &dir.path().join("raft-kv"))?).await?;
+    let ours = measure(&args, RaftKv::start(&args.cluster.bin, &dir.path().join("raft-kv"))?).await?;
     let ratio = etcd.as_ref().map(|etcd| ours.catch_up.as_secs_f64() / etcd.catch_up.as_secs_f64());
     println!(
         "{:#}",

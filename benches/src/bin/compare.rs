@@ -8,25 +8,26 @@ use std::time::Duration;
 
 use clap::Parser;
 use clap::builder::PossibleValuesParser;
+use futures_util::future::try_join_all;
 use raft_kv_benches::compare::baseline::{Baseline, NoopServer, round_trips_per_second, serve_noop};
 use raft_kv_benches::compare::clusters::{Cluster, MEMBERS, RaftKv, leader};
 use raft_kv_benches::compare::etcd::Etcd;
 use raft_kv_benches::compare::html::page;
 use raft_kv_benches::compare::keys::{LoadMode, fill, ready};
-use raft_kv_benches::compare::many_keys;
 use raft_kv_benches::compare::report::{CALLERS, ComparedWorkload, Report};
 use raft_kv_benches::compare::targets::workloads_with_targets;
 use raft_kv_benches::compare::workload::{KEYS, WORKLOADS, Workload, cell};
+use raft_kv_benches::compare::{idle, many_keys};
 use raft_kv_benches::load::put_for;
+use raft_kv_benches::program::run_measurement;
 use raft_kv_benches::{data, host, members};
-use raft_kv_jepsen::run::until_signal;
 use serde_json::json;
 use test_kit::etcd_release;
 
 /// Duration of the baseline measurements of the disk and of TLS.
 const ALONE: Duration = Duration::from_secs(2);
 /// Parts that `--only` accepts besides the workloads in [`WORKLOADS`].
-const PARTS: [&str; 4] = ["baseline", "client", "million", "failover"];
+const PARTS: [&str; 5] = ["baseline", "client", "million", "failover", "idle"];
 /// The servers that `--server` accepts, in the order of the tables.
 const SERVERS: [&str; 2] = ["etcd", "raft-kv"];
 
@@ -110,9 +111,8 @@ impl Args {
     }
 }
 
-#[tokio::main]
-async fn main() -> Result<(), String> {
-    until_signal(run(Args::parse())).await
+fn main() -> Result<(), String> {
+    run_measurement(run(Args::parse()))
 }
 
 async fn run(args: Args) -> Result<(), String> {
@@ -137,6 +137,9 @@ async fn run(args: Args) -> Result<(), String> {
     };
     take_turns(&args, dir.path(), &mut report).await?;
     many_keys(&args, dir.path(), &mut report).await?;
+    if args.wants("idle") {
+        idle(&args, dir.path(), &mut report).await?;
+    }
     let markdown = report.markdown();
     print!("{markdown}");
     let json = format!("{:#}\n", report.json());
@@ -253,4 +256,16 @@ async fn many_keys(args: &Args, dir: &Path, report: &mut Report) -> Result<(), S
         }
     }
     Ok(())
+}
+
+/// Measures new clusters without clients, at the same time.
+async fn idle(args: &Args, dir: &Path, report: &mut Report) -> Result<(), String> {
+    let mut measurements = Vec::new();
+    for (server, metrics) in report.metrics.iter_mut().enumerate() {
+        if args.servers().contains(&server) {
+            let cluster = args.start(server, &dir.join("idle")).await?;
+            measurements.push(async move { idle::measure(cluster.as_ref(), metrics).await });
+        }
+    }
+    try_join_all(measurements).await.map(drop)
 }

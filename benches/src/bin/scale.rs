@@ -1,7 +1,8 @@
 //! `scale`: loads very many keys, and measures what might depend on their number: writes, memory, disk
 //! space, the compaction of the history, a restart, and an empty member that joins.
 
-use std::path::{Path, PathBuf};
+use std::ops::Range;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
@@ -10,11 +11,13 @@ use etcd_api::etcdserverpb::{CompactionRequest, PutRequest};
 use raft_kv_benches::compare::clusters::{RaftKv, Server};
 use raft_kv_benches::compare::keys::{LoadMode, connections, fill_with, key, put_request, ready};
 use raft_kv_benches::compare::many_keys::{catch_up, restart};
+use raft_kv_benches::program::{ClusterArgs, run_measurement};
 use raft_kv_benches::{data, host};
-use raft_kv_jepsen::run::until_signal;
 
 /// Clients that load the keys.
 const LOADERS: u64 = 64;
+/// The most keys that are overwritten after the load.
+const OVERWRITES: u64 = 1_000_000;
 /// The load is measured in this many parts, to show whether writes become slower.
 const PARTS: u64 = 10;
 /// A prime number above the highest number of keys. Its multiples visit each key once, with a part of
@@ -26,15 +29,14 @@ const COMPACT_LIMIT: Duration = Duration::from_secs(3600);
 /// Measures a cluster with very many keys
 #[derive(Parser)]
 struct Args {
-    /// The raft-kv binary
-    #[arg(long)]
-    bin: PathBuf,
-    /// Directory for the members' data, on the disk to be measured; the data is removed at the end
-    #[arg(long)]
-    dir: PathBuf,
+    #[command(flatten)]
+    cluster: ClusterArgs,
     /// Number of keys
     #[arg(long, default_value_t = 100_000_000, value_parser = clap::value_parser!(u64).range(PARTS..=1_000_000_000))]
     keys: u64,
+    /// Load the keys in scattered order instead of ascending order, which takes several times as long
+    #[arg(long)]
+    scattered: bool,
     /// Size of each value in bytes
     #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u64).range(1..=8192))]
     value_bytes: u64,
@@ -47,11 +49,11 @@ struct Args {
 }
 
 impl Args {
-    /// Puts the keys with these numbers. Returns how long that took.
-    async fn load(&self, server: &dyn Server, numbers: std::ops::Range<u64>) -> Result<Duration, String> {
+    /// Puts the keys at these positions of an order: see [`key_at`]. Returns how long that took.
+    async fn load(&self, server: &dyn Server, numbers: Range<u64>, stride: u64) -> Result<Duration, String> {
         let (keys, bytes) = (self.keys, self.value_bytes as usize);
         let put = move |number| PutRequest {
-            key: key(scattered(number, keys)),
+            key: key(key_at(number, stride, keys)),
             value: data::value_of(bytes),
             ..PutRequest::default()
         };
@@ -81,35 +83,35 @@ impl Args {
     }
 }
 
-/// The key at this position of the order in which the keys are loaded.
-fn scattered(number: u64, keys: u64) -> u64 {
-    number * STRIDE % keys
+/// The key at this position of an order in which consecutive keys are `stride` apart.
+fn key_at(number: u64, stride: u64, keys: u64) -> u64 {
+    number * stride % keys
 }
 
-#[tokio::main]
-async fn main() -> Result<(), String> {
-    until_signal(run(Args::parse())).await
+fn main() -> Result<(), String> {
+    run_measurement(run(Args::parse()))
 }
 
 async fn run(args: Args) -> Result<(), String> {
-    let folder = host::folder(&args.dir, "scale-")?;
+    let folder = host::folder(&args.cluster.dir, "scale-")?;
     let dir = folder.path();
-    let mut cluster = RaftKv::start_members(&args.bin, dir, args.members as usize)?;
+    let mut cluster = RaftKv::start_members(&args.cluster.bin, dir, args.members as usize)?;
     ready(&cluster).await?;
     cluster.remove_quota()?;
     println!("{} keys, values of {} bytes, {} members", args.keys, args.value_bytes, args.members);
     println!("{}\n", host::describe());
     println!("| step | seconds | keys/s | MB of memory, largest member | MB on disk, all |");
     println!("|---|---:|---:|---:|---:|");
+    let stride = if args.scattered { STRIDE } else { 1 };
     for part in 1..=PARTS {
         let numbers = args.keys * (part - 1) / PARTS..args.keys * part / PARTS;
         let (end, count) = (numbers.end, numbers.end - numbers.start);
-        let took = args.load(&cluster, numbers).await?;
+        let took = args.load(&cluster, numbers, stride).await?;
         args.report(&cluster, dir, &format!("load up to {end} keys"), Some(count), took)?;
     }
-    let count = args.keys / PARTS;
-    let took = args.load(&cluster, 0..count).await?;
-    args.report(&cluster, dir, "overwrite a tenth", Some(count), took)?;
+    let count = OVERWRITES.min(args.keys);
+    let took = args.load(&cluster, 0..count, STRIDE).await?;
+    args.report(&cluster, dir, &format!("overwrite {count} scattered keys"), Some(count), took)?;
     let took = compact(&cluster).await?;
     args.report(&cluster, dir, "compact the history", None, took)?;
     let took = restart(&mut cluster).await?;
@@ -143,7 +145,7 @@ mod tests {
     #[test]
     fn every_key_is_loaded_once() {
         for keys in [10, 999, 10_000] {
-            let loaded: BTreeSet<u64> = (0..keys).map(|number| scattered(number, keys)).collect();
+            let loaded: BTreeSet<u64> = (0..keys).map(|number| key_at(number, STRIDE, keys)).collect();
             assert!(loaded.len() as u64 == keys && loaded.last() == Some(&(keys - 1)), "{keys}");
         }
     }

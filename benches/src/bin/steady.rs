@@ -2,7 +2,6 @@
 //! disk usage and latency stay constant. Old revisions are compacted regularly, as operators
 //! configure it.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Parser;
@@ -12,17 +11,13 @@ use raft_kv_benches::compare::clusters::{RaftKv, Server, leader};
 use raft_kv_benches::compare::keys::{LoadMode, connections, fill, ready};
 use raft_kv_benches::compare::workload::{KEYS, Workload, cell};
 use raft_kv_benches::host;
-use raft_kv_jepsen::run::until_signal;
+use raft_kv_benches::program::{ClusterArgs, run_measurement};
 
 /// Measures whether a cluster at full load stays stable
 #[derive(Parser)]
 struct Args {
-    /// The raft-kv binary
-    #[arg(long)]
-    bin: PathBuf,
-    /// Directory for the members' data, on the disk to be measured; the data is removed at the end
-    #[arg(long)]
-    dir: PathBuf,
+    #[command(flatten)]
+    cluster: ClusterArgs,
     /// Number of intervals, each of which is a line of the table
     #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u64).range(1..))]
     slices: u64,
@@ -43,14 +38,13 @@ struct Slice {
     disk: f64,
 }
 
-#[tokio::main]
-async fn main() -> Result<(), String> {
-    until_signal(run(Args::parse())).await
+fn main() -> Result<(), String> {
+    run_measurement(run(Args::parse()))
 }
 
 async fn run(args: Args) -> Result<(), String> {
-    let dir = host::folder(&args.dir, "steady-")?;
-    let server = RaftKv::start(&args.bin, dir.path())?;
+    let dir = host::folder(&args.cluster.dir, "steady-")?;
+    let server = RaftKv::start(&args.cluster.bin, dir.path())?;
     ready(&server).await?;
     fill(&server, KEYS, 1, LoadMode::Hundreds).await?;
     println!("{}", host::describe());

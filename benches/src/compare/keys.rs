@@ -9,7 +9,7 @@ use bytes::Bytes;
 use etcd_api::etcdserverpb::kv_client::KvClient;
 use etcd_api::etcdserverpb::request_op::Request as Op;
 use etcd_api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
-use raft_kv_server::etcd_client::channel;
+use raft_kv_server::etcd_client::{EtcdEndpoint, channel};
 use tokio::task::JoinSet;
 use tonic::Status;
 use tonic::transport::Channel;
@@ -26,12 +26,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Clients that share a connection.
 const CLIENTS_PER_CONNECTION: u64 = 16;
 
-/// Connections for this many clients, spread evenly over the members and beginning with `first`.
+/// The endpoint of each connection for this many clients. They are spread evenly over the members,
+/// beginning with `first`.
+pub fn spread(server: &dyn Server, first: usize, clients: u64) -> impl Iterator<Item = &EtcdEndpoint> {
+    let endpoints = server.endpoints();
+    let count = clients.div_ceil(CLIENTS_PER_CONNECTION).next_multiple_of(endpoints.len() as u64);
+    endpoints.iter().cycle().skip(first).take(count as usize)
+}
+
+/// Channels to the endpoints that [`spread`] returns. They connect when they are first used.
 pub fn connections(server: &dyn Server, first: usize, clients: u64) -> Vec<Channel> {
-    let places = server.endpoints();
-    let place = |n: u64| std::slice::from_ref(&places[(first + n as usize) % places.len()]);
-    let count = clients.div_ceil(CLIENTS_PER_CONNECTION).next_multiple_of(places.len() as u64);
-    (0..count).map(|n| channel(place(n), 0, Some(server.tls()))).collect()
+    let open = |endpoint| channel(std::slice::from_ref(endpoint), 0, Some(server.tls()));
+    spread(server, first, clients).map(open).collect()
 }
 
 /// The key with this number.

@@ -16,7 +16,7 @@ use super::clusters::{Cluster, Server, leader};
 use super::keys::{LoadMode, caught_up, fill, key, put_request, ready};
 use crate::host::disk_written_bytes;
 
-/// A number measured on a cluster with many keys: its name and unit in tables.
+/// A number measured on a whole cluster: its name and unit in tables.
 pub type Metric = (&'static str, &'static str);
 /// Puts per second while loading.
 pub const LOAD: Metric = ("load", "puts/s");
@@ -81,7 +81,8 @@ pub async fn measure(
     Ok(())
 }
 
-fn note(server: &dyn Server, metric: Metric, values: Vec<f64>, metrics: &mut Metrics) {
+/// Prints the values of a metric and adds them to `metrics`.
+pub(super) fn note(server: &dyn Server, metric: Metric, values: Vec<f64>, metrics: &mut Metrics) {
     eprintln!("compare: {}: {}: {values:.3?} {}", server.name(), metric.0, metric.1);
     metrics.push((metric, values));
 }

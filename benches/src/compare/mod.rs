@@ -2,8 +2,10 @@
 
 pub mod baseline;
 pub mod clusters;
+pub mod connection;
 pub mod etcd;
 pub mod html;
+pub mod idle;
 pub mod keys;
 pub mod many_keys;
 pub mod report;

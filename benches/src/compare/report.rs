@@ -75,7 +75,7 @@ pub struct Report {
     /// Puts per second of [`CALLERS`] concurrent requests through the in-process client, in each
     /// round.
     pub in_process: Vec<f64>,
-    /// The results with many keys, for each server.
+    /// The results with many keys and without clients, for each server.
     pub metrics: [Metrics; 2],
     /// Errors outside of workloads.
     pub failed: Vec<String>,
@@ -140,7 +140,7 @@ impl Report {
         let all = [
             ("Targets", self.targets_table()),
             ("Under load", self.cells_table()),
-            ("Many keys", self.facts_table()),
+            ("Many keys, and idle members", self.facts_table()),
             ("Baseline", self.baseline_table()),
         ];
         all.into_iter().filter(|(_, table)| !table.rows.is_empty()).collect()

@@ -4,6 +4,7 @@ use std::fmt;
 
 use raft_kv::limits::MAX_PENDING_RESPONSE_BYTES;
 
+use super::idle::{IDLE_CPU, IDLE_WRITES};
 use super::many_keys::{CATCH_UP, FAILOVER, Metric, RESIDENT, RESTART, WRITTEN};
 use super::report::{Comparison, Report};
 use super::workload::{CellResult, KEYS, RANGE_CLIENTS, WATCHERS, Workload};
@@ -93,13 +94,14 @@ const CELLS: &[(Workload, u64, Statistic, Bound)] = &[
 /// Targets for a put of a single client, for raft-kv alone.
 const LONE_PUT: &[(Statistic, Bound)] = &[(COST, AtMost(400.0)), (SWITCHES, AtMost(12.0))];
 
-/// Targets for clusters with many keys, as ratios of raft-kv to etcd.
+/// Targets for clusters with many keys and for idle ones, as ratios of raft-kv to etcd.
 const METRICS: &[(Metric, Bound)] = &[
     (RESIDENT, AtMost(1.0 / 4.0)),
     (RESTART, AtMost(1.0 / 5.0)),
     (CATCH_UP, AtMost(1.0 / 2.0)),
     (WRITTEN, AtMost(1.0 / 2.0)),
     (FAILOVER, AtMost(1.0 / 2.0)),
+    (IDLE_CPU, AtMost(1.0 / 4.0)),
 ];
 
 /// Target for puts through the in-process client, without gRPC, compared with etcd and the same
@@ -149,6 +151,9 @@ pub fn targets(report: &Report) -> Vec<Target> {
     targets.extend(report.in_process_client().map(|of| ratio(of, IN_PROCESS_CLIENT)));
     for (metric, target) in METRICS {
         targets.extend(report.metric(*metric).map(|of| ratio(of, *target)));
+    }
+    if let Some(Comparison { what, of: [_, ours] }) = report.metric(IDLE_WRITES) {
+        targets.push(alone(what, AtMost(0.0), ours));
     }
     targets
 }

@@ -4,14 +4,15 @@
 use std::time::Duration;
 
 use etcd_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use etcd_api::etcdserverpb::kv_client::KvClient;
 use etcd_api::etcdserverpb::lease_client::LeaseClient;
 use etcd_api::etcdserverpb::request_op::Request as Op;
 use etcd_api::etcdserverpb::response_op::Response as Done;
 use etcd_api::etcdserverpb::{
-    Compare, LeaseGrantRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseRevokeRequest,
-    RangeRequest, RequestOp, TxnRequest,
+    Compare, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
+    LeaseRevokeRequest, LeaseRevokeResponse, PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest,
+    TxnResponse,
 };
+use futures_util::future::try_join_all;
 use rand::Rng;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -21,7 +22,8 @@ use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 use super::clusters::Server;
-use super::keys::{connections, key, put_request};
+use super::connection::Connection;
+use super::keys::{connections, key, put_request, spread};
 use super::watch;
 use crate::host;
 use crate::stats::quantile;
@@ -207,13 +209,16 @@ pub async fn cell(
         return watch::fan_out(server, first, clients, during).await;
     }
     let channels = connections(server, first, clients);
+    let open = |endpoint| Connection::open(endpoint, server.tls());
+    let opened = match try_join_all(spread(server, first, clients).map(open)).await {
+        Ok(opened) => opened,
+        Err(status) => return CellResult { error: Some(status.to_string()), ..CellResult::default() },
+    };
     let window = Window::new(during);
     let mut tasks = JoinSet::new();
-    for number in 0..clients {
-        let channel = channels[number as usize % channels.len()].clone();
-        tasks.spawn(
-            LoadClient { channel, number, revision: 0, keep_alive_stream: None }.run(workload, window),
-        );
+    for (number, (connection, channel)) in (0..clients).zip(opened.into_iter().zip(channels).cycle()) {
+        let client = LoadClient { connection, channel, number, revision: 0, keep_alive_stream: None };
+        tasks.spawn(client.run(workload, window));
     }
     let mut all = window.meter(server, || 0).await;
     while let Some(seen) = tasks.join_next().await {
@@ -227,6 +232,8 @@ pub async fn cell(
 }
 
 struct LoadClient {
+    connection: Connection,
+    /// To the same member, for streams.
     channel: Channel,
     number: u64,
     /// The last known revision of its own key.
@@ -278,23 +285,28 @@ impl LoadClient {
             Workload::Range(keys) => self.range(number.min(KEYS - keys), keys, false).await,
             Workload::CompareAndSet => self.compare_and_set().await,
             Workload::Lease => {
-                let mut client = LeaseClient::new(self.channel.clone());
-                let granted = client.lease_grant(LeaseGrantRequest { id: 0, ttl: LEASE_SECONDS }).await?;
-                client.lease_revoke(LeaseRevokeRequest { id: granted.into_inner().id }).await.map(drop)
+                let request = LeaseRevokeRequest { id: self.grant_lease().await? };
+                let path = "/etcdserverpb.Lease/LeaseRevoke";
+                self.connection.call::<LeaseRevokeResponse>(path, request).await.map(drop)
             }
             Workload::KeepAlive => self.keep_alive().await,
             Workload::Watch => Err(Status::internal("watchers are measured separately")),
         }
     }
 
-    async fn put(&self, number: u64) -> Result<(), Status> {
-        KvClient::new(self.channel.clone()).put(put_request(key(number))).await.map(drop)
+    async fn put(&mut self, number: u64) -> Result<(), Status> {
+        self.connection.call::<PutResponse>("/etcdserverpb.KV/Put", put_request(key(number))).await.map(drop)
     }
 
-    async fn range(&self, from: u64, keys: u64, serializable: bool) -> Result<(), Status> {
+    async fn grant_lease(&mut self) -> Result<i64, Status> {
+        let request = LeaseGrantRequest { id: 0, ttl: LEASE_SECONDS };
+        Ok(self.connection.call::<LeaseGrantResponse>("/etcdserverpb.Lease/LeaseGrant", request).await?.id)
+    }
+
+    async fn range(&mut self, from: u64, keys: u64, serializable: bool) -> Result<(), Status> {
         let range_end = if keys == 1 { Default::default() } else { key(from + keys) };
         let request = RangeRequest { key: key(from), range_end, serializable, ..RangeRequest::default() };
-        let found = KvClient::new(self.channel.clone()).range(request).await?.into_inner().kvs.len();
+        let found = self.connection.call::<RangeResponse>("/etcdserverpb.KV/Range", request).await?.kvs.len();
         if found as u64 == keys {
             Ok(())
         } else {
@@ -318,7 +330,7 @@ impl LoadClient {
             success: vec![RequestOp { request: Some(Op::RequestPut(put_request(own))) }],
             failure: vec![RequestOp { request: Some(Op::RequestRange(get)) }],
         };
-        let answer = KvClient::new(self.channel.clone()).txn(request).await?.into_inner();
+        let answer: TxnResponse = self.connection.call("/etcdserverpb.KV/Txn", request).await?;
         let read = answer.responses.into_iter().next().and_then(|done| done.response);
         self.revision = match read {
             Some(Done::ResponseRange(found)) => {
@@ -335,9 +347,8 @@ impl LoadClient {
     async fn keep_alive(&mut self) -> Result<(), Status> {
         if self.keep_alive_stream.is_none() {
             let mut client = LeaseClient::new(self.channel.clone());
-            let granted = client.lease_grant(LeaseGrantRequest { id: 0, ttl: LEASE_SECONDS }).await?;
+            let lease = self.grant_lease().await?;
             let (ask, asked) = mpsc::channel(1);
-            let lease = granted.into_inner().id;
             // Some servers only respond to a stream after its first message.
             let _ = ask.send(LeaseKeepAliveRequest { id: lease }).await;
             let mut answers = client.lease_keep_alive(ReceiverStream::new(asked)).await?.into_inner();

@@ -166,7 +166,8 @@ impl Cluster {
             other: None,
             unlock_key: None,
         };
-        cluster.add(&[], "")?;
+        let first = cluster.add(&[], "")?;
+        cluster.await_serving(first)?;
         // Workloads also use rollback points, checksums and tasks.
         let files = cluster.client_files();
         cluster.run_json(0, &["cert", "issue", "jepsen", "--admin", "--out", &files.to_string_lossy()])?;
@@ -186,6 +187,16 @@ impl Cluster {
     /// # Errors
     /// See [`start`](Self::start).
     pub fn join(&mut self, token: &str) -> Result<usize, String> {
+        let index = self.begin_join(token)?;
+        self.await_serving(index)?;
+        Ok(index)
+    }
+
+    /// Like [`join`](Self::join), but does not wait until the member has its data. Its ID stays unknown.
+    ///
+    /// # Errors
+    /// No member runs, or the process can't be started.
+    pub fn begin_join(&mut self, token: &str) -> Result<usize, String> {
         let seed = self.running_except(&[])?;
         let seed = self.members[seed].addr.clone();
         self.add(&["--join", &seed], token)
@@ -395,7 +406,7 @@ impl Cluster {
     }
 
     /// Starts a member that has no data yet. It creates a cluster, or joins one with `--join` in
-    /// `options` and a token.
+    /// `options` and a token. Does not wait until it serves.
     fn start_new(&mut self, index: usize, options: &[&str], token: &str) -> Result<(), String> {
         let member = &self.members[index];
         let mut command = self.command(index, self.build_of(index), &["start"]);
@@ -408,8 +419,7 @@ impl Cluster {
             "--etcd-addr",
             &member.etcd_addr,
         ]);
-        self.launch(index, command)?;
-        self.await_serving(index)
+        self.launch(index, command)
     }
 
     fn set_id(&mut self, index: usize, id: String) {

@@ -14,8 +14,10 @@ use raft_kv_benches::compare::many_keys::{catch_up, restart};
 use raft_kv_benches::program::{ClusterArgs, run_measurement};
 use raft_kv_benches::{data, host};
 
-/// Clients that load the keys.
+/// The most clients that load the keys.
 const LOADERS: u64 = 64;
+/// The most bytes of values that they send at once. A member rejects writes if too many wait.
+const LOAD_BYTES: u64 = 8 << 20;
 /// The most keys that are overwritten after the load.
 const OVERWRITES: u64 = 1_000_000;
 /// The load is measured in this many parts, to show whether writes become slower.
@@ -57,7 +59,8 @@ impl Args {
             value: data::value_of(bytes),
             ..PutRequest::default()
         };
-        fill_with(server, numbers, LOADERS, LoadMode::Hundreds, put).await
+        let loaders = LOADERS.min(LOAD_BYTES / (100 * self.value_bytes));
+        fill_with(server, numbers, loaders, LoadMode::Hundreds, put).await
     }
 
     /// Prints the line of a step that has processed this many keys.

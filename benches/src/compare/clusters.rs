@@ -184,10 +184,10 @@ impl Cluster for RaftKv {
 
     fn join(&mut self) -> BoxFuture<'_, Result<EtcdEndpoint, String>> {
         Box::pin(async {
-            // Both calls block until a process has finished.
+            // This blocks until a process has finished.
             let joined = tokio::task::block_in_place(|| {
                 let token = self.members.join_token(0)?;
-                self.members.join(&token)
+                self.members.begin_join(&token)
             })?;
             EtcdEndpoint::parse(&self.members.members()[joined].etcd_addr, true)
         })

@@ -45,7 +45,8 @@ impl Cluster {
         let seed = self.members[seed].addr.clone();
         let data: &Path = &self.members[index].data_dir;
         fs::remove_dir_all(data).map_err(|error| format!("{}: {error}", data.display()))?;
-        self.start_new(index, &["--join", &seed], token)
+        self.start_new(index, &["--join", &seed], token)?;
+        self.await_serving(index)
     }
 
     /// Forgets the last member, which was temporary and has exited.

@@ -10,7 +10,7 @@ use crate::net::resolve;
 /// the machine.
 pub(crate) fn advertised(listen: SocketAddr, advertise: Option<&str>) -> Result<String, Rejection> {
     if let Some(addr) = advertise {
-        return check_addr(addr).map(|()| addr.to_owned());
+        return configured(addr);
     }
     if !listen.ip().is_unspecified() {
         return Ok(listen.to_string());
@@ -41,13 +41,23 @@ pub(crate) fn advertised_client(
     addr: &str,
 ) -> Result<String, Rejection> {
     if let Some(given) = advertise {
-        return check_addr(given).map(|()| given.to_owned());
+        return configured(given);
     }
     if !listen.ip().is_unspecified() {
         return Ok(listen.to_string());
     }
     let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host);
     Ok(format!("{host}:{}", listen.port()))
+}
+
+/// Checks an advertised address that was configured.
+fn configured(addr: &str) -> Result<String, Rejection> {
+    check_addr(addr)?;
+    if addr.parse().is_ok_and(|addr: SocketAddr| addr.ip().is_unspecified()) {
+        let why = format!("other machines can't connect to {addr}; use an address or a name of this machine");
+        return Err(Rejection::invalid("advertise address", why));
+    }
+    Ok(addr.to_owned())
 }
 
 /// The addresses of this machine that other machines can reach, of the same family as the listen
@@ -131,6 +141,8 @@ mod tests {
         check("127.0.0.1:5", Some("nohost"), Err("HOST:PORT"));
         check("127.0.0.1:5", Some("h:0"), Err("HOST:PORT"));
         check("127.0.0.1:5", Some(":80"), Err("HOST:PORT"));
+        check("0.0.0.0:5", Some("0.0.0.0:5"), Err("can't connect to 0.0.0.0:5"));
+        check("[::]:5", Some("[::]:5"), Err("can't connect to [::]:5"));
     }
 
     #[test]

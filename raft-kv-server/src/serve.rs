@@ -301,6 +301,10 @@ async fn serve(
 /// RocksDB's threads, which might still run and then abort the process with another exit code.
 /// Acknowledged data is already on disk, and all output is already flushed.
 pub fn exit_immediately(code: i32) -> ! {
+    // The first build of a profile-guided optimization writes its counts in an exit function.
+    if option_env!("PGO_COUNTERS").is_some() {
+        std::process::exit(code);
+    }
     signal_hook::low_level::exit(code)
 }
 

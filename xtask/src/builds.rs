@@ -35,12 +35,23 @@ pub fn optimized(
     package: &str,
     program: &str,
 ) -> Result<PathBuf, String> {
+    build(&mut optimizing(workspace, profile, package, program)?)?;
+    Ok(workspace.target.join(profile).join(program))
+}
+
+/// Builds RocksDB if necessary, and returns the command that [`optimized`] runs.
+pub fn optimizing(
+    workspace: &Workspace,
+    profile: &str,
+    package: &str,
+    program: &str,
+) -> Result<Command, String> {
     setup::ensure(workspace)?;
     rocksdb::ensure(workspace, Optimize::Fully)?;
     let mut command = workspace.cargo();
     rocksdb::link(&mut command, workspace, Optimize::Fully);
-    build(command.args(["build", "--profile", profile, "-p", package, "--bin", program]))?;
-    Ok(workspace.target.join(profile).join(program))
+    command.args(["build", "--profile", profile, "-p", package, "--bin", program]);
+    Ok(command)
 }
 
 /// Runs a build. Cargo prints the progress and the errors.

@@ -133,7 +133,7 @@ fn build(workspace: &Workspace, directory: &Path, optimize: Optimize) -> Result<
     let sources = Sources::find(workspace)?;
     let scratch = workspace.cache.join("rocksdb").join(format!("building-{}", std::process::id()));
     fs::create_dir_all(&scratch).map_err(|error| format!("{}: {error}", scratch.display()))?;
-    let built = sources.compile(&scratch, &[optimize.flag()]).and_then(|()| {
+    let built = sources.compile(&scratch, optimize).and_then(|()| {
         // Another build may have been quicker; its library is as good.
         fs::rename(&scratch, directory).or_else(|error| {
             if directory.exists() { Ok(()) } else { Err(format!("{}: {error}", directory.display())) }
@@ -145,14 +145,6 @@ fn build(workspace: &Workspace, directory: &Path, optimize: Optimize) -> Result<
     built?;
     eprintln!("built RocksDB in {:.0} s", started.elapsed().as_secs_f64());
     Ok(())
-}
-
-/// Builds the library in `directory` with more options for the compiler. Replaces the one that is
-/// there.
-pub fn build_with(workspace: &Workspace, directory: &Path, options: &[&str]) -> Result<(), String> {
-    fs::create_dir_all(directory).map_err(|error| format!("{}: {error}", directory.display()))?;
-    Sources::find(workspace)?.compile(directory, &[&[Optimize::Fully.flag()][..], options].concat())?;
-    link_runtime_statically(directory)
 }
 
 /// The source trees of the two crates that the library is made from.
@@ -174,7 +166,7 @@ impl Sources {
         Ok(Self { rocksdb: source("librocksdb-sys")?, zstd: source("zstd-sys")? })
     }
 
-    fn compile(&self, scratch: &Path, options: &[&str]) -> Result<(), String> {
+    fn compile(&self, scratch: &Path, optimize: Optimize) -> Result<(), String> {
         let list = self.rocksdb.join("rocksdb_lib_sources.txt");
         let list = fs::read_to_string(&list).map_err(|error| format!("{}: {error}", list.display()))?;
         let groups = groups(&list);
@@ -185,7 +177,7 @@ impl Sources {
         let next = || waiting.lock().ok()?.next();
         let worker = || -> Result<(), String> {
             while let Some(number) = next() {
-                self.compile_group(scratch, number, options)?;
+                self.compile_group(scratch, number, optimize)?;
             }
             Ok(())
         };
@@ -205,9 +197,9 @@ impl Sources {
         Ok(())
     }
 
-    fn compile_group(&self, scratch: &Path, number: usize, options: &[&str]) -> Result<(), String> {
+    fn compile_group(&self, scratch: &Path, number: usize, optimize: Optimize) -> Result<(), String> {
         let mut compiler = Command::new("g++");
-        compiler.current_dir(scratch).args(OPTIONS).args(options);
+        compiler.current_dir(scratch).args(OPTIONS).arg(optimize.flag());
         // The instructions that .cargo/config.toml allows: RocksDB's checksums need them to be
         // fast.
         if cfg!(target_arch = "x86_64") {
@@ -217,7 +209,6 @@ impl Sources {
             compiler.arg("-I").arg(self.rocksdb.join(directory));
         }
         compiler.arg("-I").arg(self.zstd.join("zstd/lib"));
-        // With relative names, a profile is in the same directory as the object file.
         run(compiler.arg("-c").arg(format!("{number}.cc")).arg("-o").arg(format!("{number}.o"))).map(drop)
     }
 }

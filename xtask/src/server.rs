@@ -1,20 +1,14 @@
 //! Builds the server for deployments and measurements.
 //!
-//! The profile `pgo` is like `dist`, but the compilers know which code runs often. The server is
+//! The profile `pgo` is like `dist`, but the compiler knows which code runs often. The server is
 //! built with counters, runs the workloads of `bench compare` for a minute, and is then built again.
-//! This applies to the Rust code and to RocksDB.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::builds;
 use crate::workspace::{Workspace, run};
-use crate::{builds, rocksdb, setup};
-
-/// The options of GCC for code that counts. Several threads do so at once.
-const COUNT: [&str; 2] = ["-fprofile-generate", "-fprofile-update=prefer-atomic"];
-/// The options of GCC for code that was counted. What did not run is optimized as usual.
-const USE: [&str; 3] = ["-fprofile-use", "-fprofile-correction", "-fprofile-partial-training"];
 
 /// Builds the server in a profile: `dist` for deployments, `pgo` for faster ones, `release` or `dev`
 /// to save time. Returns its path.
@@ -29,48 +23,38 @@ pub fn build(workspace: &Workspace, profile: &str) -> Result<PathBuf, String> {
 
 /// Builds the server twice. The counts are kept for later builds of the same commit.
 fn profile_guided(workspace: &Workspace) -> Result<PathBuf, String> {
-    setup::ensure(workspace)?;
     let compiler = run(Command::new("rustc").arg("-vV"))?;
     let host = field(&compiler, "host")?;
     let commit = run(Command::new("git").current_dir(&workspace.root).args(["rev-parse", "HEAD"]))?;
     let all = workspace.cache.join("pgo");
     let directory = all.join(commit);
-    let (library, counts) = (directory.join("rocksdb"), directory.join("counts"));
-    let merged = directory.join("merged.profdata");
+    let (counts, merged) = (directory.join("counts"), directory.join("merged.profdata"));
+    let server = workspace.target.join(host).join("dist/raft-kv");
     if !merged.exists() {
         let merge = profile_tool(field(&compiler, "LLVM version")?, host)?;
         if all.exists() {
             fs::remove_dir_all(&all).map_err(|error| format!("{}: {error}", all.display()))?;
         }
         eprintln!("pgo: building the server with counters");
-        rocksdb::build_with(workspace, &library, &COUNT)?;
-        let generate = format!("-Cprofile-generate={}", counts.display());
-        let server = build_with(workspace, host, &library, &[&generate, "-Clink-arg=-lgcov"])?;
+        let mut command = cargo_with(workspace, host, &format!("-Cprofile-generate={}", counts.display()))?;
+        // Without this variable, a member exits before it has written its counts.
+        builds::build(command.env("PGO_COUNTERS", "1"))?;
         eprintln!("pgo: running it");
         run_workloads(workspace, &server, &directory.join("run"))?;
-        eprintln!("pgo: building the server for what was counted");
-        rocksdb::build_with(workspace, &library, &USE)?;
-        // Last, because this file says that everything before is complete.
         run(Command::new(merge).arg("merge").arg(&counts).arg("--output").arg(&merged))?;
     }
-    build_with(workspace, host, &library, &[&format!("-Cprofile-use={}", merged.display())])
+    eprintln!("pgo: building the server for what was counted");
+    builds::build(&mut cargo_with(workspace, host, &format!("-Cprofile-use={}", merged.display()))?)?;
+    Ok(server)
 }
 
-/// Builds the server with more options for the compiler and the build of RocksDB in `library`. `host`
-/// is this machine, as the compiler names it. Returns the server's path.
-fn build_with(
-    workspace: &Workspace,
-    host: &str,
-    library: &Path,
-    options: &[&str],
-) -> Result<PathBuf, String> {
-    let mut command = workspace.cargo();
-    command.env("ROCKSDB_LIB_DIR", library);
-    command.args(["build", "--profile", "dist", "-p", "raft-kv-server", "--bin", "raft-kv"]);
-    // With a target, these options do not apply to programs that only run during the build.
-    command.arg("--target").arg(host);
-    builds::build(command.arg("--config").arg(format!("target.{host}.rustflags={options:?}")))?;
-    Ok(workspace.target.join(host).join("dist/raft-kv"))
+/// The command that builds the server with another option for the compiler. `host` is this machine, as
+/// the compiler names it.
+fn cargo_with(workspace: &Workspace, host: &str, option: &str) -> Result<Command, String> {
+    let mut command = builds::optimizing(workspace, "dist", "raft-kv-server", "raft-kv")?;
+    // With a target, the option does not apply to programs that only run during the build.
+    command.arg("--target").arg(host).arg("--config").arg(format!("target.{host}.rustflags=[{option:?}]"));
+    Ok(command)
 }
 
 /// Runs the workloads that have targets.

@@ -4,14 +4,30 @@
 
 use std::marker::PhantomData;
 
+use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message;
 use tonic::codec::{BufferSettings, Codec};
 use tonic_prost::{ProstDecoder, ProstEncoder};
 
+/// Size of the compression flag and the length before each gRPC message, in bytes.
+pub const PREFIX_BYTES: usize = 5;
 /// Initial size of each buffer of a call, and the step by which it grows, in bytes.
 const FIRST: usize = 1024;
 /// Number of encoded bytes after which they are passed to the transport.
 const YIELD: usize = 32 * 1024;
+
+/// Encodes a gRPC message with its prefix, for calls that bypass tonic.
+///
+/// # Panics
+/// If the message has 4 GiB or more.
+pub fn encode(message: &impl Message) -> Bytes {
+    let len = message.encoded_len();
+    let mut encoded = BytesMut::with_capacity(PREFIX_BYTES + len);
+    encoded.put_u8(0);
+    encoded.put_u32(u32::try_from(len).expect("the size of messages is limited"));
+    message.encode(&mut encoded).expect("the buffer is large enough");
+    encoded.freeze()
+}
 
 /// The codec of the generated services and clients.
 #[derive(Debug)]

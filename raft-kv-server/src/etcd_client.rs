@@ -37,6 +37,10 @@ use crate::write_coalescing::{CoalescingStream, InFlight};
 
 /// How long a request is retried before its error is returned.
 pub const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum unread data of one response, in bytes.
+pub const STREAM_WINDOW: u32 = 4 << 20;
+/// Maximum unread data of all responses on a connection, in bytes.
+pub const CONNECTION_WINDOW: u32 = 16 << 20;
 /// Timeout of one attempt.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for establishing a connection.
@@ -185,8 +189,8 @@ pub fn channel(endpoints: &[EtcdEndpoint], first: usize, tls: Option<Arc<ClientC
         .tcp_nodelay(true)
         .http2_keep_alive_interval(Duration::from_secs(10))
         .keep_alive_timeout(Duration::from_secs(10))
-        .initial_stream_window_size(4 << 20)
-        .initial_connection_window_size(16 << 20);
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW);
     endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
         let (endpoints, tls) = (endpoints.clone(), tls.clone());
         async move {

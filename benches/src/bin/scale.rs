@@ -59,7 +59,7 @@ impl Args {
             value: data::value_of(bytes),
             ..PutRequest::default()
         };
-        let loaders = LOADERS.min(LOAD_BYTES / (100 * self.value_bytes));
+        let loaders = LOADERS.min(LOAD_BYTES / (LoadMode::Hundreds.keys() * self.value_bytes));
         fill_with(server, numbers, loaders, LoadMode::Hundreds, put).await
     }
 

@@ -8,19 +8,14 @@ use std::future::poll_fn;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use etcd_api::codec::{PREFIX_BYTES, encode};
 use h2::client::SendRequest;
 use http::uri::{Parts, PathAndQuery};
 use http::{HeaderMap, HeaderValue, Request, Uri, header};
 use prost::Message;
-use raft_kv_server::etcd_client::EtcdEndpoint;
+use raft_kv_server::etcd_client::{CONNECTION_WINDOW, EtcdEndpoint, STREAM_WINDOW};
 use rustls::ClientConfig;
 use tonic::{Code, Status};
-
-/// Size of the compression flag and the length before each gRPC message.
-const PREFIX_BYTES: usize = 5;
-/// Maximum unread data of one response, and of all responses together, in bytes.
-const STREAM_WINDOW: u32 = 4 << 20;
-const CONNECTION_WINDOW: u32 = 16 << 20;
 
 /// A connection to a member. Clones share it, and it closes when the last clone is dropped.
 #[derive(Clone)]
@@ -87,15 +82,6 @@ impl Connection {
             .body(())
             .map_err(failed)
     }
-}
-
-fn encode(message: &impl Message) -> Bytes {
-    let len = message.encoded_len();
-    let mut encoded = BytesMut::with_capacity(PREFIX_BYTES + len);
-    encoded.put_u8(0);
-    encoded.put_u32(len as u32);
-    message.encode(&mut encoded).expect("the buffer is large enough");
-    encoded.freeze()
 }
 
 /// Fails if the headers or trailers of a response contain an error.

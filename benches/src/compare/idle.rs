@@ -6,7 +6,7 @@ use raft_kv::LogRetention;
 
 use super::clusters::Server;
 use super::keys::ready;
-use super::many_keys::{Metric, Metrics, note};
+use super::metric::{Metric, Metrics, note};
 use crate::host;
 
 /// CPU time of all members.

@@ -77,6 +77,16 @@ pub enum LoadMode {
     Hundreds,
 }
 
+impl LoadMode {
+    /// The number of keys in each request.
+    pub fn keys(self) -> u64 {
+        match self {
+            Self::Puts => 1,
+            Self::Hundreds => 100,
+        }
+    }
+}
+
 /// Puts the keys 0 to `keys` with this many clients. Returns how long that took.
 ///
 /// # Errors
@@ -102,7 +112,7 @@ pub async fn fill_with(
     for client in 0..clients as usize {
         let mut client = KvClient::new(channels[client % channels.len()].clone());
         let (next, put) = (next.clone(), put.clone());
-        let step = if by == LoadMode::Puts { 1 } else { 100 };
+        let step = by.keys();
         filling.spawn(async move {
             loop {
                 let first = next.fetch_add(step, Ordering::Relaxed);

@@ -14,10 +14,9 @@ use tonic::transport::Channel;
 
 use super::clusters::{Cluster, Server, leader};
 use super::keys::{LoadMode, caught_up, fill, key, put_request, ready};
+use super::metric::{Metric, Metrics, note};
 use crate::host::disk_written_bytes;
 
-/// A number measured on a whole cluster: its name and unit in tables.
-pub type Metric = (&'static str, &'static str);
 /// Puts per second while loading.
 pub const LOAD: Metric = ("load", "puts/s");
 /// Bytes written to disk by all members while loading and shortly after.
@@ -42,9 +41,6 @@ const SETTLED: Duration = Duration::from_secs(8);
 /// Interval between new attempts while a cluster does not respond. Earlier attempts continue.
 const TRY: Duration = Duration::from_millis(10);
 const ANSWER_LIMIT: Duration = Duration::from_secs(60);
-
-/// The measured numbers, each with all its values.
-pub type Metrics = Vec<(Metric, Vec<f64>)>;
 
 /// Measures a cluster whose data is on the disk of `dir`. Loads `keys` keys one by one, kills
 /// followers, kills the leader `kills` times, and adds an empty member. If `keys` is 0, it only
@@ -79,12 +75,6 @@ pub async fn measure(
         note(cluster, CATCH_UP, vec![took.as_secs_f64()], metrics);
     }
     Ok(())
-}
-
-/// Prints the values of a metric and adds them to `metrics`.
-pub(super) fn note(server: &dyn Server, metric: Metric, values: Vec<f64>, metrics: &mut Metrics) {
-    eprintln!("compare: {}: {}: {values:.3?} {}", server.name(), metric.0, metric.1);
-    metrics.push((metric, values));
 }
 
 async fn load(cluster: &dyn Server, dir: &Path, keys: u64, metrics: &mut Metrics) -> Result<(), String> {

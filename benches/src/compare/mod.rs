@@ -8,6 +8,7 @@ pub mod html;
 pub mod idle;
 pub mod keys;
 pub mod many_keys;
+pub mod metric;
 pub mod report;
 pub mod table;
 pub mod targets;

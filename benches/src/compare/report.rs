@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use super::baseline::Baseline;
-use super::many_keys::{Metric, Metrics};
+use super::metric::{Metric, Metrics};
 use super::table::Table;
 use super::targets::{Target, targets};
 use super::workload::{CellResult, Workload};

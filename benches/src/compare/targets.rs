@@ -5,7 +5,8 @@ use std::fmt;
 use raft_kv::limits::MAX_PENDING_RESPONSE_BYTES;
 
 use super::idle::{IDLE_CPU, IDLE_WRITES};
-use super::many_keys::{CATCH_UP, FAILOVER, Metric, RESIDENT, RESTART, WRITTEN};
+use super::many_keys::{CATCH_UP, FAILOVER, RESIDENT, RESTART, WRITTEN};
+use super::metric::Metric;
 use super::report::{Comparison, Report};
 use super::workload::{CellResult, KEYS, RANGE_CLIENTS, WATCHERS, Workload};
 use crate::stats::Spread;

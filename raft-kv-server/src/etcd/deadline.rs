@@ -10,6 +10,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
+use etcd_api::codec::PREFIX_BYTES;
 use futures_util::future::Either;
 use http::{HeaderMap, Request, Response};
 use http_body::{Frame, SizeHint};
@@ -163,16 +164,13 @@ where
     }
 }
 
-/// Size of the head of a gRPC message: the compression flag and the length of the content.
-const HEAD_BYTES: usize = 5;
-
 /// The unfinished gRPC message at the end of a stream of bytes.
 #[derive(Debug, Default)]
 struct UnfinishedMessage {
-    head: [u8; HEAD_BYTES],
-    /// The number of bytes that have arrived, including the head.
+    prefix: [u8; PREFIX_BYTES],
+    /// The number of bytes that have arrived, including the prefix.
     arrived: usize,
-    /// The number of bytes that are missing once the head is complete.
+    /// The number of bytes that are missing once the prefix is complete.
     missing: usize,
 }
 
@@ -181,11 +179,11 @@ impl UnfinishedMessage {
     fn advance(&mut self, mut bytes: &[u8]) -> bool {
         let mut completes = false;
         while !bytes.is_empty() {
-            let taken = if self.arrived < HEAD_BYTES {
-                let taken = bytes.len().min(HEAD_BYTES - self.arrived);
-                self.head[self.arrived..][..taken].copy_from_slice(&bytes[..taken]);
-                if self.arrived + taken == HEAD_BYTES {
-                    let [_, length @ ..] = self.head;
+            let taken = if self.arrived < PREFIX_BYTES {
+                let taken = bytes.len().min(PREFIX_BYTES - self.arrived);
+                self.prefix[self.arrived..][..taken].copy_from_slice(&bytes[..taken]);
+                if self.arrived + taken == PREFIX_BYTES {
+                    let [_, length @ ..] = self.prefix;
                     self.missing = u32::from_be_bytes(length) as usize;
                 }
                 taken
@@ -196,7 +194,7 @@ impl UnfinishedMessage {
             };
             self.arrived += taken;
             bytes = &bytes[taken..];
-            if self.arrived >= HEAD_BYTES && self.missing == 0 {
+            if self.arrived >= PREFIX_BYTES && self.missing == 0 {
                 (*self, completes) = (Self::default(), true);
             }
         }

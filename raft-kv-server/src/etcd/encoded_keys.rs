@@ -4,6 +4,7 @@
 use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use etcd_api::codec::PREFIX_BYTES;
 use etcd_api::etcdserverpb as pb;
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
@@ -11,8 +12,6 @@ use raft_kv::types::{Header, KeyCollector, KeyValueRef, RangeResponse};
 
 use super::convert;
 
-/// Size of the compression flag and the length before each gRPC message.
-pub const PREFIX_BYTES: usize = 5;
 /// Size of what can precede the keys: the prefix and the header, which has four numbers.
 const HEAD_BYTES: usize = PREFIX_BYTES + 2 + 4 * 11;
 /// Initial size of the buffer. It is enough for a key with a short value.

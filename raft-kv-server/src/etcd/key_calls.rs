@@ -9,7 +9,8 @@ use std::pin::pin;
 
 use axum::BoxError;
 use axum::body::Body;
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
+use etcd_api::codec::{self, PREFIX_BYTES};
 use futures_util::{StreamExt, stream};
 use http::{HeaderMap, HeaderValue, Request, Response, header};
 use http_body::Frame;
@@ -21,7 +22,6 @@ use tonic::Status;
 use tower::ServiceExt;
 
 use super::deadline::{TimedBody, deadline_exceeded, timeout};
-use super::encoded_keys::PREFIX_BYTES;
 use super::kv::{KvService, RangeAnswer};
 use super::large_range::large_response;
 use super::response_budget::{self, BudgetPermit};
@@ -189,12 +189,7 @@ fn decode<M: Message + Default>(message: Bytes) -> Result<M, Status> {
 
 /// Encodes a response as a gRPC message with its prefix.
 fn encode<M: Message>((message, permit): (M, BudgetPermit)) -> (Bytes, BudgetPermit) {
-    let len = message.encoded_len();
-    let mut encoded = BytesMut::with_capacity(PREFIX_BYTES + len);
-    encoded.put_u8(0);
-    encoded.put_u32(u32::try_from(len).expect("the size of responses is limited"));
-    message.encode(&mut encoded).expect("the buffer is large enough");
-    (encoded.freeze(), permit)
+    (codec::encode(&message), permit)
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::{BufMut, Bytes, BytesMut};
+use etcd_api::codec::PREFIX_BYTES;
 use etcd_api::etcdserverpb as pb;
 use futures_util::{Stream, StreamExt, stream};
 use http::{HeaderMap, HeaderValue, Request, Response};
@@ -26,7 +27,6 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::server::NamedService;
 
-use super::encoded_keys::PREFIX_BYTES;
 use super::response_budget::{BudgetPermit, ResponseBudget};
 use super::{convert, status};
 

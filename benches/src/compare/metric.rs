@@ -1,0 +1,15 @@
+//! Numbers that are measured on a whole cluster, and not for a workload.
+
+use super::clusters::Server;
+
+/// The name and the unit of a number, as tables show them.
+pub type Metric = (&'static str, &'static str);
+
+/// The measured numbers, each with all its values.
+pub type Metrics = Vec<(Metric, Vec<f64>)>;
+
+/// Prints the values of a metric and adds them to `metrics`.
+pub(super) fn note(server: &dyn Server, metric: Metric, values: Vec<f64>, metrics: &mut Metrics) {
+    eprintln!("compare: {}: {}: {values:.3?} {}", server.name(), metric.0, metric.1);
+    metrics.push((metric, values));
+}

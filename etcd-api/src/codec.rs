@@ -29,6 +29,13 @@ pub fn encode(message: &impl Message) -> Bytes {
     encoded.freeze()
 }
 
+/// Removes the prefix from the body of a request or response. `None` unless the body is exactly one
+/// uncompressed gRPC message.
+pub fn single_message(body: &Bytes) -> Option<Bytes> {
+    let ([0, len @ ..], message) = body.split_first_chunk::<PREFIX_BYTES>()? else { return None };
+    (u32::from_be_bytes(*len) as usize == message.len()).then(|| body.slice(PREFIX_BYTES..))
+}
+
 /// The codec of the generated services and clients.
 #[derive(Debug)]
 pub struct SmallCodec<T, U>(PhantomData<(T, U)>);

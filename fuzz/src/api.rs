@@ -7,7 +7,8 @@
 
 use std::fmt::Debug;
 
-use etcd_api::{etcdserverpb as pb, v3electionpb as election, v3lockpb as lock};
+use bytes::Bytes;
+use etcd_api::{codec, etcdserverpb as pb, v3electionpb as election, v3lockpb as lock};
 use prost::Message;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -84,7 +85,13 @@ impl<T: Message + Default + Serialize + DeserializeOwned + PartialEq + Debug> Ap
 
 /// Reads a message as received by gRPC.
 fn binary<T: Api>(bytes: &[u8]) {
-    let Ok(message) = T::decode(bytes) else { return };
+    let body = Bytes::copy_from_slice(bytes);
+    if let Some(content) = codec::single_message(&body) {
+        let len = u32::try_from(content.len()).expect("inputs are short").to_be_bytes();
+        assert_eq!(bytes, [&[0][..], &len, &content].concat(), "accepted as a single gRPC message");
+    }
+    // Decoded in place, as the server does for frequent calls.
+    let Ok(message) = T::decode(body) else { return };
     keeps(&message);
 }
 
@@ -98,7 +105,7 @@ fn text<T: Api>(bytes: &[u8]) {
 }
 
 fn keeps<T: Api>(message: &T) {
-    let again = T::decode(message.encode_to_vec().as_slice());
+    let again = T::decode(codec::single_message(&codec::encode(message)).expect("it is a single message"));
     assert_eq!(again.as_ref(), Ok(message), "the message differs after protobuf encoding");
     // Unknown enum numbers have no JSON form. They must cause an error and not a panic.
     if let Ok(text) = json::encode(message) {
@@ -161,6 +168,11 @@ pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
             seeds.push((*target, vec![place | 0x80, b'{', b'}']));
         }
     }
+    // A gRPC message with its prefix.
+    seeds.push((
+        "api_kv",
+        [&[0][..], &codec::encode(&pb::PutRequest { lease: 1, ..Default::default() })].concat(),
+    ));
     let streams = [
         r#"{"create_request":{"key":"YQ=="}}"#,
         r#"{"create_request":{"key":"YQ=="}} {"progress_request":{}}

@@ -8,7 +8,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use etcd_api::codec::{PREFIX_BYTES, encode};
+use etcd_api::codec::{PREFIX_BYTES, encode, single_message};
 use h2::client::SendRequest;
 use http::uri::{Parts, PathAndQuery};
 use http::{HeaderMap, HeaderValue, Request, Uri, header};
@@ -68,10 +68,8 @@ impl Connection {
         }
         let trailers = body.trailers().await.map_err(failed)?;
         check_status(&trailers.ok_or_else(|| failed("the response has no status"))?)?;
-        if message.len() < PREFIX_BYTES {
-            return Err(failed("the response has no message"));
-        }
-        R::decode(message.freeze().slice(PREFIX_BYTES..)).map_err(failed)
+        let message = single_message(&message.freeze());
+        R::decode(message.ok_or_else(|| failed("the response is not a single message"))?).map_err(failed)
     }
 
     fn head(&self, path: &'static str) -> Result<Request<()>, Status> {

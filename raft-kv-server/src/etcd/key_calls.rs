@@ -10,7 +10,7 @@ use std::pin::pin;
 use axum::BoxError;
 use axum::body::Body;
 use bytes::Bytes;
-use etcd_api::codec::{self, PREFIX_BYTES};
+use etcd_api::codec;
 use futures_util::{StreamExt, stream};
 use http::{HeaderMap, HeaderValue, Request, Response, header};
 use http_body::Frame;
@@ -171,15 +171,8 @@ where
         };
         return Err(Box::new((first, Some(next))));
     }
-    match first.split_first_chunk::<PREFIX_BYTES>() {
-        Some(([0, len @ ..], message))
-            if u32::from_be_bytes(*len) as usize == message.len()
-                && message.len() <= MAX_CLIENT_MESSAGE_BYTES =>
-        {
-            Ok(first.slice(PREFIX_BYTES..))
-        }
-        _ => Err(Box::new((first, None))),
-    }
+    let message = codec::single_message(&first).filter(|message| message.len() <= MAX_CLIENT_MESSAGE_BYTES);
+    message.ok_or_else(|| Box::new((first, None)))
 }
 
 /// Decodes a message. Its keys and values stay where they were received.
@@ -204,7 +197,7 @@ mod tests {
 
     /// A message with its prefix.
     fn framed(message: impl Message) -> Vec<u8> {
-        encode((message, BudgetPermit::default())).0.to_vec()
+        codec::encode(&message).to_vec()
     }
 
     fn request(path: &str, encoding: Option<&str>, parts: &[&[u8]]) -> Request<Body> {

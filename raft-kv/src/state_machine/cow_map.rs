@@ -136,8 +136,9 @@ impl<V: Clone> TreeNode<V> {
                 at
             }
         };
-        // Keys that come in ascending order leave full nodes behind.
-        let middle = if at == MAX_KEYS - 1 { at } else { MAX_KEYS / 2 };
+        // Keys that come in ascending order leave fuller nodes behind. If these were completely full,
+        // each key of a descending sequence after them would get a node of its own.
+        let middle = if at == MAX_KEYS - 1 { MAX_KEYS * 3 / 4 } else { MAX_KEYS / 2 };
         (None, (self.keys.all().len() == MAX_KEYS).then(|| self.split(middle)))
     }
 
@@ -225,6 +226,18 @@ mod tests {
             }
             check(&map, &model).unwrap();
             check(&full.0, &full.1).unwrap();
+        }
+    }
+
+    #[test]
+    fn descending_keys_after_ascending_ones_share_leaves() {
+        for ascending in 0..100 {
+            let mut map = CowMap::default();
+            for number in (0..ascending).chain((1000..1100).rev()) {
+                map.insert(key(number), 0);
+            }
+            let smallest = (1000..1100).map(|number| map.leaf_of(&key(number)).1.len()).min();
+            assert!(smallest >= Some(MAX_KEYS / 4), "{smallest:?} keys in a leaf, after {ascending}");
         }
     }
 

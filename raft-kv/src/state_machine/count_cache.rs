@@ -4,8 +4,6 @@
 //! A cached count always equals the result of a scan, or is not used. [`CountCache`] is not part of
 //! the replicated state, so it must not influence how an entry is applied.
 
-use bytes::Bytes;
-
 use super::format::{log_key, logged_changes};
 use super::store::{StateView, Table};
 use crate::error::StorageFailure;
@@ -107,8 +105,7 @@ impl CountCache {
         self.forget(REVISIONS, |known| known.range == range);
         self.forget(MAX_CACHED_COUNTS / 2, |known| known.page == page);
         // Copied, because a key can keep the whole message in memory that it arrived in.
-        let [key, end] = [&range.key, &range.end].map(|key| Bytes::copy_from_slice(key));
-        self.entries.push(CacheEntry { range: KeyRange { key, end }, one, page });
+        self.entries.push(CacheEntry { range: range.with_own_memory(), one, page });
     }
 
     /// Evicts the oldest entry that matches `kind` if there are `most` of them.

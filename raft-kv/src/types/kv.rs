@@ -99,6 +99,11 @@ impl KeyRange {
         Self { key: key.into(), end: Bytes::new() }
     }
 
+    /// A copy that can be kept for long: it does not keep a larger message in memory.
+    pub(crate) fn with_own_memory(&self) -> Self {
+        Self { key: Bytes::copy_from_slice(&self.key), end: Bytes::copy_from_slice(&self.end) }
+    }
+
     /// Selects the keys from `key` up to but not including `end`.
     pub fn span(key: impl Into<Bytes>, end: impl Into<Bytes>) -> Self {
         Self { key: key.into(), end: end.into() }

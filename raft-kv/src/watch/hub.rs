@@ -218,6 +218,7 @@ impl WatchHub {
             request.range.key = Bytes::from_static(b"\0");
         }
         Self::vet(&request)?;
+        request.range = request.range.with_own_memory();
         let head = self.head();
         let start = if request.start_revision == 0 { head + 1 } else { request.start_revision };
         let watcher = Watcher {

@@ -127,6 +127,23 @@ fn only_matching_watchers_are_returned_once() {
     assert_eq!(world.hub.poll(key, EVERYTHING), WatchPoll::Idle);
 }
 
+/// Only the size of keys and values is limited, and not that of the messages that they came in.
+#[test]
+fn events_and_watchers_keep_no_message_in_memory() {
+    let message = Bytes::from(b"key, new, old".to_vec());
+    let version = |value| KeyValue { key: message.slice(..3), value: message.slice(value), ..kv("", 2) };
+    let event = Event { kind: EventKind::Put, kv: version(5..8), prev: Some(version(10..13)) };
+    let mut world = HubTest::new(1 << 20);
+    let range = KeyRange::span(message.slice(..3), message.slice(5..8));
+    let id = world.hub.add(WatchRequest { range, prev_kv: true, ..WatchRequest::default() }).unwrap();
+    world.hub.publish(vec![RevisionEvents { revision: 2, events: vec![event] }]);
+    assert!(message.is_unique());
+    let batches = world.drain(id, EVERYTHING, 1);
+    let Event { kv, prev, .. } = &changes_of(&batches[0])[0].events[0];
+    let prev = prev.as_ref().unwrap();
+    assert_eq!([&kv.key, &kv.value, &prev.key, &prev.value], ["key", "new", "key", "old"]);
+}
+
 #[test]
 fn unmatched_events_cause_no_reads() {
     let mut world = HubTest::new(300);

@@ -2,6 +2,8 @@
 
 use std::collections::VecDeque;
 
+use bytes::Bytes;
+
 use crate::types::{Event, KeyValue, Revision, RevisionEvents};
 
 /// The changes of all revisions above `floor`, without gaps.
@@ -30,8 +32,10 @@ impl RecentChanges {
     }
 
     /// Appends the next revision and evicts the oldest ones if the size exceeds the limit.
-    pub(super) fn push(&mut self, change: RevisionEvents) {
+    pub(super) fn push(&mut self, mut change: RevisionEvents) {
         assert_eq!(change.revision, self.head() + 1, "revisions are published in order and once");
+        change.events.shrink_to_fit();
+        change.events.iter_mut().for_each(give_own_memory);
         self.bytes += change_bytes(&change);
         self.changes.push_back(change);
         while self.bytes > self.limit {
@@ -50,6 +54,18 @@ impl RecentChanges {
     pub(super) fn from(&self, revision: Revision) -> impl Iterator<Item = &RevisionEvents> {
         let skip = usize::try_from(revision - self.floor - 1).expect("the revision is above the floor");
         self.changes.range(skip.min(self.changes.len())..)
+    }
+}
+
+/// Copies the key and the values of an event. They may be parts of a much larger log entry, which would
+/// stay in memory without counting toward the limit.
+fn give_own_memory(Event { kv, prev, .. }: &mut Event) {
+    let prev_value = prev.as_ref().map_or(&[][..], |prev| &prev.value);
+    let mut all = Bytes::from([&kv.key[..], &kv.value, prev_value].concat());
+    kv.key = all.split_to(kv.key.len());
+    kv.value = all.split_to(kv.value.len());
+    if let Some(prev) = prev {
+        (prev.key, prev.value) = (kv.key.clone(), all);
     }
 }
 

@@ -25,10 +25,12 @@ pub(super) const EMPTY: &str = "mvcc: watcher range is empty";
 /// The request of a watcher. An empty key means the smallest possible key. As in etcd, unknown
 /// filters are ignored.
 pub(super) fn request(create: &WatchCreateRequest) -> WatchRequest {
-    let key = if create.key.is_empty() { Bytes::from_static(b"\0") } else { create.key.clone() };
+    // Copies, because the watcher would otherwise keep the whole message in memory.
+    let key = Bytes::copy_from_slice(if create.key.is_empty() { b"\0" } else { &create.key });
+    let end = Bytes::copy_from_slice(&create.range_end);
     let filters = |kind: FilterType| create.filters.contains(&(kind as i32));
     WatchRequest {
-        range: KeyRange { key, end: create.range_end.clone() },
+        range: KeyRange { key, end },
         start_revision: create.start_revision,
         no_put: filters(FilterType::Noput),
         no_delete: filters(FilterType::Nodelete),

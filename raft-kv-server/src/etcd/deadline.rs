@@ -22,11 +22,13 @@ use tonic::server::NamedService;
 
 use crate::request_memory::RequestMemory;
 
+/// The session of a worker.
+const SESSION: &str = "/raftkv.Worker/Session";
 /// Calls with a stream of requests.
 const STREAMS: [&str; 5] = [
     "/etcdserverpb.Watch/Watch",
     "/etcdserverpb.Lease/LeaseKeepAlive",
-    "/raftkv.Worker/Session",
+    SESSION,
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
 ];
@@ -99,7 +101,9 @@ where
         let streams = STREAMS.contains(&request.uri().path());
         let request = if streams {
             let memory = request.extensions().get().cloned();
-            request.map(|body| Body::new(TimedMessages::new(body, self.read, memory)))
+            // A worker has only one session, and its long reports must not keep others from connecting.
+            let counts_buffer = request.uri().path() != SESSION;
+            request.map(|body| Body::new(TimedMessages::new(body, self.read, memory, counts_buffer)))
         } else {
             request.map(|body| Body::new(TimedBody::new(body, self.read)))
         };
@@ -172,6 +176,8 @@ struct UnfinishedMessage {
     arrived: usize,
     /// The number of bytes that are missing once the prefix is complete.
     missing: usize,
+    /// The size of the longest message before this one.
+    longest: usize,
 }
 
 impl UnfinishedMessage {
@@ -195,7 +201,8 @@ impl UnfinishedMessage {
             self.arrived += taken;
             bytes = &bytes[taken..];
             if self.arrived >= PREFIX_BYTES && self.missing == 0 {
-                (*self, completes) = (Self::default(), true);
+                *self = Self { longest: self.longest.max(self.arrived), ..Self::default() };
+                completes = true;
             }
         }
         completes
@@ -211,11 +218,14 @@ struct TimedMessages<B> {
     over: Option<Pin<Box<Sleep>>>,
     unfinished: UnfinishedMessage,
     memory: Option<RequestMemory>,
+    /// Whether the longest message still counts after it was processed. tonic keeps a buffer of this size
+    /// until the stream ends.
+    counts_buffer: bool,
 }
 
 impl<B> TimedMessages<B> {
-    fn new(inner: B, within: Duration, memory: Option<RequestMemory>) -> Self {
-        Self { inner, within, over: None, unfinished: UnfinishedMessage::default(), memory }
+    fn new(inner: B, within: Duration, memory: Option<RequestMemory>, counts_buffer: bool) -> Self {
+        Self { inner, within, over: None, unfinished: UnfinishedMessage::default(), memory, counts_buffer }
     }
 }
 
@@ -234,7 +244,8 @@ where
         let this = &mut *self;
         // The service requests more data after it has processed all complete messages.
         if let Some(memory) = &this.memory {
-            memory.keep(this.unfinished.arrived);
+            let buffer = if this.counts_buffer { this.unfinished.longest } else { 0 };
+            memory.keep(buffer.max(this.unfinished.arrived));
         }
         match Pin::new(&mut this.inner).poll_frame(context) {
             Poll::Ready(Some(Ok(frame))) => {
@@ -272,6 +283,10 @@ mod tests {
     use futures_util::{StreamExt, stream};
     use http_body_util::{BodyExt, StreamBody};
     use prost::Message;
+    use raft_kv::Identity;
+    use raft_kv::limits::OPEN_REQUEST_BYTES;
+    use raft_kv::net::FairBudget;
+    use raft_kv::types::{ClusterId, NodeId, Role};
     use tonic::Code;
     use tower::{Service, ServiceExt};
 
@@ -348,11 +363,28 @@ mod tests {
             let parts = [message(3), message(3)[..end].to_vec()].map(Bytes::from);
             let parts = stream::iter(parts).map(|part| Ok::<_, Infallible>(Frame::data(part)));
             let body = StreamBody::new(Box::pin(parts.chain(stream::pending())));
-            let mut body = TimedMessages::new(body, within, None);
+            let mut body = TimedMessages::new(body, within, None, true);
             body.frame().await.unwrap().unwrap();
             body.frame().await.unwrap().unwrap();
             let ended = tokio::time::timeout(10 * within, body.frame()).await;
             assert_eq!(ended.is_ok_and(|frame| frame.unwrap().is_err()), expect, "{end} bytes");
+        }
+    }
+
+    #[tokio::test]
+    async fn the_longest_message_of_a_stream_counts_until_the_stream_ends() {
+        let long = message(100_000);
+        for (counts_buffer, expect) in [(true, long.len()), (false, OPEN_REQUEST_BYTES)] {
+            let budget = FairBudget::new(1 << 20, 0);
+            let caller = Identity { cluster: ClusterId(1), node: NodeId(1), role: Role::Client };
+            let memory = RequestMemory::take(&budget, caller).unwrap();
+            let parts = [long.clone(), long.clone(), message(3)].map(Bytes::from);
+            let body =
+                StreamBody::new(stream::iter(parts).map(|part| Ok::<_, Infallible>(Frame::data(part))));
+            let body = memory.count_body(Request::new(body), None).into_body();
+            let mut body = TimedMessages::new(body, REQUEST_READ_TIMEOUT, Some(memory), counts_buffer);
+            while body.frame().await.transpose().unwrap().is_some() {}
+            assert_eq!(budget.used(), expect);
         }
     }
 

@@ -36,7 +36,9 @@ fn profile_guided(workspace: &Workspace) -> Result<PathBuf, String> {
             fs::remove_dir_all(&all).map_err(|error| format!("{}: {error}", all.display()))?;
         }
         eprintln!("pgo: building the server with counters");
-        let mut command = cargo_with(workspace, host, &format!("-Cprofile-generate={}", counts.display()))?;
+        let generate = format!("-Cprofile-generate={}", counts.display());
+        // With counters, the linker would keep unused functions, which need missing parts of RocksDB.
+        let mut command = cargo_with(workspace, host, &[&generate, "-Clink-arg=-Wl,--gc-sections"])?;
         // Without this variable, a member exits before it has written its counts.
         builds::build(command.env("PGO_COUNTERS", "1"))?;
         eprintln!("pgo: running it");
@@ -44,16 +46,16 @@ fn profile_guided(workspace: &Workspace) -> Result<PathBuf, String> {
         run(Command::new(merge).arg("merge").arg(&counts).arg("--output").arg(&merged))?;
     }
     eprintln!("pgo: building the server for what was counted");
-    builds::build(&mut cargo_with(workspace, host, &format!("-Cprofile-use={}", merged.display()))?)?;
+    builds::build(&mut cargo_with(workspace, host, &[&format!("-Cprofile-use={}", merged.display())])?)?;
     Ok(server)
 }
 
-/// The command that builds the server with another option for the compiler. `host` is this machine, as
+/// The command that builds the server with more options for the compiler. `host` is this machine, as
 /// the compiler names it.
-fn cargo_with(workspace: &Workspace, host: &str, option: &str) -> Result<Command, String> {
+fn cargo_with(workspace: &Workspace, host: &str, options: &[&str]) -> Result<Command, String> {
     let mut command = builds::optimizing(workspace, "dist", "raft-kv-server", "raft-kv")?;
-    // With a target, the option does not apply to programs that only run during the build.
-    command.arg("--target").arg(host).arg("--config").arg(format!("target.{host}.rustflags=[{option:?}]"));
+    // With a target, the options do not apply to programs that only run during the build.
+    command.arg("--target").arg(host).arg("--config").arg(format!("target.{host}.rustflags={options:?}"));
     Ok(command)
 }
 

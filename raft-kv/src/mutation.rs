@@ -270,6 +270,8 @@ pub enum Mutation {
     ArchiveSkipsRevision,
     /// An archive file gets its final name before it is complete.
     ArchiveRenamesEarly,
+    /// An archiver that was dropped still writes the file that it had prepared.
+    ArchiveWritesAfterStop,
     /// Archive files before the newest full backup are removed although they are still within the
     /// retention period.
     ArchiveForgetsChain,

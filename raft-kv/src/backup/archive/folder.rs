@@ -7,8 +7,10 @@ use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 
 use super::catalog::{ArchiveFile, Catalog};
 use super::plan::{ArchiveEvent, ArchivePlan, FullReason};
@@ -44,7 +46,19 @@ pub(crate) struct ArchiveFolder {
     dated: i64,
     /// The last full backup that was verified, and whether it is intact.
     checked: Option<(ArchiveFile, bool)>,
-    _lock: File,
+    /// The locked file; `None` once this value is dropped. The thread that writes changes holds the
+    /// mutex.
+    lock: Arc<Mutex<Option<File>>>,
+}
+
+/// Waits for a write in progress, and cancels one that has not begun. The next archiver would not
+/// know of its file, and would archive the same revisions again.
+impl Drop for ArchiveFolder {
+    fn drop(&mut self) {
+        if !mutation!(ArchiveWritesAfterStop) {
+            *self.lock.lock() = None;
+        }
+    }
 }
 
 fn refused(folder: &Path, why: impl Into<String>) -> StartError {
@@ -88,7 +102,7 @@ impl ArchiveFolder {
             catalog: Catalog::default(),
             dated: 0,
             checked: None,
-            _lock: lock,
+            lock: Arc::new(Mutex::new(Some(lock))),
         };
         archive.reload()?;
         Ok(archive)
@@ -162,8 +176,11 @@ impl ArchiveFolder {
             follows: tail.digest.clone(),
             ..BackupInfo::default()
         };
-        let (folder, key) = (self.folder.clone(), key.cloned());
-        let write = move || write_changes(&folder, info, key.as_ref(), blocks);
+        let (folder, key, lock) = (self.folder.clone(), key.cloned(), self.lock.clone());
+        let write = move || match *lock.lock() {
+            Some(_) => write_changes(&folder, info, key.as_ref(), blocks),
+            None => Err(refused(&folder, "the archiver has stopped")),
+        };
         let (entry, backup) =
             tokio::task::spawn_blocking(write).await.expect("writing a file does not panic")?;
         self.catalog.add(entry);
@@ -296,5 +313,41 @@ mod tests {
     fn mutation_archive_renames_early_is_detected() {
         use crate::mutation::{Mutation, with};
         assert!(!with(Some(Mutation::ArchiveRenamesEarly), interrupted_write_leaves_no_file));
+    }
+
+    /// Whether a write that still waits for a thread is cancelled when the archiver is dropped.
+    fn dropped_archiver_writes_no_file() -> bool {
+        let folder = tempfile::tempdir().unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
+        runtime.block_on(async {
+            let (release, released) = std::sync::mpsc::channel::<()>();
+            tokio::task::spawn_blocking(move || released.recv());
+            let mut archive = ArchiveFolder::open(folder.path()).unwrap();
+            let entry = ArchiveFile { to: 1, since: 0, made: 0 };
+            let mut tail = ArchiveTail { entry, digest: Bytes::new() };
+            let (header, mut on_event) = (Header::default(), |_: &ArchiveEvent| ());
+            let changes = (2, vec![Bytes::from("change")]);
+            tokio::select! {
+                biased;
+                _ = archive.close(&mut tail, changes, (&header, None), &mut on_event) => unreachable!(),
+                () = std::future::ready(()) => {}
+            }
+            drop((archive, release));
+            // The only thread runs its tasks in order.
+            tokio::task::spawn_blocking(|| ()).await.unwrap();
+        });
+        Catalog::read(folder.path()).unwrap().is_empty()
+    }
+
+    #[test]
+    fn a_dropped_archiver_writes_no_file() {
+        assert!(dropped_archiver_writes_no_file());
+    }
+
+    #[cfg(feature = "sim")]
+    #[test]
+    fn mutation_archive_writes_after_stop_is_detected() {
+        use crate::mutation::{Mutation, with};
+        assert!(!with(Some(Mutation::ArchiveWritesAfterStop), dropped_archiver_writes_no_file));
     }
 }

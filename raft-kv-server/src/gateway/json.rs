@@ -128,6 +128,10 @@ impl Splitter {
             if self.closed_by(*byte) {
                 let object = self.waiting.split_to(self.seen).freeze();
                 self.seen = 0;
+                // Release the buffer of a long object, which no longer counts toward any limit.
+                if object.len() >= self.waiting.len() {
+                    self.waiting = BytesMut::from(&self.waiting[..]);
+                }
                 return if object.len() > self.bounds.bytes {
                     Err(JsonError::TooLarge)
                 } else {
@@ -164,5 +168,18 @@ impl Splitter {
             _ => {}
         }
         false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stream_does_not_keep_the_buffer_of_a_long_object() {
+        let mut splitter = Splitter::new(Bounds { bytes: 1 << 20, values: 10 });
+        splitter.push(format!("{{{}}}{{", " ".repeat(100_000)).as_bytes());
+        drop(splitter.next_object().unwrap().unwrap());
+        assert!(!splitter.waiting.try_reclaim(50_000));
     }
 }

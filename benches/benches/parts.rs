@@ -7,7 +7,7 @@ use std::time::Duration;
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
 use raft_kv::codec::Wire;
 use raft_kv::raft::PeerMessage;
-use raft_kv::state_machine::Proposal;
+use raft_kv::state_machine::EntryData;
 use raft_kv::types::{KeyRange, WatchRequest};
 use raft_kv::watch::{WatchHub, WatchHubOptions, WatchPoll};
 use raft_kv_benches::data;
@@ -16,11 +16,11 @@ use raft_kv_benches::pair::Pair;
 fn codec(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("codec of a put");
     let encoded = data::proposals(0, 1);
-    let decoded = Vec::<Proposal>::from_bytes(encoded.clone()).unwrap();
+    let decoded = EntryData::from_bytes(encoded.clone()).unwrap();
     group.throughput(Throughput::Bytes(encoded.len() as u64));
     group.bench_function("encode", |bencher| bencher.iter(|| black_box(&decoded).to_bytes()));
     group.bench_function("decode", |bencher| {
-        bencher.iter(|| Vec::<Proposal>::from_bytes(black_box(encoded.clone())).unwrap());
+        bencher.iter(|| EntryData::from_bytes(black_box(encoded.clone())).unwrap());
     });
     group.finish();
 }

@@ -1,8 +1,7 @@
 //! Keys, values and log entries for measurements.
 
 use bytes::Bytes;
-use raft_kv::codec::Wire;
-use raft_kv::state_machine::{Command, Genesis, Proposal};
+use raft_kv::state_machine::{Command, EntryData, Genesis, Proposal};
 use raft_kv::types::{
     CertificateAuthority, CertifiedNode, ClusterId, CommittedEntry, CommittedPayload, Entry, EntryKind,
     Event, EventKind, Index, KeyValue, MemberRecord, NodeId, PutRequest, RequestId, Revision, RevisionEvents,
@@ -37,7 +36,7 @@ pub fn proposals(from: u64, count: u64) -> Bytes {
         once: None,
         command: Command::Put(put(format!("key/{number:012}"))),
     };
-    (from..from + count).map(proposal).collect::<Vec<_>>().to_bytes()
+    EntryData { proposals: (from..from + count).map(proposal).collect(), time: Some(1) }.to_bytes()
 }
 
 /// A committed entry with that payload.

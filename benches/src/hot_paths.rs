@@ -4,9 +4,8 @@
 use std::hint::black_box;
 use std::path::Path;
 
-use raft_kv::codec::Wire;
 use raft_kv::raft::LogView;
-use raft_kv::state_machine::{Proposal, StateMachine, StateStore, read};
+use raft_kv::state_machine::{EntryData, StateMachine, StateStore, read};
 use raft_kv::storage::files::FolderFiles;
 use raft_kv::storage::log::{LogIdentity, LogOptions, RaftLog};
 use raft_kv::storage::state::{StateDb, StateOptions};
@@ -54,14 +53,14 @@ pub const ALL: &[HotPath] = &[
 const PUTS: u64 = 16;
 
 fn encode(rounds: Rounds, _: &Path) {
-    let entry = Vec::<Proposal>::from_bytes(data::proposals(0, PUTS)).expect("it was just made");
+    let entry = EntryData::from_bytes(data::proposals(0, PUTS)).expect("it was just made");
     (0..rounds.run).for_each(|_| drop(black_box(black_box(&entry).to_bytes())));
 }
 
 fn decode(rounds: Rounds, _: &Path) {
     let entry = data::proposals(0, PUTS);
     for _ in 0..rounds.run {
-        black_box(Vec::<Proposal>::from_bytes(black_box(entry.clone())).expect("it was just made"));
+        black_box(EntryData::from_bytes(black_box(entry.clone())).expect("it was just made"));
     }
 }
 

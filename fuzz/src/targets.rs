@@ -35,12 +35,14 @@ use raft_kv::error::{Error, NotDone};
 use raft_kv::node::wire::PeerFrame;
 use raft_kv::pki::{ClusterToken, JoinToken};
 use raft_kv::state_machine::{
-    Command, CommandResponse, Genesis, MemoryStore, Proposal, StateMachine, StateStore, read, validate,
+    Command, CommandResponse, EntryData, Genesis, MemoryStore, Proposal, StateMachine, StateStore, read,
+    validate,
 };
 use raft_kv::types::{
-    CertificateAuthority, CertifiedNode, ClusterId, CommittedEntry, CommittedPayload, Compare, CompareOp,
-    CompareTarget, ConfState, DeleteRequest, Entry, EntryKind, HardState, Header, IdempotencyKey, KeyRange,
-    MemberRecord, NodeId, PutRequest, RangeRequest, RequestId, Role, RootDigest, SnapshotMeta, Txn, TxnOp,
+    Annotation, CertificateAuthority, CertifiedNode, ClusterId, CommittedEntry, CommittedPayload, Compare,
+    CompareOp, CompareTarget, ConfState, DeleteRequest, Entry, EntryKind, HardState, Header, IdempotencyKey,
+    KeyRange, MemberRecord, NodeId, PutRequest, RangeRequest, RequestId, Role, RootDigest, SnapshotMeta, Txn,
+    TxnOp, UndoRequest,
 };
 
 /// A target: its name, which is also the name of its corpus, and the function that runs an input.
@@ -94,7 +96,9 @@ fn decode_unique<T: Wire + Debug>(bytes: &[u8]) -> Option<T> {
 
 /// Decodes and validates the proposals of a log entry.
 pub fn proposals(bytes: &[u8]) {
-    for proposal in decode_unique::<Vec<Proposal>>(bytes).unwrap_or_default() {
+    let Ok(data) = EntryData::from_bytes(Bytes::copy_from_slice(bytes)) else { return };
+    assert_eq!(data.to_bytes(), bytes, "an entry has only one encoding");
+    for proposal in data.proposals {
         let _ = validate(&proposal.command);
     }
 }
@@ -160,7 +164,9 @@ pub fn peer_frame(bytes: &[u8]) {
 /// Applies arbitrary proposals at two members, one of which has the client of the first proposal.
 /// Both must end in the same state and still respond.
 pub fn state_machine(bytes: &[u8]) {
-    let Some(list) = decode_unique::<Vec<Proposal>>(bytes) else { return };
+    let Ok(EntryData { proposals: list, .. }) = EntryData::from_bytes(Bytes::copy_from_slice(bytes)) else {
+        return;
+    };
     let client = list.first().map(|proposal| proposal.request).unwrap_or_default();
     let run = |has_client: bool| {
         let store = MemoryStore::new();
@@ -321,6 +327,7 @@ fn lists() -> Vec<Vec<u8>> {
         failure: vec![TxnOp::Txn(Txn { success: vec![TxnOp::Delete(delete.clone())], ..Txn::default() })],
     };
     let leased = PutRequest { lease: 5, prev_kv: true, ..put(b"c", b"3") };
+    let reason = Annotation { reason: "why".into(), ..Annotation::default() };
     let lists = [
         vec![],
         vec![Command::Noop],
@@ -333,11 +340,20 @@ fn lists() -> Vec<Vec<u8>> {
             Command::Compact { revision: 2 },
             Command::LeaseRevoke { id: 5 },
         ],
+        vec![
+            Command::Annotated {
+                annotation: Box::new(reason),
+                command: Box::new(Command::Put(put(b"a", b"1"))),
+            },
+            Command::Undo(UndoRequest::new(2)),
+        ],
     ];
     let proposal = |(seq, command)| Proposal {
         request: RequestId { origin: NodeId(1), boot: 2, seq },
         once: (seq % 2 == 1).then_some(IdempotencyKey { client: 3, seq }),
         command,
     };
-    lists.map(|list| (0..).zip(list).map(proposal).collect::<Vec<_>>().to_bytes().to_vec()).to_vec()
+    let entry =
+        |list: Vec<Command>| EntryData { proposals: (0..).zip(list).map(proposal).collect(), time: Some(1) };
+    lists.map(|list| entry(list).to_bytes().to_vec()).to_vec()
 }

@@ -16,6 +16,7 @@ mod check;
 mod command_line;
 mod completion;
 mod endpoint;
+mod history;
 mod kv;
 mod lease;
 mod lock;
@@ -40,6 +41,7 @@ pub use check::*;
 use command_line::connection_options;
 pub use completion::*;
 pub use endpoint::*;
+pub use history::*;
 pub use kv::*;
 pub use lease::*;
 pub use lock::*;
@@ -121,6 +123,12 @@ pub enum Command {
     Watch(WatchCommand),
     /// Run a transaction: compare keys, then run one of two lists of operations atomically
     Txn(TxnCommand),
+    /// List the changes of keys with their time and author, the newest first
+    History(HistoryArgs),
+    /// Compare the keys at two revisions, times or rollback points
+    Diff(DiffArgs),
+    /// Revert the changes of one revision, as a new revision
+    Undo(UndoArgs),
     /// Grant, revoke, renew and list leases
     Lease(LeaseArgs),
     /// Compact the history of keys up to a revision

@@ -19,6 +19,7 @@ mod signals;
 mod text;
 mod txn_json;
 mod txn_text;
+mod value_diff;
 
 use std::process::ExitCode;
 

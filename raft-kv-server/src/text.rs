@@ -156,8 +156,12 @@ pub fn rounded(time: Duration) -> String {
     let seconds = time.as_secs();
     let units = [("day", 24 * 3600), ("hour", 3600), ("minute", 60)];
     let (unit, size) = units.into_iter().find(|(_, size)| seconds >= *size).unwrap_or(("second", 1));
-    let count = seconds / size;
-    format!("{count} {unit}{}", if count == 1 { "" } else { "s" })
+    count(seconds / size, unit)
+}
+
+/// A number with its noun, such as "1 key" or "2 keys".
+pub fn count(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// A duration in seconds, exactly, in the form that options accept.

@@ -49,6 +49,16 @@ pub trait Wire: Sized {
     }
 }
 
+/// Decodes a value, and a second one if there are more bytes. Later cluster versions add to a format in
+/// this way.
+pub fn with_optional_end<A: Wire, B: Wire>(bytes: Bytes) -> Result<(A, Option<B>), Malformed> {
+    let mut input = Reader::new(bytes);
+    let first = A::decode(&mut input)?;
+    let second = (input.remaining() > 0).then(|| B::decode(&mut input)).transpose()?;
+    input.end()?;
+    Ok((first, second))
+}
+
 /// Decodes values from the front of a buffer. Byte strings share the buffer instead of being
 /// copied.
 #[derive(Debug)]

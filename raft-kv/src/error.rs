@@ -499,6 +499,19 @@ pub enum Rejection {
         /// Free space, in bytes.
         free: u64,
     },
+    /// Keys have changed since the revision to undo.
+    #[error(
+        "the undo would overwrite later changes of {keys} of its keys, such as that of \"{key}\" in revision \
+        {changed}; undo those first, or allow it to overwrite them"
+    )]
+    UndoConflict {
+        /// The first of these keys, escaped.
+        key: String,
+        /// The revision of its last change.
+        changed: Revision,
+        /// The number of these keys.
+        keys: u64,
+    },
 }
 wire_enum!(Rejection {
     1 => EmptyKey, 2 => KeyTooLarge { len, max }, 3 => ValueTooLarge { len, max },
@@ -518,7 +531,7 @@ wire_enum!(Rejection {
     45 => ReservedPrefix, 46 => VersionConflict { what, given, stored }, 47 => Exists { what },
     48 => ObjectNotFound { what }, 49 => NameTaken { kind, name }, 50 => InUse { what, by },
     51 => InvalidTaskChange { task, why }, 52 => Fenced { term, held }, 53 => BatchTooLarge { what, len, max },
-    55 => SessionReplaced, 56 => TooManySessions,
+    55 => SessionReplaced, 56 => TooManySessions, 57 => UndoConflict { key, changed, keys },
 });
 
 /// The message for an active alarm.
@@ -578,6 +591,7 @@ impl Rejection {
             Self::Malformed { .. } => Self::Malformed { what: "invalid data".into() },
             Self::ReservedPrefix
             | Self::VersionConflict { .. }
+            | Self::UndoConflict { .. }
             | Self::Exists { .. }
             | Self::ObjectNotFound { .. }
             | Self::NameTaken { .. }

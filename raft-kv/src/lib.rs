@@ -158,6 +158,12 @@ pub use types::{
     AutolockStatus, CaRotation, CaStatus, CertifiedNode, CustomRoot, DataKeyId, IssuedFor, KeyDigest,
     RootDigest, RotationPhase, SecretString, TokenRecord,
 };
+// History and undo.
+#[doc(inline)]
+pub use types::{
+    Attribution, Author, AuthorKind, DiffPage, DiffRequest, HistoryPage, HistoryRequest, KeyChange, Moment,
+    UndoPreview, UndoRequest,
+};
 // Rollback points.
 #[cfg(feature = "node")]
 #[doc(inline)]

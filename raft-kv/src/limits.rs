@@ -269,10 +269,12 @@ pub const ROLLBACK_STEP_KEYS: usize = 1024;
 /// Size of the keys and values that one step of a rollback processes, in bytes. A single larger key
 /// has its own step. Changing this value also changes the meaning of the log.
 pub const ROLLBACK_STEP_BYTES: usize = 4 * 1024 * 1024;
-/// Maximum number of keys that one page of a difference compares.
+/// Maximum length of the reason for a change, in bytes.
+pub const MAX_REASON_BYTES: usize = 256;
+/// Maximum number of changes that one page of the history or of a difference examines.
 pub const MAX_DIFF_STEPS: u64 = 10_000;
-/// Maximum size of the keys and values in one page of a difference, in bytes. A single larger key
-/// has its own page.
+/// Maximum size of the keys and values in one page of the history or of a difference, in bytes. A single
+/// larger key has its own page.
 pub const MAX_DIFF_PAGE_BYTES: usize = 1024 * 1024;
 
 // Recovery and restore

@@ -192,6 +192,14 @@ pub enum Mutation {
     ReadHalfRollback,
     /// A rollback of some keys requires only read permission.
     RollbackByReader,
+    /// Users on the same node get the name of the first one in their log entry.
+    ConfuseAuthors,
+    /// Compaction removes the authors that rollback points should keep.
+    CompactKeptAuthors,
+    /// An undo overwrites later changes without being asked to.
+    UndoIgnoresConflicts,
+    /// An undo needs only permission to read.
+    UndoByReader,
     /// A rollback that was interrupted starts counting its records from 0 again.
     RecountRollback,
     /// When a rollback point is removed, its changed keys are not moved to the previous point.

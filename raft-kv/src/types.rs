@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 mod alert;
 mod auth;
+mod history;
 mod kv;
 mod log;
 mod member;
@@ -22,6 +23,7 @@ mod trust;
 
 pub use alert::*;
 pub use auth::*;
+pub use history::*;
 pub use kv::*;
 pub use log::*;
 pub use member::*;

@@ -15,7 +15,7 @@ use std::path::Path;
 use raft_kv::codec::Wire;
 use raft_kv::mutation::{self, Mutation};
 use raft_kv::node::wire::PeerFrame;
-use raft_kv::state_machine::Proposal;
+use raft_kv::state_machine::EntryData;
 
 /// Longer inputs are replayed unchanged only.
 const MUTATED_UP_TO: usize = 4096;
@@ -65,7 +65,7 @@ fn all_corpus_inputs_pass() {
 fn all_seeds_can_be_decoded() {
     for (name, bytes) in targets::seeds() {
         let decoded = match name {
-            "proposals" | "state_machine" => Vec::<Proposal>::from_bytes(bytes.into()).is_ok(),
+            "proposals" | "state_machine" => EntryData::from_bytes(bytes.into()).is_ok(),
             "peer_frame" => PeerFrame::from_bytes(bytes.into()).is_ok(),
             _ => true,
         };

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use clap::{Args, ValueEnum};
 use raft_kv::types::{LeaseId, Revision, SortOrder, SortTarget};
 
-use super::{ConnectArgs, parse_lease};
+use super::{ConnectArgs, ReasonArg, parse_lease};
 use crate::bytes_arg::BytesEncoding;
 
 /// A key or a range of keys.
@@ -30,6 +30,8 @@ pub struct RangeArgs {
 pub struct PutCommand {
     #[command(flatten)]
     pub put: PutArgs,
+    #[command(flatten)]
+    pub reason: ReasonArg,
     #[command(flatten)]
     pub encoding: BytesEncoding,
     #[command(flatten)]
@@ -166,6 +168,8 @@ pub struct DeleteCommand {
     #[command(flatten)]
     pub delete: DeleteArgs,
     #[command(flatten)]
+    pub reason: ReasonArg,
+    #[command(flatten)]
     pub encoding: BytesEncoding,
     #[command(flatten)]
     pub connect: ConnectArgs,
@@ -211,6 +215,8 @@ pub struct TxnCommand {
     /// File with the transaction [default: standard input]
     #[arg(long, value_name = "FILE")]
     pub file: Option<PathBuf>,
+    #[command(flatten)]
+    pub reason: ReasonArg,
     #[command(flatten)]
     pub connect: ConnectArgs,
 }

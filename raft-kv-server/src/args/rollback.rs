@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 
-use super::{ConnectArgs, parse_period};
+use super::{ConnectArgs, ReasonArg, parse_period};
 use crate::bytes_arg::BytesEncoding;
 
 #[derive(Args, Debug)]
@@ -76,6 +76,8 @@ pub struct RollbackArgs {
     /// they would get
     #[arg(long)]
     pub dry_run: bool,
+    #[command(flatten)]
+    pub reason: ReasonArg,
     #[command(flatten)]
     pub encoding: BytesEncoding,
     #[command(flatten)]

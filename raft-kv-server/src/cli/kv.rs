@@ -91,7 +91,7 @@ pub async fn put(args: &PutCommand, output: &mut Output) -> Result<(), Failure> 
         Some(word) => args.encoding.parse("VALUE", word).map_err(Failure::usage)?,
     };
     let request = put_request(&args.put, args.encoding, value)?;
-    let (header, response) = connect(&args.connect).await?.put_with(request).await?;
+    let (header, response) = args.reason.of(connect(&args.connect).await?).put_with(request).await?;
     output.print(
         || {
             let mut object = json!({ "revision": header.revision });
@@ -184,7 +184,7 @@ fn get_text(request: &RangeRequest, response: &RangeResponse) -> String {
 /// `raft-kv del`. Deleting nothing is not an error.
 pub async fn delete(args: &DeleteCommand, output: &mut Output) -> Result<(), Failure> {
     let request = delete_request(&args.delete, args.encoding)?;
-    let (header, response) = connect(&args.connect).await?.delete_with(request).await?;
+    let (header, response) = args.reason.of(connect(&args.connect).await?).delete_with(request).await?;
     output.print(
         || {
             let mut object = json!({ "revision": header.revision, "deleted": response.deleted });

@@ -12,6 +12,7 @@ mod completion;
 mod config;
 mod endpoint;
 pub mod etcd;
+mod history;
 mod import;
 pub mod kv;
 mod lease;
@@ -81,7 +82,13 @@ fn runs_member(command: &Command) -> bool {
 fn takes_keys(command: &Command) -> bool {
     matches!(
         command,
-        Command::Put(_) | Command::Get(_) | Command::Del(_) | Command::Watch(_) | Command::Txn(_)
+        Command::Put(_)
+            | Command::Get(_)
+            | Command::Del(_)
+            | Command::Watch(_)
+            | Command::Txn(_)
+            | Command::History(_)
+            | Command::Undo(_)
     )
 }
 
@@ -229,6 +236,9 @@ async fn dispatch(command: Command, output: &mut Output) -> Result<(), Failure> 
         Command::Del(args) => kv::delete(&args, output).await,
         Command::Watch(args) => watch::run(&args, output).await,
         Command::Txn(args) => txn::run(&args, output).await,
+        Command::History(args) => history::history(&args, output).await,
+        Command::Diff(args) => history::diff(&args, output).await,
+        Command::Undo(args) => history::undo(&args, output).await,
         Command::Lease(args) => lease::run(&args, output).await,
         Command::Autolock(args) => lock::autolock(&args, output).await,
         Command::Ready(args) => ready::run(&args, output).await,

@@ -107,6 +107,7 @@ pub async fn run(args: &RollbackArgs, output: &mut Output) -> Result<(), Failure
     if args.dry_run {
         return preview(&client, &args.point, prefix, output).await;
     }
+    let client = args.reason.of(client);
     let rollback = client.rollback(&args.point, prefix);
     let (_, done) = Progress::new(output.json()).during("rollback", Measure::Time, rollback).await?;
     output.print(

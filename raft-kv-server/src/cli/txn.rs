@@ -30,7 +30,7 @@ pub async fn run(args: &TxnCommand, output: &mut Output) -> Result<(), Failure> 
         None => read("standard input", io::stdin().lock())?,
     };
     let request = parse(&text)?;
-    let (header, response) = connect(&args.connect).await?.txn(request).await?;
+    let (header, response) = args.reason.of(connect(&args.connect).await?).txn(request).await?;
     output.print(
         || {
             let mut object = response_json(&response);

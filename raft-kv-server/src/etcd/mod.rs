@@ -9,6 +9,7 @@ pub mod deadline;
 pub mod election;
 mod encoded_keys;
 mod health;
+pub mod history;
 pub mod key_calls;
 pub mod kv;
 mod large_range;
@@ -36,6 +37,7 @@ use etcd_api::etcdserverpb::lease_server::LeaseServer;
 use etcd_api::etcdserverpb::maintenance_server::MaintenanceServer;
 use etcd_api::etcdserverpb::watch_server::WatchServer;
 use etcd_api::raftkv::alerts_server::AlertsServer;
+use etcd_api::raftkv::history_server::HistoryServer;
 use etcd_api::raftkv::rollback_server::RollbackServer;
 use etcd_api::raftkv::state_server::StateServer;
 use etcd_api::raftkv::tasks_server::TasksServer;
@@ -53,6 +55,9 @@ use response_budget::{BudgetedService, ResponseBudget};
 use tokio::sync::watch::Receiver;
 use tonic::service::Routes;
 use tonic::{Request, Status};
+
+/// The metadata with the reason for a change.
+const REASON: http::HeaderName = http::HeaderName::from_static("raft-kv-reason");
 
 macro_rules! sized {
     ($server:ident, $service:expr) => {
@@ -89,6 +94,7 @@ pub fn routes(etcd: EtcdApi) -> Routes {
         .add_service(bounded!(TasksServer, TasksService::new(etcd.clone())))
         .add_service(bounded!(AlertsServer, AlertsService::new(etcd.clone())))
         .add_service(bounded!(RollbackServer, rollback::RollbackService::new(etcd.clone())))
+        .add_service(bounded!(HistoryServer, history::HistoryService::new(etcd.clone())))
         .add_service(bounded!(ElectionServer, election::ElectionService::new(etcd)))
         .add_service(Deadlines::new(reflection().build_v1().expect(readable)))
         .add_service(Deadlines::new(reflection().build_v1alpha().expect(readable)))
@@ -248,7 +254,11 @@ impl EtcdApi {
         if wants_leader && self.leadership.borrow().leader.is_none() {
             return Err(Status::unavailable(status::text::NO_LEADER));
         }
-        self.client_with(sender.token(), sender.certificate)
+        let client = self.client_with(sender.token(), sender.certificate)?;
+        Ok(match sender.headers.get(REASON) {
+            Some(reason) => client.with_reason(String::from_utf8_lossy(reason.as_bytes())),
+            None => client,
+        })
     }
 
     /// The client that acts for `identity`, with the current users and roles.

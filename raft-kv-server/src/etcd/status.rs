@@ -103,7 +103,7 @@ fn rejected(rejection: Rejection) -> Status {
             return Status::resource_exhausted(rejection.to_string());
         }
         Rejection::ReservedPrefix => return Status::permission_denied(rejection.to_string()),
-        Rejection::VersionConflict { .. } | Rejection::Fenced { .. } => {
+        Rejection::VersionConflict { .. } | Rejection::UndoConflict { .. } | Rejection::Fenced { .. } => {
             return Status::aborted(rejection.to_string());
         }
         Rejection::Exists { .. } | Rejection::NameTaken { .. } => {

@@ -65,6 +65,11 @@ fn table() -> Vec<(Error, Code, &'static str)> {
         (Rejection::TooManySessions, ResourceExhausted, "[this member has the maximum"),
         (Rejection::ReservedPrefix, PermissionDenied, "[keys with the prefix \"_rk/\""),
         (Rejection::VersionConflict { what: "a".into(), given: 1, stored: 2 }, Aborted, "[a was changed"),
+        (
+            Rejection::UndoConflict { key: "a".into(), changed: 3, keys: 1 },
+            Aborted,
+            "[the undo would overwrite",
+        ),
         (Rejection::Fenced { term: 1, held: 2 }, Aborted, "[this write comes from the leader of term 1"),
         (Rejection::Exists { what: "a".into() }, AlreadyExists, "[a exists already"),
         (Rejection::ObjectNotFound { what: "a".into() }, NotFound, "[there is no a"),

@@ -18,6 +18,7 @@ use etcd_api::etcdserverpb::lease_server::Lease;
 use etcd_api::etcdserverpb::maintenance_server::Maintenance;
 use etcd_api::etcdserverpb::watch_server::Watch;
 use etcd_api::raftkv::alerts_server::Alerts;
+use etcd_api::raftkv::history_server::History;
 use etcd_api::raftkv::rollback_server::Rollback;
 use etcd_api::raftkv::state_server::State;
 use etcd_api::raftkv::tasks_server::Tasks;
@@ -174,6 +175,16 @@ pub fn rollback<R: Rollback>(rollback: &Arc<R>) -> Vec<Route> {
         ("raftkv/rollback/schedule/remove", one_response!(rollback.remove_schedule)),
         ("raftkv/rollback/diff", response_stream!(rollback.diff)),
         ("raftkv/rollback/to", one_response!(rollback.roll_back)),
+    ]
+}
+
+/// The calls of the History service.
+pub fn history<H: History>(history: &Arc<H>) -> Vec<Route> {
+    vec![
+        ("raftkv/history/changes", one_response!(history.changes)),
+        ("raftkv/history/diff", one_response!(history.diff)),
+        ("raftkv/history/undo/preview", one_response!(history.preview_undo)),
+        ("raftkv/history/undo", one_response!(history.undo)),
     ]
 }
 

@@ -60,7 +60,7 @@ pub async fn alerting<T>(
 async fn allowed<T>(etcd: &EtcdApi, request: &Request<T>) -> Result<Client, Status> {
     let caller = etcd.client_of(request)?;
     caller.may_orchestrate().await.map_err(status)?;
-    Ok(etcd.own_client().client())
+    Ok(caller.unrestricted())
 }
 
 async fn taken(own: &Client, fence: u64) -> Result<Option<Fence>, Status> {

@@ -21,6 +21,7 @@ mod external_roots;
 mod failing_disk;
 mod gateway;
 mod gateway_fixtures;
+mod history;
 mod hostile_worker;
 mod invalid_datagrams;
 mod large_range;

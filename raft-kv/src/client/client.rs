@@ -208,8 +208,19 @@ impl Client {
                 Some(limit) if describe(&call).effect == Effect::Read => {
                     Box::pin(remote.read_with_leader(call, self.timeout, limit)).await
                 }
-                _ => Box::pin(remote.call(call, self.timeout)).await,
+                _ => Box::pin(remote.call(self.with_annotation(call), self.timeout)).await,
             },
+        }
+    }
+
+    /// Adds the client's reason to a command for a member elsewhere.
+    fn with_annotation(&self, call: Request) -> Request {
+        match (call, self.origin.annotation.as_deref()) {
+            (Request::Command { command, once }, Some(annotation)) => {
+                let (annotation, command) = (Box::new(annotation.clone()), Box::new(command));
+                Request::Command { command: Command::Annotated { annotation, command }, once }
+            }
+            (call, _) => call,
         }
     }
 

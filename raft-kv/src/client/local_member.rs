@@ -83,9 +83,30 @@ impl LocalMember {
     /// do at the same time.
     #[must_use]
     pub fn with_certificate(mut self, certificate: &ClientCertificate) -> Self {
-        let caller = std::mem::take(&mut self.client.origin.caller);
-        self.client.origin = RequestOrigin::new(caller, Some(certificate));
+        let RequestOrigin { caller, annotation, .. } = std::mem::take(&mut self.client.origin);
+        self.client.origin = RequestOrigin { annotation, ..RequestOrigin::new(caller, Some(certificate)) };
         self
+    }
+
+    /// The same member with a reason for its changes; see [`Client::with_reason`].
+    #[must_use]
+    pub fn with_reason(mut self, reason: impl Into<String>) -> Self {
+        self.client = self.client.with_reason(reason);
+        self
+    }
+
+    /// A client with all permissions of this member, whose changes still have the caller as their author.
+    /// Use it after you have checked the caller's permissions yourself.
+    pub fn unrestricted(&self) -> Client {
+        let origin = self.origin();
+        let mut annotation = origin.annotation().unwrap_or_default();
+        if let Caller::User { name, .. } = &origin.caller {
+            annotation.user.clone_from(name);
+        }
+        annotation.node = origin.node.or(annotation.node);
+        let mut client = self.client.clone();
+        client.origin = RequestOrigin { annotation: Some(Arc::new(annotation)), ..RequestOrigin::default() };
+        client
     }
 
     /// The node whose certificate the requests were received with.

@@ -16,6 +16,8 @@ mod client;
 #[cfg(feature = "node")]
 mod enroll;
 #[cfg(feature = "node")]
+mod history;
+#[cfg(feature = "node")]
 mod leases;
 #[cfg(feature = "node")]
 mod local_member;

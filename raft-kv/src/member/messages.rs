@@ -16,10 +16,10 @@ use crate::state_machine::CommandResponse;
 use crate::state_machine::command::Command;
 use crate::types::{
     AlarmKind, AlarmRequest, Alert, AuthChange, AuthQuery, AuthQueryResponse, CaRequest, CaResponse,
-    ClusterId, EnrollRequest, Header, IdempotencyKey, Index, IssuedFor, LeaseId, LeaseStatus, Member,
-    MemberRecord, NodeId, PointQuery, PointQueryResponse, QuotaRequest, RangeRequest, RangeResponse,
-    ReadmitRequest, Revision, Role, SealingKeys, SecretString, StateHash, Term, Txn, TxnResponse, Usage,
-    WatchBatch, WatchRequest,
+    ClusterId, EnrollRequest, Header, HistoryQuery, HistoryQueryResponse, IdempotencyKey, Index, IssuedFor,
+    LeaseId, LeaseStatus, Member, MemberRecord, NodeId, PointQuery, PointQueryResponse, QuotaRequest,
+    RangeRequest, RangeResponse, ReadmitRequest, Revision, Role, SealingKeys, SecretString, StateHash, Term,
+    Txn, TxnResponse, Usage, WatchBatch, WatchRequest,
 };
 
 /// A request to a member.
@@ -153,6 +153,8 @@ pub enum Request {
     },
     /// The alerts that the responding member keeps in memory.
     UnstoredAlerts,
+    /// Reads the history of keys. A command undoes a change.
+    History(HistoryQuery),
 }
 wire_enum!(Request {
     1 => Range(request), 2 => Command { command, once }, 3 => ReadTxn(request),
@@ -165,7 +167,7 @@ wire_enum!(Request {
     30 => Quota(call),
     29 => Backup { keys },
     33 => RevisionTimes { since }, 34 => ClusterVersions, 35 => MemberAddresses(addresses),
-    36 => LocalMembers, 37 => FindCluster { proof, new_member }, 38 => UnstoredAlerts,
+    36 => LocalMembers, 37 => FindCluster { proof, new_member }, 38 => UnstoredAlerts, 39 => History(query),
 });
 
 /// The response to the [`Request`] of the same kind.
@@ -232,6 +234,8 @@ pub enum Response {
     },
     /// The alerts that the responding member keeps in memory.
     Alerts(Vec<Alert>),
+    /// Response to a request about the history of keys.
+    History(HistoryQueryResponse),
 }
 wire_enum!(Response {
     1 => Range(response), 2 => Command(answer), 3 => Txn(response), 4 => Done, 5 => Lease(status),
@@ -242,6 +246,7 @@ wire_enum!(Response {
     18 => Backup(part),
     21 => RevisionTimes(dates), 22 => ClusterVersions(versions), 23 => MemberAddresses(addresses),
     24 => FoundCluster { proof }, 25 => NoCluster { same_endpoints }, 26 => Alerts(alerts),
+    27 => History(response),
 });
 
 /// A response as it is sent: its header and content, or the error.
@@ -430,7 +435,7 @@ mod tests {
             tags
         };
         let mut requests = requests();
-        assert_eq!(tags(0, &requests), Vec::from_iter((1..=11).chain(13..=30).chain(33..=38)));
+        assert_eq!(tags(0, &requests), Vec::from_iter((1..=11).chain(13..=30).chain(33..=39)));
         requests.retain(|request| matches!(request, Request::Trust(_)));
         assert_eq!(tags(1, &requests), Vec::from_iter((1..=9).chain(12..=16).chain(30..=34)));
     }
@@ -439,13 +444,14 @@ mod tests {
     #[test]
     fn every_kind_of_request_has_a_sample() {
         let samples: Vec<Bytes> = requests().iter().map(Wire::to_bytes).collect();
-        let kinds: [(&[u8], &str); 6] = [
+        let kinds: [(&[u8], &str); 7] = [
             (&[], "Request"),
             (&[19], "AuthQuery"),
             (&[21], "AlarmRequest"),
             (&[25], "CaRequest"),
             (&[28], "PointQuery"),
             (&[30], "QuotaRequest"),
+            (&[39], "HistoryQuery"),
         ];
         for (start, name) in kinds {
             for tag in 0..=u8::MAX {

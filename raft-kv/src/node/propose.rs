@@ -9,13 +9,13 @@ use super::membership;
 use super::pending_requests::Attempt;
 use super::replica::{Replica, ReplicaOutput};
 use super::wire::PeerFrame;
-use crate::codec::Wire;
 use crate::error::{Error, NotDone, Rejection, StorageFailure};
 use crate::limits;
 use crate::mutation;
 use crate::raft::{LogView, RaftInput, RaftStatus};
+use crate::state_machine::cluster_version::AUTHORS;
 use crate::state_machine::command::Command;
-use crate::state_machine::{CommandResponse, Proposal};
+use crate::state_machine::{CommandResponse, EntryData, Proposal};
 use crate::types::{ConfChange, ConfProposal, NodeId, PutResponse, RequestId, Txn, TxnOp};
 
 use super::request::NodeResponse;
@@ -44,7 +44,8 @@ impl<L: LogView> Replica<L> {
         out: &mut ReplicaOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
         let term = self.leadership.term;
-        let mut batcher = EntryBatcher::default();
+        let time = self.wall_clock.filter(|_| self.supported_versions.cluster >= AUTHORS);
+        let mut batcher = EntryBatcher { time, ..EntryBatcher::default() };
         let ids = self.leases.expire(now);
         if !ids.is_empty() {
             batcher.push(self.internal(Command::LeaseExpire { ids, term }), 0);
@@ -235,8 +236,8 @@ impl<L: LogView> Replica<L> {
     /// uncommitted.
     pub(super) fn take_back(&mut self, entries: Vec<Bytes>, out: &mut ReplicaOutput<L::Write>) {
         for entry in entries {
-            let proposals = Vec::<Proposal>::from_bytes(entry).expect("encoded by this member just now");
-            for proposal in proposals {
+            let data = EntryData::from_bytes(entry).expect("encoded by this member just now");
+            for proposal in data.proposals {
                 self.decline(Some(proposal.request), Error::NotDone(NotDone::NotLeader), out);
             }
         }
@@ -260,6 +261,8 @@ impl<L: LogView> Replica<L> {
 struct EntryBatcher {
     entries: Vec<Bytes>,
     batch: Vec<Proposal>,
+    /// The time of the entries.
+    time: Option<i64>,
     used: usize,
     /// The number of operations in the current entry. Each can replace a large value, and members
     /// hold those of an entry in memory together.
@@ -300,7 +303,8 @@ impl EntryBatcher {
 
     fn close(&mut self) {
         (self.used, self.operations) = (0, 0);
-        self.entries.push(std::mem::take(&mut self.batch).to_bytes());
+        self.entries
+            .push(EntryData { proposals: std::mem::take(&mut self.batch), time: self.time }.to_bytes());
     }
 }
 
@@ -319,7 +323,8 @@ mod tests {
             batcher.push(Proposal { request: RequestId::default(), once: None, command }, 64);
         }
         batcher.close();
-        let entries = batcher.entries.into_iter().map(|entry| Vec::<Proposal>::from_bytes(entry).unwrap());
+        let entries =
+            batcher.entries.into_iter().map(|entry| EntryData::from_bytes(entry).unwrap().proposals);
         assert_eq!(entries.map(|entry| entry.len()).collect::<Vec<_>>(), [2, 1, 1]);
     }
 

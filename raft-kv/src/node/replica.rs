@@ -6,7 +6,7 @@
 //! in the order of the data flow.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use super::apply::{ApplyReport, ApplyWork};
 use super::cluster_version::SupportedVersions;
@@ -21,6 +21,7 @@ use crate::error::{Error, StorageFailure};
 use crate::limits;
 use crate::raft::{Leadership, LogView, PeerMessage, RaftCore, RaftInput, RaftOptions, RaftStatus};
 use crate::state_machine::Proposal;
+use crate::types::time::to_millis;
 use crate::types::{
     Index, LeaseId, Member, MemberRun, NodeId, Revision, SnapshotMeta, StaleDirectory, setters,
 };
@@ -242,6 +243,8 @@ pub struct Replica<L: LogView> {
     pub(super) supported_versions: SupportedVersions,
     pub(super) forward_retry: ForwardRetry,
     pub(super) commit_announcer: CommitAnnouncer,
+    /// See [`set_wall_clock`](Self::set_wall_clock).
+    pub(super) wall_clock: Option<i64>,
 }
 
 impl<L: LogView> Replica<L> {
@@ -302,6 +305,7 @@ impl<L: LogView> Replica<L> {
             supported_versions: SupportedVersions::new(start.cluster_version),
             forward_retry: ForwardRetry::default(),
             commit_announcer: CommitAnnouncer::default(),
+            wall_clock: None,
         })
     }
 
@@ -310,6 +314,12 @@ impl<L: LogView> Replica<L> {
     pub fn with_log_retention(mut self, log_retention: LogRetention) -> Self {
         self.log_retention = log_retention;
         self
+    }
+
+    /// Sets the time for the next entries that this member proposes as the leader. It only dates
+    /// revisions; no decision depends on it.
+    pub fn set_wall_clock(&mut self, now: SystemTime) {
+        self.wall_clock = Some(to_millis(now));
     }
 
     /// Role, term and leader, as last reported.

@@ -300,6 +300,7 @@ impl Service {
             | Request::Info
             | Request::Watch(_)
             | Request::Points(_)
+            | Request::History(_)
             | Request::RevisionTimes { .. }
             | Request::LocalMembers
             | Request::ClusterVersions => ("request", none()),

@@ -10,13 +10,14 @@ use super::login_limiter::LoginLimiter;
 use crate::backup::state_copy::StateCopies;
 use crate::ca::issue::Ca;
 use crate::error::Error;
+use crate::limits::MAX_AUTH_NAME_BYTES;
 use crate::member::context::MemberContext;
 use crate::member::info::ScrubStatus;
 use crate::member::messages::{Response, ServiceResult};
 use crate::net::{ClientCertificate, FairBudget, FairQueue, LogLimit, source_of};
 use crate::state_machine::command::Command;
 use crate::state_machine::{self, CommandResponse};
-use crate::types::{CaResponse, Caller, CertifiedNode, Header, MemberRecord, NodeId};
+use crate::types::{Annotation, CaResponse, Caller, CertifiedNode, Header, MemberRecord, NodeId};
 
 /// Handles the requests to this member, from this process and over QUIC.
 pub(crate) struct Service {
@@ -107,6 +108,8 @@ pub(crate) struct RequestOrigin {
     /// The common name in a certificate of the client CA; `None` for a certificate of the cluster. In
     /// the first case, `node` is only for the limits of this member.
     pub(crate) common_name: Option<Arc<str>>,
+    /// More details about the author of its changes.
+    pub(crate) annotation: Option<Arc<Annotation>>,
 }
 
 impl RequestOrigin {
@@ -114,7 +117,19 @@ impl RequestOrigin {
     pub(crate) fn new(caller: Caller, certificate: Option<&ClientCertificate>) -> Self {
         let node = certificate.map(|certificate| certificate.identity().node);
         let common_name = certificate.and_then(ClientCertificate::common_name).cloned();
-        Self { caller, node, from: certificate.and_then(ClientCertificate::remote_addr), common_name }
+        let from = certificate.and_then(ClientCertificate::remote_addr);
+        Self { caller, node, from, common_name, annotation: None }
+    }
+
+    /// What the log has to say about the author besides its node and user, if anything.
+    pub(crate) fn annotation(&self) -> Option<Annotation> {
+        let mut annotation = self.annotation.as_deref().cloned();
+        if let Some(name) = &self.common_name {
+            let fits = |(at, char): &(usize, char)| at + char.len_utf8() <= MAX_AUTH_NAME_BYTES;
+            let name: String = name.char_indices().take_while(fits).map(|(_, char)| char).collect();
+            annotation.get_or_insert_default().common_name = if name.is_empty() { "-".into() } else { name };
+        }
+        annotation
     }
 
     /// The node of the cluster that answers for the request: it changes nothing once the node is

@@ -2,6 +2,7 @@
 //! for a confirmed index and are then served from the member's own state.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use super::auth::read_authorized;
@@ -24,8 +25,9 @@ use crate::state_machine::auth::AccessRequest;
 use crate::state_machine::command::Command;
 use crate::state_machine::{self, StateView};
 use crate::types::{
-    AlarmKind, CaRequest, CaResponse, Caller, ConfChange, Header, KeyCollector, LeaseId, LeaseStatus, Member,
-    MemberRole, NodeId, PointChange, RangeRequest, RangeResponse, Revision, Role, TransferCounts, Txn, TxnOp,
+    AlarmKind, Annotation, CaRequest, CaResponse, Caller, ConfChange, Header, KeyCollector, LeaseId,
+    LeaseStatus, Member, MemberRole, NodeId, PointChange, RangeRequest, RangeResponse, Revision, Role,
+    TransferCounts, Txn, TxnOp,
 };
 
 impl Service {
@@ -36,6 +38,12 @@ impl Service {
         mut call: Request,
         timeout: Duration,
     ) -> ServiceResult {
+        // Clients can give a reason, but not say who they are.
+        let mut reason = None;
+        if let Request::Command { command: Command::Annotated { annotation, command }, once } = call {
+            reason = Some(Arc::new(Annotation { reason: annotation.reason, ..Annotation::default() }));
+            call = Request::Command { command: *command, once };
+        }
         // Choose the ID first: the checks of the request report a missing one as an error.
         if let Request::Command { command: Command::LeaseGrant { id, .. }, .. } = &mut call
             && *id == 0
@@ -44,7 +52,9 @@ impl Service {
         }
         let content = if let Request::Command { command, .. } = &call { command.size() } else { 0 };
         let _share = self.take_share(origin, content)?;
-        let origin = &self.resolve_origin(origin, timeout).await?;
+        let mut origin = self.resolve_origin(origin, timeout).await?;
+        origin.annotation = reason.or(origin.annotation);
+        let origin = &origin;
         let mut audit = self.audit(origin, &call);
         let mut admitted = self.admit(origin, &call, timeout).await;
         if admitted.is_ok() && !self.member.accepts_changes() && needs_voters(&call) {
@@ -171,6 +181,7 @@ impl Service {
                 self.ca_response(CaResponse::Member(self.member.find_member(id)?))
             }
             Request::Points(call) => Box::pin(self.points(origin, call, timeout)).await,
+            Request::History(query) => Box::pin(self.history(origin, query, timeout)).await,
             Request::Trust(call) => Box::pin(self.trust_call(call, timeout)).await,
             Request::Backup { .. }
             | Request::Watch(_)
@@ -222,6 +233,7 @@ impl Service {
             | Command::Txn(_)
             | Command::LeaseGrant { .. }
             | Command::LeaseRevoke { .. }
+            | Command::Undo(_)
             | Command::Noop => {}
             _ => return Err(Rejection::invalid("command", "clients can't send this command").into()),
         }
@@ -229,7 +241,7 @@ impl Service {
         if once.is_none() {
             timeout = self.check_space(origin, &command, timeout).await?;
         }
-        let command = with_origin(origin, self.member.me, command);
+        let command = self.annotate(origin, with_origin(origin, self.member.me, command))?;
         let (header, answer) = if state_machine::read::depends_on_keys(&command) {
             Box::pin(self.apply_costly(origin.node, command, once, timeout)).await?
         } else {

@@ -15,6 +15,7 @@ pub(crate) mod current_certificate;
 pub(crate) mod dispatch;
 pub(crate) mod form_cluster;
 pub(crate) mod forming_listener;
+pub(crate) mod history;
 pub(crate) mod join;
 pub(crate) mod login_limiter;
 pub(crate) mod maintenance;

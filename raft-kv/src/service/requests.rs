@@ -126,6 +126,8 @@ pub(crate) fn describe(request: &Request) -> RequestInfo<'_> {
         Request::Points(PointQuery::List) => info(Read, Named, UpToDate),
         // Authorized with its range on the view that serves it.
         Request::Points(PointQuery::Diff(_)) => info(Read, Open, Served),
+        // Authorized with its keys on the view that serves it.
+        Request::History(_) => info(Read, Open, Served),
         Request::Auth(_) => info(Write, Admin, Current).current_certificate(),
         Request::AuthQuery(AuthQuery::Status) => info(Read, Open, Current),
         Request::AuthQuery(AuthQuery::User(name)) => info(Read, AccessRequest::User(name), UpToDate),
@@ -246,6 +248,7 @@ mod tests {
         ("Trust(FindMember", Allowed::Members),
         ("Points(List", Allowed::Users),
         ("Points(Diff", Allowed::All),
+        ("History", Allowed::All),
         ("Backup", Allowed::Admins),
         ("Quota(Show", Allowed::Users),
         ("Quota(Set", Allowed::Admins),

@@ -1,6 +1,7 @@
 //! Passes everything that happens in a cluster to the checks.
 
 use super::HostId;
+use super::checks::authors::AuthorCheck;
 use super::checks::changes::ChangeHistory;
 use super::checks::cluster_versions::ClusterVersionCheck;
 use super::checks::commits::CommitCheck;
@@ -11,16 +12,17 @@ use super::checks::points::PointCheck;
 use super::checks::space::SpaceCheck;
 use super::checks::states::StateCheck;
 use super::checks::trust::{MemberTrust, RotationCheck};
+use super::checks::undo::UndoCheck;
 use super::checks::{CheckResult, Violation, promises};
 use super::cluster::{COMPARE_EVERY, Cluster, ClusterEvent};
-use crate::codec::Wire;
 use crate::raft::{Leadership, LogView};
 use crate::sim::Promise;
 use crate::state_machine::cluster_version::NEWEST;
 use crate::state_machine::command::Command;
-use crate::state_machine::{self, LeaseChange, Proposal, StateStore};
+use crate::state_machine::{self, EntryData, LeaseChange, StateStore};
 use crate::types::{
-    CommittedEntry, CommittedPayload, Index, LeaseId, NodeId, RevisionEvents, SnapshotMeta, Term, TrustChange,
+    CommittedEntry, CommittedPayload, HistoryRequest, Index, KeyRange, LeaseId, NodeId, RevisionEvents,
+    SnapshotMeta, Term, TrustChange,
 };
 
 /// The state of all checks.
@@ -41,6 +43,8 @@ pub(super) struct InvariantChecks {
     pub(super) space: SpaceCheck,
     pub(super) cluster_versions: ClusterVersionCheck,
     pub(super) permissions: PermissionCheck,
+    pub(super) undos: UndoCheck,
+    authors: AuthorCheck,
     partial_applies: u64,
 }
 
@@ -68,6 +72,8 @@ impl InvariantChecks {
                 self.points.applied(at.index, outcomes, living.as_ref())?;
                 self.space.applied(at.index, outcomes, changes)?;
                 self.permissions.applied(outcomes, changes)?;
+                self.undos.applied(outcomes);
+                self.authors.applied(outcomes);
                 for outcome in outcomes {
                     self.cluster_versions.record_outcome(&outcome.request, outcome.result.is_ok())?;
                 }
@@ -160,8 +166,10 @@ impl InvariantChecks {
                 return self.space.configured(entry.index, change, after);
             }
         };
-        let proposals = Vec::<Proposal>::from_bytes(bytes.clone()).unwrap_or_default();
-        for proposal in proposals {
+        let data = EntryData::from_bytes(bytes.clone()).unwrap_or_default();
+        self.authors.committed(&data);
+        for proposal in data.proposals {
+            self.undos.committed(&proposal);
             self.points.committed(entry.index, &proposal);
             self.space.committed(entry.index, &proposal);
             self.permissions.committed(&proposal);
@@ -319,7 +327,24 @@ impl InvariantChecks {
                 return Err(Violation::new("members converge", detail));
             }
         }
-        Ok(())
+        self.undos.check(&self.changes)?;
+        self.check_history(cluster)
+    }
+
+    /// Reads the history of all keys from one member. The hashes show that the others have the same.
+    fn check_history(&self, cluster: &Cluster) -> CheckResult {
+        let (mut request, mut listed) = (HistoryRequest::new(KeyRange::all()).limit(7), Vec::new());
+        loop {
+            let page = cluster.hosts()[0].store().view(|view| state_machine::read::changes(view, &request));
+            let page = page
+                .map_err(storage_failure)?
+                .map_err(|why| Violation::new("history of keys", why.to_string()))?;
+            listed.extend(page.changes);
+            let Some(next) = page.next else {
+                return self.authors.check(&listed, page.compacted, &self.changes);
+            };
+            request.page = Some(next);
+        }
     }
 }
 

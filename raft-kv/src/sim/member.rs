@@ -15,7 +15,6 @@ use super::bitrot::{Bitrot, SimStore};
 use super::certificates::SimCredentials;
 use super::disk::SimDisk;
 use super::scheduler::stream;
-use crate::codec::Wire;
 use crate::error::StorageFailure;
 use crate::limits;
 use crate::node::apply::{Applier, ApplyInProgress, ApplyWork};
@@ -23,7 +22,7 @@ use crate::node::replica::{LogRetention, Replica, ReplicaIdentity, ReplicaInput}
 use crate::node::request::{LocalRequest, Ticket};
 use crate::node::wire::PeerFrame;
 use crate::raft::LogView;
-use crate::state_machine::{Genesis, MemoryStore, Proposal, StateMachine, set_first_cluster_version};
+use crate::state_machine::{EntryData, Genesis, MemoryStore, StateMachine, set_first_cluster_version};
 use crate::storage::log::{self, Durable, LogWrite, LogWriter, OpenedLog, RaftLog};
 use crate::types::{
     ClusterId, CommittedEntry, CommittedPayload, ConfState, HardState, Index, MemberRecord, NodeId,
@@ -555,8 +554,8 @@ fn must_apply_alone(entry: &CommittedEntry) -> bool {
     let CommittedPayload::Proposals(bytes) = &entry.payload else { return false };
     // Entries of this kind are small.
     bytes.len() < 4096
-        && Vec::<Proposal>::from_bytes(bytes.clone())
-            .is_ok_and(|proposals| proposals.len() == 1 && proposals[0].command.must_apply_alone())
+        && EntryData::from_bytes(bytes.clone())
+            .is_ok_and(|data| matches!(&data.proposals[..], [only] if only.command.must_apply_alone()))
 }
 
 /// Whether the frame may be delivered twice. The transport never does that, but Raft must tolerate

@@ -71,6 +71,7 @@ pub const FOUND_BY_SIMULATION: &[Mutation] = &[
     Mutation::SkipAuthOnApply,
     Mutation::SkipLeaseAuth,
     Mutation::RollbackByReader,
+    Mutation::UndoIgnoresConflicts,
 ];
 
 /// Whether the mutation concerns CA rotations. Runs that concentrate on rotations detect it sooner.

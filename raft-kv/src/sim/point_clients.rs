@@ -1,6 +1,6 @@
 //! Client requests about rollback points. Clients create points, also for older revisions, remove
 //! and list them, and set schedules. They page through differences, read below the compacted
-//! revision, roll back and undo rollbacks.
+//! revision, roll back, and undo rollbacks and other revisions.
 //!
 //! The requests are random and use what earlier responses contained. This module never reads a
 //! member's state.
@@ -15,7 +15,7 @@ use rand_chacha::ChaCha8Rng;
 use super::scheduler::stream;
 use crate::types::{
     KeyRange, PointChange, PointChangeResponse, PointDiffPage, PointDiffRequest, PointList, PointSchedule,
-    RangeRequest, Revision, UNDO_PREFIX,
+    RangeRequest, Revision, UNDO_PREFIX, UndoRequest,
 };
 
 /// How often clients use rollback points, and how rollbacks are divided into steps.
@@ -45,6 +45,7 @@ impl PointParams {
 /// The next request of a client.
 pub(super) enum PointRequest {
     Change(PointChange),
+    Undo(UndoRequest),
     List,
     Diff(PointDiffRequest),
     Read(RangeRequest),
@@ -122,7 +123,14 @@ impl PointClients {
         if let Some(page) = self.pages.pop().filter(|_| self.random.random_bool(0.8)) {
             return Some(PointRequest::Diff(page));
         }
-        Some(match self.random.random_range(0..100) {
+        Some(match self.random.random_range(0..120) {
+            100.. => {
+                let revision = newest + 1 - self.random.random_range(0..8);
+                let until = if self.random.random_bool(0.3) { newest } else { 0 };
+                let range = self.prefix().map_or(KeyRange::all(), KeyRange::prefix);
+                self.count("requests to undo a revision");
+                PointRequest::Undo(UndoRequest::new(revision.max(2)).range(range).overwrite_until(until))
+            }
             0..25 => {
                 let older = newest > 2 && self.random.random_bool(0.35);
                 let at = older.then(|| self.random.random_range((newest - 40).max(1)..=newest));

@@ -255,7 +255,9 @@ impl Cluster {
     pub(super) fn turn(&mut self, host: HostId) {
         let now = self.now();
         let (speed, step) = (self.hosts[host].speed, self.hosts[host].step);
+        let wall_clock = self.wall_time(host);
         let Some(process) = &mut self.hosts[host].process else { return };
+        process.replica.set_wall_clock(wall_clock);
         process.replica_due = false;
         let inputs = process.take_inputs();
         let received = process.received_snapshot.whole.is_some();

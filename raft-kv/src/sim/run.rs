@@ -392,7 +392,8 @@ impl SeedRun {
         });
         let living: Vec<_> = living.unwrap_or_default().into_iter().map(|(id, _)| id).collect();
         self.workload.leases.at_end(&living, healed, LEASE_SLACK, self.cluster.now())?;
-        witness::check(&self.workload.history, &self.invariants.changes, &self.invariants.points)
+        let InvariantChecks { changes, points, undos, .. } = &self.invariants;
+        witness::check(&self.workload.history, changes, points, undos)
     }
 
     fn has_converged(&self) -> bool {

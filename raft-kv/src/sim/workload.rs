@@ -272,6 +272,7 @@ impl Workload {
         match self.point_clients.draw(self.newest, cluster.millis(host)) {
             None => {}
             Some(PointRequest::Change(change)) => self.change(cluster, client, host, Command::Point(change)),
+            Some(PointRequest::Undo(request)) => self.change(cluster, client, host, Command::Undo(request)),
             Some(PointRequest::List) => self.send_read(cluster, client, host, OperationInput::Points)?,
             Some(PointRequest::Diff(request)) => {
                 self.send_read(cluster, client, host, OperationInput::Diff(request))?

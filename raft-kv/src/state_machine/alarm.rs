@@ -82,7 +82,7 @@ pub fn check_growth(draft: &ApplyBatch) -> Result<(), ApplyError> {
 /// Whether the command may use space that later commands do not free automatically.
 pub fn needs_space(command: &Command) -> bool {
     match command {
-        Command::Put(_) | Command::LeaseGrant { .. } => true,
+        Command::Put(_) | Command::Undo(_) | Command::LeaseGrant { .. } => true,
         // Versions that a new point keeps cannot be removed, whereas a rollback may free space.
         Command::Point(change) => matches!(change, PointChange::Create { .. }),
         Command::Txn(request) => puts(request),
@@ -102,7 +102,8 @@ pub fn needs_space(command: &Command) -> bool {
         | Command::Alarm(_)
         | Command::Quota { .. }
         | Command::As { .. }
-        | Command::From { .. } => false,
+        | Command::From { .. }
+        | Command::Annotated { .. } => false,
     }
 }
 
@@ -124,6 +125,7 @@ fn touches_keys(command: &Command) -> bool {
         | Command::RecordRun { .. }
         | Command::RaiseRevision { .. }
         | Command::Point(_)
+        | Command::Undo(_)
         | Command::LeaseGrant { .. }
         | Command::LeaseRevoke { .. }
         | Command::LeaseExpire { .. } => true,
@@ -137,6 +139,7 @@ fn touches_keys(command: &Command) -> bool {
         | Command::Alarm(_)
         | Command::Quota { .. }
         | Command::As { .. }
-        | Command::From { .. } => false,
+        | Command::From { .. }
+        | Command::Annotated { .. } => false,
     }
 }

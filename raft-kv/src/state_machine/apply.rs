@@ -3,16 +3,15 @@
 
 use super::apply_batch::{ApplyBatch, ReadResults};
 use super::apply_error::{ApplyError, split_rejection};
-use super::command::{Command, CommandResponse, Proposal, ProposalResult};
+use super::command::{Command, CommandResponse, EntryData, Proposal, ProposalResult};
 use super::request_budget::RequestBudget;
 #[cfg(feature = "sim")]
 use super::sim_future_version;
 use super::validate::{validate, validate_repeatable};
 use super::{
     alarm, auth, compact, idempotency, kv, lease_changes, member_changes, member_runs, points, quota,
-    raise_revision, trust, txn, upgrade,
+    raise_revision, trust, txn, undo, upgrade,
 };
-use crate::codec::Wire;
 use crate::error::{Rejection, StorageFailure};
 use crate::types::{Caller, CommittedEntry, CommittedPayload, Index, Term};
 
@@ -21,6 +20,7 @@ use crate::types::{Caller, CommittedEntry, CommittedPayload, Index, Term};
 pub struct MultiBatchEntry {
     pub index: Index,
     pub term: Term,
+    pub time: Option<i64>,
     pub proposal: Proposal,
 }
 
@@ -32,13 +32,14 @@ pub fn apply_entry(
     match entry.payload {
         CommittedPayload::Proposals(data) if data.is_empty() => {}
         CommittedPayload::Proposals(data) => {
-            let mut proposals = Vec::<Proposal>::from_bytes(data).unwrap_or_else(|error| {
+            let EntryData { mut proposals, time } = EntryData::from_bytes(data).unwrap_or_else(|error| {
                 panic!("entry {} does not contain valid proposals: {error}", entry.index)
             });
             if proposals.len() == 1 && proposals[0].command.must_apply_alone() {
                 let proposal = proposals.remove(0);
-                return Ok(Some(MultiBatchEntry { index: entry.index, term: entry.term, proposal }));
+                return Ok(Some(MultiBatchEntry { index: entry.index, term: entry.term, time, proposal }));
             }
+            draft.authors.begin(time);
             for proposal in proposals {
                 let outcome = apply_proposal(draft, &proposal, entry.term)?;
                 draft.output.outcomes.push(outcome);
@@ -64,9 +65,15 @@ fn apply_proposal(
     proposal: &Proposal,
     term: Term,
 ) -> Result<ProposalResult, StorageFailure> {
+    // An undo and the check of its permissions read the record of a revision, which may belong to the
+    // same entry.
+    if matches!(proposal.command.caller_and_command().1, Command::Undo(_)) {
+        draft.write_log();
+    }
     if let Some(outcome) = result_without_execution(draft, proposal)? {
         return Ok(outcome);
     }
+    draft.authors.identify(&draft.overlay, proposal)?;
     draft.overlay.begin();
     let Proposal { request, once, command } = proposal;
     draft.sender = command.node_and_command().0;
@@ -102,11 +109,13 @@ pub fn apply_alone(
     draft: &mut ApplyBatch,
     alone: &MultiBatchEntry,
 ) -> Result<Option<ProposalResult>, StorageFailure> {
-    let MultiBatchEntry { index, proposal, .. } = alone;
+    let MultiBatchEntry { index, time, proposal, .. } = alone;
     let first = points::partial_entry(draft.view())?.is_none();
     if first && let Some(outcome) = result_without_execution(draft, proposal)? {
         return Ok(Some(outcome));
     }
+    draft.authors.begin(*time);
+    draft.authors.identify(&draft.overlay, proposal)?;
     draft.overlay.begin();
     let (_, command) = proposal.command.caller_and_command();
     let Command::Point(change) = command else { unreachable!("no other command needs several batches") };
@@ -225,7 +234,8 @@ fn execute(draft: &mut ApplyBatch, command: &Command, term: Term) -> Result<Comm
         Command::Auth(change) => auth::change(draft, change),
         Command::Alarm(request) => alarm::change(draft, request),
         Command::Quota { bytes } => Ok(quota::set(draft, *bytes)),
-        Command::As { .. } | Command::From { .. } => Err(Rejection::invalid(
+        Command::Undo(request) => undo::undo(draft, request),
+        Command::As { .. } | Command::From { .. } | Command::Annotated { .. } => Err(Rejection::invalid(
             "command",
             "a command of a caller can't contain a command of another \
                 caller",

@@ -12,11 +12,12 @@ use bytes::Bytes;
 
 use super::active_alarms::ActiveAlarms;
 use super::auth::Authorizer;
+use super::authors::EntryAuthors;
 use super::cluster_version::FIRST;
 use super::command::ProposalResult;
 use super::format::{
-    ChangeRecord, StoredValue, SupersededVersion, VersionRecord, attached_key, load, load_meta, log_key,
-    meta, past_key,
+    ChangeRecord, LogRecord, StoredValue, SupersededVersion, VersionRecord, attached_key, load, load_meta,
+    log_key, meta, past_key,
 };
 use super::lease::{self, LeaseChange};
 use super::live_usage::LiveUsage;
@@ -142,6 +143,8 @@ pub struct ApplyBatch<'a> {
     pub used_before: LiveUsage,
     /// The quota for live keys and values, in bytes.
     pub quota: Option<u64>,
+    /// The authors in the current entry.
+    pub authors: EntryAuthors,
     /// Events of the revision in progress. Empty between commands.
     events: Vec<Event>,
     /// The same changes as they will be logged.
@@ -185,6 +188,7 @@ impl<'a> ApplyBatch<'a> {
             used: state.used,
             used_before: state.used,
             quota: state.quota,
+            authors: EntryAuthors::default(),
             events: Vec::new(),
             changes: Vec::new(),
             logged: Vec::new(),
@@ -298,6 +302,7 @@ impl<'a> ApplyBatch<'a> {
             last.ends_revision = true;
         }
         self.logged.append(&mut self.changes);
+        self.authors.note_revision();
         self.revision += 1;
         self.logged_to = self.revision;
         self.output.changes.push(RevisionEvents { revision: self.revision, events });
@@ -311,7 +316,8 @@ impl<'a> ApplyBatch<'a> {
     /// each entry, because all members must write the same records.
     pub fn write_log(&mut self) {
         if !self.logged.is_empty() {
-            self.overlay.put(Table::Log, log_key(self.logged_to, 0), &self.logged);
+            let record = LogRecord::encode(&self.logged, self.authors.take().as_ref());
+            self.overlay.write(Table::Log, log_key(self.logged_to, 0), Some(record));
             self.logged.clear();
         }
     }
@@ -336,7 +342,9 @@ impl<'a> ApplyBatch<'a> {
             return 0;
         }
         let revision = self.next();
-        self.overlay.put(Table::Log, log_key(revision, part), &std::mem::take(&mut self.changes));
+        self.authors.note_revision();
+        let record = LogRecord::encode(&std::mem::take(&mut self.changes), self.authors.take().as_ref());
+        self.overlay.write(Table::Log, log_key(revision, part), Some(record));
         let many = events.len() as u64;
         if !of_many {
             self.output.changes.push(RevisionEvents { revision, events });

@@ -1,11 +1,13 @@
 //! The commands of the state machine and their responses.
 
-use crate::codec::{wire_enum, wire_struct};
+use bytes::{Bytes, BytesMut};
+
+use crate::codec::{Malformed, Wire, wire_enum, wire_struct, with_optional_end};
 use crate::error::Rejection;
 use crate::types::{
-    AlarmRequest, AuthChange, Caller, ClusterVersion, DeleteRequest, DeleteResponse, IdempotencyKey, LeaseId,
-    Member, MemberRecord, MemberRun, NodeId, PointChange, PointChangeResponse, PutRequest, PutResponse,
-    RequestId, Revision, Term, TrustChange, Txn, TxnResponse,
+    AlarmRequest, Annotation, AuthChange, Caller, ClusterVersion, DeleteRequest, DeleteResponse,
+    IdempotencyKey, LeaseId, Member, MemberRecord, MemberRun, NodeId, PointChange, PointChangeResponse,
+    PutRequest, PutResponse, RequestId, Revision, Term, TrustChange, Txn, TxnResponse, UndoRequest,
 };
 
 /// A command that changes the state machine. It has the same result on every member. The tags are
@@ -64,8 +66,8 @@ pub enum Command {
     /// A command that was received over the network with a node's certificate.
     ///
     /// Whether the node is still accepted is checked when the command is applied. So a member that
-    /// does not know of a removal yet cannot execute commands of the removed node. This is always
-    /// the outermost command.
+    /// does not know of a removal yet cannot execute commands of the removed node. Only
+    /// [`Annotated`](Self::Annotated) can contain this command.
     From {
         /// The node that the certificate belongs to.
         node: NodeId,
@@ -100,6 +102,15 @@ pub enum Command {
         /// The members that have reported that they support it, each with its run at that time.
         counted: Vec<(NodeId, MemberRun)>,
     },
+    /// Reverts the changes of a revision.
+    Undo(UndoRequest),
+    /// A command with more details about its author. This is always the outermost command.
+    Annotated {
+        /// The details.
+        annotation: Box<Annotation>,
+        /// The command.
+        command: Box<Command>,
+    },
     /// A command that only the simulated newer build supports; see `sim_future_version`.
     #[cfg(feature = "sim")]
     FutureCommand {
@@ -114,6 +125,7 @@ wire_enum!(Command {
     11 => Auth(change), 12 => Alarm(request), 13 => As { caller, command },
     14 => Trust(change), 15 => From { node, command }, 16 => Point(change), 19 => Quota { bytes }, 20 => RaiseRevision { to },
     21 => RecordRun { id, run }, 22 => RaiseClusterVersion { to, counted },
+    23 => Undo(request), 24 => Annotated { annotation, command },
     #[cfg(feature = "sim")]
     255 => FutureCommand { mark },
 });
@@ -143,13 +155,18 @@ pub enum CommandResponse {
     /// The transaction was executed, but its response is too large. The client gets
     /// [`Unknown::ResponseTooLarge`](crate::error::Unknown::ResponseTooLarge).
     TooLarge,
+    /// The response to an undo.
+    Undone {
+        /// The number of keys that it changed. If there are none, it made no revision.
+        keys: u64,
+    },
 }
 wire_enum!(CommandResponse {
     1 => Put(response), 2 => Delete(response), 3 => Txn(response), 4 => Lease { id, ttl },
-    5 => Members(members), 6 => Done, 7 => Point(reply), 8 => TooLarge,
+    5 => Members(members), 6 => Done, 7 => Point(reply), 8 => TooLarge, 9 => Undone { keys },
 });
 
-/// A command in a log entry. The data of an entry is a list of proposals.
+/// A command in a log entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Proposal {
     /// The request that waits for the response.
@@ -160,6 +177,33 @@ pub struct Proposal {
     pub command: Command,
 }
 wire_struct!(Proposal { request, once, command });
+
+/// The data of a log entry.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct EntryData {
+    /// The proposals, in the order in which they are applied.
+    pub proposals: Vec<Proposal>,
+    /// The leader's time, in milliseconds since 1970. `None` before cluster version
+    /// [`AUTHORS`](super::cluster_version::AUTHORS).
+    pub time: Option<i64>,
+}
+
+impl EntryData {
+    /// Encodes the proposals, followed by the time if there is one.
+    pub fn to_bytes(&self) -> Bytes {
+        let mut out = BytesMut::with_capacity(128);
+        self.proposals.encode(&mut out);
+        if let Some(time) = self.time {
+            time.encode(&mut out);
+        }
+        out.freeze()
+    }
+
+    /// Decodes the data of an entry. The first entry of a leader has none, which is an error here.
+    pub fn from_bytes(bytes: Bytes) -> Result<Self, Malformed> {
+        with_optional_end(bytes).map(|(proposals, time)| Self { proposals, time })
+    }
+}
 
 /// The result of a proposal.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -185,7 +229,8 @@ impl Command {
 
     /// The node that sent the command over the network, if any, and the command without it.
     pub fn node_and_command(&self) -> (Option<NodeId>, &Self) {
-        match self {
+        let command = if let Self::Annotated { command, .. } = self { command } else { self };
+        match command {
             Self::From { node, command } => (Some(*node), command),
             command => (None, command),
         }

@@ -5,8 +5,8 @@ use bytes::Bytes;
 
 use super::command::Command;
 use crate::types::{
-    AuthChange, Caller, Compare, CompareTarget, KeyRange, LeaseId, MemberRun, NodeId, PasswordHash,
-    PointChange, PutRequest, TrustChange, Txn, TxnOp,
+    Annotation, AuthChange, Caller, Compare, CompareTarget, KeyRange, LeaseId, MemberRun, NodeId,
+    PasswordHash, PointChange, PutRequest, TrustChange, Txn, TxnOp,
 };
 
 impl Command {
@@ -26,6 +26,11 @@ impl Command {
                 Self::Point(change) => point_change_size(change),
                 Self::As { caller, command } => command.size() + caller_size(caller),
                 Self::From { command, .. } => command.size() + 9,
+                Self::Undo(request) => range_size(&request.range),
+                Self::Annotated { annotation, command } => {
+                    let Annotation { reason, common_name, user, .. } = &**annotation;
+                    command.size() + reason.len() + common_name.len() + user.len()
+                }
                 Self::RaiseClusterVersion { counted, .. } => counted.len() * size_of::<(NodeId, MemberRun)>(),
                 #[cfg(feature = "sim")]
                 Self::FutureCommand { .. } => 0,

@@ -11,16 +11,16 @@ use super::apply_batch::ApplyBatch;
 use super::apply_error::ApplyError;
 use super::command::CommandResponse;
 use super::format::{
-    ChangeRecord, StoredValue, SupersededVersion, damaged, load, load_meta, log_key, logged_changes, meta,
+    ChangeRecord, LogRecord, StoredValue, SupersededVersion, damaged, load, load_meta, log_key, meta,
     past_key, split_log,
 };
-use super::points::{has_partial_entry, needs_sweep, pinned, pins, sweep};
+use super::points::{KeptChange, has_partial_entry, keep, needs_sweep, pinned, pins, sweep};
 use super::store::{StateBatch, StateView, Table};
 use crate::codec::{Wire, wire_struct};
 use crate::error::{Rejection, StorageFailure};
 use crate::limits::COMPACT_STEP_KEYS;
 use crate::mutation;
-use crate::types::Revision;
+use crate::types::{EventKind, Revision};
 
 /// The compacted revision before the first compaction. As in etcd, revision 0 can still be
 /// compacted once.
@@ -60,13 +60,12 @@ pub fn step(view: &dyn StateView, compacted: Revision) -> Result<Option<(StateBa
     if has_partial_entry(view)? {
         return Ok(None);
     }
-    let mut pinned_revisions = None;
+    let pins = pins(view)?;
     if compacted > 0
-        && let Some((batch, more)) = collect_revisions(view, compacted, &mut pinned_revisions)?
+        && let Some((batch, more)) = collect_revisions(view, compacted, &pins)?
     {
         return Ok(Some((batch, more || needs_sweep(view)?)));
     }
-    let pins = pinned_revisions.map_or_else(|| pins(view), Ok)?;
     sweep(view, compacted, &pins)
 }
 
@@ -74,7 +73,7 @@ pub fn step(view: &dyn StateView, compacted: Revision) -> Result<Option<(StateBa
 fn collect_revisions(
     view: &dyn StateView,
     compacted: Revision,
-    pinned_revisions: &mut Option<Vec<Revision>>,
+    pins: &[Revision],
 ) -> Result<Option<(StateBatch, bool)>, StorageFailure> {
     let start: CompactionProgress = load_meta(view, meta::COLLECTED)?;
     let mut mark = start.clone();
@@ -88,7 +87,8 @@ fn collect_revisions(
         let (key, value) = pair?;
         let (revision, part) = split_log(&key)?;
         let done = if (revision, part) == (start.revision, start.part) { start.done as usize } else { 0 };
-        let logged = logged_changes(&key, value)?;
+        let record = LogRecord::decode(&key, value)?;
+        let logged = &record.changes;
         let due = logged.partition_point(|(changed, _)| *changed <= compacted);
         if due == 0 {
             break;
@@ -102,14 +102,14 @@ fn collect_revisions(
                 break;
             }
             at += 1;
-            if change.superseded != 0 {
-                if pinned_revisions.is_none() {
-                    *pinned_revisions = Some(pins(view)?);
-                }
-                let pins = pinned_revisions.as_deref().unwrap_or_default();
-                if !pinned(pins, change.superseded, *changed) {
-                    remove_version(view, change, &mut writes)?;
-                }
+            if change.superseded != 0 && !pinned(pins, change.superseded, *changed) {
+                remove_version(view, change, &mut writes)?;
+            }
+            if !pins.is_empty()
+                && let Some(by) = record.attribution(*changed)
+            {
+                let kept = KeptChange { revision: *changed, is_delete: change.kind == EventKind::Delete, by };
+                keep(pins, &change.key, &kept, &mut writes);
             }
             if mutation!(CollectLiveValue) {
                 writes.push((Table::Values, past_key(&change.key, *changed), None));

@@ -12,7 +12,7 @@ use super::format::{load_meta, meta};
 use super::points::{check_client_rollback, has_partial_entry};
 use super::request_budget::RequestBudget;
 use super::store::{Pairs, STORE, StateView, Table};
-use super::{kv, lease, txn};
+use super::{kv, lease, txn, undo};
 use crate::error::StorageFailure;
 use crate::limits::{
     DELETE_KEY_BYTES, MAX_DELETE_SKIPPED_KEYS, MAX_TXN_READ_KEYS, MAX_TXN_SKIPPED_KEYS, SKIPPED_KEYS_PER_READ,
@@ -26,7 +26,7 @@ const FEW_VALUES: usize = 16;
 pub fn depends_on_keys(command: &Command) -> bool {
     match command.caller_and_command().1 {
         Command::Delete(request) => !request.range.is_single(),
-        Command::LeaseRevoke { .. } => true,
+        Command::LeaseRevoke { .. } | Command::Undo(_) => true,
         Command::Txn(request) => values_read(request) > FEW_VALUES,
         command => command.must_apply_alone(),
     }
@@ -93,6 +93,7 @@ fn measure(view: &dyn StateView, command: &Command) -> Result<u64, ApplyError> {
             let revisions = (load_meta(view, meta::REVISION)?, load_meta(view, meta::COMPACTED)?);
             txn::measure(view, request, revisions, &mut budget)?;
         }
+        Command::Undo(request) => return undo::cost(view, request),
         Command::LeaseRevoke { id } => {
             for key in lease::attached(view, *id, b"") {
                 key?;

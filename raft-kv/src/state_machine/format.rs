@@ -9,9 +9,12 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 use super::cluster_version;
 use super::store::{STORE, StateView, Table};
-use crate::codec::{Malformed, Reader, Wire, malformed, wire_enum, wire_struct};
+use crate::codec::{Malformed, Reader, Wire, malformed, wire_enum, wire_struct, with_optional_end};
 use crate::error::StorageFailure;
-use crate::types::{ClusterVersion, EventKind, KeyValue, KeyValueRef, LeaseId, NodeId, Revision};
+use crate::types::time::from_millis;
+use crate::types::{
+    Attribution, Author, ClusterVersion, EventKind, KeyValue, KeyValueRef, LeaseId, NodeId, Revision,
+};
 
 /// The maximum size of a value that is stored in the record of its version, in bytes. Larger values
 /// are stored separately in [`Table::Values`].
@@ -244,17 +247,75 @@ pub struct LeaseRecord {
 }
 wire_struct!(LeaseRecord { ttl, held, node });
 
+/// The authors of the revisions in a record of [`Table::Log`]. They follow its changes, if the entry had
+/// a time.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RecordAuthors {
+    /// The time of the entry, in milliseconds since 1970.
+    pub time: i64,
+    /// Each author once.
+    pub authors: Vec<Author>,
+    /// One byte for each revision: the position of its author.
+    pub positions: Bytes,
+}
+wire_struct!(RecordAuthors { time, authors, positions });
+
+/// A record of [`Table::Log`]: the changes of consecutive revisions, or a part of those of one.
+#[derive(Debug)]
+pub struct LogRecord {
+    /// The changes in ascending order of their revisions.
+    pub changes: Vec<(Revision, ChangeRecord)>,
+    authors: Option<RecordAuthors>,
+}
+
+impl LogRecord {
+    /// Encodes the value of a record.
+    pub fn encode(changes: &Vec<ChangeRecord>, authors: Option<&RecordAuthors>) -> Bytes {
+        let len: usize = changes.iter().map(|change| change.key.len() + 14).sum();
+        let mut out = BytesMut::with_capacity(len + authors.map_or(4, |all| 64 * (all.authors.len() + 1)));
+        changes.encode(&mut out);
+        if let Some(authors) = authors {
+            authors.encode(&mut out);
+        }
+        out.freeze()
+    }
+
+    /// Decodes the record with this key and value.
+    pub fn decode(key: &[u8], value: Bytes) -> Result<Self, StorageFailure> {
+        let (last, _) = split_log(key)?;
+        let (logged, authors) = with_optional_end::<Vec<ChangeRecord>, _>(value)
+            .map_err(|error| damaged(Table::Log, error.what))?;
+        let mut revision = last - logged.iter().filter(|change| change.ends_revision).count() as Revision;
+        let with_revision = |change: ChangeRecord| {
+            let at = revision;
+            revision += Revision::from(change.ends_revision);
+            (at, change)
+        };
+        Ok(Self { changes: logged.into_iter().map(with_revision).collect(), authors })
+    }
+
+    /// The changes of one revision.
+    pub fn changes_of(&self, revision: Revision) -> &[(Revision, ChangeRecord)] {
+        let start = self.changes.partition_point(|(at, _)| *at < revision);
+        &self.changes[start..self.changes.partition_point(|(at, _)| *at <= revision)]
+    }
+
+    /// Whether the record has changes of several revisions. Its revisions then have no other records.
+    pub fn has_several_revisions(&self) -> bool {
+        self.changes.first().map(|(at, _)| at) != self.changes.last().map(|(at, _)| at)
+    }
+
+    /// The author and time of one of its revisions, if they were recorded.
+    pub fn attribution(&self, revision: Revision) -> Option<Attribution> {
+        let RecordAuthors { time, authors, positions } = self.authors.as_ref()?;
+        let position = positions.get(usize::try_from(revision - self.changes.first()?.0).ok()?)?;
+        Some(Attribution { author: authors.get(usize::from(*position))?.clone(), time: from_millis(*time) })
+    }
+}
+
 /// Returns the changes in a record of [`Table::Log`], each with its revision.
 pub fn logged_changes(key: &[u8], value: Bytes) -> Result<Vec<(Revision, ChangeRecord)>, StorageFailure> {
-    let (last, _) = split_log(key)?;
-    let logged: Vec<ChangeRecord> = decode(Table::Log, value)?;
-    let mut revision = last - logged.iter().filter(|change| change.ends_revision).count() as Revision;
-    let with_revision = |change: ChangeRecord| {
-        let at = revision;
-        revision += Revision::from(change.ends_revision);
-        (at, change)
-    };
-    Ok(logged.into_iter().map(with_revision).collect())
+    Ok(LogRecord::decode(key, value)?.changes)
 }
 
 /// The key of a record in [`Table::Log`]: the last revision in it, and the part, if a revision has

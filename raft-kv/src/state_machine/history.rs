@@ -22,8 +22,9 @@ pub fn keys_changed(
     revision: Revision,
     part: u32,
 ) -> Result<Option<Vec<(EventKind, Bytes)>>, StorageFailure> {
-    let logged: Option<Vec<ChangeRecord>> = load(view, Table::Log, &log_key(revision, part))?;
-    Ok(logged.map(|logged| logged.into_iter().map(|one| (one.kind, one.key)).collect()))
+    let key = log_key(revision, part);
+    let logged = view.get(Table::Log, &key)?.map(|value| logged_changes(&key, value)).transpose()?;
+    Ok(logged.map(|logged| logged.into_iter().map(|(_, one)| (one.kind, one.key)).collect()))
 }
 
 /// Returns the changes of the existing revisions in `from..=to`, up to `max_bytes` of keys and

@@ -9,12 +9,13 @@ use super::format::{load, load_meta, meta};
 use super::range::{self, check_revision};
 use super::store::{StateView, Table};
 use super::validate::{validate_range, validate_txn};
-use super::{cluster_version, history, member_changes, members, points, trust, txn};
+use super::{cluster_version, history, key_history, member_changes, members, points, trust, txn, undo};
 use crate::error::{Rejection, StorageFailure};
 use crate::types::{
-    ClusterId, ClusterVersion, ConfChange, Index, KeyCollector, KeyValue, Member, MemberRecord, NodeId,
-    PointDiffPage, PointDiffRequest, RangeRequest, RangeResponse, Revision, RevisionEvents, RotationPhase,
-    SnapshotMeta, StateHash, Txn, TxnResponse,
+    ClusterId, ClusterVersion, ConfChange, DiffPage, DiffRequest, HistoryPage, HistoryRequest, Index,
+    KeyCollector, KeyValue, Member, MemberRecord, NodeId, PointDiffPage, PointDiffRequest, RangeRequest,
+    RangeResponse, Revision, RevisionEvents, RotationPhase, SnapshotMeta, StateHash, Txn, TxnResponse,
+    UndoPreview, UndoRequest,
 };
 
 pub use super::active_alarms::{alarms, check_read, is_space_low};
@@ -233,6 +234,24 @@ pub fn check_node(view: &dyn StateView, id: NodeId) -> StateResult<()> {
 /// the last one. Rejected if the point does not exist or the revision cannot be read.
 pub fn point_diff(view: &dyn StateView, request: &PointDiffRequest) -> StateResult<PointDiffPage> {
     split_rejection(points::diff(view, request))
+}
+
+/// Returns one page of the changes of some keys, the newest first. It is limited like a page of
+/// [`point_diff`]. Rejected if the request or its position is invalid.
+pub fn changes(view: &dyn StateView, request: &HistoryRequest) -> StateResult<HistoryPage> {
+    split_rejection(key_history::changes(view, request))
+}
+
+/// Returns one page of the differences between two states. It is limited like a page of [`point_diff`].
+/// Rejected if one of the states can't be read.
+pub fn diff(view: &dyn StateView, request: &DiffRequest) -> StateResult<DiffPage> {
+    split_rejection(key_history::diff(view, request))
+}
+
+/// Returns what an undo would do now. Rejected like the undo itself, except for conflicts and lack of
+/// space.
+pub fn undo_preview(view: &dyn StateView, request: &UndoRequest) -> StateResult<UndoPreview> {
+    split_rejection(undo::preview(view, request))
 }
 
 /// Whether an entry is partially applied, because a crash interrupted it. It continues once the

@@ -18,7 +18,7 @@ pub enum Table {
     Live,
     /// (User key, revision) → a superseded version.
     Past,
-    /// Revision → the changes that it made, and those of some revisions before it.
+    /// Revision → the changes that it made and their author, and those of some revisions before it.
     Log,
     /// Lease ID → the lease.
     Lease,
@@ -38,7 +38,7 @@ pub enum Table {
     /// Rollback points and their schedules, each with its own key.
     Points,
     /// (Revision of a rollback point, user key) → nothing. Records which keys changed after the
-    /// point. Local: members differ in how much of it they have removed.
+    /// point, and the authors that points keep. Local: members differ in how much of it they have removed.
     Changed,
 }
 

@@ -3,7 +3,7 @@
 
 use super::apply_batch::ApplyBatch;
 use super::apply_error::ApplyError;
-use super::cluster_version::{OLDEST, check_supported};
+use super::cluster_version::{AUTHORS, OLDEST, check_supported};
 use super::command::{Command, CommandResponse};
 use super::format::meta;
 use super::member_runs::runs;
@@ -17,6 +17,8 @@ use crate::types::{ClusterVersion, MemberRun, NodeId, TrustChange};
 pub fn required_version(command: &Command) -> ClusterVersion {
     match command {
         Command::As { command, .. } | Command::From { command, .. } => required_version(command),
+        Command::Annotated { command, .. } => required_version(command).max(AUTHORS),
+        Command::Undo(_) => AUTHORS,
         #[cfg(feature = "sim")]
         Command::FutureCommand { .. } => super::cluster_version::NEWEST + 1,
         Command::Trust(TrustChange::VerifiedCertificates { .. }) => 6,

@@ -5,15 +5,15 @@
 //! one changes the meaning of the log.
 
 use super::command::Command;
-use super::field_limits::{key_len, member};
+use super::field_limits::{key_len, member, text};
 use super::txn_conflicts::check_overlaps;
 use crate::error::Rejection;
 use crate::limits::{
-    MAX_AUTH_NAME_BYTES, MAX_LEASE_TTL, MAX_LEASES_PER_EXPIRY, MAX_RAISED_REVISION, MAX_REQUEST_BYTES,
-    MAX_TXN_DEPTH, MAX_TXN_OPS, MAX_VALUE_BYTES, MIN_LEASE_TTL,
+    MAX_AUTH_NAME_BYTES, MAX_LEASE_TTL, MAX_LEASES_PER_EXPIRY, MAX_RAISED_REVISION, MAX_REASON_BYTES,
+    MAX_REQUEST_BYTES, MAX_TXN_DEPTH, MAX_TXN_OPS, MAX_VALUE_BYTES, MIN_LEASE_TTL,
 };
 use crate::types::{
-    Caller, CompareTarget, DeleteRequest, KeyRange, LeaseId, PutRequest, RangeRequest, Txn, TxnOp,
+    Annotation, Caller, CompareTarget, DeleteRequest, KeyRange, LeaseId, PutRequest, RangeRequest, Txn, TxnOp,
 };
 
 /// The overhead of an operation in a transaction, in bytes, besides its keys and values.
@@ -48,6 +48,10 @@ pub fn validate(command: &Command) -> Result<(), Rejection> {
         }
         Command::Auth(change) => super::auth::validate(change),
         Command::Point(change) => super::points::validate(change),
+        Command::Undo(request) => super::undo::validate(request),
+        Command::Annotated { annotation, command } => {
+            validate_annotation(annotation).and_then(|()| validate(command))
+        }
         Command::From { command, .. } if matches!(**command, Command::From { .. }) => {
             Err(Rejection::invalid("command", "a command of a node can't contain a command of another node"))
         }
@@ -69,6 +73,21 @@ pub fn validate(command: &Command) -> Result<(), Rejection> {
         | Command::RaiseClusterVersion { .. }
         | Command::Noop => Ok(()),
     }
+}
+
+/// Rejects an annotation that exceeds a limit.
+pub fn validate_annotation(annotation: &Annotation) -> Result<(), Rejection> {
+    let Annotation { reason, common_name, user, .. } = annotation;
+    if !reason.is_empty() {
+        text("reason", reason, MAX_REASON_BYTES)?;
+    }
+    if common_name.len().max(user.len()) > MAX_AUTH_NAME_BYTES {
+        return Err(Rejection::invalid(
+            "author",
+            format!("its name has more than {MAX_AUTH_NAME_BYTES} bytes"),
+        ));
+    }
+    Ok(())
 }
 
 /// Rejects a command with a retry ID if it reads ranges. Every member stores the response, so every

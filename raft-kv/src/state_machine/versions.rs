@@ -66,6 +66,28 @@ pub fn version_made(
     Ok(past.map(|past| past.stored))
 }
 
+/// Returns the revision of the last change of `key` after the revision `after` and up to `at`. `after`
+/// must not be below the compacted revision.
+pub fn last_change(
+    view: &dyn StateView,
+    key: &[u8],
+    after: Revision,
+    at: Revision,
+) -> Result<Option<Revision>, StorageFailure> {
+    let live: Option<VersionRecord> = load(view, Table::Live, key)?;
+    let last = match live.filter(|live| live.mod_revision <= at) {
+        Some(live) => live.mod_revision,
+        None => {
+            let (from, to) = (past_key(key, at), past_key(key, 0));
+            let Some(pair) = view.scan(Table::Past, &from, Some(&to)).next() else { return Ok(None) };
+            let past: SupersededVersion = decode(Table::Past, pair?.1)?;
+            // No version follows it up to `at`, so it can only have ended by a delete.
+            if past.end <= at { past.end } else { past.stored.mod_revision }
+        }
+    };
+    Ok((last > after).then_some(last))
+}
+
 /// Returns all keys in `range` with their versions at the revision `at`, or the current ones for
 /// `None`.
 pub fn versions<'a>(view: &'a dyn StateView, range: &KeyRange, at: Option<Revision>) -> Versions<'a> {

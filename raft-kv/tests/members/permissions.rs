@@ -3,15 +3,17 @@
 
 use std::time::Duration;
 
+use raft_kv::client::api::Request;
 use raft_kv::client::{Overrides, hash_password};
 use raft_kv::error::{AuthRejection, Error, Rejection};
 use raft_kv::net::ClientCertificate;
 use raft_kv::pki::{Credentials, Identity, NodeKey};
+use raft_kv::state_machine::Command;
 use raft_kv::types::{
-    AlarmKind, AlarmRequest, AuthChange, AuthQuery, AuthQueryResponse, Caller, DeleteRequest, IssuedFor,
-    KeyRange, MemberRecord, NodeId, Permission, PermissionKind, Role, WatchRequest,
+    AlarmKind, AlarmRequest, Annotation, AuthChange, AuthQuery, AuthQueryResponse, Caller, DeleteRequest,
+    IssuedFor, KeyRange, MemberRecord, NodeId, Permission, PermissionKind, Role, WatchRequest,
 };
-use raft_kv::{Client, LocalMember, Node};
+use raft_kv::{Client, DiffRequest, HistoryRequest, LocalMember, Moment, Node, UndoRequest};
 
 use crate::support::{cluster, config, eventually, put, tuning, value};
 
@@ -326,4 +328,39 @@ async fn long_lived_clients_continue_after_user_changes() {
     for node in nodes {
         node.shutdown().await.unwrap();
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_history_shows_only_what_a_user_may_read() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let own = nodes[0].local();
+    enable(&own).await;
+    let (_, token) = own.authenticate("alice", "a").await.unwrap();
+    let alice = acting(&nodes[0], Some(&token), None);
+    let hers = alice.put("a/x", "1").await.unwrap();
+    let other = own.put("b/x", "secret").await.unwrap();
+
+    let diff = |range| DiffRequest::new(Moment::Revision(1), Moment::Now).range(range);
+    for range in [KeyRange::all(), KeyRange::prefix("b/"), KeyRange::key("b/x")] {
+        refused(alice.history(HistoryRequest::new(range.clone())).await, AuthRejection::Denied);
+        refused(alice.diff(diff(range.clone())).await, AuthRejection::Denied);
+        let undo = UndoRequest::new(other).range(range);
+        refused(alice.undo_preview(undo.clone()).await, AuthRejection::Denied);
+        refused(alice.undo(undo).await, AuthRejection::Denied);
+    }
+    assert_eq!(alice.diff(diff(KeyRange::prefix("a/"))).await.unwrap().1.changes.len(), 1);
+    assert_eq!(alice.undo(UndoRequest::new(hers)).await.unwrap().1, 1);
+
+    // A client can give a reason, but not name another author.
+    let (reason, common_name, user) = ("why".into(), "app".into(), "root".into());
+    let annotation = Box::new(Annotation { reason, common_name, user, node: Some(NodeId(1)) });
+    let command = Command::Annotated { annotation, command: Box::new(Command::Put(put("a/x", "2"))) };
+    alice.call(Request::Command { command, once: None }).await.unwrap();
+    // A write that a server makes for her is hers, too.
+    alice.unrestricted().put("a/x", "3").await.unwrap();
+    let (_, page) = alice.history(HistoryRequest::new(KeyRange::prefix("a/"))).await.unwrap();
+    let authors: Vec<_> = page.changes.into_iter().map(|change| change.by.unwrap().author).collect();
+    assert_eq!(Vec::from_iter(authors.iter().map(ToString::to_string)), ["user alice on member a"; 4]);
+    assert_eq!(authors[1].reason, "why");
 }

@@ -7,9 +7,9 @@ use super::{JoinRequest, Request, WaitingMember};
 use crate::pki::NodeKey;
 use crate::state_machine::Command;
 use crate::types::{
-    AlarmKind, AlarmRequest, AuthChange, AuthQuery, CaRequest, EnrollRequest, IdempotencyKey, IssuedFor,
-    KeyRange, MemberRecord, NodeId, PointDiffRequest, PointQuery, PutRequest, QuotaRequest, RangeRequest,
-    ReadmitRequest, Role, Txn, WatchRequest,
+    AlarmKind, AlarmRequest, AuthChange, AuthQuery, CaRequest, DiffRequest, EnrollRequest, HistoryQuery,
+    HistoryRequest, IdempotencyKey, IssuedFor, KeyRange, MemberRecord, Moment, NodeId, PointDiffRequest,
+    PointQuery, PutRequest, QuotaRequest, RangeRequest, ReadmitRequest, Role, Txn, UndoRequest, WatchRequest,
 };
 
 /// Requests in the order of their wire tags, as a malicious client could send them. They change or
@@ -113,6 +113,9 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
             new_member: Some(WaitingMember { endpoints: Bytes::new(), position: 1 }),
         },
         Request::UnstoredAlerts,
+        Request::History(HistoryQuery::Changes(HistoryRequest::new(KeyRange::key("k")))),
+        Request::History(HistoryQuery::Diff(DiffRequest::new(Moment::Revision(1), Moment::Now))),
+        Request::History(HistoryQuery::Undo(UndoRequest::new(2))),
     ]);
     all
 }

@@ -22,7 +22,7 @@ use crate::error::{Error, NotDone, StorageFailure};
 use crate::histogram::Histogram;
 use crate::node::apply::{Applier, ApplyReport, ApplyWork};
 use crate::node::replica::ReplicaInput;
-use crate::state_machine::{self, Command, Proposal, StateStore, Table};
+use crate::state_machine::{self, Command, EntryData, Proposal, StateStore, Table};
 use crate::storage::state::StateDb;
 use crate::types::{
     CommittedEntry, CommittedPayload, Index, Revision, RevisionEvents, SnapshotMeta, SpaceStatus, Txn, TxnOp,
@@ -127,7 +127,7 @@ fn is_short(entry: &CommittedEntry) -> bool {
     if count > MAX_DIRECT_PROPOSALS || data.len() > MAX_DIRECT_BYTES {
         return false;
     }
-    let proposals = Vec::<Proposal>::from_bytes(data.clone()).unwrap_or_default();
+    let proposals = EntryData::from_bytes(data.clone()).unwrap_or_default().proposals;
     let keys = proposals.iter().map(|proposal| keys_in(&proposal.command)).sum::<usize>();
     keys <= MAX_DIRECT_KEYS && proposals.iter().all(is_short)
 }

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Instant, SystemTime};
 
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::watch;
@@ -149,6 +149,7 @@ impl RaftThread {
     fn step(&mut self, inputs: Vec<ReplicaInput<Durable>>) -> Result<(Vec<LogWrite>, bool), Error> {
         let received = inputs.iter().any(has_snapshot);
         let now = Instant::now();
+        self.replica.set_wall_clock(SystemTime::now());
         let effects = self.replica.process(now - self.clock, inputs).map_err(|failed| stopped(&failed))?;
         self.measure_commits(&effects, now);
         self.wake = effects.wake.map(|wake| self.clock + wake);

@@ -11,12 +11,11 @@ use std::time::Instant;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 
-use crate::codec::Wire;
 use crate::node::apply::ApplyWork;
 use crate::node::replica::{Replica, ReplicaOutput};
 use crate::node::request::{NodeRequest, Ticket};
 use crate::raft::LogView;
-use crate::state_machine::Proposal;
+use crate::state_machine::EntryData;
 use crate::types::{CommittedEntry, CommittedPayload, Index, RequestId};
 
 /// The most stages of one request. Only calls that wait for others for a long time, such as
@@ -218,7 +217,7 @@ fn requests_of(entry: &CommittedEntry) -> Vec<RequestId> {
     match &entry.payload {
         CommittedPayload::Proposals(bytes) => {
             // The first entry of a leader is empty.
-            let proposals = Vec::<Proposal>::from_bytes(bytes.clone()).unwrap_or_default();
+            let proposals = EntryData::from_bytes(bytes.clone()).unwrap_or_default().proposals;
             proposals.into_iter().map(|proposal| proposal.request).collect()
         }
         CommittedPayload::Config { request, .. } => request.iter().copied().collect(),

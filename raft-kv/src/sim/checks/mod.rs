@@ -1,6 +1,7 @@
 //! Invariants, one property per file. Each check takes plain data and returns a verdict. Its tests
 //! use good and bad histories.
 
+pub mod authors;
 pub mod changes;
 pub mod cluster_versions;
 pub mod commits;
@@ -15,6 +16,7 @@ pub mod promises;
 pub mod space;
 pub mod states;
 pub mod trust;
+pub mod undo;
 pub mod watches;
 pub mod witness;
 

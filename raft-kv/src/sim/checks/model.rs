@@ -9,8 +9,8 @@ use crate::state_machine::CommandResponse;
 use crate::state_machine::command::Command;
 use crate::types::{
     Compare, CompareOp, CompareTarget, DeleteRequest, DeleteResponse, Event, EventKind, KeyDifference,
-    KeyRange, KeyValue, LeaseId, PutRequest, PutResponse, RangeRequest, RangeResponse, Revision, Txn, TxnOp,
-    TxnOpResponse, TxnResponse,
+    KeyRange, KeyValue, LeaseId, PutRequest, PutResponse, RangeRequest, RangeResponse, Revision,
+    RevisionEvents, Txn, TxnOp, TxnOpResponse, TxnResponse,
 };
 
 /// The keys at one revision.
@@ -64,6 +64,19 @@ impl KeyValueModel {
         self.keys.insert(kv.key.clone(), kv.clone());
         events.push(Event { kind: EventKind::Put, kv, prev: prev.clone() });
         PutResponse { prev: prev.filter(|_| request.prev_kv) }
+    }
+
+    /// Makes the same puts and deletes as `change`. Returns whether they have the same events.
+    pub fn repeat(&mut self, change: &RevisionEvents) -> bool {
+        let mut events = Vec::new();
+        for Event { kind, kv, .. } in &change.events {
+            let request = PutRequest::new(kv.key.clone(), kv.value.clone()).with_lease(kv.lease);
+            match kind {
+                EventKind::Put => drop(self.put(&request, change.revision, &mut events)),
+                EventKind::Delete => events.extend(self.remove(&kv.key, change.revision)),
+            }
+        }
+        events == change.events
     }
 
     /// Deletes a key.

@@ -268,7 +268,10 @@ fn takes_space(command: &Command) -> bool {
         })
     }
     match command {
-        Command::Put(_) | Command::LeaseGrant { .. } | Command::Point(PointChange::Create { .. }) => true,
+        Command::Undo(_)
+        | Command::Put(_)
+        | Command::LeaseGrant { .. }
+        | Command::Point(PointChange::Create { .. }) => true,
         Command::Txn(request) => puts(request),
         _ => false,
     }

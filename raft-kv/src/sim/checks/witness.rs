@@ -14,6 +14,7 @@ use super::changes::{ChangeHistory, FIRST};
 use super::history::{Operation, OperationInput, OperationOutcome};
 use super::model::{KeyValueModel, difference, values};
 use super::points::{PointCheck, RollbackRecord};
+use super::undo::UndoCheck;
 use super::{CheckResult, Violation, violation};
 use crate::state_machine::CommandResponse;
 use crate::state_machine::command::Command;
@@ -25,10 +26,15 @@ use crate::types::{
 const CHECK: &str = "linearizability";
 
 /// Checks all requests against the changes that were made.
-pub fn check(history: &[Operation], changes: &ChangeHistory, points: &PointCheck) -> CheckResult {
+pub fn check(
+    history: &[Operation],
+    changes: &ChangeHistory,
+    points: &PointCheck,
+    undos: &UndoCheck,
+) -> CheckResult {
     real_time(history)?;
-    let writers = writers(history, changes, points)?;
-    let states = replay(history, changes, points, &writers)?;
+    let writers = writers(history, changes, points, undos)?;
+    let states = replay(history, changes, points, undos, &writers)?;
     differences(history, points, &states)?;
     points.check_lists(history)
 }
@@ -101,6 +107,7 @@ fn wrote(operation: &Operation) -> Option<bool> {
         CommandResponse::Delete(response) => Some(response.deleted > 0),
         CommandResponse::Txn(response) => Some(txn_wrote(response)),
         CommandResponse::Point(PointChangeResponse::RolledBack(done)) => Some(done.events > 0),
+        CommandResponse::Undone { keys } => Some(*keys > 0),
         _ if matches!(operation.input, OperationInput::Command(Command::LeaseRevoke { .. })) => None,
         _ => Some(false),
     }
@@ -112,6 +119,7 @@ fn writers(
     history: &[Operation],
     changes: &ChangeHistory,
     points: &PointCheck,
+    undos: &UndoCheck,
 ) -> Result<BTreeMap<Revision, usize>, Violation> {
     let mut writers = BTreeMap::new();
     let mut authors: BTreeMap<Bytes, usize> = BTreeMap::new();
@@ -133,8 +141,9 @@ fn writers(
     }
     let mut done: BTreeMap<usize, Revision> =
         writers.iter().map(|(revision, position)| (*position, *revision)).collect();
-    // The values that a rollback restores were written by earlier requests.
-    for change in changes.iter().filter(|change| points.made(change.revision).is_none()) {
+    // The values that a rollback or an undo restores were written by earlier requests.
+    let restores = |revision| points.made(revision).is_some() || undos.made.contains_key(&revision);
+    for change in changes.iter().filter(|change| !restores(change.revision)) {
         let put = change.events.iter().find(|event| event.kind == EventKind::Put);
         let Some(event) = put else { continue };
         let Some(&position) = authors.get(&event.kv.value) else {
@@ -180,6 +189,7 @@ fn replay(
     history: &[Operation],
     changes: &ChangeHistory,
     points: &PointCheck,
+    undos: &UndoCheck,
     writers: &BTreeMap<Revision, usize>,
 ) -> Result<Vec<KeyValueModel>, Violation> {
     let mut reads: BTreeMap<Revision, Vec<usize>> = BTreeMap::new();
@@ -205,6 +215,14 @@ fn replay(
                     *input != OperationInput::Command(Command::Point(rolled.change.clone()))
                 }) {
                     return fail(format!("{input:?} returned the revision of {rolled:?}"));
+                }
+            }
+            (None, position) if undos.made.contains_key(&at) => {
+                // `super::undo` checks which keys it changes.
+                let undo = OperationInput::Command(Command::Undo(undos.made[&at].clone()));
+                if position.is_some_and(|position| history[*position].input != undo) || !model.repeat(change)
+                {
+                    return fail(format!("{undo:?} does not explain {change:?}"));
                 }
             }
             (None, Some(position)) => write(&history[*position], &mut model, change)?,
@@ -456,7 +474,7 @@ mod tests {
     }
 
     fn check(history: &[Operation], changes: &ChangeHistory) -> CheckResult {
-        super::check(history, changes, &PointCheck::default())
+        super::check(history, changes, &PointCheck::default(), &UndoCheck::default())
     }
 
     #[test]
@@ -497,7 +515,7 @@ mod tests {
         let rolled = RollbackRecord { index: 9, change, done, living: BTreeSet::new() };
         let mut points = PointCheck::default();
         points.rolled.push(rolled);
-        super::check(&[a, b, operation], &changes, &points)
+        super::check(&[a, b, operation], &changes, &points, &UndoCheck::default())
     }
 
     #[test]

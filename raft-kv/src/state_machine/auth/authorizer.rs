@@ -15,10 +15,10 @@ use crate::mutation;
 use crate::state_machine::apply_error::ApplyError;
 use crate::state_machine::command::Command;
 use crate::state_machine::store::StateView;
-use crate::state_machine::{lease, points};
+use crate::state_machine::{lease, points, undo};
 use crate::types::{
     Caller, DeleteRequest, KeyRange, LeaseId, Permission, PermissionKind, PointChange, PutRequest, Txn,
-    TxnOp, point_range,
+    TxnOp, UndoRequest, point_range,
 };
 
 /// An operation that requires a permission.
@@ -85,6 +85,7 @@ fn is_administrative(command: &Command) -> bool {
         | Command::Compact { .. }
         | Command::LeaseGrant { .. }
         | Command::LeaseRevoke { .. }
+        | Command::Undo(_)
         | Command::Noop => false,
         // Rollback points protect the keys from faulty and malicious clients, which must not be
         // able to remove them.
@@ -103,7 +104,8 @@ fn is_administrative(command: &Command) -> bool {
         | Command::RaiseClusterVersion { .. }
         | Command::RaiseRevision { .. }
         | Command::As { .. }
-        | Command::From { .. } => true,
+        | Command::From { .. }
+        | Command::Annotated { .. } => true,
     }
 }
 
@@ -266,10 +268,27 @@ impl UserAccess<'_> {
             }
             // Keeping history affects all users, as compaction does.
             Command::Point(_) => self.everything(),
+            Command::Undo(request) => self.undo(request)?,
             Command::LeaseRevoke { id } => self.leased(*id, self.write)?,
             Command::LeaseGrant { .. } | Command::Noop => true,
             _ => false,
         })
+    }
+
+    /// Requires permission to read and write each key that the revision changed, even if the undo would
+    /// leave it as it is. Otherwise its result would reveal something about that key.
+    fn undo(&self, request: &UndoRequest) -> Result<bool, StorageFailure> {
+        let covers =
+            |range: &KeyRange| self.read.cover(range) && (self.write.cover(range) || mutation!(UndoByReader));
+        if covers(&request.range) {
+            return Ok(true);
+        }
+        for key in undo::changed_keys(self.view, request)? {
+            if !covers(&KeyRange::key(key?)) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     fn everything(&self) -> bool {

@@ -8,19 +8,21 @@
 mod diff;
 mod edit;
 mod growth;
+mod kept_changes;
 mod partial_entry;
 mod records;
 mod rollback;
 mod schedule;
 mod segments;
 
-pub use diff::diff;
+pub use diff::{Differing, diff, differing, restored_lease};
 pub use growth::{check_client_rollback, growth};
+pub use kept_changes::{KeptChange, keep, kept_changes};
 pub use partial_entry::{has_partial_entry, keys_of_lease, partial_entry};
-pub use records::{check_client_limit, list, pin_exists, pinned, pins, point, schedules};
-pub use rollback::step;
+pub use records::{check_client_limit, known, list, pin_exists, pinned, pins, point, schedules};
+pub use rollback::{restore_key, step};
 pub use schedule::{blocked, due};
-pub use segments::{changed_key, needs_sweep, sweep};
+pub use segments::{ChangedSince, changed_key, needs_sweep, sweep};
 
 use super::apply_batch::ApplyBatch;
 use super::apply_error::ApplyError;

@@ -8,7 +8,7 @@ use crate::codec::wire_struct;
 use crate::error::StorageFailure;
 use crate::mutation;
 use crate::state_machine::format::{
-    ChangeRecord, SupersededVersion, decode, load, load_meta, log_key, meta, past_key, split_log,
+    SupersededVersion, load, load_meta, log_key, logged_changes, meta, past_key,
 };
 use crate::state_machine::live_usage::LiveUsage;
 use crate::state_machine::store::{StateView, Table};
@@ -65,8 +65,7 @@ pub fn keys_of_lease(
     let from = log_key(current + 1, 0);
     for pair in view.scan(Table::Log, &from, Some(&log_key(current + 2, 0))) {
         let (record, value) = pair?;
-        debug_assert!(split_log(&record).is_ok());
-        for change in decode::<Vec<ChangeRecord>>(Table::Log, value)? {
+        for (_, change) in logged_changes(&record, value)? {
             let past: Option<SupersededVersion> =
                 load(view, Table::Past, &past_key(&change.key, change.superseded))?;
             if past.is_some_and(|past| past.stored.lease == id) {

@@ -158,7 +158,7 @@ fn next_keys(changed: ChangedSince, most: usize) -> Result<(Vec<Bytes>, bool), S
 }
 
 /// Restores a key, and returns how many bytes this processed.
-fn restore_key(draft: &mut ApplyBatch, key: Bytes, found: Differing) -> Result<usize, ApplyError> {
+pub fn restore_key(draft: &mut ApplyBatch, key: Bytes, found: Differing) -> Result<usize, ApplyError> {
     let len = |version: &Option<VersionRecord>| version.as_ref().map_or(0, VersionRecord::value_len);
     let bytes = key.len() + len(&found.then) + len(&found.now);
     match (found.then, found.now) {

@@ -26,6 +26,7 @@ use crate::state_machine::store::{Pairs, StateBatch, StateView, Table};
 use crate::state_machine::versions::superseded_at;
 use crate::types::{KeyRange, Revision};
 
+use super::kept_changes;
 use super::records::pinned;
 
 /// The tag of keys in segments, followed by the revision and the changed key.
@@ -120,7 +121,8 @@ impl Iterator for ChangedSince<'_> {
 
 /// Whether there are segments to sweep.
 pub fn needs_sweep(view: &dyn StateView) -> Result<bool, StorageFailure> {
-    Ok(view.scan(Table::Changed, &[SWEEP_MARKS], Some(&[SWEEP_MARKS + 1])).next().transpose()?.is_some())
+    let mark = view.scan(Table::Changed, &[SWEEP_MARKS], Some(&[SWEEP_MARKS + 1])).next().transpose()?;
+    Ok(mark.is_some() || kept_changes::needs_removal(view)?)
 }
 
 /// Returns the next batch of sweeping segments of removed points, and whether there are more.
@@ -131,7 +133,9 @@ pub fn sweep(
     pins: &[Revision],
 ) -> Result<Option<(StateBatch, bool)>, StorageFailure> {
     let marks = view.scan(Table::Changed, &[SWEEP_MARKS], Some(&[SWEEP_MARKS + 1])).next();
-    let Some((mark, swept)) = marks.transpose()? else { return Ok(None) };
+    let Some((mark, swept)) = marks.transpose()? else {
+        return Ok(kept_changes::remove_step(view, pins)?.map(|writes| (StateBatch { writes }, true)));
+    };
     let segment = segment_of(&mark)?;
     debug_assert!(!pins.contains(&segment), "a revision with a point is not marked for sweeping");
     // The previous point takes over the keys.
@@ -159,10 +163,16 @@ pub fn sweep(
         if let Some(previous_point) = previous_point.filter(|_| !crate::mutation!(DropSegment)) {
             writes.push((Table::Changed, changed_key(previous_point, &key), Some(().to_bytes())));
         }
+        if !pins.is_empty() {
+            kept_changes::regroup(view, pins, &key, &mut writes)?;
+        }
         writes.push((Table::Changed, changed, None));
         swept = Some(key);
     }
     writes.push((Table::Changed, mark.clone(), None));
+    if pins.is_empty() {
+        kept_changes::mark_for_removal(&mut writes);
+    }
     let another = view.scan(Table::Changed, &[&mark[..], b"\0"].concat(), Some(&[SWEEP_MARKS + 1])).next();
-    Ok(Some((StateBatch { writes }, another.transpose()?.is_some())))
+    Ok(Some((StateBatch { writes }, another.transpose()?.is_some() || pins.is_empty())))
 }

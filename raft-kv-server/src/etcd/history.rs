@@ -1,0 +1,145 @@
+//! The History service, raft-kv's addition to the etcd API: who changed which keys, and undoing a change.
+//! This file only converts messages.
+
+use bytes::Bytes;
+use etcd_api::raftkv as pb;
+use etcd_api::raftkv::history_server::History;
+use raft_kv::types::time::{from_millis, to_millis};
+use raft_kv::{
+    Attribution, AuthorKind, DiffRequest, HistoryRequest, KeyChange, KeyRange, Moment, UndoRequest,
+};
+use tonic::{Request, Response, Status};
+
+use super::status::status;
+use super::{EtcdApi, convert};
+
+/// The History service of a member.
+#[derive(Clone, Debug)]
+pub struct HistoryService {
+    etcd: EtcdApi,
+}
+
+impl HistoryService {
+    /// Creates the service of the member that `etcd` belongs to.
+    pub fn new(etcd: EtcdApi) -> Self {
+        Self { etcd }
+    }
+}
+
+fn keys(key: Bytes, end: Bytes) -> KeyRange {
+    if key.is_empty() && end.is_empty() { KeyRange::all() } else { KeyRange::span(key, end) }
+}
+
+fn page(page: Bytes) -> Option<Bytes> {
+    Some(page).filter(|page| !page.is_empty())
+}
+
+fn moment(moment: Option<pb::Moment>) -> Moment {
+    match moment.and_then(|moment| moment.at) {
+        None => Moment::Now,
+        Some(pb::moment::At::Revision(revision)) => Moment::Revision(revision),
+        Some(pb::moment::At::Point(name)) => Moment::Point(name),
+        Some(pb::moment::At::Time(millis)) => Moment::Time { at: from_millis(millis) },
+    }
+}
+
+fn undo(request: Request<pb::UndoRequest>) -> UndoRequest {
+    let pb::UndoRequest { revision, key, range_end, overwrite_until } = request.into_inner();
+    UndoRequest::new(revision).range(keys(key, range_end)).overwrite_until(overwrite_until)
+}
+
+fn author(Attribution { author, time }: Attribution) -> pb::Author {
+    let kind = match author.kind {
+        AuthorKind::Member => pb::author::Kind::Member,
+        AuthorKind::Client => pb::author::Kind::Client,
+        AuthorKind::ExternalClient => pb::author::Kind::ExternalClient,
+        AuthorKind::LeaseExpiry => pb::author::Kind::LeaseExpiry,
+    };
+    pb::Author {
+        kind: kind.into(),
+        user: author.user,
+        name: author.name,
+        node: author.node.map_or(0, |node| node.0),
+        member: author.member.0,
+        time: to_millis(time),
+        reason: author.reason,
+    }
+}
+
+fn changes(changes: Vec<KeyChange>) -> Vec<pb::KeyChange> {
+    let message = |change: KeyChange| pb::KeyChange {
+        key: change.key,
+        revision: change.revision,
+        author: change.by.map(author),
+        old: change.old.map(convert::key_value),
+        new: change.new.map(convert::key_value),
+        compacted: change.compacted,
+    };
+    changes.into_iter().map(message).collect()
+}
+
+#[tonic::async_trait]
+impl History for HistoryService {
+    async fn changes(
+        &self,
+        request: Request<pb::ChangesRequest>,
+    ) -> Result<Response<pb::ChangesResponse>, Status> {
+        let client = self.etcd.client_of(&request)?;
+        let asked = request.into_inner();
+        let request = HistoryRequest::new(keys(asked.key, asked.range_end))
+            .revision(asked.revision)
+            .since((asked.since != 0).then(|| from_millis(asked.since)))
+            .by(asked.by)
+            .limit(asked.limit)
+            .page(page(asked.page));
+        let (header, found) = client.history(request).await.map_err(status)?;
+        Ok(Response::new(pb::ChangesResponse {
+            header: convert::header(header),
+            changes: changes(found.changes),
+            compacted: found.compacted,
+            next_page: found.next.unwrap_or_default(),
+        }))
+    }
+
+    async fn diff(
+        &self,
+        request: Request<pb::HistoryDiffRequest>,
+    ) -> Result<Response<pb::HistoryDiffResponse>, Status> {
+        let client = self.etcd.client_of(&request)?;
+        let asked = request.into_inner();
+        let request = DiffRequest::new(moment(asked.from), moment(asked.to))
+            .range(keys(asked.key, asked.range_end))
+            .limit(asked.limit)
+            .page(page(asked.page));
+        let (header, found) = client.diff(request).await.map_err(status)?;
+        Ok(Response::new(pb::HistoryDiffResponse {
+            header: convert::header(header),
+            from: found.from,
+            to: found.to,
+            changes: changes(found.changes),
+            next_page: found.next.unwrap_or_default(),
+        }))
+    }
+
+    async fn preview_undo(
+        &self,
+        request: Request<pb::UndoRequest>,
+    ) -> Result<Response<pb::PreviewUndoResponse>, Status> {
+        let client = self.etcd.client_of(&request)?;
+        let (header, preview) = client.undo_preview(undo(request)).await.map_err(status)?;
+        Ok(Response::new(pb::PreviewUndoResponse {
+            header: convert::header(header),
+            author: preview.by.map(author),
+            keys: preview.keys,
+            changes: changes(preview.changes),
+            conflicting_keys: preview.conflicting_keys,
+            conflicts: changes(preview.conflicts),
+        }))
+    }
+
+    async fn undo(&self, request: Request<pb::UndoRequest>) -> Result<Response<pb::UndoResponse>, Status> {
+        let client = self.etcd.client_of(&request)?;
+        let (header, keys) = client.undo(undo(request)).await.map_err(status)?;
+        Ok(Response::new(pb::UndoResponse { header: convert::header(header), keys }))
+    }
+}

@@ -1,0 +1,106 @@
+//! The client's methods for the history of keys: who changed what, and undoing a change.
+
+use std::sync::Arc;
+
+use super::client::Client;
+use crate::error::Error;
+#[cfg(doc)]
+use crate::error::Rejection;
+use crate::member::messages::{Request, Response};
+use crate::member::outgoing::expect_response;
+use crate::state_machine::{Command, CommandResponse};
+use crate::types::{
+    DiffPage, DiffRequest, Header, HistoryPage, HistoryQuery, HistoryQueryResponse, HistoryRequest,
+    UndoPreview, UndoRequest,
+};
+
+impl Client {
+    /// The same client with a reason, which is recorded with the author of each of its changes. Every
+    /// caller that may read one of the changed keys can read it.
+    ///
+    /// Writes are rejected if the reason has control characters or more than
+    /// [`MAX_REASON_BYTES`](crate::limits::MAX_REASON_BYTES).
+    ///
+    /// ```no_run
+    /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
+    /// client.clone().with_reason("ticket 4711").put("services/web", "replicas=5").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn with_reason(mut self, reason: impl Into<String>) -> Self {
+        Arc::make_mut(self.origin.annotation.get_or_insert_default()).reason = reason.into();
+        self
+    }
+
+    /// One page of the changes of a key or range, the newest first, with their authors. The read is
+    /// linearizable. To get the next page, pass [`HistoryPage::next`] until there is none.
+    ///
+    /// Compacted changes are missing. For a single key, the list ends with those that rollback points
+    /// keep.
+    ///
+    /// ```no_run
+    /// # use raft_kv::{Client, HistoryRequest, KeyRange};
+    /// # async fn example(client: Client) -> Result<(), raft_kv::Error> {
+    /// let (_, page) = client.history(HistoryRequest::new(KeyRange::key("services/web")).limit(10)).await?;
+    /// for change in page.changes {
+    ///     if let (None, Some(by)) = (change.new, change.by) {
+    ///         println!("deleted in revision {} by {}", change.revision, by.author);
+    ///     }
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Rejection::Auth`] without permission to read the range, [`Rejection::FutureRevision`]; see
+    /// [`Error`].
+    pub async fn history(&self, request: HistoryRequest) -> Result<(Header, HistoryPage), Error> {
+        let query = Request::History(HistoryQuery::Changes(request));
+        expect_response!(self.call(query).await, Response::History(HistoryQueryResponse::Changes(page)) => page)
+    }
+
+    /// One page of the differences between two revisions, rollback points or times, each with the author
+    /// of its last change. To get the next page, pass [`DiffPage::next`] until there is none.
+    ///
+    /// # Errors
+    /// [`Rejection::Auth`] without permission to read the range. [`Rejection::Compacted`],
+    /// [`Rejection::FutureRevision`], [`Rejection::ObjectNotFound`] or [`Rejection::Invalid`] for a state
+    /// that can't be read; see [`Error`].
+    pub async fn diff(&self, request: DiffRequest) -> Result<(Header, DiffPage), Error> {
+        let query = Request::History(HistoryQuery::Diff(request));
+        expect_response!(self.call(query).await, Response::History(HistoryQueryResponse::Diff(page)) => page)
+    }
+
+    /// What [`undo`](Self::undo) would do now, and which later changes conflict with it. Changes nothing.
+    ///
+    /// # Errors
+    /// Those of [`undo`](Self::undo), except for conflicts and lack of space.
+    pub async fn undo_preview(&self, request: UndoRequest) -> Result<(Header, UndoPreview), Error> {
+        let query = Request::History(HistoryQuery::Undo(request));
+        expect_response!(self.call(query).await, Response::History(HistoryQueryResponse::Undo(preview)) => *preview)
+    }
+
+    /// Writes the keys that a revision changed as they were before it. This is one new revision, which can
+    /// be undone in turn. Returns the number of keys that changed; if there are none, no revision is made.
+    ///
+    /// A key returns to its lease if that still exists. Otherwise it has none.
+    ///
+    /// ```no_run
+    /// # use raft_kv::{Client, UndoRequest};
+    /// # async fn example(client: Client) -> Result<(), raft_kv::Error> {
+    /// let mistake = client.put("services/web", "replicas=0").await?;
+    /// client.undo(UndoRequest::new(mistake)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Rejection::UndoConflict`] if a key has changed since. [`Rejection::Auth`] without permission to
+    /// read and write each key. [`Rejection::ObjectNotFound`] if the revision changed no key in the range.
+    /// [`Rejection::Invalid`] if it was compacted, changed tasks or state, or is larger than a delete may
+    /// be; see [`Error`].
+    pub async fn undo(&self, request: UndoRequest) -> Result<(Header, u64), Error> {
+        expect_response!(self.command(Command::Undo(request)).await, CommandResponse::Undone { keys } => keys)
+    }
+}

@@ -26,6 +26,9 @@ pub struct BytesEncoding {
 }
 
 impl BytesEncoding {
+    /// Hexadecimal digits.
+    pub const HEX: Self = Self { hex: true, base64: false, escaped: false };
+
     /// Decodes `given`; `what` names it in the error message. Without an encoding option the bytes
     /// are used as they are, whether they are text or not.
     pub fn parse(self, what: &str, given: &OsStr) -> Result<Bytes, String> {

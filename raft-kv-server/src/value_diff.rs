@@ -1,13 +1,20 @@
 //! The difference between two values, for people. JSON is compared field by field and text line by line.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use serde_json::Value;
+use raft_kv::KeyChange;
+use serde_json::value::RawValue;
+use serde_json::{Value, from_str};
 use similar::{DiffTag, TextDiff};
 
 use crate::bytes_arg::escape;
+use crate::output::lease_text;
 
+/// The most parts that are shown for one key.
+pub const MAX_PARTS: usize = 50;
+/// JSON that is nested more deeply is compared as a whole.
+const MAX_DEPTH: usize = 16;
 /// The most characters that are shown of a value or a part of it.
 const MAX_CHARS: usize = 200;
 /// The characters that are shown before the first difference in a long value.
@@ -38,26 +45,60 @@ impl Part {
 }
 
 /// At most [`MAX_CHARS`] characters from `start` on, with marks for the missing ones.
-pub fn shorten(text: &str, start: usize) -> String {
+fn shorten(text: &str, start: usize) -> String {
     let mut rest = text.chars().skip(start);
     let shown: String = rest.by_ref().take(MAX_CHARS).collect();
     let mark = |is_cut| if is_cut { "…" } else { "" };
     format!("{}{shown}{}", mark(start > 0), mark(rest.next().is_some()))
 }
 
-/// The parts that differ. `None` stands for a key that does not exist.
-pub fn parts(old: Option<&[u8]>, new: Option<&[u8]>) -> Vec<Part> {
-    let mut parts = Vec::new();
-    if let Some((old, new)) = old.zip(new) {
-        let json =
-            |bytes| serde_json::from_slice::<Value>(bytes).ok().filter(|it| it.is_object() || it.is_array());
-        if let Some((old, new)) = json(old).zip(json(new)) {
-            add_fields(String::new(), Some(&old), Some(&new), &mut parts);
+/// What a change did to its key.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ChangeKind {
+    Created,
+    Changed,
+    Deleted,
+}
+
+impl ChangeKind {
+    pub fn of(change: &KeyChange) -> Self {
+        match (&change.old, &change.new) {
+            (_, None) => Self::Deleted,
+            (None, Some(new)) if new.version == 1 || !change.compacted => Self::Created,
+            _ => Self::Changed,
         }
+    }
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Created => "created",
+            Self::Changed => "changed",
+            Self::Deleted => "deleted",
+        }
+    }
+}
+
+/// The parts of the value that a change made different, and its lease if that changed. If there are more
+/// than [`MAX_PARTS`], not all of them are returned.
+pub fn parts_of(change: &KeyChange) -> Vec<Part> {
+    let [old, new] = [&change.old, &change.new].map(|kv| kv.as_ref().map(|kv| &kv.value[..]));
+    let mut parts = parts(old, new);
+    if let Some((old, new)) =
+        change.old.as_ref().zip(change.new.as_ref()).filter(|(old, new)| old.lease != new.lease)
+    {
+        let [old, new] = [old.lease, new.lease].map(|id| (id != 0).then(|| lease_text(id)));
+        parts.push(Part { place: "lease".into(), old, new });
+    }
+    parts
+}
+
+/// The parts that differ. `None` stands for a key that does not exist.
+fn parts(old: Option<&[u8]>, new: Option<&[u8]>) -> Vec<Part> {
+    let mut parts = Vec::new();
+    if let (Some(Ok(old)), Some(Ok(new))) = (old.map(str::from_utf8), new.map(str::from_utf8)) {
+        add_fields("", 0, (old, new), &mut parts);
         // Equal fields can be written differently.
-        if let (true, Ok(old), Ok(new)) = (parts.is_empty(), str::from_utf8(old), str::from_utf8(new))
-            && [old, new].iter().any(|text| text.trim_end().contains('\n'))
-        {
+        if parts.is_empty() && [old, new].iter().any(|text| text.trim_end().contains('\n')) {
             add_lines(old, new, &mut parts);
         }
     }
@@ -67,25 +108,38 @@ pub fn parts(old: Option<&[u8]>, new: Option<&[u8]>) -> Vec<Part> {
     parts
 }
 
-fn add_fields(path: String, old: Option<&Value>, new: Option<&Value>, parts: &mut Vec<Part>) {
-    match (old, new) {
-        _ if old == new => {}
-        (Some(Value::Object(old)), Some(Value::Object(new))) => {
-            for name in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
-                let is_word =
-                    !name.is_empty() && name.chars().all(|it| it.is_ascii_alphanumeric() || it == '_');
-                let step = if is_word { name.clone() } else { Value::from(name.as_str()).to_string() };
-                add_fields(format!("{path}.{}", shorten(&step, 0)), old.get(name), new.get(name), parts);
-            }
+/// Adds the differing fields if both texts are JSON objects, or both arrays. Returns whether they are.
+/// Fields are compared as they are written, because a parsed number may lose digits.
+fn add_fields(path: &str, depth: usize, (old, new): (&str, &str), parts: &mut Vec<Part>) -> bool {
+    type Object<'a> = BTreeMap<String, &'a RawValue>;
+    let mut add = |step: &dyn Fn() -> String, old: Option<&&RawValue>, new: Option<&&RawValue>| {
+        let [old, new] = [old, new].map(|value| value.map(|value| value.get()));
+        if old == new || parts.len() > MAX_PARTS {
+            return;
         }
-        (Some(Value::Array(old)), Some(Value::Array(new))) => {
-            let start = if path.is_empty() { "." } else { &path };
-            for index in 0..old.len().max(new.len()) {
-                add_fields(format!("{start}[{index}]"), old.get(index), new.get(index), parts);
-            }
+        let path = shorten(&format!("{path}{}", step()), 0);
+        if !old.zip(new).is_some_and(|both| depth < MAX_DEPTH && add_fields(&path, depth + 1, both, parts)) {
+            // Line breaks in JSON are never part of a string.
+            let one_line = |text: &str| text.lines().map(str::trim).collect();
+            parts.push(Part::new(path, old.map(one_line), new.map(one_line)));
         }
-        _ => parts.push(Part::new(path, old.map(Value::to_string), new.map(Value::to_string))),
+    };
+    if let (Ok(old), Ok(new)) = (from_str::<Object>(old), from_str::<Object>(new)) {
+        for name in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
+            let is_word = !name.is_empty() && name.chars().all(|it| it.is_ascii_alphanumeric() || it == '_');
+            let step =
+                || if is_word { format!(".{name}") } else { format!(".{}", Value::from(name.as_str())) };
+            add(&step, old.get(name), new.get(name));
+        }
+    } else if let (Ok(old), Ok(new)) = (from_str::<Vec<&RawValue>>(old), from_str::<Vec<&RawValue>>(new)) {
+        let start = if path.is_empty() { "." } else { "" };
+        for index in 0..old.len().max(new.len()) {
+            add(&|| format!("{start}[{index}]"), old.get(index), new.get(index));
+        }
+    } else {
+        return false;
     }
+    true
 }
 
 fn add_lines(old: &str, new: &str, parts: &mut Vec<Part>) {
@@ -95,7 +149,7 @@ fn add_lines(old: &str, new: &str, parts: &mut Vec<Part>) {
         if tag == DiffTag::Equal {
             continue;
         }
-        for offset in 0..removed.len().max(added.len()) {
+        for offset in (0..removed.len().max(added.len())).take((MAX_PARTS + 1).saturating_sub(parts.len())) {
             let line = |lines: &[&str]| lines.get(offset).map(|line| escape(line.as_bytes()));
             let number = 1 + offset + if offset < added.len() { added.start } else { removed.start };
             parts.push(Part::new(
@@ -127,6 +181,11 @@ mod tests {
             r#"{"ports":[80,443],"env":{"A":"1"},"replicas":5}"#,
             &[r#".env."a b"|true|-"#, ".ports[1]|-|443", ".replicas|3|5"],
         );
+        check(
+            "[12345678901234567890123,1]",
+            "[12345678901234567890124,1]",
+            &[".[0]|12345678901234567890123|12345678901234567890124"],
+        );
         check("[1]", "[2]", &[".[0]|1|2"]);
         check("[1]", "{}", &["|[1]|{}"]);
         check(r#"{"a":1}"#, r#"{"a": 1}"#, &[r#"|{"a":1}|{"a": 1}"#]);
@@ -137,6 +196,28 @@ mod tests {
         check("a\nb\nc\n", "a\nB\nc\nd\n", &["line 2|b|B", "line 4|-|d"]);
         check("1", "2", &["|1|2"]);
         check("1", "1", &[]);
+    }
+
+    #[test]
+    fn the_result_is_small_for_any_values() {
+        let name = "n".repeat(1000);
+        let json = |depth: usize, digit: &str| {
+            format!(
+                "{}[{}0]{}",
+                format!("{{\"{name}\":").repeat(depth),
+                format!("{digit},").repeat(1000),
+                "}".repeat(depth)
+            )
+        };
+        for (old, new) in [
+            (json(10, "1"), json(10, "2")),
+            (json(500, "1"), json(500, "2")),
+            ("1\n".repeat(500), "2\n".repeat(500)),
+        ] {
+            let found = parts(Some(old.as_bytes()), Some(new.as_bytes()));
+            assert!((1..=MAX_PARTS + 1).contains(&found.len()));
+            assert!(found.iter().all(|part| part.place.chars().count() <= MAX_CHARS + 1));
+        }
     }
 
     #[test]

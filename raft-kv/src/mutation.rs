@@ -200,6 +200,8 @@ pub enum Mutation {
     UndoIgnoresConflicts,
     /// An undo needs only permission to read.
     UndoByReader,
+    /// An undo attaches a key to a lease that its caller could not use.
+    UndoAttachesToAnyLease,
     /// A rollback that was interrupted starts counting its records from 0 again.
     RecountRollback,
     /// When a rollback point is removed, its changed keys are not moved to the previous point.

@@ -105,6 +105,11 @@ pub struct UndoArgs {
 
 /// Parses a time, or a duration before now.
 pub fn parse_past(text: &str) -> Result<SystemTime, String> {
+    if text.parse::<u64>().is_ok() {
+        return Err(format!(
+            "add a unit, as in {text}h; `raft-kv diff {text}` shows the changes since a revision"
+        ));
+    }
     let ago = |time| SystemTime::now().checked_sub(time).unwrap_or(SystemTime::UNIX_EPOCH);
     parse_duration(text)
         .map(ago)

@@ -16,15 +16,12 @@ use crate::args::{DiffArgs, HistoryArgs, UndoArgs};
 use crate::bytes_arg::{BytesEncoding, escape, escape_hidden};
 use crate::connect::connect;
 use crate::failure::{Failure, Kind};
-use crate::output::{Output, lease_json, lease_text, put_bytes};
+use crate::output::{Output, lease_json, put_bytes};
 use crate::text::{count, relative_time, timestamp};
-use crate::value_diff::{self, Part};
+use crate::value_diff::{ChangeKind, MAX_PARTS, Part, parts_of};
 
-/// The most differing parts that are printed for one key.
-const MAX_PARTS: usize = 50;
 /// Differences are sorted by key in groups of this size, in bytes.
 const SORT_BYTES: usize = 64 << 20;
-const HEX: BytesEncoding = BytesEncoding { hex: true, base64: false, escaped: false };
 
 fn prefix_range(prefix: Option<&OsString>, encoding: BytesEncoding) -> Result<KeyRange, Failure> {
     let Some(prefix) = prefix else { return Ok(KeyRange::all()) };
@@ -36,8 +33,12 @@ pub async fn history(args: &HistoryArgs, output: &mut Output) -> Result<(), Fail
         Some(key) if !args.prefix => KeyRange::key(args.encoding.parse("KEY", key).map_err(Failure::usage)?),
         prefix => prefix_range(prefix.as_ref(), args.encoding)?,
     };
-    let page =
-        args.page.as_ref().map(|page| HEX.parse("--page", page)).transpose().map_err(Failure::usage)?;
+    let page = args
+        .page
+        .as_ref()
+        .map(|page| BytesEncoding::HEX.parse("--page", page))
+        .transpose()
+        .map_err(Failure::usage)?;
     let mut request = HistoryRequest::new(range)
         .revision(args.rev.unwrap_or(0))
         .since(args.since)
@@ -66,7 +67,13 @@ pub async fn history(args: &HistoryArgs, output: &mut Output) -> Result<(), Fail
         (Some(next), _) => {
             output.advise(&format!("# for older changes, add --page {next}, or --limit 0 for all"))
         }
-        (None, 0) if listed == 0 => output.advise("# no changes"),
+        (None, 0) if listed == 0 => output.advise(match (&args.by, &args.key) {
+            (Some(_), _) => "# no changes; --by takes a name such as `deploy`, or a complete node ID",
+            (None, Some(_)) if !args.prefix => {
+                "# no changes of this key; add --prefix for keys that start with it"
+            }
+            _ => "# no changes",
+        }),
         (None, 0) => {}
         (None, _) => output.advise(&format!(
             "# the history up to revision {compacted} was compacted; `raft-kv diff POINT` still shows the \
@@ -115,10 +122,10 @@ struct Counts {
 
 impl Counts {
     fn add(&mut self, change: &KeyChange) {
-        *match kind(change) {
-            "created" => &mut self.created,
-            "deleted" => &mut self.deleted,
-            _ => &mut self.changed,
+        *match ChangeKind::of(change) {
+            ChangeKind::Created => &mut self.created,
+            ChangeKind::Changed => &mut self.changed,
+            ChangeKind::Deleted => &mut self.deleted,
         } += 1;
     }
 }
@@ -145,15 +152,19 @@ fn undo_request(args: &UndoArgs) -> Result<UndoRequest, Failure> {
 pub async fn undo(args: &UndoArgs, output: &mut Output) -> Result<(), Failure> {
     let mut request = undo_request(args)?;
     let revision = request.revision;
-    let reason = args.reason.text.clone().unwrap_or_else(|| format!("undo of revision {revision}"));
+    let given = args.reason.text.as_ref().map_or(String::new(), |text| format!(": {text}"));
+    let reason = format!("undo of revision {revision}{given}");
     let client = connect(&args.connect).await?.with_reason(reason);
     let (_, preview) = client.undo_preview(request.clone()).await?;
     if args.dry_run {
-        return output.print(|| preview_json(revision, &preview), || preview_text(revision, &preview));
+        let force =
+            if preview.conflicting_keys > 0 && !args.force { " if you confirm or add --force" } else { "" };
+        let end = format!("would change {}{force}; nothing was changed\n", count(preview.keys, "key"));
+        return output.print(|| preview_json(revision, &preview), || preview_text(revision, &preview) + &end);
     }
     if preview.conflicting_keys > 0 {
-        output.advise(escape_hidden(&conflicts_text(&preview)).trim_end());
-        if !args.force && (output.json() || !confirm("overwrite these changes?")) {
+        output.advise(escape_hidden(&preview_text(revision, &preview)).trim_end());
+        if !args.force && (output.json() || !confirm("overwrite the later changes?")) {
             let keys = count(preview.conflicting_keys, "key");
             let why = format!(
                 "{keys} of revision {revision} changed again, so nothing was changed; undo the later changes \
@@ -163,6 +174,8 @@ pub async fn undo(args: &UndoArgs, output: &mut Output) -> Result<(), Failure> {
         }
         // Changes that nobody has seen yet are still conflicts.
         request.overwrite_until = preview.revision;
+    } else if preview.keys_without_lease > 0 {
+        output.advise(lease_warning(&preview).trim_end());
     }
     let (header, keys) = client.undo(request).await?;
     let made = header.revision;
@@ -171,7 +184,7 @@ pub async fn undo(args: &UndoArgs, output: &mut Output) -> Result<(), Failure> {
         || match keys {
             0 => format!("the keys are already as before revision {revision}; nothing was changed\n"),
             _ => format!(
-                "restored {} as before revision {revision}, as revision {made}; undo with `raft-kv undo {made}`\n",
+                "revision {made} has restored {}; undo with `raft-kv undo {made}`\n",
                 count(keys, "key")
             ),
         },
@@ -192,7 +205,7 @@ fn preview_json(revision: Revision, preview: &UndoPreview) -> Value {
     json!({
         "undone": revision, "author": preview.by.as_ref().map(author_json), "keys": preview.keys,
         "changes": list(&preview.changes), "conflicting_keys": preview.conflicting_keys,
-        "conflicts": list(&preview.conflicts),
+        "conflicts": list(&preview.conflicts), "keys_without_lease": preview.keys_without_lease,
     })
 }
 
@@ -200,8 +213,17 @@ fn preview_text(revision: Revision, preview: &UndoPreview) -> String {
     let mut text = format!("undo of {}", heading(revision, preview.by.as_ref()));
     text.extend(preview.changes.iter().map(|change| change_text(change, "  ")));
     text += &rest(preview.keys, &preview.changes);
-    text + &conflicts_text(preview)
-        + &format!("would change {}; nothing was changed\n", count(preview.keys, "key"))
+    text + &lease_warning(preview) + &conflicts_text(preview)
+}
+
+fn lease_warning(preview: &UndoPreview) -> String {
+    match preview.keys_without_lease {
+        0 => String::new(),
+        keys => format!(
+            "warning: {} had a lease that can't be used any more, and will not expire\n",
+            count(keys, "key")
+        ),
+    }
 }
 
 fn conflicts_text(preview: &UndoPreview) -> String {
@@ -240,31 +262,24 @@ fn last_change(change: &KeyChange) -> String {
     }
 }
 
-fn kind(change: &KeyChange) -> &'static str {
-    match (&change.old, &change.new) {
-        (_, None) => "deleted",
-        (None, Some(new)) if new.version == 1 || !change.compacted => "created",
-        _ => "changed",
-    }
-}
-
-fn parts(change: &KeyChange) -> Vec<Part> {
-    let [old, new] = [&change.old, &change.new].map(|kv| kv.as_ref().map(|kv| &kv.value[..]));
-    value_diff::parts(old, new)
-}
-
 fn change_text(change: &KeyChange, indent: &str) -> String {
-    let sign = match kind(change) {
-        "created" => '+',
-        "deleted" => '-',
-        _ => '~',
+    let sign = match ChangeKind::of(change) {
+        ChangeKind::Created => '+',
+        ChangeKind::Changed => '~',
+        ChangeKind::Deleted => '-',
     };
     let mut text = format!("{indent}{sign} {}", escape(&change.key));
-    let parts = parts(change);
+    let parts = parts_of(change);
     for Part { place, old, new } in parts.iter().take(MAX_PARTS) {
         text += &match (place.as_str(), old, new) {
             ("", Some(old), Some(new)) => format!("\t{old} -> {new}"),
             ("", Some(only), None) | ("", None, Some(only)) => format!("\t{only}"),
+            _ if place.starts_with("line ") => {
+                let line = |(sign, line): (char, &Option<String>)| {
+                    Some(format!("\n{indent}    {place:9} {sign} {}", line.as_ref()?))
+                };
+                [('-', old), ('+', new)].into_iter().filter_map(line).collect()
+            }
             (_, old, new) => {
                 let [old, new] = [old, new].map(|side| side.as_deref().unwrap_or("(none)"));
                 format!("\n{indent}    {place}: {old} -> {new}")
@@ -272,16 +287,11 @@ fn change_text(change: &KeyChange, indent: &str) -> String {
         };
     }
     if parts.len() > MAX_PARTS {
-        text += &format!("\n{indent}    and {} more", parts.len() - MAX_PARTS);
-    }
-    match change.old.as_ref().zip(change.new.as_ref()).map(|(old, new)| [old.lease, new.lease]) {
-        Some(leases) if leases[0] != leases[1] => {
-            let [old, new] = leases.map(|id| if id == 0 { "(none)".into() } else { lease_text(id) });
-            text += &format!("\n{indent}    lease: {old} -> {new}");
-        }
-        Some(_) if parts.is_empty() => text += "\t(same value)",
-        None if change.compacted => text += "\t(earlier changes were compacted)",
-        _ => {}
+        text += &format!("\n{indent}    and more");
+    } else if change.compacted {
+        text += "\t(earlier changes were compacted)";
+    } else if parts.is_empty() {
+        text += "\t(same value)";
     }
     text + "\n"
 }
@@ -303,7 +313,7 @@ fn author_json(Attribution { author, time }: &Attribution) -> Value {
 
 fn change_json(change: &KeyChange) -> Value {
     let mut object = Map::new();
-    object.insert("change".into(), kind(change).into());
+    object.insert("change".into(), ChangeKind::of(change).name().into());
     put_bytes(&mut object, "key", &change.key);
     for (name, kv) in [("old", &change.old), ("new", &change.new)] {
         if let Some(kv) = kv {

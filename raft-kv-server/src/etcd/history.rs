@@ -132,6 +132,7 @@ impl History for HistoryService {
             author: preview.by.map(author),
             keys: preview.keys,
             changes: changes(preview.changes),
+            keys_without_lease: preview.keys_without_lease,
             conflicting_keys: preview.conflicting_keys,
             conflicts: changes(preview.conflicts),
         }))

@@ -84,7 +84,7 @@ impl Client {
     /// Writes the keys that a revision changed as they were before it. This is one new revision, which can
     /// be undone in turn. Returns the number of keys that changed; if there are none, no revision is made.
     ///
-    /// A key returns to its lease if that still exists. Otherwise it has none.
+    /// A key returns to its lease if that still exists and the caller may use it. Otherwise it has none.
     ///
     /// ```no_run
     /// # use raft_kv::{Client, UndoRequest};
@@ -97,7 +97,7 @@ impl Client {
     ///
     /// # Errors
     /// [`Rejection::UndoConflict`] if a key has changed since. [`Rejection::Auth`] without permission to
-    /// read and write each key. [`Rejection::ObjectNotFound`] if the revision changed no key in the range.
+    /// read and write the range. [`Rejection::ObjectNotFound`] if the revision changed no key in the range.
     /// [`Rejection::Invalid`] if it was compacted, changed tasks or state, or is larger than a delete may
     /// be; see [`Error`].
     pub async fn undo(&self, request: UndoRequest) -> Result<(Header, u64), Error> {

@@ -12,7 +12,7 @@ use crate::state_machine::auth::AccessRequest;
 use crate::state_machine::cluster_version::AUTHORS;
 use crate::state_machine::validate::validate_annotation;
 use crate::state_machine::{Command, StateResult, StateView, read};
-use crate::types::{HistoryQuery, HistoryQueryResponse};
+use crate::types::{Caller, HistoryQuery, HistoryQueryResponse};
 
 impl Service {
     /// Adds to a command what the log would not show about its author otherwise.
@@ -45,7 +45,8 @@ impl Service {
                 }
             };
             let revision = read::current_revision(view)?;
-            let response = read_authorized(view, &caller, &permission, true, || respond(view, &query))?;
+            let response =
+                read_authorized(view, &caller, &permission, true, || respond(view, &caller, &query))?;
             Ok(response.map(|response| (revision, response)))
         };
         let (revision, response) = read_state(&self.member.runtime, origin.node, timeout, read).await?;
@@ -53,12 +54,11 @@ impl Service {
     }
 }
 
-fn respond(view: &dyn StateView, query: &HistoryQuery) -> StateResult<HistoryQueryResponse> {
+fn respond(view: &dyn StateView, caller: &Caller, query: &HistoryQuery) -> StateResult<HistoryQueryResponse> {
     Ok(match query {
         HistoryQuery::Changes(request) => read::changes(view, request)?.map(HistoryQueryResponse::Changes),
         HistoryQuery::Diff(request) => read::diff(view, request)?.map(HistoryQueryResponse::Diff),
-        HistoryQuery::Undo(request) => {
-            read::undo_preview(view, request)?.map(|preview| HistoryQueryResponse::Undo(Box::new(preview)))
-        }
+        HistoryQuery::Undo(request) => read::undo_preview(view, caller, request)?
+            .map(|preview| HistoryQueryResponse::Undo(Box::new(preview))),
     })
 }

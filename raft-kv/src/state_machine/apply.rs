@@ -65,9 +65,9 @@ fn apply_proposal(
     proposal: &Proposal,
     term: Term,
 ) -> Result<ProposalResult, StorageFailure> {
-    // An undo and the check of its permissions read the record of a revision, which may belong to the
-    // same entry.
-    if matches!(proposal.command.caller_and_command().1, Command::Undo(_)) {
+    if let (caller, Command::Undo(_)) = proposal.command.caller_and_command() {
+        draft.undo_caller = caller.cloned().unwrap_or(Caller::Internal);
+        // It reads the record of a revision, which may belong to the same entry.
         draft.write_log();
     }
     if let Some(outcome) = result_without_execution(draft, proposal)? {

@@ -27,7 +27,7 @@ use super::store::{StateView, Table};
 use crate::error::{Rejection, StorageFailure};
 use crate::mutation;
 use crate::types::{
-    ClusterVersion, ConfState, Event, EventKind, KeyValue, LeaseId, NodeId, Revision, RevisionEvents,
+    Caller, ClusterVersion, ConfState, Event, EventKind, KeyValue, LeaseId, NodeId, Revision, RevisionEvents,
     SnapshotMeta,
 };
 
@@ -143,6 +143,8 @@ pub struct ApplyBatch<'a> {
     pub used_before: LiveUsage,
     /// The quota for live keys and values, in bytes.
     pub quota: Option<u64>,
+    /// The caller of the current command, if it is an undo.
+    pub undo_caller: Caller,
     /// The authors in the current entry.
     pub authors: EntryAuthors,
     /// Events of the revision in progress. Empty between commands.
@@ -188,6 +190,7 @@ impl<'a> ApplyBatch<'a> {
             used: state.used,
             used_before: state.used,
             quota: state.quota,
+            undo_caller: Caller::Internal,
             authors: EntryAuthors::default(),
             events: Vec::new(),
             changes: Vec::new(),

@@ -1,7 +1,7 @@
 //! The history of keys for people: changes with their authors, the newest first, and the differences
 //! between two states.
 //!
-//! One key is followed through its versions, so its history costs the same in a store of any size. For
+//! One key is followed through its versions, so the number of other keys does not matter. For
 //! a range, the records of all revisions are searched. Every page examines a limited number of changes.
 
 use std::time::SystemTime;
@@ -12,7 +12,7 @@ use super::apply_error::ApplyError;
 use super::authors::{AuthorReader, record_of};
 use super::field_limits::key_len;
 use super::format::{LogRecord, VersionRecord, load_meta, log_key, meta};
-use super::points::{ChangedSince, KeptChange, differing, kept_changes, known, pin_exists};
+use super::points::{ChangedSince, KeptChange, differing_exactly, kept_changes, known, pin_exists};
 use super::range::check_revision;
 use super::store::{StateView, Table};
 use super::versions::{last_change, version_at, version_made};
@@ -26,6 +26,9 @@ use crate::types::{
 
 /// The size of a change in a page besides its texts, keys and values, in bytes.
 const CHANGE_OVERHEAD: usize = 192;
+
+/// The number of changes in a record that take as long to decode as a key takes to read.
+pub const CHANGES_PER_READ: u64 = 16;
 
 /// The revisions whose changes can be read: those after `compacted`, up to `current`.
 #[derive(Clone, Copy)]
@@ -241,7 +244,9 @@ fn changes_of_key(
         if !page.take_step() {
             return Ok(Some(Position::first_of(revision)));
         }
-        let by = record_of(view, revision)?.and_then(|record| record.attribution(revision));
+        let record = record_of(view, revision)?;
+        page.steps += record.as_ref().map_or(0, |record| record.changes.len() as u64 / CHANGES_PER_READ);
+        let by = record.and_then(|record| record.attribution(revision));
         if is_wanted(request, by.as_ref()) {
             page.push(change(view, key.clone(), revision, by)?);
         }
@@ -316,13 +321,22 @@ fn resolve(view: &dyn StateView, revisions: Revisions, moment: &Moment) -> Resul
         Moment::Point(name) => Ok(known(view, name)?.revision),
         Moment::Time { at } if is_after(view, revisions.compacted, *at)? => {
             let why = format!(
-                "the history up to revision {} is later and was compacted; use a later time, or a rollback \
-                point",
+                "the state at that time was compacted; use a later time, revision {}, or a rollback point",
                 revisions.compacted
             );
             Err(Rejection::invalid("time", why).into())
         }
-        Moment::Time { at } => Ok(revision_at(view, revisions, *at)?),
+        Moment::Time { at } => {
+            let revision = revision_at(view, revisions, *at)?;
+            if revision > revisions.compacted && AuthorReader::new(view).of(revision)?.is_none() {
+                let why = format!(
+                    "the revisions up to {revision} were made by an older version of raft-kv and have no time; \
+                    use a later time, or a revision"
+                );
+                return Err(Rejection::invalid("time", why).into());
+            }
+            Ok(revision)
+        }
     }
 }
 
@@ -422,7 +436,7 @@ impl Differences<'_> {
 
     /// Adds `key` if it differs.
     fn add(&mut self, key: Bytes) -> Result<(), StorageFailure> {
-        let Some(found) = differing(self.view, &key, self.earlier, Some(self.later))? else {
+        let Some(found) = differing_exactly(self.view, &key, self.earlier, self.later)? else {
             let version = version_at(self.view, &key, Some(self.later))?;
             self.page.count_read(version.map_or(0, |version| version.value_len()));
             return Ok(());

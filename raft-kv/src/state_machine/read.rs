@@ -12,7 +12,7 @@ use super::validate::{validate_range, validate_txn};
 use super::{cluster_version, history, key_history, member_changes, members, points, trust, txn, undo};
 use crate::error::{Rejection, StorageFailure};
 use crate::types::{
-    ClusterId, ClusterVersion, ConfChange, DiffPage, DiffRequest, HistoryPage, HistoryRequest, Index,
+    Caller, ClusterId, ClusterVersion, ConfChange, DiffPage, DiffRequest, HistoryPage, HistoryRequest, Index,
     KeyCollector, KeyValue, Member, MemberRecord, NodeId, PointDiffPage, PointDiffRequest, RangeRequest,
     RangeResponse, Revision, RevisionEvents, RotationPhase, SnapshotMeta, StateHash, Txn, TxnResponse,
     UndoPreview, UndoRequest,
@@ -248,10 +248,14 @@ pub fn diff(view: &dyn StateView, request: &DiffRequest) -> StateResult<DiffPage
     split_rejection(key_history::diff(view, request))
 }
 
-/// Returns what an undo would do now. Rejected like the undo itself, except for conflicts and lack of
+/// Returns what an undo of `caller` would do now. Rejected like the undo itself, except for conflicts and lack of
 /// space.
-pub fn undo_preview(view: &dyn StateView, request: &UndoRequest) -> StateResult<UndoPreview> {
-    split_rejection(undo::preview(view, request))
+pub fn undo_preview(
+    view: &dyn StateView,
+    caller: &Caller,
+    request: &UndoRequest,
+) -> StateResult<UndoPreview> {
+    split_rejection(undo::preview(view, caller, request))
 }
 
 /// Whether an entry is partially applied, because a crash interrupted it. It continues once the

@@ -3,21 +3,26 @@
 //! It never overwrites a later change unless the request allows it. The preview and the undo use the
 //! same plan, so they can't disagree.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 
 use super::apply_batch::ApplyBatch;
-use super::apply_error::ApplyError;
+use super::apply_error::{ApplyError, split_rejection};
+use super::auth::{AccessRequest, Authorizer};
 use super::authors::AuthorReader;
 use super::command::CommandResponse;
-use super::format::VersionRecord;
-use super::key_history::{ChangedKeys, PageBuilder, Revisions, validate_keys, with_value};
-use super::points::{Differing, differing, restore_key, restored_lease};
+use super::key_history::{CHANGES_PER_READ, ChangedKeys, PageBuilder, Revisions, validate_keys, with_value};
+use super::points::{Differing, differing, differing_exactly, restore_key, restored_lease};
 use super::store::StateView;
 use super::versions::{last_change, version_at};
 use crate::error::{Rejection, StorageFailure};
 use crate::limits::{DELETE_KEY_BYTES, MAX_DELETE_BYTES, ORCHESTRATION_PREFIX, VALUE_READ_BYTES};
 use crate::mutation;
-use crate::types::{KeyChange, Revision, UndoPreview, UndoRequest, readable};
+use crate::types::{Caller, KeyChange, Revision, UndoPreview, UndoRequest, readable};
+
+/// The most changes of a revision that an undo searches: as many as one request can delete.
+const MAX_CHANGES: u64 = (MAX_DELETE_BYTES / DELETE_KEY_BYTES) as u64;
 
 /// A key that an undo writes.
 struct UndoStep {
@@ -36,20 +41,24 @@ pub fn validate(request: &UndoRequest) -> Result<(), Rejection> {
     validate_keys(&request.range)
 }
 
-/// The keys in the request's range that its revision changed. There are none if the revision can't be
-/// undone.
-pub fn changed_keys<'a>(
-    view: &'a dyn StateView,
-    request: &'a UndoRequest,
-) -> Result<impl Iterator<Item = Result<Bytes, StorageFailure>> + 'a, StorageFailure> {
-    // The stored revision is not current while a batch is applied, but records of future revisions exist
-    // only during a rollback. Compacted ones must be left out, because members remove them at their own
-    // pace.
-    let Revisions { compacted, .. } = Revisions::load(view)?;
-    let mut keys =
-        ChangedKeys::new(view, request.revision.saturating_sub(1).max(compacted), request.revision);
-    let all = std::iter::from_fn(move || keys.next_key().transpose()).map(|found| Ok(found?.1));
-    Ok(all.filter(|key| key.as_ref().map_or(true, |key: &Bytes| request.range.contains(key))))
+/// The keys in the request's range that its revision changed, and the cost of finding them.
+fn changed_keys(view: &dyn StateView, request: &UndoRequest) -> Result<(Vec<Bytes>, u64), ApplyError> {
+    let (revision, range) = (request.revision, &request.range);
+    if range.is_single() {
+        let changed = last_change(view, &range.key, revision - 1, revision)?;
+        return Ok((changed.map(|_| range.key.clone()).into_iter().collect(), 0));
+    }
+    let (mut all, mut keys, mut searched) = (ChangedKeys::new(view, revision - 1, revision), Vec::new(), 0);
+    while let Some((_, key)) = all.next_key()? {
+        searched += 1;
+        if searched > MAX_CHANGES {
+            let why =
+                format!("it is a rollback of more than {MAX_CHANGES} keys; undo it with another rollback");
+            return Err(Rejection::invalid("revision", why).into());
+        }
+        keys.extend(range.contains(&key).then_some(key));
+    }
+    Ok((keys, searched / CHANGES_PER_READ))
 }
 
 /// The keys to write, and the cost in keys, where every [`VALUE_READ_BYTES`] of a value count as another.
@@ -68,9 +77,14 @@ fn plan(
         );
         return Err(Rejection::invalid("revision", why).into());
     }
-    let (mut steps, mut cost, mut bytes) = (Vec::new(), 0, 0);
-    for key in changed_keys(view, request)? {
-        let key = key?;
+    let (keys, mut cost) = changed_keys(view, request)?;
+    if keys.is_empty() {
+        let what =
+            format!("change of these keys in revision {revision}; `raft-kv history` lists their changes");
+        return Err(Rejection::ObjectNotFound { what }.into());
+    }
+    let (mut steps, mut bytes) = (Vec::new(), 0);
+    for key in keys {
         if key.starts_with(ORCHESTRATION_PREFIX.as_bytes()) {
             let why = format!(
                 "it changed tasks or state, which depend on each other; roll back the prefix \
@@ -92,18 +106,35 @@ fn plan(
         }
         let Some(versions) = differing(view, &key, revision - 1, Some(current))? else { continue };
         // Later changes that have canceled each other out are no conflict.
-        let later = match differing(view, &key, revision, Some(current))? {
+        let later = match differing_exactly(view, &key, revision, current)? {
             Some(_) => last_change(view, &key, revision.max(overwrite_until), current)?,
             None => None,
         };
         steps.push(UndoStep { key, versions, conflict: later.filter(|_| !mutation!(UndoIgnoresConflicts)) });
     }
-    if cost == 0 {
-        let what =
-            format!("change of these keys in revision {revision}; `raft-kv history` lists their changes");
-        return Err(Rejection::ObjectNotFound { what }.into());
-    }
     Ok((steps, cost))
+}
+
+/// Removes the leases that have ended from the versions to restore, and those to which the caller may not
+/// attach keys. Returns the number of these versions.
+fn remove_leases(view: &dyn StateView, caller: &Caller, steps: &mut [UndoStep]) -> Result<u64, ApplyError> {
+    let (authorizer, mut usable, mut removed) = (Authorizer::of(view, caller)?, BTreeMap::new(), 0);
+    for then in steps.iter_mut().filter_map(|step| step.versions.then.as_mut()).filter(|then| then.lease != 0)
+    {
+        let is_usable = match usable.get(&then.lease) {
+            Some(known) => *known,
+            None => {
+                let allowed =
+                    split_rejection(authorizer.check(view, &AccessRequest::LeaseRenewal(then.lease)))?;
+                restored_lease(view, then)? != 0 && (allowed.is_ok() || mutation!(UndoAttachesToAnyLease))
+            }
+        };
+        usable.insert(then.lease, is_usable);
+        if !is_usable {
+            (then.lease, removed) = (0, removed + 1);
+        }
+    }
+    Ok(removed)
 }
 
 /// The number of keys that an undo reads, where every [`VALUE_READ_BYTES`] of a value count as another.
@@ -113,7 +144,7 @@ pub fn cost(view: &dyn StateView, request: &UndoRequest) -> Result<u64, ApplyErr
 
 /// Executes a validated undo.
 pub fn undo(draft: &mut ApplyBatch, request: &UndoRequest) -> Result<CommandResponse, ApplyError> {
-    let (steps, _) = plan(draft.view(), Revisions::new(draft.compacted, draft.revision), request)?;
+    let (mut steps, _) = plan(draft.view(), Revisions::new(draft.compacted, draft.revision), request)?;
     let mut conflicts = steps.iter().filter_map(|step| Some((&step.key, step.conflict?)));
     if let Some((key, changed)) = conflicts.next() {
         return Err(Rejection::UndoConflict {
@@ -123,6 +154,7 @@ pub fn undo(draft: &mut ApplyBatch, request: &UndoRequest) -> Result<CommandResp
         }
         .into());
     }
+    remove_leases(draft.view(), &draft.undo_caller, &mut steps)?;
     let keys = steps.len() as u64;
     for UndoStep { key, versions, .. } in steps {
         restore_key(draft, key, versions)?;
@@ -131,10 +163,15 @@ pub fn undo(draft: &mut ApplyBatch, request: &UndoRequest) -> Result<CommandResp
 }
 
 /// Returns what an undo would do now.
-pub fn preview(view: &dyn StateView, request: &UndoRequest) -> Result<UndoPreview, ApplyError> {
+pub fn preview(
+    view: &dyn StateView,
+    caller: &Caller,
+    request: &UndoRequest,
+) -> Result<UndoPreview, ApplyError> {
     validate(request)?;
     let revisions = Revisions::load(view)?;
-    let (steps, _) = plan(view, revisions, request)?;
+    let (mut steps, _) = plan(view, revisions, request)?;
+    let keys_without_lease = remove_leases(view, caller, &mut steps)?;
     let (keys, mut conflicting_keys) = (steps.len() as u64, 0);
     let (mut changes, mut conflicts) = (PageBuilder::new(0), PageBuilder::new(0));
     let mut authors = AuthorReader::new(view);
@@ -146,10 +183,7 @@ pub fn preview(view: &dyn StateView, request: &UndoRequest) -> Result<UndoPrevie
             conflicts.push(KeyChange { key: key.clone(), revision, by, old, new, compacted: false });
         }
         if changes.take_step() {
-            let restored = |then: VersionRecord| {
-                restored_lease(view, &then).map(|lease| VersionRecord { lease, ..then })
-            };
-            let new = with_value(view, &key, then.map(restored).transpose()?)?;
+            let new = with_value(view, &key, then)?;
             changes.push(KeyChange { old: with_value(view, &key, now)?, new, key, ..KeyChange::default() });
         }
     }
@@ -158,6 +192,7 @@ pub fn preview(view: &dyn StateView, request: &UndoRequest) -> Result<UndoPrevie
         by: authors.of(request.revision)?,
         keys,
         changes: changes.changes,
+        keys_without_lease,
         conflicting_keys,
         conflicts: conflicts.changes,
     })

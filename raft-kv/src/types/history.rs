@@ -257,12 +257,14 @@ pub struct UndoPreview {
     pub keys: u64,
     /// These changes, from the current values to the restored ones. They have no revision yet.
     pub changes: Vec<KeyChange>,
+    /// The number of these keys that had a lease and would get none, so that they never expire.
+    pub keys_without_lease: u64,
     /// The number of keys with later changes that the undo would overwrite.
     pub conflicting_keys: u64,
     /// These later changes, from the values of the revision to the current ones.
     pub conflicts: Vec<KeyChange>,
 }
-wire_struct!(UndoPreview { revision, by, keys, changes, conflicting_keys, conflicts });
+wire_struct!(UndoPreview { revision, by, keys, changes, keys_without_lease, conflicting_keys, conflicts });
 
 /// A query about the history of keys.
 #[derive(Clone, PartialEq, Eq, Debug)]

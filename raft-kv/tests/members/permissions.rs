@@ -350,7 +350,7 @@ async fn the_history_shows_only_what_a_user_may_read() {
         refused(alice.undo(undo).await, AuthRejection::Denied);
     }
     assert_eq!(alice.diff(diff(KeyRange::prefix("a/"))).await.unwrap().1.changes.len(), 1);
-    assert_eq!(alice.undo(UndoRequest::new(hers)).await.unwrap().1, 1);
+    assert_eq!(alice.undo(UndoRequest::new(hers).range(KeyRange::prefix("a/"))).await.unwrap().1, 1);
 
     // A client can give a reason, but not name another author.
     let (reason, common_name, user) = ("why".into(), "app".into(), "root".into());

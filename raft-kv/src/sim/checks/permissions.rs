@@ -38,8 +38,6 @@ pub struct PermissionCheck {
     /// The revision up to which changes of keys were processed, and the lease of each key.
     revision: Revision,
     leases: BTreeMap<Bytes, LeaseId>,
-    /// The keys that each revision changed.
-    keys: BTreeMap<Revision, Vec<Bytes>>,
     /// Number of user requests that were allowed while authentication was enabled.
     pub allowed: u64,
     /// Number of user requests that were denied while authentication was enabled.
@@ -68,7 +66,6 @@ impl PermissionCheck {
 
     fn follow(&mut self, change: &RevisionEvents) {
         self.revision = change.revision;
-        self.keys.insert(change.revision, change.events.iter().map(|event| event.kv.key.clone()).collect());
         for event in &change.events {
             match event.kind {
                 EventKind::Put => self.leases.insert(event.kv.key.clone(), event.kv.lease),
@@ -85,10 +82,6 @@ impl PermissionCheck {
             self.changes += u64::from(before != self.model);
         }
         let Some(Caller::User { name, revision }) = caller else { return Ok(()) };
-        // A compacted revision has no keys to check.
-        if let (Command::Undo(_), Err(Rejection::Invalid { .. })) = (command, actual) {
-            return Ok(());
-        }
         let expected = match self.model.users.get(name) {
             _ if !self.model.enabled => is_administrative(command).then_some(AuthRejection::NotAdministrator),
             // The first auth revision is 1.
@@ -128,11 +121,7 @@ impl PermissionCheck {
                 let range = point_range(prefix.as_ref());
                 reads(&range) && writes(&range)
             }
-            Command::Undo(request) => {
-                let keys = self.keys.get(&request.revision).into_iter().flatten();
-                let keys = keys.filter(|key| request.range.contains(key));
-                keys.map(|key| KeyRange::key(key.clone())).all(|key| reads(&key) && writes(&key))
-            }
+            Command::Undo(request) => reads(&request.range) && writes(&request.range),
             Command::LeaseRevoke { id } => self.may_end(name, *id),
             Command::LeaseGrant { .. } | Command::Noop => true,
             Command::Compact { .. } | Command::Point(PointChange::Create { .. }) => everything,

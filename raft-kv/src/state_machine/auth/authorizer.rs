@@ -15,7 +15,7 @@ use crate::mutation;
 use crate::state_machine::apply_error::ApplyError;
 use crate::state_machine::command::Command;
 use crate::state_machine::store::StateView;
-use crate::state_machine::{lease, points, undo};
+use crate::state_machine::{lease, points};
 use crate::types::{
     Caller, DeleteRequest, KeyRange, LeaseId, Permission, PermissionKind, PointChange, PutRequest, Txn,
     TxnOp, UndoRequest, point_range,
@@ -268,27 +268,14 @@ impl UserAccess<'_> {
             }
             // Keeping history affects all users, as compaction does.
             Command::Point(_) => self.everything(),
-            Command::Undo(request) => self.undo(request)?,
+            // This must not depend on the keys of the revision, or a rejection would reveal them.
+            Command::Undo(UndoRequest { range, .. }) => {
+                self.read.cover(range) && (self.write.cover(range) || mutation!(UndoByReader))
+            }
             Command::LeaseRevoke { id } => self.leased(*id, self.write)?,
             Command::LeaseGrant { .. } | Command::Noop => true,
             _ => false,
         })
-    }
-
-    /// Requires permission to read and write each key that the revision changed, even if the undo would
-    /// leave it as it is. Otherwise its result would reveal something about that key.
-    fn undo(&self, request: &UndoRequest) -> Result<bool, StorageFailure> {
-        let covers =
-            |range: &KeyRange| self.read.cover(range) && (self.write.cover(range) || mutation!(UndoByReader));
-        if covers(&request.range) {
-            return Ok(true);
-        }
-        for key in undo::changed_keys(self.view, request)? {
-            if !covers(&KeyRange::key(key?)) {
-                return Ok(false);
-            }
-        }
-        Ok(true)
     }
 
     fn everything(&self) -> bool {

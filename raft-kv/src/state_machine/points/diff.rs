@@ -39,6 +39,26 @@ pub fn differing(
     pin: Revision,
     now: Option<Revision>,
 ) -> Result<Option<Differing>, StorageFailure> {
+    compare(view, key, pin, now, |then, now| same_lease(view, then, now))
+}
+
+/// Like [`differing`], but every other lease is a difference, also if the old one has ended.
+pub fn differing_exactly(
+    view: &dyn StateView,
+    key: &[u8],
+    pin: Revision,
+    now: Revision,
+) -> Result<Option<Differing>, StorageFailure> {
+    compare(view, key, pin, Some(now), |then, now| Ok(then.lease == now.lease))
+}
+
+fn compare(
+    view: &dyn StateView,
+    key: &[u8],
+    pin: Revision,
+    now: Option<Revision>,
+    same_lease: impl Fn(&VersionRecord, &VersionRecord) -> Result<bool, StorageFailure>,
+) -> Result<Option<Differing>, StorageFailure> {
     let now = version_at(view, key, now)?;
     if now.as_ref().is_some_and(|now| now.mod_revision <= pin) {
         return Ok(None);
@@ -47,7 +67,7 @@ pub fn differing(
     let then = superseded_at(view, key, pin)?.map(|(_, past)| past.stored);
     let same = match (&then, &now) {
         (None, None) => true,
-        (Some(then), Some(now)) => same_lease(view, then, now)? && same_value(view, key, then, now)?,
+        (Some(then), Some(now)) => same_lease(then, now)? && same_value(view, key, then, now)?,
         _ => false,
     };
     Ok((!same).then_some(Differing { then, now }))

@@ -15,7 +15,7 @@ mod rollback;
 mod schedule;
 mod segments;
 
-pub use diff::{Differing, diff, differing, restored_lease};
+pub use diff::{Differing, diff, differing, differing_exactly, restored_lease};
 pub use growth::{check_client_rollback, growth};
 pub use kept_changes::{KeptChange, keep, kept_changes};
 pub use partial_entry::{has_partial_entry, keys_of_lease, partial_entry};

@@ -119,6 +119,8 @@ fn an_entry_without_a_time_has_no_authors() {
     let mut bench = Bench::new();
     bench.put("a", "1").unwrap();
     assert_eq!(changes(&bench, HistoryRequest::new(KeyRange::key("a")))[0].by, None);
+    let by_time = diff(&bench, DiffRequest::new(Moment::Time { at: from_millis(1) }, Moment::Now));
+    assert!(by_time.unwrap_err().to_string().contains("have no time"));
 }
 
 #[test]
@@ -163,7 +165,11 @@ fn an_undo_restores_leases_that_still_exist() {
     let grants = [1, 2].map(|id| Command::LeaseGrant { id, ttl: 10 });
     apply(&mut bench, grants.into_iter().chain([put_leased("a", 1), put_leased("b", 2)]));
     apply(&mut bench, [delete(KeyRange::all()), Command::LeaseRevoke { id: 2 }]);
-    let preview = bench.view(|view| read::undo_preview(view, &UndoRequest::new(4))).unwrap().unwrap();
+    let preview = bench
+        .view(|view| read::undo_preview(view, &Caller::Internal, &UndoRequest::new(4)))
+        .unwrap()
+        .unwrap();
+    assert_eq!(preview.keys_without_lease, 1);
     let leases: Vec<_> = preview.changes.iter().map(|change| change.new.as_ref().unwrap().lease).collect();
     assert_eq!((leases, ask(&mut bench, undo(4))), (vec![1, 0], Ok(CommandResponse::Undone { keys: 2 })));
     ask(&mut bench, Command::LeaseRevoke { id: 1 }).unwrap();
@@ -182,8 +188,8 @@ fn an_undo_respects_the_quota_and_leaves_tasks_alone() {
     assert_eq!(ask(&mut bench, only_a), Ok(CommandResponse::Undone { keys: 1 }));
 }
 
-/// Whether a user that may only read `b` is denied to undo a change of it, also in the same entry.
-fn undo_needs_write_permission() -> bool {
+/// A state with the user `u`, who may read and write `a`, and read `b`.
+fn with_user() -> Bench {
     let mut bench = Bench::new();
     let user = |name: &str| AuthChange::UserAdd { name: name.into(), password: None };
     let grant = |name: &str, role: &str| AuthChange::UserGrant { name: name.into(), role: role.into() };
@@ -204,15 +210,59 @@ fn undo_needs_write_permission() -> bool {
     ] {
         bench.ask(Command::Auth(change)).unwrap();
     }
-    let commands = [put("a", "1"), put("b", "1"), by(&bench, "u", undo(3)), by(&bench, "u", undo(2))];
-    let outcomes = apply(&mut bench, commands).outcomes;
-    assert_eq!(outcomes[3].result, Ok(CommandResponse::Undone { keys: 1 }));
-    outcomes[2].result == Err(Rejection::Auth(AuthRejection::Denied))
+    bench
+}
+
+fn undo_key(revision: Revision, key: &'static str) -> Command {
+    Command::Undo(UndoRequest::new(revision).range(KeyRange::key(key)))
+}
+
+/// Whether an undo is denied for a range that the user may not write, whichever keys the revision changed.
+fn undo_needs_write_permission() -> bool {
+    let mut bench = with_user();
+    let undos =
+        [undo_key(2, "a"), undo_key(3, "b"), undo_key(2, "b"), undo(2)].map(|undo| by(&bench, "u", undo));
+    let outcomes = apply(&mut bench, [put("a", "1"), put("b", "1")].into_iter().chain(undos)).outcomes;
+    assert_eq!(outcomes[2].result, Ok(CommandResponse::Undone { keys: 1 }));
+    outcomes[3..].iter().all(|outcome| outcome.result == Err(Rejection::Auth(AuthRejection::Denied)))
+}
+
+/// Whether a key stays away from its old lease, which now has a key of another user. Otherwise that user
+/// could no longer renew it.
+fn undo_respects_leases_of_others() -> bool {
+    let mut bench = with_user();
+    let grant = Command::LeaseGrant { id: 1, ttl: 10 };
+    let undo = by(&bench, "u", undo_key(3, "a"));
+    apply(&mut bench, [grant, put_leased("a", 1), delete(KeyRange::key("a")), put_leased("b", 1), undo]);
+    bench.get("a", 0).unwrap().lease == 0
 }
 
 #[test]
-fn an_undo_needs_permission_for_each_key() {
-    assert!(undo_needs_write_permission());
+fn an_undo_needs_permission_for_its_range_and_for_leases() {
+    assert!(undo_needs_write_permission() && undo_respects_leases_of_others());
+}
+
+#[test]
+fn a_new_lease_is_a_change_also_after_the_old_one_has_ended() {
+    let mut bench = Bench::new();
+    let grants = [1, 2].map(|id| Command::LeaseGrant { id, ttl: 10 });
+    apply(
+        &mut bench,
+        grants.into_iter().chain([put_leased("a", 1), put_leased("a", 2), Command::LeaseRevoke { id: 1 }]),
+    );
+    assert!(matches!(ask(&mut bench, undo(2)), Err(Rejection::UndoConflict { changed: 3, .. })));
+    assert_eq!(diff(&bench, DiffRequest::new(Moment::Revision(2), Moment::Now)).unwrap().len(), 1);
+}
+
+#[test]
+fn the_cost_of_an_undo_includes_the_search_for_its_keys() {
+    let mut bench = Bench::new();
+    apply(&mut bench, (0..160).map(|key| put(&format!("k{key}"), "")).chain([delete(KeyRange::all())]));
+    let cost = |range| {
+        let undo = Command::Undo(UndoRequest::new(162).range(range));
+        bench.view(|view| read::check_cost(view, &undo)).unwrap().unwrap()
+    };
+    assert_eq!([cost(KeyRange::key("k99")), cost(KeyRange::prefix("k99"))], [Some(1), Some(11)]);
 }
 
 #[test]
@@ -494,4 +544,5 @@ fn mutations_are_detected() {
         assert!((0..300).any(fails), "{mutation:?}");
     }
     assert!(!with(Some(Mutation::UndoByReader), undo_needs_write_permission));
+    assert!(!with(Some(Mutation::UndoAttachesToAnyLease), undo_respects_leases_of_others));
 }

@@ -15,6 +15,7 @@ mod cert;
 mod check;
 mod command_line;
 mod completion;
+mod console;
 mod endpoint;
 mod history;
 mod kv;
@@ -40,6 +41,7 @@ pub use cert::*;
 pub use check::*;
 use command_line::connection_options;
 pub use completion::*;
+pub use console::*;
 pub use endpoint::*;
 pub use history::*;
 pub use kv::*;
@@ -100,6 +102,8 @@ pub enum Command {
     Ready(ReadyArgs),
     /// Show the status of a member and of the cluster
     Info(InfoArgs),
+    /// Show the cluster, its keys and their history in a browser
+    Console(ConsoleArgs),
     /// Check whether the members respond and serve requests; exits with 1 if one does not
     Endpoint(EndpointArgs),
     /// List, add, update, promote and remove members

@@ -189,10 +189,18 @@ fn warn_before_expiry(credentials: &Credentials) {
 
 /// A gRPC channel to the members of the cluster, with the same certificate.
 pub async fn grpc_channel(args: &ConnectArgs, client: &Client) -> Result<Channel, Failure> {
+    let members = client.members().await?.1;
+    channel_to(args, members.iter().map(|member| member.record.client_url.as_str()))
+}
+
+/// An HTTP/2 channel to one of these URLs of members. Empty ones are ignored.
+pub fn channel_to<'a>(
+    args: &ConnectArgs,
+    urls: impl IntoIterator<Item = &'a str>,
+) -> Result<Channel, Failure> {
     let ConnectionPlan { identity, .. } = plan(args)?;
     let (credentials, _) = load_credentials(&identity)?;
-    let members = client.members().await?.1;
-    let urls = members.iter().map(|member| member.record.client_url.as_str()).filter(|url| !url.is_empty());
+    let urls = urls.into_iter().filter(|url| !url.is_empty());
     let places = urls.map(|url| EtcdEndpoint::parse(url, true)).collect::<Result<Vec<_>, _>>();
     let places = places.map_err(|why| Failure::new(Kind::Rejected, why))?;
     if places.is_empty() {

@@ -4,6 +4,7 @@
 mod health;
 mod measured_metrics;
 mod metrics_page;
+mod recent_metrics;
 mod shared_result;
 
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use axum::routing::get;
 use http::{StatusCode, header};
 
 use self::health::CheckedMember;
+pub use self::recent_metrics::{RecentMetrics, SAMPLE_INTERVAL, Sample};
 use self::shared_result::SharedResult;
 use crate::etcd::EtcdApi;
 
@@ -24,13 +26,17 @@ pub const ETCD_VERSION: &str = "3.7.4";
 /// The cluster version that this server reports to etcd clients.
 pub const ETCD_CLUSTER_VERSION: &str = "3.7.0";
 
+/// The page with a JSON array of [`Sample`]s.
+pub const RECENT_METRICS_PATH: &str = "/metrics/recent";
+
 /// The routes of all pages of the client listener. `json_api` serves everything under `/v3`.
-pub fn router(etcd: EtcdApi, json_api: Router) -> Router {
+pub fn router(etcd: EtcdApi, recent: RecentMetrics, json_api: Router) -> Router {
     let health = health::router(&CheckedMember::running(etcd.clone()));
     let metrics = async move || metrics_page::response(metrics_page::render(&etcd).await);
     Router::new()
         .route("/version", get(version))
         .route("/metrics", get(metrics))
+        .route(RECENT_METRICS_PATH, get(async move || json(StatusCode::OK, recent.to_json())))
         .merge(health)
         .merge(json_api)
         .fallback(not_found)

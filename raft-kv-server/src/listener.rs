@@ -183,6 +183,8 @@ impl ClientListener {
         let mut background_tasks = vec![start_leader_tasks(&etcd, workers.clone())];
         let worker = WorkerService::new(etcd.own_client().client(), workers);
         background_tasks.push(tokio::spawn(worker.clone().run()).abort_handle());
+        let recent = pages::RecentMetrics::default();
+        background_tasks.push(tokio::spawn(recent.clone().collect(etcd.clone())).abort_handle());
         let grpc = etcd::routes(etcd.clone()).prepare().into_axum_router();
         let shared = Arc::new(ListenerContext {
             workers: Routes::new(Deadlines::new(worker.server())).prepare().into_axum_router(),
@@ -192,7 +194,7 @@ impl ClientListener {
             grpc,
             tracer: etcd.tracer().cloned(),
             metrics: etcd.metrics().clone(),
-            pages: pages::router(etcd, json_api),
+            pages: pages::router(etcd, recent, json_api),
             stage: stage.subscribe(),
             connections: connections.clone(),
             worker_connections: FairBudget::new(max_connections / 2, 0),

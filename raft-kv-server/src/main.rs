@@ -6,6 +6,7 @@ mod args;
 mod bytes_arg;
 mod cli;
 mod connect;
+mod console;
 mod migration;
 mod output;
 mod printed_commands;

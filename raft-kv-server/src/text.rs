@@ -13,15 +13,20 @@ use crate::bytes_arg::{escape, escape_hidden};
 
 /// The most characters in a line of prose.
 const WIDTH: usize = 100;
-/// Words in a column STATUS that have a color. The first color that fits is used.
-const STATUS_COLORS: [(AnsiColor, &str); 3] = [
-    (
-        AnsiColor::Red,
-        "not responding, unhealthy, down, excluded, expired, failed, rejected, orphaned, active",
-    ),
-    (AnsiColor::Yellow, "learner, pending, may rejoin, unknown"),
-    (AnsiColor::Green, "leader, voter, healthy, valid, ready, running, complete"),
+/// Words in a status that have a tone. The first tone that fits is used.
+const STATUS_TONES: [(Tone, &str); 3] = [
+    (Tone::Bad, "not responding, unhealthy, down, excluded, expired, failed, rejected, orphaned, active"),
+    (Tone::Unsettled, "learner, pending, may rejoin, unknown"),
+    (Tone::Good, "leader, voter, healthy, valid, ready, running, complete"),
 ];
+
+/// What a status means, which decides its color.
+#[derive(Clone, Copy)]
+pub enum Tone {
+    Bad,
+    Unsettled,
+    Good,
+}
 
 /// Text whose only control sequences are colors and bold letters. [`Text::render`] removes them if
 /// necessary.
@@ -104,10 +109,18 @@ fn align<const COLUMNS: usize>(
     Text(text)
 }
 
-fn status_style(status: &str) -> Style {
+pub fn tone(status: &str) -> Option<Tone> {
     let has = |words: &str| status.split(", ").any(|part| words.split(", ").any(|word| word == part));
-    let color = STATUS_COLORS.iter().find(|(_, words)| has(words));
-    color.map_or(Style::new(), |(color, _)| color.on_default())
+    STATUS_TONES.iter().find(|(_, words)| has(words)).map(|(tone, _)| *tone)
+}
+
+fn status_style(status: &str) -> Style {
+    match tone(status) {
+        Some(Tone::Bad) => AnsiColor::Red.on_default(),
+        Some(Tone::Unsettled) => AnsiColor::Yellow.on_default(),
+        Some(Tone::Good) => AnsiColor::Green.on_default(),
+        None => Style::new(),
+    }
 }
 
 /// Breaks a text into lines that begin with `start`.

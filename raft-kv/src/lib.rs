@@ -135,7 +135,8 @@ pub use types::{
     ClusterId, Compare, CompareField, CompareOp, CompareTarget, DeleteRequest, DeleteResponse, Event,
     EventKind, Header, IdempotencyKey, KeyCollector, KeyRange, KeyValue, KeyValueRef, LeaseId, LeaseStatus,
     NodeId, PutRequest, PutResponse, RangeRequest, RangeResponse, Revision, RevisionEvents, SortOrder,
-    SortTarget, Txn, TxnOp, TxnOpResponse, TxnResponse, WatchBatch, WatchRequest,
+    SortTarget, TreeEntry, TreePage, TreeRequest, Txn, TxnOp, TxnOpResponse, TxnResponse, WatchBatch,
+    WatchRequest,
 };
 // The cluster, its users and its quota.
 #[doc(inline)]

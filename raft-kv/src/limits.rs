@@ -269,6 +269,10 @@ pub const ROLLBACK_STEP_KEYS: usize = 1024;
 /// Size of the keys and values that one step of a rollback processes, in bytes. A single larger key
 /// has its own step. Changing this value also changes the meaning of the log.
 pub const ROLLBACK_STEP_BYTES: usize = 4 * 1024 * 1024;
+/// Maximum number of keys and folders in one page of the tree of keys.
+pub const MAX_TREE_ENTRIES: usize = 100;
+/// Maximum number of keys that are counted for a folder in the tree of keys.
+pub const MAX_COUNTED_FOLDER_KEYS: u64 = 1000;
 /// Maximum length of the reason for a change, in bytes.
 pub const MAX_REASON_BYTES: usize = 256;
 /// Maximum number of changes that one page of the history or of a difference examines.

@@ -19,6 +19,7 @@ mod sealing;
 mod setters;
 pub mod time;
 mod transfer;
+mod tree;
 mod trust;
 
 pub use alert::*;
@@ -33,6 +34,7 @@ pub use requests::CompareField;
 pub use sealing::*;
 pub(crate) use setters::setters;
 pub use transfer::*;
+pub use tree::*;
 pub use trust::*;
 
 /// A revision of the store. It is 1 for an empty store and increases by one with every request that

@@ -47,6 +47,8 @@ pub enum Action {
     Fuzz(u64),
     /// A program of the crate `conformance`, run against the server.
     Conformance(&'static [&'static str]),
+    /// The web console in a browser, which is installed first.
+    Console,
     /// Installs `cargo-deny`.
     InstallDeny,
     /// Checks licenses, bans, sources and advisories, if `cargo-deny` is installed.
@@ -146,6 +148,9 @@ pub fn execute(workspace: &Workspace, action: &Action) -> Outcome {
         Action::Suites => Suites::build(workspace).map_or_else(failed, |suites| run_all_suites(&suites)),
         Action::Fuzz(seconds) => all_targets(workspace, *seconds).unwrap_or_else(failed),
         Action::Conformance(words) => conformance(workspace, words).unwrap_or_else(failed),
+        Action::Console => setup::ensure_browser()
+            .and_then(|()| conformance(workspace, &["clients", "console"]))
+            .unwrap_or_else(failed),
         Action::Deny if !deny::CARGO_DENY.is_installed(workspace) => {
             Outcome::Skipped("cargo-deny is not installed; `cargo xtask ci` installs it".to_owned())
         }

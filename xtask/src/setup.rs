@@ -114,6 +114,14 @@ const NEEDS: &[Need] = &[
     },
 ];
 
+/// Installed only for its test, because it is large.
+const BROWSER: Need = Need {
+    what: "Chromium",
+    why: "the console is tested in it",
+    found: || on_path("chromium"),
+    packages: &["chromium"],
+};
+
 const PROMETHEUS: &str = "prometheus";
 const LIBRARY_DIRS: &[&str] = &[
     "/usr/lib/llvm-*/lib",
@@ -129,12 +137,17 @@ const LLVM: std::ops::RangeInclusive<u32> = 14..=21;
 
 /// Prepares the machine for building the project: system packages, then RocksDB.
 pub fn ensure(workspace: &Workspace) -> Result<(), String> {
-    ensure_packages()?;
+    ensure_packages(NEEDS)?;
     rocksdb::ensure(workspace, Optimize::Little)
 }
 
-fn ensure_packages() -> Result<(), String> {
-    let missing: Vec<&Need> = NEEDS.iter().filter(|need| !(need.found)()).collect();
+/// Installs the browser in which the console is tested.
+pub fn ensure_browser() -> Result<(), String> {
+    ensure_packages(&[BROWSER])
+}
+
+fn ensure_packages(needs: &[Need]) -> Result<(), String> {
+    let missing: Vec<&Need> = needs.iter().filter(|need| !(need.found)()).collect();
     if missing.is_empty() {
         return Ok(());
     }
@@ -162,7 +175,7 @@ fn ensure_packages() -> Result<(), String> {
     if packages.iter().any(|name| name == PROMETHEUS) {
         disable_prometheus(&prefix)?;
     }
-    match NEEDS.iter().find(|need| !(need.found)()) {
+    match needs.iter().find(|need| !(need.found)()) {
         None => Ok(()),
         Some(need) => Err(format!(
             "{} is still missing after {}. Install it manually and run the command again",

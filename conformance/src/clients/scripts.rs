@@ -91,6 +91,24 @@ pub async fn prometheus(setting: &ClientTestConfig) -> Result<(), String> {
     run_script(&mut command, &server, victim)
 }
 
+/// Uses every page of `raft-kv console` in Chromium. One member is paused, and later killed.
+///
+/// # Errors
+/// See [`python`].
+pub async fn console(setting: &ClientTestConfig) -> Result<(), String> {
+    let Some(binary) = &setting.binary else { return Ok(()) };
+    let python = venv(&setting.tools, "console")?;
+    let server = setting.cluster().await?;
+    let (Server::RaftKv(started), Some(files)) = (&server, &server.address().files) else { return Ok(()) };
+    let members: Vec<_> = started.cluster.members().iter().map(|member| member.addr.as_str()).collect();
+    let mut command = Command::new(python);
+    command.arg(scripts_dir().join("console/scenario.py")).env("RAFT_KV", binary);
+    command
+        .env("RAFT_KV_ENDPOINTS", members.join(","))
+        .envs(files.cert.parent().map(|dir| ("RAFT_KV_CERT_DIR", dir)));
+    run_script(&mut command, &server, first_member(&server))
+}
+
 /// The process ID of the first member of raft-kv.
 fn first_member(server: &Server) -> Option<u32> {
     match server {

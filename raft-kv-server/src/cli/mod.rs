@@ -17,10 +17,10 @@ mod import;
 pub mod kv;
 mod lease;
 pub mod lock;
-mod member;
+pub mod member;
 mod mirror;
-mod node;
-mod orchestration;
+pub mod node;
+pub mod orchestration;
 mod overview;
 mod quota;
 mod ready;
@@ -47,7 +47,7 @@ use crate::bytes_arg::escape_hidden;
 use crate::failure::{Failure, Kind};
 use crate::output::Output;
 use crate::secret::reject_in;
-use crate::{serve, settings};
+use crate::{console, serve, settings};
 
 pub fn main() -> ExitCode {
     let words: Vec<OsString> = std::env::args_os().collect();
@@ -216,6 +216,7 @@ async fn dispatch(command: Command, output: &mut Output) -> Result<(), Failure> 
         Command::Recover(args) => recover::run(args, output).await,
         Command::Check(args) => check::run(&args, output).await,
         Command::Info(args) => cluster::info(&args, output).await,
+        Command::Console(args) => console::run(&args, output).await,
         Command::Endpoint(args) => endpoint::run(&args, output).await,
         Command::Token(args) => token::run(&args, output).await,
         Command::JoinToken(args) => token::join_token(&args, output).await,

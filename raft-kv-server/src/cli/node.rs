@@ -54,36 +54,36 @@ fn print_change(output: &mut Output, node: &NodeView, word: &str, what: &str) ->
 }
 
 /// A node, and its role as a voter or learner if it is a member.
-struct NodeView {
-    record: CertifiedNode,
+pub struct NodeView {
+    pub record: CertifiedNode,
     member: Option<MemberRole>,
     /// The member's current name.
     name: Option<String>,
 }
 
 impl NodeView {
-    fn id(&self) -> NodeId {
+    pub fn id(&self) -> NodeId {
         self.record.id
     }
 
-    fn name(&self) -> &str {
+    pub fn name(&self) -> &str {
         self.name.as_deref().unwrap_or(&self.record.name)
     }
 
-    fn role(&self) -> Role {
+    pub fn role(&self) -> Role {
         if self.member.is_some() { Role::Manager } else { self.record.role }
     }
 }
 
 /// All nodes, with what is needed to show their state.
-struct NodeList {
-    nodes: Vec<NodeView>,
-    status: CaStatus,
+pub struct NodeList {
+    pub nodes: Vec<NodeView>,
+    pub status: CaStatus,
     leader: Option<NodeId>,
 }
 
 impl NodeList {
-    async fn load(client: &Client) -> Result<Self, Failure> {
+    pub async fn load(client: &Client) -> Result<Self, Failure> {
         let status = client.ca_status().await?;
         let (_, members) = client.members().await?;
         let leader = client.info().await?.1.leader;
@@ -133,7 +133,7 @@ impl NodeList {
     }
 
     /// The state of a node in a few words.
-    fn state(&self, node: &NodeView) -> String {
+    pub fn state(&self, node: &NodeView) -> String {
         let mut words = Vec::new();
         if let Some(member) = node.member {
             words.push(if self.leader == Some(node.id()) { "leader" } else { role_word(member) });
@@ -228,7 +228,7 @@ impl NodeList {
 }
 
 /// The role of a node, and the rights of a client.
-pub(super) fn role_text(role: Role, issued_for: &IssuedFor) -> String {
+pub fn role_text(role: Role, issued_for: &IssuedFor) -> String {
     match issued_for {
         IssuedFor::Anyone => role.to_string(),
         IssuedFor::Administrator => format!("{role} (administrator)"),
@@ -241,7 +241,7 @@ pub(super) fn user_json(issued_for: &IssuedFor) -> Option<&str> {
     Some(issued_for.user_name()).filter(|name| !name.is_empty())
 }
 
-fn short(digest: &str) -> String {
+pub fn short(digest: &str) -> String {
     digest.chars().take(DIGEST_DIGITS).collect()
 }
 

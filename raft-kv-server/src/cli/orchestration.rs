@@ -322,7 +322,7 @@ async fn find_worker(
     })
 }
 
-fn availability_word(availability: Availability) -> &'static str {
+pub fn availability_word(availability: Availability) -> &'static str {
     match availability {
         Availability::Active => "active",
         Availability::Pause => "pause",
@@ -330,7 +330,7 @@ fn availability_word(availability: Availability) -> &'static str {
     }
 }
 
-fn presence_word(state: NodeState) -> &'static str {
+pub fn presence_word(state: NodeState) -> &'static str {
     match state {
         NodeState::Unknown => "unknown",
         NodeState::Ready => "ready",

@@ -220,18 +220,20 @@ fn snapshots(registry: &mut Registry, counts: &TransferCounts) {
     }
 }
 
+/// The resident memory of this process.
+pub(super) fn resident_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    Some(line.trim().trim_end_matches(" kB").parse::<u64>().ok()? * 1024)
+}
+
 /// The metrics that exist from the beginning: whether there is a leader, and the standard process
 /// metrics of Prometheus client libraries, as far as /proc provides them.
 fn process(registry: &mut Registry, has_leader: bool) {
     gauge(registry, "etcd_server_has_leader", "Whether a leader is known", i64::from(has_leader));
-    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let kilobytes = |name: &str| {
-        let line = status.lines().find_map(|line| line.strip_prefix(name))?;
-        line.trim_start_matches(':').trim().trim_end_matches(" kB").parse::<i64>().ok()
-    };
-    if let Some(resident) = kilobytes("VmRSS") {
+    if let Some(resident) = resident_bytes() {
         let help = "Resident memory size in bytes";
-        gauge(registry, "process_resident_memory_bytes", help, resident * 1024);
+        gauge(registry, "process_resident_memory_bytes", help, resident.cast_signed());
     }
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     if let (Some(user), Some(system)) = (stat_field(&stat, 14), stat_field(&stat, 15)) {

@@ -16,6 +16,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use prost::Message;
 use prost_types::{FileDescriptorSet, MethodDescriptorProto};
+use raft_kv::Histogram;
 
 use super::values::Durations;
 
@@ -136,6 +137,16 @@ impl RpcMetrics {
         let method = self.methods.get(path)?.clone();
         method.started.inc();
         Some(Rpc { method, begun: Instant::now(), done: false })
+    }
+
+    /// The durations of all RPCs without a stream, as the buckets of a [`Histogram`].
+    pub fn unary_durations(&self) -> Vec<(f64, u64)> {
+        let mut all = Histogram::default().buckets();
+        let unary = self.methods.values().filter(|method| method.labels.grpc_type == "unary");
+        for durations in unary.filter_map(|method| method.handling.get()) {
+            all.iter_mut().zip(durations.0.buckets()).for_each(|((_, sum), (_, count))| *sum += count);
+        }
+        all.into()
     }
 }
 

@@ -26,7 +26,7 @@ use crate::state_machine::CommandResponse;
 use crate::state_machine::command::Command;
 use crate::types::{
     Caller, DeleteRequest, DeleteResponse, Header, IdempotencyKey, KeyValue, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, Revision, Txn, TxnResponse, WatchRequest,
+    RangeRequest, RangeResponse, Revision, TreePage, TreeRequest, Txn, TxnResponse, WatchRequest,
 };
 
 /// How much longer a client waits than the member that serves its request. Otherwise, the client's own
@@ -323,6 +323,15 @@ impl Client {
                 .map(RangeStream::local),
             ClientBackend::Remote(remote) => RangeStream::remote(remote.clone(), request, self.timeout).await,
         }
+    }
+
+    /// One page of the keys and folders below a prefix, with their sizes. Unlike a range, it takes the same
+    /// time for any number of keys. The read is linearizable; different pages may show different revisions.
+    ///
+    /// # Errors
+    /// [`Rejection::Auth`] without permission to read the prefix, and see [`Error`].
+    pub async fn tree(&self, request: TreeRequest) -> Result<(Header, TreePage), Error> {
+        expect_response!(self.call(Request::Tree(request)).await, Response::Tree(page) => page)
     }
 
     pub(crate) async fn command(&self, command: Command) -> Result<(Header, CommandResponse), Error> {

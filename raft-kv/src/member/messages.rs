@@ -19,7 +19,7 @@ use crate::types::{
     ClusterId, EnrollRequest, Header, HistoryQuery, HistoryQueryResponse, IdempotencyKey, Index, IssuedFor,
     LeaseId, LeaseStatus, Member, MemberRecord, NodeId, PointQuery, PointQueryResponse, QuotaRequest,
     RangeRequest, RangeResponse, ReadmitRequest, Revision, Role, SealingKeys, SecretString, StateHash, Term,
-    Txn, TxnResponse, Usage, WatchBatch, WatchRequest,
+    TreePage, TreeRequest, Txn, TxnResponse, Usage, WatchBatch, WatchRequest,
 };
 
 /// A request to a member.
@@ -155,6 +155,8 @@ pub enum Request {
     UnstoredAlerts,
     /// Reads the history of keys. A command undoes a change.
     History(HistoryQuery),
+    /// Lists keys as a tree.
+    Tree(TreeRequest),
 }
 wire_enum!(Request {
     1 => Range(request), 2 => Command { command, once }, 3 => ReadTxn(request),
@@ -168,6 +170,7 @@ wire_enum!(Request {
     29 => Backup { keys },
     33 => RevisionTimes { since }, 34 => ClusterVersions, 35 => MemberAddresses(addresses),
     36 => LocalMembers, 37 => FindCluster { proof, new_member }, 38 => UnstoredAlerts, 39 => History(query),
+    40 => Tree(request),
 });
 
 /// The response to the [`Request`] of the same kind.
@@ -236,6 +239,8 @@ pub enum Response {
     Alerts(Vec<Alert>),
     /// Response to a request about the history of keys.
     History(HistoryQueryResponse),
+    /// One page of the tree of keys.
+    Tree(TreePage),
 }
 wire_enum!(Response {
     1 => Range(response), 2 => Command(answer), 3 => Txn(response), 4 => Done, 5 => Lease(status),
@@ -246,7 +251,7 @@ wire_enum!(Response {
     18 => Backup(part),
     21 => RevisionTimes(dates), 22 => ClusterVersions(versions), 23 => MemberAddresses(addresses),
     24 => FoundCluster { proof }, 25 => NoCluster { same_endpoints }, 26 => Alerts(alerts),
-    27 => History(response),
+    27 => History(response), 28 => Tree(page),
 });
 
 /// A response as it is sent: its header and content, or the error.
@@ -435,7 +440,7 @@ mod tests {
             tags
         };
         let mut requests = requests();
-        assert_eq!(tags(0, &requests), Vec::from_iter((1..=11).chain(13..=30).chain(33..=39)));
+        assert_eq!(tags(0, &requests), Vec::from_iter((1..=11).chain(13..=30).chain(33..=40)));
         requests.retain(|request| matches!(request, Request::Trust(_)));
         assert_eq!(tags(1, &requests), Vec::from_iter((1..=9).chain(12..=16).chain(30..=34)));
     }

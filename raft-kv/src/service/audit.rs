@@ -301,6 +301,7 @@ impl Service {
             | Request::Watch(_)
             | Request::Points(_)
             | Request::History(_)
+            | Request::Tree(_)
             | Request::RevisionTimes { .. }
             | Request::LocalMembers
             | Request::ClusterVersions => ("request", none()),

@@ -25,9 +25,9 @@ use crate::state_machine::auth::AccessRequest;
 use crate::state_machine::command::Command;
 use crate::state_machine::{self, StateView};
 use crate::types::{
-    AlarmKind, Annotation, CaRequest, CaResponse, Caller, ConfChange, Header, KeyCollector, LeaseId,
-    LeaseStatus, Member, MemberRole, NodeId, PointChange, RangeRequest, RangeResponse, Revision, Role,
-    TransferCounts, Txn, TxnOp,
+    AlarmKind, Annotation, CaRequest, CaResponse, Caller, ConfChange, Header, KeyCollector, KeyRange,
+    LeaseId, LeaseStatus, Member, MemberRole, NodeId, PointChange, RangeRequest, RangeResponse, Revision,
+    Role, TransferCounts, TreeRequest, Txn, TxnOp,
 };
 
 impl Service {
@@ -182,6 +182,7 @@ impl Service {
             }
             Request::Points(call) => Box::pin(self.points(origin, call, timeout)).await,
             Request::History(query) => Box::pin(self.history(origin, query, timeout)).await,
+            Request::Tree(request) => Box::pin(self.tree(origin, request, timeout)).await,
             Request::Trust(call) => Box::pin(self.trust_call(call, timeout)).await,
             Request::Backup { .. }
             | Request::Watch(_)
@@ -212,6 +213,19 @@ impl Service {
         };
         let (revision, response) = read_state(&self.member.runtime, origin.node, timeout, read).await?;
         Ok((self.member.header(revision), Response::Txn(response)))
+    }
+
+    async fn tree(&self, origin: &RequestOrigin, request: TreeRequest, timeout: Duration) -> ServiceResult {
+        self.member.barrier(timeout).await?;
+        let caller = origin.caller.clone();
+        let read = move |view: &dyn StateView| {
+            let range = KeyRange::prefix(request.prefix.clone());
+            read_authorized(view, &caller, &AccessRequest::Range(&range), true, || {
+                state_machine::read::tree(view, &request)
+            })
+        };
+        let page = read_state(&self.member.runtime, origin.node, timeout, read).await?;
+        Ok((self.member.now()?, Response::Tree(page)))
     }
 
     async fn command(

@@ -127,7 +127,7 @@ pub(crate) fn describe(request: &Request) -> RequestInfo<'_> {
         // Authorized with its range on the view that serves it.
         Request::Points(PointQuery::Diff(_)) => info(Read, Open, Served),
         // Authorized with its keys on the view that serves it.
-        Request::History(_) => info(Read, Open, Served),
+        Request::History(_) | Request::Tree(_) => info(Read, Open, Served),
         Request::Auth(_) => info(Write, Admin, Current).current_certificate(),
         Request::AuthQuery(AuthQuery::Status) => info(Read, Open, Current),
         Request::AuthQuery(AuthQuery::User(name)) => info(Read, AccessRequest::User(name), UpToDate),
@@ -249,6 +249,7 @@ mod tests {
         ("Points(List", Allowed::Users),
         ("Points(Diff", Allowed::All),
         ("History", Allowed::All),
+        ("Tree", Allowed::All),
         ("Backup", Allowed::Admins),
         ("Quota(Show", Allowed::Users),
         ("Quota(Set", Allowed::Admins),

@@ -65,7 +65,11 @@ fn may_receive(worker: NodeId, reply: &Response) -> bool {
             | CaResponse::Lock(_)
             | CaResponse::Keys(_) => false,
         },
-        Response::Points(_) | Response::History(_) | Response::Usage(_) | Response::Backup(_) => false,
+        Response::Points(_)
+        | Response::History(_)
+        | Response::Tree(_)
+        | Response::Usage(_)
+        | Response::Backup(_) => false,
         Response::Range(_)
         | Response::Command(_)
         | Response::Txn(_)

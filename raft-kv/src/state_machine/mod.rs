@@ -29,6 +29,7 @@ mod hash;
 mod history;
 mod idempotency;
 mod key_history;
+mod key_tree;
 mod kv;
 mod lease;
 mod lease_changes;

@@ -9,13 +9,15 @@ use super::format::{load, load_meta, meta};
 use super::range::{self, check_revision};
 use super::store::{StateView, Table};
 use super::validate::{validate_range, validate_txn};
-use super::{cluster_version, history, key_history, member_changes, members, points, trust, txn, undo};
+use super::{
+    cluster_version, history, key_history, key_tree, member_changes, members, points, trust, txn, undo,
+};
 use crate::error::{Rejection, StorageFailure};
 use crate::types::{
     Caller, ClusterId, ClusterVersion, ConfChange, DiffPage, DiffRequest, HistoryPage, HistoryRequest, Index,
     KeyCollector, KeyValue, Member, MemberRecord, NodeId, PointDiffPage, PointDiffRequest, RangeRequest,
-    RangeResponse, Revision, RevisionEvents, RotationPhase, SnapshotMeta, StateHash, Txn, TxnResponse,
-    UndoPreview, UndoRequest,
+    RangeResponse, Revision, RevisionEvents, RotationPhase, SnapshotMeta, StateHash, TreePage, TreeRequest,
+    Txn, TxnResponse, UndoPreview, UndoRequest,
 };
 
 pub use super::active_alarms::{alarms, check_read, is_space_low};
@@ -104,6 +106,12 @@ pub fn measure(
         let at = read_at(view, request.revision, current)?;
         Ok((current, range::measure(view, request, at, weigh)?))
     })())
+}
+
+/// Returns one page of the keys and folders below a prefix. Rejected if a field is longer than a key.
+pub fn tree(view: &dyn StateView, request: &TreeRequest) -> StateResult<TreePage> {
+    let at = read_at(view, 0, current_revision(view)?)?;
+    split_rejection(key_tree::tree(view, request, at))
 }
 
 /// Checks that `revision` can be read; 0 or less is the current one. Returns the current revision.

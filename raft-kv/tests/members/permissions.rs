@@ -13,7 +13,7 @@ use raft_kv::types::{
     AlarmKind, AlarmRequest, Annotation, AuthChange, AuthQuery, AuthQueryResponse, Caller, DeleteRequest,
     IssuedFor, KeyRange, MemberRecord, NodeId, Permission, PermissionKind, Role, WatchRequest,
 };
-use raft_kv::{Client, DiffRequest, HistoryRequest, LocalMember, Moment, Node, UndoRequest};
+use raft_kv::{Client, DiffRequest, HistoryRequest, LocalMember, Moment, Node, TreeRequest, UndoRequest};
 
 use crate::support::{cluster, config, eventually, put, tuning, value};
 
@@ -349,6 +349,8 @@ async fn the_history_shows_only_what_a_user_may_read() {
         refused(alice.undo_preview(undo.clone()).await, AuthRejection::Denied);
         refused(alice.undo(undo).await, AuthRejection::Denied);
     }
+    refused(alice.tree(TreeRequest::default()).await, AuthRejection::Denied);
+    assert_eq!(alice.tree(TreeRequest::default().prefix("a/")).await.unwrap().1.entries.len(), 1);
     assert_eq!(alice.diff(diff(KeyRange::prefix("a/"))).await.unwrap().1.changes.len(), 1);
     assert_eq!(alice.undo(UndoRequest::new(hers).range(KeyRange::prefix("a/"))).await.unwrap().1, 1);
 

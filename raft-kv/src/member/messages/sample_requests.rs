@@ -9,7 +9,8 @@ use crate::state_machine::Command;
 use crate::types::{
     AlarmKind, AlarmRequest, AuthChange, AuthQuery, CaRequest, DiffRequest, EnrollRequest, HistoryQuery,
     HistoryRequest, IdempotencyKey, IssuedFor, KeyRange, MemberRecord, Moment, NodeId, PointDiffRequest,
-    PointQuery, PutRequest, QuotaRequest, RangeRequest, ReadmitRequest, Role, Txn, UndoRequest, WatchRequest,
+    PointQuery, PutRequest, QuotaRequest, RangeRequest, ReadmitRequest, Role, TreeRequest, Txn, UndoRequest,
+    WatchRequest,
 };
 
 /// Requests in the order of their wire tags, as a malicious client could send them. They change or
@@ -116,6 +117,7 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         Request::History(HistoryQuery::Changes(HistoryRequest::new(KeyRange::key("k")))),
         Request::History(HistoryQuery::Diff(DiffRequest::new(Moment::Revision(1), Moment::Now))),
         Request::History(HistoryQuery::Undo(UndoRequest::new(2))),
+        Request::Tree(TreeRequest::default()),
     ]);
     all
 }

@@ -146,6 +146,9 @@ def revert_changes(page):
     visit(page, "History")
     page.get_by_label("Prefix").fill("app/")
     page.get_by_label("Author").fill("root")
+    page.get_by_label("Since").fill("soon")
+    click(page, "Filter")
+    shows(page, "expected a duration")
     page.get_by_label("Since").fill("1h")
     click(page, "Filter")
     shows(page, "keys that start with app/")
@@ -165,8 +168,15 @@ def revert_changes(page):
     click(page, "Roll back from here")
     shows(page, "This changes 2 keys")
     look(page, "rollback")
-    assert value("app/web") == "unseen"
-    click(page, "Roll back")
+    # Only what was previewed is rolled back.
+    page.get_by_label("Prefix").fill("app")
+    click(page, "Roll back keys that start with app/")
+    expect(page.get_by_role("heading", level=1)).to_have_text("Roll back keys that start with app")
+    cli("put", "app/web", "later")
+    click(page, "Roll back keys that start with app")
+    shows(page, "nothing was rolled back")
+    assert value("app/web") == "later"
+    click(page, "Roll back keys that start with app")
     shows(page, re.compile("rollback from revision.*deleted app/new"))
     assert [value("app/web"), value("other")] == ['{"replicas":3,"image":"v1"}', "stays"]
 
@@ -218,7 +228,7 @@ def main():
             # The rotation waits for a member that is paused.
             visit(page, "Cluster")
             os.kill(victim, signal.SIGSTOP)
-            shows(page, "not responding")
+            shows(page, re.compile("Leadern[23].*not responding"))
             rotate_root(page)
             visit(page, "Cluster")
             shows(page, "3 of 3")

@@ -4,6 +4,7 @@ use maud::{Markup, html};
 use raft_kv::{Attribution, KeyChange, Revision};
 
 use super::html::{key_link, link, text, time};
+use crate::bytes_arg::escape;
 use crate::value_diff::{ChangeKind, MAX_PARTS, Part, parts_of};
 
 /// The most changes on a page.
@@ -20,9 +21,9 @@ pub fn author(by: Option<&Attribution>) -> Markup {
     }
 }
 
-/// A revision with its author. The link shows its changes of the keys with `prefix`.
-pub fn revision_link(revision: Revision, by: Option<&Attribution>, prefix: &str) -> Markup {
-    let address = link("change", &[("revision", &revision.to_string()), ("prefix", prefix)]);
+/// A revision with its author. The link shows its change of `key`, or all its changes if that is empty.
+pub fn revision_link(revision: Revision, by: Option<&Attribution>, key: &[u8]) -> Markup {
+    let address = link("change", &[("revision", &revision.to_string()), ("key", &escape(key))]);
     html! { a href=(address) { "Revision " (revision) } ", " (author(by)) }
 }
 
@@ -39,7 +40,7 @@ pub fn differences(changes: &[KeyChange], all: u64, with_authors: bool) -> Marku
         @for change in shown {
             section.change {
                 p { (summary(change)) }
-                @if with_authors && change.revision > 0 { p { (revision_link(change.revision, change.by.as_ref(), "")) } }
+                @if with_authors && change.revision > 0 { p { span.dim { "Last change: " } (revision_link(change.revision, change.by.as_ref(), &change.key)) } }
                 (parts(change))
             }
         }
@@ -57,7 +58,7 @@ fn parts(change: &KeyChange) -> Markup {
                 @if let Some(new) = new { ins { (text(new)) } }
             }
         }
-        @if parts.len() > MAX_PARTS { p.dim { "and " (parts.len() - MAX_PARTS) " more" } }
+        @if parts.len() > MAX_PARTS { p.dim { "and more" } }
         @if parts.is_empty() { p.dim { "The value is the same." } }
         @if change.compacted { p.dim { "Earlier changes were compacted." } }
     }

@@ -38,7 +38,8 @@ async fn content(console: &Console) -> Result<Markup, Failure> {
         tokio::time::timeout(ALERTS_TIMEOUT, all_alerts(connect, client)).await.ok()
     };
     let (members, alerts) = tokio::join!(members, alerts);
-    let (members, states) = members?;
+    let (mut members, states) = members?;
+    members.sort_by(|one, other| one.record.name.cmp(&other.record.name));
     let leader = members.iter().find(|member| Some(member.record.id) == info.leader);
     let responding = members.iter().filter(|member| states.responds(member) == Some(true)).count();
     let quota = info.usage.quota.map_or(String::new(), |quota| format!(" of {}", size(quota)));
@@ -50,7 +51,7 @@ async fn content(console: &Console) -> Result<Markup, Failure> {
             }
             (facts([
                 ("Leader", leader.map_or("none".into(), |leader| leader.record.name.clone())),
-                ("Members responding", format!("{responding} of {}", members.len())),
+                ("Responding", format!("{responding} of {}", members.len())),
                 ("Revision", info.revision.to_string()),
                 ("Keys", info.usage.keys.to_string()),
                 ("Live data", format!("{}{quota}", size(info.usage.bytes))),

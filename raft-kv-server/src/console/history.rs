@@ -75,7 +75,19 @@ async fn read(
 }
 
 pub async fn timeline(console: Shared, fields: Fields) -> Response {
-    console.page(HISTORY, timeline_content(&console, &fields).await)
+    console.page_with_form(HISTORY, filter_form(&fields), timeline_content(&console, &fields).await)
+}
+
+fn filter_form(fields: &Fields) -> Markup {
+    let field = |label, name, placeholder| input(label, name, fields.text(name), placeholder);
+    html! {
+        form.bar {
+            @if fields.text("key").is_empty() { (field("Prefix", "prefix", "all keys")) } @else { (field("Key", "key", "")) }
+            (field("Author", "by", "anyone"))
+            (field("Since", "since", "2h, 2026-11-22T10:00Z"))
+            button { "Filter" }
+        }
+    }
 }
 
 async fn timeline_content(console: &Console, fields: &Fields) -> Result<Markup, Failure> {
@@ -96,12 +108,7 @@ async fn timeline_content(console: &Console, fields: &Fields) -> Result<Markup, 
     });
     Ok(html! {
         h1 { "History of " (scope.name()) }
-        form.bar {
-            @if scope.key.is_empty() { (input("Prefix", "prefix", scope.prefix, "all keys")) } @else { (input("Key", "key", scope.key, "")) }
-            (input("Author", "by", by, "anyone"))
-            (input("Since", "since", since, "2h, 2026-11-22T10:00Z"))
-            button { "Filter" }
-        }
+        (filter_form(fields))
         ol.timeline {
             @for changes in page.changes.chunk_by(|one, next| one.revision == next.revision) {
                 li {
@@ -165,6 +172,9 @@ async fn undo_content(console: &Console, fields: &Fields) -> Result<Markup, Fail
             p.notice.unsettled { (count(preview.conflicting_keys, "key")) " changed again. The undo overwrites these changes:" }
             (differences(&preview.conflicts, preview.conflicting_keys, true))
         }
+        @if preview.keys_without_lease > 0 {
+            p.notice.unsettled { (count(preview.keys_without_lease, "key")) " had a lease that can't be used any more, and will not expire." }
+        }
         @if preview.keys == 0 {
             p { "The keys are already as before this revision." }
         } @else {
@@ -208,39 +218,66 @@ async fn rollback_content(console: &Console, fields: &Fields) -> Result<Markup, 
     let revision = fields.revision("revision")?;
     let request = DiffRequest::new(Moment::Now, Moment::Revision(revision.saturating_sub(1)))
         .range(scope.range.clone());
-    let (mut changes, mut keys, mut next) = (Vec::new(), 0, None);
+    let (mut changes, mut keys, mut next, mut seen) = (Vec::new(), 0, None, 0);
     for _ in 0..MAX_REQUESTS {
         let (_, page) = console.client.diff(request.clone().page(next)).await?;
         keys += page.changes.len() as u64;
         changes.extend(page.changes.into_iter().take(MAX_CHANGES - changes.len()));
-        next = page.next;
+        (next, seen) = (page.next, page.from);
         if next.is_none() {
             break;
         }
     }
     changes.sort_by(|one, other| one.key.cmp(&other.key));
+    let is_changing = !fields.text("changing").is_empty();
     Ok(html! {
         h1 { "Roll back " (scope.name()) }
-        p { "This reverts revision " (revision) " and all later changes of these keys, up to the moment you confirm." }
-        form.bar { (hidden("revision", revision)) (input("Prefix", "prefix", scope.prefix, "all keys")) button { "Preview" } }
-        @if keys == 0 && next.is_none() {
-            p { "The keys are already as before this revision." }
-        } @else {
-            h2 { "This changes " @if next.is_some() { "at least " } (count(keys, "key")) }
-            form.bar method="post" action="rollback" {
-                (hidden("revision", revision)) (hidden("prefix", scope.prefix))
-                (input("Reason", "reason", &format!("rollback from revision {revision}"), ""))
-                button.danger { "Roll back" }
+        p { "This reverts revision " (revision) " and all later changes of these keys." }
+        @if is_changing {
+            p.notice.unsettled {
+                "These keys changed after the last preview, so nothing was rolled back. If you confirm again, \
+                 changes after this preview are reverted, too."
             }
-            (differences(&changes, keys, true))
         }
+        // One form, so that the confirmation sees a prefix that was edited but not previewed.
+        form action="rollback" {
+            (hidden("revision", revision)) (hidden("previewed", scope.prefix))
+            @if !is_changing { (hidden("seen", seen)) }
+            .bar { (input("Prefix", "prefix", scope.prefix, "all keys")) button { "Preview" } }
+            @if keys == 0 && next.is_none() {
+                p { "The keys are already as before this revision." }
+            } @else {
+                h2 { "This changes " @if next.is_some() { "at least " } (count(keys, "key")) }
+                .bar {
+                    (input("Reason", "reason", &format!("rollback from revision {revision}"), ""))
+                    button.danger formmethod="post" { "Roll back " (scope.name()) }
+                }
+            }
+        }
+        (differences(&changes, keys, true))
     })
+}
+
+/// Whether the keys may differ from those at the revision `seen`; never for 0.
+async fn has_changed(console: &Console, scope: &Scope<'_>, seen: Revision) -> Result<bool, Failure> {
+    if seen == 0 {
+        return Ok(false);
+    }
+    let request = DiffRequest::new(Moment::Revision(seen), Moment::Now).range(scope.range.clone()).limit(1);
+    let (_, page) = console.client.diff(request).await?;
+    Ok(!page.changes.is_empty() || page.next.is_some())
 }
 
 pub async fn rollback(console: Shared, body: Bytes) -> Response {
     let form = Fields::parse(&body);
     let rolled_back = async {
         let (scope, revision) = (Scope::of(&form)?, form.revision("revision")?);
+        if scope.prefix != form.text("previewed") {
+            return Ok(scope.link("rollback", revision));
+        }
+        if has_changed(&console, &scope, form.revision("seen")?).await? {
+            return Ok(scope.link("rollback", revision) + "&changing=1");
+        }
         let prefix = Some(form.bytes("prefix")?).filter(|prefix| !prefix.is_empty());
         let (client, point) = (&console.client, format!("console-{:08x}", rand::random::<u32>()));
         let new =

@@ -46,6 +46,21 @@ impl Console {
         }
     }
 
+    /// Like [`page`](Self::page). An error is followed by `form`, so that the user can correct it.
+    pub fn page_with_form(
+        &self,
+        section: Section,
+        form: Markup,
+        content: Result<Markup, Failure>,
+    ) -> Response {
+        match content {
+            Err(failure) if matches!(failure.kind, Kind::Usage | Kind::Rejected) => {
+                self.error_page(section, &failure, form)
+            }
+            content => self.page(section, content),
+        }
+    }
+
     /// The response to a form: the next page, or the error.
     pub fn next_page(&self, section: Section, address: Result<String, Failure>) -> Response {
         match address {

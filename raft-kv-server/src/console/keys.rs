@@ -5,6 +5,7 @@
 use axum::response::{IntoResponse, Redirect, Response};
 use bytes::Bytes;
 use maud::{Markup, html};
+use raft_kv::limits::MAX_VALUE_BYTES;
 use raft_kv::{Compare, HistoryRequest, KeyRange, KeyValue, PutRequest, TreeEntry, TreeRequest, Txn, TxnOp};
 
 use super::changes::revision_link;
@@ -19,7 +20,20 @@ use crate::text::size;
 const MAX_SEARCH_REQUESTS: usize = 10;
 
 pub async fn tree(console: Shared, fields: Fields) -> Response {
-    console.page(KEYS, tree_content(&console, &fields).await)
+    console.page_with_form(KEYS, search_form(&console, &fields), tree_content(&console, &fields).await)
+}
+
+fn search_form(console: &Console, fields: &Fields) -> Markup {
+    let prefix = fields.text("prefix");
+    html! {
+        form.bar {
+            (input("Prefix", "prefix", prefix, "all keys"))
+            (input("Key contains", "search", fields.text("search"), ""))
+            button { "Search" }
+            a href=(link("history", &[("prefix", prefix)])) { "History" }
+            @if !console.read_only { a href=(link("key", &[("new", "1"), ("key", prefix)])) { "New key" } }
+        }
+    }
 }
 
 async fn tree_content(console: &Console, fields: &Fields) -> Result<Markup, Failure> {
@@ -43,13 +57,7 @@ async fn tree_content(console: &Console, fields: &Fields) -> Result<Markup, Fail
     let (prefix_text, search) = (fields.text("prefix"), fields.text("search"));
     Ok(html! {
         h1 { (path(&prefix)) }
-        form.bar {
-            (input("Prefix", "prefix", prefix_text, "all keys"))
-            (input("Key contains", "search", search, ""))
-            button { "Search" }
-            a href=(link("history", &[("prefix", prefix_text)])) { "History" }
-            @if !console.read_only { a href=(link("key", &[("new", "1"), ("key", prefix_text)])) { "New key" } }
-        }
+        (search_form(console, fields))
         (table(["Name", "Keys", "Size"], page.entries.iter().map(row), "No keys were found."))
         @if let Some(next) = &page.next {
             p { a href=(link("keys", &[("prefix", prefix_text), ("search", search), ("page", &escape(next))])) { "More keys" } }
@@ -100,7 +108,7 @@ impl Format {
             str::from_utf8(value).ok().filter(|text| escape_hidden(text) == *text && !text.contains('\r'));
         match self {
             Self::Text => text.map(str::to_owned),
-            Self::Json => text.filter(|text| is_json(text)).map(indent_json),
+            Self::Json => text.filter(|text| is_json(text)).and_then(indent_json),
             Self::Hex => {
                 let line =
                     |line: &[u8]| line.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().join(" ");
@@ -129,10 +137,13 @@ fn is_json(text: &str) -> bool {
 }
 
 /// Indents valid JSON. Unlike a parser and a printer, this keeps the order of fields and all digits of
-/// numbers, so that an edit changes nothing else.
-fn indent_json(json: &str) -> String {
+/// numbers, so that an edit changes nothing else. `None` if the result is too large to be saved.
+fn indent_json(json: &str) -> Option<String> {
     let (mut out, mut depth, mut is_quoted, mut is_escaped) = (String::new(), 0, false, false);
     for character in json.chars() {
+        if out.len() > MAX_VALUE_BYTES {
+            return None;
+        }
         if is_quoted {
             out.push(character);
             (is_quoted, is_escaped) = (is_escaped || character != '"', !is_escaped && character == '\\');
@@ -149,7 +160,7 @@ fn indent_json(json: &str) -> String {
             is_quoted = character == '"';
         }
     }
-    out
+    Some(out)
 }
 
 pub async fn key(console: Shared, fields: Fields) -> Response {
@@ -159,7 +170,7 @@ pub async fn key(console: Shared, fields: Fields) -> Response {
 async fn key_content(console: &Console, fields: &Fields) -> Result<Markup, Failure> {
     let key = fields.bytes("key")?;
     if !fields.text("new").is_empty() {
-        return Ok(html! { h1 { "New key" } (editor(&key, 0, Format::Text, "", "")) });
+        return Ok(html! { h1 { "New key" } (editor(fields.text("key"), 0, Format::Text, "", "")) });
     }
     let history = link("history", &[("key", fields.text("key"))]);
     let Some(kv) = console.client.get(&key).await? else {
@@ -178,7 +189,7 @@ async fn key_content(console: &Console, fields: &Fields) -> Result<Markup, Failu
     let KeyValue { mod_revision, version, lease, .. } = kv;
     Ok(html! {
         h1 { (path(&key)) }
-        p { (revision_link(mod_revision, by.as_ref(), "")) }
+        p { (revision_link(mod_revision, by.as_ref(), &key)) }
         p.dim { (size(kv.value.len() as u64)) ", version " (version) @if lease != 0 { ", lease " (lease_text(lease)) } }
         nav.tabs aria-label="Format" {
             @for other in Format::ALL.into_iter().filter(|other| *other == Format::Hex || other.show(&kv.value).is_some()) {
@@ -187,15 +198,15 @@ async fn key_content(console: &Console, fields: &Fields) -> Result<Markup, Failu
             }
             a href=(history) { "History" }
         }
-        @if console.read_only { pre { "\n" (value) } } @else { (editor(&key, mod_revision, format, &value, "")) }
+        @if console.read_only { pre { "\n" (value) } } @else { (editor(fields.text("key"), mod_revision, format, &value, "")) }
     })
 }
 
 /// The form for a value. `revision` is the one that the edit is based on; 0 for a new key.
-fn editor(key: &[u8], revision: i64, format: Format, value: &str, reason: &str) -> Markup {
+fn editor(key: &str, revision: i64, format: Format, value: &str, reason: &str) -> Markup {
     html! {
         form method="post" action="key" {
-            @if revision == 0 { (input("Key", "key", &escape(key), "")) } @else { (hidden("key", escape(key))) }
+            @if revision == 0 { (input("Key", "key", key, "")) } @else { (hidden("key", key)) }
             (hidden("revision", revision)) (hidden("format", format.name()))
             // Browsers ignore the first line break.
             textarea name="value" aria-label="Value" rows=(value.lines().count().clamp(5, 24) + 1) spellcheck="false" { "\n" (value) }
@@ -234,7 +245,7 @@ pub async fn save(console: Shared, body: Bytes) -> Response {
     };
     // The edit is shown again, so that it is not lost.
     let key = key.unwrap_or_default();
-    let edit = editor(&key, revision, format, form.text("value"), form.text("reason"));
+    let edit = editor(form.text("key"), revision, format, form.text("value"), form.text("reason"));
     console.error_page(KEYS, &failure, html! { h1 { "Your edit of " (key_link(&key)) } (edit) })
 }
 
@@ -259,6 +270,8 @@ mod tests {
         let json = r#"{"z":[1.10, {}],"a":"x\\","b":"\",{ ","n":123456789012345678901234567890}"#;
         let expect = "{\n  \"z\": [\n    1.10,\n    {}\n  ],\n  \"a\": \"x\\\\\",\n  \"b\": \"\\\",{ \",\n  \"n\": 123456789012345678901234567890\n}";
         assert_eq!(Format::Json.show(json.as_bytes()).unwrap(), expect);
+        let deep = format!("{}{}0{}", "[".repeat(100), "0,".repeat(10_000), "]".repeat(100));
+        assert_eq!(Format::Json.show(deep.as_bytes()), None);
     }
 
     proptest! {

@@ -14,7 +14,11 @@ mod tasks;
 mod trust;
 
 use std::collections::HashMap;
+use std::fs::File;
+use std::io::Write;
 use std::net::Ipv4Addr;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
@@ -122,30 +126,44 @@ pub async fn run(args: &ConsoleArgs, output: &mut Output) -> Result<(), Failure>
     let access = Access::new(args.read_only);
     let mut secrets = access.secrets();
     let mut server = std::pin::pin!(axum::serve(listener, access.protect(pages(console))).into_future());
-    let mut is_first = true;
+    let url_with = |secret: &str| format!("http://{address}/?secret={secret}");
+    let url = url_with(&secrets.borrow_and_update());
+    output.print(|| json!({ "url": url }), || format!("open {url}\n"))?;
+    output.advise("The address works once. Press Ctrl-C to end the console.");
+    let _login = (!args.no_browser).then(|| LoginFile::open_in_browser(&url));
     loop {
-        let url = format!("http://{address}/?secret={}", *secrets.borrow_and_update());
-        let text = if is_first { "open" } else { "a browser has logged in; for another one, open" };
-        output.print(|| json!({ "url": url }), || format!("{text} {url}\n"))?;
-        if std::mem::take(&mut is_first) {
-            output.advise("The address works once. Press Ctrl-C to end the console.");
-            if !args.no_browser {
-                open_browser(&url);
-            }
-        }
         tokio::select! {
-            _ = secrets.changed() => {}
+            _ = secrets.changed() => {
+                let url = url_with(&secrets.borrow_and_update());
+                output.print(|| json!({ "url": url }), || format!("a browser has logged in; for another one, open {url}\n"))?;
+            }
             () = signals.next() => return Ok(()),
             ended = &mut server => return ended.map_err(|error| Failure::new(Kind::Stopped, error.to_string())),
         }
     }
 }
 
-/// Opens the desktop's browser, if there is one. Otherwise the user has the printed address.
-fn open_browser(url: &str) {
-    if ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some()) {
+/// A private file that leads the browser to the address with the secret. All users of the machine could
+/// read the address in a command line. The file is removed on drop.
+struct LoginFile(PathBuf);
+
+impl LoginFile {
+    /// Opens the desktop's browser, if there is one. Otherwise the user has the printed address.
+    fn open_in_browser(url: &str) -> Option<Self> {
+        ["DISPLAY", "WAYLAND_DISPLAY"].into_iter().find_map(std::env::var_os)?;
+        let path = std::env::temp_dir().join(format!("raft-kv-console-{:016x}.html", rand::random::<u64>()));
+        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&path).ok()?;
+        let login = Self(path);
+        write!(file, r#"<!DOCTYPE html><meta http-equiv="refresh" content="0; url={url}">"#).ok()?;
         let mut command = Command::new("xdg-open");
-        command.arg(url).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+        command.arg(&login.0).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         std::thread::spawn(move || command.status());
+        Some(login)
+    }
+}
+
+impl Drop for LoginFile {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_file(&self.0);
     }
 }

@@ -16,7 +16,7 @@ use super::html::{PERFORMANCE, link, text};
 use super::{Console, Fields, Shared};
 use crate::connect::channel_to;
 use crate::failure::Failure;
-use crate::text::{size, timestamp};
+use crate::text::timestamp;
 
 /// The periods that can be shown, in seconds. The first is the default.
 const PERIODS: [(&str, i64); 3] = [("1 hour", 3600), ("10 minutes", 600), ("6 hours", 6 * 3600)];
@@ -26,6 +26,7 @@ const MAX_POINTS: i64 = 180;
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The largest response of a member, in bytes.
 const MAX_RESPONSE_BYTES: usize = 4 << 20;
+const MIB: f64 = (1 << 20) as f64;
 /// The colors of the members. People with color blindness can tell them apart (Okabe and Ito).
 const COLORS: [RGBColor; 7] = [
     RGBColor(0x56, 0xb4, 0xe9),
@@ -53,20 +54,20 @@ const PLOTS: [Plot; 7] = [
         label: milliseconds,
     },
     Plot { title: "Sync of the Raft log, 99th percentile", value: |it| it.sync_p99, label: milliseconds },
-    Plot { title: "State on disk", value: |it| Some(it.disk as f64), label: bytes },
-    Plot { title: "Memory", value: |it| Some(it.memory as f64), label: bytes },
+    Plot { title: "State on disk", value: |it| Some(it.disk as f64 / MIB), label: mebibytes },
+    Plot { title: "Memory", value: |it| Some(it.memory as f64 / MIB), label: mebibytes },
 ];
 
 fn number(value: &f64) -> String {
-    ((value * 100.0).round() / 100.0).to_string()
+    ((value * 1000.0).round() / 1000.0).to_string()
 }
 
 fn milliseconds(seconds: &f64) -> String {
     format!("{} ms", number(&(seconds * 1000.0)))
 }
 
-fn bytes(bytes: &f64) -> String {
-    size(*bytes as u64)
+fn mebibytes(size: &f64) -> String {
+    format!("{} MiB", number(size))
 }
 
 /// The samples of a member; `None` if it does not respond or has no port for etcd clients.
@@ -83,7 +84,8 @@ pub async fn page(console: Shared, fields: Fields) -> Response {
 
 async fn content(console: &Console, fields: &Fields) -> Result<Markup, Failure> {
     let (_, period) = *PERIODS.iter().find(|(name, _)| *name == fields.text("period")).unwrap_or(&PERIODS[0]);
-    let (_, members) = console.client.local_members().await?;
+    let (_, mut members) = console.client.local_members().await?;
+    members.sort_by(|one, other| one.record.name.cmp(&other.record.name));
     let mut requests = Vec::new();
     for member in &members {
         requests.push(tokio::time::timeout(MEMBER_TIMEOUT, samples(console, member)));
@@ -148,7 +150,7 @@ fn draw(plot: &Plot, members: &[Option<Vec<Sample>>], start: i64, end: i64) -> O
     {
         let area = SVGBackend::with_string(&mut svg, (480, 200)).into_drawing_area();
         let mut builder = ChartBuilder::on(&area);
-        builder.margin(10).margin_right(24).x_label_area_size(22).y_label_area_size(66);
+        builder.margin(10).margin_right(24).x_label_area_size(22).y_label_area_size(76);
         // The axis counts minutes, so that its labels are whole ones.
         let minute = |seconds: i64| seconds as f64 / 60.0;
         let mut chart = builder

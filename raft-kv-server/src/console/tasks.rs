@@ -166,7 +166,7 @@ fn content(state: &Orchestration, fields: &Fields) -> Markup {
     let service_row = |(name, replicas): &(&str, Replicas)| [filter("service", name, name), replicas.show()];
     let deployment_row = |(object, by): &(Object, Option<Attribution>)| {
         let change =
-            if by.is_some() { revision_link(object.version, by.as_ref(), "") } else { time(object.updated) };
+            if by.is_some() { revision_link(object.version, by.as_ref(), b"") } else { time(object.updated) };
         [text(&object.key.kind), text(&object.name), change]
     };
     let ready = workers.iter().filter(|worker| worker.state == NodeState::Ready).count();

@@ -258,7 +258,7 @@ fn table_contains_every_error() {
     let rejections = (1..=33)
         .chain([40, 41])
         .chain(45..=53)
-        .chain([55, 56])
+        .chain(55..=57)
         .filter(|tag| *tag != auth)
         .map(|tag| vec![1, tag]);
     let all = rejections

@@ -73,7 +73,7 @@ fn apply_proposal(
     if let Some(outcome) = result_without_execution(draft, proposal)? {
         return Ok(outcome);
     }
-    draft.authors.identify(&draft.overlay, proposal)?;
+    draft.authors.identify(proposal, |node| trust::node(&draft.overlay, node))?;
     draft.overlay.begin();
     let Proposal { request, once, command } = proposal;
     draft.sender = command.node_and_command().0;
@@ -115,7 +115,7 @@ pub fn apply_alone(
         return Ok(Some(outcome));
     }
     draft.authors.begin(*time);
-    draft.authors.identify(&draft.overlay, proposal)?;
+    draft.authors.identify(proposal, |node| trust::node(&draft.overlay, node))?;
     draft.overlay.begin();
     let (_, command) = proposal.command.caller_and_command();
     let Command::Point(change) = command else { unreachable!("no other command needs several batches") };

@@ -8,10 +8,9 @@ use std::collections::BTreeMap;
 use super::command::{Command, Proposal};
 use super::format::{LogRecord, RecordAuthors, log_key};
 use super::store::{StateView, Table};
-use super::trust;
 use crate::error::StorageFailure;
 use crate::mutation;
-use crate::types::{Attribution, Author, AuthorKind, Caller, Revision, Role};
+use crate::types::{Attribution, Author, AuthorKind, Caller, CertifiedNode, NodeId, Revision, Role};
 
 /// The authors in the entry that is being applied.
 #[derive(Debug, Default)]
@@ -33,8 +32,13 @@ impl EntryAuthors {
         self.known.clear();
     }
 
-    /// Makes the sender of `proposal` the author of the next revisions.
-    pub fn identify(&mut self, view: &dyn StateView, proposal: &Proposal) -> Result<(), StorageFailure> {
+    /// Makes the sender of `proposal` the author of the next revisions. `read_node` returns the record of a
+    /// node.
+    pub fn identify(
+        &mut self,
+        proposal: &Proposal,
+        read_node: impl FnOnce(NodeId) -> Result<Option<CertifiedNode>, StorageFailure>,
+    ) -> Result<(), StorageFailure> {
         if self.time.is_none() {
             return Ok(());
         }
@@ -62,7 +66,7 @@ impl EntryAuthors {
             self.current = position;
             return Ok(());
         }
-        let (kind, name) = match node.map(|node| trust::node(view, node)).transpose()? {
+        let (kind, name) = match node.map(read_node).transpose()? {
             None if has_expired => (AuthorKind::LeaseExpiry, String::new()),
             None => (AuthorKind::ExternalClient, common_name.to_owned()),
             Some(Some(record)) if record.role == Role::Manager => (AuthorKind::Member, record.name),

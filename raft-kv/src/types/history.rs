@@ -66,7 +66,7 @@ impl fmt::Display for Author {
     }
 }
 
-/// By whom and when a revision was made.
+/// The author and the time of a revision.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Attribution {
     /// The author.
@@ -84,9 +84,9 @@ pub struct Annotation {
     pub reason: String,
     /// The common name in a certificate of the client CA.
     pub common_name: String,
-    /// The user for whom a member writes with its own permissions.
+    /// The user that has sent the request, if a member writes with its own permissions.
     pub user: String,
-    /// The node for which a member writes with its own permissions.
+    /// The node that has sent it in this case.
     pub node: Option<NodeId>,
 }
 wire_struct!(Annotation { reason, common_name, user, node });

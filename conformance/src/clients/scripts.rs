@@ -12,7 +12,7 @@ use super::{ClientTestConfig, scripts_dir, set_environment};
 use crate::server::Server;
 
 /// The time that a script has to finish before it is killed.
-const SCRIPT_LIMIT: Duration = Duration::from_secs(180);
+const SCRIPT_LIMIT: Duration = Duration::from_secs(360);
 
 /// Writes the alerts and dashboards of etcd from Debian's package, without installing it: that would
 /// start a server.

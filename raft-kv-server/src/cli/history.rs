@@ -1,4 +1,4 @@
-//! `history`, `diff` and `undo`: who changed which keys, and reverting a change.
+//! `history`, `diff` and `undo`: list changes with their authors, compare states, revert a change.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{self, IsTerminal, Write};

@@ -1,5 +1,5 @@
-//! Who may use the console. Its port is open to all users of the machine, and to every site in their
-//! browsers. None of them may read a page or send a form.
+//! Access control for the console. Every user of the machine can reach its port, and so can every site in
+//! their browsers. They must not be able to read a page or send a form.
 //!
 //! The printed address has a secret that works once, and is exchanged for a cookie. Browsers send cookies
 //! to all ports of a host, so the cookie is limited to a random path, below which all pages are.

@@ -1,4 +1,4 @@
-//! The History service, raft-kv's addition to the etcd API: who changed which keys, and undoing a change.
+//! The History service, raft-kv's addition to the etcd API: the history of keys, and undo.
 //! This file only converts messages.
 
 use bytes::Bytes;

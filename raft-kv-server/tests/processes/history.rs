@@ -1,4 +1,4 @@
-//! Who changed a key, and undoing it: the command line and the JSON gateway, with real processes.
+//! Authors, history and undo: the command line and the JSON gateway, with real processes.
 
 use std::io::{Read, Write};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The client's methods for the history of keys: who changed what, and undoing a change.
+//! The client's methods for the history of keys: changes with their authors, differences, and undo.
 
 use std::sync::Arc;
 

@@ -38,7 +38,7 @@ impl Service {
         mut call: Request,
         timeout: Duration,
     ) -> ServiceResult {
-        // Clients can give a reason, but not say who they are.
+        // Only the reason is taken from a client's annotation; its other fields could be forged.
         let mut reason = None;
         if let Request::Command { command: Command::Annotated { annotation, command }, once } = call {
             reason = Some(Arc::new(Annotation { reason: annotation.reason, ..Annotation::default() }));

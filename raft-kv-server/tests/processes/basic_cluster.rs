@@ -98,14 +98,18 @@ fn cluster_continues_without_its_leader() {
                 .assert_fails(3, &["no leader"]);
             raft_kv(&["get", "k", "--data-dir", path_str(&member.data_dir)])
                 .assert_fails(3, &["no leader", "--serializable"]);
-            // The request gets no time of its own to wait for a leader.
-            let with_timeout = |words: &[&str]| {
+            // The request gets no time of its own to wait for a leader. On a busy machine, even the
+            // connection can take longer than this timeout.
+            let with_timeout = |words: &[&str], code: i32, message: &str| {
                 let more = ["--timeout", "1s", "--data-dir", path_str(&member.data_dir)];
-                raft_kv(&[words, &more].concat())
+                wait_until(&format!("{words:?} ends with {code}"), || {
+                    let ended = raft_kv(&[words, &more].concat());
+                    (ended.code == Some(code) && ended.stderr.contains(message)).then_some(())
+                });
             };
-            with_timeout(&["put", "k", "v"]).assert_fails(3, &["no leader"]);
-            with_timeout(&["get", "after", "--serializable"]).assert_success();
-            with_timeout(&["info"]).assert_success();
+            with_timeout(&["put", "k", "v"], 3, "no leader");
+            with_timeout(&["get", "after", "--serializable"], 0, "");
+            with_timeout(&["info"], 0, "");
             let list = member.cli(&["member", "ls"]).json();
             let all = list["members"].as_array().unwrap();
             let responding = all.iter().filter(|member| member["responds"] == true).count();

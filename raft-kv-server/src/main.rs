@@ -8,6 +8,7 @@ mod cli;
 mod connect;
 mod console;
 mod migration;
+mod object_storage;
 mod output;
 mod printed_commands;
 mod progress;

@@ -179,10 +179,12 @@ pub use types::{
 #[doc(inline)]
 pub use client::{
     ArchiveEvent, ArchiveGap, ArchivePlan, ArchiveStatus, ArchiveSummary, BackupInfo, BackupSummary,
-    CheckReport, FullReason, RecoverOptions, RecoverStatus, Recovery, RestorePlan, RestoreTo,
-    RestoredCluster, check_data_dir, recover_from_quorum_loss, restore_backup, survey_recovery,
+    CheckReport, FullReason, Location, ObjectLocation, RecoverOptions, RecoverStatus, Recovery, RestorePlan,
+    RestoreTo, RestoredCluster, check_data_dir, recover_from_quorum_loss, restore_backup, survey_recovery,
     verify_archive, verify_backup,
 };
+#[cfg(feature = "node")]
+pub use object_store;
 #[doc(inline)]
 pub use pki::BackupKey;
 #[cfg(feature = "node")]

@@ -282,6 +282,10 @@ pub enum Mutation {
     ArchiveRenamesEarly,
     /// An archiver that was dropped still writes the file that it had prepared.
     ArchiveWritesAfterStop,
+    /// Archivers give the same name to objects with the same revisions.
+    ArchiversShareNames,
+    /// A backup without a key is written to object storage.
+    UploadUnencrypted,
     /// Archive files before the newest full backup are removed although they are still within the
     /// retention period.
     ArchiveForgetsChain,

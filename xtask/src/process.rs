@@ -49,6 +49,8 @@ pub enum Action {
     Conformance(&'static [&'static str]),
     /// The web console in a browser, which is installed first.
     Console,
+    /// Backups in an S3 server, if MinIO is installed or can be installed.
+    ObjectStorage,
     /// Installs `cargo-deny`.
     InstallDeny,
     /// Checks licenses, bans, sources and advisories, if `cargo-deny` is installed.
@@ -151,6 +153,12 @@ pub fn execute(workspace: &Workspace, action: &Action) -> Outcome {
         Action::Console => setup::ensure_browser()
             .and_then(|()| conformance(workspace, &["clients", "console"]))
             .unwrap_or_else(failed),
+        Action::ObjectStorage if !["minio", "micromamba"].into_iter().any(setup::on_path) => {
+            Outcome::Skipped("it needs `minio`, or `micromamba` to install it from conda-forge".to_owned())
+        }
+        Action::ObjectStorage => {
+            conformance(workspace, &["clients", "object-storage"]).unwrap_or_else(failed)
+        }
         Action::Deny if !deny::CARGO_DENY.is_installed(workspace) => {
             Outcome::Skipped("cargo-deny is not installed; `cargo xtask ci` installs it".to_owned())
         }

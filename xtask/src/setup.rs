@@ -256,7 +256,7 @@ fn llvm_version() -> u32 {
     LLVM.into_iter().find(offered).unwrap_or(*LLVM.start())
 }
 
-fn on_path(name: &str) -> bool {
+pub fn on_path(name: &str) -> bool {
     env::var_os("PATH").is_some_and(|path| env::split_paths(&path).any(|dir| dir.join(name).is_file()))
 }
 

@@ -93,6 +93,7 @@ const STEPS: &[Step] = &[
         Action::Conformance(&["clients", "prometheus"]),
     ),
     step("the console in a browser", Level::Test, Action::Console),
+    step("backups in object storage", Level::Test, Action::ObjectStorage),
     step("tests for past bugs of etcd", Level::Test, Action::Conformance(&["clients", "bugs"])),
     step("etcd client for Go during CA rotations", Level::Test, Action::Conformance(&["clients", "go"])),
     step("manifests of the Helm chart", Level::Test, Action::Chart("manifests")),

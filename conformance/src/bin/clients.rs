@@ -8,8 +8,19 @@ use std::time::Instant;
 use clap::Parser;
 use raft_kv_conformance::clients::{ClientTestConfig, bugs, etcdctl, go, rust, scripts};
 
-const ALL: [&str; 10] =
-    ["etcdctl", "rust", "python", "node", "patroni", "prometheus", "console", "bugs", "go", "kubernetes"];
+const ALL: [&str; 11] = [
+    "etcdctl",
+    "rust",
+    "python",
+    "node",
+    "patroni",
+    "prometheus",
+    "console",
+    "object-storage",
+    "bugs",
+    "go",
+    "kubernetes",
+];
 
 /// Run real etcd clients against real members.
 #[derive(Debug, Parser)]
@@ -20,7 +31,8 @@ struct Arguments {
     /// Directory in which the clients' packages are kept between runs.
     #[arg(long)]
     tools: PathBuf,
-    /// The clients to run: etcdctl, rust, python, node, patroni, prometheus, console, bugs, go,
+    /// The clients to run: etcdctl, rust, python, node, patroni, prometheus, console, object-storage,
+    /// bugs, go,
     /// kubernetes [default: all].
     names: Vec<String>,
 }
@@ -40,6 +52,7 @@ async fn main() -> ExitCode {
             "node" => scripts::node(&setting).await.map(|()| 1),
             "patroni" => scripts::patroni(&setting).await.map(|()| 1),
             "prometheus" => scripts::prometheus(&setting).await.map(|()| 1),
+            "object-storage" => scripts::object_storage(&setting).await.map(|()| 1),
             "console" => scripts::console(&setting).await.map(|()| 1),
             "bugs" => bugs::run(&setting).await,
             "go" => go::rotation(&setting),

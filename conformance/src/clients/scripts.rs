@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use test_kit::Process;
+use test_kit::{Process, is_installed};
 
 use super::{ClientTestConfig, scripts_dir, set_environment};
 use crate::server::Server;
@@ -99,14 +99,41 @@ pub async fn console(setting: &ClientTestConfig) -> Result<(), String> {
     let Some(binary) = &setting.binary else { return Ok(()) };
     let python = venv(&setting.tools, "console")?;
     let server = setting.cluster().await?;
-    let (Server::RaftKv(started), Some(files)) = (&server, &server.address().files) else { return Ok(()) };
-    let members: Vec<_> = started.cluster.members().iter().map(|member| member.addr.as_str()).collect();
-    let mut command = Command::new(python);
-    command.arg(scripts_dir().join("console/scenario.py")).env("RAFT_KV", binary);
-    command
-        .env("RAFT_KV_ENDPOINTS", members.join(","))
-        .envs(files.cert.parent().map(|dir| ("RAFT_KV_CERT_DIR", dir)));
+    let mut command = command_line_script(&python, "console", binary, &server);
     run_script(&mut command, &server, first_member(&server))
+}
+
+/// Writes backups and an archive to MinIO, an S3 server, and restores them. MinIO is installed from
+/// conda-forge unless it is on the path.
+///
+/// # Errors
+/// See [`python`].
+pub async fn object_storage(setting: &ClientTestConfig) -> Result<(), String> {
+    let Some(binary) = &setting.binary else { return Ok(()) };
+    let mut minio = PathBuf::from("minio");
+    if !is_installed(&minio) {
+        let (dir, package) = (setting.tools.join("minio"), "minio-server>=2025");
+        install_once(&dir, package, || {
+            let words = ["create", "--quiet", "--yes", "--channel", "conda-forge", package, "--prefix"];
+            run_command(Command::new("micromamba").args(words).arg(dir.join("environment")))
+        })?;
+        minio = dir.join("environment/bin/minio");
+    }
+    let server = setting.cluster().await?;
+    let mut command = command_line_script(Path::new("python3"), "object-storage", binary, &server);
+    run_script(command.env("MINIO", minio), &server, None)
+}
+
+/// The command for a Python script that uses the command line of raft-kv as an administrator.
+fn command_line_script(python: &Path, name: &str, binary: &Path, server: &Server) -> Command {
+    let mut command = Command::new(python);
+    command.arg(scripts_dir().join(name).join("scenario.py")).env("RAFT_KV", binary);
+    if let (Server::RaftKv(started), Some(files)) = (server, &server.address().files) {
+        let members: Vec<_> = started.cluster.members().iter().map(|member| member.addr.as_str()).collect();
+        command.env("RAFT_KV_ENDPOINTS", members.join(","));
+        command.envs(files.cert.parent().map(|dir| ("RAFT_KV_CERT_DIR", dir)));
+    }
+    command
 }
 
 /// The process ID of the first member of raft-kv.

@@ -36,7 +36,7 @@ pub enum BackupCommand {
 
 #[derive(Args, Debug)]
 pub struct BackupCreateArgs {
-    /// File to write the backup to
+    /// File to write the backup to, or a URL such as s3://BUCKET/NAME, gs://… or az://…; a URL requires a key
     pub file: PathBuf,
     /// File with the encryption key, as created by `raft-kv backup key`, or `-` for standard input
     /// [env: RAFT_KV_BACKUP_KEY, the key itself]. An encrypted backup includes the cluster's
@@ -55,7 +55,8 @@ pub struct BackupCreateArgs {
 
 #[derive(Args, Debug)]
 pub struct BackupArchiveArgs {
-    /// Directory of the archive; created if missing. An existing archive is continued
+    /// Directory of the archive, or a URL such as s3://BUCKET/PREFIX, gs://… or az://…; a URL requires a key.
+    /// An existing archive is continued
     pub dir: PathBuf,
     #[command(flatten)]
     pub schedule: ArchiveScheduleArgs,
@@ -91,7 +92,8 @@ pub struct ArchiveScheduleArgs {
 
 #[derive(Args, Debug)]
 pub struct BackupVerifyArgs {
-    /// Backup file, snapshot file of `etcdctl snapshot save`, or archive directory
+    /// Backup file, snapshot file of `etcdctl snapshot save`, archive directory, or the URL of a backup or an
+    /// archive in object storage
     pub file: PathBuf,
     /// File with the encryption key of the backup, or `-` for standard input [env:
     /// RAFT_KV_BACKUP_KEY, the key itself]
@@ -101,7 +103,8 @@ pub struct BackupVerifyArgs {
 
 #[derive(Args, Debug)]
 pub struct BackupRestoreArgs {
-    /// Backup file, snapshot file of `etcdctl snapshot save`, or archive directory
+    /// Backup file, snapshot file of `etcdctl snapshot save`, archive directory, or the URL of a backup or an
+    /// archive in object storage
     pub file: PathBuf,
     /// Data directory of the new member; must be empty or missing
     #[arg(long, value_name = "DIR", default_value = DEFAULT_DATA_DIR)]

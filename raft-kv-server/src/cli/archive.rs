@@ -1,9 +1,11 @@
 //! `backup archive`, and `backup verify` of an archive: options, output and the metrics file. The
 //! crate `raft-kv` decides what is archived and when.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use raft_kv::client::{ArchiveEvent, ArchivePlan, ArchiveStatus, ArchiveSummary, FullReason, verify_archive};
+use raft_kv::client::{
+    ArchiveEvent, ArchivePlan, ArchiveStatus, ArchiveSummary, FullReason, Location, verify_archive,
+};
 use raft_kv::pki::BackupKey;
 use raft_kv::types::time::to_seconds;
 use serde_json::{Value, json};
@@ -13,16 +15,18 @@ use crate::args::{ArchiveScheduleArgs, BackupArchiveArgs};
 use crate::cli::backup::{read_key, summary_json};
 use crate::connect::connect_for_long;
 use crate::failure::Failure;
+use crate::object_storage::location;
 use crate::output::Output;
 use crate::progress::{Measure, Progress};
 use crate::signals::Signals;
-use crate::text::{Text, fields, size, timestamp};
+use crate::text::{Text, count, fields, size, timestamp};
 
 /// A warning is logged when the archive lags by more than this multiple of `--every`.
 const LAG_WARNING_FACTOR: u32 = 6;
 
 pub async fn run(args: &BackupArchiveArgs, output: &mut Output) -> Result<(), Failure> {
     let plan = plan(&args.schedule, read_key(args.key_file.as_deref())?);
+    let folder = location(&args.dir)?;
     let mut signals = Signals::new()?;
     let mut metrics = ArchiveMetrics::default();
     let client = connect_for_long(&args.connect).await?;
@@ -38,7 +42,7 @@ pub async fn run(args: &BackupArchiveArgs, output: &mut Output) -> Result<(), Fa
             tracing::warn!(%failure, "failed to print an event");
         }
     };
-    Ok(client.archive(&args.dir, &plan, signals.next(), report).await?)
+    Ok(client.archive(folder, &plan, signals.next(), report).await?)
 }
 
 fn plan(args: &ArchiveScheduleArgs, key: Option<BackupKey>) -> ArchivePlan {
@@ -167,13 +171,13 @@ fn event_json(event: &ArchiveEvent) -> Value {
     match event {
         ArchiveEvent::Full { file, backup, reason: why } => json!({
             "event": "full",
-            "file": file.display().to_string(),
+            "file": file.to_string(),
             "reason": reason(*why),
             "backup": summary_json(backup),
         }),
         ArchiveEvent::Changes { file, backup } => json!({
             "event": "changes",
-            "file": file.display().to_string(),
+            "file": file.to_string(),
             "backup": summary_json(backup),
         }),
         ArchiveEvent::Gap { after, why } => json!({ "event": "gap", "after": after, "reason": why }),
@@ -192,17 +196,15 @@ fn event_json(event: &ArchiveEvent) -> Value {
 fn event_text(event: &ArchiveEvent) -> String {
     match event {
         ArchiveEvent::Full { file, backup, reason: why } => format!(
-            "full backup ({}) at revision {}: {}, {}",
+            "full backup ({}) at revision {}: {file}, {}",
             reason(*why),
             backup.info.revision,
-            file.display(),
             size(backup.file_bytes)
         ),
         ArchiveEvent::Changes { file, backup } => format!(
-            "revisions {} to {}: {}, {}",
+            "revisions {} to {}: {file}, {}",
             backup.info.since + 1,
             backup.info.revision,
-            file.display(),
             size(backup.file_bytes)
         ),
         ArchiveEvent::Removed { files, from } => {
@@ -212,11 +214,15 @@ fn event_text(event: &ArchiveEvent) -> String {
     }
 }
 
-/// `raft-kv backup verify` of a directory.
-pub async fn verify(folder: PathBuf, key: Option<BackupKey>, output: &mut Output) -> Result<(), Failure> {
+/// `raft-kv backup verify` of an archive.
+pub async fn verify(
+    folder: Location,
+    measure: Measure,
+    key: Option<BackupKey>,
+    output: &mut Output,
+) -> Result<(), Failure> {
     let (progress, shown) = (Progress::new(output.json()), folder.clone());
-    let measure = Measure::reading(&folder);
-    let verify = spawn_blocking(move || verify_archive(&folder, key.as_ref()));
+    let verify = spawn_blocking(move || verify_archive(folder, key.as_ref()));
     let verified = progress.during("verify", measure, verify).await;
     let found = verified.expect("verifying an archive does not panic")?;
     output.print(|| archive_json(&found), || archive_text(&shown, &found))
@@ -244,7 +250,7 @@ fn archive_json(found: &ArchiveSummary) -> Value {
     })
 }
 
-fn archive_text(folder: &Path, found: &ArchiveSummary) -> Text {
+fn archive_text(folder: &Location, found: &ArchiveSummary) -> Text {
     let (begins, ends) = (timestamp(found.begins), timestamp(found.ends));
     let (fulls, changes, bytes) = (found.fulls, found.changes, size(found.file_bytes));
     let gaps = found.gaps.iter().map(|gap| {
@@ -255,7 +261,7 @@ fn archive_text(folder: &Path, found: &ArchiveSummary) -> Text {
         ("cluster", found.cluster.to_string()),
         ("revisions", format!("{} to {}", found.from, found.to)),
         ("times", format!("{begins} to {ends}")),
-        ("files", format!("{fulls} full backups, {changes} with changes, {bytes}")),
+        ("files", format!("{}, {changes} with changes, {bytes}", count(fulls, "full backup"))),
     ];
-    Text::from(format!("{}: valid\n", folder.display())) + fields(rows.into_iter().chain(gaps))
+    Text::from(format!("{folder}: valid\n")) + fields(rows.into_iter().chain(gaps))
 }

@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use raft_kv::client::{
-    BackupSummary, RestorePlan, RestoreTo, read_custom_root, restore_backup, verify_backup,
+    BackupSummary, Location, RestorePlan, RestoreTo, read_custom_root, restore_backup, verify_backup,
 };
 use raft_kv::net::write_private;
 use raft_kv::pki::{BackupKey, ClusterToken};
@@ -17,6 +17,7 @@ use crate::args::{BackupArgs, BackupCommand, BackupCreateArgs, BackupRestoreArgs
 use crate::cli::archive;
 use crate::connect::connect;
 use crate::failure::{Failure, Kind};
+use crate::object_storage::location;
 use crate::output::Output;
 use crate::printed_commands::data_dir_option;
 use crate::progress::{Measure, Progress};
@@ -66,27 +67,29 @@ pub(super) fn read_key(file: Option<&Path>) -> Result<Option<BackupKey>, Failure
 
 async fn create(args: &BackupCreateArgs, output: &mut Output) -> Result<(), Failure> {
     let key = read_key(args.key_file.as_deref())?;
+    let (file, since) = (location(&args.file)?, args.since.as_deref().map(location).transpose()?);
     let client = connect(&args.connect).await?;
     let create = async {
-        match &args.since {
-            Some(base) => client.backup_since(base, &args.file, key.as_ref(), args.force).await,
-            None => client.backup(&args.file, key.as_ref(), args.force).await,
+        match since {
+            Some(base) => client.backup_since(base, &file, key.as_ref(), args.force).await,
+            None => client.backup(&file, key.as_ref(), args.force).await,
         }
     };
     let summary = Progress::new(output.json()).during("backup", Measure::Written, create).await?;
-    output.print(|| summary_json(&summary), || summary_text(&args.file, &summary))
+    output.print(|| summary_json(&summary), || summary_text(&file, &summary))
 }
 
 async fn verify(args: BackupVerifyArgs, output: &mut Output) -> Result<(), Failure> {
     let key = read_key(args.key_file.as_deref())?;
-    if args.file.is_dir() {
-        return archive::verify(args.file, key, output).await;
+    let (file, measure) = (location(&args.file)?, Measure::reading(&args.file));
+    if file.is_folder().await? {
+        return archive::verify(file, measure, key, output).await;
     }
-    let (progress, file) = (Progress::new(output.json()), args.file.clone());
-    let verify = spawn_blocking(move || verify_backup(&file, key.as_ref()));
-    let verified = progress.during("verify", Measure::reading(&args.file), verify).await;
+    let (progress, read) = (Progress::new(output.json()), file.clone());
+    let verify = spawn_blocking(move || verify_backup(read, key.as_ref()));
+    let verified = progress.during("verify", measure, verify).await;
     let summary = verified.expect("verifying a backup does not panic")?;
-    output.print(|| summary_json(&summary), || summary_text(&args.file, &summary))
+    output.print(|| summary_json(&summary), || summary_text(&file, &summary))
 }
 
 async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(), Failure> {
@@ -99,12 +102,13 @@ async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(),
     };
     let token = JOIN_TOKEN.read(args.token_file.as_deref())?;
     let token = token.map(|token| token.parse::<ClusterToken>()).transpose()?;
-    let plan = plan.raise(raise).without(args.without).changes(args.then).to(to).cluster_token(token);
+    let changes = args.then.iter().map(|file| location(file)).collect::<Result<_, _>>()?;
+    let plan = plan.raise(raise).without(args.without).changes(changes).to(to).cluster_token(token);
     let custom_root = args.ca_cert.as_deref();
     let custom_root =
         custom_root.map(|cert| read_custom_root(cert, args.ca_key.as_deref(), None)).transpose()?;
     let config = serve::config(&args.data_dir, &args.listen, &args.signer)?.custom_root(custom_root);
-    let restore = restore_backup(config, &args.file, &plan);
+    let restore = restore_backup(config, location(&args.file)?, &plan);
     let made = Progress::new(output.json()).during("restore", Measure::Written, restore).await?;
     let data_dir = args.data_dir.display().to_string();
     output.print(
@@ -164,7 +168,7 @@ pub(super) fn summary_json(summary: &BackupSummary) -> Value {
     })
 }
 
-fn summary_text(file: &Path, summary: &BackupSummary) -> Text {
+fn summary_text(file: &Location, summary: &BackupSummary) -> Text {
     let (info, bytes) = (&summary.info, size(summary.file_bytes));
     let cluster = ("cluster", info.cluster.to_string());
     let created = ("created", format!("{}, by version {}", timestamp(info.made), info.version));
@@ -177,5 +181,5 @@ fn summary_text(file: &Path, summary: &BackupSummary) -> Text {
         vec![cluster, ("member", member), ("revision", revision), created, ("size", size)]
     };
     let secret = if summary.encrypted { ", encrypted" } else { "" };
-    Text::from(format!("{}: valid{secret}\n", file.display())) + fields(rows)
+    Text::from(format!("{file}: valid{secret}\n")) + fields(rows)
 }

@@ -165,7 +165,7 @@ fn archive_survives_killed_members_and_archiver() {
     restore(&dir, &folder.path().join("none"), &then).assert_fails(1, &["includes its incremental backups"]);
     let empty = folder.path().join("empty");
     fs::create_dir(&empty).unwrap();
-    raft_kv(&["backup", "verify", path_str(&empty)]).assert_fails(1, &["contains no archive"]);
+    raft_kv(&["backup", "verify", path_str(&empty)]).assert_fails(1, &["no archive was found"]);
     let mut again = spawn(archive(&dir, &second, &[]));
     wait_for_event(&mut again, |event| event["event"] == "status");
     run(archive(&dir, &second, &[]), &[]).assert_fails(1, &["another archiver"]);

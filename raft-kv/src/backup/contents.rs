@@ -2,13 +2,13 @@
 //! by the data keys if the backup is encrypted. File names that lead out of the target folder are
 //! rejected as damage.
 
-use std::fs::File;
-use std::io::{self, BufReader, Read};
-use std::path::Path;
+use std::io::{self, Read};
 
 use bytes::Bytes;
 
 use super::format::{BackupError, BackupReader};
+use super::incremental::open_backup;
+use super::location::Location;
 use super::summary::BackupSummary;
 use crate::codec::Wire;
 use crate::error::{Rejection, StorageFailure};
@@ -23,8 +23,6 @@ pub(crate) const KEYS: &str = "keys";
 pub(crate) const STATE: &str = "state/";
 /// Maximum size of the data keys' file.
 const MAX_KEYS_BYTES: u64 = 64 * 1024;
-/// Size of a read from the disk in bytes.
-const READ_BYTES: usize = 256 * 1024;
 
 /// Whether a file name can't lead out of its folder.
 fn is_plain_name(name: &str) -> bool {
@@ -39,36 +37,29 @@ fn is_plain_name(name: &str) -> bool {
 /// [`StartError::Rejected`] if the file is not a backup, or if the key is missing or wrong.
 /// [`StartError::Storage`] for damage, with its offset, and for errors of `take`.
 pub(crate) fn read_all(
-    file: &Path,
+    file: &Location,
     key: Option<&BackupKey>,
     mut take: impl FnMut(&str, u64, &mut dyn Read) -> Result<(), StorageFailure>,
 ) -> Result<(BackupSummary, Option<SealingKeys>), StartError> {
-    let shown = file.display().to_string();
-    let input = File::open(file).map_err(|error| {
-        Rejection::invalid(format!("backup {shown}"), format!("it can't be opened: {error}"))
-    })?;
-    let mut opener = BackupReader::new(BufReader::with_capacity(READ_BYTES, input), key)
-        .map_err(|fault| fault.about(&shown))?;
+    let mut opener = open_backup(file, key)?;
     let (info, encrypted) = (opener.info().clone(), opener.encrypted());
     if info.since > 0 {
         let why = format!(
             "it is incremental and contains only changes since revision {}; start with a full backup",
             info.since
         );
-        return Err(Rejection::invalid(format!("backup {shown}"), why).into());
+        return Err(Rejection::invalid(format!("backup {file}"), why).into());
     }
     let mut found = ContentCheck::default();
     if let Err(failed) = read_entries(&mut opener, &mut found, &mut take) {
         return Err(match (failed, opener.take_error()) {
             (BackupReadError::Take(failed), _) => failed.into(),
-            (_, Some(fault)) => fault.about(&shown),
-            (BackupReadError::Content(why), None) => BackupError::Damaged { offset: 0, why }.about(&shown),
+            (_, Some(fault)) => fault.about(file),
+            (BackupReadError::Content(why), None) => BackupError::Damaged { offset: 0, why }.about(file),
         });
     }
-    let totals = opener.finish().map_err(|fault| fault.about(&shown))?;
-    found
-        .check(&info, totals.content)
-        .map_err(|why| BackupError::Damaged { offset: 0, why }.about(&shown))?;
+    let totals = opener.finish().map_err(|fault| fault.about(file))?;
+    found.check(&info, totals.content).map_err(|why| BackupError::Damaged { offset: 0, why }.about(file))?;
     let summary = BackupSummary { info, encrypted, file_bytes: totals.file, digest: totals.digest };
     Ok((summary, found.keys))
 }

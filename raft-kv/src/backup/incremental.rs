@@ -4,14 +4,13 @@
 //! Each file contains whole revisions and all revisions of its range. Users, leases and nodes are
 //! restored from the full backup.
 
-use std::fs::File;
-use std::io::{BufReader, Read};
-use std::path::Path;
+use std::io::Read;
 use std::time::SystemTime;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
 use super::format::{BackupError, BackupReader};
+use super::location::Location;
 use super::summary::BackupSummary;
 use crate::codec::{Wire, wire_struct};
 use crate::error::Rejection;
@@ -36,18 +35,16 @@ pub(crate) struct StoredRevision {
 wire_struct!(StoredRevision { at, change });
 
 /// The rejection of a backup file.
-pub(crate) fn invalid_backup(file: &Path, why: impl Into<String>) -> StartError {
-    Rejection::invalid(format!("backup {}", file.display()), why).into()
+pub(crate) fn invalid_backup(file: &Location, why: impl Into<String>) -> StartError {
+    Rejection::invalid(format!("backup {file}"), why).into()
 }
 
 /// Opens a backup of any kind.
 pub(crate) fn open_backup(
-    file: &Path,
+    file: &Location,
     key: Option<&BackupKey>,
-) -> Result<BackupReader<BufReader<File>>, StartError> {
-    let input =
-        File::open(file).map_err(|error| invalid_backup(file, format!("it can't be opened: {error}")))?;
-    BackupReader::new(BufReader::new(input), key).map_err(|fault| fault.about(&file.display().to_string()))
+) -> Result<BackupReader<Box<dyn Read>>, StartError> {
+    BackupReader::new(file.open()?, key).map_err(|fault| fault.about(file))
 }
 
 /// Encodes a revision with its length.
@@ -123,14 +120,13 @@ pub(crate) fn current_revision_request() -> crate::types::RangeRequest {
 /// # Errors
 /// Those of [`read_all`](super::contents::read_all), and errors of `take`.
 pub(crate) fn read_changes(
-    file: &Path,
+    file: &Location,
     key: Option<&BackupKey>,
     mut take: impl FnMut(&BackupInfo, StoredRevision) -> Result<(), StartError>,
 ) -> Result<BackupSummary, StartError> {
-    let shown = file.display().to_string();
     let mut opener = open_backup(file, key)?;
     let (info, encrypted) = (opener.info().clone(), opener.encrypted());
-    let damaged = |why: &str| BackupError::Damaged { offset: 0, why: why.into() }.about(&shown);
+    let damaged = |why: &str| BackupError::Damaged { offset: 0, why: why.into() }.about(file);
     if info.since == 0 {
         return Err(invalid_backup(file, "it is a full backup, not an incremental one"));
     }
@@ -138,7 +134,7 @@ pub(crate) fn read_changes(
     while at < info.revision {
         let Some(frame) = frame(&mut opener) else {
             return Err(match opener.take_error() {
-                Some(fault) => fault.about(&shown),
+                Some(fault) => fault.about(file),
                 None => damaged("its content ends before its last revision"),
             });
         };
@@ -150,7 +146,7 @@ pub(crate) fn read_changes(
         at += 1;
         take(&info, kept)?;
     }
-    let totals = opener.finish().map_err(|fault| fault.about(&shown))?;
+    let totals = opener.finish().map_err(|fault| fault.about(file))?;
     Ok(BackupSummary { info, encrypted, file_bytes: totals.file, digest: totals.digest })
 }
 
@@ -192,7 +188,7 @@ impl RestoreTo {
     }
 
     /// Rejects a backup that is newer than this point.
-    pub(crate) fn check_base(self, file: &Path, info: &BackupInfo) -> Result<(), StartError> {
+    pub(crate) fn check_base(self, file: &Location, info: &BackupInfo) -> Result<(), StartError> {
         let newer = match self {
             Self::End => false,
             Self::Revision(to) => info.revision > to,
@@ -206,7 +202,7 @@ impl RestoreTo {
     }
 
     /// Rejects this point if the files end before it.
-    pub(crate) fn check_reached(self, file: &Path, revision: Revision) -> Result<(), StartError> {
+    pub(crate) fn check_reached(self, file: &Location, revision: Revision) -> Result<(), StartError> {
         match self {
             Self::Revision(to) if revision < to => {
                 let why = format!("the backups end at revision {revision}, before revision {to}");
@@ -219,17 +215,17 @@ impl RestoreTo {
 
 /// Rejects an incremental backup of an archive whose predecessor is not the file with the digest
 /// `before`. An empty digest is not checked.
-pub(crate) fn check_chain(file: &Path, info: &BackupInfo, before: &Bytes) -> Result<(), StartError> {
+pub(crate) fn check_chain(file: &Location, info: &BackupInfo, before: &Bytes) -> Result<(), StartError> {
     if info.follows.is_empty() || before.is_empty() || info.follows == *before {
         return Ok(());
     }
     let why = "it does not continue the previous file; a file of the archive was replaced";
-    Err(BackupError::Damaged { offset: 0, why: why.into() }.about(&file.display().to_string()))
+    Err(BackupError::Damaged { offset: 0, why: why.into() }.about(file))
 }
 
 /// Rejects changes that do not continue where the previous files end.
 pub(crate) fn check_follows(
-    file: &Path,
+    file: &Location,
     info: &BackupInfo,
     base: &BackupInfo,
     reached: Revision,

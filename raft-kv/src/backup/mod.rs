@@ -14,6 +14,10 @@ pub mod format;
 #[cfg(feature = "node")]
 pub(crate) mod incremental;
 #[cfg(feature = "node")]
+pub(crate) mod location;
+#[cfg(feature = "node")]
+pub(crate) mod object;
+#[cfg(feature = "node")]
 pub(crate) mod partial_file;
 #[cfg(feature = "node")]
 pub(crate) mod restore;

@@ -1,5 +1,5 @@
-//! Writes a backup to a file. Until the backup is complete and durable, the file is named
-//! `NAME.part`.
+//! Writes a backup to a file or an object. Until the backup is complete and durable, the file is named
+//! `NAME.part`, and the object does not exist.
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::io::{self, BufWriter, Write};
@@ -10,34 +10,29 @@ use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
 
 use super::format::{BackupEncoding, BackupWriter};
+use super::location::{Location, sync_parent};
+use super::object::Upload;
 use super::summary::BackupSummary;
 use crate::error::{Error, NotDone, Rejection, StorageFailure};
 use crate::member::messages::BackupInfo;
 use crate::member::start_error::StartError;
+use crate::mutation;
 use crate::pki::BackupKey;
 
 /// Size of a write to the disk in bytes.
 const WRITE_BYTES: usize = 256 * 1024;
 
-fn refused(file: &Path, why: impl Into<String>) -> StartError {
-    Rejection::invalid(format!("file {}", file.display()), why).into()
+fn refused(file: impl Into<Location>, why: impl Into<String>) -> StartError {
+    Rejection::invalid(format!("file {}", file.into()), why).into()
 }
 
-fn failed(file: &Path, action: &'static str) -> impl FnOnce(io::Error) -> StorageFailure {
-    let file = file.display().to_string();
+fn failed(file: impl Into<Location>, action: &'static str) -> impl FnOnce(io::Error) -> StorageFailure {
+    let file = file.into().to_string();
     move |error| StorageFailure {
         file,
         why: format!("{action} failed: {error}"),
         next: "check the free disk space, then make the backup again".into(),
     }
-}
-
-/// Size and digest of a file that was written completely.
-pub(crate) struct WrittenFile {
-    /// Its size in bytes.
-    file: u64,
-    /// The SHA-256 of its content.
-    digest: Bytes,
 }
 
 /// A writer that also hashes the data.
@@ -58,27 +53,119 @@ impl<W: Write> Write for HashingWriter<W> {
     }
 }
 
-pub(crate) fn summary_of(info: BackupInfo, key: Option<&BackupKey>, written: WrittenFile) -> BackupSummary {
-    let WrittenFile { file: file_bytes, digest } = written;
-    BackupSummary { info, encrypted: key.is_some(), file_bytes, digest }
+/// Rejects a backup without a key if it would leave this machine.
+pub(crate) fn check_encrypted(location: &Location, key: Option<&BackupKey>) -> Result<(), StartError> {
+    if let Location::Object(object) = location
+        && key.is_none()
+        && !mutation!(UploadUnencrypted)
+    {
+        let why = "backups in object storage must be encrypted; create a key with `raft-kv backup key`, and \
+                   pass it with --key-file";
+        return Err(object.rejected(why));
+    }
+    Ok(())
 }
 
-/// A file under its temporary name. It is removed on drop unless it was finished.
+fn exists(file: &Location) -> Result<bool, StartError> {
+    match file {
+        Location::Path(path) => Ok(fs::symlink_metadata(path).is_ok()),
+        Location::Object(object) => object.exists(),
+    }
+}
+
+/// A backup that does not have its final name yet. It is removed on drop unless it was finished. All
+/// methods block, except [`named`](Self::named).
 pub(crate) struct PartialFile {
-    file: PathBuf,
-    path: PathBuf,
-    open: Option<File>,
-    done: bool,
+    file: Location,
+    /// Whether an existing file is replaced.
+    force: bool,
+    /// If `file` is in the file system.
+    temporary: Option<TemporaryFile>,
+    /// If it is an object, once it was written.
+    upload: Option<Upload>,
 }
 
 impl PartialFile {
-    pub(crate) fn create(file: &Path, force: bool) -> Result<Self, StartError> {
-        if file.is_dir() {
-            return Err(refused(file, "it is a directory; use the name of a file"));
+    pub(crate) fn create(file: Location, force: bool) -> Result<Self, StartError> {
+        match &file {
+            Location::Path(path) if path.is_dir() => {
+                return Err(refused(file, "it is a directory; use the name of a file"));
+            }
+            Location::Object(object) if object.is_root() => {
+                return Err(refused(file, "it is a bucket; add the name of an object"));
+            }
+            _ if !force && exists(&file)? => {
+                return Err(refused(
+                    file,
+                    "it exists already; choose another name, or replace it with --force",
+                ));
+            }
+            _ => {}
         }
-        if fs::symlink_metadata(file).is_ok() && !force {
-            return Err(refused(file, "it exists already; choose another name, or replace it with --force"));
+        let temporary = match &file {
+            Location::Path(path) => Some(TemporaryFile::create(path)?),
+            Location::Object(_) => None,
+        };
+        Ok(Self { file, force, temporary, upload: None })
+    }
+
+    /// Changes the final name within its folder, for names that depend on the content. Must be called
+    /// before [`write`](Self::write).
+    pub(crate) fn named(self, file: Location) -> Self {
+        Self { file, ..self }
+    }
+
+    /// Writes the blocks up to an empty one, which marks the end. Returns the file and its summary.
+    pub(crate) fn write(
+        mut self,
+        info: BackupInfo,
+        key: Option<&BackupKey>,
+        blocks: impl IntoIterator<Item = Bytes>,
+    ) -> Result<(Self, BackupSummary), StartError> {
+        check_encrypted(&self.file, key)?;
+        let summary = match (&self.file, &self.temporary) {
+            (Location::Object(object), _) => {
+                let mut upload = object.upload(info.bytes);
+                match seal(&mut upload, &self.file, info, key, blocks) {
+                    Ok(summary) => {
+                        self.upload = Some(upload);
+                        summary
+                    }
+                    Err(error) => return upload.abort().and(Err(error)),
+                }
+            }
+            (Location::Path(_), temporary) => {
+                let TemporaryFile { open, path, .. } = temporary.as_ref().expect("it was created as a file");
+                let summary = seal(open, &path.into(), info, key, blocks)?;
+                open.sync_all().map_err(failed(path, "syncing it"))?;
+                summary
+            }
+        };
+        Ok((self, summary))
+    }
+
+    /// Gives the file its final name.
+    pub(crate) fn finish(self) -> Result<(), StartError> {
+        if !self.force && exists(&self.file)? {
+            let why = "another process has created it in the meantime; choose another name";
+            return Err(refused(self.file, why));
         }
+        match (self.file, self.temporary) {
+            (Location::Path(file), Some(temporary)) => temporary.rename(&file),
+            _ => self.upload.expect("it was written").finish(),
+        }
+    }
+}
+
+/// The locked file `NAME.part`. It is removed on drop unless it was renamed.
+struct TemporaryFile {
+    path: PathBuf,
+    open: File,
+    is_renamed: bool,
+}
+
+impl TemporaryFile {
+    fn create(file: &Path) -> Result<Self, StartError> {
         let mut path = file.as_os_str().to_owned();
         path.push(".part");
         let path = PathBuf::from(path);
@@ -94,61 +181,36 @@ impl PartialFile {
         // A file left by a killed process may have another mode and content.
         let blank = open.set_permissions(Permissions::from_mode(0o600)).and_then(|()| open.set_len(0));
         blank.map_err(failed(&path, "emptying it"))?;
-        Ok(Self { file: file.into(), path, open: Some(open), done: false })
+        Ok(Self { path, open, is_renamed: false })
     }
 
-    /// Changes the final name, for names that depend on the content.
-    pub(crate) fn named(mut self, file: PathBuf) -> Self {
-        self.file = file;
-        self
+    fn rename(mut self, file: &Path) -> Result<(), StartError> {
+        fs::rename(&self.path, file).map_err(failed(file, "renaming it"))?;
+        self.is_renamed = true;
+        sync_parent(file)
     }
+}
 
-    /// Writes the blocks up to an empty one, which marks the end. Returns the file and its summary.
-    pub(crate) fn write(
-        self,
-        info: &BackupInfo,
-        key: Option<&BackupKey>,
-        blocks: impl IntoIterator<Item = Bytes>,
-    ) -> Result<(Self, WrittenFile), StartError> {
-        // The file stays locked.
-        let open = self.open.as_ref().expect("it is open until it is finished");
-        let written = seal(
-            open,
-            &self.path,
-            info,
-            key.map_or(BackupEncoding::Compressed, BackupEncoding::Encrypted),
-            blocks,
-        )?;
-        Ok((self, written))
-    }
-
-    /// Renames the file to its final name.
-    pub(crate) fn finish(mut self, force: bool) -> Result<(), StartError> {
-        if fs::symlink_metadata(&self.file).is_ok() && !force {
-            return Err(refused(
-                &self.file,
-                "another process has created it in the meantime; choose another name",
-            ));
+impl Drop for TemporaryFile {
+    fn drop(&mut self) {
+        if !self.is_renamed {
+            let _ = fs::remove_file(&self.path);
         }
-        fs::rename(&self.path, &self.file).map_err(failed(&self.file, "renaming it"))?;
-        self.done = true;
-        let folder = self.file.parent().filter(|parent| !parent.as_os_str().is_empty());
-        let synced = File::open(folder.unwrap_or(Path::new("."))).and_then(|folder| folder.sync_all());
-        Ok(synced.map_err(failed(&self.file, "syncing its folder"))?)
     }
 }
 
 fn seal(
-    open: &File,
-    path: &Path,
-    info: &BackupInfo,
-    form: BackupEncoding<'_>,
+    out: impl Write,
+    file: &Location,
+    info: BackupInfo,
+    key: Option<&BackupKey>,
     blocks: impl IntoIterator<Item = Bytes>,
-) -> Result<WrittenFile, StartError> {
-    let fail = |error| failed(path, "writing it")(error);
+) -> Result<BackupSummary, StartError> {
+    let fail = |error| failed(file, "writing it")(error);
     let out =
-        HashingWriter { out: BufWriter::with_capacity(WRITE_BYTES, open), digest: Context::new(&SHA256) };
-    let mut sealer = BackupWriter::new(out, info, form).map_err(fail)?;
+        HashingWriter { out: BufWriter::with_capacity(WRITE_BYTES, out), digest: Context::new(&SHA256) };
+    let encoding = key.map_or(BackupEncoding::Compressed, BackupEncoding::Encrypted);
+    let mut sealer = BackupWriter::new(out, &info, encoding).map_err(fail)?;
     let mut whole = false;
     for block in blocks {
         whole = block.is_empty();
@@ -158,16 +220,8 @@ fn seal(
         let why = "the backup is incomplete; make another one".into();
         return Err(Error::NotDone(NotDone::Unreachable(why)).into());
     }
-    let (HashingWriter { out, digest }, file) = sealer.finish().map_err(fail)?;
-    let synced = out.into_inner().map_err(io::IntoInnerError::into_error).and_then(File::sync_all);
-    synced.map_err(failed(path, "syncing it"))?;
-    Ok(WrittenFile { file, digest: Bytes::copy_from_slice(digest.finish().as_ref()) })
-}
-
-impl Drop for PartialFile {
-    fn drop(&mut self) {
-        if !self.done {
-            let _ = fs::remove_file(&self.path);
-        }
-    }
+    let (HashingWriter { mut out, digest }, file_bytes) = sealer.finish().map_err(fail)?;
+    out.flush().map_err(fail)?;
+    let digest = Bytes::copy_from_slice(digest.finish().as_ref());
+    Ok(BackupSummary { info, encrypted: key.is_some(), file_bytes, digest })
 }

@@ -9,16 +9,17 @@
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use bytes::Bytes;
 use rand::RngCore;
 use zeroize::Zeroizing;
 
-use super::archive::read::select_files;
+use super::archive::read::{SelectedFiles, select_files};
 use super::contents::read_all;
 use super::format::BackupError;
 use super::incremental::{RestoreTo, check_chain, check_follows, read_changes};
+use super::location::{Location, blocking};
 use super::summary::BackupSummary;
 use crate::ca::data_keys::{TOKEN_KEY, UNLOCK_KEY};
 use crate::ca::external_signer::Signer;
@@ -60,7 +61,7 @@ pub struct RestorePlan {
     pub raise: Revision,
     /// Incremental backups in their order, as written by
     /// [`Client::backup_since`](crate::Client::backup_since) with the same key.
-    pub changes: Vec<PathBuf>,
+    pub changes: Vec<Location>,
     /// The point up to which they are applied.
     pub to: RestoreTo,
     /// Nodes that were removed after the backup was made. Their certificates are revoked.
@@ -72,7 +73,7 @@ pub struct RestorePlan {
 setters!(RestorePlan {
     key: impl Into<Option<BackupKey>>,
     raise: Revision,
-    changes: Vec<PathBuf>,
+    changes: Vec<Location>,
     to: RestoreTo,
     without: Vec<NodeId>,
     cluster_token: impl Into<Option<ClusterToken>>,
@@ -114,8 +115,8 @@ pub struct RestoredCluster {
 }
 
 /// Creates the first member of a new cluster in `config.data_dir`, which must be empty or missing.
-/// [`Node::open`](crate::Node::open) then starts it. No network connection is made. `file`
-/// is a backup or the folder of an archive, from which the needed files are selected.
+/// [`Node::open`](crate::Node::open) then starts it. No member is contacted. `file` is a backup, or an
+/// archive from which the needed files are selected.
 ///
 /// If the backup is encrypted, the cluster's root CA and secrets are kept. Otherwise the cluster
 /// gets a new root CA (or that in [`Config::custom_root`]), all nodes need new certificates, and
@@ -124,23 +125,22 @@ pub struct RestoredCluster {
 ///
 /// # Errors
 /// [`StartError`]: the backup is damaged, not a backup, or made with another key; the directory is
-/// not empty; or an address is in use. No member is left behind.
+/// not empty; an address is in use; or the object storage fails. No member is left behind.
 pub async fn restore_backup(
     config: Config,
-    file: &Path,
+    file: impl Into<Location>,
     plan: &RestorePlan,
 ) -> Result<RestoredCluster, StartError> {
-    let (file, changes) = &select_files(file, &plan.changes, plan.to)?;
-    let plan = &RestorePlan { changes: changes.clone(), ..plan.clone() };
+    let files = select_files(file.into(), &plan.changes, plan.to).await?;
     let addr = validate_config(&config)?;
     let client_endpoint = ClientEndpoint::for_new_member(&config, &addr)?;
     let signer = config.external_signer.as_ref().map(Signer::new).transpose()?;
     let dir = DataDir::open(&config.data_dir, true)?;
     dir.ensure_vacant()?;
-    let begun = format!("restoring {}\n", file.display());
+    let begun = format!("restoring {}\n", files.full);
     write_private(&dir.join(RESTORING_FILE), begun.as_bytes())?;
     let location = (addr, &client_endpoint);
-    let made = make(&dir, &config, location, (file, plan), signer.as_ref()).await;
+    let made = make(&dir, &config, location, (files, plan), signer.as_ref()).await;
     if made.is_err() {
         dir.clear()?;
     }
@@ -170,11 +170,11 @@ async fn make(
     dir: &DataDir,
     config: &Config,
     (addr, client_endpoint): (String, &ClientEndpoint),
-    (file, plan): (&Path, &RestorePlan),
+    (files, plan): (SelectedFiles, &RestorePlan),
     signer: Option<&Signer>,
 ) -> Result<RestoredCluster, StartError> {
-    let (backup, keys, state) = extract_state(dir, config, file, plan.key.as_ref()).await?;
-    let state = apply_changes(state, (file, &backup.info), plan).await?;
+    let (backup, keys, state) = extract_state(dir, config, &files.full, plan.key.as_ref()).await?;
+    let state = apply_changes(state, (files, &backup.info), plan).await?;
     let old_cluster = read_old_cluster(&state)?;
     check_raise(old_cluster.revision, plan.raise)?;
     let (cluster, node) = (ClusterId(random()), NodeId(random()));
@@ -242,7 +242,7 @@ async fn make(
 async fn extract_state(
     dir: &DataDir,
     config: &Config,
-    file: &Path,
+    file: &Location,
     key: Option<&BackupKey>,
 ) -> Result<(BackupSummary, Option<SealingKeys>, StateDb), StartError> {
     let (root, from, key) = (dir.join("state"), file.to_owned(), key.cloned());
@@ -268,54 +268,56 @@ async fn extract_state(
         });
         all.map_err(|failed| {
             let why = format!("the state in it can't be read: {failed}");
-            BackupError::Damaged { offset: 0, why }.about(&from.display().to_string())
+            BackupError::Damaged { offset: 0, why }.about(&from)
         })?;
         Ok((summary, keys, state))
     };
-    tokio::task::spawn_blocking(unpack).await.expect("unpacking does not panic")
+    blocking(unpack).await
 }
 
-/// Applies the incremental backups of the plan.
+/// Applies the incremental backups up to the point in the plan.
 async fn apply_changes(
     state: StateDb,
-    (file, info): (&Path, &BackupInfo),
+    (files, info): (SelectedFiles, &BackupInfo),
     plan: &RestorePlan,
 ) -> Result<StateDb, StartError> {
-    let (file, info, plan) = (file.to_owned(), info.clone(), plan.clone());
+    let (info, plan) = (info.clone(), plan.clone());
     let redo = move || {
-        plan.to.check_base(&file, &info)?;
+        plan.to.check_base(&files.full, &info)?;
         let opened = StateMachine::open(state.clone())?;
         let mut machine =
             opened.ok_or_else(|| StorageFailure::damaged("state", "the backup contains no state"))?;
         // The revision that the files reach, including changes that are not applied.
         let mut reached = info.revision;
-        // Once a change was skipped, all later ones are skipped too, because clocks may have gone
-        // back.
-        let mut taking = true;
         let mut before = Bytes::new();
-        for changes in &plan.changes {
+        for changes in &files.changes {
             let of = read_changes(changes, plan.key.as_ref(), |of, kept| {
                 check_follows(changes, of, &info, reached)?;
-                taking &= kept.change.revision <= machine.revision() || plan.to.includes(&kept);
-                if kept.change.revision > machine.revision() && taking {
+                // After a change that is too late, none follows directly, even if clocks have gone back.
+                let revision = kept.change.revision;
+                if revision == machine.revision() + 1
+                    && (revision <= files.certain || plan.to.includes(&kept))
+                {
                     machine.replay(&kept.change).map_err(|failed| {
                         let why = format!("its changes do not match the backup: {}", failed.why);
-                        BackupError::Damaged { offset: 0, why }.about(&changes.display().to_string())
+                        BackupError::Damaged { offset: 0, why }.about(changes)
                     })?;
                 }
                 Ok(())
             })?;
             // Check files without changes as well.
             check_follows(changes, &of.info, &info, reached)?;
-            check_chain(changes, &of.info, &before)?;
+            if files.is_chain {
+                check_chain(changes, &of.info, &before)?;
+            }
             before = of.digest;
             reached = reached.max(of.info.revision);
         }
-        plan.to.check_reached(&file, machine.revision())?;
+        plan.to.check_reached(&files.full, machine.revision())?;
         drop(machine);
         Ok(state)
     };
-    tokio::task::spawn_blocking(redo).await.expect("applying changes does not panic")
+    blocking(redo).await
 }
 
 fn write(path: &Path, content: &mut dyn Read) -> Result<(), StorageFailure> {

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 
 use super::format::BackupError;
-use crate::error::StorageFailure;
+use super::location::Location;
+use crate::error::{Error, NotDone, StorageFailure};
 use crate::member::messages::BackupInfo;
 use crate::member::start_error::StartError;
 
@@ -24,16 +25,19 @@ pub struct BackupSummary {
 
 impl BackupError {
     /// The error for the user, with the name of the backup file.
-    pub(crate) fn about(self, file: &str) -> StartError {
+    pub(crate) fn about(self, file: &Location) -> StartError {
         match self {
             Self::Rejected(rejection) => StartError::Rejected(rejection),
             Self::Damaged { offset, why } => StartError::Storage(StorageFailure {
-                file: file.into(),
+                file: file.to_string(),
                 why: format!("the backup is damaged at byte {offset}: {why}"),
                 next: "nothing was restored from it; use another copy of the file, or another backup".into(),
             }),
+            Self::Io(why) if matches!(file, Location::Object(_)) => {
+                Error::NotDone(NotDone::Unreachable(format!("backup {file}: {why}"))).into()
+            }
             Self::Io(why) => StartError::Storage(StorageFailure {
-                file: file.into(),
+                file: file.to_string(),
                 why,
                 next: "nothing was restored from it; check the disk and try again".into(),
             }),

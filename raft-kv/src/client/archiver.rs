@@ -7,25 +7,25 @@
 //! after a revision that is not in a file.
 
 use std::collections::VecDeque;
-use std::path::Path;
 use std::pin::Pin;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, sleep_until};
 
+use super::backup::write_full;
 use super::client::Client;
-use crate::backup::archive::catalog::ArchiveFile;
-use crate::backup::archive::folder::{ArchiveFolder, ArchiveTail, create_partial_file};
+use crate::backup::archive::catalog::{ArchiveFile, Catalog};
+use crate::backup::archive::folder::{ArchiveFolder, ArchiveTail, WrittenFull, create_partial_file};
 use crate::backup::archive::plan::{ArchiveEvent, ArchivePlan, ArchiveStatus, FullReason};
 use crate::backup::incremental::{
-    Assembled, RevisionAssembler, StoredRevision, current_revision_request, encode_revision,
+    Assembled, RevisionAssembler, StoredRevision, current_revision_request, encode_revision, invalid_backup,
 };
-use crate::backup::partial_file::PartialFile;
-use crate::backup::summary::BackupSummary;
+use crate::backup::location::Location;
+use crate::backup::partial_file::check_encrypted;
 use crate::error::Error;
 use crate::member::clock::{now_millis, now_seconds};
-use crate::member::messages::{BackupInfo, Request, Response};
+use crate::member::messages::{Request, Response};
 use crate::member::outgoing::expect_response;
 use crate::member::start_error::StartError;
 use crate::pki::BackupKey;
@@ -103,8 +103,9 @@ impl Client {
     /// The folder is created if it does not exist.
     ///
     /// [`restore_backup`](crate::restore_backup) and [`verify_archive`](crate::verify_archive)
-    /// read archives. No other process may write to the folder. Events are passed to `on_event`.
-    /// Requires the same permissions as [`backup`](Self::backup). Later failures of the disk or the
+    /// read archives. Only one archiver can use a folder, but several can use the same prefix in object
+    /// storage; each then writes all changes. Events are passed to `on_event`. Requires the same
+    /// permissions as [`backup`](Self::backup). Later failures of the disk, the object storage or the
     /// cluster are reported as events and retried indefinitely.
     ///
     /// ```no_run
@@ -127,16 +128,24 @@ impl Client {
     ///
     /// # Errors
     /// [`StartError::Rejected`]: the folder can't be used, is in use or contains the archive of
-    /// another cluster; the key is wrong; or permission is missing. Any [`StartError`] if the
+    /// another cluster; the key is wrong, or missing for object storage; or permission is missing. Any [`StartError`] if the
     /// cluster can't be reached at the start.
     pub async fn archive(
         &self,
-        folder: &Path,
+        folder: impl Into<Location>,
         plan: &ArchivePlan,
         stop: impl Future<Output = ()>,
         mut on_event: impl FnMut(&ArchiveEvent),
     ) -> Result<(), StartError> {
         let mut stop = std::pin::pin!(stop);
+        let folder = folder.into();
+        check_encrypted(&folder, plan.key.as_ref())?;
+        if matches!(folder, Location::Object(_)) && !folder.is_folder().await? {
+            return Err(invalid_backup(
+                &folder,
+                "it is a single backup; choose another prefix for the archive",
+            ));
+        }
         let mut archive = ArchiveFolder::open(folder)?;
         let (mut pause, mut begun) = (PAUSE, false);
         loop {
@@ -146,7 +155,10 @@ impl Client {
                 .await
             {
                 Ok(()) => return Ok(()),
-                Err(error @ StartError::Rejected(_)) => return Err(error),
+                // Object storage also denies access for a while, for example if a clock is wrong.
+                Err(error @ StartError::Rejected(_)) if matches!(archive.folder, Location::Path(_)) => {
+                    return Err(error);
+                }
                 Err(error) if !begun => return Err(error),
                 Err(error) => on_event(&ArchiveEvent::Failed { why: error.to_string() }),
             }
@@ -154,9 +166,6 @@ impl Client {
             tokio::select! {
                 () = stop.as_mut() => return Ok(()),
                 () = sleep(pause) => {}
-            }
-            if let Err(error) = archive.reload() {
-                on_event(&ArchiveEvent::Failed { why: error.to_string() });
             }
         }
     }
@@ -170,6 +179,11 @@ impl Client {
         mut stop: Pin<&mut S>,
         on_event: &mut impl FnMut(&ArchiveEvent),
     ) -> Result<(), StartError> {
+        // A write that has failed may still have created its file.
+        tokio::select! {
+            () = stop.as_mut() => return Ok(()),
+            reloaded = archive.reload() => reloaded?,
+        }
         let (header, _) = self.range(current_revision_request()).await?;
         let mut choices: VecDeque<ArchiveFile> = archive.catalog.last().into_iter().collect();
         let mut reason = FullReason::First;
@@ -227,20 +241,22 @@ impl Client {
         on_event: &mut impl FnMut(&ArchiveEvent),
     ) -> Result<ArchiveTail, StartError> {
         let written = self.write_full(&archive.folder, plan.key.as_ref()).await?;
-        archive.name_full(written, reason, on_event)
+        archive.name_full(written, (reason, plan.key.as_ref()), on_event).await
     }
 
     async fn write_full(
         &self,
-        folder: &Path,
+        folder: &Location,
         key: Option<&BackupKey>,
-    ) -> Result<(PartialFile, BackupSummary), StartError> {
+    ) -> Result<WrittenFull, StartError> {
         let part = create_partial_file(folder, "full")?;
+        let mut content = self.backup_stream(key.is_some()).await?;
         // Use the same clock as for changes, rounded up to a time at which the whole state existed.
-        let date = |info: &mut BackupInfo| info.made = from_seconds(now_seconds() + 1);
-        let written = self.backup_into(part, key, date).await?;
+        content.info.made = from_seconds(now_seconds() + 1);
+        let entry = ArchiveFile::new_in(folder, &content.info);
+        let (part, backup) = write_full(part.named(Catalog::file(folder, entry)), content, key).await?;
         crate::crash_point!(ArchiveFullWritten);
-        Ok(written)
+        Ok(WrittenFull { part, entry, backup })
     }
 
     /// Archives the changes after `tail`.
@@ -252,7 +268,7 @@ impl Client {
         mut stop: Pin<&mut S>,
         on_event: &mut impl FnMut(&ArchiveEvent),
     ) -> Result<StopReason, StartError> {
-        archive.prune(plan, on_event).await?;
+        archive.prune(plan, on_event).await;
         // A full backup may have taken a while, so get the current revision.
         let (header, _) = self.range(current_revision_request()).await?;
         let known = self.known(tail.entry.to, header.revision).await?;
@@ -290,8 +306,11 @@ impl Client {
                         Ok((now, _)) => now.revision,
                         Err(error) => break Err(error.into()),
                     };
-                    let due = session.look(revision).await?;
-                    if due && making.is_none() && Instant::now() >= retry {
+                    let revision = session.look(revision).await;
+                    if making.is_none()
+                        && Instant::now() >= retry
+                        && session.archive.full_is_due(plan, revision).await?
+                    {
                         making = Some(Box::pin(self.write_full(&folder, plan.key.as_ref())));
                     }
                     None
@@ -355,15 +374,14 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
     }
 
     /// Completes a scheduled full backup. Returns whether it succeeded.
-    async fn full(
-        &mut self,
-        full: Result<(PartialFile, BackupSummary), StartError>,
-    ) -> Result<bool, StartError> {
+    async fn full(&mut self, full: Result<WrittenFull, StartError>) -> Result<bool, StartError> {
         match full {
             Ok(written) => {
                 // Write the changes that lead to it first.
                 self.close().await?;
-                self.archive.name_full(written, FullReason::Due, self.on_event)?;
+                self.archive
+                    .name_full(written, (FullReason::Due, self.plan.key.as_ref()), self.on_event)
+                    .await?;
                 Ok(true)
             }
             Err(error) => {
@@ -373,19 +391,18 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
         }
     }
 
-    /// Reports the progress and removes obsolete files. Returns whether a full backup is due.
-    async fn look(&mut self, revision: Revision) -> Result<bool, StartError> {
+    /// Reports the progress and removes obsolete files. Returns the newest known revision.
+    async fn look(&mut self, revision: Revision) -> Revision {
         let lag = self.waiting.since.map_or(Duration::ZERO, |since| since.elapsed());
         let (archived, revision) = (self.tail.entry.to, revision.max(self.waiting.to));
         (self.on_event)(&ArchiveEvent::Status(ArchiveStatus { archived, revision, lag }));
-        self.archive.prune(self.plan, self.on_event).await?;
-        Ok(self.archive.full_is_due(self.plan, revision))
+        self.archive.prune(self.plan, self.on_event).await;
+        revision
     }
 }
 
 /// A full backup in progress.
-type FullBackupTask<'a> =
-    Pin<Box<dyn Future<Output = Result<(PartialFile, BackupSummary), StartError>> + Send + 'a>>;
+type FullBackupTask<'a> = Pin<Box<dyn Future<Output = Result<WrittenFull, StartError>> + Send + 'a>>;
 
 fn gap(why: &str, whole: bool) -> StopReason {
     StopReason::Gap { why: why.into(), whole }
@@ -398,9 +415,7 @@ async fn at(when: Option<Instant>) {
     }
 }
 
-async fn finished(
-    making: &mut Option<FullBackupTask<'_>>,
-) -> Result<(PartialFile, BackupSummary), StartError> {
+async fn finished(making: &mut Option<FullBackupTask<'_>>) -> Result<WrittenFull, StartError> {
     match making {
         Some(making) => making.await,
         None => std::future::pending().await,

@@ -1,19 +1,19 @@
 //! Writes backups of the cluster to files: full ones, and incremental ones with the changes since
 //! another.
 
-use std::path::Path;
-
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
+use super::backup_content::BackupContent;
 use super::client::Client;
+use crate::backup::archive::catalog::Catalog;
 use crate::backup::incremental::{
     Assembled, RevisionAssembler, StoredRevision, current_revision_request, encode_revision, invalid_backup,
     open_backup,
 };
-use crate::backup::partial_file::{PartialFile, summary_of};
+use crate::backup::location::{Location, blocking};
+use crate::backup::partial_file::{PartialFile, check_encrypted};
 use crate::backup::summary::BackupSummary;
-use crate::error::Error;
 use crate::member::clock::{now_millis, now_seconds};
 use crate::member::messages::BackupInfo;
 use crate::member::start_error::StartError;
@@ -25,8 +25,8 @@ use crate::types::{KeyRange, WatchRequest};
 const QUEUED_BLOCKS: usize = 4;
 
 impl Client {
-    /// Writes a backup of the cluster to `file`, with mode 0600. It includes every write that was
-    /// acknowledged before the call.
+    /// Writes a backup of the cluster to a file with mode 0600, or to an object. It includes every write
+    /// that was acknowledged before the call.
     ///
     /// With a key the backup is encrypted and includes the data keys, so that a restored cluster
     /// keeps its root CA. Every backup requires an administrator. An existing file is replaced only
@@ -50,59 +50,21 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`StartError::Rejected`] without permission or if the file exists; [`StartError::Cluster`]
-    /// if no member could send the complete backup; [`StartError::Storage`] if the file can't be
-    /// written. No file is left behind.
+    /// [`StartError::Rejected`] without permission, if the file exists, or for an object without a key;
+    /// [`StartError::Cluster`] if no member could send the complete backup or the object storage fails;
+    /// [`StartError::Storage`] if the file can't be written. No file is left behind.
     pub async fn backup(
         &self,
-        file: &Path,
+        file: impl Into<Location>,
         key: Option<&BackupKey>,
         force: bool,
     ) -> Result<BackupSummary, StartError> {
-        let (part, summary) = self.backup_into(PartialFile::create(file, force)?, key, |_| {}).await?;
-        part.finish(force)?;
+        let part = create(file.into(), key, force).await?;
+        let (part, summary) = write_full(part, self.backup_stream(key.is_some()).await?, key).await?;
+        blocking(|| part.finish()).await?;
         Ok(summary)
     }
 
-    /// Writes a backup to a partial file. `note` may change its description.
-    pub(crate) async fn backup_into(
-        &self,
-        part: PartialFile,
-        key: Option<&BackupKey>,
-        note: impl FnOnce(&mut BackupInfo) + Send,
-    ) -> Result<(PartialFile, BackupSummary), StartError> {
-        let mut content = self.backup_stream(key.is_some()).await?;
-        note(&mut content.info);
-        let (blocks, mut waiting) = mpsc::channel(QUEUED_BLOCKS);
-        let (info, owned) = (content.info.clone(), key.cloned());
-        let writer = tokio::task::spawn_blocking(move || {
-            part.write(&info, owned.as_ref(), std::iter::from_fn(|| waiting.blocking_recv()))
-        });
-        let sent = async {
-            while let Some(block) = content.next().await? {
-                if blocks.send(block).await.is_err() {
-                    // The writer returns the reason.
-                    break;
-                }
-            }
-            let _ = blocks.send(Bytes::new()).await;
-            Ok::<_, Error>(())
-        };
-        let sent = sent.await;
-        drop(blocks);
-        let written = writer.await.expect("writing a file does not panic");
-        match (sent, written) {
-            (Err(error), _) => Err(error.into()),
-            (_, Err(error)) => Err(error),
-            (Ok(()), Ok(written)) => {
-                let (part, written) = written;
-                Ok((part, summary_of(content.info, key, written)))
-            }
-        }
-    }
-}
-
-impl Client {
     /// Writes the changes of keys since the backup in `base` to `file`. `base` is a full or an
     /// incremental backup. Otherwise like [`backup`](Self::backup). Requires permission to read all
     /// keys.
@@ -112,13 +74,16 @@ impl Client {
     /// another cluster, or if the cluster has compacted the changes; a full backup is needed then.
     pub async fn backup_since(
         &self,
-        base: &Path,
-        file: &Path,
+        base: impl Into<Location>,
+        file: impl Into<Location>,
         key: Option<&BackupKey>,
         force: bool,
     ) -> Result<BackupSummary, StartError> {
-        let since = open_backup(base, key)?.info().clone();
-        let part = PartialFile::create(file, force)?;
+        let base = &base.into();
+        let part = create(file.into(), key, force).await?;
+        let (opened, owned) = (base.clone(), key.cloned());
+        let since =
+            blocking(move || open_backup(&opened, owned.as_ref()).map(|it| it.info().clone())).await?;
         // A linearizable read, so that every acknowledged write is included.
         let (header, _) = self.range(current_revision_request()).await?;
         if header.cluster != since.cluster || header.revision < since.revision {
@@ -137,28 +102,17 @@ impl Client {
             since: since.revision,
             ..BackupInfo::default()
         };
-        let (blocks, mut waiting) = mpsc::channel(QUEUED_BLOCKS);
-        let (about, owned) = (info.clone(), key.cloned());
-        let writer = tokio::task::spawn_blocking(move || {
-            part.write(&about, owned.as_ref(), std::iter::from_fn(|| waiting.blocking_recv()))
-        });
-        let sent = self.changes(&info, base, &blocks).await;
-        if sent.is_ok() {
-            let _ = blocks.send(Bytes::new()).await;
-        }
-        drop(blocks);
-        let written = writer.await.expect("writing a file does not panic");
-        sent?;
-        let (part, written) = written?;
-        part.finish(force)?;
-        Ok(summary_of(info, key, written))
+        let send = |blocks| self.changes(&info, base, blocks);
+        let (part, summary) = write(part, info.clone(), key, send).await?;
+        blocking(|| part.finish()).await?;
+        Ok(summary)
     }
 
     async fn changes(
         &self,
         info: &BackupInfo,
-        base: &Path,
-        blocks: &mpsc::Sender<Bytes>,
+        base: &Location,
+        blocks: mpsc::Sender<Bytes>,
     ) -> Result<(), StartError> {
         let (mut at, range) = (info.since, KeyRange::all());
         if at == info.revision {
@@ -193,4 +147,56 @@ impl Client {
         }
         Ok(())
     }
+}
+
+async fn create(file: Location, key: Option<&BackupKey>, force: bool) -> Result<PartialFile, StartError> {
+    check_encrypted(&file, key)?;
+    blocking(move || {
+        // The object would hide the archive.
+        if matches!(file, Location::Object(_)) && !Catalog::read(&file)?.is_empty() {
+            return Err(invalid_backup(&file, "it is an archive; choose another name"));
+        }
+        PartialFile::create(file, force)
+    })
+    .await
+}
+
+/// Writes a full backup to a partial file.
+pub(super) async fn write_full(
+    part: PartialFile,
+    mut content: BackupContent,
+    key: Option<&BackupKey>,
+) -> Result<(PartialFile, BackupSummary), StartError> {
+    let info = content.info.clone();
+    let send = |blocks: mpsc::Sender<Bytes>| async move {
+        while let Some(block) = content.next().await? {
+            if blocks.send(block).await.is_err() {
+                // The writer returns the reason.
+                break;
+            }
+        }
+        Ok(())
+    };
+    write(part, info, key, send).await
+}
+
+/// Writes the blocks that `send` produces, on another thread.
+async fn write<F: Future<Output = Result<(), StartError>>>(
+    part: PartialFile,
+    info: BackupInfo,
+    key: Option<&BackupKey>,
+    send: impl FnOnce(mpsc::Sender<Bytes>) -> F,
+) -> Result<(PartialFile, BackupSummary), StartError> {
+    let (blocks, mut waiting) = mpsc::channel(QUEUED_BLOCKS);
+    let key = key.cloned();
+    let writer =
+        blocking(move || part.write(info, key.as_ref(), std::iter::from_fn(|| waiting.blocking_recv())));
+    let sender = async move {
+        send(blocks.clone()).await?;
+        // An empty block marks the end.
+        let _ = blocks.send(Bytes::new()).await;
+        Ok::<_, StartError>(())
+    };
+    let (written, sent) = tokio::join!(writer, sender);
+    sent.and(written)
 }

@@ -56,6 +56,10 @@ pub use crate::backup::archive::read::{ArchiveGap, ArchiveSummary, verify_archiv
 #[cfg(feature = "node")]
 pub use crate::backup::incremental::RestoreTo;
 #[cfg(feature = "node")]
+pub use crate::backup::location::Location;
+#[cfg(feature = "node")]
+pub use crate::backup::object::ObjectLocation;
+#[cfg(feature = "node")]
 pub use crate::backup::restore::{RestorePlan, RestoredCluster, restore_backup};
 #[cfg(feature = "node")]
 pub use crate::backup::summary::BackupSummary;

@@ -278,7 +278,7 @@ async fn damaged_archives_are_detected_and_not_continued() {
         let revision = client.put_with(put("k", &number.to_string())).await.unwrap().0.revision;
         let file = archiver.until("a file is complete", |event| match event {
             ArchiveEvent::Changes { backup, file } => {
-                (backup.info.revision >= revision).then(|| (file.clone(), revision))
+                (backup.info.revision >= revision).then(|| (file.to_string(), revision))
             }
             _ => None,
         });

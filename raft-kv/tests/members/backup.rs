@@ -351,7 +351,7 @@ async fn incremental_backups_restore_every_revision() {
         ("late", RestoreTo::Time(SystemTime::now() + Duration::from_secs(3600)), last),
     ] {
         let place = config(dir.path(), name);
-        let plan = plan(Some(&key)).changes(changes.clone()).to(to);
+        let plan = plan(Some(&key)).changes(changes.iter().map(Into::into).collect()).to(to);
         let restored = restore_backup(place.clone(), &files[0], &plan).await.unwrap();
         assert_eq!((restored.from, restored.revision), (expect, expect + 1_000_000_000), "{name}");
         let node = open(&place.data_dir).await;
@@ -367,7 +367,7 @@ async fn incremental_backups_restore_every_revision() {
         (changes.clone(), RestoreTo::Revision(1), "newer than"),
         (changes.clone(), RestoreTo::Time(SystemTime::UNIX_EPOCH), "newer than"),
     ] {
-        let plan = plan(Some(&key)).changes(changes).to(to);
+        let plan = plan(Some(&key)).changes(changes.iter().map(Into::into).collect()).to(to);
         let refused = restore_backup(other.clone(), &files[0], &plan).await.unwrap_err().to_string();
         assert!(refused.contains(part), "{refused}");
     }
@@ -377,8 +377,11 @@ async fn incremental_backups_restore_every_revision() {
     let middle = bent.len() / 2;
     bent[middle] ^= 4;
     fs::write(at("bent"), bent).unwrap();
-    let changes = vec![files[1].clone(), at("bent")];
-    let refused = restore_backup(other, &files[0], &plan(Some(&key)).changes(changes)).await.unwrap_err();
+    let changes = [files[1].clone(), at("bent")];
+    let refused =
+        restore_backup(other, &files[0], &plan(Some(&key)).changes(changes.iter().map(Into::into).collect()))
+            .await
+            .unwrap_err();
     assert!(refused.to_string().contains("damaged"), "{refused}");
     // Changes that have been compacted are no longer available.
     client.compact(last, true).await.unwrap();

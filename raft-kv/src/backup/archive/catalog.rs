@@ -4,16 +4,20 @@
 //! Incremental backups form runs, in which each file continues where the previous one ends. Full
 //! backups are the starting points. A file must not count as obsolete if anything to be kept can't
 //! be restored without it.
-
-use std::path::{Path, PathBuf};
+//!
+//! In object storage, several archivers may write at once. Their files then overlap, and contain the same
+//! revisions where they do.
 
 use time::OffsetDateTime;
 
 use crate::backup::incremental::RestoreTo;
+use crate::backup::location::Location;
 use crate::error::Rejection;
+use crate::member::messages::BackupInfo;
+use crate::member::start_error::StartError;
 use crate::mutation;
 use crate::types::Revision;
-use crate::types::time::{from_seconds, to_millis};
+use crate::types::time::{from_seconds, to_millis, to_seconds};
 
 /// The extension of all file names.
 const SUFFIX: &str = ".rkb";
@@ -29,9 +33,22 @@ pub(crate) struct ArchiveFile {
     /// In seconds since 1970: for a full backup, when it was complete; for an incremental one, the
     /// time of its last change.
     pub(crate) made: i64,
+    /// A random number for objects, so that no archiver ever overwrites one.
+    pub(crate) tag: Option<u64>,
 }
 
 impl ArchiveFile {
+    /// The file for a backup with this description.
+    pub(crate) fn of(info: &BackupInfo, tag: Option<u64>) -> Self {
+        Self { to: info.revision, since: info.since, made: to_seconds(info.made), tag }
+    }
+
+    /// A new file in `folder`.
+    pub(crate) fn new_in(folder: &Location, info: &BackupInfo) -> Self {
+        let tag = || if mutation!(ArchiversShareNames) { 0 } else { rand::random() };
+        Self::of(info, matches!(folder, Location::Object(_)).then(tag))
+    }
+
     pub(crate) fn is_full(self) -> bool {
         self.since == 0
     }
@@ -43,22 +60,28 @@ impl ArchiveFile {
 
     /// The file name. Names sort by revision.
     pub(crate) fn name(self) -> String {
-        let Self { to, since, made } = self;
+        let Self { to, since, made, tag } = self;
         let made = format_time(made);
+        let tag = tag.map_or(String::new(), |tag| format!(".{tag:016x}"));
         if self.is_full() {
-            format!("full-{to:020}-{made}{SUFFIX}")
+            format!("full-{to:020}-{made}{tag}{SUFFIX}")
         } else {
-            format!("changes-{since:020}-{to:020}-{made}{SUFFIX}")
+            format!("changes-{since:020}-{to:020}-{made}{tag}{SUFFIX}")
         }
     }
 
     /// Parses a file name; `None` for other files.
     pub(crate) fn parse(name: &str) -> Option<Self> {
-        let words: Vec<&str> = name.strip_suffix(SUFFIX)?.split('-').collect();
+        let stem = name.strip_suffix(SUFFIX)?;
+        let (stem, tag) = match stem.split_once('.') {
+            Some((stem, tag)) => (stem, Some(u64::from_str_radix(tag, 16).ok()?)),
+            None => (stem, None),
+        };
+        let words: Vec<&str> = stem.split('-').collect();
         let entry = match words[..] {
-            ["full", to, made] => Self { to: number(to)?, since: 0, made: seconds(made)? },
+            ["full", to, made] => Self { to: number(to)?, since: 0, made: seconds(made)?, tag },
             ["changes", since, to, made] => {
-                Self { to: number(to)?, since: number(since)?, made: seconds(made)? }
+                Self { to: number(to)?, since: number(since)?, made: seconds(made)?, tag }
             }
             _ => return None,
         };
@@ -102,6 +125,8 @@ fn seconds(text: &str) -> Option<i64> {
 pub(crate) struct RestoreFiles {
     pub(crate) full: ArchiveFile,
     pub(crate) changes: Vec<ArchiveFile>,
+    /// The revisions up to this one existed at the requested time, whatever times a file has for them.
+    pub(crate) certain: Revision,
 }
 
 /// The files of an archive, oldest first.
@@ -120,12 +145,8 @@ impl Catalog {
     }
 
     /// The files in `folder`. Other files are ignored.
-    pub(crate) fn read(folder: &Path) -> std::io::Result<Self> {
-        let mut entries = Vec::new();
-        for file in std::fs::read_dir(folder)? {
-            entries.extend(file?.file_name().to_str().and_then(ArchiveFile::parse));
-        }
-        Ok(Self::of(entries))
+    pub(crate) fn read(folder: &Location) -> Result<Self, StartError> {
+        Ok(Self::of(folder.list()?.iter().filter_map(|name| ArchiveFile::parse(name))))
     }
 
     /// Whether a file of this catalog is missing in `now`.
@@ -174,11 +195,11 @@ impl Catalog {
         let mut reached = full.to;
         let mut run = Vec::new();
         for changes in self.changes.iter().filter(|changes| changes.to > full.to) {
-            if changes.since > reached {
-                break;
+            // A later file of another archiver may begin before a gap.
+            if changes.since <= reached {
+                reached = reached.max(changes.to);
+                run.push(*changes);
             }
-            reached = reached.max(changes.to);
-            run.push(*changes);
         }
         run
     }
@@ -243,21 +264,24 @@ impl Catalog {
             }
             _ => {}
         }
-        let mut changes = Vec::new();
-        let mut before = full;
-        for next in run {
-            let needed = match to {
-                RestoreTo::End => true,
-                RestoreTo::Revision(to) => before.to < to,
-                RestoreTo::Time(to) => before.made.saturating_mul(1000) <= to_millis(to),
-            };
-            if !needed {
-                break;
+        // An archiver that was paused gives late times to old revisions. So the last file that is early enough
+        // counts, and not the first one that is too late.
+        let last_made_by = |millis: i64| {
+            let is_early = |file: &&ArchiveFile| file.made.saturating_mul(1000) <= millis;
+            run.iter().rfind(is_early).map_or(full.to, |file| file.to)
+        };
+        let (count, certain) = match to {
+            RestoreTo::End => (run.len(), 0),
+            RestoreTo::Revision(to) if to == full.to => (0, 0),
+            RestoreTo::Revision(to) => (run.partition_point(|file| file.to < to) + 1, 0),
+            RestoreTo::Time(to) => {
+                let reached = last_made_by(to_millis(to));
+                let count = run.iter().rposition(|file| file.since <= reached).map_or(0, |at| at + 1);
+                // The names of files have times in whole seconds, rounded down.
+                (count, last_made_by(to_millis(to).saturating_sub(999)))
             }
-            changes.push(next);
-            before = next;
-        }
-        Ok(RestoreFiles { full, changes })
+        };
+        Ok(RestoreFiles { full, changes: run[..count].into(), certain })
     }
 
     /// Obsolete files if everything since the time `since` is to be kept, and the full backup that
@@ -272,8 +296,8 @@ impl Catalog {
         (!obsolete.is_empty()).then_some((kept, obsolete))
     }
 
-    pub(crate) fn file(folder: &Path, entry: ArchiveFile) -> PathBuf {
-        folder.join(entry.name())
+    pub(crate) fn file(folder: &Location, entry: ArchiveFile) -> Location {
+        folder.join(&entry.name())
     }
 }
 

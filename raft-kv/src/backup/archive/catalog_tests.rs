@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[test]
 fn file_names_round_trip() {
-    let full = ArchiveFile { to: 7, since: 0, made: 1_795_341_600 };
-    let changes = ArchiveFile { to: 1_000_000_007, since: 7, made: 1_795_341_601 };
+    let full = ArchiveFile { to: 7, since: 0, made: 1_795_341_600, tag: None };
+    let changes = ArchiveFile { to: 1_000_000_007, since: 7, made: 1_795_341_601, tag: None };
     assert_eq!(full.name(), "full-00000000000000000007-20261122T100000Z.rkb");
-    for entry in [full, changes, ArchiveFile { made: MAX_TIME, ..full }] {
+    for entry in [full, changes, ArchiveFile { made: MAX_TIME, tag: Some(7), ..full }] {
         assert_eq!(ArchiveFile::parse(&entry.name()), Some(entry));
     }
     for foreign in [
@@ -21,6 +21,7 @@ fn file_names_round_trip() {
         "changes-00000000000000000007-00000000000000000007-20261122T100000Z.rkb",
         "full-00000000000000000007-20261322T100000Z.rkb",
         "full-00000000000000000007-2026112\u{e4}100000Z.rkb",
+        "full-00000000000000000007-20261122T100000Z.7.rkb",
         "full.part",
         "archive.lock",
         "",
@@ -30,9 +31,29 @@ fn file_names_round_trip() {
 }
 
 #[test]
+fn another_archiver_closes_a_gap() {
+    let file = |since, to, tag| ArchiveFile { to, since, made: to, tag: Some(tag) };
+    let mut catalog = Catalog::of([file(0, 10, 1), file(10, 12, 1), file(0, 20, 1), file(20, 25, 1)]);
+    assert_eq!(catalog.gaps().len(), 1);
+    catalog.add(file(10, 30, 2));
+    assert_eq!(catalog.gaps(), []);
+    let files = catalog.files_for(RestoreTo::Revision(15)).unwrap();
+    assert_eq!(files.changes, [file(10, 12, 1), file(10, 30, 2)]);
+}
+
+#[test]
+fn late_times_of_a_paused_archiver_are_ignored() {
+    let file = |since, to, made, tag| ArchiveFile { to, since, made, tag: Some(tag) };
+    let prompt = [file(0, 10, 100, 1), file(10, 20, 110, 1), file(20, 30, 120, 1), file(30, 40, 130, 1)];
+    let catalog = Catalog::of(prompt.into_iter().chain([file(10, 15, 900, 2), file(15, 50, 901, 2)]));
+    let files = catalog.files_for(RestoreTo::Time(from_seconds(125))).unwrap();
+    assert!(files.certain == 30 && prompt[1..].iter().all(|file| files.changes.contains(file)), "{files:?}");
+}
+
+#[test]
 fn files_are_selected_by_revision_and_time() {
-    let full = |to, made| ArchiveFile { to, since: 0, made };
-    let changes = |since, to, made| ArchiveFile { to, since, made };
+    let full = |to, made| ArchiveFile { to, since: 0, made, tag: None };
+    let changes = |since, to, made| ArchiveFile { to, since, made, tag: None };
     // There is a gap after revision 20.
     let catalog = Catalog::of([full(10, 100), changes(10, 15, 110), changes(15, 20, 120), full(40, 200)]);
     let check = |to: RestoreTo, expect: Result<(Revision, usize), &str>| {
@@ -111,7 +132,7 @@ struct ArchiverModel {
 
 impl ArchiverModel {
     fn full(&mut self) {
-        let full = ArchiveFile { to: self.revision, since: 0, made: self.clock };
+        let full = ArchiveFile { to: self.revision, since: 0, made: self.clock, tag: None };
         self.catalog.add(full);
         self.tail.get_or_insert(full);
     }
@@ -138,7 +159,7 @@ impl ArchiverModel {
                 self.settle();
                 let since = self.tail.unwrap().next() - 1;
                 if since < self.revision {
-                    let changes = ArchiveFile { to: self.revision, since, made: self.clock };
+                    let changes = ArchiveFile { to: self.revision, since, made: self.clock, tag: None };
                     self.dated.extend((since + 1..=self.revision).map(|at| (at, self.clock * 1000)));
                     self.catalog.add(changes);
                     self.tail = Some(changes);

@@ -1,20 +1,27 @@
-//! The folder of an archive, as the archiver uses it: lists, writes and removes files.
+//! The folder or prefix of an archive, as the archiver uses it: lists, writes and removes files.
 //!
 //! A file gets its final name only after it is complete and durable. Files are removed only after
 //! the file that replaces them was read and verified.
+//!
+//! A folder is locked. Object storage has no lock that would stop a paused archiver from writing later.
+//! There, archivers can't harm each other instead: each file has a unique name, and all of them agree on
+//! which files are obsolete.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
-use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
 
 use super::catalog::{ArchiveFile, Catalog};
 use super::plan::{ArchiveEvent, ArchivePlan, FullReason};
-use crate::backup::partial_file::{PartialFile, summary_of};
+use crate::backup::location::{Location, blocking, sync_parent};
+use crate::backup::partial_file::PartialFile;
 use crate::backup::summary::BackupSummary;
 use crate::backup::verify::verify_backup;
 use crate::error::{Rejection, StorageFailure};
@@ -23,11 +30,13 @@ use crate::member::messages::BackupInfo;
 use crate::member::start_error::StartError;
 use crate::mutation;
 use crate::pki::BackupKey;
-use crate::types::time::{from_seconds, to_seconds};
+use crate::types::time::from_seconds;
 use crate::types::{ClusterId, Header, Revision};
 
 /// Locked by the process that writes to the archive.
 const LOCK: &str = "archive.lock";
+/// Pause after old files could not be removed.
+const PRUNE_PAUSE: Duration = Duration::from_secs(60);
 
 /// The file that the next incremental backup continues.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -37,80 +46,108 @@ pub(crate) struct ArchiveTail {
     pub(crate) digest: Bytes,
 }
 
-/// The folder of an archive, locked by this process.
+/// A full backup that is complete, but does not have its final name yet.
+pub(crate) struct WrittenFull {
+    pub(crate) part: PartialFile,
+    pub(crate) entry: ArchiveFile,
+    pub(crate) backup: BackupSummary,
+}
+
+/// An archive that this process writes to.
 pub(crate) struct ArchiveFolder {
-    pub(crate) folder: PathBuf,
+    pub(crate) folder: Location,
     pub(crate) catalog: Catalog,
     /// The time of the last revision, in milliseconds since 1970. Times never decrease, even if
     /// clocks go back.
     dated: i64,
-    /// The last full backup that was verified, and whether it is intact.
-    checked: Option<(ArchiveFile, bool)>,
-    /// The locked file; `None` once this value is dropped. The thread that writes changes holds the
-    /// mutex.
-    lock: Arc<Mutex<Option<File>>>,
+    /// The full backup that is being verified, so that older files can be removed.
+    check: Option<(ArchiveFile, JoinHandle<Result<BackupSummary, StartError>>)>,
+    /// The last full backup that was found to be damaged.
+    damaged: Option<ArchiveFile>,
+    /// No files are removed before this time.
+    prune_after: Instant,
+    /// For a folder, the locked file, which is taken when this value is dropped. A thread that changes the
+    /// folder holds the mutex.
+    lock: Option<Arc<Mutex<Option<File>>>>,
 }
 
 /// Waits for a write in progress, and cancels one that has not begun. The next archiver would not
 /// know of its file, and would archive the same revisions again.
 impl Drop for ArchiveFolder {
     fn drop(&mut self) {
-        if !mutation!(ArchiveWritesAfterStop) {
-            *self.lock.lock() = None;
+        if let Some(lock) = self.lock.as_ref().filter(|_| !mutation!(ArchiveWritesAfterStop)) {
+            *lock.lock() = None;
         }
     }
 }
 
-fn refused(folder: &Path, why: impl Into<String>) -> StartError {
-    Rejection::invalid(format!("archive {}", folder.display()), why).into()
+fn refused(folder: impl Into<Location>, why: impl Into<String>) -> StartError {
+    Rejection::invalid(format!("archive {}", folder.into()), why).into()
 }
 
-fn failed(path: &Path, action: &'static str) -> impl FnOnce(io::Error) -> StartError {
-    let file = path.display().to_string();
-    move |error| {
-        let next = "check the disk; the archiver retries automatically".into();
-        StorageFailure { file, why: format!("{action} failed: {error}"), next }.into()
+/// Creates the folder if it is missing, and locks it.
+fn lock_folder(folder: &Path) -> Result<File, StartError> {
+    if !folder.exists() {
+        DirBuilder::new()
+            .mode(0o700)
+            .create(folder)
+            .map_err(|error| refused(folder, format!("the directory can't be created: {error}")))?;
+        sync_parent(folder)?;
     }
-}
-
-fn sync(folder: &Path) -> Result<(), StartError> {
-    File::open(folder).and_then(|folder| folder.sync_all()).map_err(failed(folder, "syncing it"))
+    let path = folder.join(LOCK);
+    let lock = File::options().create(true).truncate(false).write(true).mode(0o600).open(&path);
+    let lock = lock.map_err(|error| refused(folder, format!("{LOCK} can't be opened: {error}")))?;
+    match lock.try_lock() {
+        Ok(()) => Ok(lock),
+        Err(TryLockError::WouldBlock) => Err(refused(folder, "another archiver is using it")),
+        Err(TryLockError::Error(error)) => Err(refused(folder, format!("it can't be locked: {error}"))),
+    }
 }
 
 impl ArchiveFolder {
-    pub(crate) fn open(folder: &Path) -> Result<Self, StartError> {
-        if !folder.exists() {
-            DirBuilder::new()
-                .mode(0o700)
-                .create(folder)
-                .map_err(|error| refused(folder, format!("the directory can't be created: {error}")))?;
-            let parent = folder.parent().filter(|parent| !parent.as_os_str().is_empty());
-            sync(parent.unwrap_or(Path::new(".")))?;
-        }
-        let path = folder.join(LOCK);
-        let lock = File::options().create(true).truncate(false).write(true).mode(0o600).open(&path);
-        let lock = lock.map_err(|error| refused(folder, format!("{LOCK} can't be opened: {error}")))?;
-        match lock.try_lock() {
-            Ok(()) => {}
-            Err(TryLockError::WouldBlock) => return Err(refused(folder, "another archiver is using it")),
-            Err(TryLockError::Error(error)) => {
-                return Err(refused(folder, format!("it can't be locked: {error}")));
-            }
-        }
-        let mut archive = Self {
-            folder: folder.to_owned(),
+    /// Takes the archive into use. Call [`reload`](Self::reload) next.
+    pub(crate) fn open(folder: Location) -> Result<Self, StartError> {
+        let lock = match &folder {
+            Location::Path(path) => Some(Arc::new(Mutex::new(Some(lock_folder(path)?)))),
+            Location::Object(_) => None,
+        };
+        Ok(Self {
+            folder,
             catalog: Catalog::default(),
             dated: 0,
-            checked: None,
-            lock: Arc::new(Mutex::new(Some(lock))),
-        };
-        archive.reload()?;
-        Ok(archive)
+            check: None,
+            damaged: None,
+            prune_after: Instant::now(),
+            lock,
+        })
+    }
+
+    /// Changes files on another thread, unless this value is dropped first.
+    async fn change<T: Send + 'static>(
+        &self,
+        change: impl FnOnce(&Location) -> Result<T, StartError> + Send + 'static,
+    ) -> Result<T, StartError> {
+        let (folder, lock) = (self.folder.clone(), self.lock.clone());
+        blocking(move || match lock.as_ref().map(|lock| lock.lock()) {
+            Some(lock) if lock.is_none() => Err(refused(folder, "the archiver has stopped")),
+            _held => change(&folder),
+        })
+        .await
+    }
+
+    fn verify(
+        &self,
+        entry: ArchiveFile,
+        key: Option<&BackupKey>,
+    ) -> impl Future<Output = Result<BackupSummary, StartError>> + use<> {
+        let (file, key) = (Catalog::file(&self.folder, entry), key.cloned());
+        blocking(move || verify_backup(file, key.as_ref()))
     }
 
     /// Reads the list of files again.
-    pub(crate) fn reload(&mut self) -> Result<(), StartError> {
-        self.catalog = Catalog::read(&self.folder).map_err(failed(&self.folder, "listing it"))?;
+    pub(crate) async fn reload(&mut self) -> Result<(), StartError> {
+        let folder = self.folder.clone();
+        self.catalog = blocking(move || Catalog::read(&folder)).await?;
         let last = self.catalog.changes.iter().map(|changes| changes.made.saturating_mul(1000)).max();
         self.dated = self.dated.max(last.unwrap_or_default());
         Ok(())
@@ -134,22 +171,15 @@ impl ArchiveFolder {
         key: Option<&BackupKey>,
         cluster: ClusterId,
     ) -> Result<ArchiveTail, StartError> {
-        let (file, key) = (Catalog::file(&self.folder, entry), key.cloned());
-        let read = tokio::task::spawn_blocking(move || verify_backup(&file, key.as_ref()));
-        let found = read.await.expect("reading a backup does not panic")?;
+        let found = self.verify(entry, key).await?;
         if found.info.cluster != cluster {
             let why = format!(
-                "it belongs to cluster {}, not to {cluster}; choose another directory",
+                "it belongs to cluster {}, not to {cluster}; choose another location",
                 found.info.cluster
             );
             return Err(refused(&self.folder, why));
         }
-        let said = ArchiveFile {
-            to: found.info.revision,
-            since: found.info.since,
-            made: to_seconds(found.info.made),
-        };
-        if said != entry {
+        if ArchiveFile::of(&found.info, entry.tag) != entry {
             let why = "its header does not match its name";
             return Err(StorageFailure::damaged(entry.name(), why).into());
         }
@@ -176,86 +206,119 @@ impl ArchiveFolder {
             follows: tail.digest.clone(),
             ..BackupInfo::default()
         };
-        let (folder, key, lock) = (self.folder.clone(), key.cloned(), self.lock.clone());
-        let write = move || match *lock.lock() {
-            Some(_) => write_changes(&folder, info, key.as_ref(), blocks),
-            None => Err(refused(&folder, "the archiver has stopped")),
-        };
+        let key = key.cloned();
         let (entry, backup) =
-            tokio::task::spawn_blocking(write).await.expect("writing a file does not panic")?;
+            self.change(move |folder| write_changes(folder, info, key.as_ref(), blocks)).await?;
         self.catalog.add(entry);
         *tail = ArchiveTail { entry, digest: backup.digest.clone() };
         on_event(&ArchiveEvent::Changes { file: Catalog::file(&self.folder, entry), backup });
         Ok(())
     }
 
-    /// Removes files that are older than the plan keeps, but only if the full backup that the
-    /// archive then starts with is intact.
-    pub(crate) async fn prune(
+    /// Removes files that are older than the plan keeps, but only if the full backup that the archive then
+    /// starts with is intact. That is verified in the background, so this must be called regularly. A failure
+    /// is only reported, because it must not stop the archiving.
+    pub(crate) async fn prune(&mut self, plan: &ArchivePlan, on_event: &mut impl FnMut(&ArchiveEvent)) {
+        if self.prune_after <= Instant::now()
+            && let Err(error) = self.try_prune(plan, on_event).await
+        {
+            self.prune_after = Instant::now() + PRUNE_PAUSE;
+            on_event(&ArchiveEvent::Failed { why: format!("no old files are removed: {error}") });
+            // Another archiver may have removed the backup to keep.
+            let _ = self.reload().await;
+        }
+    }
+
+    async fn try_prune(
         &mut self,
         plan: &ArchivePlan,
         on_event: &mut impl FnMut(&ArchiveEvent),
     ) -> Result<(), StartError> {
         let Some(keep) = plan.keep else { return Ok(()) };
-        let since = self.now() / 1000 - i64::try_from(keep.as_secs()).unwrap_or(i64::MAX);
-        let Some((kept, obsolete)) = self.catalog.obsolete(since) else { return Ok(()) };
-        if self.checked.is_none_or(|(checked, _)| checked != kept) {
-            let (file, key) = (Catalog::file(&self.folder, kept), plan.key.clone());
-            let read = tokio::task::spawn_blocking(move || verify_backup(&file, key.as_ref()));
-            let read = read.await.expect("reading a backup does not panic");
-            self.checked = Some((kept, read.is_ok()));
-            if let Err(error) = read {
-                let why = format!("no old files are removed, because the backup to keep is damaged: {error}");
-                on_event(&ArchiveEvent::Failed { why });
+        let Some((kept, check)) = self.check.take_if(|(_, check)| check.is_finished()) else {
+            let since = self.now() / 1000 - i64::try_from(keep.as_secs()).unwrap_or(i64::MAX);
+            let kept = self.catalog.obsolete(since).map(|(kept, _)| kept);
+            if let Some(kept) = kept.filter(|kept| self.check.is_none() && self.damaged != Some(*kept)) {
+                self.check = Some((kept, tokio::spawn(self.verify(kept, plan.key.as_ref()))));
             }
-        }
-        if self.checked != Some((kept, true)) {
             return Ok(());
+        };
+        if let Err(error) = check.await.expect("reading a backup does not panic") {
+            self.damaged = matches!(error, StartError::Storage(_)).then_some(kept);
+            return Err(error);
         }
-        for entry in &obsolete {
-            let file = Catalog::file(&self.folder, *entry);
-            fs::remove_file(&file).map_err(failed(&file, "removing it"))?;
-            self.catalog.remove(*entry);
-            crate::crash_point!(ArchivePruning);
-        }
-        sync(&self.folder)?;
+        // Listing a bucket takes long, so the files of other archivers are only looked for now.
+        self.reload().await?;
+        let found = self.catalog.obsolete(kept.made).filter(|(first, _)| *first == kept);
+        let Some((_, obsolete)) = found else { return Ok(()) };
+        // The full backups go first, so that none is left without the changes after it.
+        let (fulls, changes): (Vec<_>, Vec<_>) = obsolete.iter().copied().partition(|entry| entry.is_full());
+        self.remove(fulls).await?;
+        self.remove(changes).await?;
         on_event(&ArchiveEvent::Removed { files: obsolete.len(), from: kept.to });
         Ok(())
     }
 
-    /// Gives a full backup its final name, which depends on its content.
-    pub(crate) fn name_full(
+    async fn remove(&mut self, entries: Vec<ArchiveFile>) -> Result<(), StartError> {
+        let names: Vec<String> = entries.iter().map(|entry| entry.name()).collect();
+        self.change(move |folder| folder.remove(&names)).await?;
+        entries.into_iter().for_each(|entry| self.catalog.remove(entry));
+        Ok(())
+    }
+
+    /// Gives a full backup its final name.
+    pub(crate) async fn name_full(
         &mut self,
-        (part, backup): (PartialFile, BackupSummary),
-        reason: FullReason,
+        WrittenFull { part, entry, backup }: WrittenFull,
+        (reason, key): (FullReason, Option<&BackupKey>),
         on_event: &mut impl FnMut(&ArchiveEvent),
     ) -> Result<ArchiveTail, StartError> {
-        let entry = ArchiveFile { to: backup.info.revision, since: 0, made: to_seconds(backup.info.made) };
-        part.named(Catalog::file(&self.folder, entry)).finish(true)?;
+        self.change(|_| part.finish()).await?;
         crate::crash_point!(ArchiveFullNamed);
         self.catalog.add(entry);
+        if reason == FullReason::First {
+            // An archiver of another cluster, or with another key, may have found the prefix empty too.
+            self.reload().await?;
+            if let Some(other) = self.catalog.fulls.iter().copied().find(|other| *other != entry)
+                && let Err(error @ StartError::Rejected(_)) = self.tail(other, key, backup.info.cluster).await
+            {
+                self.remove(vec![entry]).await?;
+                return Err(error);
+            }
+        }
         let digest = backup.digest.clone();
         on_event(&ArchiveEvent::Full { file: Catalog::file(&self.folder, entry), backup, reason });
         Ok(ArchiveTail { entry, digest })
     }
 
     /// Whether a full backup is due and there are new revisions.
-    pub(crate) fn full_is_due(&self, plan: &ArchivePlan, revision: Revision) -> bool {
+    pub(crate) async fn full_is_due(
+        &mut self,
+        plan: &ArchivePlan,
+        revision: Revision,
+    ) -> Result<bool, StartError> {
         let now = self.now() / 1000;
         let every = i64::try_from(plan.full_every.as_secs()).unwrap_or(i64::MAX);
-        let newest = self.catalog.newest_full();
-        newest.is_none_or(|full| full.to < revision && now >= full.made.saturating_add(every))
+        let is_due = |catalog: &Catalog| {
+            let newest = catalog.newest_full();
+            newest.is_none_or(|full| full.to < revision && now >= full.made.saturating_add(every))
+        };
+        // Another archiver may have made it.
+        if is_due(&self.catalog) {
+            self.reload().await?;
+        }
+        Ok(is_due(&self.catalog))
     }
 }
 
 /// Creates a file under a temporary name. Errors are reported as storage errors, so that they are
 /// retried.
-pub(crate) fn create_partial_file(folder: &Path, name: &str) -> Result<PartialFile, StartError> {
-    PartialFile::create(&folder.join(name), true).map_err(|error| match error {
+pub(crate) fn create_partial_file(folder: &Location, name: &str) -> Result<PartialFile, StartError> {
+    PartialFile::create(folder.join(name), true).map_err(|error| match error {
         StartError::Rejected(rejection) => {
             let next =
                 "free some disk space, or check the directory; the archiver retries automatically".into();
-            StorageFailure { file: folder.display().to_string(), why: rejection.to_string(), next }.into()
+            StorageFailure { file: folder.to_string(), why: rejection.to_string(), next }.into()
         }
         other => other,
     })
@@ -263,25 +326,26 @@ pub(crate) fn create_partial_file(folder: &Path, name: &str) -> Result<PartialFi
 
 /// Writes an incremental backup. It gets its final name after it is complete and durable.
 fn write_changes(
-    folder: &Path,
+    folder: &Location,
     info: BackupInfo,
     key: Option<&BackupKey>,
     blocks: impl IntoIterator<Item = Bytes>,
 ) -> Result<(ArchiveFile, BackupSummary), StartError> {
-    let entry = ArchiveFile { to: info.revision, since: info.since, made: to_seconds(info.made) };
-    let file = Catalog::file(folder, entry);
-    let part = create_partial_file(folder, "changes")?;
+    let entry = ArchiveFile::new_in(folder, &info);
+    let part = create_partial_file(folder, "changes")?.named(Catalog::file(folder, entry));
     crate::crash_point!(ArchiveChangesBegun);
-    if mutation!(ArchiveRenamesEarly) {
-        let _ = fs::rename(folder.join("changes.part"), &file);
+    if mutation!(ArchiveRenamesEarly)
+        && let Location::Path(folder) = folder
+    {
+        let _ = fs::rename(folder.join("changes.part"), folder.join(entry.name()));
     }
-    let (part, written) = part.write(&info, key, blocks.into_iter().chain([Bytes::new()]))?;
+    let (part, backup) = part.write(info, key, blocks.into_iter().chain([Bytes::new()]))?;
     crate::crash_point!(ArchiveChangesWritten);
     if !mutation!(ArchiveRenamesEarly) {
-        part.named(file).finish(true)?;
+        part.finish()?;
     }
     crate::crash_point!(ArchiveChangesNamed);
-    Ok((entry, summary_of(info, key, written)))
+    Ok((entry, backup))
 }
 
 #[cfg(test)]
@@ -298,9 +362,10 @@ mod tests {
             assert!(number == 0, "the write is interrupted here");
             Bytes::from(vec![0; 1 << 20])
         });
-        let ended = catch_unwind(AssertUnwindSafe(|| write_changes(folder.path(), info, None, blocks)));
+        let ended =
+            catch_unwind(AssertUnwindSafe(|| write_changes(&folder.path().into(), info, None, blocks)));
         assert!(ended.is_err());
-        Catalog::read(folder.path()).unwrap().is_empty()
+        Catalog::read(&folder.path().into()).unwrap().is_empty()
     }
 
     #[test]
@@ -322,8 +387,8 @@ mod tests {
         runtime.block_on(async {
             let (release, released) = std::sync::mpsc::channel::<()>();
             tokio::task::spawn_blocking(move || released.recv());
-            let mut archive = ArchiveFolder::open(folder.path()).unwrap();
-            let entry = ArchiveFile { to: 1, since: 0, made: 0 };
+            let mut archive = ArchiveFolder::open(folder.path().into()).unwrap();
+            let entry = ArchiveFile { to: 1, since: 0, made: 0, tag: None };
             let mut tail = ArchiveTail { entry, digest: Bytes::new() };
             let (header, mut on_event) = (Header::default(), |_: &ArchiveEvent| ());
             let changes = (2, vec![Bytes::from("change")]);
@@ -336,7 +401,7 @@ mod tests {
             // The only thread runs its tasks in order.
             tokio::task::spawn_blocking(|| ()).await.unwrap();
         });
-        Catalog::read(folder.path()).unwrap().is_empty()
+        Catalog::read(&folder.path().into()).unwrap().is_empty()
     }
 
     #[test]
@@ -349,5 +414,44 @@ mod tests {
     fn mutation_archive_writes_after_stop_is_detected() {
         use crate::mutation::{Mutation, with};
         assert!(!with(Some(Mutation::ArchiveWritesAfterStop), dropped_archiver_writes_no_file));
+    }
+
+    /// An empty bucket. The runtime serves its requests.
+    fn bucket(runtime: &tokio::runtime::Runtime) -> Location {
+        let _entered = runtime.enter();
+        let store = Arc::new(object_store::memory::InMemory::new());
+        Location::Object(crate::ObjectLocation::new(store, "archive".into(), "memory:///archive"))
+    }
+
+    /// Whether two archivers keep their files if they write the same revisions in the same second.
+    fn equal_files_do_not_replace_each_other() -> bool {
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let (bucket, key) = (bucket(&runtime), BackupKey::generate());
+        let info = BackupInfo { since: 1, revision: 2, ..BackupInfo::default() };
+        for _ in 0..2 {
+            write_changes(&bucket, info.clone(), Some(&key), []).unwrap();
+        }
+        Catalog::read(&bucket).unwrap().changes.len() == 2
+    }
+
+    fn nothing_is_uploaded_without_a_key() -> bool {
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let bucket = bucket(&runtime);
+        let info = BackupInfo { since: 1, revision: 2, ..BackupInfo::default() };
+        write_changes(&bucket, info, None, []).is_err() && bucket.list().unwrap().is_empty()
+    }
+
+    #[test]
+    fn objects_are_encrypted_and_never_replaced() {
+        assert!(equal_files_do_not_replace_each_other());
+        assert!(nothing_is_uploaded_without_a_key());
+    }
+
+    #[cfg(feature = "sim")]
+    #[test]
+    fn mutations_of_objects_are_detected() {
+        use crate::mutation::{Mutation, with};
+        assert!(!with(Some(Mutation::ArchiversShareNames), equal_files_do_not_replace_each_other));
+        assert!(!with(Some(Mutation::UploadUnencrypted), nothing_is_uploaded_without_a_key));
     }
 }

@@ -1,8 +1,8 @@
 //! Options and events of an archiver.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::backup::location::Location;
 use crate::backup::summary::BackupSummary;
 use crate::pki::BackupKey;
 use crate::types::{Revision, setters};
@@ -77,7 +77,7 @@ pub enum ArchiveEvent {
     /// A full backup was written.
     Full {
         /// The file.
-        file: PathBuf,
+        file: Location,
         /// Its summary.
         backup: BackupSummary,
         /// The reason for it.
@@ -86,7 +86,7 @@ pub enum ArchiveEvent {
     /// An incremental backup was written.
     Changes {
         /// The file.
-        file: PathBuf,
+        file: Location,
         /// Its summary.
         backup: BackupSummary,
     },

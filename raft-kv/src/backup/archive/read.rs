@@ -2,18 +2,18 @@
 //! can run while the archiver is running.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use bytes::Bytes;
 
-use super::catalog::{ArchiveFile, Catalog};
+use super::catalog::{ArchiveFile, Catalog, RestoreFiles};
 use crate::backup::incremental::RestoreTo;
+use crate::backup::location::{Location, blocking};
 use crate::backup::verify::verify_backup;
 use crate::error::{Rejection, StorageFailure};
 use crate::member::start_error::StartError;
 use crate::pki::BackupKey;
-use crate::types::time::{from_seconds, to_seconds};
+use crate::types::time::from_seconds;
 use crate::types::{ClusterId, Revision};
 
 /// Summary of an undamaged archive.
@@ -54,22 +54,24 @@ pub struct ArchiveGap {
     pub before_made: SystemTime,
 }
 
-fn refused(folder: &Path, why: impl Into<String>) -> StartError {
-    Rejection::invalid(format!("archive {}", folder.display()), why).into()
+fn refused(folder: &Location, why: impl Into<String>) -> StartError {
+    Rejection::invalid(format!("archive {folder}"), why).into()
 }
 
-fn read(folder: &Path) -> Result<Catalog, StartError> {
-    let catalog =
-        Catalog::read(folder).map_err(|error| refused(folder, format!("it can't be read: {error}")))?;
+fn read(folder: &Location) -> Result<Catalog, StartError> {
+    let catalog = Catalog::read(folder).map_err(|error| match error {
+        StartError::Storage(failed) => refused(folder, failed.why),
+        other => other,
+    })?;
     if catalog.is_empty() {
-        return Err(refused(folder, "it contains no archive"));
+        return Err(refused(folder, "no backup and no archive was found there"));
     }
     Ok(catalog)
 }
 
-fn damaged(folder: &Path, entry: ArchiveFile, why: impl std::fmt::Display) -> StartError {
+fn damaged(folder: &Location, entry: ArchiveFile, why: impl std::fmt::Display) -> StartError {
     StorageFailure {
-        file: Catalog::file(folder, entry).display().to_string(),
+        file: Catalog::file(folder, entry).to_string(),
         why: format!("the archive is damaged: {why}"),
         next: "revisions before this file and after the next full backup can still be restored; if this is \
                the last file, restart the archiver to make a full backup"
@@ -79,12 +81,18 @@ fn damaged(folder: &Path, entry: ArchiveFile, why: impl std::fmt::Display) -> St
 }
 
 /// Reads and verifies every file of the archive in `folder`, and checks that no revision is missing
-/// between them. Changes nothing. The archiver may run and remove files at the same time.
+/// between them. Changes nothing. The archiver may run and remove files at the same time. It
+/// blocks, so async code must call it with `spawn_blocking`.
 ///
 /// # Errors
 /// [`StartError::Rejected`] if the folder is not an archive, or if the key is missing or wrong.
 /// [`StartError::Storage`] for the first file that is damaged, missing or replaced.
-pub fn verify_archive(folder: &Path, key: Option<&BackupKey>) -> Result<ArchiveSummary, StartError> {
+/// [`StartError::Cluster`] if the object storage fails.
+pub fn verify_archive(
+    folder: impl Into<Location>,
+    key: Option<&BackupKey>,
+) -> Result<ArchiveSummary, StartError> {
+    let folder = &folder.into();
     loop {
         let catalog = read(folder)?;
         let found = verified(folder, &catalog, key);
@@ -95,7 +103,11 @@ pub fn verify_archive(folder: &Path, key: Option<&BackupKey>) -> Result<ArchiveS
     }
 }
 
-fn verified(folder: &Path, catalog: &Catalog, key: Option<&BackupKey>) -> Result<ArchiveSummary, StartError> {
+fn verified(
+    folder: &Location,
+    catalog: &Catalog,
+    key: Option<&BackupKey>,
+) -> Result<ArchiveSummary, StartError> {
     let Some(first) = catalog.fulls.first().copied() else {
         return Err(refused(
             folder,
@@ -104,12 +116,12 @@ fn verified(folder: &Path, catalog: &Catalog, key: Option<&BackupKey>) -> Result
     };
     let mut cluster = None;
     let mut file_bytes = 0;
-    // The digests of the full backups by revision.
-    let mut starts: BTreeMap<Revision, Vec<Bytes>> = BTreeMap::new();
+    // The digests of the files by their last revision.
+    let mut ends: BTreeMap<Revision, Vec<Bytes>> = BTreeMap::new();
     let mut look = |entry: ArchiveFile| {
-        let found = verify_backup(&Catalog::file(folder, entry), key)?;
+        let found = verify_backup(Catalog::file(folder, entry), key)?;
         let info = &found.info;
-        if (ArchiveFile { to: info.revision, since: info.since, made: to_seconds(info.made) }) != entry {
+        if ArchiveFile::of(info, entry.tag) != entry {
             return Err(damaged(folder, entry, "its header does not match its name"));
         }
         if *cluster.get_or_insert(info.cluster) != info.cluster {
@@ -119,28 +131,22 @@ fn verified(folder: &Path, catalog: &Catalog, key: Option<&BackupKey>) -> Result
         Ok::<_, StartError>(found)
     };
     for entry in &catalog.fulls {
-        starts.entry(entry.to).or_default().push(look(*entry)?.digest);
+        ends.entry(entry.to).or_default().push(look(*entry)?.digest);
     }
-    let mut before: Option<(ArchiveFile, Bytes)> = None;
     for entry in &catalog.changes {
         let found = look(*entry)?;
-        let follows = &found.info.follows;
-        let begins = starts.get(&entry.since).is_some_and(|all| all.contains(follows));
-        let goes_on = match &before {
-            Some((before, digest)) => before.to == entry.since && digest == follows,
-            // Earlier incremental backups were removed as obsolete.
-            None => entry.since <= first.to,
-        };
-        if !begins && !goes_on {
-            let last = before.as_ref().map_or(0, |(before, _)| before.to);
-            let why = if last < entry.since {
-                format!("revisions {} to {} are missing before it", last + 1, entry.since)
-            } else {
-                "it does not continue the previous file".to_owned()
-            };
-            return Err(damaged(folder, *entry, why));
+        // The files that lead to the first full backup were removed as obsolete.
+        if entry.since > first.to {
+            match ends.range(..=entry.since).next_back() {
+                Some((last, _)) if *last < entry.since => {
+                    let why = format!("revisions {} to {} are missing before it", last + 1, entry.since);
+                    return Err(damaged(folder, *entry, why));
+                }
+                Some((_, digests)) if digests.contains(&found.info.follows) => {}
+                _ => return Err(damaged(folder, *entry, "it does not continue the previous file")),
+            }
         }
-        before = Some((*entry, found.digest));
+        ends.entry(entry.to).or_default().push(found.digest);
     }
     let last = catalog.changes.last().into_iter().chain(catalog.fulls.last()).max().copied().unwrap_or(first);
     let gap = |(after, before): (ArchiveFile, ArchiveFile)| ArchiveGap {
@@ -163,23 +169,40 @@ fn verified(folder: &Path, catalog: &Catalog, key: Option<&BackupKey>) -> Result
     })
 }
 
-/// Selects the files for a restore to `to`: the full backup and the incremental ones. If `file` is
-/// not the folder of an archive, these are `file` and `changes`.
+/// The files that a restore reads.
+pub(crate) struct SelectedFiles {
+    pub(crate) full: Location,
+    pub(crate) changes: Vec<Location>,
+    /// Whether each incremental backup continues the one before it. This is not so if several archivers
+    /// may have written them.
+    pub(crate) is_chain: bool,
+    /// See [`RestoreFiles::certain`].
+    pub(crate) certain: Revision,
+}
+
+/// Selects the files for a restore to `to`. If `file` is not the folder of an archive, these are `file`
+/// and `changes`.
 ///
 /// # Errors
 /// [`StartError::Rejected`]: the folder is not an archive, or does not contain the requested point.
-pub(crate) fn select_files(
-    file: &Path,
-    changes: &[PathBuf],
+pub(crate) async fn select_files(
+    file: Location,
+    changes: &[Location],
     to: RestoreTo,
-) -> Result<(PathBuf, Vec<PathBuf>), StartError> {
-    if !file.is_dir() {
-        return Ok((file.into(), changes.into()));
+) -> Result<SelectedFiles, StartError> {
+    if !file.is_folder().await? {
+        return Ok(SelectedFiles { full: file, changes: changes.into(), is_chain: true, certain: 0 });
     }
+    let folder = file.clone();
+    let catalog = blocking(move || read(&folder)).await?;
     if !changes.is_empty() {
-        return Err(refused(file, "an archive includes its incremental backups; do not give others"));
+        return Err(refused(&file, "an archive includes its incremental backups; do not give others"));
     }
-    let selected = read(file)?.files_for(to).map_err(StartError::Rejected)?;
-    let changes = selected.changes.iter().map(|changes| Catalog::file(file, *changes)).collect();
-    Ok((Catalog::file(file, selected.full), changes))
+    let RestoreFiles { full, changes, certain } = catalog.files_for(to)?;
+    Ok(SelectedFiles {
+        full: Catalog::file(&file, full),
+        certain,
+        is_chain: changes.iter().all(|entry| entry.tag.is_none()),
+        changes: changes.into_iter().map(|entry| Catalog::file(&file, entry)).collect(),
+    })
 }

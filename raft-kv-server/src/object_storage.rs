@@ -1,0 +1,119 @@
+//! Converts the arguments of `backup` that are URLs to locations in object storage. Credentials, regions
+//! and endpoints come from the environment variables of each provider.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::azure::MicrosoftAzureBuilder;
+use object_store::gcp::GoogleCloudStorageBuilder;
+use object_store::{ClientConfigKey, ObjectStore, RetryConfig};
+use raft_kv::{Location, ObjectLocation};
+
+use crate::failure::Failure;
+
+/// Failed requests are repeated this often, with growing pauses. A wrong endpoint is reported soon.
+const RETRIES: usize = 5;
+/// No request is repeated after this time.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The location of a path or a URL. Makes no request.
+pub fn location(argument: &Path) -> Result<Location, Failure> {
+    let is_scheme = |text: &str| !text.is_empty() && text.chars().all(|c| c.is_ascii_alphanumeric());
+    let url = argument.to_str().unwrap_or_default();
+    let Some((scheme, rest)) = url.split_once("://").filter(|(scheme, _)| is_scheme(scheme)) else {
+        return Ok(argument.into());
+    };
+    let (bucket, name) = rest.split_once('/').unwrap_or((rest, ""));
+    if bucket.contains(['@', ':']) || !["s3", "gs", "az"].contains(&scheme) {
+        // The URL is not repeated, because it may contain a secret.
+        return Err(Failure::usage(
+            "the URL must be s3://BUCKET/NAME, gs://BUCKET/NAME or az://CONTAINER/NAME; set credentials and \
+             endpoints in the environment",
+        ));
+    }
+    let invalid = |why: &dyn std::fmt::Display| Failure::usage(format!("invalid URL {url}: {why}"));
+    if bucket.is_empty() {
+        return Err(invalid(&"it names no bucket"));
+    }
+    let path = object_store::path::Path::parse(name).map_err(|error| invalid(&error))?;
+    let retry = RetryConfig { max_retries: RETRIES, retry_timeout: RETRY_TIMEOUT, ..RetryConfig::default() };
+    let store = match scheme {
+        "s3" => check_endpoint(AmazonS3Builder::from_env())?
+            .with_bucket_name(bucket)
+            .with_retry(retry)
+            .build()
+            .map(shared),
+        "gs" => GoogleCloudStorageBuilder::from_env()
+            .with_bucket_name(bucket)
+            .with_retry(retry)
+            .build()
+            .map(shared),
+        _ => MicrosoftAzureBuilder::from_env()
+            .with_container_name(bucket)
+            .with_retry(retry)
+            .build()
+            .map(shared),
+    };
+    let store = store.map_err(|error| {
+        Failure::usage(format!(
+            "the settings for {url} are invalid: {error}; see \"Use object storage\" in docs/src/operate/backup.md"
+        ))
+    })?;
+    Ok(Location::Object(ObjectLocation::new(store, path, url)))
+}
+
+/// Rejects an endpoint with which no request could be sent.
+fn check_endpoint(settings: AmazonS3Builder) -> Result<AmazonS3Builder, Failure> {
+    let value = |key| settings.get_config_value(&key);
+    let endpoint = value(AmazonS3ConfigKey::S3Endpoint).or_else(|| value(AmazonS3ConfigKey::Endpoint));
+    let Some(endpoint) = endpoint else { return Ok(settings) };
+    let allows_http = value(AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp));
+    match endpoint.parse::<http::Uri>().ok().as_ref().and_then(http::Uri::scheme_str) {
+        Some("http") if allows_http.is_none_or(|value| value == "false") => {
+            Err(Failure::usage("AWS_ENDPOINT has no TLS; use https://, or set AWS_ALLOW_HTTP=true"))
+        }
+        Some("http" | "https") => Ok(settings),
+        _ => Err(Failure::usage("AWS_ENDPOINT must be a URL such as https://HOST:PORT")),
+    }
+}
+
+fn shared(store: impl ObjectStore) -> Arc<dyn ObjectStore> {
+    Arc::new(store)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn endpoints_need_a_scheme_and_tls() {
+        for (endpoint, allows_http, is_valid) in [
+            ("https://host:9000", false, true),
+            ("http://host", true, true),
+            ("http://host", false, false),
+            ("host:9000", true, false),
+            ("https://two words", true, false),
+        ] {
+            let settings = AmazonS3Builder::new().with_endpoint(endpoint).with_allow_http(allows_http);
+            assert_eq!(check_endpoint(settings).is_ok(), is_valid, "{endpoint}");
+        }
+    }
+
+    #[test]
+    fn paths_and_invalid_urls_are_recognized() {
+        for path in ["nightly.rkb", "/backup/s3:/a", "./s3://bucket/a"] {
+            assert_eq!(location(Path::new(path)), Ok(path.into()));
+        }
+        for (url, why) in [
+            ("ftp://bucket/a", "must be s3://"),
+            ("s3:///a", "no bucket"),
+            ("s3://bucket/a/../b", "illegal character sequence"),
+            ("s3://key:secret@bucket/a", "in the environment"),
+        ] {
+            let message = location(Path::new(url)).unwrap_err().message;
+            assert!(message.contains(why) && !message.contains("secret"), "{url}: {message}");
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! Where a backup or an archive is: in the file system, or in object storage. All methods that read or
+//! change something block.
+
+use std::fmt;
+use std::fs::{self, File};
+use std::io::{self, BufReader, Read};
+use std::path::{Path, PathBuf};
+
+use super::object::ObjectLocation;
+use crate::error::{Rejection, StorageFailure};
+use crate::member::start_error::StartError;
+
+/// Size of a read from the disk in bytes.
+const READ_BYTES: usize = 256 * 1024;
+
+/// The name of a backup or an archive. Functions that take one also take a `&Path`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Location {
+    /// A file, or the folder of an archive.
+    Path(PathBuf),
+    /// An object, or the prefix of an archive. Only encrypted backups are written there.
+    Object(ObjectLocation),
+}
+
+impl<P: AsRef<Path> + ?Sized> From<&P> for Location {
+    fn from(path: &P) -> Self {
+        Self::Path(path.as_ref().into())
+    }
+}
+
+impl From<&Location> for Location {
+    fn from(location: &Location) -> Self {
+        location.clone()
+    }
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Path(path) => path.display().fmt(f),
+            Self::Object(object) => object.fmt(f),
+        }
+    }
+}
+
+impl Location {
+    /// Whether this is a folder or a prefix, and so can only be an archive.
+    ///
+    /// # Errors
+    /// The object storage can't be reached or denies access.
+    pub async fn is_folder(&self) -> Result<bool, StartError> {
+        match self.clone() {
+            Self::Path(path) => Ok(path.is_dir()),
+            Self::Object(object) => Ok(!blocking(move || object.exists()).await?),
+        }
+    }
+
+    /// The file with this name in the folder.
+    pub(crate) fn join(&self, name: &str) -> Self {
+        match self {
+            Self::Path(path) => Self::Path(path.join(name)),
+            Self::Object(object) => Self::Object(object.join(name)),
+        }
+    }
+
+    /// Opens the file for reading.
+    pub(crate) fn open(&self) -> Result<Box<dyn Read>, StartError> {
+        match self {
+            Self::Path(path) => match File::open(path) {
+                Ok(file) => Ok(Box::new(BufReader::with_capacity(READ_BYTES, file))),
+                Err(error) => {
+                    let why = format!("it can't be opened: {error}");
+                    Err(Rejection::invalid(format!("backup {self}"), why).into())
+                }
+            },
+            Self::Object(object) => Ok(Box::new(object.open()?)),
+        }
+    }
+
+    /// The names of the files in the folder, in any order.
+    pub(crate) fn list(&self) -> Result<Vec<String>, StartError> {
+        match self {
+            Self::Path(path) => {
+                let name = |file: io::Result<fs::DirEntry>| Ok(file?.file_name().to_string_lossy().into());
+                let names = fs::read_dir(path).and_then(|files| files.map(name).collect());
+                names.map_err(failed(path, "listing it"))
+            }
+            Self::Object(object) => object.list(),
+        }
+    }
+
+    /// Durably removes these files from the folder.
+    pub(crate) fn remove(&self, names: &[String]) -> Result<(), StartError> {
+        match self {
+            Self::Path(path) => {
+                for file in names.iter().map(|name| path.join(name)) {
+                    fs::remove_file(&file).map_err(failed(&file, "removing it"))?;
+                    crate::crash_point!(ArchivePruning);
+                }
+                sync_folder(path)
+            }
+            Self::Object(object) => object.remove(names),
+        }
+    }
+}
+
+/// Runs `work` on a thread that may block.
+pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+    tokio::task::spawn_blocking(work).await.expect("reading and writing backups does not panic")
+}
+
+/// Makes the name of a file or folder durable.
+pub(crate) fn sync_parent(path: &Path) -> Result<(), StartError> {
+    sync_folder(path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new(".")))
+}
+
+fn sync_folder(folder: &Path) -> Result<(), StartError> {
+    File::open(folder).and_then(|folder| folder.sync_all()).map_err(failed(folder, "syncing it"))
+}
+
+fn failed(path: &Path, action: &'static str) -> impl FnOnce(io::Error) -> StartError {
+    let file = path.display().to_string();
+    move |error| {
+        let next = "check the disk and the permissions of the directory".into();
+        StorageFailure { file, why: format!("{action} failed: {error}"), next }.into()
+    }
+}

@@ -40,9 +40,9 @@ use raft_kv::state_machine::{
 };
 use raft_kv::types::{
     Annotation, CertificateAuthority, CertifiedNode, ClusterId, CommittedEntry, CommittedPayload, Compare,
-    CompareOp, CompareTarget, ConfState, DeleteRequest, Entry, EntryKind, HardState, Header, IdempotencyKey,
-    KeyRange, MemberRecord, NodeId, PutRequest, RangeRequest, RequestId, Role, RootDigest, SnapshotMeta, Txn,
-    TxnOp, UndoRequest,
+    CompareOp, CompareTarget, ConfState, DeleteRequest, Entry, EntryKind, Feed, FeedChange, HardState,
+    Header, IdempotencyKey, KeyRange, MemberRecord, NodeId, PutRequest, RangeRequest, RequestId, Role,
+    RootDigest, SnapshotMeta, Txn, TxnOp, UndoRequest,
 };
 
 /// A target: its name, which is also the name of its corpus, and the function that runs an input.
@@ -346,6 +346,8 @@ fn lists() -> Vec<Vec<u8>> {
                 command: Box::new(Command::Put(put(b"a", b"1"))),
             },
             Command::Undo(UndoRequest::new(2)),
+            Command::Feed(FeedChange::Create(Feed::new("f").prefix("a").max_lag(2))),
+            Command::Feed(FeedChange::Acknowledge { name: "f".into(), id: 0, position: 3 }),
         ],
     ];
     let proposal = |(seq, command)| Proposal {

@@ -17,6 +17,7 @@ mod command_line;
 mod completion;
 mod console;
 mod endpoint;
+mod feed;
 mod history;
 mod kv;
 mod lease;
@@ -43,6 +44,7 @@ use command_line::connection_options;
 pub use completion::*;
 pub use console::*;
 pub use endpoint::*;
+pub use feed::*;
 pub use history::*;
 pub use kv::*;
 pub use lease::*;
@@ -133,6 +135,8 @@ pub enum Command {
     Diff(DiffArgs),
     /// Revert the changes of one revision, as a new revision
     Undo(UndoArgs),
+    /// Deliver every change of some keys at least once, to standard output or a webhook
+    Feed(FeedArgs),
     /// Grant, revoke, renew and list leases
     Lease(LeaseArgs),
     /// Compact the history of keys up to a revision

@@ -85,7 +85,10 @@ pub async fn run(member: LocalMember, keep: HistoryRetention) {
                 continue;
             }
         }
-        schedule.compacted = target;
+        // A feed may have stopped the compaction early. It is repeated even if no revision is added.
+        if let Ok((_, list)) = member.feeds().await {
+            schedule.compacted = target.min(list.compacted);
+        }
     }
 }
 

@@ -10,6 +10,7 @@ pub mod connection_task;
 pub mod etcd;
 pub mod etcd_client;
 pub mod failure;
+pub mod feed_parts;
 pub mod gateway;
 pub mod http;
 pub mod listener;

@@ -47,6 +47,7 @@ use crate::etcd::auth::AuthService;
 use crate::etcd::cluster::ClusterService;
 use crate::etcd::deadline::Deadlines;
 use crate::etcd::election::ElectionService;
+use crate::etcd::feeds::FeedsService;
 use crate::etcd::history::HistoryService;
 use crate::etcd::key_calls::{KeyCall, KeyCalls};
 use crate::etcd::kv::KvService;
@@ -131,6 +132,7 @@ fn json_api(etcd: &EtcdApi) -> axum::Router {
         gateway::lock(&Arc::new(LockService::new(etcd()))),
         gateway::election(&Arc::new(ElectionService::new(etcd()))),
         gateway::rollback(&Arc::new(RollbackService::new(etcd()))),
+        gateway::feeds(&Arc::new(FeedsService::new(etcd()))),
         gateway::history(&Arc::new(HistoryService::new(etcd()))),
         gateway::state(&Arc::new(StateService::new(etcd()))),
         gateway::tasks(&Arc::new(TasksService::new(etcd()))),

@@ -22,6 +22,7 @@ mod text;
 mod txn_json;
 mod txn_text;
 mod value_diff;
+mod webhook;
 
 use std::process::ExitCode;
 

@@ -16,7 +16,7 @@ const WIDTH: usize = 100;
 /// Words in a status that have a tone. The first tone that fits is used.
 const STATUS_TONES: [(Tone, &str); 3] = [
     (Tone::Bad, "not responding, unhealthy, down, excluded, expired, failed, rejected, orphaned, active"),
-    (Tone::Unsettled, "learner, pending, may rejoin, unknown"),
+    (Tone::Unsettled, "learner, pending, may rejoin, unknown, at-risk"),
     (Tone::Good, "leader, voter, healthy, valid, ready, running, complete"),
 ];
 

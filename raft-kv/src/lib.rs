@@ -165,6 +165,12 @@ pub use types::{
     Attribution, Author, AuthorKind, DiffPage, DiffRequest, HistoryPage, HistoryRequest, KeyChange, Moment,
     UndoPreview, UndoRequest,
 };
+// Change feeds.
+#[cfg(feature = "node")]
+#[doc(inline)]
+pub use client::{FeedBatch, FeedReader};
+#[doc(inline)]
+pub use types::{Feed, FeedList, FeedState};
 // Rollback points.
 #[cfg(feature = "node")]
 #[doc(inline)]

@@ -273,6 +273,13 @@ pub const ROLLBACK_STEP_BYTES: usize = 4 * 1024 * 1024;
 pub const MAX_TREE_ENTRIES: usize = 100;
 /// Maximum number of keys that are counted for a folder in the tree of keys.
 pub const MAX_COUNTED_FOLDER_KEYS: u64 = 1000;
+/// Maximum number of change feeds.
+pub const MAX_FEEDS: usize = 64;
+/// Maximum length of the prefix of a change feed, in bytes.
+pub const MAX_FEED_PREFIX_BYTES: usize = 1024;
+/// Number of revisions by which a change feed may lag before compaction ignores it, unless the feed has
+/// another limit.
+pub const DEFAULT_FEED_MAX_LAG: i64 = 1_000_000;
 /// Maximum length of the reason for a change, in bytes.
 pub const MAX_REASON_BYTES: usize = 256;
 /// Maximum number of changes that one page of the history or of a difference examines.

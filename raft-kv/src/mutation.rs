@@ -276,6 +276,12 @@ pub enum Mutation {
     IgnoreRun,
     /// A member starts although its directory lacks votes or entries that other members have seen.
     IgnoreMissingPromise,
+    /// Compaction removes changes that a feed has not acknowledged.
+    CompactIgnoresFeeds,
+    /// The reader of a removed feed moves the position of a new feed with the same name.
+    AcknowledgeReplacedFeed,
+    /// A user can move the position of the feeds of others.
+    AcknowledgeAnyFeed,
     /// An archiver resumes one revision too late.
     ArchiveSkipsRevision,
     /// An archive file gets its final name before it is complete.

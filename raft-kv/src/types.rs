@@ -8,6 +8,7 @@ use bytes::Bytes;
 
 mod alert;
 mod auth;
+mod feed;
 mod history;
 mod kv;
 mod log;
@@ -24,6 +25,7 @@ mod trust;
 
 pub use alert::*;
 pub use auth::*;
+pub use feed::*;
 pub use history::*;
 pub use kv::*;
 pub use log::*;

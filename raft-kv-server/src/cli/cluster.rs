@@ -193,10 +193,16 @@ pub async fn compact(args: &CompactArgs, output: &mut Output) -> Result<(), Fail
     let client = connect(&args.connect).await?;
     let compact = client.compact(args.revision, args.physical);
     let header = Progress::new(output.json()).during("compact", Measure::Time, compact).await?;
+    // Members of an older version have no feeds, and reject the request.
+    let compacted = client.feeds().await.map_or(args.revision, |(_, list)| list.compacted.min(args.revision));
     output.print(
-        || json!({ "revision": header.revision, "compacted": args.revision }),
-        || format!("compacted; the oldest readable revision is {}", args.revision),
-    )
+        || json!({ "revision": header.revision, "compacted": compacted }),
+        || format!("compacted; the oldest readable revision is {compacted}"),
+    )?;
+    if compacted < args.revision {
+        output.advise("A feed still needs the later revisions; see `raft-kv feed ls`.");
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -12,6 +12,7 @@ mod completion;
 mod config;
 mod endpoint;
 pub mod etcd;
+mod feed;
 mod history;
 mod import;
 pub mod kv;
@@ -237,6 +238,7 @@ async fn dispatch(command: Command, output: &mut Output) -> Result<(), Failure> 
         Command::Del(args) => kv::delete(&args, output).await,
         Command::Watch(args) => watch::run(&args, output).await,
         Command::Txn(args) => txn::run(&args, output).await,
+        Command::Feed(args) => feed::run(&args, output).await,
         Command::History(args) => history::history(&args, output).await,
         Command::Diff(args) => history::diff(&args, output).await,
         Command::Undo(args) => history::undo(&args, output).await,

@@ -8,9 +8,9 @@ use etcd_api::mvccpb;
 use raft_kv::limits::MAX_TXN_OPS;
 use raft_kv::state_machine::validate;
 use raft_kv::types::{
-    Compare, CompareOp, CompareTarget, DeleteRequest, DeleteResponse, Header, KeyRange, KeyValue, PutRequest,
-    PutResponse, RangeRequest, RangeResponse, Revision, SortOrder, SortTarget, Txn, TxnOp, TxnOpResponse,
-    TxnResponse,
+    Compare, CompareOp, CompareTarget, DeleteRequest, DeleteResponse, Event, EventKind, Header, KeyRange,
+    KeyValue, PutRequest, PutResponse, RangeRequest, RangeResponse, Revision, SortOrder, SortTarget, Txn,
+    TxnOp, TxnOpResponse, TxnResponse,
 };
 use tonic::Status;
 
@@ -48,6 +48,15 @@ pub fn key_value(kv: KeyValue) -> mvccpb::KeyValue {
         value: kv.value,
         lease: kv.lease,
     }
+}
+
+/// Converts an event of a watch or a feed.
+pub fn event(event: Event) -> mvccpb::Event {
+    let kind = match event.kind {
+        EventKind::Put => mvccpb::event::EventType::Put,
+        EventKind::Delete => mvccpb::event::EventType::Delete,
+    };
+    mvccpb::Event { r#type: kind as i32, kv: Some(key_value(event.kv)), prev_kv: event.prev.map(key_value) }
 }
 
 /// Converts and validates a range request.

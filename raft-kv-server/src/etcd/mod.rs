@@ -8,6 +8,7 @@ pub mod convert;
 pub mod deadline;
 pub mod election;
 mod encoded_keys;
+pub mod feeds;
 mod health;
 pub mod history;
 pub mod key_calls;
@@ -37,6 +38,7 @@ use etcd_api::etcdserverpb::lease_server::LeaseServer;
 use etcd_api::etcdserverpb::maintenance_server::MaintenanceServer;
 use etcd_api::etcdserverpb::watch_server::WatchServer;
 use etcd_api::raftkv::alerts_server::AlertsServer;
+use etcd_api::raftkv::feeds_server::FeedsServer;
 use etcd_api::raftkv::history_server::HistoryServer;
 use etcd_api::raftkv::rollback_server::RollbackServer;
 use etcd_api::raftkv::state_server::StateServer;
@@ -95,6 +97,7 @@ pub fn routes(etcd: EtcdApi) -> Routes {
         .add_service(bounded!(AlertsServer, AlertsService::new(etcd.clone())))
         .add_service(bounded!(RollbackServer, rollback::RollbackService::new(etcd.clone())))
         .add_service(bounded!(HistoryServer, history::HistoryService::new(etcd.clone())))
+        .add_service(bounded!(FeedsServer, feeds::FeedsService::new(etcd.clone())))
         .add_service(bounded!(ElectionServer, election::ElectionService::new(etcd)))
         .add_service(Deadlines::new(reflection().build_v1().expect(readable)))
         .add_service(Deadlines::new(reflection().build_v1alpha().expect(readable)))

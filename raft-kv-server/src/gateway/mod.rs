@@ -18,6 +18,7 @@ use etcd_api::etcdserverpb::lease_server::Lease;
 use etcd_api::etcdserverpb::maintenance_server::Maintenance;
 use etcd_api::etcdserverpb::watch_server::Watch;
 use etcd_api::raftkv::alerts_server::Alerts;
+use etcd_api::raftkv::feeds_server::Feeds;
 use etcd_api::raftkv::history_server::History;
 use etcd_api::raftkv::rollback_server::Rollback;
 use etcd_api::raftkv::state_server::State;
@@ -185,6 +186,17 @@ pub fn history<H: History>(history: &Arc<H>) -> Vec<Route> {
         ("raftkv/history/diff", one_response!(history.diff)),
         ("raftkv/history/undo/preview", one_response!(history.preview_undo)),
         ("raftkv/history/undo", one_response!(history.undo)),
+    ]
+}
+
+/// The calls of the Feeds service.
+pub fn feeds<F: Feeds>(feeds: &Arc<F>) -> Vec<Route> {
+    vec![
+        ("raftkv/feed/create", one_response!(feeds.create)),
+        ("raftkv/feed/remove", one_response!(feeds.remove)),
+        ("raftkv/feed/list", one_response!(feeds.list)),
+        ("raftkv/feed/read", response_stream!(feeds.read)),
+        ("raftkv/feed/acknowledge", one_response!(feeds.acknowledge)),
     ]
 }
 

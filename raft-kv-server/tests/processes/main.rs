@@ -19,6 +19,7 @@ mod drop_in;
 mod etcdctl;
 mod external_roots;
 mod failing_disk;
+mod feeds;
 mod gateway;
 mod gateway_fixtures;
 mod history;

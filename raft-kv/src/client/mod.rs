@@ -16,6 +16,8 @@ mod client;
 #[cfg(feature = "node")]
 mod enroll;
 #[cfg(feature = "node")]
+mod feeds;
+#[cfg(feature = "node")]
 mod history;
 #[cfg(feature = "node")]
 mod leases;
@@ -108,6 +110,8 @@ pub use certificates::NewRotation;
 pub use client::Client;
 #[cfg(feature = "node")]
 pub use enroll::{enroll, readmit, readmit_in};
+#[cfg(feature = "node")]
+pub use feeds::{FeedBatch, FeedReader};
 #[cfg(feature = "node")]
 pub use local_member::LocalMember;
 #[cfg(feature = "node")]

@@ -16,10 +16,10 @@ use crate::state_machine::CommandResponse;
 use crate::state_machine::command::Command;
 use crate::types::{
     AlarmKind, AlarmRequest, Alert, AuthChange, AuthQuery, AuthQueryResponse, CaRequest, CaResponse,
-    ClusterId, EnrollRequest, Header, HistoryQuery, HistoryQueryResponse, IdempotencyKey, Index, IssuedFor,
-    LeaseId, LeaseStatus, Member, MemberRecord, NodeId, PointQuery, PointQueryResponse, QuotaRequest,
-    RangeRequest, RangeResponse, ReadmitRequest, Revision, Role, SealingKeys, SecretString, StateHash, Term,
-    TreePage, TreeRequest, Txn, TxnResponse, Usage, WatchBatch, WatchRequest,
+    ClusterId, EnrollRequest, FeedList, Header, HistoryQuery, HistoryQueryResponse, IdempotencyKey, Index,
+    IssuedFor, LeaseId, LeaseStatus, Member, MemberRecord, NodeId, PointQuery, PointQueryResponse,
+    QuotaRequest, RangeRequest, RangeResponse, ReadmitRequest, Revision, Role, SealingKeys, SecretString,
+    StateHash, Term, TreePage, TreeRequest, Txn, TxnResponse, Usage, WatchBatch, WatchRequest,
 };
 
 /// A request to a member.
@@ -157,6 +157,8 @@ pub enum Request {
     History(HistoryQuery),
     /// Lists keys as a tree.
     Tree(TreeRequest),
+    /// Lists the change feeds that the caller may read. Commands change them.
+    Feeds,
 }
 wire_enum!(Request {
     1 => Range(request), 2 => Command { command, once }, 3 => ReadTxn(request),
@@ -170,7 +172,7 @@ wire_enum!(Request {
     29 => Backup { keys },
     33 => RevisionTimes { since }, 34 => ClusterVersions, 35 => MemberAddresses(addresses),
     36 => LocalMembers, 37 => FindCluster { proof, new_member }, 38 => UnstoredAlerts, 39 => History(query),
-    40 => Tree(request),
+    40 => Tree(request), 41 => Feeds,
 });
 
 /// The response to the [`Request`] of the same kind.
@@ -241,6 +243,8 @@ pub enum Response {
     History(HistoryQueryResponse),
     /// One page of the tree of keys.
     Tree(TreePage),
+    /// The change feeds that the caller may read.
+    Feeds(FeedList),
 }
 wire_enum!(Response {
     1 => Range(response), 2 => Command(answer), 3 => Txn(response), 4 => Done, 5 => Lease(status),
@@ -251,7 +255,7 @@ wire_enum!(Response {
     18 => Backup(part),
     21 => RevisionTimes(dates), 22 => ClusterVersions(versions), 23 => MemberAddresses(addresses),
     24 => FoundCluster { proof }, 25 => NoCluster { same_endpoints }, 26 => Alerts(alerts),
-    27 => History(response), 28 => Tree(page),
+    27 => History(response), 28 => Tree(page), 29 => Feeds(list),
 });
 
 /// A response as it is sent: its header and content, or the error.

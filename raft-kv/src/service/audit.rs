@@ -16,8 +16,8 @@ use crate::pki::Identity;
 use crate::state_machine;
 use crate::state_machine::command::Command;
 use crate::types::{
-    AlarmRequest, AuthChange, AuthQuery, CLUSTER_TOKEN_ID, CaRequest, CaResponse, Caller, IssuedFor,
-    KeyRange, NodeId, PointChange, QuotaRequest, Role, readable,
+    AlarmRequest, AuthChange, AuthQuery, CLUSTER_TOKEN_ID, CaRequest, CaResponse, Caller, FeedChange,
+    IssuedFor, KeyRange, NodeId, PointChange, QuotaRequest, Role, readable,
 };
 
 /// The line of a request, if it has one. It is written when this value is dropped, so that a caller
@@ -248,6 +248,8 @@ impl Service {
                 Command::Point(PointChange::RemoveSchedule { name }) => {
                     ("rollback-point-unschedule", name.clone())
                 }
+                Command::Feed(FeedChange::Create(feed)) => ("feed-create", feed.name.clone()),
+                Command::Feed(FeedChange::Remove { name }) => ("feed-rm", name.clone()),
                 // Clients can't send the other administrative commands.
                 _ => ("command", none()),
             },
@@ -302,6 +304,7 @@ impl Service {
             | Request::Points(_)
             | Request::History(_)
             | Request::Tree(_)
+            | Request::Feeds
             | Request::RevisionTimes { .. }
             | Request::LocalMembers
             | Request::ClusterVersions => ("request", none()),

@@ -183,6 +183,7 @@ impl Service {
             Request::Points(call) => Box::pin(self.points(origin, call, timeout)).await,
             Request::History(query) => Box::pin(self.history(origin, query, timeout)).await,
             Request::Tree(request) => Box::pin(self.tree(origin, request, timeout)).await,
+            Request::Feeds => Box::pin(self.feeds(origin, timeout)).await,
             Request::Trust(call) => Box::pin(self.trust_call(call, timeout)).await,
             Request::Backup { .. }
             | Request::Watch(_)
@@ -228,6 +229,20 @@ impl Service {
         Ok((self.member.now()?, Response::Tree(page)))
     }
 
+    async fn feeds(&self, origin: &RequestOrigin, timeout: Duration) -> ServiceResult {
+        self.member.barrier(timeout).await?;
+        let caller = origin.caller.clone();
+        // Feeds can be listed during an alarm, because they may be what keeps the disk full.
+        let read = move |view: &dyn StateView| {
+            let revision = state_machine::read::current_revision(view)?;
+            let list = || state_machine::read::feeds_of(view, &caller);
+            Ok(read_authorized(view, &caller, &AccessRequest::Named, false, list)?
+                .map(|list| (revision, list)))
+        };
+        let (revision, list) = read_state(&self.member.runtime, origin.node, timeout, read).await?;
+        Ok((self.member.header(revision), Response::Feeds(list)))
+    }
+
     async fn command(
         &self,
         origin: &RequestOrigin,
@@ -248,6 +263,7 @@ impl Service {
             | Command::LeaseGrant { .. }
             | Command::LeaseRevoke { .. }
             | Command::Undo(_)
+            | Command::Feed(_)
             | Command::Noop => {}
             _ => return Err(Rejection::invalid("command", "clients can't send this command").into()),
         }
@@ -273,6 +289,8 @@ impl Service {
     ) -> ServiceResult {
         let (header, _) = self.apply(origin, Command::Compact { revision }, timeout).await?;
         if physical {
+            // A feed may have stopped the compaction early.
+            let revision = revision.min(self.member.read(state_machine::read::compacted)?);
             let mut collected = self.member.runtime.collected();
             let done = collected.wait_for(|done| *done >= revision);
             match tokio::time::timeout(timeout, done).await {

@@ -128,6 +128,8 @@ pub(crate) fn describe(request: &Request) -> RequestInfo<'_> {
         Request::Points(PointQuery::Diff(_)) => info(Read, Open, Served),
         // Authorized with its keys on the view that serves it.
         Request::History(_) | Request::Tree(_) => info(Read, Open, Served),
+        // It returns only the feeds of the caller.
+        Request::Feeds => info(Read, Named, Served),
         Request::Auth(_) => info(Write, Admin, Current).current_certificate(),
         Request::AuthQuery(AuthQuery::Status) => info(Read, Open, Current),
         Request::AuthQuery(AuthQuery::User(name)) => info(Read, AccessRequest::User(name), UpToDate),
@@ -250,6 +252,7 @@ mod tests {
         ("Points(Diff", Allowed::All),
         ("History", Allowed::All),
         ("Tree", Allowed::All),
+        ("Feeds", Allowed::Users),
         ("Backup", Allowed::Admins),
         ("Quota(Show", Allowed::Users),
         ("Quota(Set", Allowed::Admins),

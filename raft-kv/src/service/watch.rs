@@ -3,13 +3,20 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::time::Instant;
+
 use super::context::{RequestOrigin, Service};
 use super::watch_set::WatchSet;
 use crate::error::{Error, NotDone};
-use crate::types::{WatchBatch, WatchRequest};
+use crate::types::{Revision, WatchBatch, WatchRequest};
 
 /// Interval of progress notifications to an idle watch that requested them.
 const WATCH_PROGRESS: Duration = Duration::from_secs(600);
+/// It gets one earlier after this many revisions of other keys, so that its client can store a position that
+/// is not compacted soon.
+const PROGRESS_REVISIONS: Revision = 1000;
+/// How often these revisions are counted.
+const PROGRESS_CHECK: Duration = Duration::from_secs(1);
 
 /// A watch on this member.
 pub(crate) struct LocalWatch {
@@ -17,16 +24,22 @@ pub(crate) struct LocalWatch {
     set: WatchSet,
     /// Whether progress notifications were requested.
     notify: bool,
+    /// The revision of the last notification.
+    notified: Revision,
 }
 
 impl LocalWatch {
     /// The next batch. None follows [`WatchBatch::Compacted`]. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<WatchBatch, Error> {
+        let due = Instant::now() + WATCH_PROGRESS;
         while self.notify {
-            match tokio::time::timeout(WATCH_PROGRESS, self.set.next()).await {
+            match tokio::time::timeout(PROGRESS_CHECK, self.set.next()).await {
                 Ok(next) => return Ok(next?.1),
                 Err(_) => {
-                    if let Some(revision) = self.set.progress() {
+                    if let Some(revision) = self.set.progress()
+                        && (revision - self.notified >= PROGRESS_REVISIONS || Instant::now() >= due)
+                    {
+                        self.notified = revision;
                         return Ok(WatchBatch::Progress(revision));
                     }
                 }
@@ -52,6 +65,6 @@ impl Service {
         let mut set = self.watch_set(&self.resolve_origin(origin, timeout).await?)?;
         let notify = request.progress_notify;
         set.add(0, request)?;
-        Ok(LocalWatch { set, notify })
+        Ok(LocalWatch { set, notify, notified: 0 })
     }
 }

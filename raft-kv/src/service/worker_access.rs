@@ -68,6 +68,7 @@ fn may_receive(worker: NodeId, reply: &Response) -> bool {
         Response::Points(_)
         | Response::History(_)
         | Response::Tree(_)
+        | Response::Feeds(_)
         | Response::Usage(_)
         | Response::Backup(_) => false,
         Response::Range(_)

@@ -101,6 +101,7 @@ pub fn needs_space(command: &Command) -> bool {
         | Command::Auth(_)
         | Command::Alarm(_)
         | Command::Quota { .. }
+        | Command::Feed(_)
         | Command::As { .. }
         | Command::From { .. }
         | Command::Annotated { .. } => false,
@@ -138,6 +139,7 @@ fn touches_keys(command: &Command) -> bool {
         | Command::Auth(_)
         | Command::Alarm(_)
         | Command::Quota { .. }
+        | Command::Feed(_)
         | Command::As { .. }
         | Command::From { .. }
         | Command::Annotated { .. } => false,

@@ -235,6 +235,7 @@ fn execute(draft: &mut ApplyBatch, command: &Command, term: Term) -> Result<Comm
         Command::Alarm(request) => alarm::change(draft, request),
         Command::Quota { bytes } => Ok(quota::set(draft, *bytes)),
         Command::Undo(request) => undo::undo(draft, request),
+        Command::Feed(change) => super::feeds::change(draft, change),
         Command::As { .. } | Command::From { .. } | Command::Annotated { .. } => Err(Rejection::invalid(
             "command",
             "a command of a caller can't contain a command of another \

@@ -10,7 +10,7 @@
 //! |---|---|
 //! | 5 | the first version; older builds do not know about cluster versions |
 //! | 6 | [`Command::RaiseClusterVersion`](super::Command::RaiseClusterVersion), which is proposed once all members support it; [`TrustChange::VerifiedCertificates`](crate::types::TrustChange::VerifiedCertificates); larger values in the records of their versions, and the records of changes say whether the replaced value was in such a record; the revisions of one log entry share records of changes |
-//! | 7 | entries have a time, and the records of changes have authors; [`Command::Undo`](super::Command::Undo) and [`Command::Annotated`](super::Command::Annotated) |
+//! | 7 | entries have a time, and the records of changes have authors; [`Command::Undo`](super::Command::Undo), [`Command::Feed`](super::Command::Feed) and [`Command::Annotated`](super::Command::Annotated) |
 
 use super::store::STORE;
 use crate::error::StorageFailure;
@@ -23,6 +23,9 @@ pub const FIRST: ClusterVersion = 5;
 
 /// The first version in which revisions have authors.
 pub const AUTHORS: ClusterVersion = 7;
+
+/// The first version with change feeds.
+pub const FEEDS: ClusterVersion = 7;
 
 /// The oldest cluster version that this build supports.
 pub const OLDEST: ClusterVersion = FIRST;

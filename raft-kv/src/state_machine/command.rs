@@ -5,9 +5,10 @@ use bytes::{Bytes, BytesMut};
 use crate::codec::{Malformed, Wire, wire_enum, wire_struct, with_optional_end};
 use crate::error::Rejection;
 use crate::types::{
-    AlarmRequest, Annotation, AuthChange, Caller, ClusterVersion, DeleteRequest, DeleteResponse,
-    IdempotencyKey, LeaseId, Member, MemberRecord, MemberRun, NodeId, PointChange, PointChangeResponse,
-    PutRequest, PutResponse, RequestId, Revision, Term, TrustChange, Txn, TxnResponse, UndoRequest,
+    AlarmRequest, Annotation, AuthChange, Caller, ClusterVersion, DeleteRequest, DeleteResponse, Feed,
+    FeedChange, IdempotencyKey, LeaseId, Member, MemberRecord, MemberRun, NodeId, PointChange,
+    PointChangeResponse, PutRequest, PutResponse, RequestId, Revision, Term, TrustChange, Txn, TxnResponse,
+    UndoRequest,
 };
 
 /// A command that changes the state machine. It has the same result on every member. The tags are
@@ -22,7 +23,7 @@ pub enum Command {
     Txn(Txn),
     /// Makes versions unreadable that were replaced at or before `revision`.
     Compact {
-        /// The oldest revision that stays readable.
+        /// The oldest revision that stays readable, unless a feed needs older ones.
         revision: Revision,
     },
     /// Grants a lease. The proposer chooses the `id` if the client sent 0.
@@ -104,6 +105,8 @@ pub enum Command {
     },
     /// Reverts the changes of a revision.
     Undo(UndoRequest),
+    /// Changes feeds.
+    Feed(FeedChange),
     /// A command with more details about its author. This is always the outermost command.
     Annotated {
         /// The details.
@@ -125,7 +128,7 @@ wire_enum!(Command {
     11 => Auth(change), 12 => Alarm(request), 13 => As { caller, command },
     14 => Trust(change), 15 => From { node, command }, 16 => Point(change), 19 => Quota { bytes }, 20 => RaiseRevision { to },
     21 => RecordRun { id, run }, 22 => RaiseClusterVersion { to, counted },
-    23 => Undo(request), 24 => Annotated { annotation, command },
+    23 => Undo(request), 24 => Annotated { annotation, command }, 25 => Feed(change),
     #[cfg(feature = "sim")]
     255 => FutureCommand { mark },
 });
@@ -160,10 +163,13 @@ pub enum CommandResponse {
         /// The number of keys that it changed. If there are none, it made no revision.
         keys: u64,
     },
+    /// The feed that was created.
+    Feed(Box<Feed>),
 }
 wire_enum!(CommandResponse {
     1 => Put(response), 2 => Delete(response), 3 => Txn(response), 4 => Lease { id, ttl },
     5 => Members(members), 6 => Done, 7 => Point(reply), 8 => TooLarge, 9 => Undone { keys },
+    10 => Feed(feed),
 });
 
 /// A command in a log entry.

@@ -5,7 +5,7 @@ use bytes::Bytes;
 
 use super::command::Command;
 use crate::types::{
-    Annotation, AuthChange, Caller, Compare, CompareTarget, KeyRange, LeaseId, MemberRun, NodeId,
+    Annotation, AuthChange, Caller, Compare, CompareTarget, FeedChange, KeyRange, LeaseId, MemberRun, NodeId,
     PasswordHash, PointChange, PutRequest, TrustChange, Txn, TxnOp,
 };
 
@@ -26,6 +26,8 @@ impl Command {
                 Self::Point(change) => point_change_size(change),
                 Self::As { caller, command } => command.size() + caller_size(caller),
                 Self::From { command, .. } => command.size() + 9,
+                Self::Feed(FeedChange::Create(feed)) => feed.name.len() + feed.prefix.len() + feed.user.len(),
+                Self::Feed(FeedChange::Remove { name } | FeedChange::Acknowledge { name, .. }) => name.len(),
                 Self::Undo(request) => range_size(&request.range),
                 Self::Annotated { annotation, command } => {
                     let Annotation { reason, common_name, user, .. } = &**annotation;

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use super::apply_batch::ApplyBatch;
 use super::apply_error::ApplyError;
 use super::command::CommandResponse;
+use super::feeds::compaction_limit;
 use super::format::{
     ChangeRecord, LogRecord, StoredValue, SupersededVersion, damaged, load, load_meta, log_key, meta,
     past_key, split_log,
@@ -40,7 +41,8 @@ pub struct CompactionProgress {
 }
 wire_struct!(CompactionProgress { revision, part, done });
 
-/// Moves the compacted revision.
+/// Moves the compacted revision, but not past a feed. Such a compaction still succeeds, because etcd's clients
+/// know no error for it.
 pub fn compact(draft: &mut ApplyBatch, revision: Revision) -> Result<CommandResponse, ApplyError> {
     if revision <= draft.compacted {
         return Err(Rejection::Compacted { requested: revision, compacted: draft.compacted }.into());
@@ -48,8 +50,9 @@ pub fn compact(draft: &mut ApplyBatch, revision: Revision) -> Result<CommandResp
     if revision > draft.revision {
         return Err(Rejection::FutureRevision { requested: revision, current: draft.revision }.into());
     }
-    draft.compacted = revision;
-    draft.overlay.put(Table::Meta, meta::COMPACTED, &revision);
+    let limit = compaction_limit(draft)?.unwrap_or(revision);
+    draft.compacted = revision.min(limit).max(draft.compacted);
+    draft.overlay.put(Table::Meta, meta::COMPACTED, &draft.compacted);
     Ok(CommandResponse::Done)
 }
 

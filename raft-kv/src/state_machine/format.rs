@@ -45,6 +45,8 @@ pub mod meta {
     pub const USED: &[u8] = b"used";
     /// The quota for live keys and values.
     pub const QUOTA: &[u8] = b"quota";
+    /// All change feeds; absent until the first one is created.
+    pub const FEEDS: &[u8] = b"feeds";
     /// The recovery epoch of the cluster; absent in the first one.
     pub const EPOCH: &[u8] = b"epoch";
     /// The number of voters with which a new cluster begins to accept changes; absent since then.

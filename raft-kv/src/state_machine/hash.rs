@@ -53,6 +53,9 @@ pub fn hash(view: &dyn StateView) -> Result<u64, StorageFailure> {
     for key in [meta::USED, meta::QUOTA] {
         rest.add(&view.get(Table::Meta, key)?.unwrap_or_default());
     }
+    if let Some(feeds) = view.get(Table::Meta, meta::FEEDS)? {
+        rest.add(&feeds);
+    }
     let cluster_version: ClusterVersion = load_meta(view, meta::LEVEL)?;
     if cluster_version > FIRST {
         rest.add(&cluster_version.to_le_bytes());

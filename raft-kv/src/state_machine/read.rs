@@ -14,16 +14,17 @@ use super::{
 };
 use crate::error::{Rejection, StorageFailure};
 use crate::types::{
-    Caller, ClusterId, ClusterVersion, ConfChange, DiffPage, DiffRequest, HistoryPage, HistoryRequest, Index,
-    KeyCollector, KeyValue, Member, MemberRecord, NodeId, PointDiffPage, PointDiffRequest, RangeRequest,
-    RangeResponse, Revision, RevisionEvents, RotationPhase, SnapshotMeta, StateHash, TreePage, TreeRequest,
-    Txn, TxnResponse, UndoPreview, UndoRequest,
+    Caller, ClusterId, ClusterVersion, ConfChange, DiffPage, DiffRequest, FeedList, HistoryPage,
+    HistoryRequest, Index, KeyCollector, KeyValue, Member, MemberRecord, NodeId, PointDiffPage,
+    PointDiffRequest, RangeRequest, RangeResponse, Revision, RevisionEvents, RotationPhase, SnapshotMeta,
+    StateHash, TreePage, TreeRequest, Txn, TxnResponse, UndoPreview, UndoRequest,
 };
 
 pub use super::active_alarms::{alarms, check_read, is_space_low};
 pub use super::alarm::needs_space;
 pub use super::cost_check::{check_cost, depends_on_keys};
 pub use super::epoch::epoch;
+pub use super::feeds::{feeds, unknown_feed};
 pub use super::hash::hash;
 pub use super::history::keys_changed;
 pub use super::idempotency::is_repeated;
@@ -303,6 +304,15 @@ pub fn current_revision(view: &dyn StateView) -> Result<Revision, StorageFailure
 /// Returns the oldest revision that can be read and watched, or -1 before the first compaction.
 pub fn compacted(view: &dyn StateView) -> Result<Revision, StorageFailure> {
     load_meta(view, meta::COMPACTED)
+}
+
+/// Returns the feeds that `caller` may see.
+pub fn feeds_of(view: &dyn StateView, caller: &Caller) -> StateResult<FeedList> {
+    split_rejection((|| {
+        let authorizer = super::auth::Authorizer::of(view, caller)?;
+        let feeds = feeds(view)?.into_iter().filter(|feed| authorizer.owns(feed)).collect();
+        Ok(FeedList { feeds, compacted: compacted(view)? })
+    })())
 }
 
 /// Returns the ID of the cluster.

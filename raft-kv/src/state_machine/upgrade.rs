@@ -3,7 +3,7 @@
 
 use super::apply_batch::ApplyBatch;
 use super::apply_error::ApplyError;
-use super::cluster_version::{AUTHORS, OLDEST, check_supported};
+use super::cluster_version::{AUTHORS, FEEDS, OLDEST, check_supported};
 use super::command::{Command, CommandResponse};
 use super::format::meta;
 use super::member_runs::runs;
@@ -19,6 +19,7 @@ pub fn required_version(command: &Command) -> ClusterVersion {
         Command::As { command, .. } | Command::From { command, .. } => required_version(command),
         Command::Annotated { command, .. } => required_version(command).max(AUTHORS),
         Command::Undo(_) => AUTHORS,
+        Command::Feed(_) => FEEDS,
         #[cfg(feature = "sim")]
         Command::FutureCommand { .. } => super::cluster_version::NEWEST + 1,
         Command::Trust(TrustChange::VerifiedCertificates { .. }) => 6,

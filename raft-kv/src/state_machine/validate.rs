@@ -48,6 +48,7 @@ pub fn validate(command: &Command) -> Result<(), Rejection> {
         }
         Command::Auth(change) => super::auth::validate(change),
         Command::Point(change) => super::points::validate(change),
+        Command::Feed(change) => super::feeds::validate(change),
         Command::Undo(request) => super::undo::validate(request),
         Command::Annotated { annotation, command } => {
             validate_annotation(annotation).and_then(|()| validate(command))

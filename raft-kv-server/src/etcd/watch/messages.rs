@@ -6,9 +6,7 @@ use etcd_api::etcdserverpb::watch_create_request::FilterType;
 use etcd_api::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use etcd_api::mvccpb;
 use raft_kv::error::{AuthRejection, Error, Rejection};
-use raft_kv::types::{
-    Event, EventKind, Header, KeyRange, KeyValue, RevisionEvents, WatchBatch, WatchRequest,
-};
+use raft_kv::types::{Event, Header, KeyRange, KeyValue, RevisionEvents, WatchBatch, WatchRequest};
 use tonic::Status;
 
 use crate::etcd::{convert, status};
@@ -52,19 +50,7 @@ pub(super) fn bytes(batch: &WatchBatch) -> usize {
 
 /// The events of whole revisions, in order.
 pub(super) fn events(changes: Vec<RevisionEvents>) -> Vec<mvccpb::Event> {
-    changes.into_iter().flat_map(|change| change.events).map(event).collect()
-}
-
-fn event(event: Event) -> mvccpb::Event {
-    let kind = match event.kind {
-        EventKind::Put => mvccpb::event::EventType::Put,
-        EventKind::Delete => mvccpb::event::EventType::Delete,
-    };
-    mvccpb::Event {
-        r#type: kind as i32,
-        kv: Some(convert::key_value(event.kv)),
-        prev_kv: event.prev.map(convert::key_value),
-    }
+    changes.into_iter().flat_map(|change| change.events).map(convert::event).collect()
 }
 
 /// An empty response to a watcher.

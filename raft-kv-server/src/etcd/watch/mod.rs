@@ -139,7 +139,7 @@ impl Watch for WatchService {
 }
 
 /// Completes when there has been no leader for too long. Never completes without a receiver.
-async fn leaderless(leadership: Option<watch::Receiver<Leadership>>) -> Status {
+pub(super) async fn leaderless(leadership: Option<watch::Receiver<Leadership>>) -> Status {
     let Some(mut leadership) = leadership else { return std::future::pending().await };
     loop {
         let lost = leadership.wait_for(|leadership| leadership.leader.is_none()).await.map(drop);

@@ -118,6 +118,7 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         Request::History(HistoryQuery::Diff(DiffRequest::new(Moment::Revision(1), Moment::Now))),
         Request::History(HistoryQuery::Undo(UndoRequest::new(2))),
         Request::Tree(TreeRequest::default()),
+        Request::Feeds,
     ]);
     all
 }

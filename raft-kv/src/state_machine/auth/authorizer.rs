@@ -15,10 +15,10 @@ use crate::mutation;
 use crate::state_machine::apply_error::ApplyError;
 use crate::state_machine::command::Command;
 use crate::state_machine::store::StateView;
-use crate::state_machine::{lease, points};
+use crate::state_machine::{feeds, lease, points};
 use crate::types::{
-    Caller, DeleteRequest, KeyRange, LeaseId, Permission, PermissionKind, PointChange, PutRequest, Txn,
-    TxnOp, UndoRequest, point_range,
+    Caller, DeleteRequest, Feed, FeedChange, KeyRange, LeaseId, Permission, PermissionKind, PointChange,
+    PutRequest, Txn, TxnOp, UndoRequest, point_range,
 };
 
 /// An operation that requires a permission.
@@ -87,6 +87,8 @@ fn is_administrative(command: &Command) -> bool {
         | Command::LeaseRevoke { .. }
         | Command::Undo(_)
         | Command::Noop => false,
+        // A feed makes the cluster keep history.
+        Command::Feed(change) => !matches!(change, FeedChange::Acknowledge { .. }),
         // Rollback points protect the keys from faulty and malicious clients, which must not be
         // able to remove them.
         Command::Point(change) => {
@@ -163,6 +165,15 @@ impl Authorizer {
     /// Whether the caller is a member, an administrator or root.
     pub fn is_administrator(&self) -> bool {
         matches!(self.access, Access::Unchecked | Access::Root)
+    }
+
+    /// Whether the caller may see a feed and move its position.
+    pub fn owns(&self, feed: &Feed) -> bool {
+        match &self.access {
+            Access::Unchecked | Access::Root | Access::Disabled => true,
+            Access::NoUser | Access::UnknownUser => false,
+            Access::User { name, .. } => *name == feed.user,
+        }
     }
 
     /// Whether permissions are checked, and belong to another revision than `revision`.
@@ -271,6 +282,10 @@ impl UserAccess<'_> {
             // This must not depend on the keys of the revision, or a rejection would reveal them.
             Command::Undo(UndoRequest { range, .. }) => {
                 self.read.cover(range) && (self.write.cover(range) || mutation!(UndoByReader))
+            }
+            Command::Feed(FeedChange::Acknowledge { name, .. }) => {
+                let is_own = |feed: &Feed| feed.name == *name && feed.user == self.name;
+                feeds::feeds(self.view)?.iter().any(is_own) || mutation!(AcknowledgeAnyFeed)
             }
             Command::LeaseRevoke { id } => self.leased(*id, self.write)?,
             Command::LeaseGrant { .. } | Command::Noop => true,

@@ -24,7 +24,7 @@ fn ask(bench: &mut Bench, command: Command) -> Result<CommandResponse, Rejection
     apply(bench, [command]).outcomes.remove(0).result
 }
 
-fn by(bench: &Bench, user: &str, command: Command) -> Command {
+pub(super) fn by(bench: &Bench, user: &str, command: Command) -> Command {
     let revision = bench.view(auth::status).unwrap().revision;
     Command::As { caller: Caller::User { name: user.into(), revision }, command: Box::new(command) }
 }
@@ -189,7 +189,7 @@ fn an_undo_respects_the_quota_and_leaves_tasks_alone() {
 }
 
 /// A state with the user `u`, who may read and write `a`, and read `b`.
-fn with_user() -> Bench {
+pub(super) fn with_user() -> Bench {
     let mut bench = Bench::new();
     let user = |name: &str| AuthChange::UserAdd { name: name.into(), password: None };
     let grant = |name: &str, role: &str| AuthChange::UserGrant { name: name.into(), role: role.into() };

@@ -6,6 +6,7 @@ mod cluster_versions;
 mod costs;
 mod epoch;
 mod etcd_semantics;
+mod feeds;
 mod key_history;
 mod limits;
 mod model;

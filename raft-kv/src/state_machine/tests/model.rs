@@ -125,8 +125,8 @@ impl Model {
                 }
                 Ok(CommandResponse::Done)
             }
-            Command::Point(_) | Command::Undo(_) | Command::Annotated { .. } => {
-                unreachable!("points and the history have models of their own")
+            Command::Point(_) | Command::Undo(_) | Command::Feed(_) | Command::Annotated { .. } => {
+                unreachable!("points, feeds and the history have models of their own")
             }
             Command::Auth(_) | Command::Alarm(_) | Command::As { .. } | Command::From { .. } => {
                 unreachable!("users, roles and alarms have tests of their own")

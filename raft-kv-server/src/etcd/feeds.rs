@@ -1,0 +1,141 @@
+//! The Feeds service, raft-kv's addition to the etcd API: change feeds.
+
+use etcd_api::raftkv as pb;
+use etcd_api::raftkv::feeds_server::Feeds;
+use futures_util::stream::{self, BoxStream, StreamExt};
+use prost::Message;
+use raft_kv::{Feed, FeedReader, FeedState, KeyRange};
+use tonic::{Request, Response, Status};
+
+use super::response_budget::{BudgetPermit, ResponseBudget};
+use super::status::status;
+use super::watch::leaderless;
+use super::{CallerIdentity, EtcdApi, convert};
+use crate::feed_parts::{FeedPart, divide};
+
+/// The Feeds service of a member.
+#[derive(Clone, Debug)]
+pub struct FeedsService {
+    etcd: EtcdApi,
+}
+
+impl FeedsService {
+    /// Creates the service of the member that `etcd` belongs to.
+    pub fn new(etcd: EtcdApi) -> Self {
+        Self { etcd }
+    }
+}
+
+/// The responses of one call of `Read`.
+struct FeedStream {
+    etcd: EtcdApi,
+    identity: CallerIdentity,
+    budget: ResponseBudget,
+    reader: FeedReader,
+    /// The rest of the last batch.
+    parts: std::vec::IntoIter<FeedPart>,
+}
+
+impl FeedStream {
+    /// The next response, with its budget. Fails if the caller has lost its permission, or if this member has
+    /// lost its leader and so gets no more changes.
+    async fn next(&mut self) -> Result<(pb::ReadFeedResponse, BudgetPermit), Status> {
+        let FeedPart { events, position } = loop {
+            if let Some(part) = self.parts.next() {
+                break part;
+            }
+            tokio::select! {
+                batch = self.reader.next() => self.parts = divide(batch.map_err(status)?).into_iter(),
+                status = leaderless(Some(self.etcd.leadership.clone())) => return Err(status),
+            }
+        };
+        let feed = self.reader.feed();
+        let range = KeyRange::prefix(feed.prefix.clone());
+        self.etcd.client_for(&self.identity)?.may_watch(&range).map_err(status)?;
+        let events = events.into_iter().map(convert::event).collect();
+        let response = pb::ReadFeedResponse { id: feed.id, position, events };
+        let permit = self.budget.take(response.encoded_len()).await;
+        Ok((response, permit))
+    }
+}
+
+fn message(feed: Feed, state: FeedState) -> pb::Feed {
+    let Feed { name, id, prefix, user, position, max_lag, .. } = feed;
+    pb::Feed { name, id, prefix, user, position, max_lag, status: state.as_str().into() }
+}
+
+#[tonic::async_trait]
+impl Feeds for FeedsService {
+    async fn create(
+        &self,
+        request: Request<pb::CreateFeedRequest>,
+    ) -> Result<Response<pb::CreateFeedResponse>, Status> {
+        let client = self.etcd.client_of(&request)?;
+        let pb::CreateFeedRequest { name, prefix, user, position, max_lag } = request.into_inner();
+        let feed = Feed::new(name).prefix(prefix).user(user).position(position);
+        let feed = if max_lag == 0 { feed } else { feed.max_lag(max_lag) };
+        let (header, feed) = client.create_feed(feed).await.map_err(status)?;
+        let state = feed.state(header.revision, feed.position);
+        let feed = Some(message(feed, state));
+        Ok(Response::new(pb::CreateFeedResponse { header: convert::header(header), feed }))
+    }
+
+    async fn remove(
+        &self,
+        request: Request<pb::RemoveFeedRequest>,
+    ) -> Result<Response<pb::RemoveFeedResponse>, Status> {
+        let client = self.etcd.client_of(&request)?;
+        let header = client.remove_feed(&request.into_inner().name).await.map_err(status)?;
+        Ok(Response::new(pb::RemoveFeedResponse { header: convert::header(header) }))
+    }
+
+    async fn list(
+        &self,
+        request: Request<pb::ListFeedsRequest>,
+    ) -> Result<Response<pb::ListFeedsResponse>, Status> {
+        let (header, list) = self.etcd.client_of(&request)?.feeds().await.map_err(status)?;
+        let message = |feed: Feed| {
+            let state = feed.state(header.revision, list.compacted);
+            message(feed, state)
+        };
+        let feeds = list.feeds.into_iter().map(message).collect();
+        Ok(Response::new(pb::ListFeedsResponse { header: convert::header(header), feeds }))
+    }
+
+    type ReadStream = BoxStream<'static, Result<pb::ReadFeedResponse, Status>>;
+
+    async fn read(
+        &self,
+        request: Request<pb::ReadFeedRequest>,
+    ) -> Result<Response<Self::ReadStream>, Status> {
+        let (client, identity) = (self.etcd.client_of(&request)?, CallerIdentity::of(&request));
+        let reader = client.read_feed(&request.into_inner().name).await.map_err(status)?;
+        let budget = self.etcd.budget_for(&client);
+        let (etcd, parts) = (self.etcd.clone(), Vec::new().into_iter());
+        let feed = FeedStream { etcd, identity, budget: budget.clone(), reader, parts };
+        let responses = stream::unfold(Some(feed), |feed| async move {
+            let mut feed = feed?;
+            Some(match feed.next().await {
+                Ok((response, permit)) => ((Ok(response), permit), Some(feed)),
+                Err(status) => ((Err(status), BudgetPermit::default()), None),
+            })
+        });
+        let responses = budget.limit(responses.boxed());
+        let tracker = responses.tracker();
+        let mut response = Response::new(responses.boxed());
+        response.extensions_mut().insert(tracker);
+        Ok(response)
+    }
+
+    async fn acknowledge(
+        &self,
+        request: Request<pb::AcknowledgeFeedRequest>,
+    ) -> Result<Response<pb::AcknowledgeFeedResponse>, Status> {
+        let client = self.etcd.client_of(&request)?;
+        let pb::AcknowledgeFeedRequest { name, id, position } = request.into_inner();
+        let mut feed = Feed::new(name);
+        feed.id = id;
+        let header = client.acknowledge(&feed, position).await.map_err(status)?;
+        Ok(Response::new(pb::AcknowledgeFeedResponse { header: convert::header(header) }))
+    }
+}

@@ -1,0 +1,269 @@
+//! Change feeds with real processes: no change is lost when readers, members or the webhook fail.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpListener;
+use std::sync::{Arc, mpsc};
+
+use raft_kv::pki::{Credentials, TLS_NAME};
+use serde_json::{Value, json};
+
+use crate::process::{
+    LIMIT, Member, Process, command, connect, path_str, raft_kv, spawn, tls_config_for, wait_until,
+};
+
+fn put(member: &Member, key: &str) -> i64 {
+    member.cli(&["put", key, "v"]).json()["revision"].as_i64().unwrap()
+}
+
+/// The objects in the response of the JSON gateway.
+fn post_as(
+    own: &Credentials,
+    member: &Member,
+    path: &str,
+    body: &Value,
+) -> impl Iterator<Item = Value> + use<> {
+    let tls = rustls::ClientConnection::new(Arc::new(tls_config_for(own)), TLS_NAME.try_into().unwrap());
+    let socket = connect(member.etcd_url.trim_start_matches("https://"));
+    let (mut stream, body) = (rustls::StreamOwned::new(tls.unwrap(), socket), body.to_string());
+    let head = format!("POST /v3/{path} HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n", body.len());
+    stream.write_all((head + &body).as_bytes()).unwrap();
+    let mut stream = BufReader::new(stream);
+    std::iter::from_fn(move || {
+        // Skips the headers, or the length of a chunk.
+        stream.skip_until(b'{').ok()?;
+        serde_json::Deserializer::from_reader(b"{".chain(&mut stream)).into_iter().next()?.ok()
+    })
+}
+
+fn post(member: &Member, path: &str, body: &Value) -> impl Iterator<Item = Value> + use<> {
+    post_as(&raft_kv::credentials_of(&member.data_dir).unwrap().0, member, path, body)
+}
+
+fn feed(member: &Member) -> Value {
+    member.cli(&["feed", "ls"]).json()["feeds"][0].clone()
+}
+
+fn wait_for_position(member: &Member, position: i64) {
+    wait_until("the changes are acknowledged", || (feed(member)["position"] == position).then_some(()));
+}
+
+fn start(member: &Member, words: &[&str]) -> Process {
+    spawn(command(&[&["feed"], words, &["--json", "--data-dir", path_str(&member.data_dir)]].concat()))
+}
+
+fn next_revisions(reader: &mut Process, count: usize) -> Vec<i64> {
+    (0..count).map(|_| reader.next_json().unwrap()["revision"].as_i64().unwrap()).collect()
+}
+
+#[test]
+fn changes_are_kept_until_they_are_acknowledged() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut member = Member::init(folder.path());
+    put(&member, "app/before");
+    let begin = member.cli(&["feed", "create", "f", "--prefix", "app/", "--max-lag", "5"]).json();
+    let revisions = ["app/a", "other", "app/b"].map(|key| put(&member, key));
+    let compacted = member.cli(&["compact", &revisions[2].to_string(), "--physical"]).json();
+    assert_eq!(compacted["compacted"], begin["position"]);
+    member.running.kill();
+    let member = Member::restart(&member.data_dir);
+
+    for words in [&["read", "f", "--no-ack"][..], &["read", "f"]] {
+        let mut reader = start(&member, words);
+        assert_eq!(next_revisions(&mut reader, 2), [revisions[0], revisions[2]], "{words:?}");
+        if words.len() == 2 {
+            wait_for_position(&member, revisions[2]);
+        }
+        assert_eq!(reader.stop().unwrap().code, Some(0));
+    }
+    let (skipped, next) = (put(&member, "app/c"), put(&member, "app/d"));
+    member.cli(&["feed", "ack", "f", &skipped.to_string()]).json();
+    assert_eq!(next_revisions(&mut start(&member, &["read", "f", "--no-ack"]), 1), [next]);
+
+    // Beyond its limit, a feed keeps nothing, and says so.
+    let [.., last] = ["app/e"; 5].map(|key| put(&member, key));
+    assert_eq!(feed(&member)["status"], "at-risk");
+    assert_eq!(member.cli(&["compact", &last.to_string()]).json()["compacted"], last);
+    assert_eq!(feed(&member)["status"], "expired");
+    member.cli(&["feed", "read", "f"]).assert_fails(1, &["has expired", "create it again"]);
+    member.cli(&["feed", "ack", "f", &last.to_string()]).assert_fails(1, &["has expired"]);
+
+    member.cli(&["feed", "create", "f"]).assert_fails(1, &["another feed"]);
+    member.cli(&["feed", "create", "g", "--after", "1"]).assert_fails(1, &["compacted"]);
+    member.cli(&["feed", "rm", "f"]).json();
+    member.cli(&["feed", "read", "f"]).assert_fails(6, &["no feed"]);
+}
+
+#[test]
+fn position_follows_the_changes_of_other_keys() {
+    let folder = tempfile::tempdir().unwrap();
+    let member = Member::init(folder.path());
+    member.cli(&["feed", "create", "f", "--prefix", "quiet/"]).json();
+    let _reader = start(&member, &["read", "f"]);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    runtime.block_on(async {
+        let credentials = raft_kv::credentials_of(&member.data_dir).unwrap().0;
+        let client = raft_kv::Client::connect(std::slice::from_ref(&member.addr), credentials).await.unwrap();
+        for _ in 0..20 {
+            futures_util::future::try_join_all((0..50).map(|_| client.put("busy", "v"))).await.unwrap();
+        }
+    });
+    wait_until("the position moves", || (feed(&member)["position"].as_i64() >= Some(1000)).then_some(()));
+}
+
+#[test]
+fn only_the_user_of_a_feed_reads_it() {
+    let folder = tempfile::tempdir().unwrap();
+    let member = Member::init(folder.path());
+    let certificate = folder.path().join("app");
+    let auth = |path: &str, body: Value| {
+        let response = post(&member, &format!("auth/{path}"), &body).next().unwrap();
+        assert!(response["header"].is_object(), "{path}: {response}");
+    };
+    for name in ["root", "app"] {
+        auth("user/add", json!({ "name": name, "options": { "no_password": true } }));
+        auth("role/add", json!({ "name": name }));
+        auth("user/grant", json!({ "user": name, "role": name }));
+    }
+    // Read permission for the prefix `app/`.
+    auth("role/grant", json!({ "name": "app", "perm": { "key": "YXBwLw==", "range_end": "YXBwMA==" } }));
+    auth("enable", json!({}));
+    member.cli(&["cert", "issue", "app", "--user", "app", "--out", path_str(&certificate)]).json();
+    for line in ["own --prefix app/ --user app", "too-wide --user app", "other --prefix app/"] {
+        member.cli(&["feed", "create"].into_iter().chain(line.split(' ')).collect::<Vec<_>>()).json();
+    }
+    let connection = ["--json", "--endpoints", &member.addr, "--cert-dir", path_str(&certificate)];
+    let as_app = |words: &[&str]| raft_kv(&[&["feed"], words, &connection].concat());
+    let listed = as_app(&["ls"]).json();
+    let names: Vec<_> = listed["feeds"].as_array().unwrap().iter().map(|feed| &feed["name"]).collect();
+    assert_eq!(names, ["own", "too-wide"]);
+    as_app(&["read", "other"]).assert_fails(6, &["no feed"]);
+    for words in [["read", "too-wide"], ["create", "new"], ["rm", "own"]] {
+        as_app(&words).assert_fails(1, &["permission"]);
+    }
+    let revision = put(&member, "app/a");
+    let mut reader = spawn(command(&[&["feed", "read", "own"][..], &connection].concat()));
+    assert_eq!(next_revisions(&mut reader, 1), [revision]);
+    wait_until("it is acknowledged", || (as_app(&["ls"]).json()["feeds"][0]["lag"] == 0).then_some(()));
+
+    // Readers end when their user loses its permission.
+    reader.stop().unwrap();
+    let revision = put(&member, "app/b");
+    let mut reader = spawn(command(&[&["feed", "read", "own", "--no-ack"][..], &connection].concat()));
+    let credentials = raft_kv::read_credentials_in(&certificate).unwrap();
+    let mut stream = post_as(&credentials, &member, "raftkv/feed/read", &json!({ "name": "own" }));
+    assert_eq!(next_revisions(&mut reader, 1), [revision]);
+    assert_eq!(stream.next().unwrap()["result"]["position"], revision.to_string());
+    auth("user/revoke", json!({ "name": "app", "role": "app" }));
+    put(&member, "app/secret");
+    assert_eq!(stream.next().unwrap()["error"]["grpc_code"], 7);
+    reader.finish().unwrap().assert_fails(1, &["permission"]);
+}
+
+/// A request to the webhook. It waits until the test gives the status of its response.
+struct Posted {
+    head: String,
+    revisions: Vec<i64>,
+    status: mpsc::Sender<u16>,
+}
+
+/// Starts a webhook. Returns its URL and its requests.
+fn webhook() -> (String, mpsc::Receiver<Posted>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("http://{}/hook?token=s3cret", listener.local_addr().unwrap());
+    let (posted, requests) = mpsc::channel();
+    std::thread::spawn(move || {
+        for stream in listener.incoming() {
+            let (mut stream, mut head) = (BufReader::new(stream.unwrap()), String::new());
+            while !head.ends_with("\r\n\r\n") && stream.read_line(&mut head).is_ok_and(|len| len > 0) {}
+            // A sender that was killed leaves an incomplete request.
+            let Some(Ok(body)) =
+                serde_json::Deserializer::from_reader(&mut stream).into_iter::<Value>().next()
+            else {
+                continue;
+            };
+            let events = body["events"].as_array().unwrap().iter();
+            let revisions = events.map(|event| event["revision"].as_i64().unwrap()).collect();
+            let (status, chosen) = mpsc::channel();
+            if posted.send(Posted { head, revisions, status }).is_err() {
+                return;
+            }
+            if let Ok(status) = chosen.recv() {
+                let response = format!(
+                    "HTTP/1.1 {status} -\r\nLocation: /\r\nContent-Length: 0\r\nConnection: close\r\n\r\n"
+                );
+                let _ = stream.get_mut().write_all(response.as_bytes());
+            }
+        }
+    });
+    (url, requests)
+}
+
+#[test]
+fn webhook_gets_every_change_in_order() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut members = Member::cluster(folder.path(), 3);
+    let (url, requests) = webhook();
+    let next = || requests.recv_timeout(LIMIT).expect("the webhook is called");
+    let endpoints = members.iter().map(|member| member.addr.as_str()).collect::<Vec<_>>().join(",");
+    let certificate = folder.path().join("sender");
+    members[0].cli(&["cert", "issue", "sender", "--out", path_str(&certificate)]).json();
+    members[0].cli(&["feed", "create", "f", "--prefix", "app/"]).json();
+    let send = || {
+        let connection = ["--endpoints", &endpoints, "--cert-dir", path_str(&certificate)];
+        let mut send = command(&[&["feed", "send", "f", &url][..], &connection].concat());
+        send.env("RAFT_KV_WEBHOOK_SECRET", "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw");
+        spawn(send)
+    };
+
+    // Neither an error, nor a redirect, nor a request without a response acknowledges a change.
+    let sender = send();
+    let first = put(&members[0], "app/a");
+    for status in [500, 302] {
+        let request = next();
+        assert!(request.revisions == [first] && request.head.contains("webhook-signature: v1,"));
+        request.status.send(status).unwrap();
+    }
+    let unanswered = next();
+    let output = sender.stop().unwrap();
+    assert!(output.stderr.contains("500") && !output.stderr.contains("s3cret"), "{output:?}");
+    drop(unanswered);
+    assert_eq!(feed(&members[0])["position"], first - 1);
+
+    // The member of the sender fails between a delivery and its acknowledgement.
+    let _sender = send();
+    let request = next();
+    assert_eq!(request.revisions, [first]);
+    let later = ["app/b", "app/c"].map(|key| put(&members[1], key));
+    members.remove(0).running.kill();
+    request.status.send(204).unwrap();
+    let mut received = Vec::new();
+    while received.len() < later.len() {
+        let request = next();
+        received.extend(request.revisions);
+        request.status.send(200).unwrap();
+    }
+    assert_eq!(received, later);
+    wait_until("the changes are acknowledged", || {
+        let listed = members[0].cli(&["feed", "ls"]);
+        (listed.code == Some(0) && listed.json()["feeds"][0]["position"] == later[1]).then_some(())
+    });
+}
+
+#[test]
+fn the_gateway_serves_feeds() {
+    let folder = tempfile::tempdir().unwrap();
+    let member = Member::init(folder.path());
+    let post = |path: &str, body: Value| post(&member, &format!("raftkv/feed/{path}"), &body).next().unwrap();
+    let id = post("create", json!({ "name": "f" }))["feed"]["id"].clone();
+    let revision = json!(put(&member, "k").to_string());
+    let read = post("read", json!({ "name": "f" }))["result"].clone();
+    assert_eq!(
+        [&read["id"], &read["position"], &read["events"][0]["kv"]["key"]],
+        [&id, &revision, &json!("aw==")]
+    );
+    assert_eq!(post("acknowledge", json!({ "name": "f", "id": 1, "position": revision }))["code"], 5);
+    post("acknowledge", json!({ "name": "f", "id": id, "position": revision }));
+    assert_eq!(post("list", json!({}))["feeds"][0]["position"], revision);
+    post("remove", json!({ "name": "f" }));
+    assert_eq!(post("read", json!({ "name": "f" }))["error"]["grpc_code"], 5);
+}

@@ -63,22 +63,24 @@ pub async fn history(args: &HistoryArgs, output: &mut Output) -> Result<(), Fail
     };
     let next = request.page.map(|page| page.iter().map(|byte| format!("{byte:02x}")).collect::<String>());
     output.print(|| json!({ "changes": listed, "compacted": compacted, "next_page": next }), String::new)?;
-    match (next, compacted) {
-        (Some(next), _) => {
-            output.advise(&format!("# for older changes, add --page {next}, or --limit 0 for all"))
-        }
-        (None, 0) if listed == 0 => output.advise(match (&args.by, &args.key) {
+    if let Some(next) = next {
+        output.advise(&format!("# for older changes, add --page {next}, or --limit 0 for all"));
+        return Ok(());
+    }
+    if listed == 0 {
+        output.advise(match (&args.by, &args.key) {
             (Some(_), _) => "# no changes; --by takes a name such as `deploy`, or a complete node ID",
             (None, Some(_)) if !args.prefix => {
                 "# no changes of this key; add --prefix for keys that start with it"
             }
             _ => "# no changes",
-        }),
-        (None, 0) => {}
-        (None, _) => output.advise(&format!(
+        });
+    }
+    if compacted > 0 {
+        output.advise(&format!(
             "# the history up to revision {compacted} was compacted; `raft-kv diff POINT` still shows the \
              changes since a rollback point"
-        )),
+        ));
     }
     Ok(())
 }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::Duration;
 
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ChecksumType, ColumnFamilyDescriptor, DB,
@@ -21,6 +22,30 @@ use crate::state_machine::store::Table;
 ///   prefix of no bytes.
 const MORE_OPTIONS: &str = "bottommost_file_compaction_delay=86400;\
      memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.0";
+
+/// A table may have this many more files on level 0 than begin a compaction, before writes slow down.
+const SPARE_FILES: i32 = 16;
+/// Each further file delays the writes by this time for each MiB.
+const DELAY_PER_FILE: Duration = Duration::from_millis(8);
+/// After this many further files, writes wait for the compaction. Until then they slow down to 2 MiB per second,
+/// and that takes more than five minutes.
+const DELAYED_FILES: i32 = 64;
+
+/// The number of files on level 0 that begins a compaction.
+fn compaction_trigger(table: Table) -> i32 {
+    // Only reads of old revisions search `Past`. So more files can wait until they are merged with the older
+    // ones, and these are rewritten less often.
+    if table == Table::Past { 16 } else { 4 }
+}
+
+/// How long writes wait for each MiB if a table has this many files on level 0.
+///
+/// RocksDB can't slow down our writes gradually, because it only gets whole flushes. From its limit on, they
+/// wait until a compaction has ended. With gigabytes to merge, that takes longer than any client waits.
+pub(super) fn write_delay(table: Table, files: u64) -> Duration {
+    let excess = i32::try_from(files).unwrap_or(i32::MAX) - compaction_trigger(table) - SPARE_FILES;
+    DELAY_PER_FILE * excess.clamp(0, DELAYED_FILES).unsigned_abs()
+}
 
 /// The memory and threads that the state may use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -131,12 +156,11 @@ impl DatabaseSetup {
         // Compaction of history removes long runs of keys at the start of a table. Without this,
         // every scan from the start would step over the removed keys.
         options.add_compact_on_deletion_collector_factory(4096, 2048, 0.5);
+        let limit = compaction_trigger(table) + SPARE_FILES + DELAYED_FILES;
+        options.set_level_zero_file_num_compaction_trigger(compaction_trigger(table));
+        options.set_level_zero_slowdown_writes_trigger(limit);
+        options.set_level_zero_stop_writes_trigger(limit + SPARE_FILES);
         if table == Table::Past {
-            // Only reads of old revisions search this table. So more files can wait until they are merged
-            // with the older ones, and these are rewritten less often.
-            options.set_level_zero_file_num_compaction_trigger(16);
-            options.set_level_zero_slowdown_writes_trigger(32);
-            options.set_level_zero_stop_writes_trigger(48);
             options.set_max_bytes_for_level_base(1 << 30);
         }
         if table == Table::Trust {

@@ -14,6 +14,7 @@ use std::ffi::CStr;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -29,7 +30,7 @@ use tokio::sync::Notify;
 
 use super::generations::{Database, generation_folder, generations, install, io_failed, make_private_dir};
 pub use super::rocks::StateOptions;
-use super::rocks::{DatabaseSetup, failed, sst_files_of};
+use super::rocks::{DatabaseSetup, failed, sst_files_of, write_delay};
 use super::shared_snapshot::SharedSnapshot;
 use super::state_version::{StateVersion, with_own_memory};
 use crate::error::StorageFailure;
@@ -60,6 +61,8 @@ pub(super) struct StateShared {
     pub(super) current: Mutex<Arc<StateVersion>>,
     /// Held during a flush, and while the database is replaced.
     pub(super) flushing: Mutex<()>,
+    /// Whether compactions were behind when this was last checked.
+    is_behind: AtomicBool,
     /// The first failure.
     failure: OnceLock<StorageFailure>,
     /// Notified of it.
@@ -105,9 +108,18 @@ impl StateDb {
         let current = Mutex::new(Arc::new(StateVersion::new(stored)));
         let (flushing, failure, failed, lock) =
             (Mutex::new(()), OnceLock::new(), Notify::new(), OnceLock::new());
-        let durations = StateDurations::default();
-        let shared =
-            StateShared { dir: dir.into(), setup, current, flushing, failure, failed, lock, durations };
+        let (durations, is_behind) = (StateDurations::default(), AtomicBool::new(false));
+        let shared = StateShared {
+            dir: dir.into(),
+            setup,
+            current,
+            flushing,
+            is_behind,
+            failure,
+            failed,
+            lock,
+            durations,
+        };
         Ok(Self { shared: Arc::new(shared) })
     }
 
@@ -239,10 +251,15 @@ impl StateStore for StateDb {
         let begun = Instant::now();
         self.shared.check_known()?;
         let batch = with_own_memory(batch);
-        let unflushed = self.shared.change(|version| {
+        let (before, unflushed) = self.shared.change(|version| {
+            let before = version.unflushed_bytes();
             version.write(batch);
-            version.unflushed_bytes()
+            (before, version.unflushed_bytes())
         });
+        if self.shared.is_behind.load(Ordering::Relaxed) {
+            let mebibytes = unflushed.saturating_sub(before) as f64 / f64::from(1 << 20);
+            thread::sleep(self.shared.update_delay().mul_f64(mebibytes));
+        }
         if unflushed >= self.shared.setup.options.write_buffer_bytes {
             self.shared.flush()?;
         }
@@ -304,7 +321,20 @@ impl StateShared {
         let flushed = database.db().flush_cfs_opt(&families, &options);
         flushed.map_err(|error| self.fail(failed(&database.folder, "flushing", &error)))?;
         self.durations.flush.record(begun.elapsed());
+        self.update_delay();
         Ok(database)
+    }
+
+    /// Notes whether compactions are behind. Returns how long writes then wait for each MiB.
+    fn update_delay(&self) -> Duration {
+        let (database, property) = (self.database(), properties::num_files_at_level(0));
+        let delay = |table| {
+            let files = database.db().property_int_value_cf(family(database.db(), table), &property);
+            write_delay(table, files.ok().flatten().unwrap_or(0))
+        };
+        let delay = Table::ALL.into_iter().map(delay).max().unwrap_or_default();
+        self.is_behind.store(!delay.is_zero(), Ordering::Relaxed);
+        delay
     }
 
     /// Fails if a failure is known.

@@ -128,8 +128,8 @@ impl Client {
     ///
     /// # Errors
     /// [`StartError::Rejected`]: the folder can't be used, is in use or contains the archive of
-    /// another cluster; the key is wrong, or missing for object storage; or permission is missing. Any [`StartError`] if the
-    /// cluster can't be reached at the start.
+    /// another cluster; the key is wrong, or missing for object storage; or permission is missing. Any
+    /// [`StartError`] if the cluster can't be reached at the start.
     pub async fn archive(
         &self,
         folder: impl Into<Location>,

@@ -6,23 +6,14 @@
 use super::apply_batch::ApplyBatch;
 use super::apply_error::ApplyError;
 use super::command::CommandResponse;
+use super::feed_list::{feeds, unknown_feed};
 use super::field_limits::text;
-use super::format::{load, meta};
-use super::store::{StateView, Table};
+use super::format::meta;
+use super::store::Table;
 use crate::error::{Rejection, StorageFailure};
 use crate::limits::{MAX_AUTH_NAME_BYTES, MAX_FEED_PREFIX_BYTES, MAX_FEEDS, MAX_NAME_BYTES};
 use crate::mutation;
 use crate::types::{Feed, FeedChange, FeedState, Revision};
-
-/// Returns all feeds, ordered by name.
-pub fn feeds(view: &dyn StateView) -> Result<Vec<Feed>, StorageFailure> {
-    Ok(load(view, Table::Meta, meta::FEEDS)?.unwrap_or_default())
-}
-
-/// The rejection for a name that no feed has.
-pub fn unknown_feed(name: &str) -> Rejection {
-    Rejection::ObjectNotFound { what: format!("feed {name:?}; `raft-kv feed ls` lists the feeds") }
-}
 
 /// Rejects a change that exceeds a limit.
 pub fn validate(change: &FeedChange) -> Result<(), Rejection> {

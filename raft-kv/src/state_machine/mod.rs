@@ -22,6 +22,7 @@ mod cost_check;
 pub mod count_cache;
 mod cow_map;
 mod epoch;
+mod feed_list;
 mod feeds;
 mod field_limits;
 mod format;

@@ -24,7 +24,7 @@ pub use super::active_alarms::{alarms, check_read, is_space_low};
 pub use super::alarm::needs_space;
 pub use super::cost_check::{check_cost, depends_on_keys};
 pub use super::epoch::epoch;
-pub use super::feeds::{feeds, unknown_feed};
+pub use super::feed_list::{feeds, unknown_feed};
 pub use super::hash::hash;
 pub use super::history::keys_changed;
 pub use super::idempotency::is_repeated;

@@ -27,8 +27,8 @@ const MORE_OPTIONS: &str = "bottommost_file_compaction_delay=86400;\
 const SPARE_FILES: i32 = 16;
 /// Each further file delays the writes by this time for each MiB.
 const DELAY_PER_FILE: Duration = Duration::from_millis(8);
-/// After this many further files, writes wait for the compaction. Until then they slow down to 2 MiB per second,
-/// and that takes more than five minutes.
+/// After this many further files, writes wait for the compaction. Until then they slow down to
+/// 2 MiB per second, and that takes more than five minutes.
 const DELAYED_FILES: i32 = 64;
 
 /// The number of files on level 0 that begins a compaction.

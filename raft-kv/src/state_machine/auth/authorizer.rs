@@ -15,7 +15,7 @@ use crate::mutation;
 use crate::state_machine::apply_error::ApplyError;
 use crate::state_machine::command::Command;
 use crate::state_machine::store::StateView;
-use crate::state_machine::{feeds, lease, points};
+use crate::state_machine::{feed_list, lease, points};
 use crate::types::{
     Caller, DeleteRequest, Feed, FeedChange, KeyRange, LeaseId, Permission, PermissionKind, PointChange,
     PutRequest, Txn, TxnOp, UndoRequest, point_range,
@@ -285,7 +285,7 @@ impl UserAccess<'_> {
             }
             Command::Feed(FeedChange::Acknowledge { name, .. }) => {
                 let is_own = |feed: &Feed| feed.name == *name && feed.user == self.name;
-                feeds::feeds(self.view)?.iter().any(is_own) || mutation!(AcknowledgeAnyFeed)
+                feed_list::feeds(self.view)?.iter().any(is_own) || mutation!(AcknowledgeAnyFeed)
             }
             Command::LeaseRevoke { id } => self.leased(*id, self.write)?,
             Command::LeaseGrant { .. } | Command::Noop => true,

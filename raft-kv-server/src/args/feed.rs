@@ -73,7 +73,7 @@ pub struct FeedCreateArgs {
     /// Number of revisions by which the feed may lag before compaction can remove its changes
     #[arg(long, value_name = "REVISIONS", default_value_t = DEFAULT_FEED_MAX_LAG)]
     pub max_lag: Revision,
-    /// User who may read the feed while authentication is enabled [default: only administrators]
+    /// User with access to the feed while authentication is enabled [default: only administrators]
     #[arg(long, value_name = "NAME")]
     pub user: Option<String>,
     #[command(flatten)]

@@ -16,7 +16,7 @@ pub struct Feed {
     pub id: u64,
     /// The prefix of its keys; empty for all keys.
     pub prefix: Bytes,
-    /// The user who may read it while authentication is enabled, besides administrators; may be empty.
+    /// The user with access to it while authentication is enabled, besides administrators; may be empty.
     pub user: String,
     /// All changes up to this revision are acknowledged. For a new feed, 0 means the current revision.
     pub position: Revision,

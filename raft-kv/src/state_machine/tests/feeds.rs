@@ -1,4 +1,4 @@
-//! Change feeds: what compaction keeps for them, and who may move them.
+//! Change feeds: the history that compaction keeps for them, and their permissions.
 
 use std::collections::BTreeMap;
 

@@ -1,17 +1,14 @@
 //! Loads keys before a measurement, and checks whether a member serves and has caught up.
 
 use std::ops::Range;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use etcd_api::etcdserverpb::kv_client::KvClient;
 use etcd_api::etcdserverpb::request_op::Request as Op;
 use etcd_api::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use raft_kv_server::etcd_client::{EtcdEndpoint, channel};
-use tokio::task::JoinSet;
-use tonic::Status;
 use tonic::transport::Channel;
 
 use super::clusters::Server;
@@ -104,35 +101,26 @@ pub async fn fill_with(
     numbers: Range<u64>,
     clients: u64,
     by: LoadMode,
-    put: impl Fn(u64) -> PutRequest + Clone + Send + Sync + 'static,
+    put: impl Fn(u64) -> PutRequest,
 ) -> Result<Duration, String> {
-    let (began, next, end) = (Instant::now(), Arc::new(AtomicU64::new(numbers.start)), numbers.end);
+    let (began, end, step) = (Instant::now(), numbers.end, by.keys());
     let channels = connections(server, 0, clients);
-    let mut filling: JoinSet<Result<(), Status>> = JoinSet::new();
-    for client in 0..clients as usize {
-        let mut client = KvClient::new(channels[client % channels.len()].clone());
-        let (next, put) = (next.clone(), put.clone());
-        let step = by.keys();
-        filling.spawn(async move {
-            loop {
-                let first = next.fetch_add(step, Ordering::Relaxed);
-                if first >= end {
-                    return Ok(());
-                }
-                if by == LoadMode::Puts {
-                    client.put(put(first)).await?;
-                    continue;
-                }
-                let op = |number| RequestOp { request: Some(Op::RequestPut(put(number))) };
-                let success = (first..end.min(first + step)).map(op).collect();
-                client.txn(TxnRequest { success, ..TxnRequest::default() }).await?;
+    let send = |(first, channel): (u64, &Channel)| {
+        let (mut client, put) = (KvClient::new(channel.clone()), &put);
+        async move {
+            if by == LoadMode::Puts {
+                return client.put(put(first)).await.map(drop);
             }
-        });
-    }
-    while let Some(ended) = filling.join_next().await {
-        let ended = ended.map_err(|error| error.to_string())?;
-        ended.map_err(|status| format!("{}, loading: {status}", server.name()))?;
-    }
+            let op = |number| RequestOp { request: Some(Op::RequestPut(put(number))) };
+            let success = (first..end.min(first + step)).map(op).collect();
+            client.txn(TxnRequest { success, ..TxnRequest::default() }).await.map(drop)
+        }
+    };
+    let requests = numbers.step_by(step as usize).zip(channels.iter().cycle()).map(send);
+    // No request begins more than `clients` requests after the oldest open one. Independent clients would load
+    // at the pace of the fastest member, until the slowest is so far behind that its clients time out.
+    let sent = stream::iter(requests).buffered(clients as usize).try_collect::<()>().await;
+    sent.map_err(|status| format!("{}, loading: {status}", server.name()))?;
     Ok(began.elapsed())
 }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use arbitrary::{Result, Unstructured};
 
-use crate::checker::{cycles, linear, witness};
+use crate::checker::{cycles, linear, revision_order};
 use crate::history::{Event, Function, History, Kind, ListStep};
 use crate::interning::SharedStr;
 
@@ -17,7 +17,7 @@ pub type Target = (&'static str, fn(&[u8]));
 
 /// All targets.
 pub const TARGETS: &[Target] =
-    &[("linear", check_linear), ("cycles", check_cycles), ("witness", check_witness)];
+    &[("linear", check_linear), ("cycles", check_cycles), ("revision_order", check_revision_order)];
 
 /// Maximum number of operations in a history. Each additional one multiplies the time.
 const MAX_OPERATIONS: usize = 6;
@@ -254,11 +254,11 @@ impl Store for Versioned {
     }
 }
 
-/// The fuzz target for the witness checker. A run has watchers that receive every change, so a
+/// The fuzz target for the checker `revision_order`. A run has watchers that receive every change, so a
 /// write that nobody saw was not executed.
-pub fn check_witness(bytes: &[u8]) {
+pub fn check_revision_order(bytes: &[u8]) {
     let Ok(history) = history::<Versioned>(&mut Unstructured::new(bytes)) else { return };
-    let found = witness::check(&History::of(&history)).violations;
+    let found = revision_order::check(&History::of(&history)).violations;
     let seen = |value| history.iter().any(|event| event.found_at.is_some() && event.value == value);
     let mut all = operations(&history);
     all.retain(|operation| operation.end.is_some() || seen(operation.event.value.clone()));

@@ -4,8 +4,8 @@
 pub mod cycles;
 #[path = "../../jepsen/src/checker/linear.rs"]
 pub mod linear;
-#[path = "../../jepsen/src/checker/witness.rs"]
-pub mod witness;
+#[path = "../../jepsen/src/checker/revision_order.rs"]
+pub mod revision_order;
 
 /// The result of a checker.
 #[derive(Clone, PartialEq, Eq, Debug)]

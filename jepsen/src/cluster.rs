@@ -202,6 +202,17 @@ impl Cluster {
         self.add(&["--join", &seed], token)
     }
 
+    /// Adds a witness and waits until it votes. It is not in the directory, so no client uses it.
+    ///
+    /// # Errors
+    /// See [`start`](Self::start).
+    pub fn add_witness(&mut self) -> Result<(), String> {
+        let (token, seed) = (self.join_token(0)?, self.members[0].addr.clone());
+        let index = self.add(&["--witness", "--join", &seed], &token)?;
+        self.await_serving(index)?;
+        self.await_voters()
+    }
+
     /// Waits until every member is a voter.
     ///
     /// # Errors

@@ -44,6 +44,9 @@ struct Args {
     /// Number of members
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=9))]
     nodes: u8,
+    /// Add a witness to the members. Not for faults that damage disks or replace members
+    #[arg(long)]
+    witness: bool,
     /// Faults, separated by commas; `all` (except the disk damage faults bit-flip and old-image) or
     /// `none`
     #[arg(long, default_value = "all")]
@@ -96,7 +99,11 @@ fn main() -> ExitCode {
     let seed = args.seed.unwrap_or(since.as_secs());
     let fresh = || std::env::temp_dir().join(format!("jepsen-{}-{}", since.as_secs(), std::process::id()));
     let dir = args.dir.clone().unwrap_or_else(fresh);
-    let faults = match nemesis::named(&args.nemesis, usize::from(args.nodes), args.other_bin.is_some()) {
+    let faults = match nemesis::named(
+        &args.nemesis,
+        usize::from(args.nodes) + usize::from(args.witness),
+        args.other_bin.is_some(),
+    ) {
         Ok(faults) => faults,
         Err(why) => {
             eprintln!("jepsen: --nemesis: {why}");
@@ -123,6 +130,7 @@ fn main() -> ExitCode {
         other_binary: args.other_bin,
         dir: dir.clone(),
         nodes: usize::from(args.nodes),
+        witness: args.witness,
         duration: Duration::from_secs(args.seconds),
         faults,
         workloads: workload::complete(workloads),
@@ -162,7 +170,7 @@ fn write_report(
     let words: Vec<&str> = options.workloads.iter().map(|workload| workload.name).collect();
     let title = report::ReportTitle {
         command: format!(
-            "jepsen --bin {} --seed {} --nodes {} --seconds {} --nemesis {nemesis} --workload {} --clients {} --think {}{}",
+            "jepsen --bin {} --seed {} --nodes {} --seconds {} --nemesis {nemesis} --workload {} --clients {} --think {}{}{}",
             options.binary.display(),
             options.seed,
             options.nodes,
@@ -170,7 +178,8 @@ fn write_report(
             words.join(","),
             options.clients,
             options.think.as_millis(),
-            if options.canary { " --canary" } else { "" }
+            if options.canary { " --canary" } else { "" },
+            if options.witness { " --witness" } else { "" }
         ),
         failed: ended.as_ref().err().cloned(),
     };

@@ -36,6 +36,8 @@ pub struct Options {
     pub dir: PathBuf,
     /// Number of members.
     pub nodes: usize,
+    /// Whether there is also a witness.
+    pub witness: bool,
     /// Minimum duration of the faults. Every fault occurs once, however long that takes.
     pub duration: Duration,
     /// The faults to inject.
@@ -65,6 +67,9 @@ pub async fn run(options: &Options) -> Result<Vec<Verdict>, String> {
         clocks: options.faults.iter().any(|fault| fault.needs.clocks),
     };
     let mut cluster = Cluster::start_in(&options.binary, &nodes, options.nodes, resources)?;
+    if options.witness {
+        cluster.add_witness()?;
+    }
     if let Some(other) = &options.other_binary {
         cluster.set_other_build(other);
     }

@@ -11,6 +11,8 @@ pub struct Suite {
     pub about: &'static str,
     /// Number of members.
     pub nodes: &'static str,
+    /// Whether there is also a witness.
+    pub witness: bool,
     /// Minimum duration of the faults in seconds.
     pub seconds: &'static str,
     /// The faults; each occurs at least once.
@@ -25,6 +27,7 @@ pub const SUITES: &[Suite] = &[
         name: "crashes",
         about: "processes crash, are suspended, or lack resources",
         nodes: "3",
+        witness: false,
         seconds: "50",
         nemesis: "kill,kill-leader,kill-all,pause,pause-leader,pause-all,low-cpu,low-memory,file-limit",
         workload: "register,append,set,bank",
@@ -33,6 +36,7 @@ pub const SUITES: &[Suite] = &[
         name: "disks",
         about: "disks lose unsynced data, are full, slow, failing or outdated",
         nodes: "3",
+        witness: false,
         seconds: "50",
         nemesis: "power-cut,power-cut-all,torn-write,disk-full,disk-slow,disk-read-only,disk-error,sync-error,\
                   bit-flip,old-image",
@@ -42,6 +46,7 @@ pub const SUITES: &[Suite] = &[
         name: "partitions",
         about: "members can't reach each other, or only in one direction",
         nodes: "5",
+        witness: false,
         seconds: "50",
         nemesis: "isolate,isolate-leader,cut-outbound,cut-inbound,bridge,ring,flapping",
         workload: "register,append,lock",
@@ -50,6 +55,7 @@ pub const SUITES: &[Suite] = &[
         name: "network",
         about: "packets are delayed, lost, duplicated or corrupted, and clocks are wrong",
         nodes: "3",
+        witness: false,
         seconds: "50",
         nemesis: "delay,loss,duplicates,reorder,corrupt,slow-link,mixed,clock-ahead,clock-back,clock-drift,\
                   clock-freeze,clock-strobe,kill-leader",
@@ -59,6 +65,7 @@ pub const SUITES: &[Suite] = &[
         name: "operators",
         about: "members are added and removed, history is compacted, backups are taken and restored",
         nodes: "3",
+        witness: false,
         seconds: "50",
         nemesis: "move-leader,replace,replace-leader,replace-stopped,disk-lost,extra-member,compact,backup,needs-snapshot,quota,kill",
         workload: "register,append,set,tasks",
@@ -67,15 +74,25 @@ pub const SUITES: &[Suite] = &[
         name: "trust",
         about: "the CA and join tokens are rotated, clients are evicted, keys are rolled back",
         nodes: "3",
+        witness: false,
         seconds: "50",
         nemesis: "rotate-ca,rotate-ca-twice,abort-ca-rotation,rotate-tokens,evict,rollback,kill-leader",
         workload: "register,set,rollback",
+    },
+    Suite {
+        name: "witness",
+        about: "two members and a witness crash, lose power, or can't reach each other",
+        nodes: "2",
+        witness: true,
+        seconds: "50",
+        nemesis: "kill,kill-leader,kill-all,pause,power-cut,power-cut-all,isolate,isolate-leader,bridge",
+        workload: "register,append,set",
     },
 ];
 
 impl std::fmt::Display for Suite {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { name, about, nodes, seconds, nemesis, workload } = self;
+        let Self { name, about, nodes, seconds, nemesis, workload, .. } = self;
         write!(f, "{name:12} {about}: {nodes} members, {seconds} s; faults {nemesis}; workloads {workload}")
     }
 }
@@ -99,6 +116,7 @@ pub fn expand(mut words: Vec<String>) -> Result<Vec<String>, String> {
     let seconds = given("--seconds").is_none().then_some(["--seconds", suite.seconds]);
     let rest = [["--nodes", suite.nodes], ["--nemesis", suite.nemesis], ["--workload", suite.workload]];
     words.extend(rest.into_iter().chain(seconds).flatten().map(str::to_owned));
+    words.extend(suite.witness.then(|| "--witness".to_owned()));
     Ok(words)
 }
 
@@ -113,7 +131,8 @@ mod tests {
     fn every_fault_is_in_a_suite() {
         let names: BTreeSet<&str> = SUITES.iter().map(|suite| suite.name).collect();
         assert_eq!(names.len(), SUITES.len());
-        let nodes = |suite: &Suite| suite.nodes.parse().expect("a number");
+        let nodes =
+            |suite: &Suite| suite.nodes.parse::<usize>().expect("a number") + usize::from(suite.witness);
         let faults = |suite: &Suite| {
             nemesis::named(suite.nemesis, nodes(suite), false).expect("the faults of a suite exist")
         };

@@ -21,6 +21,7 @@ mod feed;
 mod history;
 mod kv;
 mod lease;
+mod limit;
 mod lock;
 mod member;
 mod migration;
@@ -48,6 +49,7 @@ pub use feed::*;
 pub use history::*;
 pub use kv::*;
 pub use lease::*;
+pub use limit::*;
 pub use lock::*;
 pub use member::*;
 pub use migration::*;
@@ -159,6 +161,10 @@ pub enum Command {
     Alert(AlertArgs),
     /// Show or set the quota for keys and values
     Quota(QuotaArgs),
+    /// Set and remove the limits of a prefix, user or certificate
+    Limit(LimitArgs),
+    /// Show the limits of prefixes, users and certificates, and what these use
+    Usage(UsageArgs),
     /// Create, verify and restore backups of the cluster
     Backup(BackupArgs),
     /// Transfer leadership to another member

@@ -6,13 +6,14 @@ use std::io::{self, Write};
 use anstream::{AutoStream, ColorChoice};
 use raft_kv::Info;
 use raft_kv::types::{
-    Event, EventKind, KeyValue, LeaseId, LeaseStatus, Member, MemberRole, NodeId, Revision, TransferStatus,
+    Event, EventKind, KeyValue, Labels, LeaseId, LeaseStatus, Member, MemberRole, NodeId, Placements,
+    Revision, TransferStatus,
 };
 use serde_json::{Map, Value, json};
 
 use crate::bytes_arg::{escape, to_base64};
 use crate::failure::{Failure, Kind};
-use crate::text::{Text, table};
+use crate::text::{Text, table, wrap};
 
 /// The line below a list of members that may be outdated.
 pub const STALE_LIST: &str =
@@ -184,6 +185,9 @@ pub fn role_word(role: MemberRole) -> &'static str {
     match role {
         MemberRole::Voter => "voter",
         MemberRole::Learner => "learner",
+        MemberRole::Replica => "replica",
+        MemberRole::Spare => "spare",
+        MemberRole::Witness => "witness",
     }
 }
 
@@ -195,9 +199,23 @@ pub struct MembersStatus {
     pub responses: Option<Vec<Info>>,
     /// Whether the list comes from the state of a single member.
     pub stale: bool,
+    pub placements: Placements,
 }
 
 impl MembersStatus {
+    fn labels(&self, member: &Member) -> Labels {
+        self.placements.get(&member.record.id).map(|placement| placement.labels.clone()).unwrap_or_default()
+    }
+
+    /// The labels of a member as `NAME=VALUE,…`.
+    pub fn labels_text(&self, member: &Member) -> String {
+        self.labels(member)
+            .iter()
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect::<Vec<_>>()
+            .join(",")
+    }
+
     pub fn responds(&self, member: &Member) -> Option<bool> {
         Some(self.responses.as_ref()?.iter().any(|info| info.member == member.record.id))
     }
@@ -212,6 +230,25 @@ impl MembersStatus {
     fn snapshot_for(&self, member: &Member) -> Option<&TransferStatus> {
         let leader = self.responses.iter().flatten().find(|info| info.leader == Some(info.member))?;
         leader.snapshots.sending.iter().find(|transfer| transfer.member == member.record.id)
+    }
+
+    /// What a cluster with a witness can lose.
+    pub fn witness_note(&self, members: &[Member]) -> Option<String> {
+        members.iter().find(|member| member.role == MemberRole::Witness)?;
+        let mut copies =
+            members.iter().filter(|it| it.role == MemberRole::Voter && self.responds(it) != Some(false));
+        Some(match (copies.next(), copies.next()) {
+            (Some(only), None) if self.leader.is_some() => format!(
+                "Only {} stores new writes now, because the witness has no keys. If its disk is lost before \
+                 another voter has caught up, these writes are lost.",
+                only.record.name
+            ),
+            _ if self.leader.is_none() => "The witness votes only for a member that has the newest writes. Start the \
+                voters that do not respond. If they are gone for good, `raft-kv recover` continues without their writes."
+                .to_owned(),
+            _ => "The witness has no keys. While a voter is down or behind, new writes may be on a single disk."
+                .to_owned(),
+        })
     }
 
     /// The role of a member, and what is unusual about it.
@@ -239,6 +276,7 @@ pub fn members_json(members: &[Member], status: &MembersStatus) -> Value {
                 "addr": member.record.addr,
                 "etcd_url": member.record.client_url,
                 "role": role_word(member.role),
+                "labels": status.labels(member),
                 "leader": Some(member.record.id) == status.leader,
                 "responds": status.responds(member),
                 "snapshot": status.snapshot_for(member).map(transfer_json),
@@ -254,9 +292,19 @@ pub fn members_text(members: &[Member], status: &MembersStatus) -> Text {
     let row = |member: &Member| {
         let version = status.version(member).unwrap_or("-").to_owned();
         let record = &member.record;
-        [record.id.to_string(), record.name.clone(), record.addr.clone(), status.text(member), version]
+        [
+            record.id.to_string(),
+            record.name.clone(),
+            record.addr.clone(),
+            status.text(member),
+            version,
+            status.labels_text(member),
+        ]
     };
-    let text = table(["ID", "NAME", "ADDRESS", "STATUS", "VERSION"], members.iter().map(row));
+    let labels = if members.iter().all(|member| status.labels(member).is_empty()) { "" } else { "LABELS" };
+    let text = table(["ID", "NAME", "ADDRESS", "STATUS", "VERSION", labels], members.iter().map(row));
+    let text = text
+        + status.witness_note(members).map(|note| format!("\n{}\n", wrap(&note, ""))).unwrap_or_default();
     if status.stale { text + STALE_LIST.to_owned() } else { text }
 }
 
@@ -350,22 +398,22 @@ mod tests {
             ..Info::default()
         };
         let responses = Some(vec![info(1), info(2)]);
-        let status = MembersStatus { leader: Some(NodeId(1)), responses, stale: false };
+        let status = MembersStatus { leader: Some(NodeId(1)), responses, ..MembersStatus::default() };
         check(
             members_json(&members, &status),
             members_text(&members, &status).render(false),
             r#"{"members":[
                 {"id":"0000000000000001","name":"one","addr":"h:1","etcd_url":"","role":"voter","leader":true,
-                    "responds":true,"snapshot":null,"version":"0.1.0"},
+                    "labels":{},"responds":true,"snapshot":null,"version":"0.1.0"},
                 {"id":"0000000000000002","name":"second","addr":"h:1","etcd_url":"","role":"learner","leader":false,
-                    "responds":true,"snapshot":{"bytes":1000,"done":250,"percent":25,"rate":50},"version":"0.1.0"}],
+                    "labels":{},"responds":true,"snapshot":{"bytes":1000,"done":250,"percent":25,"rate":50},"version":"0.1.0"}],
                 "stale":false}"#,
             "ID                NAME    ADDRESS  STATUS                       VERSION\n\
              0000000000000001  one     h:1      leader                       0.1.0\n\
              0000000000000002  second  h:1      learner, 25 % of a snapshot  0.1.0\n",
         );
         let responses = Some(vec![Info { member: NodeId(2), ..Info::default() }]);
-        let status = MembersStatus { leader: None, responses, stale: true };
+        let status = MembersStatus { responses, stale: true, ..MembersStatus::default() };
         let list = members_json(&members, &status);
         assert_eq!((&list["stale"], &list["members"][0]["responds"]), (&json!(true), &json!(false)));
         assert_eq!(

@@ -10,7 +10,7 @@ use raft_kv::client::{ExternalSigner, Overrides, Readmission, Tuning, UnlockMode
 use raft_kv::limits::{MAX_NAME_BYTES, WATCH_PROGRESS_INTERVALS};
 use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::pki::UnlockKey;
-use raft_kv::{Config, Node};
+use raft_kv::{Config, Labels, Node};
 use raft_kv_server::auto_compaction;
 use raft_kv_server::etcd::EtcdApi;
 use raft_kv_server::listener::{ClientListener, start_leader_tasks};
@@ -97,6 +97,8 @@ fn notify_systemd(state: NotifyState<'_>) {
 fn new_member(settings: &Settings) -> Result<Config, Failure> {
     let config = config(&settings.data_dir, &settings.listen, &settings.signer)?
         .custom_root(check::custom_root(settings)?)
+        .kind(check::kind(settings).map_err(Failure::usage)?)
+        .labels(Labels::from_iter(settings.label.clone()))
         .tuning(tuning(settings));
     let token_file = settings.token_file.as_deref();
     if !settings.join.is_empty() {
@@ -137,6 +139,7 @@ fn tuning(settings: &Settings) -> Tuning {
         .snapshot_rate(settings.snapshot_rate)
         .scrub_bytes_per_second(settings.scrub_rate)
         .scrub_every(settings.scrub_interval)
+        .max_lag(settings.max_lag)
 }
 
 /// The settings that replace what an existing member remembers.
@@ -148,6 +151,7 @@ fn overrides(settings: &Settings) -> Result<Overrides, Failure> {
         .advertise_client_addr(listen.advertise_etcd_addr.clone())
         .endpoints(settings.join.clone())
         .readmission(readmission(settings))
+        .labels(Labels::from_iter(settings.label.clone()))
         .external_signer(signer(&settings.signer)?);
     overrides.client_addr = listen.etcd_addr.map(|given| given.0);
     Ok(overrides)

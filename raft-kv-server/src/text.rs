@@ -17,7 +17,7 @@ const WIDTH: usize = 100;
 const STATUS_TONES: [(Tone, &str); 3] = [
     (Tone::Bad, "not responding, unhealthy, down, excluded, expired, failed, rejected, orphaned, active"),
     (Tone::Unsettled, "learner, pending, may rejoin, unknown, at-risk"),
-    (Tone::Good, "leader, voter, healthy, valid, ready, running, complete"),
+    (Tone::Good, "leader, voter, replica, spare, witness, healthy, valid, ready, running, complete"),
 ];
 
 /// What a status means, which decides its color.

@@ -4,6 +4,8 @@
 //! Decoding untrusted bytes must never panic, allocate more memory than the input justifies, or
 //! recurse deeper than [`MAX_DEPTH`].
 
+use std::collections::BTreeMap;
+
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
 /// The maximum nesting depth of values. For example, a transaction within a transaction is one
@@ -201,6 +203,24 @@ impl<T: Wire> Wire for Vec<T> {
             }
             Ok(items)
         })
+    }
+}
+
+/// Encoded like the list of its pairs, in ascending order.
+impl<K: Wire + Ord, V: Wire> Wire for BTreeMap<K, V> {
+    fn encode(&self, out: &mut BytesMut) {
+        out.put_u32_le(u32::try_from(self.len()).expect("maps are bounded far below 2^32"));
+        for (key, value) in self {
+            key.encode(out);
+            value.encode(out);
+        }
+    }
+    fn decode(input: &mut Reader) -> Result<Self, Malformed> {
+        let pairs = Vec::<(K, V)>::decode(input)?;
+        if !pairs.is_sorted_by(|(one, _), (next, _)| one < next) {
+            return malformed("the keys of a map are not in ascending order");
+        }
+        Ok(pairs.into_iter().collect())
     }
 }
 

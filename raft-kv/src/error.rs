@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use crate::codec::{wire_enum, wire_struct};
-use crate::types::{AlarmKind, LeaseId, NodeId, Revision};
+use crate::types::{AlarmKind, LeaseId, NodeId, Revision, Tenant};
 
 /// Why a request failed. Each variant says what to do next.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -36,7 +36,10 @@ impl Error {
         match self {
             Self::Rejected(rejection) => Self::Rejected(rejection.for_worker()),
             Self::NotDone(why) => Self::NotDone(match why {
-                NotDone::Unreachable(_) => {
+                NotDone::Unreachable(_)
+                | NotDone::Witness
+                | NotDone::Lagging { .. }
+                | NotDone::RateLimited { .. } => {
                     NotDone::Unreachable("the request can't be served at the moment; try again later".into())
                 }
                 NotDone::NoLeader
@@ -113,12 +116,33 @@ pub enum NotDone {
         /// The time until the next attempt is accepted, in whole seconds.
         retry_after: Duration,
     },
+    /// The member can't tell that its data is as new as its [`max_lag`](crate::Tuning::max_lag) requires.
+    #[error("this member may be more than {max_lag:?} behind the cluster; read from another member")]
+    Lagging {
+        /// The allowed lag.
+        max_lag: Duration,
+    },
+    /// The member is a witness.
+    #[error("this member is a witness, which has no keys; connect to another one")]
+    Witness,
+    /// The request exceeds the rate of reads or writes of a tenant.
+    #[error(
+        "too many requests for the {tenant}; try again in {millis} ms",
+        millis = .retry_after.as_millis()
+    )]
+    RateLimited {
+        /// The prefix, user or certificate.
+        tenant: Box<Tenant>,
+        /// The time until the next request is accepted, in whole milliseconds.
+        retry_after: Duration,
+    },
 }
 wire_enum!(NotDone {
     1 => NoLeader, 2 => NotLeader, 3 => Busy, 4 => ShuttingDown, 5 => Deadline, 6 => ChangeInProgress,
     7 => Unreachable(why), 8 => NoState, 9 => LimitReached { what },
     20 => TooManyJoinFailures { retry_after as whole_seconds },
     21 => TooManyWrongPasswords { retry_after as whole_seconds },
+    22 => Lagging { max_lag as micros }, 23 => RateLimited { tenant, retry_after as micros }, 24 => Witness,
 });
 
 impl NotDone {
@@ -512,6 +536,19 @@ pub enum Rejection {
         /// The number of these keys.
         keys: u64,
     },
+    /// The write would exceed a limit of a tenant.
+    #[error(
+        "the {tenant} would have more than its limit of {limit} {what}; delete some, or raise the limit with \
+        `raft-kv limit set`"
+    )]
+    LimitExceeded {
+        /// The prefix, user or certificate.
+        tenant: Box<Tenant>,
+        /// `bytes`, `keys` or `leases`.
+        what: String,
+        /// The limit.
+        limit: u64,
+    },
 }
 wire_enum!(Rejection {
     1 => EmptyKey, 2 => KeyTooLarge { len, max }, 3 => ValueTooLarge { len, max },
@@ -532,6 +569,7 @@ wire_enum!(Rejection {
     48 => ObjectNotFound { what }, 49 => NameTaken { kind, name }, 50 => InUse { what, by },
     51 => InvalidTaskChange { task, why }, 52 => Fenced { term, held }, 53 => BatchTooLarge { what, len, max },
     55 => SessionReplaced, 56 => TooManySessions, 57 => UndoConflict { key, changed, keys },
+    58 => LimitExceeded { tenant, what, limit },
 });
 
 /// The message for an active alarm.
@@ -578,6 +616,7 @@ impl Rejection {
             | Self::SessionReplaced
             | Self::TooManySessions
             | Self::ResponseTooLarge { .. } => self,
+            Self::LimitExceeded { .. } => Self::invalid("request", "it would exceed a limit of the cluster"),
             Self::InvalidJoinToken { .. } => Self::InvalidJoinToken { why: "request a new one".into() },
             Self::CertificateRejected { .. } => Self::CertificateRejected {
                 why: "it is no longer trusted, or none could be issued; try again later, and if that does \

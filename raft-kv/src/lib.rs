@@ -145,6 +145,12 @@ pub use types::{
     MemberRecord, MemberRole, PasswordHash, Permission, PermissionKind, Role, StateHash, Term,
     TransferCounts, TransferStatus, Usage,
 };
+// Read replicas, spares, witnesses and zones.
+#[doc(inline)]
+pub use types::{Labels, MemberKind, Placement, Placements, ZONE_LABEL};
+// The limits of tenants.
+#[doc(inline)]
+pub use types::{Tenant, TenantLimits, TenantStatus, TenantUsage};
 // Certificates, join tokens and autolock.
 #[cfg(feature = "node")]
 #[doc(inline)]

@@ -169,8 +169,26 @@ pub const MAX_SIGNER_OUTPUT_BYTES: usize = 64 * 1024;
 /// Maximum number of external signers that a member runs at the same time, half of them for one
 /// node. Further requests wait.
 pub const MAX_CONCURRENT_SIGNERS: usize = 4;
-/// Maximum number of members, including learners.
+/// Maximum number of members, including learners and spares, but not read replicas.
 pub const MAX_MEMBERS: usize = 15;
+/// Maximum number of read replicas.
+pub const MAX_REPLICAS: usize = 32;
+/// Maximum number of members of all kinds.
+pub const MAX_MEMBERS_AND_REPLICAS: usize = MAX_MEMBERS + MAX_REPLICAS;
+/// Maximum number of read replicas that share one copy of the leader's entries.
+pub const REPLICA_GROUP: usize = 8;
+/// How long the leader waits for a voter before it commits entries with the witness instead.
+pub const WITNESS_WAIT: Duration = Duration::from_millis(300);
+/// Maximum number of entries whose positions a witness gets in one message.
+pub const MAX_WITNESS_APPEND_ENTRIES: u64 = 1 << 16;
+/// Size of a witness's log segments, and of the entries after which it flushes its state, in bytes.
+pub const WITNESS_LOG_BYTES: u64 = 512 * 1024;
+/// Minimum lag after which a member can be told to reject reads.
+pub const MIN_MAX_LAG: Duration = Duration::from_millis(100);
+/// Minimum time for which a voter is gone before a spare replaces it.
+pub const MIN_REPLACE_AFTER: Duration = Duration::from_secs(3);
+/// Maximum number of labels of a member. Their names and values are limited like the member's name.
+pub const MAX_MEMBER_LABELS: usize = 16;
 /// Maximum length of a join token's secret, in bytes.
 pub const MAX_SECRET_BYTES: usize = 256;
 /// Maximum size of a certificate signing request, in bytes. A typical one has about 250 bytes.
@@ -275,6 +293,12 @@ pub const MAX_TREE_ENTRIES: usize = 100;
 pub const MAX_COUNTED_FOLDER_KEYS: u64 = 1000;
 /// Maximum number of change feeds.
 pub const MAX_FEEDS: usize = 64;
+/// Maximum number of prefixes, users and certificates with limits of their own.
+pub const MAX_TENANTS: usize = 1024;
+/// Maximum length of such a prefix, in bytes.
+pub const MAX_TENANT_PREFIX_BYTES: usize = 1024;
+/// One log entry counts as many keys of a new prefix as this number of steps of a rollback process.
+pub const TENANT_COUNT_STEPS: usize = 4;
 /// Maximum length of the prefix of a change feed, in bytes.
 pub const MAX_FEED_PREFIX_BYTES: usize = 1024;
 /// Number of revisions by which a change feed may lag before compaction ignores it, unless the feed has
@@ -704,6 +728,7 @@ const _: () = {
     // A received snapshot and the copy for a backup can be open besides the database in use.
     assert!(3 * MAX_DATABASE_FILES as usize + MAX_PROBE_CONNECTIONS <= RESERVED_FILES);
     assert!(MAX_UNVALIDATED_HANDSHAKES + RESERVED_HANDSHAKES < MAX_HANDSHAKES);
-    assert!(RESERVED_MEMBER_CONNECTIONS > 8 * MAX_MEMBERS && RESERVED_MEMBER_CONNECTIONS < MAX_CONNECTIONS);
+    assert!(RESERVED_MEMBER_CONNECTIONS > 8 * MAX_MEMBERS + 4 * MAX_REPLICAS);
+    assert!(RESERVED_MEMBER_CONNECTIONS < MAX_CONNECTIONS);
     assert!(HANDSHAKE_TURN.as_millis() < HANDSHAKE_TIMEOUT.as_millis());
 };

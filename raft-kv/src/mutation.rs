@@ -282,6 +282,34 @@ pub enum Mutation {
     AcknowledgeReplacedFeed,
     /// A user can move the position of the feeds of others.
     AcknowledgeAnyFeed,
+    /// A read replica becomes a voter when it has caught up.
+    PromoteReplica,
+    /// A replica passes on the entries that it has at the positions of an append, whatever their term.
+    RelayOtherEntries,
+    /// A member that may vote accepts appends from others than the leader.
+    VoterAcceptsRelayed,
+    /// A spare that does not respond, or that is behind, gets a vote.
+    PromoteAbsentSpare,
+    /// A replacement of a voter begins while another one is incomplete.
+    ReplaceTwiceAtOnce,
+    /// A replaced voter loses its vote although the others have no quorum without it.
+    DemoteBelowQuorum,
+    /// A witness receives puts.
+    WitnessGetsValues,
+    /// A witness starts elections.
+    WitnessCampaigns,
+    /// A witness votes for a member whose log is older than its own.
+    WitnessVotesForAnyLog,
+    /// A witness receives entries before the leader has them on its disk.
+    WitnessAheadOfLeader,
+    /// A witness receives entries before the voters that are in sync.
+    WitnessAheadOfVoters,
+    /// The last voter with data can be removed if a witness remains.
+    LeaveWitnessAlone,
+    /// A key that is written while its prefix is being counted is counted again.
+    CountKeysTwice,
+    /// The limits of a prefix are only checked before a write is proposed.
+    SkipTenantLimitsOnApply,
     /// An archiver resumes one revision too late.
     ArchiveSkipsRevision,
     /// An archive file gets its final name before it is complete.

@@ -29,7 +29,8 @@ pub fn await_voters(count: usize, mut list: impl FnMut() -> Result<Value, String
     let waited = wait_for("all members are voters", LIMIT, || {
         last = list();
         let members = last.as_ref().ok().and_then(|answer| answer["members"].as_array());
-        let all = members.is_some_and(|all| all.len() == count && all.iter().all(|it| it["role"] == "voter"));
+        let votes = |member: &Value| member["role"] == "voter" || member["role"] == "witness";
+        let all = members.is_some_and(|all| all.len() == count && all.iter().all(votes));
         Ok(all.then_some(()))
     });
     waited.map_err(|why| format!("{why}; the last response was {last:?}"))

@@ -1,6 +1,6 @@
 //! Checks that the operations on each key are linearizable, without using revisions.
 //!
-//! This is a second opinion to [`witness`](super::witness): it only uses the values that clients
+//! This is a second opinion to [`revision_order`](super::revision_order): it only uses the values that clients
 //! saw and the times of the operations. The search follows Wing and Gong, with Lowe's cache of
 //! visited states. It applies any operation that may come first and continues, and backtracks when
 //! no operation fits. Keys can be searched separately, because a history is linearizable if it is

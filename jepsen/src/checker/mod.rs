@@ -14,11 +14,11 @@ pub mod membership;
 pub mod ranges;
 pub mod recovery;
 pub mod replicas;
+pub mod revision_order;
 pub mod rollback;
 pub mod tasks;
 pub mod trust;
 pub mod watches;
-pub mod witness;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -41,7 +41,7 @@ type Check = (&'static [Function], fn(&History) -> Verdict);
 
 /// Every checker except coverage, which needs the plan of the run.
 static ALL: [Check; 16] = [
-    (&[Function::Read, Function::Write, Function::Cas, Function::Add], witness::check),
+    (&[Function::Read, Function::Write, Function::Cas, Function::Add], revision_order::check),
     (&[Function::Read, Function::Write, Function::Cas, Function::Add], linear::check),
     (&[Function::Txn], cycles::check),
     (&[Function::Add], durability::check),

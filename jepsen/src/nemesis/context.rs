@@ -56,6 +56,10 @@ impl FaultContext<'_> {
     /// # Errors
     /// This took longer than `CATCH_UP_LIMIT`.
     pub fn await_caught_up(&self, index: usize) -> Result<(), String> {
+        if index >= self.state.directory.len() {
+            // A witness serves no reads.
+            return Ok(());
+        }
         self.block_on(async {
             let read = async {
                 loop {

@@ -16,10 +16,13 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::{ArgAction, Args, Subcommand};
 use raft_kv::client::remembered::check_name;
 use raft_kv::error::Rejection;
-use raft_kv::limits::{MIN_SNAPSHOT_RATE, WORKER_HEARTBEAT_INTERVALS, WORKER_ORPHAN_TIMEOUTS};
+use raft_kv::limits::{
+    MIN_MAX_LAG, MIN_REPLACE_AFTER, MIN_SNAPSHOT_RATE, WORKER_HEARTBEAT_INTERVALS, WORKER_ORPHAN_TIMEOUTS,
+};
+use raft_kv::state_machine::validate_labels;
 use raft_kv_server::auto_compaction::HistoryRetention;
 use raft_kv_server::traces::TraceArgs;
 use tracing_subscriber::EnvFilter;
@@ -88,6 +91,26 @@ pub struct Settings {
     /// itself]
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
+    /// Let a new member join as a read replica, which serves clients but never votes
+    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
+    pub replica: bool,
+    /// Let a new member join as a spare, which serves clients and takes the place of a voter that is gone
+    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
+    pub spare: bool,
+    /// Let a new member join as a witness, which votes but stores no keys and serves no clients
+    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
+    pub witness: bool,
+    /// Time for which a voter must be gone before this new spare replaces it, at least 3s
+    #[arg(long, value_name = "TIME", value_parser = parse_replace_after, default_value = "10m")]
+    pub replace_after: Duration,
+    /// Labels of the member. `zone` names the machines that may fail together, as in `zone=eu-1a`
+    /// [default: those of its last start]
+    #[arg(long, value_name = "NAME=VALUE,…", value_delimiter = ',', value_parser = parse_label)]
+    pub label: Vec<(String, String)>,
+    /// Reject serializable reads while this member may be further behind the cluster, at least 100ms
+    /// [default: serve them at any lag]
+    #[arg(long, value_name = "TIME", value_parser = parse_max_lag)]
+    pub max_lag: Option<Duration>,
     /// File with the unlock key, or `-` for standard input [env: RAFT_KV_UNLOCK_KEY, the key itself]
     #[arg(long, value_name = "FILE")]
     pub unlock_key_file: Option<PathBuf>,
@@ -233,6 +256,25 @@ fn parse_heartbeat(text: &str) -> Result<Duration, String> {
 
 fn parse_orphan_after(text: &str) -> Result<Duration, String> {
     within(text, WORKER_ORPHAN_TIMEOUTS, "1s to 365d")
+}
+
+fn parse_replace_after(text: &str) -> Result<Duration, String> {
+    at_least(text, MIN_REPLACE_AFTER)
+}
+
+fn parse_max_lag(text: &str) -> Result<Duration, String> {
+    at_least(text, MIN_MAX_LAG)
+}
+
+fn at_least(text: &str, least: Duration) -> Result<Duration, String> {
+    Some(parse_duration(text)?).filter(|time| *time >= least).ok_or(format!("expected at least {least:?}"))
+}
+
+fn parse_label(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text.trim().split_once('=').ok_or("expected NAME=VALUE, such as zone=eu-1a")?;
+    let label = (name.to_owned(), value.to_owned());
+    validate_labels(&[label.clone()].into()).map_err(|rejection| rejection.to_string())?;
+    Ok(label)
 }
 
 fn within(text: &str, (least, most): (Duration, Duration), bounds: &str) -> Result<Duration, String> {

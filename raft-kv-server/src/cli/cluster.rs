@@ -32,7 +32,10 @@ pub async fn info(args: &InfoArgs, output: &mut Output) -> Result<(), Failure> {
             overview.add_to(&mut all);
             all
         },
-        || fields([info_rows(&info), overview.rows(&info.version)].concat()) + overview.members_text(),
+        || {
+            fields([info_rows(&info, overview.role(&info)), overview.rows(&info.version)].concat())
+                + overview.members_text()
+        },
     )
 }
 
@@ -95,14 +98,13 @@ fn snapshots_json(counts: &TransferCounts) -> Value {
 }
 
 /// The member's part of the text.
-fn info_rows(info: &Info) -> Vec<(&'static str, String)> {
+fn info_rows(info: &Info, role: &str) -> Vec<(&'static str, String)> {
     let leader = match info.leader {
         None => "none known: without a majority of the members, writes fail".to_owned(),
         Some(leader) if leader == info.member => format!("{leader} (this member)"),
         Some(leader) => leader.to_string(),
     };
     let epoch = if info.epoch > 1 { format!(", epoch {}", info.epoch) } else { String::new() };
-    let role = if info.learner { "learner" } else { "voter" };
     let scrubbed = match info.scrub.ended {
         None => "not completed since the start".to_owned(),
         ended => format!("{}, {}, no errors", timestamp(ended), size(info.scrub.bytes)),
@@ -245,7 +247,7 @@ mod tests {
             scrub: ScrubStatus { rounds: 1, ended: Some(from_seconds(1_767_225_600)), bytes: 9, problems: 0 },
             ..Info::default()
         };
-        let text = |info: &Info| fields(info_rows(info)).render(false);
+        let text = |info: &Info| fields(info_rows(info, "voter")).render(false);
         assert_eq!(
             text(&info),
             "\

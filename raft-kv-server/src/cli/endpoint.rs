@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use raft_kv::Info;
+use raft_kv::NotDone;
 use raft_kv::error::Error;
 use raft_kv::types::RangeRequest;
 use serde_json::{Value, json};
@@ -61,7 +62,8 @@ async fn check(response: MemberResponse, limit: Duration) -> HealthCheck {
     let started = Instant::now();
     match client.range(RangeRequest::key("health").count_only()).await {
         // A client without permission for the key gets this response from a healthy member.
-        Ok(_) | Err(Error::Rejected(_)) => Ok(started.elapsed()),
+        // So does every client of a witness.
+        Ok(_) | Err(Error::Rejected(_) | Error::NotDone(NotDone::Witness)) => Ok(started.elapsed()),
         Err(error) => Err(error_text(error)),
     }
 }

@@ -2,11 +2,11 @@
 //! with a token: `add` only checks the name and address of the new member and prints the command to
 //! run on its machine, without a token.
 
-use raft_kv::Client;
 use raft_kv::client::remembered::{check_addr, check_name};
 use raft_kv::error::Rejection;
-use raft_kv::limits::MAX_MEMBERS;
-use raft_kv::types::{Member, MemberRecord, MemberRole, NodeId};
+use raft_kv::state_machine::check_room;
+use raft_kv::types::{Member, MemberRecord, MemberRole, NodeId, Placements};
+use raft_kv::{Client, Info};
 use serde_json::json;
 
 use crate::args::{ConnectArgs, MemberArgs, MemberCommand};
@@ -29,10 +29,7 @@ pub async fn run(args: &MemberArgs, output: &mut Output) -> Result<(), Failure> 
         MemberCommand::Ls => {
             let ask = async || client.info().await.map(|(_, info)| info);
             let info = info_after_election(args.connect.timeout, ask).await?;
-            let leader = info.leader;
-            let (members, stale) = list(&client, leader).await?;
-            let infos = ask_members(&args.connect, &info, &members).await?;
-            let status = MembersStatus { leader, responses: Some(infos), stale };
+            let (members, status) = survey(&args.connect, &client, &info).await?;
             output.print(|| members_json(&members, &status), || members_text(&members, &status))
         }
         MemberCommand::Add { name, addr } => add(&args.connect, &client, name, addr, output).await,
@@ -68,6 +65,19 @@ pub async fn run(args: &MemberArgs, output: &mut Output) -> Result<(), Failure> 
     }
 }
 
+/// The members, with what the contacted one, whose status is `info`, and the others report.
+pub async fn survey(
+    connection: &ConnectArgs,
+    client: &Client,
+    info: &Info,
+) -> Result<(Vec<Member>, MembersStatus), Failure> {
+    let (members, stale) = list(client, info.leader).await?;
+    let responses = Some(ask_members(connection, info, &members).await?);
+    // Older members do not know labels.
+    let placements = client.placements().await.unwrap_or_default();
+    Ok((members, MembersStatus { leader: info.leader, responses, stale, placements }))
+}
+
 /// The members, and whether the list may be outdated. If no leader responds, it comes from the
 /// state of the contacted member.
 pub async fn list(client: &Client, leader: Option<NodeId>) -> Result<(Vec<Member>, bool), Failure> {
@@ -92,7 +102,9 @@ async fn print_change(
     output: &mut Output,
 ) -> Result<(), Failure> {
     let leader = if output.json() { leader(client).await.unwrap_or(None) } else { None };
-    let status = MembersStatus { leader, ..MembersStatus::default() };
+    let placements =
+        if output.json() { client.placements().await.unwrap_or_default() } else { Placements::new() };
+    let status = MembersStatus { leader, placements, ..MembersStatus::default() };
     output.print(|| members_json(members, &status), || format!("member {id} {what}"))
 }
 
@@ -130,10 +142,7 @@ fn check_available(members: &[Member], name: &str, addr: &str) -> Result<(), Rej
             return Err(taken("address", addr));
         }
     }
-    if members.len() >= MAX_MEMBERS {
-        return Err(Rejection::TooManyMembers { max: MAX_MEMBERS as u64 });
-    }
-    Ok(())
+    check_room(members, false)
 }
 
 /// The addresses of some voters, for the command that joins a new member.
@@ -167,6 +176,8 @@ fn find(members: &[Member], given: &str) -> Result<NodeId, Failure> {
 
 #[cfg(test)]
 mod tests {
+    use raft_kv::limits::MAX_MEMBERS;
+
     use super::*;
 
     fn member(id: u64, name: &str, addr: &str, role: MemberRole) -> Member {

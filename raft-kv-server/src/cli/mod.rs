@@ -17,6 +17,7 @@ mod history;
 mod import;
 pub mod kv;
 mod lease;
+pub mod limit;
 pub mod lock;
 pub mod member;
 mod mirror;
@@ -233,6 +234,8 @@ async fn dispatch(command: Command, output: &mut Output) -> Result<(), Failure> 
         Command::Worker(args) => orchestration::worker(&args, output).await,
         Command::Alert(args) => orchestration::alert(&args, output).await,
         Command::Quota(args) => quota::run(&args, output).await,
+        Command::Limit(args) => limit::run(&args, output).await,
+        Command::Usage(args) => limit::usage(&args, output).await,
         Command::Put(args) => kv::put(&args, output).await,
         Command::Get(args) => kv::get(&args, output).await,
         Command::Del(args) => kv::delete(&args, output).await,

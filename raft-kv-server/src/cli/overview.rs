@@ -46,6 +46,12 @@ async fn optional<T>(possible: bool, request: impl Future<Output = Result<T, Err
 }
 
 impl Overview {
+    /// The role of the contacted member.
+    pub fn role(&self, info: &Info) -> &'static str {
+        let listed = self.members.iter().find(|member| member.record.id == info.member);
+        listed.map_or(if info.learner { "learner" } else { "voter" }, |member| role_word(member.role))
+    }
+
     /// Requests all parts at the same time. Without a leader, only some of them are possible.
     pub async fn load(args: &ConnectArgs, client: &Client, info: &Info) -> Self {
         let orchestrator = Orchestrator::new(client.clone(), SystemClock);
@@ -67,7 +73,12 @@ impl Overview {
         let leads = infos.iter().find(|info| info.leader == Some(info.member));
         let followers = leads.map(|info| info.followers.clone()).unwrap_or_default();
         Self {
-            status: MembersStatus { leader: info.leader, responses: Some(infos), stale },
+            status: MembersStatus {
+                leader: info.leader,
+                responses: Some(infos),
+                stale,
+                ..MembersStatus::default()
+            },
             followers: followers.into_iter().map(|follower| (follower.member, follower)).collect(),
             trust,
             points: points.map(|(_, list)| list.points.len()),

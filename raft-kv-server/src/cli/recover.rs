@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::args::RecoverArgs;
 use crate::cli::lock;
 use crate::failure::{Failure, Kind};
-use crate::output::Output;
+use crate::output::{Output, role_word};
 use crate::printed_commands::data_dir_option;
 use crate::serve::signer;
 
@@ -44,19 +44,12 @@ fn parts(status: &RecoverStatus) -> (&'static str, &Recovery) {
     }
 }
 
-fn role(role: MemberRole) -> &'static str {
-    match role {
-        MemberRole::Voter => "voter",
-        MemberRole::Learner => "learner",
-    }
-}
-
 fn as_json(status: &RecoverStatus, data_dir: &Path) -> Value {
     let (word, recovery) = parts(status);
     let other = |member: &Member| {
         let record = &member.record;
         json!({
-            "id": record.id.to_string(), "name": record.name, "addr": record.addr, "role": role(member.role),
+            "id": record.id.to_string(), "name": record.name, "addr": record.addr, "role": role_word(member.role),
         })
     };
     let new = |value: Value| if recovery.new_id.0 == 0 { Value::Null } else { value };
@@ -65,7 +58,7 @@ fn as_json(status: &RecoverStatus, data_dir: &Path) -> Value {
         "cluster": recovery.cluster.to_string(),
         "name": recovery.name,
         "addr": recovery.addr,
-        "role": recovery.role.map(role),
+        "role": recovery.role.map(role_word),
         "old": {
             "epoch": recovery.epoch,
             "id": recovery.old_id.to_string(),
@@ -168,11 +161,11 @@ fn known_state(recovery: &Recovery) -> String {
         )),
     }
     match recovery.role {
-        Some(MemberRole::Voter) => text.push_str(
+        Some(MemberRole::Voter | MemberRole::Witness) => text.push_str(
             "  lost: writes that the other members acknowledged while this member was behind, if there are \
              any\n",
         ),
-        Some(MemberRole::Learner) => text.push_str(
+        Some(MemberRole::Learner | MemberRole::Replica | MemberRole::Spare) => text.push_str(
             "  lost: everything that this learner had not received; writes are acknowledged without \
              waiting for learners. Recover a voter instead if one survives\n",
         ),

@@ -1,4 +1,4 @@
-//! The page *Cluster*: members, their lag, disks and certificates, and the active alerts.
+//! The page *Cluster*: members, their lag, disks and certificates, the usage of tenants, and the active alerts.
 
 use std::time::Duration;
 
@@ -11,15 +11,14 @@ use raft_kv::types::Member;
 
 use super::html::{CLUSTER, error, facts, status, table, text, time};
 use super::{Console, Shared};
-use crate::cli::member;
 use crate::cli::orchestration::all_alerts;
-use crate::connect::ask_members;
+use crate::cli::{limit, member};
 use crate::failure::Failure;
 use crate::output::MembersStatus;
 use crate::text::size;
 
-/// How long the page waits for the alerts.
-const ALERTS_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the page waits for the limits and the alerts.
+const PART_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn page(console: Shared) -> Response {
     console.page(CLUSTER, content(&console).await)
@@ -28,16 +27,17 @@ pub async fn page(console: Shared) -> Response {
 async fn content(console: &Console) -> Result<Markup, Failure> {
     let Console { client, connect, .. } = console;
     let (_, info) = client.info().await?;
-    let members = async {
-        let (members, stale) = member::list(client, info.leader).await?;
-        let responses = ask_members(connect, &info, &members).await?;
-        Ok::<_, Failure>((members, MembersStatus { leader: info.leader, responses: Some(responses), stale }))
+    let members = member::survey(connect, client, &info);
+    let tenants = async {
+        info.leader?;
+        // Only administrators may list them.
+        Some(tokio::time::timeout(PART_TIMEOUT, client.tenants()).await.ok()?.ok()?.1)
     };
     let alerts = async {
         info.leader?;
-        tokio::time::timeout(ALERTS_TIMEOUT, all_alerts(connect, client)).await.ok()
+        tokio::time::timeout(PART_TIMEOUT, all_alerts(connect, client)).await.ok()
     };
-    let (members, alerts) = tokio::join!(members, alerts);
+    let (members, tenants, alerts) = tokio::join!(members, tenants, alerts);
     let (mut members, states) = members?;
     members.sort_by(|one, other| one.record.name.cmp(&other.record.name));
     let leader = members.iter().find(|member| Some(member.record.id) == info.leader);
@@ -58,6 +58,15 @@ async fn content(console: &Console) -> Result<Markup, Failure> {
             ]))
             h2 { "Members" }
             (members_table(&members, &states))
+            @if let Some(note) = states.witness_note(&members) { p.dim { (note) } }
+            @if let Some(tenants) = tenants.filter(|tenants| !tenants.is_empty()) {
+                h2 { "Usage and limits" }
+                (table(
+                    ["ID", "Kind", "Name", "Bytes", "Keys", "Leases", "Reads", "Writes"],
+                    tenants.iter().map(|tenant| limit::row(tenant).map(text)),
+                    "",
+                ))
+            }
             h2 { "Alerts" }
             (alerts_table(alerts))
         }
@@ -70,12 +79,12 @@ fn members_table(members: &[Member], states: &MembersStatus) -> Markup {
     let followers =
         responses().find(|info| info.leader == Some(info.member)).map_or(&[][..], |info| &info.followers);
     let row = |member: &Member| {
-        let id = member.record.id;
+        let (id, labels) = (member.record.id, states.labels_text(member));
         let reported =
             |show: fn(&Info) -> Markup| responses().find(|info| info.member == id).map_or(text("-"), show);
         let lag = followers.iter().find(|follower| follower.member == id);
         [
-            text(&member.record.name),
+            html! { (member.record.name) @if !labels.is_empty() { " " span.dim { (labels) } } },
             status(&states.text(member)),
             lag.map_or(text("-"), |follower| text(format!("{} entries", follower.lag))),
             reported(|info| text(size(info.state_bytes))),

@@ -108,12 +108,14 @@ impl Cluster for ClusterService {
         let id = NodeId(request.get_ref().id);
         let client = self.manager(&request, StoreRequest::MemberPromote(id)).await?;
         let (_, members) = client.members().await.map_err(status)?;
-        let voter = |member: &Member| member.record.id == id && member.role != MemberRole::Learner;
+        let voter = |member: &Member| member.record.id == id && member.role.votes();
         if members.iter().any(voter) {
             return Err(Status::failed_precondition(text::NOT_LEARNER));
         }
+        let is_replica =
+            members.iter().any(|member| member.record.id == id && member.role == MemberRole::Replica);
         let (header, members) = client.member_promote(id).await.map_err(|error| match error {
-            Error::Rejected(Rejection::InvalidMemberChange { .. }) => {
+            Error::Rejected(Rejection::InvalidMemberChange { .. }) if !is_replica => {
                 Status::failed_precondition(text::LEARNER_NOT_READY)
             }
             other => status(other),
@@ -130,8 +132,12 @@ fn member(member: Member) -> pb::Member {
         id: id.0,
         name,
         peer_ur_ls: vec![format!("https://{addr}")],
-        client_ur_ls: if client_url.is_empty() { Vec::new() } else { vec![client_url] },
-        is_learner: member.role == MemberRole::Learner,
+        client_ur_ls: if client_url.is_empty() || member.role == MemberRole::Witness {
+            Vec::new()
+        } else {
+            vec![client_url]
+        },
+        is_learner: !member.role.votes(),
     }
 }
 

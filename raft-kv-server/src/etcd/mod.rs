@@ -295,7 +295,7 @@ impl EtcdApi {
     /// Rejects requests that a learner does not serve: all except serializable reads.
     #[allow(clippy::result_large_err)]
     pub fn check_learner(&self, serializable: bool) -> Result<(), Status> {
-        if !serializable && self.leadership.borrow().role == RaftRole::Learner {
+        if !serializable && self.leadership.borrow().role == RaftRole::Learner && self.client.is_learner() {
             return Err(Status::failed_precondition(status::text::LEARNER));
         }
         Ok(())

@@ -99,6 +99,7 @@ fn rejected(rejection: Rejection) -> Status {
         }
         Rejection::ResponseTooLarge { .. }
         | Rejection::InsufficientDiskSpace { .. }
+        | Rejection::LimitExceeded { .. }
         | Rejection::TooManySessions => {
             return Status::resource_exhausted(rejection.to_string());
         }
@@ -171,6 +172,13 @@ fn not_done(why: &NotDone) -> Status {
         NotDone::LimitReached { .. } | NotDone::TooManyWrongPasswords { .. } => {
             Status::resource_exhausted(why.to_string())
         }
+        NotDone::RateLimited { retry_after, .. } => {
+            let mut status = Status::resource_exhausted(why.to_string());
+            // gRPC's own header for this: clients with a retry policy wait that long.
+            status.metadata_mut().insert("grpc-retry-pushback-ms", (retry_after.as_millis() as u64).into());
+            status
+        }
+        NotDone::Lagging { .. } | NotDone::Witness => Status::unavailable(why.to_string()),
         NotDone::ShuttingDown => Status::unavailable("etcdserver: server stopped"),
         NotDone::Deadline => Status::unavailable("etcdserver: request timed out"),
         NotDone::ChangeInProgress | NotDone::Unreachable(_) => {

@@ -70,6 +70,11 @@ fn table() -> Vec<(Error, Code, &'static str)> {
             Aborted,
             "[the undo would overwrite",
         ),
+        (
+            Rejection::LimitExceeded { tenant: tenant(), what: "keys".into(), limit: 5 },
+            ResourceExhausted,
+            "[the prefix a/ would have more than its limit of 5 keys",
+        ),
         (Rejection::Fenced { term: 1, held: 2 }, Aborted, "[this write comes from the leader of term 1"),
         (Rejection::Exists { what: "a".into() }, AlreadyExists, "[a exists already"),
         (Rejection::ObjectNotFound { what: "a".into() }, NotFound, "[there is no a"),
@@ -191,6 +196,17 @@ fn table() -> Vec<(Error, Code, &'static str)> {
             "etcdserver: unhealthy cluster",
         ),
         (NotDone::NoState, Unavailable, "etcdserver: no leader"),
+        (
+            NotDone::Lagging { max_lag: Duration::from_secs(2) },
+            Unavailable,
+            "[this member may be more than 2s",
+        ),
+        (NotDone::Witness, Unavailable, "[this member is a witness"),
+        (
+            NotDone::RateLimited { tenant: tenant(), retry_after: Duration::from_millis(7) },
+            ResourceExhausted,
+            "[too many requests for the prefix a/; try again in 7 ms",
+        ),
         (NotDone::limit_reached("watches"), ResourceExhausted, "[this client has used up its share of the"),
         (
             NotDone::TooManyJoinFailures { retry_after: Duration::ZERO },
@@ -223,6 +239,19 @@ fn table() -> Vec<(Error, Code, &'static str)> {
         .chain(unknown.map(|(why, code, text)| (Error::Unknown(why), code, text)))
         .chain([stopped])
         .collect()
+}
+
+fn tenant() -> Box<raft_kv::Tenant> {
+    Box::new(raft_kv::Tenant::Prefix("a/".into()))
+}
+
+#[test]
+fn a_client_above_its_rate_is_told_when_to_retry() {
+    let limited = status(Error::NotDone(NotDone::RateLimited {
+        tenant: tenant(),
+        retry_after: Duration::from_millis(7),
+    }));
+    assert_eq!(limited.metadata().get("grpc-retry-pushback-ms").unwrap(), "7");
 }
 
 #[test]
@@ -258,12 +287,12 @@ fn table_contains_every_error() {
     let rejections = (1..=33)
         .chain([40, 41])
         .chain(45..=53)
-        .chain(55..=57)
+        .chain(55..=58)
         .filter(|tag| *tag != auth)
         .map(|tag| vec![1, tag]);
     let all = rejections
         .chain((1..=21).map(|tag| vec![1, auth, tag]))
-        .chain((1..=9).chain([20, 21]).map(|tag| vec![2, tag]))
+        .chain((1..=9).chain(20..=24).map(|tag| vec![2, tag]))
         .chain((1..=6).map(|tag| vec![3, tag]))
         .chain([vec![4]]);
     assert_eq!(tags, all.collect());

@@ -191,15 +191,17 @@ impl Check {
             Self::DataCorruption => Ok(()),
             Self::SerializableRead => read(etcd, true).await,
             Self::OwnData => match read(etcd, true).await {
-                Err(Error::NotDone(NotDone::NoState | NotDone::ShuttingDown)) => Ok(()),
+                Err(Error::NotDone(NotDone::NoState | NotDone::ShuttingDown | NotDone::Lagging { .. })) => {
+                    Ok(())
+                }
                 result => result,
             },
             Self::LinearizableRead if !has_leader(etcd) => return Err("RAFT NO LEADER".into()),
             Self::LinearizableRead => linearizable_read.get(read(etcd, false)).await,
-            Self::NonLearner => match etcd.own_client().client().with_timeout(CHECK_TIMEOUT).info().await {
-                Ok((_, info)) if info.learner => return Err("not ready: the member is a learner".into()),
-                info => info.map(drop),
-            },
+            Self::NonLearner if etcd.own_client().is_learner() => {
+                return Err("not ready: the member is a learner".into());
+            }
+            Self::NonLearner => etcd.own_client().local_header().map(drop),
         };
         checked.map_err(public_text)
     }
@@ -214,7 +216,11 @@ fn public_text(error: Error) -> String {
 async fn read(etcd: &EtcdApi, serializable: bool) -> Result<(), Error> {
     let range = KeyRange::prefix("");
     let request = RangeRequest { range, limit: 1, keys_only: true, serializable, ..RangeRequest::default() };
-    etcd.own_client().client().with_timeout(CHECK_TIMEOUT).range(request).await.map(drop)
+    match etcd.own_client().client().with_timeout(CHECK_TIMEOUT).range(request).await {
+        // A witness says so only after it has reached a quorum, if the read needs one.
+        Ok(_) | Err(Error::NotDone(NotDone::Witness)) => Ok(()),
+        Err(error) => Err(error),
+    }
 }
 
 /// The alarms that this member knows. They are read locally, so that probes that do not need a

@@ -14,7 +14,7 @@ use prometheus_client::registry::Registry;
 use raft_kv::Info;
 use raft_kv::orchestration::{AlertKind, Alerts, SystemClock};
 use raft_kv::types::time::to_seconds;
-use raft_kv::types::{RotationPhase, TransferCounts};
+use raft_kv::types::{RotationPhase, TenantLimits, TenantStatus, TransferCounts};
 use rustix::process::{Resource, getrlimit};
 
 use super::measured_metrics::measured;
@@ -30,6 +30,8 @@ pub(super) async fn render(etcd: &EtcdApi) -> String {
     let mut registry = Registry::default();
     if let Ok((_, info)) = etcd.own_client().info().await {
         member(&mut registry, &info);
+        let help = "Whether this member is a learner that will become a voter";
+        gauge(&mut registry, "etcd_server_is_learner", help, i64::from(etcd.own_client().is_learner()));
     }
     if let Ok(versions) = etcd.own_client().cluster_versions().await {
         let help = "The cluster version, which every member supports";
@@ -45,6 +47,7 @@ pub(super) async fn render(etcd: &EtcdApi) -> String {
     }
     let rotation = etcd.own_client().local_rotation().unwrap_or_default();
     rotation_metrics(&mut registry, rotation.as_ref().map(|(rotation, pending)| (rotation.phase, *pending)));
+    tenants(&mut registry, &etcd.own_client().local_tenants().unwrap_or_default());
     join_failures(&mut registry, &etcd.own_client().join_failures());
     if let Ok(mut open) = Alerts::new(etcd.own_client().client(), SystemClock).active_locally().await {
         let unstored = etcd.own_client().unstored_alerts().await.unwrap_or_default();
@@ -74,6 +77,32 @@ fn alerts(registry: &mut Registry, open: &BTreeMap<AlertKind, u64>) {
     let counts = open.iter().map(|(kind, count)| ([("cause", kind.as_str())], ConstGauge::new(*count)));
     let help = "Active alerts by cause; `raft-kv alert ls` lists them";
     registry.register("raft_kv_alerts", help, Labeled(counts.collect()));
+}
+
+/// The usage and the limits of prefixes, users and certificates. They are labeled with their IDs, because
+/// names are not public.
+fn tenants(registry: &mut Registry, tenants: &[TenantStatus]) {
+    let (mut used, mut limits) = (Vec::new(), Vec::new());
+    for status in tenants {
+        let sample = |resource: &str, value: u64| {
+            ([("tenant", status.id.to_string()), ("resource", resource.to_owned())], ConstGauge::new(value))
+        };
+        let usage = &status.usage;
+        used.extend([
+            sample("bytes", usage.bytes),
+            sample("keys", usage.keys),
+            sample("leases", usage.leases),
+        ]);
+        let TenantLimits { bytes, keys, leases, reads, writes } = status.limits;
+        let all =
+            [("bytes", bytes), ("keys", keys), ("leases", leases), ("reads", reads), ("writes", writes)];
+        limits.extend(all.into_iter().filter_map(|(resource, limit)| Some(sample(resource, limit?))));
+    }
+    let help =
+        "Bytes, keys and leases of each prefix, user and certificate, by the ID that `raft-kv usage` shows";
+    registry.register("raft_kv_tenant_usage", help, Labeled(used));
+    let help = "Their limits, also for reads and writes per second; missing if there is none";
+    registry.register("raft_kv_tenant_limit", help, Labeled(limits));
 }
 
 /// Failed attempts to join with a token.
@@ -131,7 +160,6 @@ fn storage(registry: &mut Registry, info: &Info) {
 fn member(registry: &mut Registry, info: &Info) {
     let leads = i64::from(info.leader == Some(info.member));
     gauge(registry, "etcd_server_is_leader", "Whether this member is the leader", leads);
-    gauge(registry, "etcd_server_is_learner", "Whether this member is a learner", i64::from(info.learner));
     let help = "Number of log entries known to be committed";
     gauge(registry, "etcd_server_proposals_committed_total", help, info.committed);
     let help = "Number of log entries applied";

@@ -4,10 +4,10 @@ use std::fs::File;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use raft_kv::StartError;
 use raft_kv::client::{is_locked, read_custom_root, stored_config};
 use raft_kv::pki::MemberToken;
 use raft_kv::types::CustomRoot;
+use raft_kv::{MemberKind, StartError};
 use raft_kv_server::client_tls::ClientTlsFiles;
 
 use crate::args::Settings;
@@ -37,6 +37,7 @@ pub fn problems(settings: &Settings) -> Vec<String> {
         }
         return problems;
     }
+    problems.extend(kind(settings).err());
     problems.extend(unreadable("token-file", settings.token_file.as_deref()));
     let has_token = settings.token_file.is_some() || JOIN_TOKEN.is_in_environment();
     match (has_token, settings.join.is_empty()) {
@@ -47,6 +48,21 @@ pub fn problems(settings: &Settings) -> Vec<String> {
     }
     problems.extend(custom_root(settings).err().map(|failure| format!("ca-cert: {failure}")));
     problems
+}
+
+/// Whether a new member joins as a read replica, a spare or a witness.
+pub fn kind(settings: &Settings) -> Result<Option<MemberKind>, String> {
+    let kind = match (settings.replica, settings.spare, settings.witness) {
+        (false, false, false) => return Ok(None),
+        (true, false, false) => MemberKind::Replica,
+        (false, true, false) => MemberKind::Spare { replace_after: settings.replace_after },
+        (false, false, true) => MemberKind::Witness,
+        _ => return Err("a member is either a replica, a spare or a witness; set only one of them".into()),
+    };
+    if settings.join.is_empty() {
+        return Err("a replica, a spare or a witness can't create a cluster; add `--join HOST:PORT,…`".into());
+    }
+    Ok(Some(kind))
 }
 
 /// Rejects the same address for both listeners for TCP.

@@ -86,7 +86,13 @@ impl Member {
 
     /// Starts a new member that joins this member's cluster.
     pub fn add_member(&self, name: &str, folder: &Path) -> Self {
+        self.add_member_with(name, folder, &[])
+    }
+
+    /// The same with more options.
+    pub fn add_member_with(&self, name: &str, folder: &Path, options: &[&str]) -> Self {
         let mut command = command(&["start", "--join", &self.addr]);
+        command.args(options);
         command.args(["--name", name, "--listen-addr", &free_address(), "--etcd-addr", "127.0.0.1:0"]);
         command.env(TOKEN, self.token());
         Self::start_command(command, &folder.join(name)).unwrap_or_else(|ended| panic!("{ended:?}"))

@@ -75,6 +75,7 @@ impl StateCopies {
         node: Option<NodeId>,
         keys: bool,
     ) -> Result<StateCopy, Error> {
+        of.check_has_keys()?;
         let until = Instant::now() + ROLLBACK_WAIT;
         loop {
             let Some(share) = self.shares.try_take(node, 1, false) else {

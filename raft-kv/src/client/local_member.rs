@@ -21,7 +21,7 @@ use crate::state_machine::auth::refreshed;
 use crate::state_machine::read::{self, RangeMeasure};
 use crate::types::{
     AlarmKind, Alert, CaRotation, Caller, Header, KeyCollector, KeyRange, KeyValue, NodeId, RangeRequest,
-    RangeResponse, TransferCounts,
+    RangeResponse, TenantStatus, TransferCounts,
 };
 
 /// The member in this process, from [`Node::local`](super::Node::local). It dereferences to a
@@ -265,6 +265,19 @@ impl LocalMember {
     /// [`Error::Stopped`].
     pub fn local_alarms(&self) -> Result<Vec<(NodeId, AlarmKind)>, Error> {
         self.here.service()?.member.read(read::alarms)
+    }
+
+    /// Whether this member is still catching up to become a voter. Read replicas and spares are no such learners.
+    pub fn is_learner(&self) -> bool {
+        self.here.service().is_ok_and(|service| service.member.runtime.is_learner())
+    }
+
+    /// The tenants in this member's state, without contacting other members.
+    ///
+    /// # Errors
+    /// [`NotDone::NoState`](crate::error::NotDone::NoState), [`Error::Stopped`].
+    pub fn local_tenants(&self) -> Result<Vec<TenantStatus>, Error> {
+        self.here.service()?.member.read(read::tenants)
     }
 
     /// The CA rotation in progress as this member knows it, and the number of pending nodes. Reads

@@ -8,7 +8,7 @@ use crate::member::info::{ClusterVersions, Info};
 use crate::member::messages::{Request, Response};
 use crate::member::outgoing::expect_response;
 use crate::types::{
-    AlarmKind, AlarmRequest, Alert, Header, Member, MemberRecord, NodeId, Revision, StateHash,
+    AlarmKind, AlarmRequest, Alert, Header, Member, MemberRecord, NodeId, Placements, Revision, StateHash,
 };
 
 impl Client {
@@ -29,6 +29,15 @@ impl Client {
         expect_response!(self.call(Request::LocalMembers).await, Response::Members(members) => members)
     }
 
+    /// The labels of the members, and the settings of read replicas and spares. Like
+    /// [`local_members`](Self::local_members), this works without a leader, but may be outdated.
+    ///
+    /// # Errors
+    /// [`Rejection::Malformed`] from a member of a build without labels, and see [`Error`].
+    pub async fn placements(&self) -> Result<Placements, Error> {
+        Ok(expect_response!(self.call(Request::Placements).await, Response::Placements(all) => all)?.1)
+    }
+
     /// Changes a member's name or address.
     ///
     /// # Errors
@@ -37,7 +46,7 @@ impl Client {
         expect_response!(self.call(Request::MemberUpdate(record)).await, Response::Members(members) => members)
     }
 
-    /// Makes a learner a voter. Learners that have caught up become voters automatically.
+    /// Makes a learner or a spare a voter. Learners that have caught up become voters automatically.
     ///
     /// # Errors
     /// [`Rejection::MemberNotFound`], [`Rejection::InvalidMemberChange`], and see [`Error`].

@@ -42,6 +42,8 @@ mod renewal_status;
 #[cfg(feature = "node")]
 mod rollback_points;
 #[cfg(feature = "node")]
+mod tenants;
+#[cfg(feature = "node")]
 mod watch;
 #[cfg(feature = "node")]
 mod weak_service;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use rand::seq::SliceRandom;
 use tokio::sync::{RwLock, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -14,11 +15,11 @@ use crate::codec::Wire;
 use crate::error::{Error, NotDone, Rejection, Unknown};
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 use crate::member::messages::{Request, Response, ServiceResult};
-use crate::member::outgoing::decode_response;
+use crate::member::outgoing::{decode_response, expect_response};
 use crate::net::{MemberConnection, ResponseStream};
 use crate::pki::{ConnectionPurpose, Credentials};
 use crate::service::requests::{Effect, describe};
-use crate::types::{Header, Member};
+use crate::types::{Header, Member, MemberRole, witness_in};
 
 /// Pause before the endpoints are tried again.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -43,6 +44,8 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) struct RemoteConnection {
     /// In the order in which they are tried. Those that failed lately come last.
     endpoints: Mutex<Vec<String>>,
+    /// The zone whose members are preferred.
+    zone: Mutex<Option<String>>,
     credentials: Mutex<Credentials>,
     /// Counts the changes of the certificate.
     certificates: watch::Sender<u64>,
@@ -83,6 +86,7 @@ impl RemoteConnection {
             endpoints.iter().map(|endpoint| host_port(endpoint)).collect::<Result<Vec<_>, _>>()?;
         let remote = Self {
             endpoints: Mutex::new(endpoints),
+            zone: Mutex::default(),
             credentials: Mutex::new(credentials),
             certificates: watch::Sender::new(0),
             current: Mutex::new(None),
@@ -149,6 +153,45 @@ impl RemoteConnection {
         }
     }
 
+    /// Prefers the members of a zone from now on.
+    pub(crate) async fn prefer_zone(&self, zone: String) -> Result<(), Error> {
+        *self.zone.lock() = Some(zone);
+        let listed = self.call(Request::LocalMembers, DEFAULT_REQUEST_TIMEOUT).await;
+        self.move_to_zone(&expect_response!(listed, Response::Members(members) => members)?.1).await
+    }
+
+    /// Connects to a member in the preferred zone, if the current one is elsewhere and one there has a quorum.
+    /// Requests in progress and open watches stay on the old connection.
+    async fn move_to_zone(&self, members: &[Member]) -> Result<(), Error> {
+        let Some(zone) = self.zone.lock().clone() else { return Ok(()) };
+        let listed = self.call(Request::Placements, DEFAULT_REQUEST_TIMEOUT).await;
+        let (header, placements) = expect_response!(listed, Response::Placements(all) => all)?;
+        let is_near = |id| placements.get(id).is_some_and(|placement| placement.zone() == Some(&zone));
+        let near =
+            members.iter().filter(|member| is_near(&member.record.id) && member.role != MemberRole::Witness);
+        let mut near: Vec<String> = near.map(|member| member.record.addr.clone()).collect();
+        if near.is_empty() || (is_near(&header.member) && witness_in(&placements) != Some(header.member)) {
+            return Ok(());
+        }
+        // The clients of a zone should not all choose the same member.
+        near.shuffle(&mut rand::rng());
+        let credentials = self.credentials();
+        let connected = async {
+            let dialer = MemberConnection::connect(&near, &credentials, ConnectionPurpose::Client).await?;
+            decode_response(ask(&dialer, &Request::Members.to_bytes()).await?).map(|_| dialer)
+        };
+        let Ok(Ok(dialer)) = timeout(CONNECT_TIMEOUT, connected).await else { return Ok(()) };
+        near.sort_by_key(|addr| addr != dialer.endpoint());
+        let mut current = self.current.lock();
+        if self.credentials.lock().chain == credentials.chain {
+            *current = Some(Arc::new(dialer));
+            let mut endpoints = self.endpoints.lock();
+            endpoints.retain(|endpoint| !near.contains(endpoint));
+            endpoints.splice(..0, near);
+        }
+        Ok(())
+    }
+
     /// The current credentials.
     pub(crate) fn credentials(&self) -> Credentials {
         self.credentials.lock().clone()
@@ -206,6 +249,8 @@ impl RemoteConnection {
         let repeatable = describe(&call).effect != Effect::Write;
         let request = call.to_bytes();
         let mut first_rejection = None;
+        // The number of members that were too far behind, or a witness. Each endpoint is asked once.
+        let mut unfit = 0;
         loop {
             let timed_out = |_| Error::NotDone(NotDone::Deadline);
             let in_progress = timeout_at(deadline, self.in_progress.read()).await.map_err(timed_out)?;
@@ -224,6 +269,12 @@ impl RemoteConnection {
                 Ok(Ok(bytes)) => match decode_response(bytes) {
                     // That member is shutting down; send the request to another one.
                     Err(error @ Error::NotDone(NotDone::ShuttingDown)) => error,
+                    Err(error @ Error::NotDone(NotDone::Lagging { .. } | NotDone::Witness))
+                        if unfit < self.endpoints.lock().len() - 1 =>
+                    {
+                        unfit += 1;
+                        error
+                    }
                     Err(error @ (Error::Stopped(_) | Error::Unknown(Unknown::ShuttingDown)))
                         if repeatable =>
                     {
@@ -320,6 +371,9 @@ impl RemoteConnection {
                         Ok((stream, header, first)) => {
                             return Ok(OpenStream { stream, header, first, dialer });
                         }
+                        Err(error @ Error::NotDone(NotDone::Witness)) if self.endpoints.lock().len() == 1 => {
+                            return Err(error);
+                        }
                         Err(error @ (Error::NotDone(_) | Error::Unknown(_) | Error::Stopped(_))) => {
                             self.discard(&dialer);
                             error
@@ -336,7 +390,8 @@ impl RemoteConnection {
 }
 
 /// Replaces the endpoints of members that get new addresses, for as long as the client exists.
-/// Otherwise, a client would lose the cluster when the last member has moved.
+/// Otherwise, a client would lose the cluster when the last member has moved. Also returns to the
+/// preferred zone.
 pub(crate) fn follow_members(remote: &Arc<RemoteConnection>) {
     let remote = Arc::downgrade(remote);
     tokio::spawn(async move {
@@ -346,8 +401,12 @@ pub(crate) fn follow_members(remote: &Arc<RemoteConnection>) {
             let Some(remote) = remote.upgrade() else { return };
             match remote.call(Request::Members, DEFAULT_REQUEST_TIMEOUT).await {
                 Ok((_, Response::Members(members))) => {
-                    let mut endpoints = remote.endpoints.lock();
-                    *endpoints = endpoints_after_moves(&endpoints, &known, &members);
+                    {
+                        let mut endpoints = remote.endpoints.lock();
+                        *endpoints = endpoints_after_moves(&endpoints, &known, &members);
+                    }
+                    // After an error, the next round tries again.
+                    let _ = remote.move_to_zone(&members).await;
                     known = members;
                 }
                 // Workers do not learn about members.
@@ -415,8 +474,7 @@ mod tests {
     use crate::net::{AcceptedConnection, Endpoint, LiveTrust};
     use crate::pki::{LEAF_VALIDITY, RootKey, Subject};
     use crate::types::{
-        AlarmKind, AlarmRequest, AuthChange, CaRequest, ClusterId, MemberRecord, MemberRole, NodeId,
-        QuotaRequest, Role,
+        AlarmKind, AlarmRequest, AuthChange, CaRequest, ClusterId, MemberRecord, NodeId, QuotaRequest, Role,
     };
 
     /// Issues certificates of a new cluster.

@@ -13,9 +13,10 @@ use crate::error::Rejection;
 use crate::limits;
 use crate::node::replica::LogRetention;
 use crate::pki::UnlockKey;
+use crate::state_machine::{validate_kind, validate_labels};
 use crate::storage::log;
 use crate::storage::state::StateOptions;
-use crate::types::{CustomRoot, SecretString, setters};
+use crate::types::{CustomRoot, Labels, MemberKind, SecretString, setters};
 
 /// The configuration of a member.
 ///
@@ -62,6 +63,12 @@ pub struct Config {
     /// When the member is started again, they are used like [`Overrides::readmission`] and
     /// [`Overrides::endpoints`].
     pub join: Option<(SecretString, Vec<String>)>,
+    /// Lets a new member join as a read replica, a spare or a witness. Ignored when it is started
+    /// again.
+    pub kind: Option<MemberKind>,
+    /// Its labels, such as its [zone](crate::ZONE_LABEL); at most [`limits::MAX_MEMBER_LABELS`]. Without any, a member
+    /// that is started again keeps those that it has.
+    pub labels: Labels,
     /// Sizes and rates. The defaults suit most clusters.
     pub tuning: Tuning,
 }
@@ -72,6 +79,8 @@ setters!(Config {
     advertise_client_addr: impl Into<Option<String>>,
     custom_root: impl Into<Option<CustomRoot>>,
     external_signer: impl Into<Option<ExternalSigner>>,
+    kind: impl Into<Option<MemberKind>>,
+    labels: impl Into<Labels>,
     tuning: Tuning,
 });
 
@@ -89,6 +98,8 @@ impl Config {
             custom_root: None,
             external_signer: None,
             join: None,
+            kind: None,
+            labels: Labels::new(),
             tuning: Tuning::default(),
         }
     }
@@ -119,6 +130,8 @@ impl Config {
 pub(crate) fn validate_config(config: &Config) -> Result<String, StartError> {
     check_name(&config.name)?;
     config.tuning.check()?;
+    config.kind.map(validate_kind).transpose()?;
+    validate_labels(&config.labels)?;
     Ok(advertised(config.listen_addr, config.advertise_addr.as_deref())?)
 }
 
@@ -148,6 +161,9 @@ pub struct Tuning {
     pub snapshot_rate: u64,
     /// When the state is flushed, and how much of the log is kept for other members.
     pub log_retention: LogRetention,
+    /// Rejects serializable reads while the member may lack writes that were acknowledged longer ago than
+    /// this; at least [`limits::MIN_MAX_LAG`]. Not stored: set it at each start.
+    pub max_lag: Option<Duration>,
 }
 
 setters!(Tuning {
@@ -160,9 +176,20 @@ setters!(Tuning {
     scrub_every: Duration,
     snapshot_rate: u64,
     log_retention: LogRetention,
+    max_lag: impl Into<Option<Duration>>,
 });
 
 impl Tuning {
+    /// The same with the small log that a witness needs.
+    pub(crate) fn for_witness(&self) -> Self {
+        let flush_bytes = self.log_retention.flush_bytes.min(limits::WITNESS_LOG_BYTES as usize);
+        Self {
+            log_segment_bytes: self.log_segment_bytes.min(limits::WITNESS_LOG_BYTES),
+            log_retention: LogRetention { flush_bytes, keep_for_followers: 0, ..self.log_retention },
+            ..self.clone()
+        }
+    }
+
     /// Rejects invalid settings.
     pub(crate) fn check(&self) -> Result<(), Rejection> {
         if (1..limits::MIN_SNAPSHOT_RATE).contains(&self.snapshot_rate) {
@@ -172,6 +199,10 @@ impl Tuning {
                 limits::MIN_SNAPSHOT_RATE
             );
             return Err(Rejection::invalid("snapshot rate", why));
+        }
+        if let Some(lag) = self.max_lag.filter(|lag| *lag < limits::MIN_MAX_LAG) {
+            let why = format!("{lag:?} is too short; use at least {:?}", limits::MIN_MAX_LAG);
+            return Err(Rejection::invalid("maximum lag", why));
         }
         Ok(())
     }
@@ -189,6 +220,7 @@ impl Default for Tuning {
             scrub_every: limits::SCRUB_INTERVAL,
             snapshot_rate: 0,
             log_retention: LogRetention::default(),
+            max_lag: None,
         }
     }
 }
@@ -244,6 +276,8 @@ pub struct Overrides {
     pub readmission: Option<Readmission>,
     /// See [`Config::external_signer`].
     pub external_signer: Option<ExternalSigner>,
+    /// See [`Config::labels`].
+    pub labels: Labels,
 }
 
 setters!(Overrides {
@@ -255,6 +289,7 @@ setters!(Overrides {
     unlocking: UnlockMode,
     readmission: impl Into<Option<Readmission>>,
     external_signer: impl Into<Option<ExternalSigner>>,
+    labels: impl Into<Labels>,
 });
 
 /// How a member whose certificate is no longer trusted gets a new one.

@@ -10,10 +10,11 @@ use parking_lot::Mutex;
 use rand::RngCore;
 
 use super::disk_monitor::DiskMonitor;
+use super::freshness::Freshness;
 use super::keystore::Keystore;
 use super::other_members::OtherMembers;
 use super::revision_times::RevisionTimes;
-use crate::error::{Error, StorageFailure};
+use crate::error::{Error, NotDone, StorageFailure};
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 use crate::net::{LiveTrust, SnapshotTransfers};
 use crate::node::request::{NodeRequest, NodeResponse};
@@ -55,6 +56,8 @@ pub(crate) struct MemberContext {
     pub(crate) keystore: Arc<Keystore>,
     /// The disk with its data directory.
     pub(crate) disk: Arc<DiskMonitor>,
+    /// How far its state may be behind.
+    pub(crate) freshness: Arc<Freshness>,
     /// The times of its revisions.
     pub(crate) revision_times: Mutex<RevisionTimes>,
     /// Snapshots sent and received.
@@ -113,6 +116,25 @@ impl MemberContext {
     /// Waits until this member's state includes every write that was acknowledged before the call.
     pub(crate) async fn barrier(&self, timeout: Duration) -> Result<(), Error> {
         self.runtime.barrier(timeout).await
+    }
+
+    /// Waits until keys may be read from this member's state. Rejects a serializable read if the member is too
+    /// far behind.
+    pub(crate) async fn ready_to_read(&self, linearizable: bool, timeout: Duration) -> Result<(), Error> {
+        if linearizable {
+            self.runtime.barrier(timeout).await?;
+        }
+        self.check_has_keys()?;
+        if linearizable { Ok(()) } else { self.freshness.check() }
+    }
+
+    /// Fails if this member is a witness, or has no state yet.
+    pub(crate) fn check_has_keys(&self) -> Result<(), Error> {
+        match self.runtime.is_witness() {
+            Some(false) => Ok(()),
+            Some(true) => Err(Error::NotDone(NotDone::Witness)),
+            None => Err(Error::NotDone(NotDone::NoState)),
+        }
     }
 
     /// Waits until a command or a membership change is applied. Returns its result, and the header

@@ -33,7 +33,7 @@ pub struct Info {
     pub leader: Option<NodeId>,
     /// Its Raft term.
     pub term: Term,
-    /// Whether it is a learner.
+    /// Whether it has no vote: it is a learner, a read replica or a spare.
     pub learner: bool,
     /// The last log entry it knows to be committed.
     pub committed: Index,

@@ -20,8 +20,9 @@ use crate::error::{Error, NotDone, Rejection};
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 use crate::net::Endpoint;
 use crate::state_machine;
+use crate::state_machine::cluster_version::PLACEMENTS;
 use crate::state_machine::command::Command;
-use crate::types::{ConfChange, Header, Member, MemberRecord, MemberRole, NodeId};
+use crate::types::{ConfChange, Header, Labels, Member, MemberRecord, NodeId};
 
 /// A member that needs longer for a response counts as down, and can be removed without force.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -30,6 +31,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause before a failed announcement of an address is repeated.
 const ANNOUNCE_PAUSE: Duration = Duration::from_millis(200);
+/// The same for labels, which may have to wait for the upgrade of other members.
+const LABELS_PAUSE: Duration = Duration::from_secs(1);
 
 /// Detects that this member was removed while it was away. The other members reject its connections
 /// and say so.
@@ -105,7 +108,7 @@ impl MemberContext {
             self.barrier(timeout).await?;
             self.read(|view| state_machine::read::admit_change(view, &change))??;
             let members = self.read(state_machine::read::members)?;
-            let voter = members.iter().find(|it| it.record.id == id && it.role == MemberRole::Voter);
+            let voter = members.iter().find(|it| it.record.id == id && it.role.votes());
             if let Some(voter) = voter
                 && self.responds(&voter.record).await
             {
@@ -181,5 +184,24 @@ pub(crate) async fn update_addresses(
         if members.changed().await.is_err() {
             return;
         }
+    }
+}
+
+/// Records this member's labels in the cluster, as soon as all members support labels.
+pub(crate) async fn announce_labels(member: Arc<MemberContext>, labels: Labels) {
+    let announce = async || {
+        member.caught_up().await?;
+        if member.read(state_machine::read::cluster_version)? < PLACEMENTS {
+            return Ok(false);
+        }
+        let recorded = member.read(state_machine::read::placements)?.remove(&member.me).unwrap_or_default();
+        if recorded.labels != labels {
+            let command = Command::MemberLabels { id: member.me, labels: labels.clone() };
+            member.apply(command, DEFAULT_REQUEST_TIMEOUT).await?;
+        }
+        Ok(true)
+    };
+    while matches!(announce().await, Ok(false) | Err(Error::NotDone(_) | Error::Unknown(_))) {
+        tokio::time::sleep(LABELS_PAUSE).await;
     }
 }

@@ -17,9 +17,10 @@ use crate::state_machine::command::Command;
 use crate::types::{
     AlarmKind, AlarmRequest, Alert, AuthChange, AuthQuery, AuthQueryResponse, CaRequest, CaResponse,
     ClusterId, EnrollRequest, FeedList, Header, HistoryQuery, HistoryQueryResponse, IdempotencyKey, Index,
-    IssuedFor, LeaseId, LeaseStatus, Member, MemberRecord, NodeId, PointQuery, PointQueryResponse,
-    QuotaRequest, RangeRequest, RangeResponse, ReadmitRequest, Revision, Role, SealingKeys, SecretString,
-    StateHash, Term, TreePage, TreeRequest, Txn, TxnResponse, Usage, WatchBatch, WatchRequest,
+    IssuedFor, LeaseId, LeaseStatus, Member, MemberKind, MemberRecord, NodeId, Placements, PointQuery,
+    PointQueryResponse, QuotaRequest, RangeRequest, RangeResponse, ReadmitRequest, Revision, Role,
+    SealingKeys, SecretString, StateHash, TenantChange, TenantStatus, Term, TreePage, TreeRequest, Txn,
+    TxnResponse, Usage, WatchBatch, WatchRequest,
 };
 
 /// A request to a member.
@@ -159,6 +160,14 @@ pub enum Request {
     Tree(TreeRequest),
     /// Lists the change feeds that the caller may read. Commands change them.
     Feeds,
+    /// Like [`Join`](Self::Join), for a read replica, a spare or a witness.
+    JoinAs(JoinRequest, MemberKind),
+    /// The placements in the responding member's own state, which may be outdated.
+    Placements,
+    /// Lists the tenants.
+    Tenants,
+    /// Changes the limits of a tenant. The response lists that tenant.
+    ChangeTenant(TenantChange),
 }
 wire_enum!(Request {
     1 => Range(request), 2 => Command { command, once }, 3 => ReadTxn(request),
@@ -172,7 +181,8 @@ wire_enum!(Request {
     29 => Backup { keys },
     33 => RevisionTimes { since }, 34 => ClusterVersions, 35 => MemberAddresses(addresses),
     36 => LocalMembers, 37 => FindCluster { proof, new_member }, 38 => UnstoredAlerts, 39 => History(query),
-    40 => Tree(request), 41 => Feeds,
+    40 => Tree(request), 41 => Feeds, 42 => JoinAs(request, kind), 43 => Placements, 44 => Tenants,
+    45 => ChangeTenant(change),
 });
 
 /// The response to the [`Request`] of the same kind.
@@ -245,6 +255,10 @@ pub enum Response {
     Tree(TreePage),
     /// The change feeds that the caller may read.
     Feeds(FeedList),
+    /// The placements of the members.
+    Placements(Placements),
+    /// Tenants with their limits and usage.
+    Tenants(Vec<TenantStatus>),
 }
 wire_enum!(Response {
     1 => Range(response), 2 => Command(answer), 3 => Txn(response), 4 => Done, 5 => Lease(status),
@@ -255,7 +269,8 @@ wire_enum!(Response {
     18 => Backup(part),
     21 => RevisionTimes(dates), 22 => ClusterVersions(versions), 23 => MemberAddresses(addresses),
     24 => FoundCluster { proof }, 25 => NoCluster { same_endpoints }, 26 => Alerts(alerts),
-    27 => History(response), 28 => Tree(page), 29 => Feeds(list),
+    27 => History(response), 28 => Tree(page), 29 => Feeds(list), 30 => Placements(placements),
+    31 => Tenants(tenants),
 });
 
 /// A response as it is sent: its header and content, or the error.
@@ -444,7 +459,7 @@ mod tests {
             tags
         };
         let mut requests = requests();
-        assert_eq!(tags(0, &requests), Vec::from_iter((1..=11).chain(13..=30).chain(33..=41)));
+        assert_eq!(tags(0, &requests), Vec::from_iter((1..=11).chain(13..=30).chain(33..=45)));
         requests.retain(|request| matches!(request, Request::Trust(_)));
         assert_eq!(tags(1, &requests), Vec::from_iter((1..=9).chain(12..=16).chain(30..=34)));
     }

@@ -21,6 +21,8 @@ pub(crate) mod disk_monitor;
 pub(crate) mod find_cluster;
 #[cfg(feature = "node")]
 pub(crate) mod find_members;
+#[cfg(feature = "node")]
+pub(crate) mod freshness;
 pub(crate) mod info;
 #[cfg(feature = "node")]
 pub(crate) mod keyring_file;
@@ -56,3 +58,5 @@ pub(crate) mod start_error;
 pub(crate) mod transport;
 #[cfg(feature = "node")]
 pub(crate) mod unlock;
+#[cfg(feature = "node")]
+mod witness_checkpoint;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::node_config::check_addr;
 use crate::error::Error;
-use crate::limits::MAX_MEMBERS;
+use crate::limits::MAX_MEMBERS_AND_REPLICAS;
 use crate::net::{Endpoint, MemberConnection, PeerNet};
 use crate::types::NodeId;
 
@@ -41,7 +41,7 @@ impl OtherMembers {
     /// Uses the addresses that the member `from` has sent.
     pub(crate) fn learn_addresses(&self, from: Option<NodeId>, addresses: Vec<(NodeId, String)>) {
         let connected = self.peers.connected();
-        for (id, addr) in addresses.into_iter().take(MAX_MEMBERS) {
+        for (id, addr) in addresses.into_iter().take(MAX_MEMBERS_AND_REPLICAS) {
             // An open connection proves more than the report of a third member.
             let is_news = from == Some(id) || !connected.contains_key(&id);
             if is_news && check_addr(&addr).is_ok() {

@@ -12,6 +12,7 @@ use tokio::sync::watch;
 
 use super::context::MemberContext;
 use super::other_members::OtherMembers;
+use super::witness_checkpoint::reduce_for_witness;
 use crate::codec::Wire;
 use crate::error::{Error, NotDone, Rejection};
 use crate::limits::NEXT_ENDPOINT_DELAY;
@@ -22,6 +23,7 @@ use crate::net::{
 use crate::node::runtime::PeerTransport;
 use crate::node::wire::PeerFrame;
 use crate::raft::PeerMessage;
+use crate::state_machine::{read, witness};
 use crate::types::{KeyDigest, Member, MemberRecord, NodeId, NodeStanding};
 
 /// The network side of one member.
@@ -138,6 +140,14 @@ impl PeerTransport for MemberTransport {
             let sent = async {
                 match addr {
                     Some(addr) => {
+                        let local = member.upgrade().ok_or(Error::NotDone(NotDone::ShuttingDown))?;
+                        // A removed member has no kind any more.
+                        let is_witness = local
+                            .read(|view| Ok(witness::is_witness(view, to)? || read::removed(view, to)?))?;
+                        drop(local);
+                        let reduced =
+                            if is_witness { Some(reduce_for_witness(&folder).await?) } else { None };
+                        let folder = reduced.as_ref().map_or(folder, |reduced| reduced.checkpoint());
                         endpoint.send_snapshot(to, &addr, message.to_bytes(), &folder, counted).await
                     }
                     None => Err(Error::Rejected(Rejection::MemberNotFound { id: to }).into()),

@@ -10,7 +10,7 @@ use crate::error::{Error, NotDone, Rejection};
 use crate::limits;
 use crate::mutation;
 use crate::raft::{LogView, RaftInput};
-use crate::state_machine;
+use crate::state_machine::{upgrade, witness};
 use crate::types::{LeaseId, NodeId, RequestId};
 
 impl<L: LogView> Replica<L> {
@@ -29,15 +29,22 @@ impl<L: LogView> Replica<L> {
             out.answers.push((ticket, Err(error)));
             return;
         }
-        if let NodeRequest::Command { command, .. } = &request {
-            // A cluster version that is applied here precedes in the log everything proposed from
-            // now on.
-            let version = self.supported_versions.cluster;
-            let known = state_machine::upgrade::check_command(command, version).map_err(Error::Rejected);
-            if let Err(error) = known.and_then(|()| self.leases.admit(command)) {
-                out.answers.push((ticket, Err(error)));
-                return;
+        // A cluster version that is applied here precedes in the log everything proposed from now on.
+        let version = self.supported_versions.cluster;
+        let admitted = match &request {
+            // It would never learn the result.
+            NodeRequest::Command { command, .. } if self.is_witness() && !witness::applies(command) => {
+                Err(Error::NotDone(NotDone::Witness))
             }
+            NodeRequest::Command { command, .. } => upgrade::check_command(command, version)
+                .map_err(Error::Rejected)
+                .and_then(|()| self.leases.admit(command)),
+            NodeRequest::Conf(change) => upgrade::check_change(change, version).map_err(Error::Rejected),
+            NodeRequest::Barrier | NodeRequest::Lease { .. } | NodeRequest::Transfer { .. } => Ok(()),
+        };
+        if let Err(error) = admitted {
+            out.answers.push((ticket, Err(error)));
+            return;
         }
         let waiting = self.pending_reads.len() + self.transfers.len();
         if self.apply_lag > limits::MAX_APPLY_LAG_BYTES || waiting >= limits::MAX_WAITING_REQUESTS {
@@ -93,9 +100,9 @@ impl<L: LogView> Replica<L> {
         to: Option<NodeId>,
         out: &mut ReplicaOutput<L::Write>,
     ) {
-        let voter = |id: NodeId| self.applied.conf.voters.contains(&id);
+        let voter = |id: NodeId| self.applied.conf.voters.contains(&id) && Some(id) != self.core.witness();
         if let Some(id) = to.filter(|id| !voter(*id)) {
-            let why = "is not a voter, so it can't lead; choose a voter".into();
+            let why = "is not a voter with data, so it can't lead; choose another member".into();
             out.answers.push((ticket, Err(Rejection::InvalidMemberChange { id, why }.into())));
             return;
         }

@@ -3,12 +3,16 @@
 //!
 //! No request is answered and no watcher is notified before the batch is in the store.
 
+use std::sync::Arc;
+
 use crate::error::StorageFailure;
 use crate::limits::ROLLBACK_STEP_KEYS;
-use crate::state_machine::{self, ApplyProgress, LeaseChange, ProposalResult, StateMachine, StateStore};
+use crate::state_machine::{
+    self, ApplyProgress, LeaseChange, ProposalResult, StateMachine, StateStore, Tenants,
+};
 use crate::types::{
-    ClusterVersion, CommittedEntry, Index, Member, MemberRun, NodeId, Revision, RevisionEvents, SnapshotMeta,
-    SpaceStatus,
+    ClusterVersion, CommittedEntry, Index, Member, MemberRun, NodeId, Placements, Revision, RevisionEvents,
+    SnapshotMeta, SpaceStatus,
 };
 
 /// Work for the apply stage, in order.
@@ -44,6 +48,8 @@ pub struct ApplyReport {
     pub all_leases: Option<Vec<LeaseChange>>,
     /// All members, if they changed.
     pub members: Option<Vec<Member>>,
+    /// The placements of the members, if `members` is set.
+    pub placements: Placements,
     /// Members that no other member will accept soon, if the members or the trusted certificates
     /// changed: see [`state_machine::read::stranded`].
     pub stranded: Option<(Vec<NodeId>, bool)>,
@@ -59,6 +65,8 @@ pub struct ApplyReport {
     pub erase_to: Index,
     /// The space in use, and whether requests that need space are rejected.
     pub space: SpaceStatus,
+    /// The tenants with their limits.
+    pub tenants: Arc<Tenants>,
     /// Bytes of entries applied.
     pub bytes: usize,
     /// Whether the store has so many writes in memory that it should be flushed soon.
@@ -137,10 +145,12 @@ impl<S: StateStore> Applier<S> {
             installed,
             all_leases: Some(leases?),
             members: Some(members?),
+            placements: self.store.view(state_machine::read::placements)?,
             stranded: Some(self.store.view(state_machine::read::stranded)?),
             runs: Some(self.store.view(state_machine::read::runs)?),
             auth: Some(self.auth()?),
             space: self.space(machine),
+            tenants: machine.tenants().clone(),
             trust: true,
             erase_to: self.store.view(state_machine::read::erase_to)?,
             ..ApplyReport::default()
@@ -203,6 +213,11 @@ impl<S: StateStore> Applier<S> {
     ) -> Result<(ApplyReport, Vec<RevisionEvents>), StorageFailure> {
         let members =
             if applied.members_changed { Some(self.store.view(state_machine::read::members)?) } else { None };
+        let placements = if applied.members_changed {
+            self.store.view(state_machine::read::placements)?
+        } else {
+            Placements::new()
+        };
         let trust_or_members_changed = applied.members_changed || applied.trust_changed;
         let stranded = if trust_or_members_changed {
             Some(self.store.view(state_machine::read::stranded)?)
@@ -229,12 +244,14 @@ impl<S: StateStore> Applier<S> {
             large: applied.large,
             raised: applied.raised,
             members,
+            placements,
             stranded,
             runs,
             auth,
             trust,
             erase_to,
             space: self.space(machine),
+            tenants: machine.tenants().clone(),
             bytes,
             ..ApplyReport::default()
         };

@@ -6,8 +6,9 @@
 use std::time::Duration;
 
 use crate::error::{Error, NotDone, Rejection};
-use crate::limits;
+use crate::mutation;
 use crate::raft::RaftStatus;
+use crate::state_machine::check_room;
 use crate::types::{ConfChange, Index, Member, MemberRecord, MemberRole, NodeId};
 
 /// A learner whose log ends this close to the commit index has caught up.
@@ -20,13 +21,19 @@ pub const SILENCE: Duration = Duration::from_secs(2);
 pub fn check(change: &ConfChange, members: &[Member], status: &RaftStatus, me: NodeId) -> Result<(), Error> {
     let find = |id: NodeId| members.iter().find(|member| member.record.id == id);
     match change {
-        ConfChange::AddLearner(record) => check_record(record, members).map_err(Error::Rejected),
+        ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) => {
+            Ok(check_record(record, change.adds_replica(), members)?)
+        }
         ConfChange::Promote(id) => {
             let member = find(*id).ok_or(Rejection::MemberNotFound { id: *id })?;
-            if member.role == MemberRole::Voter {
+            if member.role.votes() {
                 return Err(
                     Rejection::InvalidMemberChange { id: *id, why: "is already a voter".into() }.into()
                 );
+            }
+            if member.role == MemberRole::Replica {
+                let why = "is a read replica, which never votes; remove it and let it join as a voter".into();
+                return Err(Rejection::InvalidMemberChange { id: *id, why }.into());
             }
             if !caught_up(status, *id) {
                 let why = "has not caught up yet; it is promoted automatically when it has".into();
@@ -36,18 +43,23 @@ pub fn check(change: &ConfChange, members: &[Member], status: &RaftStatus, me: N
         }
         ConfChange::Remove(id) => {
             let member = find(*id).ok_or(Rejection::MemberNotFound { id: *id })?;
-            if member.role == MemberRole::Learner {
+            if !member.role.votes() {
                 return Ok(());
             }
             check_removal(*id, members, status, me)
         }
-        ConfChange::LeaveJoint => {
-            Err(Rejection::invalid("change", "Raft ends joint changes automatically").into())
+        ConfChange::LeaveJoint | ConfChange::Replace { .. } | ConfChange::Demote(_) => {
+            Err(automatic_change())
         }
     }
 }
 
-fn check_record(record: &MemberRecord, members: &[Member]) -> Result<(), Rejection> {
+/// The error for a change that only the leader proposes.
+pub fn automatic_change() -> Error {
+    Rejection::invalid("change", "the leader makes such changes automatically").into()
+}
+
+fn check_record(record: &MemberRecord, is_replica: bool, members: &[Member]) -> Result<(), Rejection> {
     for member in members.iter().filter(|member| member.record.id != record.id) {
         let owner = member.record.id;
         if member.record.name == record.name {
@@ -66,17 +78,15 @@ fn check_record(record: &MemberRecord, members: &[Member]) -> Result<(), Rejecti
         }
     }
     let known = members.iter().any(|member| member.record.id == record.id);
-    if !known && members.len() >= limits::MAX_MEMBERS {
-        return Err(Rejection::TooManyMembers { max: limits::MAX_MEMBERS as u64 });
-    }
-    Ok(())
+    if known { Ok(()) } else { check_room(members, is_replica) }
 }
 
 fn check_removal(id: NodeId, members: &[Member], status: &RaftStatus, me: NodeId) -> Result<(), Error> {
-    let voters = members.iter().filter(|member| member.role == MemberRole::Voter);
+    let voters = members.iter().filter(|member| member.role.votes());
     let others: Vec<NodeId> = voters.map(|member| member.record.id).filter(|voter| *voter != id).collect();
-    if others.is_empty() {
-        let why = "it is the last voter; add another member first, or stop the process".into();
+    let has_data = |member: &Member| member.record.id != id && member.role == MemberRole::Voter;
+    if others.is_empty() || !(members.iter().any(has_data) || mutation!(LeaveWitnessAlone)) {
+        let why = "it is the last voter with data; add another member first, or stop the process".into();
         return Err(Rejection::MemberRequired { id, why }.into());
     }
     let active = others.iter().filter(|voter| **voter == me || is_active(status, **voter)).count();
@@ -107,7 +117,9 @@ pub fn caught_up(status: &RaftStatus, id: NodeId) -> bool {
 
 /// A learner that has caught up and is to be promoted now, if there is one.
 pub fn to_promote(members: &[Member], status: &RaftStatus) -> Option<NodeId> {
-    let learners = members.iter().filter(|member| member.role == MemberRole::Learner);
+    let is_due =
+        |role| role == MemberRole::Learner || (role == MemberRole::Replica && mutation!(PromoteReplica));
+    let learners = members.iter().filter(|member| is_due(member.role));
     learners.map(|member| member.record.id).find(|id| caught_up(status, *id))
 }
 
@@ -116,6 +128,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
+    use crate::limits;
     use crate::raft::{FollowerProgress, RaftRole, ReplicationState};
     use crate::types::ConfState;
 

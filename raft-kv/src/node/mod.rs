@@ -9,6 +9,7 @@ mod admission;
 pub mod apply;
 mod close_requests;
 mod cluster_version;
+mod feeders;
 mod forward_retry;
 pub mod leases;
 mod log_retention;
@@ -21,12 +22,16 @@ mod ready;
 pub mod replica;
 pub mod request;
 mod run_announcements;
+mod spares;
 mod stale_directory_check;
+mod standbys;
 #[cfg(test)]
 mod tests;
 mod version_reports;
 pub mod watch_history;
 pub mod wire;
+mod witness;
+mod witness_gate;
 
 #[cfg(feature = "node")]
 pub mod runtime;

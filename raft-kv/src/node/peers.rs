@@ -23,7 +23,7 @@ impl<L: LogView> Replica<L> {
         frames: Vec<(NodeId, PeerFrame)>,
         out: &mut ReplicaOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
-        let mut messages = Vec::new();
+        let (mut messages, mut orders) = (Vec::new(), Vec::new());
         for (from, frame) in frames {
             if from == self.me {
                 static OWN_ID: LogLimit = LogLimit::new();
@@ -34,13 +34,21 @@ impl<L: LogView> Replica<L> {
                 continue;
             }
             match frame {
-                PeerFrame::Raft(message) if self.accepts_raft(from, out) => {
+                PeerFrame::Raft(_) | PeerFrame::Positions(_) => {
+                    let Some(message) = self.raft_message(frame).filter(|_| self.accepts_raft(from, out))
+                    else {
+                        continue;
+                    };
                     if let Some(promise) = message.promise() {
                         self.directory_check.note_promise(from, promise);
                     }
                     messages.push((from, message));
                 }
-                PeerFrame::Raft(_) => {}
+                PeerFrame::Relayed(append) if self.accepts_relayed(&append) => {
+                    messages.push((append.from(), append))
+                }
+                PeerFrame::Relayed(_) => {}
+                PeerFrame::Relay(order) => orders.push((from, *order)),
                 PeerFrame::LastPromise { term, index } => {
                     self.directory_check.note_promise(from, (term, index))
                 }
@@ -94,7 +102,7 @@ impl<L: LogView> Replica<L> {
         if !messages.is_empty() {
             self.step(now, RaftInput::Messages(messages), out)?;
         }
-        Ok(())
+        orders.into_iter().try_for_each(|(from, order)| self.relay(from, order, out))
     }
 
     fn handle_forwarded(

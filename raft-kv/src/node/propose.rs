@@ -15,7 +15,7 @@ use crate::mutation;
 use crate::raft::{LogView, RaftInput, RaftStatus};
 use crate::state_machine::cluster_version::AUTHORS;
 use crate::state_machine::command::Command;
-use crate::state_machine::{CommandResponse, EntryData, Proposal};
+use crate::state_machine::{CommandResponse, EntryData, Proposal, check_one_witness};
 use crate::types::{ConfChange, ConfProposal, NodeId, PutResponse, RequestId, Txn, TxnOp};
 
 use super::request::NodeResponse;
@@ -124,11 +124,8 @@ impl<L: LogView> Replica<L> {
         proposal: ConfProposal,
         out: &mut ReplicaOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
-        let mut status = self.core.status();
+        let status = self.status_with_recent_responses(now);
         let lately = |at: &Duration| now.saturating_sub(*at) < membership::SILENCE;
-        for (id, _) in self.last_heard.iter().filter(|(_, at)| lately(at)) {
-            status.progress.entry(*id).and_modify(|progress| progress.recent_active = true);
-        }
         let checked = if self.leadership.ready {
             let checked = self.check_conf(&proposal.change, status);
             match checked {
@@ -158,6 +155,7 @@ impl<L: LogView> Replica<L> {
     /// longer. After that they need a quorum to get a new certificate.
     fn check_conf(&self, change: &ConfChange, mut status: RaftStatus) -> Result<(), Error> {
         membership::check(change, &self.members, &status, self.me)?;
+        check_one_witness(change, &self.placements)?;
         let (stranded, rotating) = &self.stranded;
         if stranded.is_empty() || !matches!(change, ConfChange::Remove(_)) {
             return Ok(());

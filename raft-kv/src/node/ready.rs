@@ -5,17 +5,19 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::apply::{ApplyReport, ApplyWork};
+use super::feeders::Feeders;
 use super::leases::LeaseLookup;
 use super::membership;
 use super::reads::{IndexWaiter, LeaseCaller};
 use super::replica::{Replica, ReplicaOutput};
 use super::request::NodeResponse;
 use super::wire::PeerFrame;
+use super::witness_gate::WitnessGate;
 use crate::error::{Error, NotDone, Rejection, StorageFailure, Unknown};
 use crate::mutation;
-use crate::raft::{Leadership, LogView, RaftInput, RaftOutput};
+use crate::raft::{Leadership, LogView, RaftInput, RaftOutput, RaftStatus};
 use crate::state_machine::{CommandResponse, ProposalResult};
-use crate::types::{ConfChange, ConfProposal, LeaseId, LeaseStatus, NodeId};
+use crate::types::{ConfChange, ConfProposal, LeaseId, LeaseStatus, NodeId, witness_in};
 
 /// A lease request that the leader has not answered within this time is sent again.
 const LEASE_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
@@ -47,15 +49,20 @@ impl<L: LogView> Replica<L> {
             self.leadership_changed(now, leadership, out);
         }
         out.silent_leader = output.silent_leader.or(out.silent_leader);
+        let mut orders = Vec::new();
         for (to, message) in output.messages {
             self.directory_check.note_own_promise(message.promise());
             if message.is_snapshot() {
                 self.sending.insert(to);
                 out.snapshots.push((to, message));
-            } else {
+            } else if let Some(order) = self.relay_order(&message) {
+                orders.push(order);
+            } else if let Some(message) = self.pass_gate(now, message) {
                 out.frames.push((to, PeerFrame::Raft(message)));
             }
         }
+        // A feeder needs its own append first.
+        out.frames.append(&mut orders);
         if let Some(meta) = output.install {
             out.apply.push(ApplyWork::Install(meta));
             if !mutation!(TruncateBeforeInstall) {
@@ -109,6 +116,7 @@ impl<L: LogView> Replica<L> {
                 self.decline(Some(proposal.request), Error::NotDone(NotDone::NotLeader), out);
             }
             self.forward_retry.leader_changed();
+            (self.feeders, self.witness_gate) = (Feeders::default(), WitnessGate::default());
             let calls = std::mem::take(&mut self.lease_calls);
             self.lease_retries.extend(calls.into_values().map(|(call, _)| call));
             for reader in std::mem::take(&mut self.deferred_renewals) {
@@ -159,12 +167,28 @@ impl<L: LogView> Replica<L> {
     /// Remembers which members respond. Raft itself resets this information every second.
     fn note_responding_members(&mut self, now: Duration) {
         if !self.leads() {
-            (self.led_since, self.last_heard) = (None, BTreeMap::new());
+            (self.led_since, self.last_heard, self.responding_since) =
+                (None, BTreeMap::new(), BTreeMap::new());
             return;
         }
         self.led_since.get_or_insert(now);
         let active = self.core.status().progress.into_iter().filter(|(_, progress)| progress.recent_active);
-        self.last_heard.extend(active.map(|(id, _)| (id, now)));
+        for (id, _) in active {
+            let before = self.last_heard.insert(id, now);
+            if before.is_none_or(|at| now.saturating_sub(at) >= membership::SILENCE) {
+                self.responding_since.insert(id, now);
+            }
+        }
+    }
+
+    /// The status of Raft, in which a member is active if it has responded within [`membership::SILENCE`].
+    pub(super) fn status_with_recent_responses(&self, now: Duration) -> RaftStatus {
+        let mut status = self.core.status();
+        for (id, _) in self.last_heard.iter().filter(|(_, at)| now.saturating_sub(**at) < membership::SILENCE)
+        {
+            status.progress.entry(*id).and_modify(|progress| progress.recent_active = true);
+        }
+        status
     }
 
     pub(super) fn tick(
@@ -187,6 +211,7 @@ impl<L: LogView> Replica<L> {
         }
         self.probe_snapshot_receivers(now, out)?;
         self.note_responding_members(now);
+        self.feed_witness(now, true, out);
         let no_leader = self.leadership.leader.is_none();
         for (ticket, error) in self.pending.tick(now, no_leader) {
             out.answers.push((ticket, Err(error)));
@@ -211,6 +236,7 @@ impl<L: LogView> Replica<L> {
         }
         if self.leads() && self.leadership.ready && self.stopping.is_none() {
             self.promote(now, out)?;
+            self.manage_standbys(now, out)?;
         }
         if self.stopping.is_some() {
             self.transfer_leadership(now, out)?;
@@ -307,6 +333,11 @@ impl<L: LogView> Replica<L> {
             // member that may be gone for good.
             self.flush_soon = true;
             self.members = members.clone();
+            self.placements = report.placements;
+            if self.core.witness() != witness_in(&self.placements) {
+                self.core.set_witness(witness_in(&self.placements));
+                self.witness_gate = WitnessGate::default();
+            }
             self.forget_runs();
             out.members = Some(members);
         }
@@ -437,12 +468,12 @@ impl<L: LogView> Replica<L> {
 
     /// Transfers leadership, unless a transfer is running. A transfer may fail, and this member may
     /// win an election while requests are pending, so every tick calls this again.
-    fn transfer_leadership(
+    pub(super) fn transfer_leadership(
         &mut self,
         now: Duration,
         out: &mut ReplicaOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
-        if self.leads() && self.applied.conf.voters.len() > 1 && self.core.status().transfer_to.is_none() {
+        if self.leads() && self.other_leaders().next().is_some() && self.core.status().transfer_to.is_none() {
             self.step(now, RaftInput::Transfer { to: None }, out)?;
         }
         Ok(())
@@ -452,7 +483,7 @@ impl<L: LogView> Replica<L> {
         let Some(since) = self.stopping else {
             return;
         };
-        let alone = self.applied.conf.voters.len() <= 1;
+        let alone = self.other_leaders().next().is_none();
         let quiet = self.pending.is_empty() && self.pending_reads.is_empty();
         if ((!self.leads() || alone) && quiet) || now.saturating_sub(since) >= SHUTDOWN_TIMEOUT {
             for (ticket, error) in self.pending.stop() {

@@ -10,6 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use super::apply::{ApplyReport, ApplyWork};
 use super::cluster_version::SupportedVersions;
+use super::feeders::Feeders;
 use super::forward_retry::ForwardRetry;
 use super::leases::LeaseTimers;
 use super::pending_requests::{PendingRequests, ProposalCounts};
@@ -17,13 +18,15 @@ use super::reads::{IndexWaiter, ReadIndexQueue};
 use super::request::{LocalRequest, NodeResponse, Ticket};
 use super::stale_directory_check::StaleDirectoryCheck;
 use super::wire::PeerFrame;
+use super::witness_gate::WitnessGate;
 use crate::error::{Error, StorageFailure};
 use crate::limits;
 use crate::raft::{Leadership, LogView, PeerMessage, RaftCore, RaftInput, RaftOptions, RaftStatus};
 use crate::state_machine::Proposal;
 use crate::types::time::to_millis;
 use crate::types::{
-    Index, LeaseId, Member, MemberRun, NodeId, Revision, SnapshotMeta, StaleDirectory, setters,
+    Index, LeaseId, Member, MemberRun, NodeId, Placements, Revision, SnapshotMeta, StaleDirectory, setters,
+    witness_in,
 };
 
 /// An event that a replica handles.
@@ -205,6 +208,9 @@ pub struct Replica<L: LogView> {
     pub(super) transfers: Vec<(Ticket, Duration, Option<NodeId>)>,
     pub(super) leases: LeaseTimers,
     pub(super) members: Vec<Member>,
+    pub(super) placements: Placements,
+    pub(super) feeders: Feeders,
+    pub(super) witness_gate: WitnessGate,
     /// Members that no other member will accept soon, and whether a running CA rotation can still
     /// change that.
     pub(super) stranded: (Vec<NodeId>, bool),
@@ -229,6 +235,8 @@ pub struct Replica<L: LogView> {
     /// since then.
     pub(super) led_since: Option<Duration>,
     pub(super) last_heard: BTreeMap<NodeId, Duration>,
+    /// Since when each of them has responded without a long silence.
+    pub(super) responding_since: BTreeMap<NodeId, Duration>,
     pub(super) checkpoint: Option<SnapshotMeta>,
     pub(super) making_checkpoint: bool,
     pub(super) sending: BTreeSet<NodeId>,
@@ -260,6 +268,7 @@ impl<L: LogView> Replica<L> {
         let mut directory_check = StaleDirectoryCheck::new(identity.me, run, &start.applied.conf);
         let mut core = RaftCore::new(options, log)?;
         core.defer_commit_messages();
+        core.set_witness(witness_in(&start.placements));
         let status = core.status();
         directory_check.begin(start.runs.unwrap_or_default(), (status.term, status.last_index));
         let mut leases = LeaseTimers::default();
@@ -281,6 +290,9 @@ impl<L: LogView> Replica<L> {
             transfers: Vec::new(),
             leases,
             members: start.members.unwrap_or_default(),
+            placements: start.placements,
+            feeders: Feeders::default(),
+            witness_gate: WitnessGate::default(),
             stranded: start.stranded.unwrap_or_default(),
             erase_to: start.erase_to,
             applied: start.applied,
@@ -294,6 +306,7 @@ impl<L: LogView> Replica<L> {
             rewriting: false,
             led_since: None,
             last_heard: BTreeMap::new(),
+            responding_since: BTreeMap::new(),
             checkpoint: None,
             making_checkpoint: false,
             sending: BTreeSet::new(),
@@ -386,6 +399,7 @@ impl<L: LogView> Replica<L> {
         }
         self.propose(now, &mut out)?;
         self.announce_commit(now, &mut out)?;
+        self.feed_witness(now, false, &mut out);
         self.confirm_closes(&mut out);
         self.confirm_reads(now, &mut out)?;
         self.serve_reads(now, &mut out);

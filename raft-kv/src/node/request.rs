@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use super::membership::automatic_change;
 use crate::error::{Error, Rejection};
 use crate::limits;
 use crate::state_machine::command::Command;
-use crate::state_machine::{CommandResponse, validate};
+use crate::state_machine::{CommandResponse, validate, validate_kind};
 use crate::types::{ConfChange, IdempotencyKey, LeaseId, LeaseStatus, NodeId, Revision, Term};
 
 /// Identifies a request within this process until it is answered.
@@ -111,8 +112,12 @@ pub fn admit(request: &NodeRequest) -> Result<(), Error> {
         NodeRequest::Conf(ConfChange::AddLearner(record)) => {
             validate::validate(&Command::MemberUpdate(record.clone())).map_err(Error::Rejected)
         }
-        NodeRequest::Conf(ConfChange::LeaveJoint) => {
-            Err(Rejection::invalid("change", "Raft ends joint changes automatically").into())
+        NodeRequest::Conf(ConfChange::AddAs(record, kind)) => {
+            validate_kind(*kind)?;
+            validate::validate(&Command::MemberUpdate(record.clone())).map_err(Error::Rejected)
+        }
+        NodeRequest::Conf(ConfChange::LeaveJoint | ConfChange::Replace { .. } | ConfChange::Demote(_)) => {
+            Err(automatic_change())
         }
         NodeRequest::Conf(_)
         | NodeRequest::Barrier

@@ -1,5 +1,8 @@
 //! Replicas driven by hand: values in, values out, with a log in memory.
 
+mod standbys;
+mod witness;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -17,8 +20,9 @@ use crate::state_machine::command::{Command, CommandResponse};
 use crate::state_machine::{Genesis, MemoryStore, Proposal, StateMachine};
 use crate::types::{
     CertificateAuthority, CertifiedNode, ClusterId, CommittedEntry, CommittedPayload, ConfChange,
-    ConfProposal, ConfState, HardState, KeyRange, LeaseId, MemberRecord, NodeId, PutRequest, RangeRequest,
-    RequestId, Role, RootDigest, SealedSecret, SnapshotMeta, TrustChange, Txn, TxnOp, TxnOpResponse,
+    ConfProposal, ConfState, HardState, KeyRange, LeaseId, MemberKind, MemberRecord, NodeId, PutRequest,
+    RangeRequest, RequestId, Role, RootDigest, SealedSecret, SnapshotMeta, TrustChange, Txn, TxnOp,
+    TxnOpResponse,
 };
 
 type Responses = Vec<(Ticket, Result<NodeResponse, Error>)>;
@@ -56,11 +60,17 @@ fn is_append(frame: &PeerFrame) -> bool {
 impl TestCluster {
     /// A cluster of `size` voters, all with the same initial state.
     fn new(size: u64) -> Self {
-        let voters: Vec<_> = (1..=size).map(NodeId).collect();
-        let conf = ConfState { voters: voters.clone(), ..ConfState::default() };
-        let meta = SnapshotMeta { index: size.max(1), term: 1, conf };
-        let members = voters.iter().map(|id| (*id, TestReplica::new(*id, &meta))).collect();
-        let answers = voters.iter().map(|id| (*id, Vec::new())).collect();
+        Self::with_standbys(size, &[])
+    }
+
+    /// The same with members of other kinds, which have the next IDs.
+    fn with_standbys(size: u64, standbys: &[MemberKind]) -> Self {
+        let all: Vec<_> = (1..=size + standbys.len() as u64).map(NodeId).collect();
+        let (voters, learners) = all.split_at(size as usize);
+        let conf = ConfState { voters: voters.into(), learners: learners.into(), ..ConfState::default() };
+        let meta = SnapshotMeta { index: all.len() as u64, term: 1, conf };
+        let members = all.iter().map(|id| (*id, TestReplica::new(*id, &meta, standbys))).collect();
+        let answers = all.iter().map(|id| (*id, Vec::new())).collect();
         let (frames, entries) = (Vec::new(), Vec::new());
         let (now, wakes) = (Duration::ZERO, BTreeMap::new());
         let mut cluster = Self { now, members, frames, answers, entries, next_ticket: 1, wakes };
@@ -118,6 +128,7 @@ impl TestCluster {
     /// The same, and also calls the members at the times that they asked for.
     fn deliver(&mut self) {
         self.deliver_now();
+        self.wakes.retain(|id, _| self.members.contains_key(id));
         while let Some((id, wake)) = self.wakes.pop_first() {
             self.now = self.now.max(wake);
             self.process(id, Vec::new());
@@ -179,7 +190,7 @@ impl TestCluster {
 }
 
 impl TestReplica {
-    fn new(id: NodeId, meta: &SnapshotMeta) -> Self {
+    fn new(id: NodeId, meta: &SnapshotMeta, standbys: &[MemberKind]) -> Self {
         let record = |id: NodeId| MemberRecord {
             id,
             name: format!("m{id}"),
@@ -198,7 +209,8 @@ impl TestReplica {
         StateMachine::create(&store, &genesis).unwrap();
         let mut applier = Applier::open(store, id, 70 + id.0).unwrap();
         let joined = (2..=meta.index).map(|index| {
-            let change = ConfChange::AddLearner(record(NodeId(index)));
+            let kind = meta.conf.learners.iter().position(|id| id.0 == index).map(|at| standbys[at]);
+            let change = ConfChange::add(record(NodeId(index)), kind);
             let payload = CommittedPayload::Config { change, request: None, after: meta.conf.clone() };
             CommittedEntry { index, term: 1, payload }
         });
@@ -213,9 +225,13 @@ impl TestReplica {
 
     /// Restarts the member with what is on its disk.
     fn restart(&mut self) {
+        self.restart_with(self.replica.core.log().image.clone());
+    }
+
+    fn restart_with(&mut self, disk: LogImage) {
         let me = self.replica.me;
         let identity = ReplicaIdentity { me, boot: self.replica.boot + 100, run: 0, seed: me.0 };
-        let log = MemLog::new(self.replica.core.log().image.clone());
+        let log = MemLog::new(disk);
         self.applier = Applier::open(self.applier.store().clone(), me, identity.boot).unwrap();
         self.replica = Replica::new(&identity, log, self.applier.start().unwrap()).unwrap();
     }
@@ -572,7 +588,8 @@ fn a_transfer_moves_leadership_to_the_requested_member() {
 fn a_second_snapshot_may_arrive_before_the_first_is_installed() {
     let conf = ConfState { voters: vec![NodeId(1), NodeId(2)], ..ConfState::default() };
     let meta = |index| SnapshotMeta { index, term: 2, conf: conf.clone() };
-    let mut member = TestReplica::new(NodeId(2), &SnapshotMeta { index: 2, term: 1, conf: conf.clone() });
+    let mut member =
+        TestReplica::new(NodeId(2), &SnapshotMeta { index: 2, term: 1, conf: conf.clone() }, &[]);
     let snapshot = |index| {
         let message = PeerMessage::snapshot(NodeId(1), NodeId(2), 2, &meta(index));
         ReplicaInput::Frames(vec![(NodeId(1), PeerFrame::Raft(message))])
@@ -677,7 +694,7 @@ fn the_log_erases_such_data_even_if_a_snapshot_was_interrupted() {
 fn the_state_is_flushed_once_when_its_memory_is_short() {
     let conf = ConfState { voters: vec![NodeId(1), NodeId(2)], ..ConfState::default() };
     let meta = SnapshotMeta { index: 2, term: 1, conf };
-    let mut member = TestReplica::new(NodeId(2), &meta);
+    let mut member = TestReplica::new(NodeId(2), &meta, &[]);
     let mut flushes = |input| member.replica.process(Duration::ZERO, vec![input]).unwrap().flush;
     let applied = |flush_due| {
         let report = super::apply::ApplyReport { applied: meta.clone(), flush_due, ..Default::default() };

@@ -5,7 +5,7 @@
 
 use crate::codec::wire_enum;
 use crate::error::Error;
-use crate::raft::{MessagePriority, PeerMessage, ReadContext};
+use crate::raft::{MessagePriority, PeerMessage, ReadContext, RelayOrder, WitnessAppend};
 use crate::state_machine::Proposal;
 use crate::types::{
     ClusterVersion, ConfProposal, ConfState, Index, LeaseId, LeaseStatus, MemberRun, NodeId, RequestId,
@@ -131,6 +131,12 @@ pub enum PeerFrame {
         /// The highest version that the build supports.
         version: ClusterVersion,
     },
+    /// The leader asks a read replica to pass an append on to another one.
+    Relay(Box<RelayOrder>),
+    /// An append of the leader that the sender passes on.
+    Relayed(PeerMessage),
+    /// An append for the witness.
+    Positions(WitnessAppend),
 }
 wire_enum!(PeerFrame {
     1 => Raft(message), 2 => Forward { term, proposals }, 3 => ForwardConf { term, proposal },
@@ -138,7 +144,8 @@ wire_enum!(PeerFrame {
     7 => LeaseCall { request, id, renew }, 8 => LeaseReply { request, result }, 9 => Transfer { to },
     10 => AnnounceRun { run, end }, 11 => RunReply { run, stale, leads, conf, applied },
     12 => LastPromise { term, index }, 13 => CloseRequests { term, boot, up_to }, 14 => RequestsClosed { term, boot, up_to, index },
-    15 => SupportedVersion { run, version },
+    15 => SupportedVersion { run, version }, 16 => Relay(order), 17 => Relayed(append),
+    18 => Positions(append),
 });
 
 impl PeerFrame {
@@ -149,6 +156,7 @@ impl PeerFrame {
             Self::Raft(message) => message.priority() == MessagePriority::Urgent,
             // It must arrive after the requests that it closes, which may still be on the way.
             Self::Forward { .. } | Self::ForwardConf { .. } | Self::CloseRequests { .. } => false,
+            Self::Relay(_) | Self::Relayed(_) | Self::Positions(_) => false,
             _ => true,
         }
     }
@@ -250,7 +258,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn invalid_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300), tag in 0..16u8) {
+        fn invalid_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300), tag in 0..19u8) {
             let tagged = [&[tag], &bytes[..]].concat();
             let _ = PeerFrame::from_bytes(Bytes::from(bytes));
             let _ = PeerFrame::from_bytes(Bytes::from(tagged));

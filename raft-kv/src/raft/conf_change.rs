@@ -9,7 +9,7 @@ use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
 use super::adapter::is_in;
 use crate::codec::{Malformed, Wire, malformed};
 use crate::error::Rejection;
-use crate::limits::MAX_MEMBERS;
+use crate::limits::MAX_MEMBERS_AND_REPLICAS;
 use crate::types::{
     CommittedEntry, CommittedPayload, ConfChange, ConfProposal, ConfState, Entry, EntryKind, NodeId,
 };
@@ -19,27 +19,31 @@ pub(super) fn check(change: &ConfChange, conf: &ConfState) -> Result<(), Rejecti
     let unfit = |id: NodeId, why: &str| Err(Rejection::InvalidMemberChange { id, why: why.into() });
     let votes = |id: &NodeId| conf.voters.contains(id) || conf.voters_outgoing.contains(id);
     match change {
-        ConfChange::AddLearner(record) if record.id == NodeId(0) => {
+        ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) if record.id == NodeId(0) => {
             Err(Rejection::invalid("member ID", "it is 0; choose a random ID"))
         }
-        ConfChange::AddLearner(record) if votes(&record.id) => {
+        ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) if votes(&record.id) => {
             unfit(record.id, "is a voter and can't become a learner; remove it and add it under a new ID")
         }
-        ConfChange::AddLearner(record) => {
+        ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) => {
             let members = conf.voters.len() + conf.learners.len();
-            if !is_in(conf, record.id) && members >= MAX_MEMBERS {
-                return Err(Rejection::TooManyMembers { max: MAX_MEMBERS as u64 });
+            if !is_in(conf, record.id) && members >= MAX_MEMBERS_AND_REPLICAS {
+                return Err(Rejection::TooManyMembers { max: MAX_MEMBERS_AND_REPLICAS as u64 });
             }
             Ok(())
         }
         ConfChange::Promote(id) if !is_in(conf, *id) => Err(Rejection::MemberNotFound { id: *id }),
         ConfChange::Promote(id) if !conf.learners.contains(id) => unfit(*id, "is already a voter"),
         ConfChange::Promote(_) => Ok(()),
+        ConfChange::Replace { voter: id, .. } | ConfChange::Demote(id) if !votes(id) => {
+            unfit(*id, "is not a voter")
+        }
+        ConfChange::Replace { spare, .. } => check(&ConfChange::Promote(*spare), conf),
         ConfChange::Remove(id) if !is_in(conf, *id) => Err(Rejection::MemberNotFound { id: *id }),
-        ConfChange::Remove(id) if conf.voters == [*id] => {
+        ConfChange::Remove(id) | ConfChange::Demote(id) if conf.voters == [*id] => {
             Err(Rejection::MemberRequired { id: *id, why: "it is the only voter; add another first".into() })
         }
-        ConfChange::Remove(_) => Ok(()),
+        ConfChange::Remove(_) | ConfChange::Demote(_) => Ok(()),
         ConfChange::LeaveJoint if conf.voters_outgoing.is_empty() => {
             Err(Rejection::invalid("membership change", "no joint change is in progress"))
         }
@@ -50,8 +54,11 @@ pub(super) fn check(change: &ConfChange, conf: &ConfState) -> Result<(), Rejecti
 /// Converts `change` to Raft's type. One change at a time needs no joint configuration.
 pub(super) fn to_raft(change: &ConfChange) -> ConfChangeV2 {
     let (id, kind) = match change {
-        ConfChange::AddLearner(record) => (record.id, ConfChangeType::AddLearnerNode),
-        ConfChange::Promote(id) => (*id, ConfChangeType::AddNode),
+        ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) => {
+            (record.id, ConfChangeType::AddLearnerNode)
+        }
+        ConfChange::Demote(id) => (*id, ConfChangeType::AddLearnerNode),
+        ConfChange::Promote(id) | ConfChange::Replace { spare: id, .. } => (*id, ConfChangeType::AddNode),
         ConfChange::Remove(id) => (*id, ConfChangeType::RemoveNode),
         ConfChange::LeaveJoint => return ConfChangeV2::default(),
     };
@@ -101,8 +108,12 @@ fn apply_to(change: &ConfChange, conf: &ConfState) -> ConfState {
         }
     };
     match change {
-        ConfChange::AddLearner(record) => with(&mut after.learners, record.id),
-        ConfChange::Promote(id) => {
+        ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) => with(&mut after.learners, record.id),
+        ConfChange::Demote(id) => {
+            without(&mut after.voters, *id);
+            with(&mut after.learners, *id);
+        }
+        ConfChange::Promote(id) | ConfChange::Replace { spare: id, .. } => {
             without(&mut after.learners, *id);
             with(&mut after.voters, *id);
         }
@@ -132,9 +143,11 @@ mod tests {
     use crate::types::MemberRecord;
 
     fn change() -> impl Strategy<Value = ConfChange> {
-        (0..3u8, 1..6u64).prop_map(|(kind, id)| match kind {
+        (0..5u8, 1..6u64).prop_map(|(kind, id)| match kind {
             0 => ConfChange::AddLearner(MemberRecord { id: NodeId(id), ..MemberRecord::default() }),
             1 => ConfChange::Promote(NodeId(id)),
+            2 => ConfChange::Replace { spare: NodeId(id), voter: NodeId(id % 5 + 1) },
+            3 => ConfChange::Demote(NodeId(id)),
             _ => ConfChange::Remove(NodeId(id)),
         })
     }

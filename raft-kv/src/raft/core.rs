@@ -19,8 +19,8 @@ use super::message::split;
 use super::validation::{LEADER_EXITED, ValidationContext, is_sound, reports_leader_exit, validate};
 use super::{
     DurabilityProof, FollowerProgress, Leadership, LogView, MessageRejection, PeerMessage, RaftInput,
-    RaftOptions, RaftOutput, RaftRole, RaftStatus, ReadContext, RejectedConfChange, ReplicationState,
-    log_forwarding,
+    RaftOptions, RaftOutput, RaftRole, RaftStatus, ReadContext, RejectedConfChange, RelayOrder,
+    ReplicationState, log_forwarding,
 };
 use crate::codec::Wire;
 use crate::error::{Error, NotDone, StorageFailure};
@@ -67,6 +67,8 @@ pub struct RaftCore<L: LogView> {
     announced_commit: Index,
     /// As leader: the number of ticks since each other member last responded.
     silent_ticks: BTreeMap<NodeId, usize>,
+    /// The member that must never lead, because its entries have no content.
+    witness: Option<NodeId>,
 }
 
 impl<L: LogView> RaftCore<L> {
@@ -121,6 +123,7 @@ impl<L: LogView> RaftCore<L> {
             leader_exited: None,
             announced_commit: 0,
             silent_ticks: BTreeMap::new(),
+            witness: None,
         };
         core.election_timer.update(&mut core.raw, false);
         core.last_leadership = core.leadership();
@@ -187,15 +190,34 @@ impl<L: LogView> RaftCore<L> {
         if self.raw.raft.state != StateRole::Leader {
             return self.silent_leader().is_some();
         }
+        !self.quorum_responds(limits::QUORUM_SILENCE_TICKS, None)
+    }
+
+    /// As leader: whether a quorum has responded within `ticks`, not counting the member `without`.
+    fn quorum_responds(&self, ticks: usize, without: Option<NodeId>) -> bool {
         let responds = |id: &NodeId| {
-            let silent_ticks = self.silent_ticks.get(id);
-            id.0 == self.raw.raft.id
-                || silent_ticks.is_some_and(|ticks| *ticks < limits::QUORUM_SILENCE_TICKS)
+            let has_responded = self.silent_ticks.get(id).is_some_and(|silent| *silent < ticks);
+            id.0 == self.raw.raft.id || (has_responded && Some(*id) != without)
         };
         let majority_responds = |voters: &[NodeId]| {
             voters.is_empty() || voters.iter().filter(|id| responds(id)).count() > voters.len() / 2
         };
-        !majority_responds(&self.conf.voters) || !majority_responds(&self.conf.voters_outgoing)
+        majority_responds(&self.conf.voters) && majority_responds(&self.conf.voters_outgoing)
+    }
+
+    /// Sets the member that must never lead. For this member itself, that must be known before the state
+    /// machine reports its first snapshot as applied.
+    pub fn set_witness(&mut self, witness: Option<NodeId>) {
+        self.witness = witness;
+    }
+
+    /// The member that must never lead.
+    pub fn witness(&self) -> Option<NodeId> {
+        self.witness
+    }
+
+    fn is_witness(&self) -> bool {
+        self.witness == Some(NodeId(self.raw.raft.id)) && !mutation!(WitnessCampaigns)
     }
 
     /// The number of ticks until this member has to send heartbeats, or until it checks why the
@@ -215,6 +237,31 @@ impl<L: LogView> RaftCore<L> {
     /// The log's last index, including entries that are not on disk yet.
     pub fn last_index(&self) -> Index {
         self.raw.raft.raft_log.last_index()
+    }
+
+    /// The log's last entry known to be on disk.
+    pub fn persisted(&self) -> Index {
+        self.raw.raft.raft_log.persisted
+    }
+
+    /// As leader: the last entry that a member has acknowledged in this term.
+    pub fn matched(&self, id: NodeId) -> Index {
+        self.raw.raft.prs().get(id.0).map_or(0, |progress| progress.matched)
+    }
+
+    /// As leader: the last entry sent to a member that gets entries without waiting for its responses.
+    pub fn sent_to(&self, id: NodeId) -> Option<Index> {
+        let progress = self.raw.raft.prs().get(id.0)?;
+        (progress.state == ProgressState::Replicate).then(|| progress.next_idx - 1)
+    }
+
+    /// The append that the leader wants this member to pass on; `None` if its log lacks the entries.
+    ///
+    /// # Errors
+    /// If the log can't be read.
+    pub fn fill(&self, order: RelayOrder) -> Result<Option<PeerMessage>, StorageFailure> {
+        let append = order.fill(&self.raw.raft.raft_log);
+        self.check_failure().map(|()| append)
     }
 
     /// The log.
@@ -349,13 +396,14 @@ impl<L: LogView> RaftCore<L> {
         acted && !leads
     }
 
-    /// A member without a vote never campaigns, so Raft would keep its leader forever. Such a
+    /// A witness or a member without a vote never campaigns, so Raft would keep its leader forever. Such a
     /// member must not trust a leader that has been silent for long, because it may have been
     /// removed. The next heartbeat names the leader again.
     fn forget_silent_leader(&mut self) {
+        let never_campaigns = !self.raw.raft.promotable() || self.is_witness();
         let raft = &mut self.raw.raft;
         let silent = raft.election_elapsed >= limits::ELECTION_TICKS_MAX;
-        if silent && raft.state == StateRole::Follower && !raft.promotable() {
+        if silent && raft.state == StateRole::Follower && never_campaigns {
             raft.leader_id = raft::INVALID_ID;
         }
     }
@@ -375,7 +423,12 @@ impl<L: LogView> RaftCore<L> {
             return;
         }
         let me = self.raw.raft.id;
-        let before = self.conf.voters.iter().filter(|other| **other != id && other.0 < me).count();
+        let before = self
+            .conf
+            .voters
+            .iter()
+            .filter(|other| **other != id && Some(**other) != self.witness && other.0 < me)
+            .count();
         self.leader_exited = Some(self.raw.raft.election_elapsed);
         self.election_timer.shorten(&mut self.raw, before);
         self.raw.raft.leader_id = raft::INVALID_ID;
@@ -387,7 +440,7 @@ impl<L: LogView> RaftCore<L> {
     /// Raft panics in two cases: when it campaigns while the state machine is behind the log's
     /// start, and when it wins with a log that is not on disk (for example by its own vote alone).
     fn may_campaign(&self) -> bool {
-        !self.installing() && !self.unpersisted()
+        !self.installing() && !self.unpersisted() && !self.is_witness()
     }
 
     fn installing(&self) -> bool {
@@ -419,7 +472,7 @@ impl<L: LogView> RaftCore<L> {
         messages: Vec<(NodeId, PeerMessage)>,
         out: &mut RaftOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
-        for (sender, PeerMessage(message)) in messages {
+        for (sender, PeerMessage(mut message)) in messages {
             let verdict = self.validate(sender, &message);
             if let Err(rejected) = verdict
                 && !mutation!(SkipMessageValidation)
@@ -438,6 +491,15 @@ impl<L: LogView> RaftCore<L> {
                 MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse
             ) {
                 self.silent_ticks.insert(sender, 0);
+            }
+            match message.get_msg_type() {
+                MessageType::MsgTimeoutNow if self.is_witness() => continue,
+                MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
+                    if self.is_witness() && mutation!(WitnessVotesForAnyLog) =>
+                {
+                    message.set_log_term(Term::MAX);
+                }
+                _ => {}
             }
             let snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
             // Raft may still decline a message, such as a response without a request. That needs no
@@ -519,6 +581,16 @@ impl<L: LogView> RaftCore<L> {
         if may {
             self.reads.insert(context);
             self.raw.read_index(context.encoded());
+            // Only voters confirm a read, and there may be many more learners. The witness is skipped while the
+            // others suffice; if they fail now, the next regular heartbeat asks it.
+            let skipped =
+                self.witness.filter(|id| self.quorum_responds(limits::LEADER_PROBE_TICKS, Some(*id)));
+            let is_needed =
+                |to: u64| !self.conf.learners.contains(&NodeId(to)) && skipped != Some(NodeId(to));
+            self.raw
+                .raft
+                .msgs
+                .retain(|it| it.get_msg_type() != MessageType::MsgHeartbeat || is_needed(it.to));
         } else {
             out.rejected_reads.push(context);
         }
@@ -529,13 +601,15 @@ impl<L: LogView> RaftCore<L> {
         if raft.state != StateRole::Leader {
             return;
         }
+        let can_lead = |id: &NodeId| self.conf.voters.contains(id) && Some(*id) != self.witness;
         let to = to.or_else(|| {
-            let others = raft.prs().iter().filter(|(id, peer)| {
-                **id != raft.id && peer.recent_active && self.conf.voters.contains(&NodeId(**id))
-            });
+            let others = raft
+                .prs()
+                .iter()
+                .filter(|(id, peer)| **id != raft.id && peer.recent_active && can_lead(&NodeId(**id)));
             others.max_by_key(|(id, peer)| (peer.matched, **id)).map(|(id, _)| NodeId(*id))
         });
-        if let Some(to) = to.filter(|to| self.conf.voters.contains(to)) {
+        if let Some(to) = to.filter(can_lead) {
             self.raw.transfer_leader(to.0);
         }
     }

@@ -12,17 +12,21 @@ mod election_timer;
 mod log_forwarding;
 pub mod log_view;
 mod message;
+mod relay;
 #[cfg(test)]
 pub(crate) mod tests;
 mod types;
 pub mod validation;
+mod witness_append;
 
 pub use conf_change::committed_entry;
 pub use core::RaftCore;
 pub use log_view::{DurabilityProof, LogView};
 pub use message::{MessagePriority, PeerMessage};
+pub use relay::RelayOrder;
 pub use types::{
     FollowerProgress, Leadership, RaftInput, RaftOptions, RaftOutput, RaftRole, RaftStatus, ReadContext,
     RejectedConfChange, ReplicationState,
 };
 pub use validation::MessageRejection;
+pub use witness_append::WitnessAppend;

@@ -10,7 +10,7 @@ use raft::{CAMPAIGN_TRANSFER, StateRole};
 
 use super::adapter::{conf_from_raft, entry_from_raft, is_in};
 use super::conf_change;
-use crate::limits::{MAX_ENTRY_BYTES, MAX_MEMBERS, MAX_PEER_CONTEXT_BYTES, MAX_RAFT_NUMBER};
+use crate::limits::{MAX_ENTRY_BYTES, MAX_MEMBERS_AND_REPLICAS, MAX_PEER_CONTEXT_BYTES, MAX_RAFT_NUMBER};
 use crate::types::{ConfState, Index, NodeId, Term};
 
 /// The context of a request for pre-votes whose sender was told that the leader's process has
@@ -252,7 +252,7 @@ pub(super) fn is_sound(conf: &ConfState) -> bool {
     };
     let lists = [&conf.voters, &conf.learners, &conf.voters_outgoing, &conf.learners_next];
     let joint = !conf.voters_outgoing.is_empty();
-    lists.iter().all(|list| ascending(list) && list.len() <= 2 * MAX_MEMBERS)
+    lists.iter().all(|list| ascending(list) && list.len() <= MAX_MEMBERS_AND_REPLICAS)
         && !conf.voters.is_empty()
         && conf.learners.iter().all(|id| {
             !conf.voters.contains(id)

@@ -29,8 +29,10 @@ use crate::member::node_config::NodeConfig;
 use crate::member::start_error::StartError;
 use crate::net::write_private;
 use crate::pki::{Credentials, NodeKey, Subject};
+use crate::state_machine::witness::is_witness;
 use crate::state_machine::{self, NewEpoch, StateMachine, StateStore};
 use crate::storage::checkpoint;
+use crate::storage::checkpoint::inspect;
 use crate::storage::files::FolderFiles;
 use crate::storage::log::{self, LogInspection, RaftLog};
 use crate::storage::state::StateDb;
@@ -154,6 +156,12 @@ impl StoppedMember {
         let Some((state, members, revision, epoch)) = seen.transpose()?.flatten() else {
             return Err(wrong("this member has no state yet; recover another member, or restore a backup"));
         };
+        if inspect(&dir.join("state"), |view| is_witness(view, node_config.node))?.transpose()? == Some(true)
+        {
+            return Err(wrong(
+                "this member is a witness, which has no keys; recover another member, or restore a backup",
+            ));
+        }
         let log = look_at_log(dir, &node_config, &state, options)?;
         let (conf, members) = follow(&log, &state, members)?;
         let quorum = conf.voters == [node_config.node] && conf.voters_outgoing.is_empty();
@@ -229,7 +237,11 @@ fn follow(
         let Some(last) = entries.last() else { break };
         next = last.index + 1;
         for entry in entries {
-            if let CommittedPayload::Config { change: ConfChange::AddLearner(record), .. } = entry.payload {
+            if let CommittedPayload::Config {
+                change: ConfChange::AddLearner(record) | ConfChange::AddAs(record, _),
+                ..
+            } = entry.payload
+            {
                 records.insert(record.id, record);
             }
         }

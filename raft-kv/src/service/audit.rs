@@ -17,7 +17,8 @@ use crate::state_machine;
 use crate::state_machine::command::Command;
 use crate::types::{
     AlarmRequest, AuthChange, AuthQuery, CLUSTER_TOKEN_ID, CaRequest, CaResponse, Caller, FeedChange,
-    IssuedFor, KeyRange, NodeId, PointChange, QuotaRequest, Role, readable,
+    IssuedFor, KeyRange, MemberKind, NodeId, PointChange, QuotaRequest, Role, TenantChange, TenantLimits,
+    readable,
 };
 
 /// The line of a request, if it has one. It is written when this value is dropped, so that a caller
@@ -144,6 +145,13 @@ fn range_text(range: &KeyRange) -> String {
     if range.end.is_empty() { key } else { format!("{key}..{end}") }
 }
 
+fn limits_text(limits: &TenantLimits) -> String {
+    let TenantLimits { bytes, keys, leases, reads, writes } = *limits;
+    let all =
+        [(bytes, "bytes"), (keys, "keys"), (leases, "leases"), (reads, "reads/s"), (writes, "writes/s")];
+    all.into_iter().filter_map(|(limit, unit)| Some(format!(", {} {unit}", limit?))).collect()
+}
+
 impl Service {
     /// Begins the line of a request. The caller must be [resolved](Self::resolve_origin).
     pub(crate) fn audit(&self, origin: &RequestOrigin, request: &Request) -> AuditEntry<'_> {
@@ -157,9 +165,11 @@ impl Service {
         let (action, object) = self.action(request);
         let limit = match request {
             Request::Authenticate { .. } => &self.audit_limits.logins,
-            Request::Join(_) | Request::Enroll(_) | Request::Readmit(_) | Request::FindCluster { .. } => {
-                &self.audit_limits.joins
-            }
+            Request::Join(_)
+            | Request::JoinAs(..)
+            | Request::Enroll(_)
+            | Request::Readmit(_)
+            | Request::FindCluster { .. } => &self.audit_limits.joins,
             _ => &self.audit_limits.requests,
         };
         self.entry(origin, level, (action, object), limit)
@@ -264,6 +274,19 @@ impl Service {
                 ("cert-issue", owner(issued_for, role.as_str(), name))
             }
             Request::Join(request) => ("join", owner(&IssuedFor::Anyone, "member", &request.name)),
+            Request::JoinAs(request, kind) => {
+                let kind = match kind {
+                    MemberKind::Replica => "read replica",
+                    MemberKind::Spare { .. } => "spare",
+                    MemberKind::Witness => "witness",
+                };
+                ("join", owner(&IssuedFor::Anyone, kind, &request.name))
+            }
+            Request::Tenants => ("usage", none()),
+            Request::ChangeTenant(TenantChange::Set(tenant, limits)) => {
+                ("limit-set", format!("{tenant}{}", limits_text(limits)))
+            }
+            Request::ChangeTenant(TenantChange::Remove(tenant)) => ("limit-rm", tenant.to_string()),
             Request::Rejoin { name, .. } => ("rejoin", owner(&IssuedFor::Anyone, "member", name)),
             Request::Enroll(request) => ("enroll", request.name.clone()),
             Request::Readmit(_) => ("readmit", none()),
@@ -307,6 +330,7 @@ impl Service {
             | Request::Feeds
             | Request::RevisionTimes { .. }
             | Request::LocalMembers
+            | Request::Placements
             | Request::ClusterVersions => ("request", none()),
         }
     }

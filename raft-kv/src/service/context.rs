@@ -7,6 +7,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::login_limiter::LoginLimiter;
+use super::rate_limits::RateLimiter;
 use crate::backup::state_copy::StateCopies;
 use crate::ca::issue::Ca;
 use crate::error::Error;
@@ -25,6 +26,8 @@ pub(crate) struct Service {
     pub(crate) ca: Arc<Ca>,
     /// The size of the requests in progress.
     pub(crate) requests: Arc<FairBudget<Option<NodeId>>>,
+    /// The request rates of tenants.
+    pub(crate) rates: RateLimiter,
     /// Checks passwords.
     pub(crate) logins: LoginLimiter,
     /// Limits what callers without permission can write to the audit log.

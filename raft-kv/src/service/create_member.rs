@@ -22,12 +22,12 @@ use crate::node::replica::ReplicaIdentity;
 use crate::node::runtime::RuntimeParts;
 use crate::pki::{Credentials, JoinSecret, NodeKey};
 use crate::recovery::damage;
-use crate::state_machine::{Genesis, StateMachine};
+use crate::state_machine::{Genesis, StateMachine, StateStore, witness};
 use crate::storage::log::{self, OpenedLog, RaftLog};
 use crate::storage::state::StateDb;
 use crate::types::{
-    CertificateAuthority, ClusterId, ConfState, HardState, IssuedFor, Member, MemberRecord, NodeId, Role,
-    SnapshotMeta, TokenRecord,
+    CertificateAuthority, ClusterId, ConfState, HardState, IssuedFor, Member, MemberKind, MemberRecord,
+    NodeId, Role, SnapshotMeta, TokenRecord,
 };
 
 /// A new member, which has no data yet. While this value exists, no other process can put data into
@@ -46,7 +46,10 @@ pub(crate) struct NewMember {
 impl NewMember {
     /// Checks everything that can be checked before there is a cluster. Writes nothing that would
     /// prevent a second attempt.
-    pub(crate) fn prepare(config: Config) -> Result<Self, StartError> {
+    pub(crate) fn prepare(mut config: Config) -> Result<Self, StartError> {
+        if config.kind == Some(MemberKind::Witness) {
+            config.tuning = config.tuning.for_witness();
+        }
         let signer = config.external_signer.as_ref().map(Signer::new).transpose()?;
         let addr = validate_config(&config)?;
         let client_endpoint = ClientEndpoint::for_new_member(&config, &addr)?;
@@ -72,7 +75,11 @@ impl NewMember {
             addr: self.addr.clone(),
             client_url: self.client_endpoint.url(),
         };
-        match send_request(connecting, Request::Join(request), JOIN_TIMEOUT).await? {
+        let request = match self.config.kind {
+            Some(kind) => Request::JoinAs(request, kind),
+            None => Request::Join(request),
+        };
+        match send_request(connecting, request, JOIN_TIMEOUT).await? {
             Response::Joined(joined) => Ok((key, joined)),
             other => Err(unexpected(&other).into()),
         }
@@ -197,6 +204,8 @@ fn open_disk(dir: &DataDir, node: &NodeConfig, tuning: &Tuning) -> Result<Runtim
     let state = StateDb::open(&dir.join("state"), state_options(tuning))?.with_lock(dir.lock());
     let files = log_files(dir.path())?.with_lock(dir.lock());
     let applied = StateMachine::open(state.clone())?.map(|machine| machine.applied());
+    let is_witness = applied.is_some() && state.view(|view| witness::is_witness(view, node.node))?;
+    let tuning = &if is_witness { tuning.for_witness() } else { tuning.clone() };
     let identity = log::LogIdentity { cluster: node.cluster, node: node.node };
     let (log, writer) = match RaftLog::open(files, log_options(tuning), identity, applied)? {
         OpenedLog::Ready { log, writer, .. } => (log, writer),

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 
 use super::auth::read_authorized;
 use super::context::{RequestOrigin, Service, with_origin};
-use super::requests::{Effect, RequestInfo, ServedBy, describe};
+use super::requests::{Effect, RequestInfo, ServedBy, describe, needs_keys};
 use crate::ca::issue::{CertificateSpec, IssuedCertificate};
 use crate::error::{Error, NotDone, Rejection, Unknown};
 use crate::limits::{ROLLBACK_TIMEOUT, WAITING_REQUEST_BYTES};
@@ -26,8 +26,8 @@ use crate::state_machine::command::Command;
 use crate::state_machine::{self, StateView};
 use crate::types::{
     AlarmKind, Annotation, CaRequest, CaResponse, Caller, ConfChange, Header, KeyCollector, KeyRange,
-    LeaseId, LeaseStatus, Member, MemberRole, NodeId, PointChange, RangeRequest, RangeResponse, Revision,
-    Role, TransferCounts, TreeRequest, Txn, TxnOp,
+    LeaseId, LeaseStatus, Member, NodeId, PointChange, RangeRequest, RangeResponse, Revision, Role,
+    TransferCounts, TreeRequest, Txn, TxnOp,
 };
 
 impl Service {
@@ -59,6 +59,10 @@ impl Service {
         let mut admitted = self.admit(origin, &call, timeout).await;
         if admitted.is_ok() && !self.member.accepts_changes() && needs_voters(&call) {
             admitted = Box::pin(self.wait_for_voters(timeout)).await;
+        }
+        if admitted.is_ok() && self.member.runtime.is_witness() != Some(false) && needs_keys(&call) {
+            // A member that has just joined learns its kind with its state.
+            admitted = Box::pin(self.member.ready_to_read(true, timeout)).await;
         }
         let answered = match admitted.and_then(|()| check_dispatched(origin, &call)) {
             Ok(()) => {
@@ -184,10 +188,20 @@ impl Service {
             Request::History(query) => Box::pin(self.history(origin, query, timeout)).await,
             Request::Tree(request) => Box::pin(self.tree(origin, request, timeout)).await,
             Request::Feeds => Box::pin(self.feeds(origin, timeout)).await,
+            Request::Placements => Ok((
+                self.member.now()?,
+                Response::Placements(self.member.read(state_machine::read::placements)?),
+            )),
+            Request::Tenants => {
+                self.member.barrier(timeout).await?;
+                self.tenants()
+            }
+            Request::ChangeTenant(change) => Box::pin(self.change_tenants(origin, change, timeout)).await,
             Request::Trust(call) => Box::pin(self.trust_call(call, timeout)).await,
             Request::Backup { .. }
             | Request::Watch(_)
             | Request::Join(_)
+            | Request::JoinAs(..)
             | Request::Rejoin { .. }
             | Request::Enroll(_)
             | Request::Readmit(_)
@@ -202,9 +216,8 @@ impl Service {
         }
         let serializable = |op: &TxnOp| matches!(op, TxnOp::Range(range) if range.serializable);
         let linearizable = !request.success.iter().chain(&request.failure).all(serializable);
-        if linearizable {
-            self.member.barrier(timeout).await?;
-        }
+        self.limit_rates(origin, &AccessRequest::ReadTxn(&request), Duration::ZERO)?;
+        self.member.ready_to_read(linearizable, timeout).await?;
         let _stage = StageInProgress::begin("read");
         let caller = origin.caller.clone();
         let read = move |view: &dyn StateView| {
@@ -217,10 +230,11 @@ impl Service {
     }
 
     async fn tree(&self, origin: &RequestOrigin, request: TreeRequest, timeout: Duration) -> ServiceResult {
+        let range = KeyRange::prefix(request.prefix.clone());
+        self.limit_rates(origin, &AccessRequest::Range(&range), Duration::ZERO)?;
         self.member.barrier(timeout).await?;
         let caller = origin.caller.clone();
         let read = move |view: &dyn StateView| {
-            let range = KeyRange::prefix(request.prefix.clone());
             read_authorized(view, &caller, &AccessRequest::Range(&range), true, || {
                 state_machine::read::tree(view, &request)
             })
@@ -267,11 +281,12 @@ impl Service {
             | Command::Noop => {}
             _ => return Err(Rejection::invalid("command", "clients can't send this command").into()),
         }
+        self.limit_rates(origin, &AccessRequest::Command(&command), Duration::ZERO)?;
+        let command = self.annotate(origin, with_origin(origin, self.member.me, command))?;
         // A repeated command gets the stored response, so the quota and disk space are not checked.
         if once.is_none() {
             timeout = self.check_space(origin, &command, timeout).await?;
         }
-        let command = self.annotate(origin, with_origin(origin, self.member.me, command))?;
         let (header, answer) = if state_machine::read::depends_on_keys(&command) {
             Box::pin(self.apply_costly(origin.node, command, once, timeout)).await?
         } else {
@@ -388,8 +403,7 @@ impl Service {
             ))
         })?;
         let disk_low = alarms.into_iter().filter(|(_, kind)| *kind == AlarmKind::DiskLow);
-        let learner =
-            |member: &Member| member.record.id == self.member.me && member.role == MemberRole::Learner;
+        let learner = |member: &Member| member.record.id == self.member.me && !member.role.votes();
         let leaf = self.member.trust.credentials().chain.first().cloned().unwrap_or_default();
         let (from, ends) = pki::certificate_validity(&leaf)?;
         let stats = self.member.runtime.log_stats();

@@ -17,14 +17,19 @@ use crate::member::context::{MemberContext, random};
 use crate::member::messages::{JoinRequest, Joined, Response, ServiceResult};
 use crate::member::node_config::{check_addr, check_client_url, check_name};
 use crate::net::RequestStream;
-use crate::state_machine;
-use crate::types::{ConfChange, IssuedFor, MemberRecord, NodeId, Role, TrustChange};
+use crate::state_machine::{self, Command};
+use crate::types::{ConfChange, IssuedFor, MemberKind, MemberRecord, NodeId, Placement, Role, TrustChange};
 
 /// Attempts to add a member again after its old ID was removed, and the pause between them.
 const REJOIN_TRIES: u32 = 20;
 const REJOIN_PAUSE: Duration = Duration::from_millis(500);
 
-pub(crate) async fn join(service: &Arc<Service>, from: IpAddr, request: JoinRequest) -> ServiceResult {
+pub(crate) async fn join(
+    service: &Arc<Service>,
+    from: IpAddr,
+    request: JoinRequest,
+    kind: Option<MemberKind>,
+) -> ServiceResult {
     let unfit = |_: &str, role| {
         let why = format!("it is for the role {role}; a member needs a token for the role manager");
         (role != Role::Manager).then_some(why)
@@ -32,7 +37,7 @@ pub(crate) async fn join(service: &Arc<Service>, from: IpAddr, request: JoinRequ
     let token = service.ca.check_token(from, &request.secret, unfit).await?;
     let requested =
         RequestedMember { name: request.name, addr: request.addr, client_url: request.client_url };
-    let admitted = admit_member(service, &request.request, requested.clone(), Some(token), None).await;
+    let admitted = admit_member(service, &request.request, requested.clone(), kind, Some(token), None).await;
     if let Err(Error::Rejected(Rejection::MemberConflict { owner, .. })) = admitted
         && let (Some(owner), _) = service.node_records(owner)?
         && (&owner.name, &owner.addr) == (&requested.name, &requested.addr)
@@ -85,9 +90,21 @@ pub(crate) async fn rejoin(
     }
     // The connection must stay open until the node has its new ID.
     *rejoining = Some(RejoinGuard::new(&service.member, identity.node));
+    // A read replica, a spare or a witness stays one.
+    let placement = service.member.read(state_machine::read::placements)?.remove(&identity.node);
+    let Placement { kind, labels } = placement.unwrap_or_default();
     let mut tries = 0;
     loop {
-        let answered = admit_member(service, &request, requested.clone(), None, Some(identity.node)).await;
+        let answered =
+            admit_member(service, &request, requested.clone(), kind, None, Some(identity.node)).await;
+        if let Ok((_, Response::Joined(joined))) = &answered
+            && !labels.is_empty()
+        {
+            let command = Command::MemberLabels { id: joined.node, labels: labels.clone() };
+            if let Err(error) = service.member.apply(command, DEFAULT_REQUEST_TIMEOUT).await {
+                tracing::warn!(%error, name = requested.name, "a member may have lost its labels; start it with them");
+            }
+        }
         // Retry temporary failures here. An earlier attempt that is still in progress on another
         // member may hold the name.
         let taken = matches!(answered, Err(Error::Rejected(Rejection::MemberConflict { .. })));
@@ -135,6 +152,7 @@ async fn admit_member(
     service: &Arc<Service>,
     request: &[u8],
     requested: RequestedMember,
+    kind: Option<MemberKind>,
     token: Option<AcceptedToken>,
     old: Option<NodeId>,
 ) -> ServiceResult {
@@ -142,6 +160,7 @@ async fn admit_member(
     check_name(&name)?;
     check_addr(&addr)?;
     check_client_url(&client_url)?;
+    kind.map(state_machine::validate_kind).transpose()?;
     // Reject an invalid request before anything is changed for it.
     crate::pki::request_public_key(request)?;
     let members = service.member.runtime.read(state_machine::read::members)?;
@@ -169,7 +188,7 @@ async fn admit_member(
         replaces: None,
     };
     let record = MemberRecord { id: node, name, addr, client_url };
-    let change = ConfChange::AddLearner(record);
+    let change = ConfChange::add(record, kind);
     service.member.read(|view| state_machine::read::admit_change(view, &change))??;
     // Record the certificate before the member is added: other members may connect to it at once
     // and must trust it.

@@ -12,8 +12,8 @@ use crate::state_machine::{self, StateView};
 use crate::types::{QuotaRequest, SpaceStatus};
 
 impl Service {
-    /// Rejects a command that exceeds the quota or needs disk space that is low, so that it needs
-    /// no log entry. Returns the time that is left of `timeout`.
+    /// Rejects a command that exceeds the quota or a limit of a tenant, or needs disk space that is low, so
+    /// that it needs no log entry. Returns the time that is left of `timeout`.
     ///
     /// Far from the limit it compares only numbers. Otherwise it checks an up-to-date state, so
     /// that space freed by earlier deletes counts.
@@ -26,7 +26,14 @@ impl Service {
         let SpaceStatus { usage, space_low } = self.member.runtime.space();
         let size = command.size() as u64;
         let close = usage.quota.is_some_and(|quota| usage.bytes.saturating_add(size) > quota);
-        if !(space_low || close) || !state_machine::read::needs_space(command) {
+        let is_near_limit = || {
+            let tenants = self.member.runtime.tenants();
+            let read = |view: &dyn StateView| state_machine::read::is_near_limit(view, &tenants, command);
+            if tenants.all.is_empty() { Ok(false) } else { self.member.read(read) }
+        };
+        if !state_machine::read::needs_space(command.caller_and_command().1)
+            || !(space_low || close || is_near_limit()?)
+        {
             return Ok(timeout);
         }
         // Invalid arguments are reported first, as when the command is applied.

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use super::auth::read_authorized;
 use super::context::{RequestOrigin, Service};
+use super::rate_limits::BURST;
 use crate::error::{Error, Rejection};
 use crate::limits::{
     DEFAULT_REQUEST_TIMEOUT, MAX_BRIEF_READ_KEYS, MAX_RANGE_CHUNK_KEYS, RANGE_CHUNK_BYTES, RANGE_FIRST_KEYS,
@@ -158,9 +159,8 @@ impl Service {
         timeout: Duration,
     ) -> Result<(Header, RangeResponse<K>), Error> {
         state_machine::validate_range(&request)?;
-        if !request.serializable {
-            self.member.barrier(timeout).await?;
-        }
+        self.limit_rates(origin, &AccessRequest::Range(&request.range), Duration::ZERO)?;
+        self.member.ready_to_read(!request.serializable, timeout).await?;
         let (revision, response) = self.counted(origin, request, timeout).await?;
         Ok((self.member.header(revision), response))
     }
@@ -205,9 +205,7 @@ impl Service {
         timeout: Duration,
     ) -> Result<(Header, RangeMeasure), Error> {
         check_streamed(&request)?;
-        if !request.serializable {
-            self.member.barrier(timeout).await?;
-        }
+        self.member.ready_to_read(!request.serializable, timeout).await?;
         let caller = self.resolve_origin(origin, timeout).await?.caller;
         let runtime = self.member.runtime.clone();
         let read = move || {
@@ -229,9 +227,7 @@ impl Service {
         timeout: Duration,
     ) -> Result<(LocalRange, RangeCursor), Error> {
         check_streamed(&request)?;
-        if !request.serializable {
-            self.member.barrier(timeout).await?;
-        }
+        self.member.ready_to_read(!request.serializable, timeout).await?;
         let caller = self.resolve_origin(origin, timeout).await?.caller;
         let what = AccessRequest::Range(&request.range);
         let check = |view: &dyn StateView| {
@@ -241,6 +237,8 @@ impl Service {
         };
         let header = self.member.header(self.member.read(check)??);
         let origin = RequestOrigin { caller, ..origin.clone() };
+        // A stream may follow a range that was too large for one response, and that has used up the rate.
+        self.limit_rates(&origin, &what, BURST)?;
         let source = LocalRange { service: self.clone(), origin, range: request.range.clone() };
         Ok((source, RangeCursor::new(request, header)))
     }

@@ -102,9 +102,11 @@ pub(crate) fn describe(request: &Request) -> RequestInfo<'_> {
         Request::Leases => info(Read, AccessRequest::Leases, Served),
         Request::Members => info(Read, Named, UpToDate),
         // These must also work without a leader.
-        Request::Info | Request::LocalMembers | Request::RevisionTimes { .. } | Request::ClusterVersions => {
-            info(Read, Named, Current)
-        }
+        Request::Info
+        | Request::LocalMembers
+        | Request::Placements
+        | Request::RevisionTimes { .. }
+        | Request::ClusterVersions => info(Read, Named, Current),
         Request::HashKv(_) | Request::UnstoredAlerts => info(Read, Admin, Current),
         Request::MemberUpdate(_) => info(Write, Admin, Current),
         // Members without a leader repeat it.
@@ -130,6 +132,8 @@ pub(crate) fn describe(request: &Request) -> RequestInfo<'_> {
         Request::History(_) | Request::Tree(_) => info(Read, Open, Served),
         // It returns only the feeds of the caller.
         Request::Feeds => info(Read, Named, Served),
+        Request::Tenants => info(Read, Admin, UpToDate),
+        Request::ChangeTenant(_) => info(Write, Admin, Current),
         Request::Auth(_) => info(Write, Admin, Current).current_certificate(),
         Request::AuthQuery(AuthQuery::Status) => info(Read, Open, Current),
         Request::AuthQuery(AuthQuery::User(name)) => info(Read, AccessRequest::User(name), UpToDate),
@@ -179,10 +183,59 @@ pub(crate) fn describe(request: &Request) -> RequestInfo<'_> {
             .role(Role::Manager)
             .current_certificate()
             .served_by(ServedBy::Connection),
-        Request::Join(_) | Request::Enroll(_) | Request::Readmit(_) => {
+        Request::Join(_) | Request::JoinAs(..) | Request::Enroll(_) | Request::Readmit(_) => {
             info(Write, Admin, Current).served_by(ServedBy::JoinConnection)
         }
         Request::FindCluster { .. } => info(Read, Admin, Current).served_by(ServedBy::JoinConnection),
+    }
+}
+
+/// Whether a request needs a part of the state that a witness does not have. Ranges and read-only transactions
+/// check that themselves.
+pub(crate) fn needs_keys(request: &Request) -> bool {
+    match request {
+        Request::Command { .. }
+        | Request::Compact { .. }
+        | Request::LeaseKeepAlive(_)
+        | Request::LeaseTimeToLive { .. }
+        | Request::Leases
+        | Request::Watch(_)
+        | Request::HashKv(_)
+        | Request::RaiseRevision(_)
+        | Request::Points(_)
+        | Request::Quota(_)
+        | Request::Backup { .. }
+        | Request::RevisionTimes { .. }
+        | Request::History(_)
+        | Request::Tree(_)
+        | Request::Feeds
+        | Request::Tenants
+        | Request::ChangeTenant(_) => true,
+        Request::Range(_)
+        | Request::ReadTxn(_)
+        | Request::Members
+        | Request::LocalMembers
+        | Request::Placements
+        | Request::MemberPromote(_)
+        | Request::MemberRemove { .. }
+        | Request::MemberUpdate(_)
+        | Request::MemberAddresses(_)
+        | Request::MoveLeader(_)
+        | Request::Info
+        | Request::ClusterVersions
+        | Request::UnstoredAlerts
+        | Request::IssueCertificate { .. }
+        | Request::Trust(_)
+        | Request::Auth(_)
+        | Request::AuthQuery(_)
+        | Request::Authenticate { .. }
+        | Request::Alarm(_)
+        | Request::Join(_)
+        | Request::JoinAs(..)
+        | Request::Rejoin { .. }
+        | Request::Enroll(_)
+        | Request::Readmit(_)
+        | Request::FindCluster { .. } => false,
     }
 }
 
@@ -229,7 +282,7 @@ mod tests {
         ("MoveLeader", Allowed::Admins),
         ("Watch", Allowed::KeyUsers),
         // The next four are served only on connections without a certificate.
-        ("Join(", Allowed::Admins),
+        ("Join", Allowed::Admins),
         ("Enroll", Allowed::Admins),
         ("Readmit", Allowed::Admins),
         ("FindCluster", Allowed::Admins),
@@ -253,6 +306,9 @@ mod tests {
         ("History", Allowed::All),
         ("Tree", Allowed::All),
         ("Feeds", Allowed::Users),
+        ("Placements", Allowed::Users),
+        ("Tenants", Allowed::Admins),
+        ("ChangeTenant", Allowed::Admins),
         ("Backup", Allowed::Admins),
         ("Quota(Show", Allowed::Users),
         ("Quota(Set", Allowed::Admins),

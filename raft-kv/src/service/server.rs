@@ -232,12 +232,13 @@ async fn serve_join_request(
     is_listed: &mut bool,
     call: Request,
 ) -> ServiceResult {
-    if matches!(call, Request::Join(_) | Request::Enroll(_)) && !*is_listed {
+    if matches!(call, Request::Join(_) | Request::JoinAs(..) | Request::Enroll(_)) && !*is_listed {
         // Only members of the list count as voters of a new cluster.
         service.wait_for_voters(DEFAULT_REQUEST_TIMEOUT).await?;
     }
     match call {
-        Request::Join(request) => join(service, from, request).await,
+        Request::Join(request) => join(service, from, request, None).await,
+        Request::JoinAs(request, kind) => join(service, from, request, Some(kind)).await,
         Request::Enroll(request) => service.ca_response(service.ca.enroll(from, request).await?),
         Request::Readmit(request) => service.ca_response(service.ca.readmit(from, request).await?),
         Request::FindCluster { proof, new_member } => {

@@ -15,6 +15,7 @@ use super::form_cluster::{
 };
 use super::login_limiter::LoginLimiter;
 use super::node::Node;
+use super::rate_limits::RateLimiter;
 use super::{maintenance, rollback_points, server};
 use crate::backup::state_copy::StateCopies;
 use crate::ca::data_keys::maintain_data_keys;
@@ -26,6 +27,7 @@ use crate::ca::readmit::ReadmissionToken;
 use crate::ca::renewer::{renew_certificate, renew_invalid, replaced_roots};
 use crate::ca::tokens::cluster_token_record;
 use crate::ca::unknown_peer::vouch;
+use crate::error::Rejection;
 use crate::limits;
 use crate::member::addresses::{advertised, hosts_of};
 use crate::member::client_endpoint::ClientEndpoint;
@@ -35,6 +37,7 @@ use crate::member::data_dir::{DataDir, holds_member, read_config_from, save_cred
 use crate::member::disk_monitor::DiskMonitor;
 use crate::member::find_cluster::connect_with_token;
 use crate::member::find_members::find_members;
+use crate::member::freshness::Freshness;
 use crate::member::keystore::Keystore;
 use crate::member::leader_log::log_leaders;
 use crate::member::messages::Joined;
@@ -51,7 +54,7 @@ use crate::pki::{self, ClusterToken, Credentials, Keyring, MemberToken, NodeKey,
 use crate::recovery::{damage, scrub};
 use crate::state_machine::{self, StateStore};
 use crate::storage::state::StateDb;
-use crate::types::{ClusterId, MemberRecord, NodeId, NodeStanding, Role};
+use crate::types::{ClusterId, Labels, MemberRecord, NodeId, NodeStanding, Role};
 
 impl Node {
     /// Starts a member. If the data directory holds one, it is opened again with the addresses in
@@ -99,6 +102,7 @@ impl Node {
                 endpoints: endpoints.unwrap_or_default(),
                 readmission: token.map(|token| Readmission { token }),
                 external_signer: config.external_signer,
+                labels: config.labels,
                 ..Overrides::default()
             };
             return Self::open(&config.data_dir, overrides, config.tuning).await;
@@ -157,6 +161,11 @@ impl Node {
         formation: Option<(&ClusterToken, usize)>,
     ) -> Result<Self, StartError> {
         let NewMember { config, addr, is_addr_set, client_endpoint, signer, dir } = new;
+        if config.kind.is_some() {
+            let why =
+                "a read replica, a spare or a witness can't create a cluster; let it join one that exists";
+            return Err(Rejection::invalid("kind of member", why).into());
+        }
         let (cluster, node) = (ClusterId(random()), NodeId(random()));
         let (keyring, key) = (Keyring::generate(), NodeKey::generate());
         let authority = initial_authority(&config, cluster, &keyring)?;
@@ -196,7 +205,7 @@ impl Node {
         dir.write_config(&node_config)?;
         let hands = (keystore, signer);
         let node = Self::run(dir, node_config, config.tuning, client_endpoint, hands, Vec::new(), None);
-        wait_until_formed(node.await?).await
+        wait_until_formed(node.await?.with_labels(config.labels)).await
     }
 
     /// Joins the cluster that `token` belongs to, through any of `endpoints` (`host:port`), and
@@ -235,7 +244,17 @@ impl Node {
         dir.begin_data()?;
         let (node_config, keystore) = store_joined_member(&dir, &config.tuning, key, joined, settings)?;
         let (hands, readmission) = ((keystore, signer), Some(readmission));
-        Self::run(dir, node_config, config.tuning, client_endpoint, hands, Vec::new(), readmission).await
+        let node =
+            Self::run(dir, node_config, config.tuning, client_endpoint, hands, Vec::new(), readmission);
+        Ok(node.await?.with_labels(config.labels))
+    }
+
+    /// Replaces the member's labels in the background, unless there are none.
+    fn with_labels(mut self, labels: Labels) -> Self {
+        if !labels.is_empty() {
+            self.tasks.push(tokio::spawn(membership::announce_labels(self.service.member.clone(), labels)));
+        }
+        self
     }
 
     /// Restarts a member from its data directory.
@@ -245,6 +264,7 @@ impl Node {
     /// a newer version; the certificate has expired; or the address is in use.
     pub async fn open(data_dir: &Path, mut overrides: Overrides, tuning: Tuning) -> Result<Self, StartError> {
         tuning.check()?;
+        state_machine::validate_labels(&overrides.labels)?;
         let signer = overrides.external_signer.as_ref().map(Signer::new).transpose()?;
         let dir = DataDir::open(data_dir, false)?;
         metadata_copies::restore_damaged(dir.path());
@@ -277,9 +297,9 @@ impl Node {
         node_config.client = client_endpoint.addresses.clone();
         dir.write_config(&node_config)?;
         let hands = (keystore, signer);
-        let Overrides { endpoints, readmission, .. } = overrides;
+        let Overrides { endpoints, readmission, labels, .. } = overrides;
         let node = Self::run(dir, node_config, tuning, client_endpoint, hands, endpoints, readmission);
-        wait_until_formed(node.await?).await
+        wait_until_formed(node.await?.with_labels(labels)).await
     }
 
     async fn run(
@@ -349,6 +369,7 @@ impl Node {
             trust,
             rejoining: Mutex::default(),
             counts: Mutex::default(),
+            freshness: Arc::new(Freshness::new(tuning.max_lag)),
             revision_times: Mutex::default(),
             keyring: keystore.keyring(),
             keystore: Arc::new(keystore),
@@ -366,6 +387,7 @@ impl Node {
             member: member.clone(),
             ca: ca.clone(),
             requests: FairBudget::new(limits::MAX_WAITING_BYTES, limits::MAX_WAITING_BYTES / 8),
+            rates: RateLimiter::default(),
             logins: LoginLimiter::new(),
             audit_limits: AuditLimits::new(),
             costly_writes: FairQueue::new(
@@ -410,6 +432,7 @@ impl Node {
             tokio::spawn(maintain_data_keys(ca.clone())),
             tokio::spawn(rollback_points::run_schedules(member.clone())),
             tokio::spawn(maintenance::observe(member.clone())),
+            tokio::spawn(member.freshness.clone().monitor(member.runtime.clone())),
             tokio::spawn(log_leaders(member.clone())),
             tokio::spawn(disk_alarm::monitor(member.clone())),
             tokio::spawn(vouch(member.clone(), transport.clone(), endpoints)),

@@ -59,7 +59,7 @@ impl Service {
     ) -> Result<LocalWatch, Error> {
         // A member that has just joined, or that is installing a snapshot, has no state yet. Wait
         // instead of returning an error.
-        if matches!(self.member.now(), Err(Error::NotDone(NotDone::NoState))) {
+        if matches!(self.member.check_has_keys(), Err(Error::NotDone(NotDone::NoState))) {
             self.member.barrier(timeout).await?;
         }
         let mut set = self.watch_set(&self.resolve_origin(origin, timeout).await?)?;

@@ -69,6 +69,8 @@ fn may_receive(worker: NodeId, reply: &Response) -> bool {
         | Response::History(_)
         | Response::Tree(_)
         | Response::Feeds(_)
+        | Response::Placements(_)
+        | Response::Tenants(_)
         | Response::Usage(_)
         | Response::Backup(_) => false,
         Response::Range(_)

@@ -18,7 +18,7 @@ use crate::node::apply::{ApplyInProgress, ApplyWork};
 use crate::node::replica::ReplicaInput;
 use crate::node::wire::PeerFrame;
 use crate::raft::PeerMessage;
-use crate::state_machine::{self, CommandResponse, StateStore, StateView};
+use crate::state_machine::{self, CommandResponse, MemoryStore, StateStore, StateView};
 use crate::types::{CommittedEntry, NodeId, PointChangeResponse, Revision, RevisionEvents, SnapshotMeta};
 use crate::watch::{WatchHub, WatcherId};
 
@@ -243,6 +243,15 @@ impl Cluster {
         match store {
             Some((_, store)) if !lost && !self.network.is_cut(from, to) => {
                 let store = store.snapshot();
+                if self.is_witness(self.host_by_id[&to]) {
+                    let reduced = MemoryStore::new();
+                    let records = store.sound.view(state_machine::witness::reduce_state);
+                    records
+                        .and_then(|records| reduced.write(records))
+                        .expect("the in-memory store does not fail");
+                    reduced.flush().expect("the in-memory store does not fail");
+                    store.sound.replace(&reduced);
+                }
                 let message = Box::new(message);
                 self.scheduler.after(time, ScheduledEvent::Snapshot { from, to, message, store });
             }

@@ -112,7 +112,7 @@ impl Upgrader {
         let hosts = cluster.hosts().len();
         self.ask(cluster);
         if self.over {
-            let all = (0..hosts).all(|host| cluster.hosts()[host].runs()) && cluster.voters() == hosts;
+            let all = (0..hosts).all(|host| cluster.hosts()[host].runs()) && cluster.is_complete();
             let old = (0..hosts).find(|host| !cluster.hosts()[*host].next);
             if let Some(host) = old.filter(|_| all) {
                 self.replace(cluster, nemesis, host, true);

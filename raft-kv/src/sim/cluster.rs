@@ -25,8 +25,9 @@ use crate::raft::{Leadership, PeerMessage};
 use crate::state_machine::{self, Genesis, LeaseChange, StateStore, StateView};
 use crate::storage::log::{self, Durable};
 use crate::types::{
-    ClusterId, CommittedEntry, Index, IssuedFor, LeaseId, MemberRecord, NodeId, Revision, RevisionEvents,
-    Role, SealedSecret, SnapshotMeta, Term, TokenRecord, TrustState, WatchBatch, WatchRequest, setters,
+    ClusterId, CommittedEntry, Index, IssuedFor, LeaseId, MemberKind, MemberRecord, NodeId, Revision,
+    RevisionEvents, Role, SealedSecret, SnapshotMeta, Term, TokenRecord, TrustState, WatchBatch,
+    WatchRequest, setters,
 };
 use crate::watch::WatcherId;
 
@@ -39,6 +40,9 @@ pub const COMPARE_EVERY: Index = 32;
 pub struct ClusterOptions {
     /// Number of hosts. The first one starts the cluster and the others join it.
     pub hosts: usize,
+    /// The read replicas, the spares and the witness, which run on the last hosts in this order.
+    #[doc(hidden)]
+    pub standbys: Vec<MemberKind>,
     /// Behavior of the network.
     pub network: NetworkOptions,
     /// Sizes of the raft log.
@@ -63,6 +67,7 @@ impl Default for ClusterOptions {
     fn default() -> Self {
         Self {
             hosts: 3,
+            standbys: Vec::new(),
             network: NetworkOptions::default(),
             log: log::LogOptions { segment_bytes: 16 * 1024, spare_segments: 2, cache_bytes: 16 * 1024 },
             log_retention: LogRetention::default(),
@@ -181,6 +186,21 @@ pub(super) struct RandomStreams {
     pub(super) reports_exits: bool,
 }
 
+/// Which hosts join as read replicas, spares or witnesses. A spare and the voter that it replaces exchange their parts.
+#[derive(Debug, Default)]
+pub(super) struct StandbyHosts {
+    pub(super) by_host: BTreeMap<HostId, MemberKind>,
+    /// The last replacement that is included.
+    pub(super) replaced_at: Index,
+}
+
+impl StandbyHosts {
+    /// The last of `hosts` hosts are `standbys`.
+    pub(super) fn new(hosts: usize, standbys: &[MemberKind]) -> Self {
+        Self { by_host: (hosts - standbys.len()..).zip(standbys.iter().copied()).collect(), replaced_at: 0 }
+    }
+}
+
 /// Counters of a simulated cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ClusterCounts {
@@ -194,6 +214,10 @@ pub struct ClusterCounts {
     pub cuts: u64,
     /// Members that joined.
     pub joins: u64,
+    /// Voters that a spare has replaced.
+    pub replacements: u64,
+    /// Appends that a read replica has passed on.
+    pub relayed: u64,
     /// Members that stopped because they had been removed.
     pub removals_noticed: u64,
     /// Times that a member had a partially applied entry.
@@ -255,6 +279,7 @@ pub struct Cluster {
     pub(super) host_by_id: BTreeMap<NodeId, HostId>,
     pub(super) next_ticket: Ticket,
     pub(super) joining: BTreeMap<HostId, PendingJoin>,
+    pub(super) standbys: StandbyHosts,
     pub(super) ca: CaState,
     pub(super) happened: Vec<ClusterEvent>,
     pub(super) counts: ClusterCounts,
@@ -298,6 +323,7 @@ impl Cluster {
             host_by_id: BTreeMap::new(),
             next_ticket: 1,
             joining: BTreeMap::new(),
+            standbys: StandbyHosts::new(options.hosts, &options.standbys),
             ca: CaState::default(),
             happened: Vec::new(),
             counts: ClusterCounts::default(),

@@ -65,6 +65,8 @@ pub(super) enum RunTimer {
     Lose,
     /// Lets operators change the CA.
     Operator,
+    /// Lets operators change zones and tenants.
+    Standbys,
     /// Lets operators install builds.
     Builds,
     /// Checks which members accept each other's certificates.
@@ -107,10 +109,10 @@ pub(super) struct Nemesis {
 }
 
 impl Nemesis {
-    pub(super) fn new(seed: u64, normal_network: NetworkOptions, intensity: f64) -> Self {
+    pub(super) fn new(seed: u64, normal_network: NetworkOptions, intensity: f64, may_damage: bool) -> Self {
         let mut random = stream(seed, "faults");
         // Damage and removal both take members away permanently. A run has only one of the two.
-        let damage = random.random_bool(0.5);
+        let damage = random.random_bool(0.5) && may_damage;
         let mut weights = Vec::new();
         for fault in ALL {
             let weight = random.random_range(1..10);
@@ -265,9 +267,12 @@ impl Nemesis {
                 self.lose_lies(cluster, host);
                 Vec::new()
             }
-            RunTimer::Operator | RunTimer::Builds | RunTimer::Probe | RunTimer::Backup | RunTimer::Lose => {
-                Vec::new()
-            }
+            RunTimer::Operator
+            | RunTimer::Standbys
+            | RunTimer::Builds
+            | RunTimer::Probe
+            | RunTimer::Backup
+            | RunTimer::Lose => Vec::new(),
             later if cluster.now() < self.quiet => vec![(self.quiet - cluster.now(), later)],
             RunTimer::OldImage(host) => {
                 self.restore_old_image(cluster, host);
@@ -545,7 +550,7 @@ impl Nemesis {
         cluster.may_exclude() || Self::has_unsound_host(cluster, except)
     }
 
-    /// Whether any host except `except` is unsound. A sound host has a full voter with an undamaged
+    /// Whether any host except `except` is unsound. A sound host has a member in its final role, with an undamaged
     /// disk and a trusted certificate.
     ///
     /// The current configuration must also be on its disk. Otherwise the remaining members could
@@ -555,7 +560,12 @@ impl Nemesis {
         let Some(conf) = conf else { return true };
         let sound = |host: &HostId| {
             let member = &cluster.hosts()[*host];
-            let sound = member.is_member() && !member.is_disk_damaged() && conf.voters.contains(&member.id());
+            let part = if cluster.standbys.by_host.contains_key(host) && !cluster.is_witness(*host) {
+                &conf.learners
+            } else {
+                &conf.voters
+            };
+            let sound = member.is_member() && !member.is_disk_damaged() && part.contains(&member.id());
             sound && member.durable_conf == conf && !cluster.is_excluded(*host)
         };
         !conf.voters_outgoing.is_empty()

@@ -10,16 +10,17 @@ use super::checks::logs::LogCheck;
 use super::checks::permissions::PermissionCheck;
 use super::checks::points::PointCheck;
 use super::checks::space::SpaceCheck;
+use super::checks::standbys::StandbyCheck;
 use super::checks::states::StateCheck;
 use super::checks::trust::{MemberTrust, RotationCheck};
 use super::checks::undo::UndoCheck;
 use super::checks::{CheckResult, Violation, promises};
 use super::cluster::{COMPARE_EVERY, Cluster, ClusterEvent};
-use crate::raft::{Leadership, LogView};
+use crate::raft::{Leadership, LogView, RaftRole};
 use crate::sim::Promise;
 use crate::state_machine::cluster_version::NEWEST;
 use crate::state_machine::command::Command;
-use crate::state_machine::{self, EntryData, LeaseChange, StateStore};
+use crate::state_machine::{self, EntryData, LeaseChange, StateStore, Table};
 use crate::types::{
     CommittedEntry, CommittedPayload, HistoryRequest, Index, KeyRange, LeaseId, NodeId, RevisionEvents,
     SnapshotMeta, Term, TrustChange,
@@ -45,13 +46,34 @@ pub(super) struct InvariantChecks {
     pub(super) permissions: PermissionCheck,
     pub(super) undos: UndoCheck,
     authors: AuthorCheck,
+    standbys: StandbyCheck,
+    /// The checksums of the records that a witness has too, by the index of their state.
+    witness_states: std::collections::BTreeMap<Index, u32>,
     partial_applies: u64,
 }
 
 impl InvariantChecks {
     /// Checks what happened in one step, except for what clients and watchers received.
     pub(super) fn check_event(&mut self, cluster: &Cluster, event: &ClusterEvent) -> CheckResult {
+        if let ClusterEvent::Applied { host, at, .. } = event
+            && cluster.hosts_with_keys() < cluster.hosts().len()
+        {
+            self.check_witness_state(cluster, *host, at.index)?;
+        }
         match event {
+            // The entries of a witness differ from those of the others.
+            ClusterEvent::Committed(host, _) | ClusterEvent::Applied { host, .. }
+                if cluster.is_witness(*host) =>
+            {
+                Ok(())
+            }
+            ClusterEvent::Leadership(host, leadership)
+                if cluster.is_witness(*host)
+                    && leadership.role != RaftRole::Follower
+                    && leadership.role != RaftRole::Learner =>
+            {
+                Err(Violation::new("a witness never leads", format!("m{host} is {leadership:?}")))
+            }
             ClusterEvent::Started(host) => self.started(cluster, *host),
             ClusterEvent::Stopped(host, _) => {
                 self.promised.resize(cluster.hosts().len(), Promise::default());
@@ -111,8 +133,31 @@ impl InvariantChecks {
         }
     }
 
+    /// Checks that the witness has the same members, certificates and users as the others, and no keys.
+    fn check_witness_state(&mut self, cluster: &Cluster, host: HostId, index: Index) -> CheckResult {
+        let member = &cluster.hosts()[host];
+        if !index.is_multiple_of(COMPARE_EVERY) || !member.runs() {
+            return Ok(());
+        }
+        let records = member.store().view(state_machine::witness::reduce_state).map_err(storage_failure)?;
+        let shared = records.writes.iter().filter(|(table, ..)| *table != Table::Meta);
+        let sum = shared
+            .flat_map(|(_, key, value)| [key].into_iter().chain(value))
+            .fold(0, |sum, bytes| crc32c::crc32c_append(sum, bytes));
+        let has_keys = member.store().view(|view| view.scan(Table::Live, b"", None).next().is_some());
+        if *self.witness_states.entry(index).or_insert(sum) != sum || (has_keys && cluster.is_witness(host)) {
+            return Err(Violation::new(
+                "the state of a witness",
+                format!("m{host} differs after entry {index}"),
+            ));
+        }
+        Ok(())
+    }
+
     fn scan(&mut self, cluster: &Cluster, host: HostId) -> CheckResult {
-        let Some(replica) = cluster.hosts()[host].replica() else { return Ok(()) };
+        let Some(replica) = cluster.hosts()[host].replica().filter(|_| !cluster.is_witness(host)) else {
+            return Ok(());
+        };
         match self.logs.scan(host, replica.log()) {
             Ok(verdict) => verdict,
             // Reads from a damaged disk may fail. The member detects that itself.
@@ -144,6 +189,9 @@ impl InvariantChecks {
             if self.commits.committed(entry, by)? {
                 news = true;
                 self.record_requests(entry);
+                if let CommittedPayload::Config { change, after, .. } = &entry.payload {
+                    self.standbys.configured(change, after)?;
+                }
             }
         }
         if !news {
@@ -283,6 +331,11 @@ impl InvariantChecks {
             );
             return Err(Violation::new("live bytes are counted correctly", detail));
         }
+        let miscounted = cluster.hosts()[host].store().view(state_machine::read::miscounted_tenant);
+        if let Some(tenant) = miscounted.map_err(storage_failure)? {
+            let detail = format!("m{host} has a wrong usage of the {tenant} after entry {index}");
+            return Err(Violation::new("live bytes are counted correctly", detail));
+        }
         Ok(())
     }
 
@@ -317,7 +370,7 @@ impl InvariantChecks {
     /// At the end, all members must have applied the same entries and have the same state.
     pub(super) fn at_end(&mut self, cluster: &Cluster) -> CheckResult {
         let mut first = None;
-        for (host, member) in cluster.hosts().iter().enumerate() {
+        for (host, member) in cluster.hosts().iter().enumerate().take(cluster.hosts_with_keys()) {
             let at = member.applied().map(|at| at.index);
             let hash = cluster.state_hash(host).ok();
             let (index, sum) = *first.get_or_insert((at, hash));

@@ -81,7 +81,8 @@ impl Cluster {
                 let trust_settings =
                     self.trust_settings(join.contact).expect("the contacted member has a state");
                 let credentials = SimCredentials { certificate, trust_settings };
-                let what = NodeRequest::Conf(ConfChange::AddLearner(record.clone()));
+                let kind = self.standbys.by_host.get(&host).copied();
+                let what = NodeRequest::Conf(ConfChange::add(record.clone(), kind));
                 self.send_join_request(host, join.contact, JoinStep::Add(record, credentials), what);
             }
             (JoinStep::Add(_, credentials), Ok(_)) => self.complete_join(host, credentials),

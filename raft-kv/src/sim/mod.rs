@@ -69,6 +69,7 @@ mod restore_recovery;
 mod run;
 mod scheduler;
 mod space_tasks;
+mod standbys;
 mod targeted_crashes;
 mod trust;
 mod watch_delivery;

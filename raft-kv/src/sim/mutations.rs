@@ -72,6 +72,10 @@ pub const FOUND_BY_SIMULATION: &[Mutation] = &[
     Mutation::SkipLeaseAuth,
     Mutation::RollbackByReader,
     Mutation::UndoIgnoresConflicts,
+    Mutation::PromoteReplica,
+    Mutation::WitnessGetsValues,
+    Mutation::WitnessCampaigns,
+    Mutation::WitnessVotesForAnyLog,
 ];
 
 /// Whether the mutation concerns CA rotations. Runs that concentrate on rotations detect it sooner.

@@ -328,6 +328,7 @@ impl Cluster {
         }
         for work in effects.apply {
             if let ApplyWork::Entries(entries) = &work {
+                self.note_replacements(entries);
                 self.happened.push(ClusterEvent::Committed(host, entries.clone()));
             }
             self.queue_for_apply(host, ApplyTask::Work(work));
@@ -386,6 +387,7 @@ impl Cluster {
     }
 
     pub(super) fn send(&mut self, from: NodeId, to: NodeId, frame: &PeerFrame) {
+        self.counts.relayed += u64::from(matches!(frame, PeerFrame::Relayed(_)));
         if let PeerFrame::Raft(message) = frame
             && message.grants_vote()
         {

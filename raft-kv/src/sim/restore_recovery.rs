@@ -287,7 +287,9 @@ fn has_complete_state(cluster: &Cluster, host: HostId) -> bool {
             state_machine::read::holds_state(view)? && !state_machine::read::is_partially_applied(view)?,
         )
     };
-    cluster.hosts()[host].store().view(whole).unwrap_or(false) && !cluster.hosts()[host].has_damaged_state()
+    cluster.hosts()[host].store().view(whole).unwrap_or(false)
+        && !cluster.hosts()[host].has_damaged_state()
+        && !cluster.is_witness(host)
 }
 
 fn storage_failure(failed: StorageFailure) -> Violation {
@@ -384,7 +386,7 @@ impl Successor {
             );
             return violation(CHECK, detail).map(|()| unreachable!("a violation is an error"));
         }
-        let options = ClusterOptions { text: false, ..ended.options().clone() };
+        let options = ClusterOptions { text: false, standbys: Vec::new(), ..ended.options().clone() };
         let old = ended.ids().collect();
         Ok(Self {
             cluster: Cluster::successor(seed, options, first, ended.now().max(at)),

@@ -14,7 +14,7 @@ use rand_chacha::ChaCha8Rng;
 use super::HostId;
 use super::builds::{self, Upgrader};
 use super::checks::history::{Operation, OperationOutcome};
-use super::checks::{CheckResult, Violation, promises, witness};
+use super::checks::{CheckResult, Violation, promises, revision_order};
 use super::cluster::{Cluster, ClusterEvent, ClusterOptions};
 use super::fault_kinds::Fault;
 use super::faults::{Nemesis, RunTimer};
@@ -25,6 +25,7 @@ use super::operator::{self, Operator};
 use super::point_clients::PointParams;
 use super::restore_recovery::RestoreRecovery;
 use super::scheduler::stream;
+use super::standbys;
 use super::workload::{Workload, WorkloadParams, WorkloadTimer};
 use crate::limits;
 use crate::mutation::{self, Mutation, newer_build};
@@ -32,8 +33,8 @@ use crate::node::replica::LogRetention;
 use crate::node::request::{NodeRequest, Ticket};
 use crate::state_machine::{self, StateStore};
 use crate::storage::log;
-use crate::types::PutRequest;
 use crate::types::time::to_seconds;
+use crate::types::{MemberKind, PutRequest};
 
 /// Options of a run.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -159,6 +160,7 @@ pub(super) struct SeedRun {
     pub(super) upgrader: Upgrader,
     pub(super) invariants: InvariantChecks,
     pub(super) restore_recovery: RestoreRecovery,
+    standby_random: ChaCha8Rng,
     workload_timers: Vec<WorkloadTimer>,
     run_timers: BTreeMap<u64, RunTimer>,
     next_timer: u64,
@@ -175,7 +177,9 @@ fn choose_options(seed: u64, text: bool) -> (ClusterOptions, WorkloadParams, Poi
         Duration::from_millis(random.random_range(least..most))
     };
     let network = NetworkOptions { most_delay: ms(&mut random, 1, 20), ..NetworkOptions::default() };
-    let hosts = if random.random_bool(0.75) { 3 } else { 5 };
+    let voters = if random.random_bool(0.75) { 3 } else { 5 };
+    let standbys = if voters == 3 { standbys::choose(seed) } else { Vec::new() };
+    let hosts = voters + standbys.iter().filter(|kind| **kind != MemberKind::Witness).count();
     let log_retention = LogRetention {
         flush_bytes: random.random_range(500..20_000),
         flush_after: ms(&mut random, 500, 8000),
@@ -207,7 +211,8 @@ fn choose_options(seed: u64, text: bool) -> (ClusterOptions, WorkloadParams, Poi
     let drift = if random.random_bool(0.5) { 0.05 } else { 0.0 };
     let points = PointParams::of(seed);
     let step_keys = points.step_keys;
-    let options = ClusterOptions { hosts, network, log, log_retention, recent_bytes, step_keys, text };
+    let options =
+        ClusterOptions { hosts, standbys, network, log, log_retention, recent_bytes, step_keys, text };
     (options, params, points, drift)
 }
 
@@ -222,7 +227,9 @@ impl SeedRun {
             let clock = 1.0 + (random.random::<f64>() * 2.0 - 1.0) * drift;
             cluster.set_speed(host, Speed { clock, ..Speed::default() });
         }
-        let nemesis = Nemesis::new(seed, normal_network, options.intensity);
+        // With a witness, a single disk may have the newest writes. The cluster then stops if that disk is lost.
+        let may_damage = cluster.hosts_with_keys() == hosts;
+        let nemesis = Nemesis::new(seed, normal_network, options.intensity, may_damage);
         let workload = Workload::new(seed, params, points, hosts, nemesis.fastest_clock(1.0 + drift));
         let workload_timers = workload.workload_timers();
         Self {
@@ -235,6 +242,7 @@ impl SeedRun {
             upgrader: Upgrader::new(seed),
             invariants: InvariantChecks::default(),
             restore_recovery: RestoreRecovery::new(seed),
+            standby_random: stream(seed, "zones"),
             workload_timers,
             run_timers: BTreeMap::new(),
             next_timer: FIRST_TIMER,
@@ -255,6 +263,9 @@ impl SeedRun {
         self.start_timer(Duration::ZERO, RunTimer::Next);
         self.start_timer(Duration::ZERO, RunTimer::Operator);
         self.start_timer(Duration::ZERO, RunTimer::Builds);
+        if !self.cluster.options().standbys.is_empty() {
+            self.start_timer(Duration::ZERO, RunTimer::Standbys);
+        }
         let (backup, loss) = self.restore_recovery.draw(self.options.faults);
         backup.into_iter().for_each(|delay| self.start_timer(delay, RunTimer::Backup));
         loss.into_iter().for_each(|delay| self.start_timer(delay, RunTimer::Lose));
@@ -265,8 +276,7 @@ impl SeedRun {
     }
 
     fn form(&mut self) -> CheckResult {
-        let hosts = self.cluster.hosts().len();
-        let formed = self.run_until(FORMING, |seed_run| seed_run.cluster.voters() == hosts)?;
+        let formed = self.run_until(FORMING, |seed_run| seed_run.cluster.is_complete())?;
         if formed { Ok(()) } else { blocked("the cluster did not form") }
     }
 
@@ -282,8 +292,7 @@ impl SeedRun {
         self.run_until(last, |_| false)?;
         let since = self.cluster.now();
         self.writes_succeed(since)?;
-        let hosts = self.cluster.hosts().len();
-        let whole = self.run_until(since + REJOINING, |seed_run| seed_run.cluster.voters() == hosts)?;
+        let whole = self.run_until(since + REJOINING, |seed_run| seed_run.cluster.is_complete())?;
         if !whole {
             return blocked("not all members came back after the faults had ended");
         }
@@ -393,7 +402,7 @@ impl SeedRun {
         let living: Vec<_> = living.unwrap_or_default().into_iter().map(|(id, _)| id).collect();
         self.workload.leases.at_end(&living, healed, LEASE_SLACK, self.cluster.now())?;
         let InvariantChecks { changes, points, undos, .. } = &self.invariants;
-        witness::check(&self.workload.history, changes, points, undos)
+        revision_order::check(&self.workload.history, changes, points, undos)
     }
 
     fn has_converged(&self) -> bool {
@@ -517,6 +526,11 @@ impl SeedRun {
                 RunTimer::Operator => {
                     self.start_timer(operator::INTERVAL, RunTimer::Operator);
                     self.operator.look(&mut self.cluster, &mut self.nemesis);
+                    return Ok(());
+                }
+                RunTimer::Standbys if !self.healthy => {
+                    self.start_timer(standbys::INTERVAL, RunTimer::Standbys);
+                    standbys::operate(&mut self.cluster, &mut self.standby_random);
                     return Ok(());
                 }
                 RunTimer::Builds => {

@@ -215,7 +215,7 @@ impl Workload {
     }
 
     fn host(&mut self, cluster: &Cluster) -> HostId {
-        self.random.random_range(0..cluster.hosts().len())
+        self.random.random_range(0..cluster.hosts_with_keys())
     }
 
     // ---- requests ----
@@ -424,7 +424,7 @@ impl Workload {
                     unreachable!("only changes have a IdempotencyKey")
                 };
                 let running: Vec<HostId> =
-                    (0..cluster.hosts().len()).filter(|host| cluster.hosts()[*host].runs()).collect();
+                    (0..cluster.hosts_with_keys()).filter(|host| cluster.hosts()[*host].runs()).collect();
                 if running.is_empty() {
                     self.finish(cluster, client, position, OperationOutcome::Unknown);
                     return Ok(());

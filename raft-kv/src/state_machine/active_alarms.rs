@@ -2,10 +2,11 @@
 
 use super::apply_error::{StateResult, split_rejection};
 use super::format::{load, load_meta, meta};
+use super::placements::placements;
 use super::store::{StateView, Table};
 use crate::error::{Rejection, StorageFailure};
 use crate::mutation;
-use crate::types::{AlarmKind, ConfState, NodeId, SnapshotMeta};
+use crate::types::{AlarmKind, ConfState, NodeId, SnapshotMeta, witness_in};
 
 /// The key in [`Table::Members`] of the record with all alarms. A single record keeps the check
 /// before a read cheap. It contains at most three alarms for each member.
@@ -43,8 +44,10 @@ impl ActiveAlarms {
     pub fn of(view: &dyn StateView, conf: &ConfState) -> Result<Self, StorageFailure> {
         let alarms = alarms(view)?;
         let any = |kind| alarms.iter().any(|(_, raised)| *raised == kind);
-        // A learner's disk does not matter, because nobody waits for learners.
-        let votes = |id| conf.voters.contains(id) || conf.voters_outgoing.contains(id);
+        // A learner's disk does not matter, because nobody waits for learners. The witness stores no keys.
+        let witness = if any(AlarmKind::DiskLow) { witness_in(&placements(view)?) } else { None };
+        let votes =
+            |id| (conf.voters.contains(id) || conf.voters_outgoing.contains(id)) && Some(*id) != witness;
         Ok(Self {
             no_space: any(AlarmKind::NoSpace),
             corrupt: any(AlarmKind::Corrupt),

@@ -102,6 +102,8 @@ pub fn needs_space(command: &Command) -> bool {
         | Command::Alarm(_)
         | Command::Quota { .. }
         | Command::Feed(_)
+        | Command::MemberLabels { .. }
+        | Command::Tenant(_)
         | Command::As { .. }
         | Command::From { .. }
         | Command::Annotated { .. } => false,
@@ -140,6 +142,8 @@ fn touches_keys(command: &Command) -> bool {
         | Command::Alarm(_)
         | Command::Quota { .. }
         | Command::Feed(_)
+        | Command::MemberLabels { .. }
+        | Command::Tenant(_)
         | Command::As { .. }
         | Command::From { .. }
         | Command::Annotated { .. } => false,

@@ -10,7 +10,7 @@ use super::sim_future_version;
 use super::validate::{validate, validate_repeatable};
 use super::{
     alarm, auth, compact, idempotency, kv, lease_changes, member_changes, member_runs, points, quota,
-    raise_revision, trust, txn, undo, upgrade,
+    raise_revision, tenants, trust, txn, undo, upgrade,
 };
 use crate::error::{Rejection, StorageFailure};
 use crate::types::{Caller, CommittedEntry, CommittedPayload, Index, Term};
@@ -77,6 +77,7 @@ fn apply_proposal(
     draft.overlay.begin();
     let Proposal { request, once, command } = proposal;
     draft.sender = command.node_and_command().0;
+    draft.lease_holders = tenants::lease_holders(draft.view(), &draft.tenants, command)?;
     let (_, command) = command.caller_and_command();
     draft.read_results = match once {
         Some(_) => ReadResults::Stored,
@@ -117,13 +118,17 @@ pub fn apply_alone(
     draft.authors.begin(*time);
     draft.authors.identify(proposal, |node| trust::node(&draft.overlay, node))?;
     draft.overlay.begin();
-    let (_, command) = proposal.command.caller_and_command();
+    let (caller, command) = proposal.command.caller_and_command();
     let Command::Point(change) = command else { unreachable!("no other command needs several batches") };
     let step = |draft: &mut ApplyBatch| {
         if first {
             validate(command)?;
             alarm::check(draft, command)?;
             quota::check_rollback(draft, change)?;
+            // No tenant may keep an administrator from repairing the keys.
+            if caller.is_some() {
+                tenants::check_rollback(draft, change)?;
+            }
         }
         draft.may_change_points = true;
         points::step(draft, change, *index)
@@ -197,6 +202,7 @@ pub fn apply_command(
     alarm::check(draft, command)?;
     let answer = execute(draft, command, term)?;
     quota::check(draft, command)?;
+    tenants::check(draft)?;
     Ok(answer)
 }
 
@@ -214,6 +220,8 @@ fn execute(draft: &mut ApplyBatch, command: &Command, term: Term) -> Result<Comm
         Command::LeaseRevoke { id } => lease_changes::revoke(draft, *id),
         Command::LeaseExpire { ids, term: decided } => lease_changes::expire(draft, ids, *decided, term),
         Command::MemberUpdate(record) => member_changes::update(draft, record),
+        Command::MemberLabels { id, labels } => member_changes::set_labels(draft, *id, labels),
+        Command::Tenant(change) => tenants::change(draft, change),
         Command::Trust(change) => trust::change(draft, change),
         #[cfg(feature = "sim")]
         Command::Noop => sim_future_version::noop(draft),

@@ -24,11 +24,12 @@ use super::live_usage::LiveUsage;
 use super::overlay::Overlay;
 use super::points;
 use super::store::{StateView, Table};
+use super::tenant_usage::{self, Tenants};
 use crate::error::{Rejection, StorageFailure};
 use crate::mutation;
 use crate::types::{
     Caller, ClusterVersion, ConfState, Event, EventKind, KeyValue, LeaseId, NodeId, Revision, RevisionEvents,
-    SnapshotMeta,
+    SnapshotMeta, Tenant, TenantUsage,
 };
 
 /// The number of changes after which the revisions of one log entry continue in another record. A
@@ -93,6 +94,8 @@ pub struct AppliedState {
     pub used: LiveUsage,
     /// The quota for live keys and values, in bytes.
     pub quota: Option<u64>,
+    /// The tenants with their limits.
+    pub tenants: Arc<Tenants>,
     /// The cluster version.
     pub cluster_version: ClusterVersion,
 }
@@ -107,6 +110,7 @@ impl AppliedState {
             pins: Arc::new(points::pins(view)?),
             used: load_meta(view, meta::USED)?,
             quota: load_meta(view, meta::QUOTA)?,
+            tenants: Arc::new(Tenants::load(view)?),
             cluster_version: load_meta(view, meta::LEVEL)?,
         })
     }
@@ -143,6 +147,12 @@ pub struct ApplyBatch<'a> {
     pub used_before: LiveUsage,
     /// The quota for live keys and values, in bytes.
     pub quota: Option<u64>,
+    /// The tenants with their limits.
+    pub tenants: Arc<Tenants>,
+    /// The usage before the current command, of the prefixes whose usage it has changed.
+    pub tenants_before: BTreeMap<Tenant, TenantUsage>,
+    /// The tenants of the current command's caller, if it grants a lease.
+    pub lease_holders: Vec<Tenant>,
     /// The caller of the current command, if it is an undo.
     pub undo_caller: Caller,
     /// The authors in the current entry.
@@ -190,6 +200,9 @@ impl<'a> ApplyBatch<'a> {
             used: state.used,
             used_before: state.used,
             quota: state.quota,
+            tenants: state.tenants.clone(),
+            tenants_before: BTreeMap::new(),
+            lease_holders: Vec::new(),
             undo_caller: Caller::Internal,
             authors: EntryAuthors::default(),
             events: Vec::new(),
@@ -237,6 +250,7 @@ impl<'a> ApplyBatch<'a> {
         let lease_before = before.as_ref().map_or(0, |before| before.lease);
         let len_before = before.as_ref().map_or(0, VersionRecord::value_len);
         self.used.put(&key, before.as_ref().map(VersionRecord::value_len), value.len())?;
+        self.count_for_tenant(&key, before.as_ref().map(VersionRecord::value_len), Some(value.len()))?;
         if (lease_before, len_before) != (lease, value.len()) {
             if lease_before != 0 {
                 lease::release(&mut self.overlay, lease_before, &key, len_before)?;
@@ -266,6 +280,7 @@ impl<'a> ApplyBatch<'a> {
     pub fn delete(&mut self, key: Bytes, before: VersionRecord) -> Result<KeyValue, StorageFailure> {
         self.note_changed(EventKind::Delete, &key, Some(&before));
         self.used.delete(&key, before.value_len())?;
+        self.count_for_tenant(&key, Some(before.value_len()), None)?;
         if before.lease != 0 {
             self.overlay.remove(Table::Attached, attached_key(before.lease, &key));
             lease::release(&mut self.overlay, before.lease, &key, before.value_len())?;
@@ -275,6 +290,21 @@ impl<'a> ApplyBatch<'a> {
         let kv = KeyValue { key, mod_revision: self.next(), ..KeyValue::default() };
         self.events.push(Event { kind: EventKind::Delete, kv, prev: Some(prev.clone()) });
         Ok(prev)
+    }
+
+    /// Counts a change of a key for the tenant of its prefix. `before` and `after` are the sizes of its value.
+    fn count_for_tenant(
+        &mut self,
+        key: &Bytes,
+        before: Option<usize>,
+        after: Option<usize>,
+    ) -> Result<(), StorageFailure> {
+        if let Some((tenant, record)) = self.tenants.of_key(key)
+            && let Some(usage) = tenant_usage::count_key(&mut self.overlay, record.id, key, before, after)?
+        {
+            self.tenants_before.entry(tenant.clone()).or_insert(usage);
+        }
+        Ok(())
     }
 
     /// Moves the record of a version to the `Past` table. A separately stored value stays where it
@@ -293,6 +323,7 @@ impl<'a> ApplyBatch<'a> {
     pub fn seal(&mut self) {
         self.used.settle();
         self.used_before = self.used;
+        self.tenants_before.clear();
         let events = self.take_events();
         if events.is_empty() {
             return;
@@ -403,6 +434,7 @@ impl<'a> ApplyBatch<'a> {
         self.changes.clear();
         self.alarms = None;
         self.used = self.used_before;
+        self.tenants_before.clear();
         if self.may_change_points {
             self.may_change_points = false;
             self.repin(points::pins(self.view())?);

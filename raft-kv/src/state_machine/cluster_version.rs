@@ -11,6 +11,7 @@
 //! | 5 | the first version; older builds do not know about cluster versions |
 //! | 6 | [`Command::RaiseClusterVersion`](super::Command::RaiseClusterVersion), which is proposed once all members support it; [`TrustChange::VerifiedCertificates`](crate::types::TrustChange::VerifiedCertificates); larger values in the records of their versions, and the records of changes say whether the replaced value was in such a record; the revisions of one log entry share records of changes |
 //! | 7 | entries have a time, and the records of changes have authors; [`Command::Undo`](super::Command::Undo), [`Command::Feed`](super::Command::Feed) and [`Command::Annotated`](super::Command::Annotated) |
+//! | 8 | read replicas, spares and witnesses, with their membership changes and appends; [`Command::MemberLabels`](super::Command::MemberLabels) and [`Command::Tenant`](super::Command::Tenant); the records of leases can name tenants |
 
 use super::store::STORE;
 use crate::error::StorageFailure;
@@ -27,11 +28,17 @@ pub const AUTHORS: ClusterVersion = 7;
 /// The first version with change feeds.
 pub const FEEDS: ClusterVersion = 7;
 
+/// The first version with read replicas, spares, witnesses and labels.
+pub const PLACEMENTS: ClusterVersion = 8;
+
+/// The first version with limits of tenants.
+pub const TENANTS: ClusterVersion = 8;
+
 /// The oldest cluster version that this build supports.
 pub const OLDEST: ClusterVersion = FIRST;
 
 /// The newest cluster version that this source code supports.
-pub const NEWEST: ClusterVersion = 7;
+pub const NEWEST: ClusterVersion = 8;
 
 /// The newest cluster version that the running build supports. The simulator can run a newer build.
 pub fn supported() -> ClusterVersion {

@@ -6,9 +6,9 @@ use crate::codec::{Malformed, Wire, wire_enum, wire_struct, with_optional_end};
 use crate::error::Rejection;
 use crate::types::{
     AlarmRequest, Annotation, AuthChange, Caller, ClusterVersion, DeleteRequest, DeleteResponse, Feed,
-    FeedChange, IdempotencyKey, LeaseId, Member, MemberRecord, MemberRun, NodeId, PointChange,
-    PointChangeResponse, PutRequest, PutResponse, RequestId, Revision, Term, TrustChange, Txn, TxnResponse,
-    UndoRequest,
+    FeedChange, IdempotencyKey, KeyAccess, Labels, LeaseId, Member, MemberRecord, MemberRun, NodeId,
+    PointChange, PointChangeResponse, PutRequest, PutResponse, RequestId, Revision, TenantChange, Term,
+    TrustChange, Txn, TxnResponse, UndoRequest,
 };
 
 /// A command that changes the state machine. It has the same result on every member. The tags are
@@ -107,6 +107,15 @@ pub enum Command {
     Undo(UndoRequest),
     /// Changes feeds.
     Feed(FeedChange),
+    /// Replaces the labels of a member.
+    MemberLabels {
+        /// The member.
+        id: NodeId,
+        /// Its labels.
+        labels: Labels,
+    },
+    /// Changes the limits of a tenant.
+    Tenant(TenantChange),
     /// A command with more details about its author. This is always the outermost command.
     Annotated {
         /// The details.
@@ -129,6 +138,7 @@ wire_enum!(Command {
     14 => Trust(change), 15 => From { node, command }, 16 => Point(change), 19 => Quota { bytes }, 20 => RaiseRevision { to },
     21 => RecordRun { id, run }, 22 => RaiseClusterVersion { to, counted },
     23 => Undo(request), 24 => Annotated { annotation, command }, 25 => Feed(change),
+    26 => MemberLabels { id, labels }, 27 => Tenant(change),
     #[cfg(feature = "sim")]
     255 => FutureCommand { mark },
 });
@@ -230,6 +240,21 @@ impl Command {
             Self::Point(PointChange::Rollback { .. }) => true,
             Self::Point(PointChange::Create { at, .. }) => at.is_some(),
             _ => false,
+        }
+    }
+
+    /// Visits the first key of each range that the command names.
+    pub fn for_each_key(&self, visit: &mut dyn FnMut(KeyAccess, &Bytes)) {
+        match self.caller_and_command().1 {
+            Self::Put(request) => visit(KeyAccess::Write, &request.key),
+            Self::Delete(DeleteRequest { range, .. }) | Self::Undo(UndoRequest { range, .. }) => {
+                visit(KeyAccess::Write, &range.key)
+            }
+            Self::Txn(request) => request.for_each_key(visit),
+            Self::Point(PointChange::Rollback { prefix: Some(prefix), .. }) => {
+                visit(KeyAccess::Write, prefix)
+            }
+            _ => {}
         }
     }
 

@@ -28,6 +28,10 @@ impl Command {
                 Self::From { command, .. } => command.size() + 9,
                 Self::Feed(FeedChange::Create(feed)) => feed.name.len() + feed.prefix.len() + feed.user.len(),
                 Self::Feed(FeedChange::Remove { name } | FeedChange::Acknowledge { name, .. }) => name.len(),
+                Self::MemberLabels { labels, .. } => {
+                    labels.iter().map(|(name, value)| name.len() + value.len() + 8).sum()
+                }
+                Self::Tenant(change) => change.tenant().name().len(),
                 Self::Undo(request) => range_size(&request.range),
                 Self::Annotated { annotation, command } => {
                     let Annotation { reason, common_name, user, .. } = &**annotation;

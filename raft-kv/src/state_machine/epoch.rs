@@ -13,10 +13,13 @@ use super::apply_batch::ApplyBatch;
 use super::apply_error::split_rejection;
 use super::format::{load, member_key, meta};
 use super::store::{StateStore, StateView, Table};
-use super::{ApplyOutput, PreparedBatch, StateMachine, alarm, member_runs, members, points, read, trust};
+use super::{
+    ApplyOutput, PreparedBatch, StateMachine, alarm, member_changes, member_runs, members, points, read,
+    trust,
+};
 use crate::error::StorageFailure;
 use crate::mutation;
-use crate::types::{CertifiedNode, ConfState, MemberRecord, Revision, SnapshotMeta, Term};
+use crate::types::{CertifiedNode, ConfState, MemberRecord, Placements, Revision, SnapshotMeta, Term};
 
 /// The parameters of a new epoch.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -83,6 +86,7 @@ fn remove_members(draft: &mut ApplyBatch) -> Result<(), StorageFailure> {
         alarm::forget(draft, record.id)?;
         member_runs::forget(draft, record.id)?;
     }
+    member_changes::change_placements(draft, Placements::clear)?;
     trust::revoke_remaining_managers(draft)
 }
 

@@ -47,6 +47,10 @@ pub mod meta {
     pub const QUOTA: &[u8] = b"quota";
     /// All change feeds; absent until the first one is created.
     pub const FEEDS: &[u8] = b"feeds";
+    /// All tenants; absent until the first one is added.
+    pub const TENANTS: &[u8] = b"tenants";
+    /// Followed by the ID of a tenant: its usage.
+    pub const TENANT_USAGE: &[u8] = b"tenants/";
     /// The recovery epoch of the cluster; absent in the first one.
     pub const EPOCH: &[u8] = b"epoch";
     /// The number of voters with which a new cluster begins to accept changes; absent since then.
@@ -246,8 +250,26 @@ pub struct LeaseRecord {
     pub held: u64,
     /// The node whose client requested the lease; `None` for a member itself.
     pub node: Option<NodeId>,
+    /// The IDs of the tenants that it counts for. Older cluster versions have none, so an empty list is not
+    /// stored.
+    pub tenants: Vec<u64>,
 }
-wire_struct!(LeaseRecord { ttl, held, node });
+
+impl Wire for LeaseRecord {
+    fn encode(&self, out: &mut BytesMut) {
+        self.ttl.encode(out);
+        self.held.encode(out);
+        self.node.encode(out);
+        if !self.tenants.is_empty() {
+            self.tenants.encode(out);
+        }
+    }
+    fn decode(input: &mut Reader) -> Result<Self, Malformed> {
+        let (ttl, held, node) = (Wire::decode(input)?, Wire::decode(input)?, Wire::decode(input)?);
+        let tenants = if input.remaining() > 0 { Wire::decode(input)? } else { Vec::new() };
+        Ok(Self { ttl, held, node, tenants })
+    }
+}
 
 /// The authors of the revisions in a record of [`Table::Log`]. They follow its changes, if the entry had
 /// a time.

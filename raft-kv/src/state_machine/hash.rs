@@ -14,7 +14,7 @@ use super::store::{StateView, Table};
 use super::value_reader::ValueReader;
 use crate::error::StorageFailure;
 use crate::mutation;
-use crate::types::{ClusterId, ClusterVersion, Revision, SnapshotMeta};
+use crate::types::{ClusterId, ClusterVersion, KeyRange, Revision, SnapshotMeta};
 
 /// Computes the hash of the state after the last applied entry. Members with the same applied index
 /// have the same hash.
@@ -55,6 +55,9 @@ pub fn hash(view: &dyn StateView) -> Result<u64, StorageFailure> {
     }
     if let Some(feeds) = view.get(Table::Meta, meta::FEEDS)? {
         rest.add(&feeds);
+    }
+    for pair in view.scan(Table::Meta, meta::TENANTS, KeyRange::prefix(meta::TENANTS).upper().as_deref()) {
+        rest.add(&pair?.1);
     }
     let cluster_version: ClusterVersion = load_meta(view, meta::LEVEL)?;
     if cluster_version > FIRST {

@@ -10,6 +10,7 @@ use super::command::CommandResponse;
 use super::format::{LeaseRecord, damaged, lease_key, load};
 use super::lease::{LeaseChange, exists, keys};
 use super::store::Table;
+use super::{tenant_usage, tenants};
 use crate::error::Rejection;
 use crate::limits::{MAX_DELETE_BYTES, MIN_LEASE_TTL};
 use crate::mutation;
@@ -21,17 +22,16 @@ pub fn grant(draft: &mut ApplyBatch, id: LeaseId, ttl: i64) -> Result<CommandRes
         return Err(Rejection::LeaseExists { id }.into());
     }
     let (ttl, node) = (ttl.max(MIN_LEASE_TTL), draft.sender);
-    draft.overlay.put(Table::Lease, lease_key(id), &LeaseRecord { ttl, held: 0, node });
+    let tenants = tenants::hold_lease(draft)?;
+    draft.overlay.put(Table::Lease, lease_key(id), &LeaseRecord { ttl, held: 0, node, tenants });
     draft.output.leases.push(LeaseChange::Granted { id, ttl, node });
     Ok(CommandResponse::Lease { id, ttl })
 }
 
 /// Revokes a lease and deletes its keys.
 pub fn revoke(draft: &mut ApplyBatch, id: LeaseId) -> Result<CommandResponse, ApplyError> {
-    if !exists(draft.view(), id)? {
-        return Err(Rejection::LeaseNotFound { id }.into());
-    }
-    end(draft, id)?;
+    let record = load(draft.view(), Table::Lease, &lease_key(id))?.ok_or(Rejection::LeaseNotFound { id })?;
+    end(draft, id, &record)?;
     Ok(CommandResponse::Done)
 }
 
@@ -54,13 +54,16 @@ pub fn expire(
             None if at > 0 => break,
             rest => left = rest.unwrap_or(0),
         }
-        end(draft, id)?;
+        end(draft, id, &record)?;
         draft.seal();
     }
     Ok(CommandResponse::Done)
 }
 
-fn end(draft: &mut ApplyBatch, id: LeaseId) -> Result<(), ApplyError> {
+fn end(draft: &mut ApplyBatch, id: LeaseId, record: &LeaseRecord) -> Result<(), ApplyError> {
+    for tenant in &record.tenants {
+        tenant_usage::release_lease(&mut draft.overlay, *tenant)?;
+    }
     let keys = keys(draft.view(), id)?;
     draft.overlay.remove(Table::Lease, lease_key(id));
     for key in keys {

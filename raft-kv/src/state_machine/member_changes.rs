@@ -7,12 +7,13 @@ use super::apply_batch::ApplyBatch;
 use super::apply_error::ApplyError;
 use super::command::CommandResponse;
 use super::format::{load, load_meta, member_key, meta};
-use super::members::{forming, ids, list, records};
+use super::members::{check_one_witness, check_room, forming, ids, list, records};
 use super::store::{StateView, Table};
-use super::{alarm, field_limits, member_runs, trust};
+use super::{alarm, field_limits, member_runs, placements, trust, upgrade};
 use crate::error::{Rejection, StorageFailure};
-use crate::limits::MAX_MEMBERS;
-use crate::types::{ConfChange, ConfState, MemberRecord, NodeId, SnapshotMeta};
+use crate::types::{
+    ConfChange, ConfState, Labels, MemberKind, MemberRecord, NodeId, Placement, Placements, SnapshotMeta,
+};
 
 /// Whether the ID belongs to a node that was removed and whose certificate may still be valid.
 pub fn removed(view: &dyn StateView, id: NodeId) -> Result<bool, StorageFailure> {
@@ -25,7 +26,7 @@ pub fn config(
     change: &ConfChange,
     after: ConfState,
 ) -> Result<CommandResponse, ApplyError> {
-    if let ConfChange::AddLearner(record) = change {
+    if let ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) = change {
         draft.overlay.put(Table::Members, member_key(record.id), record);
     }
     draft.conf = after;
@@ -33,6 +34,10 @@ pub fn config(
         draft.overlay.remove(Table::Meta, meta::FORMING);
     }
     let present = ids(&draft.conf);
+    change_placements(draft, |placements| {
+        place(placements, change);
+        placements.retain(|id, _| present.contains(id));
+    })?;
     for record in records(draft.view())? {
         if !present.contains(&record.id) {
             draft.overlay.remove(Table::Members, member_key(record.id));
@@ -43,6 +48,59 @@ pub fn config(
     }
     draft.output.members_changed = true;
     Ok(CommandResponse::Members(list(draft.view(), &draft.conf)?))
+}
+
+/// Changes the placements. There is no record while all members have the default one, as in older
+/// cluster versions.
+pub fn change_placements(
+    draft: &mut ApplyBatch,
+    change: impl FnOnce(&mut Placements),
+) -> Result<(), StorageFailure> {
+    let before = placements::placements(draft.view())?;
+    let mut after = before.clone();
+    change(&mut after);
+    after.retain(|_, placement| *placement != Placement::default());
+    if after == before {
+        return Ok(());
+    }
+    if after.is_empty() {
+        draft.overlay.remove(Table::Members, placements::KEY);
+    } else {
+        draft.overlay.put(Table::Members, placements::KEY, &after);
+    }
+    draft.output.members_changed = true;
+    Ok(())
+}
+
+/// Records which members are read replicas, spares or witnesses after a change.
+fn place(placements: &mut Placements, change: &ConfChange) {
+    match change {
+        ConfChange::AddAs(record, kind) => placements.entry(record.id).or_default().kind = Some(*kind),
+        ConfChange::Promote(id) => {
+            placements.entry(*id).or_default().kind.take_if(|kind| *kind != MemberKind::Witness);
+        }
+        ConfChange::Replace { spare, voter } => {
+            let kind = placements.entry(*spare).or_default().kind.take();
+            placements.entry(*voter).or_default().kind = kind;
+        }
+        ConfChange::AddLearner(_)
+        | ConfChange::Demote(_)
+        | ConfChange::Remove(_)
+        | ConfChange::LeaveJoint => {}
+    }
+}
+
+/// Replaces the labels of a member.
+pub fn set_labels(
+    draft: &mut ApplyBatch,
+    id: NodeId,
+    labels: &Labels,
+) -> Result<CommandResponse, ApplyError> {
+    if load::<MemberRecord>(draft.view(), Table::Members, &member_key(id))?.is_none() {
+        return Err(Rejection::MemberNotFound { id }.into());
+    }
+    change_placements(draft, |placements| placements.entry(id).or_default().labels.clone_from(labels))?;
+    Ok(CommandResponse::Done)
 }
 
 /// Changes the name or address of a member. The address may be in use: members that exchange their
@@ -90,8 +148,9 @@ pub fn admit(view: &dyn StateView, change: &ConfChange) -> Result<(), ApplyError
     let applied: SnapshotMeta = load_meta(view, meta::APPLIED)?;
     let conf = applied.conf;
     let known = ids(&conf);
+    upgrade::check_change(change, load_meta(view, meta::LEVEL)?)?;
     match change {
-        ConfChange::AddLearner(record) => {
+        ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) => {
             field_limits::member(record)?;
             if removed(view, record.id)? {
                 let why = "was removed, and its ID can't be used again; empty its data directory and let it \
@@ -102,9 +161,10 @@ pub fn admit(view: &dyn StateView, change: &ConfChange) -> Result<(), ApplyError
                 let why = "is already a voter";
                 return Err(Rejection::InvalidMemberChange { id: record.id, why: why.into() }.into());
             }
-            if !known.contains(&record.id) && known.len() >= MAX_MEMBERS {
-                return Err(Rejection::TooManyMembers { max: MAX_MEMBERS as u64 }.into());
+            if !known.contains(&record.id) {
+                check_room(&list(view, &conf)?, change.adds_replica())?;
             }
+            check_one_witness(change, &placements::placements(view)?)?;
             check_free(view, record)
         }
         ConfChange::Promote(id) | ConfChange::Remove(id) if !known.contains(id) => {
@@ -118,6 +178,10 @@ pub fn admit(view: &dyn StateView, change: &ConfChange) -> Result<(), ApplyError
             let why = "it is the only voter; promote another member first";
             Err(Rejection::MemberRequired { id: *id, why: why.into() }.into())
         }
-        ConfChange::Promote(_) | ConfChange::Remove(_) | ConfChange::LeaveJoint => Ok(()),
+        ConfChange::Promote(_)
+        | ConfChange::Remove(_)
+        | ConfChange::LeaveJoint
+        | ConfChange::Replace { .. }
+        | ConfChange::Demote(_) => Ok(()),
     }
 }

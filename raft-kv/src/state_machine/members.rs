@@ -3,10 +3,14 @@
 use std::collections::BTreeSet;
 
 use super::format::{decode, load, member_key, members_end, meta};
+use super::placements::placements;
 use super::store::{StateView, Table};
-use crate::error::StorageFailure;
+use crate::error::{Rejection, StorageFailure};
+use crate::limits::{MAX_MEMBERS, MAX_REPLICAS};
 use crate::mutation;
-use crate::types::{ConfState, Member, MemberRecord, MemberRole, NodeId};
+use crate::types::{
+    ConfChange, ConfState, Member, MemberKind, MemberRecord, MemberRole, NodeId, Placements, witness_in,
+};
 
 /// The IDs of all voters and learners, including those of a joint configuration.
 pub fn ids(conf: &ConfState) -> BTreeSet<NodeId> {
@@ -25,9 +29,14 @@ pub fn records(view: &dyn StateView) -> Result<Vec<MemberRecord>, StorageFailure
 
 /// Returns the members of `conf`, ordered by ID.
 pub fn list(view: &dyn StateView, conf: &ConfState) -> Result<Vec<Member>, StorageFailure> {
-    let role = |id: NodeId| {
-        let votes = conf.voters.contains(&id) || conf.voters_outgoing.contains(&id);
-        if votes { MemberRole::Voter } else { MemberRole::Learner }
+    let placements = placements(view)?;
+    let votes = |id| conf.voters.contains(&id) || conf.voters_outgoing.contains(&id);
+    let role = |id: NodeId| match (placements.get(&id).and_then(|placement| placement.kind), votes(id)) {
+        (Some(MemberKind::Witness), true) => MemberRole::Witness,
+        (_, true) => MemberRole::Voter,
+        (Some(MemberKind::Replica), false) => MemberRole::Replica,
+        (Some(MemberKind::Spare { .. }), false) => MemberRole::Spare,
+        (Some(MemberKind::Witness) | None, false) => MemberRole::Learner,
     };
     let members = records(view)?;
     Ok(members.into_iter().map(|record| Member { role: role(record.id), record }).collect())
@@ -42,4 +51,22 @@ pub fn forming(view: &dyn StateView) -> Result<Option<u64>, StorageFailure> {
 /// Whether the node is a member.
 pub fn is_member(view: &dyn StateView, id: NodeId) -> Result<bool, StorageFailure> {
     Ok(view.get(Table::Members, &member_key(id))?.is_some())
+}
+
+/// Rejects a new read replica, or another new member, if there is no room for it.
+pub fn check_room(members: &[Member], is_replica: bool) -> Result<(), Rejection> {
+    let alike = members.iter().filter(|member| (member.role == MemberRole::Replica) == is_replica).count();
+    let max = if is_replica { MAX_REPLICAS } else { MAX_MEMBERS };
+    if alike < max { Ok(()) } else { Err(Rejection::TooManyMembers { max: max as u64 }) }
+}
+
+/// Rejects a second witness. With one, every quorum has a member with data.
+pub fn check_one_witness(change: &ConfChange, placements: &Placements) -> Result<(), Rejection> {
+    match (change, witness_in(placements)) {
+        (ConfChange::AddAs(record, MemberKind::Witness), Some(id)) if id != record.id => {
+            let why = "is the witness, and a cluster can have only one; remove it first".into();
+            Err(Rejection::InvalidMemberChange { id, why })
+        }
+        _ => Ok(()),
+    }
 }

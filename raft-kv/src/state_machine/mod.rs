@@ -43,6 +43,7 @@ mod members;
 #[cfg(any(test, feature = "sim"))]
 mod memory_store;
 mod overlay;
+mod placements;
 mod points;
 mod quota;
 mod raise_revision;
@@ -55,6 +56,8 @@ mod sim_future_version;
 mod sorted_keys;
 mod space_check;
 pub mod store;
+mod tenant_usage;
+mod tenants;
 #[cfg(test)]
 pub(crate) mod tests;
 mod trust;
@@ -65,6 +68,7 @@ pub mod upgrade;
 pub mod validate;
 mod value_reader;
 mod versions;
+pub mod witness;
 
 pub use apply_batch::ApplyOutput;
 pub use apply_error::StateResult;
@@ -73,14 +77,17 @@ pub use command::FutureValue;
 pub use command::{Command, CommandResponse, EntryData, Proposal, ProposalResult};
 pub use cow_map::CowMap;
 pub use epoch::NewEpoch;
+pub use field_limits::{kind as validate_kind, labels as validate_labels};
 pub use genesis::{Genesis, RestoreOptions};
 pub use lease::LeaseChange;
+pub use members::{check_one_witness, check_room};
 #[cfg(any(test, feature = "sim"))]
 pub use memory_store::MemoryStore;
 pub use restore::{RestoreResult, check_raise};
 #[cfg(feature = "sim")]
 pub use sim_future_version::set_first_cluster_version;
 pub use store::{StateBatch, StateStore, StateView, Table};
+pub use tenant_usage::{TenantId, TenantRecord, Tenants};
 pub use trust::{DataKeyAction, RotationAction, verified_change};
 pub use validate::{validate, validate_range};
 
@@ -221,6 +228,11 @@ impl<S: StateStore> StateMachine<S> {
     /// The size of the live keys, and the quota.
     pub fn usage(&self) -> Usage {
         self.state.used.usage(self.state.quota)
+    }
+
+    /// The tenants with their limits.
+    pub fn tenants(&self) -> &Arc<Tenants> {
+        &self.state.tenants
     }
 
     /// The cluster version.
@@ -441,6 +453,7 @@ impl PreparedBatch {
             pins: draft.pins,
             used: draft.used,
             quota: draft.quota,
+            tenants: draft.tenants,
             cluster_version: draft.cluster_version,
         };
         Self { state, revoked: draft.revoked, done: draft.output, batch: draft.overlay.into_batch() }

@@ -34,9 +34,12 @@ pub use super::live_usage::{recount, usage};
 pub use super::member_changes::removed;
 pub use super::member_runs::runs;
 pub use super::members::forming;
+pub use super::placements::placements;
 pub use super::points::{blocked as points_blocked, due as points_due, list as points, point, schedules};
 pub use super::range::RangeMeasure;
 pub use super::space_check::check_space;
+pub use super::tenant_usage::tenants;
+pub use super::tenants::{is_near_limit, miscounted_tenant};
 pub use super::trust::{
     had_other_members, node, nodes, predecessors, revocation, rotation_action, seal_step, sealing, standing,
     token, tokens, trusted,

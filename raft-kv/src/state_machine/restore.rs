@@ -16,13 +16,15 @@ use super::genesis::RestoreOptions;
 use super::read;
 use super::store::{STORE, StateStore, Table};
 use super::{
-    ApplyOutput, PreparedBatch, StateMachine, active_alarms, alarm, member_runs, points, raise_revision,
-    trust,
+    ApplyOutput, PreparedBatch, StateMachine, active_alarms, alarm, member_changes, member_runs, points,
+    raise_revision, trust,
 };
 use crate::error::{Rejection, StorageFailure};
 use crate::limits::MAX_RAISED_REVISION;
 use crate::mutation;
-use crate::types::{ClusterId, ConfState, Event, EventKind, NodeId, Revision, RevisionEvents, SnapshotMeta};
+use crate::types::{
+    ClusterId, ConfState, Event, EventKind, NodeId, Placements, Revision, RevisionEvents, SnapshotMeta,
+};
 
 /// How many terms the original cluster may have used after the copy was made. The fencing tokens of
 /// the new cluster must be higher.
@@ -177,6 +179,7 @@ fn replace_cluster(draft: &mut ApplyBatch, plan: &RestoreOptions) -> Result<(), 
     for (id, _) in member_runs::runs(draft.view())? {
         member_runs::forget(draft, id)?;
     }
+    member_changes::change_placements(draft, Placements::clear)?;
     draft.conf = ConfState { voters: vec![plan.member.id], ..ConfState::default() };
     let gone = members.iter().chain(&plan.without).copied().collect();
     trust::restore(draft, old, plan, &gone)?;

@@ -7,6 +7,7 @@ use super::apply_error::{ApplyError, StateResult};
 use super::command::Command;
 use super::points::has_partial_entry;
 use super::store::StateView;
+use super::tenants::lease_holders;
 use super::validate::validate;
 use crate::error::Rejection;
 
@@ -16,13 +17,14 @@ use crate::error::Rejection;
 /// If the state includes all writes that were confirmed earlier, the result can be returned to the
 /// client instead of proposing the command.
 pub fn check_space(view: &dyn StateView, command: &Command) -> StateResult<()> {
-    let (_, command) = command.caller_and_command();
+    let (wrapped, (_, command)) = (command, command.caller_and_command());
     // During a partially applied entry, the records are newer than the stored usage.
     if !needs_space(command) || has_partial_entry(view)? {
         return Ok(Ok(()));
     }
     let state = AppliedState::load(view)?;
     let mut draft = ApplyBatch::new(view, &state);
+    draft.lease_holders = lease_holders(view, &state.tenants, wrapped)?;
     let done = match command {
         // The versions that a new point keeps do not count as live bytes.
         Command::Point(_) => {
@@ -32,7 +34,9 @@ pub fn check_space(view: &dyn StateView, command: &Command) -> StateResult<()> {
     };
     match done {
         Err(ApplyError::Rejected(
-            rejection @ (Rejection::QuotaExceeded { .. } | Rejection::AlarmActive { .. }),
+            rejection @ (Rejection::QuotaExceeded { .. }
+            | Rejection::LimitExceeded { .. }
+            | Rejection::AlarmActive { .. }),
         )) => Ok(Err(rejection)),
         Err(ApplyError::Storage(failed)) => Err(failed),
         Ok(_) | Err(ApplyError::Rejected(_)) => Ok(Ok(())),

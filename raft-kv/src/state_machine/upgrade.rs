@@ -3,14 +3,14 @@
 
 use super::apply_batch::ApplyBatch;
 use super::apply_error::ApplyError;
-use super::cluster_version::{AUTHORS, FEEDS, OLDEST, check_supported};
+use super::cluster_version::{AUTHORS, FEEDS, OLDEST, PLACEMENTS, TENANTS, check_supported};
 use super::command::{Command, CommandResponse};
 use super::format::meta;
 use super::member_runs::runs;
 use super::store::Table;
 use crate::error::Rejection;
 use crate::mutation;
-use crate::types::{ClusterVersion, MemberRun, NodeId, TrustChange};
+use crate::types::{ClusterVersion, ConfChange, MemberRun, NodeId, TrustChange};
 
 /// The cluster version that a command requires. A new command requires the version that introduces
 /// it, and so does a new part of an existing command.
@@ -20,6 +20,8 @@ pub fn required_version(command: &Command) -> ClusterVersion {
         Command::Annotated { command, .. } => required_version(command).max(AUTHORS),
         Command::Undo(_) => AUTHORS,
         Command::Feed(_) => FEEDS,
+        Command::MemberLabels { .. } => PLACEMENTS,
+        Command::Tenant(_) => TENANTS,
         #[cfg(feature = "sim")]
         Command::FutureCommand { .. } => super::cluster_version::NEWEST + 1,
         Command::Trust(TrustChange::VerifiedCertificates { .. }) => 6,
@@ -46,7 +48,26 @@ pub fn required_version(command: &Command) -> ClusterVersion {
 /// Rejects a command that some members may not support. A member that has not received the state
 /// yet has version 0 and accepts commands that every version supports.
 pub fn check_command(command: &Command, cluster_version: ClusterVersion) -> Result<(), Rejection> {
-    let needed = required_version(command);
+    check_version("command", required_version(command), cluster_version)
+}
+
+/// Like [`check_command`], for a membership change.
+pub fn check_change(change: &ConfChange, cluster_version: ClusterVersion) -> Result<(), Rejection> {
+    let needed = match change {
+        ConfChange::AddAs(..) | ConfChange::Replace { .. } | ConfChange::Demote(_) => PLACEMENTS,
+        ConfChange::AddLearner(_)
+        | ConfChange::Promote(_)
+        | ConfChange::Remove(_)
+        | ConfChange::LeaveJoint => OLDEST,
+    };
+    check_version("kind of member", needed, cluster_version)
+}
+
+fn check_version(
+    what: &str,
+    needed: ClusterVersion,
+    cluster_version: ClusterVersion,
+) -> Result<(), Rejection> {
     if needed <= cluster_version.max(OLDEST) || mutation!(SendUnsupportedCommand) {
         return Ok(());
     }
@@ -54,7 +75,7 @@ pub fn check_command(command: &Command, cluster_version: ClusterVersion) -> Resu
         "it requires cluster version {needed}, but the cluster has version {cluster_version}; upgrade all members \
         first (docs/src/operate/members.md, \"Upgrade\")"
     );
-    Err(Rejection::invalid("command", why))
+    Err(Rejection::invalid(what, why))
 }
 
 /// Raises the cluster version.

@@ -42,6 +42,8 @@ pub fn validate(command: &Command) -> Result<(), Rejection> {
             Err(Rejection::invalid("ids", why))
         }
         Command::MemberUpdate(record) => member(record),
+        Command::MemberLabels { labels, .. } => super::field_limits::labels(labels),
+        Command::Tenant(change) => super::tenants::validate(change),
         Command::Trust(change) => super::trust::validate(change),
         Command::RaiseRevision { to } if !(0..=MAX_RAISED_REVISION).contains(to) => {
             Err(Rejection::invalid("revision", format!("{to} is not from 0 to {MAX_RAISED_REVISION}")))

@@ -18,7 +18,7 @@ use super::shared_snapshot::SharedSnapshot;
 use super::state::{StateDb, StateDbView};
 use super::state_version::StateVersion;
 use crate::error::StorageFailure;
-use crate::state_machine::store::StateView;
+use crate::state_machine::store::{StateBatch, StateStore, StateView};
 
 impl StateDb {
     /// Writes a copy of the state as a flat directory of files at `folder`. It must not exist yet,
@@ -92,6 +92,15 @@ pub fn inspect_checkpoint<R>(
         broken: None,
         is_too_long: None,
     }))
+}
+
+/// Writes a checkpoint that has only these records to `folder`, as [`StateDb::checkpoint`] does. The directory
+/// `scratch` must not exist yet, and can be removed afterwards.
+pub fn write_checkpoint(records: StateBatch, scratch: &Path, folder: &Path) -> Result<(), StorageFailure> {
+    let state =
+        StateDb::open(scratch, StateOptions { block_cache_bytes: 1 << 20, ..StateOptions::default() })?;
+    state.write(records)?;
+    state.checkpoint(folder)
 }
 
 /// Runs `read` on the state in `dir`, which no process has open, without changing it. Returns

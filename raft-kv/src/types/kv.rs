@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::{LeaseId, Revision};
+use super::{KeyAccess, LeaseId, Revision};
 use crate::codec::{wire_enum, wire_struct};
 
 /// A key and its value at one revision.
@@ -395,6 +395,19 @@ pub struct Txn {
 wire_struct!(Txn { compares, success, failure });
 
 impl Txn {
+    /// Visits the first key of each condition and operation, in all branches.
+    pub(crate) fn for_each_key(&self, visit: &mut dyn FnMut(KeyAccess, &Bytes)) {
+        self.compares.iter().for_each(|compare| visit(KeyAccess::Read, &compare.range.key));
+        for op in self.success.iter().chain(&self.failure) {
+            match op {
+                TxnOp::Range(request) => visit(KeyAccess::Read, &request.range.key),
+                TxnOp::Put(request) => visit(KeyAccess::Write, &request.key),
+                TxnOp::Delete(request) => visit(KeyAccess::Write, &request.range.key),
+                TxnOp::Txn(nested) => nested.for_each_key(visit),
+            }
+        }
+    }
+
     /// Whether neither list contains an operation that can change the store.
     pub fn is_read_only(&self) -> bool {
         self.success.iter().chain(&self.failure).all(|op| matches!(op, TxnOp::Range(_)))

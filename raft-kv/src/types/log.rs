@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{Index, MemberRecord, NodeId, RequestId, Term};
+use super::{Index, MemberKind, MemberRecord, NodeId, RequestId, Term};
 use crate::codec::{wire_enum, wire_struct};
 
 /// The kind of a log entry.
@@ -89,8 +89,38 @@ pub enum ConfChange {
     Remove(NodeId),
     /// Leaves a joint configuration. Raft proposes it automatically.
     LeaveJoint,
+    /// Adds a read replica, a spare or a witness as a learner.
+    AddAs(MemberRecord, MemberKind),
+    /// The first step of a replacement: promotes a spare, and marks a voter as a spare. Only the leader
+    /// proposes it.
+    Replace {
+        /// The member that gets a vote.
+        spare: NodeId,
+        /// The member that loses its vote in the second step.
+        voter: NodeId,
+    },
+    /// The second step: the replaced voter loses its vote. Only the leader proposes it.
+    Demote(NodeId),
 }
-wire_enum!(ConfChange { 1 => AddLearner(record), 2 => Promote(id), 3 => Remove(id), 4 => LeaveJoint });
+wire_enum!(ConfChange {
+    1 => AddLearner(record), 2 => Promote(id), 3 => Remove(id), 4 => LeaveJoint,
+    5 => AddAs(record, kind), 6 => Replace { spare, voter }, 7 => Demote(id),
+});
+
+impl ConfChange {
+    /// Adds a member that becomes a voter, or else one of this kind.
+    pub fn add(record: MemberRecord, kind: Option<MemberKind>) -> Self {
+        match kind {
+            Some(kind) => Self::AddAs(record, kind),
+            None => Self::AddLearner(record),
+        }
+    }
+
+    /// Whether it adds a read replica.
+    pub fn adds_replica(&self) -> bool {
+        matches!(self, Self::AddAs(_, MemberKind::Replica))
+    }
+}
 
 /// The `context` of an [`EntryKind::Config`] entry. Empty if Raft leaves a joint configuration.
 #[derive(Clone, PartialEq, Eq, Debug)]

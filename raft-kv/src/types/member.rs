@@ -74,8 +74,22 @@ pub enum MemberRole {
     Voter,
     /// Replicates the log and becomes a voter once it has caught up.
     Learner,
+    /// Replicates the log and never votes: see [`MemberKind::Replica`](super::MemberKind::Replica).
+    Replica,
+    /// Replicates the log and may replace a voter: see [`MemberKind::Spare`](super::MemberKind::Spare).
+    Spare,
+    /// Votes, but has no keys: see [`MemberKind::Witness`](super::MemberKind::Witness). It is a learner until it
+    /// has caught up.
+    Witness,
 }
-wire_enum!(MemberRole { 1 => Voter, 2 => Learner });
+wire_enum!(MemberRole { 1 => Voter, 2 => Learner, 3 => Replica, 4 => Spare, 5 => Witness });
+
+impl MemberRole {
+    /// Whether a member with this role counts towards the quorum.
+    pub fn votes(self) -> bool {
+        matches!(self, Self::Voter | Self::Witness)
+    }
+}
 
 /// A member as shown by `member ls`.
 #[derive(Clone, PartialEq, Eq, Debug)]

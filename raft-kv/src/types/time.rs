@@ -90,6 +90,7 @@ stored_as! {
     optional_millis: Option<SystemTime> => Option<i64>,
         |at| at.map(to_millis), |millis| millis.map(from_millis);
     whole_seconds: Duration => u64, |time| time.as_secs(), Duration::from_secs;
+    micros: Duration => u64, |time| u64::try_from(time.as_micros()).unwrap_or(u64::MAX), Duration::from_micros;
     // As in etcd, -1 means none.
     seconds_or_none: Option<Duration> => u64,
         |time| time.map_or(u64::MAX, |time| time.as_secs()),

@@ -144,7 +144,7 @@ impl WatcherLog {
 
 struct HistoryTest {
     world: HubTest,
-    witnesses: Vec<WatcherLog>,
+    watchers: Vec<WatcherLog>,
     /// The number of batches, reads, reported compactions and progress notifications.
     counts: [usize; 4],
 }
@@ -166,8 +166,8 @@ impl HistoryTest {
         compact_between: bool,
     ) -> Result<bool, String> {
         let world = &mut self.world;
-        let witness = &mut self.witnesses[watcher_index];
-        let batch = match world.hub.poll(witness.id, max_bytes) {
+        let watcher = &mut self.watchers[watcher_index];
+        let batch = match world.hub.poll(watcher.id, max_bytes) {
             WatchPoll::Idle => return Ok(false),
             WatchPoll::Again => None,
             WatchPoll::Batch(batch) => Some(batch),
@@ -177,13 +177,13 @@ impl HistoryTest {
                     world.compacted = world.compacted.max(world.hub.head() - 2);
                 }
                 let read_to = to.min(from + slice - 1);
-                world.hub.supply(witness.id, &world.read(from, read_to))
+                world.hub.supply(watcher.id, &world.read(from, read_to))
             }
         };
         if let Some(batch) = batch {
             self.counts[0] += 1;
             self.counts[2] += usize::from(matches!(batch, WatchBatch::Compacted(_)));
-            witness.take(batch, &world.log, world.compacted)?;
+            watcher.take(batch, &world.log, world.compacted)?;
         }
         Ok(true)
     }
@@ -192,20 +192,20 @@ impl HistoryTest {
         let head = self.world.hub.head();
         let start = if request.start_revision == 0 { head + 1 } else { request.start_revision };
         let id = self.world.hub.add(request.clone()).unwrap();
-        let witness =
+        let watcher =
             WatcherLog { id, request, start, future: start > head + 1, got: Vec::new(), compacted: false };
-        self.witnesses.push(witness);
+        self.watchers.push(watcher);
     }
 
     fn progress(&mut self, watcher_index: usize) -> Result<(), String> {
-        let witness = &self.witnesses[watcher_index];
-        let Some(revision) = self.world.hub.progress(witness.id) else { return Ok(()) };
+        let watcher = &self.watchers[watcher_index];
+        let Some(revision) = self.world.hub.progress(watcher.id) else { return Ok(()) };
         self.counts[3] += 1;
-        if witness.future && revision < witness.start {
-            return Err(format!("progress {revision} before the start {}", witness.start));
+        if watcher.future && revision < watcher.start {
+            return Err(format!("progress {revision} before the start {}", watcher.start));
         }
         // Bookmarkable: all events up to this revision were delivered, and none after it.
-        witness.check(&self.world.log, revision)
+        watcher.check(&self.world.log, revision)
     }
 
     fn step(&mut self, step: &Step) -> Result<(), String> {
@@ -235,7 +235,7 @@ impl HistoryTest {
                 });
             }
             Step::Poll { watcher_index: number, max_bytes, slice, compact_between } => {
-                if let Some(watcher_index) = watcher_index(*number, &self.witnesses) {
+                if let Some(watcher_index) = watcher_index(*number, &self.watchers) {
                     self.poll(watcher_index, *max_bytes, *slice, *compact_between)?;
                 }
             }
@@ -244,14 +244,14 @@ impl HistoryTest {
                 self.world.hub.compacted(self.world.compacted);
             }
             Step::Progress(number) => {
-                if let Some(watcher_index) = watcher_index(*number, &self.witnesses) {
+                if let Some(watcher_index) = watcher_index(*number, &self.watchers) {
                     self.progress(watcher_index)?;
                 }
             }
             Step::Remove(number) => {
-                if let Some(watcher_index) = watcher_index(*number, &self.witnesses) {
-                    let witness = self.witnesses.remove(watcher_index);
-                    self.world.hub.remove(witness.id);
+                if let Some(watcher_index) = watcher_index(*number, &self.watchers) {
+                    let watcher = self.watchers.remove(watcher_index);
+                    self.world.hub.remove(watcher.id);
                 }
             }
         }
@@ -262,10 +262,10 @@ impl HistoryTest {
     /// the compaction.
     fn finish(&mut self) -> Result<(), String> {
         let head = self.world.hub.head();
-        for watcher_index in 0..self.witnesses.len() {
+        for watcher_index in 0..self.watchers.len() {
             while self.poll(watcher_index, 600, 4, false)? {}
-            if !self.witnesses[watcher_index].compacted {
-                self.witnesses[watcher_index].check(&self.world.log, head)?;
+            if !self.watchers[watcher_index].compacted {
+                self.watchers[watcher_index].check(&self.world.log, head)?;
             }
             self.progress(watcher_index)?;
         }
@@ -274,7 +274,7 @@ impl HistoryTest {
 }
 
 fn run(steps: &[Step], recent_bytes: usize) -> Result<[usize; 4], String> {
-    let mut run = HistoryTest { world: HubTest::new(recent_bytes), witnesses: Vec::new(), counts: [0; 4] };
+    let mut run = HistoryTest { world: HubTest::new(recent_bytes), watchers: Vec::new(), counts: [0; 4] };
     for step in steps {
         run.step(step)?;
     }

@@ -20,4 +20,6 @@ mod rollback;
 mod rotation;
 mod serving;
 mod snapshots;
+mod standbys;
 mod support;
+mod tenants;

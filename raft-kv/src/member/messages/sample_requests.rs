@@ -8,9 +8,9 @@ use crate::pki::NodeKey;
 use crate::state_machine::Command;
 use crate::types::{
     AlarmKind, AlarmRequest, AuthChange, AuthQuery, CaRequest, DiffRequest, EnrollRequest, HistoryQuery,
-    HistoryRequest, IdempotencyKey, IssuedFor, KeyRange, MemberRecord, Moment, NodeId, PointDiffRequest,
-    PointQuery, PutRequest, QuotaRequest, RangeRequest, ReadmitRequest, Role, TreeRequest, Txn, UndoRequest,
-    WatchRequest,
+    HistoryRequest, IdempotencyKey, IssuedFor, KeyRange, MemberKind, MemberRecord, Moment, NodeId,
+    PointDiffRequest, PointQuery, PutRequest, QuotaRequest, RangeRequest, ReadmitRequest, Role, Tenant,
+    TenantChange, TreeRequest, Txn, UndoRequest, WatchRequest,
 };
 
 /// Requests in the order of their wire tags, as a malicious client could send them. They change or
@@ -79,7 +79,7 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         Request::MoveLeader(None),
         Request::MoveLeader(Some(other)),
         Request::Watch(WatchRequest::new(KeyRange::all()).from_revision(1)),
-        Request::Join(join),
+        Request::Join(join.clone()),
         Request::Rejoin { request, name: name.clone(), addr, client_url },
         Request::Auth(AuthChange::Disable),
         Request::AuthQuery(AuthQuery::Status),
@@ -119,6 +119,10 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         Request::History(HistoryQuery::Undo(UndoRequest::new(2))),
         Request::Tree(TreeRequest::default()),
         Request::Feeds,
+        Request::JoinAs(join, MemberKind::Replica),
+        Request::Placements,
+        Request::Tenants,
+        Request::ChangeTenant(TenantChange::Remove(Tenant::User("u".into()))),
     ]);
     all
 }

@@ -11,9 +11,11 @@ use std::sync::mpsc::{Receiver, Sender};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::own_kind::OwnKind;
 use super::snapshots::{CheckpointStore, IncomingSnapshot};
 use super::threads::{ApplyThreadMessage, RaftThreadMessage, RaftThreadSender, drain, spawn, stopped};
 use super::watch_registry::WatchRegistry;
@@ -22,7 +24,7 @@ use crate::error::{Error, NotDone, StorageFailure};
 use crate::histogram::Histogram;
 use crate::node::apply::{Applier, ApplyReport, ApplyWork};
 use crate::node::replica::ReplicaInput;
-use crate::state_machine::{self, Command, EntryData, Proposal, StateStore, Table};
+use crate::state_machine::{self, Command, EntryData, Proposal, StateStore, Table, Tenants};
 use crate::storage::state::StateDb;
 use crate::types::{
     CommittedEntry, CommittedPayload, Index, Revision, RevisionEvents, SnapshotMeta, SpaceStatus, Txn, TxnOp,
@@ -155,6 +157,8 @@ pub(super) struct ApplyStage {
     pub(super) auth_enabled: Arc<AtomicBool>,
     pub(super) trust: watch::Sender<u64>,
     pub(super) space: Arc<Mutex<SpaceStatus>>,
+    pub(super) tenants: Arc<ArcSwap<Tenants>>,
+    pub(super) own_kind: Arc<OwnKind>,
     /// Why the loop ended, once it has.
     pub(super) ended: watch::Sender<Option<Error>>,
     /// The last flush in the background.
@@ -309,6 +313,10 @@ impl ApplyStage {
     /// trust data and members to the certificate renewer.
     fn announce(&self, report: &ApplyReport) {
         *self.space.lock() = report.space;
+        self.own_kind.update(report);
+        if !Arc::ptr_eq(&self.tenants.load(), &report.tenants) {
+            self.tenants.store(report.tenants.clone());
+        }
         let revision = report.revision;
         self.revision.send_if_modified(|known| std::mem::replace(known, revision) != revision);
         if let Some((revision, enabled)) = report.auth {

@@ -8,6 +8,7 @@
 mod apply_thread;
 mod durations;
 mod log_thread;
+mod own_kind;
 mod peer_runtime;
 mod raft_thread;
 mod snapshots;
@@ -23,6 +24,7 @@ use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use arc_swap::{ArcSwap, Guard};
 use parking_lot::Mutex;
 use tokio::sync::mpsc::unbounded_channel;
 use tokio::sync::{oneshot, watch};
@@ -34,12 +36,13 @@ use super::request::{NodeRequest, NodeResponse};
 use super::wire::PeerFrame;
 use crate::error::{Error, NotDone, StorageFailure};
 use crate::limits;
-use crate::raft::{Leadership, PeerMessage, RaftStatus};
-use crate::state_machine::{self, StateStore, StateView};
+use crate::raft::{Leadership, PeerMessage, RaftRole, RaftStatus};
+use crate::state_machine::{self, StateStore, StateView, Tenants};
 use crate::storage::files::FolderFiles;
 use crate::storage::log::{LogStats, LogWriter, RaftLog};
 use crate::storage::state::StateDb;
 use crate::types::{LeaseId, NodeId, Revision, SpaceStatus, StaleDirectory};
+use own_kind::OwnKind;
 
 pub use durations::StageDurations;
 pub use peer_runtime::PeerRuntime;
@@ -85,6 +88,8 @@ pub struct NodeRuntime {
     auth_enabled: Arc<AtomicBool>,
     trust: watch::Receiver<u64>,
     space: Arc<Mutex<SpaceStatus>>,
+    tenants: Arc<ArcSwap<Tenants>>,
+    own_kind: Arc<OwnKind>,
     stale: Arc<OnceLock<StaleDirectory>>,
     folder: PathBuf,
     incoming: Arc<IncomingSnapshot>,
@@ -133,6 +138,9 @@ impl NodeRuntime {
         let auth_enabled = Arc::new(AtomicBool::new(auth_enabled));
         let (trust_sender, trust) = watch::channel(0);
         let space = Arc::new(Mutex::new(start.space));
+        let own_kind = Arc::new(OwnKind::new(identity.me));
+        own_kind.update(&start);
+        let tenants = Arc::new(ArcSwap::new(start.tenants.clone()));
         let replica = Replica::new(&identity, log, start)?.with_log_retention(log_retention);
         let (to_raft, raft_inbox) = unbounded_channel();
         let (to_log, log_inbox) = channel();
@@ -160,6 +168,8 @@ impl NodeRuntime {
             auth_enabled: auth_enabled.clone(),
             trust: trust_sender,
             space: space.clone(),
+            tenants: tenants.clone(),
+            own_kind: own_kind.clone(),
             ended: ended_sender.clone(),
             flush: None,
             slow: Arc::default(),
@@ -210,6 +220,8 @@ impl NodeRuntime {
             auth_enabled,
             trust,
             space,
+            tenants,
+            own_kind,
             stale,
             folder,
             incoming,
@@ -338,6 +350,21 @@ impl NodeRuntime {
     /// of the state while there is plenty.
     pub fn space(&self) -> SpaceStatus {
         *self.space.lock()
+    }
+
+    /// Whether this member is a witness; `None` until it has a state.
+    pub fn is_witness(&self) -> Option<bool> {
+        self.own_kind.is_witness()
+    }
+
+    /// Whether this member has no vote yet, and is no read replica or spare.
+    pub fn is_learner(&self) -> bool {
+        self.current_leadership().role == RaftRole::Learner && !self.own_kind.is_standby()
+    }
+
+    /// The tenants with their limits, as far as this member has applied.
+    pub fn tenants(&self) -> Guard<Arc<Tenants>> {
+        self.tenants.load()
     }
 
     /// The evidence that this member's data directory is an old copy, once the other members have

@@ -13,12 +13,13 @@ pub mod model;
 pub mod permissions;
 pub mod points;
 pub mod promises;
+pub mod revision_order;
 pub mod space;
+pub mod standbys;
 pub mod states;
 pub mod trust;
 pub mod undo;
 pub mod watches;
-pub mod witness;
 
 /// A violated invariant.
 #[derive(Clone, PartialEq, Eq, Debug)]

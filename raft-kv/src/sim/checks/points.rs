@@ -2,7 +2,7 @@
 //! must predict the response of every member, every list at its index, and the target of each
 //! rollback.
 //!
-//! [`super::witness`] checks how rollbacks change keys, with the records of this check.
+//! [`super::revision_order`] checks how rollbacks change keys, with the records of this check.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -16,8 +16,8 @@ use crate::error::Rejection;
 use crate::state_machine::command::Command;
 use crate::state_machine::{CommandResponse, Proposal, ProposalResult};
 use crate::types::{
-    AlarmKind, AlarmRequest, ConfChange, ConfState, EventKind, IdempotencyKey, Index, NodeId, PointChange,
-    PointChangeResponse, RequestId, Revision, RevisionEvents, Txn, TxnOp,
+    AlarmKind, AlarmRequest, ConfChange, ConfState, EventKind, IdempotencyKey, Index, MemberKind, NodeId,
+    PointChange, PointChangeResponse, RequestId, Revision, RevisionEvents, Txn, TxnOp,
 };
 
 const CHECK: &str = "quota and disk space";
@@ -51,6 +51,7 @@ pub struct SpaceCounts {
 #[derive(Default)]
 pub struct SpaceCheck {
     requests: BTreeMap<RequestId, PendingCommand>,
+    witness: Option<NodeId>,
     confs: BTreeMap<Index, (ConfChange, ConfState)>,
     named: BTreeSet<IdempotencyKey>,
     front: Index,
@@ -134,7 +135,12 @@ impl SpaceCheck {
             if let ConfChange::Remove(id) = change {
                 self.alarms.retain(|(member, _)| *member != id);
             }
+            if let ConfChange::AddAs(record, MemberKind::Witness) = change {
+                self.witness = Some(record.id);
+            }
             self.conf = after;
+            // The disk of a witness does not matter.
+            self.conf.voters.retain(|id| Some(*id) != self.witness);
         }
     }
 

@@ -98,6 +98,8 @@ fn is_administrative(command: &Command) -> bool {
         Command::FutureCommand { .. } => true,
         Command::LeaseExpire { .. }
         | Command::MemberUpdate(_)
+        | Command::MemberLabels { .. }
+        | Command::Tenant(_)
         | Command::Trust(_)
         | Command::Auth(_)
         | Command::Alarm(_)

@@ -21,6 +21,7 @@ mod ranges;
 mod restore;
 mod rotation;
 mod sealing;
+mod tenants;
 mod tokens;
 mod trust;
 mod users;

@@ -128,6 +128,9 @@ impl Model {
             Command::Point(_) | Command::Undo(_) | Command::Feed(_) | Command::Annotated { .. } => {
                 unreachable!("points, feeds and the history have models of their own")
             }
+            Command::MemberLabels { .. } | Command::Tenant(_) => {
+                unreachable!("labels and tenants have tests of their own")
+            }
             Command::Auth(_) | Command::Alarm(_) | Command::As { .. } | Command::From { .. } => {
                 unreachable!("users, roles and alarms have tests of their own")
             }

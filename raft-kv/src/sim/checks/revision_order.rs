@@ -1,4 +1,4 @@
-//! Linearizability, with revisions as the witness. The revisions of the store define an order of
+//! Linearizability, by revisions. The revisions of the store define an order of
 //! all requests. This order must respect real time. A simple model that executes the requests in
 //! this order must produce every response and every event.
 //!

@@ -15,23 +15,23 @@ use crate::workload::is_register;
 /// Runs the check.
 pub fn check(history: &History) -> Verdict {
     let property = "operations are linearizable, using revisions";
-    let mut witness = Witness::default();
-    witness.gather(&history.operations);
-    witness.resolve(history);
-    witness.real_time(history);
-    let seen = witness.resolved.len();
-    let reads = witness.replay(&history.operations);
+    let mut order = RevisionOrder::default();
+    order.gather(&history.operations);
+    order.resolve(history);
+    order.real_time(history);
+    let seen = order.resolved.len();
+    let reads = order.replay(&history.operations);
     let unresolved = history.operations.iter().filter(|op| op.writes() && op.outcome() == Kind::Info).count();
     let checked = format!(
         "{} writes and {reads} reads; of {unresolved} writes with an unknown outcome {} were seen",
-        witness.by_revision.len(),
+        order.by_revision.len(),
         seen
     );
-    Verdict { property, checked, violations: witness.violations }
+    Verdict { property, checked, violations: order.violations }
 }
 
 #[derive(Default)]
-struct Witness<'a> {
+struct RevisionOrder<'a> {
     /// For each key, its revisions and values.
     versions: HashMap<&'a str, Vec<(i64, &'a str)>>,
     /// For each revision, the index at which its write began.
@@ -61,7 +61,7 @@ fn words(event: &Event) -> (&str, &str) {
     (event.key.as_deref().unwrap_or_default(), event.value.as_deref().unwrap_or_default())
 }
 
-impl<'a> Witness<'a> {
+impl<'a> RevisionOrder<'a> {
     fn violation(&mut self, at: &Event, why: impl std::fmt::Display) {
         self.violations.push(format!("event {} ({:?} of process {}): {why}", at.index, at.f, at.process));
     }
@@ -319,7 +319,7 @@ mod tests {
         after_w1(&[begin, swapped], None);
         let odd = r#""process":2,"type":"ok","f":"cas","key":"r/a","value":"x","found_at":2,"expected":"x","swapped":false,"revision":2"#;
         after_w1(&[begin, odd], Some("did not write"));
-        // The outcome was unknown, but the value was seen (found by the fuzz target `witness`).
+        // The outcome was unknown, but the value was seen (found by the fuzz target `revision_order`).
         let read = r#""process":4,"type":"ok","f":"read","key":"r/a","value":"y","found_at":3,"revision":3"#;
         let read = [begin, r#""process":4,"type":"invoke","f":"read","key":"r/a""#, read];
         after_w1(&read, None);

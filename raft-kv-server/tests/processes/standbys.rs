@@ -1,0 +1,92 @@
+//! Read replicas, spares and witnesses as real processes, with the command line and etcdctl.
+
+use serde_json::{Value, json};
+
+use crate::etcdctl::Etcdctl;
+use crate::process::{Member, path_str, raft_kv, run, wait_until};
+
+const SECRET: &str = "a value that no witness may store";
+
+/// The entry of `name` in the list of members; null while there is none.
+fn listed(asked: &Member, name: &str) -> Value {
+    asked.members().into_iter().find(|member| member["name"] == name).unwrap_or_default()
+}
+
+#[test]
+fn a_replica_serves_etcd_clients_and_stays_a_replica() {
+    let folder = tempfile::tempdir().unwrap();
+    let one = Member::init(folder.path());
+    let options = ["--replica", "--max-lag", "2s", "--label", "zone=far,rack=7"];
+    let replica = one.add_member_with("replica", folder.path(), &options);
+    let labels = json!({ "zone": "far", "rack": "7" });
+    wait_until("the labels are known", || (listed(&one, "replica")["labels"] == labels).then_some(()));
+    let etcdctl = Etcdctl::of(&replica, folder.path());
+    etcdctl.run(&["put", "key", "value"]).assert_success();
+    assert_eq!(etcdctl.run(&["get", "key", "--print-value-only"]).stdout, "value\n");
+    let read_locally = || etcdctl.run(&["get", "key", "--consistency=s"]);
+    wait_until("the replica is fresh", || read_locally().stdout.contains("value").then_some(()));
+    assert!(replica.metrics().lines().any(|line| line == "etcd_server_is_learner 0"));
+    one.cli(&["member", "promote", "replica"]).assert_fails(1, &["never votes"]);
+
+    let replica = Member::restart(&replica.stop());
+    let entry = listed(&replica, "replica");
+    assert_eq!((&entry["role"], &entry["labels"]), (&json!("replica"), &labels));
+}
+
+#[test]
+fn a_spare_replaces_a_killed_voter() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut voters = Member::cluster(folder.path(), 3);
+    drop(voters.pop());
+    let spare = voters[0].add_member_with("spare", folder.path(), &["--spare", "--replace-after", "3s"]);
+    wait_until("the voter is replaced", || (listed(&spare, "three")["role"] == "spare").then_some(()));
+    // Without the replacement, this would cost the quorum.
+    drop(voters.pop());
+    spare.cli(&["put", "key", "value"]).assert_success();
+}
+
+#[test]
+fn two_members_and_a_witness_survive_each_loss() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut members = Member::cluster(folder.path(), 2);
+    members[0].cli(&["put", "before", SECRET]).assert_success();
+    members.push(members[0].add_member_with("witness", folder.path(), &["--witness"]));
+    wait_until("the witness votes", || (listed(&members[0], "witness")["role"] == "witness").then_some(()));
+    // The witness renews its certificate like every member.
+    members[0].cli(&["ca", "rotate"]).assert_success();
+    for lost in 0..3 {
+        let data_dir = members.remove(lost).data_dir;
+        members[0].cli(&["put", &format!("key{lost}"), SECRET]).assert_success();
+        let shown = raft_kv(&["member", "ls", "--data-dir", path_str(&members[0].data_dir)]).stdout;
+        assert!(lost == 2 || shown.contains("stores new writes now"), "{shown}");
+        members.insert(lost, Member::restart(&data_dir));
+        // The next member may only fail when this one has caught up.
+        members[lost.min(1)].cli(&["get", "before"]).assert_success();
+    }
+    assert_eq!(members[1].revision(), 5);
+    let witness = members.pop().unwrap();
+    Etcdctl::of(&witness, folder.path())
+        .run(&["--command-timeout=2s", "put", "k", "v"])
+        .assert_fails(1, &["witness"]);
+    let data_dir = witness.stop();
+    let mut search = std::process::Command::new("grep");
+    search.args(["-rqF", SECRET]).arg(&data_dir);
+    assert_eq!(run(search, &[]).code, Some(1), "the witness has a value");
+    raft_kv(&["recover", "--data-dir", path_str(&data_dir)]).assert_fails(1, &["witness"]);
+}
+
+#[test]
+fn settings_that_do_not_fit_are_rejected() {
+    let folder = tempfile::tempdir().unwrap();
+    let data_dir = folder.path().join("new");
+    for (options, code, expected) in [
+        (&["--replica"][..], 2, "--join"),
+        (&["--replica", "--spare", "--join", "h:1"], 2, "either"),
+        (&["--replace-after", "1s"], 2, "at least 3s"),
+        (&["--max-lag", "1ms"], 2, "at least 100ms"),
+        (&["--label", "zone"], 2, "NAME=VALUE"),
+    ] {
+        let start = ["start", "--data-dir", data_dir.to_str().unwrap()];
+        raft_kv(&[&start, options].concat()).assert_fails(code, &[expected]);
+    }
+}

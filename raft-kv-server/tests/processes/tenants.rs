@@ -1,0 +1,42 @@
+//! The limits of tenants on the command line, for etcd clients and in the metrics.
+
+use serde_json::json;
+
+use crate::etcdctl::Etcdctl;
+use crate::process::{Member, wait_until};
+
+#[test]
+fn limits_are_shown_and_enforced() {
+    let folder = tempfile::tempdir().unwrap();
+    let member = Member::init(folder.path());
+    member.cli(&["put", "a/key", "12345"]).assert_success();
+    member.cli(&["limit", "set", "--prefix", "a/", "--bytes", "12", "--keys", "5"]).assert_success();
+    member.cli(&["limit", "set", "--prefix", "a/", "--keys", "off", "--reads", "1/s"]).assert_success();
+    let expected = json!([{
+        "id": 0,
+        "prefix": "a/",
+        "limits": { "bytes": 12, "keys": null, "leases": null, "reads": 1, "writes": null },
+        "usage": { "bytes": 10, "keys": 1, "leases": 0, "complete": true },
+    }]);
+    assert_eq!(member.cli(&["usage"]).json()["tenants"], expected);
+
+    member.cli(&["put", "a/more", ""]).assert_fails(1, &["prefix a/", "12 bytes", "raft-kv limit set"]);
+    let etcdctl = Etcdctl::of(&member, folder.path());
+    etcdctl.run(&["put", "a/more", "x"]).assert_fails(1, &["ResourceExhausted", "12 bytes"]);
+    etcdctl.run(&["put", "b/more", "x"]).assert_success();
+    let is_limited = || etcdctl.run(&["get", "a/key"]).stderr.contains("too many requests for the prefix a/");
+    wait_until("reads are limited", || is_limited().then_some(()));
+    let page = member.metrics();
+    for line in [
+        r#"raft_kv_tenant_usage{tenant="0",resource="bytes"} 10"#,
+        r#"raft_kv_tenant_limit{tenant="0",resource="reads"} 1"#,
+    ] {
+        assert!(page.lines().any(|found| found == line), "no {line:?} in {page}");
+    }
+
+    member.cli(&["limit", "set", "--user", "u", "--bytes", "1"]).assert_fails(1, &["prefix"]);
+    member.cli(&["limit", "set", "--bytes", "1"]).assert_fails(2, &["--prefix"]);
+    member.cli(&["limit", "rm", "--prefix", "a/"]).assert_success();
+    member.cli(&["limit", "rm", "--prefix", "a/"]).assert_fails(6, &["raft-kv usage"]);
+    member.cli(&["put", "a/more", ""]).assert_success();
+}

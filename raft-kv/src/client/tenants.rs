@@ -1,0 +1,57 @@
+//! The client's methods for the limits of tenants.
+
+use super::client::Client;
+use crate::error::Error;
+#[cfg(doc)]
+use crate::error::{NotDone, Rejection};
+use crate::member::messages::{Request, Response};
+use crate::member::outgoing::expect_response;
+use crate::types::{Header, Tenant, TenantChange, TenantLimits, TenantStatus};
+
+impl Client {
+    /// The tenants with their limits and usage: prefixes, users and certificates, each in ascending order.
+    /// Requires an administrator.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn tenants(&self) -> Result<(Header, Vec<TenantStatus>), Error> {
+        expect_response!(self.call(Request::Tenants).await, Response::Tenants(tenants) => tenants)
+    }
+
+    /// Replaces all limits of a tenant. Without any limit, only its usage is counted. For a new prefix, this
+    /// returns when its keys are counted; other writes continue in the meantime. Requires an administrator.
+    ///
+    /// Requests above a rate fail with [`NotDone::RateLimited`], and writes above another limit with
+    /// [`Rejection::LimitExceeded`]. A limit below the current usage deletes nothing.
+    ///
+    /// ```no_run
+    /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
+    /// use raft_kv::{Tenant, TenantLimits};
+    ///
+    /// let limits = TenantLimits::default().bytes(2 << 30).writes(500);
+    /// client.limit_set(Tenant::Prefix("tenant-a/".into()), limits).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Rejection::Invalid`] for a limit that this kind of tenant can't have, for a prefix that shares keys
+    /// with another one, and for more than [`MAX_TENANTS`](crate::limits::MAX_TENANTS); and see [`Error`].
+    pub async fn limit_set(&self, tenant: Tenant, limits: TenantLimits) -> Result<Header, Error> {
+        loop {
+            let request = Request::ChangeTenant(TenantChange::Set(tenant.clone(), limits));
+            let (header, set) = expect_response!(self.call(request).await, Response::Tenants(set) => set)?;
+            if set.iter().all(|status| status.usage.uncounted.is_none()) {
+                return Ok(header);
+            }
+        }
+    }
+
+    /// Removes the limits of a tenant. Its keys and leases stay. Requires an administrator.
+    ///
+    /// # Errors
+    /// [`Rejection::ObjectNotFound`], and see [`Error`].
+    pub async fn limit_remove(&self, tenant: Tenant) -> Result<Header, Error> {
+        Ok(self.call(Request::ChangeTenant(TenantChange::Remove(tenant))).await?.0)
+    }
+}

@@ -1,0 +1,131 @@
+//! What members do for read replicas and spares: the leader replaces voters ([`spares`]) and chooses
+//! [`feeders`](super::feeders), and replicas pass appends on.
+//!
+//! Only a read replica accepts an append from another member than the leader. It never votes, so such an
+//! append can't change what the cluster commits.
+
+use std::time::Duration;
+
+use super::membership::{SILENCE, caught_up};
+use super::replica::{Replica, ReplicaOutput};
+use super::spares::{self, MemberState, Presence};
+use super::wire::PeerFrame;
+use crate::error::StorageFailure;
+use crate::mutation;
+use crate::raft::{LogView, PeerMessage, RaftInput, RelayOrder};
+use crate::types::{ConfChange, ConfProposal, Member, MemberKind, NodeId};
+
+impl<L: LogView> Replica<L> {
+    /// On each tick of a leader that is ready.
+    pub(super) fn manage_standbys(
+        &mut self,
+        now: Duration,
+        out: &mut ReplicaOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        if self
+            .placements
+            .values()
+            .all(|placement| matches!(placement.kind, None | Some(MemberKind::Witness)))
+        {
+            self.feeders = Default::default();
+            return Ok(());
+        }
+        let status = self.status_with_recent_responses(now);
+        self.feeders.update(now, &self.placements, &status);
+        let state = |member: &Member| {
+            let (id, placement) = (member.record.id, self.placements.get(&member.record.id));
+            MemberState {
+                id,
+                votes: member.role.votes(),
+                kind: placement.and_then(|placement| placement.kind),
+                zone: placement.and_then(|placement| placement.zone()),
+                presence: self.presence(now, id),
+                caught_up: caught_up(&status, id),
+            }
+        };
+        let members: Vec<_> = self.members.iter().map(state).collect();
+        match spares::next_step(&members, self.me) {
+            Some((ConfChange::Demote(id), _)) if id == self.me => self.transfer_leadership(now, out),
+            Some((change, reason)) => self.propose_replacement(now, change, reason, out),
+            None => Ok(()),
+        }
+    }
+
+    fn presence(&self, now: Duration, id: NodeId) -> Presence {
+        let since = |at: Option<&Duration>| now.saturating_sub(at.copied().or(self.led_since).unwrap_or(now));
+        let heard = self.last_heard.get(&id);
+        if id == self.me {
+            Presence::Responding(since(None))
+        } else if heard.is_none() || since(heard) >= SILENCE {
+            Presence::Silent(since(heard))
+        } else if self.stranded.0.contains(&id) {
+            // The others will reject its certificate in a moment.
+            Presence::Silent(Duration::ZERO)
+        } else {
+            Presence::Responding(since(self.responding_since.get(&id)))
+        }
+    }
+
+    /// Proposes a step, unless another membership change is in progress. The audit log has its line before
+    /// any other member learns of it.
+    fn propose_replacement(
+        &mut self,
+        now: Duration,
+        change: ConfChange,
+        reason: &str,
+        out: &mut ReplicaOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        let label = |id: &NodeId| {
+            let member = self.members.iter().find(|member| member.record.id == *id);
+            format!("member {} ({id})", member.map_or("", |member| &member.record.name))
+        };
+        let (action, object) = match &change {
+            ConfChange::Replace { spare, voter } => {
+                ("member-replace", format!("{} by {}", label(voter), label(spare)))
+            }
+            ConfChange::Demote(id) => ("member-demote", label(id)),
+            other => unreachable!("{other:?} is no step of a replacement"),
+        };
+        let last = self.core.last_index();
+        self.step(now, RaftInput::ProposeConf { proposal: ConfProposal { change, request: None } }, out)?;
+        if self.core.last_index() > last {
+            let (caller, from, result) = ("this member", "local", "proposed");
+            tracing::info!(target: "audit", action, caller, from, object, result, reason);
+        }
+        Ok(())
+    }
+
+    /// The order for the feeder of the message's receiver, if it has one that gets these entries too.
+    pub(super) fn relay_order(&self, message: &PeerMessage) -> Option<(NodeId, PeerFrame)> {
+        let feeder = self.feeders.of(message.to())?;
+        let order = RelayOrder::of(message)?;
+        let is_in_step =
+            self.core.sent_to(message.to()).is_some() && self.core.sent_to(feeder)? >= order.last_index();
+        is_in_step.then(|| (feeder, PeerFrame::Relay(Box::new(order))))
+    }
+
+    /// Passes on an append of the leader `from`, if this member has its entries.
+    pub(super) fn relay(
+        &mut self,
+        from: NodeId,
+        order: RelayOrder,
+        out: &mut ReplicaOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        if order.leader() == from
+            && let Some(append) = self.core.fill(order)?.filter(|append| append.to() != self.me)
+        {
+            out.frames.push((append.to(), PeerFrame::Relayed(append)));
+        }
+        Ok(())
+    }
+
+    /// Whether this member accepts a message that another one has passed on.
+    pub(super) fn accepts_relayed(&self, message: &PeerMessage) -> bool {
+        let kind = self.placements.get(&self.me).and_then(|placement| placement.kind);
+        let is_replica = kind == Some(MemberKind::Replica) || mutation!(VoterAcceptsRelayed);
+        // The leader's heartbeats come directly, so only it can tell this member who leads.
+        let is_current =
+            (Some(message.from()), message.term()) == (self.leadership.leader, self.leadership.term);
+        is_replica && is_current && message.is_append() && !self.directory_check.is_passive()
+    }
+}

@@ -1,0 +1,106 @@
+//! The request rates of tenants, which each member enforces for the requests that it receives.
+//!
+//! A request counts only once it is authorized, so nobody can use up the rate of a prefix without a
+//! permission for it. A tenant that was idle can send the requests of one second at once.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+
+use crate::error::NotDone;
+use crate::state_machine::{TenantId, TenantRecord};
+use crate::types::{KeyAccess, NodeId, Tenant};
+
+/// The time whose requests a tenant may send at once.
+pub(super) const BURST: Duration = Duration::from_secs(1);
+
+/// The state of all rates at this member (the generic cell rate algorithm).
+#[derive(Default)]
+pub(crate) struct RateLimiter {
+    /// For each rate, the time until which the requests so far have used it up.
+    used_until: Mutex<HashMap<(TenantId, KeyAccess), Instant>>,
+    /// The names in the certificates of nodes. They never change.
+    pub(super) names: Mutex<HashMap<NodeId, Arc<str>>>,
+}
+
+/// The rates that a request is within: their tenants, and the time that it uses of each.
+#[derive(Default)]
+#[must_use = "the request does not count until it is charged"]
+pub(crate) struct Admission(Vec<((TenantId, KeyAccess), Duration)>);
+
+impl Admission {
+    /// Whether no rate applies to the request.
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl RateLimiter {
+    /// Adds a tenant to an admission, unless its rate is used up.
+    pub(super) fn admit(
+        &self,
+        admission: &mut Admission,
+        (tenant, record): (&Tenant, &TenantRecord),
+        rate: KeyAccess,
+        now: Instant,
+    ) -> Result<(), NotDone> {
+        let limit = if rate == KeyAccess::Read { record.limits.reads } else { record.limits.writes };
+        let key = (record.id, rate);
+        let Some(limit) = limit.filter(|_| admission.0.iter().all(|(known, _)| *known != key)) else {
+            return Ok(());
+        };
+        let cost = BURST / u32::try_from(limit).unwrap_or(u32::MAX);
+        let used = self.used_until.lock().get(&key).map(|until| until.saturating_duration_since(now));
+        let wait = (used.unwrap_or_default() + cost).saturating_sub(BURST);
+        if wait.is_zero() {
+            admission.0.push((key, cost));
+            return Ok(());
+        }
+        let retry_after = Duration::from_millis(wait.as_nanos().div_ceil(1_000_000) as u64);
+        Err(NotDone::RateLimited { tenant: Box::new(tenant.clone()), retry_after })
+    }
+
+    /// Counts a request.
+    pub(super) fn charge(&self, admission: Admission, now: Instant) {
+        let mut used_until = self.used_until.lock();
+        if used_until.len() == used_until.capacity() {
+            // Removed tenants are among those that are idle.
+            used_until.retain(|_, until| *until > now);
+        }
+        for (key, cost) in admission.0 {
+            let until = used_until.entry(key).or_insert(now);
+            *until = now.max(*until) + cost;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::TenantLimits;
+
+    #[test]
+    fn a_tenant_has_its_rate_after_a_burst() {
+        let (limiter, start) = (RateLimiter::default(), Instant::now());
+        let tenant = Tenant::User("alice".into());
+        // The milliseconds to wait; 0 if the request is admitted.
+        let request = |id, rate, millis| {
+            let record = TenantRecord { id, limits: TenantLimits::default().writes(4) };
+            let (now, mut admission) = (start + Duration::from_millis(millis), Admission::default());
+            // A request with two keys of a tenant counts once.
+            let admitted =
+                (0..2).try_for_each(|_| limiter.admit(&mut admission, (&tenant, &record), rate, now));
+            limiter.charge(admission, now);
+            match admitted {
+                Err(NotDone::RateLimited { retry_after, .. }) => retry_after.as_millis(),
+                other => other.map(|()| 0).unwrap(),
+            }
+        };
+        let times = [0, 0, 0, 0, 0, 100, 250, 250, 9000, 9000, 9000, 9000, 9000];
+        let waits = times.map(|millis| request(1, KeyAccess::Write, millis));
+        assert_eq!(waits, [0, 0, 0, 0, 250, 150, 0, 250, 0, 0, 0, 0, 250]);
+        assert_eq!((request(1, KeyAccess::Read, 9000), request(2, KeyAccess::Write, 9000)), (0, 0));
+    }
+}

@@ -1,0 +1,104 @@
+//! The requests that list and change tenants, and the tenants of a request. `state_machine/tenants` defines their limits.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+
+use super::context::{RequestOrigin, Service};
+use super::rate_limits::Admission;
+use crate::error::Error;
+use crate::limits::MAX_CONNECTIONS;
+use crate::member::messages::{Response, ServiceResult};
+use crate::state_machine::auth::{AccessRequest, still_authorized};
+use crate::state_machine::{Command, Tenants, read};
+use crate::types::{Caller, KeyAccess, TenantChange};
+
+impl Service {
+    /// Lists the tenants in this member's state.
+    pub(super) fn tenants(&self) -> ServiceResult {
+        Ok((self.member.now()?, Response::Tenants(self.member.read(read::tenants)?)))
+    }
+
+    /// Applies a change. Each log entry counts only some keys of a new prefix, so this repeats the change
+    /// for up to half of `timeout`. The client then continues.
+    pub(super) async fn change_tenants(
+        &self,
+        origin: &RequestOrigin,
+        change: TenantChange,
+        timeout: Duration,
+    ) -> ServiceResult {
+        let began = Instant::now();
+        loop {
+            let left = timeout.saturating_sub(began.elapsed());
+            let (header, _) = self.apply(origin, Command::Tenant(change.clone()), left).await?;
+            let mut changed = self.member.read(read::tenants)?;
+            changed.retain(|status| status.tenant == *change.tenant());
+            if changed.iter().all(|status| status.usage.uncounted.is_none()) || began.elapsed() > timeout / 2
+            {
+                return Ok((header, Response::Tenants(changed)));
+            }
+        }
+    }
+
+    /// Counts a request for keys, or rejects it because it exceeds a rate of its caller or of a prefix. It may
+    /// exceed the rates by the requests of `slack`. Requests of this process are not limited.
+    pub(crate) fn limit_rates(
+        &self,
+        origin: &RequestOrigin,
+        request: &AccessRequest,
+        slack: Duration,
+    ) -> Result<(), Error> {
+        let tenants = self.member.runtime.tenants();
+        if tenants.all.is_empty() || (origin.node.is_none() && origin.caller == Caller::Internal) {
+            return Ok(());
+        }
+        let user = if let Caller::User { name, .. } = &origin.caller { Some(name.as_str()) } else { None };
+        let mut callers = tenants.of_caller(user, self.certificate_name(origin, &tenants)?.as_deref());
+        let callers = [callers.next(), callers.next()];
+        let (now, mut admission, mut result) = (Instant::now(), Admission::default(), Ok(()));
+        let mut visit = |access, key: &Bytes| {
+            for tenant in callers.into_iter().chain([tenants.of_key(key)]).flatten() {
+                if result.is_ok() {
+                    result = self.rates.admit(&mut admission, tenant, access, now + slack);
+                }
+            }
+        };
+        match request {
+            AccessRequest::Range(range) => visit(KeyAccess::Read, &range.key),
+            AccessRequest::ReadTxn(txn) => txn.for_each_key(&mut visit),
+            AccessRequest::Command(Command::LeaseGrant { .. }) => visit(KeyAccess::Write, &Bytes::new()),
+            AccessRequest::Command(command) => command.for_each_key(&mut visit),
+            _ => {}
+        }
+        if result.is_ok() && admission.is_empty() {
+            return Ok(());
+        }
+        // Commands are authorized by now. Reads are authorized when they are served, which would be too late.
+        let is_unchecked = !matches!(request, AccessRequest::Command(_)) && !origin.caller.is_unrestricted();
+        if is_unchecked
+            && self.member.runtime.auth_enabled()
+            && self.member.read(|view| still_authorized(view, &origin.caller, request))?.is_err()
+        {
+            return Ok(());
+        }
+        result.map(|()| self.rates.charge(admission, now)).map_err(Error::NotDone)
+    }
+
+    /// The name in the caller's certificate, if any tenant is a certificate.
+    fn certificate_name(&self, origin: &RequestOrigin, tenants: &Tenants) -> Result<Option<Arc<str>>, Error> {
+        let Some(node) = origin.node.filter(|_| tenants.has_certificates()) else { return Ok(None) };
+        if let Some(name) = origin.common_name.clone().or_else(|| self.rates.names.lock().get(&node).cloned())
+        {
+            return Ok(Some(name));
+        }
+        let Some(record) = self.member.read(|view| read::node(view, node))? else {
+            return Ok(None);
+        };
+        let mut names = self.rates.names.lock();
+        if names.len() >= MAX_CONNECTIONS {
+            names.clear();
+        }
+        Ok(Some(names.entry(node).or_insert_with(|| record.name.into()).clone()))
+    }
+}

@@ -292,10 +292,16 @@ impl EtcdApi {
         }
     }
 
+    /// Whether this member is still catching up to become a voter.
+    pub fn is_learner(&self) -> bool {
+        let role = self.leadership.borrow().role;
+        role == RaftRole::Learner && !self.client.is_standby()
+    }
+
     /// Rejects requests that a learner does not serve: all except serializable reads.
     #[allow(clippy::result_large_err)]
     pub fn check_learner(&self, serializable: bool) -> Result<(), Status> {
-        if !serializable && self.leadership.borrow().role == RaftRole::Learner && self.client.is_learner() {
+        if !serializable && self.is_learner() {
             return Err(Status::failed_precondition(status::text::LEARNER));
         }
         Ok(())

@@ -198,7 +198,7 @@ impl Check {
             },
             Self::LinearizableRead if !has_leader(etcd) => return Err("RAFT NO LEADER".into()),
             Self::LinearizableRead => linearizable_read.get(read(etcd, false)).await,
-            Self::NonLearner if etcd.own_client().is_learner() => {
+            Self::NonLearner if etcd.is_learner() => {
                 return Err("not ready: the member is a learner".into());
             }
             Self::NonLearner => etcd.own_client().local_header().map(drop),

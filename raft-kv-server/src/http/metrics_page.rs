@@ -31,7 +31,7 @@ pub(super) async fn render(etcd: &EtcdApi) -> String {
     if let Ok((_, info)) = etcd.own_client().info().await {
         member(&mut registry, &info);
         let help = "Whether this member is a learner that will become a voter";
-        gauge(&mut registry, "etcd_server_is_learner", help, i64::from(etcd.own_client().is_learner()));
+        gauge(&mut registry, "etcd_server_is_learner", help, i64::from(etcd.is_learner()));
     }
     if let Ok(versions) = etcd.own_client().cluster_versions().await {
         let help = "The cluster version, which every member supports";

@@ -139,6 +139,7 @@ fn metrics() {
     // Metrics with labels are only shown with a value, and some have the other members as labels.
     let folder = tempfile::tempdir().unwrap();
     let members = Member::cluster(folder.path(), 2);
+    members[0].cli(&["limit", "set", "--prefix", "a/", "--keys", "1"]).assert_success();
     let listener = Metrics::new();
     listener.handshake_rejected("reason");
     listener.connection_closed("reason");
@@ -253,9 +254,10 @@ fn errors() {
 }
 
 /// The errors whose tags in the wire format begin with `tags`, with the words of their debug output.
-/// Their fields are empty.
+/// Their fields are empty, or the first variant of an enum.
 fn instances(tags: &[u8]) -> Vec<(BTreeSet<String>, Error)> {
-    let fields = || (0..40).map(|length| vec![0; length]).chain([vec![1]]);
+    let zeros = || (0..40).map(|length| vec![0; length]);
+    let fields = || zeros().chain(zeros().map(|rest| [vec![1], rest].concat()));
     let bytes = (1..=u8::MAX).flat_map(|tag| fields().map(move |fields| [tags, &[tag], &fields].concat()));
     let errors = bytes.filter_map(|bytes| Error::from_bytes(bytes.into()).ok());
     let words = |error: &Error| {

@@ -267,9 +267,9 @@ impl LocalMember {
         self.here.service()?.member.read(read::alarms)
     }
 
-    /// Whether this member is still catching up to become a voter. Read replicas and spares are no such learners.
-    pub fn is_learner(&self) -> bool {
-        self.here.service().is_ok_and(|service| service.member.runtime.is_learner())
+    /// Whether this member is a read replica or a spare. For Raft it is a learner, but it serves all requests.
+    pub fn is_standby(&self) -> bool {
+        self.here.service().is_ok_and(|service| service.member.runtime.is_standby())
     }
 
     /// The tenants in this member's state, without contacting other members.

@@ -49,6 +49,8 @@ async fn replicas_serve_clients_until_they_are_too_far_behind() {
     let local = || RangeRequest { serializable: true, ..RangeRequest::key("k") };
     for (number, replica) in replicas.iter().enumerate() {
         let client = replica.client();
+        // The watch must not begin before the previous round.
+        value(&client, "k").await;
         let mut watch = client.watch(WatchRequest::prefix("k")).await.unwrap();
         let revision = retried(|| async { voter.client().put("k", number.to_string()).await }).await;
         assert_eq!(value(&client, "k").await, Some(number.to_string()));

@@ -36,7 +36,7 @@ use super::request::{NodeRequest, NodeResponse};
 use super::wire::PeerFrame;
 use crate::error::{Error, NotDone, StorageFailure};
 use crate::limits;
-use crate::raft::{Leadership, PeerMessage, RaftRole, RaftStatus};
+use crate::raft::{Leadership, PeerMessage, RaftStatus};
 use crate::state_machine::{self, StateStore, StateView, Tenants};
 use crate::storage::files::FolderFiles;
 use crate::storage::log::{LogStats, LogWriter, RaftLog};
@@ -357,9 +357,9 @@ impl NodeRuntime {
         self.own_kind.is_witness()
     }
 
-    /// Whether this member has no vote yet, and is no read replica or spare.
-    pub fn is_learner(&self) -> bool {
-        self.current_leadership().role == RaftRole::Learner && !self.own_kind.is_standby()
+    /// Whether this member is a read replica or a spare.
+    pub fn is_standby(&self) -> bool {
+        self.own_kind.is_standby()
     }
 
     /// The tenants with their limits, as far as this member has applied.

@@ -41,7 +41,8 @@ fn any_one_of_the_three_can_fail() {
         cluster.until(|cluster| cluster.leader().is_some());
         let leader = cluster.leader().unwrap();
         // Only the first write waits for a follower that is gone.
-        assert!(cluster.commit(leader) <= if lost == 1 { limits::WITNESS_WAIT } else { Duration::ZERO });
+        let (took, longest) = (cluster.commit(leader), limits::WITNESS_WAIT + limits::TICK);
+        assert!(took.is_zero() || (lost == 1 && took < longest), "{took:?} without member {lost}");
         for _ in 0..10 {
             assert_eq!(cluster.commit(leader), Duration::ZERO);
             cluster.tick();

@@ -101,7 +101,7 @@ fn tenants(registry: &mut Registry, tenants: &[TenantStatus]) {
     let help =
         "Bytes, keys and leases of each prefix, user and certificate, by the ID that `raft-kv usage` shows";
     registry.register("raft_kv_tenant_usage", help, Labeled(used));
-    let help = "Their limits, also for reads and writes per second; missing if there is none";
+    let help = "Limits of each prefix, user and certificate, with reads and writes per second";
     registry.register("raft_kv_tenant_limit", help, Labeled(limits));
 }
 

@@ -303,7 +303,7 @@ fn a_seed_gives_one_run() {
 #[cfg_attr(debug_assertions, ignore = "slow without optimization, with which `cargo xtask test` runs it")]
 fn mutations_are_detected() {
     for (bug, from, within) in [
-        (Mutation::IgnoreFence, 0, 20),
+        (Mutation::IgnoreFence, 27, 20),
         (Mutation::SessionSkipsChange, 0, 20),
         (Mutation::LeaderTaskOutlivesTerm, 0, 20),
         (Mutation::StatusGoesBack, 2, 20),

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::etcdctl::Etcdctl;
-use crate::process::{Member, path_str, raft_kv, run, wait_until};
+use crate::process::{Member, path_str, raft_kv, run, token_file, wait_until};
 
 const SECRET: &str = "a value that no witness may store";
 
@@ -73,6 +73,22 @@ fn two_members_and_a_witness_survive_each_loss() {
     search.args(["-rqF", SECRET]).arg(&data_dir);
     assert_eq!(run(search, &[]).code, Some(1), "the witness has a value");
     raft_kv(&["recover", "--data-dir", path_str(&data_dir)]).assert_fails(1, &["witness"]);
+}
+
+#[test]
+fn a_second_witness_does_not_remove_the_member_with_its_name() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut members = Member::cluster(folder.path(), 3);
+    let _witness = members[0].add_member_with("witness", folder.path(), &["--witness"]);
+    wait_until("the witness votes", || (listed(&members[0], "witness")["role"] == "witness").then_some(()));
+    let addr = members[2].addr.clone();
+    members.remove(2).stop();
+
+    let (token, data_dir) = (token_file(folder.path(), &members[0].token()), folder.path().join("new"));
+    let start = ["start", "--witness", "--name", "three", "--listen-addr", &addr, "--etcd-addr", "off"];
+    let join = ["--join", &members[0].addr, "--token-file", &token, "--data-dir", path_str(&data_dir)];
+    raft_kv(&[&start[..], &join].concat()).assert_fails(1, &["only one"]);
+    assert_eq!(listed(&members[0], "three")["role"], "voter");
 }
 
 #[test]

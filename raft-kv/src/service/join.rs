@@ -166,29 +166,21 @@ async fn admit_member(
     let members = service.member.runtime.read(state_machine::read::members)?;
     let is_known = |old: &NodeId| members.iter().any(|member| member.record.id == *old);
     let replaced = members.iter().find(|member| member.record.name == name && member.record.addr == addr);
+    let (node, hosts) = (NodeId(random()), hosts_of(&addr, &client_url));
+    let change = ConfChange::add(MemberRecord { id: node, name: name.clone(), addr, client_url }, kind);
     if let Some(old) = old.filter(is_known) {
         service.member.change_membership(ConfChange::Remove(old), DEFAULT_REQUEST_TIMEOUT).await?;
     } else if let Some(replaced) = replaced {
+        let id = replaced.record.id;
+        service.member.read(|view| state_machine::read::admit_replacement(view, &change, id))??;
         remove_replaced(service, &replaced.record).await?;
     }
     // Wait until this member has applied the removal, so that the name and address are free in the
     // check below.
     service.member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
-    let node = NodeId(random());
-    let hosts = hosts_of(&addr, &client_url);
     let token_id = token.as_ref().map_or(String::new(), |token| token.id.clone());
     let (role, issued_for) = (Role::Manager, IssuedFor::Anyone);
-    let wanted = CertificateSpec {
-        node,
-        role,
-        name: name.clone(),
-        issued_for,
-        hosts,
-        token: token_id,
-        replaces: None,
-    };
-    let record = MemberRecord { id: node, name, addr, client_url };
-    let change = ConfChange::add(record, kind);
+    let wanted = CertificateSpec { node, role, name, issued_for, hosts, token: token_id, replaces: None };
     service.member.read(|view| state_machine::read::admit_change(view, &change))??;
     // Record the certificate before the member is added: other members may connect to it at once
     // and must trust it.

@@ -142,6 +142,17 @@ fn check_unique(
     }
 }
 
+/// Rejects a new member that could not be added even after the member `old` was removed.
+pub fn admit_replacement(view: &dyn StateView, change: &ConfChange, old: NodeId) -> Result<(), ApplyError> {
+    let applied: SnapshotMeta = load_meta(view, meta::APPLIED)?;
+    upgrade::check_change(change, load_meta(view, meta::LEVEL)?)?;
+    let (mut members, mut placements) = (list(view, &applied.conf)?, placements::placements(view)?);
+    members.retain(|member| member.record.id != old);
+    placements.remove(&old);
+    check_room(&members, change.adds_replica())?;
+    Ok(check_one_witness(change, &placements)?)
+}
+
 /// Rejects a membership change that the records do not allow. Must be called before the change is
 /// proposed, on a state that contains all earlier changes.
 pub fn admit(view: &dyn StateView, change: &ConfChange) -> Result<(), ApplyError> {

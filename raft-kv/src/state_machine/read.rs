@@ -226,6 +226,11 @@ pub fn admit_change(view: &dyn StateView, change: &ConfChange) -> StateResult<()
     split_rejection(member_changes::admit(view, change))
 }
 
+/// Rejects a new member that could not be added even after the member `old` was removed.
+pub fn admit_replacement(view: &dyn StateView, change: &ConfChange, old: NodeId) -> StateResult<()> {
+    split_rejection(member_changes::admit_replacement(view, change, old))
+}
+
 /// Rejects an operator's change of a member's record if another member uses the name or address.
 pub fn admit_update(view: &dyn StateView, record: &MemberRecord) -> StateResult<()> {
     split_rejection(member_changes::check_free(view, record))

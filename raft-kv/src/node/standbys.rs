@@ -123,7 +123,7 @@ impl<L: LogView> Replica<L> {
     pub(super) fn accepts_relayed(&self, message: &PeerMessage) -> bool {
         let kind = self.placements.get(&self.me).and_then(|placement| placement.kind);
         let is_replica = kind == Some(MemberKind::Replica) || mutation!(VoterAcceptsRelayed);
-        // The leader's heartbeats come directly, so only it can tell this member who leads.
+        // A relayed append must not change the known leader or term. Heartbeats do, and are never relayed.
         let is_current =
             (Some(message.from()), message.term()) == (self.leadership.leader, self.leadership.term);
         is_replica && is_current && message.is_append() && !self.directory_check.is_passive()

@@ -57,7 +57,7 @@ impl WitnessGate {
         persisted: Index,
         others: &[(NodeId, Index)],
     ) -> Vec<WitnessAppend> {
-        // A new leader waits for nobody who has not responded, such as its predecessor.
+        // A new leader does not wait for voters that have not responded, such as the previous leader.
         let mark = self.released_before.front().copied().unwrap_or(self.released).max(1);
         let is_in_sync = |(id, matched): &&(NodeId, Index)| self.in_sync.contains(id) || *matched >= mark;
         self.in_sync = others.iter().filter(is_in_sync).map(|(id, _)| *id).collect();

@@ -334,8 +334,9 @@ impl<L: LogView> Replica<L> {
             self.flush_soon = true;
             self.members = members.clone();
             self.placements = report.placements;
-            if self.core.witness() != witness_in(&self.placements) {
-                self.core.set_witness(witness_in(&self.placements));
+            let witness = witness_in(&self.placements);
+            if self.core.witness() != witness {
+                self.core.set_witness(witness);
                 self.witness_gate = WitnessGate::default();
             }
             self.forget_runs();

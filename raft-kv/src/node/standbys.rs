@@ -13,7 +13,7 @@ use super::wire::PeerFrame;
 use crate::error::StorageFailure;
 use crate::mutation;
 use crate::raft::{LogView, PeerMessage, RaftInput, RelayOrder};
-use crate::types::{ConfChange, ConfProposal, Member, MemberKind, NodeId};
+use crate::types::{ConfChange, ConfProposal, Member, MemberKind, NodeId, kind_in};
 
 impl<L: LogView> Replica<L> {
     /// On each tick of a leader that is ready.
@@ -121,7 +121,7 @@ impl<L: LogView> Replica<L> {
 
     /// Whether this member accepts a message that another one has passed on.
     pub(super) fn accepts_relayed(&self, message: &PeerMessage) -> bool {
-        let kind = self.placements.get(&self.me).and_then(|placement| placement.kind);
+        let kind = kind_in(&self.placements, self.me);
         let is_replica = kind == Some(MemberKind::Replica) || mutation!(VoterAcceptsRelayed);
         // A relayed append must not change the known leader or term. Heartbeats do, and are never relayed.
         let is_current =

@@ -9,7 +9,8 @@ use crate::error::{Rejection, StorageFailure};
 use crate::limits::{MAX_MEMBERS, MAX_REPLICAS};
 use crate::mutation;
 use crate::types::{
-    ConfChange, ConfState, Member, MemberKind, MemberRecord, MemberRole, NodeId, Placements, witness_in,
+    ConfChange, ConfState, Member, MemberKind, MemberRecord, MemberRole, NodeId, Placements, kind_in,
+    witness_in,
 };
 
 /// The IDs of all voters and learners, including those of a joint configuration.
@@ -31,7 +32,7 @@ pub fn records(view: &dyn StateView) -> Result<Vec<MemberRecord>, StorageFailure
 pub fn list(view: &dyn StateView, conf: &ConfState) -> Result<Vec<Member>, StorageFailure> {
     let placements = placements(view)?;
     let votes = |id| conf.voters.contains(&id) || conf.voters_outgoing.contains(&id);
-    let role = |id: NodeId| match (placements.get(&id).and_then(|placement| placement.kind), votes(id)) {
+    let role = |id: NodeId| match (kind_in(&placements, id), votes(id)) {
         (Some(MemberKind::Witness), true) => MemberRole::Witness,
         (_, true) => MemberRole::Voter,
         (Some(MemberKind::Replica), false) => MemberRole::Replica,

@@ -51,6 +51,11 @@ impl Placement {
 /// The placements of the members. A member with the default one is missing.
 pub type Placements = BTreeMap<NodeId, Placement>;
 
+/// The kind of the member `id`; `None` for an ordinary or unknown member.
+pub fn kind_in(placements: &Placements, id: NodeId) -> Option<MemberKind> {
+    placements.get(&id)?.kind
+}
+
 /// The witness, if there is one.
 pub fn witness_in(placements: &Placements) -> Option<NodeId> {
     placements.iter().find(|(_, placement)| placement.kind == Some(MemberKind::Witness)).map(|(id, _)| *id)

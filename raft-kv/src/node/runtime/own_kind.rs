@@ -4,7 +4,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::node::apply::ApplyReport;
-use crate::types::{MemberKind, NodeId};
+use crate::types::{MemberKind, NodeId, kind_in};
 
 /// What the applied state says about this member.
 pub(super) struct OwnKind {
@@ -20,7 +20,7 @@ impl OwnKind {
 
     pub(super) fn update(&self, report: &ApplyReport) {
         if report.members.is_some() {
-            let kind = report.placements.get(&self.me).and_then(|placement| placement.kind);
+            let kind = kind_in(&report.placements, self.me);
             self.is_standby.store(
                 matches!(kind, Some(MemberKind::Replica | MemberKind::Spare { .. })),
                 Ordering::Release,

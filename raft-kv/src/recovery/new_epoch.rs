@@ -29,16 +29,14 @@ use crate::member::node_config::NodeConfig;
 use crate::member::start_error::StartError;
 use crate::net::write_private;
 use crate::pki::{Credentials, NodeKey, Subject};
-use crate::state_machine::witness::is_witness;
-use crate::state_machine::{self, NewEpoch, StateMachine, StateStore};
+use crate::state_machine::{NewEpoch, StateMachine, StateStore, StateView, read};
 use crate::storage::checkpoint;
-use crate::storage::checkpoint::inspect;
 use crate::storage::files::FolderFiles;
 use crate::storage::log::{self, LogInspection, RaftLog};
 use crate::storage::state::StateDb;
 use crate::types::{
     CommittedPayload, ConfChange, ConfState, HardState, IssuedFor, Member, MemberRecord, MemberRole, NodeId,
-    Revision, Role, SnapshotMeta,
+    Revision, Role, SnapshotMeta, witness_in,
 };
 
 /// Reports what [`recover_from_quorum_loss`] would do. Changes nothing.
@@ -117,20 +115,27 @@ async fn recover_in_steps(
     Ok(RecoverStatus::Done(recovery))
 }
 
-/// The information needed from a state: last entry, members, revision and epoch.
-type StateOverview = Result<Option<(SnapshotMeta, Vec<Member>, Revision, u64)>, StorageFailure>;
+/// What a recovery needs to know about a state.
+struct StateSummary {
+    applied: SnapshotMeta,
+    members: Vec<Member>,
+    witness: Option<NodeId>,
+    revision: Revision,
+    epoch: u64,
+}
 
-fn read_summary(view: &dyn state_machine::StateView) -> StateOverview {
-    if !state_machine::read::holds_supported_state(view)? {
+/// Returns `None` if the member has no state yet.
+fn read_summary(view: &dyn StateView) -> Result<Option<StateSummary>, StorageFailure> {
+    if !read::holds_supported_state(view)? {
         return Ok(None);
     }
-    let (state, members) = (state_machine::read::applied(view)?, state_machine::read::members(view)?);
-    Ok(Some((
-        state,
-        members,
-        state_machine::read::current_revision(view)?,
-        state_machine::read::epoch(view)?,
-    )))
+    Ok(Some(StateSummary {
+        applied: read::applied(view)?,
+        members: read::members(view)?,
+        witness: witness_in(&read::placements(view)?),
+        revision: read::current_revision(view)?,
+        epoch: read::epoch(view)?,
+    }))
 }
 
 /// A stopped member that was inspected without changes.
@@ -146,18 +151,19 @@ struct StoppedMember {
 impl StoppedMember {
     fn look(
         dir: &DataDir,
-        seen: Option<StateOverview>,
+        seen: Option<Result<Option<StateSummary>, StorageFailure>>,
         options: &RecoverOptions,
     ) -> Result<Self, StartError> {
         let node_config = dir.read_config()?;
         let keystore = Keystore::open(dir.path(), options.unlock.as_ref())?;
         let wrong =
             |why: &str| StartError::DataDir { dir: dir.path().display().to_string(), why: why.into() };
-        let Some((state, members, revision, epoch)) = seen.transpose()?.flatten() else {
+        let Some(StateSummary { applied: state, members, witness, revision, epoch }) =
+            seen.transpose()?.flatten()
+        else {
             return Err(wrong("this member has no state yet; recover another member, or restore a backup"));
         };
-        if inspect(&dir.join("state"), |view| is_witness(view, node_config.node))?.transpose()? == Some(true)
-        {
+        if witness == Some(node_config.node) {
             return Err(wrong(
                 "this member is a witness, which has no keys; recover another member, or restore a backup",
             ));
@@ -272,7 +278,7 @@ async fn build(
     let state = StateDb::open(&at, state_options(&options.tuning))?;
     let mut machine = StateMachine::open(state.clone())?.expect("the state was looked at");
     let sure = found.log.apply_to(&mut machine)?;
-    if state.view(state_machine::read::is_partially_applied)? {
+    if state.view(read::is_partially_applied)? {
         let why = "a rollback is incomplete, and the log lacks the entry that completes it; recover \
                    another member, or restore a backup";
         return Err(StartError::DataDir { dir: dir.path().display().to_string(), why: why.into() });
@@ -313,7 +319,7 @@ async fn certify(
     me: &MemberRecord,
     options: &RecoverOptions,
 ) -> Result<(Credentials, crate::types::CertifiedNode), StartError> {
-    let trusted = state.view(state_machine::read::trusted)?;
+    let trusted = state.view(read::trusted)?;
     let authority = trusted.issuing_root();
     let signer = options.external_signer.as_ref().map(Signer::new).transpose()?;
     if authority.key.is_none() && signer.is_none() {

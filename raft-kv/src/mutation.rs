@@ -294,6 +294,8 @@ pub enum Mutation {
     ReplaceTwiceAtOnce,
     /// A replaced voter loses its vote although the others have no quorum without it.
     DemoteBelowQuorum,
+    /// A leader sends an append whose entries do not follow its index. A witness would then store wrong entries.
+    SendMisplacedEntries,
     /// A witness receives puts.
     WitnessGetsValues,
     /// A witness starts elections.

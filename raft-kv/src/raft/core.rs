@@ -15,7 +15,7 @@ use raft::{Config, ProgressState, RawNode, ReadOnlyOption, SnapshotStatus, State
 use super::adapter::{StorageAdapter, conf_from_raft, entry_from_raft, hard_from_raft, snapshot_from_raft};
 use super::conf_change;
 use super::election_timer::ElectionTimer;
-use super::message::split;
+use super::message::{is_continuous, split};
 use super::validation::{LEADER_EXITED, ValidationContext, is_sound, reports_leader_exit, validate};
 use super::{
     DurabilityProof, FollowerProgress, Leadership, LogView, MessageRejection, PeerMessage, RaftInput,
@@ -777,6 +777,7 @@ impl<L: LogView> RaftCore<L> {
         };
         let messages = messages
             .into_iter()
+            .filter(is_continuous)
             .flat_map(split)
             .map(with_reason)
             .map(|message| (NodeId(message.get_to()), PeerMessage(message)));

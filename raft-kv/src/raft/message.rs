@@ -9,6 +9,7 @@ use raft::eraftpb::{Message, MessageType};
 use super::adapter::{entry_from_raft, entry_to_raft, snapshot_from_raft, snapshot_to_raft};
 use crate::codec::{Malformed, Reader, Wire, malformed};
 use crate::limits::MAX_APPEND_BYTES;
+use crate::mutation;
 use crate::types::{Entry, Index, NodeId, SnapshotMeta, Term};
 
 /// A message from one member to another. Its content is internal to raft.
@@ -124,6 +125,15 @@ impl PeerMessage {
             _ => "local",
         }
     }
+}
+
+/// Whether the entries of a message, if any, follow its index.
+///
+/// tikv's `raft` adds entries to an empty append that is not sent yet, even if a rejection has made it go back
+/// to earlier ones. Such a message must be treated as lost. Raft then sends the entries again.
+pub(super) fn is_continuous(message: &Message) -> bool {
+    let first = message.get_entries().first();
+    first.is_none_or(|first| first.index == message.index + 1) || mutation!(SendMisplacedEntries)
 }
 
 /// Splits a message so that each part fits a frame. Raft merges appends to a peer without a limit.

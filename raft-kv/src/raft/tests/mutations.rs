@@ -81,3 +81,27 @@ fn missing_validation_is_detected() {
         random_messages::send_random_messages(11, 2_000);
     });
 }
+
+/// In one step, a leader first has nothing new for a follower, and then learns that it lacks entries.
+fn entries_follow_the_index_of_their_append() {
+    let (mut cluster, behind) = (RaftCluster::new(1, &voters(&[1, 2, 3])), NodeId(3));
+    cluster.step(ONE, RaftInput::Campaign);
+    cluster.settle(&|_| false);
+    cluster.propose(ONE, "lost");
+    cluster.settle(&|envelope| envelope.to == behind);
+    cluster.propose(ONE, "rejected");
+    let append = cluster.in_flight.iter().find(|envelope| envelope.to == behind).unwrap().clone();
+    let term = append.message.term();
+    cluster.deliver(append);
+    let rejection = cluster.in_flight.pop().unwrap().message;
+    let response =
+        Message { msg_type: MessageType::MsgHeartbeatResponse, from: 3, to: 1, term, ..Message::default() };
+    cluster.step(ONE, RaftInput::Messages(vec![(behind, PeerMessage(response)), (behind, rejection)]));
+    cluster.ticks(10, &|_| false);
+    assert_eq!(cluster.members[&behind].applied, cluster.members[&ONE].applied);
+}
+
+#[test]
+fn misplaced_entries_are_detected() {
+    detects(Mutation::SendMisplacedEntries, entries_follow_the_index_of_their_append);
+}

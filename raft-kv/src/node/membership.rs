@@ -85,7 +85,10 @@ fn check_removal(id: NodeId, members: &[Member], status: &RaftStatus, me: NodeId
     let voters = members.iter().filter(|member| member.role.votes());
     let others: Vec<NodeId> = voters.map(|member| member.record.id).filter(|voter| *voter != id).collect();
     let has_data = |member: &Member| member.record.id != id && member.role == MemberRole::Voter;
-    if others.is_empty() || !(members.iter().any(has_data) || mutation!(LeaveWitnessAlone)) {
+    if !members.iter().any(has_data) {
+        if mutation!(LeaveWitnessAlone) {
+            return Ok(());
+        }
         let why = "it is the last voter with data; add another member first, or stop the process".into();
         return Err(Rejection::MemberRequired { id, why }.into());
     }

@@ -111,6 +111,8 @@ pub enum ClusterEvent {
         /// The candidate.
         candidate: NodeId,
     },
+    /// A leader sent the witness the positions of entries up to this one.
+    SentToWitness(HostId, Index),
     /// A member's log changed.
     LogWritten(HostId),
     /// A member learned that entries are committed.

@@ -82,6 +82,7 @@ impl SeedRun {
             ("quotas set", counts.quotas),
             ("quotas set below the usage", counts.below),
             ("requests rejected because of the quota", counts.over),
+            ("requests rejected because of the limits of a prefix", counts.limited),
             ("requests rejected because of low disk space", counts.short),
             ("changes made above the quota", counts.shrunk),
             ("members that found their state damaged", self.cluster.counts().damage_found),

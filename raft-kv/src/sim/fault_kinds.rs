@@ -135,6 +135,24 @@ pub enum Fault {
     Downgrade,
 }
 
+impl Fault {
+    /// Whether it takes data from a disk without the member's knowledge.
+    pub(super) fn damages_disk(self) -> bool {
+        matches!(
+            self,
+            Self::BitFlip
+                | Self::MarkerFlip
+                | Self::OldLog
+                | Self::Bitrot
+                | Self::LostTable
+                | Self::OldImage
+                | Self::MisdirectedWrite
+                | Self::LyingSync
+                | Self::LostSegment
+        )
+    }
+}
+
 /// The faults that the nemesis chooses from. Other modules inject the remaining ones.
 pub(super) const ALL: [Fault; 49] = [
     Fault::Kill,

@@ -109,24 +109,16 @@ pub(super) struct Nemesis {
 }
 
 impl Nemesis {
-    pub(super) fn new(seed: u64, normal_network: NetworkOptions, intensity: f64, may_damage: bool) -> Self {
+    pub(super) fn new(seed: u64, normal_network: NetworkOptions, intensity: f64) -> Self {
         let mut random = stream(seed, "faults");
         // Damage and removal both take members away permanently. A run has only one of the two.
-        let damage = random.random_bool(0.5) && may_damage;
+        let damage = random.random_bool(0.5);
         let mut weights = Vec::new();
         for fault in ALL {
             let weight = random.random_range(1..10);
             let fits = match fault {
-                Fault::BitFlip
-                | Fault::MarkerFlip
-                | Fault::OldLog
-                | Fault::Bitrot
-                | Fault::LostTable
-                | Fault::OldImage
-                | Fault::MisdirectedWrite
-                | Fault::LyingSync
-                | Fault::LostSegment
-                | Fault::LostDisk => damage,
+                _ if fault.damages_disk() => damage,
+                Fault::LostDisk => damage,
                 Fault::Remove | Fault::Churn => !damage,
                 _ => true,
             };
@@ -369,6 +361,12 @@ impl Nemesis {
         }
         let host = running[self.random.random_range(0..running.len())];
         let leader = cluster.leader().unwrap_or(host);
+        // Damage is found later, when a member with data may be the only one with the newest writes.
+        let (host, leader) = match cluster.witness_host().filter(|_| fault.damages_disk()) {
+            Some(witness) if running.contains(&witness) => (witness, witness),
+            Some(_) => return Vec::new(),
+            None => (host, leader),
+        };
         let mend = vec![(
             span(&mut self.random, Duration::from_millis(50), Duration::from_secs(7)),
             RunTimer::Repair,
@@ -456,7 +454,7 @@ impl Nemesis {
                 ));
             }
             Fault::LostDisk => {
-                if Self::is_weakened(cluster, Some(host)) {
+                if Self::is_weakened(cluster, Some(host)) || !cluster.can_lose_disk(host) {
                     return Vec::new();
                 }
                 cluster.lose_disk(host);

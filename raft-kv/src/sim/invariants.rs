@@ -1,5 +1,9 @@
 //! Passes everything that happens in a cluster to the checks.
 
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+
 use super::HostId;
 use super::checks::authors::AuthorCheck;
 use super::checks::changes::ChangeHistory;
@@ -14,6 +18,7 @@ use super::checks::standbys::StandbyCheck;
 use super::checks::states::StateCheck;
 use super::checks::trust::{MemberTrust, RotationCheck};
 use super::checks::undo::UndoCheck;
+use super::checks::witness::WitnessCheck;
 use super::checks::{CheckResult, Violation, promises};
 use super::cluster::{COMPARE_EVERY, Cluster, ClusterEvent};
 use crate::raft::{Leadership, LogView, RaftRole};
@@ -22,8 +27,8 @@ use crate::state_machine::cluster_version::NEWEST;
 use crate::state_machine::command::Command;
 use crate::state_machine::{self, EntryData, LeaseChange, StateStore, Table};
 use crate::types::{
-    CommittedEntry, CommittedPayload, HistoryRequest, Index, KeyRange, LeaseId, NodeId, RevisionEvents,
-    SnapshotMeta, Term, TrustChange,
+    CommittedEntry, CommittedPayload, HistoryRequest, Index, KeyRange, LeaseId, MemberRole, NodeId,
+    RevisionEvents, SnapshotMeta, Term, TrustChange,
 };
 
 /// The state of all checks.
@@ -47,8 +52,9 @@ pub(super) struct InvariantChecks {
     pub(super) undos: UndoCheck,
     authors: AuthorCheck,
     standbys: StandbyCheck,
-    /// The checksums of the records that a witness has too, by the index of their state.
-    witness_states: std::collections::BTreeMap<Index, u32>,
+    witness: WitnessCheck,
+    /// The records that a witness has too, by the index of their state.
+    witness_states: BTreeMap<Index, BTreeSet<(Table, Bytes, Option<Bytes>)>>,
     partial_applies: u64,
 }
 
@@ -88,7 +94,15 @@ impl InvariantChecks {
             ClusterEvent::StalePromise(id) => promises::old(*id),
             ClusterEvent::Leadership(host, leadership) => self.leadership(cluster, *host, leadership),
             ClusterEvent::Voted { voter, term, candidate } => self.elections.voted(*voter, *term, *candidate),
-            ClusterEvent::LogWritten(host) => self.scan(cluster, *host),
+            ClusterEvent::SentToWitness(host, last) => self.sent_to_witness(cluster, *host, *last),
+            ClusterEvent::LogWritten(host) => {
+                if let Some(leader) = cluster.hosts()[*host].replica()
+                    && leader.leadership().role == RaftRole::Leader
+                {
+                    self.witness.appended(cluster.now(), leader.leadership().term, leader.last_index());
+                }
+                self.scan(cluster, *host)
+            }
             ClusterEvent::Committed(host, entries) => self.committed(cluster, *host, entries),
             ClusterEvent::Applied { host, at, revision, changes, leases, outcomes, living, .. } => {
                 self.points.applied(at.index, outcomes, living.as_ref())?;
@@ -140,18 +154,27 @@ impl InvariantChecks {
             return Ok(());
         }
         let records = member.store().view(state_machine::witness::reduce_state).map_err(storage_failure)?;
-        let shared = records.writes.iter().filter(|(table, ..)| *table != Table::Meta);
-        let sum = shared
-            .flat_map(|(_, key, value)| [key].into_iter().chain(value))
-            .fold(0, |sum, bytes| crc32c::crc32c_append(sum, bytes));
+        let shared: BTreeSet<_> =
+            records.writes.into_iter().filter(|(table, ..)| *table != Table::Meta).collect();
+        let first = self.witness_states.entry(index).or_insert_with(|| shared.clone());
         let has_keys = member.store().view(|view| view.scan(Table::Live, b"", None).next().is_some());
-        if *self.witness_states.entry(index).or_insert(sum) != sum || (has_keys && cluster.is_witness(host)) {
-            return Err(Violation::new(
-                "the state of a witness",
-                format!("m{host} differs after entry {index}"),
-            ));
+        if *first != shared || (has_keys && cluster.is_witness(host)) {
+            let different: Vec<_> = first.symmetric_difference(&shared).collect();
+            let detail = format!("m{host} has keys, or differs after entry {index}: {different:?}");
+            return Err(Violation::new("the state of a witness", detail));
         }
         Ok(())
+    }
+
+    fn sent_to_witness(&mut self, cluster: &Cluster, host: HostId, last: Index) -> CheckResult {
+        // The sender may have stopped or lost its leadership in the same step.
+        let leader = cluster.hosts()[host].replica().filter(|it| it.leadership().role == RaftRole::Leader);
+        let Some(leader) = leader else { return Ok(()) };
+        let status = leader.status();
+        let voters = leader.members().iter().filter(|member| member.role == MemberRole::Voter);
+        let voters = voters.map(|member| member.record.id).filter(|id| status.conf.voters.contains(id));
+        let matched = voters.filter_map(|id| Some(status.progress.get(&id)?.matched));
+        self.witness.sent(cluster.now(), (status.term, last), status.persisted, matched)
     }
 
     fn scan(&mut self, cluster: &Cluster, host: HostId) -> CheckResult {
@@ -191,6 +214,7 @@ impl InvariantChecks {
                 self.record_requests(entry);
                 if let CommittedPayload::Config { change, after, .. } = &entry.payload {
                     self.standbys.configured(change, after)?;
+                    self.witness.configured(change, after)?;
                 }
             }
         }

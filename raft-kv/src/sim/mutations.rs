@@ -76,6 +76,11 @@ pub const FOUND_BY_SIMULATION: &[Mutation] = &[
     Mutation::WitnessGetsValues,
     Mutation::WitnessCampaigns,
     Mutation::WitnessVotesForAnyLog,
+    Mutation::LeaveWitnessAlone,
+    Mutation::WitnessAheadOfLeader,
+    Mutation::WitnessAheadOfVoters,
+    Mutation::CountKeysTwice,
+    Mutation::SkipTenantLimitsOnApply,
 ];
 
 /// Whether the mutation concerns CA rotations. Runs that concentrate on rotations detect it sooner.

@@ -37,7 +37,7 @@ use crate::state_machine::{
 use crate::storage::log::{self, RaftLog};
 use crate::types::{
     ClusterId, EventKind, KeyRange, KeyValue, MemberRecord, NodeId, NodeStanding, PutRequest, RangeRequest,
-    Revision, RevisionEvents, Role, SealedSecret, WatchBatch, WatchRequest,
+    Revision, RevisionEvents, Role, SealedSecret, TenantChange, WatchBatch, WatchRequest,
 };
 
 const CHECK: &str = "restored and recovered clusters work";
@@ -544,6 +544,11 @@ impl Successor {
                 // writes succeed.
                 let command = Command::Quota { bytes: None };
                 self.cluster.ask(0, NodeRequest::Command { command, once: None }, Duration::from_secs(3));
+                Ok(())
+            }
+            Err(Error::Rejected(Rejection::LimitExceeded { tenant, .. })) => {
+                let command = Command::Tenant(TenantChange::Remove(*tenant));
+                self.cluster.ask(0, command.into(), Duration::from_secs(3));
                 Ok(())
             }
             _ => Ok(()),

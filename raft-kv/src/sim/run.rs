@@ -227,9 +227,7 @@ impl SeedRun {
             let clock = 1.0 + (random.random::<f64>() * 2.0 - 1.0) * drift;
             cluster.set_speed(host, Speed { clock, ..Speed::default() });
         }
-        // With a witness, a single disk may have the newest writes. The cluster then stops if that disk is lost.
-        let may_damage = cluster.hosts_with_keys() == hosts;
-        let nemesis = Nemesis::new(seed, normal_network, options.intensity, may_damage);
+        let nemesis = Nemesis::new(seed, normal_network, options.intensity);
         let workload = Workload::new(seed, params, points, hosts, nemesis.fastest_clock(1.0 + drift));
         let workload_timers = workload.workload_timers();
         Self {

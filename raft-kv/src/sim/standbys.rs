@@ -1,6 +1,6 @@
 //! Clusters with read replicas, spares and witnesses: which hosts have them, and what operators do there.
 //!
-//! These runs also count the usage of a prefix, without limits, because the model of the clients has none.
+//! In these runs, operators also limit the bytes and keys of a prefix.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use rand_chacha::ChaCha8Rng;
 use super::HostId;
 use super::cluster::Cluster;
 use super::scheduler::stream;
-use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MIN_REPLACE_AFTER};
+use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MIN_REPLACE_AFTER, TICK};
+use crate::node::request::NodeRequest;
 use crate::state_machine::Command;
 use crate::types::{
     CommittedEntry, CommittedPayload, ConfChange, MemberKind, MemberRole, Tenant, TenantChange, TenantLimits,
@@ -43,7 +44,21 @@ impl Cluster {
 
     /// The number of hosts with keys, which come first.
     pub(super) fn hosts_with_keys(&self) -> usize {
-        self.hosts.len() - usize::from(self.is_witness(self.hosts.len() - 1))
+        self.witness_host().unwrap_or(self.hosts.len())
+    }
+
+    /// The host of the witness, if there is one.
+    pub(super) fn witness_host(&self) -> Option<HostId> {
+        Some(self.hosts.len() - 1).filter(|host| self.is_witness(*host))
+    }
+
+    /// Whether the cluster survives the loss of this host's disk. With a witness, the disk of another member
+    /// may be the only one with the newest writes.
+    pub(super) fn can_lose_disk(&self, host: HostId) -> bool {
+        let Some(witness) = self.witness_host().filter(|witness| *witness != host) else { return true };
+        let ends = [host, witness].map(|host| self.hosts[host].log_end());
+        let mut others = (0..witness).filter(|other| *other != host);
+        others.all(|other| ends.iter().all(|end| end.is_some_and(|end| end <= self.hosts[other].promise())))
     }
 
     /// Takes in the replacements among committed entries.
@@ -71,8 +86,9 @@ impl Cluster {
     }
 }
 
-/// Moves a member to another zone, or changes the prefix whose usage is counted. The response is ignored.
+/// Moves a member to another zone, or changes the limits of a prefix. The response is ignored.
 pub(super) fn operate(cluster: &mut Cluster, random: &mut ChaCha8Rng) {
+    remove_last_member_with_data(cluster);
     let host = random.random_range(0..cluster.hosts().len());
     let prefix = Tenant::Prefix(["k", "k1"][random.random_range(0..2)].into());
     let command = match random.random_range(0..8) {
@@ -83,9 +99,23 @@ pub(super) fn operate(cluster: &mut Cluster, random: &mut ChaCha8Rng) {
                 labels: [(ZONE_LABEL.into(), zone.into())].into(),
             }
         }
-        2..=3 => Command::Tenant(TenantChange::Set(prefix, TenantLimits::default())),
+        2..=3 => {
+            let bytes = random.random_bool(0.3).then(|| 1 << random.random_range(4..14));
+            let keys = random.random_bool(0.3).then(|| random.random_range(0..8));
+            Command::Tenant(TenantChange::Set(prefix, TenantLimits::default().bytes(bytes).keys(keys)))
+        }
         4 => Command::Tenant(TenantChange::Remove(prefix)),
         _ => return,
     };
     cluster.ask(host, command.into(), DEFAULT_REQUEST_TIMEOUT);
+}
+
+/// Asks a leader to remove itself if only the witness would remain. It must refuse.
+fn remove_last_member_with_data(cluster: &mut Cluster) {
+    let Some(leader) = cluster.leader() else { return };
+    let members = cluster.hosts()[leader].replica().map_or(&[][..], |leader| leader.members());
+    let count = |role| members.iter().filter(|member| member.role == role).count();
+    if (count(MemberRole::Voter), count(MemberRole::Witness)) == (1, 1) {
+        cluster.ask(leader, NodeRequest::Conf(ConfChange::Remove(cluster.hosts()[leader].id())), TICK);
+    }
 }

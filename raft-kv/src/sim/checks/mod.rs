@@ -20,6 +20,7 @@ pub mod states;
 pub mod trust;
 pub mod undo;
 pub mod watches;
+pub mod witness;
 
 /// A violated invariant.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -4,6 +4,7 @@
 //! - no command raises the size of the live keys above the quota
 //! - no command that needs no space is rejected for lack of space
 //! - no command takes space while the disk space of a voter is low
+//! - no write raises the bytes or keys of a prefix above its limits, and no put within them is rejected
 //!
 //! The size is computed from events only, never read from the store.
 
@@ -13,11 +14,13 @@ use bytes::Bytes;
 
 use super::{CheckResult, violation};
 use crate::error::Rejection;
+use crate::limits::TENANT_COUNT_STEPS;
 use crate::state_machine::command::Command;
 use crate::state_machine::{CommandResponse, Proposal, ProposalResult};
 use crate::types::{
     AlarmKind, AlarmRequest, ConfChange, ConfState, EventKind, IdempotencyKey, Index, MemberKind, NodeId,
-    PointChange, PointChangeResponse, RequestId, Revision, RevisionEvents, Txn, TxnOp,
+    PointChange, PointChangeResponse, RequestId, Revision, RevisionEvents, Tenant, TenantChange,
+    TenantLimits, Txn, TxnOp,
 };
 
 const CHECK: &str = "quota and disk space";
@@ -26,6 +29,16 @@ struct PendingCommand {
     index: Index,
     once: Option<IdempotencyKey>,
     command: Command,
+}
+
+/// A prefix with limits.
+#[derive(Default)]
+struct LimitedPrefix {
+    limits: TenantLimits,
+    /// Whether the members have certainly counted all its keys. Until then, they may allow more.
+    is_counted: bool,
+    /// Its bytes and keys before the current command.
+    before: [u64; 2],
 }
 
 /// Counters of requests that were rejected for lack of space, and of changes made despite it.
@@ -37,6 +50,8 @@ pub struct SpaceCounts {
     pub below: u64,
     /// Requests rejected because of the quota.
     pub over: u64,
+    /// Requests rejected because of the limits of a prefix.
+    pub limited: u64,
     /// Requests rejected because disk space was low.
     pub short: u64,
     /// Changes of keys that succeeded while the usage was above the quota.
@@ -60,6 +75,7 @@ pub struct SpaceCheck {
     values: BTreeMap<Bytes, usize>,
     live: u64,
     quota: Option<u64>,
+    prefixes: BTreeMap<Bytes, LimitedPrefix>,
     alarms: BTreeSet<(NodeId, AlarmKind)>,
     conf: ConfState,
     /// Counters of this check.
@@ -109,6 +125,9 @@ impl SpaceCheck {
             self.configure(pending.index - 1);
             let pending = self.requests.remove(&outcome.request).expect("the command was just found");
             let before = self.live;
+            for (prefix, limited) in &mut self.prefixes {
+                limited.before = usage(&self.values, prefix);
+            }
             let mut made = None;
             while let Some(change) = news.next_if(|change| change.revision <= outcome.revision) {
                 made = Some(change.revision);
@@ -169,6 +188,7 @@ impl SpaceCheck {
         match &outcome.result {
             Ok(answer) => {
                 self.done(command, answer, before, made)?;
+                self.check_limits(command)?;
                 self.take_on(command, before);
                 Ok(())
             }
@@ -205,12 +225,33 @@ impl SpaceCheck {
         Ok(())
     }
 
+    fn check_limits(&self, command: &Command) -> CheckResult {
+        for (prefix, LimitedPrefix { limits, is_counted, before }) in &self.prefixes {
+            let after = usage(&self.values, prefix);
+            // The rollback of an administrator is not limited.
+            if *is_counted && !matches!(command, Command::Point(_)) && exceeds(limits, *before, after) {
+                let detail =
+                    format!("{command:?} changed {prefix:?} from {before:?} to {after:?}: {limits:?}");
+                return violation(CHECK, detail);
+            }
+        }
+        Ok(())
+    }
+
     fn take_on(&mut self, command: &Command, live: u64) {
         match command {
             Command::Quota { bytes } => {
                 self.quota = *bytes;
                 self.counts.quotas += 1;
                 self.counts.below += u64::from(bytes.is_some_and(|bytes| bytes < live));
+            }
+            Command::Tenant(TenantChange::Set(Tenant::Prefix(prefix), limits)) => {
+                let limited = self.prefixes.entry(prefix.clone()).or_default();
+                limited.limits = *limits;
+                limited.is_counted |= usage(&self.values, prefix)[1] <= TENANT_COUNT_STEPS as u64;
+            }
+            Command::Tenant(TenantChange::Remove(Tenant::Prefix(prefix))) => {
+                self.prefixes.remove(prefix);
             }
             Command::Alarm(AlarmRequest::Activate(id, kind)) => {
                 self.counts.raised += u64::from(self.alarms.insert((*id, *kind)));
@@ -227,6 +268,10 @@ impl SpaceCheck {
             Rejection::QuotaExceeded { live, quota } => {
                 self.counts.over += 1;
                 (*live, Some(*quota)) == (self.live, self.quota) && self.exceeds_quota(command)
+            }
+            Rejection::LimitExceeded { .. } => {
+                self.counts.limited += 1;
+                self.prefixes.iter().any(|(prefix, limited)| self.exceeds_limits(command, prefix, limited))
             }
             Rejection::AlarmActive { kind: AlarmKind::DiskLow } => {
                 self.counts.short += 1;
@@ -248,6 +293,19 @@ impl SpaceCheck {
         )
     }
 
+    /// Whether the limits of a prefix may reject the command. For puts, the result is exact.
+    fn exceeds_limits(&self, command: &Command, prefix: &Bytes, limited: &LimitedPrefix) -> bool {
+        match command {
+            Command::Put(put) if !put.ignore_value => {
+                let mut values = self.values.clone();
+                values.insert(put.key.clone(), put.value.len());
+                exceeds(&limited.limits, limited.before, usage(&values, prefix))
+            }
+            Command::Point(PointChange::Rollback { .. }) => true,
+            command => takes_space(command),
+        }
+    }
+
     /// Whether the quota may reject the command. For puts, the result is exact.
     fn exceeds_quota(&self, command: &Command) -> bool {
         let Some(quota) = self.quota else { return false };
@@ -262,6 +320,19 @@ impl SpaceCheck {
             command => takes_space(command),
         }
     }
+}
+
+/// The bytes and the keys of a prefix.
+fn usage(values: &BTreeMap<Bytes, usize>, prefix: &Bytes) -> [u64; 2] {
+    let sizes =
+        values.iter().filter(|(key, _)| key.starts_with(prefix)).map(|(key, value)| key.len() + value);
+    sizes.fold([0, 0], |[bytes, keys], size| [bytes + size as u64, keys + 1])
+}
+
+/// Whether the bytes or the keys have grown, and are above their limit.
+fn exceeds(limits: &TenantLimits, before: [u64; 2], after: [u64; 2]) -> bool {
+    let limits = [limits.bytes, limits.keys];
+    (0..2).any(|at| after[at] > before[at] && limits[at].is_some_and(|limit| after[at] > limit))
 }
 
 /// Whether the command may increase the used space.

@@ -10,7 +10,9 @@ use std::collections::{BTreeMap, VecDeque};
 use arbitrary::{Result, Unstructured};
 use bytes::{Bytes, BytesMut};
 use raft_kv::codec::Wire;
-use raft_kv::raft::{LogView, PeerMessage, RaftCore, RaftInput, RaftOptions, RaftOutput, ReadContext};
+use raft_kv::raft::{
+    LogView, PeerMessage, RaftCore, RaftInput, RaftOptions, RaftOutput, ReadContext, RelayOrder,
+};
 use raft_kv::sim::disk::SimDisk;
 use raft_kv::sim::stream;
 use raft_kv::storage::log::{self, Durable, LogIdentity, LogWrite, LogWriter, OpenedLog, RaftLog};
@@ -169,11 +171,27 @@ impl TestMember {
         (self.handed, self.applied) = (vec![state], 0);
     }
 
+    /// Treats a message as an order to pass on entries, up to each of the limits of the log.
+    fn relay(&self, message: &PeerMessage) {
+        let log = self.core.log();
+        for last in
+            [0, log.first_index().saturating_sub(1), log.last_index(), log.last_index() + 1, Index::MAX]
+        {
+            let term = log.term(last).ok().flatten().unwrap_or(0);
+            let bytes = [message.to_bytes(), last.to_bytes(), term.to_bytes()].concat();
+            let order = RelayOrder::from_bytes(bytes.into()).expect("the order is encoded like a frame");
+            if let Some(append) = self.core.fill(order).expect("the disk is healthy") {
+                assert_eq!(RelayOrder::of(&append).map(|order| order.last_index()), Some(last));
+            }
+        }
+    }
+
     fn random_step(&mut self, u: &mut Unstructured) -> Result<()> {
         match u.int_in_range(0..=31)? {
             // One message at a time, so that the content of the disk is known after each step.
             0..=14 => {
                 let message = message(u, &self.core)?;
+                self.relay(&message.1);
                 self.step(RaftInput::Messages(vec![message]));
             }
             15 => (0..u.int_in_range(1..=40)?).for_each(|_| self.step(RaftInput::Tick)),

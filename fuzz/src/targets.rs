@@ -155,7 +155,12 @@ pub fn peer_frame(bytes: &[u8]) {
     // when it is decoded.
     let _: Option<PeerFrame> = decode_unique(&frame.to_bytes());
     let _ = frame.urgent();
-    if let PeerFrame::Raft(message) = frame {
+    let message = match frame {
+        PeerFrame::Raft(message) | PeerFrame::Relayed(message) => Some(message),
+        PeerFrame::Positions(append) => append.expand(),
+        _ => None,
+    };
+    if let Some(message) = message {
         let _ = (message.from(), message.to(), message.term(), message.kind(), message.entry_count());
         let _ = (message.is_heartbeat(), message.is_snapshot(), message.snapshot_meta());
     }
@@ -288,6 +293,13 @@ pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         ("keys", keys::seeds()),
     ];
     seeds.extend(own.into_iter().flat_map(|(name, all)| all.into_iter().map(move |bytes| (name, bytes))));
+    // An append for a feeder, from a feeder and for the witness, with the last index and term that they have.
+    for (frame, last) in [(16, &[9u64, 3][..]), (17, &[]), (18, &[12])] {
+        let mut bytes = raft_message(1, std::slice::from_ref(&entry), None);
+        bytes[0] = frame;
+        bytes.extend(last.iter().flat_map(|number| number.to_le_bytes()));
+        seeds.push(("peer_frame", bytes));
+    }
     seeds
 }
 

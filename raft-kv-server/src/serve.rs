@@ -10,7 +10,7 @@ use raft_kv::client::{ExternalSigner, Overrides, Readmission, Tuning, UnlockMode
 use raft_kv::limits::{MAX_NAME_BYTES, WATCH_PROGRESS_INTERVALS};
 use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::pki::UnlockKey;
-use raft_kv::{Config, Labels, Node};
+use raft_kv::{Config, Labels, MemberKind, Node};
 use raft_kv_server::auto_compaction;
 use raft_kv_server::etcd::EtcdApi;
 use raft_kv_server::listener::{ClientListener, start_leader_tasks};
@@ -20,7 +20,7 @@ use raft_kv_server::traces::Tracer;
 use sd_notify::NotifyState;
 use serde_json::json;
 
-use crate::args::{ListenArgs, MonitoringArgs, Settings, SignerArgs};
+use crate::args::{DEFAULT_REPLACE_AFTER, ListenArgs, MonitoringArgs, Settings, SignerArgs, parse_duration};
 use crate::cli::lock;
 use crate::failure::{Failure, Kind};
 use crate::output::Output;
@@ -68,6 +68,7 @@ pub async fn start(settings: Settings, output: &mut Output) -> Result<(), Failur
     let Some(started) = started else { return Ok(()) };
     let node = started?;
     client_tls.keep_current(node.trust());
+    warn_of_ignored_settings(&node, &settings).await;
     if let Some(keep) = settings.auto_compaction_retention {
         tokio::spawn(auto_compaction::run(node.local(), keep));
     }
@@ -83,6 +84,27 @@ pub async fn start(settings: Settings, output: &mut Output) -> Result<(), Failur
         Ok(())
     };
     serve(node, listener, key_from_input.as_ref(), signals, report_ready).await
+}
+
+/// Warns of settings for another kind of member than this one.
+async fn warn_of_ignored_settings(node: &Node, settings: &Settings) {
+    if !settings.spare && Ok(settings.replace_after) != parse_duration(DEFAULT_REPLACE_AFTER) {
+        tracing::warn!("--replace-after has no effect without --spare");
+    }
+    // A member without data does not know its kind yet. A spare may have become a voter.
+    let Ok(placements) = node.client().placements().await else { return };
+    let kind = placements.get(&node.id()).and_then(|placement| placement.kind);
+    for (option, is_set, wanted) in [
+        ("replica", settings.replica, MemberKind::Replica),
+        ("witness", settings.witness, MemberKind::Witness),
+    ] {
+        if is_set && kind != Some(wanted) {
+            tracing::warn!(
+                "--{option} has no effect on an existing member; remove it from the cluster, and let it join \
+                 again with an empty data directory"
+            );
+        }
+    }
 }
 
 /// Tells systemd whether the member serves requests (`Type=notify`). Does nothing if the process was

@@ -538,7 +538,7 @@ pub enum Rejection {
     },
     /// The write would exceed a limit of a tenant.
     #[error(
-        "the {tenant} would have more than its limit of {limit} {what}; delete some, or raise the limit with \
+        "the {tenant} would have too many {what} (the limit is {limit}); free some, or raise the limit with \
         `raft-kv limit set`"
     )]
     LimitExceeded {

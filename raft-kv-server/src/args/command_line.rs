@@ -10,7 +10,7 @@ use clap::{Arg, ArgMatches, Args, Command, CommandFactory, FromArgMatches};
 use super::{Cli, ConnectArgs};
 
 /// Commands that users know from other tools, and what to use instead.
-const KNOWN_ELSEWHERE: [(&[&str], &str); 18] = [
+const KNOWN_ELSEWHERE: [(&[&str], &str); 19] = [
     (&["init", "join", "run", "agent", "server", "serve"], "`raft-kv start` runs a member"),
     (&["ls", "list", "members", "peers"], "`raft-kv member ls` lists the members"),
     (
@@ -32,6 +32,7 @@ const KNOWN_ELSEWHERE: [(&[&str], &str); 18] = [
         &["snapshot", "save", "restore"],
         "`raft-kv backup create`, `verify` and `restore` do the same as snapshots in etcd",
     ),
+    (&["limits", "limit ls", "limit list", "limit show"], "`raft-kv usage` lists the limits"),
     (&["delete"], "`raft-kv del` deletes keys"),
     (&["set"], "`raft-kv put` writes a key"),
     (&["kv"], "`raft-kv get`, `put`, `del` and `watch` need no `kv`"),

@@ -40,6 +40,9 @@ pub struct StartArgs {
     pub settings: Settings,
 }
 
+/// The default of `--replace-after`.
+pub const DEFAULT_REPLACE_AFTER: &str = "10m";
+
 const SETTINGS_HELP: &str = "\
 Each option is also an environment variable and a key of the configuration file: --listen-addr,
 RAFT_KV_LISTEN_ADDR and listen-addr. Options take precedence over the environment, and both over the
@@ -101,7 +104,7 @@ pub struct Settings {
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
     pub witness: bool,
     /// Time for which a voter must be gone before this new spare replaces it, at least 3s
-    #[arg(long, value_name = "TIME", value_parser = parse_replace_after, default_value = "10m")]
+    #[arg(long, value_name = "TIME", value_parser = parse_replace_after, default_value = DEFAULT_REPLACE_AFTER)]
     pub replace_after: Duration,
     /// Labels of the member. `zone` names the machines that may fail together, as in `zone=eu-1a`
     /// [default: those of its last start]

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use raft_kv::Info;
 use raft_kv::NotDone;
 use raft_kv::error::Error;
-use raft_kv::types::RangeRequest;
+use raft_kv::types::{Member, RangeRequest};
 use serde_json::{Value, json};
 
 use crate::args::{ConnectArgs, EndpointArgs, EndpointCommand};
@@ -14,7 +14,7 @@ use crate::cli::cluster::info_json;
 use crate::cli::member;
 use crate::connect::{LEADER_TIMEOUT, MemberResponse, connect_each, connect_without_leader, parse_endpoints};
 use crate::failure::{Failure, Kind};
-use crate::output::Output;
+use crate::output::{Output, role_word};
 use crate::text::{Text, size, table};
 
 pub async fn run(args: &EndpointArgs, output: &mut Output) -> Result<(), Failure> {
@@ -29,10 +29,14 @@ pub async fn run(args: &EndpointArgs, output: &mut Output) -> Result<(), Failure
             all.iter().filter(|(_, check)| check.is_err()).count()
         }
         EndpointCommand::Status => {
+            let members = match responses.iter().flatten().next() {
+                Some((_, client)) => client.local_members().await.map(|(_, all)| all).unwrap_or_default(),
+                None => Vec::new(),
+            };
             let infos =
                 responses.into_iter().map(|response| response.map(|(info, _)| info).map_err(error_text));
             let all: Vec<_> = endpoints.into_iter().zip(infos).collect();
-            output.print(|| status_json(&all), || status_text(&all))?;
+            output.print(|| status_json(&all), || status_text(&all, &members))?;
             all.iter().filter(|(_, status)| problem(status).is_some()).count()
         }
     };
@@ -118,7 +122,7 @@ fn status_json(all: &[(String, MemberStatus)]) -> Value {
     json!({ "endpoints": all.iter().map(one).collect::<Value>() })
 }
 
-fn status_text(all: &[(String, MemberStatus)]) -> Text {
+fn status_text(all: &[(String, MemberStatus)], members: &[Member]) -> Text {
     let row = |(endpoint, status): &(String, MemberStatus)| {
         let error = problem(status).unwrap_or_default().to_owned();
         let Ok(info) = status else {
@@ -126,10 +130,11 @@ fn status_text(all: &[(String, MemberStatus)]) -> Text {
             let status = "not responding".to_owned();
             return [endpoint.clone(), none(), none(), none(), status, none(), none(), none(), error];
         };
-        let role = match info.leader == Some(info.member) {
-            true => "leader",
-            false if info.learner => "learner",
-            false => "voter",
+        let role = match members.iter().find(|member| member.record.id == info.member) {
+            _ if info.leader == Some(info.member) => "leader",
+            Some(member) => role_word(member.role),
+            None if info.learner => "learner",
+            None => "voter",
         };
         [
             endpoint.clone(),
@@ -169,7 +174,7 @@ mod tests {
         let all =
             [("a:1".to_owned(), Ok(leader)), ("b:1".into(), Ok(alone)), ("c:1".into(), Err("gone".into()))];
         assert_eq!(
-            status_text(&all).render(false),
+            status_text(&all, &[]).render(false),
             "\
              ENDPOINT  ID                VERSION  SIZE   STATUS          TERM  COMMITTED  APPLIED  ERROR\n\
              a:1       0000000000000001  0.1.0    2 KiB  leader          2     9          8\n\

@@ -1,5 +1,6 @@
 //! `limit` and `usage`: set the limits of prefixes, users and certificates, and show what these use.
 
+use raft_kv::types::{AuthQuery, AuthQueryResponse};
 use raft_kv::{Client, Tenant, TenantLimits, TenantStatus};
 use serde_json::{Value, json};
 
@@ -55,7 +56,25 @@ async fn set(client: &Client, args: &LimitSetArgs, output: &mut Output) -> Resul
         writes: or(args.writes, old.writes),
     };
     client.limit_set(tenant.clone(), limits).await?;
+    if let Tenant::User(name) = &tenant
+        && let Some(why) = why_without_effect(client, name).await
+    {
+        output.advise(&format!("these limits have no effect yet, because {why}"));
+    }
     print(current().await?.as_slice(), output)
+}
+
+/// Why no request is counted for this user, if that is known.
+async fn why_without_effect(client: &Client, user: &str) -> Option<String> {
+    if let AuthQueryResponse::Status { enabled: false, .. } =
+        client.auth_query(AuthQuery::Status).await.ok()?.1
+    {
+        return Some("authentication is not enabled".to_owned());
+    }
+    let AuthQueryResponse::Names(users) = client.auth_query(AuthQuery::Users).await.ok()?.1 else {
+        return None;
+    };
+    users.iter().all(|name| name != user).then(|| format!("there is no user {user}"))
 }
 
 fn print(tenants: &[TenantStatus], output: &mut Output) -> Result<(), Failure> {

@@ -73,7 +73,7 @@ fn table() -> Vec<(Error, Code, &'static str)> {
         (
             Rejection::LimitExceeded { tenant: tenant(), what: "keys".into(), limit: 5 },
             ResourceExhausted,
-            "[the prefix a/ would have more than its limit of 5 keys",
+            "[the prefix a/ would have too many keys (the limit is 5)",
         ),
         (Rejection::Fenced { term: 1, held: 2 }, Aborted, "[this write comes from the leader of term 1"),
         (Rejection::Exists { what: "a".into() }, AlreadyExists, "[a exists already"),

@@ -209,7 +209,10 @@ impl Check {
 
 /// The text of an error without names and addresses.
 fn public_text(error: Error) -> String {
-    error.for_worker().to_string()
+    match error {
+        Error::NotDone(NotDone::Lagging { .. }) => error.to_string(),
+        error => error.for_worker().to_string(),
+    }
 }
 
 /// The smallest possible read.

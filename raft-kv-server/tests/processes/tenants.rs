@@ -20,9 +20,11 @@ fn limits_are_shown_and_enforced() {
     }]);
     assert_eq!(member.cli(&["usage"]).json()["tenants"], expected);
 
-    member.cli(&["put", "a/more", ""]).assert_fails(1, &["prefix a/", "12 bytes", "raft-kv limit set"]);
+    member
+        .cli(&["put", "a/more", ""])
+        .assert_fails(1, &["prefix a/", "bytes (the limit is 12)", "raft-kv limit set"]);
     let etcdctl = Etcdctl::of(&member, folder.path());
-    etcdctl.run(&["put", "a/more", "x"]).assert_fails(1, &["ResourceExhausted", "12 bytes"]);
+    etcdctl.run(&["put", "a/more", "x"]).assert_fails(1, &["ResourceExhausted", "bytes (the limit is 12)"]);
     etcdctl.run(&["put", "b/more", "x"]).assert_success();
     let is_limited = || etcdctl.run(&["get", "a/key"]).stderr.contains("too many requests for the prefix a/");
     wait_until("reads are limited", || is_limited().then_some(()));

@@ -23,6 +23,8 @@ pub struct ClientTestConfig {
     pub binary: Option<PathBuf>,
     /// Where packages from registries are kept between runs.
     pub tools: PathBuf,
+    /// Whether the clients know only a read replica, instead of the voters.
+    pub replica: bool,
 }
 
 impl ClientTestConfig {
@@ -32,13 +34,22 @@ impl ClientTestConfig {
     /// The cluster does not start.
     pub async fn cluster(&self) -> Result<Server, String> {
         match &self.binary {
-            Some(binary) => Ok(Server::RaftKv(RaftKv::start(binary, MEMBERS)?)),
+            Some(binary) => Ok(Server::RaftKv(self.start_raft_kv(binary)?)),
             None => {
                 let server = Server::Etcd(Etcd::start(None)?);
                 crate::endpoint::EndpointClient::connect(server.address(), 0).await?;
                 Ok(server)
             }
         }
+    }
+
+    fn start_raft_kv(&self, binary: &Path) -> Result<RaftKv, String> {
+        let mut server = RaftKv::start(binary, MEMBERS)?;
+        if self.replica {
+            let replica = server.cluster.join_with(&["--replica"])?;
+            server.address.addrs = vec![server.cluster.members()[replica].etcd_addr.clone()];
+        }
+        Ok(server)
     }
 }
 

@@ -202,15 +202,16 @@ impl Cluster {
         self.add(&["--join", &seed], token)
     }
 
-    /// Adds a witness and waits until it votes. It is not in the directory, so no client uses it.
+    /// Adds a member with these options of `raft-kv start`, such as `--witness`, and returns its index when it
+    /// serves. It is not in the directory, so no workload uses it.
     ///
     /// # Errors
     /// See [`start`](Self::start).
-    pub fn add_witness(&mut self) -> Result<(), String> {
+    pub fn join_with(&mut self, options: &[&str]) -> Result<usize, String> {
         let (token, seed) = (self.join_token(0)?, self.members[0].addr.clone());
-        let index = self.add(&["--witness", "--join", &seed], &token)?;
+        let index = self.add(&[options, &["--join", &seed]].concat(), &token)?;
         self.await_serving(index)?;
-        self.await_voters()
+        Ok(index)
     }
 
     /// Waits until every member is a voter.

@@ -68,7 +68,8 @@ pub async fn run(options: &Options) -> Result<Vec<Verdict>, String> {
     };
     let mut cluster = Cluster::start_in(&options.binary, &nodes, options.nodes, resources)?;
     if options.witness {
-        cluster.add_witness()?;
+        cluster.join_with(&["--witness"])?;
+        cluster.await_voters()?;
     }
     if let Some(other) = &options.other_binary {
         cluster.set_other_build(other);

@@ -86,6 +86,11 @@ const STEPS: &[Step] = &[
         Level::Test,
         Action::Conformance(&["clients", "python", "node"]),
     ),
+    step(
+        "etcd clients for Rust, Python and Node on a read replica",
+        Level::Test,
+        Action::Conformance(&["clients", "--replica", "rust", "python", "node"]),
+    ),
     step("Patroni's leader lock and failover", Level::Test, Action::Conformance(&["clients", "patroni"])),
     step(
         "Prometheus with the alerts and dashboards of raft-kv and etcd",

@@ -16,7 +16,7 @@ use crate::server::{RaftKv, ServerAddress};
 pub fn rotation(setting: &ClientTestConfig) -> Result<usize, String> {
     let Some(binary) = &setting.binary else { return Ok(0) };
     let program = build(setting, "rotation")?;
-    let server = RaftKv::start(binary, MEMBERS)?;
+    let server = setting.start_raft_kv(binary)?;
     let mut client = start(&program, &server.application_address()?)?;
     client.next_message("chains of 2 certificates")?;
     // Each rotation adds a certificate between the members' own and the root that the client knows.
@@ -35,7 +35,7 @@ pub fn rotation(setting: &ClientTestConfig) -> Result<usize, String> {
 pub fn kubernetes(setting: &ClientTestConfig) -> Result<usize, String> {
     let Some(binary) = &setting.binary else { return Ok(0) };
     let program = build(setting, "kubernetes")?;
-    let mut server = RaftKv::start(binary, MEMBERS)?;
+    let mut server = setting.start_raft_kv(binary)?;
     let address = server.application_address()?;
     let _renewer = keep_current(binary, &server, &address)?;
     let mut client = start(&program, &address)?;

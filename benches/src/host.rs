@@ -70,6 +70,11 @@ pub fn resident_bytes(pid: u32) -> Option<u64> {
     status_bytes(pid, "VmRSS:")
 }
 
+/// Resident memory of a process in bytes, without mapped files such as its program.
+pub fn anonymous_bytes(pid: u32) -> Option<u64> {
+    status_bytes(pid, "RssAnon:")
+}
+
 /// Peak resident memory of a process since it started, or since [`forget_peak`].
 pub fn peak_bytes(pid: u32) -> Option<u64> {
     status_bytes(pid, "VmHWM:")

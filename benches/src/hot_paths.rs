@@ -50,7 +50,7 @@ pub const ALL: &[HotPath] = &[
 ];
 
 /// Puts in an entry.
-const PUTS: u64 = 16;
+pub(crate) const PUTS: u64 = 16;
 
 fn encode(rounds: Rounds, _: &Path) {
     let entry = EntryData::from_bytes(data::proposals(0, PUTS)).expect("it was just made");
@@ -87,7 +87,7 @@ fn log(rounds: Rounds, dir: &Path) {
 }
 
 /// A state machine on RocksDB that has applied `entries` entries, each with new keys.
-fn machine(dir: &Path, entries: u64) -> StateMachine<StateDb> {
+pub(crate) fn machine(dir: &Path, entries: u64) -> StateMachine<StateDb> {
     let state = StateDb::open(dir, StateOptions::default()).expect("the directory exists");
     StateMachine::create(&state, &data::genesis()).expect("the disk works");
     let mut machine = StateMachine::open(state).expect("it was just made").expect("it was just made");
@@ -97,7 +97,7 @@ fn machine(dir: &Path, entries: u64) -> StateMachine<StateDb> {
     machine
 }
 
-fn apply(machine: &mut StateMachine<StateDb>, entry: CommittedEntry) {
+pub(crate) fn apply(machine: &mut StateMachine<StateDb>, entry: CommittedEntry) {
     black_box(machine.apply(vec![entry]).expect("the disk works"));
 }
 

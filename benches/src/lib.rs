@@ -12,6 +12,7 @@ pub mod members;
 pub mod memory_log;
 pub mod pair;
 pub mod program;
+pub mod standbys;
 pub mod stats;
 pub mod worker;
 pub mod workers;

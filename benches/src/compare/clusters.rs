@@ -141,6 +141,21 @@ impl RaftKv {
         Ok(Self { members, endpoints, tls })
     }
 
+    /// Adds a member with these options of `raft-kv start`, and returns its endpoint. The workloads do not
+    /// use it.
+    ///
+    /// # Errors
+    /// It can't be started.
+    pub fn join_with(&mut self, options: &[&str]) -> Result<EtcdEndpoint, String> {
+        let joined = self.members.join_with(options)?;
+        EtcdEndpoint::parse(&self.members.members()[joined].etcd_addr, true)
+    }
+
+    /// The processes.
+    pub fn members(&self) -> &Members {
+        &self.members
+    }
+
     /// Removes the limit on the size of all keys.
     ///
     /// # Errors

@@ -96,7 +96,7 @@ async fn load(cluster: &dyn Server, dir: &Path, keys: u64, metrics: &mut Metrics
 }
 
 /// Kills the leader, and restarts it once the others have accepted a write.
-async fn failover(cluster: &mut dyn Cluster) -> Result<Duration, String> {
+pub(crate) async fn failover(cluster: &mut dyn Cluster) -> Result<Duration, String> {
     let leads = leader(cluster).await?;
     let others = channels(cluster, |index| index != leads);
     for channel in &others {

@@ -1,0 +1,174 @@
+//! Measures how watchers on read replicas affect writes, and how late their events arrive.
+//!
+//! The puts have a fixed rate. At full load, the replicas would take processors from the voters on the same
+//! machine, which says nothing about replicas on machines of their own.
+
+use std::ops::Range;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::{Buf, BufMut};
+use etcd_api::etcdserverpb::kv_client::KvClient;
+use etcd_api::etcdserverpb::watch_client::WatchClient;
+use etcd_api::etcdserverpb::watch_request::RequestUnion;
+use etcd_api::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, WatchResponse};
+use futures_util::{StreamExt, stream};
+use raft_kv_server::etcd_client::{EtcdEndpoint, channel};
+use tokio::sync::oneshot;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until};
+use tonic::transport::Channel;
+use tonic::{Status, Streaming};
+
+use super::{Comparison, Rounds};
+use crate::compare::clusters::{MEMBERS, RaftKv, Server, leader};
+use crate::compare::keys::{key, ready};
+use crate::compare::workload::{KEYS, LAST_ANSWERS};
+use crate::stats::quantile;
+use crate::{data, host};
+
+/// Watchers that share a stream and its connection.
+const WATCHERS_PER_STREAM: u64 = 1000;
+/// Time between two turns.
+const PAUSE: Duration = Duration::from_secs(2);
+
+/// The size of the measurement.
+#[derive(Clone, Copy, Debug)]
+pub struct Load {
+    /// The number of read replicas.
+    pub replicas: u64,
+    /// The watchers on all of them together. Each watches one of [`KEYS`] keys.
+    pub watchers: u64,
+    /// Puts per second, of these keys in turn.
+    pub rate: u32,
+}
+
+/// For each event, the microseconds since its put was sent.
+type Delays = Arc<Mutex<Vec<u32>>>;
+
+/// Measures three voters with replicas, alternately without and with watchers.
+///
+/// # Errors
+/// A member can't be started, a request failed, or an event was lost or duplicated.
+pub async fn measure(binary: &Path, dir: &Path, rounds: Rounds, load: Load) -> Result<Comparison, String> {
+    let mut cluster = RaftKv::start(binary, dir)?;
+    let replicas = (0..load.replicas).map(|_| cluster.join_with(&["--replica"]));
+    let replicas = replicas.collect::<Result<Vec<_>, _>>()?;
+    ready(&cluster).await?;
+    let (epoch, pids) = (Instant::now(), cluster.pids());
+    let processor_time = || pids[..MEMBERS].iter().copied().map(host::processor_time_of).sum::<Duration>();
+
+    let mut comparison = Comparison::new(["no watchers", "watchers"]);
+    for side in rounds.sides() {
+        // The replicas first remove the watchers of the last turn.
+        sleep(PAUSE).await;
+        let (watchers, delays) = (load.watchers * side as u64, Delays::default());
+        let _streams = watch(&cluster, &replicas, watchers, epoch, &delays).await?;
+        let voter = channel(cluster.endpoints(), leader(&cluster).await?, Some(cluster.tls()));
+        let (puts, before) = (u64::from(load.rate) * rounds.during.as_secs(), processor_time());
+        let latencies = write(voter, puts, load.rate, epoch).await.map_err(|status| status.to_string())?;
+        let cost = (processor_time() - before).as_secs_f64() * 1e6 / puts as f64;
+        comparison.add(side, "put: median latency, ms", quantile(&latencies, 0.5));
+        comparison.add(side, "put: 99th percentile, ms", quantile(&latencies, 0.99));
+        comparison.add(side, "put: CPU time of the voters, µs", cost);
+        let memory = host::anonymous_bytes(pids[MEMBERS]).unwrap_or(0);
+        comparison.add(side, "memory of a replica without the program, MB", memory as f64 / 1e6);
+        if watchers > 0 {
+            let of_put = |number: u64| watchers / KEYS + u64::from(number % KEYS < watchers % KEYS);
+            let delays = all_events(&delays, (0..puts).map(of_put).sum()).await?;
+            comparison.add(side, "from sending a put to its event: median, ms", quantile(&delays, 0.5));
+            comparison.add(
+                side,
+                "from sending a put to its event: 99th percentile, ms",
+                quantile(&delays, 0.99),
+            );
+        }
+    }
+    Ok(comparison)
+}
+
+/// Creates the watchers. They end when the returned tasks are dropped.
+async fn watch(
+    cluster: &RaftKv,
+    replicas: &[EtcdEndpoint],
+    watchers: u64,
+    epoch: Instant,
+    delays: &Delays,
+) -> Result<JoinSet<()>, String> {
+    let mut tasks = JoinSet::new();
+    for (replica, first) in (0..watchers).step_by(WATCHERS_PER_STREAM as usize).enumerate() {
+        let numbers = first..watchers.min(first + WATCHERS_PER_STREAM);
+        let (keep_open, closed) = oneshot::channel();
+        let opened = open(channel(replicas, replica, Some(cluster.tls())), numbers, closed).await;
+        let (mut responses, delays) = (opened.map_err(|status| format!("watch: {status}"))?, delays.clone());
+        tasks.spawn(async move {
+            let _keep_open = keep_open;
+            // If the stream fails, its events are missed.
+            while let Ok(Some(response)) = responses.message().await {
+                let values = response.events.into_iter().filter_map(|event| event.kv).map(|kv| kv.value);
+                let since = |mut value: bytes::Bytes| {
+                    micros(epoch.elapsed() - Duration::from_micros(value.get_u64()))
+                };
+                delays.lock().expect("no task panics").extend(values.map(since));
+            }
+        });
+    }
+    Ok(tasks)
+}
+
+/// Opens a stream with these watchers, and waits until all are created. It can't end before `closed`.
+async fn open(
+    channel: Channel,
+    numbers: Range<u64>,
+    closed: oneshot::Receiver<()>,
+) -> Result<Streaming<WatchResponse>, Status> {
+    let create = |number| {
+        let request = WatchCreateRequest { key: key(number % KEYS), ..WatchCreateRequest::default() };
+        WatchRequest { request_union: Some(RequestUnion::CreateRequest(request)) }
+    };
+    let requests = stream::iter(numbers.clone().map(create)).chain(stream::pending()).take_until(closed);
+    let mut responses = WatchClient::new(channel).watch(requests).await?.into_inner();
+    for _ in numbers {
+        match responses.message().await? {
+            Some(response) if response.created && !response.canceled => {}
+            other => return Err(Status::aborted(format!("a watcher was not created: {other:?}"))),
+        }
+    }
+    Ok(responses)
+}
+
+/// Sends puts at a fixed rate, each with the time since `epoch` in its value. Returns their latencies in
+/// microseconds, ascending.
+async fn write(channel: Channel, puts: u64, rate: u32, epoch: Instant) -> Result<Vec<u32>, Status> {
+    let (began, mut tasks) = (Instant::now(), JoinSet::new());
+    for number in 0..puts {
+        sleep_until(began + Duration::from_micros(number * 1_000_000 / u64::from(rate))).await;
+        let (mut client, sent, mut value) = (KvClient::new(channel.clone()), Instant::now(), Vec::new());
+        value.put_u64((sent - epoch).as_micros() as u64);
+        value.put_slice(&data::value()[size_of::<u64>()..]);
+        let request = PutRequest { key: key(number % KEYS), value: value.into(), ..PutRequest::default() };
+        tasks.spawn(async move { client.put(request).await.map(|_| micros(sent.elapsed())) });
+    }
+    let mut latencies = tasks.join_all().await.into_iter().collect::<Result<Vec<_>, _>>()?;
+    latencies.sort_unstable();
+    Ok(latencies)
+}
+
+/// Waits for exactly `expected` events. Returns their delays, ascending.
+async fn all_events(delays: &Delays, expected: u64) -> Result<Vec<u32>, String> {
+    let (began, count) = (Instant::now(), || delays.lock().expect("no task panics").len() as u64);
+    while count() < expected && began.elapsed() < LAST_ANSWERS {
+        sleep(Duration::from_millis(10)).await;
+    }
+    let mut delays = std::mem::take(&mut *delays.lock().expect("no task panics"));
+    if delays.len() as u64 != expected {
+        return Err(format!("{} events arrived instead of {expected}", delays.len()));
+    }
+    delays.sort_unstable();
+    Ok(delays)
+}
+
+fn micros(time: Duration) -> u32 {
+    u32::try_from(time.as_micros()).unwrap_or(u32::MAX)
+}

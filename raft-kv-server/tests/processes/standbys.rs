@@ -28,7 +28,11 @@ fn a_replica_serves_etcd_clients_and_stays_a_replica() {
     assert!(replica.metrics().lines().any(|line| line == "etcd_server_is_learner 0"));
     one.cli(&["member", "promote", "replica"]).assert_fails(1, &["never votes"]);
 
-    let replica = Member::restart(&replica.stop());
+    let mut replica =
+        Member::start(&["start", "--witness", "--replace-after", "1h"], &replica.stop()).unwrap();
+    for warning in ["--replace-after has no effect", "--witness has no effect"] {
+        replica.running.next_message(warning).unwrap();
+    }
     let entry = listed(&replica, "replica");
     assert_eq!((&entry["role"], &entry["labels"]), (&json!("replica"), &labels));
 }

@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use crate::etcdctl::Etcdctl;
-use crate::process::{Member, wait_until};
+use crate::process::{Member, path_str, raft_kv, wait_until};
 
 #[test]
 fn limits_are_shown_and_enforced() {
@@ -37,6 +37,8 @@ fn limits_are_shown_and_enforced() {
     }
 
     member.cli(&["limit", "set", "--user", "u", "--bytes", "1"]).assert_fails(1, &["prefix"]);
+    let set = raft_kv(&["limit", "set", "--user", "u", "--data-dir", path_str(&member.data_dir)]);
+    assert!(set.stderr.contains("authentication is not enabled"), "{set:?}");
     member.cli(&["limit", "set", "--bytes", "1"]).assert_fails(2, &["--prefix"]);
     member.cli(&["limit", "rm", "--prefix", "a/"]).assert_success();
     member.cli(&["limit", "rm", "--prefix", "a/"]).assert_fails(6, &["raft-kv usage"]);

@@ -173,8 +173,8 @@ impl InvariantChecks {
         let status = leader.status();
         let voters = leader.members().iter().filter(|member| member.role == MemberRole::Voter);
         let voters = voters.map(|member| member.record.id).filter(|id| status.conf.voters.contains(id));
-        let matched = voters.filter_map(|id| Some(status.progress.get(&id)?.matched));
-        self.witness.sent(cluster.now(), (status.term, last), status.persisted, matched)
+        let matched: Vec<_> = voters.filter_map(|id| Some((id, status.progress.get(&id)?.matched))).collect();
+        self.witness.sent(cluster.now(), (status.term, last), status.persisted, &matched)
     }
 
     fn scan(&mut self, cluster: &Cluster, host: HostId) -> CheckResult {

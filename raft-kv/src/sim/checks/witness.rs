@@ -1,7 +1,7 @@
 //! Clauses 3 to 5 of the rule in docs/src/internals/witness.md: the witness is never the only voter, and it
 //! gets no entry before the leader's disk, or before a voter that is in sync.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::{CheckResult, violation};
@@ -16,8 +16,10 @@ const SHORTEST_WAIT: Duration = WITNESS_WAIT.checked_div(2).unwrap();
 struct LeaderHistory {
     /// When its log first reached each length.
     appended: BTreeMap<Index, Duration>,
-    /// The last entry that it has sent to the witness.
-    sent: Index,
+    /// The last entry that it has sent to the witness, and when it last sent anything.
+    sent: (Index, Duration),
+    /// The voters that had that entry then. They are certainly in sync.
+    in_sync: BTreeSet<NodeId>,
 }
 
 /// The witness, and what the leaders have sent it.
@@ -51,23 +53,26 @@ impl WitnessCheck {
         now: Duration,
         (term, last): (Term, Index),
         persisted: Index,
-        matched: impl IntoIterator<Item = Index>,
+        matched: &[(NodeId, Index)],
     ) -> CheckResult {
         const CHECK: &str = "the witness is not ahead";
         if last > persisted {
             return violation(CHECK, format!("it got entry {last}, the leader's disk has {persisted}"));
         }
         let leader = self.leaders.entry(term).or_default();
-        // A voter that has everything that the witness got before is certainly in sync.
-        let behind = matched.into_iter().filter(|matched| (leader.sent.max(1)..last).contains(matched));
-        for matched in behind {
-            let waited = leader.appended.range(matched + 1..).next().map(|(_, since)| now - *since);
-            if let Some(waited) = waited.filter(|waited| *waited < SHORTEST_WAIT) {
-                let detail = format!("it got entry {last} after {waited:?}, a voter in sync has {matched}");
-                return violation(CHECK, detail);
-            }
+        let (before, at) = leader.sent;
+        let waited = leader.appended.range(before + 1..).next().map(|(_, since)| now - *since);
+        // Within one step, an acknowledgment may have arrived after the leader's decision.
+        let is_early = now > at && waited.is_some_and(|waited| waited < SHORTEST_WAIT);
+        if is_early && matched.iter().any(|(id, matched)| *matched < last && leader.in_sync.contains(id)) {
+            return violation(
+                CHECK,
+                format!("it got entry {last} after {waited:?}, voters have {matched:?}"),
+            );
         }
-        leader.sent = leader.sent.max(last);
+        leader.sent = (before.max(last), now);
+        let in_sync = matched.iter().filter(|(_, matched)| *matched >= leader.sent.0.max(1));
+        leader.in_sync = in_sync.map(|(id, _)| *id).collect();
         Ok(())
     }
 }
@@ -79,17 +84,19 @@ mod tests {
 
     #[test]
     fn entries_wait_for_the_disk_and_for_voters_in_sync() {
-        let passes = |now, persisted, matched| {
+        let (voter, soon) = (NodeId(2), Duration::from_millis(1));
+        // The voter's last entry is given for both messages.
+        let passes = |now, persisted, [first, second]: [Index; 2]| {
             let mut check = WitnessCheck::default();
-            check.sent(Duration::ZERO, (1, 5), 5, [5]).unwrap();
+            check.sent(Duration::ZERO, (1, 5), 5, &[(voter, first)]).unwrap();
             check.appended(Duration::ZERO, 1, 6);
-            check.sent(now, (1, 6), persisted, [matched]).is_ok()
+            check.sent(now, (1, 6), persisted, &[(voter, second)]).is_ok()
         };
-        assert!(passes(Duration::ZERO, 6, 6));
-        assert!(!passes(Duration::ZERO, 5, 6), "before the leader's disk");
-        assert!(!passes(Duration::ZERO, 6, 5), "before a voter in sync");
-        assert!(passes(WITNESS_WAIT, 6, 5), "the voter had its time");
-        assert!(passes(Duration::ZERO, 6, 4), "the voter was behind already");
+        assert!(passes(soon, 6, [5, 6]));
+        assert!(!passes(soon, 5, [5, 6]), "before the leader's disk");
+        assert!(!passes(soon, 6, [5, 5]), "before a voter in sync");
+        assert!(passes(WITNESS_WAIT, 6, [5, 5]), "the voter had its time");
+        assert!(passes(soon, 6, [4, 5]), "the voter was behind already");
     }
 
     #[test]

@@ -18,7 +18,7 @@ pub struct CertArgs {
 pub enum CertCommand {
     /// Create a private key and have the cluster issue a certificate for it
     Issue {
-        /// Name in the certificate, for display
+        /// Name in the certificate; it need not be unique
         name: String,
         /// Role of the certificate
         #[arg(long, value_enum, default_value = "client")]

@@ -130,7 +130,7 @@ pub struct EnrollArgs {
     /// Comma-separated list of members to contact, as HOST:PORT [env: RAFT_KV_ENDPOINTS]
     #[arg(long, global = true, value_name = "LIST")]
     pub endpoints: Option<String>,
-    /// Name of the node, for display
+    /// Name of the node; it need not be unique
     #[arg(long)]
     pub name: String,
     /// Directory to write cacert.pem, cert.pem and key.pem to

@@ -65,7 +65,7 @@ impl Service {
             }
         };
         match request {
-            AccessRequest::Range(range) => visit(KeyAccess::Read, &range.key),
+            AccessRequest::Range(range) => visit(KeyAccess::Read, range.tenant_key()),
             AccessRequest::ReadTxn(txn) => txn.for_each_key(&mut visit),
             AccessRequest::Command(Command::LeaseGrant { .. }) => visit(KeyAccess::Write, &Bytes::new()),
             AccessRequest::Command(command) => command.for_each_key(&mut visit),

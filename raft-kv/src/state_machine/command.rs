@@ -243,16 +243,16 @@ impl Command {
         }
     }
 
-    /// Visits the first key of each range that the command names.
+    /// Visits the first key of each range that the command names; the empty key if the range is empty.
     pub fn for_each_key(&self, visit: &mut dyn FnMut(KeyAccess, &Bytes)) {
         match self.caller_and_command().1 {
             Self::Put(request) => visit(KeyAccess::Write, &request.key),
             Self::Delete(DeleteRequest { range, .. }) | Self::Undo(UndoRequest { range, .. }) => {
-                visit(KeyAccess::Write, &range.key)
+                visit(KeyAccess::Write, range.tenant_key())
             }
             Self::Txn(request) => request.for_each_key(visit),
-            Self::Point(PointChange::Rollback { prefix: Some(prefix), .. }) => {
-                visit(KeyAccess::Write, prefix)
+            Self::Point(PointChange::Rollback { prefix, .. }) => {
+                visit(KeyAccess::Write, &prefix.clone().unwrap_or_default())
             }
             _ => {}
         }

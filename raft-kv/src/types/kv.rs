@@ -155,6 +155,13 @@ impl KeyRange {
         }
         key >= self.key.as_ref() && (self.end.as_ref() == b"\0" || key < self.end.as_ref())
     }
+
+    /// The key whose tenant a request for this range counts for. An empty range needs no permission, so it gets
+    /// the empty key, which has no tenant.
+    pub(crate) fn tenant_key(&self) -> &Bytes {
+        static NONE: Bytes = Bytes::new();
+        if self.contains(&self.key) { &self.key } else { &NONE }
+    }
 }
 
 /// The kind of a change of a key.
@@ -395,14 +402,14 @@ pub struct Txn {
 wire_struct!(Txn { compares, success, failure });
 
 impl Txn {
-    /// Visits the first key of each condition and operation, in all branches.
+    /// Visits the [key](KeyRange::tenant_key) of each condition and operation, in all branches.
     pub(crate) fn for_each_key(&self, visit: &mut dyn FnMut(KeyAccess, &Bytes)) {
-        self.compares.iter().for_each(|compare| visit(KeyAccess::Read, &compare.range.key));
+        self.compares.iter().for_each(|compare| visit(KeyAccess::Read, compare.range.tenant_key()));
         for op in self.success.iter().chain(&self.failure) {
             match op {
-                TxnOp::Range(request) => visit(KeyAccess::Read, &request.range.key),
+                TxnOp::Range(request) => visit(KeyAccess::Read, request.range.tenant_key()),
                 TxnOp::Put(request) => visit(KeyAccess::Write, &request.key),
-                TxnOp::Delete(request) => visit(KeyAccess::Write, &request.range.key),
+                TxnOp::Delete(request) => visit(KeyAccess::Write, request.range.tenant_key()),
                 TxnOp::Txn(nested) => nested.for_each_key(visit),
             }
         }

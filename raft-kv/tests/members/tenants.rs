@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use raft_kv::{Client, Error, IssuedFor, Node, NotDone, Rejection, Tenant, TenantLimits, Txn, TxnOp};
+use raft_kv::types::{DeleteRequest, KeyRange, RangeRequest};
+use raft_kv::{
+    Client, Error, IssuedFor, NewPoint, Node, NotDone, Rejection, Tenant, TenantLimits, Txn, TxnOp,
+};
 
 use crate::permissions::issued;
 use crate::support::{cluster, retried};
@@ -45,6 +48,26 @@ async fn a_tenant_above_its_rate_waits_and_others_do_not() {
     }
     tokio::time::sleep(wait).await;
     app.put("a/k", "v").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn empty_ranges_and_rollbacks_count_only_for_the_caller() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = cluster(dir.path(), &["one"]).await.remove(0);
+    let (app, other, own) = (connect(&node, "app").await, connect(&node, "other").await, node.client());
+    let (certificate, slow) = (Tenant::Certificate("app".into()), TenantLimits::default().reads(1).writes(1));
+    own.limit_set(Tenant::Prefix("a/".into()), slow).await.unwrap();
+    own.limit_set(certificate.clone(), slow).await.unwrap();
+    // Anyone may send such a range, even without a permission for the prefix.
+    let empty = || KeyRange::span("a/z", "a/b");
+    let (range, delete) = (|| RangeRequest::new(empty()), || DeleteRequest::new(empty()));
+    for _ in 0..5 {
+        other.range(range()).await.unwrap();
+        other.txn(Txn::new().then([TxnOp::Range(range()), TxnOp::Delete(delete())])).await.unwrap();
+    }
+    exhaust(&certificate, async || app.range(range()).await).await;
+    own.point_create("point", NewPoint::default()).await.unwrap();
+    exhaust(&certificate, async || app.rollback("point", None).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

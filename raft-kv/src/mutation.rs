@@ -306,6 +306,8 @@ pub enum Mutation {
     WitnessAheadOfLeader,
     /// A witness receives entries before the voters that are in sync.
     WitnessAheadOfVoters,
+    /// A witness receives entries that only a leader has whose removal is about to be committed.
+    WitnessFollowsLeavingLeader,
     /// The last voter with data can be removed if a witness remains.
     LeaveWitnessAlone,
     /// A key that is written while its prefix is being counted is counted again.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use super::replica::{Replica, ReplicaOutput};
 use super::wire::PeerFrame;
+use crate::mutation;
 use crate::raft::{LogView, PeerMessage, WitnessAppend};
 use crate::state_machine::witness::reduce_entry;
 use crate::types::NodeId;
@@ -45,7 +46,11 @@ impl<L: LogView> Replica<L> {
             return;
         }
         let others: Vec<_> = self.other_leaders().map(|id| (id, self.core.matched(id))).collect();
-        let released = self.witness_gate.release(now, self.core.persisted(), &others);
+        let mut stored = self.core.persisted();
+        if self.core.is_leaving() && !mutation!(WitnessFollowsLeavingLeader) {
+            stored = stored.min(others.iter().map(|(_, matched)| *matched).max().unwrap_or(0));
+        }
+        let released = self.witness_gate.release(now, stored, &others);
         out.frames.extend(released.into_iter().map(|append| (witness, PeerFrame::Positions(append))));
         if is_tick {
             self.witness_gate.tick();

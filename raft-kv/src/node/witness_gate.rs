@@ -49,12 +49,12 @@ impl WitnessGate {
         }
     }
 
-    /// Takes the appends that may be sent. `persisted` is the last entry on the leader's disk, and `others`
-    /// are the other voters with data, each with the last entry that it has acknowledged.
+    /// Takes the appends that may be sent. `stored` is the last entry on a disk that stays in the cluster.
+    /// `others` are the other voters with data, each with the last entry that it has acknowledged.
     pub(super) fn release(
         &mut self,
         now: Duration,
-        persisted: Index,
+        stored: Index,
         others: &[(NodeId, Index)],
     ) -> Vec<WitnessAppend> {
         // A new leader does not wait for voters that have not responded, such as the previous leader.
@@ -64,7 +64,7 @@ impl WitnessGate {
         let mut released: Vec<WitnessAppend> = Vec::new();
         while let Some((since, append)) = self.held.front() {
             let last = append.last_index();
-            if last > persisted && !mutation!(WitnessAheadOfLeader) {
+            if last > stored && !mutation!(WitnessAheadOfLeader) {
                 break;
             }
             let behind = || others.iter().filter(|(_, matched)| *matched < last).map(|(id, _)| id);

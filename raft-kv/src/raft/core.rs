@@ -69,6 +69,8 @@ pub struct RaftCore<L: LogView> {
     silent_ticks: BTreeMap<NodeId, usize>,
     /// The member that must never lead, because its entries have no content.
     witness: Option<NodeId>,
+    /// See [`is_leaving`](Self::is_leaving).
+    is_leaving: bool,
 }
 
 impl<L: LogView> RaftCore<L> {
@@ -124,6 +126,7 @@ impl<L: LogView> RaftCore<L> {
             announced_commit: 0,
             silent_ticks: BTreeMap::new(),
             witness: None,
+            is_leaving: false,
         };
         core.election_timer.update(&mut core.raw, false);
         core.last_leadership = core.leadership();
@@ -164,6 +167,9 @@ impl<L: LogView> RaftCore<L> {
         out.want_snapshot = self.raw.store().take_wanted();
         let now = self.leadership();
         if now != self.last_leadership {
+            if now.role == RaftRole::Leader && self.last_leadership.role != RaftRole::Leader {
+                self.is_leaving = self.witness.is_some() && self.has_uncommitted_removal()?;
+            }
             self.last_leadership = now;
             out.leadership = Some(now);
         }
@@ -214,6 +220,26 @@ impl<L: LogView> RaftCore<L> {
     /// The member that must never lead.
     pub fn witness(&self) -> Option<NodeId> {
         self.witness
+    }
+
+    /// Whether this leader of a cluster with a witness was elected with its own removal in its log. It will
+    /// commit that entry, and then stop for good.
+    pub fn is_leaving(&self) -> bool {
+        self.is_leaving
+    }
+
+    fn has_uncommitted_removal(&self) -> Result<bool, StorageFailure> {
+        let removal = ConfChange::Remove(NodeId(self.raw.raft.id));
+        let (mut next, end) = (self.raw.raft.raft_log.committed + 1, self.last_index() + 1);
+        while next < end {
+            let entries = self.log().entries(next, end, limits::MAX_APPEND_BYTES)?;
+            if entries.iter().any(|entry| conf_change::from_entry(entry).is_ok_and(|it| it.change == removal))
+            {
+                return Ok(true);
+            }
+            next += entries.len() as Index;
+        }
+        Ok(false)
     }
 
     fn is_witness(&self) -> bool {

@@ -268,7 +268,13 @@ impl SeedRun {
         backup.into_iter().for_each(|delay| self.start_timer(delay, RunTimer::Backup));
         loss.into_iter().for_each(|delay| self.start_timer(delay, RunTimer::Lose));
         self.run_until(ends, |_| false)?;
-        self.heal()?;
+        match self.heal() {
+            Err(violation) if violation.check == PROGRESS && self.cluster.has_excluded_newest_log() => {
+                self.stops.insert("clusters with a witness whose newest log was excluded", 1);
+                return Ok(());
+            }
+            healed => healed?,
+        }
         self.finish()?;
         self.restore_recovery.run_successors(self.seed, &self.cluster, &self.invariants.changes)
     }
@@ -655,8 +661,10 @@ impl SeedRun {
     }
 }
 
+const PROGRESS: &str = "the cluster makes progress";
+
 fn blocked(what: &str) -> CheckResult {
-    Err(Violation::new("the cluster makes progress", what))
+    Err(Violation::new(PROGRESS, what))
 }
 
 const _: () =

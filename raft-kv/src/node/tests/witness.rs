@@ -123,6 +123,27 @@ fn leader_returns_after_a_crash() -> bool {
     cluster.elects()
 }
 
+/// The leader fails while it removes the follower, which is then elected.
+fn removed_member_takes_no_entries_along() -> bool {
+    let (mut cluster, leader, follower) = with_witness();
+    let request = LocalRequest {
+        ticket: 999,
+        deadline: Duration::MAX,
+        request: NodeRequest::Conf(ConfChange::Remove(follower)),
+    };
+    cluster.process(leader, vec![ReplicaInput::Requests(vec![request])]);
+    cluster.deliver_if(|to, _| to == follower);
+    let away = cluster.members.remove(&leader).unwrap();
+    cluster.elects();
+    // A member stops as soon as it has applied its removal.
+    if cluster.members[&follower].replica.applied.conf.voters.len() == 2 {
+        cluster.members.remove(&follower);
+    }
+    cluster.members.insert(leader, away);
+    cluster.run_for(Duration::from_secs(1));
+    cluster.elects() && cluster.leader() == Some(leader)
+}
+
 fn last_member_with_data_stays() -> bool {
     let (mut cluster, leader, follower) = with_witness();
     let mut remove = |id| {
@@ -142,6 +163,7 @@ fn each_clause_of_the_rule_holds() {
     assert!(follower_in_sync_takes_over());
     assert!(leader_returns_after_a_crash());
     assert!(last_member_with_data_stays());
+    assert!(removed_member_takes_no_entries_along());
 }
 
 #[cfg(feature = "sim")]
@@ -153,5 +175,6 @@ fn mutations_are_detected() {
     assert!(!with(Some(Mutation::WitnessVotesForAnyLog), member_without_the_newest_writes_waits));
     assert!(!with(Some(Mutation::WitnessAheadOfVoters), follower_in_sync_takes_over));
     assert!(!with(Some(Mutation::WitnessAheadOfLeader), leader_returns_after_a_crash));
+    assert!(!with(Some(Mutation::WitnessFollowsLeavingLeader), removed_member_takes_no_entries_along));
     assert!(!with(Some(Mutation::LeaveWitnessAlone), last_member_with_data_stays));
 }

@@ -96,8 +96,6 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let kind = match &error {
             Error::Rejected(rejection) => return rejection.clone().into(),
-            // Repeating the command would not help.
-            Error::NotDone(why @ NotDone::Witness) => return Self::new(Kind::Rejected, why.to_string()),
             Error::NotDone(_) => Kind::NotDone,
             Error::Unknown(_) => Kind::Unknown,
             Error::Stopped(_) => Kind::Stopped,

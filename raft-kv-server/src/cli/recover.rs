@@ -167,7 +167,7 @@ fn known_state(recovery: &Recovery) -> String {
         ),
         Some(MemberRole::Learner | MemberRole::Replica | MemberRole::Spare) => text.push_str(
             "  lost: everything that this learner had not received; writes are acknowledged without \
-             waiting for learners. Recover a voter instead if one survives\n",
+             waiting for learners. Recover another member instead if it has a later entry\n",
         ),
         None => text.push_str(
             "  this member had been REMOVED from the cluster: everything since then is lost. Recover \

@@ -44,6 +44,16 @@ fn a_spare_replaces_a_killed_voter() {
     drop(voters.pop());
     let spare = voters[0].add_member_with("spare", folder.path(), &["--spare", "--replace-after", "3s"]);
     wait_until("the voter is replaced", || (listed(&spare, "three")["role"] == "spare").then_some(()));
+    // It keeps its vote even if it loses its disk, and joins with the same settings.
+    let (addr, id, token) = (spare.addr.clone(), spare.id.clone(), token_file(folder.path(), &spare.token()));
+    drop(spare);
+    let start = ["start", "--spare", "--name", "spare", "--listen-addr", &addr, "--etcd-addr", "off"];
+    let join = ["--join", &voters[0].addr, "--token-file", &token];
+    let spare = Member::start(&[&start[..], &join].concat(), &folder.path().join("new")).unwrap();
+    wait_until("the new member votes", || {
+        let entry = listed(&spare, "spare");
+        (entry["role"] == "voter" && entry["id"] != id).then_some(())
+    });
     // Without the replacement, this would cost the quorum.
     drop(voters.pop());
     spare.cli(&["put", "key", "value"]).assert_success();
@@ -72,7 +82,7 @@ fn two_members_and_a_witness_survive_each_loss() {
     Etcdctl::of(&witness, folder.path())
         .run(&["--command-timeout=2s", "put", "k", "v"])
         .assert_fails(1, &["witness"]);
-    witness.cli(&["get", "before"]).assert_fails(1, &["witness"]);
+    witness.cli(&["get", "before"]).assert_fails(3, &["witness"]);
     members[0].cli(&["member", "promote", "witness"]).assert_fails(1, &["never gets keys"]);
     let shown = raft_kv(&["endpoint", "status", "--data-dir", path_str(&members[0].data_dir)]).stdout;
     assert!(shown.contains(" witness "), "{shown}");

@@ -18,7 +18,10 @@ use crate::member::messages::{JoinRequest, Joined, Response, ServiceResult};
 use crate::member::node_config::{check_addr, check_client_url, check_name};
 use crate::net::RequestStream;
 use crate::state_machine::{self, Command};
-use crate::types::{ConfChange, IssuedFor, MemberKind, MemberRecord, NodeId, Placement, Role, TrustChange};
+use crate::types::{
+    ConfChange, IssuedFor, MemberKind, MemberRecord, MemberRole, NodeId, Placement, Role, TrustChange,
+    kind_in,
+};
 
 /// Attempts to add a member again after its old ID was removed, and the pause between them.
 const REJOIN_TRIES: u32 = 20;
@@ -166,6 +169,14 @@ async fn admit_member(
     let members = service.member.runtime.read(state_machine::read::members)?;
     let is_known = |old: &NodeId| members.iter().any(|member| member.record.id == *old);
     let replaced = members.iter().find(|member| member.record.name == name && member.record.addr == addr);
+    // Voters and spares exchange their parts, so the settings of a lost member may be outdated.
+    let kind = match (kind, replaced) {
+        (None, Some(replaced)) => {
+            kind_in(&service.member.read(state_machine::read::placements)?, replaced.record.id)
+        }
+        (Some(MemberKind::Spare { .. }), Some(replaced)) if replaced.role == MemberRole::Voter => None,
+        (kind, _) => kind,
+    };
     let (node, hosts) = (NodeId(random()), hosts_of(&addr, &client_url));
     let change = ConfChange::add(MemberRecord { id: node, name: name.clone(), addr, client_url }, kind);
     if let Some(old) = old.filter(is_known) {

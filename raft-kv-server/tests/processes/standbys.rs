@@ -83,7 +83,7 @@ fn two_members_and_a_witness_survive_each_loss() {
         .run(&["--command-timeout=2s", "put", "k", "v"])
         .assert_fails(1, &["witness"]);
     witness.cli(&["get", "before"]).assert_fails(3, &["witness"]);
-    members[0].cli(&["member", "promote", "witness"]).assert_fails(1, &["never gets keys"]);
+    members[0].cli(&["member", "promote", "witness"]).assert_fails(1, &["already votes"]);
     let shown = raft_kv(&["endpoint", "status", "--data-dir", path_str(&members[0].data_dir)]).stdout;
     assert!(shown.contains(" witness "), "{shown}");
     let data_dir = witness.stop();

@@ -26,10 +26,6 @@ pub fn check(change: &ConfChange, members: &[Member], status: &RaftStatus, me: N
         }
         ConfChange::Promote(id) => {
             let member = find(*id).ok_or(Rejection::MemberNotFound { id: *id })?;
-            if member.role == MemberRole::Witness {
-                let why = "is a witness, which never gets keys; remove it and let it join as a voter".into();
-                return Err(Rejection::InvalidMemberChange { id: *id, why }.into());
-            }
             if member.role.votes() {
                 return Err(
                     Rejection::InvalidMemberChange { id: *id, why: "is already a voter".into() }.into()

@@ -182,7 +182,7 @@ pub fn admit(view: &dyn StateView, change: &ConfChange) -> Result<(), ApplyError
             Err(Rejection::MemberNotFound { id: *id }.into())
         }
         ConfChange::Promote(id) if !conf.learners.contains(id) => {
-            let why = "is not a learner; only a learner can be promoted";
+            let why = "already votes; only a learner or a spare can be promoted";
             Err(Rejection::InvalidMemberChange { id: *id, why: why.into() }.into())
         }
         ConfChange::Remove(id) if conf.voters.as_slice() == [*id] => {

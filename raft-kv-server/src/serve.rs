@@ -10,6 +10,7 @@ use raft_kv::client::{ExternalSigner, Overrides, Readmission, Tuning, UnlockMode
 use raft_kv::limits::{MAX_NAME_BYTES, WATCH_PROGRESS_INTERVALS};
 use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::pki::UnlockKey;
+use raft_kv::types::kind_in;
 use raft_kv::{Config, Labels, MemberKind, Node};
 use raft_kv_server::auto_compaction;
 use raft_kv_server::etcd::EtcdApi;
@@ -91,9 +92,13 @@ async fn warn_of_ignored_settings(node: &Node, settings: &Settings) {
     if !settings.spare && Ok(settings.replace_after) != parse_duration(DEFAULT_REPLACE_AFTER) {
         tracing::warn!("--replace-after has no effect without --spare");
     }
-    // A member without data does not know its kind yet. A spare may have become a voter.
+    // A spare may have become a voter.
+    if !settings.replica && !settings.witness {
+        return;
+    }
+    // A member without data does not know its kind yet.
     let Ok(placements) = node.client().placements().await else { return };
-    let kind = placements.get(&node.id()).and_then(|placement| placement.kind);
+    let kind = kind_in(&placements, node.id());
     for (option, is_set, wanted) in [
         ("replica", settings.replica, MemberKind::Replica),
         ("witness", settings.witness, MemberKind::Witness),

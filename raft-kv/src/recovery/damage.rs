@@ -11,6 +11,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
+
 use crate::error::{Error, StorageFailure};
 use crate::member::context::MemberContext;
 use crate::member::data_dir::{DAMAGE_FILE, DAMAGED_FOLDER, DataDir};
@@ -27,8 +29,11 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
 /// First and longest pause between two attempts to rejoin.
 const PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(10)];
 
-/// Records damage, so that the next start does not use the data on this disk.
+/// Records damage, so that the next start does not use the data on this disk. The first record stays.
 pub(crate) fn record_damage(dir: &Path, damage: &StorageFailure) {
+    // Several tasks notice the same damage, and each relies on the record when this returns.
+    static WRITING: Mutex<()> = Mutex::new(());
+    let _writing = WRITING.lock();
     let path = dir.join(DAMAGE_FILE);
     if path.exists() {
         return;
@@ -173,4 +178,25 @@ pub(crate) async fn find_damage(member: &MemberContext) -> Option<StorageFailure
 pub(crate) fn damage_of(member: &MemberContext) -> Option<StorageFailure> {
     let damage = || member.runtime.state().failure().filter(StorageFailure::is_damage);
     member.runtime.stale_directory().or_else(damage)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Barrier;
+
+    use super::*;
+
+    #[test]
+    fn concurrent_callers_all_find_the_record() {
+        let (damage, start) = (StorageFailure::damaged("log", "a checksum is wrong"), Barrier::new(4));
+        for _ in 0..20 {
+            let dir = tempfile::tempdir().unwrap();
+            let record = || {
+                start.wait();
+                record_damage(dir.path(), &damage);
+                assert_eq!(recorded_damage(dir.path()).as_ref(), Some(&damage));
+            };
+            std::thread::scope(|scope| (0..4).for_each(|_| drop(scope.spawn(record))));
+        }
+    }
 }

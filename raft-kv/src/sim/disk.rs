@@ -143,9 +143,11 @@ impl SimDisk {
     }
 
     /// After `operations` more changes or syncs, every operation fails until
-    /// [`crash`](Self::crash).
+    /// [`crash`](Self::crash). A disk that has lost power already stays off.
     pub fn cut_power_after(&self, operations: u64) {
-        self.disk.lock().power = Some(operations);
+        if !self.is_off() {
+            self.disk.lock().power = Some(operations);
+        }
     }
 
     /// Makes the next `count` syncs fail with an I/O error. The data that they should have synced

@@ -3,13 +3,14 @@
 //! A request counts only once it is authorized, so nobody can use up the rate of a prefix without a
 //! permission for it. A tenant that was idle can send the requests of one second at once.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
 use crate::error::NotDone;
+use crate::limits::MAX_TENANTS;
 use crate::state_machine::{TenantId, TenantRecord};
 use crate::types::{KeyAccess, NodeId, Tenant};
 
@@ -20,7 +21,7 @@ pub(super) const BURST: Duration = Duration::from_secs(1);
 #[derive(Default)]
 pub(crate) struct RateLimiter {
     /// For each rate, the time until which the requests so far have used it up.
-    used_until: Mutex<HashMap<(TenantId, KeyAccess), Instant>>,
+    used_until: Mutex<BTreeMap<(TenantId, KeyAccess), Instant>>,
     /// The names in the certificates of nodes. They never change.
     pub(super) names: Mutex<HashMap<NodeId, Arc<str>>>,
 }
@@ -42,7 +43,7 @@ impl RateLimiter {
     pub(super) fn admit(
         &self,
         admission: &mut Admission,
-        (tenant, record): (&Tenant, &TenantRecord),
+        (tenant, record): &(Tenant, TenantRecord),
         rate: KeyAccess,
         now: Instant,
     ) -> Result<(), NotDone> {
@@ -65,8 +66,8 @@ impl RateLimiter {
     /// Counts a request.
     pub(super) fn charge(&self, admission: Admission, now: Instant) {
         let mut used_until = self.used_until.lock();
-        if used_until.len() == used_until.capacity() {
-            // Removed tenants are among those that are idle.
+        if used_until.len() > 2 * MAX_TENANTS {
+            // Some are those of removed tenants, which are idle.
             used_until.retain(|_, until| *until > now);
         }
         for (key, cost) in admission.0 {
@@ -91,7 +92,7 @@ mod tests {
             let (now, mut admission) = (start + Duration::from_millis(millis), Admission::default());
             // A request with two keys of a tenant counts once.
             let admitted =
-                (0..2).try_for_each(|_| limiter.admit(&mut admission, (&tenant, &record), rate, now));
+                (0..2).try_for_each(|_| limiter.admit(&mut admission, &(tenant.clone(), record), rate, now));
             limiter.charge(admission, now);
             match admitted {
                 Err(NotDone::RateLimited { retry_after, .. }) => retry_after.as_millis(),

@@ -54,8 +54,7 @@ impl Service {
             return Ok(());
         }
         let user = if let Caller::User { name, .. } = &origin.caller { Some(name.as_str()) } else { None };
-        let mut callers = tenants.of_caller(user, self.certificate_name(origin, &tenants)?.as_deref());
-        let callers = [callers.next(), callers.next()];
+        let callers = tenants.of_caller(user, self.certificate_name(origin, &tenants)?.as_deref());
         let (now, mut admission, mut result) = (Instant::now(), Admission::default(), Ok(()));
         let mut visit = |access, key: &Bytes| {
             for tenant in callers.into_iter().chain([tenants.of_key(key)]).flatten() {

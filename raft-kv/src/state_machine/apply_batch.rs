@@ -24,12 +24,12 @@ use super::live_usage::LiveUsage;
 use super::overlay::Overlay;
 use super::points;
 use super::store::{StateView, Table};
-use super::tenant_usage::{self, Tenants};
+use super::tenant_usage::{PrefixUsage, TenantRecord, Tenants};
 use crate::error::{Rejection, StorageFailure};
 use crate::mutation;
 use crate::types::{
     Caller, ClusterVersion, ConfState, Event, EventKind, KeyValue, LeaseId, NodeId, Revision, RevisionEvents,
-    SnapshotMeta, Tenant, TenantUsage,
+    SnapshotMeta, Tenant,
 };
 
 /// The number of changes after which the revisions of one log entry continue in another record. A
@@ -149,10 +149,10 @@ pub struct ApplyBatch<'a> {
     pub quota: Option<u64>,
     /// The tenants with their limits.
     pub tenants: Arc<Tenants>,
-    /// The usage before the current command, of the prefixes whose usage it has changed.
-    pub tenants_before: BTreeMap<Tenant, TenantUsage>,
+    /// The usage of the prefixes among them, which is stored at the end of the batch.
+    pub prefix_usage: PrefixUsage,
     /// The tenants of the current command's caller, if it grants a lease.
-    pub lease_holders: Vec<Tenant>,
+    pub lease_holders: Vec<(Tenant, TenantRecord)>,
     /// The caller of the current command, if it is an undo.
     pub undo_caller: Caller,
     /// The authors in the current entry.
@@ -201,7 +201,7 @@ impl<'a> ApplyBatch<'a> {
             used_before: state.used,
             quota: state.quota,
             tenants: state.tenants.clone(),
-            tenants_before: BTreeMap::new(),
+            prefix_usage: PrefixUsage::default(),
             lease_holders: Vec::new(),
             undo_caller: Caller::Internal,
             authors: EntryAuthors::default(),
@@ -299,12 +299,7 @@ impl<'a> ApplyBatch<'a> {
         before: Option<usize>,
         after: Option<usize>,
     ) -> Result<(), StorageFailure> {
-        if let Some((tenant, record)) = self.tenants.of_key(key)
-            && let Some(usage) = tenant_usage::count_key(&mut self.overlay, record.id, key, before, after)?
-        {
-            self.tenants_before.entry(tenant.clone()).or_insert(usage);
-        }
-        Ok(())
+        self.prefix_usage.count_key(&self.overlay, &self.tenants, key, before, after)
     }
 
     /// Moves the record of a version to the `Past` table. A separately stored value stays where it
@@ -323,7 +318,7 @@ impl<'a> ApplyBatch<'a> {
     pub fn seal(&mut self) {
         self.used.settle();
         self.used_before = self.used;
-        self.tenants_before.clear();
+        self.prefix_usage.settle();
         let events = self.take_events();
         if events.is_empty() {
             return;
@@ -434,7 +429,7 @@ impl<'a> ApplyBatch<'a> {
         self.changes.clear();
         self.alarms = None;
         self.used = self.used_before;
-        self.tenants_before.clear();
+        self.prefix_usage.revert(&self.tenants);
         if self.may_change_points {
             self.may_change_points = false;
             self.repin(points::pins(self.view())?);

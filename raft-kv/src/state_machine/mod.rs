@@ -385,7 +385,10 @@ impl<S: StateStore> StateMachine<S> {
     fn step(&self, view: &dyn StateView, alone: &MultiBatchEntry) -> Result<EntryStep, StorageFailure> {
         let mut draft = self.new_draft(view);
         Ok(match apply_alone(&mut draft, alone)? {
-            None => EntryStep::More(draft.overlay.into_batch()),
+            None => {
+                draft.prefix_usage.store(&mut draft.overlay);
+                EntryStep::More(draft.overlay.into_batch())
+            }
             Some(outcome) => {
                 draft.output.outcomes.push(outcome);
                 EntryStep::Last(Box::new(PreparedBatch::of(draft, alone.index, alone.term)))
@@ -443,6 +446,7 @@ impl PreparedBatch {
         draft.overlay.put(Table::Meta, meta::APPLIED, &applied);
         draft.overlay.put(Table::Meta, meta::REVISION, &draft.revision);
         draft.overlay.put(Table::Meta, meta::USED, &draft.used);
+        draft.prefix_usage.store(&mut draft.overlay);
         if draft.output.forget_log {
             draft.overlay.put(Table::Meta, meta::ERASE_TO, &index);
         }

@@ -1,11 +1,12 @@
 //! The stored tenants, and what they use.
 //!
 //! The usage of a prefix is updated with each change of a key, and that of a user or certificate with
-//! each lease. It is a record of the pending writes, so it is reverted with them. The numbers of a prefix
-//! must always equal the size of its live keys before [`TenantUsage::uncounted`].
+//! each lease. The numbers of a prefix must always equal the size of its live keys before
+//! [`TenantUsage::uncounted`].
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use std::ops::Bound;
+use std::collections::btree_map::Entry;
 
 use bytes::Bytes;
 
@@ -35,8 +36,8 @@ wire_struct!(TenantRecord { id, limits });
 pub struct Tenants {
     /// The number of tenants that were ever added, which is the ID of the next one.
     pub added: TenantId,
-    /// The current ones.
-    pub all: BTreeMap<Tenant, TenantRecord>,
+    /// The current ones in ascending order: prefixes, users, certificates.
+    pub all: Vec<(Tenant, TenantRecord)>,
 }
 wire_struct!(Tenants { added, all });
 
@@ -46,20 +47,29 @@ impl Tenants {
         Ok(load(view, Table::Meta, meta::TENANTS)?.unwrap_or_default())
     }
 
-    /// The tenant whose prefix this key has.
-    pub fn of_key(&self, key: &Bytes) -> Option<(&Tenant, &TenantRecord)> {
-        if self.all.is_empty() {
-            return None;
-        }
-        // No prefix begins with another one, so only the last one up to the key can match.
-        let before = (Bound::Unbounded, Bound::Included(Tenant::Prefix(key.clone())));
-        let last = self.all.range(before).next_back();
-        last.filter(|(tenant, _)| matches!(tenant, Tenant::Prefix(prefix) if key.starts_with(prefix)))
+    /// The position of a tenant in [`all`](Self::all), or where it would have to be inserted.
+    pub fn position(&self, tenant: &Tenant) -> Result<usize, usize> {
+        self.all.binary_search_by(|(other, _)| other.cmp(tenant))
     }
 
-    /// Whether any tenant is a certificate. They come last.
+    /// The position of the tenant whose prefix this key has.
+    fn position_of_key(&self, key: &[u8]) -> Option<usize> {
+        // No prefix begins with another one, so at most one is equal to the start of the key.
+        let compare = |(tenant, _): &(Tenant, _)| match tenant {
+            Tenant::Prefix(prefix) => prefix.iter().cmp(key.iter().take(prefix.len())),
+            Tenant::User(_) | Tenant::Certificate(_) => Ordering::Greater,
+        };
+        self.all.binary_search_by(compare).ok()
+    }
+
+    /// The tenant whose prefix this key has.
+    pub fn of_key(&self, key: &[u8]) -> Option<&(Tenant, TenantRecord)> {
+        self.position_of_key(key).map(|at| &self.all[at])
+    }
+
+    /// Whether any tenant is a certificate.
     pub fn has_certificates(&self) -> bool {
-        matches!(self.all.last_key_value(), Some((Tenant::Certificate(_), _)))
+        matches!(self.all.last(), Some((Tenant::Certificate(_), _)))
     }
 
     /// The tenants of a caller with this user, and with this name in its certificate.
@@ -67,17 +77,18 @@ impl Tenants {
         &self,
         user: Option<&str>,
         certificate: Option<&str>,
-    ) -> impl Iterator<Item = (&Tenant, &TenantRecord)> + use<'_> {
-        let user = user.and_then(|name| self.all.get_key_value(&Tenant::User(name.into())));
-        let certificate =
-            certificate.and_then(|name| self.all.get_key_value(&Tenant::Certificate(name.into())));
-        user.into_iter().chain(certificate)
+    ) -> [Option<&(Tenant, TenantRecord)>; 2] {
+        let find = |tenant| self.position(&tenant).ok().map(|at| &self.all[at]);
+        [
+            user.and_then(|name| find(Tenant::User(name.into()))),
+            certificate.and_then(|name| find(Tenant::Certificate(name.into()))),
+        ]
     }
 }
 
 /// The key in [`Table::Meta`] of a tenant's usage.
-pub fn usage_key(id: TenantId) -> Bytes {
-    [meta::TENANT_USAGE, &id.to_be_bytes()].concat().into()
+pub fn usage_key(id: TenantId) -> Vec<u8> {
+    [meta::TENANT_USAGE, &id.to_be_bytes()].concat()
 }
 
 /// Returns the usage of a tenant that exists.
@@ -93,29 +104,85 @@ pub fn tenants(view: &dyn StateView) -> Result<Vec<TenantStatus>, StorageFailure
     Tenants::load(view)?.all.into_iter().map(status).collect()
 }
 
-/// Counts a change of a key of the tenant `id`. `before` and `after` are the sizes of its value, if it
-/// has one. Returns the usage before the change, unless it stays the same.
-pub fn count_key(
-    state: &mut Overlay,
-    id: TenantId,
-    key: &Bytes,
-    before: Option<usize>,
-    after: Option<usize>,
-) -> Result<Option<TenantUsage>, StorageFailure> {
-    if before == after {
-        return Ok(None);
+/// The usage of the prefixes whose keys a batch changes. Each is read and stored once for the whole batch.
+#[derive(Default)]
+pub struct PrefixUsage {
+    /// The numbers that replace the stored ones.
+    current: BTreeMap<TenantId, TenantUsage>,
+    /// The prefixes that the current command has changed, by position, with their usage before.
+    before: Vec<(usize, TenantUsage)>,
+}
+
+impl PrefixUsage {
+    /// The usage of a tenant that exists.
+    pub fn get(&self, view: &dyn StateView, id: TenantId) -> Result<TenantUsage, StorageFailure> {
+        self.current.get(&id).map_or_else(|| usage(view, id), |used| Ok(used.clone()))
     }
-    let old = usage(state, id)?;
-    if old.uncounted.as_ref().is_some_and(|first| key >= first) && !mutation!(CountKeysTwice) {
-        return Ok(None);
+
+    /// Drops the numbers of a tenant whose stored usage was just replaced or removed.
+    pub fn forget(&mut self, id: TenantId) {
+        self.current.remove(&id);
     }
-    let size = |value: Option<usize>| value.map_or(0, |value| (key.len() + value) as u64);
-    let bytes = (old.bytes + size(after)).checked_sub(size(before));
-    let keys = (old.keys + u64::from(after.is_some())).checked_sub(u64::from(before.is_some()));
-    let too_small = || damaged(Table::Meta, "the stored usage of a tenant is smaller than a single key");
-    let (bytes, keys) = bytes.zip(keys).ok_or_else(too_small)?;
-    state.put(Table::Meta, usage_key(id), &TenantUsage { bytes, keys, ..old.clone() });
-    Ok(Some(old))
+
+    /// Counts a change of a key. `before` and `after` are the sizes of its value, if it has one.
+    pub fn count_key(
+        &mut self,
+        view: &dyn StateView,
+        tenants: &Tenants,
+        key: &Bytes,
+        before: Option<usize>,
+        after: Option<usize>,
+    ) -> Result<(), StorageFailure> {
+        if before == after {
+            return Ok(());
+        }
+        let Some(at) = tenants.position_of_key(key) else { return Ok(()) };
+        let id = tenants.all[at].1.id;
+        let used = match self.current.entry(id) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(new) => new.insert(usage(view, id)?),
+        };
+        if used.uncounted.as_ref().is_some_and(|first| key >= first) && !mutation!(CountKeysTwice) {
+            return Ok(());
+        }
+        if !self.before.iter().rev().any(|(changed, _)| *changed == at) {
+            self.before.push((at, used.clone()));
+        }
+        let size = |value: Option<usize>| value.map_or(0, |value| (key.len() + value) as u64);
+        let bytes = (used.bytes + size(after)).checked_sub(size(before));
+        let keys = (used.keys + u64::from(after.is_some())).checked_sub(u64::from(before.is_some()));
+        let too_small = || damaged(Table::Meta, "the stored usage of a tenant is smaller than a single key");
+        (used.bytes, used.keys) = bytes.zip(keys).ok_or_else(too_small)?;
+        Ok(())
+    }
+
+    /// The prefixes that the current command has changed, each with its usage before and after.
+    pub fn changes<'a>(
+        &'a self,
+        tenants: &'a Tenants,
+    ) -> impl Iterator<Item = (&'a (Tenant, TenantRecord), &'a TenantUsage, &'a TenantUsage)> {
+        self.before.iter().map(|(at, before)| {
+            let tenant = &tenants.all[*at];
+            (tenant, before, &self.current[&tenant.1.id])
+        })
+    }
+
+    /// Keeps the changes of the current command.
+    pub fn settle(&mut self) {
+        self.before.clear();
+    }
+
+    /// Reverts the changes of the current command.
+    pub fn revert(&mut self, tenants: &Tenants) {
+        self.current.extend(self.before.drain(..).map(|(at, before)| (tenants.all[at].1.id, before)));
+    }
+
+    /// Adds the numbers to the writes of the batch.
+    pub fn store(self, overlay: &mut Overlay) {
+        for (id, used) in self.current {
+            overlay.put(Table::Meta, usage_key(id), &used);
+        }
+    }
 }
 
 /// Counts the end of a lease of the tenant `id`, which may have been removed since.

@@ -56,8 +56,10 @@ pub fn change(draft: &mut ApplyBatch, change: &TenantChange) -> Result<CommandRe
         TenantChange::Set(tenant, limits) => set(draft, &mut tenants, tenant, *limits)?,
         TenantChange::Remove(tenant) => {
             let what = format!("limit for the {tenant}; `raft-kv usage` lists the limits");
-            let record = tenants.all.remove(tenant).ok_or(Rejection::ObjectNotFound { what })?;
-            draft.overlay.remove(Table::Meta, usage_key(record.id));
+            let at = tenants.position(tenant).map_err(|_| Rejection::ObjectNotFound { what })?;
+            let (_, TenantRecord { id, .. }) = tenants.all.remove(at);
+            draft.overlay.remove(Table::Meta, usage_key(id));
+            draft.prefix_usage.forget(id);
         }
     }
     // A rejection would not revert this, so there is none from here on.
@@ -75,19 +77,25 @@ fn set(
     limits: TenantLimits,
 ) -> Result<(), ApplyError> {
     let prefix = if let Tenant::Prefix(prefix) = tenant { Some(prefix) } else { None };
-    let (id, mut used) = match tenants.all.get(tenant) {
-        Some(known) => (known.id, usage(draft.view(), known.id)?),
-        None => {
+    let (id, mut used) = match tenants.position(tenant) {
+        Ok(at) => {
+            let (_, record) = &mut tenants.all[at];
+            record.limits = limits;
+            (record.id, draft.prefix_usage.get(draft.view(), record.id)?)
+        }
+        Err(at) => {
             check_new(tenants, prefix)?;
+            let id = tenants.added;
             tenants.added += 1;
-            (tenants.added - 1, TenantUsage { uncounted: prefix.cloned(), ..TenantUsage::default() })
+            tenants.all.insert(at, (tenant.clone(), TenantRecord { id, limits }));
+            (id, TenantUsage { uncounted: prefix.cloned(), ..TenantUsage::default() })
         }
     };
     if let Some(prefix) = prefix {
         count_more(draft.view(), prefix, &mut used, TENANT_COUNT_STEPS * draft.step_keys)?;
     }
     draft.overlay.put(Table::Meta, usage_key(id), &used);
-    tenants.all.insert(tenant.clone(), TenantRecord { id, limits });
+    draft.prefix_usage.forget(id);
     Ok(())
 }
 
@@ -101,7 +109,7 @@ fn check_new(tenants: &Tenants, prefix: Option<&Bytes>) -> Result<(), Rejection>
         (Some(new), Tenant::Prefix(other)) => new.starts_with(other) || other.starts_with(new),
         _ => false,
     };
-    tenants.all.keys().find(overlaps).map_or(Ok(()), |other| {
+    tenants.all.iter().map(|(other, _)| other).find(overlaps).map_or(Ok(()), |other| {
         let why = format!("it shares keys with the {other}, which has limits; remove those first");
         Err(Rejection::invalid("prefix", why))
     })
@@ -131,9 +139,8 @@ fn count_more(
 
 /// Rejects a command whose changes exceed the limits of a prefix; the caller reverts them.
 pub fn check(draft: &ApplyBatch) -> Result<(), ApplyError> {
-    for (tenant, before) in draft.tenants_before.iter().filter(|_| !mutation!(SkipTenantLimitsOnApply)) {
-        let TenantRecord { id, limits } = draft.tenants.all[tenant];
-        let after = usage(draft.view(), id)?;
+    let changes = draft.prefix_usage.changes(&draft.tenants).filter(|_| !mutation!(SkipTenantLimitsOnApply));
+    for ((tenant, TenantRecord { limits, .. }), before, after) in changes {
         check_growth(tenant, "bytes", (before.bytes, after.bytes), limits.bytes)?;
         check_growth(tenant, "keys", (before.keys, after.keys), limits.keys)?;
     }
@@ -157,7 +164,7 @@ pub fn check_rollback(draft: &ApplyBatch, change: &PointChange) -> Result<(), Ap
             now: 0,
         };
         let grown = u64::try_from(growth(draft.view(), &part)?).unwrap_or(0);
-        let before = usage(draft.view(), record.id)?.bytes;
+        let before = draft.prefix_usage.get(draft.view(), record.id)?.bytes;
         check_growth(tenant, "bytes", (before, before.saturating_add(grown)), record.limits.bytes)?;
     }
     Ok(())
@@ -182,7 +189,7 @@ pub fn lease_holders(
     view: &dyn StateView,
     tenants: &Tenants,
     command: &Command,
-) -> Result<Vec<Tenant>, StorageFailure> {
+) -> Result<Vec<(Tenant, TenantRecord)>, StorageFailure> {
     let (caller, inner) = command.caller_and_command();
     if tenants.all.is_empty() || !matches!(inner, Command::LeaseGrant { .. }) {
         return Ok(Vec::new());
@@ -195,14 +202,13 @@ pub fn lease_holders(
         (_, Some(node)) => trust::node(view, node)?.map(|node| node.name),
         (_, None) => None,
     };
-    Ok(tenants.of_caller(user, certificate.as_deref()).map(|(tenant, _)| tenant.clone()).collect())
+    Ok(tenants.of_caller(user, certificate.as_deref()).into_iter().flatten().cloned().collect())
 }
 
 /// Counts a new lease for the tenants of the current command, unless it exceeds a limit. Returns their IDs.
 pub fn hold_lease(draft: &mut ApplyBatch) -> Result<Vec<TenantId>, ApplyError> {
     let mut ids = Vec::new();
-    for tenant in std::mem::take(&mut draft.lease_holders) {
-        let TenantRecord { id, limits } = draft.tenants.all[&tenant];
+    for (tenant, TenantRecord { id, limits }) in std::mem::take(&mut draft.lease_holders) {
         let before = usage(draft.view(), id)?;
         let leases = before.leases + 1;
         check_growth(&tenant, "leases", (before.leases, leases), limits.leases)?;
@@ -222,8 +228,7 @@ pub fn is_near_limit(
         |used: u64, more: usize, limit: Option<u64>| limit.is_some_and(|limit| used + more as u64 > limit);
     // The state may be newer or older than `tenants`.
     let used = |id| load::<TenantUsage>(view, Table::Meta, &usage_key(id));
-    for tenant in lease_holders(view, tenants, command)? {
-        let TenantRecord { id, limits } = tenants.all[&tenant];
+    for (_, TenantRecord { id, limits }) in lease_holders(view, tenants, command)? {
         if used(id)?.is_some_and(|used| over(used.leases, 1, limits.leases)) {
             return Ok(true);
         }

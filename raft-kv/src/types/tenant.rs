@@ -100,7 +100,7 @@ pub struct TenantStatus {
 wire_struct!(TenantStatus { id, tenant, limits, usage });
 
 /// How a request uses a key, and thereby which rate of a tenant it counts for.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum KeyAccess {
     /// In a range or a condition.
     Read,

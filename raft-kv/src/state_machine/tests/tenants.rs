@@ -173,6 +173,26 @@ proptest! {
     ) {
         count_during(&operations);
     }
+
+    /// Members divide the same log into different batches.
+    #[test]
+    fn batches_do_not_change_the_usage(operations in prop::collection::vec((0..9u8, 0..6u8, 0..9u64), 0..60)) {
+        let key = |number: u8| format!("{}{number}", ["a", "b", "c"][usize::from(number % 3)]);
+        let command = |&(kind, number, size): &(u8, u8, u64)| match kind {
+            0 | 1 => set(prefix(&key(number)[..1]), TenantLimits::default().bytes(2 * size)),
+            2 => Command::Tenant(TenantChange::Remove(prefix(&key(number)[..1]))),
+            3 => delete(KeyRange::span(key(number), "c")),
+            4 => Command::Txn(Txn::new().then([number, number + 1].map(|it| TxnOp::put(key(it), "value")))),
+            _ => put(&key(number), &"v".repeat(size as usize)),
+        };
+        let entries: Vec<_> = operations.iter().map(|operation| vec![(None, command(operation))]).collect();
+        let (mut together, mut singly) = (Bench::new(), Bench::new());
+        together.entries(&entries);
+        entries.chunks(1).for_each(|entry| drop(singly.entries(entry)));
+        prop_assert_eq!(together.view(read::miscounted_tenant), Ok(None));
+        prop_assert_eq!(together.view(read::tenants), singly.view(read::tenants));
+        prop_assert_eq!(together.hash(), singly.hash());
+    }
 }
 
 #[cfg(feature = "sim")]

@@ -290,10 +290,8 @@ pub enum Mutation {
     VoterAcceptsRelayed,
     /// A spare that does not respond, or that is behind, gets a vote.
     PromoteAbsentSpare,
-    /// A replacement of a voter begins while another one is incomplete.
-    ReplaceTwiceAtOnce,
-    /// A replaced voter loses its vote although the others have no quorum without it.
-    DemoteBelowQuorum,
+    /// A spare becomes an additional voter while the voter that it replaces still counts.
+    PromoteBeforeDemote,
     /// A leader sends an append whose entries do not follow its index. A witness would then store wrong entries.
     SendMisplacedEntries,
     /// A witness receives puts.

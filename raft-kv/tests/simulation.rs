@@ -22,7 +22,7 @@ fn seeds_pass() {
 }
 
 /// Seeds that failed once, each with a description of the bug.
-const ONCE_RED: [u64; 13] = [
+const ONCE_RED: [u64; 15] = [
     // All members lost power before any of them had synced the commit of a third member's
     // promotion. The first one's disk was lost, and the others used a configuration that needed it.
     // Fixed: the state is flushed as soon as the configuration changes.
@@ -63,6 +63,11 @@ const ONCE_RED: [u64; 13] = [
     // could detect this, as docs/src/internals/disk-format.md explains, and data that only this
     // member and one other had was lost. The simulation no longer does this.
     57_984, 65_175,
+    // A spare crashed just before it was promoted to replace a voter, so that two of four voters were
+    // left. Fixed: a replacement is one change through a joint configuration.
+    16_494,
+    // A second power cut turned the disk of a host on again. The simulation no longer does this.
+    17_739,
 ];
 
 #[test]

@@ -48,9 +48,7 @@ pub fn check(change: &ConfChange, members: &[Member], status: &RaftStatus, me: N
             }
             check_removal(*id, members, status, me)
         }
-        ConfChange::LeaveJoint | ConfChange::Replace { .. } | ConfChange::Demote(_) => {
-            Err(automatic_change())
-        }
+        ConfChange::LeaveJoint | ConfChange::Replace { .. } => Err(automatic_change()),
     }
 }
 

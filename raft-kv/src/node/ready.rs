@@ -273,12 +273,18 @@ impl<L: LogView> Replica<L> {
     }
 
     fn promote(&mut self, now: Duration, out: &mut ReplicaOutput<L::Write>) -> Result<(), StorageFailure> {
-        let status = self.core.status();
-        if let Some(id) = membership::to_promote(&self.members, &status) {
-            let proposal = ConfProposal { change: ConfChange::Promote(id), request: None };
-            self.step(now, RaftInput::ProposeConf { proposal }, out)?;
-        }
-        Ok(())
+        let learner = membership::to_promote(&self.members, &self.core.status());
+        learner.map_or(Ok(()), |id| self.propose_own_change(now, ConfChange::Promote(id), out))
+    }
+
+    /// Proposes a membership change that nobody has requested, unless another one is in progress.
+    pub(super) fn propose_own_change(
+        &mut self,
+        now: Duration,
+        change: ConfChange,
+        out: &mut ReplicaOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        self.step(now, RaftInput::ProposeConf { proposal: ConfProposal { change, request: None } }, out)
     }
 
     /// Handles a finished piece of work of the apply stage.

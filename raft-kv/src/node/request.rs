@@ -116,9 +116,7 @@ pub fn admit(request: &NodeRequest) -> Result<(), Error> {
             validate_kind(*kind)?;
             validate::validate(&Command::MemberUpdate(record.clone())).map_err(Error::Rejected)
         }
-        NodeRequest::Conf(ConfChange::LeaveJoint | ConfChange::Replace { .. } | ConfChange::Demote(_)) => {
-            Err(automatic_change())
-        }
+        NodeRequest::Conf(ConfChange::LeaveJoint | ConfChange::Replace { .. }) => Err(automatic_change()),
         NodeRequest::Conf(_)
         | NodeRequest::Barrier
         | NodeRequest::Lease { .. }

@@ -1,15 +1,15 @@
 //! When a spare takes the place of a voter: if the voter is gone, or if its zone has too many voters.
 //!
-//! A replacement has two steps. The spare gets a vote and the voter is marked as a spare; then the voter
-//! loses its vote. So there are never fewer voters than before. The mark is in the replicated state: a new
-//! leader completes a replacement before it begins another one.
+//! A replacement is one change through a joint configuration. The voters that remain are a majority of both
+//! the old and the new voters, so the cluster goes on even if the spare fails at that moment. Promoting the
+//! spare first would make it necessary for the quorum.
 
 use std::time::Duration;
 
 use crate::mutation;
-use crate::types::{ConfChange, MemberKind, NodeId};
+use crate::types::{MemberKind, NodeId};
 
-/// With fewer voters, a cluster survives no failure, and a replacement would add one to the quorum.
+/// With fewer voters, those that remain are no majority.
 const LEAST_VOTERS: usize = 3;
 
 /// Whether a member responds to the leader, and for how long that has been so.
@@ -43,16 +43,18 @@ impl MemberState<'_> {
     }
 }
 
-/// The next step of a replacement, if one is due, and its reason for the audit log.
-pub(super) fn next_step(members: &[MemberState], leader: NodeId) -> Option<(ConfChange, &'static str)> {
+/// A spare that is to take the place of a voter.
+pub(super) struct Replacement {
+    pub(super) spare: NodeId,
+    pub(super) voter: NodeId,
+    /// For the audit log.
+    pub(super) reason: &'static str,
+}
+
+/// The replacement that is due, if any.
+pub(super) fn next_replacement(members: &[MemberState], leader: NodeId) -> Option<Replacement> {
     let voters: Vec<&MemberState> = members.iter().filter(|member| member.votes).collect();
     let responding = voters.iter().filter(|voter| voter.responds()).count();
-    let replaced = voters.iter().find(|voter| matches!(voter.kind, Some(MemberKind::Spare { .. })));
-    if let Some(replaced) = replaced.filter(|_| !mutation!(ReplaceTwiceAtOnce)) {
-        let (left, left_responding) = (voters.len() - 1, responding - usize::from(replaced.responds()));
-        let is_safe = (left >= LEAST_VOTERS && left_responding > left / 2) || mutation!(DemoteBelowQuorum);
-        return is_safe.then_some((ConfChange::Demote(replaced.id), "a spare has taken its place"));
-    }
     if voters.len() < LEAST_VOTERS || responding <= voters.len() / 2 {
         return None;
     }
@@ -77,7 +79,7 @@ pub(super) fn next_step(members: &[MemberState], leader: NodeId) -> Option<(Conf
         });
         (better.next(), "the voter's zone has too many voters")
     };
-    chosen.map(|(spare, _, voter)| (ConfChange::Replace { spare: spare.id, voter: voter.id }, reason))
+    chosen.map(|(spare, _, voter)| Replacement { spare: spare.id, voter: voter.id, reason })
 }
 
 #[cfg(test)]
@@ -86,8 +88,8 @@ mod tests {
 
     const AFTER: Duration = Duration::from_secs(10);
 
-    /// Members 1, 2, … as `KIND ZONE SECONDS`. The kinds are voter, spare, replica, marked voter and spare that
-    /// is behind. Negative seconds mean silence. Member 1 leads.
+    /// Members 1, 2, … as `KIND ZONE SECONDS`. The kinds are voter, spare, replica, and spare that is
+    /// behind. Negative seconds mean silence. Member 1 leads.
     fn step(members: &'static str) -> String {
         let member = |(text, id): (&'static str, u64)| {
             let [kind, zone, seconds] = text.split_whitespace().collect::<Vec<_>>()[..] else {
@@ -96,7 +98,7 @@ mod tests {
             let time = Duration::from_secs(seconds.trim_start_matches('-').parse().unwrap());
             MemberState {
                 id: NodeId(id),
-                votes: matches!(kind, "v" | "m"),
+                votes: kind == "v",
                 kind: match kind {
                     "v" => None,
                     "r" => Some(MemberKind::Replica),
@@ -112,16 +114,11 @@ mod tests {
             }
         };
         let members: Vec<_> = members.split(',').zip(1..).map(member).collect();
-        match next_step(&members, NodeId(1)) {
-            Some((ConfChange::Replace { spare, voter }, _)) => format!("{} replaces {}", spare.0, voter.0),
-            Some((ConfChange::Demote(id), _)) => format!("demote {}", id.0),
-            other => format!("{other:?}"),
-        }
+        let next = next_replacement(&members, NodeId(1));
+        next.map_or("None".into(), |it| format!("{} replaces {}", it.spare.0, it.voter.0))
     }
 
     const ABSENT_SPARE: &str = "v - 99, v - 99, v - -10, s - -3";
-    const SECOND_REPLACEMENT: &str = "v - 99, v - 99, m - -99, s - 99";
-    const NO_QUORUM_LEFT: &str = "v - 99, v - -3, m - 99, v - -3";
 
     #[test]
     fn a_spare_replaces_a_voter_that_is_gone() {
@@ -132,10 +129,7 @@ mod tests {
             ("v - 99, v - 99, v - -10, b - 99", "None"),
             ("v - 99, v - -10, v - -10, s - 99", "None"),
             ("v a 99, v b 99, v c -10, s a 99, s c 99", "5 replaces 3"),
-            ("v - 99, v - 99, m - -99, v - 99, s - 99", "demote 3"),
             (ABSENT_SPARE, "None"),
-            (SECOND_REPLACEMENT, "None"),
-            (NO_QUORUM_LEFT, "None"),
         ] {
             assert_eq!(step(members), expected, "{members}");
         }
@@ -159,14 +153,8 @@ mod tests {
 
     #[cfg(feature = "sim")]
     #[test]
-    fn mutations_are_detected() {
+    fn promoting_an_absent_spare_is_detected() {
         use crate::mutation::{Mutation, with};
-        for (mutation, members) in [
-            (Mutation::PromoteAbsentSpare, ABSENT_SPARE),
-            (Mutation::ReplaceTwiceAtOnce, SECOND_REPLACEMENT),
-            (Mutation::DemoteBelowQuorum, NO_QUORUM_LEFT),
-        ] {
-            assert_ne!(with(Some(mutation), || step(members)), "None", "{mutation:?}");
-        }
+        assert_ne!(with(Some(Mutation::PromoteAbsentSpare), || step(ABSENT_SPARE)), "None");
     }
 }

@@ -55,7 +55,7 @@ impl StaleDirectoryCheck {
             run,
             began: (0, 0),
             // A single voter has no other member to ask.
-            finished: run.number == 0 || (conf.voters == [me] && conf.voters_outgoing.is_empty()),
+            finished: run.number == 0 || (conf.voters == [me] && !conf.is_joint()),
             stale: None,
             confirmed_by: BTreeSet::new(),
             leader_confirmed: false,
@@ -144,7 +144,7 @@ impl StaleDirectoryCheck {
         let conf = self.voters(own);
         let has = |id: &NodeId| *id == me || self.confirmed_by.contains(id);
         let most = |ids: &[NodeId]| ids.iter().filter(|id| has(id)).count() > ids.len() / 2;
-        let most = most(&conf.voters) && (conf.voters_outgoing.is_empty() || most(&conf.voters_outgoing));
+        let most = most(&conf.voters) && (!conf.is_joint() || most(&conf.voters_outgoing));
         if !self.leader_confirmed && !most {
             return;
         }

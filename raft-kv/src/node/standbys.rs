@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use super::membership::{SILENCE, caught_up};
 use super::replica::{Replica, ReplicaOutput};
-use super::spares::{self, MemberState, Presence};
+use super::spares::{self, MemberState, Presence, Replacement};
 use super::wire::PeerFrame;
 use crate::error::StorageFailure;
 use crate::mutation;
-use crate::raft::{LogView, PeerMessage, RaftInput, RelayOrder};
-use crate::types::{ConfChange, ConfProposal, Member, MemberKind, NodeId, kind_in};
+use crate::raft::{LogView, PeerMessage, RelayOrder};
+use crate::types::{ConfChange, Member, MemberKind, NodeId, kind_in};
 
 impl<L: LogView> Replica<L> {
     /// On each tick of a leader that is ready.
@@ -32,6 +32,12 @@ impl<L: LogView> Replica<L> {
         }
         let status = self.status_with_recent_responses(now);
         self.feeders.update(now, &self.placements, &status);
+        if status.conf.is_joint() {
+            if !status.conf.voters.contains(&self.me) {
+                return self.transfer_leadership(now, out);
+            }
+            return self.propose_own_change(now, ConfChange::LeaveJoint, out);
+        }
         let state = |member: &Member| {
             let (id, placement) = (member.record.id, self.placements.get(&member.record.id));
             MemberState {
@@ -44,11 +50,8 @@ impl<L: LogView> Replica<L> {
             }
         };
         let members: Vec<_> = self.members.iter().map(state).collect();
-        match spares::next_step(&members, self.me) {
-            Some((ConfChange::Demote(id), _)) if id == self.me => self.transfer_leadership(now, out),
-            Some((change, reason)) => self.propose_replacement(now, change, reason, out),
-            None => Ok(()),
-        }
+        spares::next_replacement(&members, self.me)
+            .map_or(Ok(()), |it| self.propose_replacement(now, &it, out))
     }
 
     fn presence(&self, now: Duration, id: NodeId) -> Presence {
@@ -66,29 +69,22 @@ impl<L: LogView> Replica<L> {
         }
     }
 
-    /// Proposes a step, unless another membership change is in progress. The audit log has its line before
-    /// any other member learns of it.
+    /// Proposes a replacement, unless another membership change is in progress. The audit log has its line
+    /// before any other member learns of it.
     fn propose_replacement(
         &mut self,
         now: Duration,
-        change: ConfChange,
-        reason: &str,
+        &Replacement { spare, voter, reason }: &Replacement,
         out: &mut ReplicaOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
-        let label = |id: &NodeId| {
-            let member = self.members.iter().find(|member| member.record.id == *id);
-            format!("member {} ({id})", member.map_or("", |member| &member.record.name))
-        };
-        let (action, object) = match &change {
-            ConfChange::Replace { spare, voter } => {
-                ("member-replace", format!("{} by {}", label(voter), label(spare)))
-            }
-            ConfChange::Demote(id) => ("member-demote", label(id)),
-            other => unreachable!("{other:?} is no step of a replacement"),
-        };
         let last = self.core.last_index();
-        self.step(now, RaftInput::ProposeConf { proposal: ConfProposal { change, request: None } }, out)?;
+        self.propose_own_change(now, ConfChange::Replace { spare, voter }, out)?;
         if self.core.last_index() > last {
+            let label = |id: NodeId| {
+                let member = self.members.iter().find(|member| member.record.id == id);
+                format!("member {} ({id})", member.map_or("", |member| &member.record.name))
+            };
+            let (action, object) = ("member-replace", format!("{} by {}", label(voter), label(spare)));
             let (caller, from, result) = ("this member", "local", "proposed");
             tracing::info!(target: "audit", action, caller, from, object, result, reason);
         }

@@ -15,14 +15,11 @@ impl<L: LogView> Replica<L> {
         self.core.witness() == Some(self.me)
     }
 
-    /// The other voters that can lead.
+    /// The other voters that can lead, including one that is being replaced.
     pub(super) fn other_leaders(&self) -> impl Iterator<Item = NodeId> {
-        self.applied
-            .conf
-            .voters
-            .iter()
-            .copied()
-            .filter(|id| *id != self.me && Some(*id) != self.core.witness())
+        let conf = &self.applied.conf;
+        let voters = conf.voters.iter().chain(&conf.learners_next).copied();
+        voters.filter(|id| *id != self.me && Some(*id) != self.core.witness())
     }
 
     /// Returns a message if it can be sent as it is. Holds back an append for the witness.

@@ -121,7 +121,7 @@ impl<L: LogView> Storage for StorageAdapter<L> {
 
 /// Whether `id` is a member in `conf`.
 pub(super) fn is_in(conf: &ConfState, id: NodeId) -> bool {
-    conf.voters.contains(&id) || conf.learners.contains(&id) || conf.voters_outgoing.contains(&id)
+    conf.votes(id) || conf.learners.contains(&id)
 }
 
 fn to_ids(nodes: &[NodeId]) -> Vec<u64> {

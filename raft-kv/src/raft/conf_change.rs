@@ -4,12 +4,13 @@
 //! Raft's own encoding of a change is written only for Raft's check of the proposal, and is never
 //! read back. A committed change is rebuilt from our [`ConfProposal`] beside it.
 
-use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2};
+use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
 
 use super::adapter::is_in;
 use crate::codec::{Malformed, Wire, malformed};
 use crate::error::Rejection;
 use crate::limits::MAX_MEMBERS_AND_REPLICAS;
+use crate::mutation;
 use crate::types::{
     CommittedEntry, CommittedPayload, ConfChange, ConfProposal, ConfState, Entry, EntryKind, NodeId,
 };
@@ -17,12 +18,16 @@ use crate::types::{
 /// Checks whether `change` can be applied to `conf`.
 pub(super) fn check(change: &ConfChange, conf: &ConfState) -> Result<(), Rejection> {
     let unfit = |id: NodeId, why: &str| Err(Rejection::InvalidMemberChange { id, why: why.into() });
-    let votes = |id: &NodeId| conf.voters.contains(id) || conf.voters_outgoing.contains(id);
     match change {
+        ConfChange::LeaveJoint if conf.is_joint() => Ok(()),
+        ConfChange::LeaveJoint => {
+            Err(Rejection::invalid("membership change", "no joint change is in progress"))
+        }
+        _ if conf.is_joint() => Err(Rejection::invalid("membership change", "another one is in progress")),
         ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) if record.id == NodeId(0) => {
             Err(Rejection::invalid("member ID", "it is 0; choose a random ID"))
         }
-        ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) if votes(&record.id) => {
+        ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) if conf.votes(record.id) => {
             unfit(record.id, "is a voter and can't become a learner; remove it and add it under a new ID")
         }
         ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) => {
@@ -35,38 +40,42 @@ pub(super) fn check(change: &ConfChange, conf: &ConfState) -> Result<(), Rejecti
         ConfChange::Promote(id) if !is_in(conf, *id) => Err(Rejection::MemberNotFound { id: *id }),
         ConfChange::Promote(id) if !conf.learners.contains(id) => unfit(*id, "is already a voter"),
         ConfChange::Promote(_) => Ok(()),
-        ConfChange::Replace { voter: id, .. } | ConfChange::Demote(id) if !votes(id) => {
-            unfit(*id, "is not a voter")
-        }
+        ConfChange::Replace { voter, .. } if !conf.votes(*voter) => unfit(*voter, "is not a voter"),
         ConfChange::Replace { spare, .. } => check(&ConfChange::Promote(*spare), conf),
         ConfChange::Remove(id) if !is_in(conf, *id) => Err(Rejection::MemberNotFound { id: *id }),
-        ConfChange::Remove(id) | ConfChange::Demote(id) if conf.voters == [*id] => {
+        ConfChange::Remove(id) if conf.voters == [*id] => {
             Err(Rejection::MemberRequired { id: *id, why: "it is the only voter; add another first".into() })
         }
-        ConfChange::Remove(_) | ConfChange::Demote(_) => Ok(()),
-        ConfChange::LeaveJoint if conf.voters_outgoing.is_empty() => {
-            Err(Rejection::invalid("membership change", "no joint change is in progress"))
-        }
-        ConfChange::LeaveJoint => Ok(()),
+        ConfChange::Remove(_) => Ok(()),
     }
 }
 
-/// Converts `change` to Raft's type. One change at a time needs no joint configuration.
+/// Converts `change` to Raft's type.
 pub(super) fn to_raft(change: &ConfChange) -> ConfChangeV2 {
-    let (id, kind) = match change {
-        ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) => {
-            (record.id, ConfChangeType::AddLearnerNode)
-        }
-        ConfChange::Demote(id) => (*id, ConfChangeType::AddLearnerNode),
-        ConfChange::Promote(id) | ConfChange::Replace { spare: id, .. } => (*id, ConfChangeType::AddNode),
-        ConfChange::Remove(id) => (*id, ConfChangeType::RemoveNode),
-        ConfChange::LeaveJoint => return ConfChangeV2::default(),
-    };
-    let mut single = ConfChangeSingle::default();
-    single.set_node_id(id.0);
-    single.set_change_type(kind);
     let mut all = ConfChangeV2::default();
-    all.set_changes(vec![single].into());
+    let mut add = |id: NodeId, kind| {
+        let mut single = ConfChangeSingle::default();
+        single.set_node_id(id.0);
+        single.set_change_type(kind);
+        all.mut_changes().push(single);
+    };
+    match change {
+        ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) => {
+            add(record.id, ConfChangeType::AddLearnerNode);
+        }
+        ConfChange::Promote(id) => add(*id, ConfChangeType::AddNode),
+        ConfChange::Remove(id) => add(*id, ConfChangeType::RemoveNode),
+        ConfChange::Replace { spare, .. } if mutation!(PromoteBeforeDemote) => {
+            add(*spare, ConfChangeType::AddNode);
+        }
+        ConfChange::Replace { spare, voter } => {
+            add(*spare, ConfChangeType::AddNode);
+            add(*voter, ConfChangeType::AddLearnerNode);
+            // A leader that is being replaced must transfer its leadership before the joint change ends.
+            all.set_transition(ConfChangeTransition::Explicit);
+        }
+        ConfChange::LeaveJoint => {}
+    }
     all
 }
 
@@ -82,8 +91,7 @@ pub(super) fn from_entry(entry: &Entry) -> Result<ConfProposal, Malformed> {
 }
 
 /// Converts an entry for the state machine and updates the configuration. For tools that apply
-/// entries without running consensus. There is only one change at a time, because joint changes end
-/// at once. As in the core, a change that does not fit has no effect.
+/// entries without running consensus. As in the core, a change that does not fit has no effect.
 pub fn committed_entry(entry: &Entry, conf: &mut ConfState) -> Result<CommittedEntry, Malformed> {
     let payload = match entry.kind {
         EntryKind::Normal => CommittedPayload::Proposals(entry.data.clone()),
@@ -109,13 +117,15 @@ fn apply_to(change: &ConfChange, conf: &ConfState) -> ConfState {
     };
     match change {
         ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) => with(&mut after.learners, record.id),
-        ConfChange::Demote(id) => {
-            without(&mut after.voters, *id);
-            with(&mut after.learners, *id);
-        }
-        ConfChange::Promote(id) | ConfChange::Replace { spare: id, .. } => {
+        ConfChange::Promote(id) => {
             without(&mut after.learners, *id);
             with(&mut after.voters, *id);
+        }
+        ConfChange::Replace { spare, voter } => {
+            after = apply_to(&ConfChange::Promote(*spare), conf);
+            without(&mut after.voters, *voter);
+            after.voters_outgoing.clone_from(&conf.voters);
+            after.learners_next = vec![*voter];
         }
         ConfChange::Remove(id) => {
             without(&mut after.learners, *id);
@@ -147,7 +157,7 @@ mod tests {
             0 => ConfChange::AddLearner(MemberRecord { id: NodeId(id), ..MemberRecord::default() }),
             1 => ConfChange::Promote(NodeId(id)),
             2 => ConfChange::Replace { spare: NodeId(id), voter: NodeId(id % 5 + 1) },
-            3 => ConfChange::Demote(NodeId(id)),
+            3 => ConfChange::LeaveJoint,
             _ => ConfChange::Remove(NodeId(id)),
         })
     }
@@ -165,7 +175,12 @@ mod tests {
             let mut tracker = ProgressTracker::new(16);
             let take = |tracker: &mut ProgressTracker, change: &ConfChange| {
                 let raw = to_raft(change);
-                let (conf, changes) = Changer::new(tracker).simple(raw.get_changes()).unwrap();
+                let (conf, changes) = match raw.enter_joint() {
+                    Some(auto_leave) => Changer::new(tracker).enter_joint(auto_leave, raw.get_changes()),
+                    None if raw.leave_joint() => Changer::new(tracker).leave_joint(),
+                    None => Changer::new(tracker).simple(raw.get_changes()),
+                }
+                .unwrap();
                 tracker.apply_conf(conf, changes, 1);
             };
             take(&mut tracker, &ConfChange::Promote(NodeId(1)));

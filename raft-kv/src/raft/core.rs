@@ -222,10 +222,10 @@ impl<L: LogView> RaftCore<L> {
         self.witness
     }
 
-    /// Whether this leader of a cluster with a witness was elected with its own removal in its log. It will
-    /// commit that entry, and then stop for good.
+    /// Whether this leader of a cluster with a witness is about to lose its vote: it was elected with its own
+    /// removal in its log, or while a spare replaces it.
     pub fn is_leaving(&self) -> bool {
-        self.is_leaving
+        self.is_leaving || !self.conf.voters.contains(&NodeId(self.raw.raft.id))
     }
 
     fn has_uncommitted_removal(&self) -> Result<bool, StorageFailure> {
@@ -587,8 +587,7 @@ impl<L: LogView> RaftCore<L> {
         if raft.state != StateRole::Leader {
             return Err(Error::NotDone(NotDone::NotLeader));
         }
-        let joint = !self.conf.voters_outgoing.is_empty();
-        if raft.has_pending_conf() || (joint && proposal.change != ConfChange::LeaveJoint) {
+        if raft.has_pending_conf() || (self.conf.is_joint() && proposal.change != ConfChange::LeaveJoint) {
             return Err(Error::NotDone(NotDone::ChangeInProgress));
         }
         conf_change::check(&proposal.change, &self.conf)?;

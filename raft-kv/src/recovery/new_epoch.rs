@@ -170,7 +170,7 @@ impl StoppedMember {
         }
         let log = look_at_log(dir, &node_config, &state, options)?;
         let (conf, members) = follow(&log, &state, members)?;
-        let quorum = conf.voters == [node_config.node] && conf.voters_outgoing.is_empty();
+        let quorum = conf.voters == [node_config.node] && !conf.is_joint();
         let alone = quorum && !options.without_log;
         let (own, others): (Vec<_>, Vec<_>) =
             members.into_iter().partition(|member| member.record.id == node_config.node);
@@ -252,7 +252,7 @@ fn follow(
             }
         }
     }
-    let role = |id: NodeId| match conf.voters.contains(&id) || conf.voters_outgoing.contains(&id) {
+    let role = |id: NodeId| match conf.votes(id) {
         true => Some(MemberRole::Voter),
         false => conf.learners.contains(&id).then_some(MemberRole::Learner),
     };

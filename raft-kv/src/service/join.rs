@@ -19,8 +19,8 @@ use crate::member::node_config::{check_addr, check_client_url, check_name};
 use crate::net::RequestStream;
 use crate::state_machine::{self, Command};
 use crate::types::{
-    ConfChange, IssuedFor, MemberKind, MemberRecord, MemberRole, NodeId, Placement, Role, TrustChange,
-    kind_in,
+    ConfChange, IssuedFor, Member, MemberKind, MemberRecord, MemberRole, NodeId, Placement, Role,
+    TrustChange, kind_in,
 };
 
 /// Attempts to add a member again after its old ID was removed, and the pause between them.
@@ -170,12 +170,13 @@ async fn admit_member(
     let is_known = |old: &NodeId| members.iter().any(|member| member.record.id == *old);
     let replaced = members.iter().find(|member| member.record.name == name && member.record.addr == addr);
     // Voters and spares exchange their parts, so the settings of a lost member may be outdated.
-    let kind = match (kind, replaced) {
-        (None, Some(replaced)) => {
-            kind_in(&service.member.read(state_machine::read::placements)?, replaced.record.id)
-        }
-        (Some(MemberKind::Spare { .. }), Some(replaced)) if replaced.role == MemberRole::Voter => None,
-        (kind, _) => kind,
+    let may_be_outdated = |replaced: &&Member| match kind {
+        Some(kind) => matches!(kind, MemberKind::Spare { .. }) && replaced.role == MemberRole::Voter,
+        None => true,
+    };
+    let kind = match replaced.filter(may_be_outdated) {
+        Some(replaced) => kind_in(&service.member.read(state_machine::read::placements)?, replaced.record.id),
+        None => kind,
     };
     let (node, hosts) = (NodeId(random()), hosts_of(&addr, &client_url));
     let change = ConfChange::add(MemberRecord { id: node, name: name.clone(), addr, client_url }, kind);

@@ -459,7 +459,7 @@ impl Cluster {
     /// configuration is active.
     pub fn voters(&self) -> usize {
         let conf = self.leader().and_then(|host| self.hosts[host].applied()).map(|at| at.conf);
-        conf.map_or(0, |conf| if conf.voters_outgoing.is_empty() { conf.voters.len() } else { 0 })
+        conf.map_or(0, |conf| if conf.is_joint() { 0 } else { conf.voters.len() })
     }
 
     /// Processes one event and appends everything that happened to `happened`.

@@ -566,7 +566,7 @@ impl Nemesis {
             let sound = member.is_member() && !member.is_disk_damaged() && part.contains(&member.id());
             sound && member.durable_conf == conf && !cluster.is_excluded(*host)
         };
-        !conf.voters_outgoing.is_empty()
+        conf.is_joint()
             || conf.voters.len() < 3
             || !(0..cluster.hosts().len()).filter(|host| Some(*host) != except).all(|host| sound(&host))
     }

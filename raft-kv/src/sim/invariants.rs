@@ -62,7 +62,7 @@ impl InvariantChecks {
     /// Checks what happened in one step, except for what clients and watchers received.
     pub(super) fn check_event(&mut self, cluster: &Cluster, event: &ClusterEvent) -> CheckResult {
         if let ClusterEvent::Applied { host, at, .. } = event
-            && cluster.hosts_with_keys() < cluster.hosts().len()
+            && cluster.witness_host().is_some()
         {
             self.check_witness_state(cluster, *host, at.index)?;
         }
@@ -172,7 +172,7 @@ impl InvariantChecks {
         let Some(leader) = leader else { return Ok(()) };
         let status = leader.status();
         let voters = leader.members().iter().filter(|member| member.role == MemberRole::Voter);
-        let voters = voters.map(|member| member.record.id).filter(|id| status.conf.voters.contains(id));
+        let voters = voters.map(|member| member.record.id).filter(|id| status.conf.votes(*id));
         let matched: Vec<_> = voters.filter_map(|id| Some((id, status.progress.get(&id)?.matched))).collect();
         self.witness.sent(cluster.now(), (status.term, last), status.persisted, &matched)
     }

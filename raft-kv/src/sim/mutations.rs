@@ -73,6 +73,7 @@ pub const FOUND_BY_SIMULATION: &[Mutation] = &[
     Mutation::RollbackByReader,
     Mutation::UndoIgnoresConflicts,
     Mutation::PromoteReplica,
+    Mutation::PromoteBeforeDemote,
     Mutation::WitnessGetsValues,
     Mutation::WitnessCampaigns,
     Mutation::WitnessVotesForAnyLog,

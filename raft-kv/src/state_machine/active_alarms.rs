@@ -46,8 +46,7 @@ impl ActiveAlarms {
         let any = |kind| alarms.iter().any(|(_, raised)| *raised == kind);
         // A learner's disk does not matter, because nobody waits for learners. The witness stores no keys.
         let witness = if any(AlarmKind::DiskLow) { witness_in(&placements(view)?) } else { None };
-        let votes =
-            |id| (conf.voters.contains(id) || conf.voters_outgoing.contains(id)) && Some(*id) != witness;
+        let votes = |id: &NodeId| conf.votes(*id) && Some(*id) != witness;
         Ok(Self {
             no_space: any(AlarmKind::NoSpace),
             corrupt: any(AlarmKind::Corrupt),

@@ -83,10 +83,7 @@ fn place(placements: &mut Placements, change: &ConfChange) {
             let kind = placements.entry(*spare).or_default().kind.take();
             placements.entry(*voter).or_default().kind = kind;
         }
-        ConfChange::AddLearner(_)
-        | ConfChange::Demote(_)
-        | ConfChange::Remove(_)
-        | ConfChange::LeaveJoint => {}
+        ConfChange::AddLearner(_) | ConfChange::Remove(_) | ConfChange::LeaveJoint => {}
     }
 }
 
@@ -168,7 +165,7 @@ pub fn admit(view: &dyn StateView, change: &ConfChange) -> Result<(), ApplyError
                     join again";
                 return Err(Rejection::InvalidMemberChange { id: record.id, why: why.into() }.into());
             }
-            if conf.voters.contains(&record.id) || conf.voters_outgoing.contains(&record.id) {
+            if conf.votes(record.id) {
                 let why = "is already a voter";
                 return Err(Rejection::InvalidMemberChange { id: record.id, why: why.into() }.into());
             }
@@ -192,7 +189,6 @@ pub fn admit(view: &dyn StateView, change: &ConfChange) -> Result<(), ApplyError
         ConfChange::Promote(_)
         | ConfChange::Remove(_)
         | ConfChange::LeaveJoint
-        | ConfChange::Replace { .. }
-        | ConfChange::Demote(_) => Ok(()),
+        | ConfChange::Replace { .. } => Ok(()),
     }
 }

@@ -31,8 +31,7 @@ pub fn records(view: &dyn StateView) -> Result<Vec<MemberRecord>, StorageFailure
 /// Returns the members of `conf`, ordered by ID.
 pub fn list(view: &dyn StateView, conf: &ConfState) -> Result<Vec<Member>, StorageFailure> {
     let placements = placements(view)?;
-    let votes = |id| conf.voters.contains(&id) || conf.voters_outgoing.contains(&id);
-    let role = |id: NodeId| match (kind_in(&placements, id), votes(id)) {
+    let role = |id: NodeId| match (kind_in(&placements, id), conf.votes(id)) {
         (Some(MemberKind::Witness), true) => MemberRole::Witness,
         (_, true) => MemberRole::Voter,
         (Some(MemberKind::Replica), false) => MemberRole::Replica,

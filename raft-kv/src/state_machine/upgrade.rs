@@ -54,7 +54,7 @@ pub fn check_command(command: &Command, cluster_version: ClusterVersion) -> Resu
 /// Like [`check_command`], for a membership change.
 pub fn check_change(change: &ConfChange, cluster_version: ClusterVersion) -> Result<(), Rejection> {
     let needed = match change {
-        ConfChange::AddAs(..) | ConfChange::Replace { .. } | ConfChange::Demote(_) => PLACEMENTS,
+        ConfChange::AddAs(..) | ConfChange::Replace { .. } => PLACEMENTS,
         ConfChange::AddLearner(_)
         | ConfChange::Promote(_)
         | ConfChange::Remove(_)

@@ -66,6 +66,18 @@ pub struct ConfState {
 }
 wire_struct!(ConfState { voters, learners, voters_outgoing, learners_next, auto_leave });
 
+impl ConfState {
+    /// Whether the voters are being changed, so that there are two sets of them.
+    pub fn is_joint(&self) -> bool {
+        !self.voters_outgoing.is_empty()
+    }
+
+    /// Whether a member votes, in either set of voters.
+    pub fn votes(&self, id: NodeId) -> bool {
+        self.voters.contains(&id) || self.voters_outgoing.contains(&id)
+    }
+}
+
 /// The last entry that a snapshot covers, and the membership at that entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SnapshotMeta {
@@ -87,24 +99,22 @@ pub enum ConfChange {
     Promote(NodeId),
     /// Removes a member permanently. Its ID is never used again.
     Remove(NodeId),
-    /// Leaves a joint configuration. Raft proposes it automatically.
+    /// Leaves a joint configuration, which completes a replacement. Only the leader proposes it.
     LeaveJoint,
     /// Adds a read replica, a spare or a witness as a learner.
     AddAs(MemberRecord, MemberKind),
-    /// The first step of a replacement: promotes a spare, and marks a voter as a spare. Only the leader
-    /// proposes it.
+    /// Exchanges a spare and a voter. It begins a joint configuration, in which every decision needs a
+    /// majority of the old voters and one of the new voters. Only the leader proposes it.
     Replace {
         /// The member that gets a vote.
         spare: NodeId,
-        /// The member that loses its vote in the second step.
+        /// The member that becomes a spare.
         voter: NodeId,
     },
-    /// The second step: the replaced voter loses its vote. Only the leader proposes it.
-    Demote(NodeId),
 }
 wire_enum!(ConfChange {
     1 => AddLearner(record), 2 => Promote(id), 3 => Remove(id), 4 => LeaveJoint,
-    5 => AddAs(record, kind), 6 => Replace { spare, voter }, 7 => Demote(id),
+    5 => AddAs(record, kind), 6 => Replace { spare, voter },
 });
 
 impl ConfChange {

@@ -71,9 +71,7 @@ fn a_replica_is_never_promoted() {
     let mut cluster = with_replicas();
     let leader = cluster.leader().unwrap();
     let (spare, voter) = (NodeId(4), cluster.follower());
-    for change in
-        [ConfChange::Promote(spare), ConfChange::Replace { spare, voter }, ConfChange::Demote(voter)]
-    {
+    for change in [ConfChange::Promote(spare), ConfChange::Replace { spare, voter }, ConfChange::LeaveJoint] {
         let ticket = cluster.request(leader, vec![NodeRequest::Conf(change)])[0];
         assert!(matches!(cluster.response(leader, ticket), Some(Err(Error::Rejected(_)))));
     }
@@ -150,6 +148,7 @@ fn mutations_are_detected() {
     use crate::mutation::{Mutation, with};
     assert!(!with(Some(Mutation::VoterAcceptsRelayed), voter_ignores_relayed_append));
     assert!(!with(Some(Mutation::RelayOtherEntries), feeder_keeps_other_entries));
+    assert!(!with(Some(Mutation::PromoteBeforeDemote), writes_go_on_if_the_spare_fails_too));
     assert!(with(Some(Mutation::PromoteReplica), with_replicas).roles()[3..].contains(&MemberRole::Voter));
 }
 
@@ -161,7 +160,7 @@ fn a_spare_replaces_a_voter_which_returns_as_a_spare() {
     cluster.run_for(limits::MIN_REPLACE_AFTER - 2 * limits::TICK);
     assert_eq!(cluster.roles()[3], MemberRole::Spare);
     cluster.until(|cluster| cluster.roles()[3] == MemberRole::Voter);
-    // The first step leaves four voters. The next leader completes the replacement.
+    // All four vote in the joint configuration. The next leader ends it.
     assert_eq!(cluster.roles(), [MemberRole::Voter; 4]);
     let leader = cluster.leader().unwrap();
     cluster.members.get_mut(&leader).unwrap().restart();
@@ -170,4 +169,24 @@ fn a_spare_replaces_a_voter_which_returns_as_a_spare() {
     cluster.run_for(3 * limits::MIN_REPLACE_AFTER);
     let voters: Vec<_> = (1..=4).map(NodeId).filter(|id| *id != gone).collect();
     assert!(cluster.members.values().all(|member| member.replica.status().conf.voters == voters));
+}
+
+/// The spare fails just before it replaces a voter, so that the leader does not notice.
+fn writes_go_on_if_the_spare_fails_too() -> bool {
+    let mut cluster = TestCluster::with_standbys(3, &[SPARE]);
+    let (leader, gone) = (cluster.leader().unwrap(), cluster.follower());
+    cluster.members.remove(&gone);
+    cluster.run_for(limits::MIN_REPLACE_AFTER - 2 * limits::TICK);
+    cluster.members.remove(&NodeId(4));
+    cluster.until(|cluster| cluster.roles()[3] == MemberRole::Voter);
+    cluster.run_for(limits::MIN_REPLACE_AFTER);
+    let before = cluster.revision(leader);
+    cluster.request(leader, vec![put("k", 10)]);
+    cluster.deliver();
+    cluster.revision(leader) > before
+}
+
+#[test]
+fn a_replacement_does_not_depend_on_the_spare() {
+    assert!(writes_go_on_if_the_spare_fails_too());
 }

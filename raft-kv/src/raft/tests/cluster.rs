@@ -346,6 +346,6 @@ fn short(change: &crate::types::ConfChange) -> String {
         Promote(id) => format!("promote {}", id.0),
         Remove(id) => format!("remove {}", id.0),
         LeaveJoint => "leave joint".into(),
-        AddAs(..) | Replace { .. } | Demote(_) => format!("{change:?}"),
+        AddAs(..) | Replace { .. } => format!("{change:?}"),
     }
 }

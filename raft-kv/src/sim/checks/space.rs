@@ -99,7 +99,8 @@ impl SpaceCheck {
 
     /// Whether a voter has an alarm for low disk space.
     pub fn is_disk_space_low(&self) -> bool {
-        let votes = |id| self.conf.voters.contains(id) || self.conf.voters_outgoing.contains(id);
+        // The disk of a witness does not matter.
+        let votes = |id: &NodeId| self.conf.votes(*id) && Some(*id) != self.witness;
         self.alarms.iter().any(|(id, kind)| *kind == AlarmKind::DiskLow && votes(id))
     }
 
@@ -158,8 +159,6 @@ impl SpaceCheck {
                 self.witness = Some(record.id);
             }
             self.conf = after;
-            // The disk of a witness does not matter.
-            self.conf.voters.retain(|id| Some(*id) != self.witness);
         }
     }
 

@@ -202,7 +202,7 @@ impl RotationCheck {
         let latest = times.iter().copied().max().unwrap_or(i64::MAX);
         // A rotation does not wait for clients whose certificate has expired. A node that became
         // known in this entry may be newer than the decision.
-        let member = |id: NodeId| conf.voters.contains(&id) || conf.learners.contains(&id);
+        let member = |id: NodeId| conf.votes(id) || conf.learners.contains(&id);
         let counts = |it: &&&CertifiedNode| {
             (to_seconds_or_max(it.expires) > latest || member(it.id)) && self.known_at[&it.id] < at
         };

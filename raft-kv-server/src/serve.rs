@@ -92,13 +92,22 @@ async fn warn_of_ignored_settings(node: &Node, settings: &Settings) {
     if !settings.spare && Ok(settings.replace_after) != parse_duration(DEFAULT_REPLACE_AFTER) {
         tracing::warn!("--replace-after has no effect without --spare");
     }
-    // A spare may have become a voter.
-    if !settings.replica && !settings.witness {
+    if !(settings.replica || settings.witness || settings.spare) {
         return;
     }
     // A member without data does not know its kind yet.
     let Ok(placements) = node.client().placements().await else { return };
     let kind = kind_in(&placements, node.id());
+    // It is normal that a spare has become a voter.
+    if let Some(MemberKind::Spare { replace_after }) = kind
+        && settings.spare
+        && replace_after != settings.replace_after
+    {
+        tracing::warn!(
+            "--replace-after stays {replace_after:?}; to change it, remove this spare from the cluster, and let \
+             it join again with an empty data directory"
+        );
+    }
     for (option, is_set, wanted) in [
         ("replica", settings.replica, MemberKind::Replica),
         ("witness", settings.witness, MemberKind::Witness),

@@ -29,7 +29,7 @@ pub async fn run(args: &ReadyArgs, output: &mut Output) -> Result<(), Failure> {
         return output.print(|| json!({ "ready": true }), || "ready".to_owned());
     }
     let failed: Vec<&str> = response.lines().filter_map(|line| line.strip_prefix("[-]")).collect();
-    Err(not_ready(&failed.join("; ")))
+    Err(not_ready(&format!("{}; `raft-kv member ls` shows which members respond", failed.join("; "))))
 }
 
 /// Requests the page for readiness from the member in `data_dir`.

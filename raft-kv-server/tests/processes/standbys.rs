@@ -41,8 +41,11 @@ fn a_replica_serves_etcd_clients_and_stays_a_replica() {
 fn a_spare_replaces_a_killed_voter() {
     let folder = tempfile::tempdir().unwrap();
     let mut voters = Member::cluster(folder.path(), 3);
-    drop(voters.pop());
     let spare = voters[0].add_member_with("spare", folder.path(), &["--spare", "--replace-after", "3s"]);
+    spare.cli(&["put", "key", "value"]).assert_success();
+    let mut spare = Member::start(&["start", "--spare", "--replace-after", "1h"], &spare.stop()).unwrap();
+    spare.running.next_message("--replace-after stays 3s").unwrap();
+    drop(voters.pop());
     wait_until("the voter is replaced", || (listed(&spare, "three")["role"] == "spare").then_some(()));
     // It keeps its vote even if it loses its disk, and joins with the same settings.
     let (addr, id, token) = (spare.addr.clone(), spare.id.clone(), token_file(folder.path(), &spare.token()));

@@ -6,6 +6,7 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use rustix::thread::{CpuSet, Pid, sched_getaffinity, sched_setaffinity};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -24,6 +25,32 @@ pub fn describe() -> Value {
         "processors": std::thread::available_parallelism().map_or(0, usize::from),
         "load": word("/proc/loadavg"),
     })
+}
+
+/// The processors that this thread may use, and two halves of them. A single processor is in both.
+///
+/// # Errors
+/// The kernel does not report them.
+pub fn processors() -> Result<(CpuSet, [CpuSet; 2]), String> {
+    let all = sched_getaffinity(None).map_err(|error| format!("failed to list the processors: {error}"))?;
+    let numbers: Vec<usize> = (0..CpuSet::MAX_CPU).filter(|number| all.is_set(*number)).collect();
+    let halves = [&numbers[..numbers.len().div_ceil(2)], &numbers[numbers.len() / 2..]];
+    let set_of = |numbers: &[usize]| {
+        let mut set = CpuSet::new();
+        numbers.iter().for_each(|number| set.set(*number));
+        set
+    };
+    Ok((all, halves.map(set_of)))
+}
+
+/// Restricts the threads of a process to some processors. Its later threads inherit that.
+pub fn pin(pid: u32, processors: &CpuSet) {
+    for thread in fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten() {
+        if let Some(id) = thread.file_name().to_str().and_then(|id| Pid::from_raw(id.parse().ok()?)) {
+            // The thread may have ended.
+            let _ = sched_setaffinity(Some(id), processors);
+        }
+    }
 }
 
 /// CPU time that this process has used.

@@ -8,7 +8,7 @@ use raft_kv::Client;
 use tokio::task::JoinSet;
 
 use crate::data;
-use crate::stats::quantile;
+use crate::stats::{micros, quantile};
 
 /// Keys of each client, which are written in turn.
 const KEYS: u64 = 1000;
@@ -97,7 +97,7 @@ async fn put(client: &Client, key: String, seen: &mut LoadResult) -> bool {
     let began = Instant::now();
     let done = client.put_with(data::put(key)).await.is_ok();
     if done {
-        seen.latencies.push(u32::try_from(began.elapsed().as_micros()).unwrap_or(u32::MAX));
+        seen.latencies.push(micros(began.elapsed()));
     } else {
         seen.errors += 1;
     }

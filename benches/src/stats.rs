@@ -1,6 +1,12 @@
 //! Statistics of repeated measurements.
 
 use std::fmt;
+use std::time::Duration;
+
+/// A latency in microseconds, as [`quantile`] takes it. It stops at about 71 minutes.
+pub fn micros(time: Duration) -> u32 {
+    u32::try_from(time.as_micros()).unwrap_or(u32::MAX)
+}
 
 /// The latency in milliseconds at a percentile (0 to 1). `sorted` has microseconds in ascending
 /// order.

@@ -19,6 +19,8 @@ use raft_kv_server::worker_client::channel;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
+use crate::stats::micros;
+
 /// The state "running" in SwarmKit's numbering.
 const RUNNING: u32 = 512;
 /// Maximum time to connect.
@@ -176,6 +178,6 @@ fn acknowledged(open: &mut OpenSession<'_>, reported: &[i32]) {
         add(&open.seen.lost, 1);
         return;
     }
-    let took = u32::try_from(due.elapsed().as_micros()).unwrap_or(u32::MAX);
+    let took = micros(due.elapsed());
     open.seen.latencies.lock().expect("no task panics while it holds the lock").push(took);
 }

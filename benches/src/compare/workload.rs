@@ -26,7 +26,7 @@ use super::connection::Connection;
 use super::keys::{connections, key, put_request, spread};
 use super::watch;
 use crate::host;
-use crate::stats::quantile;
+use crate::stats::{micros, quantile};
 
 /// Number of keys loaded before the measurements.
 pub const KEYS: u64 = 10_000;
@@ -260,7 +260,7 @@ impl LoadClient {
                 let part = window.part(began, ended);
                 if part > 0.0 {
                     seen.done += part;
-                    seen.latencies.push(u32::try_from((ended - began).as_micros()).unwrap_or(u32::MAX));
+                    seen.latencies.push(micros(ended - began));
                 }
             }
             Ok::<_, Status>(())

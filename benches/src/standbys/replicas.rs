@@ -1,7 +1,7 @@
 //! Measures how watchers on read replicas affect writes, and how late their events arrive.
 //!
-//! The puts have a fixed rate. At full load, the replicas would take processors from the voters on the same
-//! machine, which says nothing about replicas on machines of their own.
+//! Half of the processors run the voters and the client that writes; the other half run the replicas and the
+//! watchers. That comes close to separate machines. The puts have a fixed rate.
 
 use std::ops::Range;
 use std::path::Path;
@@ -15,6 +15,7 @@ use etcd_api::etcdserverpb::watch_request::RequestUnion;
 use etcd_api::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, WatchResponse};
 use futures_util::{StreamExt, stream};
 use raft_kv_server::etcd_client::{EtcdEndpoint, channel};
+use rustix::thread::{CpuSet, sched_setaffinity};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -25,7 +26,7 @@ use super::{Comparison, Rounds};
 use crate::compare::clusters::{MEMBERS, RaftKv, Server, leader};
 use crate::compare::keys::{key, ready};
 use crate::compare::workload::{KEYS, LAST_ANSWERS};
-use crate::stats::quantile;
+use crate::stats::{micros, quantile};
 use crate::{data, host};
 
 /// Watchers that share a stream and its connection.
@@ -59,15 +60,21 @@ pub async fn measure(binary: &Path, dir: &Path, rounds: Rounds, load: Load) -> R
     let (epoch, pids) = (Instant::now(), cluster.pids());
     let processor_time = || pids[..MEMBERS].iter().copied().map(host::processor_time_of).sum::<Duration>();
 
+    let (all, [for_voters, for_replicas]) = host::processors()?;
+    for (member, pid) in pids.iter().chain([&std::process::id()]).enumerate() {
+        host::pin(*pid, if member < MEMBERS { &for_voters } else { &for_replicas });
+    }
+
     let mut comparison = Comparison::new(["no watchers", "watchers"]);
     for side in rounds.sides() {
         // The replicas first remove the watchers of the last turn.
         sleep(PAUSE).await;
         let (watchers, delays) = (load.watchers * side as u64, Delays::default());
         let _streams = watch(&cluster, &replicas, watchers, epoch, &delays).await?;
-        let voter = channel(cluster.endpoints(), leader(&cluster).await?, Some(cluster.tls()));
+        let (voter, tls) = ([cluster.endpoints()[leader(&cluster).await?].clone()], cluster.tls());
         let (puts, before) = (u64::from(load.rate) * rounds.during.as_secs(), processor_time());
-        let latencies = write(voter, puts, load.rate, epoch).await.map_err(|status| status.to_string())?;
+        let writer = async move { write(channel(&voter, 0, Some(tls)), puts, load.rate, epoch).await };
+        let latencies = run_on(for_voters, writer).await?.map_err(|status| status.to_string())?;
         let cost = (processor_time() - before).as_secs_f64() * 1e6 / puts as f64;
         comparison.add(side, "put: median latency, ms", quantile(&latencies, 0.5));
         comparison.add(side, "put: 99th percentile, ms", quantile(&latencies, 0.99));
@@ -85,7 +92,24 @@ pub async fn measure(binary: &Path, dir: &Path, rounds: Rounds, load: Load) -> R
             );
         }
     }
+    host::pin(std::process::id(), &all);
     Ok(comparison)
+}
+
+/// Runs `work` in a thread of its own on these processors.
+async fn run_on<T: Send + 'static>(
+    processors: CpuSet,
+    work: impl Future<Output = T> + Send + 'static,
+) -> Result<T, String> {
+    let (done, result) = oneshot::channel();
+    std::thread::spawn(move || {
+        let pinned = sched_setaffinity(None, &processors).map_err(std::io::Error::from);
+        let runtime =
+            pinned.and_then(|()| tokio::runtime::Builder::new_current_thread().enable_all().build());
+        done.send(runtime.map(|runtime| runtime.block_on(work))).is_ok()
+    });
+    let result = result.await.map_err(|_| "the client's thread has panicked")?;
+    result.map_err(|error| format!("failed to start the client's thread: {error}"))
 }
 
 /// Creates the watchers. They end when the returned tasks are dropped.
@@ -167,8 +191,4 @@ async fn all_events(delays: &Delays, expected: u64) -> Result<Vec<u32>, String> 
     }
     delays.sort_unstable();
     Ok(delays)
-}
-
-fn micros(time: Duration) -> u32 {
-    u32::try_from(time.as_micros()).unwrap_or(u32::MAX)
 }

@@ -7,10 +7,10 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use etcd_api::raftkv::manager_says::Says as Answer;
-use etcd_api::raftkv::worker_client::WorkerClient as Stub;
-use etcd_api::raftkv::worker_says::Says;
-use etcd_api::raftkv::{
+use raft_kv_grpc::raftkv::manager_says::Says as Answer;
+use raft_kv_grpc::raftkv::worker_client::WorkerClient as Stub;
+use raft_kv_grpc::raftkv::worker_says::Says;
+use raft_kv_grpc::raftkv::{
     WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerReported, WorkerSays, WorkerTaskStatus, WorkerUpdate,
 };
 use prost::Message;

@@ -8,7 +8,7 @@
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use etcd_api::{codec, etcdserverpb as pb, v3electionpb as election, v3lockpb as lock};
+use raft_kv_grpc::{codec, etcdserverpb as pb, v3electionpb as election, v3lockpb as lock};
 use prost::Message;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

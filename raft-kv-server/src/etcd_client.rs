@@ -7,11 +7,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use etcd_api::etcdserverpb::auth_client::AuthClient;
-use etcd_api::etcdserverpb::kv_client::KvClient;
-use etcd_api::etcdserverpb::lease_client::LeaseClient;
-use etcd_api::etcdserverpb::watch_client::WatchClient;
-use etcd_api::etcdserverpb::{
+use raft_kv_grpc::etcdserverpb::auth_client::AuthClient;
+use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
+use raft_kv_grpc::etcdserverpb::lease_client::LeaseClient;
+use raft_kv_grpc::etcdserverpb::watch_client::WatchClient;
+use raft_kv_grpc::etcdserverpb::{
     AuthenticateRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest,
     RangeResponse, WatchRequest, WatchResponse,
 };

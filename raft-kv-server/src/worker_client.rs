@@ -10,10 +10,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_api::raftkv::manager_says::Says as ManagerMessage;
-use etcd_api::raftkv::worker_client::WorkerClient as Stub;
-use etcd_api::raftkv::worker_says::Says;
-use etcd_api::raftkv::{
+use raft_kv_grpc::raftkv::manager_says::Says as ManagerMessage;
+use raft_kv_grpc::raftkv::worker_client::WorkerClient as Stub;
+use raft_kv_grpc::raftkv::worker_says::Says;
+use raft_kv_grpc::raftkv::{
     ManagerSays, WorkerDescription, WorkerEndedWhy, WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerSays,
 };
 use hyper_util::rt::TokioIo;

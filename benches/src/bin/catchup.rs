@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use etcd_api::etcdserverpb::kv_client::KvClient;
+use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use raft_kv_benches::compare::clusters::{Cluster, RaftKv};
 use raft_kv_benches::compare::etcd::Etcd;
 use raft_kv_benches::compare::keys::{LoadMode, caught_up, connections, fill, key, put_request, ready};

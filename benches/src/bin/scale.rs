@@ -6,8 +6,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use etcd_api::etcdserverpb::kv_client::KvClient;
-use etcd_api::etcdserverpb::{CompactionRequest, PutRequest};
+use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
+use raft_kv_grpc::etcdserverpb::{CompactionRequest, PutRequest};
 use raft_kv_benches::compare::clusters::{RaftKv, Server};
 use raft_kv_benches::compare::keys::{LoadMode, connections, fill_with, key, put_request, ready};
 use raft_kv_benches::compare::many_keys::{catch_up, restart};

@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use clap::Parser;
-use etcd_api::etcdserverpb::CompactionRequest;
-use etcd_api::etcdserverpb::kv_client::KvClient;
+use raft_kv_grpc::etcdserverpb::CompactionRequest;
+use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use raft_kv_benches::compare::clusters::{RaftKv, Server, leader};
 use raft_kv_benches::compare::keys::{LoadMode, connections, fill, ready};
 use raft_kv_benches::compare::workload::{KEYS, Workload, cell};
@@ -85,7 +85,7 @@ async fn compact(server: &dyn Server, revision: i64) -> Result<i64, String> {
     if revision > 0 {
         client.compact(CompactionRequest { revision, physical: false }).await.map_err(told)?;
     }
-    let request = etcd_api::etcdserverpb::RangeRequest { key: "x".into(), ..Default::default() };
+    let request = raft_kv_grpc::etcdserverpb::RangeRequest { key: "x".into(), ..Default::default() };
     let header = client.range(request).await.map_err(told)?.into_inner().header;
     Ok(header.map_or(0, |header| header.revision))
 }

@@ -8,9 +8,9 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use etcd_api::etcdserverpb as pb;
-use etcd_api::etcdserverpb::kv_server::{Kv, KvServer};
-use etcd_api::mvccpb::KeyValue;
+use raft_kv_grpc::etcdserverpb as pb;
+use raft_kv_grpc::etcdserverpb::kv_server::{Kv, KvServer};
+use raft_kv_grpc::mvccpb::KeyValue;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::service::TowerToHyperService;

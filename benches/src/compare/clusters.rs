@@ -5,8 +5,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use etcd_api::etcdserverpb::StatusRequest;
-use etcd_api::etcdserverpb::maintenance_client::MaintenanceClient;
+use raft_kv_grpc::etcdserverpb::StatusRequest;
+use raft_kv_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use futures_util::future::BoxFuture;
 use raft_kv_jepsen::cluster::{Cluster as Members, Member};
 use raft_kv_server::etcd_client::{EtcdEndpoint, channel, tls_config};

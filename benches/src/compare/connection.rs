@@ -8,7 +8,7 @@ use std::future::poll_fn;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use etcd_api::codec::{PREFIX_BYTES, encode, single_message};
+use raft_kv_grpc::codec::{PREFIX_BYTES, encode, single_message};
 use h2::client::SendRequest;
 use http::uri::{Parts, PathAndQuery};
 use http::{HeaderMap, HeaderValue, Request, Uri, header};

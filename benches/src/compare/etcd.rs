@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use etcd_api::etcdserverpb::MemberAddRequest;
-use etcd_api::etcdserverpb::cluster_client::ClusterClient;
+use raft_kv_grpc::etcdserverpb::MemberAddRequest;
+use raft_kv_grpc::etcdserverpb::cluster_client::ClusterClient;
 use futures_util::future::BoxFuture;
 use raft_kv_server::etcd_client::{EtcdEndpoint, channel, tls_config};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};

@@ -5,10 +5,10 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::{BufMut, BytesMut};
-use etcd_api::etcdserverpb::kv_client::KvClient;
-use etcd_api::etcdserverpb::watch_client::WatchClient;
-use etcd_api::etcdserverpb::watch_request::RequestUnion;
-use etcd_api::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest};
+use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
+use raft_kv_grpc::etcdserverpb::watch_client::WatchClient;
+use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
+use raft_kv_grpc::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;

@@ -3,11 +3,11 @@
 
 use std::time::Duration;
 
-use etcd_api::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use etcd_api::etcdserverpb::lease_client::LeaseClient;
-use etcd_api::etcdserverpb::request_op::Request as Op;
-use etcd_api::etcdserverpb::response_op::Response as Done;
-use etcd_api::etcdserverpb::{
+use raft_kv_grpc::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use raft_kv_grpc::etcdserverpb::lease_client::LeaseClient;
+use raft_kv_grpc::etcdserverpb::request_op::Request as Op;
+use raft_kv_grpc::etcdserverpb::response_op::Response as Done;
+use raft_kv_grpc::etcdserverpb::{
     Compare, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
     LeaseRevokeRequest, LeaseRevokeResponse, PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest,
     TxnResponse,

@@ -9,10 +9,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut};
-use etcd_api::etcdserverpb::kv_client::KvClient;
-use etcd_api::etcdserverpb::watch_client::WatchClient;
-use etcd_api::etcdserverpb::watch_request::RequestUnion;
-use etcd_api::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, WatchResponse};
+use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
+use raft_kv_grpc::etcdserverpb::watch_client::WatchClient;
+use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
+use raft_kv_grpc::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, WatchResponse};
 use futures_util::{StreamExt, stream};
 use raft_kv_server::etcd_client::{EtcdEndpoint, channel};
 use rustix::thread::{CpuSet, sched_setaffinity};

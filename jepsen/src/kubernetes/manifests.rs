@@ -9,7 +9,7 @@ use test_kit::{build_go, cache_dir, run};
 /// A Helm chart.
 pub struct Chart {
     dir: PathBuf,
-    /// The program in `charts/check`.
+    /// The program in `jepsen/chart-check`.
     program: PathBuf,
 }
 
@@ -20,8 +20,8 @@ impl Chart {
     /// The program that renders it can't be built.
     pub fn new(repository: &Path) -> Result<Self, String> {
         let program = cache_dir()?.join("chart-check");
-        build_go(&repository.join("charts/check"), ".", &program)?;
-        Ok(Self { dir: repository.join("charts/raft-kv"), program })
+        build_go(&repository.join("jepsen/chart-check"), ".", &program)?;
+        Ok(Self { dir: repository.join("raft-kv-server/deploy/chart"), program })
     }
 
     /// Checks the chart and renders it with these values, for a cluster with the objects `existing`.

@@ -6,10 +6,10 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use etcd_api::raftkv::alerts_client::AlertsClient;
-use etcd_api::raftkv::state_client::StateClient;
-use etcd_api::raftkv::tasks_client::TasksClient;
-use etcd_api::raftkv::{
+use raft_kv_grpc::raftkv::alerts_client::AlertsClient;
+use raft_kv_grpc::raftkv::state_client::StateClient;
+use raft_kv_grpc::raftkv::tasks_client::TasksClient;
+use raft_kv_grpc::raftkv::{
     AssignTaskRequest, CreateObjectRequest, DeleteNodeRequest, DeleteObjectRequest, DeleteTaskRequest,
     EndAlertRequest, SetDesiredRequest, UpdateNodeRequest, UpdateObjectRequest,
 };
@@ -132,7 +132,7 @@ fn spec_of(content: &ContentArgs) -> Result<Option<Bytes>, Failure> {
 }
 
 fn print_object(
-    object: Option<etcd_api::raftkv::StateObject>,
+    object: Option<raft_kv_grpc::raftkv::StateObject>,
     what: &str,
     output: &mut Output,
 ) -> Result<(), Failure> {

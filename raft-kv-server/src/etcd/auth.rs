@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use etcd_api::authpb;
-use etcd_api::etcdserverpb::auth_server::Auth;
-use etcd_api::etcdserverpb::*;
+use raft_kv_grpc::authpb;
+use raft_kv_grpc::etcdserverpb::auth_server::Auth;
+use raft_kv_grpc::etcdserverpb::*;
 use raft_kv::LocalMember;
 use raft_kv::client::api::Request as StoreRequest;
 use raft_kv::client::hash_password;

@@ -1,8 +1,8 @@
 //! The Cluster service: the members of the cluster. Members join with a token (`raft-kv start`), so
 //! `MemberAdd` is rejected with an error that explains how to add one.
 
-use etcd_api::etcdserverpb::cluster_server::Cluster;
-use etcd_api::etcdserverpb::{
+use raft_kv_grpc::etcdserverpb::cluster_server::Cluster;
+use raft_kv_grpc::etcdserverpb::{
     self as pb, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
     MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
     MemberUpdateRequest, MemberUpdateResponse,
@@ -156,5 +156,4 @@ fn address(urls: &[String]) -> Result<String, Status> {
 }
 
 #[cfg(test)]
-#[path = "cluster_tests.rs"]
 mod tests;

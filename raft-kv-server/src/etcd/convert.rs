@@ -2,9 +2,9 @@
 //! crate's types cannot express is rejected with etcd's code and text. The checks run in the same
 //! order as in etcd.
 
-use etcd_api::etcdserverpb::compare::{CompareResult, CompareTarget as Target, TargetUnion};
-use etcd_api::etcdserverpb::{self as pb, ResponseHeader, request_op, response_op};
-use etcd_api::mvccpb;
+use raft_kv_grpc::etcdserverpb::compare::{CompareResult, CompareTarget as Target, TargetUnion};
+use raft_kv_grpc::etcdserverpb::{self as pb, ResponseHeader, request_op, response_op};
+use raft_kv_grpc::mvccpb;
 use raft_kv::limits::MAX_TXN_OPS;
 use raft_kv::state_machine::validate;
 use raft_kv::types::{
@@ -272,5 +272,4 @@ fn within(responses: Vec<TxnOpResponse>, at: &mut Revision, after: Revision) -> 
 }
 
 #[cfg(test)]
-#[path = "convert_tests.rs"]
 mod tests;

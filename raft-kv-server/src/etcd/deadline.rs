@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_api::codec::PREFIX_BYTES;
+use raft_kv_grpc::codec::PREFIX_BYTES;
 use futures_util::future::Either;
 use http::{HeaderMap, Request, Response};
 use http_body::{Frame, SizeHint};
@@ -276,10 +276,10 @@ where
 
 #[cfg(test)]
 mod tests {
-    use etcd_api::etcdserverpb::PutRequest;
-    use etcd_api::etcdserverpb::kv_server::KvServer;
-    use etcd_api::v3lockpb::LockRequest;
-    use etcd_api::v3lockpb::lock_client::LockClient;
+    use raft_kv_grpc::etcdserverpb::PutRequest;
+    use raft_kv_grpc::etcdserverpb::kv_server::KvServer;
+    use raft_kv_grpc::v3lockpb::LockRequest;
+    use raft_kv_grpc::v3lockpb::lock_client::LockClient;
     use futures_util::{StreamExt, stream};
     use http_body_util::{BodyExt, StreamBody};
     use prost::Message;

@@ -3,8 +3,8 @@
 //! never be reported.
 
 use bytes::Bytes;
-use etcd_api::v3electionpb::election_server::Election;
-use etcd_api::v3electionpb::{
+use raft_kv_grpc::v3electionpb::election_server::Election;
+use raft_kv_grpc::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse,
 };

@@ -1,7 +1,7 @@
 //! The Feeds service, raft-kv's addition to the etcd API: change feeds.
 
-use etcd_api::raftkv as pb;
-use etcd_api::raftkv::feeds_server::Feeds;
+use raft_kv_grpc::raftkv as pb;
+use raft_kv_grpc::raftkv::feeds_server::Feeds;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use prost::Message;
 use raft_kv::{Feed, FeedReader, FeedState, KeyRange};

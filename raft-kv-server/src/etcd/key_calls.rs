@@ -10,7 +10,7 @@ use std::pin::pin;
 use axum::BoxError;
 use axum::body::Body;
 use bytes::Bytes;
-use etcd_api::codec;
+use raft_kv_grpc::codec;
 use futures_util::{StreamExt, stream};
 use http::{HeaderMap, HeaderValue, Request, Response, header};
 use http_body::Frame;
@@ -187,7 +187,7 @@ fn encode<M: Message>((message, permit): (M, BudgetPermit)) -> (Bytes, BudgetPer
 
 #[cfg(test)]
 mod tests {
-    use etcd_api::etcdserverpb as pb;
+    use raft_kv_grpc::etcdserverpb as pb;
     use raft_kv::pki::Identity;
     use raft_kv::types::Role;
     use tonic::Code;

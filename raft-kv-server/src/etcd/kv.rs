@@ -3,8 +3,8 @@
 use std::pin::Pin;
 
 use bytes::Bytes;
-use etcd_api::etcdserverpb::kv_server::Kv;
-use etcd_api::etcdserverpb::{
+use raft_kv_grpc::etcdserverpb::kv_server::Kv;
+use raft_kv_grpc::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
     RangeRequest, RangeResponse as PbRangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
 };
@@ -288,5 +288,4 @@ fn part(chunk: RangeChunk) -> RangeStreamResponse {
 }
 
 #[cfg(test)]
-#[path = "kv_tests.rs"]
 pub(in crate::etcd) mod tests;

@@ -12,8 +12,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use etcd_api::codec::PREFIX_BYTES;
-use etcd_api::etcdserverpb as pb;
+use raft_kv_grpc::codec::PREFIX_BYTES;
+use raft_kv_grpc::etcdserverpb as pb;
 use futures_util::{Stream, StreamExt, stream};
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Frame;

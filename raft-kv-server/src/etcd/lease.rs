@@ -3,8 +3,8 @@
 use std::pin::Pin;
 use std::time::{Duration, Instant};
 
-use etcd_api::etcdserverpb::lease_server::Lease;
-use etcd_api::etcdserverpb::{
+use raft_kv_grpc::etcdserverpb::lease_server::Lease;
+use raft_kv_grpc::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
@@ -151,5 +151,4 @@ async fn renew(client: &LocalMember, id: i64) -> Result<LeaseKeepAliveResponse, 
 }
 
 #[cfg(test)]
-#[path = "lease_tests.rs"]
 mod tests;

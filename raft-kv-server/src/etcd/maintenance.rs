@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::pin::Pin;
 
 use bytes::Bytes;
-use etcd_api::etcdserverpb::maintenance_server::Maintenance;
-use etcd_api::etcdserverpb::{
+use raft_kv_grpc::etcdserverpb::maintenance_server::Maintenance;
+use raft_kv_grpc::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
     DowngradeInfo, DowngradeRequest, DowngradeResponse, HashKvRequest, HashKvResponse, HashRequest,
     HashResponse, MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest,
@@ -241,5 +241,4 @@ fn blob_message(header: Header, blob: Bytes, remaining_bytes: u64) -> SnapshotRe
 }
 
 #[cfg(test)]
-#[path = "maintenance_tests.rs"]
 mod tests;

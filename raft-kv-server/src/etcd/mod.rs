@@ -31,20 +31,20 @@ use crate::orchestrator::state::StateService;
 use crate::orchestrator::tasks::TasksService;
 use crate::traces::Tracer;
 use deadline::Deadlines;
-use etcd_api::etcdserverpb::auth_server::AuthServer;
-use etcd_api::etcdserverpb::cluster_server::ClusterServer;
-use etcd_api::etcdserverpb::kv_server::KvServer;
-use etcd_api::etcdserverpb::lease_server::LeaseServer;
-use etcd_api::etcdserverpb::maintenance_server::MaintenanceServer;
-use etcd_api::etcdserverpb::watch_server::WatchServer;
-use etcd_api::raftkv::alerts_server::AlertsServer;
-use etcd_api::raftkv::feeds_server::FeedsServer;
-use etcd_api::raftkv::history_server::HistoryServer;
-use etcd_api::raftkv::rollback_server::RollbackServer;
-use etcd_api::raftkv::state_server::StateServer;
-use etcd_api::raftkv::tasks_server::TasksServer;
-use etcd_api::v3electionpb::election_server::ElectionServer;
-use etcd_api::v3lockpb::lock_server::LockServer;
+use raft_kv_grpc::etcdserverpb::auth_server::AuthServer;
+use raft_kv_grpc::etcdserverpb::cluster_server::ClusterServer;
+use raft_kv_grpc::etcdserverpb::kv_server::KvServer;
+use raft_kv_grpc::etcdserverpb::lease_server::LeaseServer;
+use raft_kv_grpc::etcdserverpb::maintenance_server::MaintenanceServer;
+use raft_kv_grpc::etcdserverpb::watch_server::WatchServer;
+use raft_kv_grpc::raftkv::alerts_server::AlertsServer;
+use raft_kv_grpc::raftkv::feeds_server::FeedsServer;
+use raft_kv_grpc::raftkv::history_server::HistoryServer;
+use raft_kv_grpc::raftkv::rollback_server::RollbackServer;
+use raft_kv_grpc::raftkv::state_server::StateServer;
+use raft_kv_grpc::raftkv::tasks_server::TasksServer;
+use raft_kv_grpc::v3electionpb::election_server::ElectionServer;
+use raft_kv_grpc::v3lockpb::lock_server::LockServer;
 use http::HeaderMap;
 use kv::KvService;
 use large_range::LargeRanges;
@@ -73,7 +73,7 @@ macro_rules! sized {
 pub fn routes(etcd: EtcdApi) -> Routes {
     let reflection = || {
         tonic_reflection::server::Builder::configure()
-            .register_encoded_file_descriptor_set(etcd_api::DESCRIPTORS)
+            .register_encoded_file_descriptor_set(raft_kv_grpc::DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
     let readable = "the built-in descriptors are valid";

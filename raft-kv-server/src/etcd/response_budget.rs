@@ -497,5 +497,4 @@ fn with_budget(mut response: Response<Body>) -> Response<Body> {
 }
 
 #[cfg(test)]
-#[path = "response_budget_tests.rs"]
 mod tests;

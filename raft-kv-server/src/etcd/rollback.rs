@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_api::raftkv::rollback_server::Rollback;
-use etcd_api::raftkv::{
+use raft_kv_grpc::raftkv::rollback_server::Rollback;
+use raft_kv_grpc::raftkv::{
     CreatePointRequest, CreatePointResponse, DiffRequest, DiffResponse, Difference, ListPointsRequest,
     ListPointsResponse, Point, RemovePointRequest, RemovePointResponse, RemoveScheduleRequest,
     RemoveScheduleResponse, RollBackRequest, RollBackResponse, Schedule, SetScheduleRequest,
@@ -187,5 +187,4 @@ impl Rollback for RollbackService {
 }
 
 #[cfg(test)]
-#[path = "rollback_tests.rs"]
 mod tests;

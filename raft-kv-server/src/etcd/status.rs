@@ -200,5 +200,4 @@ fn unknown(why: &Unknown) -> Status {
 }
 
 #[cfg(test)]
-#[path = "status_tests.rs"]
 mod tests;

@@ -11,20 +11,20 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::routing::{MethodRouter, any};
-use etcd_api::etcdserverpb::auth_server::Auth;
-use etcd_api::etcdserverpb::cluster_server::Cluster;
-use etcd_api::etcdserverpb::kv_server::Kv;
-use etcd_api::etcdserverpb::lease_server::Lease;
-use etcd_api::etcdserverpb::maintenance_server::Maintenance;
-use etcd_api::etcdserverpb::watch_server::Watch;
-use etcd_api::raftkv::alerts_server::Alerts;
-use etcd_api::raftkv::feeds_server::Feeds;
-use etcd_api::raftkv::history_server::History;
-use etcd_api::raftkv::rollback_server::Rollback;
-use etcd_api::raftkv::state_server::State;
-use etcd_api::raftkv::tasks_server::Tasks;
-use etcd_api::v3electionpb::election_server::Election;
-use etcd_api::v3lockpb::lock_server::Lock;
+use raft_kv_grpc::etcdserverpb::auth_server::Auth;
+use raft_kv_grpc::etcdserverpb::cluster_server::Cluster;
+use raft_kv_grpc::etcdserverpb::kv_server::Kv;
+use raft_kv_grpc::etcdserverpb::lease_server::Lease;
+use raft_kv_grpc::etcdserverpb::maintenance_server::Maintenance;
+use raft_kv_grpc::etcdserverpb::watch_server::Watch;
+use raft_kv_grpc::raftkv::alerts_server::Alerts;
+use raft_kv_grpc::raftkv::feeds_server::Feeds;
+use raft_kv_grpc::raftkv::history_server::History;
+use raft_kv_grpc::raftkv::rollback_server::Rollback;
+use raft_kv_grpc::raftkv::state_server::State;
+use raft_kv_grpc::raftkv::tasks_server::Tasks;
+use raft_kv_grpc::v3electionpb::election_server::Election;
+use raft_kv_grpc::v3lockpb::lock_server::Lock;
 
 use calls::{AtBodyEnd, both_stream, server_stream, unary};
 

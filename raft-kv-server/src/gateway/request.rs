@@ -169,7 +169,7 @@ impl Messages {
 mod tests {
     use std::convert::Infallible;
 
-    use etcd_api::etcdserverpb::RangeRequest;
+    use raft_kv_grpc::etcdserverpb::RangeRequest;
     use futures_util::{FutureExt, StreamExt, stream};
     use raft_kv::Identity;
     use raft_kv::net::FairBudget;

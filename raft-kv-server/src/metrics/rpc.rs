@@ -153,7 +153,7 @@ impl RpcMetrics {
 /// The methods of all services, except reflection.
 fn all_methods() -> Vec<MethodLabels> {
     let mut all = Vec::new();
-    for descriptors in [etcd_api::DESCRIPTORS, tonic_health::pb::FILE_DESCRIPTOR_SET] {
+    for descriptors in [raft_kv_grpc::DESCRIPTORS, tonic_health::pb::FILE_DESCRIPTOR_SET] {
         let files = FileDescriptorSet::decode(descriptors).expect("the built-in descriptors are valid").file;
         for file in &files {
             for service in &file.service {

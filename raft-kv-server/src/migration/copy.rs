@@ -5,7 +5,7 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use etcd_api::etcdserverpb::RangeRequest;
+use raft_kv_grpc::etcdserverpb::RangeRequest;
 use raft_kv::limits::MAX_TXN_OPS;
 use raft_kv::types::Revision;
 use tokio::task::JoinSet;

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use etcd_api::etcdserverpb;
+use raft_kv_grpc::etcdserverpb;
 use raft_kv::Client;
 use raft_kv::error::{Error, Rejection};
 use raft_kv::types::{KeyRange, RangeRequest, Revision};
@@ -147,7 +147,7 @@ async fn page(
                 response => response?,
             };
             let item =
-                |kv: etcd_api::mvccpb::KeyValue| KeyRecord { key: kv.key, value: kv.value, lease: kv.lease };
+                |kv: raft_kv_grpc::mvccpb::KeyValue| KeyRecord { key: kv.key, value: kv.value, lease: kv.lease };
             Ok(Some((response.kvs.into_iter().map(item).collect(), response.more)))
         }
         Store::Target(client) => {

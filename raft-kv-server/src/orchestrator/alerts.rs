@@ -1,7 +1,7 @@
 //! The Alerts service: alerts for operators.
 
-use etcd_api::raftkv::alerts_server::Alerts;
-use etcd_api::raftkv::{
+use raft_kv_grpc::raftkv::alerts_server::Alerts;
+use raft_kv_grpc::raftkv::{
     EndAlertRequest, ListAlertsRequest, ListAlertsResponse, RaiseAlertRequest, StateResponse,
 };
 use raft_kv::error::Error;

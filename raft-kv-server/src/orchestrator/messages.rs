@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::SystemTime;
 
-use etcd_api::raftkv::{
+use raft_kv_grpc::raftkv::{
     AlertCause, AlertRecord, NodeAvailability, NodeInfo, NodePresence, ObjectsChanged, StateLabel,
     StateObject, StateRef, TaskRecord, TaskState as TaskStateMessage, TasksChanged, change, changed,
 };
@@ -213,7 +213,7 @@ pub fn to_node_record(node: Option<NodeInfo>) -> Read<NodeRecord> {
 ///
 /// # Errors
 /// [`Rejection::Invalid`] if a part is missing or invalid.
-pub fn to_change(change: etcd_api::raftkv::Change) -> Read<Change> {
+pub fn to_change(change: raft_kv_grpc::raftkv::Change) -> Read<Change> {
     Ok(match needed(change.change, "change")? {
         change::Change::Create(object) => Change::Create(to_object(Some(object))?),
         change::Change::Update(object) => Change::Update(to_object(Some(object))?),
@@ -231,13 +231,13 @@ pub fn to_change(change: etcd_api::raftkv::Change) -> Read<Change> {
 }
 
 /// The result of a change as a message.
-pub fn changed(changed: Changed) -> etcd_api::raftkv::Changed {
+pub fn changed(changed: Changed) -> raft_kv_grpc::raftkv::Changed {
     let changed = match changed {
         Changed::Object(made) => Some(changed::Changed::Object(object(made))),
         Changed::Task(made) => Some(changed::Changed::Task(task(made))),
         Changed::Gone => None,
     };
-    etcd_api::raftkv::Changed { changed }
+    raft_kv_grpc::raftkv::Changed { changed }
 }
 
 /// A change of objects as a message.

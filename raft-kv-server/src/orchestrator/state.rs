@@ -1,8 +1,8 @@
 //! The State service: an orchestrator's objects. The module `orchestration` of the crate `raft-kv`
 //! enforces the rules.
 
-use etcd_api::raftkv::state_server::State;
-use etcd_api::raftkv::{
+use raft_kv_grpc::raftkv::state_server::State;
+use raft_kv_grpc::raftkv::{
     ApplyRequest, ApplyResponse, CreateObjectRequest, DeleteObjectRequest, GetObjectRequest,
     ListObjectsRequest, ListObjectsResponse, ObjectResponse, ObjectsChanged, SetObjectStatusRequest,
     StateResponse, UpdateObjectRequest, WatchObjectsRequest,

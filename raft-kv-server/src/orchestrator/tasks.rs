@@ -1,9 +1,9 @@
 //! The Tasks service: an orchestrator's tasks and nodes. The module `orchestration` of the crate
 //! `raft-kv` enforces the rules.
 
-use etcd_api::raftkv::list_tasks_request::By;
-use etcd_api::raftkv::tasks_server::Tasks;
-use etcd_api::raftkv::{
+use raft_kv_grpc::raftkv::list_tasks_request::By;
+use raft_kv_grpc::raftkv::tasks_server::Tasks;
+use raft_kv_grpc::raftkv::{
     AssignTaskRequest, CreateTaskRequest, DeleteNodeRequest, DeleteTaskRequest, GetNodeRequest,
     GetTaskRequest, ListNodesRequest, ListNodesResponse, ListTasksRequest, ListTasksResponse, NodeResponse,
     SetDesiredRequest, SetTaskStatusRequest, StateResponse, TaskResponse, TasksChanged, TrimTasksRequest,

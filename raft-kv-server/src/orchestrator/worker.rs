@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use etcd_api::raftkv::manager_says::Says as ManagerMessage;
-use etcd_api::raftkv::worker_says::Says;
-use etcd_api::raftkv::worker_server::{Worker, WorkerServer};
-use etcd_api::raftkv::{
+use raft_kv_grpc::raftkv::manager_says::Says as ManagerMessage;
+use raft_kv_grpc::raftkv::worker_says::Says;
+use raft_kv_grpc::raftkv::worker_server::{Worker, WorkerServer};
+use raft_kv_grpc::raftkv::{
     ManagerSays, WorkerAcknowledged, WorkerBeat, WorkerDescription, WorkerEnded, WorkerEndedWhy, WorkerOpen,
     WorkerReport, WorkerSays,
 };

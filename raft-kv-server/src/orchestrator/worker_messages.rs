@@ -1,6 +1,6 @@
 //! Converts between the messages of `worker.proto` and the types of the crate `raft-kv`.
 
-use etcd_api::raftkv::{
+use raft_kv_grpc::raftkv::{
     WorkerEndedWhy, WorkerObject, WorkerRef, WorkerReported, WorkerTask, WorkerTaskStatus, WorkerUpdate,
 };
 use raft_kv::error::{Error, Rejection};

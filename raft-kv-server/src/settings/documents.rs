@@ -9,7 +9,7 @@ use clap::{Arg, ArgAction};
 use super::{default_text, name_of, settings_command};
 use crate::text::wrap;
 
-const PACKAGED_FILE: &str = "packaging/raft-kv.toml";
+const PACKAGED_FILE: &str = "raft-kv-server/deploy/packaging/raft-kv.toml";
 const PAGE: &str = "docs/src/reference/configuration.md";
 /// The lines around the table in the page.
 const TABLE: [&str; 2] =

@@ -2,9 +2,9 @@
 //! up.
 
 use base64::Engine;
-use etcd_api::authpb::{self, Permission, UserAddOptions};
-use etcd_api::etcdserverpb::auth_server::Auth;
-use etcd_api::etcdserverpb::*;
+use raft_kv_grpc::authpb::{self, Permission, UserAddOptions};
+use raft_kv_grpc::etcdserverpb::auth_server::Auth;
+use raft_kv_grpc::etcdserverpb::*;
 use raft_kv::client::{Tuning, hash_password};
 use raft_kv::net::ClientCertificate;
 use raft_kv::pki::{Identity, NodeKey};

@@ -217,7 +217,7 @@ fn invalid_roots_are_rejected() {
         .assert_fails(1, &["not a root"]);
     init(&["--ca-cert", &file("absent.pem")]).assert_fails(1, &["absent.pem"]);
     init(&["--ca-cert", &file("root.key")]).assert_fails(1, &["also contains a private key"]);
-    let weak = format!("{}/../raft-kv/src/pki/tests/roots/sha1.pem", env!("CARGO_MANIFEST_DIR"));
+    let weak = format!("{}/../raft-kv/src/pki/custom_root/roots/sha1.pem", env!("CARGO_MANIFEST_DIR"));
     init(&["--ca-cert", &weak, "--external-signer", "/bin/true"]).assert_fails(1, &["weak or unknown"]);
     init(&["--external-signer", "/bin/true"]).assert_fails(1, &["--ca-cert"]);
     assert!(!folder.path().join("none/node").exists());

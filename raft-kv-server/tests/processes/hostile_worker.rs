@@ -12,9 +12,9 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use etcd_api::raftkv::manager_says::Says as FromManager;
-use etcd_api::raftkv::worker_says::Says;
-use etcd_api::raftkv::{
+use raft_kv_grpc::raftkv::manager_says::Says as FromManager;
+use raft_kv_grpc::raftkv::worker_says::Says;
+use raft_kv_grpc::raftkv::{
     ManagerSays, WorkerDescription, WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerSays, WorkerTaskStatus,
 };
 use http_body::Frame;

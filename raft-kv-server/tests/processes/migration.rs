@@ -10,11 +10,11 @@ use std::path::Path;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use etcd_api::etcdserverpb::auth_client::AuthClient;
-use etcd_api::etcdserverpb::kv_client::KvClient;
-use etcd_api::etcdserverpb::lease_client::LeaseClient;
-use etcd_api::etcdserverpb::request_op::Request as Op;
-use etcd_api::etcdserverpb::{
+use raft_kv_grpc::etcdserverpb::auth_client::AuthClient;
+use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
+use raft_kv_grpc::etcdserverpb::lease_client::LeaseClient;
+use raft_kv_grpc::etcdserverpb::request_op::Request as Op;
+use raft_kv_grpc::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest, CompactionRequest,
     DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp,
     TxnRequest,

@@ -10,10 +10,10 @@ use std::net::{TcpListener, TcpStream, UdpSocket};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use etcd_api::etcdserverpb::auth_client::AuthClient;
-use etcd_api::etcdserverpb::kv_client::KvClient;
-use etcd_api::etcdserverpb::maintenance_client::MaintenanceClient;
-use etcd_api::etcdserverpb::{
+use raft_kv_grpc::etcdserverpb::auth_client::AuthClient;
+use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
+use raft_kv_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
+use raft_kv_grpc::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
     AuthUserGrantRoleRequest, AuthenticateRequest, PutRequest, RangeRequest, SnapshotRequest,
 };

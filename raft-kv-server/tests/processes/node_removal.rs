@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use etcd_api::etcdserverpb::watch_request::RequestUnion;
-use etcd_api::etcdserverpb::{WatchCreateRequest, WatchRequest as EtcdWatch};
+use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
+use raft_kv_grpc::etcdserverpb::{WatchCreateRequest, WatchRequest as EtcdWatch};
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};

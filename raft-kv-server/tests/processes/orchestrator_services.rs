@@ -6,11 +6,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_api::raftkv::alerts_client::AlertsClient;
-use etcd_api::raftkv::list_tasks_request::By;
-use etcd_api::raftkv::state_client::StateClient;
-use etcd_api::raftkv::tasks_client::TasksClient;
-use etcd_api::raftkv::{
+use raft_kv_grpc::raftkv::alerts_client::AlertsClient;
+use raft_kv_grpc::raftkv::list_tasks_request::By;
+use raft_kv_grpc::raftkv::state_client::StateClient;
+use raft_kv_grpc::raftkv::tasks_client::TasksClient;
+use raft_kv_grpc::raftkv::{
     AlertCause, ApplyRequest, AssignTaskRequest, Change, CreateObjectRequest, CreateTaskRequest,
     DeleteObjectRequest, DeleteTaskRequest, EndAlertRequest, GetObjectRequest, GetTaskRequest,
     ListAlertsRequest, ListObjectsRequest, ListTasksRequest, RaiseAlertRequest, SetDesiredRequest,

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use etcd_api::etcdserverpb::kv_client::KvClient;
-use etcd_api::etcdserverpb::{PutRequest, RangeRequest};
+use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
+use raft_kv_grpc::etcdserverpb::{PutRequest, RangeRequest};
 use http::{HeaderMap, Request, StatusCode};
 use http_body_util::Full;
 use hyper_util::rt::TokioIo;

@@ -5,10 +5,10 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use etcd_api::raftkv::manager_says::Says as FromManager;
-use etcd_api::raftkv::worker_client::WorkerClient as Stub;
-use etcd_api::raftkv::worker_says::Says;
-use etcd_api::raftkv::{
+use raft_kv_grpc::raftkv::manager_says::Says as FromManager;
+use raft_kv_grpc::raftkv::worker_client::WorkerClient as Stub;
+use raft_kv_grpc::raftkv::worker_says::Says;
+use raft_kv_grpc::raftkv::{
     ManagerSays, WorkerEndedWhy, WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerReported, WorkerSays,
     WorkerTaskStatus, WorkerUpdate,
 };

@@ -86,5 +86,4 @@ fn digest_of(bytes: &[u8]) -> Vec<u8> {
 }
 
 #[cfg(test)]
-#[path = "format_tests.rs"]
 mod tests;

@@ -337,5 +337,4 @@ fn log(mut stderr: impl Read) {
 }
 
 #[cfg(test)]
-#[path = "external_signer_tests.rs"]
 mod tests;

@@ -227,5 +227,4 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
 }
 
 #[cfg(test)]
-#[path = "change_stream_tests.rs"]
 mod tests;

@@ -417,5 +417,4 @@ pub fn latest_leaf_expiry(authority: &CertificateAuthority) -> Result<SystemTime
 }
 
 #[cfg(test)]
-#[path = "tests/custom_root.rs"]
 mod tests;

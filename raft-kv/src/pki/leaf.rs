@@ -313,5 +313,4 @@ pub fn has_alternative_name(cert_der: &[u8], name: &str) -> bool {
 }
 
 #[cfg(test)]
-#[path = "tests/leaf.rs"]
 mod tests;

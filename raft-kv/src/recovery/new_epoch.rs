@@ -377,5 +377,4 @@ fn write_member(
 }
 
 #[cfg(all(test, feature = "sim"))]
-#[path = "new_epoch_tests.rs"]
 mod tests;

@@ -114,5 +114,4 @@ pub fn inspect<R>(dir: &Path, read: impl FnOnce(&dyn StateView) -> R) -> Result<
 }
 
 #[cfg(test)]
-#[path = "checkpoint_tests.rs"]
 mod tests;

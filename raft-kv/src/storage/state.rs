@@ -558,5 +558,4 @@ fn background_failed(folder: &Path) -> io::Error {
 }
 
 #[cfg(test)]
-#[path = "state_tests.rs"]
 pub(super) mod tests;

@@ -414,5 +414,4 @@ impl Watcher {
 }
 
 #[cfg(test)]
-#[path = "hub_tests.rs"]
 mod tests;

@@ -53,5 +53,4 @@ impl ReadyQueue {
 }
 
 #[cfg(test)]
-#[path = "ready_queue_tests.rs"]
 mod tests;

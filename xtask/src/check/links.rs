@@ -12,7 +12,7 @@ use super::Finding;
 /// The sources of the documentation site. Other files are not on the site.
 const SITE: &str = "docs/src/";
 /// The alerts for Prometheus. Each one names the page that says what to do.
-const ALERTS: &str = "monitoring/alerts.yml";
+const ALERTS: &str = "raft-kv-server/deploy/monitoring/alerts.yml";
 
 /// What matters of a Markdown file.
 #[derive(Default)]

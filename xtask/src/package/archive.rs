@@ -15,7 +15,7 @@ const FILES: &[(&str, &str)] = &[
     ("LICENSE", "usr/share/doc/raft-kv/copyright"),
     ("THIRD-PARTY-LICENSES", "usr/share/doc/raft-kv/THIRD-PARTY-LICENSES"),
     ("docs", "usr/share/doc/raft-kv/docs"),
-    ("monitoring", "usr/share/doc/raft-kv/monitoring"),
+    ("raft-kv-server/deploy/monitoring", "usr/share/doc/raft-kv/monitoring"),
     ("completions/raft-kv.bash", "usr/share/bash-completion/completions/raft-kv"),
     ("completions/_raft-kv", "usr/share/zsh/vendor-completions/_raft-kv"),
     ("completions/raft-kv.fish", "usr/share/fish/vendor_completions.d/raft-kv.fish"),
@@ -41,7 +41,7 @@ pub fn collect(
         let script = run(release.workspace.program(&binary).args(["completion", shell]))?;
         write(&completions.join(name), &format!("{script}\n"))?;
     }
-    for source in ["LICENSE", "docs", "monitoring", "packaging/raft-kv.service", "packaging/raft-kv.toml"] {
+    for source in ["LICENSE", "docs", "raft-kv-server/deploy/monitoring", "raft-kv-server/deploy/packaging/raft-kv.service", "raft-kv-server/deploy/packaging/raft-kv.toml"] {
         copy(&release.workspace.root.join(source), &directory)?;
     }
     write(&directory.join("THIRD-PARTY-LICENSES"), &licenses(components))?;

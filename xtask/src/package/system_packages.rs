@@ -14,7 +14,7 @@ const GLIBC: [&str; 4] = ["libc.so.", "libm.so.", "ld-linux-x86-64.so.", "ld-lin
 
 /// Packs the installed files as a `.deb`, to which it adds Debian's control files. Returns its name.
 pub fn deb(release: &Release, installed: &Path, out: &Path) -> Result<String, String> {
-    let sources = release.workspace.root.join("packaging");
+    let sources = release.workspace.root.join("raft-kv-server/deploy/packaging");
     let template = sources.join("control");
     let template =
         fs::read_to_string(&template).map_err(|error| format!("{}: {error}", template.display()))?;
@@ -41,7 +41,7 @@ pub fn deb(release: &Release, installed: &Path, out: &Path) -> Result<String, St
 
 /// Packs the installed files as an `.rpm`. Returns its name.
 pub fn rpm(release: &Release, installed: &Path, scratch: &Path, out: &Path) -> Result<String, String> {
-    let sources = release.workspace.root.join("packaging");
+    let sources = release.workspace.root.join("raft-kv-server/deploy/packaging");
     let version = package_version(release);
     let name = format!("raft-kv-{version}-1.{ARCH}.rpm");
     let mut rpmbuild = Command::new("rpmbuild");

@@ -349,5 +349,4 @@ fn listen_addr(urls: &[Url]) -> Result<Option<SocketAddr>, String> {
 }
 
 #[cfg(test)]
-#[path = "translate_tests.rs"]
 mod tests;

@@ -1,8 +1,8 @@
 //! Splits large watch responses into fragments for clients that request it. Each fragment contains
 //! at least one event, and all but the last one are marked.
 
-use etcd_api::etcdserverpb::WatchResponse;
-use etcd_api::mvccpb::Event;
+use raft_kv_grpc::etcdserverpb::WatchResponse;
+use raft_kv_grpc::mvccpb::Event;
 use prost::Message;
 use raft_kv::limits;
 
@@ -45,7 +45,7 @@ fn event_bytes(event: &Event) -> usize {
 
 #[cfg(test)]
 mod tests {
-    use etcd_api::mvccpb::KeyValue;
+    use raft_kv_grpc::mvccpb::KeyValue;
 
     use super::*;
 

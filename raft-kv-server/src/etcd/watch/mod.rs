@@ -13,8 +13,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use etcd_api::etcdserverpb::WatchRequest;
-use etcd_api::etcdserverpb::watch_server::Watch;
+use raft_kv_grpc::etcdserverpb::WatchRequest;
+use raft_kv_grpc::etcdserverpb::watch_server::Watch;
 use raft_kv::limits;
 use raft_kv::raft::Leadership;
 use raft_kv::types::Caller;

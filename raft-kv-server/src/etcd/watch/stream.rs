@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::time::Duration;
 
-use etcd_api::etcdserverpb::watch_request::RequestUnion;
-use etcd_api::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
+use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
+use raft_kv_grpc::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use raft_kv::LocalMember;
 use raft_kv::client::WatchSet;
 use raft_kv::error::{Error, NotDone};

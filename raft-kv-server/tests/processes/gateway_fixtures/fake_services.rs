@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use etcd_api::etcdserverpb::watch_request::RequestUnion;
-use etcd_api::etcdserverpb::*;
-use etcd_api::{v3electionpb as election, v3lockpb as lock_api};
+use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
+use raft_kv_grpc::etcdserverpb::*;
+use raft_kv_grpc::{v3electionpb as election, v3lockpb as lock_api};
 use futures_util::{Stream, StreamExt, stream};
 use parking_lot::Mutex;
 use raft_kv::net::ClientCertificate;

@@ -302,5 +302,4 @@ impl Catalog {
 }
 
 #[cfg(test)]
-#[path = "catalog_tests.rs"]
 mod tests;

@@ -1,9 +1,9 @@
 //! Tests of locks and elections with a real member.
 
-use etcd_api::v3electionpb::election_server::Election;
-use etcd_api::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest};
-use etcd_api::v3lockpb::lock_server::Lock;
-use etcd_api::v3lockpb::{LockRequest, UnlockRequest};
+use raft_kv_grpc::v3electionpb::election_server::Election;
+use raft_kv_grpc::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest};
+use raft_kv_grpc::v3lockpb::lock_server::Lock;
+use raft_kv_grpc::v3lockpb::{LockRequest, UnlockRequest};
 use raft_kv::net::ClientCertificate;
 use raft_kv::types::{AuthChange, Permission, PermissionKind};
 use tonic::{Code, Request};

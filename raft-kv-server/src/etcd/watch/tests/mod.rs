@@ -11,8 +11,8 @@ mod transport;
 use std::path::Path;
 use std::time::Duration;
 
-use etcd_api::etcdserverpb::watch_request::RequestUnion;
-use etcd_api::etcdserverpb::{
+use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
+use raft_kv_grpc::etcdserverpb::{
     WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
 use raft_kv::client::{Overrides, Tuning};
@@ -211,11 +211,11 @@ fn kind(response: &WatchResponse) -> String {
     }
 }
 
-fn revision_of(event: &etcd_api::mvccpb::Event) -> Revision {
+fn revision_of(event: &raft_kv_grpc::mvccpb::Event) -> Revision {
     event.kv.as_ref().expect("every event has its key").mod_revision
 }
 
-fn event_text(event: &etcd_api::mvccpb::Event) -> String {
+fn event_text(event: &raft_kv_grpc::mvccpb::Event) -> String {
     let kv = event.kv.as_ref().expect("every event has its key");
     let sign = if event.r#type == 0 { "+" } else { "-" };
     let key = String::from_utf8_lossy(&kv.key);

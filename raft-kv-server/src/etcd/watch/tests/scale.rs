@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use etcd_api::etcdserverpb::watch_server::WatchServer;
+use raft_kv_grpc::etcdserverpb::watch_server::WatchServer;
 use http_body_util::BodyExt;
 use prost::Message;
 use raft_kv::error::{Error, NotDone};

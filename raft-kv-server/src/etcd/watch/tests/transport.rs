@@ -1,7 +1,7 @@
 //! The Watch service over HTTP/2 in memory, and its behavior without a leader.
 
-use etcd_api::etcdserverpb::watch_client::WatchClient;
-use etcd_api::etcdserverpb::watch_server::WatchServer;
+use raft_kv_grpc::etcdserverpb::watch_client::WatchClient;
+use raft_kv_grpc::etcdserverpb::watch_server::WatchServer;
 use raft_kv::raft::{Leadership, RaftRole};
 use raft_kv::types::NodeId;
 use tokio::sync::watch as channel;

@@ -1,0 +1,342 @@
+//! Correctness bugs that etcd had, as scenarios for real raft-kv members. Each is named after its
+//! issue. The table in `docs/src/reference/etcd-differences.md` lists the tests of the other bugs,
+//! which need no processes.
+
+use std::time::{Duration, Instant};
+
+use raft_kv_grpc::etcdserverpb::request_op::Request;
+use raft_kv_grpc::etcdserverpb::{
+    CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, RequestOp,
+    TxnRequest,
+};
+
+use super::ClientTestConfig;
+use crate::endpoint::EndpointClient;
+use crate::request::{ApiRequest, ApiResponse};
+use crate::server::RaftKv;
+
+const RETRY_TIME: Duration = Duration::from_secs(30);
+
+/// Runs all scenarios.
+///
+/// # Errors
+/// The first scenario that fails.
+pub async fn run(setting: &ClientTestConfig) -> Result<usize, String> {
+    let Some(binary) = setting.binary.as_deref() else { return Ok(0) };
+    let mut bugs = BugScenarios { cluster: RaftKv::start(binary, 3)? };
+    bugs.issue_18667_txn_ranges_are_validated_first().await?;
+    bugs.xline_848_one_request_is_one_revision().await?;
+    bugs.issue_13766_transactions_are_applied_exactly_once().await?;
+    bugs.issue_17780_revision_survives_kill_during_compaction().await?;
+    bugs.issue_20418_paused_leader_returns_no_stale_reads().await?;
+    bugs.issue_15247_paused_leader_revokes_no_lease().await?;
+    Ok(6)
+}
+
+struct BugScenarios {
+    cluster: RaftKv,
+}
+
+fn put_op(key: &str, value: &str) -> RequestOp {
+    let put = PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() };
+    RequestOp { request: Some(Request::RequestPut(put)) }
+}
+
+fn range_op(key: &str, revision: i64) -> RequestOp {
+    let range = RangeRequest { key: key.to_owned().into(), revision, ..Default::default() };
+    RequestOp { request: Some(Request::RequestRange(range)) }
+}
+
+fn put(key: &str, value: &str) -> ApiRequest {
+    ApiRequest::Put(PutRequest {
+        key: key.to_owned().into(),
+        value: value.to_owned().into(),
+        ..Default::default()
+    })
+}
+
+fn get(key: &str) -> ApiRequest {
+    ApiRequest::Range(RangeRequest { key: key.to_owned().into(), ..Default::default() })
+}
+
+fn expect_error(answer: &ApiResponse, wanted: &str) -> Result<(), String> {
+    match answer {
+        ApiResponse::Error { text, .. } if text.contains(wanted) => Ok(()),
+        other => Err(format!("expected the error {wanted:?}, received: {other:?}")),
+    }
+}
+
+impl BugScenarios {
+    async fn endpoint(&self, member: usize) -> Result<EndpointClient, String> {
+        EndpointClient::connect(&self.cluster.address, member).await
+    }
+
+    /// The revision that a linearizable read returns.
+    async fn revision(endpoint: &mut EndpointClient) -> Result<i64, String> {
+        match endpoint.send(&get("?"), None).await {
+            ApiResponse::Range(range) => Ok(range.header.map_or(0, |header| header.revision)),
+            other => Err(format!("no revision: {other:?}")),
+        }
+    }
+
+    /// Repeats a put until it succeeds, also if an earlier attempt may have been applied.
+    async fn put_with_retry(endpoint: &mut EndpointClient, key: &str, value: &str) -> Result<i64, String> {
+        let began = Instant::now();
+        loop {
+            match endpoint.send(&put(key, value), None).await {
+                ApiResponse::Put(done) => return Ok(done.header.map_or(0, |header| header.revision)),
+                other if began.elapsed() > RETRY_TIME => {
+                    return Err(format!("{key} could not be written: {other:?}"));
+                }
+                _ => tokio::time::sleep(Duration::from_millis(50)).await,
+            }
+        }
+    }
+
+    /// The index of the leader.
+    async fn leader(&self) -> Result<usize, String> {
+        let began = Instant::now();
+        while began.elapsed() < RETRY_TIME {
+            for member in 0..self.cluster.address.addrs.len() {
+                let answer =
+                    self.endpoint(member).await?.send(&ApiRequest::Status(Default::default()), None).await;
+                if matches!(answer, ApiResponse::Status(status) if status.leader == 1) {
+                    return Ok(member);
+                }
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+        Err("there is no leader".to_owned())
+    }
+
+    async fn issue_18667_txn_ranges_are_validated_first(&mut self) -> Result<(), String> {
+        let mut endpoint = self.endpoint(0).await?;
+        for n in 0..6 {
+            Self::put_with_retry(&mut endpoint, "b18667", &n.to_string()).await?;
+        }
+        let before = Self::revision(&mut endpoint).await?;
+        endpoint
+            .send(&ApiRequest::Compact(CompactionRequest { revision: before - 2, physical: false }), None)
+            .await;
+        let cases = [
+            (before + 1, "required revision is a future revision"),
+            (before - 4, "required revision has been compacted"),
+        ];
+        for (revision, text) in cases {
+            let flat = TxnRequest {
+                success: vec![put_op("b18667-x", "1"), range_op("b18667", revision)],
+                ..Default::default()
+            };
+            let nested = TxnRequest {
+                success: vec![
+                    put_op("b18667-y", "1"),
+                    RequestOp { request: Some(Request::RequestTxn(flat.clone())) },
+                ],
+                ..Default::default()
+            };
+            for txn in [flat, nested] {
+                expect_error(&endpoint.send(&ApiRequest::Txn(txn), None).await, text)?;
+            }
+        }
+        for member in 0..3 {
+            let after = Self::revision(&mut self.endpoint(member).await?).await?;
+            if after != before {
+                return Err(format!(
+                    "#18667: a rejected transaction changed the revision: {before} to {after}"
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    async fn xline_848_one_request_is_one_revision(&mut self) -> Result<(), String> {
+        let before = Self::revision(&mut self.endpoint(0).await?).await?;
+        let mut tasks = Vec::new();
+        for member in 0..3 {
+            let mut endpoint = self.endpoint(member).await?;
+            tasks.push(tokio::spawn(async move {
+                let mut revisions = Vec::new();
+                for n in 0..100 {
+                    let ops = (0..3).map(|op| put_op(&format!("x848/{member}/{n}/{op}"), "1")).collect();
+                    let txn = ApiRequest::Txn(TxnRequest { success: ops, ..Default::default() });
+                    match endpoint.send(&txn, None).await {
+                        ApiResponse::Txn(done) => {
+                            revisions.push(done.header.map_or(0, |header| header.revision))
+                        }
+                        other => return Err(format!("xline#848: {other:?}")),
+                    }
+                }
+                Ok(revisions)
+            }));
+        }
+        let mut all = Vec::new();
+        for task in tasks {
+            all.extend(task.await.map_err(|error| error.to_string())??);
+        }
+        all.sort_unstable();
+        let expected: Vec<i64> = (before + 1..=before + 300).collect();
+        if all == expected { Ok(()) } else { Err(format!("xline#848: revisions after {before}: {all:?}")) }
+    }
+
+    async fn issue_13766_transactions_are_applied_exactly_once(&mut self) -> Result<(), String> {
+        for round in 0..3 {
+            let key = format!("b13766/{round}");
+            let mut endpoint = self.endpoint(0).await?;
+            let writer = tokio::spawn(async move {
+                let mut done = 0;
+                loop {
+                    let ops = vec![put_op(&key, "1"), put_op(&format!("{key}/pair"), "1")];
+                    match endpoint
+                        .send(&ApiRequest::Txn(TxnRequest { success: ops, ..Default::default() }), None)
+                        .await
+                    {
+                        ApiResponse::Txn(_) => done += 1,
+                        _ => return done,
+                    }
+                }
+            });
+            tokio::time::sleep(Duration::from_millis(150 + 90 * round)).await;
+            // All members stop at once, so only what is on disk remains.
+            for member in 0..3 {
+                self.cluster.cluster.kill(member)?;
+            }
+            let done: i64 = writer.await.map_err(|error| error.to_string())?;
+            self.cluster.cluster.restart(&[0, 1, 2])?;
+            let key = format!("b13766/{round}");
+            for member in 0..3 {
+                let mut endpoint = self.endpoint(member).await?;
+                let mut versions = Vec::new();
+                for key in [key.clone(), format!("{key}/pair")] {
+                    match endpoint.send(&get(&key), None).await {
+                        ApiResponse::Range(range) => {
+                            versions.push(range.kvs.first().map_or(0, |kv| kv.version))
+                        }
+                        other => return Err(format!("#13766: {other:?}")),
+                    }
+                }
+                // The last transaction may have been applied without a response.
+                if versions[0] != versions[1] || !(done..=done + 1).contains(&versions[0]) {
+                    return Err(format!("#13766: {done} transactions answered, versions {versions:?}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn issue_17780_revision_survives_kill_during_compaction(&mut self) -> Result<(), String> {
+        for round in 0..3_u64 {
+            let mut endpoint = self.endpoint(0).await?;
+            for n in 0..40 {
+                let ops = (0..100).map(|key| put_op(&format!("b17780/{key}"), &n.to_string())).collect();
+                endpoint
+                    .send(&ApiRequest::Txn(TxnRequest { success: ops, ..Default::default() }), None)
+                    .await;
+            }
+            // The newest revision belongs to a deletion, as in the original bug.
+            let deletion = raft_kv_grpc::etcdserverpb::DeleteRangeRequest {
+                key: "b17780/".into(),
+                range_end: "b177800".into(),
+                ..Default::default()
+            };
+            endpoint.send(&ApiRequest::Delete(deletion), None).await;
+            let before = Self::revision(&mut endpoint).await?;
+            let compaction = tokio::spawn(async move {
+                let request = ApiRequest::Compact(CompactionRequest { revision: before, physical: true });
+                endpoint.send(&request, None).await
+            });
+            tokio::time::sleep(Duration::from_millis(round * 4)).await;
+            for member in 0..3 {
+                self.cluster.cluster.kill(member)?;
+            }
+            let answer = compaction.await.map_err(|error| error.to_string())?;
+            self.cluster.cluster.restart(&[0, 1, 2])?;
+            for member in 0..3 {
+                let mut endpoint = self.endpoint(member).await?;
+                let after = Self::revision(&mut endpoint).await?;
+                if after != before {
+                    return Err(format!("#17780: revision {before}, after the crash {after}"));
+                }
+                if matches!(answer, ApiResponse::Compact(_)) {
+                    let old =
+                        RangeRequest { key: "b17780/1".into(), revision: before - 1, ..Default::default() };
+                    expect_error(
+                        &endpoint.send(&ApiRequest::Range(old), None).await,
+                        "required revision has been compacted",
+                    )?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn issue_20418_paused_leader_returns_no_stale_reads(&mut self) -> Result<(), String> {
+        for round in 0..3 {
+            let leader = self.leader().await?;
+            let mut old = self.endpoint(leader).await?;
+            Self::put_with_retry(&mut old, "b20418", "old").await?;
+            let mut other = self.endpoint((leader + 1) % 3).await?;
+            self.cluster.cluster.pause(leader)?;
+            // Sent to the paused leader, which responds after it resumes.
+            let pending_read = tokio::spawn(async move { old.send(&get("b20418"), None).await });
+            let value = format!("new {round}");
+            let written = Self::put_with_retry(&mut other, "b20418", &value).await;
+            let answered_early = pending_read.is_finished();
+            self.cluster.cluster.resume(leader)?;
+            written?;
+            let answer = pending_read.await.map_err(|error| error.to_string())?;
+            if let ApiResponse::Range(range) = answer
+                && !answered_early
+                && range.kvs.first().is_none_or(|kv| kv.value != value.as_bytes())
+            {
+                // The read began before the write, so both values are allowed. A read that begins
+                // now must return the new value.
+                let mut resumed = self.endpoint(leader).await?;
+                if let ApiResponse::Range(range) = resumed.send(&get("b20418"), None).await
+                    && range.kvs.first().is_none_or(|kv| kv.value != value.as_bytes())
+                {
+                    return Err(format!("#20418: a paused leader returned {:?}", range.kvs));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn issue_15247_paused_leader_revokes_no_lease(&mut self) -> Result<(), String> {
+        let leader = self.leader().await?;
+        let mut endpoint = self.endpoint((leader + 1) % 3).await?;
+        let grant = ApiRequest::Grant(LeaseGrantRequest { id: 15247, ttl: 4 });
+        if !matches!(endpoint.send(&grant, None).await, ApiResponse::Grant(_)) {
+            return Err("#15247: the lease was not granted".to_owned());
+        }
+        let attach = PutRequest { key: "b15247".into(), lease: 15247, ..Default::default() };
+        endpoint.send(&ApiRequest::Put(attach), None).await;
+        self.cluster.cluster.pause(leader)?;
+        // Longer than the TTL of the lease as the paused leader sees it. The new leader renews the
+        // lease.
+        let began = Instant::now();
+        let mut kept = Ok(());
+        while began.elapsed() < Duration::from_secs(7) {
+            let keep = ApiRequest::KeepAlive(vec![LeaseKeepAliveRequest { id: 15247 }]);
+            if let ApiResponse::KeepAlive(answers) = endpoint.send(&keep, None).await
+                && answers.first().is_some_and(|answer| answer.ttl == 0)
+            {
+                kept = Err("#15247: the lease expired although it was renewed".to_owned());
+                break;
+            }
+            tokio::time::sleep(Duration::from_millis(300)).await;
+        }
+        self.cluster.cluster.resume(leader)?;
+        kept?;
+        let began = Instant::now();
+        while began.elapsed() < Duration::from_secs(2) {
+            endpoint.send(&ApiRequest::KeepAlive(vec![LeaseKeepAliveRequest { id: 15247 }]), None).await;
+            match endpoint.send(&get("b15247"), None).await {
+                ApiResponse::Range(range) if range.count == 1 => {}
+                ApiResponse::Range(_) => return Err("#15247: the former leader revoked the lease".to_owned()),
+                _ => {}
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,133 @@
+//! Matchers for two watch streams. Every item that differs must match a known difference.
+
+use std::collections::BTreeSet;
+
+use raft_kv_grpc::etcdserverpb::WatchCreateRequest;
+use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
+use raft_kv_grpc::mvccpb::Event;
+
+use super::{Comparison, DOUBLE_CANCEL, EMPTY_RANGE, PERMISSION_REVOKED, PREVIOUS_VALUE};
+use crate::txn_checks::is_empty;
+use crate::watches::{WatchItem, WatchItems};
+
+/// The reason that both servers give for a watch that the user may not create.
+const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
+/// The reasons if the token is not valid or has expired.
+const TOKEN_ERRORS: &[&str] = &[
+    "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token",
+    "rpc error: code = InvalidArgument desc = etcdserver: user name is empty",
+];
+const EMPTY: &str = "mvcc: watcher range is empty";
+
+/// The watch ID of rejected watches.
+const REJECTED_ID: i64 = -1;
+
+/// Whether `name` is the first of the known differences that explain the two streams.
+pub(super) fn matches(case: &Comparison<'_>, name: &str) -> bool {
+    differences(case).and_then(|names| names.first().copied()) == Some(name)
+}
+
+/// The known differences that explain all items that differ. `None` if one item has no explanation.
+fn differences(case: &Comparison<'_>) -> Option<BTreeSet<&'static str>> {
+    let (etcd, ours) = case.lines?;
+    let of = |lines: &WatchItems, id: &i64| lines.get(id).cloned().unwrap_or_default();
+    let ids: BTreeSet<i64> = etcd.keys().chain(ours.keys()).copied().collect();
+    let mut names = BTreeSet::new();
+    for id in ids {
+        let (left, right) = (of(etcd, &id), of(ours, &id));
+        if left == right {
+            continue;
+        }
+        let rejected = id == REJECTED_ID;
+        names.insert(if rejected {
+            rejections(case, &left, &right)?
+        } else {
+            watch(case, id, &left, &right)?
+        });
+    }
+    Some(names)
+}
+
+/// Compares rejected watches one by one. Only the reason for an empty range may differ.
+fn rejections(case: &Comparison<'_>, etcd: &[WatchItem], ours: &[WatchItem]) -> Option<&'static str> {
+    let has_reason = |line: &WatchItem, text: &str| {
+        *line == WatchItem::Canceled { compact_revision: 0, reason: text.to_owned() }
+    };
+    let has_empty_range = creates(case).any(|one| is_empty(key_of(one), &one.range_end));
+    let known = case.may_be_denied()
+        && has_empty_range
+        && etcd.len() == ours.len()
+        && etcd
+            .iter()
+            .zip(ours)
+            .all(|(etcd, ours)| etcd == ours || has_reason(etcd, DENIED) && has_reason(ours, EMPTY));
+    known.then_some(EMPTY_RANGE)
+}
+
+fn watch(case: &Comparison<'_>, id: i64, etcd: &[WatchItem], ours: &[WatchItem]) -> Option<&'static str> {
+    if cancels(case).any(|cancelled| cancelled == id) && is_canceled_twice(etcd, ours) {
+        return Some(DOUBLE_CANCEL);
+    }
+    if case.may_be_denied() && ends_by_permission(etcd, ours) {
+        return Some(PERMISSION_REVOKED);
+    }
+    let from = case.compacted > 0 && creates(case).any(|one| one.start_revision == case.compacted);
+    (from && has_previous_values(etcd, ours, case.compacted)).then_some(PREVIOUS_VALUE)
+}
+
+/// Whether `ours` ended by compaction, and `etcd` reports a cancellation by the client after that.
+fn is_canceled_twice(etcd: &[WatchItem], ours: &[WatchItem]) -> bool {
+    let again = WatchItem::Canceled { compact_revision: 0, reason: String::new() };
+    matches!(ours.last(), Some(WatchItem::Canceled { compact_revision: 1.., .. }))
+        && etcd.split_last() == Some((&again, ours))
+}
+
+/// Whether `ours` has the first items of `etcd`, followed by a cancellation for a missing
+/// permission.
+fn ends_by_permission(etcd: &[WatchItem], ours: &[WatchItem]) -> bool {
+    let Some((WatchItem::Canceled { compact_revision: 0, reason }, received)) = ours.split_last() else {
+        return false;
+    };
+    let is_permission = reason == DENIED || TOKEN_ERRORS.contains(&reason.as_str());
+    is_permission && matches!(received.first(), Some(WatchItem::Created(_))) && etcd.starts_with(received)
+}
+
+/// Whether `ours` equals `etcd` except for previous values of keys that changed at the compacted
+/// revision.
+fn has_previous_values(etcd: &[WatchItem], ours: &[WatchItem], compacted: i64) -> bool {
+    let is_there = |line: &WatchItem| match line {
+        WatchItem::Event(event) => event.kv.as_ref().is_some_and(|kv| kv.mod_revision == compacted),
+        _ => false,
+    };
+    etcd.len() == ours.len()
+        && etcd.iter().zip(ours).all(|(etcd, ours)| {
+            etcd == ours || is_there(ours) && without_previous(ours).as_ref() == Some(etcd)
+        })
+}
+
+/// The event without its previous value, if that belongs to the same key and is older.
+fn without_previous(line: &WatchItem) -> Option<WatchItem> {
+    let WatchItem::Event(event) = line else { return None };
+    let (kv, prev) = (event.kv.as_ref()?, event.prev_kv.as_ref()?);
+    let is_older = prev.key == kv.key && prev.mod_revision < kv.mod_revision;
+    is_older.then(|| WatchItem::Event(Event { prev_kv: None, ..event.clone() }))
+}
+
+fn creates<'a>(case: &Comparison<'a>) -> impl Iterator<Item = &'a WatchCreateRequest> {
+    case.requests.iter().filter_map(|request| match &request.request_union {
+        Some(RequestUnion::CreateRequest(create)) => Some(create),
+        _ => None,
+    })
+}
+
+fn cancels(case: &Comparison<'_>) -> impl Iterator<Item = i64> {
+    case.requests.iter().filter_map(|request| match &request.request_union {
+        Some(RequestUnion::CancelRequest(cancel)) => Some(cancel.watch_id),
+        _ => None,
+    })
+}
+
+/// The start of the range. An empty key stands for the smallest key.
+fn key_of(create: &WatchCreateRequest) -> &[u8] {
+    if create.key.is_empty() { b"\0" } else { &create.key }
+}

@@ -1,0 +1,433 @@
+//! Two servers that are both empty at first. Each step goes to both at once, and their responses
+//! are compared. A request that only raft-kv may receive has to fail with an error that follows
+//! from the request.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Instant;
+
+use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
+use raft_kv_grpc::etcdserverpb::{TxnRequest, WatchRequest};
+
+use crate::compare::difference;
+use crate::differential::{
+    Difference, DifferentialConfig, ETCD_CRASH, HIDDEN_DUPLICATE, LARGEST_VALUE, LOST_EVENT, SequenceReport,
+    ServerUnderTest,
+};
+use crate::endpoint::{EndpointClient, header_of};
+use crate::format::{abbreviate, difference_kind, error_text, watch_difference, without_values};
+use crate::generate::KnownRevisions;
+use crate::known_differences::{Alarms, Comparison, EMPTY_RANGE, find_known_difference};
+use crate::raft_kv_only::{self, NO_ACTION};
+use crate::request::{ApiRequest, ApiResponse, SequenceStep};
+use crate::server::{Etcd, RaftKv, Server};
+use crate::txn_checks::{contains_empty_range, has_duplicate_key, has_obvious_duplicate_key};
+use crate::watches::{WatchStream, wait_until_settled};
+
+/// A sequence with this many differences is stopped.
+const MAX_DIFFERENCES: usize = 8;
+
+/// How often watches that differ are opened again.
+const WATCH_RETRIES: usize = 4;
+
+/// Whether the transaction changes a key twice in a way that etcd does not detect.
+fn hides_duplicate_key(txn: &TxnRequest) -> bool {
+    has_duplicate_key(txn) && !has_obvious_duplicate_key(txn)
+}
+
+/// A watch stream on each server.
+#[derive(Debug)]
+struct StreamPair {
+    pair: (WatchStream, WatchStream),
+    user: Option<String>,
+    requests: Vec<WatchRequest>,
+    /// The revisions when the stream was opened.
+    known: KnownRevisions,
+}
+
+impl AsRef<(WatchStream, WatchStream)> for StreamPair {
+    fn as_ref(&self) -> &(WatchStream, WatchStream) {
+        &self.pair
+    }
+}
+
+/// The result of comparing two streams.
+#[derive(Debug)]
+enum StreamComparison {
+    Same,
+    KnownDifference(&'static str, String),
+    Different(String),
+}
+
+/// Two servers that receive the same requests.
+#[derive(Debug)]
+pub struct ServerPair {
+    servers: [Server; 2],
+    endpoints: [EndpointClient; 2],
+    streams: Vec<StreamPair>,
+    known: KnownRevisions,
+    alarms: Alarms,
+    auth: bool,
+    dead: bool,
+    request_count: Arc<AtomicUsize>,
+}
+
+impl ServerPair {
+    /// Starts both servers.
+    ///
+    /// # Errors
+    /// A server does not start.
+    pub async fn start(config: &DifferentialConfig) -> Result<Self, String> {
+        let (left, right) = match &config.server {
+            ServerUnderTest::Etcd => (Etcd::start(None)?, Server::Etcd(Etcd::start(None)?)),
+            ServerUnderTest::RaftKv(binary) => {
+                // Both servers accept the same client certificates.
+                let cluster = RaftKv::start(binary, 1)?;
+                let mut etcd = Etcd::start(Some(cluster.member_files()?))?;
+                etcd.use_client_files(cluster.address.files.clone());
+                (etcd, Server::RaftKv(cluster))
+            }
+        };
+        let mut servers = [Server::Etcd(left), right];
+        let (left, right) = tokio::join!(
+            EndpointClient::connect(servers[0].address(), 0),
+            EndpointClient::connect(servers[1].address(), 0)
+        );
+        if let Some(reason) = servers.iter_mut().find_map(Server::exit_reason) {
+            return Err(reason);
+        }
+        Ok(Self {
+            servers,
+            endpoints: [left?, right?],
+            streams: Vec::new(),
+            known: KnownRevisions::default(),
+            alarms: Alarms::default(),
+            auth: false,
+            dead: false,
+            request_count: Arc::clone(&config.request_count),
+        })
+    }
+
+    /// The revisions that etcd has reported so far.
+    pub fn known(&self) -> KnownRevisions {
+        self.known
+    }
+
+    /// Carries out one step on both servers.
+    pub async fn step(&mut self, step: &SequenceStep, falsify: bool, report: &mut SequenceReport) {
+        let (began, before) = (Instant::now(), report.requests);
+        let phase = match step {
+            SequenceStep::Request { user, request } => {
+                self.send(user.as_deref(), request, falsify, report).await;
+                "requests"
+            }
+            SequenceStep::OpenWatches { user, requests } => {
+                report.requests += requests.len();
+                report.calls.entry("Watch").or_default().0 += requests.len();
+                self.open_watches(user.as_deref(), requests, report).await;
+                self.compare_streams(report);
+                "watches"
+            }
+            SequenceStep::CompareWatches => {
+                wait_until_settled(&self.streams, |one| self.is_settled(one)).await;
+                self.compare_streams(report);
+                self.streams.clear();
+                "watches"
+            }
+        };
+        *report.spent.entry(phase).or_default() += began.elapsed();
+        self.request_count.fetch_add(report.requests - before, Ordering::Relaxed);
+        report.steps.push(step.clone());
+    }
+
+    async fn open_watches(
+        &mut self,
+        user: Option<&str>,
+        requests: &[WatchRequest],
+        report: &mut SequenceReport,
+    ) {
+        let mut pair = self.open(user, requests).await;
+        // On a busy machine, etcd sometimes omits past events of a watch. A difference with a real
+        // cause appears on every attempt.
+        let mut tries = 0;
+        while tries < WATCH_RETRIES && !self.is_settled(&pair) {
+            tries += 1;
+            pair = self.open(user, requests).await;
+        }
+        if tries > 0 && self.is_settled(&pair) {
+            report.add_known(LOST_EVENT, format!("after {tries} more"), || format!("{requests:?}"));
+        }
+        self.streams.push(pair);
+    }
+
+    async fn open(&self, user: Option<&str>, requests: &[WatchRequest]) -> StreamPair {
+        let one = [StreamPair {
+            pair: (WatchStream::open(&self.endpoints[0], user), WatchStream::open(&self.endpoints[1], user)),
+            user: user.map(str::to_owned),
+            requests: requests.to_vec(),
+            known: self.known,
+        }];
+        for request in requests {
+            // A watch that is canceled before it has caught up receives an arbitrary part of its
+            // history. A watch that is not caught up reports no progress.
+            if !matches!(request.request_union, Some(RequestUnion::CreateRequest(_))) {
+                wait_until_settled(&one, |one| self.is_settled(one)).await;
+            }
+            let (left, right) = &one[0].pair;
+            tokio::join!(left.send(request.clone()), right.send(request.clone()));
+        }
+        wait_until_settled(&one, |one| self.is_settled(one)).await;
+        let [one] = one;
+        one
+    }
+
+    /// Sends a request to raft-kv only. It has to fail with one of the errors in `expected`.
+    async fn send_to_raft_kv(
+        &mut self,
+        name: &'static str,
+        user: Option<&str>,
+        request: &ApiRequest,
+        mut expected: Vec<raft_kv_only::ExpectedError>,
+        report: &mut SequenceReport,
+    ) {
+        if matches!(self.servers[1], Server::Etcd(_)) {
+            return;
+        }
+        if self.may_be_denied(user) {
+            expected.extend([raft_kv_only::DENIED, raft_kv_only::INVALID_TOKEN]);
+        }
+        report.requests += 1;
+        let ours = self.endpoints[1].send(request, user).await;
+        if expected.iter().any(|one| raft_kv_only::matches_error(&ours, *one)) {
+            let kind = format!("{}: {}", request.name(), error_text(&ours));
+            return report.add_known(name, kind, || {
+                format!("as {user:?}: {}", abbreviate(&format!("{request:?}"), 1500))
+            });
+        }
+        let text = format!(
+            "as {user:?}: {}\n    expected one of: {expected:?}\n    ours: {ours:?}",
+            abbreviate(&format!("{request:?}"), 1500)
+        );
+        let kind = format!("{}: unexpected result: {}", request.name(), error_text(&ours));
+        report.differences.push(Difference { at: report.steps.len(), kind, text });
+    }
+
+    /// Whether permissions restrict this user. Without a user the certificate applies, which is
+    /// that of an administrator for raft-kv and of the user `root` for etcd.
+    fn may_be_denied(&self, user: Option<&str>) -> bool {
+        self.auth && user.is_some_and(|user| user != "root")
+    }
+
+    /// Returns the responses of both servers. If one server rejects a request that the other would
+    /// carry out, the other does not receive it, because their keys would differ afterwards. The
+    /// error is then the known difference and the text of the rejection.
+    async fn send_to_both(
+        &mut self,
+        user: Option<&str>,
+        request: &ApiRequest,
+    ) -> Result<(ApiResponse, ApiResponse), (&'static str, String)> {
+        let denied = self.may_be_denied(user);
+        let [left, right] = &mut self.endpoints;
+        let ApiRequest::Txn(txn) = request else {
+            return Ok(tokio::join!(left.send(request, user), right.send(request, user)));
+        };
+        if denied && contains_empty_range(txn) {
+            let etcd = left.send(request, user).await;
+            if raft_kv_only::matches_error(&etcd, raft_kv_only::DENIED) {
+                return Err((EMPTY_RANGE, format!("Txn: etcd [{}]", error_text(&etcd))));
+            }
+            return Ok((etcd, right.send(request, user).await));
+        }
+        if !hides_duplicate_key(txn) {
+            return Ok(tokio::join!(left.send(request, user), right.send(request, user)));
+        }
+        let ours = right.send(request, user).await;
+        if raft_kv_only::matches_error(&ours, raft_kv_only::DUPLICATE) {
+            return Err((HIDDEN_DUPLICATE, error_text(&ours)));
+        }
+        Ok((left.send(request, user).await, ours))
+    }
+
+    async fn send(
+        &mut self,
+        user: Option<&str>,
+        request: &ApiRequest,
+        falsify: bool,
+        report: &mut SequenceReport,
+    ) {
+        if raft_kv_only::crashes_etcd(request) {
+            return self.send_to_raft_kv(ETCD_CRASH, user, request, vec![NO_ACTION], report).await;
+        }
+        if let Some(expected) = raft_kv_only::too_large(request) {
+            return self.send_to_raft_kv(LARGEST_VALUE, user, request, expected, report).await;
+        }
+        // Each server would reject such a transaction for a reason that the other does not check.
+        if let ApiRequest::Txn(txn) = request
+            && self.may_be_denied(user)
+            && contains_empty_range(txn)
+            && hides_duplicate_key(txn)
+        {
+            return;
+        }
+        // Both must compact, and etcd allows only root to do it.
+        let user = if self.auth && matches!(request, ApiRequest::Compact(_)) { Some("root") } else { user };
+        let (etcd, mut ours) = match self.send_to_both(user, request).await {
+            Ok(both) => both,
+            Err((name, kind)) => {
+                report.requests += 1;
+                return report
+                    .add_known(name, kind, || abbreviate(&format!("as {user:?}: {request:?}"), 1500));
+            }
+        };
+        if falsify {
+            ours = falsified(ours);
+        }
+        let calls = report.calls.entry(request.name()).or_default();
+        calls.0 += 1;
+        calls.1 += usize::from(matches!(etcd, ApiResponse::Error { .. }));
+        report.requests += 1;
+        if let ApiResponse::Error { text, .. } = &etcd {
+            *report.rejections.entry(abbreviate(text, 70)).or_default() += 1;
+        }
+        if !etcd.is_from_server() || !ours.is_from_server() {
+            let asked = abbreviate(&format!("{request:?}"), 3000);
+            let text = format!("as {user:?}: {asked}\n    etcd: {etcd:?}\n    ours: {ours:?}");
+            let kind = format!("{}: a server exited or did not respond", request.name());
+            report.differences.push(Difference { at: report.steps.len(), kind, text });
+            self.dead = true;
+            return;
+        }
+        self.learn(request, &etcd);
+        self.auth |= matches!((request, &etcd), (ApiRequest::AuthEnable(_), ApiResponse::AuthEnable(_)));
+        self.compare_responses(user, request, &etcd, &ours, report);
+    }
+
+    fn compare_responses(
+        &self,
+        user: Option<&str>,
+        request: &ApiRequest,
+        etcd: &ApiResponse,
+        ours: &ApiResponse,
+        report: &mut SequenceReport,
+    ) {
+        let Some(shown) = difference(etcd, ours) else { return };
+        let case = Comparison { request: Some(request), user, answers: Some((etcd, ours)), ..self.case() };
+        let kind = format!("{}: {}", request.name(), difference_kind(etcd, ours, &shown));
+        let asked = abbreviate(&format!("{request:?}"), 1500);
+        let text = format!("as {user:?} (compacted {}): {asked}\n{shown}", self.known.compacted);
+        match find_known_difference(&case) {
+            Some(name) => report.add_known(name, kind, || text),
+            None => report.differences.push(Difference { at: report.steps.len(), kind, text }),
+        }
+    }
+
+    fn case(&self) -> Comparison<'_> {
+        Comparison {
+            request: None,
+            user: None,
+            auth: self.auth,
+            revision: self.known.revision.max(1),
+            compacted: self.known.compacted,
+            alarms: self.alarms,
+            requests: &[],
+            answers: None,
+            lines: None,
+        }
+    }
+
+    fn learn(&mut self, request: &ApiRequest, etcd: &ApiResponse) {
+        if let (ApiRequest::Compact(sent), ApiResponse::Compact(_)) = (request, etcd) {
+            self.known.compacted = sent.revision;
+        }
+        if let (ApiRequest::Alarm(sent), ApiResponse::Alarm(got)) = (request, etcd) {
+            for alarm in got.alarms.iter().filter(|_| sent.action != 0) {
+                match alarm.alarm {
+                    1 => self.alarms.no_space = sent.action == 1,
+                    _ => self.alarms.corrupt = sent.action == 1,
+                }
+            }
+        }
+        let mut copy = etcd.clone();
+        if let Some(header) = header_of(&mut copy) {
+            self.known.revision = self.known.revision.max(header.revision);
+        }
+    }
+
+    fn compare_stream_pair(&self, one: &StreamPair) -> StreamComparison {
+        let (left, right) = &one.pair;
+        let ((etcd, etcd_end), (ours, our_end)) = (left.lines(), right.lines());
+        // How a stream ended must always agree. A revision split over two responses is never a
+        // known difference.
+        let bare = difference(&etcd_end, &our_end);
+        if let Some(shown) = bare.or_else(|| right.split().filter(|_| left.split().is_none())) {
+            return StreamComparison::Different(shown);
+        }
+        let Some(shown) = watch_difference(&etcd, &ours) else { return StreamComparison::Same };
+        let case = Comparison {
+            user: one.user.as_deref(),
+            revision: one.known.revision.max(1),
+            compacted: one.known.compacted,
+            requests: &one.requests,
+            lines: Some((&etcd, &ours)),
+            ..self.case()
+        };
+        match find_known_difference(&case) {
+            Some(name) => StreamComparison::KnownDifference(name, shown),
+            None => StreamComparison::Different(shown),
+        }
+    }
+
+    /// Whether both streams agree, so that waiting for more events is not necessary.
+    fn is_settled(&self, one: &StreamPair) -> bool {
+        !matches!(self.compare_stream_pair(one), StreamComparison::Different(_))
+    }
+
+    fn compare_streams(&self, report: &mut SequenceReport) {
+        for one in &self.streams {
+            let text = |shown: &str| {
+                let asked = abbreviate(&format!("{:?}", one.requests), 6000);
+                format!("as {:?} (opened at compacted {}) {asked}\n{shown}", one.user, one.known.compacted)
+            };
+            let kind = |shown: &str| format!("Watch: {}", abbreviate(&without_values(shown), 90));
+            match self.compare_stream_pair(one) {
+                StreamComparison::Same => {}
+                StreamComparison::KnownDifference(name, shown) => {
+                    report.add_known(name, kind(&shown), || text(&shown))
+                }
+                StreamComparison::Different(shown) => {
+                    let (kind, text) = (kind(&shown), text(&shown));
+                    report.differences.push(Difference { at: report.steps.len(), kind, text });
+                }
+            }
+        }
+    }
+
+    /// The reason to stop the sequence, if there is one.
+    pub async fn stop_reason(&mut self, report: &SequenceReport) -> Option<String> {
+        let [left, right] = &mut self.endpoints;
+        let (etcd, ours) = tokio::join!(left.is_alive(), right.is_alive());
+        if !etcd || !ours || self.dead {
+            let log = self.servers[usize::from(etcd)].log();
+            let tail: Vec<&str> = log.lines().rev().take(25).collect();
+            let tail: Vec<&str> = tail.into_iter().rev().collect();
+            return Some(format!(
+                "etcd responds: {etcd}, the server under test responds: {ours}\n{}",
+                tail.join("\n")
+            ));
+        }
+        (report.differences.len() >= MAX_DIFFERENCES).then(|| "too many differences".to_owned())
+    }
+}
+
+/// Replaces a response by a wrong one.
+fn falsified(mut answer: ApiResponse) -> ApiResponse {
+    match &mut answer {
+        ApiResponse::Range(range) => range.count += 1,
+        ApiResponse::Error { text, .. } => text.push('.'),
+        other => match header_of(other) {
+            Some(header) => header.revision += 1,
+            None => return ApiResponse::Error { code: 2, text: "falsified".to_owned() },
+        },
+    }
+    answer
+}

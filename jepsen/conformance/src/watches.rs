@@ -1,0 +1,203 @@
+//! A watch stream on each server: the requests that are sent, everything that is received, and when
+//! both streams have become idle.
+//!
+//! How a server packs events into responses is its own choice. Each watch's events are compared in
+//! their order.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
+use raft_kv_grpc::etcdserverpb::{WatchRequest, WatchResponse};
+use raft_kv_grpc::mvccpb::Event;
+use parking_lot::Mutex;
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+use tokio_stream::wrappers::ReceiverStream;
+
+use crate::endpoint::EndpointClient;
+
+/// Longer than the interval of 100 ms in which etcd synchronizes watchers.
+const IDLE_TIME: Duration = Duration::from_millis(230);
+/// Streams differ if they have not received the same events after this time.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(6);
+/// The wait for a cancellation. A watch ID that does not exist is canceled without a response.
+const ACKNOWLEDGE_TIMEOUT: Duration = Duration::from_millis(400);
+const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// One item that a watch received.
+#[derive(Clone, Debug, PartialEq)]
+pub enum WatchItem {
+    /// The watch was created at this revision.
+    Created(i64),
+    /// The watch was canceled.
+    Canceled {
+        /// The compacted revision, if compaction was the reason.
+        compact_revision: i64,
+        /// The reason as text.
+        reason: String,
+    },
+    /// A change of a key.
+    Event(Event),
+    /// A response without events: the progress of the watch.
+    Progress(i64),
+}
+
+/// The received items of every watch, by watch ID.
+pub type WatchItems = BTreeMap<i64, Vec<WatchItem>>;
+
+#[derive(Debug, Default)]
+struct StreamLog {
+    lines: WatchItems,
+    responses: usize,
+    acknowledged: usize,
+    ended: Option<(i32, String)>,
+    /// Describes a revision whose events were split over two responses that were not marked as
+    /// fragments.
+    split: Option<String>,
+    fragment: bool,
+}
+
+impl StreamLog {
+    fn take(&mut self, response: WatchResponse) {
+        self.responses += 1;
+        let revision = response.header.as_ref().map_or(-1, |header| header.revision);
+        let progress = !response.created && !response.canceled && response.events.is_empty();
+        self.acknowledged += usize::from(response.created || response.canceled || progress);
+        // A watch created with the ID -1 shares it with every rejected watch. Their relative order
+        // is not defined.
+        let shared = response.watch_id == -1 && !response.events.is_empty();
+        let id = if shared { i64::MIN } else { response.watch_id };
+        let lines = self.lines.entry(id).or_default();
+        if response.created {
+            lines.push(WatchItem::Created(revision));
+        }
+        if progress {
+            lines.push(WatchItem::Progress(revision));
+        }
+        if let (Some(WatchItem::Event(last)), Some(first), false) =
+            (lines.last(), response.events.first(), self.fragment)
+        {
+            let at = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
+            if at(last) == at(first) {
+                self.split = Some(format!(
+                    "watch {}: revision {} came in two responses",
+                    response.watch_id,
+                    at(first)
+                ));
+            }
+        }
+        self.fragment = response.fragment;
+        lines.extend(response.events.into_iter().map(WatchItem::Event));
+        if response.canceled {
+            let (compact_revision, reason) = (response.compact_revision, response.cancel_reason);
+            lines.push(WatchItem::Canceled { compact_revision, reason });
+        }
+    }
+}
+
+/// One open watch stream.
+#[derive(Debug)]
+pub struct WatchStream {
+    log: Arc<Mutex<StreamLog>>,
+    sender: mpsc::Sender<WatchRequest>,
+    task: JoinHandle<()>,
+}
+
+impl WatchStream {
+    /// Opens a stream without sending a request.
+    pub fn open(endpoint: &EndpointClient, user: Option<&str>) -> Self {
+        let (sender, receiver) = mpsc::channel(64);
+        let request = endpoint.with_token(ReceiverStream::new(receiver), user);
+        let mut client = endpoint.watch.clone();
+        let log = Arc::new(Mutex::new(StreamLog::default()));
+        let kept = Arc::clone(&log);
+        let task = tokio::spawn(async move {
+            let end = match client.watch(request).await {
+                Err(status) => status,
+                Ok(answer) => {
+                    let mut stream = answer.into_inner();
+                    loop {
+                        match stream.message().await {
+                            Ok(Some(response)) => kept.lock().take(response),
+                            Ok(None) => break tonic::Status::ok(""),
+                            Err(status) => break status,
+                        }
+                    }
+                }
+            };
+            kept.lock().ended = Some((end.code() as i32, end.message().to_owned()));
+        });
+        Self { log, sender, task }
+    }
+
+    /// Sends one request and waits for its acknowledgment.
+    pub async fn send(&self, request: WatchRequest) {
+        let creates = matches!(request.request_union, Some(RequestUnion::CreateRequest(_)));
+        let limit = if creates { CREATE_TIMEOUT } else { ACKNOWLEDGE_TIMEOUT };
+        let before = self.log.lock().acknowledged;
+        if self.sender.send(request).await.is_err() {
+            return;
+        }
+        let began = Instant::now();
+        while began.elapsed() < limit {
+            if self.acknowledged_since(before) {
+                return;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn acknowledged_since(&self, before: usize) -> bool {
+        let log = self.log.lock();
+        log.acknowledged > before || log.ended.is_some()
+    }
+
+    /// What the stream has received so far, and the status with which it ended.
+    pub fn lines(&self) -> (WatchItems, Option<(i32, String)>) {
+        let log = self.log.lock();
+        (log.lines.clone(), log.ended.clone())
+    }
+
+    /// Describes a revision that was split over two responses without a fragment mark.
+    pub fn split(&self) -> Option<String> {
+        self.log.lock().split.clone()
+    }
+
+    fn state(&self) -> usize {
+        self.log.lock().responses
+    }
+}
+
+impl Drop for WatchStream {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// Waits until all pairs are `settled` and nothing more has arrived for a while, or until the
+/// timeout shows that they differ.
+pub async fn wait_until_settled<T: AsRef<(WatchStream, WatchStream)>>(
+    pairs: &[T],
+    settled: impl Fn(&T) -> bool,
+) {
+    let began = Instant::now();
+    let mut settled_since: Option<(Instant, usize)> = None;
+    while began.elapsed() < SETTLE_TIMEOUT {
+        let count: usize = pairs.iter().map(|one| one.as_ref().0.state() + one.as_ref().1.state()).sum();
+        match settled_since {
+            Some((since, then)) if then == count => {
+                if since.elapsed() >= IDLE_TIME {
+                    return;
+                }
+            }
+            _ => {
+                let all = pairs.iter().all(&settled);
+                settled_since = all.then(|| (Instant::now(), count));
+            }
+        }
+        tokio::time::sleep(POLL_INTERVAL * 4).await;
+    }
+}

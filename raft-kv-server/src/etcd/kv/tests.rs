@@ -1,0 +1,396 @@
+//! Calls the service of a real member in this process, without a socket.
+
+use raft_kv_grpc::etcdserverpb as pb;
+use raft_kv_grpc::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use raft_kv_grpc::etcdserverpb::request_op::Request as PbOp;
+use futures_util::StreamExt;
+use raft_kv::client::Tuning;
+use raft_kv::net::ClientCertificate;
+use raft_kv::pki::{Identity, NodeKey};
+use raft_kv::raft::{Leadership, RaftRole};
+use raft_kv::types::{AuthChange, IssuedFor, KeyRange, Permission, PermissionKind, Role};
+use raft_kv::{Client, Config, Node};
+use tempfile::TempDir;
+use tonic::Code;
+
+use super::*;
+
+/// A cluster with one member.
+pub(in crate::etcd) struct TestCluster {
+    pub(in crate::etcd) etcd: EtcdApi,
+    pub(in crate::etcd) node: Node,
+    pub(in crate::etcd) dir: TempDir,
+}
+
+impl TestCluster {
+    pub(in crate::etcd) async fn start() -> Self {
+        Self::start_with(Tuning::default()).await
+    }
+
+    pub(in crate::etcd) async fn start_with(tuning: Tuning) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let config = Config::new(dir.path().join("data"), "one", test_kit::free_addr().unwrap());
+        let node = Node::create(config.tuning(tuning)).await.unwrap();
+        node.leadership().wait_for(|now| now.ready).await.unwrap();
+        let etcd = EtcdApi::new(node.local(), node.cluster(), node.id());
+        Self { etcd, node, dir }
+    }
+
+    /// The same member, as if its role and the leader were these.
+    pub(in crate::etcd) fn seen_as(&self, leader: bool, role: RaftRole) -> EtcdApi {
+        let leader = leader.then(|| self.node.id());
+        let (_, receiver) = tokio::sync::watch::channel(Leadership { term: 1, role, leader, ready: false });
+        self.etcd.clone().with_leadership(receiver)
+    }
+}
+
+impl TestCluster {
+    /// Enables authentication with the users `root` and `bob`. `bob` may read and write the keys
+    /// from `b` to `c`. Returns a certificate of `bob`.
+    pub(in crate::etcd) async fn enable_auth(&self) -> ClientCertificate {
+        let (kind, range) = (PermissionKind::ReadWrite, KeyRange::span("b", "c"));
+        let user = |name: &str| AuthChange::UserAdd { name: name.into(), password: None };
+        let role = |name: &str| AuthChange::RoleAdd { role: name.into() };
+        let grant = |user: &str, role: &str| AuthChange::UserGrant { name: user.into(), role: role.into() };
+        for change in [
+            user("root"),
+            role("root"),
+            grant("root", "root"),
+            user("bob"),
+            role("b"),
+            AuthChange::RoleGrant { role: "b".into(), permission: Permission { kind, range } },
+            grant("bob", "b"),
+            AuthChange::enable(),
+        ] {
+            self.auth(change).await;
+        }
+        certificate_of(&self.node.client(), "bob").await
+    }
+
+    pub(in crate::etcd) async fn auth(&self, change: AuthChange) {
+        self.node.local().auth_change(change).await.unwrap();
+    }
+}
+
+/// A new certificate that was issued for `user`.
+pub(in crate::etcd) async fn certificate_of(client: &Client, user: &str) -> ClientCertificate {
+    let (request, issued_for) = (NodeKey::generate().request().into(), IssuedFor::user(user));
+    let (chain, _) = client.issue_certificate("tool", Role::Client, issued_for, request).await.unwrap();
+    ClientCertificate::new(Identity::from_cert(&chain[0]).unwrap())
+}
+
+/// A request that arrived with this certificate.
+pub(in crate::etcd) fn by<T>(certificate: &ClientCertificate, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.extensions_mut().insert(certificate.clone());
+    request
+}
+
+/// A request that arrived with the member's own certificate, which allows everything.
+pub(in crate::etcd) fn by_member<T>(etcd: &EtcdApi, message: T) -> Request<T> {
+    let identity = Identity { cluster: etcd.cluster(), node: etcd.member(), role: Role::Manager };
+    by(&ClientCertificate::new(identity), message)
+}
+
+/// The code and the text of a rejected call.
+pub(in crate::etcd) fn rejection<T: std::fmt::Debug>(
+    response: Result<Response<T>, Status>,
+) -> (Code, String) {
+    let status = response.expect_err("the call is rejected");
+    (status.code(), status.message().to_owned())
+}
+
+/// The error that etcd returns in the same case.
+pub(in crate::etcd) fn etcd_error(code: Code, text: &str) -> (Code, String) {
+    (code, format!("etcdserver: {text}"))
+}
+
+fn put(key: &str, value: &str) -> Request<pb::PutRequest> {
+    Request::new(pb::PutRequest {
+        key: key.to_owned().into(),
+        value: value.to_owned().into(),
+        ..Default::default()
+    })
+}
+
+fn get(key: &str) -> pb::RangeRequest {
+    pb::RangeRequest { key: key.to_owned().into(), ..Default::default() }
+}
+
+fn prefix(key: &str) -> pb::RangeRequest {
+    let range = KeyRange::prefix(key.to_owned());
+    pb::RangeRequest { key: range.key, range_end: range.end, ..Default::default() }
+}
+
+fn op(request: PbOp) -> pb::RequestOp {
+    pb::RequestOp { request: Some(request) }
+}
+
+/// The future of each request is moved several times. When it also contained the state of rare
+/// paths, moving it took longer than the request itself.
+#[tokio::test]
+async fn futures_are_small() {
+    let one = TestCluster::start().await;
+    let client = one.etcd.own_client();
+    for size in [
+        size_of_val(&client.put_with(types::PutRequest::default())),
+        size_of_val(&client.range(types::RangeRequest::default())),
+        size_of_val(&client.txn(types::Txn::default())),
+    ] {
+        assert!(size <= 1536, "{size} bytes");
+    }
+}
+
+#[tokio::test]
+async fn key_is_written_read_deleted_and_compacted() {
+    let one = TestCluster::start().await;
+    let kv = KvService::new(one.etcd.clone());
+    let first = kv.put(put("k", "1")).await.unwrap().into_inner();
+    let header = first.header.unwrap();
+    assert_eq!((header.cluster_id, header.member_id), (one.node.cluster().0, one.node.id().0));
+    assert_eq!((header.revision, first.prev_kv), (2, None));
+    assert!(header.raft_term > 0);
+
+    let mut again = put("k", "2");
+    again.get_mut().prev_kv = true;
+    let second = kv.put(again).await.unwrap().into_inner();
+    assert_eq!(second.prev_kv.unwrap().value, "1");
+
+    let old = pb::RangeRequest { revision: 2, ..get("k") };
+    let read = kv.range(Request::new(old.clone())).await.unwrap().into_inner();
+    assert_eq!((read.header.unwrap().revision, read.count, read.more), (3, 1, false));
+    let found = &read.kvs[0];
+    assert_eq!((found.value.as_ref(), found.version), (&b"1"[..], 1));
+
+    let future = pb::RangeRequest { revision: 9, ..get("k") };
+    let rejected = rejection(kv.range(Request::new(future)).await);
+    assert_eq!(rejected, etcd_error(Code::OutOfRange, "mvcc: required revision is a future revision"));
+
+    let compaction = |revision| Request::new(pb::CompactionRequest { revision, physical: true });
+    kv.compact(compaction(3)).await.unwrap();
+    assert_eq!(
+        rejection(kv.compact(compaction(3)).await),
+        etcd_error(Code::OutOfRange, "mvcc: required revision has been compacted")
+    );
+    assert_eq!(
+        rejection(kv.compact(compaction(99)).await),
+        etcd_error(Code::OutOfRange, "mvcc: required revision is a future revision")
+    );
+    assert_eq!(
+        rejection(kv.range(Request::new(old)).await),
+        etcd_error(Code::OutOfRange, "mvcc: required revision has been compacted")
+    );
+
+    let delete =
+        || Request::new(pb::DeleteRangeRequest { key: "k".into(), range_end: Bytes::new(), prev_kv: true });
+    let deleted = kv.delete_range(delete()).await.unwrap().into_inner();
+    assert_eq!((deleted.deleted, deleted.header.unwrap().revision), (1, 4));
+    assert_eq!(deleted.prev_kvs[0].value, "2");
+    let nothing = kv.delete_range(delete()).await.unwrap().into_inner();
+    assert_eq!((nothing.deleted, nothing.header.unwrap().revision), (0, 4), "nothing changed");
+}
+
+#[tokio::test]
+async fn errors_equal_those_of_etcd() {
+    let one = TestCluster::start().await;
+    let kv = KvService::new(one.etcd.clone());
+    assert_eq!(
+        rejection(kv.put(put("", "1")).await),
+        etcd_error(Code::InvalidArgument, "key is not provided")
+    );
+    assert_eq!(
+        rejection(kv.range(Request::new(get(""))).await),
+        etcd_error(Code::InvalidArgument, "key is not provided")
+    );
+    let mut leased = put("k", "1");
+    leased.get_mut().lease = 77;
+    assert_eq!(rejection(kv.put(leased).await), etcd_error(Code::NotFound, "requested lease not found"));
+    let mut kept = put("k", "");
+    kept.get_mut().ignore_value = true;
+    assert_eq!(rejection(kv.put(kept).await), etcd_error(Code::InvalidArgument, "key not found"));
+    let large = "x".repeat(2 << 20);
+    assert_eq!(
+        rejection(kv.put(put("k", &large)).await),
+        etcd_error(Code::InvalidArgument, "request is too large")
+    );
+    let twice = pb::TxnRequest {
+        success: vec![op(PbOp::RequestPut(put("k", "1").into_inner())); 2],
+        ..Default::default()
+    };
+    assert_eq!(
+        rejection(kv.txn(Request::new(twice)).await),
+        etcd_error(Code::InvalidArgument, "duplicate key given in txn request")
+    );
+    let header = kv.range(Request::new(get("k"))).await.unwrap().into_inner().header.unwrap();
+    assert_eq!(header.revision, 1, "nothing of it changed the store");
+}
+
+#[tokio::test]
+async fn transactions_of_kubernetes_succeed() {
+    let one = TestCluster::start().await;
+    let kv = KvService::new(one.etcd.clone());
+    let txn = |revision: i64| {
+        Request::new(pb::TxnRequest {
+            compare: vec![pb::Compare {
+                result: CompareResult::Equal as i32,
+                target: CompareTarget::Mod as i32,
+                key: "k".into(),
+                target_union: Some(TargetUnion::ModRevision(revision)),
+                range_end: Bytes::new(),
+            }],
+            success: vec![op(PbOp::RequestPut(put("k", "new").into_inner()))],
+            failure: vec![op(PbOp::RequestRange(get("k")))],
+        })
+    };
+    let made = kv.txn(txn(0)).await.unwrap().into_inner();
+    assert!(made.succeeded);
+    assert_eq!(made.header.unwrap().revision, 2);
+    let late = kv.txn(txn(0)).await.unwrap().into_inner();
+    assert!(!late.succeeded);
+    assert_eq!(late.header.unwrap().revision, 2);
+    let again = kv.txn(txn(2)).await.unwrap().into_inner();
+    assert_eq!((again.succeeded, again.header.unwrap().revision), (true, 3));
+    let nothing = kv.txn(Request::new(pb::TxnRequest::default())).await.unwrap().into_inner();
+    assert_eq!((nothing.succeeded, nothing.header.unwrap().revision), (true, 3));
+}
+
+async fn streamed(kv: &KvService, request: pb::RangeRequest) -> Vec<pb::RangeResponse> {
+    let stream = kv.range_stream(Request::new(request)).await.unwrap().into_inner();
+    stream.map(|piece| piece.unwrap().range_response.unwrap()).collect().await
+}
+
+#[tokio::test]
+async fn range_stream_equals_the_range() {
+    let one = TestCluster::start().await;
+    let kv = KvService::new(one.etcd.clone());
+    for n in 0..100 {
+        kv.put(put(&format!("k/{n:03}"), "v")).await.unwrap();
+    }
+    for (request, expect) in [
+        (prefix("k/"), 100),
+        (pb::RangeRequest { limit: 37, ..prefix("k/") }, 37),
+        (pb::RangeRequest { limit: 10, ..prefix("k/") }, 10),
+        (pb::RangeRequest { limit: 100, ..prefix("k/") }, 100),
+        (pb::RangeRequest { revision: 50, keys_only: true, ..prefix("k/") }, 49),
+        (pb::RangeRequest { count_only: true, ..prefix("k/") }, 0),
+        (get("k/005"), 1),
+        (get("none"), 0),
+    ] {
+        let whole = kv.range(Request::new(request.clone())).await.unwrap().into_inner();
+        let pieces = streamed(&kv, request.clone()).await;
+        let (last, others) = pieces.split_last().unwrap();
+        for piece in others {
+            assert_eq!((&piece.header, piece.count, piece.more), (&None, 0, false));
+        }
+        assert_eq!((last.count, last.more), (whole.count, whole.more), "{request:?}");
+        assert_eq!(last.header, whole.header, "the current revision, also for a read at an old one");
+        let kvs: Vec<_> = pieces.iter().flat_map(|piece| piece.kvs.clone()).collect();
+        assert_eq!(kvs.len(), expect, "{request:?}");
+        assert_eq!(kvs, whole.kvs);
+    }
+    let sorted = pb::RangeRequest { sort_order: 2, ..prefix("k/") };
+    let rejected = kv.range_stream(Request::new(sorted)).await.map(|_| ()).unwrap_err();
+    assert_eq!(rejected.code(), Code::Unimplemented);
+    let compacted = pb::RangeRequest { revision: 500, ..prefix("k/") };
+    let rejected = kv.range_stream(Request::new(compacted)).await.map(|_| ()).unwrap_err();
+    assert_eq!(rejected.code(), Code::OutOfRange, "before the stream begins");
+}
+
+#[tokio::test]
+async fn range_stream_reads_one_revision() {
+    let one = TestCluster::start().await;
+    let kv = KvService::new(one.etcd.clone());
+    for n in 0..40 {
+        kv.put(put(&format!("k/{n:03}"), "old")).await.unwrap();
+    }
+    let mut stream = kv.range_stream(Request::new(prefix("k/"))).await.unwrap().into_inner();
+    let first = stream.next().await.unwrap().unwrap().range_response.unwrap();
+    for n in 0..40 {
+        kv.put(put(&format!("k/{n:03}"), "new")).await.unwrap();
+    }
+    kv.put(put("k/999", "new")).await.unwrap();
+    let rest: Vec<_> = stream.map(|piece| piece.unwrap().range_response.unwrap()).collect().await;
+    let kvs: Vec<_> = first.kvs.iter().chain(rest.iter().flat_map(|piece| &piece.kvs)).collect();
+    assert_eq!(kvs.len(), 40);
+    assert!(kvs.iter().all(|kv| kv.value == "old"));
+    let last = rest.last().unwrap();
+    assert_eq!((last.count, last.header.as_ref().unwrap().revision), (40, 41));
+}
+
+/// Revoked permissions also apply to a range that is still being read.
+#[tokio::test]
+async fn range_stream_ends_when_the_permission_is_revoked() {
+    let one = TestCluster::start().await;
+    let kv = KvService::new(one.etcd.clone());
+    for n in 0..40 {
+        kv.put(put(&format!("b{n:03}"), "v")).await.unwrap();
+    }
+    let bob = one.enable_auth().await;
+    let mut stream = kv.range_stream(by(&bob, prefix("b"))).await.unwrap().into_inner();
+    stream.next().await.unwrap().unwrap();
+    one.auth(AuthChange::RoleAdd { role: "other".into() }).await;
+    stream.next().await.unwrap().unwrap();
+    one.auth(AuthChange::UserRevoke { name: "bob".into(), role: "b".into() }).await;
+    let rejected = stream.next().await.unwrap().unwrap_err();
+    assert_eq!(
+        (rejected.code(), rejected.message()),
+        (Code::PermissionDenied, "etcdserver: permission denied")
+    );
+    assert!(stream.next().await.is_none());
+}
+
+#[tokio::test]
+async fn requests_that_require_a_leader_fail_without_one() {
+    let one = TestCluster::start().await;
+    let asking = || {
+        let mut request = Request::new(pb::RangeRequest { serializable: true, ..get("k") });
+        request.metadata_mut().insert("hasleader", "true".parse().unwrap());
+        request
+    };
+    KvService::new(one.etcd.clone()).range(asking()).await.unwrap();
+    let leaderless = KvService::new(one.seen_as(false, RaftRole::Follower));
+    assert_eq!(rejection(leaderless.range(asking()).await), etcd_error(Code::Unavailable, "no leader"));
+    let quiet = Request::new(pb::RangeRequest { serializable: true, ..get("k") });
+    leaderless.range(quiet).await.unwrap();
+}
+
+#[tokio::test]
+async fn learner_serves_only_serializable_ranges() {
+    let one = TestCluster::start().await;
+    let learner = KvService::new(one.seen_as(true, RaftRole::Learner));
+    let serializable = Request::new(pb::RangeRequest { serializable: true, ..get("k") });
+    learner.range(serializable).await.unwrap();
+    assert_eq!(
+        rejection(learner.range(Request::new(get("k"))).await),
+        etcd_error(Code::FailedPrecondition, "rpc not supported for learner")
+    );
+    assert_eq!(
+        rejection(learner.put(put("k", "1")).await),
+        etcd_error(Code::FailedPrecondition, "rpc not supported for learner")
+    );
+    let txn = learner.txn(Request::new(pb::TxnRequest::default())).await;
+    assert_eq!(rejection(txn), etcd_error(Code::FailedPrecondition, "rpc not supported for learner"));
+}
+
+/// etcd 3.7.4 returns the same results for these unknown relations and targets.
+#[tokio::test]
+async fn unknown_compares_behave_as_in_etcd() {
+    let one = TestCluster::start().await;
+    let kv = KvService::new(one.etcd.clone());
+    kv.put(put("k", "v")).await.unwrap();
+    let check = async |key: &str, result: i32, target: i32, given: Option<TargetUnion>, expect: bool| {
+        let key: Bytes = key.to_owned().into();
+        let compare = pb::Compare { result, target, key, target_union: given, range_end: Bytes::new() };
+        let request = pb::TxnRequest { compare: vec![compare.clone()], ..Default::default() };
+        let response = kv.txn(Request::new(request)).await.unwrap().into_inner();
+        assert_eq!(response.succeeded, expect, "{compare:?}");
+    };
+    let value = |value: &'static str| Some(TargetUnion::Value(value.into()));
+    check("k", 7, 0, Some(TargetUnion::Version(99)), true).await;
+    check("none", 7, 3, value("v"), false).await;
+    check("k", 7, 3, value("x"), true).await;
+    check("k", 0, 7, None, true).await;
+    check("k", 1, 7, None, false).await;
+    check("k", 3, 7, None, false).await;
+    check("none", 0, 7, None, true).await;
+}

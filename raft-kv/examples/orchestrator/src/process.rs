@@ -1,0 +1,290 @@
+//! The processes of a worker's tasks. Each task is started at most once, and stopped on request.
+//! Its start and its exit status are written to disk before they are reported.
+//!
+//! A task whose file exists must never be started.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File, OpenOptions};
+use std::io;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::thread;
+use std::time::{Duration, SystemTime};
+
+use raft_kv::orchestration::{TaskState, TaskStatus};
+use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use serde::{Deserialize, Serialize};
+use tokio::sync::mpsc::UnboundedSender;
+
+use crate::compose::Run;
+use crate::logs;
+
+/// The environment variable that marks all processes of a worker, including their child processes.
+const WORKER_VARIABLE: &str = "ORCHESTRATOR_WORKER";
+/// The time between SIGTERM and SIGKILL.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Kills its own process group when its standard input ends. It outlives the SIGTERM that stops a
+/// task.
+const GUARD: &str = "trap '' TERM; read -r _; kill -s KILL 0";
+/// The maximum size of a log in bytes. Each task has up to two.
+const MAX_LOG: u64 = 10 * 1024 * 1024;
+/// The interval at which a process is checked.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// The ID and the new status of a task.
+pub type Report = (String, TaskStatus);
+
+/// The final state of a task, as stored in its file.
+#[derive(Clone, Serialize, Deserialize)]
+struct FinalState {
+    state: u32,
+    error: String,
+    exit_code: Option<u32>,
+    at: SystemTime,
+}
+
+/// The processes of one task: a group that also contains their child processes.
+struct ProcessGroup {
+    /// The leader of the group. It kills all of it when the worker ends, even if the worker was
+    /// killed, because the kernel then closes the pipe between them.
+    guard: Child,
+    command: Child,
+}
+
+/// The processes of one worker.
+pub struct TaskProcesses {
+    /// An absolute path. The directory contains one file for each task that was started and not yet
+    /// forgotten, and its logs.
+    dir: PathBuf,
+    /// Dropping a sender stops the process.
+    running: BTreeMap<String, Sender<()>>,
+    reports: UnboundedSender<Report>,
+}
+
+impl TaskProcesses {
+    /// Opens the directory and kills all processes that an earlier worker has left there.
+    pub fn open(dir: &Path, reports: UnboundedSender<Report>) -> io::Result<Self> {
+        fs::create_dir_all(dir)?;
+        let dir = fs::canonicalize(dir)?;
+        while kill_remaining(&dir)? {
+            thread::sleep(POLL_INTERVAL);
+        }
+        Ok(Self { dir, running: BTreeMap::new(), reports })
+    }
+
+    /// Applies the desired state of a task. May be called repeatedly.
+    pub fn set_desired(&mut self, id: &str, slot: u64, spec: &[u8], desired: TaskState) {
+        if desired > TaskState::Running {
+            self.end(id);
+        } else if !self.running.contains_key(id) {
+            match self.final_state(id) {
+                Some(end) => self.report(id, end),
+                None => self.start(id, slot, spec),
+            }
+        }
+    }
+
+    /// Forgets a task that no longer belongs to this worker.
+    pub fn forget(&mut self, id: &str) {
+        self.running.remove(id);
+        for extension in ["", "log", "old"] {
+            let _ = fs::remove_file(self.file(id).with_extension(extension));
+        }
+    }
+
+    /// The IDs of all tasks that this worker knows.
+    pub fn known_ids(&self) -> io::Result<BTreeSet<String>> {
+        let id = |path: PathBuf| path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+        fs::read_dir(&self.dir)?.map(|entry| Ok(id(entry?.path()))).collect()
+    }
+
+    fn end(&mut self, id: &str) {
+        if self.running.remove(id).is_none() {
+            // The task is not running here. Reports its final state, or `Shutdown` if it was never
+            // started.
+            let shutdown = FinalState {
+                state: TaskState::Shutdown.number(),
+                error: String::new(),
+                exit_code: None,
+                at: SystemTime::now(),
+            };
+            let end = self.final_state(id).unwrap_or(shutdown);
+            self.report(id, end);
+        }
+    }
+
+    /// The final state of a task that was started. Without a recorded end, its worker was killed.
+    fn final_state(&self, id: &str) -> Option<FinalState> {
+        let text = fs::read(self.file(id)).ok()?;
+        let lost = || FinalState {
+            state: TaskState::Failed.number(),
+            error: "the worker exited".into(),
+            exit_code: None,
+            at: SystemTime::now(),
+        };
+        Some(serde_json::from_slice(&text).unwrap_or_else(|_| lost()))
+    }
+
+    fn start(&mut self, id: &str, slot: u64, spec: &[u8]) {
+        match self.spawn(id, slot, spec) {
+            Ok(group) => {
+                let (stop, stopped) = channel();
+                self.running.insert(id.to_owned(), stop);
+                self.report_state(id, TaskState::Running, String::new(), None);
+                let (id, file, reports) = (id.to_owned(), self.file(id), self.reports.clone());
+                thread::spawn(move || {
+                    let end = watch(group, &stopped);
+                    let kept = serde_json::to_vec(&end).map_err(io::Error::other);
+                    if let Err(error) = kept.and_then(|text| fs::write(&file, text)) {
+                        tracing::warn!(%error, task = id, "failed to store the final state of a task");
+                    }
+                    let _ = reports.send((id, end.status()));
+                });
+            }
+            Err(error) => self.report_state(id, TaskState::Rejected, error.to_string(), None),
+        }
+    }
+
+    fn spawn(&self, id: &str, slot: u64, spec: &[u8]) -> io::Result<ProcessGroup> {
+        let run: Run = serde_json::from_slice(spec).map_err(io::Error::other)?;
+        // The file is created first. If the worker is killed in between, the task is never started,
+        // rather than twice.
+        OpenOptions::new().write(true).create_new(true).open(self.file(id))?.sync_all()?;
+        File::open(&self.dir)?.sync_all()?;
+        let log = self.file(id).with_extension("log");
+        File::create(&log)?;
+        let (output, input) = io::pipe()?;
+        let (program, arguments) = run.command.split_first().ok_or(io::ErrorKind::InvalidInput)?;
+        let mut guard =
+            Command::new("sh").args(["-c", GUARD]).stdin(Stdio::piped()).process_group(0).spawn()?;
+        let command = Command::new(program)
+            .args(arguments)
+            .envs(&run.environment)
+            .env(WORKER_VARIABLE, &self.dir)
+            .env("TASK_ID", id)
+            .env("TASK_SLOT", slot.to_string())
+            .stdin(Stdio::null())
+            .stdout(input.try_clone()?)
+            .stderr(input)
+            .process_group(Pid::from_child(&guard).as_raw_nonzero().get())
+            .spawn();
+        if command.is_err() {
+            guard.kill()?;
+            guard.wait()?;
+        }
+        thread::spawn(move || {
+            if let Err(error) = logs::write(&output, &log, MAX_LOG) {
+                tracing::warn!(%error, log = %log.display(), "the output of a task is lost");
+                // The rest is discarded, because a task waits until its output is read.
+                let _ = io::copy(&mut &output, &mut io::sink());
+            }
+        });
+        Ok(ProcessGroup { command: command?, guard })
+    }
+
+    fn report(&self, id: &str, end: FinalState) {
+        let _ = self.reports.send((id.to_owned(), end.status()));
+    }
+
+    fn report_state(&self, id: &str, state: TaskState, error: String, exit_code: Option<u32>) {
+        let end = FinalState { state: state.number(), error, exit_code, at: SystemTime::now() };
+        self.report(id, end);
+    }
+
+    fn file(&self, id: &str) -> PathBuf {
+        self.dir.join(id)
+    }
+}
+
+impl Drop for TaskProcesses {
+    fn drop(&mut self) {
+        self.running.clear();
+        while matches!(kill_remaining(&self.dir), Ok(true)) {
+            thread::sleep(POLL_INTERVAL);
+        }
+    }
+}
+
+impl FinalState {
+    fn status(self) -> TaskStatus {
+        let state = TaskState::of_number(self.state).unwrap_or(TaskState::Failed);
+        TaskStatus::new(state, self.at).error(self.error).exit_code(self.exit_code)
+    }
+}
+
+/// Waits until the process exits, and stops it on request.
+fn watch(processes: ProcessGroup, stopped: &Receiver<()>) -> FinalState {
+    let ProcessGroup { mut guard, mut command } = processes;
+    let group = Pid::from_child(&guard);
+    let mut asked: Option<std::time::Instant> = None;
+    let status = loop {
+        match command.try_wait() {
+            Ok(Some(status)) => break Ok(status),
+            Ok(None) => {}
+            Err(error) => break Err(error),
+        }
+        match asked {
+            None => {
+                if let Err(RecvTimeoutError::Disconnected) | Ok(()) = stopped.recv_timeout(POLL_INTERVAL) {
+                    let _ = kill_process_group(group, Signal::TERM);
+                    asked = Some(std::time::Instant::now());
+                }
+            }
+            Some(since) => {
+                if since.elapsed() > STOP_TIMEOUT {
+                    let _ = kill_process_group(group, Signal::KILL);
+                }
+                thread::sleep(POLL_INTERVAL);
+            }
+        }
+    };
+    // Child processes that are still running are killed too.
+    let _ = kill_process_group(group, Signal::KILL);
+    let _ = guard.wait();
+    final_state_of(status, asked.is_some())
+}
+
+fn final_state_of(status: io::Result<ExitStatus>, asked: bool) -> FinalState {
+    let code = status.as_ref().ok().and_then(ExitStatus::code).and_then(|code| u32::try_from(code).ok());
+    let (state, error) = match status {
+        _ if asked => (TaskState::Shutdown, String::new()),
+        Ok(status) if status.success() => (TaskState::Complete, String::new()),
+        Ok(status) => match status.signal() {
+            Some(signal) => (TaskState::Failed, format!("ended by signal {signal}")),
+            None => (TaskState::Failed, format!("exit code {}", code.unwrap_or_default())),
+        },
+        Err(error) => (TaskState::Failed, error.to_string()),
+    };
+    FinalState { state: state.number(), error, exit_code: code, at: SystemTime::now() }
+}
+
+/// Kills all processes with this directory's mark. Returns whether there were any.
+fn kill_remaining(dir: &Path) -> io::Result<bool> {
+    let found = remaining(dir)?;
+    for pid in &found {
+        let _ = kill_process(*pid, Signal::KILL);
+    }
+    Ok(!found.is_empty())
+}
+
+/// All processes with this directory's mark.
+fn remaining(dir: &Path) -> io::Result<Vec<Pid>> {
+    let mark = format!("{WORKER_VARIABLE}={}", dir.display()).into_bytes();
+    let mut found = Vec::new();
+    for entry in fs::read_dir("/proc")? {
+        let name = entry?.file_name();
+        let Some(pid) = name.to_str().and_then(|name| name.parse().ok()).and_then(Pid::from_raw) else {
+            continue;
+        };
+        let environment = fs::read(format!("/proc/{}/environ", pid.as_raw_nonzero())).unwrap_or_default();
+        if environment.split(|byte| *byte == 0).any(|pair| pair == mark) {
+            found.push(pid);
+        }
+    }
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests;

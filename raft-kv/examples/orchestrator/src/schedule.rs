@@ -1,0 +1,275 @@
+//! The rules of the orchestrator as a pure function. Its input is the desired state, the actual
+//! state and the time; its output is a list of changes. It is called after every change until there
+//! is nothing left to do.
+//!
+//! This module never reads a clock or the store, so every rule can be tested without a cluster.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use raft_kv::NodeId;
+use raft_kv::orchestration::{Availability, Change, NodeRecord, NodeState, Task, TaskState, TaskStatus};
+
+use crate::compose::{Condition, Constraint, FailureAction, Order, RestartPolicy, Service, UpdateConfig};
+
+/// The number of finished tasks kept for each slot, for users and to count restarts.
+const HISTORY: usize = 8;
+
+/// A copy of the stored state, on which all decisions are based.
+#[derive(Default)]
+pub struct ClusterState {
+    /// Services by name. The name is also the ID of the object.
+    pub services: BTreeMap<String, Service>,
+    pub tasks: BTreeMap<String, Task>,
+    pub nodes: BTreeMap<NodeId, NodeRecord>,
+}
+
+/// The necessary actions.
+#[derive(Default)]
+pub struct Decision {
+    /// Changes that bring the actual state closer to the desired state.
+    pub changes: Vec<Change>,
+    /// A service whose deployment has failed. All services are restored from the rollback point
+    /// before it.
+    pub roll_back: Option<String>,
+    /// Services with a task that does not fit on any node.
+    pub no_room: BTreeSet<String>,
+}
+
+impl Decision {
+    fn end(&mut self, task: &Task, desired: TaskState) {
+        if task.desired < desired {
+            self.changes.push(Change::SetDesired { id: task.id.clone(), desired });
+        }
+    }
+}
+
+impl ClusterState {
+    /// Returns all actions that are due at `now`.
+    pub fn decide(&self, now: SystemTime) -> Decision {
+        let mut decision = Decision::default();
+        let mut slots: BTreeMap<(&str, u64), Vec<&Task>> = BTreeMap::new();
+        for task in self.tasks.values() {
+            match self.services.get(&task.service) {
+                Some(service) if (1..=service.deploy.replicas).contains(&task.slot) => {
+                    slots.entry((&task.service, task.slot)).or_default().push(task);
+                }
+                // The slot does not exist any more. A task that may still be running must be
+                // stopped first.
+                _ if task.status.state.is_final() || task.node.is_none() => {
+                    decision.changes.push(Change::DeleteTask(task.id.clone()));
+                }
+                _ => decision.end(task, TaskState::Remove),
+            }
+        }
+        for (name, service) in &self.services {
+            let run = task_spec(service);
+            let rows = (1..=service.deploy.replicas).map(|number| {
+                Slot::of(number, slots.remove(&(name, number)).unwrap_or_default(), &run, &self.nodes)
+            });
+            update_service((name, service, &run), rows.collect(), now, &mut decision);
+        }
+        self.place(&mut decision);
+        decision
+    }
+
+    /// Assigns each task without a node to a matching node. It chooses the node with the fewest
+    /// tasks of the same service, and then with the fewest tasks in total.
+    fn place(&self, decision: &mut Decision) {
+        let wanted = |task: &&Task| !task.status.state.is_final() && task.desired <= TaskState::Running;
+        let mut load: BTreeMap<NodeId, BTreeMap<&str, usize>> = BTreeMap::new();
+        for task in self.tasks.values().filter(wanted) {
+            if let Some(node) = task.node {
+                *load.entry(node).or_default().entry(&task.service).or_default() += 1;
+            }
+        }
+        for task in self.tasks.values().filter(wanted).filter(|task| task.node.is_none()) {
+            let service = self.services.get(&task.service);
+            let Some(service) = service.filter(|service| task.slot <= service.deploy.replicas) else {
+                continue;
+            };
+            let fits = |node: &&NodeRecord| {
+                node.state == NodeState::Ready
+                    && node.availability == Availability::Active
+                    && service
+                        .deploy
+                        .placement
+                        .constraints
+                        .iter()
+                        .all(|constraint| matches_constraint(constraint, node))
+            };
+            let weight = |node: &&NodeRecord| match load.get(&node.id) {
+                Some(has) => {
+                    (has.get(task.service.as_str()).copied().unwrap_or(0), has.values().sum(), node.id)
+                }
+                None => (0, 0_usize, node.id),
+            };
+            let Some(node) = self.nodes.values().filter(fits).min_by_key(weight).map(|node| node.id) else {
+                decision.no_room.insert(task.service.clone());
+                continue;
+            };
+            *load.entry(node).or_default().entry(&task.service).or_default() += 1;
+            decision.changes.push(Change::Assign { id: task.id.clone(), node });
+        }
+    }
+}
+
+/// The tasks of one slot of a service, grouped by their role.
+#[derive(Default)]
+struct Slot<'a> {
+    number: u64,
+    /// Active tasks with the current spec; those in the most advanced state first.
+    current: Vec<&'a Task>,
+    /// Active tasks with an old spec.
+    old: Vec<&'a Task>,
+    /// Tasks on a node that is down or drained.
+    lost: Vec<&'a Task>,
+    /// Finished tasks with the current spec; the latest one last.
+    ended: Vec<&'a Task>,
+    /// Whether a node still has to stop a task.
+    ending: bool,
+    /// Whether the slot had another spec before.
+    changed: bool,
+}
+
+impl<'a> Slot<'a> {
+    fn of(number: u64, tasks: Vec<&'a Task>, run: &Bytes, nodes: &BTreeMap<NodeId, NodeRecord>) -> Self {
+        let mut slot = Self { number, ..Self::default() };
+        for task in tasks {
+            let node = task.node.map(|id| nodes.get(&id).filter(|node| node.state != NodeState::Down));
+            let there = node.is_none_or(|node| node.is_some());
+            let drained = node.flatten().is_some_and(|node| node.availability == Availability::Drain);
+            let (ours, ended) = (task.spec == *run, task.status.state.is_final());
+            slot.changed |= !ours;
+            match () {
+                () if ended && ours => slot.ended.push(task),
+                () if ended => {}
+                () if task.desired > TaskState::Running => slot.ending |= there,
+                () if !there || drained => {
+                    slot.lost.push(task);
+                    slot.ending |= there;
+                }
+                () if ours => slot.current.push(task),
+                () => slot.old.push(task),
+            }
+        }
+        slot.current.sort_by_key(|task| Reverse(task.status.state));
+        slot.ended.sort_by_key(|task| (task.status.at, task.created));
+        slot
+    }
+
+    /// Whether the current task has been running for at least `time`.
+    fn runs_for(&self, time: Duration, now: SystemTime) -> bool {
+        let first = self.current.first().filter(|task| task.status.state == TaskState::Running);
+        first.is_some_and(|task| between(task.status.at, now) >= time)
+    }
+
+    fn failed(&self) -> impl Iterator<Item = &&'a Task> {
+        let failed = |task: &&&Task| matches!(task.status.state, TaskState::Failed | TaskState::Rejected);
+        self.ended.iter().filter(failed)
+    }
+
+    /// Whether the slot was updated and a task with the new spec failed within the monitoring time.
+    fn update_failed(&self, update: &UpdateConfig) -> bool {
+        let soon = |task: &&Task| between(task.created, task.status.at) <= update.monitor;
+        self.changed && self.failed().any(soon)
+    }
+
+    /// Whether the slot is being updated. This includes a slot whose update keeps failing, so that
+    /// a bad update does not spread.
+    fn under_way(&self, update: &UpdateConfig, now: SystemTime) -> bool {
+        let failed = self.failed().next().is_some();
+        !self.runs_for(update.monitor.saturating_add(update.delay), now)
+            && (self.old.is_empty() || !self.current.is_empty() || failed)
+            && !(failed && update.failure_action == FailureAction::Continue)
+    }
+
+    /// Whether a new task may be started in the empty slot.
+    fn may_start(&self, restart: &RestartPolicy, now: SystemTime) -> bool {
+        let Some(last) = self.ended.last() else { return true };
+        let due = between(last.status.at, now) >= restart.delay;
+        let tries_left = restart.max_attempts.is_none_or(|most| self.failed().count() as u64 <= most);
+        match (last.status.state, restart.condition) {
+            // A task that was stopped by a manager, or lost with its node, has not failed.
+            (TaskState::Shutdown | TaskState::Orphaned, _) => true,
+            (_, Condition::None) | (TaskState::Complete, Condition::OnFailure) => false,
+            (TaskState::Complete, Condition::Any) => due,
+            (_, Condition::OnFailure | Condition::Any) => due && tries_left,
+        }
+    }
+}
+
+/// The time from `first` to `last`. Their clocks may differ, so it can be zero.
+fn between(first: SystemTime, last: SystemTime) -> Duration {
+    last.duration_since(first).unwrap_or_default()
+}
+
+/// Updates one service: fills empty slots, and replaces tasks with an old spec, a few at a time.
+fn update_service(
+    (name, service, run): (&str, &Service, &Bytes),
+    slots: Vec<Slot>,
+    now: SystemTime,
+    decision: &mut Decision,
+) {
+    let (update, restart) = (&service.deploy.update_config, &service.deploy.restart_policy);
+    if update.failure_action == FailureAction::Rollback && slots.iter().any(|slot| slot.update_failed(update))
+    {
+        decision.roll_back = Some(name.to_owned());
+        return;
+    }
+    let create = |slot| {
+        let kept = restart.max_attempts.map_or(HISTORY, |most| HISTORY.max(most.saturating_add(2) as usize));
+        Change::CreateTask(new_task(name, slot, run, now), Some(kept))
+    };
+    let mut changing = slots.iter().filter(|slot| slot.under_way(update, now)).count();
+    for slot in slots {
+        // If two tasks have the current spec, one of them is stopped.
+        let spare = slot.current.iter().skip(1);
+        slot.lost.iter().chain(spare).for_each(|task| decision.end(task, TaskState::Shutdown));
+        let empty = slot.current.is_empty() && slot.may_start(restart, now);
+        let counted = usize::from(slot.under_way(update, now));
+        if slot.runs_for(update.monitor, now) {
+            // The update of the slot is complete, so the old tasks can be stopped.
+            slot.old.iter().for_each(|task| decision.end(task, TaskState::Shutdown));
+        } else if empty && slot.old.is_empty() && !slot.ending {
+            decision.changes.push(create(slot.number));
+        } else if empty
+            && !slot.old.is_empty()
+            && (update.parallelism == 0 || changing - counted < update.parallelism)
+        {
+            changing += 1 - counted;
+            match update.order {
+                Order::StopFirst => slot.old.iter().for_each(|task| decision.end(task, TaskState::Shutdown)),
+                Order::StartFirst => decision.changes.push(create(slot.number)),
+            }
+        }
+    }
+}
+
+fn matches_constraint(constraint: &Constraint, node: &NodeRecord) -> bool {
+    let id = node.id.to_string();
+    let is = match constraint.subject.as_str() {
+        "node.role" => Some("worker"),
+        "node.hostname" => Some(node.name.as_str()),
+        "node.id" => Some(id.as_str()),
+        subject => {
+            let name = subject.strip_prefix("node.labels.").unwrap_or_default();
+            node.labels.iter().find(|(given, _)| given == name).map(|(_, value)| value.as_str())
+        }
+    };
+    (is == Some(constraint.value.as_str())) == constraint.equal
+}
+
+/// The spec of a service's tasks in its stored form.
+fn task_spec(service: &Service) -> Bytes {
+    serde_json::to_vec(&service.run).expect("text as JSON").into()
+}
+
+fn new_task(service: &str, slot: u64, run: &Bytes, now: SystemTime) -> Task {
+    Task::new(service, slot, run.clone()).status(TaskStatus::new(TaskState::Pending, now))
+}
+
+#[cfg(test)]
+mod tests;

@@ -7,14 +7,14 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use prost::Message;
+use raft_kv::pki::Credentials;
 use raft_kv_grpc::raftkv::manager_says::Says as Answer;
 use raft_kv_grpc::raftkv::worker_client::WorkerClient as Stub;
 use raft_kv_grpc::raftkv::worker_says::Says;
 use raft_kv_grpc::raftkv::{
     WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerReported, WorkerSays, WorkerTaskStatus, WorkerUpdate,
 };
-use prost::Message;
-use raft_kv::pki::Credentials;
 use raft_kv_server::worker_client::channel;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

@@ -8,8 +8,8 @@
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use raft_kv_grpc::{codec, etcdserverpb as pb, v3electionpb as election, v3lockpb as lock};
 use prost::Message;
+use raft_kv_grpc::{codec, etcdserverpb as pb, v3electionpb as election, v3lockpb as lock};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

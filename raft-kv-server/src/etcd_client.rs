@@ -7,6 +7,11 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use http::Uri;
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use raft_kv::limits::NEXT_ENDPOINT_DELAY;
+use raft_kv::net::connect_first;
 use raft_kv_grpc::etcdserverpb::auth_client::AuthClient;
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use raft_kv_grpc::etcdserverpb::lease_client::LeaseClient;
@@ -15,11 +20,6 @@ use raft_kv_grpc::etcdserverpb::{
     AuthenticateRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest,
     RangeResponse, WatchRequest, WatchResponse,
 };
-use http::Uri;
-use hyper_util::rt::TokioIo;
-use parking_lot::Mutex;
-use raft_kv::limits::NEXT_ENDPOINT_DELAY;
-use raft_kv::net::connect_first;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};

@@ -10,12 +10,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_grpc::raftkv::manager_says::Says as ManagerMessage;
-use raft_kv_grpc::raftkv::worker_client::WorkerClient as Stub;
-use raft_kv_grpc::raftkv::worker_says::Says;
-use raft_kv_grpc::raftkv::{
-    ManagerSays, WorkerDescription, WorkerEndedWhy, WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerSays,
-};
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use raft_kv::limits::NEXT_ENDPOINT_DELAY;
@@ -23,6 +17,12 @@ use raft_kv::net::connect_first;
 use raft_kv::orchestration::session::{AssignedTask, RequiredObject, SessionUpdate};
 use raft_kv::orchestration::{ObjectKey, TaskStatus};
 use raft_kv::pki::{Credentials, TLS_NAME};
+use raft_kv_grpc::raftkv::manager_says::Says as ManagerMessage;
+use raft_kv_grpc::raftkv::worker_client::WorkerClient as Stub;
+use raft_kv_grpc::raftkv::worker_says::Says;
+use raft_kv_grpc::raftkv::{
+    ManagerSays, WorkerDescription, WorkerEndedWhy, WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerSays,
+};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::sync::{Notify, mpsc};

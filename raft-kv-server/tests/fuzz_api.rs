@@ -10,9 +10,9 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use raft_kv_grpc::etcdserverpb as pb;
 use prost::Message;
 use raft_kv::state_machine::{Command, validate};
+use raft_kv_grpc::etcdserverpb as pb;
 use raft_kv_server::etcd::convert;
 use raft_kv_server::gateway::json;
 use tonic::{Code, Status};

@@ -61,7 +61,6 @@ impl Error {
 
 /// Why a request was not carried out.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum NotDone {
     /// The cluster has no known leader.
     #[error("the cluster has no leader; try again in a second")]
@@ -154,7 +153,6 @@ impl NotDone {
 
 /// Why the outcome of a request is unknown.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum Unknown {
     /// The deadline passed after the request was forwarded or proposed.
     #[error("the request timed out while the cluster was processing it")]
@@ -186,7 +184,6 @@ wire_enum!(Unknown {
 
 /// Why a request was rejected. Nothing was changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum Rejection {
     /// The key is empty.
     #[error("the key is empty; use a key of at least one byte")]
@@ -654,7 +651,6 @@ impl Rejection {
 
 /// Errors about authentication, users, roles and permissions.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum AuthRejection {
     /// The caller does not have the required permission.
     #[error("permission denied; a user with the role root can grant it")]

@@ -8,12 +8,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use raft_kv_benches::compare::clusters::{Cluster, RaftKv};
 use raft_kv_benches::compare::etcd::Etcd;
 use raft_kv_benches::compare::keys::{LoadMode, caught_up, connections, fill, key, put_request, ready};
 use raft_kv_benches::program::{ClusterArgs, run_measurement};
 use raft_kv_benches::{data, host};
+use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use raft_kv_server::etcd_client::channel;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;

@@ -6,13 +6,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
-use raft_kv_grpc::etcdserverpb::{CompactionRequest, PutRequest};
 use raft_kv_benches::compare::clusters::{RaftKv, Server};
 use raft_kv_benches::compare::keys::{LoadMode, connections, fill_with, key, put_request, ready};
 use raft_kv_benches::compare::many_keys::{catch_up, restart};
 use raft_kv_benches::program::{ClusterArgs, run_measurement};
 use raft_kv_benches::{data, host};
+use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
+use raft_kv_grpc::etcdserverpb::{CompactionRequest, PutRequest};
 
 /// The most clients that load the keys.
 const LOADERS: u64 = 64;

@@ -5,13 +5,13 @@
 use std::time::Duration;
 
 use clap::Parser;
-use raft_kv_grpc::etcdserverpb::CompactionRequest;
-use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use raft_kv_benches::compare::clusters::{RaftKv, Server, leader};
 use raft_kv_benches::compare::keys::{LoadMode, connections, fill, ready};
 use raft_kv_benches::compare::workload::{KEYS, Workload, cell};
 use raft_kv_benches::host;
 use raft_kv_benches::program::{ClusterArgs, run_measurement};
+use raft_kv_grpc::etcdserverpb::CompactionRequest;
+use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 
 /// Measures whether a cluster at full load stays stable
 #[derive(Parser)]

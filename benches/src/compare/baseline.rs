@@ -8,12 +8,12 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use raft_kv_grpc::etcdserverpb as pb;
-use raft_kv_grpc::etcdserverpb::kv_server::{Kv, KvServer};
-use raft_kv_grpc::mvccpb::KeyValue;
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::service::TowerToHyperService;
+use raft_kv_grpc::etcdserverpb as pb;
+use raft_kv_grpc::etcdserverpb::kv_server::{Kv, KvServer};
+use raft_kv_grpc::mvccpb::KeyValue;
 use raft_kv_server::etcd_client::EtcdEndpoint;
 use raft_kv_server::listener::http_builder;
 use raft_kv_server::write_coalescing::{CoalescingStream, InFlight};

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures_util::future::BoxFuture;
 use raft_kv_grpc::etcdserverpb::StatusRequest;
 use raft_kv_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
-use futures_util::future::BoxFuture;
 use raft_kv_jepsen::cluster::{Cluster as Members, Member};
 use raft_kv_server::etcd_client::{EtcdEndpoint, channel, tls_config};
 use rustls::ClientConfig;

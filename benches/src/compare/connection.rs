@@ -8,11 +8,11 @@ use std::future::poll_fn;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use raft_kv_grpc::codec::{PREFIX_BYTES, encode, single_message};
 use h2::client::SendRequest;
 use http::uri::{Parts, PathAndQuery};
 use http::{HeaderMap, HeaderValue, Request, Uri, header};
 use prost::Message;
+use raft_kv_grpc::codec::{PREFIX_BYTES, encode, single_message};
 use raft_kv_server::etcd_client::{CONNECTION_WINDOW, EtcdEndpoint, STREAM_WINDOW};
 use rustls::ClientConfig;
 use tonic::{Code, Status};

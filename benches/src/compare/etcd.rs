@@ -4,9 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use futures_util::future::BoxFuture;
 use raft_kv_grpc::etcdserverpb::MemberAddRequest;
 use raft_kv_grpc::etcdserverpb::cluster_client::ClusterClient;
-use futures_util::future::BoxFuture;
 use raft_kv_server::etcd_client::{EtcdEndpoint, channel, tls_config};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustls::ClientConfig;

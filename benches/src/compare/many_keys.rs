@@ -4,10 +4,10 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use raft_kv_grpc::etcdserverpb::RangeRequest;
-use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use raft_kv_grpc::etcdserverpb::RangeRequest;
+use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use raft_kv_server::etcd_client::channel;
 use tonic::Status;
 use tonic::transport::Channel;

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::try_join_all;
 use raft_kv_grpc::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use raft_kv_grpc::etcdserverpb::lease_client::LeaseClient;
 use raft_kv_grpc::etcdserverpb::request_op::Request as Op;
@@ -12,7 +13,6 @@ use raft_kv_grpc::etcdserverpb::{
     LeaseRevokeRequest, LeaseRevokeResponse, PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest,
     TxnResponse,
 };
-use futures_util::future::try_join_all;
 use rand::Rng;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;

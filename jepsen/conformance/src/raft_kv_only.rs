@@ -3,8 +3,8 @@
 //! raft-kv has to reject them and continue to run. The expected errors are derived from the request
 //! alone, never from the response.
 
-use raft_kv_grpc::etcdserverpb::PutRequest;
 use raft_kv::limits::{MAX_REQUEST_BYTES, MAX_VALUE_BYTES};
+use raft_kv_grpc::etcdserverpb::PutRequest;
 
 use crate::request::{ApiRequest, ApiResponse};
 

@@ -6,19 +6,19 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use raft_kv_grpc::raftkv::alerts_client::AlertsClient;
-use raft_kv_grpc::raftkv::state_client::StateClient;
-use raft_kv_grpc::raftkv::tasks_client::TasksClient;
-use raft_kv_grpc::raftkv::{
-    AssignTaskRequest, CreateObjectRequest, DeleteNodeRequest, DeleteObjectRequest, DeleteTaskRequest,
-    EndAlertRequest, SetDesiredRequest, UpdateNodeRequest, UpdateObjectRequest,
-};
 use raft_kv::Client;
 use raft_kv::error::Error;
 use raft_kv::limits::MAX_REQUEST_BYTES;
 use raft_kv::orchestration::{
     Alert, AlertKind, Alerts, Availability, Clock as _, NodeRecord, NodeState, Object, ObjectBy, ObjectKey,
     Orchestrator, Page, SystemClock, Task, TaskBy,
+};
+use raft_kv_grpc::raftkv::alerts_client::AlertsClient;
+use raft_kv_grpc::raftkv::state_client::StateClient;
+use raft_kv_grpc::raftkv::tasks_client::TasksClient;
+use raft_kv_grpc::raftkv::{
+    AssignTaskRequest, CreateObjectRequest, DeleteNodeRequest, DeleteObjectRequest, DeleteTaskRequest,
+    EndAlertRequest, SetDesiredRequest, UpdateNodeRequest, UpdateObjectRequest,
 };
 use serde_json::{Map, Value, json};
 use tonic::transport::Channel;

@@ -5,9 +5,6 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use raft_kv_grpc::authpb;
-use raft_kv_grpc::etcdserverpb::auth_server::Auth;
-use raft_kv_grpc::etcdserverpb::*;
 use raft_kv::LocalMember;
 use raft_kv::client::api::Request as StoreRequest;
 use raft_kv::client::hash_password;
@@ -16,6 +13,9 @@ use raft_kv::types::{
     AuthChange, AuthQuery, AuthQueryResponse, Header, KeyRange, PasswordHash, Permission,
     PermissionKind as Kind,
 };
+use raft_kv_grpc::authpb;
+use raft_kv_grpc::etcdserverpb::auth_server::Auth;
+use raft_kv_grpc::etcdserverpb::*;
 use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 

@@ -1,16 +1,16 @@
 //! The Cluster service: the members of the cluster. Members join with a token (`raft-kv start`), so
 //! `MemberAdd` is rejected with an error that explains how to add one.
 
+use raft_kv::LocalMember;
+use raft_kv::client::api::Request as StoreRequest;
+use raft_kv::error::{Error, Rejection};
+use raft_kv::types::{CaRequest, IssuedFor, Member, MemberRecord, MemberRole, NodeId, Role};
 use raft_kv_grpc::etcdserverpb::cluster_server::Cluster;
 use raft_kv_grpc::etcdserverpb::{
     self as pb, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
     MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse,
     MemberUpdateRequest, MemberUpdateResponse,
 };
-use raft_kv::LocalMember;
-use raft_kv::client::api::Request as StoreRequest;
-use raft_kv::error::{Error, Rejection};
-use raft_kv::types::{CaRequest, IssuedFor, Member, MemberRecord, MemberRole, NodeId, Role};
 use tonic::{Request, Response, Status};
 
 use super::status::{status, text};

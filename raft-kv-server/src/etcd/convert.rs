@@ -2,9 +2,6 @@
 //! crate's types cannot express is rejected with etcd's code and text. The checks run in the same
 //! order as in etcd.
 
-use raft_kv_grpc::etcdserverpb::compare::{CompareResult, CompareTarget as Target, TargetUnion};
-use raft_kv_grpc::etcdserverpb::{self as pb, ResponseHeader, request_op, response_op};
-use raft_kv_grpc::mvccpb;
 use raft_kv::limits::MAX_TXN_OPS;
 use raft_kv::state_machine::validate;
 use raft_kv::types::{
@@ -12,6 +9,9 @@ use raft_kv::types::{
     KeyValue, PutRequest, PutResponse, RangeRequest, RangeResponse, Revision, SortOrder, SortTarget, Txn,
     TxnOp, TxnOpResponse, TxnResponse,
 };
+use raft_kv_grpc::etcdserverpb::compare::{CompareResult, CompareTarget as Target, TargetUnion};
+use raft_kv_grpc::etcdserverpb::{self as pb, ResponseHeader, request_op, response_op};
+use raft_kv_grpc::mvccpb;
 use tonic::Status;
 
 use super::status::{status, text};

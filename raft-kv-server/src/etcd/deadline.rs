@@ -10,11 +10,11 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_grpc::codec::PREFIX_BYTES;
 use futures_util::future::Either;
 use http::{HeaderMap, Request, Response};
 use http_body::{Frame, SizeHint};
 use raft_kv::limits::REQUEST_READ_TIMEOUT;
+use raft_kv_grpc::codec::PREFIX_BYTES;
 use tokio::time::{Sleep, sleep};
 use tonic::Status;
 use tonic::body::Body;
@@ -276,10 +276,6 @@ where
 
 #[cfg(test)]
 mod tests {
-    use raft_kv_grpc::etcdserverpb::PutRequest;
-    use raft_kv_grpc::etcdserverpb::kv_server::KvServer;
-    use raft_kv_grpc::v3lockpb::LockRequest;
-    use raft_kv_grpc::v3lockpb::lock_client::LockClient;
     use futures_util::{StreamExt, stream};
     use http_body_util::{BodyExt, StreamBody};
     use prost::Message;
@@ -287,6 +283,10 @@ mod tests {
     use raft_kv::limits::OPEN_REQUEST_BYTES;
     use raft_kv::net::FairBudget;
     use raft_kv::types::{ClusterId, NodeId, Role};
+    use raft_kv_grpc::etcdserverpb::PutRequest;
+    use raft_kv_grpc::etcdserverpb::kv_server::KvServer;
+    use raft_kv_grpc::v3lockpb::LockRequest;
+    use raft_kv_grpc::v3lockpb::lock_client::LockClient;
     use tonic::Code;
     use tower::{Service, ServiceExt};
 

@@ -3,15 +3,15 @@
 //! never be reported.
 
 use bytes::Bytes;
-use raft_kv_grpc::v3electionpb::election_server::Election;
-use raft_kv_grpc::v3electionpb::{
-    CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
-    ProclaimResponse, ResignRequest, ResignResponse,
-};
 use raft_kv::LocalMember;
 use raft_kv::types::{
     DeleteRequest, EventKind, Header, KeyRange, KeyValue, PutRequest, RangeRequest, SortOrder, SortTarget,
     Txn, TxnOp, WatchBatch, WatchRequest,
+};
+use raft_kv_grpc::v3electionpb::election_server::Election;
+use raft_kv_grpc::v3electionpb::{
+    CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
+    ProclaimResponse, ResignRequest, ResignResponse,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

@@ -4,11 +4,11 @@
 use std::ops::Range;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use raft_kv_grpc::codec::PREFIX_BYTES;
-use raft_kv_grpc::etcdserverpb as pb;
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 use raft_kv::types::{Header, KeyCollector, KeyValueRef, RangeResponse};
+use raft_kv_grpc::codec::PREFIX_BYTES;
+use raft_kv_grpc::etcdserverpb as pb;
 
 use super::convert;
 

@@ -1,10 +1,10 @@
 //! The Feeds service, raft-kv's addition to the etcd API: change feeds.
 
-use raft_kv_grpc::raftkv as pb;
-use raft_kv_grpc::raftkv::feeds_server::Feeds;
 use futures_util::stream::{self, BoxStream, StreamExt};
 use prost::Message;
 use raft_kv::{Feed, FeedReader, FeedState, KeyRange};
+use raft_kv_grpc::raftkv as pb;
+use raft_kv_grpc::raftkv::feeds_server::Feeds;
 use tonic::{Request, Response, Status};
 
 use super::response_budget::{BudgetPermit, ResponseBudget};

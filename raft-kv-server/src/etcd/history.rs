@@ -2,12 +2,12 @@
 //! This file only converts messages.
 
 use bytes::Bytes;
-use raft_kv_grpc::raftkv as pb;
-use raft_kv_grpc::raftkv::history_server::History;
 use raft_kv::types::time::{from_millis, to_millis};
 use raft_kv::{
     Attribution, AuthorKind, DiffRequest, HistoryRequest, KeyChange, KeyRange, Moment, UndoRequest,
 };
+use raft_kv_grpc::raftkv as pb;
+use raft_kv_grpc::raftkv::history_server::History;
 use tonic::{Request, Response, Status};
 
 use super::status::status;

@@ -10,7 +10,6 @@ use std::pin::pin;
 use axum::BoxError;
 use axum::body::Body;
 use bytes::Bytes;
-use raft_kv_grpc::codec;
 use futures_util::{StreamExt, stream};
 use http::{HeaderMap, HeaderValue, Request, Response, header};
 use http_body::Frame;
@@ -18,6 +17,7 @@ use http_body_util::{BodyExt, BodyStream, StreamBody};
 use prost::Message;
 use raft_kv::limits::{MAX_CLIENT_MESSAGE_BYTES, REQUEST_READ_TIMEOUT};
 use raft_kv::net::ClientCertificate;
+use raft_kv_grpc::codec;
 use tonic::Status;
 use tower::ServiceExt;
 
@@ -187,9 +187,9 @@ fn encode<M: Message>((message, permit): (M, BudgetPermit)) -> (Bytes, BudgetPer
 
 #[cfg(test)]
 mod tests {
-    use raft_kv_grpc::etcdserverpb as pb;
     use raft_kv::pki::Identity;
     use raft_kv::types::Role;
+    use raft_kv_grpc::etcdserverpb as pb;
     use tonic::Code;
 
     use super::*;

@@ -3,11 +3,6 @@
 use std::pin::Pin;
 
 use bytes::Bytes;
-use raft_kv_grpc::etcdserverpb::kv_server::Kv;
-use raft_kv_grpc::etcdserverpb::{
-    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
-    RangeRequest, RangeResponse as PbRangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
-};
 use futures_util::{Stream, stream};
 use raft_kv::LocalMember;
 use raft_kv::client::{RangeChunk, RangeStream};
@@ -15,6 +10,11 @@ use raft_kv::error::{Error, Rejection, Unknown};
 use raft_kv::limits::{RANGE_CHUNK_BYTES, SMALL_RESPONSE_BYTES};
 use raft_kv::state_machine::count_cache::comes_in_order;
 use raft_kv::types::{self, KeyValue, RangeResponse, TxnOpResponse};
+use raft_kv_grpc::etcdserverpb::kv_server::Kv;
+use raft_kv_grpc::etcdserverpb::{
+    CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
+    RangeRequest, RangeResponse as PbRangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
+};
 use tonic::{Request, Response, Status};
 
 use super::encoded_keys::{self, EncodedKeys};

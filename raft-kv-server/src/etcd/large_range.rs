@@ -12,8 +12,6 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use raft_kv_grpc::codec::PREFIX_BYTES;
-use raft_kv_grpc::etcdserverpb as pb;
 use futures_util::{Stream, StreamExt, stream};
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Frame;
@@ -23,6 +21,8 @@ use raft_kv::LocalMember;
 use raft_kv::client::{RangeMeasure, RangeStream};
 use raft_kv::limits::RANGE_CHUNK_BYTES;
 use raft_kv::types::{Header, KeyValue, RangeRequest};
+use raft_kv_grpc::codec::PREFIX_BYTES;
+use raft_kv_grpc::etcdserverpb as pb;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::server::NamedService;

@@ -3,16 +3,16 @@
 use std::pin::Pin;
 use std::time::{Duration, Instant};
 
+use futures_util::{Stream, StreamExt};
+use raft_kv::LocalMember;
+use raft_kv::error::{Error, NotDone, Rejection};
+use raft_kv::limits::DEFAULT_REQUEST_TIMEOUT;
 use raft_kv_grpc::etcdserverpb::lease_server::Lease;
 use raft_kv_grpc::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,
     LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseStatus, LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 };
-use futures_util::{Stream, StreamExt};
-use raft_kv::LocalMember;
-use raft_kv::error::{Error, NotDone, Rejection};
-use raft_kv::limits::DEFAULT_REQUEST_TIMEOUT;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::status::status;

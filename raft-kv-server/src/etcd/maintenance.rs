@@ -4,6 +4,11 @@ use std::collections::BTreeSet;
 use std::pin::Pin;
 
 use bytes::Bytes;
+use futures_util::{Stream, stream};
+use raft_kv::client::Snapshot;
+use raft_kv::client::api::Request as StoreRequest;
+use raft_kv::error::{Error, Rejection};
+use raft_kv::types::{AlarmKind, Header, NodeId, StateHash};
 use raft_kv_grpc::etcdserverpb::maintenance_server::Maintenance;
 use raft_kv_grpc::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
@@ -11,11 +16,6 @@ use raft_kv_grpc::etcdserverpb::{
     HashResponse, MoveLeaderRequest, MoveLeaderResponse, SnapshotRequest, SnapshotResponse, StatusRequest,
     StatusResponse, alarm_request,
 };
-use futures_util::{Stream, stream};
-use raft_kv::client::Snapshot;
-use raft_kv::client::api::Request as StoreRequest;
-use raft_kv::error::{Error, Rejection};
-use raft_kv::types::{AlarmKind, Header, NodeId, StateHash};
 use tonic::{Request, Response, Status};
 
 use super::status::{status, text};

@@ -4,18 +4,18 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_kv::LocalMember;
+use raft_kv::client::NewPoint;
+use raft_kv::types::time::{from_millis, to_millis};
+use raft_kv::types::{
+    Header, PointDiffPage, PointDiffRequest, PointOrigin, PointSchedule, RollbackPoint, ScheduleStatus,
+};
 use raft_kv_grpc::raftkv::rollback_server::Rollback;
 use raft_kv_grpc::raftkv::{
     CreatePointRequest, CreatePointResponse, DiffRequest, DiffResponse, Difference, ListPointsRequest,
     ListPointsResponse, Point, RemovePointRequest, RemovePointResponse, RemoveScheduleRequest,
     RemoveScheduleResponse, RollBackRequest, RollBackResponse, Schedule, SetScheduleRequest,
     SetScheduleResponse,
-};
-use raft_kv::LocalMember;
-use raft_kv::client::NewPoint;
-use raft_kv::types::time::{from_millis, to_millis};
-use raft_kv::types::{
-    Header, PointDiffPage, PointDiffRequest, PointOrigin, PointSchedule, RollbackPoint, ScheduleStatus,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

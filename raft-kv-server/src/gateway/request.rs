@@ -169,11 +169,11 @@ impl Messages {
 mod tests {
     use std::convert::Infallible;
 
-    use raft_kv_grpc::etcdserverpb::RangeRequest;
     use futures_util::{FutureExt, StreamExt, stream};
     use raft_kv::Identity;
     use raft_kv::net::FairBudget;
     use raft_kv::types::{ClusterId, NodeId, Role};
+    use raft_kv_grpc::etcdserverpb::RangeRequest;
     use tonic::Code;
 
     use super::*;

@@ -4,10 +4,10 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use raft_kv_grpc::etcdserverpb;
 use raft_kv::Client;
 use raft_kv::error::{Error, Rejection};
 use raft_kv::types::{KeyRange, RangeRequest, Revision};
+use raft_kv_grpc::etcdserverpb;
 use raft_kv_server::etcd_client::EtcdClient;
 use tonic::{Code, Status};
 
@@ -146,8 +146,11 @@ async fn page(
                 Err(status) if limit > 1 && is_too_large(&status) => return Ok(None),
                 response => response?,
             };
-            let item =
-                |kv: raft_kv_grpc::mvccpb::KeyValue| KeyRecord { key: kv.key, value: kv.value, lease: kv.lease };
+            let item = |kv: raft_kv_grpc::mvccpb::KeyValue| KeyRecord {
+                key: kv.key,
+                value: kv.value,
+                lease: kv.lease,
+            };
             Ok(Some((response.kvs.into_iter().map(item).collect(), response.more)))
         }
         Store::Target(client) => {

@@ -1,11 +1,11 @@
 //! The Alerts service: alerts for operators.
 
+use raft_kv::error::Error;
+use raft_kv::orchestration::SystemClock;
 use raft_kv_grpc::raftkv::alerts_server::Alerts;
 use raft_kv_grpc::raftkv::{
     EndAlertRequest, ListAlertsRequest, ListAlertsResponse, RaiseAlertRequest, StateResponse,
 };
-use raft_kv::error::Error;
-use raft_kv::orchestration::SystemClock;
 use tonic::{Request, Response, Status};
 
 use super::{messages, service};

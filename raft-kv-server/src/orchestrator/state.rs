@@ -1,14 +1,14 @@
 //! The State service: an orchestrator's objects. The module `orchestration` of the crate `raft-kv`
 //! enforces the rules.
 
+use raft_kv::error::{Error, Rejection};
+use raft_kv::orchestration::{FollowTarget, ObjectBy, ObjectKey};
 use raft_kv_grpc::raftkv::state_server::State;
 use raft_kv_grpc::raftkv::{
     ApplyRequest, ApplyResponse, CreateObjectRequest, DeleteObjectRequest, GetObjectRequest,
     ListObjectsRequest, ListObjectsResponse, ObjectResponse, ObjectsChanged, SetObjectStatusRequest,
     StateResponse, UpdateObjectRequest, WatchObjectsRequest,
 };
-use raft_kv::error::{Error, Rejection};
-use raft_kv::orchestration::{FollowTarget, ObjectBy, ObjectKey};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 

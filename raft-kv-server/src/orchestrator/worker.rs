@@ -3,6 +3,12 @@
 
 use std::time::Duration;
 
+use raft_kv::error::Error;
+use raft_kv::net::ClientCertificate;
+use raft_kv::orchestration::session::{self, Dispatcher, SessionHandle, SessionSettings, TOKEN_BYTES};
+use raft_kv::orchestration::{Orchestrator, SystemClock};
+use raft_kv::types::{NodeId, Role};
+use raft_kv::{Client, Identity};
 use raft_kv_grpc::raftkv::manager_says::Says as ManagerMessage;
 use raft_kv_grpc::raftkv::worker_says::Says;
 use raft_kv_grpc::raftkv::worker_server::{Worker, WorkerServer};
@@ -10,12 +16,6 @@ use raft_kv_grpc::raftkv::{
     ManagerSays, WorkerAcknowledged, WorkerBeat, WorkerDescription, WorkerEnded, WorkerEndedWhy, WorkerOpen,
     WorkerReport, WorkerSays,
 };
-use raft_kv::error::Error;
-use raft_kv::net::ClientCertificate;
-use raft_kv::orchestration::session::{self, Dispatcher, SessionHandle, SessionSettings, TOKEN_BYTES};
-use raft_kv::orchestration::{Orchestrator, SystemClock};
-use raft_kv::types::{NodeId, Role};
-use raft_kv::{Client, Identity};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;

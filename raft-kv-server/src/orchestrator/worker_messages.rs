@@ -1,11 +1,11 @@
 //! Converts between the messages of `worker.proto` and the types of the crate `raft-kv`.
 
-use raft_kv_grpc::raftkv::{
-    WorkerEndedWhy, WorkerObject, WorkerRef, WorkerReported, WorkerTask, WorkerTaskStatus, WorkerUpdate,
-};
 use raft_kv::error::{Error, Rejection};
 use raft_kv::orchestration::session::{AssignedTask, RequiredObject, SessionUpdate};
 use raft_kv::orchestration::{ObjectKey, Reported, TaskState, TaskStatus};
+use raft_kv_grpc::raftkv::{
+    WorkerEndedWhy, WorkerObject, WorkerRef, WorkerReported, WorkerTask, WorkerTaskStatus, WorkerUpdate,
+};
 
 use super::messages::{time, to_time};
 

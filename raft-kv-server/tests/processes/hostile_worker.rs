@@ -12,11 +12,6 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use raft_kv_grpc::raftkv::manager_says::Says as FromManager;
-use raft_kv_grpc::raftkv::worker_says::Says;
-use raft_kv_grpc::raftkv::{
-    ManagerSays, WorkerDescription, WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerSays, WorkerTaskStatus,
-};
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, StreamBody};
 use prost::Message;
@@ -28,6 +23,11 @@ use raft_kv::orchestration::{Task, TaskState, TaskStatus};
 use raft_kv::pki::{ConnectionPurpose, Credentials};
 use raft_kv::types::{CaRequest, IssuedFor, KeyRange, NodeId, PutRequest, RangeRequest, Role};
 use raft_kv::{Client, Config, Node};
+use raft_kv_grpc::raftkv::manager_says::Says as FromManager;
+use raft_kv_grpc::raftkv::worker_says::Says;
+use raft_kv_grpc::raftkv::{
+    ManagerSays, WorkerDescription, WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerSays, WorkerTaskStatus,
+};
 use raft_kv_server::listener::ClientListener;
 use raft_kv_server::worker_client::channel;
 use tokio::sync::mpsc;

@@ -1,13 +1,13 @@
 //! Unary ranges that exceed the memory limit of one response. A client must receive a normal
 //! message or an error, and never a wrong result.
 
-use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
-use raft_kv_grpc::etcdserverpb::range_request::{SortOrder, SortTarget};
-use raft_kv_grpc::etcdserverpb::{DeleteRangeRequest, RangeRequest};
 use http_body_util::{BodyExt, Full};
 use prost::Message;
 use raft_kv::types::PutRequest;
 use raft_kv::{Config, Node};
+use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
+use raft_kv_grpc::etcdserverpb::range_request::{SortOrder, SortTarget};
+use raft_kv_grpc::etcdserverpb::{DeleteRangeRequest, RangeRequest};
 use raft_kv_server::etcd::{self, EtcdApi};
 use test_kit::free_addr;
 use tonic::Code;

@@ -5,8 +5,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
-use raft_kv_grpc::etcdserverpb::{WatchCreateRequest, WatchRequest as EtcdWatch};
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
@@ -16,6 +14,8 @@ use raft_kv::net::read_credentials;
 use raft_kv::pki::Credentials;
 use raft_kv::types::{KeyRange, WatchRequest};
 use raft_kv::{Client, Watch};
+use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
+use raft_kv_grpc::etcdserverpb::{WatchCreateRequest, WatchRequest as EtcdWatch};
 use tokio::io::AsyncReadExt;
 use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;

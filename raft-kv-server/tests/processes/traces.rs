@@ -5,8 +5,6 @@ use std::path::Path;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
-use raft_kv_grpc::etcdserverpb::{PutRequest, RangeRequest};
 use http::{HeaderMap, Request, StatusCode};
 use http_body_util::Full;
 use hyper_util::rt::TokioIo;
@@ -16,6 +14,8 @@ use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::raft::{Leadership, RaftRole};
 use raft_kv::types::Role;
 use raft_kv::{Config, Node};
+use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
+use raft_kv_grpc::etcdserverpb::{PutRequest, RangeRequest};
 use raft_kv_server::etcd::EtcdApi;
 use raft_kv_server::listener::ClientListener;
 use raft_kv_server::traces::otlp::{ExportTraceServiceRequest, KeyValue, Span};

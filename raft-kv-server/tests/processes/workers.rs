@@ -5,13 +5,6 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_grpc::raftkv::manager_says::Says as FromManager;
-use raft_kv_grpc::raftkv::worker_client::WorkerClient as Stub;
-use raft_kv_grpc::raftkv::worker_says::Says;
-use raft_kv_grpc::raftkv::{
-    ManagerSays, WorkerEndedWhy, WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerReported, WorkerSays,
-    WorkerTaskStatus, WorkerUpdate,
-};
 use raft_kv::net::read_credentials_in;
 use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::orchestration::{
@@ -21,6 +14,13 @@ use raft_kv::pki::{Credentials, Identity};
 use raft_kv::types::time::from_millis;
 use raft_kv::types::{MemberRole, NodeId, Role};
 use raft_kv::{Client, Config, Node};
+use raft_kv_grpc::raftkv::manager_says::Says as FromManager;
+use raft_kv_grpc::raftkv::worker_client::WorkerClient as Stub;
+use raft_kv_grpc::raftkv::worker_says::Says;
+use raft_kv_grpc::raftkv::{
+    ManagerSays, WorkerEndedWhy, WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerReported, WorkerSays,
+    WorkerTaskStatus, WorkerUpdate,
+};
 use raft_kv_server::listener::ClientListener;
 use raft_kv_server::worker_client::{WorkerClient, channel};
 use tokio::sync::mpsc;

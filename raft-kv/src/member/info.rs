@@ -7,7 +7,6 @@ use crate::types::{ClusterId, ClusterVersion, Index, NodeId, Revision, Term, Tra
 
 /// The cluster version and the supported version: see docs/src/operate/members.md, "Upgrade".
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ClusterVersions {
     /// The cluster version, which every member's build supports.
     pub cluster: ClusterVersion,
@@ -19,7 +18,6 @@ wire_struct!(ClusterVersions { cluster, member });
 /// A member and its view of the cluster. Other builds decode this type, so new information gets a
 /// request of its own instead of a new field.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Info {
     /// The cluster.
     pub cluster: ClusterId,
@@ -118,7 +116,6 @@ wire_struct!(Follower { member, lag, active });
 
 /// The progress of a member's scrub, which reads the disk again to detect corruption.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ScrubStatus {
     /// Completed rounds since the member started.
     pub rounds: u64,

@@ -4,7 +4,6 @@ use crate::error::{Error, Rejection, StorageFailure};
 
 /// Why a node did not start. Its data directory is unchanged.
 #[derive(Debug, thiserror::Error)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum StartError {
     /// The configuration, the token or the certificate is invalid.
     #[error("{0}")]

@@ -7,7 +7,6 @@ use crate::types::NodeId;
 
 /// The traffic with one of the other members since it was added.
 #[derive(Clone, Debug)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct PeerTraffic {
     /// The other member.
     pub member: NodeId,

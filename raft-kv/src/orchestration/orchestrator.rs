@@ -55,7 +55,6 @@ pub enum Change {
 
 /// The result of a change in a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum Changed {
     /// The object after the change.
     Object(Object),

@@ -31,7 +31,6 @@ impl ObjectKey {
 /// A part of the desired state: a service, a network, a secret, or any other kind that the
 /// orchestrator defines.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Object {
     /// The object's kind and ID.
     pub key: ObjectKey,
@@ -185,7 +184,6 @@ impl TaskState {
 
 /// Status of a task as last reported by its node, or up to `Assigned` by a manager.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct TaskStatus {
     /// The observed state.
     pub state: TaskState,
@@ -215,7 +213,6 @@ impl TaskStatus {
 
 /// A unit of work on one node. It is created once and runs at most once.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Task {
     /// Unique and never reused.
     pub id: String,
@@ -302,7 +299,6 @@ wire_enum!(NodeState { 0 => Unknown, 1 => Ready, 2 => Down });
 /// A worker as the orchestrator sees it. The records of its certificates are stored elsewhere; see
 /// docs/src/internals/trust.md.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct NodeRecord {
     /// The ID in the node's certificate.
     pub id: NodeId,

@@ -181,7 +181,6 @@ pub enum RaftRole {
 
 /// The leadership, as this member knows it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Leadership {
     /// The current term.
     pub term: Term,

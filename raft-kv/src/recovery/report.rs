@@ -46,7 +46,6 @@ impl Default for RecoverOptions {
 
 /// What a recovery found, keeps and may lose.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Recovery {
     /// The cluster's ID, which does not change.
     pub cluster: ClusterId,
@@ -111,7 +110,6 @@ impl Recovery {
 
 /// The result of a recovery or survey.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum RecoverStatus {
     /// A new epoch can be created. Nothing was changed.
     Possible(Recovery),

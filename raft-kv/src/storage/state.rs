@@ -74,7 +74,6 @@ pub(super) struct StateShared {
 
 /// How long changes of the store take.
 #[derive(Clone, Debug, Default)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct StateDurations {
     /// Writing a batch, which then is in memory. Takes long if the disk can't keep up.
     pub write: Histogram,

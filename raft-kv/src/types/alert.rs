@@ -6,7 +6,6 @@ use crate::codec::{wire_enum, wire_struct};
 
 /// The kind of an alert.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum AlertKind {
     /// No node has enough resources for a task. Raised by the orchestrator.
     NoCapacity,

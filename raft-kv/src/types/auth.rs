@@ -184,7 +184,6 @@ wire_enum!(AuthQueryResponse { 1 => Status { enabled, revision }, 2 => Names(nam
 
 /// A problem of a member that the whole cluster knows about.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum AlarmKind {
     /// Activated by an operator, as in etcd. Writes that need space are rejected until an operator
     /// deactivates it.

@@ -10,7 +10,6 @@ use crate::codec::{wire_enum, wire_struct};
 
 /// How the author of a change was identified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum AuthorKind {
     /// The program that runs a member, such as an orchestrator's manager, or a command that used the
     /// member's certificate.

@@ -447,7 +447,6 @@ wire_struct!(TxnResponse { succeeded, responses });
 
 /// The state of a lease.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct LeaseStatus {
     /// The lease.
     pub id: LeaseId,

@@ -31,7 +31,6 @@ wire_enum!(MemberKind { 1 => Replica, 2 => Spare { replace_after as micros }, 3 
 
 /// What a member is for and where it runs.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct Placement {
     /// `None` for an ordinary voter. A voter that was just replaced is a spare here
     /// before it loses its vote.

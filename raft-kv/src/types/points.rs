@@ -128,7 +128,6 @@ wire_struct!(RollbackPoint {
 
 /// How a rollback point was created.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum PointOrigin {
     /// On request. It remains until it is removed or expires.
     Request,

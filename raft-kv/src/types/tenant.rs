@@ -46,7 +46,6 @@ impl fmt::Display for Tenant {
 
 /// The limits of a tenant. `None` means no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct TenantLimits {
     /// The size of the live keys and values, in bytes. Only for prefixes.
     pub bytes: Option<u64>,
@@ -71,7 +70,6 @@ setters!(TenantLimits {
 
 /// What a tenant uses. All members have the same numbers after the same log entry.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct TenantUsage {
     /// The size of a prefix's live keys and values, in bytes.
     pub bytes: u64,
@@ -86,7 +84,6 @@ wire_struct!(TenantUsage { bytes, keys, leases, uncounted });
 
 /// A tenant with its limits and its usage.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct TenantStatus {
     /// A number that is never used for another tenant. The metrics have it instead of the name.
     pub id: u64,

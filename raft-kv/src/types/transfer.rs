@@ -5,7 +5,6 @@ use crate::codec::wire_struct;
 
 /// The progress of one snapshot transfer.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct TransferStatus {
     /// The other member.
     pub member: NodeId,
@@ -27,7 +26,6 @@ impl TransferStatus {
 
 /// Statistics about the snapshots that a member has sent and received.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct TransferCounts {
     /// Checkpoints created for transfers since the start.
     pub made: u64,

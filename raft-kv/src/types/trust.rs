@@ -156,7 +156,6 @@ impl RotationPhase {
 
 /// A root rotation in progress.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct CaRotation {
     /// The number of the rotation, unique within the cluster.
     pub id: u64,
@@ -269,7 +268,6 @@ impl IssuedFor {
 
 /// A node that has a certificate from the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct CertifiedNode {
     /// The ID of the node, which is part of its certificate.
     pub id: NodeId,
@@ -356,7 +354,6 @@ pub const CLUSTER_TOKEN_ID: &str = "cluster";
 
 /// A join token as the cluster stores it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct TokenRecord {
     /// The role of nodes that join with it.
     pub role: Role,
@@ -717,7 +714,6 @@ wire_enum!(CaResponse {
 
 /// The state of the certificate authority, as shown by `ca status`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct CaStatus {
     /// The trust revision, which increases with every change of the trusted roots.
     pub trust_revision: u64,

@@ -41,7 +41,13 @@ pub fn collect(
         let script = run(release.workspace.program(&binary).args(["completion", shell]))?;
         write(&completions.join(name), &format!("{script}\n"))?;
     }
-    for source in ["LICENSE", "docs", "raft-kv-server/deploy/monitoring", "raft-kv-server/deploy/packaging/raft-kv.service", "raft-kv-server/deploy/packaging/raft-kv.toml"] {
+    for source in [
+        "LICENSE",
+        "docs",
+        "raft-kv-server/deploy/monitoring",
+        "raft-kv-server/deploy/packaging/raft-kv.service",
+        "raft-kv-server/deploy/packaging/raft-kv.toml",
+    ] {
         copy(&release.workspace.root.join(source), &directory)?;
     }
     write(&directory.join("THIRD-PARTY-LICENSES"), &licenses(components))?;

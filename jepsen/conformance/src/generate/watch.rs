@@ -2,7 +2,9 @@
 //! again, extreme, and never used.
 
 use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
-use raft_kv_grpc::etcdserverpb::{WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest};
+use raft_kv_grpc::etcdserverpb::{
+    WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest,
+};
 
 use super::Generator;
 use crate::request::SequenceStep;

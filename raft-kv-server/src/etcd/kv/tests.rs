@@ -1,8 +1,5 @@
 //! Calls the service of a real member in this process, without a socket.
 
-use raft_kv_grpc::etcdserverpb as pb;
-use raft_kv_grpc::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
-use raft_kv_grpc::etcdserverpb::request_op::Request as PbOp;
 use futures_util::StreamExt;
 use raft_kv::client::Tuning;
 use raft_kv::net::ClientCertificate;
@@ -10,6 +7,9 @@ use raft_kv::pki::{Identity, NodeKey};
 use raft_kv::raft::{Leadership, RaftRole};
 use raft_kv::types::{AuthChange, IssuedFor, KeyRange, Permission, PermissionKind, Role};
 use raft_kv::{Client, Config, Node};
+use raft_kv_grpc::etcdserverpb as pb;
+use raft_kv_grpc::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
+use raft_kv_grpc::etcdserverpb::request_op::Request as PbOp;
 use tempfile::TempDir;
 use tonic::Code;
 

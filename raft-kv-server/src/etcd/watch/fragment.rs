@@ -1,10 +1,10 @@
 //! Splits large watch responses into fragments for clients that request it. Each fragment contains
 //! at least one event, and all but the last one are marked.
 
-use raft_kv_grpc::etcdserverpb::WatchResponse;
-use raft_kv_grpc::mvccpb::Event;
 use prost::Message;
 use raft_kv::limits;
+use raft_kv_grpc::etcdserverpb::WatchResponse;
+use raft_kv_grpc::mvccpb::Event;
 
 /// Responses smaller than this are sent whole, in bytes. etcd uses the same limit for gRPC
 /// messages.

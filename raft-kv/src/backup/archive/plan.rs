@@ -48,7 +48,6 @@ impl Default for ArchivePlan {
 
 /// The reason for a full backup.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum FullReason {
     /// It is the first one in the archive.
     First,
@@ -72,7 +71,6 @@ pub struct ArchiveStatus {
 
 /// An event of the archiver.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub enum ArchiveEvent {
     /// A full backup was written.
     Full {

@@ -8,7 +8,6 @@ use crate::types::Index;
 
 /// The durations that the threads of a node measure. Clones record into the same histograms.
 #[derive(Clone, Debug, Default)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct StageDurations {
     /// From the arrival of a request until the Raft thread handles it.
     pub queue: Histogram,

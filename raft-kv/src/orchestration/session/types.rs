@@ -9,7 +9,6 @@ use crate::types::setters;
 
 /// A task as its node sees it, without information about its creation or revisions.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct AssignedTask {
     /// Unique and never reused.
     pub id: String,
@@ -46,7 +45,6 @@ impl AssignedTask {
 
 /// An object as a worker sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct RequiredObject {
     /// The object's kind and ID.
     pub key: ObjectKey,
@@ -68,7 +66,6 @@ impl RequiredObject {
 
 /// The changes for a worker since its previous update.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct SessionUpdate {
     /// Token of the state to which this update applies. If it is empty, the update replaces the
     /// worker's whole state. If it differs from the worker's token, the worker has missed an update

@@ -1,11 +1,11 @@
 //! Tests of locks and elections with a real member.
 
+use raft_kv::net::ClientCertificate;
+use raft_kv::types::{AuthChange, Permission, PermissionKind};
 use raft_kv_grpc::v3electionpb::election_server::Election;
 use raft_kv_grpc::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest};
 use raft_kv_grpc::v3lockpb::lock_server::Lock;
 use raft_kv_grpc::v3lockpb::{LockRequest, UnlockRequest};
-use raft_kv::net::ClientCertificate;
-use raft_kv::types::{AuthChange, Permission, PermissionKind};
 use tonic::{Code, Request};
 
 use super::*;

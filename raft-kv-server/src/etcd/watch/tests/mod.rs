@@ -11,13 +11,13 @@ mod transport;
 use std::path::Path;
 use std::time::Duration;
 
+use raft_kv::client::{Overrides, Tuning};
+use raft_kv::types::{DeleteRequest, KeyRange, PutRequest, Revision, Txn, TxnOp};
+use raft_kv::{Config, LocalMember, Node};
 use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
 use raft_kv_grpc::etcdserverpb::{
     WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
-use raft_kv::client::{Overrides, Tuning};
-use raft_kv::types::{DeleteRequest, KeyRange, PutRequest, Revision, Txn, TxnOp};
-use raft_kv::{Config, LocalMember, Node};
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::UnboundedReceiverStream;

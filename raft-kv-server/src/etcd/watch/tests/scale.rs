@@ -2,7 +2,6 @@
 
 use std::time::Instant;
 
-use raft_kv_grpc::etcdserverpb::watch_server::WatchServer;
 use http_body_util::BodyExt;
 use prost::Message;
 use raft_kv::error::{Error, NotDone};
@@ -10,6 +9,7 @@ use raft_kv::limits::MAX_KEY_BYTES;
 use raft_kv::net::ClientCertificate;
 use raft_kv::pki::Identity;
 use raft_kv::types::{self, NodeId, Role};
+use raft_kv_grpc::etcdserverpb::watch_server::WatchServer;
 use tower::Service;
 
 use super::*;

@@ -1,9 +1,9 @@
 //! The Watch service over HTTP/2 in memory, and its behavior without a leader.
 
-use raft_kv_grpc::etcdserverpb::watch_client::WatchClient;
-use raft_kv_grpc::etcdserverpb::watch_server::WatchServer;
 use raft_kv::raft::{Leadership, RaftRole};
 use raft_kv::types::NodeId;
+use raft_kv_grpc::etcdserverpb::watch_client::WatchClient;
+use raft_kv_grpc::etcdserverpb::watch_server::WatchServer;
 use tokio::sync::watch as channel;
 use tokio_stream::Stream;
 use tonic::transport::{Channel, Endpoint, Server};

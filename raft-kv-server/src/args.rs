@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
-use raft_kv::types::Revision;
+use raft_kv::Revision;
 
 mod backup;
 mod ca;

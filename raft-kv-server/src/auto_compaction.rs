@@ -4,9 +4,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use raft_kv::LocalMember;
-use raft_kv::error::Error;
-use raft_kv::types::Revision;
+use raft_kv::{Error, LocalMember, Revision};
 
 /// Interval between two checks if the history is limited by its length.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);

@@ -5,8 +5,8 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, SystemTime};
 
-use raft_kv::error::Rejection;
-use raft_kv::net::{EtcdClientTls, LiveTrust};
+use raft_kv::tls::EtcdClientTls;
+use raft_kv::{LiveTrust, Rejection};
 use zeroize::Zeroizing;
 
 use crate::failure::Failure;
@@ -173,8 +173,8 @@ impl ClientTlsFiles {
 mod tests {
     use std::fs;
 
-    use raft_kv::pki::{Credentials, LEAF_VALIDITY, RootKey, Subject};
-    use raft_kv::types::{ClusterId, NodeId, Role};
+    use raft_kv::pki::{LEAF_VALIDITY, RootKey, Subject};
+    use raft_kv::{ClusterId, Credentials, NodeId, Role};
 
     use super::*;
 

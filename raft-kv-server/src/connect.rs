@@ -8,13 +8,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
-use raft_kv::client::credentials_unlocked;
-use raft_kv::error::{Error, NotDone, Rejection};
 use raft_kv::limits::MAX_TIMEOUT;
-use raft_kv::net::{CERT_FILES, read_credentials};
-use raft_kv::pki::{Credentials, certificate_validity, is_renewal_due};
-use raft_kv::types::{Member, NodeId};
-use raft_kv::{Client, Info};
+use raft_kv::tls::{CERT_FILES, certificate_validity, is_renewal_due};
+use raft_kv::{
+    Client, Credentials, Error, Info, Member, NodeId, NotDone, Rejection, credentials_unlocked,
+    read_credentials,
+};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::transport::Channel;
 

@@ -11,7 +11,7 @@ use http::Uri;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use raft_kv::limits::NEXT_ENDPOINT_DELAY;
-use raft_kv::net::connect_first;
+use raft_kv::tls::connect_first;
 use raft_kv_grpc::etcdserverpb::auth_client::AuthClient;
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use raft_kv_grpc::etcdserverpb::lease_client::LeaseClient;

@@ -3,8 +3,7 @@
 
 use std::fmt;
 
-use raft_kv::StartError;
-use raft_kv::error::{AuthRejection, Error, NotDone, Rejection, StorageFailure, Unknown};
+use raft_kv::{AuthRejection, Error, NotDone, Rejection, StartError, StorageFailure, Unknown};
 
 /// What a failure means for the caller. It determines the exit code and the `kind` in JSON.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

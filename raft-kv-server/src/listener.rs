@@ -23,15 +23,10 @@ use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use parking_lot::Mutex;
-use raft_kv::Node;
-use raft_kv::limits;
-use raft_kv::net::{
-    BudgetShare, FairBudget, HandshakeError, HttpsPeer, KnownSources, LiveTrust, LogLimit, REPLACED,
-    UNKNOWN_ROOT,
-};
 use raft_kv::orchestration::session::SessionSettings;
-use raft_kv::raft::Leadership;
-use raft_kv::types::{NodeId, Role};
+use raft_kv::serving::{BudgetShare, FairBudget, KnownSources, LogLimit};
+use raft_kv::tls::{HandshakeError, HttpsPeer, REPLACED, UNKNOWN_ROOT};
+use raft_kv::{Leadership, LiveTrust, Node, NodeId, Role, limits};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinHandle};

@@ -4,9 +4,8 @@
 use std::io::{self, Write};
 
 use anstream::{AutoStream, ColorChoice};
-use raft_kv::Info;
-use raft_kv::types::{
-    Event, EventKind, KeyValue, Labels, LeaseId, LeaseStatus, Member, MemberRole, NodeId, Placements,
+use raft_kv::{
+    Event, EventKind, Info, KeyValue, Labels, LeaseId, LeaseStatus, Member, MemberRole, NodeId, Placements,
     Revision, TransferStatus,
 };
 use serde_json::{Map, Value, json};
@@ -323,7 +322,7 @@ mod tests {
     use std::time::Duration;
 
     use bytes::Bytes;
-    use raft_kv::types::{MemberRecord, TransferCounts};
+    use raft_kv::{MemberRecord, TransferCounts};
 
     use super::*;
 

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use raft_kv::types::Role;
+use raft_kv::Role;
 
 use crate::args::{ConnectArgs, DEFAULT_DATA_DIR};
 

@@ -13,11 +13,9 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
-use raft_kv::Identity;
-use raft_kv::error::{Error, NotDone};
 use raft_kv::limits::OPEN_REQUEST_BYTES;
-use raft_kv::net::{BudgetShare, FairBudget};
-use raft_kv::types::{NodeId, Role};
+use raft_kv::serving::{BudgetShare, FairBudget};
+use raft_kv::{Error, Identity, NodeId, NotDone, Role};
 use tonic::Status;
 
 use crate::etcd::status::status;
@@ -218,7 +216,7 @@ impl http_body::Body for ResponseBody {
 #[cfg(test)]
 mod tests {
     use http_body_util::{BodyExt, Full};
-    use raft_kv::types::ClusterId;
+    use raft_kv::ClusterId;
     use tonic::Code;
 
     use super::*;

@@ -114,7 +114,7 @@ pub fn reject_in(arguments: impl IntoIterator<Item = OsString>) -> Result<(), Fa
 
 #[cfg(test)]
 mod tests {
-    use raft_kv::pki::{BackupKey, ClusterToken, UnlockKey};
+    use raft_kv::{BackupKey, ClusterToken, UnlockKey};
 
     use super::*;
 

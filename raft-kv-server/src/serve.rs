@@ -6,12 +6,12 @@ use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
-use raft_kv::client::{ExternalSigner, Overrides, Readmission, Tuning, UnlockMode, is_locked};
 use raft_kv::limits::{MAX_NAME_BYTES, WATCH_PROGRESS_INTERVALS};
 use raft_kv::orchestration::session::SessionSettings;
-use raft_kv::pki::UnlockKey;
-use raft_kv::types::kind_in;
-use raft_kv::{Config, Labels, MemberKind, Node};
+use raft_kv::{
+    Config, ExternalSigner, Labels, MemberKind, Node, Overrides, Readmission, Tuning, UnlockKey, UnlockMode,
+    is_locked,
+};
 use raft_kv_server::auto_compaction;
 use raft_kv_server::etcd::EtcdApi;
 use raft_kv_server::listener::{ClientListener, start_leader_tasks};
@@ -97,7 +97,7 @@ async fn warn_of_ignored_settings(node: &Node, settings: &Settings) {
     }
     // A member without data does not know its kind yet.
     let Ok(placements) = node.client().placements().await else { return };
-    let kind = kind_in(&placements, node.id());
+    let kind = placements.get(&node.id()).and_then(|placement| placement.kind);
     // It is normal that a spare has become a voter.
     if let Some(MemberKind::Spare { replace_after }) = kind
         && settings.spare

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use bytesize::ByteSize;
 use clap::builder::styling::{AnsiColor, Style};
-use raft_kv::types::time::to_seconds;
+use raft_kv::unix_time::to_seconds;
 use time::OffsetDateTime;
 
 use crate::bytes_arg::{escape, escape_hidden};
@@ -192,7 +192,7 @@ pub fn exact(time: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv::types::time::from_seconds;
+    use raft_kv::unix_time::from_seconds;
 
     use super::*;
 

@@ -23,8 +23,7 @@ use otlp::{
 };
 use prost::Message;
 use raft_kv::Node;
-use raft_kv::net::LogLimit;
-use raft_kv::node::runtime::stages::StageRecorder;
+use raft_kv::serving::{LogLimit, StageRecorder};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 use tonic::{Code, Status};

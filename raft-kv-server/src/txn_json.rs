@@ -2,7 +2,7 @@
 //! rejected, so that misspelled ones are never ignored.
 
 use bytes::Bytes;
-use raft_kv::types::{Compare, CompareTarget, DeleteRequest, KeyRange, PutRequest, RangeRequest, Txn, TxnOp};
+use raft_kv::{Compare, CompareTarget, DeleteRequest, KeyRange, PutRequest, RangeRequest, Txn, TxnOp};
 use serde::Deserialize;
 
 use crate::args::parse_lease;

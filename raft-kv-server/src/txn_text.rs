@@ -7,7 +7,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
 use bytes::Bytes;
 use clap::Parser;
-use raft_kv::types::{Compare, CompareOp, CompareTarget, KeyRange, Txn, TxnOp};
+use raft_kv::{Compare, CompareOp, CompareTarget, KeyRange, Txn, TxnOp};
 
 use crate::args::{DeleteArgs, GetArgs, PutArgs, parse_lease};
 use crate::bytes_arg::{BytesEncoding, unescape};
@@ -140,7 +140,7 @@ pub fn compare_op(sign: &[u8]) -> Result<CompareOp, String> {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use raft_kv::types::{DeleteRequest, PutRequest, RangeRequest};
+    use raft_kv::{DeleteRequest, PutRequest, RangeRequest};
 
     use super::*;
 

@@ -26,6 +26,7 @@
 //! * [`enroll`] gets a client or worker its certificate. [`Client::backup`], [`restore_backup`] and
 //!   [`recover_from_quorum_loss`] protect the data.
 //! * [`orchestration`]: tasks and desired state of a container orchestrator, on top of the store.
+//! * [`serving`]: parts for a program that serves its own API on a member, as `raft-kv start` does.
 //! * `sim`, with the feature of this name: runs your own programs on a simulated cluster, in one
 //!   thread and from one seed. Crashes, partitions and wrong clocks become unit tests.
 //!
@@ -205,3 +206,49 @@ pub use storage::check::{Problem, Severity, StateSummary};
 #[cfg(feature = "node")]
 #[doc(inline)]
 pub use storage::log::LogSummary;
+// Checks that a program can make before it starts a member or sends a request.
+#[cfg(feature = "node")]
+#[doc(inline)]
+pub use client::remembered::{NodeConfig, check_addr, check_name};
+#[cfg(feature = "node")]
+#[doc(inline)]
+pub use client::stored_config;
+#[doc(inline)]
+pub use pki::MemberToken;
+#[doc(inline)]
+pub use state_machine::{check_room, validate_labels};
+#[doc(inline)]
+pub use types::CLUSTER_TOKEN_ID;
+
+/// Conversions between [`SystemTime`](std::time::SystemTime) and numbers since 1970.
+pub mod unix_time {
+    #[doc(inline)]
+    pub use crate::types::time::{from_millis, from_seconds, to_millis, to_seconds};
+}
+
+/// Certificates and their files, for programs that make TLS connections of their own.
+#[cfg(feature = "node")]
+pub mod tls {
+    #[doc(inline)]
+    pub use crate::net::{
+        CERT_FILES, ClientCertificate, EtcdClientTls, HandshakeError, HttpsPeer, REPLACED, UNKNOWN_ROOT,
+        connect_first, write_private,
+    };
+    #[doc(inline)]
+    pub use crate::pki::{TLS_NAME, certificate_validity, is_renewal_due};
+}
+
+/// Parts for a program that serves its own API on a [`LocalMember`]: fair shares of memory and
+/// connections, limits for handshakes and log lines, the stages of a request for traces, and sockets
+/// in the data directory.
+#[cfg(feature = "node")]
+pub mod serving {
+    #[doc(inline)]
+    pub use crate::client::{AdminAction, local_socket};
+    #[doc(inline)]
+    pub use crate::net::{
+        BudgetShare, FairBudget, FairQueue, KnownSources, LogLimit, Turn, run_handshake, source_of,
+    };
+    #[doc(inline)]
+    pub use crate::node::runtime::stages::{Stage, StageRecorder};
+}

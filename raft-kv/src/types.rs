@@ -24,6 +24,7 @@ pub mod time;
 mod transfer;
 mod tree;
 mod trust;
+pub mod validate;
 
 pub use alert::*;
 pub use auth::*;

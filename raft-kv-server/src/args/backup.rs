@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand};
-use raft_kv::types::{NodeId, Revision};
+use raft_kv::{NodeId, Revision};
 
 use super::{
     ConnectArgs, DATA_DIR_VARIABLE, DEFAULT_DATA_DIR, ListenArgs, SignerArgs, parse_period, parse_size,

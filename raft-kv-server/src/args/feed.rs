@@ -4,8 +4,8 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use raft_kv::Revision;
 use raft_kv::limits::DEFAULT_FEED_MAX_LAG;
-use raft_kv::types::Revision;
 
 use super::ConnectArgs;
 use crate::bytes_arg::BytesEncoding;

@@ -4,8 +4,7 @@ use std::ffi::OsString;
 use std::time::SystemTime;
 
 use clap::Args;
-use raft_kv::types::Revision;
-use raft_kv::{Client, Moment};
+use raft_kv::{Client, Moment, Revision};
 
 use super::{ConnectArgs, parse_duration, parse_moment};
 use crate::bytes_arg::BytesEncoding;

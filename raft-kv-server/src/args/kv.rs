@@ -5,7 +5,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
-use raft_kv::types::{LeaseId, Revision, SortOrder, SortTarget};
+use raft_kv::{LeaseId, Revision, SortOrder, SortTarget};
 
 use super::{ConnectArgs, ReasonArg, parse_lease};
 use crate::bytes_arg::BytesEncoding;

@@ -1,7 +1,7 @@
 //! The options of `lease`.
 
 use clap::{Args, Subcommand};
-use raft_kv::types::LeaseId;
+use raft_kv::LeaseId;
 
 use super::{ConnectArgs, parse_period};
 

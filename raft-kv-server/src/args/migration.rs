@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::Args;
-use raft_kv::types::Revision;
+use raft_kv::Revision;
 
 use super::ConnectArgs;
 

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::{Args, Subcommand, ValueEnum};
 use raft_kv::orchestration::{AlertKind, Availability, TaskState};
-use raft_kv::types::{NodeId, Revision};
+use raft_kv::{NodeId, Revision};
 
 use super::ConnectArgs;
 

@@ -17,12 +17,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgAction, Args, Subcommand};
-use raft_kv::client::remembered::check_name;
-use raft_kv::error::Rejection;
 use raft_kv::limits::{
     MIN_MAX_LAG, MIN_REPLACE_AFTER, MIN_SNAPSHOT_RATE, WORKER_HEARTBEAT_INTERVALS, WORKER_ORPHAN_TIMEOUTS,
 };
-use raft_kv::state_machine::validate_labels;
+use raft_kv::{Rejection, check_name, validate_labels};
 use raft_kv_server::auto_compaction::HistoryRetention;
 use raft_kv_server::traces::TraceArgs;
 use tracing_subscriber::EnvFilter;

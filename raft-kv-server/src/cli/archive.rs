@@ -3,11 +3,10 @@
 
 use std::path::Path;
 
-use raft_kv::client::{
-    ArchiveEvent, ArchivePlan, ArchiveStatus, ArchiveSummary, FullReason, Location, verify_archive,
+use raft_kv::unix_time::to_seconds;
+use raft_kv::{
+    ArchiveEvent, ArchivePlan, ArchiveStatus, ArchiveSummary, BackupKey, FullReason, Location, verify_archive,
 };
-use raft_kv::pki::BackupKey;
-use raft_kv::types::time::to_seconds;
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 
@@ -229,7 +228,7 @@ pub async fn verify(
 }
 
 fn archive_json(found: &ArchiveSummary) -> Value {
-    let gap = |gap: &raft_kv::client::ArchiveGap| {
+    let gap = |gap: &raft_kv::ArchiveGap| {
         json!({
             "after": gap.after,
             "after_made": to_seconds(gap.after_made),

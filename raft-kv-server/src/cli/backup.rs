@@ -3,12 +3,12 @@
 
 use std::path::Path;
 
-use raft_kv::client::{
-    BackupSummary, Location, RestorePlan, RestoreTo, read_custom_root, restore_backup, verify_backup,
+use raft_kv::tls::write_private;
+use raft_kv::unix_time::to_seconds;
+use raft_kv::{
+    BackupKey, BackupSummary, ClusterToken, Location, RestorePlan, RestoreTo, read_custom_root,
+    restore_backup, verify_backup,
 };
-use raft_kv::net::write_private;
-use raft_kv::pki::{BackupKey, ClusterToken};
-use raft_kv::types::time::to_seconds;
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 use zeroize::Zeroizing;

@@ -6,12 +6,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use raft_kv::Client;
-use raft_kv::client::{NewRotation, read_custom_root};
-use raft_kv::error::{Error, Rejection};
-use raft_kv::pki::{Credentials, RootDigest};
-use raft_kv::types::time::to_seconds;
-use raft_kv::types::{CaStatus, CertifiedNode, NodeId};
+use raft_kv::unix_time::to_seconds;
+use raft_kv::{
+    CaStatus, CertifiedNode, Client, Credentials, Error, NewRotation, NodeId, Rejection, RootDigest,
+    read_custom_root,
+};
 use serde_json::{Value, json};
 
 use crate::args::{CaArgs, CaCommand, ConnectArgs, RotateArgs};
@@ -380,8 +379,8 @@ fn status_text(status: &CaStatus) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv::types::time::from_seconds;
-    use raft_kv::types::{CaRotation, Role, RotationPhase};
+    use raft_kv::unix_time::from_seconds;
+    use raft_kv::{CaRotation, Role, RotationPhase};
 
     use super::*;
 

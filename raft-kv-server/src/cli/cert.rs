@@ -8,13 +8,12 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use raft_kv::Client;
-use raft_kv::client::{RenewalStatus, readmit_in, renew_once};
-use raft_kv::error::Error;
-use raft_kv::net::{CERT_FILES, write_credentials};
-use raft_kv::pki::{Credentials, NodeKey, PemFiles};
-use raft_kv::types::time::to_seconds;
-use raft_kv::types::{IssuedFor, Role};
+use raft_kv::tls::CERT_FILES;
+use raft_kv::unix_time::to_seconds;
+use raft_kv::{
+    Client, Credentials, Error, IssuedFor, NodeKey, PemFiles, RenewalStatus, Role, readmit_in, renew_once,
+    write_credentials,
+};
 use serde_json::json;
 
 use crate::args::{CertArgs, CertCommand, CertRole, ConnectArgs, IssuedForArgs};

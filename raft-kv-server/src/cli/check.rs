@@ -1,7 +1,6 @@
 //! `check`: shows the damage in the data directory of a stopped member, and what to do about it.
 
-use raft_kv::client::{CheckReport, check_data_dir};
-use raft_kv::storage::check::{Problem, Severity};
+use raft_kv::{CheckReport, Problem, Severity, check_data_dir};
 use serde_json::{Value, json};
 use tokio::task::spawn_blocking;
 

@@ -1,9 +1,7 @@
 //! Commands for the cluster as a whole: `info`, `version`, `move-leader`, `compact`.
 
-use raft_kv::Info;
-use raft_kv::error::{Error, Rejection};
-use raft_kv::types::time::to_seconds;
-use raft_kv::types::{NodeId, Role, TransferCounts, TransferStatus, Usage};
+use raft_kv::unix_time::to_seconds;
+use raft_kv::{Error, Info, NodeId, Rejection, Role, TransferCounts, TransferStatus, Usage};
 use serde_json::{Value, json};
 
 use crate::args::{CompactArgs, ConnectArgs, InfoArgs, MoveLeaderArgs, VersionArgs};
@@ -209,9 +207,8 @@ pub async fn compact(args: &CompactArgs, output: &mut Output) -> Result<(), Fail
 
 #[cfg(test)]
 mod tests {
-    use raft_kv::ScrubStatus;
-    use raft_kv::types::ClusterId;
-    use raft_kv::types::time::from_seconds;
+    use raft_kv::unix_time::from_seconds;
+    use raft_kv::{ClusterId, ScrubStatus};
 
     use super::*;
 

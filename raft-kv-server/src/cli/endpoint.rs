@@ -3,10 +3,7 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use raft_kv::Info;
-use raft_kv::NotDone;
-use raft_kv::error::Error;
-use raft_kv::types::{Member, RangeRequest};
+use raft_kv::{Error, Info, Member, NotDone, RangeRequest};
 use serde_json::{Value, json};
 
 use crate::args::{ConnectArgs, EndpointArgs, EndpointCommand};
@@ -154,7 +151,7 @@ fn status_text(all: &[(String, MemberStatus)], members: &[Member]) -> Text {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv::types::NodeId;
+    use raft_kv::NodeId;
 
     use super::*;
 

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::time::SystemTime;
 
-use raft_kv::types::time::to_seconds;
+use raft_kv::unix_time::to_seconds;
 use raft_kv::{
     Attribution, AuthorKind, DiffRequest, HistoryRequest, KeyChange, KeyRange, KeyValue, Revision,
     UndoPreview, UndoRequest,

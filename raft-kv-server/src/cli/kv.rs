@@ -4,9 +4,10 @@
 use std::io::Read;
 
 use bytes::Bytes;
-use raft_kv::error::{Error, NotDone, Rejection};
 use raft_kv::limits::MAX_VALUE_BYTES;
-use raft_kv::types::{DeleteRequest, KeyRange, PutRequest, RangeRequest, RangeResponse, SortOrder};
+use raft_kv::{
+    DeleteRequest, Error, KeyRange, NotDone, PutRequest, RangeRequest, RangeResponse, Rejection, SortOrder,
+};
 use serde_json::json;
 
 use crate::args::{DeleteArgs, DeleteCommand, GetArgs, GetCommand, PutArgs, PutCommand, RangeArgs};
@@ -200,7 +201,7 @@ pub async fn delete(args: &DeleteCommand, output: &mut Output) -> Result<(), Fai
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use raft_kv::types::{KeyValue, SortTarget};
+    use raft_kv::{KeyValue, SortTarget};
 
     use super::*;
     use crate::args::{Cli, Command};

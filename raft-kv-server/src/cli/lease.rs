@@ -2,9 +2,7 @@
 
 use std::time::Duration;
 
-use raft_kv::Client;
-use raft_kv::error::Rejection;
-use raft_kv::types::{LeaseId, LeaseStatus};
+use raft_kv::{Client, LeaseId, LeaseStatus, Rejection};
 use serde_json::{Value, json};
 
 use crate::args::{LeaseArgs, LeaseCommand};

@@ -1,7 +1,6 @@
 //! `limit` and `usage`: set the limits of prefixes, users and certificates, and show what these use.
 
-use raft_kv::types::{AuthQuery, AuthQueryResponse};
-use raft_kv::{Client, Tenant, TenantLimits, TenantStatus};
+use raft_kv::{AuthQuery, AuthQueryResponse, Client, Tenant, TenantLimits, TenantStatus};
 use serde_json::{Value, json};
 
 use crate::args::{Limit, LimitArgs, LimitCommand, LimitSetArgs, TenantArgs, UsageArgs};

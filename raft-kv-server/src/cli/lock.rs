@@ -3,9 +3,7 @@
 use std::io::IsTerminal;
 use std::path::Path;
 
-use raft_kv::client;
-use raft_kv::pki::UnlockKey;
-use raft_kv::types::AutolockStatus;
+use raft_kv::{AutolockStatus, UnlockKey};
 use serde_json::{Value, json};
 
 use crate::args::{AutolockAction, AutolockArgs, UnlockArgs, UnlockKeyArgs, UnlockKeyCommand};
@@ -69,7 +67,7 @@ pub async fn unlock(args: &UnlockArgs, output: &mut Output) -> Result<(), Failur
             UNLOCK_KEY.read_file(Path::new("-"))?.parse::<UnlockKey>()?
         }
     };
-    client::unlock(&args.data_dir, &key).await?;
+    raft_kv::unlock(&args.data_dir, &key).await?;
     output.print(|| json!({ "unlocked": true }), || "unlocked; the member is starting".to_owned())
 }
 
@@ -129,7 +127,7 @@ fn as_text(status: &AutolockStatus) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv::types::NodeId;
+    use raft_kv::NodeId;
 
     use super::*;
 

@@ -2,11 +2,10 @@
 //! with a token: `add` only checks the name and address of the new member and prints the command to
 //! run on its machine, without a token.
 
-use raft_kv::client::remembered::{check_addr, check_name};
-use raft_kv::error::Rejection;
-use raft_kv::state_machine::check_room;
-use raft_kv::types::{Member, MemberRecord, MemberRole, NodeId, Placements};
-use raft_kv::{Client, Info};
+use raft_kv::{
+    Client, Info, Member, MemberRecord, MemberRole, NodeId, Placements, Rejection, check_addr, check_name,
+    check_room,
+};
 use serde_json::json;
 
 use crate::args::{ConnectArgs, MemberArgs, MemberCommand};

@@ -2,9 +2,8 @@
 
 use std::time::SystemTime;
 
-use raft_kv::Client;
-use raft_kv::types::time::to_seconds;
-use raft_kv::types::{CaStatus, CertifiedNode, IssuedFor, Member, MemberRole, NodeId, Role};
+use raft_kv::unix_time::to_seconds;
+use raft_kv::{CaStatus, CertifiedNode, Client, IssuedFor, Member, MemberRole, NodeId, Role};
 use serde_json::{Value, json};
 
 use crate::args::{NodeArgs, NodeCommand};
@@ -251,8 +250,8 @@ fn hex(bytes: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv::types::time::from_seconds;
-    use raft_kv::types::{MemberRecord, RootDigest};
+    use raft_kv::unix_time::from_seconds;
+    use raft_kv::{MemberRecord, RootDigest};
 
     use super::*;
 

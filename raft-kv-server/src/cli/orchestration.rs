@@ -6,13 +6,12 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use raft_kv::Client;
-use raft_kv::error::Error;
 use raft_kv::limits::MAX_REQUEST_BYTES;
 use raft_kv::orchestration::{
     Alert, AlertKind, Alerts, Availability, Clock as _, NodeRecord, NodeState, Object, ObjectBy, ObjectKey,
     Orchestrator, Page, SystemClock, Task, TaskBy,
 };
+use raft_kv::{Client, Error};
 use raft_kv_grpc::raftkv::alerts_client::AlertsClient;
 use raft_kv_grpc::raftkv::state_client::StateClient;
 use raft_kv_grpc::raftkv::tasks_client::TasksClient;
@@ -313,10 +312,7 @@ pub async fn worker(args: &WorkerArgs, output: &mut Output) -> Result<(), Failur
     }
 }
 
-async fn find_worker(
-    orchestrator: &ClusterOrchestrator,
-    id: raft_kv::types::NodeId,
-) -> Result<NodeRecord, Failure> {
+async fn find_worker(orchestrator: &ClusterOrchestrator, id: raft_kv::NodeId) -> Result<NodeRecord, Failure> {
     orchestrator.node(id).await?.ok_or_else(|| {
         Failure::new(Kind::NotFound, format!("no worker has the ID {id}; `raft-kv worker ls` lists them"))
     })
@@ -440,8 +436,7 @@ fn alerts_text(alerts: &[Alert], now: SystemTime) -> Text {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv::error::{NotDone, Rejection, Unknown};
-    use raft_kv::types::AlarmKind;
+    use raft_kv::{AlarmKind, NotDone, Rejection, Unknown};
     use raft_kv_server::etcd::status::status;
 
     use super::*;

@@ -7,11 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_kv::error::Error;
 use raft_kv::orchestration::{ObjectCounts, Orchestrator, SystemClock};
-use raft_kv::types::time::to_seconds;
-use raft_kv::types::{CaStatus, CertifiedNode, Member, NodeId};
-use raft_kv::{Client, ClusterVersions, Follower, Info};
+use raft_kv::unix_time::to_seconds;
+use raft_kv::{CaStatus, CertifiedNode, Client, ClusterVersions, Error, Follower, Info, Member, NodeId};
 use serde_json::{Value, json};
 
 use crate::args::ConnectArgs;

@@ -1,6 +1,6 @@
 //! `quota`: shows the size of all live keys and values, and shows or sets the quota for them.
 
-use raft_kv::types::Usage;
+use raft_kv::Usage;
 use serde_json::{Value, json};
 
 use crate::args::{QuotaArgs, QuotaCommand};

@@ -5,8 +5,8 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use raft_kv::client::is_locked;
-use raft_kv::client::local_socket::{self, MONITORING_SOCKET};
+use raft_kv::is_locked;
+use raft_kv::serving::local_socket::{self, MONITORING_SOCKET};
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

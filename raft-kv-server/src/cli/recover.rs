@@ -4,8 +4,9 @@
 
 use std::path::Path;
 
-use raft_kv::client::{RecoverOptions, RecoverStatus, Recovery, recover_from_quorum_loss, survey_recovery};
-use raft_kv::types::{Member, MemberRole};
+use raft_kv::{
+    Member, MemberRole, RecoverOptions, RecoverStatus, Recovery, recover_from_quorum_loss, survey_recovery,
+};
 use serde_json::{Value, json};
 
 use crate::args::RecoverArgs;
@@ -179,7 +180,7 @@ fn known_state(recovery: &Recovery) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv::types::{ClusterId, MemberRecord, NodeId};
+    use raft_kv::{ClusterId, MemberRecord, NodeId};
 
     use super::*;
 

@@ -5,12 +5,10 @@ use std::ffi::OsString;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use raft_kv::Client;
-use raft_kv::client::NewPoint;
-use raft_kv::types::time::to_seconds;
-use raft_kv::types::{
-    DiffCounts, KeyDifference, KeyValue, PointDiffRequest, PointOrigin, PointSchedule, RollbackPoint,
-    ScheduleStatus,
+use raft_kv::unix_time::to_seconds;
+use raft_kv::{
+    Client, DiffCounts, KeyDifference, KeyValue, NewPoint, PointDiffRequest, PointOrigin, PointSchedule,
+    RollbackPoint, ScheduleStatus,
 };
 use serde_json::{Map, Value, json};
 

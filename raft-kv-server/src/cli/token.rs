@@ -3,12 +3,12 @@
 
 use std::time::{Duration, SystemTime};
 
-use raft_kv::client::enroll as request_certificate;
 use raft_kv::limits::JOIN_TOKEN_VALIDITY;
-use raft_kv::net::{replace_credentials, write_credentials};
-use raft_kv::types::time::to_seconds;
-use raft_kv::types::{CLUSTER_TOKEN_ID, IssuedFor, Role, TokenRecord};
-use raft_kv::{Client, ClusterToken};
+use raft_kv::unix_time::to_seconds;
+use raft_kv::{
+    CLUSTER_TOKEN_ID, Client, ClusterToken, IssuedFor, Role, TokenRecord, enroll as request_certificate,
+    replace_credentials, write_credentials,
+};
 use serde_json::{Value, json};
 
 use crate::args::{EnrollArgs, JoinTokenArgs, TokenArgs, TokenCommand, TokenRole};
@@ -198,7 +198,7 @@ fn tokens_text(tokens: &[(String, TokenRecord)], now: SystemTime) -> Text {
 #[cfg(test)]
 mod tests {
     use raft_kv::types::SealedSecret;
-    use raft_kv::types::time::from_seconds;
+    use raft_kv::unix_time::from_seconds;
 
     use super::*;
 

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, BufRead, IsTerminal, Read, Write};
 
 use raft_kv::limits::MAX_REQUEST_BYTES;
-use raft_kv::types::{Txn, TxnOpResponse, TxnResponse};
+use raft_kv::{Txn, TxnOpResponse, TxnResponse};
 use serde_json::{Value, json};
 
 use crate::args::TxnCommand;
@@ -125,7 +125,7 @@ fn response_text(response: &TxnResponse) -> String {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use raft_kv::types::{DeleteResponse, KeyValue, PutResponse, RangeResponse};
+    use raft_kv::{DeleteResponse, KeyValue, PutResponse, RangeResponse};
 
     use super::*;
 

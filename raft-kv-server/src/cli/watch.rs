@@ -4,9 +4,9 @@
 
 use std::time::{Duration, Instant};
 
-use raft_kv::error::{Error, NotDone, Rejection};
-use raft_kv::types::{KeyRange, RangeRequest, Revision, WatchBatch, WatchRequest};
-use raft_kv::{Client, Watch};
+use raft_kv::{
+    Client, Error, KeyRange, NotDone, RangeRequest, Rejection, Revision, Watch, WatchBatch, WatchRequest,
+};
 use serde_json::json;
 
 use crate::args::WatchCommand;

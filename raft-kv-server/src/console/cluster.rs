@@ -4,10 +4,8 @@ use std::time::Duration;
 
 use axum::response::Response;
 use maud::{Markup, html};
-use raft_kv::Info;
-use raft_kv::error::Error;
 use raft_kv::orchestration::Alert;
-use raft_kv::types::Member;
+use raft_kv::{Error, Info, Member};
 
 use super::html::{CLUSTER, error, facts, status, table, text, time};
 use super::{Console, Shared};

@@ -28,9 +28,8 @@ use axum::routing::{get, post};
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::request::Parts;
-use raft_kv::Client;
 use raft_kv::limits::MAX_VALUE_BYTES;
-use raft_kv::types::Revision;
+use raft_kv::{Client, Revision};
 use serde_json::json;
 use tokio::net::TcpListener;
 

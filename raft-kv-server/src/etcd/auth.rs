@@ -5,13 +5,10 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use raft_kv::LocalMember;
-use raft_kv::client::api::Request as StoreRequest;
-use raft_kv::client::hash_password;
-use raft_kv::error::{AuthRejection, Error, Rejection};
-use raft_kv::types::{
-    AuthChange, AuthQuery, AuthQueryResponse, Header, KeyRange, PasswordHash, Permission,
-    PermissionKind as Kind,
+use raft_kv::serving::AdminAction;
+use raft_kv::{
+    AuthChange, AuthQuery, AuthQueryResponse, AuthRejection, Error, Header, KeyRange, LocalMember,
+    PasswordHash, Permission, PermissionKind as Kind, Rejection, hash_password,
 };
 use raft_kv_grpc::authpb;
 use raft_kv_grpc::etcdserverpb::auth_server::Auth;
@@ -53,7 +50,7 @@ impl AuthService {
     /// Rejects a change that the caller may not make, before its password is hashed: hashing is
     /// expensive, and only administrators may trigger it.
     async fn check_change<T>(&self, request: &Request<T>, change: AuthChange) -> Result<(), Status> {
-        self.etcd.client_of(request)?.may_send(&StoreRequest::Auth(change)).await.map_err(status)
+        self.etcd.client_of(request)?.may_perform(AdminAction::Auth(change)).await.map_err(status)
     }
 
     /// The password hash to store: the given one, or the hash of the given password.

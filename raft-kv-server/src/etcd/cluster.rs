@@ -1,10 +1,8 @@
 //! The Cluster service: the members of the cluster. Members join with a token (`raft-kv start`), so
 //! `MemberAdd` is rejected with an error that explains how to add one.
 
-use raft_kv::LocalMember;
-use raft_kv::client::api::Request as StoreRequest;
-use raft_kv::error::{Error, Rejection};
-use raft_kv::types::{CaRequest, IssuedFor, Member, MemberRecord, MemberRole, NodeId, Role};
+use raft_kv::serving::AdminAction;
+use raft_kv::{Error, IssuedFor, LocalMember, Member, MemberRecord, MemberRole, NodeId, Rejection, Role};
 use raft_kv_grpc::etcdserverpb::cluster_server::Cluster;
 use raft_kv_grpc::etcdserverpb::{
     self as pb, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
@@ -33,9 +31,9 @@ impl ClusterService {
 
     /// The client for a change of the members. Rejects callers without permission before any lookup,
     /// so that they do not learn which members exist.
-    async fn manager<T>(&self, request: &Request<T>, change: StoreRequest) -> Result<LocalMember, Status> {
+    async fn manager<T>(&self, request: &Request<T>, change: AdminAction) -> Result<LocalMember, Status> {
         let client = self.etcd.client_of(request)?;
-        client.may_send(&change).await.map_err(status)?;
+        client.may_perform(change).await.map_err(status)?;
         Ok(client)
     }
 }
@@ -46,10 +44,7 @@ impl Cluster for ClusterService {
         &self,
         request: Request<MemberAddRequest>,
     ) -> Result<Response<MemberAddResponse>, Status> {
-        // This is the request that adds a member here.
-        let (role, issued_for) = (Role::Manager, IssuedFor::Anyone);
-        let token = CaRequest::TokenCreate { role, issued_for, label: String::new(), ttl: 0, uses: 0 };
-        self.manager(&request, StoreRequest::Trust(token)).await?;
+        self.manager(&request, AdminAction::AddMember).await?;
         address(&request.get_ref().peer_ur_ls)?;
         Err(Status::failed_precondition(HOW_TO_ADD))
     }
@@ -61,7 +56,7 @@ impl Cluster for ClusterService {
         // As in etcd, a member that responds is removed too. The request can't say whether that is
         // intended.
         let (id, force) = (NodeId(request.get_ref().id), true);
-        let client = self.manager(&request, StoreRequest::MemberRemove { id, force }).await?;
+        let client = self.manager(&request, AdminAction::RemoveMember { id, force }).await?;
         let (header, members) = client.member_remove(id, force).await.map_err(status)?;
         let members = members.into_iter().map(member).collect();
         Ok(Response::new(MemberRemoveResponse { header: convert::header_without_revision(header), members }))
@@ -73,7 +68,7 @@ impl Cluster for ClusterService {
     ) -> Result<Response<MemberUpdateResponse>, Status> {
         let (id, addr) = (NodeId(request.get_ref().id), request.get_ref().peer_ur_ls.concat());
         let wanted = MemberRecord { id, addr, ..MemberRecord::default() };
-        let client = self.manager(&request, StoreRequest::MemberUpdate(wanted)).await?;
+        let client = self.manager(&request, AdminAction::UpdateMember(wanted)).await?;
         let request = request.into_inner();
         let (_, members) = client.members().await.map_err(status)?;
         let known = members.into_iter().find(|member| member.record.id == id);
@@ -106,7 +101,7 @@ impl Cluster for ClusterService {
         request: Request<MemberPromoteRequest>,
     ) -> Result<Response<MemberPromoteResponse>, Status> {
         let id = NodeId(request.get_ref().id);
-        let client = self.manager(&request, StoreRequest::MemberPromote(id)).await?;
+        let client = self.manager(&request, AdminAction::PromoteMember(id)).await?;
         let (_, members) = client.members().await.map_err(status)?;
         let voter = |member: &Member| member.record.id == id && member.role.votes();
         if members.iter().any(voter) {

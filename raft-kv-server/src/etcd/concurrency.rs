@@ -4,13 +4,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv::LocalMember;
-use raft_kv::error::{AuthRejection, Error, Rejection};
-use raft_kv::node::runtime::stages::StageRecorder;
-use raft_kv::types::{
-    Compare, CompareOp, CompareTarget, DeleteRequest, EventKind, Header, KeyRange, KeyValue, LeaseId,
-    PutRequest, RangeRequest, Revision, SortOrder, SortTarget, Txn, TxnOp, TxnOpResponse, WatchBatch,
-    WatchRequest,
+use raft_kv::serving::StageRecorder;
+use raft_kv::{
+    AuthRejection, Compare, CompareOp, CompareTarget, DeleteRequest, Error, EventKind, Header, KeyRange,
+    KeyValue, LeaseId, LocalMember, PutRequest, RangeRequest, Rejection, Revision, SortOrder, SortTarget,
+    Txn, TxnOp, TxnOpResponse, WatchBatch, WatchRequest,
 };
 use tokio::sync::watch;
 use tonic::{Request, Status};

@@ -3,8 +3,7 @@
 //! order as in etcd.
 
 use raft_kv::limits::MAX_TXN_OPS;
-use raft_kv::state_machine::validate;
-use raft_kv::types::{
+use raft_kv::{
     Compare, CompareOp, CompareTarget, DeleteRequest, DeleteResponse, Event, EventKind, Header, KeyRange,
     KeyValue, PutRequest, PutResponse, RangeRequest, RangeResponse, Revision, SortOrder, SortTarget, Txn,
     TxnOp, TxnOpResponse, TxnResponse,
@@ -93,7 +92,7 @@ pub fn range_request(request: pb::RangeRequest) -> Converted<RangeRequest> {
         min_create_revision: request.min_create_revision,
         max_create_revision: request.max_create_revision,
     };
-    validate::validate_range(&request).map_err(|rejection| status(rejection.into()))?;
+    request.validate().map_err(|rejection| status(rejection.into()))?;
     Ok(request)
 }
 
@@ -107,7 +106,7 @@ pub fn put_request(request: pb::PutRequest) -> Converted<PutRequest> {
         ignore_value: request.ignore_value,
         ignore_lease: request.ignore_lease,
     };
-    validate::validate_put(&request).map_err(|rejection| status(rejection.into()))?;
+    request.validate().map_err(|rejection| status(rejection.into()))?;
     Ok(request)
 }
 
@@ -115,7 +114,7 @@ pub fn put_request(request: pb::PutRequest) -> Converted<PutRequest> {
 pub fn delete_request(request: pb::DeleteRangeRequest) -> Converted<DeleteRequest> {
     let range = KeyRange { key: request.key, end: request.range_end };
     let request = DeleteRequest { range, prev_kv: request.prev_kv };
-    validate::validate_delete(&request).map_err(|rejection| status(rejection.into()))?;
+    request.validate().map_err(|rejection| status(rejection.into()))?;
     Ok(request)
 }
 

@@ -279,10 +279,9 @@ mod tests {
     use futures_util::{StreamExt, stream};
     use http_body_util::{BodyExt, StreamBody};
     use prost::Message;
-    use raft_kv::Identity;
     use raft_kv::limits::OPEN_REQUEST_BYTES;
-    use raft_kv::net::FairBudget;
-    use raft_kv::types::{ClusterId, NodeId, Role};
+    use raft_kv::serving::FairBudget;
+    use raft_kv::{ClusterId, Identity, NodeId, Role};
     use raft_kv_grpc::etcdserverpb::PutRequest;
     use raft_kv_grpc::etcdserverpb::kv_server::KvServer;
     use raft_kv_grpc::v3lockpb::LockRequest;

@@ -3,10 +3,9 @@
 //! never be reported.
 
 use bytes::Bytes;
-use raft_kv::LocalMember;
-use raft_kv::types::{
-    DeleteRequest, EventKind, Header, KeyRange, KeyValue, PutRequest, RangeRequest, SortOrder, SortTarget,
-    Txn, TxnOp, WatchBatch, WatchRequest,
+use raft_kv::{
+    DeleteRequest, EventKind, Header, KeyRange, KeyValue, LocalMember, PutRequest, RangeRequest, SortOrder,
+    SortTarget, Txn, TxnOp, WatchBatch, WatchRequest,
 };
 use raft_kv_grpc::v3electionpb::election_server::Election;
 use raft_kv_grpc::v3electionpb::{

@@ -6,7 +6,7 @@ use std::ops::Range;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
-use raft_kv::types::{Header, KeyCollector, KeyValueRef, RangeResponse};
+use raft_kv::{Header, KeyCollector, KeyValueRef, RangeResponse};
 use raft_kv_grpc::codec::PREFIX_BYTES;
 use raft_kv_grpc::etcdserverpb as pb;
 
@@ -111,7 +111,7 @@ pub fn finish(header: Header, response: RangeResponse<EncodedKeys>) -> Bytes {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use raft_kv::types::{ClusterId, KeyValue, NodeId};
+    use raft_kv::{ClusterId, KeyValue, NodeId};
 
     use super::*;
 

@@ -2,7 +2,7 @@
 //! This file only converts messages.
 
 use bytes::Bytes;
-use raft_kv::types::time::{from_millis, to_millis};
+use raft_kv::unix_time::{from_millis, to_millis};
 use raft_kv::{
     Attribution, AuthorKind, DiffRequest, HistoryRequest, KeyChange, KeyRange, Moment, UndoRequest,
 };

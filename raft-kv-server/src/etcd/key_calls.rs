@@ -16,7 +16,7 @@ use http_body::Frame;
 use http_body_util::{BodyExt, BodyStream, StreamBody};
 use prost::Message;
 use raft_kv::limits::{MAX_CLIENT_MESSAGE_BYTES, REQUEST_READ_TIMEOUT};
-use raft_kv::net::ClientCertificate;
+use raft_kv::tls::ClientCertificate;
 use raft_kv_grpc::codec;
 use tonic::Status;
 use tower::ServiceExt;
@@ -187,8 +187,7 @@ fn encode<M: Message>((message, permit): (M, BudgetPermit)) -> (Bytes, BudgetPer
 
 #[cfg(test)]
 mod tests {
-    use raft_kv::pki::Identity;
-    use raft_kv::types::Role;
+    use raft_kv::{Identity, Role};
     use raft_kv_grpc::etcdserverpb as pb;
     use tonic::Code;
 

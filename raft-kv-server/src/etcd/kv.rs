@@ -4,12 +4,10 @@ use std::pin::Pin;
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
-use raft_kv::LocalMember;
-use raft_kv::client::{RangeChunk, RangeStream};
-use raft_kv::error::{Error, Rejection, Unknown};
 use raft_kv::limits::{RANGE_CHUNK_BYTES, SMALL_RESPONSE_BYTES};
-use raft_kv::state_machine::count_cache::comes_in_order;
-use raft_kv::types::{self, KeyValue, RangeResponse, TxnOpResponse};
+use raft_kv::{
+    Error, KeyValue, LocalMember, RangeChunk, RangeResponse, RangeStream, Rejection, TxnOpResponse, Unknown,
+};
 use raft_kv_grpc::etcdserverpb::kv_server::Kv;
 use raft_kv_grpc::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,
@@ -91,7 +89,7 @@ impl KvService {
                 Ok(RangeAnswer::Encoded(encoded_keys::finish(header, response), permit))
             }
             // Results that have to be sorted or filtered cannot be sent while they are being read.
-            Err(Error::Rejected(Rejection::ResponseTooLarge { .. })) if comes_in_order(&request) => {
+            Err(Error::Rejected(Rejection::ResponseTooLarge { .. })) if request.comes_in_order() => {
                 Ok(RangeAnswer::TooLarge(Box::new(LargeRange { client, request })))
             }
             Err(error) => Err(status(error)),
@@ -136,7 +134,7 @@ impl KvService {
         let request = convert::txn_request(request)?;
         let client = self.etcd.client_of_sender(sender)?;
         if request.is_read_only() {
-            let size = |(_, response): &(_, types::TxnResponse)| txn_bytes(response);
+            let size = |(_, response): &(_, raft_kv::TxnResponse)| txn_bytes(response);
             let result = self.etcd.budget_for(&client).fetch(size, || client.txn(request.clone())).await;
             let ((header, response), permit) = result.map_err(status)?;
             return Ok((convert::txn_response(header, response), permit));
@@ -160,7 +158,7 @@ fn kvs_bytes<'a>(kvs: impl IntoIterator<Item = &'a KeyValue>) -> usize {
     kvs.into_iter().map(|kv| kv.key.len() + kv.value.len() + KEY_OVERHEAD).sum()
 }
 
-fn txn_bytes(response: &types::TxnResponse) -> usize {
+fn txn_bytes(response: &raft_kv::TxnResponse) -> usize {
     let bytes = |one: &TxnOpResponse| match one {
         TxnOpResponse::Range(range) => kvs_bytes(&range.kvs),
         TxnOpResponse::Put(put) => kvs_bytes(&put.prev),
@@ -178,7 +176,7 @@ impl Kv for KvService {
         self.etcd.check_learner(request.serializable)?;
         let client = self.etcd.client_of(&identity)?;
         // Results that have to be sorted or filtered cannot be sent while they are being read.
-        let in_order = comes_in_order(&request);
+        let in_order = request.comes_in_order();
         let size = |(_, response): &(_, RangeResponse)| kvs_bytes(&response.kvs);
         match self.etcd.budget_for(&client).fetch(size, || client.range(request.clone())).await {
             Ok(((header, response), permit)) => {

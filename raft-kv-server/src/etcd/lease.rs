@@ -4,9 +4,8 @@ use std::pin::Pin;
 use std::time::{Duration, Instant};
 
 use futures_util::{Stream, StreamExt};
-use raft_kv::LocalMember;
-use raft_kv::error::{Error, NotDone, Rejection};
 use raft_kv::limits::DEFAULT_REQUEST_TIMEOUT;
+use raft_kv::{Error, LocalMember, NotDone, Rejection};
 use raft_kv_grpc::etcdserverpb::lease_server::Lease;
 use raft_kv_grpc::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesRequest,

@@ -2,7 +2,7 @@
 //! whose key was deleted with its lease must never be reported as held.
 
 use bytes::Bytes;
-use raft_kv::types::{DeleteRequest, KeyRange};
+use raft_kv::{DeleteRequest, KeyRange};
 use raft_kv_grpc::v3lockpb::lock_server::Lock;
 use raft_kv_grpc::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use tonic::{Request, Response, Status};

@@ -5,10 +5,8 @@ use std::pin::Pin;
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
-use raft_kv::client::Snapshot;
-use raft_kv::client::api::Request as StoreRequest;
-use raft_kv::error::{Error, Rejection};
-use raft_kv::types::{AlarmKind, Header, NodeId, StateHash};
+use raft_kv::serving::AdminAction;
+use raft_kv::{AlarmKind, Error, Header, NodeId, Rejection, Snapshot, StateHash};
 use raft_kv_grpc::etcdserverpb::maintenance_server::Maintenance;
 use raft_kv_grpc::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
@@ -74,7 +72,7 @@ fn alarms(raised: impl IntoIterator<Item = (NodeId, AlarmKind)>) -> Vec<AlarmMem
 impl Maintenance for MaintenanceService {
     async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
         use alarm_request::AlarmAction as Action;
-        use raft_kv::types::AlarmRequest as StoreAlarm;
+        use raft_kv::AlarmRequest as StoreAlarm;
         let client = self.etcd.client_of(&request)?;
         let request = request.into_inner();
         let (member, kind) = (NodeId(request.member_id), kind(request.alarm)?);
@@ -86,7 +84,7 @@ impl Maintenance for MaintenanceService {
             Ok(Action::Get) | Err(_) => None,
         };
         if let Some(change) = change {
-            client.may_send(&StoreRequest::Alarm(change)).await.map_err(status)?;
+            client.may_perform(AdminAction::Alarm(change)).await.map_err(status)?;
         }
         let response = |header, raised: Vec<_>| {
             let alarms = alarms(raised);
@@ -208,7 +206,7 @@ impl Maintenance for MaintenanceService {
         let client = self.etcd.client_of(&request)?;
         let to = NodeId(request.into_inner().target_id);
         // Only administrators may learn which member is the leader.
-        client.may_send(&StoreRequest::MoveLeader(Some(to))).await.map_err(status)?;
+        client.may_perform(AdminAction::MoveLeader(to)).await.map_err(status)?;
         let (_, info) = client.info().await.map_err(status)?;
         if info.leader != Some(info.member) {
             return Err(Status::failed_precondition(text::NOT_LEADER));

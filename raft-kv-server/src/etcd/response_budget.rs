@@ -20,12 +20,11 @@ use http::{Request, Response};
 use http_body::{Frame, SizeHint};
 use http_body_util::Full;
 use parking_lot::Mutex;
-use raft_kv::error::{Error, NotDone};
 use raft_kv::limits::{
     DEFAULT_REQUEST_TIMEOUT, RESPONSE_CAPACITY_TIMEOUT, RESPONSE_STALL_TIMEOUT, SMALL_RESPONSE_BYTES,
 };
-use raft_kv::net::{FairQueue, Turn};
-use raft_kv::types::NodeId;
+use raft_kv::serving::{FairQueue, Turn};
+use raft_kv::{Error, NodeId, NotDone};
 use tokio::sync::Notify;
 use tonic::body::Body;
 use tonic::server::NamedService;

@@ -4,11 +4,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv::LocalMember;
-use raft_kv::client::NewPoint;
-use raft_kv::types::time::{from_millis, to_millis};
-use raft_kv::types::{
-    Header, PointDiffPage, PointDiffRequest, PointOrigin, PointSchedule, RollbackPoint, ScheduleStatus,
+use raft_kv::unix_time::{from_millis, to_millis};
+use raft_kv::{
+    Header, LocalMember, NewPoint, PointDiffPage, PointDiffRequest, PointOrigin, PointSchedule,
+    RollbackPoint, ScheduleStatus,
 };
 use raft_kv_grpc::raftkv::rollback_server::Rollback;
 use raft_kv_grpc::raftkv::{

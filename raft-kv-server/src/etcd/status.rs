@@ -4,8 +4,7 @@
 //! An error without an equivalent in etcd gets the closest code and its own text. No text may
 //! contain the address of a member.
 
-use raft_kv::error::{AuthRejection, Error, NotDone, Rejection, Unknown};
-use raft_kv::types::AlarmKind;
+use raft_kv::{AlarmKind, AuthRejection, Error, NotDone, Rejection, Unknown};
 use tonic::{Code, Status};
 
 /// Error texts of etcd that services use directly.

@@ -13,9 +13,8 @@ use axum::extract::RawQuery;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use http::{StatusCode, header};
-use raft_kv::error::{Error, NotDone};
-use raft_kv::net::LogLimit;
-use raft_kv::types::{AlarmKind, KeyRange, RangeRequest};
+use raft_kv::serving::LogLimit;
+use raft_kv::{AlarmKind, Error, KeyRange, NotDone, RangeRequest};
 
 use super::has_leader;
 use super::shared_result::SharedResult;

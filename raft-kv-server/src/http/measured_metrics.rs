@@ -4,9 +4,8 @@
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-use raft_kv::types::NodeId;
-use raft_kv::types::time::to_seconds;
-use raft_kv::{MemberMetrics, PeerTraffic};
+use raft_kv::unix_time::to_seconds;
+use raft_kv::{MemberMetrics, NodeId, PeerTraffic};
 
 use crate::metrics::{Durations, Labeled, counter, gauge};
 

@@ -11,10 +11,9 @@ use http::header;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
-use raft_kv::Info;
 use raft_kv::orchestration::{AlertKind, Alerts, SystemClock};
-use raft_kv::types::time::to_seconds;
-use raft_kv::types::{RotationPhase, TenantLimits, TenantStatus, TransferCounts};
+use raft_kv::unix_time::to_seconds;
+use raft_kv::{Info, RotationPhase, TenantLimits, TenantStatus, TransferCounts};
 use rustix::process::{Resource, getrlimit};
 
 use super::measured_metrics::measured;

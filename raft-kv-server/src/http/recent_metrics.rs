@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
-use raft_kv::types::time::to_seconds;
+use raft_kv::unix_time::to_seconds;
 use serde::{Deserialize, Serialize};
 
 use super::metrics_page::resident_bytes;

@@ -5,8 +5,8 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
+use raft_kv::Revision;
 use raft_kv::limits::MAX_TXN_OPS;
-use raft_kv::types::Revision;
 use raft_kv_grpc::etcdserverpb::RangeRequest;
 use tokio::task::JoinSet;
 

@@ -9,9 +9,8 @@ use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
-use raft_kv::Client;
-use raft_kv::error::{Error, Rejection};
 use raft_kv::limits::MIN_LEASE_TTL;
+use raft_kv::{Client, Error, Rejection};
 use raft_kv_server::etcd_client::EtcdClient;
 use tokio::task::JoinHandle;
 

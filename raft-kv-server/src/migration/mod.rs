@@ -17,8 +17,7 @@ pub mod verify;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use raft_kv::error::Error;
-use raft_kv::types::Revision;
+use raft_kv::{Error, Revision};
 use raft_kv_grpc::etcdserverpb::RangeRequest;
 use raft_kv_server::etcd_client::{EtcdClient, EtcdEndpoint, tls_config};
 use serde_json::json;

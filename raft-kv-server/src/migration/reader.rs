@@ -4,9 +4,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use raft_kv::Client;
-use raft_kv::error::{Error, Rejection};
-use raft_kv::types::{KeyRange, RangeRequest, Revision};
+use raft_kv::{Client, Error, KeyRange, RangeRequest, Rejection, Revision};
 use raft_kv_grpc::etcdserverpb;
 use raft_kv_server::etcd_client::EtcdClient;
 use tonic::{Code, Status};
@@ -160,8 +158,7 @@ async fn page(
                 Err(Error::Rejected(Rejection::ResponseTooLarge { .. })) if limit > 1 => return Ok(None),
                 response => response?.1,
             };
-            let item =
-                |kv: raft_kv::types::KeyValue| KeyRecord { key: kv.key, value: kv.value, lease: kv.lease };
+            let item = |kv: raft_kv::KeyValue| KeyRecord { key: kv.key, value: kv.value, lease: kv.lease };
             Ok(Some((response.kvs.into_iter().map(item).collect(), response.more)))
         }
     }

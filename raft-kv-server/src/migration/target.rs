@@ -4,12 +4,10 @@
 use std::time::Instant;
 
 use bytes::Bytes;
-use raft_kv::Client;
-use raft_kv::error::{Error, Rejection};
 use raft_kv::limits::MAX_TXN_OPS;
-use raft_kv::types::{
-    Compare, CompareOp, CompareTarget, DeleteRequest, KeyRange, PutRequest, RangeRequest, Revision, Txn,
-    TxnOp,
+use raft_kv::{
+    Client, Compare, CompareOp, CompareTarget, DeleteRequest, Error, KeyRange, PutRequest, RangeRequest,
+    Rejection, Revision, Txn, TxnOp,
 };
 
 use super::leases::Leases;

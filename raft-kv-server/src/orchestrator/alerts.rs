@@ -1,6 +1,6 @@
 //! The Alerts service: alerts for operators.
 
-use raft_kv::error::Error;
+use raft_kv::Error;
 use raft_kv::orchestration::SystemClock;
 use raft_kv_grpc::raftkv::alerts_server::Alerts;
 use raft_kv_grpc::raftkv::{

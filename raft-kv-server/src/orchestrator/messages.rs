@@ -3,13 +3,12 @@
 use std::collections::HashMap;
 use std::time::SystemTime;
 
-use raft_kv::error::Rejection;
 use raft_kv::orchestration::{
     Alert, AlertKind, Availability, Change, ChangeStep, Changed, Labels, NodeRecord, NodeState, Object,
     ObjectKey, Task, TaskState, TaskStatus,
 };
-use raft_kv::types::NodeId;
-use raft_kv::types::time::{from_millis, to_millis};
+use raft_kv::unix_time::{from_millis, to_millis};
+use raft_kv::{NodeId, Rejection};
 use raft_kv_grpc::raftkv::{
     AlertCause, AlertRecord, NodeAvailability, NodeInfo, NodePresence, ObjectsChanged, StateLabel,
     StateObject, StateRef, TaskRecord, TaskState as TaskStateMessage, TasksChanged, change, changed,

@@ -3,13 +3,12 @@
 
 use std::time::Duration;
 
-use raft_kv::RaftRole;
-use raft_kv::error::{Error, NotDone};
 use raft_kv::limits::ORCHESTRATION_PREFIX;
 use raft_kv::orchestration::session::{SessionSettings, monitor_nodes};
 use raft_kv::orchestration::{Fence, Orchestrator, SystemClock};
-use raft_kv::types::{KeyRange, RangeRequest, WatchBatch, WatchRequest};
-use raft_kv::{Client, LocalMember};
+use raft_kv::{
+    Client, Error, KeyRange, LocalMember, NotDone, RaftRole, RangeRequest, WatchBatch, WatchRequest,
+};
 
 use super::alert_reconciler::{keep_alerts, reconcile_alerts};
 

@@ -2,12 +2,11 @@
 //! the fence of a leader.
 
 use bytes::Bytes;
-use raft_kv::Client;
-use raft_kv::error::Error;
 use raft_kv::limits::MAX_KEYS_PER_LIST_STEP;
 use raft_kv::orchestration::{
     Alerts, ChangeStep, ChangeStream, Fence, FollowTarget, Orchestrator, Page, SystemClock,
 };
+use raft_kv::{Client, Error};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};

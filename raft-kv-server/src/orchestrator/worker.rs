@@ -3,12 +3,10 @@
 
 use std::time::Duration;
 
-use raft_kv::error::Error;
-use raft_kv::net::ClientCertificate;
 use raft_kv::orchestration::session::{self, Dispatcher, SessionHandle, SessionSettings, TOKEN_BYTES};
 use raft_kv::orchestration::{Orchestrator, SystemClock};
-use raft_kv::types::{NodeId, Role};
-use raft_kv::{Client, Identity};
+use raft_kv::tls::ClientCertificate;
+use raft_kv::{Client, Error, Identity, NodeId, Role};
 use raft_kv_grpc::raftkv::manager_says::Says as ManagerMessage;
 use raft_kv_grpc::raftkv::worker_says::Says;
 use raft_kv_grpc::raftkv::worker_server::{Worker, WorkerServer};

@@ -1,8 +1,8 @@
 //! Converts between the messages of `worker.proto` and the types of the crate `raft-kv`.
 
-use raft_kv::error::{Error, Rejection};
 use raft_kv::orchestration::session::{AssignedTask, RequiredObject, SessionUpdate};
 use raft_kv::orchestration::{ObjectKey, Reported, TaskState, TaskStatus};
+use raft_kv::{Error, Rejection};
 use raft_kv_grpc::raftkv::{
     WorkerEndedWhy, WorkerObject, WorkerRef, WorkerReported, WorkerTask, WorkerTaskStatus, WorkerUpdate,
 };

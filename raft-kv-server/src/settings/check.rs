@@ -4,10 +4,7 @@ use std::fs::File;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use raft_kv::client::{is_locked, read_custom_root, stored_config};
-use raft_kv::pki::MemberToken;
-use raft_kv::types::CustomRoot;
-use raft_kv::{MemberKind, StartError};
+use raft_kv::{CustomRoot, MemberKind, MemberToken, StartError, is_locked, read_custom_root, stored_config};
 use raft_kv_server::client_tls::ClientTlsFiles;
 
 use crate::args::Settings;

@@ -20,9 +20,23 @@ use crate::service::watch_set::WatchSet;
 use crate::state_machine::auth::refreshed;
 use crate::state_machine::read::{self, RangeMeasure};
 use crate::types::{
-    AlarmKind, Alert, CaRotation, Caller, Header, KeyCollector, KeyRange, KeyValue, NodeId, RangeRequest,
-    RangeResponse, TenantStatus, TransferCounts,
+    AlarmKind, AlarmRequest, Alert, AuthChange, CaRequest, CaRotation, Caller, Header, IssuedFor,
+    KeyCollector, KeyRange, KeyValue, MemberRecord, NodeId, RangeRequest, RangeResponse, Role, TenantStatus,
+    TransferCounts,
 };
+
+/// What an administrator is about to do: see [`LocalMember::may_perform`].
+#[derive(Clone, Debug)]
+#[allow(missing_docs)]
+pub enum AdminAction {
+    AddMember,
+    UpdateMember(MemberRecord),
+    PromoteMember(NodeId),
+    RemoveMember { id: NodeId, force: bool },
+    MoveLeader(NodeId),
+    Alarm(AlarmRequest),
+    Auth(AuthChange),
+}
 
 /// The member in this process, from [`Node::local`](super::Node::local). It dereferences to a
 /// [`Client`] for ordinary requests.
@@ -186,14 +200,31 @@ impl LocalMember {
         self.here.service()?.may_manage(self.origin(), self.timeout()).await
     }
 
-    /// Like [`may_manage`](Self::may_manage), before `request` is prepared. The audit log shows a
-    /// rejection as if the request had been sent.
+    /// Like [`may_manage`](Self::may_manage), before `action` is prepared. The audit log shows a
+    /// rejection as if its request had been sent.
     ///
     /// # Errors
     /// Those of [`may_manage`](Self::may_manage).
-    #[doc(hidden)]
-    pub async fn may_send(&self, request: &Request) -> Result<(), Error> {
-        self.here.service()?.may_send(self.origin(), request, self.timeout()).await
+    pub async fn may_perform(&self, action: AdminAction) -> Result<(), Error> {
+        let request = match action {
+            AdminAction::AddMember => {
+                let (role, issued_for) = (Role::Manager, IssuedFor::Anyone);
+                Request::Trust(CaRequest::TokenCreate {
+                    role,
+                    issued_for,
+                    label: String::new(),
+                    ttl: 0,
+                    uses: 0,
+                })
+            }
+            AdminAction::UpdateMember(record) => Request::MemberUpdate(record),
+            AdminAction::PromoteMember(id) => Request::MemberPromote(id),
+            AdminAction::RemoveMember { id, force } => Request::MemberRemove { id, force },
+            AdminAction::MoveLeader(to) => Request::MoveLeader(Some(to)),
+            AdminAction::Alarm(request) => Request::Alarm(request),
+            AdminAction::Auth(change) => Request::Auth(change),
+        };
+        self.here.service()?.may_send(self.origin(), &request, self.timeout()).await
     }
 
     /// The revision of users and roles. It changes when users, roles or permissions change, and

@@ -115,7 +115,7 @@ pub use enroll::{enroll, readmit, readmit_in};
 #[cfg(feature = "node")]
 pub use feeds::{FeedBatch, FeedReader};
 #[cfg(feature = "node")]
-pub use local_member::LocalMember;
+pub use local_member::{AdminAction, LocalMember};
 #[cfg(feature = "node")]
 pub use range_stream::RangeStream;
 #[cfg(feature = "node")]

@@ -11,7 +11,6 @@ use crate::error::Rejection;
 use crate::pki::{LEAF_VALIDITY, RootKey, Subject};
 use crate::types::{ClusterId, NodeId, Role};
 
-#[doc(hidden)]
 impl LiveTrust {
     /// Returns the TLS configuration of a listener with public pages. It presents the same
     /// certificates as the one for clients, and stays valid when they are renewed.

@@ -51,8 +51,8 @@ pub(crate) struct RangeCursor {
 
 /// Rejects requests whose result is not in key order or is filtered.
 pub(crate) fn check_streamed(request: &RangeRequest) -> Result<(), Rejection> {
-    state_machine::validate_range(request)?;
-    if !state_machine::count_cache::comes_in_order(request) {
+    request.validate()?;
+    if !request.comes_in_order() {
         let why = "a streamed range is always unfiltered and in key order; use a normal range request \
                    instead";
         return Err(Rejection::invalid("sort or filter", why));
@@ -158,7 +158,7 @@ impl Service {
         request: RangeRequest,
         timeout: Duration,
     ) -> Result<(Header, RangeResponse<K>), Error> {
-        state_machine::validate_range(&request)?;
+        request.validate()?;
         self.limit_rates(origin, &AccessRequest::Range(&request.range), Duration::ZERO)?;
         self.member.ready_to_read(!request.serializable, timeout).await?;
         let (revision, response) = self.counted(origin, request, timeout).await?;

@@ -9,9 +9,7 @@ use super::store::{StateView, Table};
 use crate::error::StorageFailure;
 use crate::limits::{MAX_CACHED_COUNTS, MAX_CACHED_RANGE_BYTES, MAX_COUNT_STEPS};
 use crate::mutation;
-use crate::types::{
-    EventKind, KeyCollector, KeyRange, RangeRequest, RangeResponse, Revision, SortOrder, SortTarget,
-};
+use crate::types::{EventKind, KeyCollector, KeyRange, RangeRequest, RangeResponse, Revision};
 
 /// Smaller counts are not cached, because scanning is as fast.
 const WORTH: i64 = 64;
@@ -87,7 +85,7 @@ impl CountCache {
             return;
         }
         self.remember(request.range.clone(), CachedCount { revision: at, count: response.count }, false);
-        if !response.more || has_filters(request) || !in_key_order(request) {
+        if !response.more || request.has_filters() || !request.in_key_order() {
             return;
         }
         if let Some((keys, last)) = response.kvs.last_key() {
@@ -165,25 +163,4 @@ pub fn update_count(
         }
     }
     Ok(Some(if to > known.revision { known.count + added } else { known.count - added }))
-}
-
-/// Whether the request filters keys by their revisions.
-pub fn has_filters(request: &RangeRequest) -> bool {
-    let bounds = [
-        request.min_mod_revision,
-        request.max_mod_revision,
-        request.min_create_revision,
-        request.max_create_revision,
-    ];
-    bounds.into_iter().any(|bound| bound != 0)
-}
-
-/// Whether the response has all keys of the range in the order in which they are stored.
-pub fn comes_in_order(request: &RangeRequest) -> bool {
-    request.sort_order == SortOrder::None && in_key_order(request) && !has_filters(request)
-}
-
-/// Whether the response has the order in which keys are stored.
-pub fn in_key_order(request: &RangeRequest) -> bool {
-    request.sort_target == SortTarget::Key && request.sort_order != SortOrder::Descend
 }

@@ -1,15 +1,9 @@
 //! Checks of single fields, which several kinds of requests have in common.
 
 use crate::error::Rejection;
-use crate::limits::{MAX_ADDR_BYTES, MAX_KEY_BYTES, MAX_MEMBER_LABELS, MAX_NAME_BYTES, MIN_REPLACE_AFTER};
+use crate::limits::{MAX_ADDR_BYTES, MAX_MEMBER_LABELS, MAX_NAME_BYTES, MIN_REPLACE_AFTER};
+pub use crate::types::validate::key_len;
 use crate::types::{Labels, MemberKind, MemberRecord, NodeId};
-
-pub fn key_len(key: &[u8]) -> Result<(), Rejection> {
-    if key.len() > MAX_KEY_BYTES {
-        return Err(Rejection::KeyTooLarge { len: key.len() as u64, max: MAX_KEY_BYTES as u64 });
-    }
-    Ok(())
-}
 
 pub fn text(field: &str, text: &str, max: usize) -> Result<(), Rejection> {
     if text.is_empty() {

@@ -89,7 +89,7 @@ pub use sim_future_version::set_first_cluster_version;
 pub use store::{StateBatch, StateStore, StateView, Table};
 pub use tenant_usage::{TenantId, TenantRecord, Tenants};
 pub use trust::{DataKeyAction, RotationAction, verified_change};
-pub use validate::{validate, validate_range};
+pub use validate::validate;
 
 use std::sync::Arc;
 

@@ -10,7 +10,7 @@ use std::ops::ControlFlow;
 use bytes::Bytes;
 
 use super::apply_error::ApplyError;
-use super::count_cache::{comes_in_order, has_filters, in_key_order, range_after};
+use super::count_cache::range_after;
 use super::format::{BorrowedValue, VersionRecord, borrow_version};
 use super::points::pin_exists;
 use super::request_budget::{RequestBudget, response_size, too_large};
@@ -104,7 +104,7 @@ pub fn range(
 }
 
 /// Like [`range`], at the revision `at` or the current one for `None`, and with the keys in the form
-/// `K`. Current keys that [come in order](comes_in_order) are passed to it directly from the store.
+/// `K`. Current keys that [come in order](RangeRequest::comes_in_order) are passed to it directly from the store.
 pub fn collect<K: KeyCollector>(
     view: &dyn StateView,
     request: &RangeRequest,
@@ -112,7 +112,7 @@ pub fn collect<K: KeyCollector>(
     known: Option<i64>,
 ) -> Result<RangeResponse<K>, ApplyError> {
     let (range, mut kvs) = (&request.range, K::default());
-    if request.count_only || !comes_in_order(request) || (at.is_some() && !range.is_single()) {
+    if request.count_only || !request.comes_in_order() || (at.is_some() && !range.is_single()) {
         let request = RangeRequest { revision: at.unwrap_or(0), ..request.clone() };
         let found = self::range(view, &request, known, &mut RequestBudget::new())?;
         found.kvs.into_iter().for_each(|kv| kvs.add_owned(kv));
@@ -220,7 +220,7 @@ fn sorts_first(request: &RangeRequest) -> bool {
     request.sort_target != SortTarget::Key
         && request.sort_order == SortOrder::None
         && request.limit > 0
-        && !has_filters(request)
+        && !request.has_filters()
 }
 
 /// A key that may be in the response.
@@ -251,7 +251,7 @@ impl<'a> RangeCollector<'a> {
 
     /// Whether further keys cannot change the response.
     fn is_complete(&self) -> bool {
-        self.more && (in_key_order(self.request) || sorts_first(self.request))
+        self.more && (self.request.in_key_order() || sorts_first(self.request))
     }
 
     /// The size of a candidate in memory or in the response, in bytes.
@@ -271,7 +271,7 @@ impl<'a> RangeCollector<'a> {
         if !passes(self.request, &stored) {
             return Ok(());
         }
-        if in_key_order(self.request) && self.found.len() == self.limit {
+        if self.request.in_key_order() && self.found.len() == self.limit {
             self.more = true;
             return Ok(());
         }
@@ -293,7 +293,7 @@ impl<'a> RangeCollector<'a> {
 
     /// Sorts the collected keys and applies the limit.
     fn cut(&mut self) {
-        if !in_key_order(self.request) {
+        if !self.request.in_key_order() {
             let descend = self.request.sort_order == SortOrder::Descend;
             let target = self.request.sort_target;
             self.found.sort_by(|a, b| {

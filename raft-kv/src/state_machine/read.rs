@@ -8,7 +8,7 @@ use super::count_cache::{self, CachedCount};
 use super::format::{load, load_meta, meta};
 use super::range::{self, check_revision};
 use super::store::{StateView, Table};
-use super::validate::{validate_range, validate_txn};
+use super::validate::validate_txn;
 use super::{
     cluster_version, history, key_history, key_tree, member_changes, members, points, trust, txn, undo,
 };
@@ -64,7 +64,7 @@ pub fn range_counted<K: KeyCollector>(
     remembered: Option<CachedCount>,
 ) -> StateResult<(Revision, RangeResponse<K>)> {
     split_rejection((|| {
-        validate_range(request)?;
+        request.validate()?;
         let bounds @ (current, compacted) = (current_revision(view)?, compacted(view)?);
         check_revision(view, request.revision, current, compacted)?;
         let at = read_at(view, request.revision, current)?;
@@ -88,7 +88,7 @@ pub fn page(
     bytes: usize,
 ) -> StateResult<(Revision, Vec<KeyValue>, bool)> {
     split_rejection((|| {
-        validate_range(request)?;
+        request.validate()?;
         let current = current_revision(view)?;
         check_revision(view, request.revision, current, compacted(view)?)?;
         let (kvs, more) = range::page(view, request, read_at(view, request.revision, current)?, keys, bytes)?;
@@ -104,7 +104,7 @@ pub fn measure(
     weigh: fn(&KeyValue, u64) -> u64,
 ) -> StateResult<(Revision, RangeMeasure)> {
     split_rejection((|| {
-        validate_range(request)?;
+        request.validate()?;
         let current = current_revision(view)?;
         check_revision(view, request.revision, current, compacted(view)?)?;
         let at = read_at(view, request.revision, current)?;

@@ -5,16 +5,14 @@
 //! one changes the meaning of the log.
 
 use super::command::Command;
-use super::field_limits::{key_len, member, text};
+use super::field_limits::{member, text};
 use super::txn_conflicts::check_overlaps;
 use crate::error::Rejection;
 use crate::limits::{
     MAX_AUTH_NAME_BYTES, MAX_LEASE_TTL, MAX_LEASES_PER_EXPIRY, MAX_RAISED_REVISION, MAX_REASON_BYTES,
-    MAX_REQUEST_BYTES, MAX_TXN_DEPTH, MAX_TXN_OPS, MAX_VALUE_BYTES, MIN_LEASE_TTL,
+    MAX_REQUEST_BYTES, MAX_TXN_DEPTH, MAX_TXN_OPS, MIN_LEASE_TTL,
 };
-use crate::types::{
-    Annotation, Caller, CompareTarget, DeleteRequest, KeyRange, LeaseId, PutRequest, RangeRequest, Txn, TxnOp,
-};
+use crate::types::{Annotation, Caller, CompareTarget, KeyRange, LeaseId, Txn, TxnOp};
 
 /// The overhead of an operation in a transaction, in bytes, besides its keys and values.
 const OP_OVERHEAD: usize = 16;
@@ -27,8 +25,8 @@ const MAX_TXN_RANGES: usize = 3 * MAX_TXN_OPS;
 /// Rejects a command that exceeds a limit.
 pub fn validate(command: &Command) -> Result<(), Rejection> {
     match command {
-        Command::Put(request) => validate_put(request),
-        Command::Delete(request) => validate_delete(request),
+        Command::Put(request) => request.validate(),
+        Command::Delete(request) => request.validate(),
         Command::Txn(request) => validate_txn(request),
         Command::LeaseGrant { id, ttl } => {
             lease_id(*id)?;
@@ -114,28 +112,6 @@ fn reads_ranges(request: &Txn) -> bool {
     })
 }
 
-/// Rejects a range request that exceeds a limit.
-pub fn validate_range(request: &RangeRequest) -> Result<(), Rejection> {
-    key_range(&request.range)
-}
-
-/// Rejects an invalid put.
-pub fn validate_put(request: &PutRequest) -> Result<(), Rejection> {
-    key(&request.key)?;
-    if request.ignore_value && !request.value.is_empty() {
-        return Err(Rejection::ValueProvided);
-    }
-    if request.ignore_lease && request.lease != 0 {
-        return Err(Rejection::LeaseProvided);
-    }
-    value(&request.value)
-}
-
-/// Rejects an invalid delete.
-pub fn validate_delete(request: &DeleteRequest) -> Result<(), Rejection> {
-    key_range(&request.range)
-}
-
 /// The size of a transaction, including nested ones.
 #[derive(Default)]
 struct TxnSize {
@@ -184,25 +160,24 @@ fn txn_level(request: &Txn, ops: usize, depth: usize, size: &mut TxnSize) -> Res
     }
     let left = ops - lists.into_iter().map(|(_, len)| len).max().unwrap_or(0);
     for compare in &request.compares {
-        key_range(&compare.range)?;
+        compare.validate()?;
         size.add_range(&compare.range);
         if let CompareTarget::Value(given) = &compare.target {
-            value(given)?;
             size.bytes += given.len();
         }
     }
     for op in request.success.iter().chain(&request.failure) {
         match op {
             TxnOp::Range(request) => {
-                validate_range(request)?;
+                request.validate()?;
                 size.add_range(&request.range);
             }
             TxnOp::Put(request) => {
-                validate_put(request)?;
+                request.validate()?;
                 size.bytes += request.key.len() + request.value.len() + OP_OVERHEAD;
             }
             TxnOp::Delete(request) => {
-                validate_delete(request)?;
+                request.validate()?;
                 size.add_range(&request.range);
             }
             TxnOp::Txn(nested) => {
@@ -210,26 +185,6 @@ fn txn_level(request: &Txn, ops: usize, depth: usize, size: &mut TxnSize) -> Res
                 txn_level(nested, left, depth + 1, size)?;
             }
         }
-    }
-    Ok(())
-}
-
-fn key_range(range: &KeyRange) -> Result<(), Rejection> {
-    key(&range.key)?;
-    // As in etcd, an end that is not greater than the key selects nothing and is not an error.
-    key_len(&range.end)
-}
-
-fn key(key: &[u8]) -> Result<(), Rejection> {
-    if key.is_empty() {
-        return Err(Rejection::EmptyKey);
-    }
-    key_len(key)
-}
-
-fn value(value: &[u8]) -> Result<(), Rejection> {
-    if value.len() > MAX_VALUE_BYTES {
-        return Err(Rejection::ValueTooLarge { len: value.len() as u64, max: MAX_VALUE_BYTES as u64 });
     }
     Ok(())
 }

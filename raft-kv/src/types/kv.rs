@@ -270,6 +270,30 @@ wire_struct!(RangeRequest {
     max_create_revision,
 });
 
+impl RangeRequest {
+    /// Whether the request filters keys by their revisions.
+    pub fn has_filters(&self) -> bool {
+        let bounds = [
+            self.min_mod_revision,
+            self.max_mod_revision,
+            self.min_create_revision,
+            self.max_create_revision,
+        ];
+        bounds.into_iter().any(|bound| bound != 0)
+    }
+
+    /// Whether the response has the order in which keys are stored.
+    pub fn in_key_order(&self) -> bool {
+        self.sort_target == SortTarget::Key && self.sort_order != SortOrder::Descend
+    }
+
+    /// Whether the response has all keys of the range in the order in which they are stored. Only
+    /// such a range can be read in parts.
+    pub fn comes_in_order(&self) -> bool {
+        self.sort_order == SortOrder::None && self.in_key_order() && !self.has_filters()
+    }
+}
+
 /// The response to a [`RangeRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RangeResponse<K = Vec<KeyValue>> {

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use proptest::prelude::*;
 use prost::Message;
-use raft_kv::types::{ClusterId, NodeId};
+use raft_kv::{ClusterId, NodeId};
 
 use raft_kv_grpc::etcdserverpb::request_op::Request as PbOp;
 use raft_kv_grpc::etcdserverpb::response_op::Response as PbResponse;
@@ -178,7 +178,7 @@ fn collect(response: &pb::TxnResponse, revisions: &mut Vec<i64>) {
 /// Decodes, converts and validates untrusted bytes. Nothing may panic.
 fn check_bytes(bytes: &[u8]) {
     let _ = pb::RangeRequest::decode(bytes).map(|request| {
-        let _ = range_request(request).map(|request| raft_kv::state_machine::validate_range(&request));
+        let _ = range_request(request).map(|request| request.validate());
     });
     let _ = pb::PutRequest::decode(bytes).map(put_request);
     let _ = pb::DeleteRangeRequest::decode(bytes).map(delete_request);
@@ -265,7 +265,7 @@ proptest! {
     /// content.
     #[test]
     fn conversion_rejects_all_malformed_requests(request in any_txn()) {
-        use raft_kv::error::Rejection;
+        use raft_kv::Rejection;
         if let Ok(request) = txn_request(request) {
             match raft_kv::state_machine::validate::validate_txn(&request) {
                 Ok(()) | Err(Rejection::DuplicateKey { .. }) => {}

@@ -1,12 +1,11 @@
 //! Calls the service of a real member in this process, without a socket.
 
 use futures_util::StreamExt;
-use raft_kv::client::Tuning;
-use raft_kv::net::ClientCertificate;
-use raft_kv::pki::{Identity, NodeKey};
-use raft_kv::raft::{Leadership, RaftRole};
-use raft_kv::types::{AuthChange, IssuedFor, KeyRange, Permission, PermissionKind, Role};
-use raft_kv::{Client, Config, Node};
+use raft_kv::tls::ClientCertificate;
+use raft_kv::{
+    AuthChange, Client, Config, Identity, IssuedFor, KeyRange, Leadership, Node, NodeKey, Permission,
+    PermissionKind, RaftRole, Role, Tuning,
+};
 use raft_kv_grpc::etcdserverpb as pb;
 use raft_kv_grpc::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use raft_kv_grpc::etcdserverpb::request_op::Request as PbOp;
@@ -133,9 +132,9 @@ async fn futures_are_small() {
     let one = TestCluster::start().await;
     let client = one.etcd.own_client();
     for size in [
-        size_of_val(&client.put_with(types::PutRequest::default())),
-        size_of_val(&client.range(types::RangeRequest::default())),
-        size_of_val(&client.txn(types::Txn::default())),
+        size_of_val(&client.put_with(raft_kv::PutRequest::default())),
+        size_of_val(&client.range(raft_kv::RangeRequest::default())),
+        size_of_val(&client.txn(raft_kv::Txn::default())),
     ] {
         assert!(size <= 1536, "{size} bytes");
     }

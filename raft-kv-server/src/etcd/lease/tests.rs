@@ -1,10 +1,8 @@
 //! Calls the service of a real member in this process, without a socket.
 
 use futures_util::stream;
-use raft_kv::client::hash_password;
-use raft_kv::net::ClientCertificate;
-use raft_kv::raft::RaftRole;
-use raft_kv::types::{AuthChange, PutRequest};
+use raft_kv::tls::ClientCertificate;
+use raft_kv::{AuthChange, PutRequest, RaftRole, hash_password};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Code;

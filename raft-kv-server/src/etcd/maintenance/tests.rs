@@ -6,11 +6,8 @@ use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest;
 use futures_util::StreamExt;
-use raft_kv::Identity;
-use raft_kv::client::{FreeSpace, Tuning, verify_backup};
-use raft_kv::net::ClientCertificate;
-use raft_kv::raft::RaftRole;
-use raft_kv::types::{PutRequest, Role};
+use raft_kv::tls::ClientCertificate;
+use raft_kv::{FreeSpace, Identity, PutRequest, RaftRole, Role, Tuning, verify_backup};
 use tonic::Code;
 
 use super::super::kv::tests::{TestCluster, by, by_member, certificate_of, etcd_error, rejection};
@@ -64,7 +61,7 @@ async fn alarms_work_as_with_etcdctl() {
 #[tokio::test]
 async fn low_disk_alarm_is_nospace() {
     use alarm_request::AlarmAction as Action;
-    use raft_kv::types::AlarmRequest as Asked;
+    use raft_kv::AlarmRequest as Asked;
     let free = Arc::new(AtomicU64::new(0));
     let seen = free.clone();
     let space = FreeSpace::Custom(Arc::new(move || seen.load(Ordering::Relaxed)));

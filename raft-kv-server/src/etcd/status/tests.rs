@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use raft_kv::NodeId;
 use raft_kv::codec::Wire;
-use raft_kv::types::NodeId;
 
 use super::*;
 
@@ -221,7 +221,7 @@ fn table() -> Vec<(Error, Code, &'static str)> {
     ];
     let lost = "etcdserver: request timed out, possibly due to connection lost";
     let failed = "etcdserver: request timed out, possibly due to previous leader failure";
-    use raft_kv::error::Unknown as U;
+    use raft_kv::Unknown as U;
     let unknown = [
         (U::Deadline, Unavailable, "etcdserver: request timed out"),
         (U::LeaderChanged, Unavailable, failed),

@@ -2,8 +2,10 @@
 //! etcd's messages.
 
 use bytes::Bytes;
-use raft_kv::error::{AuthRejection, Error, Rejection};
-use raft_kv::types::{Event, Header, KeyRange, KeyValue, RevisionEvents, WatchBatch, WatchRequest};
+use raft_kv::{
+    AuthRejection, Error, Event, Header, KeyRange, KeyValue, Rejection, RevisionEvents, WatchBatch,
+    WatchRequest,
+};
 use raft_kv_grpc::etcdserverpb::watch_create_request::FilterType;
 use raft_kv_grpc::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use raft_kv_grpc::mvccpb;

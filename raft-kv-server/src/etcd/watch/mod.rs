@@ -13,9 +13,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use raft_kv::limits;
-use raft_kv::raft::Leadership;
-use raft_kv::types::Caller;
+use raft_kv::{Caller, Leadership, limits};
 use raft_kv_grpc::etcdserverpb::WatchRequest;
 use raft_kv_grpc::etcdserverpb::watch_server::Watch;
 use tokio::sync::{mpsc, watch};

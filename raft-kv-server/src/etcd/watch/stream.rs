@@ -6,11 +6,7 @@ use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::time::Duration;
 
-use raft_kv::LocalMember;
-use raft_kv::client::WatchSet;
-use raft_kv::error::{Error, NotDone};
-use raft_kv::limits;
-use raft_kv::types::{Header, KeyRange, Revision, WatchBatch};
+use raft_kv::{Error, Header, KeyRange, LocalMember, NotDone, Revision, WatchBatch, WatchSet, limits};
 use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
 use raft_kv_grpc::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use rand::Rng;

@@ -1,7 +1,7 @@
 //! Tests of locks and elections with a real member.
 
-use raft_kv::net::ClientCertificate;
-use raft_kv::types::{AuthChange, Permission, PermissionKind};
+use raft_kv::tls::ClientCertificate;
+use raft_kv::{AuthChange, Permission, PermissionKind};
 use raft_kv_grpc::v3electionpb::election_server::Election;
 use raft_kv_grpc::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest};
 use raft_kv_grpc::v3lockpb::lock_server::Lock;
@@ -19,8 +19,7 @@ fn failure<T: std::fmt::Debug>(outcome: Result<T, Status>) -> (Code, String) {
 }
 
 async fn keys(member: &TestMember, prefix: &str) -> usize {
-    let range =
-        raft_kv::types::RangeRequest { range: KeyRange::prefix(prefix.to_owned()), ..Default::default() };
+    let range = raft_kv::RangeRequest { range: KeyRange::prefix(prefix.to_owned()), ..Default::default() };
     member.kv.range(range).await.unwrap().1.kvs.len()
 }
 

@@ -11,9 +11,9 @@ mod transport;
 use std::path::Path;
 use std::time::Duration;
 
-use raft_kv::client::{Overrides, Tuning};
-use raft_kv::types::{DeleteRequest, KeyRange, PutRequest, Revision, Txn, TxnOp};
-use raft_kv::{Config, LocalMember, Node};
+use raft_kv::{
+    Config, DeleteRequest, KeyRange, LocalMember, Node, Overrides, PutRequest, Revision, Tuning, Txn, TxnOp,
+};
 use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
 use raft_kv_grpc::etcdserverpb::{
     WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use raft_kv::types::TxnOpResponse;
+use raft_kv::TxnOpResponse;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 

@@ -4,11 +4,9 @@ use std::time::Instant;
 
 use http_body_util::BodyExt;
 use prost::Message;
-use raft_kv::error::{Error, NotDone};
 use raft_kv::limits::MAX_KEY_BYTES;
-use raft_kv::net::ClientCertificate;
-use raft_kv::pki::Identity;
-use raft_kv::types::{self, NodeId, Role};
+use raft_kv::tls::ClientCertificate;
+use raft_kv::{Error, Identity, NodeId, NotDone, Role};
 use raft_kv_grpc::etcdserverpb::watch_server::WatchServer;
 use tower::Service;
 
@@ -63,7 +61,7 @@ async fn a_caller_leaves_watchers_to_others() {
     let mut next = 0;
     // Long keys count as many watchers.
     for key in [vec![b'k'; MAX_KEY_BYTES], vec![b'k']] {
-        let request = types::WatchRequest { range: KeyRange::key(key), ..Default::default() };
+        let request = raft_kv::WatchRequest { range: KeyRange::key(key), ..Default::default() };
         let error = loop {
             next += 1;
             if let Err(error) = rest.add(next, request.clone()) {

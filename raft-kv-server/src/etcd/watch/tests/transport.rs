@@ -1,7 +1,6 @@
 //! The Watch service over HTTP/2 in memory, and its behavior without a leader.
 
-use raft_kv::raft::{Leadership, RaftRole};
-use raft_kv::types::NodeId;
+use raft_kv::{Leadership, NodeId, RaftRole};
 use raft_kv_grpc::etcdserverpb::watch_client::WatchClient;
 use raft_kv_grpc::etcdserverpb::watch_server::WatchServer;
 use tokio::sync::watch as channel;

@@ -6,134 +6,126 @@ use std::io::{IsTerminal, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use serde_json::{Value, json};
-
-use crate::text::{rounded, size};
+use indicatif::{ProgressBar, ProgressStyle};
+use serde::Serialize;
 
 /// Commands that are faster show no progress.
 const QUIET_TIME: Duration = Duration::from_secs(1);
-/// Interval between updates on a terminal.
-const TERMINAL_INTERVAL: Duration = Duration::from_millis(100);
+/// Interval between measurements of a command.
+const MEASURE_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between lines of JSON.
 const JSON_INTERVAL: Duration = Duration::from_secs(1);
-/// Width of the progress bar in characters.
-const BAR: usize = 30;
 
-/// Where the progress is shown.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Target {
-    Terminal,
-    Json,
-    Nowhere,
+/// A line of JSON about a stage.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum Line<'a> {
+    Count { progress: &'a str, done: u64, total: Option<u64> },
+    Lag { progress: &'a str, revision: i64, behind: i64 },
+    Message { progress: &'a str, message: &'a str },
 }
 
 pub struct Progress {
-    target: Target,
-    shown: Option<Instant>,
-    /// Whether the line on the terminal has to be removed.
-    is_open: bool,
+    json: bool,
+    /// The line on the terminal. Dropping it removes the line.
+    bar: Option<ProgressBar>,
+    /// When the last line of JSON was printed.
+    printed: Option<Instant>,
 }
 
 impl Progress {
-    /// For a terminal.
-    pub fn new(json: bool) -> Self {
-        let is_terminal = std::io::stderr().is_terminal() && !json;
-        let target = if is_terminal { Target::Terminal } else { Target::Nowhere };
-        Self { target, shown: None, is_open: false }
-    }
-
     /// For a terminal or, if the caller asked for JSON, for a script.
-    pub fn with_json(json: bool) -> Self {
-        let mut progress = Self::new(json);
-        if json {
-            progress.target = Target::Json;
-        }
-        progress
+    pub fn new(json: bool) -> Self {
+        Self { json, bar: None, printed: None }
     }
 
-    /// Shows that `done` of `total` items are finished in this stage, unless the last update is too
-    /// recent.
+    /// Shows that `done` of `total` items are finished in this stage.
     pub fn count(&mut self, stage: &str, done: u64, total: Option<u64>) {
-        if self.is_due() {
-            let value = json!({ "progress": stage, "done": done, "total": total });
-            self.show(&value, &bar(stage, done, total, |count| count.to_string()));
-        }
+        let template = match total {
+            Some(1..) => "{msg:8} [{bar:30}] {pos} of {len}, {percent} %",
+            _ => "{msg:8} {pos}",
+        };
+        self.print_if_due(&Line::Count { progress: stage, done, total });
+        self.draw(template, stage, done, total);
     }
 
     /// Shows the revision of a mirror and its lag behind the source.
     pub fn lag(&mut self, revision: i64, behind: i64) {
-        if self.is_due() {
-            let value = json!({ "progress": "mirror", "revision": revision, "behind": behind });
-            self.show(&value, &format!("mirror   at revision {revision} of the source, {behind} behind"));
-        }
+        self.print_if_due(&Line::Lag { progress: "mirror", revision, behind });
+        self.draw(
+            "mirror   {msg}",
+            &format!("at revision {revision} of the source, {behind} behind"),
+            0,
+            None,
+        );
     }
 
     /// Prints a single event, also where no progress is shown.
     pub fn message(&mut self, stage: &str, text: &str) {
         self.clear();
-        let line = match self.target {
-            Target::Json => json!({ "progress": stage, "message": text }).to_string(),
-            Target::Terminal | Target::Nowhere => format!("{stage:<8} {text}"),
-        };
-        // Standard error may be closed.
-        let _ = writeln!(std::io::stderr(), "{line}");
+        if self.json {
+            print(&Line::Message { progress: stage, message: text });
+        } else {
+            // Standard error may be closed.
+            let _ = writeln!(std::io::stderr(), "{stage:<8} {text}");
+        }
     }
 
     /// Removes the line from the terminal. The next update is shown at once.
     pub fn clear(&mut self) {
-        if std::mem::take(&mut self.is_open) {
-            let _ = write!(std::io::stderr(), "\r\x1b[K");
-        }
-        self.shown = None;
+        (self.bar, self.printed) = (None, None);
     }
 
     /// Shows on a terminal how `work` proceeds.
     pub async fn during<T>(mut self, stage: &str, measure: Measure, work: impl Future<Output = T>) -> T {
-        if self.target != Target::Terminal {
+        if self.json || !std::io::stderr().is_terminal() {
             return work.await;
         }
-        tokio::pin!(work);
-        let (start, before) = (Instant::now(), measure.bytes());
-        let mut ticks = tokio::time::interval(TERMINAL_INTERVAL);
-        loop {
-            tokio::select! {
-                biased;
-                result = &mut work => return result,
-                _ = ticks.tick() => {}
-            }
-            if start.elapsed() >= QUIET_TIME {
-                let amount = match measure.bytes().saturating_sub(before) {
-                    0 => format!("{stage:<8} "),
-                    done => bar(stage, done, measure.total(), size) + ", ",
+        let before = measure.bytes();
+        let show = async {
+            tokio::time::sleep(QUIET_TIME).await;
+            self.bar = Some(ProgressBar::no_length().with_elapsed(QUIET_TIME));
+            loop {
+                let done = measure.bytes().saturating_sub(before);
+                let template = match (done, measure.total()) {
+                    (0, _) => "{msg:8} {elapsed}",
+                    (_, Some(1..)) => "{msg:8} [{bar:30}] {bytes} of {total_bytes}, {percent} %, {elapsed}",
+                    _ => "{msg:8} {bytes}, {elapsed}",
                 };
-                self.show(&Value::Null, &format!("{amount}{}", rounded(start.elapsed())));
+                self.draw(template, stage, done, measure.total());
+                tokio::time::sleep(MEASURE_INTERVAL).await;
             }
+        };
+        tokio::select! {
+            result = work => result,
+            never = show => never,
         }
     }
 
-    fn is_due(&self) -> bool {
-        let interval = if self.target == Target::Json { JSON_INTERVAL } else { TERMINAL_INTERVAL };
-        self.shown.is_none_or(|shown| shown.elapsed() >= interval)
+    fn print_if_due(&mut self, line: &Line) {
+        if self.json && self.printed.is_none_or(|printed| printed.elapsed() >= JSON_INTERVAL) {
+            self.printed = Some(Instant::now());
+            print(line);
+        }
     }
 
-    fn show(&mut self, value: &Value, text: &str) {
-        self.shown = Some(Instant::now());
-        let mut out = std::io::stderr().lock();
-        let _ = match self.target {
-            Target::Json => writeln!(out, "{value}"),
-            Target::Terminal => {
-                self.is_open = true;
-                write!(out, "\r\x1b[K{text}").and_then(|()| out.flush())
-            }
-            Target::Nowhere => Ok(()),
-        };
+    /// indicatif limits the rate of updates, and draws nothing unless standard error is a terminal.
+    fn draw(&mut self, template: &str, message: &str, done: u64, total: Option<u64>) {
+        if self.json {
+            return;
+        }
+        let bar = self.bar.get_or_insert_with(ProgressBar::no_length);
+        bar.set_style(ProgressStyle::with_template(template).expect("it is a constant").progress_chars("#."));
+        bar.update(|state| {
+            state.set_len(total.unwrap_or(u64::MAX));
+            state.set_pos(done.min(total.filter(|total| *total > 0).unwrap_or(done)));
+        });
+        bar.set_message(message.to_owned());
     }
 }
 
-impl Drop for Progress {
-    fn drop(&mut self) {
-        self.clear();
-    }
+fn print(line: &Line) {
+    let _ = writeln!(std::io::stderr(), "{}", serde_json::to_string(line).expect("it has no maps"));
 }
 
 /// How to measure the progress of a command that does nothing else: by what this process reads or writes.
@@ -179,31 +171,9 @@ fn bytes_in(path: &Path) -> u64 {
     }
 }
 
-fn bar(stage: &str, done: u64, total: Option<u64>, text: impl Fn(u64) -> String) -> String {
-    let Some(total) = total.filter(|total| *total > 0) else { return format!("{stage:<8} {}", text(done)) };
-    let part = done.min(total);
-    let full = usize::try_from(u128::from(part) * BAR as u128 / u128::from(total)).unwrap_or(BAR);
-    let (full, empty) = ("#".repeat(full), ".".repeat(BAR - full));
-    let percent = u128::from(part) * 100 / u128::from(total);
-    format!("{stage:<8} [{full}{empty}] {} of {}, {percent} %", text(part), text(total))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn progress_bar_is_full_at_the_end() {
-        let check = |done, total, expect: &str| {
-            assert_eq!(bar("copy", done, total, |count| count.to_string()), expect);
-        };
-        check(0, Some(4), "copy     [..............................] 0 of 4, 0 %");
-        check(2, Some(4), "copy     [###############...............] 2 of 4, 50 %");
-        check(5, Some(4), "copy     [##############################] 4 of 4, 100 %");
-        check(7, None, "copy     7");
-        check(7, Some(0), "copy     7");
-        assert_eq!(bar("check", 1 << 30, None, size), "check    1 GiB");
-    }
 
     #[test]
     fn reads_of_this_process_are_counted() {

@@ -4,24 +4,17 @@
 //! A task sends them. If the collector is too slow or does not respond, traces are lost, and requests
 //! are not delayed. Without a [`Tracer`], requests are not looked at.
 
-pub mod otlp;
-
 use std::convert::Infallible;
-use std::error::Error;
 use std::str::FromStr;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime};
 
-use bytes::Bytes;
 use clap::Args;
-use http::{HeaderMap, Method, Request, Response, Uri, header};
-use http_body_util::Full;
-use hyper_util::client::legacy::Client;
-use hyper_util::rt::TokioExecutor;
-use otlp::{
-    ExportTraceServiceRequest, KeyValue, Resource, ResourceSpans, SPAN_KIND_INTERNAL, SPAN_KIND_SERVER,
-    STATUS_CODE_ERROR, ScopeSpans, Span,
-};
-use prost::Message;
+use http::{HeaderMap, Method, Request, Response, Uri};
+use opentelemetry::trace::{self, SpanContext, SpanId, SpanKind, TraceFlags, TraceId, TraceState};
+use opentelemetry::{InstrumentationScope, KeyValue};
+use opentelemetry_otlp::{Protocol, SpanExporter, WithExportConfig, WithHttpConfig};
+use opentelemetry_sdk::Resource;
+use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanExporter as _, SpanLinks};
 use raft_kv::Node;
 use raft_kv::serving::{LogLimit, StageRecorder};
 use tokio::sync::mpsc;
@@ -69,11 +62,12 @@ impl FromStr for TraceEndpoint {
     }
 }
 
-/// Selects the requests that are traced, and sends their traces.
+/// Selects the requests that are traced, and sends their traces. It has a queue of its own, because
+/// that of OpenTelemetry's SDK can drop a part of a trace, and blocks while it shuts down.
 #[derive(Clone, Debug)]
 pub struct Tracer {
     ratio: f64,
-    finished: mpsc::Sender<Vec<Span>>,
+    finished: mpsc::Sender<Vec<SpanData>>,
 }
 
 impl Tracer {
@@ -81,16 +75,14 @@ impl Tracer {
     /// runtime.
     pub fn start(args: &TraceArgs, node: &Node) -> Option<Self> {
         let endpoint = args.trace_endpoint.clone()?;
-        let resource = Resource {
-            attributes: vec![
-                KeyValue::text("service.name", "raft-kv"),
-                KeyValue::text("service.version", env!("CARGO_PKG_VERSION")),
-                KeyValue::text("service.instance.id", node.id().to_string()),
-                KeyValue::text("raft_kv.member.name", node.name()),
-            ],
-        };
+        let resource = Resource::builder_empty().with_attributes([
+            KeyValue::new("service.name", "raft-kv"),
+            KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
+            KeyValue::new("service.instance.id", node.id().to_string()),
+            KeyValue::new("raft_kv.member.name", node.name().to_owned()),
+        ]);
         let (finished, traces) = mpsc::channel(MAX_WAITING_TRACES);
-        tokio::spawn(send_traces(endpoint, resource, traces));
+        tokio::spawn(send_traces(endpoint, resource.build(), traces));
         Some(Self { ratio: args.trace_ratio, finished })
     }
 
@@ -109,25 +101,20 @@ impl Tracer {
         let (name, attributes) = if is_grpc {
             let call = path.trim_start_matches('/');
             let (service, method) = call.split_once('/')?;
-            let system = KeyValue::text("rpc.system", "grpc");
-            let call_attributes =
-                vec![system, KeyValue::text("rpc.service", service), KeyValue::text("rpc.method", method)];
-            (call.to_owned(), call_attributes)
+            (call.to_owned(), vec![("rpc.system", "grpc"), ("rpc.service", service), ("rpc.method", method)])
         } else {
-            let method = KeyValue::text("http.request.method", "POST");
-            (format!("POST {path}"), vec![method, KeyValue::text("url.path", path)])
+            (format!("POST {path}"), vec![("http.request.method", "POST"), ("url.path", path)])
         };
-        let trace_id = parent.map_or_else(rand::random, |parent| parent.trace_id);
-        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let span = Span {
-            trace_id: trace_id.to_be_bytes().to_vec(),
-            span_id: new_span_id(),
-            parent_span_id: parent.map_or_else(Vec::new, |parent| parent.span_id.to_be_bytes().to_vec()),
-            name,
-            kind: SPAN_KIND_SERVER,
-            start_time_unix_nano: since_epoch.as_nanos() as u64,
-            attributes,
-            ..Span::default()
+        let (trace_id, parent_id) =
+            parent.map_or_else(|| (rand::random(), 0), |parent| (parent.trace_id, parent.span_id));
+        let span = SpanData {
+            span_kind: SpanKind::Server,
+            parent_span_is_remote: parent.is_some(),
+            attributes: attributes
+                .into_iter()
+                .map(|(key, text)| KeyValue::new(key, text.to_owned()))
+                .collect(),
+            ..new_span(name, trace_id.into(), parent_id.into())
         };
         Some(Box::new(RequestTrace {
             span,
@@ -139,8 +126,24 @@ impl Tracer {
     }
 }
 
-fn new_span_id() -> Vec<u8> {
-    rand::random::<[u8; 8]>().to_vec()
+/// A span within this process that begins now.
+fn new_span(name: String, trace_id: TraceId, parent_span_id: SpanId) -> SpanData {
+    let (span_id, now) = (rand::random::<u64>().into(), SystemTime::now());
+    SpanData {
+        span_context: SpanContext::new(trace_id, span_id, TraceFlags::SAMPLED, false, TraceState::NONE),
+        parent_span_id,
+        parent_span_is_remote: false,
+        span_kind: SpanKind::Internal,
+        name: name.into(),
+        start_time: now,
+        end_time: now,
+        attributes: Vec::new(),
+        dropped_attributes_count: 0,
+        events: SpanEvents::default(),
+        links: SpanLinks::default(),
+        status: trace::Status::Unset,
+        instrumentation_scope: InstrumentationScope::default(),
+    }
 }
 
 /// The client's span that a request belongs to, from the header `traceparent` (W3C Trace Context).
@@ -170,11 +173,11 @@ impl TraceParent {
 #[derive(Debug)]
 pub struct RequestTrace {
     /// The span of the whole request.
-    span: Span,
+    span: SpanData,
     begin: Instant,
     is_grpc: bool,
     stages: StageRecorder,
-    finished: mpsc::Sender<Vec<Span>>,
+    finished: mpsc::Sender<Vec<SpanData>>,
 }
 
 impl RequestTrace {
@@ -188,13 +191,15 @@ impl RequestTrace {
         let response = stages.record(response).await?;
         let (status, has_failed) = if self.is_grpc {
             let code = Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code());
-            (KeyValue::number("rpc.grpc.status_code", code as i32), is_failure(code))
+            (KeyValue::new("rpc.grpc.status_code", code as i64), is_failure(code))
         } else {
             let code = response.status();
-            (KeyValue::number("http.response.status_code", code.as_u16()), code.is_server_error())
+            (KeyValue::new("http.response.status_code", i64::from(code.as_u16())), code.is_server_error())
         };
         self.span.attributes.push(status);
-        self.span.status = has_failed.then_some(otlp::Status { code: STATUS_CODE_ERROR });
+        if has_failed {
+            self.span.status = trace::Status::error("");
+        }
         Ok(response)
     }
 }
@@ -208,25 +213,14 @@ fn is_failure(code: Code) -> bool {
 impl Drop for RequestTrace {
     fn drop(&mut self) {
         static DROPPED: LogLimit = LogLimit::new();
-        let mut whole = std::mem::take(&mut self.span);
-        let (began, begin) = (whole.start_time_unix_nano, self.begin);
-        let time_of = |at: Instant| began + at.saturating_duration_since(begin).as_nanos() as u64;
-        whole.end_time_unix_nano = time_of(Instant::now());
-        let stages = self.stages.stages();
-        let mut spans: Vec<Span> = stages
-            .into_iter()
-            .map(|stage| Span {
-                trace_id: whole.trace_id.clone(),
-                span_id: new_span_id(),
-                parent_span_id: whole.span_id.clone(),
-                name: stage.name.to_owned(),
-                kind: SPAN_KIND_INTERNAL,
-                start_time_unix_nano: time_of(stage.begin),
-                end_time_unix_nano: time_of(stage.end),
-                ..Span::default()
-            })
-            .collect();
-        spans.insert(0, whole);
+        let time_of = |at: Instant| self.span.start_time + at.saturating_duration_since(self.begin);
+        let context = &self.span.span_context;
+        let mut spans = vec![SpanData { end_time: time_of(Instant::now()), ..self.span.clone() }];
+        spans.extend(self.stages.stages().into_iter().map(|stage| SpanData {
+            start_time: time_of(stage.begin),
+            end_time: time_of(stage.end),
+            ..new_span(stage.name.to_owned(), context.trace_id(), context.span_id())
+        }));
         if let Err(TrySendError::Full(_)) = self.finished.try_send(spans)
             && let Some(omitted) = DROPPED.admit()
         {
@@ -237,42 +231,37 @@ impl Drop for RequestTrace {
 
 /// Sends finished traces until the last [`Tracer`] is gone. Those that finish while a message is under
 /// way share the next one.
-async fn send_traces(endpoint: TraceEndpoint, resource: Resource, mut traces: mpsc::Receiver<Vec<Span>>) {
+async fn send_traces(endpoint: TraceEndpoint, resource: Resource, mut traces: mpsc::Receiver<Vec<SpanData>>) {
     static FAILED: LogLimit = LogLimit::new();
-    let client = Client::builder(TokioExecutor::new()).build_http();
+    let endpoint = endpoint.0.to_string();
+    // Without TLS, the machine needs no CA certificates.
+    let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).timeout(SEND_TIMEOUT).build();
+    let exporter = SpanExporter::builder()
+        .with_http()
+        .with_http_client(client.expect("a client without TLS needs nothing from the machine"))
+        .with_protocol(Protocol::HttpBinary)
+        .with_endpoint(&endpoint);
+    let mut exporter = match exporter.build() {
+        Ok(exporter) => exporter,
+        Err(why) => return tracing::warn!(%why, "traces are off; check the variables OTEL_EXPORTER_OTLP_*"),
+    };
+    exporter.set_resource(&resource);
     let mut batch = Vec::new();
     while traces.recv_many(&mut batch, MAX_BATCH_TRACES).await > 0 {
-        let scope_spans = vec![ScopeSpans { spans: batch.drain(..).flatten().collect() }];
-        let resource_spans = vec![ResourceSpans { resource: Some(resource.clone()), scope_spans }];
-        let request = Request::post(endpoint.0.clone())
-            .header(header::CONTENT_TYPE, "application/x-protobuf")
-            .body(Full::<Bytes>::from(ExportTraceServiceRequest { resource_spans }.encode_to_vec()))
-            .expect("the URL was checked");
-        let why = match tokio::time::timeout(SEND_TIMEOUT, client.request(request)).await {
-            Ok(Ok(response)) if response.status().is_success() => continue,
-            Ok(Ok(response)) => format!("it responded with {}", response.status()),
-            Ok(Err(error)) => cause(&error),
-            Err(_) => format!("it did not respond within {SEND_TIMEOUT:?}"),
-        };
-        if let Some(omitted) = FAILED.admit() {
-            tracing::warn!(endpoint = %endpoint.0, %why, omitted, "failed to send traces to the collector");
+        let spans = batch.drain(..).flatten().collect();
+        if let Err(why) = exporter.export(spans).await
+            && let Some(omitted) = FAILED.admit()
+        {
+            tracing::warn!(%endpoint, %why, omitted, "failed to send traces to the collector");
         }
     }
-}
-
-/// The text of the innermost error. The outer ones only say that the request failed.
-fn cause(mut error: &dyn Error) -> String {
-    while let Some(source) = error.source() {
-        error = source;
-    }
-    error.to_string()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn tracer(ratio: f64) -> (Tracer, mpsc::Receiver<Vec<Span>>) {
+    fn tracer(ratio: f64) -> (Tracer, mpsc::Receiver<Vec<SpanData>>) {
         let (finished, traces) = mpsc::channel(1);
         (Tracer { ratio, finished }, traces)
     }
@@ -298,7 +287,7 @@ mod tests {
             (0.0, format!("00-{ids}"), None),
         ] {
             let trace = tracer(ratio).0.sample(&call(&traceparent), true);
-            let continued = trace.map(|trace| !trace.span.parent_span_id.is_empty());
+            let continued = trace.map(|trace| trace.span.parent_span_id != SpanId::INVALID);
             assert_eq!(continued, expect, "{ratio} {traceparent}");
         }
     }
@@ -315,7 +304,7 @@ mod tests {
         ] {
             let request = Request::builder().method(method).uri(path).body(()).unwrap();
             let trace = tracer(1.0).0.sample(&request, is_grpc);
-            assert_eq!(trace.as_ref().map(|trace| trace.span.name.as_str()), expect, "{path}");
+            assert_eq!(trace.as_ref().map(|trace| &*trace.span.name), expect, "{path}");
         }
     }
 

@@ -241,7 +241,9 @@ impl<'a> RotationFollower<'a> {
             if status.rotation.is_none() || !wait {
                 return Ok(());
             }
-            bar.count(progress.phase, progress.ready() as u64, Some(progress.nodes as u64));
+            if !output.json() {
+                bar.count(progress.phase, progress.ready() as u64, Some(progress.nodes as u64));
+            }
             self.shown = Some(progress);
             tokio::time::sleep(POLL_INTERVAL).await;
         }

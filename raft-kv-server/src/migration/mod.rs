@@ -122,7 +122,7 @@ impl Migration {
         let (_, source_cluster) = head(&source).await?;
         let target = Target::begin(client.clone(), source_cluster, args.overwrite).await?;
         let leases = Arc::new(Leases::new(source.clone(), client));
-        let progress = Progress::with_json(output.json());
+        let progress = Progress::new(output.json());
         Ok(Self { source, source_cluster, target, leases, progress, margin: args.margin })
     }
 

@@ -8,6 +8,9 @@ use bytes::Bytes;
 use http::{HeaderMap, Request, StatusCode};
 use http_body_util::Full;
 use hyper_util::rt::TokioIo;
+use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
+use opentelemetry_proto::tonic::common::v1::KeyValue;
+use opentelemetry_proto::tonic::trace::v1::{Span, Status};
 use prost::Message;
 use raft_kv::client::{Tuning, credentials_of};
 use raft_kv::orchestration::session::SessionSettings;
@@ -18,7 +21,6 @@ use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use raft_kv_grpc::etcdserverpb::{PutRequest, RangeRequest};
 use raft_kv_server::etcd::EtcdApi;
 use raft_kv_server::listener::ClientListener;
-use raft_kv_server::traces::otlp::{ExportTraceServiceRequest, KeyValue, Span};
 use raft_kv_server::traces::{TraceArgs, Tracer};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::timeout;
@@ -30,6 +32,10 @@ use crate::process::{LIMIT, free_address};
 const KEY: &str = "a-secret-key";
 const VALUE: &str = "a-secret-value";
 
+fn attribute(key: &'static str, value: impl Into<opentelemetry::Value>) -> KeyValue {
+    KeyValue { key: key.to_owned(), value: Some(value.into().into()), ..KeyValue::default() }
+}
+
 /// A collector. Returns its URL, and the traces that it receives.
 async fn collector() -> (String, UnboundedReceiver<Vec<Span>>) {
     let (sender, traces) = unbounded_channel();
@@ -40,7 +46,7 @@ async fn collector() -> (String, UnboundedReceiver<Vec<Span>>) {
             let message = ExportTraceServiceRequest::decode(body).unwrap();
             let [resource] = &message.resource_spans[..] else { panic!("{message:?}") };
             let attributes = &resource.resource.as_ref().unwrap().attributes;
-            assert!(attributes.contains(&KeyValue::text("service.name", "raft-kv")), "{attributes:?}");
+            assert!(attributes.contains(&attribute("service.name", "raft-kv")), "{attributes:?}");
             let [scope] = &resource.scope_spans[..] else { panic!("{resource:?}") };
             for trace in scope.spans.chunk_by(|one, next| one.trace_id == next.trace_id) {
                 // The test may have ended.
@@ -94,12 +100,12 @@ fn check_trace(trace: &[Span], method: &str, (earliest, since): (SystemTime, Ins
     let (whole, stages) = trace.split_first().unwrap();
     assert_eq!(whole.name, format!("etcdserverpb.KV/{method}"));
     let attributes = [
-        KeyValue::text("rpc.system", "grpc"),
-        KeyValue::text("rpc.service", "etcdserverpb.KV"),
-        KeyValue::text("rpc.method", method),
-        KeyValue::number("rpc.grpc.status_code", 0),
+        attribute("rpc.system", "grpc"),
+        attribute("rpc.service", "etcdserverpb.KV"),
+        attribute("rpc.method", method.to_owned()),
+        attribute("rpc.grpc.status_code", 0),
     ];
-    assert_eq!((&whole.attributes[..], &whole.status), (&attributes[..], &None));
+    assert_eq!((&whole.attributes[..], &whole.status), (&attributes[..], &Some(Status::default())));
     assert!(!format!("{trace:?}").contains("secret"), "{trace:?}");
     let earliest = earliest.duration_since(UNIX_EPOCH).unwrap().as_nanos();
     assert!(u128::from(whole.start_time_unix_nano) >= earliest, "{trace:?}");
@@ -172,7 +178,7 @@ async fn clients_can_continue_their_own_traces() {
     assert_eq!(code, StatusCode::OK, "{body}");
     let trace = next_trace(&mut traces).await;
     assert_eq!((trace[0].name.as_str(), &trace[0].trace_id[..]), ("POST /v3/kv/put", &id[..]));
-    assert_eq!(trace[0].attributes.last(), Some(&KeyValue::number("http.response.status_code", 200)));
+    assert_eq!(trace[0].attributes.last(), Some(&attribute("http.response.status_code", 200)));
     assert_eq!(trace.last().unwrap().name, "apply");
     listener.close().await;
     node.shutdown().await.unwrap();

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use crate::arguments::Arguments;
-use crate::workspace::Workspace;
-use crate::{builds, server};
+use crate::workspace::{Workspace, run_attached};
+use crate::{builds, server, setup};
 
 /// Options that are passed on to `compare`; its `--help` explains them.
 const COMPARE: [&str; 7] = ["--only", "--server", "--clients", "--seconds", "--rounds", "--keys", "--kills"];
@@ -25,10 +25,10 @@ pub fn bench(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     };
     match what.as_str() {
         "compare" => compare(workspace, rest),
-        "scale" => run(&mut scale(workspace, rest)?),
+        "scale" => run_attached(&mut scale(workspace, rest)?),
         "counts" => {
             let arguments = Arguments::parse(rest, &["--keep"], &[])?;
-            run(&mut counts(workspace, arguments.flag("--keep"))?)
+            run_attached(&mut counts(workspace, arguments.flag("--keep"))?)
         }
         _ => Err(format!("unknown benchmark {what:?}; {AVAILABLE}")),
     }
@@ -37,6 +37,7 @@ pub fn bench(workspace: &Workspace, words: &[String]) -> Result<(), String> {
 /// Builds the program that counts instructions. Returns the command that compares the counts with
 /// the saved ones, or saves them.
 pub fn counts(workspace: &Workspace, keep: bool) -> Result<Command, String> {
+    setup::install(&[&setup::VALGRIND])?;
     let program = builds::optimized(workspace, "release", "raft-kv-benches", "counts")?;
     let compiler =
         Command::new("rustc").arg("--version").output().map_err(|error| format!("rustc: {error}"))?;
@@ -49,17 +50,9 @@ pub fn counts(workspace: &Workspace, keep: bool) -> Result<Command, String> {
     Ok(command)
 }
 
-/// Runs a command that reports its own errors.
-fn run(command: &mut Command) -> Result<(), String> {
-    match command.status() {
-        Ok(status) if status.success() => Ok(()),
-        Ok(_) => Err(String::new()),
-        Err(error) => Err(format!("{}: {error}", command.get_program().display())),
-    }
-}
-
 fn compare(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     let arguments = Arguments::parse(words, &["--quick", "--noise"], &[&COMPARE[..], &COMMON].concat())?;
+    setup::install(&[&setup::GO])?;
     let mut command = program(workspace, "compare", &arguments, &COMPARE)?;
     if !arguments.flag("--noise") {
         command.arg("--bin").arg(built_server(workspace, &arguments)?);
@@ -67,7 +60,7 @@ fn compare(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     if arguments.flag("--quick") {
         command.arg("--quick");
     }
-    run(&mut command)
+    run_attached(&mut command)
 }
 
 /// Builds the program that loads many keys, and the server. Returns the program's command.

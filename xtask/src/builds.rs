@@ -1,31 +1,149 @@
-//! Builds the programs that other commands run.
+//! The builds of the workspace. Tests and the tour use two, both unoptimized: one with test hooks,
+//! and one as shipped. They share all third-party crates (see `xtask/features`).
 
-use std::path::PathBuf;
-use std::process::Command;
-use std::time::Instant;
+use std::fs;
+use std::io::{BufRead, BufReader};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
-use crate::rocksdb::{self, Optimize};
-use crate::setup;
-use crate::workspace::Workspace;
+use serde_json::Value;
 
-/// Arguments of every debug build. Another selection of packages or features would recompile many
-/// crates.
-pub const DEBUG: [&str; 4] =
-    ["--workspace", "--no-default-features", "--features", "raft-kv/node,raft-kv/sim"];
+use crate::workspace::{Optimize, Workspace};
+use crate::{rocksdb, setup};
 
-/// Builds `programs` and the example `embedded` like `cargo test` does, so that `up` and `test`
-/// share one build. Returns the directory of the programs; the example is in `examples` there.
-pub fn debug(workspace: &Workspace, programs: &[&str]) -> Result<PathBuf, String> {
-    setup::ensure(workspace)?;
-    eprintln!("building {} (minutes the first time, seconds later)", programs.join(", "));
-    let started = Instant::now();
+/// The package of the program `raft-kv`.
+pub const CLI: &str = "raft-kv-cli";
+/// The packages that the build with test hooks contains only on request.
+pub const CONFORMANCE: &str = "raft-kv-conformance";
+/// See [`CONFORMANCE`].
+pub const BENCHES: &str = "raft-kv-benches";
+
+/// A program that cargo has built.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Program {
+    /// The name of its target.
+    pub name: String,
+    /// The executable file.
+    pub path: PathBuf,
+    /// The directory of its package.
+    pub package: PathBuf,
+}
+
+/// The result of the build with test hooks.
+#[derive(Debug, Default)]
+pub struct TestBuild {
+    /// Programs that contain tests.
+    pub tests: Vec<Program>,
+    /// Examples that are not tests themselves.
+    pub examples: Vec<Program>,
+    /// The warnings of the compiler and of clippy.
+    pub warnings: Vec<String>,
+    programs: Vec<Program>,
+}
+
+impl TestBuild {
+    /// Builds all tests, examples and programs, except those of the packages in `exclude`.
+    ///
+    /// Both builds write `debug/raft-kv`, which the process tests start. Therefore call this again
+    /// after [`shipped`]; cargo then only restores the file.
+    pub fn new(workspace: &Workspace, exclude: &[&str]) -> Result<Self, String> {
+        prepare(workspace, Optimize::Little)?;
+        let mut command = cargo_test(workspace, exclude);
+        command.args(["--no-run", "--message-format", "json"]).stdout(Stdio::piped());
+        let mut cargo = command.spawn().map_err(|error| format!("cargo: {error}"))?;
+        let mut built = Self::default();
+        let lines = BufReader::new(cargo.stdout.take().expect("stdout is piped")).lines();
+        lines.map_while(Result::ok).for_each(|line| built.read(&line));
+        match cargo.wait() {
+            Ok(status) if status.success() => Ok(built),
+            _ => Err(FAILED.to_owned()),
+        }
+    }
+
+    /// Takes note of one of cargo's messages, and prints it if it is an error.
+    fn read(&mut self, line: &str) {
+        let message: Value = serde_json::from_str(line).unwrap_or_default();
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        if let Some(rendered) = message["message"]["rendered"].as_str() {
+            if message["message"]["level"] != "warning" {
+                eprint!("{rendered}");
+            } else if !self.warnings.iter().any(|known| known == rendered) {
+                self.warnings.push(rendered.to_owned());
+            }
+        }
+        let Some(path) = message["executable"].as_str() else { return };
+        let list = if message["profile"]["test"] == true {
+            &mut self.tests
+        } else if message["target"]["kind"][0] == "example" {
+            &mut self.examples
+        } else {
+            &mut self.programs
+        };
+        let mut package = PathBuf::from(text(&message["manifest_path"]));
+        package.pop();
+        list.push(Program { name: text(&message["target"]["name"]), path: path.into(), package });
+    }
+
+    /// The path of a program. Cargo builds the programs of each package that has a directory `tests`.
+    pub fn program(&self, name: &str) -> Result<&Path, String> {
+        let found = self.programs.iter().find(|program| program.name == name);
+        found.map(|program| program.path.as_path()).ok_or(format!("cargo has not built the program {name}"))
+    }
+}
+
+/// `cargo test` for the build with test hooks, which dev-dependencies turn on. Clippy is the compiler
+/// of the workspace's own crates, so that the lints need no build of their own.
+pub fn cargo_test(workspace: &Workspace, exclude: &[&str]) -> Command {
     let mut command = workspace.cargo();
-    command.arg("build").args(DEBUG);
-    // Cargo enables the features that tests need only if an example or a test is built.
-    command.args(["--example", "embedded"]);
-    build(command.args(programs.iter().flat_map(|program| ["--bin", program])))?;
-    eprintln!("built in {:.0} s", started.elapsed().as_secs_f64());
-    Ok(workspace.target.join("debug"))
+    command.env("RUSTC_WORKSPACE_WRAPPER", "clippy-driver");
+    // The only default feature is jemalloc, which takes minutes to compile.
+    command.args(["test", "--workspace", "--no-default-features"]);
+    command.args(exclude.iter().flat_map(|package| ["--exclude", package]));
+    command
+}
+
+/// Builds `raft-kv` and the example `orchestrator` without test hooks. Returns the path of `raft-kv`
+/// in a directory that contains both, and that the build with test hooks does not change.
+pub fn shipped(workspace: &Workspace) -> Result<PathBuf, String> {
+    const PROGRAMS: [&str; 2] = ["raft-kv", "orchestrator"];
+    prepare(workspace, Optimize::Little)?;
+    let mut command = workspace.cargo();
+    command.args(["build", "--no-default-features"]);
+    command.args(["-p", CLI, "-p", "raft-kv-orchestrator-example", "-p", "raft-kv-features"]);
+    build(command.args(PROGRAMS.iter().flat_map(|program| ["--bin", program])))?;
+    let directory = workspace.target.join("shipped");
+    let link = |program: &str| {
+        fs::create_dir_all(&directory)?;
+        let link = directory.join(program);
+        if link.exists() {
+            fs::remove_file(&link)?;
+        }
+        fs::hard_link(workspace.target.join("debug").join(program), link)
+    };
+    PROGRAMS.into_iter().try_for_each(link).map_err(|error| format!("{}: {error}", directory.display()))?;
+    Ok(directory.join("raft-kv"))
+}
+
+/// Whether a program contains the name of the variable that selects a crash point. One feature turns
+/// on crash points and mutations.
+pub fn has_test_hooks(program: &Path) -> Result<bool, String> {
+    let found = Command::new("grep").args(["-qaF", "RAFT_KV_CRASH_AT"]).arg(program).status();
+    match found.map_err(|error| format!("grep: {error}"))?.code() {
+        Some(0) => Ok(true),
+        Some(1) => Ok(false),
+        _ => Err(format!("{} can't be read", program.display())),
+    }
+}
+
+/// Fails if a program that is meant for users has test hooks.
+pub fn reject_test_hooks(program: &Path) -> Result<(), String> {
+    if has_test_hooks(program)? {
+        return Err(format!(
+            "{} has test hooks; only dev-dependencies and the simulator may turn on `test-hooks`",
+            program.display()
+        ));
+    }
+    Ok(())
 }
 
 /// Builds a program of `package` for measurements. Returns its path.
@@ -46,19 +164,50 @@ pub fn optimizing(
     package: &str,
     program: &str,
 ) -> Result<Command, String> {
-    setup::ensure(workspace)?;
-    rocksdb::ensure(workspace, Optimize::Fully)?;
+    prepare(workspace, Optimize::Fully)?;
     let mut command = workspace.cargo();
-    rocksdb::link(&mut command, workspace, Optimize::Fully);
+    command.env("ROCKSDB_LIB_DIR", workspace.rocksdb(Optimize::Fully));
     command.args(["build", "--profile", profile, "-p", package, "--bin", program]);
     Ok(command)
 }
+
+/// Installs the compilers, and builds RocksDB.
+pub fn prepare(workspace: &Workspace, optimize: Optimize) -> Result<(), String> {
+    setup::install(setup::BUILD)?;
+    rocksdb::ensure(workspace, optimize)
+}
+
+const FAILED: &str = "the build failed; the errors are above";
 
 /// Runs a build. Cargo prints the progress and the errors.
 pub fn build(command: &mut Command) -> Result<(), String> {
     match command.stdout(std::io::stderr()).status() {
         Ok(status) if status.success() => Ok(()),
-        Ok(_) => Err("the build failed; the errors are above".to_owned()),
+        Ok(_) => Err(FAILED.to_owned()),
         Err(error) => Err(format!("cargo: {error}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn messages_of_cargo_are_sorted() {
+        let mut built = TestBuild::default();
+        for (name, kind, test) in [("a", "lib", true), ("b", "example", false), ("c", "bin", false)] {
+            let message = json!({
+                "manifest_path": "p/Cargo.toml", "executable": name,
+                "target": { "name": name, "kind": [kind] }, "profile": { "test": test },
+            });
+            built.read(&message.to_string());
+            built.read(r#"{"message": {"level": "warning", "rendered": "unused"}, "executable": null}"#);
+        }
+        let program = |name: &str| Program { name: name.to_owned(), path: name.into(), package: "p".into() };
+        assert_eq!((&built.tests[..], &built.examples[..]), (&[program("a")][..], &[program("b")][..]));
+        assert_eq!(built.program("c"), Ok(Path::new("c")));
+        assert_eq!(built.warnings, ["unused"]);
     }
 }

@@ -74,7 +74,6 @@ pub fn fuzz(workspace: &Workspace, words: &[String]) -> Result<(), String> {
         None => all,
         Some(list) => choose(&all, list)?,
     };
-    setup::ensure(workspace)?;
     let fuzzer = Fuzzer::build(workspace, &chosen)?;
     if let Some(input) = arguments.value("--replay") {
         let [target] = &chosen[..] else { return Err("--replay requires exactly one --target".to_owned()) };
@@ -85,11 +84,17 @@ pub fn fuzz(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     }
     let jobs = arguments.number("--jobs", cores())?;
     let runs = fuzzer.run_all(&chosen, arguments.number("--seconds", SECONDS)?, jobs);
+    let summary = report(&runs);
+    println!("{}", summary.line());
+    if summary.failed == 0 { Ok(()) } else { Err(String::new()) }
+}
+
+/// Prints a line for each target, and counts the targets.
+pub fn report(runs: &[Run]) -> TestSummary {
     println!();
     runs.iter().for_each(|run| println!("{}", run.line()));
     let failed = runs.iter().filter(|run| run.failure.is_some()).count() as u64;
-    println!("{}", TestSummary { passed: runs.len() as u64 - failed, failed }.line());
-    if failed == 0 { Ok(()) } else { Err(String::new()) }
+    TestSummary { passed: runs.len() as u64 - failed, failed, skipped: 0 }
 }
 
 /// Number of targets that can run at the same time.
@@ -126,6 +131,7 @@ pub struct Fuzzer {
 impl Fuzzer {
     /// Builds `targets`.
     pub fn build(workspace: &Workspace, targets: &[String]) -> Result<Self, String> {
+        setup::install(&[&setup::COMPILER])?;
         let host = host(workspace)?;
         // With an explicit target, cargo does not apply the flags to build scripts and macros.
         let flags = FLAGS.iter().map(|flag| format!("{flag:?}")).collect::<Vec<_>>().join(",");

@@ -9,10 +9,11 @@ mod deny;
 mod docs;
 mod fuzz;
 mod package;
-mod process;
+mod pool;
 mod rocksdb;
 mod server;
 mod setup;
+mod sim;
 mod soak;
 mod steps;
 mod suites;
@@ -24,8 +25,7 @@ mod workspace;
 use std::process::ExitCode;
 
 use arguments::Arguments;
-use steps::Level;
-use workspace::Workspace;
+use workspace::{Optimize, Workspace, run_attached};
 
 const HELP: &str = "\
 cargo xtask COMMAND
@@ -40,12 +40,16 @@ Running a local cluster
   down --dir D [--wipe]    stop the cluster that `up --detach` started; --wipe also removes its data
 
 Checks and tests
-  check                    check the source rules (layers, names, words, links) without changing files
-  fix                      format the code and fix what `check` can fix
-  test [--fast]            run all tests, or the fast ones; ends with `N passed, N failed`
-     [--only WORD,…]       only run steps whose name contains one of these words
-  ci [--only WORD,…]       run `test` and also every jepsen suite, every fuzz target, the documentation
-                           and `up --check`
+  check                    check the source rules (imports, names, words, links, mutations)
+  fix                      format the code
+  test                     format, source rules, lints, tests, the simulator, and real processes that are
+                           killed; ends with `N passed, N failed, N skipped`
+     --ci                  also the tests that need root or etcd, partitions, power cuts, and the comparison
+                           with etcd's responses
+     --all                 also other clients, packages, every jepsen suite, every mutation, fuzzing and
+                           more; fails if a step is skipped
+     --only WORD,…         only the steps, of any tier, whose name contains one of these words
+     --filter TEXT         only the tests whose name contains this text
   sim --seeds N [--start S] [--bug NAME]
                            simulate one cluster for each seed, in a single thread each
      --seed X [--trace]    repeat one seed
@@ -76,7 +80,7 @@ Other
                            executed; release or dev compile faster
   docs [--open]            check the links in the documentation and build the site; --open prints the path
                            of its first page
-  setup                    install missing system packages and build RocksDB
+  setup                    install the C++ compiler and libclang, and build RocksDB
 
 Environment: RAFT_KV_CACHE is the directory for builds (default: raft-kv in the user's cache directory).
 ";
@@ -107,18 +111,14 @@ fn run(words: Vec<String>) -> Result<(), String> {
         }
         "up" => up::up(&workspace, rest),
         "down" => up::down(rest),
-        "test" => {
-            let arguments = Arguments::parse(rest, &["--fast"], &["--only"])?;
-            let level = if arguments.flag("--fast") { Level::Fast } else { Level::Test };
-            steps::test(&workspace, level, arguments.value("--only"))
-        }
+        "test" => steps::test(&workspace, rest),
         "check" => {
             Arguments::parse(rest, &[], &[])?;
             check::run(&workspace)
         }
         "fix" | "fmt" => {
             Arguments::parse(rest, &[], &[])?;
-            check::fix(&workspace)
+            run_attached(workspace.cargo().args(["fmt", "--all"]))
         }
         "package" => package::package(&workspace, rest),
         "docs" => {
@@ -129,20 +129,13 @@ fn run(words: Vec<String>) -> Result<(), String> {
             }
             Ok(())
         }
-        "sim" => {
-            setup::ensure(&workspace)?;
-            steps::sim(&workspace, rest)
-        }
+        "sim" => run_attached(&mut sim::command(&workspace, rest)?),
         "fuzz" => fuzz::fuzz(&workspace, rest),
         "soak" => soak::soak(&workspace, rest),
         "bench" => bench::bench(&workspace, rest),
-        "ci" => {
-            let arguments = Arguments::parse(rest, &[], &["--only"])?;
-            steps::test(&Workspace { once: true, ..workspace }, Level::Ci, arguments.value("--only"))
-        }
         "setup" => {
             Arguments::parse(rest, &[], &[])?;
-            setup::ensure(&workspace)
+            builds::prepare(&workspace, Optimize::Little)
         }
         other => Err(format!("unknown command {other:?}; see `cargo xtask help`")),
     }

@@ -9,7 +9,7 @@ use std::sync::Mutex;
 use std::thread;
 use std::time::Instant;
 
-use crate::workspace::{Workspace, run};
+use crate::workspace::{Optimize, Workspace, run};
 
 /// Source files that are compiled as one. More of them make two files clash that define the same
 /// name.
@@ -60,45 +60,9 @@ const OPTIONS: &[&str] = &[
     "-DROCKSDB_RANGESYNC_PRESENT",
 ];
 
-/// How much the compiler optimizes RocksDB.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Optimize {
-    /// For tests and the tour: half the compile time.
-    Little,
-    /// For the binary that is deployed and measured.
-    Fully,
-}
-
-impl Optimize {
-    fn flag(self) -> &'static str {
-        match self {
-            Self::Little => "-O1",
-            Self::Fully => "-O3",
-        }
-    }
-}
-
-/// The directory of the library in the build cache, whether it has been built or not.
-pub fn directory(workspace: &Workspace, optimize: Optimize) -> PathBuf {
-    let lock = fs::read_to_string(workspace.root.join("Cargo.lock")).unwrap_or_default();
-    workspace.cache.join("rocksdb").join(format!("{}{}", locked_version(&lock), optimize.flag()))
-}
-
-/// Makes a cargo command link the library in the cache.
-pub fn link(cargo: &mut Command, workspace: &Workspace, optimize: Optimize) {
-    cargo.env("ROCKSDB_LIB_DIR", directory(workspace, optimize)).env("ROCKSDB_STATIC", "1");
-}
-
-/// The version of `librocksdb-sys` in a lock file.
-fn locked_version(lock: &str) -> &str {
-    let package = lock.split("[[package]]").find(|package| package.contains("name = \"librocksdb-sys\""));
-    let version = package.and_then(|package| package.split("version = \"").nth(1)?.split('"').next());
-    version.unwrap_or("unknown")
-}
-
 /// Builds the library if the cache does not have it.
 pub fn ensure(workspace: &Workspace, optimize: Optimize) -> Result<(), String> {
-    let directory = directory(workspace, optimize);
+    let directory = workspace.rocksdb(optimize);
     if !directory.join("librocksdb.a").exists() {
         build(workspace, &directory, optimize)?;
     }
@@ -230,13 +194,6 @@ fn groups(list: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_version_is_the_locked_one() {
-        let lock = "[[package]]\nname = \"libc\"\nversion = \"0.2\"\n\n[[package]]\nname = \"librocksdb-sys\"\n\
-                    version = \"0.19.0+11.8.1\"\n";
-        assert_eq!(locked_version(lock), "0.19.0+11.8.1");
-    }
 
     #[test]
     fn every_source_file_that_is_needed_is_in_one_group() {

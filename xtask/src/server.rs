@@ -14,8 +14,8 @@ use crate::workspace::{Workspace, run};
 /// to save time. Returns its path.
 pub fn build(workspace: &Workspace, profile: &str) -> Result<PathBuf, String> {
     match profile {
-        "dev" => Ok(builds::debug(workspace, &["raft-kv"])?.join("raft-kv")),
-        "release" | "dist" => builds::optimized(workspace, profile, "raft-kv-server", "raft-kv"),
+        "dev" => builds::shipped(workspace),
+        "release" | "dist" => builds::optimized(workspace, profile, builds::CLI, "raft-kv"),
         "pgo" => profile_guided(workspace),
         _ => Err(format!("unknown profile {profile:?}; use dist, pgo, release or dev")),
     }
@@ -53,7 +53,7 @@ fn profile_guided(workspace: &Workspace) -> Result<PathBuf, String> {
 /// The command that builds the server with more options for the compiler. `host` is this machine, as
 /// the compiler names it.
 fn cargo_with(workspace: &Workspace, host: &str, options: &[&str]) -> Result<Command, String> {
-    let mut command = builds::optimizing(workspace, "dist", "raft-kv-server", "raft-kv")?;
+    let mut command = builds::optimizing(workspace, "dist", builds::CLI, "raft-kv")?;
     // With a target, the options do not apply to programs that only run during the build.
     command.arg("--target").arg(host).arg("--config").arg(format!("target.{host}.rustflags={options:?}"));
     Ok(command)

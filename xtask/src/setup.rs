@@ -1,5 +1,5 @@
-//! Checks the system packages that a build needs. Missing ones are installed if possible; otherwise
-//! the error contains the exact command.
+//! The system packages that commands and steps need. Each command installs only those that it uses,
+//! and lists them first. If it can't install them, its error contains the exact command.
 
 use std::env;
 use std::fs;
@@ -7,122 +7,126 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
 
-use crate::rocksdb::{self, Optimize};
-use crate::workspace::Workspace;
+use test_kit::is_installed;
 
-/// A system dependency of the build.
-struct Need {
+/// Something that a command needs on this machine.
+pub struct Need {
     what: &'static str,
     why: &'static str,
     found: fn() -> bool,
-    /// The Debian packages; `{llvm}` is replaced with the version of LLVM.
+    /// The Debian packages; `{llvm}` is replaced with the version of LLVM. Without any, it can't be
+    /// installed.
     packages: &'static [&'static str],
 }
 
-const NEEDS: &[Need] = &[
-    Need {
-        what: "a C and C++ compiler with make",
-        why: "RocksDB, aws-lc and jemalloc are compiled here",
-        found: || ["gcc", "g++", "make"].iter().all(|name| on_path(name)),
-        packages: &["build-essential"],
-    },
-    Need {
-        what: "libclang",
-        why: "RocksDB's bindings are generated from its headers",
-        found: || env::var_os("LIBCLANG_PATH").is_some() || found_below(LIBRARY_DIRS, "libclang", ".so"),
-        packages: &["libclang1-{llvm}"],
-    },
-    Need {
-        what: "clang's own headers",
-        why: "libclang cannot read C without them",
-        found: || env::var_os("BINDGEN_EXTRA_CLANG_ARGS").is_some() || clang_headers(),
-        packages: &["libclang-common-{llvm}-dev"],
-    },
-    Need {
-        what: "ccache",
-        why: "C and C++ code is then compiled only once",
-        found: || on_path("ccache"),
-        packages: &["ccache"],
-    },
-    Need {
-        what: "protoc and its include files",
-        why: "the crate etcd-client, which tests the server, generates code with them",
-        found: || on_path("protoc") && protobuf_files(),
-        packages: &["protobuf-compiler", "libprotobuf-dev"],
-    },
-    Need {
-        what: "Prometheus",
-        why: "alerts and dashboards are tested with it",
-        found: || on_path("prometheus") && on_path("promtool"),
-        packages: &[PROMETHEUS],
-    },
-    Need {
-        what: "jsonnet",
-        why: "etcd's alerts and dashboards are written in it",
-        found: || on_path("jsonnet"),
-        packages: &["jsonnet"],
-    },
-    Need {
-        what: "mkfs.ext4, mount and perl",
-        why: "members are tested with power failures",
-        found: || {
-            ["mount", "perl"].iter().all(|name| on_path(name)) && Path::new("/usr/sbin/mkfs.ext4").exists()
-        },
-        packages: &["e2fsprogs", "mount", "perl-base", "util-linux", "iproute2"],
-    },
-    Need {
-        what: "strace and libfaketime",
-        why: "members are tested with failing syncs and wrong clocks",
-        found: || on_path("strace") && found_below(FAKETIME_DIRS, "libfaketimeMT", ".so"),
-        packages: &["strace", "faketime"],
-    },
-    Need {
-        what: "valgrind",
-        why: "it counts the instructions of the hot paths",
-        found: || on_path("valgrind"),
-        packages: &["valgrind"],
-    },
-    Need {
-        what: "openssl",
-        why: "it runs the examples for an external CA",
-        found: || on_path("openssl"),
-        packages: &["openssl"],
-    },
-    Need {
-        what: "Python with venv",
-        why: "its etcd clients and Patroni are tested against the server",
-        found: || on_path("python3") && venv(),
-        packages: &["python3", "python3-venv"],
-    },
-    Need {
-        what: "Node with npm",
-        why: "its etcd client is tested against the server",
-        found: || on_path("node") && on_path("npm"),
-        packages: &["nodejs", "npm"],
-    },
-    Need {
-        what: "Go",
-        why: "etcd, its clients and Kubernetes are built with it and tested against the server",
-        found: || on_path("go"),
-        packages: &["golang-go"],
-    },
-    Need {
-        what: "dpkg-deb and rpmbuild",
-        why: "they create the packages of a release",
-        found: || on_path("dpkg-deb") && on_path("rpmbuild"),
-        packages: &["dpkg", "rpm"],
-    },
-];
+/// What every build with RocksDB needs.
+pub const BUILD: &[&Need] = &[&COMPILER, &LIBCLANG];
+/// What the jepsen suites need.
+pub const SUITES: &[&Need] = &[&ROOT, &DISK_TOOLS, &NETWORK_TOOLS, &STRACE, &FAKETIME];
 
-/// Installed only for its test, because it is large.
-const BROWSER: Need = Need {
+pub const COMPILER: Need = Need {
+    what: "a C and C++ compiler with make",
+    why: "RocksDB and aws-lc are compiled here",
+    found: || ["gcc", "g++", "make"].iter().all(is_installed),
+    packages: &["build-essential"],
+};
+const LIBCLANG: Need = Need {
+    what: "libclang with its headers",
+    why: "RocksDB's bindings are generated with it",
+    found: libclang,
+    packages: &["libclang1-{llvm}", "libclang-common-{llvm}-dev"],
+};
+pub const PROTOC: Need = Need {
+    what: "protoc with its include files",
+    why: "the crate etcd-client, which tests the server, generates code with it",
+    found: || is_installed("protoc") && protobuf_files(),
+    packages: &["protobuf-compiler", "libprotobuf-dev"],
+};
+pub const GO: Need = Need {
+    what: "Go",
+    why: "etcd and other programs that raft-kv is tested with are built with it",
+    found: || is_installed("go"),
+    packages: &["golang-go"],
+};
+pub const OPENSSL: Need = Need {
+    what: "openssl",
+    why: "it runs the examples for an external CA",
+    found: || is_installed("openssl"),
+    packages: &["openssl"],
+};
+pub const DISK_TOOLS: Need = Need {
+    what: "mkfs.ext4, mount and perl",
+    why: "members are tested with power failures",
+    found: || ["/usr/sbin/mkfs.ext4", "mount", "perl"].iter().all(is_installed),
+    packages: &["e2fsprogs", "mount", "perl-base"],
+};
+pub const NETWORK_TOOLS: Need = Need {
+    what: "iproute2",
+    why: "members are tested in networks of their own",
+    found: || is_installed("ip"),
+    packages: &["iproute2"],
+};
+const STRACE: Need = Need {
+    what: "strace",
+    why: "members are tested with failing syncs",
+    found: || is_installed("strace"),
+    packages: &["strace"],
+};
+pub const FAKETIME: Need = Need {
+    what: "libfaketime",
+    why: "members are tested with wrong clocks",
+    found: || found_below(FAKETIME_DIRS, "libfaketimeMT", ".so"),
+    packages: &["faketime"],
+};
+pub const PYTHON: Need = Need {
+    what: "Python with venv",
+    why: "scenarios with other clients are written in it",
+    found: venv,
+    packages: &["python3", "python3-venv"],
+};
+pub const NODE: Need = Need {
+    what: "Node with npm",
+    why: "its etcd client is tested against the server",
+    found: || is_installed("node") && is_installed("npm"),
+    packages: &["nodejs", "npm"],
+};
+pub const JSONNET: Need = Need {
+    what: "jsonnet",
+    why: "etcd's alerts and dashboards are written in it",
+    found: || is_installed("jsonnet"),
+    packages: &["jsonnet"],
+};
+pub const BROWSER: Need = Need {
     what: "Chromium",
     why: "the console is tested in it",
-    found: || on_path("chromium"),
+    found: || is_installed("chromium"),
     packages: &["chromium"],
 };
+pub const PACKAGERS: Need = Need {
+    what: "dpkg-deb and rpmbuild",
+    why: "they create the packages of a release",
+    found: || is_installed("dpkg-deb") && is_installed("rpmbuild"),
+    packages: &["dpkg", "rpm"],
+};
+pub const VALGRIND: Need = Need {
+    what: "valgrind",
+    why: "it counts the instructions of the hot paths",
+    found: || is_installed("valgrind"),
+    packages: &["valgrind"],
+};
+pub const MINIO: Need = Need {
+    what: "`minio`, or `micromamba` to install it",
+    why: "backups are written to it",
+    found: || is_installed("minio") || is_installed("micromamba"),
+    packages: &[],
+};
+pub const ROOT: Need = Need {
+    what: "root permissions",
+    why: "disks are mounted and networks are created",
+    found: is_root,
+    packages: &[],
+};
 
-const PROMETHEUS: &str = "prometheus";
 const LIBRARY_DIRS: &[&str] = &[
     "/usr/lib/llvm-*/lib",
     "/usr/lib/x86_64-linux-gnu",
@@ -135,26 +139,28 @@ const HEADER_DIRS: &[&str] = &["/usr/lib/llvm-*/lib/clang/*/include", "/usr/lib/
 /// Supported versions of LLVM for generating the bindings, oldest first.
 const LLVM: std::ops::RangeInclusive<u32> = 14..=21;
 
-/// Prepares the machine for building the project: system packages, then RocksDB.
-pub fn ensure(workspace: &Workspace) -> Result<(), String> {
-    ensure_packages(NEEDS)?;
-    rocksdb::ensure(workspace, Optimize::Little)
+/// The first of `needs` that is missing and can't be installed, with its purpose.
+pub fn unavailable(needs: &[&Need]) -> Option<String> {
+    let need = needs.iter().find(|need| need.packages.is_empty() && !(need.found)())?;
+    Some(format!("{} ({})", need.what, need.why))
 }
 
-/// Installs the browser in which the console is tested.
-pub fn ensure_browser() -> Result<(), String> {
-    ensure_packages(&[BROWSER])
-}
-
-fn ensure_packages(needs: &[Need]) -> Result<(), String> {
-    let missing: Vec<&Need> = needs.iter().filter(|need| !(need.found)()).collect();
+/// Installs those of `needs` that are missing.
+pub fn install(needs: &[&Need]) -> Result<(), String> {
+    if let Some(what) = unavailable(needs) {
+        return Err(format!("this command needs {what}"));
+    }
+    let mut missing = needs.to_vec();
+    missing.sort_by_key(|need| need.what);
+    missing.dedup_by_key(|need| need.what);
+    missing.retain(|need| !(need.found)());
     if missing.is_empty() {
         return Ok(());
     }
     for need in &missing {
-        eprintln!("setup: {} is missing ({})", need.what, need.why);
+        eprintln!("setup: this command needs {} ({})", need.what, need.why);
     }
-    if !on_path("apt-get") {
+    if !is_installed("apt-get") {
         let names = missing.iter().map(|need| need.what).collect::<Vec<_>>().join(", ");
         return Err(format!(
             "apt-get is not available. Install these with your package manager and run the command again: {names}"
@@ -168,13 +174,9 @@ fn ensure_packages(needs: &[Need]) -> Result<(), String> {
     };
     apt(&prefix, &["update", "-q"])?;
     let packages = packages(&missing, llvm_version());
-    eprintln!("setup: installing {}", packages.join(" "));
     let mut arguments = vec!["install", "-y", "-q", "--no-install-recommends"];
     arguments.extend(packages.iter().map(String::as_str));
     apt(&prefix, &arguments)?;
-    if packages.iter().any(|name| name == PROMETHEUS) {
-        disable_prometheus(&prefix)?;
-    }
     match needs.iter().find(|need| !(need.found)()) {
         None => Ok(()),
         Some(need) => Err(format!(
@@ -196,7 +198,7 @@ fn privilege() -> Option<Vec<&'static str>> {
 }
 
 /// Whether this process has the permissions of root.
-pub fn is_root() -> bool {
+fn is_root() -> bool {
     effective_user(&fs::read_to_string("/proc/self/status").unwrap_or_default()) == Some(0)
 }
 
@@ -225,15 +227,6 @@ fn apt(prefix: &[&str], arguments: &[&str]) -> Result<(), String> {
     Ok(())
 }
 
-/// Debian also starts Prometheus as a service, which the tests do not use. Without an init system, the
-/// commands fail and there is nothing to stop.
-fn disable_prometheus(prefix: &[&str]) -> Result<(), String> {
-    let script = "update-rc.d prometheus disable; service prometheus stop";
-    let line = [prefix, &["sh", "-c", script]].concat();
-    let ended = Command::new(line[0]).args(&line[1..]).stdin(Stdio::null()).output();
-    ended.map(drop).map_err(|error| format!("{script}: {error}"))
-}
-
 fn packages(missing: &[&Need], llvm: u32) -> Vec<String> {
     let names = missing.iter().flat_map(|need| need.packages);
     names.map(|name| name.replace("{llvm}", &llvm.to_string())).collect()
@@ -254,10 +247,6 @@ fn llvm_version() -> u32 {
         })
     };
     LLVM.into_iter().find(offered).unwrap_or(*LLVM.start())
-}
-
-pub fn on_path(name: &str) -> bool {
-    env::var_os("PATH").is_some_and(|path| env::split_paths(&path).any(|dir| dir.join(name).is_file()))
 }
 
 fn venv() -> bool {
@@ -283,11 +272,11 @@ fn protobuf_files() -> bool {
     beside.chain(given).any(|dir| dir.join("google/protobuf/descriptor.proto").is_file())
 }
 
-fn clang_headers() -> bool {
-    HEADER_DIRS
-        .iter()
-        .flat_map(|pattern| expand(Path::new("/"), pattern))
-        .any(|dir| dir.join("stdbool.h").is_file())
+fn libclang() -> bool {
+    let mut headers = HEADER_DIRS.iter().flat_map(|pattern| expand(Path::new("/"), pattern));
+    (env::var_os("LIBCLANG_PATH").is_some() || found_below(LIBRARY_DIRS, "libclang", ".so"))
+        && (env::var_os("BINDGEN_EXTRA_CLANG_ARGS").is_some()
+            || headers.any(|dir| dir.join("stdbool.h").is_file()))
 }
 
 /// The directories that match `pattern`, in which each part may end with `*`.
@@ -325,14 +314,9 @@ mod tests {
 
     #[test]
     fn the_manual_command_lists_every_package_once() {
-        let all: Vec<&Need> = NEEDS.iter().collect();
         assert_eq!(
-            by_hand(&packages(&all, 14)),
-            "sudo apt-get update && sudo apt-get install -y \
-             build-essential libclang1-14 libclang-common-14-dev ccache protobuf-compiler libprotobuf-dev \
-             prometheus jsonnet \
-             e2fsprogs mount perl-base util-linux iproute2 strace faketime valgrind openssl \
-             python3 python3-venv nodejs npm golang-go dpkg rpm"
+            by_hand(&packages(BUILD, 14)),
+            "sudo apt-get update && sudo apt-get install -y build-essential libclang1-14 libclang-common-14-dev"
         );
     }
 

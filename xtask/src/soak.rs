@@ -12,8 +12,7 @@ use serde_json::{Value, json};
 
 use crate::arguments::Arguments;
 use crate::fuzz::{self, Fuzzer};
-use crate::process::sim_command;
-use crate::setup;
+use crate::sim;
 use crate::suites::Suites;
 use crate::workspace::Workspace;
 
@@ -47,7 +46,6 @@ struct Soak<'a> {
 pub fn soak(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     let arguments = Arguments::parse(words, &[], &["--hours", "--dir"])?;
     let hours = hours(arguments.value("--hours"))?;
-    setup::ensure(workspace)?;
     let dir = arguments
         .value("--dir")
         .map_or_else(|| workspace.cache.join("soak").join(now().to_string()), PathBuf::from);
@@ -105,7 +103,7 @@ impl Soak<'_> {
         let failed = |error: std::io::Error| format!("{}: {error}", log.display());
         let output = File::create(&log).map_err(failed)?;
         let words = ["--keep-going", "--json", "--seeds", &SEEDS.to_string(), "--start", &start.to_string()];
-        let status = sim_command(self.workspace, SEEDS).args(words).stdout(output).status();
+        let status = sim::command(self.workspace, &words)?.stdout(output).status();
         let status = status.map_err(|error| format!("cargo: {error}"))?;
         let text = fs::read_to_string(&log).map_err(failed)?;
         let (counts, mut lines) = read_simulation(&text);

@@ -1,207 +1,306 @@
-//! `cargo xtask test` and `ci`: the table of steps, and the loop that runs them and reports their
-//! results and times. A failing step does not stop the others, so that one run shows all failures.
+//! `cargo xtask test`: the table of steps, and the loop that runs them and reports their results
+//! and times. Only a failed build stops the other steps, so that one run shows all failures.
 
+use std::process::Command;
 use std::time::Instant;
 
 use crate::arguments::Arguments;
-use crate::process::{Action, Outcome, execute, sim_command};
-use crate::setup;
-use crate::summary::TestSummary;
+use crate::builds::{self, BENCHES, CONFORMANCE, TestBuild};
+use crate::fuzz::{self, Fuzzer};
+use crate::pool::{self, WITH_TOOLS};
+use crate::setup::{
+    self, BROWSER, DISK_TOOLS, FAKETIME, GO, JSONNET, MINIO, NETWORK_TOOLS, NODE, Need, OPENSSL, PACKAGERS,
+    PROTOC, PYTHON, ROOT, VALGRIND,
+};
+use crate::suites::Suites;
+use crate::summary::{TestSummary, counted};
 use crate::workspace::Workspace;
+use crate::{bench, check, deny, docs, package, sim, up};
 
-/// How thorough a run is. Each level includes those before it.
+/// How thorough a run is. Each tier includes those before it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Level {
-    /// Takes a few minutes.
-    Fast,
-    /// Required for every change.
+enum Tier {
+    /// For every change. It needs only the compilers, and no optimized build.
     Test,
-    /// Required for every release; takes less than an hour on two cores.
+    /// What CI runs. It also needs root, and Go to build etcd.
     Ci,
+    /// Everything. A skipped step fails the run.
+    All,
 }
 
-/// One step of the table.
-struct Step {
-    name: &'static str,
-    action: Action,
-    /// The lowest level that includes it.
-    level: Level,
-}
+/// The result of a step. An error counts as one failed test.
+type Outcome = Result<TestSummary, String>;
 
-const fn step(name: &'static str, level: Level, action: Action) -> Step {
-    Step { name, action, level }
-}
+/// A step: its name, what it needs besides the compilers, and what it does.
+struct Step(&'static str, &'static [&'static Need], fn(&Run) -> Outcome);
 
-/// One of each kind of fault that makes members unavailable; the suites of `ci` contain all faults.
-const FAULTS: &str = "kill,pause,kill-leader,kill-all,power-cut,power-cut-all,isolate,isolate-leader,bridge";
+/// The names of the steps without which the following ones can't run begin with this word.
+const BUILD: &str = "build";
+/// The name of the step that `--filter` selects.
+const TESTS: &str = "tests and examples of the workspace";
 
-/// All steps, the fastest first.
-const STEPS: &[Step] = &[
-    step("format", Level::Fast, Action::Cargo(&["fmt", "--all", "--check"])),
-    step("source rules (layers, names, words, links)", Level::Fast, Action::Rules),
-    step("lints", Level::Fast, Action::Workspace("clippy", &["--all-targets", "--", "-D", "warnings"])),
-    step(
-        "the core builds without RocksDB and sockets",
-        Level::Fast,
-        Action::Cargo(&["check", "-p", "raft-kv", "--no-default-features", "--features", "sim"]),
-    ),
-    step(
-        "tests of the workspace, with mutations and fuzz corpora",
-        Level::Fast,
-        Action::Workspace("test", &["--no-fail-fast"]),
-    ),
-    step("examples", Level::Fast, Action::Examples),
-    step("the program in the documentation compiles", Level::Test, Action::LinkedProgram),
-    step("fuzz targets compile", Level::Test, Action::FuzzWorkspace(&["check", "--quiet"])),
-    step("simulator, 500 seeds", Level::Test, Action::Sim("500")),
-    step(
-        "simulated managers and workers, 200 seeds",
-        Level::Test,
-        Action::Cargo(&[
-            "test",
-            "--release",
-            "-p",
-            "raft-kv",
-            "--no-default-features",
-            "--features",
-            "sim",
-            "--test",
-            "simulated_managers",
-        ]),
-    ),
-    step(
-        "real processes under faults, 30 s",
-        Level::Test,
-        Action::Jepsen(&["--seconds", "18", "--nodes", "3", "--nemesis", FAULTS]),
-    ),
-    step(
-        "responses of etcd and raft-kv to 10,000 requests",
-        Level::Test,
-        Action::Conformance(&["differential", "--requests", "10000"]),
-    ),
-    step("every etcdctl subcommand", Level::Test, Action::Conformance(&["clients", "etcdctl"])),
-    step("etcd client for Rust", Level::Test, Action::Conformance(&["clients", "rust"])),
-    step(
-        "etcd clients for Python and Node",
-        Level::Test,
-        Action::Conformance(&["clients", "python", "node"]),
-    ),
-    step(
-        "etcd clients for Rust, Python and Node on a read replica",
-        Level::Test,
-        Action::Conformance(&["clients", "--replica", "rust", "python", "node"]),
-    ),
-    step("Patroni's leader lock and failover", Level::Test, Action::Conformance(&["clients", "patroni"])),
-    step(
-        "Prometheus with the alerts and dashboards of raft-kv and etcd",
-        Level::Test,
-        Action::Conformance(&["clients", "prometheus"]),
-    ),
-    step("the console in a browser", Level::Test, Action::Console),
-    step("backups in object storage", Level::Test, Action::ObjectStorage),
-    step("tests for past bugs of etcd", Level::Test, Action::Conformance(&["clients", "bugs"])),
-    step("etcd client for Go during CA rotations", Level::Test, Action::Conformance(&["clients", "go"])),
-    step("manifests of the Helm chart", Level::Test, Action::Chart("manifests")),
-    step("pods of the Helm chart, in a network of their own", Level::Test, Action::Chart("pods")),
-    step("packages are built, installed and run", Level::Test, Action::Packages),
-    step("Kubernetes' storage layer", Level::Ci, Action::Conformance(&["clients", "kubernetes"])),
-    step("installation of cargo-deny", Level::Ci, Action::InstallDeny),
-    step("licenses, bans, sources and advisories of dependencies", Level::Test, Action::Deny),
-    step("instruction counts of the hot paths", Level::Ci, Action::Counts),
-    step(
-        "memory with four million keys",
-        Level::Ci,
-        Action::Scale(&["--profile", "release", "--keys", "4000000", "--scattered", "--max-memory", "512"]),
-    ),
-    step("documentation without warnings", Level::Ci, Action::Docs),
-    step("documentation site", Level::Ci, Action::Site),
-    step("every fuzz target, 20 s", Level::Ci, Action::Fuzz(20)),
-    step("every jepsen suite", Level::Ci, Action::Suites),
-    step("local cluster with managers and workers", Level::Ci, Action::Up),
+const TEST: &[Step] = &[
+    Step("format", &[], |run| counted(run.workspace.cargo().args(["fmt", "--all", "--check"]))),
+    Step("source rules", &[], |run| passed(check::run(run.workspace))),
+    Step("build with test hooks", &[], |run| passed(run.build())),
+    Step("lints", &[], |run| run.lints()),
+    Step(TESTS, &[], |run| run.pool(false)),
+    Step("examples in doc comments", &[], |run| {
+        counted(builds::cargo_test(run.workspace, run.excluded()).args([
+            "--doc",
+            "--no-fail-fast",
+            "--quiet",
+        ]))
+    }),
+    // The tests of the simulator have run the seeds below 12.
+    Step("simulator, 24 seeds", &[], |run| counted(run.program("sim")?.args(["--start=12", "--seeds=24"]))),
+    Step("build as shipped", &[], |run| passed(builds::shipped(run.workspace))),
+    Step("the shipped program has no hooks", &[], |run| run.hooks()),
+    Step("real processes that are killed and paused", &[], |run| {
+        run.against_shipped("jepsen", &["--seconds=10", "--nemesis=kill,pause,kill-leader,kill-all"])
+    }),
 ];
 
-/// Runs all steps up to a level. `only` is a comma-separated list of words; if given, only steps
-/// whose name contains one of them are run.
-pub fn test(workspace: &Workspace, level: Level, only: Option<&str>) -> Result<(), String> {
+const CI: &[Step] = &[
+    Step(
+        "tests that need tools or root",
+        &[&ROOT, &GO, &OPENSSL, &DISK_TOOLS, &NETWORK_TOOLS, &FAKETIME],
+        |run| {
+            eprintln!("building etcd, unless the cache has it");
+            test_kit::etcdctl()?;
+            run.pool(true)
+        },
+    ),
+    Step("real processes with partitions and power cuts", &[&ROOT, &DISK_TOOLS, &NETWORK_TOOLS], |run| {
+        let faults = "kill,pause,kill-leader,kill-all,power-cut,power-cut-all,isolate,isolate-leader,bridge";
+        run.against_shipped("jepsen", &["--seconds=18", "--nemesis", faults])
+    }),
+    Step("responses of etcd and raft-kv to 10,000 requests", &[&GO], |run| {
+        run.against_shipped("differential", &["--requests=10000"])
+    }),
+];
+
+const ALL: &[Step] = &[
+    Step("every etcdctl subcommand", &[&GO], |run| run.clients(&["etcdctl"])),
+    Step("etcd clients for Rust, Python and Node", &[&PYTHON, &NODE], |run| {
+        run.clients(&["rust", "python", "node"])
+    }),
+    Step("the same clients on a read replica", &[&PYTHON, &NODE], |run| {
+        run.clients(&["--replica", "rust", "python", "node"])
+    }),
+    Step("Patroni's leader lock and failover", &[&PYTHON], |run| run.clients(&["patroni"])),
+    Step("Prometheus with the alerts and dashboards of raft-kv and etcd", &[&PYTHON, &JSONNET], |run| {
+        run.clients(&["prometheus"])
+    }),
+    Step("the console in a browser", &[&PYTHON, &BROWSER], |run| run.clients(&["console"])),
+    Step("backups in object storage", &[&PYTHON, &MINIO], |run| run.clients(&["object-storage"])),
+    Step("tests for past bugs of etcd", &[&GO], |run| run.clients(&["bugs"])),
+    Step("etcd client for Go during CA rotations", &[&GO], |run| run.clients(&["go"])),
+    Step("Kubernetes' storage layer", &[&GO], |run| run.clients(&["kubernetes"])),
+    Step("manifests of the Helm chart", &[&GO], |run| run.against_shipped("chart", &["manifests"])),
+    Step("pods of the Helm chart", &[&ROOT, &GO, &NETWORK_TOOLS], |run| {
+        run.against_shipped("chart", &["pods"])
+    }),
+    Step("packages are built, installed and run", &[&ROOT, &PACKAGERS], |run| {
+        passed(package::check(run.workspace))
+    }),
+    Step("every jepsen suite", setup::SUITES, |run| Ok(Suites::build(run.workspace)?.run_all())),
+    Step("the program in the documentation compiles", &[], |run| {
+        counted(&mut docs::linked_program(run.workspace)?)
+    }),
+    Step("documentation without warnings", &[], |run| {
+        let mut command = run.workspace.cargo();
+        command.args(["doc", "--workspace", "--no-default-features", "--no-deps"]);
+        counted(command.env("RUSTDOCFLAGS", "-D warnings"))
+    }),
+    Step("documentation site", &[], |run| passed(docs::build(run.workspace))),
+    Step("simulator, 500 seeds", &[], |run| counted(&mut sim::command(run.workspace, &["--seeds", "500"])?)),
+    Step("every mutation of the simulator", &[], |run| {
+        counted(&mut sim::command(run.workspace, &["--mutation"])?)
+    }),
+    Step("simulated managers and workers, 200 seeds", &[], |run| {
+        let mut command = run.workspace.cargo();
+        counted(command.args(["test", "--release", "-p", sim::PACKAGE, "--test", "simulated_managers"]))
+    }),
+    Step("every fuzz target, 20 s", &[], |run| {
+        let targets = fuzz::targets(&run.workspace.root)?;
+        Ok(fuzz::report(&Fuzzer::build(run.workspace, &targets)?.run_all(&targets, 20, fuzz::cores())))
+    }),
+    Step("licenses, bans, sources and advisories of dependencies", &[], |run| deny::check(run.workspace)),
+    Step("instruction counts of the hot paths", &[&VALGRIND], |run| {
+        counted(&mut bench::counts(run.workspace, false)?)
+    }),
+    Step("memory with four million keys", &[], |run| {
+        let words = ["--profile=release", "--keys=4000000", "--scattered", "--max-memory=512"];
+        counted(&mut bench::scale(run.workspace, &words.map(str::to_owned))?)
+    }),
+    // This is the last step, because the tour catches Ctrl-C.
+    Step("local cluster with managers and workers", &[], |run| {
+        passed(up::up(run.workspace, &["--check".to_owned()]))
+    }),
+];
+
+/// Runs `cargo xtask test`.
+pub fn test(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     let began = Instant::now();
-    let wanted =
-        |step: &&Step| only.is_none_or(|words| words.split(',').any(|word| step.name.contains(word)));
-    let steps: Vec<&Step> = STEPS.iter().filter(|step| step.level <= level).filter(wanted).collect();
-    if steps.is_empty() {
-        let names: Vec<&str> = STEPS.iter().map(|step| step.name).collect();
-        return Err(format!("no step has a matching name; available:\n  {}", names.join("\n  ")));
-    }
-    setup::ensure(workspace)?;
+    let arguments = Arguments::parse(words, &["--ci", "--all"], &["--only", "--filter"])?;
+    let (tier, steps) = select(&arguments)?;
+    let run = Run { workspace, tier, filter: arguments.value("--filter").unwrap_or_default() };
+    let mut needs = setup::BUILD.to_vec();
+    needs.extend((tier >= Tier::Ci).then_some(&PROTOC));
+    needs.extend(steps.iter().filter(|step| setup::unavailable(step.1).is_none()).flat_map(|step| step.1));
+    setup::install(&needs)?;
     eprintln!("build cache: {}", workspace.target.display());
-    let mut total = TestSummary::default();
-    let mut lines = vec![];
-    for (number, step) in steps.iter().enumerate() {
-        eprintln!("\n== [{}/{}] {}", number + 1, steps.len(), step.name);
+
+    let (mut total, mut lines, mut is_built) = (TestSummary::default(), vec![], true);
+    for (number, Step(name, needs, action)) in steps.iter().enumerate() {
+        eprintln!("\n== [{}/{}] {name}", number + 1, steps.len());
         let started = Instant::now();
-        let outcome = execute(workspace, &step.action);
-        let seconds = started.elapsed().as_secs_f64();
-        let line = match &outcome {
-            // A step that reports no test counts is counted as one test.
-            Outcome::Passed(summary) => {
-                let summary = if *summary == TestSummary::default() {
-                    TestSummary { passed: 1, failed: 0 }
-                } else {
-                    *summary
-                };
-                total.add(summary);
-                format!("ok       {seconds:7.1} s  {} ({})", step.name, summary.line())
-            }
-            Outcome::Failed(summary, why) => {
-                total.add(TestSummary { failed: summary.failed.max(1), ..*summary });
-                format!("FAILED   {seconds:7.1} s  {}: {why}", step.name)
-            }
-            Outcome::Skipped(why) => format!("skipped  {seconds:7.1} s  {}: {why}", step.name),
+        let (summary, detail) = match setup::unavailable(needs) {
+            Some(what) => (TestSummary::SKIPPED, format!("it needs {what}")),
+            None if !is_built => (TestSummary::SKIPPED, "a build has failed".to_owned()),
+            None => action(&run).map_or_else(|why| (TestSummary::FAILED, why), |all| (all, all.line())),
         };
+        is_built &= !(name.starts_with(BUILD) && summary.failed > 0);
+        total.add(summary);
+        let line =
+            format!("{:8} {:7.1} s  {name}: {detail}", summary.verdict(), started.elapsed().as_secs_f64());
         eprintln!("== {line}");
         lines.push(line);
     }
     println!("\nsteps, {:.0} s in total:", began.elapsed().as_secs_f64());
     lines.iter().for_each(|line| println!("  {line}"));
     println!("\n{}", total.line());
-    if total.failed > 0 { Err(String::new()) } else { Ok(()) }
+    if is_success(total, tier) { Ok(()) } else { Err(String::new()) }
 }
 
-/// Checks the arguments and runs the simulator with them.
-pub fn sim(workspace: &Workspace, words: &[String]) -> Result<(), String> {
-    let arguments = Arguments::parse(
-        words,
-        &["--verbose", "--trace", "--mutation", "--keep-going", "--json"],
-        &[
-            "--seeds",
-            "--start",
-            "--seed",
-            "--bug",
-            "--seconds",
-            "--intensity",
-            "--threads",
-            "--check-determinism",
-        ],
-    )?;
-    let seeds = arguments.number("--seeds", 0)?;
-    arguments.number("--start", 0)?;
-    arguments.number("--seed", 0)?;
-    let much = arguments.value("--seeds").is_some() || arguments.value("--seed").is_some();
-    if !much && !arguments.flag("--mutation") {
-        return Err("one of --seeds N, --seed X or --mutation is required".to_owned());
+fn is_success(total: TestSummary, tier: Tier) -> bool {
+    total.failed == 0 && (total.skipped == 0 || tier < Tier::All)
+}
+
+/// The steps that the arguments ask for, and the tier that contains them all.
+fn select(arguments: &Arguments) -> Result<(Tier, Vec<&'static Step>), String> {
+    let mut tier = match (arguments.flag("--all"), arguments.flag("--ci")) {
+        (true, _) => Tier::All,
+        (_, true) => Tier::Ci,
+        _ => Tier::Test,
+    };
+    let only = arguments.value("--only").or(arguments.value("--filter").and(Some(TESTS)));
+    let tiers = [(Tier::Test, TEST), (Tier::Ci, CI), (Tier::All, ALL)];
+    let mut selected = vec![];
+    for (own, step) in tiers.iter().flat_map(|(own, steps)| steps.iter().map(|step| (*own, step))) {
+        if only.map_or(own <= tier, |words| words.split(',').any(|word| step.0.contains(word))) {
+            selected.push(step);
+            tier = tier.max(own);
+        }
     }
-    let status =
-        sim_command(workspace, seeds).args(words).status().map_err(|error| format!("cargo: {error}"))?;
-    if status.success() { Ok(()) } else { Err(String::new()) }
+    if selected.is_empty() {
+        let names: Vec<&str> = tiers.iter().flat_map(|(_, steps)| steps.iter().map(|step| step.0)).collect();
+        return Err(format!("no step has a matching name; available:\n  {}", names.join("\n  ")));
+    }
+    Ok((tier, selected))
+}
+
+/// What the steps of one run have in common.
+struct Run<'a> {
+    workspace: &'a Workspace,
+    tier: Tier,
+    /// Only tests with this in their name are run.
+    filter: &'a str,
+}
+
+impl Run<'_> {
+    /// The packages that this tier neither builds nor tests.
+    fn excluded(&self) -> &'static [&'static str] {
+        match self.tier {
+            Tier::Test => &[BENCHES, CONFORMANCE],
+            Tier::Ci => &[BENCHES],
+            Tier::All => &[],
+        }
+    }
+
+    fn build(&self) -> Result<TestBuild, String> {
+        TestBuild::new(self.workspace, self.excluded())
+    }
+
+    fn lints(&self) -> Outcome {
+        let warnings = self.build()?.warnings;
+        warnings.iter().for_each(|warning| eprint!("{warning}"));
+        if warnings.is_empty() { Ok(TestSummary::PASSED) } else { Err("the warnings are above".to_owned()) }
+    }
+
+    /// Runs the tests that need tools, or all others.
+    fn pool(&self, with_tools: bool) -> Outcome {
+        let mut tests = pool::list(self.workspace, &self.build()?)?;
+        tests.retain(|test| test.name.contains(WITH_TOOLS) == with_tools && test.name.contains(self.filter));
+        pool::run_all(tests, &self.workspace.target.join("test-times.json"))
+    }
+
+    /// Also searches the program that has hooks, which shows that the search can find them.
+    fn hooks(&self) -> Outcome {
+        builds::reject_test_hooks(&builds::shipped(self.workspace)?)?;
+        if builds::has_test_hooks(self.build()?.program("raft-kv")?)? {
+            Ok(TestSummary::PASSED)
+        } else {
+            Err("no hooks were found in the program that is built with them".to_owned())
+        }
+    }
+
+    /// A program of the build with test hooks.
+    fn program(&self, name: &str) -> Result<Command, String> {
+        Ok(self.workspace.program(self.build()?.program(name)?))
+    }
+
+    /// Runs a program that tests `raft-kv` as it is shipped.
+    fn against_shipped(&self, program: &str, words: &[&str]) -> Outcome {
+        let shipped = builds::shipped(self.workspace)?;
+        counted(self.program(program)?.arg("--bin").arg(shipped).args(words))
+    }
+
+    /// Runs other projects' clients. The packages that they install are kept in the build cache.
+    fn clients(&self, words: &[&str]) -> Outcome {
+        let tools = self.workspace.target.join("clients");
+        self.against_shipped("clients", &[&["--tools", &tools.to_string_lossy()], words].concat())
+    }
+}
+
+/// Counts a step without tests of its own as one test.
+fn passed<T>(result: Result<T, String>) -> Outcome {
+    result.map(|_| TestSummary::PASSED)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn selected(line: &str) -> Result<(Tier, usize), String> {
+        let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+        let arguments = Arguments::parse(&words, &["--ci", "--all"], &["--only", "--filter"])?;
+        select(&arguments).map(|(tier, steps)| (tier, steps.len()))
+    }
+
     #[test]
-    fn every_level_has_steps_of_its_own() {
-        for level in [Level::Fast, Level::Test, Level::Ci] {
-            assert!(STEPS.iter().any(|step| step.level == level), "{level:?} adds nothing");
-        }
+    fn every_tier_includes_those_before_it() {
+        assert_eq!(selected(""), Ok((Tier::Test, TEST.len())));
+        assert_eq!(selected("--ci"), Ok((Tier::Ci, TEST.len() + CI.len())));
+        assert_eq!(selected("--all"), Ok((Tier::All, TEST.len() + CI.len() + ALL.len())));
+    }
+
+    #[test]
+    fn steps_of_every_tier_are_selected_by_name() {
+        assert_eq!(selected("--only format,console"), Ok((Tier::All, 2)));
+        assert_eq!(selected("--filter leases"), Ok((Tier::Test, 1)));
+        assert!(selected("--only nothing").unwrap_err().contains("lints"));
+    }
+
+    #[test]
+    fn the_first_tier_needs_only_the_compilers() {
+        assert!(TEST.iter().all(|step| step.1.is_empty()));
+    }
+
+    #[test]
+    fn a_skipped_step_fails_only_the_last_tier() {
+        assert!(is_success(TestSummary::SKIPPED, Tier::Ci) && !is_success(TestSummary::SKIPPED, Tier::All));
+        assert!(is_success(TestSummary::PASSED, Tier::All) && !is_success(TestSummary::FAILED, Tier::Test));
     }
 }

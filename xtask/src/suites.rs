@@ -5,8 +5,11 @@ use std::fs::{self, File};
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::{SystemTime, UNIX_EPOCH};
 
-use crate::builds;
+use crate::builds::{self, BENCHES, CONFORMANCE, TestBuild};
+use crate::setup;
+use crate::summary::TestSummary;
 use crate::workspace::Workspace;
 
 /// The built test program and the server that it tests.
@@ -31,8 +34,9 @@ pub struct SuiteActivity {
 impl Suites {
     /// Builds the server and the test program.
     pub fn build(workspace: &Workspace) -> Result<Self, String> {
-        let programs = builds::debug(workspace, &["raft-kv", "jepsen"])?;
-        let (server, program) = (programs.join("raft-kv"), programs.join("jepsen"));
+        setup::install(setup::SUITES)?;
+        let server = builds::shipped(workspace)?;
+        let program = TestBuild::new(workspace, &[BENCHES, CONFORMANCE])?.program("jepsen")?.to_owned();
         let listed = Command::new(&program).arg("--list-suites").output();
         let listed = listed.map_err(|error| format!("{}: {error}", program.display()))?;
         let text = String::from_utf8_lossy(&listed.stdout);
@@ -43,6 +47,21 @@ impl Suites {
         } else {
             Ok(Self { program, server, names })
         }
+    }
+
+    /// Runs every suite once, with a new seed.
+    pub fn run_all(&self) -> TestSummary {
+        let seed = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+        let mut summary = TestSummary::default();
+        for name in &self.names {
+            eprintln!("-- suite {name}");
+            let dir = std::env::temp_dir().join(format!("jepsen-{name}-{seed}"));
+            let (activity, ended) = self.run(name, seed, &dir, None);
+            println!("   {} operations checked, {} faults", activity.operations, activity.faults);
+            let ended = ended.inspect_err(|why| println!("FAILED  {name}: {why}"));
+            summary.add(if ended.is_ok() { TestSummary::PASSED } else { TestSummary::FAILED });
+        }
+        summary
     }
 
     /// Runs one suite in the empty directory `dir`, which is removed if the run succeeds. The
@@ -74,10 +93,8 @@ impl Suites {
                 (activity, removed.map_err(|error| format!("{}: {error}", dir.display())))
             }
             Ok(_) => {
-                let line = format!(
-                    "cargo run -p raft-kv-jepsen --bin jepsen -- --bin {} --suite {name} --seed {seed}",
-                    self.server.display()
-                );
+                let (program, server) = (self.program.display(), self.server.display());
+                let line = format!("{program} --bin {server} --suite {name} --seed {seed}");
                 (activity, Err(format!("{line}; its files are in {}", dir.display())))
             }
             Err(error) => (activity, Err(format!("{}: {error}", self.program.display()))),

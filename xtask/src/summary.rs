@@ -1,74 +1,104 @@
-//! Reads the number of passed and failed tests from the output of test runners.
+//! Counts the tests that passed, failed or were skipped, from the output of test runners.
 
-/// Number of tests, summed over all runners.
+use std::io::{BufRead, BufReader};
+use std::process::{Command, Stdio};
+
+/// Numbers of tests.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
 pub struct TestSummary {
     /// Tests that passed.
     pub passed: u64,
     /// Tests that failed.
     pub failed: u64,
+    /// Tests that did not run.
+    pub skipped: u64,
 }
 
 impl TestSummary {
-    /// Adds the counts if `line` is the last line of a test runner; ignores other lines.
-    pub fn read(&mut self, line: &str) {
-        let Some(found) = closing_line(line) else { return };
-        self.add(found);
+    /// One test that passed.
+    pub const PASSED: Self = Self { passed: 1, failed: 0, skipped: 0 };
+    /// One test that failed.
+    pub const FAILED: Self = Self { passed: 0, failed: 1, skipped: 0 };
+    /// One test that did not run.
+    pub const SKIPPED: Self = Self { passed: 0, failed: 0, skipped: 1 };
+
+    /// Parses libtest's last line: `test result: ok. 5 passed; 0 failed; 0 ignored; …`.
+    pub fn parse(line: &str) -> Option<Self> {
+        let (_, counts) = line.trim().strip_prefix("test result: ")?.split_once(". ")?;
+        let count = |word| counts.split(';').find_map(|part| part.strip_suffix(word)?.trim().parse().ok());
+        Some(Self {
+            passed: count("passed")?,
+            failed: count("failed")?,
+            skipped: count("ignored").unwrap_or(0),
+        })
     }
 
     /// Adds other counts.
     pub fn add(&mut self, other: Self) {
         self.passed += other.passed;
         self.failed += other.failed;
+        self.skipped += other.skipped;
+    }
+
+    /// The worst result among the tests, in one word.
+    pub fn verdict(&self) -> &'static str {
+        match (self.failed, self.skipped) {
+            (0, 0) => "ok",
+            (0, _) => "skipped",
+            _ => "FAILED",
+        }
     }
 
     /// The last line of every run.
     pub fn line(&self) -> String {
-        format!("{} passed, {} failed", self.passed, self.failed)
+        format!("{} passed, {} failed, {} skipped", self.passed, self.failed, self.skipped)
     }
 }
 
-/// Parses libtest's last line: `test result: ok. 5 passed; 0 failed; …`.
-fn closing_line(line: &str) -> Option<TestSummary> {
-    let rest = line.trim().strip_prefix("test result: ")?;
-    let (_, counts) = rest.split_once(". ")?;
+/// Runs a command, prints its output, and counts the tests in it. A command that reports no tests
+/// counts as one.
+pub fn counted(command: &mut Command) -> Result<TestSummary, String> {
+    let spawned = command.stdout(Stdio::piped()).spawn();
+    let mut child = spawned.map_err(|error| format!("{}: {error}", command.get_program().display()))?;
     let mut summary = TestSummary::default();
-    for part in counts.split(';') {
-        let mut words = part.split_whitespace();
-        let (Some(number), Some(word)) = (words.next(), words.next()) else { continue };
-        match word {
-            "passed" => summary.passed = number.parse().ok()?,
-            "failed" => summary.failed = number.parse().ok()?,
-            _ => {}
-        }
+    let output = BufReader::new(child.stdout.take().expect("stdout is piped"));
+    for line in output.split(b'\n').map_while(Result::ok) {
+        let line = String::from_utf8_lossy(&line);
+        summary.add(TestSummary::parse(&line).unwrap_or_default());
+        println!("{line}");
     }
-    Some(summary)
+    if !child.wait().map_err(|error| error.to_string())?.success() {
+        summary.failed = summary.failed.max(1);
+    }
+    Ok(if summary == TestSummary::default() { TestSummary::PASSED } else { summary })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn check(lines: &str, expect: (u64, u64)) {
-        let mut summary = TestSummary::default();
-        lines.lines().for_each(|line| summary.read(line));
-        assert_eq!((summary.passed, summary.failed), expect, "{lines}");
+    fn check(output: &str, code: u8, expect: &str) {
+        let summary = counted(Command::new("sh").args(["-c", &format!("echo '{output}'; exit {code}")]));
+        assert_eq!(summary.unwrap().line(), expect, "{output}");
     }
 
     #[test]
     fn final_lines_are_summed() {
-        check("", (0, 0));
-        check("test a ... ok\n5 passed", (0, 0));
-        check(
-            "test result: ok. 5 passed; 0 failed; 0 ignored; 0 measured; 2 filtered out; finished in 0.1s\n\
-             test result: FAILED. 3 passed; 2 failed; 1 ignored; 0 measured; 0 filtered out",
-            (8, 2),
-        );
-        check("test result: what is this", (0, 0));
+        let two = "test result: ok. 5 passed; 0 failed; 0 ignored; 0 measured; 2 filtered out; finished in 0.1s\n\
+                   test result: FAILED. 3 passed; 2 failed; 1 ignored; 0 measured; 0 filtered out";
+        check(two, 3, "8 passed, 2 failed, 1 skipped");
+        check("test result: ok. 4 passed; 0 failed", 0, "4 passed, 0 failed, 0 skipped");
     }
 
     #[test]
-    fn the_summary_is_one_line() {
-        assert_eq!(TestSummary { passed: 7, failed: 1 }.line(), "7 passed, 1 failed");
+    fn a_command_without_counts_is_one_test() {
+        check("test a ... ok\n5 passed", 0, "1 passed, 0 failed, 0 skipped");
+        check("test result: what is this", 1, "0 passed, 1 failed, 0 skipped");
+    }
+
+    #[test]
+    fn a_failing_command_fails_whatever_it_prints() {
+        check("test result: ok. 4 passed; 0 failed", 1, "4 passed, 1 failed, 0 skipped");
+        assert!(counted(&mut Command::new("no-such-command-here")).is_err());
     }
 }

@@ -24,7 +24,7 @@ impl Tool {
     }
 
     /// Whether this version is installed.
-    pub fn is_installed(&self, workspace: &Workspace) -> bool {
+    fn is_installed(&self, workspace: &Workspace) -> bool {
         let output = self.command(workspace).arg("--version").output();
         output.is_ok_and(|output| String::from_utf8_lossy(&output.stdout).trim().ends_with(self.version))
     }

@@ -1,14 +1,31 @@
 //! The project's directories, and the environment of every `cargo` command. It must always be the
 //! same, because a difference would recompile many crates.
 
-use std::env;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{env, fs};
 
 use serde_json::Value;
 use test_kit::cache_dir;
 
-use crate::rocksdb::{self, Optimize};
+/// How much the compiler optimizes RocksDB.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Optimize {
+    /// For tests and the tour: half the compile time.
+    Little,
+    /// For the binary that is deployed and measured.
+    Fully,
+}
+
+impl Optimize {
+    /// The option of the compiler.
+    pub fn flag(self) -> &'static str {
+        match self {
+            Self::Little => "-O1",
+            Self::Fully => "-O3",
+        }
+    }
+}
 
 /// The repository, and the build cache outside it.
 #[derive(Debug, Clone)]
@@ -19,9 +36,6 @@ pub struct Workspace {
     pub cache: PathBuf,
     /// Cargo's target directory.
     pub target: PathBuf,
-    /// Whether the repository is only built once. Incremental compilation is then disabled, because
-    /// it makes a first build take half as long again.
-    pub once: bool,
 }
 
 impl Workspace {
@@ -35,26 +49,26 @@ impl Workspace {
         let target = target.map_or_else(|| cache.join("target"), PathBuf::from);
         let target =
             std::path::absolute(&target).map_err(|error| format!("{}: {error}", target.display()))?;
-        Ok(Self { root, cache, target, once: false })
+        Ok(Self { root, cache, target })
     }
 
     /// A cargo command in the repository, with the shared environment. RUSTFLAGS is not set: the
     /// flags are in `.cargo/config.toml`, and another value would recompile everything.
     ///
-    /// RocksDB is linked from the cache; `setup::ensure` builds it there.
+    /// RocksDB is linked from the cache; `builds::prepare` builds it there.
     pub fn cargo(&self) -> Command {
         let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
         let mut command = self.program(Path::new(&cargo));
         command.env("CARGO_TARGET_DIR", &self.target);
-        for (name, value) in compilers(|name| env::var_os(name).is_some()) {
-            command.env(name, value);
-        }
-        rocksdb::link(&mut command, self, Optimize::Little);
-        if self.once {
-            command.env("CARGO_INCREMENTAL", "0");
-        }
+        command.env("ROCKSDB_LIB_DIR", self.rocksdb(Optimize::Little)).env("ROCKSDB_STATIC", "1");
         command.env_remove("LD_LIBRARY_PATH").env_remove("RUSTFLAGS").env_remove("CARGO_ENCODED_RUSTFLAGS");
         command
+    }
+
+    /// The directory of the RocksDB library in the build cache, whether it has been built or not.
+    pub fn rocksdb(&self, optimize: Optimize) -> PathBuf {
+        let lock = fs::read_to_string(self.root.join("Cargo.lock")).unwrap_or_default();
+        self.cache.join("rocksdb").join(format!("{}{}", locked_version(&lock), optimize.flag()))
     }
 
     /// The packages of the workspace and all their dependencies, as `cargo metadata` describes them.
@@ -93,10 +107,20 @@ pub fn run(command: &mut Command) -> Result<String, String> {
     Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
 }
 
-/// The C compilers with ccache, unless the caller has chosen others.
-fn compilers(chosen: impl Fn(&str) -> bool) -> Vec<(&'static str, &'static str)> {
-    let ours = [("CC", "ccache gcc"), ("CXX", "ccache g++")];
-    ours.into_iter().filter(|(name, _)| !chosen(name)).collect()
+/// Runs a program that prints its own results and errors.
+pub fn run_attached(command: &mut Command) -> Result<(), String> {
+    match command.status() {
+        Ok(status) if status.success() => Ok(()),
+        Ok(_) => Err(String::new()),
+        Err(error) => Err(format!("{}: {error}", command.get_program().display())),
+    }
+}
+
+/// The version of `librocksdb-sys` in a lock file.
+fn locked_version(lock: &str) -> &str {
+    let package = lock.split("[[package]]").find(|package| package.contains("name = \"librocksdb-sys\""));
+    let version = package.and_then(|package| package.split("version = \"").nth(1)?.split('"').next());
+    version.unwrap_or("unknown")
 }
 
 #[cfg(test)]
@@ -104,8 +128,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_configured_compiler_is_kept() {
-        assert_eq!(compilers(|_| false), [("CC", "ccache gcc"), ("CXX", "ccache g++")]);
-        assert_eq!(compilers(|name| name == "CC"), [("CXX", "ccache g++")]);
+    fn the_version_is_the_locked_one() {
+        let lock = "[[package]]\nname = \"libc\"\nversion = \"0.2\"\n\n[[package]]\nname = \"librocksdb-sys\"\n\
+                    version = \"0.19.0+11.8.1\"\n";
+        assert_eq!(locked_version(lock), "0.19.0+11.8.1");
     }
 }

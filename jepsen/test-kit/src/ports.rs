@@ -2,24 +2,54 @@
 
 use std::net::{SocketAddr, TcpListener, UdpSocket};
 use std::ops::Range;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{self as unix, UnixDatagram};
+use std::sync::Mutex;
 
 const PORTS: Range<u16> = 10_000..30_000;
+/// The number of ports that a process reserves at a time.
+const BLOCK: u16 = 20;
 
 /// Returns a free loopback address for UDP and TCP. The port is outside the system's range for
-/// outgoing connections, so that no client socket can take it before the member does.
+/// outgoing connections, so that no client socket can take it before the member does. No other test
+/// gets it while this process runs, so that a member can restart on it.
 ///
 /// # Errors
 /// No port is free.
 pub fn free_addr() -> Result<SocketAddr, String> {
-    static TRIED: AtomicU32 = AtomicU32::new(0);
-    for _ in 0..PORTS.len() {
-        let tried = TRIED.fetch_add(1, Ordering::Relaxed);
-        let place = std::process::id().wrapping_mul(97).wrapping_add(tried) % PORTS.len() as u32;
-        let addr = SocketAddr::from(([127, 0, 0, 1], PORTS.start + place as u16));
+    static RESERVED: Mutex<Range<u16>> = Mutex::new(0..0);
+    let mut reserved = RESERVED.lock().map_err(|error| error.to_string())?;
+    loop {
+        let Some(port) = reserved.next() else {
+            *reserved = reserve().ok_or(format!("no port of {PORTS:?} is free"))?;
+            continue;
+        };
+        let addr = SocketAddr::from(([127, 0, 0, 1], port));
         if UdpSocket::bind(addr).is_ok() && TcpListener::bind(addr).is_ok() {
             return Ok(addr);
         }
     }
-    Err(format!("no port of {PORTS:?} is free"))
+}
+
+/// Reserves a block of ports with a socket that has its name. The kernel frees the name when this
+/// process ends. Each process starts its search elsewhere, so that a block is seldom reused at once.
+fn reserve() -> Option<Range<u16>> {
+    let blocks = PORTS.step_by(BLOCK.into());
+    let (count, skipped) = (blocks.len(), std::process::id() as usize % blocks.len());
+    blocks.cycle().skip(skipped).take(count).find_map(|first| {
+        let name = unix::SocketAddr::from_abstract_name(format!("raft-kv-test-ports-{first}")).ok()?;
+        std::mem::forget(UnixDatagram::bind_addr(&name).ok()?);
+        Some(first..first + BLOCK)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_block_is_reserved_once() {
+        assert_ne!(reserve().unwrap(), reserve().unwrap());
+        assert_ne!(free_addr().unwrap(), free_addr().unwrap());
+    }
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 
-use super::Finding;
+use super::finding::Finding;
 
 /// The sources of the documentation site. Other files are not on the site.
 const SITE: &str = "docs/src/";

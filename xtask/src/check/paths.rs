@@ -1,6 +1,6 @@
 //! Finds names of source files that do not exist, in comments and Markdown files.
 
-use super::Finding;
+use super::finding::Finding;
 
 /// Checks the names between backticks in a Rust or Markdown file: those that end in `.rs`, and in
 /// comments also paths without an ending. `files` are all files of the repository.

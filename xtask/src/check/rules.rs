@@ -1,6 +1,6 @@
 //! Rules for file names, module names and text.
 
-use super::Finding;
+use super::finding::Finding;
 use super::source::tokens;
 
 /// Module names that do not describe the content.
@@ -10,12 +10,12 @@ const UNWRITTEN: &[&str] = &["todo", "unimplemented"];
 /// Directories whose code, including tests, must not read the clock or sleep; time is an argument
 /// there.
 const TIMELESS: &[&str] = &[
-    "raft-kv/src/raft/",
-    "raft-kv/src/state_machine/",
-    "raft-kv/src/pki/",
-    "raft-kv/src/watch/",
-    "raft-kv/src/types/",
-    "raft-kv/src/sim/",
+    "raft-kv/crates/types/",
+    "raft-kv/crates/consensus/src/raft/",
+    "raft-kv/crates/store/",
+    "raft-kv/crates/net/src/pki/",
+    "raft-kv/crates/replica/",
+    "raft-kv/crates/sim/",
 ];
 /// Prefixes of paths that only exist on one machine.
 const MACHINE_PATHS: &[&str] = &[
@@ -107,7 +107,7 @@ pub fn rust(path: &str, text: &str, code: &str) -> Vec<Finding> {
     }
     let tokens = tokens(code);
     let timeless = TIMELESS.iter().any(|folder| path.starts_with(folder));
-    for window in tokens.windows(3) {
+    for (at, window) in tokens.windows(3).enumerate() {
         let [first, second, third] = [window[0].text, window[1].text, window[2].text];
         let line = window[0].line;
         if UNWRITTEN.contains(&first) && second == "!" {
@@ -115,6 +115,22 @@ pub fn rust(path: &str, text: &str, code: &str) -> Vec<Finding> {
         }
         if first == "#" && second == "[" && third == "ignore" {
             findings.push(Finding::new(path, line, "an ignored test: run it or remove it"));
+        }
+        if first == "#" && second == "[" && third == "path" {
+            findings.push(Finding::new(path, line, "#[path] hides where a module is; move the file instead"));
+        }
+        if [first, second, third] == ["doc", "(", "hidden"] {
+            let item = tokens[at..]
+                .iter()
+                .map(|token| token.text)
+                .skip_while(|text| !matches!(*text, "pub" | ";" | "{"));
+            if item.take(2).eq(["pub", "mod"]) {
+                findings.push(Finding::new(
+                    path,
+                    line,
+                    "a hidden public module; make it private or document it",
+                ));
+            }
         }
         if timeless && first == "thread" && second == "::" && third == "sleep" {
             findings.push(Finding::new(
@@ -128,6 +144,26 @@ pub fn rust(path: &str, text: &str, code: &str) -> Vec<Finding> {
                 path,
                 line,
                 format!("the name {second} does not describe the content"),
+            ));
+        }
+    }
+    findings
+}
+
+/// The server and the command line depend on no inner crate of the library, except in tests.
+pub fn manifest(path: &str, text: &str) -> Vec<Finding> {
+    if !["raft-kv-server/Cargo.toml", "raft-kv-server/crates/cli/Cargo.toml"].contains(&path) {
+        return vec![];
+    }
+    let (mut findings, mut section) = (vec![], "");
+    for (number, line) in text.lines().enumerate() {
+        section = if line.starts_with('[') { line } else { section };
+        let name = line.split([' ', '.']).next().and_then(|name| name.strip_prefix("raft-kv-"));
+        if section != "[dev-dependencies]" && name.is_some_and(|name| !["server", "grpc"].contains(&name)) {
+            findings.push(Finding::new(
+                path,
+                number + 1,
+                "use the public API of raft-kv instead of an inner crate",
             ));
         }
     }

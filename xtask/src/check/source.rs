@@ -120,6 +120,11 @@ pub fn tokens(code: &str) -> Vec<Token<'_>> {
     found
 }
 
+/// Whether a file contains only tests.
+pub fn is_test_file(path: &str) -> bool {
+    path.trim_end_matches(".rs").split('/').any(|part| part == "tests" || part.ends_with("_tests"))
+}
+
 /// The tokens of `code` without those under `#[cfg(test)]`.
 pub fn production(code: &str) -> Vec<Token<'_>> {
     let all = tokens(code);

@@ -1,7 +1,7 @@
 //! Rejects words that earlier versions of the code and the documents used with a meaning of their
 //! own. The field's standard terms have replaced them.
 
-use super::Finding;
+use super::finding::Finding;
 
 /// Each retired word or phrase, and what to use instead. It is also found as a part of an
 /// identifier, and in the plural.

@@ -11,6 +11,7 @@ use serde_json::Value;
 use test_kit::{LIMIT, Process, Signal, free_addr, send_signal, wait_for};
 
 use super::{CHECKSUMS, build, create};
+use crate::builds;
 use crate::workspace::{Workspace, run};
 
 /// Makes the root directory of this process a copy of the system's: changes stay in memory and
@@ -48,7 +49,7 @@ const PACKAGES: &[(&str, &str, &str, &str)] = &[
     ),
 ];
 
-/// Builds the packages of the binary that all tests use, and tests them.
+/// Builds the packages of the unoptimized program, and tests them.
 pub fn check(workspace: &Workspace) -> Result<(), String> {
     let scratch = workspace.target.join(format!("package-test-{}", std::process::id()));
     let packages = scratch.join("packages");
@@ -75,6 +76,7 @@ fn check_archive(archive: &Path, scratch: &Path) -> Result<(), String> {
     unpack(archive, scratch)?;
     let name = archive.file_name().unwrap_or_default().to_string_lossy();
     let contents = scratch.join(name.trim_end_matches(".tar.gz"));
+    builds::reject_test_hooks(&contents.join("raft-kv"))?;
     run(Command::new("bash").arg("-n").arg(contents.join("completions/raft-kv.bash")))?;
     run(Command::new("test").arg("-s").arg(contents.join("man/raft-kv-put.1"))).map(drop)
 }

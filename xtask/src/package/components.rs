@@ -9,6 +9,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use super::{Release, write};
+use crate::builds::CLI;
 use crate::setup::names_in;
 use crate::workspace::{Workspace, run};
 
@@ -31,7 +32,7 @@ pub struct Component {
 /// The crates that are linked into the server, without those of this repository.
 pub fn linked(workspace: &Workspace) -> Result<Vec<Component>, String> {
     let mut cargo = workspace.cargo();
-    cargo.args(["tree", "--locked", "--package", "raft-kv-server", "--edges", "normal,no-proc-macro"]);
+    cargo.args(["tree", "--locked", "--package", CLI, "--edges", "normal,no-proc-macro"]);
     let tree = run(cargo.args(["--prefix", "none", "--format", "{p}"]))?;
     let linked: BTreeSet<&str> = tree.lines().map(|line| line.trim_end_matches(" (*)")).collect();
     let packages = workspace.packages()?;

@@ -15,8 +15,8 @@ use std::process::Command;
 pub use check::check;
 
 use crate::arguments::Arguments;
-use crate::server;
 use crate::workspace::{Workspace, run};
+use crate::{builds, server, setup};
 
 /// The list of the packages' checksums, in the format of `sha256sum`.
 const CHECKSUMS: &str = "SHA256SUMS";
@@ -86,7 +86,9 @@ pub fn package(workspace: &Workspace, words: &[String]) -> Result<(), String> {
 
 /// Builds all packages in `out`. Returns their names.
 fn build(workspace: &Workspace, profile: &str, out: &Path) -> Result<Vec<String>, String> {
+    setup::install(&[&setup::PACKAGERS])?;
     let program = server::build(workspace, profile)?;
+    builds::reject_test_hooks(&program)?;
     let release = Release::new(workspace, &program, if ["dist", "pgo"].contains(&profile) { 9 } else { 1 })?;
     let scratch = workspace.target.join(format!("packaging-{}", std::process::id()));
     create(&scratch)?;

@@ -43,7 +43,12 @@ pub fn up(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     catch_interrupts()?;
     let binary = match arguments.value("--bin") {
         Some(path) => absolute(path)?,
-        None => builds::debug(workspace, &["raft-kv", "orchestrator"])?.join("raft-kv"),
+        None => {
+            eprintln!(
+                "building raft-kv and the example orchestrator (minutes the first time, seconds later)"
+            );
+            builds::shipped(workspace)?
+        }
     };
     let dir = match arguments.value("--dir") {
         Some(dir) => absolute(dir)?,
@@ -110,7 +115,7 @@ mod tests {
     use super::*;
 
     fn refused(line: &str, part: &str) {
-        let workspace = Workspace { root: "r".into(), cache: "c".into(), target: "t".into(), once: false };
+        let workspace = Workspace { root: "r".into(), cache: "c".into(), target: "t".into() };
         let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
         let why = up(&workspace, &words).unwrap_err();
         assert!(why.contains(part), "{line}: {why}");

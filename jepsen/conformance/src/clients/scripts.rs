@@ -26,6 +26,14 @@ jsonnet --multi . --exec '
 '
 "#;
 
+/// Unpacks Debian's Prometheus. Installing the package would start a system service. Newer releases
+/// of Debian have `promtool` in a package of its own.
+const PROMETHEUS: &str = r#"
+apt-get download prometheus
+apt-get download promtool || true
+for package in *.deb; do dpkg-deb --extract "$package" .; done
+"#;
+
 /// Runs the scenario with Python's package `etcd3`.
 ///
 /// # Errors
@@ -84,8 +92,16 @@ pub async fn prometheus(setting: &ClientTestConfig) -> Result<(), String> {
     install_once(&mixin, ETCD_MIXIN, || {
         run_command(Command::new("sh").args(["-ec", ETCD_MIXIN]).current_dir(&mixin))
     })?;
-    let server = setting.cluster().await?;
     let mut command = Command::new(python);
+    if !(is_installed("prometheus") && is_installed("promtool")) {
+        let dir = setting.tools.join("prometheus");
+        install_once(&dir, PROMETHEUS, || {
+            run_command(Command::new("sh").args(["-ec", PROMETHEUS]).current_dir(&dir))
+        })?;
+        let path = std::env::var("PATH").unwrap_or_default();
+        command.env("PATH", format!("{}/usr/bin:{path}", dir.display()));
+    }
+    let server = setting.cluster().await?;
     command.arg(scripts_dir().join("prometheus/scenario.py")).env("MIXIN", mixin);
     let victim = first_member(&server);
     run_script(&mut command, &server, victim)

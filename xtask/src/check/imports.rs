@@ -1,13 +1,17 @@
-//! Finds files of the crate `raft-kv` that import each other in a circle.
+//! Rules for the imports inside a crate: no files import each other in a circle, and the modules of
+//! `raft-kv` import only those below them. Tests are not checked.
 //!
 //! An import belongs to the file that defines the item, even if the path leads through a re-export.
 //! A module therefore does not import its submodules by declaring or re-exporting them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::Finding;
-use super::layers::module_path;
-use super::source::{Token, production, strip};
+use super::finding::Finding;
+use super::source::{Token, is_test_file, production, strip};
+
+/// The top-level modules of the crate `raft-kv`, the lowest first. Other modules are below all of them.
+const LAYERS: &[&str] =
+    &["runtime", "member", "ca", "backup", "recovery", "service", "client", "orchestration"];
 
 /// The number of re-exports that are followed. More than a few mean that a name leads to itself.
 const MAX_REEXPORTS: usize = 8;
@@ -27,15 +31,43 @@ struct Module<'a> {
 /// The files that each file imports, with the line of the first import and the name of its item.
 type Imports<'a> = BTreeMap<&'a str, BTreeMap<&'a str, (usize, &'a str)>>;
 
-/// Finds the circles between `sources`, each a path and its text. Every file is in one finding at
-/// most.
-pub fn circles(sources: &[(String, String)]) -> Vec<Finding> {
-    let sources: Vec<(&str, Path, String)> = sources
-        .iter()
-        .filter_map(|(path, text)| Some((path.as_str(), module_path(path)?, strip(text))))
-        .collect();
-    let imports = imports(&sources);
-    let mut found: Vec<Vec<&str>> = imports.keys().filter_map(|file| shortest(&imports, file)).collect();
+/// Checks the imports of `sources`, each a path and its text.
+pub fn check(sources: &[(String, String)]) -> Vec<Finding> {
+    let mut crates: BTreeMap<&str, Vec<(&str, Path, String)>> = BTreeMap::new();
+    for (file, text) in sources.iter().filter(|(file, _)| !is_test_file(file)) {
+        let Some((package, inner)) = file.split_once("/src/") else { continue };
+        // The programs beside a library are crates of their own.
+        let has_library = || sources.iter().any(|(other, _)| *other == format!("{package}/src/lib.rs"));
+        if inner.starts_with("bin/") || (inner == "main.rs" && has_library()) {
+            continue;
+        }
+        let path = inner.trim_end_matches(".rs").split('/').filter(|part| *part != "mod");
+        let path = if matches!(inner, "lib.rs" | "main.rs") { vec![] } else { path.collect() };
+        crates.entry(package).or_default().push((file, path, strip(text)));
+    }
+    let graphs = crates.values().map(|files| imports(files));
+    graphs.flat_map(|imports| [circles(&imports), upward(&imports)]).flatten().collect()
+}
+
+/// Finds the imports from a higher module of `raft-kv`.
+fn upward(imports: &Imports) -> Vec<Finding> {
+    let layer = |file: &str| {
+        let module = file.strip_prefix("raft-kv/src/")?.split(['/', '.']).next()?;
+        LAYERS.iter().position(|layer| *layer == module)
+    };
+    let mut findings = vec![];
+    for (from, imported) in imports.iter().filter(|(from, _)| !from.ends_with("/lib.rs")) {
+        for (to, (line, item)) in imported.iter().filter(|(to, _)| layer(to) > layer(from)) {
+            let text = format!("{item} is imported from {to}, in a higher module; the order is {LAYERS:?}");
+            findings.push(Finding::new(from, *line, text));
+        }
+    }
+    findings
+}
+
+/// Finds the circles in one crate. Every file is in one finding at most.
+fn circles(imports: &Imports) -> Vec<Finding> {
+    let mut found: Vec<Vec<&str>> = imports.keys().filter_map(|file| shortest(imports, file)).collect();
     found.sort_by_key(Vec::len);
     let mut reported: BTreeSet<&str> = BTreeSet::new();
     found.retain(|circle| {
@@ -45,7 +77,7 @@ pub fn circles(sources: &[(String, String)]) -> Vec<Finding> {
         }
         new
     });
-    found.iter().map(|circle| finding(&imports, circle)).collect()
+    found.iter().map(|circle| finding(imports, circle)).collect()
 }
 
 fn finding(imports: &Imports, circle: &[&str]) -> Finding {
@@ -95,7 +127,7 @@ fn imports<'a>(sources: &'a [(&'a str, Path<'a>, String)]) -> Imports<'a> {
     let modules: BTreeMap<Path, Module> =
         sources.iter().map(|(file, path, code)| (path.clone(), read(file, path, code))).collect();
     let mut imports = Imports::new();
-    for module in modules.iter().filter(|(path, _)| !path.is_empty()).map(|(_, module)| module) {
+    for module in modules.values() {
         for (line, path) in &module.used {
             let Some(file) = defining_file(&modules, path, MAX_REEXPORTS) else { continue };
             if file != module.file {
@@ -216,7 +248,6 @@ fn is_word(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
 
     /// Compares the circles between files of one module, each given by its name and code, with the
     /// expected findings: file, line, and a part of the text.
@@ -224,7 +255,7 @@ mod tests {
     fn check(files: &[(&str, &str)], expect: &[(&str, usize, &str)]) {
         let path = |name: &str| format!("raft-kv/src/{name}");
         let sources: Vec<_> = files.iter().map(|(name, code)| (path(name), (*code).to_owned())).collect();
-        let found = circles(&sources);
+        let found = super::check(&sources);
         let fits = found.len() == expect.len()
             && found.iter().zip(expect).all(|(found, (name, line, part))| {
                 found.path == path(name) && found.line == *line && found.text.contains(part)
@@ -274,6 +305,34 @@ mod tests {
         check(&files, &[("node/c.rs", 2, "d.rs:1 imports C from")]);
         check(&files[..3], &[("node/a.rs", 1, "c.rs:1 imports A from")]);
         check(&files[..2], &[]);
+    }
+
+    #[test]
+    fn every_crate_is_checked_by_itself() {
+        let found = |files: &[(&str, &str)]| {
+            let sources = files.iter().map(|(path, code)| ((*path).to_owned(), (*code).to_owned()));
+            super::check(&sources.collect::<Vec<_>>()).len()
+        };
+        let (main, child) = (("a/src/main.rs", "use b::X;"), ("a/src/b.rs", "use crate::Y;"));
+        assert_eq!(found(&[main, child]), 1);
+        assert_eq!(found(&[main, child, ("a/src/lib.rs", "")]), 0);
+        assert_eq!(found(&[main, ("c/src/b.rs", child.1)]), 0);
+    }
+
+    #[test]
+    fn modules_import_only_those_below_them() {
+        let (low, high) = (("member/a.rs", ""), ("client.rs", ""));
+        check(&[low, ("client.rs", "use crate::member::a::X;")], &[]);
+        check(
+            &[("member/a.rs", "\nuse crate::{types::Id, client::X};"), high],
+            &[("member/a.rs", 2, "higher")],
+        );
+        check(
+            &[("member/a.rs", "fn f() { super::super::client::g() }"), high],
+            &[("member/a.rs", 1, "higher")],
+        );
+        check(&[("other.rs", "use crate::member::a::X;"), low], &[("other.rs", 1, "higher")]);
+        check(&[("member/tests.rs", "use crate::client::X;"), ("lib.rs", "use client::X;"), high], &[]);
     }
 
     #[test]

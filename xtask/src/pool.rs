@@ -1,0 +1,167 @@
+//! Runs the tests of all packages in one pool, each in a process of its own. The tests that took
+//! longest in the previous run start first, so that no processor is idle at the end.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::process::Command;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+use std::{env, fs, thread};
+
+use rustix::process::{Pid, Signal, kill_process_group};
+use test_kit::Process;
+
+use crate::builds::{Program, TestBuild};
+use crate::summary::TestSummary;
+use crate::workspace::{Workspace, run};
+
+/// A test that needs root or another program than the compilers has this in its name, usually as
+/// the name of its module.
+pub const WITH_TOOLS: &str = "with_tools";
+/// A test that is still running after this time has failed.
+const TIMEOUT: Duration = Duration::from_secs(600);
+/// The number of slowest tests that are listed.
+const SLOWEST: usize = 10;
+
+/// One test or example.
+pub struct Test {
+    /// The directory of its package, its program, and its name there.
+    pub name: String,
+    command: Command,
+    is_example: bool,
+}
+
+/// Lists all tests and examples of a build.
+pub fn list(workspace: &Workspace, build: &TestBuild) -> Result<Vec<Test>, String> {
+    let test = |program: &Program, name: Option<&str>| {
+        let package = program.package.strip_prefix(&workspace.root).unwrap_or(&program.package);
+        let mut command = workspace.program(&program.path);
+        command.current_dir(&program.package).env("CARGO_MANIFEST_DIR", &program.package);
+        command.args(name.into_iter().flat_map(|name| ["--exact", name, "--nocapture"]));
+        let full = format!("{} {} {}", package.display(), program.name, name.unwrap_or("(example)"));
+        // Without a cache, a test that needs etcd fails even on a machine that has Go.
+        let cache = match full.contains(WITH_TOOLS) {
+            true => workspace.cache.clone(),
+            false => format!("/dev/null/this test belongs in a module {WITH_TOOLS}").into(),
+        };
+        command.env("RAFT_KV_CACHE", cache);
+        Test { name: full, command, is_example: name.is_none() }
+    };
+    let mut tests: Vec<Test> = build.examples.iter().map(|example| test(example, None)).collect();
+    for program in &build.tests {
+        let listed = run(workspace.program(&program.path).args(["--list", "--format", "terse"]))?;
+        let names = listed.lines().filter_map(|line| line.strip_suffix(": test"));
+        tests.extend(names.map(|name| test(program, Some(name))));
+    }
+    Ok(tests)
+}
+
+/// Runs the tests. Prints the output of those that fail, and the slowest ones. `times` is the file
+/// with the milliseconds that each test took in its last run.
+pub fn run_all(mut tests: Vec<Test>, times: &Path) -> Result<TestSummary, String> {
+    if tests.is_empty() {
+        return Err("there is no such test".to_owned());
+    }
+    let saved = fs::read(times).ok().and_then(|text| serde_json::from_slice(&text).ok());
+    let mut known: BTreeMap<String, u64> = saved.unwrap_or_default();
+    tests.sort_by_key(|test| Reverse(known.get(&test.name).copied().unwrap_or(u64::MAX)));
+    let (waiting, results) = (Mutex::new(tests.iter()), Mutex::new(vec![]));
+    let next = || waiting.lock().ok()?.next();
+    let worker = || {
+        while let Some(test) = next() {
+            let began = Instant::now();
+            let summary = run_one(test, TIMEOUT).unwrap_or_else(|output| {
+                println!("FAILED  {}\n{output}\n", test.name);
+                TestSummary::FAILED
+            });
+            let mut results = results.lock().expect("no worker panics");
+            results.push((began.elapsed(), &test.name, summary));
+            if results.len() % tests.len().div_ceil(10) == 0 {
+                eprintln!("{} of {} tests have run", results.len(), tests.len());
+            }
+        }
+    };
+    thread::scope(|scope| (0..slots()).for_each(|_| drop(scope.spawn(worker))));
+
+    let mut results = results.into_inner().expect("no worker panics");
+    results.sort_by_key(|(took, ..)| Reverse(*took));
+    println!("the slowest tests:");
+    let mut total = TestSummary::default();
+    for (rank, (took, name, summary)) in results.into_iter().enumerate() {
+        if rank < SLOWEST || summary.passed == 0 {
+            println!("  {:8} {:7.1} s  {name}", summary.verdict(), took.as_secs_f64());
+        }
+        known.insert(name.clone(), took.as_millis() as u64);
+        total.add(summary);
+    }
+    let text = serde_json::to_string_pretty(&known).expect("a map of numbers is JSON");
+    fs::write(times, text).map_err(|error| format!("{}: {error}", times.display()))?;
+    Ok(total)
+}
+
+/// The number of tests that run at the same time: `RUST_TEST_THREADS`, or two for each processor.
+/// Tests of whole members spend half of their time waiting for elections and timeouts.
+fn slots() -> usize {
+    let given = env::var("RUST_TEST_THREADS").ok().and_then(|number| number.parse().ok());
+    given.unwrap_or_else(|| 2 * thread::available_parallelism().map_or(1, usize::from)).max(1)
+}
+
+/// Runs one test, and ends the processes that it leaves. The error is its output.
+fn run_one(test: &Test, timeout: Duration) -> Result<TestSummary, String> {
+    let began = Instant::now();
+    let mut process = Process::start(&test.command)?;
+    while process.is_running() && began.elapsed() < timeout {
+        thread::sleep((began.elapsed() / 10).clamp(Duration::from_millis(2), Duration::from_millis(100)));
+    }
+    let status = process.exit_status();
+    if let Some(group) = Pid::from_raw(process.id().cast_signed()) {
+        // This fails if no process is left.
+        let _ = kill_process_group(group, Signal::KILL);
+    }
+    let (stdout, stderr) = (process.stdout.rest(), process.stderr.rest());
+    // A test may print the results of other tests before its own.
+    let counted = stdout.lines().rev().find_map(TestSummary::parse);
+    match (status, counted) {
+        (Some(status), _) if status.success() && test.is_example => Ok(TestSummary::PASSED),
+        (Some(status), Some(counted)) if status.success() && counted.passed + counted.skipped == 1 => {
+            Ok(counted)
+        }
+        (Some(status), _) => Err(format!("{stdout}{stderr}the test has not passed ({status})")),
+        (None, _) => Err(format!("{stdout}{stderr}the test was still running after {timeout:?}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PASSES: &str = "echo 'test result: ok. 1 passed; 0 failed; 0 ignored'";
+
+    fn test(script: &str) -> Test {
+        let mut command = Command::new("sh");
+        command.args(["-c", script]);
+        Test { name: script.to_owned(), command, is_example: false }
+    }
+
+    #[test]
+    fn only_a_test_that_reports_success_passes() {
+        let times = tempfile::NamedTempFile::new().unwrap();
+        let ignored = "echo 'test result: ok. 0 passed; 0 failed; 1 ignored'";
+        let absent = "echo 'test result: ok. 0 passed; 0 failed; 0 ignored'";
+        let tests = [PASSES, ignored, absent, "exit 0", &format!("{PASSES}; exit 1")].map(test);
+        let total = run_all(tests.into(), times.path());
+        assert_eq!(total, Ok(TestSummary { passed: 1, failed: 3, skipped: 1 }));
+        assert!(fs::read_to_string(times.path()).unwrap().contains("exit 0"));
+        assert!(run_all(vec![], times.path()).is_err());
+    }
+
+    #[test]
+    fn a_test_that_hangs_is_ended_with_its_children() {
+        let output = run_one(&test("sleep 600 & echo $!; wait"), Duration::from_secs(2)).unwrap_err();
+        assert!(output.contains("still running"), "{output}");
+        let child = format!("/proc/{}/cmdline", output.lines().next().unwrap());
+        let has_ended = || Ok(fs::read(&child).unwrap_or_default().is_empty().then_some(()));
+        test_kit::wait_for("the end of the child", test_kit::LIMIT, has_ended).unwrap();
+    }
+}

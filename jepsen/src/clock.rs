@@ -104,7 +104,7 @@ fn set(file: &Path, ahead: f64) -> std::io::Result<()> {
 }
 
 #[cfg(test)]
-mod tests {
+mod tests_with_tools {
     use std::process::Command;
     use std::time::{SystemTime, UNIX_EPOCH};
 

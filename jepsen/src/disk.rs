@@ -193,7 +193,7 @@ fn run(tool: &str, words: &[&str]) -> Result<(), String> {
 }
 
 #[cfg(test)]
-mod tests {
+mod tests_with_tools {
     use std::io::Write;
 
     use super::*;

@@ -83,7 +83,7 @@ impl Drop for CgroupLimit {
 }
 
 #[cfg(test)]
-mod tests {
+mod tests_with_tools {
     use std::process::Command;
     use std::time::Instant;
 

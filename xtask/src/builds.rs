@@ -44,7 +44,7 @@ pub struct TestBuild {
 impl TestBuild {
     /// Builds all tests, examples and programs, except those of the packages in `exclude`.
     ///
-    /// Both builds write `debug/raft-kv`, which the process tests start. Therefore call this again
+    /// Both builds write the file that the process tests start as `raft-kv`. Therefore call this again
     /// after [`shipped`]; cargo then only restores the file.
     pub fn new(workspace: &Workspace, exclude: &[&str]) -> Result<Self, String> {
         prepare(workspace, Optimize::Little)?;

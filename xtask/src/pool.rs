@@ -16,8 +16,8 @@ use crate::builds::{Program, TestBuild};
 use crate::summary::TestSummary;
 use crate::workspace::{Workspace, run};
 
-/// A test that needs root or another program than the compilers has this in its name, usually as
-/// the name of its module.
+/// A test that needs root, or a program that Linux and the compilers do not bring, has this in its
+/// name or in that of its module or file.
 pub const WITH_TOOLS: &str = "with_tools";
 /// A test that is still running after this time has failed.
 const TIMEOUT: Duration = Duration::from_secs(600);
@@ -43,7 +43,7 @@ pub fn list(workspace: &Workspace, build: &TestBuild) -> Result<Vec<Test>, Strin
         // Without a cache, a test that needs etcd fails even on a machine that has Go.
         let cache = match full.contains(WITH_TOOLS) {
             true => workspace.cache.clone(),
-            false => format!("/dev/null/this test belongs in a module {WITH_TOOLS}").into(),
+            false => format!("/dev/null/the name of a test that needs etcd must contain {WITH_TOOLS}").into(),
         };
         command.env("RAFT_KV_CACHE", cache);
         Test { name: full, command, is_example: name.is_none() }

@@ -15,7 +15,7 @@ const PREFIX: &str = "RAFT_KV_";
 /// Names the configuration file.
 pub const CONFIG: &str = "RAFT_KV_CONFIG";
 /// Used by tests and tools of this repository.
-const DEVELOPMENT: [&str; 3] = ["RAFT_KV_CACHE", "RAFT_KV_CRASH_AT", "RAFT_KV_TEST_SMALL_DISK"];
+const DEVELOPMENT: [&str; 2] = ["RAFT_KV_CACHE", "RAFT_KV_TEST_SMALL_DISK"];
 
 /// The environment variable of a setting.
 fn variable_of(setting: &str) -> String {

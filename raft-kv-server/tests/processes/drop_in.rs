@@ -67,7 +67,7 @@ impl EtcdCa {
 }
 
 #[test]
-fn manifest_of_kubeadm_runs_a_member() {
+fn manifest_of_kubeadm_runs_a_member_with_tools() {
     let folder = tempfile::tempdir().unwrap();
     let ca = EtcdCa::new(folder.path());
     ca.issue("server", "node1", &["node1", "localhost", "127.0.0.1"]);

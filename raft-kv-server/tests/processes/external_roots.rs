@@ -109,7 +109,7 @@ fn check_tls_handshake(member: &Member, root: &Path) {
 }
 
 #[test]
-fn cluster_with_custom_root_and_internal_key() {
+fn cluster_with_custom_root_and_internal_key_with_tools() {
     let folder = tempfile::tempdir().unwrap();
     let root = custom_root(&folder.path().join("ca"));
     let file = |name: &str| path_str(&root.join(name)).to_owned();
@@ -138,7 +138,7 @@ fn cluster_with_custom_root_and_internal_key() {
 }
 
 #[test]
-fn cluster_with_external_key_changes_its_root() {
+fn cluster_with_external_key_changes_its_root_with_tools() {
     let folder = tempfile::tempdir().unwrap();
     let root = custom_root(&folder.path().join("ca"));
     let chain = path_str(&root.join("chain.pem")).to_owned();
@@ -199,7 +199,7 @@ fn cluster_with_external_key_changes_its_root() {
 }
 
 #[test]
-fn invalid_roots_are_rejected() {
+fn invalid_roots_are_rejected_with_tools() {
     let folder = tempfile::tempdir().unwrap();
     let root = custom_root(&folder.path().join("ca"));
     let file = |name: &str| path_str(&root.join(name)).to_owned();
@@ -224,7 +224,7 @@ fn invalid_roots_are_rejected() {
 }
 
 #[test]
-fn faulty_signers_are_rejected() {
+fn faulty_signers_are_rejected_with_tools() {
     let folder = tempfile::tempdir().unwrap();
     let root = custom_root(&folder.path().join("ca"));
     let stranger = custom_root(&folder.path().join("stranger"));
@@ -302,7 +302,7 @@ fn faulty_signers_are_rejected() {
 }
 
 #[test]
-fn member_serves_without_its_signer() {
+fn member_serves_without_its_signer_with_tools() {
     let folder = tempfile::tempdir().unwrap();
     let root = custom_root(&folder.path().join("ca"));
     let words =
@@ -323,7 +323,7 @@ fn member_serves_without_its_signer() {
 }
 
 #[test]
-fn members_renew_after_a_change_to_an_external_key() {
+fn members_renew_after_a_change_to_an_external_key_with_tools() {
     let folder = tempfile::tempdir().unwrap();
     let (old, new) = (custom_root(&folder.path().join("old")), custom_root(&folder.path().join("new")));
     let file = |name: &str| path_str(&old.join(name)).to_owned();

@@ -48,7 +48,7 @@ fn values(page: &str, name: &str, labels: &str) -> Vec<f64> {
 }
 
 #[test]
-fn all_metrics_of_etcds_dashboard_and_alerts_are_served() {
+fn all_metrics_of_etcds_dashboard_and_alerts_are_served_with_tools() {
     let folder = tempfile::tempdir().unwrap();
     let members = Member::cluster(folder.path(), 3);
     let etcdctl = Etcdctl::of(&members[0], folder.path());

@@ -217,7 +217,7 @@ fn mirror(member: &Member, etcd: &SourceEtcd, more: &[&str]) -> Process {
 }
 
 #[test]
-fn killed_import_continues_with_an_exact_copy() {
+fn killed_import_continues_with_an_exact_copy_with_tools() {
     let folder = tempfile::tempdir().unwrap();
     let etcd = SourceEtcd::start(folder.path(), false);
     // In key order, the large values are between a few and many small ones.
@@ -248,7 +248,7 @@ fn killed_import_continues_with_an_exact_copy() {
 }
 
 #[test]
-fn mirror_follows_a_changing_source() {
+fn mirror_follows_a_changing_source_with_tools() {
     let folder = tempfile::tempdir().unwrap();
     let etcd = SourceEtcd::start(folder.path(), false);
     etcd.fill(400, 4);
@@ -298,7 +298,7 @@ fn mirror_follows_a_changing_source() {
 }
 
 #[test]
-fn differences_are_found_and_corrected() {
+fn differences_are_found_and_corrected_with_tools() {
     let folder = tempfile::tempdir().unwrap();
     let etcd = SourceEtcd::start(folder.path(), false);
     etcd.put("a", "1", 0);
@@ -328,7 +328,7 @@ fn differences_are_found_and_corrected() {
 }
 
 #[test]
-fn source_with_tls_and_users_is_imported() {
+fn source_with_tls_and_users_is_imported_with_tools() {
     let folder = tempfile::tempdir().unwrap();
     let etcd = SourceEtcd::start(folder.path(), true);
     etcd.put("a", "1", 0);

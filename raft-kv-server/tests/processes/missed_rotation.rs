@@ -297,7 +297,7 @@ fn concat_args<'a>(words: &[&'a str], more: &'a [String]) -> Vec<&'a str> {
 }
 
 #[test]
-fn cluster_with_expired_certificates_recovers_with_its_signer() {
+fn cluster_with_expired_certificates_recovers_with_its_signer_with_tools() {
     let folder = tempfile::tempdir().unwrap();
     let external_ca = ExternalCa::new(&folder.path().join("ca"));
     let (signer, chain) = (external_ca.signer_options(), external_ca.file("chain.pem"));

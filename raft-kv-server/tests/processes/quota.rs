@@ -9,7 +9,7 @@ use crate::process::{Member, run, wait_until};
 use crate::small_disk::with_small_disk;
 
 #[test]
-fn quota_is_reported_and_enforced() {
+fn quota_is_reported_and_enforced_with_tools() {
     let folder = tempfile::tempdir().unwrap();
     let member = Member::init(folder.path());
     let shown = member.cli(&["quota", "show"]).json();
@@ -88,8 +88,8 @@ fn is_disk_low(member: &Member) -> bool {
 }
 
 #[test]
-fn writes_stop_on_a_full_disk_and_resume() {
-    with_small_disk("quota::writes_stop_on_a_full_disk_and_resume", DISK_MIB, check_full_disk);
+fn writes_stop_on_a_full_disk_and_resume_with_tools() {
+    with_small_disk("quota::writes_stop_on_a_full_disk_and_resume_with_tools", DISK_MIB, check_full_disk);
 }
 
 fn check_full_disk(disk: &Path) {

@@ -210,7 +210,7 @@ fn recovery_of_a_locked_directory_needs_its_key() {
 
 /// Like the example of `docs/src/operate/external-ca.md`: the signing key is not stored in the cluster.
 #[test]
-fn recovery_with_an_external_key_needs_the_signer() {
+fn recovery_with_an_external_key_needs_the_signer_with_tools() {
     let folder = tempfile::tempdir().unwrap();
     let ca = custom_root(&folder.path().join("ca"));
     let file = |name: &str| ca.join(name).to_str().unwrap().to_owned();

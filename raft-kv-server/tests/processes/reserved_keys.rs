@@ -5,7 +5,7 @@ use crate::etcdctl::Etcdctl;
 use crate::process::Member;
 
 #[test]
-fn raw_requests_cannot_write_reserved_keys() {
+fn raw_requests_cannot_write_reserved_keys_with_tools() {
     let folder = tempfile::tempdir().unwrap();
     let member = Member::init(folder.path());
     let etcdctl = Etcdctl::of(&member, folder.path());

@@ -13,7 +13,7 @@ fn listed(asked: &Member, name: &str) -> Value {
 }
 
 #[test]
-fn a_replica_serves_etcd_clients_and_stays_a_replica() {
+fn a_replica_serves_etcd_clients_and_stays_a_replica_with_tools() {
     let folder = tempfile::tempdir().unwrap();
     let one = Member::init(folder.path());
     let options = ["--replica", "--max-lag", "2s", "--label", "zone=far,rack=7"];
@@ -63,7 +63,7 @@ fn a_spare_replaces_a_killed_voter() {
 }
 
 #[test]
-fn two_members_and_a_witness_survive_each_loss() {
+fn two_members_and_a_witness_survive_each_loss_with_tools() {
     let folder = tempfile::tempdir().unwrap();
     let mut members = Member::cluster(folder.path(), 2);
     members[0].cli(&["put", "before", SECRET]).assert_success();

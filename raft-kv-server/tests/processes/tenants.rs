@@ -6,7 +6,7 @@ use crate::etcdctl::Etcdctl;
 use crate::process::{Member, path_str, raft_kv, wait_until};
 
 #[test]
-fn limits_are_shown_and_enforced() {
+fn limits_are_shown_and_enforced_with_tools() {
     let folder = tempfile::tempdir().unwrap();
     let member = Member::init(folder.path());
     member.cli(&["put", "a/key", "12345"]).assert_success();

@@ -5,9 +5,7 @@ use std::hint::black_box;
 use std::time::{Duration, Instant};
 
 use criterion::{Criterion, criterion_group, criterion_main};
-use raft_kv::client::{NewPoint, NewRotation};
-use raft_kv::types::PutRequest;
-use raft_kv::{Client, Node};
+use raft_kv::{Client, NewPoint, NewRotation, Node, PutRequest};
 use raft_kv_benches::host::bench_folder;
 use raft_kv_benches::members;
 use tokio::runtime::Runtime;

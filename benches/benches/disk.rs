@@ -4,15 +4,16 @@
 use std::time::Duration;
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use raft_kv::raft::LogView;
-use raft_kv::state_machine::{StateMachine, StateStore, read};
-use raft_kv::storage::files::FolderFiles;
-use raft_kv::storage::log::{LogIdentity, LogOptions, RaftLog};
-use raft_kv::storage::rocks::StateOptions;
-use raft_kv::storage::state::StateDb;
-use raft_kv::types::{ClusterId, CommittedEntry, HardState, KeyRange, NodeId, RangeRequest, SnapshotMeta};
+use raft_kv::{ClusterId, KeyRange, NodeId, RangeRequest};
 use raft_kv_benches::data;
 use raft_kv_benches::host::bench_folder;
+use raft_kv_consensus::files::FolderFiles;
+use raft_kv_consensus::log::{LogIdentity, LogOptions, RaftLog};
+use raft_kv_consensus::raft::LogView;
+use raft_kv_rocks::rocks::StateOptions;
+use raft_kv_rocks::state::StateDb;
+use raft_kv_store::{StateMachine, StateStore, read};
+use raft_kv_types::{CommittedEntry, HardState, SnapshotMeta};
 use tempfile::TempDir;
 
 /// Size of a log entry in bytes.

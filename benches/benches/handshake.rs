@@ -7,9 +7,8 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use criterion::{Criterion, criterion_group, criterion_main};
-use raft_kv::net::LiveTrust;
-use raft_kv::pki::{Credentials, LEAF_VALIDITY, RootKey, Subject};
-use raft_kv::types::{ClusterId, NodeId, Role};
+use raft_kv::{ClusterId, Credentials, LiveTrust, NodeId, Role};
+use raft_kv_net::pki::{LEAF_VALIDITY, RootKey, Subject};
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};

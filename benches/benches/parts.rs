@@ -5,13 +5,13 @@ use std::hint::black_box;
 use std::time::Duration;
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
-use raft_kv::codec::Wire;
-use raft_kv::raft::PeerMessage;
-use raft_kv::state_machine::EntryData;
-use raft_kv::types::{KeyRange, WatchRequest};
-use raft_kv::watch::{WatchHub, WatchHubOptions, WatchPoll};
+use raft_kv::{KeyRange, WatchRequest};
 use raft_kv_benches::data;
 use raft_kv_benches::pair::Pair;
+use raft_kv_consensus::raft::PeerMessage;
+use raft_kv_store::EntryData;
+use raft_kv_store::watch::{WatchHub, WatchHubOptions, WatchPoll};
+use raft_kv_types::codec::Wire;
 
 fn codec(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("codec of a put");
@@ -71,7 +71,7 @@ fn watch(criterion: &mut Criterion) {
 
 #[cfg(feature = "memory")]
 fn machine(criterion: &mut Criterion) {
-    use raft_kv::state_machine::{MemoryStore, StateMachine};
+    use raft_kv_store::{MemoryStore, StateMachine};
     let mut group = criterion.benchmark_group("state machine in memory: apply an entry");
     for puts in [1, 64, 256] {
         group.throughput(Throughput::Elements(puts));

@@ -3,9 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use raft_kv::raft::RaftRole;
-use raft_kv::types::{MemberRole, Role};
-use raft_kv::{Config, Node};
+use raft_kv::{Config, MemberRole, Node, RaftRole, Role};
 use test_kit::free_addr;
 
 const START_LIMIT: Duration = Duration::from_secs(60);

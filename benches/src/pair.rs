@@ -2,8 +2,9 @@
 //! disk and a network.
 
 use bytes::Bytes;
-use raft_kv::raft::{PeerMessage, RaftCore, RaftInput, RaftOptions};
-use raft_kv::types::{ConfState, Index, NodeId, SnapshotMeta};
+use raft_kv::{Index, NodeId};
+use raft_kv_consensus::raft::{PeerMessage, RaftCore, RaftInput, RaftOptions};
+use raft_kv_types::{ConfState, SnapshotMeta};
 
 use crate::memory_log::{MemoryLog, Written};
 

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use prost::Message;
-use raft_kv::pki::Credentials;
+use raft_kv::Credentials;
 use raft_kv_grpc::raftkv::manager_says::Says as Answer;
 use raft_kv_grpc::raftkv::worker_client::WorkerClient as Stub;
 use raft_kv_grpc::raftkv::worker_says::Says;

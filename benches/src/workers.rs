@@ -9,8 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use raft_kv::client::enroll;
-use raft_kv::pki::{Credentials, Identity};
+use raft_kv::{Credentials, Identity, enroll};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -111,7 +110,7 @@ impl Workers {
 
     async fn enrolled(
         &mut self,
-        enrolling: &mut JoinSet<Result<Credentials, raft_kv::error::Error>>,
+        enrolling: &mut JoinSet<Result<Credentials, raft_kv::Error>>,
     ) -> Result<(), String> {
         let Some(one) = enrolling.join_next().await else { return Ok(()) };
         let own = one.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;

@@ -9,10 +9,10 @@ use std::io::{Read, Write};
 use arbitrary::{Result, Unstructured};
 use aws_lc_rs::digest::{SHA256, digest};
 use bytes::{Bytes, BytesMut};
-use raft_kv::client::api::BackupInfo;
-use raft_kv::client::container::{BackupEncoding, BackupError, BackupReader, BackupWriter};
-use raft_kv::codec::Wire;
-use raft_kv::types::{ClusterId, NodeId};
+use raft_kv_formats::backup::{BackupEncoding, BackupError, BackupReader, BackupWriter};
+use raft_kv_formats::messages::BackupInfo;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::{ClusterId, NodeId};
 
 /// `docs/src/internals/disk-format.md` describes the format.
 const MAGIC: &[u8] = b"RKVBACKU";

@@ -7,10 +7,10 @@ use std::time::{Duration, SystemTime};
 
 use arbitrary::{Result, Unstructured};
 use bytes::Bytes;
-use raft_kv::net::{check_chain, direct_root_of};
-use raft_kv::pki::{self, Credentials, Identity, NodeKey, RootKey, Subject};
-use raft_kv::sim::stream;
-use raft_kv::types::{ClusterId, KeyDigest, NodeId, Role, RootDigest};
+use raft_kv_net::pki::{Credentials, Identity, NodeKey, RootKey, Sha256Digest, Subject};
+use raft_kv_net::{check_chain, direct_root_of, pki};
+use raft_kv_sim::stream;
+use raft_kv_types::{ClusterId, KeyDigest, NodeId, Role, RootDigest};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// The positions of certificates in [`TestCertificates::all`].

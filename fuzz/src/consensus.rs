@@ -9,14 +9,15 @@ use std::collections::{BTreeMap, VecDeque};
 
 use arbitrary::{Result, Unstructured};
 use bytes::{Bytes, BytesMut};
-use raft_kv::codec::Wire;
-use raft_kv::raft::{
+use raft_kv_consensus::files::sim_disk::SimDisk;
+use raft_kv_consensus::log;
+use raft_kv_consensus::log::{Durable, LogIdentity, LogWrite, LogWriter, OpenedLog, RaftLog};
+use raft_kv_consensus::raft::{
     LogView, PeerMessage, RaftCore, RaftInput, RaftOptions, RaftOutput, ReadContext, RelayOrder,
 };
-use raft_kv::sim::disk::SimDisk;
-use raft_kv::sim::stream;
-use raft_kv::storage::log::{self, Durable, LogIdentity, LogWrite, LogWriter, OpenedLog, RaftLog};
-use raft_kv::types::{
+use raft_kv_sim::stream;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::{
     ClusterId, CommittedPayload, ConfChange, ConfProposal, ConfState, Entry, EntryKind, HardState, Index,
     MemberRecord, NodeId, SnapshotMeta, Term,
 };

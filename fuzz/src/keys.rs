@@ -3,10 +3,10 @@
 
 use arbitrary::{Result, Unstructured};
 use bytes::Bytes;
-use raft_kv::error::Rejection;
-use raft_kv::sim::checks::model::KeyValueModel;
-use raft_kv::state_machine::{Command, MemoryStore, StateMachine, StateStore, read};
-use raft_kv::types::{
+use raft_kv_sim::checks::model::KeyValueModel;
+use raft_kv_store::{Command, MemoryStore, StateMachine, StateStore, read};
+use raft_kv_types::error::Rejection;
+use raft_kv_types::{
     Compare, CompareOp, CompareTarget, DeleteRequest, KeyRange, LeaseId, PutRequest, RangeRequest, Revision,
     Txn, TxnOp,
 };

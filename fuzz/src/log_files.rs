@@ -4,12 +4,12 @@
 
 use arbitrary::{Result, Unstructured};
 use bytes::Bytes;
-use raft_kv::raft::LogView;
-use raft_kv::sim::disk::{DiskImage, SECTOR_BYTES, SimDisk};
-use raft_kv::sim::stream;
-use raft_kv::storage::files::{File, Files};
-use raft_kv::storage::log::{LogIdentity, LogOptions, LogWriter, OpenedLog, RaftLog};
-use raft_kv::types::{ClusterId, ConfState, Entry, EntryKind, HardState, Index, NodeId, SnapshotMeta, Term};
+use raft_kv_consensus::files::sim_disk::{DiskImage, SECTOR_BYTES, SimDisk};
+use raft_kv_consensus::files::{File, Files};
+use raft_kv_consensus::log::{LogIdentity, LogOptions, LogWriter, OpenedLog, RaftLog};
+use raft_kv_consensus::raft::LogView;
+use raft_kv_sim::stream;
+use raft_kv_types::{ClusterId, ConfState, Entry, EntryKind, HardState, Index, NodeId, SnapshotMeta, Term};
 
 const IDENTITY: LogIdentity = LogIdentity { cluster: ClusterId(7), node: NodeId(1) };
 const SIZES: LogOptions = LogOptions { segment_bytes: 4096, spare_segments: 1, cache_bytes: 600 };

@@ -3,13 +3,13 @@
 
 use arbitrary::{Result, Unstructured};
 use bytes::{Bytes, BytesMut};
-use raft_kv::codec::Wire;
-use raft_kv::raft::LogView;
-use raft_kv::sim::disk::SimDisk;
-use raft_kv::sim::stream;
-use raft_kv::storage::files::{File, Files};
-use raft_kv::storage::log::{LogIdentity, LogOptions, OpenedLog, RaftLog};
-use raft_kv::types::{ClusterId, ConfState, HardState, NodeId, SnapshotMeta};
+use raft_kv_consensus::files::sim_disk::SimDisk;
+use raft_kv_consensus::files::{File, Files};
+use raft_kv_consensus::log::{LogIdentity, LogOptions, OpenedLog, RaftLog};
+use raft_kv_consensus::raft::LogView;
+use raft_kv_sim::stream;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::{ClusterId, ConfState, HardState, NodeId, SnapshotMeta};
 
 const IDENTITY: LogIdentity = LogIdentity { cluster: ClusterId(7), node: NodeId(1) };
 const SIZES: LogOptions = LogOptions { segment_bytes: 4096, spare_segments: 0, cache_bytes: 200 };

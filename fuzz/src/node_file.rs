@@ -1,7 +1,7 @@
 //! Data about a member from people and disks: the file with its identity, its name, and its
 //! advertised addresses.
 
-use raft_kv::client::remembered::{
+use raft_kv_formats::node_config::{
     check_addr, check_client_url, check_name, format, is_node_file_intact, parse,
 };
 

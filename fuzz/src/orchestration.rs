@@ -11,14 +11,14 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use raft_kv::error::{Error, Rejection};
-use raft_kv::limits::ORCHESTRATION_PREFIX;
-use raft_kv::orchestration::session::{Dispatcher, SessionSettings};
-use raft_kv::orchestration::{
+use raft_kv_orchestration::session::{Dispatcher, SessionSettings};
+use raft_kv_orchestration::{
     AlertKind, Alerts, Change, Clock, Fence, KeyValueStore, NodeState, Object, ObjectBy, ObjectKey,
     Orchestrator, Page, Queue, Reported, Task, TaskBy, TaskState, TaskStatus, WatchStream,
 };
-use raft_kv::types::{
+use raft_kv_sim::limits::ORCHESTRATION_PREFIX;
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::{
     ClusterId, Header, KeyRange, KeyValue, LeaseId, NodeId, RangeRequest, RangeResponse, Revision, Txn,
     TxnOp, TxnOpResponse, TxnResponse, WatchBatch, WatchRequest,
 };

@@ -6,10 +6,10 @@ use std::sync::LazyLock;
 
 use arbitrary::{Result, Unstructured};
 use bytes::Bytes;
-use raft_kv::error::{AuthRejection, Rejection};
-use raft_kv::state_machine::auth::{self, AccessRequest, authorize};
-use raft_kv::state_machine::{Command, CommandResponse, StateStore};
-use raft_kv::types::{
+use raft_kv_store::auth::{AccessRequest, authorize};
+use raft_kv_store::{Command, CommandResponse, StateStore, auth};
+use raft_kv_types::error::{AuthRejection, Rejection};
+use raft_kv_types::{
     AuthChange, Caller, DeleteRequest, KeyRange, Permission, PermissionKind, PutRequest, SealedSecret,
 };
 

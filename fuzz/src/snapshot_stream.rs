@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use arbitrary::{Result, Unstructured};
 use aws_lc_rs::digest::{Context, SHA256, digest};
 use bytes::{Bytes, BytesMut};
-use raft_kv::codec::Wire;
-use raft_kv::net::{FileOperation, TransferDecoder};
+use raft_kv_net::{FileOperation, TransferDecoder};
+use raft_kv_types::codec::Wire;
 
 const NAMES: [&str; 3] = ["000001.sst", "CURRENT", "MANIFEST-1"];
 const ODD_NAMES: [&str; 5] = ["..", "a/b", ".hidden", "", "CURRENT"];

@@ -29,16 +29,16 @@ pub mod test_state_machine;
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use raft_kv::client::api::{Request, Response, ServiceResult};
-use raft_kv::codec::Wire;
-use raft_kv::error::{Error, NotDone};
-use raft_kv::node::wire::PeerFrame;
-use raft_kv::pki::{ClusterToken, JoinToken};
-use raft_kv::state_machine::{
+use raft_kv_formats::messages::{Request, Response, ServiceResult};
+use raft_kv_net::pki::{ClusterToken, JoinToken};
+use raft_kv_replica::wire::PeerFrame;
+use raft_kv_store::{
     Command, CommandResponse, EntryData, Genesis, MemoryStore, Proposal, StateMachine, StateStore, read,
     validate,
 };
-use raft_kv::types::{
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Error, NotDone};
+use raft_kv_types::{
     Annotation, CertificateAuthority, CertifiedNode, ClusterId, CommittedEntry, CommittedPayload, Compare,
     CompareOp, CompareTarget, ConfState, DeleteRequest, Entry, EntryKind, Feed, FeedChange, HardState,
     Header, IdempotencyKey, KeyRange, MemberRecord, NodeId, PutRequest, RangeRequest, RequestId, Role,
@@ -143,9 +143,9 @@ pub fn token(bytes: &[u8]) {
 
 /// Parses a certificate request of a joining node and a certificate that a peer presents.
 pub fn certificate(bytes: &[u8]) {
-    let _ = raft_kv::pki::request_public_key(bytes);
-    let _ = raft_kv::pki::Identity::from_cert(bytes);
-    let _ = raft_kv::pki::certificate_validity(bytes);
+    let _ = raft_kv_net::pki::request_public_key(bytes);
+    let _ = raft_kv_net::pki::Identity::from_cert(bytes);
+    let _ = raft_kv_net::pki::certificate_validity(bytes);
 }
 
 /// Decodes a frame from another member and calls the functions that the transport uses.

@@ -1,9 +1,9 @@
 //! A state machine in memory that applies one command at a time.
 
 use bytes::Bytes;
-use raft_kv::codec::Wire;
-use raft_kv::state_machine::{Command, MemoryStore, Proposal, ProposalResult, StateMachine};
-use raft_kv::types::{CommittedEntry, CommittedPayload, NodeId, RequestId, RevisionEvents};
+use raft_kv_store::{Command, MemoryStore, Proposal, ProposalResult, StateMachine};
+use raft_kv_types::codec::Wire;
+use raft_kv_types::{CommittedEntry, CommittedPayload, NodeId, RequestId, RevisionEvents};
 
 /// The member and its run that send the requests.
 const MEMBER: NodeId = NodeId(1);

@@ -173,8 +173,8 @@ impl ClientTlsFiles {
 mod tests {
     use std::fs;
 
-    use raft_kv::pki::{LEAF_VALIDITY, RootKey, Subject};
     use raft_kv::{ClusterId, Credentials, NodeId, Role};
+    use raft_kv_net::pki::{LEAF_VALIDITY, RootKey, Subject};
 
     use super::*;
 

@@ -11,10 +11,10 @@ use std::fs;
 use std::path::Path;
 
 use prost::Message;
-use raft_kv::state_machine::{Command, validate};
 use raft_kv_grpc::etcdserverpb as pb;
 use raft_kv_server::etcd::convert;
 use raft_kv_server::gateway::json;
+use raft_kv_store::{Command, validate};
 use tonic::{Code, Status};
 
 /// Conversions of API messages, by the name of the fuzz target whose inputs they receive. A

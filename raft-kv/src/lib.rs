@@ -4,7 +4,6 @@
 //! separate PKI is needed, and all connections use TLS.
 //!
 //! ```no_run
-//! # #[cfg(feature = "node")]
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! use raft_kv::{Config, Node};
 //!
@@ -33,106 +32,47 @@
 //! Without the default feature `node` the crate contains only its pure core: no RocksDB, no
 //! sockets. `docs/src/get-started/link.md` in the repository shows how to set up a project.
 
-// The layers. Each imports only from those above it in this list. ARCHITECTURE.md describes them;
-// `cargo xtask check` enforces the order.
-//
-// The crate's root exports the API. Hidden modules are public only for the other crates of this
-// repository: the server, benchmarks, fuzz targets and tests of single layers.
-
-// 0 types and errors
-#[doc(hidden)]
-pub mod codec;
-#[doc(hidden)]
-pub mod error;
-#[doc(hidden)]
-pub mod histogram;
-pub mod limits;
-#[doc(hidden)]
-pub mod log_limit;
-#[doc(hidden)]
-pub mod mutation;
-#[doc(hidden)]
-pub mod types;
-// 1 pure
-#[doc(hidden)]
-pub mod pki;
-#[doc(hidden)]
-pub mod raft;
-#[doc(hidden)]
-pub mod state_machine;
-#[doc(hidden)]
-pub mod watch;
-// 2 disk and network
-#[cfg(feature = "net")]
-#[doc(hidden)]
-pub mod net;
-#[doc(hidden)]
-pub mod storage;
-// 3 the loop of one member
-#[doc(hidden)]
-pub mod node;
-// 4 the running member: its data directory, proposals and reads
-mod member;
-// 5 its certificate authority
-#[cfg(feature = "node")]
-mod ca;
-// 6 backups
-#[cfg(any(feature = "node", feature = "sim"))]
 mod backup;
-// 7 recovery from damage and lost quorums
-#[cfg(feature = "node")]
-mod recovery;
-// 8 requests to the member
-#[cfg(feature = "node")]
-mod service;
-// 9 the API
-#[doc(hidden)]
-pub mod client;
-// 10 typed objects
+mod ca;
+mod client;
+pub mod limits;
+mod member;
+mod mutation;
 pub mod orchestration;
-// Unit tests with whole members use the test clusters of `tests/members`.
-#[cfg(all(test, feature = "node"))]
-extern crate self as raft_kv;
-#[cfg(feature = "sim")]
-pub mod sim;
-#[cfg(all(test, feature = "node"))]
-#[path = "../tests/members/support.rs"]
-mod support;
+mod recovery;
+mod runtime;
+mod service;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use raft_kv_types::is_mutated as mutation;
 
 // Members and clients.
-#[cfg(feature = "node")]
-#[doc(inline)]
-pub use client::{
-    Client, Config, ExternalSigner, FreeSpace, LocalMember, LogRetention, Node, Overrides, RangeChunk,
-    RangeMeasure, RangeStream, Readmission, Snapshot, StartError, Tuning, UnlockMode, Watch, WatchSet,
-    credentials_of, credentials_unlocked, hash_password, holds_member, is_locked, unlock,
-};
-#[doc(inline)]
-pub use member::info::{ClusterVersions, Follower, Info, ScrubStatus};
-#[doc(inline)]
-pub use raft::{Leadership, RaftRole};
+pub use client::{Client, LocalMember, RangeStream, Watch};
+pub use member::config::{Config, ExternalSigner, FreeSpace, Overrides, Readmission, Tuning, UnlockMode};
+pub use member::data_dir::holds_member;
+pub use member::start_error::StartError;
+pub use member::unlock::{is_locked, unlock};
+pub use raft_kv_formats::info::{ClusterVersions, Follower, Info, ScrubStatus};
+pub use raft_kv_replica::replica::LogRetention;
+pub use raft_kv_store::read::RangeMeasure;
+pub use raft_kv_types::{Leadership, RaftRole};
+pub use service::auth::hash_password;
+pub use service::node::{Node, credentials_of, credentials_unlocked};
+pub use service::ranges::RangeChunk;
+pub use service::snapshot::Snapshot;
+pub use service::watch_set::WatchSet;
 // What a member measures.
-#[cfg(feature = "node")]
-#[doc(inline)]
-pub use histogram::Histogram;
-#[cfg(feature = "node")]
-#[doc(inline)]
 pub use member::metrics::MemberMetrics;
-#[cfg(feature = "node")]
-#[doc(inline)]
-pub use net::PeerTraffic;
-#[cfg(feature = "node")]
-#[doc(inline)]
-pub use node::{pending_requests::ProposalCounts, runtime::StageDurations};
-#[cfg(feature = "node")]
-#[doc(inline)]
-pub use storage::state::StateDurations;
+pub use raft_kv_net::PeerTraffic;
+pub use raft_kv_replica::pending_requests::ProposalCounts;
+pub use raft_kv_rocks::state::StateDurations;
+pub use raft_kv_types::histogram::Histogram;
+pub use runtime::StageDurations;
 // Errors.
-#[doc(inline)]
-pub use error::{AuthRejection, Error, NotDone, Rejection, StorageFailure, Unknown};
+pub use raft_kv_types::error::{AuthRejection, Error, NotDone, Rejection, StorageFailure, Unknown};
 // Keys and values.
-#[doc(inline)]
-pub use types::{
+pub use raft_kv_types::{
     ClusterId, Compare, CompareField, CompareOp, CompareTarget, DeleteRequest, DeleteResponse, Event,
     EventKind, Header, IdempotencyKey, KeyCollector, KeyRange, KeyValue, KeyValueRef, LeaseId, LeaseStatus,
     NodeId, PutRequest, PutResponse, RangeRequest, RangeResponse, Revision, RevisionEvents, SortOrder,
@@ -140,115 +80,86 @@ pub use types::{
     WatchRequest,
 };
 // The cluster, its users and its quota.
-#[doc(inline)]
-pub use types::{
+pub use raft_kv_types::{
     AlarmKind, AlarmRequest, AuthChange, AuthQuery, AuthQueryResponse, Caller, ClusterVersion, Index, Member,
     MemberRecord, MemberRole, PasswordHash, Permission, PermissionKind, Role, StateHash, Term,
     TransferCounts, TransferStatus, Usage,
 };
 // Read replicas, spares, witnesses and zones.
-#[doc(inline)]
-pub use types::{Labels, MemberKind, Placement, Placements, ZONE_LABEL};
+pub use raft_kv_types::{Labels, MemberKind, Placement, Placements, ZONE_LABEL};
 // The limits of tenants.
-#[doc(inline)]
-pub use types::{Tenant, TenantLimits, TenantStatus, TenantUsage};
+pub use raft_kv_types::{Tenant, TenantLimits, TenantStatus, TenantUsage};
 // Certificates, join tokens and autolock.
-#[cfg(feature = "node")]
-#[doc(inline)]
-pub use client::{NewRotation, RenewalStatus, enroll, read_custom_root, readmit, readmit_in, renew_once};
-#[cfg(feature = "net")]
-#[doc(inline)]
-pub use net::{LiveTrust, read_credentials, read_credentials_in, replace_credentials, write_credentials};
-#[doc(inline)]
-pub use pki::{ClusterToken, Credentials, Identity, NodeKey, PemFiles, UnlockKey};
-#[doc(inline)]
-pub use types::{
+pub use ca::custom_root::read_custom_root;
+pub use client::{NewRotation, RenewalStatus, enroll, readmit, readmit_in, renew_once};
+pub use raft_kv_net::pki::{ClusterToken, Credentials, Identity, NodeKey, PemFiles, UnlockKey};
+pub use raft_kv_net::{
+    LiveTrust, read_credentials, read_credentials_in, replace_credentials, write_credentials,
+};
+pub use raft_kv_types::{
     AutolockStatus, CaRotation, CaStatus, CertifiedNode, CustomRoot, DataKeyId, IssuedFor, KeyDigest,
     RootDigest, RotationPhase, SecretString, TokenRecord,
 };
 // History and undo.
-#[doc(inline)]
-pub use types::{
+pub use raft_kv_types::{
     Attribution, Author, AuthorKind, DiffPage, DiffRequest, HistoryPage, HistoryRequest, KeyChange, Moment,
     UndoPreview, UndoRequest,
 };
 // Change feeds.
-#[cfg(feature = "node")]
-#[doc(inline)]
 pub use client::{FeedBatch, FeedReader};
-#[doc(inline)]
-pub use types::{Feed, FeedList, FeedState};
+pub use raft_kv_types::{Feed, FeedList, FeedState};
 // Rollback points.
-#[cfg(feature = "node")]
-#[doc(inline)]
 pub use client::NewPoint;
-#[doc(inline)]
-pub use types::{
+pub use raft_kv_types::{
     DiffCounts, KeyDifference, PointDiffPage, PointDiffRequest, PointList, PointOrigin, PointSchedule,
     RollbackPoint, RollbackResult, ScheduleStatus,
 };
 // Backups, archives and recovery.
-#[cfg(feature = "node")]
-#[doc(inline)]
-pub use client::{
-    ArchiveEvent, ArchiveGap, ArchivePlan, ArchiveStatus, ArchiveSummary, BackupInfo, BackupSummary,
-    CheckReport, FullReason, Location, ObjectLocation, RecoverOptions, RecoverStatus, Recovery, RestorePlan,
-    RestoreTo, RestoredCluster, check_data_dir, recover_from_quorum_loss, restore_backup, survey_recovery,
-    verify_archive, verify_backup,
-};
-#[cfg(feature = "node")]
+pub use backup::archive::plan::{ArchiveEvent, ArchivePlan, ArchiveStatus, FullReason};
+pub use backup::archive::read::{ArchiveGap, ArchiveSummary, verify_archive};
+pub use backup::incremental::RestoreTo;
+pub use backup::location::Location;
+pub use backup::object::ObjectLocation;
+pub use backup::restore::{RestorePlan, RestoredCluster, restore_backup};
+pub use backup::summary::BackupSummary;
+pub use backup::verify::verify_backup;
 pub use object_store;
-#[doc(inline)]
-pub use pki::BackupKey;
-#[cfg(feature = "node")]
-#[doc(inline)]
-pub use storage::check::{Problem, Severity, StateSummary};
-#[cfg(feature = "node")]
-#[doc(inline)]
-pub use storage::log::LogSummary;
+pub use raft_kv_consensus::check::{Problem, Severity};
+pub use raft_kv_consensus::log::LogSummary;
+pub use raft_kv_formats::messages::BackupInfo;
+pub use raft_kv_net::pki::BackupKey;
+pub use raft_kv_rocks::check::StateSummary;
+pub use recovery::check::{CheckReport, check_data_dir};
+pub use recovery::new_epoch::{recover_from_quorum_loss, survey_recovery};
+pub use recovery::report::{RecoverOptions, RecoverStatus, Recovery};
 // Checks that a program can make before it starts a member or sends a request.
-#[cfg(feature = "node")]
-#[doc(inline)]
-pub use client::remembered::{NodeConfig, check_addr, check_name};
-#[cfg(feature = "node")]
-#[doc(inline)]
-pub use client::stored_config;
-#[doc(inline)]
-pub use pki::MemberToken;
-#[doc(inline)]
-pub use state_machine::{check_room, validate_labels};
-#[doc(inline)]
-pub use types::CLUSTER_TOKEN_ID;
+pub use raft_kv_formats::node_config::{NodeConfig, check_addr, check_name};
+pub use raft_kv_net::pki::MemberToken;
+pub use raft_kv_store::{check_room, validate_labels};
+pub use raft_kv_types::CLUSTER_TOKEN_ID;
+pub use service::node::stored_config;
 
 /// Conversions between [`SystemTime`](std::time::SystemTime) and numbers since 1970.
 pub mod unix_time {
-    #[doc(inline)]
-    pub use crate::types::time::{from_millis, from_seconds, to_millis, to_seconds};
+    pub use raft_kv_types::time::{from_millis, from_seconds, to_millis, to_seconds};
 }
 
 /// Certificates and their files, for programs that make TLS connections of their own.
-#[cfg(feature = "node")]
 pub mod tls {
-    #[doc(inline)]
-    pub use crate::net::{
+    pub use raft_kv_net::pki::{TLS_NAME, certificate_validity, is_renewal_due};
+    pub use raft_kv_net::{
         CERT_FILES, ClientCertificate, EtcdClientTls, HandshakeError, HttpsPeer, REPLACED, UNKNOWN_ROOT,
         connect_first, write_private,
     };
-    #[doc(inline)]
-    pub use crate::pki::{TLS_NAME, certificate_validity, is_renewal_due};
 }
 
 /// Parts for a program that serves its own API on a [`LocalMember`]: fair shares of memory and
 /// connections, limits for handshakes and log lines, the stages of a request for traces, and sockets
 /// in the data directory.
-#[cfg(feature = "node")]
 pub mod serving {
-    #[doc(inline)]
-    pub use crate::client::{AdminAction, local_socket};
-    #[doc(inline)]
-    pub use crate::net::{
-        BudgetShare, FairBudget, FairQueue, KnownSources, LogLimit, Turn, run_handshake, source_of,
-    };
-    #[doc(inline)]
-    pub use crate::node::runtime::stages::{Stage, StageRecorder};
+    pub use crate::client::AdminAction;
+    pub use crate::member::local_socket;
+    pub use crate::runtime::stages::{Stage, StageRecorder};
+    pub use raft_kv_net::{BudgetShare, FairBudget, FairQueue, KnownSources, Turn, run_handshake, source_of};
+    pub use raft_kv_types::log_limit::LogLimit;
 }

@@ -2,7 +2,6 @@
 //! `fuzz/corpus/`. Each input is also tested truncated at every length and with every byte changed,
 //! except for targets whose bytes encode choices. To keep a crash that a fuzzer has found, add its
 //! file to the corpus.
-#![cfg(all(feature = "net", feature = "sim"))]
 
 // Included, because the crate of the fuzz targets depends on this one and on libFuzzer.
 #[path = "../../fuzz/src/targets.rs"]
@@ -12,10 +11,11 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use raft_kv::codec::Wire;
-use raft_kv::mutation::{self, Mutation};
-use raft_kv::node::wire::PeerFrame;
-use raft_kv::state_machine::EntryData;
+use raft_kv_net::mutation;
+use raft_kv_net::mutation::Mutation;
+use raft_kv_replica::wire::PeerFrame;
+use raft_kv_store::EntryData;
+use raft_kv_types::codec::Wire;
 
 /// Longer inputs are replayed unchanged only.
 const MUTATED_UP_TO: usize = 4096;
@@ -75,13 +75,13 @@ fn all_seeds_can_be_decoded() {
 
 /// Mutations that the committed inputs of a target must detect. Otherwise its checks prove nothing.
 const SHOWN: &[(&str, Mutation)] = &[
-    ("consensus", Mutation::SkipMessageValidation),
-    ("consensus", Mutation::SendBeforeDurable),
-    ("consensus", Mutation::ForgetVote),
-    ("log_files", Mutation::IgnoreMarker),
-    ("log_files", Mutation::SkipSeals),
-    ("keys", Mutation::IgnoreVersionEnd),
-    ("certificate_chain", Mutation::AcceptAnyRoot),
+    ("consensus", mutation::SkipMessageValidation),
+    ("consensus", mutation::SendBeforeDurable),
+    ("consensus", mutation::ForgetVote),
+    ("log_files", mutation::IgnoreMarker),
+    ("log_files", mutation::SkipSeals),
+    ("keys", mutation::IgnoreVersionEnd),
+    ("certificate_chain", mutation::AcceptAnyRoot),
 ];
 
 #[test]

@@ -8,9 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use raft_kv::Config;
-use raft_kv::client::{BackupSummary, RestorePlan, restore_backup, verify_backup};
-use raft_kv::pki::BackupKey;
+use raft_kv::{BackupKey, BackupSummary, Config, RestorePlan, restore_backup, verify_backup};
 use raft_kv_benches::load::put_keys;
 use raft_kv_benches::members::{leader, start};
 use raft_kv_benches::{data, host};

@@ -6,13 +6,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use clap::Parser;
-use raft_kv::codec::Wire;
-use raft_kv::state_machine::{Command, CommandResponse, Proposal, StateMachine, StateStore, read};
-use raft_kv::storage::state::{StateDb, StateOptions};
-use raft_kv::types::{
-    CommittedEntry, CommittedPayload, PointChange, PointChangeResponse, PointDiffRequest, PutRequest,
-    RequestId, RollbackResult,
-};
+use raft_kv::{PointDiffRequest, PutRequest, RollbackResult};
+use raft_kv_rocks::state::{StateDb, StateOptions};
+use raft_kv_store::{Command, CommandResponse, Proposal, StateMachine, StateStore, read};
+use raft_kv_types::codec::Wire;
+use raft_kv_types::{CommittedEntry, CommittedPayload, PointChange, PointChangeResponse, RequestId};
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use serde_json::json;

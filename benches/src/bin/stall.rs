@@ -9,9 +9,7 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use futures_util::{StreamExt, stream};
-use raft_kv::client::NewPoint;
-use raft_kv::types::{KeyRange, RangeRequest};
-use raft_kv::{Client, Node};
+use raft_kv::{Client, KeyRange, NewPoint, Node, RangeRequest};
 use raft_kv_benches::load::put_keys;
 use raft_kv_benches::members::{leader, start};
 use raft_kv_benches::{data, host};
@@ -51,7 +49,7 @@ fn main() -> Result<(), String> {
 }
 
 async fn measure(args: &Args, dir: &Path) -> Result<Value, String> {
-    let told = |error: raft_kv::error::Error| error.to_string();
+    let told = |error: raft_kv::Error| error.to_string();
     let before = host::describe();
     let nodes = start(dir, 3).await?;
     let client = nodes[leader(&nodes).await?].client();

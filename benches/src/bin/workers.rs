@@ -11,8 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 use clap::Parser;
 use raft_kv::orchestration::session::{Dispatcher, SessionSettings};
 use raft_kv::orchestration::{Change, Orchestrator, Page, SystemClock, Task, TaskBy, TaskState, TaskStatus};
-use raft_kv::types::{NodeId, Role};
-use raft_kv::{Client, Node};
+use raft_kv::{Client, Node, NodeId, Role};
 use raft_kv_benches::members::{leader, start};
 use raft_kv_benches::{host, workers};
 use raft_kv_server::listener::ClientListener;
@@ -212,7 +211,7 @@ async fn make_tasks(args: &Args, orch: &Orch, workers: &[NodeId]) -> Result<f64,
     Ok((all.len() as f64 / began.elapsed().as_secs_f64()).round())
 }
 
-type Made = Option<Result<Result<(), raft_kv::error::Error>, tokio::task::JoinError>>;
+type Made = Option<Result<Result<(), raft_kv::Error>, tokio::task::JoinError>>;
 
 fn made(one: Made) -> Result<(), String> {
     one.map_or(Ok(()), |one| one.map_err(|error| error.to_string())?.map_err(|error| error.to_string()))

@@ -5,12 +5,11 @@ use std::hint::black_box;
 use std::path::Path;
 use std::time::Instant;
 
-use raft_kv::net::ClientCertificate;
-use raft_kv::pki::Identity;
-use raft_kv::state_machine::{Command, EntryData, Proposal, StateMachine, StateStore, Tenants, read};
-use raft_kv::storage::state::StateDb;
-use raft_kv::types::{CommittedEntry, CommittedPayload, RangeRequest, RequestId, Role, TenantChange};
-use raft_kv::{Error, Node, Tenant, TenantLimits};
+use raft_kv::{Error, Identity, Node, RangeRequest, Role, Tenant, TenantLimits};
+use raft_kv_net::ClientCertificate;
+use raft_kv_rocks::state::StateDb;
+use raft_kv_store::{Command, EntryData, Proposal, StateMachine, StateStore, Tenants, read};
+use raft_kv_types::{CommittedEntry, CommittedPayload, RequestId, TenantChange};
 
 use super::{Comparison, Rounds};
 use crate::hot_paths::{PUTS, apply, machine};

@@ -7,8 +7,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use raft_kv::Client;
-use raft_kv::types::NodeId;
+use raft_kv::{Client, NodeId};
 
 /// See the module documentation.
 #[derive(Clone, Debug)]

@@ -3,7 +3,7 @@
 //! is one revision that watchers receive in parts. `checker/rollback` checks the result. The
 //! workload `workload/rollback` covers small rollbacks.
 
-use raft_kv::types::{PutRequest, Txn, TxnOp};
+use raft_kv::{PutRequest, Txn, TxnOp};
 use test_kit::string_field;
 
 use super::{Fault, FaultContext, Impact, Targets};

@@ -6,8 +6,8 @@ use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use raft_kv::storage::files::FolderFiles;
-use raft_kv::storage::log::RaftLog;
+use raft_kv_consensus::files::FolderFiles;
+use raft_kv_consensus::log::RaftLog;
 use rand::{Rng, RngCore};
 use rand_chacha::ChaCha8Rng;
 
@@ -77,9 +77,10 @@ mod tests {
     use std::fs;
 
     use bytes::Bytes;
-    use raft_kv::raft::LogView;
-    use raft_kv::storage::log::{LogIdentity, LogOptions, OpenedLog};
-    use raft_kv::types::{ClusterId, Entry, EntryKind, HardState, NodeId, SnapshotMeta};
+    use raft_kv::{ClusterId, NodeId};
+    use raft_kv_consensus::log::{LogIdentity, LogOptions, OpenedLog};
+    use raft_kv_consensus::raft::LogView;
+    use raft_kv_types::{Entry, EntryKind, HardState, SnapshotMeta};
     use rand::SeedableRng;
 
     use super::*;

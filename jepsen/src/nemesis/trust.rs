@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use raft_kv::types::PutRequest;
+use raft_kv::PutRequest;
 use serde_json::Value;
 use test_kit::string_field;
 

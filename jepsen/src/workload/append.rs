@@ -4,10 +4,9 @@
 
 use std::collections::BTreeSet;
 
-use raft_kv::Client;
-use raft_kv::error::Error;
-use raft_kv::types::{
-    Compare, CompareOp, CompareTarget, Header, KeyRange, PutRequest, RangeRequest, Txn, TxnOp, TxnOpResponse,
+use raft_kv::{
+    Client, Compare, CompareOp, CompareTarget, Error, Header, KeyRange, PutRequest, RangeRequest, Txn, TxnOp,
+    TxnOpResponse,
 };
 use rand::Rng;
 

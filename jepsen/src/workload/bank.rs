@@ -6,10 +6,9 @@
 
 use std::collections::BTreeMap;
 
-use raft_kv::Client;
-use raft_kv::error::{Error, Rejection};
-use raft_kv::types::{
-    Compare, CompareOp, CompareTarget, Header, KeyRange, KeyValue, PutRequest, RangeRequest, Txn, TxnOp,
+use raft_kv::{
+    Client, Compare, CompareOp, CompareTarget, Error, Header, KeyRange, KeyValue, PutRequest, RangeRequest,
+    Rejection, Txn, TxnOp,
 };
 use rand::Rng;
 
@@ -70,7 +69,7 @@ async fn open(client: &mut RecordingClient) -> bool {
     let request = Txn { compares: vec![first], success, failure: Vec::new() };
     let invoke = Event { f: Function::Transfer, detail: Some(Detail::new(&accounts)), ..Event::default() };
     let mut there = false;
-    let answer = |end: &mut Event, response: raft_kv::types::TxnResponse| {
+    let answer = |end: &mut Event, response: raft_kv::TxnResponse| {
         there = true;
         if !response.succeeded {
             end.kind = Kind::Fail;
@@ -109,7 +108,7 @@ async fn transfer(client: &mut RecordingClient) -> Option<Event> {
     let success = after.iter().map(|(account, amount)| put(account, *amount)).collect();
     let request = Txn { compares: compares.collect(), success, failure: Vec::new() };
     let invoke = Event { f: Function::Transfer, detail: Some(Detail::new(&after)), ..Event::default() };
-    let answer = |end: &mut Event, response: raft_kv::types::TxnResponse| {
+    let answer = |end: &mut Event, response: raft_kv::TxnResponse| {
         if !response.succeeded {
             // Another client was faster.
             end.kind = Kind::Fail;
@@ -118,9 +117,9 @@ async fn transfer(client: &mut RecordingClient) -> Option<Event> {
     client.operate(invoke, async |connection| connection.txn(request).await, answer).await
 }
 
-fn only(response: raft_kv::types::TxnOpResponse) -> Option<KeyValue> {
+fn only(response: raft_kv::TxnOpResponse) -> Option<KeyValue> {
     match response {
-        raft_kv::types::TxnOpResponse::Range(range) => range.kvs.into_iter().next(),
+        raft_kv::TxnOpResponse::Range(range) => range.kvs.into_iter().next(),
         _ => None,
     }
 }
@@ -143,7 +142,7 @@ async fn read(client: &mut RecordingClient, revision: i64) -> Option<Event> {
         Err(Error::Rejected(Rejection::Compacted { .. })) => Ok((Header::default(), None)),
         Err(error) => Err(error),
     };
-    let answer = |end: &mut Event, response: Option<raft_kv::types::RangeResponse>| match response {
+    let answer = |end: &mut Event, response: Option<raft_kv::RangeResponse>| match response {
         Some(response) => {
             let held: BTreeMap<String, i64> = response.kvs.iter().map(|kv| (name(kv), amount(kv))).collect();
             end.detail = Some(Detail::new(&held));

@@ -7,9 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use raft_kv::Client;
-use raft_kv::error::Error;
-use raft_kv::types::Header;
+use raft_kv::{Client, Error, Header};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::time::{sleep, timeout};
@@ -248,8 +246,9 @@ fn kind_of(error: &Error) -> Kind {
 
 #[cfg(test)]
 mod tests {
+    use raft_kv::{NotDone, Rejection, Unknown};
+
     use super::*;
-    use raft_kv::error::{NotDone, Rejection, Unknown};
 
     #[test]
     fn errors_map_to_outcomes() {

@@ -7,9 +7,7 @@
 
 use std::time::Duration;
 
-use raft_kv::Client;
-use raft_kv::error::{Error, Rejection};
-use raft_kv::types::{Header, KeyRange, PutRequest, RangeRequest};
+use raft_kv::{Client, Error, Header, KeyRange, PutRequest, RangeRequest, Rejection};
 use rand::Rng;
 use tokio::time::{Instant, sleep};
 
@@ -120,7 +118,7 @@ async fn held(client: &mut RecordingClient, prefix: &str, lease: Option<i64>) ->
         RangeRequest { range: KeyRange::prefix(prefix.to_owned()), keys_only: true, ..Default::default() };
     let invoke = Event { key: None, f: Function::Held, ..Event::default() };
     let invoke = lease.map_or(invoke, |lease| event(Function::Held, lease));
-    let answer = |end: &mut Event, response: raft_kv::types::RangeResponse| {
+    let answer = |end: &mut Event, response: raft_kv::RangeResponse| {
         end.elements = response.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key).into()).collect();
     };
     let end = client.operate(invoke, async |connection| connection.range(request).await, answer).await?;

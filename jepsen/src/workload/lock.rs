@@ -11,9 +11,7 @@
 
 use std::time::Duration;
 
-use raft_kv::Client;
-use raft_kv::error::Error;
-use raft_kv::types::{Compare, CompareOp, CompareTarget, Header, KeyRange, PutRequest, Txn, TxnOp};
+use raft_kv::{Client, Compare, CompareOp, CompareTarget, Error, Header, KeyRange, PutRequest, Txn, TxnOp};
 use rand::Rng;
 use tokio::time::sleep;
 

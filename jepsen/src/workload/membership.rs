@@ -6,8 +6,7 @@
 
 use std::time::Duration;
 
-use raft_kv::Client;
-use raft_kv::types::Member;
+use raft_kv::{Client, Member};
 use tokio::time::sleep;
 
 use super::{RunState, Runner, Workload};

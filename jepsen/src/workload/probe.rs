@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raft_kv::types::PutRequest;
+use raft_kv::PutRequest;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 

@@ -5,11 +5,9 @@
 //! detail of `range` is the [`RangeQuery`] and, at the end, the [`RangeResult`]. The detail of
 //! `compact` is the revision.
 
-use raft_kv::Client;
-use raft_kv::error::{Error, Rejection};
-use raft_kv::types::{
-    DeleteRequest, Header, KeyRange, PutRequest, RangeRequest, RangeResponse, SortOrder, SortTarget, Txn,
-    TxnOp, TxnOpResponse, TxnResponse,
+use raft_kv::{
+    Client, DeleteRequest, Error, Header, KeyRange, PutRequest, RangeRequest, RangeResponse, Rejection,
+    SortOrder, SortTarget, Txn, TxnOp, TxnOpResponse, TxnResponse,
 };
 use rand::Rng;
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! Reads, writes and compare-and-sets on a few keys. No value is written twice, so a read
 //! identifies the write it saw.
 
-use raft_kv::types::{
+use raft_kv::{
     Compare, CompareOp, CompareTarget, KeyRange, KeyValue, PutRequest, RangeRequest, Txn, TxnOp,
     TxnOpResponse,
 };
@@ -96,7 +96,7 @@ async fn compare_and_set(
     let (key, value, expected) = (Some(key.into()), Some(value.into()), Some(expected.into()));
     let invoke = Event { f: Function::Cas, key, value, expected, ..Event::default() };
     let operation = async |connection: raft_kv::Client| connection.txn(request).await;
-    let answer = |end: &mut Event, response: raft_kv::types::TxnResponse| {
+    let answer = |end: &mut Event, response: raft_kv::TxnResponse| {
         end.swapped = Some(response.succeeded);
         if let Some(TxnOpResponse::Range(range)) = response.responses.first() {
             found(end, range.kvs.first());

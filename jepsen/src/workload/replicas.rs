@@ -6,8 +6,7 @@
 
 use std::time::Duration;
 
-use raft_kv::Client;
-use raft_kv::types::{Header, StateHash};
+use raft_kv::{Client, Header, StateHash};
 use tokio::time::{Instant, sleep};
 
 use super::{RunState, Runner, Workload};

@@ -5,10 +5,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use raft_kv::Client;
-use raft_kv::client::NewPoint;
-use raft_kv::error::{Error, Unknown};
-use raft_kv::types::{DeleteRequest, KeyRange, PutRequest};
+use raft_kv::{Client, DeleteRequest, Error, KeyRange, NewPoint, PutRequest, Unknown};
 use rand::Rng;
 use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
@@ -107,7 +104,7 @@ async fn back(client: &mut RecordingClient, point: String) -> Option<String> {
         let done = timeout(TIMEOUT, connection.rollback(&point, Some(FEW.into()))).await;
         done.unwrap_or(Err(Error::Unknown(Unknown::Deadline)))
     };
-    let answer = |end: &mut Event, done: raft_kv::types::RollbackResult| {
+    let answer = |end: &mut Event, done: raft_kv::RollbackResult| {
         end.revision = Some(done.revision);
         let events = i64::try_from(done.events).unwrap_or(i64::MAX);
         end.detail = Some(Detail::new(&RollbackDetail { to: done.to, events }));

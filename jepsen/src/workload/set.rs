@@ -3,9 +3,7 @@
 
 use std::time::Duration;
 
-use raft_kv::Client;
-use raft_kv::error::Error;
-use raft_kv::types::{Header, KeyRange, PutRequest, RangeRequest};
+use raft_kv::{Client, Error, Header, KeyRange, PutRequest, RangeRequest};
 
 use super::registers::ELEMENT;
 use super::{RecordingClient, RunState, Runner, Workload};

@@ -10,12 +10,10 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use raft_kv::Client;
-use raft_kv::error::Error;
 use raft_kv::orchestration::{
     Orchestrator, Page, Reported, SystemClock, Task, TaskBy, TaskState, TaskStatus,
 };
-use raft_kv::types::{Header, NodeId};
+use raft_kv::{Client, Error, Header, NodeId};
 use rand::Rng;
 use tokio::time::{Instant, sleep};
 

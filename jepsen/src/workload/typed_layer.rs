@@ -5,13 +5,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv::error::{Error, Rejection};
 use raft_kv::orchestration::{KeyValueStore, WatchStream};
-use raft_kv::types::{
-    Header, KeyRange, KeyValue, LeaseId, RangeRequest, RangeResponse, Txn, TxnOp, TxnOpResponse, TxnResponse,
-    WatchBatch, WatchRequest,
+use raft_kv::{
+    Client, Error, Header, KeyRange, KeyValue, LeaseId, RangeRequest, RangeResponse, Rejection, Txn, TxnOp,
+    TxnOpResponse, TxnResponse, Watch, WatchBatch, WatchRequest,
 };
-use raft_kv::{Client, Watch};
 
 /// The prefix of the layer's keys, and the prefix that replaces it.
 const RESERVED: &[u8] = b"_rk";
@@ -117,8 +115,9 @@ impl WatchStream for PrefixedWatch {
 
 #[cfg(test)]
 mod tests {
+    use raft_kv::{Compare, CompareOp, CompareTarget, PutRequest};
+
     use super::*;
-    use raft_kv::types::{Compare, CompareOp, CompareTarget, PutRequest};
 
     #[test]
     fn keys_are_translated_in_both_directions() {

@@ -4,8 +4,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raft_kv::Client;
-use raft_kv::types::{EventKind, KeyRange, RevisionEvents, WatchBatch, WatchRequest};
+use raft_kv::{Client, EventKind, KeyRange, RevisionEvents, WatchBatch, WatchRequest};
 use tokio::time::{sleep, timeout};
 
 use super::{RunState, Runner, Workload};

@@ -197,8 +197,8 @@ fn tokens_text(tokens: &[(String, TokenRecord)], now: SystemTime) -> Text {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv::types::SealedSecret;
     use raft_kv::unix_time::from_seconds;
+    use raft_kv_types::SealedSecret;
 
     use super::*;
 

@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use raft_kv::mutation::crash::VARIABLE;
+use raft_kv_types::crash::VARIABLE;
 use serde_json::Value;
 
 use crate::process::{

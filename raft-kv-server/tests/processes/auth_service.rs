@@ -2,14 +2,11 @@
 //! up.
 
 use base64::Engine;
-use raft_kv::client::{Tuning, hash_password};
-use raft_kv::net::ClientCertificate;
-use raft_kv::pki::{Identity, NodeKey};
-use raft_kv::types::{IssuedFor, PutRequest, Role};
-use raft_kv::{Config, Node};
+use raft_kv::{Config, Identity, IssuedFor, Node, NodeKey, PutRequest, Role, Tuning, hash_password};
 use raft_kv_grpc::authpb::{self, Permission, UserAddOptions};
 use raft_kv_grpc::etcdserverpb::auth_server::Auth;
 use raft_kv_grpc::etcdserverpb::*;
+use raft_kv_net::ClientCertificate;
 use raft_kv_server::etcd::EtcdApi;
 use raft_kv_server::etcd::auth::AuthService;
 use tonic::{Code, Request};

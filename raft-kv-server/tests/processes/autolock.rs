@@ -6,12 +6,11 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use memchr::memmem;
-use raft_kv::Client;
-use raft_kv::client::{credentials_unlocked, hash_password};
-use raft_kv::pki::{Keyring, UnlockKey};
-use raft_kv::state_machine::{StateStore, StateView, Table, auth, read};
-use raft_kv::storage::state::{StateDb, StateOptions};
-use raft_kv::types::{AuthChange, SealedSecret};
+use raft_kv::{AuthChange, Client, UnlockKey, credentials_unlocked, hash_password};
+use raft_kv_net::pki::Keyring;
+use raft_kv_rocks::state::{StateDb, StateOptions};
+use raft_kv_store::{StateStore, StateView, Table, auth, read};
+use raft_kv_types::SealedSecret;
 use serde_json::Value;
 use test_kit::run_until_done;
 
@@ -226,9 +225,9 @@ fn private_scalar(der: &[u8]) -> Vec<u8> {
     der[at + 5..at + 37].to_vec()
 }
 
-async fn keys(client: &Client) -> Vec<raft_kv::types::DataKey> {
-    use raft_kv::client::api::{Request, Response};
-    use raft_kv::types::{CaRequest, CaResponse};
+async fn keys(client: &Client) -> Vec<raft_kv_types::DataKey> {
+    use raft_kv_formats::messages::{Request, Response};
+    use raft_kv_types::{CaRequest, CaResponse};
     match client.call(Request::Trust(CaRequest::Keys)).await.unwrap() {
         (_, Response::Trust(CaResponse::Keys(keys))) => keys.keys,
         other => panic!("{other:?}"),
@@ -375,7 +374,7 @@ fn offline_member_receives_rotated_keys() {
     let four = Member::start(&words, &dir).unwrap_or_else(|ended| panic!("{ended:?}"));
     assert!(!dir.join("cert").join("key.pem").exists());
     let four = four.stop();
-    assert!(raft_kv::client::is_locked(&four).unwrap());
+    assert!(raft_kv::is_locked(&four).unwrap());
     restart_unlocked(&four, &second);
     drop(first_member);
 }

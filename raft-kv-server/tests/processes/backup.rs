@@ -1,10 +1,9 @@
 //! Backups, tested with the real binary: creation while members serve requests, verification, and
 //! restore as a new cluster. Processes are killed during creation and restore.
 
-use std::fs;
 use std::path::{Path, PathBuf};
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use crate::process::{
     CommandOutput, LIMIT, Member, command, free_address, metrics_for, path_str, raft_kv, spawn, token_file,
@@ -108,9 +107,9 @@ fn lost_cluster_is_restored_from_its_backup() {
     old.assert_fails(1, &["compacted"]);
     // The same holds for the client listener, which rejects members of the old cluster.
     let etcd_addr = new.etcd_url.strip_prefix("https://").unwrap();
-    let kept = raft_kv::net::read_credentials_in(&certs).unwrap();
+    let kept = raft_kv::read_credentials_in(&certs).unwrap();
     assert!(metrics_for(&kept, etcd_addr).contains("200 OK"));
-    let old_member = raft_kv::client::credentials_of(&first.data_dir).unwrap().0;
+    let old_member = raft_kv::credentials_of(&first.data_dir).unwrap().0;
     assert!(!metrics_for(&old_member, etcd_addr).contains("200 OK"));
     // New members join with a new token. The old token and the certificates of the old members are
     // not valid in the new cluster.

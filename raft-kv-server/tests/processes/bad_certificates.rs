@@ -3,9 +3,8 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use raft_kv::net::write_credentials;
-use raft_kv::pki::{RootKey, Subject};
-use raft_kv::types::{ClusterId, NodeId, Role};
+use raft_kv::{ClusterId, NodeId, Role, write_credentials};
+use raft_kv_net::pki::{RootKey, Subject};
 
 use crate::process::{CommandOutput, Member, raft_kv};
 

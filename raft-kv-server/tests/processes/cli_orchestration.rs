@@ -4,8 +4,7 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use raft_kv::client::enroll;
-use raft_kv::pki::Identity;
+use raft_kv::{Identity, enroll};
 use raft_kv_grpc::raftkv::alerts_client::AlertsClient;
 use raft_kv_grpc::raftkv::tasks_client::TasksClient;
 use raft_kv_grpc::raftkv::{AlertCause, CreateTaskRequest, RaiseAlertRequest, TaskRecord};

@@ -14,16 +14,15 @@ use http_body_util::{BodyExt, Full};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
-use raft_kv::client::{Tuning, credentials_of};
-use raft_kv::limits;
-use raft_kv::net::LiveTrust;
 use raft_kv::orchestration::session::SessionSettings;
-use raft_kv::pki::{Credentials, LEAF_VALIDITY, RootKey, Subject, TLS_NAME};
-use raft_kv::types::{ClusterId, NodeId, NodeStanding, Role};
-use raft_kv::{Config, Node};
+use raft_kv::{
+    ClusterId, Config, Credentials, LiveTrust, Node, NodeId, Role, Tuning, credentials_of, limits,
+};
+use raft_kv_net::pki::{LEAF_VALIDITY, RootKey, Subject, TLS_NAME};
 use raft_kv_server::etcd::EtcdApi;
 use raft_kv_server::etcd::response_budget::ResponseBudget;
 use raft_kv_server::listener::ClientListener;
+use raft_kv_types::NodeStanding;
 use rustls::pki_types::ServerName;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -474,7 +473,7 @@ fn listener_address_is_stored_changed_and_disabled() {
     let out = folder.path().join("client");
     one.cli(&["cert", "issue", "tester", "--out", out.to_str().unwrap()]).json();
     let files = ["cacert", "cert", "key"].map(|name| out.join(format!("{name}.pem")));
-    let own = raft_kv::net::read_credentials(&files[0], &files[1], &files[2]).unwrap();
+    let own = raft_kv::read_credentials(&files[0], &files[1], &files[2]).unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let version = |url: &str| {
         let addr = url.strip_prefix("https://").unwrap().parse().unwrap();
@@ -529,7 +528,7 @@ fn removal_of_a_member_through_itself_is_answered() {
     let out = folder.path().join("client");
     one.cli(&["cert", "issue", "tester", "--admin", "--out", out.to_str().unwrap()]).json();
     let files = ["cacert", "cert", "key"].map(|name| out.join(format!("{name}.pem")));
-    let own = raft_kv::net::read_credentials(&files[0], &files[1], &files[2]).unwrap();
+    let own = raft_kv::read_credentials(&files[0], &files[1], &files[2]).unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     for name in ["two", "three", "four"] {
         let member = one.add_member(name, folder.path());

@@ -4,10 +4,8 @@
 use std::fs;
 use std::path::Path;
 
-use raft_kv::Client;
-use raft_kv::client::credentials_of;
-use raft_kv::mutation::crash::{Point, VARIABLE};
-use raft_kv::types::{DeleteRequest, KeyRange, PutRequest, RangeRequest, Revision};
+use raft_kv::{Client, DeleteRequest, KeyRange, PutRequest, RangeRequest, Revision, credentials_of};
+use raft_kv_types::crash::{Point, VARIABLE};
 
 use crate::process::{Member, Process, command, copy, spawn, wait_until};
 

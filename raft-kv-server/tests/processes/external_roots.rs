@@ -7,12 +7,11 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_kv::Client;
-use raft_kv::client::api::{Request, Response};
-use raft_kv::client::{credentials_of, read_custom_root};
-use raft_kv::pki::{RootDigest, certificate_validity};
-use raft_kv::types::time::to_seconds;
-use raft_kv::types::{CaRequest, CaResponse, CaStatus};
+use raft_kv::{CaStatus, Client, credentials_of, read_custom_root};
+use raft_kv_formats::messages::{Request, Response};
+use raft_kv_net::pki::{RootDigest, Sha256Digest, certificate_validity};
+use raft_kv_types::time::to_seconds;
+use raft_kv_types::{CaRequest, CaResponse};
 
 use crate::process::{self, CommandOutput, Member, free_address, path_str, raft_kv, token_file};
 
@@ -217,7 +216,8 @@ fn invalid_roots_are_rejected_with_tools() {
         .assert_fails(1, &["not a root"]);
     init(&["--ca-cert", &file("absent.pem")]).assert_fails(1, &["absent.pem"]);
     init(&["--ca-cert", &file("root.key")]).assert_fails(1, &["also contains a private key"]);
-    let weak = format!("{}/../raft-kv/src/pki/custom_root/roots/sha1.pem", env!("CARGO_MANIFEST_DIR"));
+    let weak =
+        format!("{}/../raft-kv/crates/net/src/pki/custom_root/roots/sha1.pem", env!("CARGO_MANIFEST_DIR"));
     init(&["--ca-cert", &weak, "--external-signer", "/bin/true"]).assert_fails(1, &["weak or unknown"]);
     init(&["--external-signer", "/bin/true"]).assert_fails(1, &["--ca-cert"]);
     assert!(!folder.path().join("none/node").exists());

@@ -4,7 +4,8 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::sync::{Arc, mpsc};
 
-use raft_kv::pki::{Credentials, TLS_NAME};
+use raft_kv::Credentials;
+use raft_kv_net::pki::TLS_NAME;
 use serde_json::{Value, json};
 
 use crate::process::{

@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::sync::Arc;
 
-use raft_kv::pki::TLS_NAME;
+use raft_kv_net::pki::TLS_NAME;
 use serde_json::{Value, json};
 
 use crate::process::{CommandOutput, Member, connect, path_str, raft_kv, tls_config_for, wait_until};

@@ -15,21 +15,23 @@ use bytes::{BufMut, Bytes, BytesMut};
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, StreamBody};
 use prost::Message;
-use raft_kv::client::api::Request;
-use raft_kv::client::api::sample_requests::sample_requests;
-use raft_kv::error::{Error, Rejection};
 use raft_kv::orchestration::session::{Dispatcher, SessionSettings};
 use raft_kv::orchestration::{Task, TaskState, TaskStatus};
-use raft_kv::pki::{ConnectionPurpose, Credentials};
-use raft_kv::types::{CaRequest, IssuedFor, KeyRange, NodeId, PutRequest, RangeRequest, Role};
-use raft_kv::{Client, Config, Node};
+use raft_kv::{
+    Client, Config, Credentials, Error, IssuedFor, KeyRange, Node, NodeId, PutRequest, RangeRequest,
+    Rejection, Role,
+};
+use raft_kv_formats::messages::Request;
+use raft_kv_formats::messages::sample_requests::sample_requests;
 use raft_kv_grpc::raftkv::manager_says::Says as FromManager;
 use raft_kv_grpc::raftkv::worker_says::Says;
 use raft_kv_grpc::raftkv::{
     ManagerSays, WorkerDescription, WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerSays, WorkerTaskStatus,
 };
+use raft_kv_net::pki::ConnectionPurpose;
 use raft_kv_server::listener::ClientListener;
 use raft_kv_server::worker_client::channel;
+use raft_kv_types::CaRequest;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::ReceiverStream;

@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use raft_kv::client::credentials_of;
+use raft_kv::credentials_of;
 use serde_json::Value;
 
 use crate::external_roots::custom_root;
@@ -197,8 +197,9 @@ fn certificate_expiry_is_reported() {
     message.assert_fails(1, &["it expired on", "raft-kv enroll", "raft-kv cert issue"]);
     // The cluster deletes the node's record when its certificate expires. Its ID can't be used
     // again, so the client has to enroll as a new node.
-    let credentials = raft_kv::net::read_credentials_in(&unattended.folder).unwrap();
-    let ended = raft_kv::pki::certificate_validity(&credentials.chain[0]).unwrap().1 + Duration::from_secs(2);
+    let credentials = raft_kv::read_credentials_in(&unattended.folder).unwrap();
+    let ended =
+        raft_kv_net::pki::certificate_validity(&credentials.chain[0]).unwrap().1 + Duration::from_secs(2);
     wait_until("the last second of the certificate has passed", || (SystemTime::now() > ended).then_some(()));
     let token = text_field(&member.cli(&["token", "create", "client"]).json(), "token");
     let token = token_file(folder.path(), &token);
@@ -285,7 +286,7 @@ impl ExternalCa {
 
 fn certificate_expiry(data_dir: &Path) -> SystemTime {
     let (own, _) = credentials_of(data_dir).unwrap();
-    raft_kv::pki::certificate_validity(&own.chain[0]).unwrap().1
+    raft_kv_net::pki::certificate_validity(&own.chain[0]).unwrap().1
 }
 
 fn cli_on(data_dir: &Path, words: &[&str]) -> CommandOutput {

@@ -13,10 +13,7 @@ use base64::engine::general_purpose::STANDARD;
 use http::{Request, StatusCode};
 use http_body_util::Full;
 use hyper_util::rt::TokioIo;
-use raft_kv::client::credentials_unlocked;
-use raft_kv::pki::UnlockKey;
-use raft_kv::state_machine::{StateStore, read};
-use raft_kv::storage::state::{StateDb, StateOptions};
+use raft_kv::{UnlockKey, credentials_unlocked};
 use raft_kv_grpc::etcdserverpb::auth_client::AuthClient;
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use raft_kv_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -24,6 +21,8 @@ use raft_kv_grpc::etcdserverpb::{
     AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserChangePasswordRequest,
     AuthUserGrantRoleRequest, AuthenticateRequest, PutRequest, RangeRequest, SnapshotRequest,
 };
+use raft_kv_rocks::state::{StateDb, StateOptions};
+use raft_kv_store::{StateStore, read};
 use serde_json::Value;
 
 use crate::network::capture::{Capture, Direction, Flow, Protocol};

@@ -8,13 +8,12 @@ use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use raft_kv::client::credentials_of;
-use raft_kv::pki::{Credentials, TLS_NAME};
+use raft_kv::{Credentials, credentials_of};
+use raft_kv_net::pki::TLS_NAME;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
 use serde_json::Value;
-use test_kit::{await_voters, free_addr, run_until_done, string_field, wait_for};
-
 pub use test_kit::{CommandOutput, LIMIT, Process, copy, http_request};
+use test_kit::{await_voters, free_addr, run_until_done, string_field, wait_for};
 
 /// The environment variable with a join token.
 pub const TOKEN: &str = "RAFT_KV_TOKEN";

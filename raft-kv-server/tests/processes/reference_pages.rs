@@ -4,17 +4,26 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use raft_kv::codec::Wire;
-use raft_kv::error::Error;
+use raft_kv::Error;
 use raft_kv_server::etcd::status::status;
 use raft_kv_server::failure::Failure;
 use raft_kv_server::metrics::Metrics;
+use raft_kv_types::codec::Wire;
 
 use crate::process::{Member, raft_kv};
 
 const PAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/src/reference/");
-const ERRORS: &str = include_str!("../../../raft-kv/src/error.rs");
-const LIMITS: &str = include_str!("../../../raft-kv/src/limits.rs");
+const ERRORS: &str = include_str!("../../../raft-kv/crates/types/src/error.rs");
+const LIMITS: [&str; 8] = [
+    include_str!("../../../raft-kv/crates/types/src/limits.rs"),
+    include_str!("../../../raft-kv/crates/store/src/limits.rs"),
+    include_str!("../../../raft-kv/crates/consensus/src/limits.rs"),
+    include_str!("../../../raft-kv/crates/replica/src/limits.rs"),
+    include_str!("../../../raft-kv/crates/rocks/src/limits.rs"),
+    include_str!("../../../raft-kv/crates/net/src/limits.rs"),
+    include_str!("../../../raft-kv/crates/orchestration/src/limits.rs"),
+    include_str!("../../../raft-kv/src/limits.rs"),
+];
 
 #[track_caller]
 fn check(page: &str, text: &str) {
@@ -273,7 +282,8 @@ fn limits() {
          A request that exceeds a limit is rejected or has to wait. The constants are in\n\
          `raft_kv::limits`.\n",
     );
-    let items = items(LIMITS);
+    let sources = LIMITS.concat();
+    let items = items(&sources);
     let constants: BTreeMap<&str, &str> = items
         .iter()
         .filter_map(|item| {
@@ -281,14 +291,18 @@ fn limits() {
             Some((name, rest.split_once('=')?.1.split(';').next()?.trim()))
         })
         .collect();
-    for group in items.chunk_by(|_, next| !next.code.starts_with("//")) {
-        let rows = group[1..].iter().filter_map(|item| {
+    let groups: Vec<_> = items.chunk_by(|_, next| !next.code.starts_with("//")).collect();
+    let mut seen = BTreeSet::new();
+    // Several crates have limits below the same heading.
+    for heading in groups.iter().map(|group| &group[0].doc).filter(|heading| seen.insert(*heading)) {
+        let groups = groups.iter().filter(|group| group[0].doc == *heading);
+        let rows = groups.flat_map(|group| &group[1..]).filter_map(|item| {
             let name = item.code.strip_prefix("pub const ")?.split(':').next()?;
             let about = item.doc.replace(", in bytes.", ".").replace("[`", "`").replace("`]", "`");
             let value = limit(constants[name], item.doc.contains("in bytes"), &constants);
             Some([escaped(about.trim_end_matches('.')), value, format!("`{name}`")])
         });
-        page += &format!("\n## {}\n\n{}", group[0].doc, table(["limit", "value", "constant"], rows));
+        page += &format!("\n## {heading}\n\n{}", table(["limit", "value", "constant"], rows));
     }
     check("limits.md", &page);
 }

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-use raft_kv::Client;
-use raft_kv::client::{readmit, renew_once};
-use raft_kv::error::Error;
-use raft_kv::net::{ConnectionPurpose, MemberConnection, read_credentials_in, write_credentials};
-use raft_kv::pki::{Credentials, Identity, LEAF_VALIDITY, NodeKey, RootKey, Subject, issue};
-use raft_kv::types::{ClusterId, NodeId, PutRequest, Role};
+use raft_kv::{
+    Client, ClusterId, Credentials, Error, Identity, NodeId, NodeKey, PutRequest, Role, read_credentials_in,
+    readmit, renew_once, write_credentials,
+};
+use raft_kv_net::pki::{LEAF_VALIDITY, RootKey, Subject, issue};
+use raft_kv_net::{ConnectionPurpose, MemberConnection};
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

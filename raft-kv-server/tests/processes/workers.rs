@@ -5,15 +5,11 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv::net::read_credentials_in;
 use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::orchestration::{
     NodeState, Object, ObjectKey, Orchestrator, SystemClock, Task, TaskState, TaskStatus,
 };
-use raft_kv::pki::{Credentials, Identity};
-use raft_kv::types::time::from_millis;
-use raft_kv::types::{MemberRole, NodeId, Role};
-use raft_kv::{Client, Config, Node};
+use raft_kv::{Client, Config, Credentials, Identity, MemberRole, Node, NodeId, Role, read_credentials_in};
 use raft_kv_grpc::raftkv::manager_says::Says as FromManager;
 use raft_kv_grpc::raftkv::worker_client::WorkerClient as Stub;
 use raft_kv_grpc::raftkv::worker_says::Says;
@@ -23,6 +19,7 @@ use raft_kv_grpc::raftkv::{
 };
 use raft_kv_server::listener::ClientListener;
 use raft_kv_server::worker_client::{WorkerClient, channel};
+use raft_kv_types::time::from_millis;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Streaming};
@@ -328,7 +325,7 @@ async fn hostile_worker_sessions_are_rejected_uniformly() {
     let (older, _) = RawSession::opened(&entry, &own, Bytes::new()).await;
     let (_newer, _) = RawSession::opened(&entry, &own, Bytes::new()).await;
     older.assert_ended(WorkerEndedWhy::WorkerEndedTaken).await;
-    let manager = raft_kv::client::credentials_of(first.node.data_dir());
+    let manager = raft_kv::credentials_of(first.node.data_dir());
     if let Ok((manager, _)) = manager {
         let mut stub = Stub::new(channel(&entry, &manager).await.unwrap());
         let rejected = stub.session(tokio_stream::empty()).await.unwrap_err();

@@ -5,17 +5,17 @@
 use std::io::{self, Read};
 
 use bytes::Bytes;
+use raft_kv_formats::backup::{BackupError, BackupReader};
+use raft_kv_formats::messages::BackupInfo;
+use raft_kv_net::pki::BackupKey;
+use raft_kv_types::SealingKeys;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Rejection, StorageFailure};
 
-use super::format::{BackupError, BackupReader};
 use super::incremental::open_backup;
 use super::location::Location;
-use super::summary::BackupSummary;
-use crate::codec::Wire;
-use crate::error::{Rejection, StorageFailure};
-use crate::member::messages::BackupInfo;
+use super::summary::{BackupSummary, backup_error};
 use crate::member::start_error::StartError;
-use crate::pki::BackupKey;
-use crate::types::SealingKeys;
 
 /// The name of the file with the data keys.
 pub(crate) const KEYS: &str = "keys";
@@ -54,12 +54,16 @@ pub(crate) fn read_all(
     if let Err(failed) = read_entries(&mut opener, &mut found, &mut take) {
         return Err(match (failed, opener.take_error()) {
             (BackupReadError::Take(failed), _) => failed.into(),
-            (_, Some(fault)) => fault.about(file),
-            (BackupReadError::Content(why), None) => BackupError::Damaged { offset: 0, why }.about(file),
+            (_, Some(fault)) => backup_error(fault, file),
+            (BackupReadError::Content(why), None) => {
+                backup_error(BackupError::Damaged { offset: 0, why }, file)
+            }
         });
     }
-    let totals = opener.finish().map_err(|fault| fault.about(file))?;
-    found.check(&info, totals.content).map_err(|why| BackupError::Damaged { offset: 0, why }.about(file))?;
+    let totals = opener.finish().map_err(|fault| backup_error(fault, file))?;
+    found
+        .check(&info, totals.content)
+        .map_err(|why| backup_error(BackupError::Damaged { offset: 0, why }, file))?;
     let summary = BackupSummary { info, encrypted, file_bytes: totals.file, digest: totals.digest };
     Ok((summary, found.keys))
 }

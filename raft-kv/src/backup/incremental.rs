@@ -8,17 +8,17 @@ use std::io::Read;
 use std::time::SystemTime;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use raft_kv_formats::backup::{BackupError, BackupReader};
+use raft_kv_formats::messages::BackupInfo;
+use raft_kv_net::pki::BackupKey;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::Rejection;
+use raft_kv_types::time::to_millis;
+use raft_kv_types::{KeyRange, Revision, RevisionEvents, WatchBatch, wire_struct};
 
-use super::format::{BackupError, BackupReader};
 use super::location::Location;
-use super::summary::BackupSummary;
-use crate::codec::{Wire, wire_struct};
-use crate::error::Rejection;
-use crate::member::messages::BackupInfo;
+use super::summary::{BackupSummary, backup_error};
 use crate::member::start_error::StartError;
-use crate::pki::BackupKey;
-use crate::types::time::to_millis;
-use crate::types::{KeyRange, Revision, RevisionEvents, WatchBatch};
 
 /// Larger revisions are not supported in incremental backups. Only rollbacks of very many keys
 /// create such revisions.
@@ -44,7 +44,7 @@ pub(crate) fn open_backup(
     file: &Location,
     key: Option<&BackupKey>,
 ) -> Result<BackupReader<Box<dyn Read>>, StartError> {
-    BackupReader::new(file.open()?, key).map_err(|fault| fault.about(file))
+    BackupReader::new(file.open()?, key).map_err(|fault| backup_error(fault, file))
 }
 
 /// Encodes a revision with its length.
@@ -107,11 +107,11 @@ impl RevisionAssembler {
 }
 
 /// A request for an arbitrary key. Only the response's header is used.
-pub(crate) fn current_revision_request() -> crate::types::RangeRequest {
-    crate::types::RangeRequest {
+pub(crate) fn current_revision_request() -> raft_kv_types::RangeRequest {
+    raft_kv_types::RangeRequest {
         range: KeyRange::key("raft-kv"),
         count_only: true,
-        ..crate::types::RangeRequest::default()
+        ..raft_kv_types::RangeRequest::default()
     }
 }
 
@@ -126,7 +126,7 @@ pub(crate) fn read_changes(
 ) -> Result<BackupSummary, StartError> {
     let mut opener = open_backup(file, key)?;
     let (info, encrypted) = (opener.info().clone(), opener.encrypted());
-    let damaged = |why: &str| BackupError::Damaged { offset: 0, why: why.into() }.about(file);
+    let damaged = |why: &str| backup_error(BackupError::Damaged { offset: 0, why: why.into() }, file);
     if info.since == 0 {
         return Err(invalid_backup(file, "it is a full backup, not an incremental one"));
     }
@@ -134,7 +134,7 @@ pub(crate) fn read_changes(
     while at < info.revision {
         let Some(frame) = frame(&mut opener) else {
             return Err(match opener.take_error() {
-                Some(fault) => fault.about(file),
+                Some(fault) => backup_error(fault, file),
                 None => damaged("its content ends before its last revision"),
             });
         };
@@ -146,7 +146,7 @@ pub(crate) fn read_changes(
         at += 1;
         take(&info, kept)?;
     }
-    let totals = opener.finish().map_err(|fault| fault.about(file))?;
+    let totals = opener.finish().map_err(|fault| backup_error(fault, file))?;
     Ok(BackupSummary { info, encrypted, file_bytes: totals.file, digest: totals.digest })
 }
 
@@ -220,7 +220,7 @@ pub(crate) fn check_chain(file: &Location, info: &BackupInfo, before: &Bytes) ->
         return Ok(());
     }
     let why = "it does not continue the previous file; a file of the archive was replaced";
-    Err(BackupError::Damaged { offset: 0, why: why.into() }.about(file))
+    Err(backup_error(BackupError::Damaged { offset: 0, why: why.into() }, file))
 }
 
 /// Rejects changes that do not continue where the previous files end.

@@ -6,8 +6,9 @@ use std::fs::{self, File};
 use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 
+use raft_kv_types::error::{Rejection, StorageFailure};
+
 use super::object::ObjectLocation;
-use crate::error::{Rejection, StorageFailure};
 use crate::member::start_error::StartError;
 
 /// Size of a read from the disk in bytes.
@@ -95,7 +96,7 @@ impl Location {
             Self::Path(path) => {
                 for file in names.iter().map(|name| path.join(name)) {
                     fs::remove_file(&file).map_err(failed(&file, "removing it"))?;
-                    crate::crash_point!(ArchivePruning);
+                    raft_kv_types::crash_point!(ArchivePruning);
                 }
                 sync_folder(path)
             }

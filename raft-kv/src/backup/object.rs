@@ -14,12 +14,12 @@ use futures_util::{StreamExt, stream};
 use object_store::buffered::BufWriter;
 use object_store::path::Path;
 use object_store::{Error as StoreError, GetOptions, ObjectStore, ObjectStoreExt};
+use raft_kv_types::error::{Error, NotDone, Rejection};
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-use crate::error::{Error, NotDone, Rejection};
 use crate::member::start_error::StartError;
 
 /// Size of one download or one part of an upload, in bytes. S3 needs parts of at least 5 MiB.

@@ -8,16 +8,16 @@ use std::path::{Path, PathBuf};
 
 use aws_lc_rs::digest::{Context, SHA256};
 use bytes::Bytes;
+use raft_kv_formats::backup::{BackupEncoding, BackupWriter};
+use raft_kv_formats::messages::BackupInfo;
+use raft_kv_net::pki::BackupKey;
+use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 
-use super::format::{BackupEncoding, BackupWriter};
 use super::location::{Location, sync_parent};
 use super::object::Upload;
 use super::summary::BackupSummary;
-use crate::error::{Error, NotDone, Rejection, StorageFailure};
-use crate::member::messages::BackupInfo;
 use crate::member::start_error::StartError;
 use crate::mutation;
-use crate::pki::BackupKey;
 
 /// Size of a write to the disk in bytes.
 const WRITE_BYTES: usize = 256 * 1024;

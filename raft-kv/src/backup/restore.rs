@@ -12,21 +12,38 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
 use bytes::Bytes;
+use raft_kv_consensus::check::Severity;
+use raft_kv_consensus::log;
+use raft_kv_consensus::log::RaftLog;
+use raft_kv_formats::backup::BackupError;
+use raft_kv_formats::messages::BackupInfo;
+use raft_kv_formats::node_config::NodeConfig;
+use raft_kv_net::pki::{
+    BackupKey, ClusterToken, Credentials, DataKeyCipher, Keyring, NodeKey, Subject, UnlockKey,
+    predecessor_dns_name,
+};
+use raft_kv_net::write_private;
+use raft_kv_rocks::check::check_files;
+use raft_kv_rocks::state::StateDb;
+use raft_kv_store::{RestoreOptions, RestoreResult, StateMachine, StateStore, check_raise};
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::{
+    CertificateAuthority, ClusterId, DataKey, DataKeyId, HardState, IssuedFor, MemberRecord, NodeId,
+    Revision, Role, SealingKeys, SealingState, TrustState, setters,
+};
 use rand::RngCore;
 use zeroize::Zeroizing;
 
 use super::archive::read::{SelectedFiles, select_files};
 use super::contents::read_all;
-use super::format::BackupError;
 use super::incremental::{RestoreTo, check_chain, check_follows, read_changes};
 use super::location::{Location, blocking};
-use super::summary::BackupSummary;
+use super::summary::{BackupSummary, backup_error};
 use crate::ca::data_keys::{TOKEN_KEY, UNLOCK_KEY};
 use crate::ca::external_signer::Signer;
 use crate::ca::initial::initial_authority;
 use crate::ca::issue::{CertificateSpec, LeafSigner, record_of, root_key};
 use crate::ca::tokens::cluster_token_record;
-use crate::error::{Rejection, StorageFailure};
 use crate::limits::{RECOVERY_REVISIONS, TOKEN_KEY_BYTES};
 use crate::member::addresses::hosts_of;
 use crate::member::client_endpoint::ClientEndpoint;
@@ -34,21 +51,7 @@ use crate::member::config::{Config, log_options, state_options, validate_config}
 use crate::member::context::random;
 use crate::member::data_dir::{DataDir, RESTORING_FILE, log_files, save_credentials};
 use crate::member::keystore::Keystore;
-use crate::member::messages::BackupInfo;
-use crate::member::node_config::NodeConfig;
 use crate::member::start_error::StartError;
-use crate::net::write_private;
-use crate::pki::{
-    BackupKey, ClusterToken, Credentials, Keyring, NodeKey, Subject, UnlockKey, predecessor_dns_name,
-};
-use crate::state_machine::{self, RestoreOptions, RestoreResult, StateMachine, StateStore, check_raise};
-use crate::storage::check::{Severity, check_files};
-use crate::storage::log::{self, RaftLog};
-use crate::storage::state::StateDb;
-use crate::types::{
-    CertificateAuthority, ClusterId, DataKey, DataKeyId, HardState, IssuedFor, MemberRecord, NodeId,
-    Revision, Role, SealingKeys, SealingState, TrustState, setters,
-};
 
 /// Options of a restore.
 #[derive(Clone, Debug)]
@@ -259,7 +262,7 @@ async fn extract_state(
                 return Err(problem.clone().into());
             }
             let (applied, revision) =
-                (state_machine::read::applied(view)?, state_machine::read::current_revision(view)?);
+                (raft_kv_store::read::applied(view)?, raft_kv_store::read::current_revision(view)?);
             let info = &summary.info;
             match (applied.index, applied.term, revision) == (info.index, info.term, info.revision) {
                 true => Ok(()),
@@ -268,7 +271,7 @@ async fn extract_state(
         });
         all.map_err(|failed| {
             let why = format!("the state in it can't be read: {failed}");
-            BackupError::Damaged { offset: 0, why }.about(&from)
+            backup_error(BackupError::Damaged { offset: 0, why }, &from)
         })?;
         Ok((summary, keys, state))
     };
@@ -300,7 +303,7 @@ async fn apply_changes(
                 {
                     machine.replay(&kept.change).map_err(|failed| {
                         let why = format!("its changes do not match the backup: {}", failed.why);
-                        BackupError::Damaged { offset: 0, why }.about(changes)
+                        backup_error(BackupError::Damaged { offset: 0, why }, changes)
                     })?;
                 }
                 Ok(())
@@ -332,11 +335,11 @@ fn read_old_cluster(state: &StateDb) -> Result<OldCluster, StorageFailure> {
     StateMachine::open(state.clone())?;
     state.view(|view| {
         Ok(OldCluster {
-            cluster: state_machine::read::cluster(view)?,
-            revision: state_machine::read::current_revision(view)?,
-            trusted: state_machine::read::trusted(view)?,
-            sealing: state_machine::read::sealing(view)?,
-            predecessors: state_machine::read::predecessors(view)?,
+            cluster: raft_kv_store::read::cluster(view)?,
+            revision: raft_kv_store::read::current_revision(view)?,
+            trusted: raft_kv_store::read::trusted(view)?,
+            sealing: raft_kv_store::read::sealing(view)?,
+            predecessors: raft_kv_store::read::predecessors(view)?,
         })
     })
 }

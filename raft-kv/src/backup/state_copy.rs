@@ -12,21 +12,20 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use raft_kv_formats::messages::BackupInfo;
+use raft_kv_net::{BudgetShare, FairBudget};
+use raft_kv_rocks::checkpoint::inspect_checkpoint;
+use raft_kv_rocks::state::StateDb;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Error, NotDone, StorageFailure};
+use raft_kv_types::time::from_seconds;
+use raft_kv_types::{ClusterId, NodeId, SealingKeys};
 use zeroize::Zeroizing;
 
 use super::contents::{KEYS, STATE};
-use crate::codec::Wire;
-use crate::error::{Error, NotDone, StorageFailure};
 use crate::limits::MAX_STATE_COPIES;
 use crate::member::clock::now_seconds;
 use crate::member::context::MemberContext;
-use crate::member::messages::BackupInfo;
-use crate::net::{BudgetShare, FairBudget};
-use crate::state_machine;
-use crate::storage::checkpoint::inspect_checkpoint;
-use crate::storage::state::StateDb;
-use crate::types::time::from_seconds;
-use crate::types::{ClusterId, NodeId, SealingKeys};
 
 /// Block size of the tar format. Headers have this size, and files are padded to a multiple of it.
 const TAR_UNIT: u64 = 512;
@@ -142,10 +141,10 @@ fn make(
     member: NodeId,
 ) -> Result<Option<StateCopy>, StorageFailure> {
     state.checkpoint(&folder.path)?;
-    let look = |view: &dyn state_machine::StateView| {
+    let look = |view: &dyn raft_kv_store::StateView| {
         let (applied, in_rollback) =
-            (state_machine::read::applied(view)?, state_machine::read::is_partially_applied(view)?);
-        Ok((applied.index, applied.term, state_machine::read::current_revision(view)?, in_rollback))
+            (raft_kv_store::read::applied(view)?, raft_kv_store::read::is_partially_applied(view)?);
+        Ok((applied.index, applied.term, raft_kv_store::read::current_revision(view)?, in_rollback))
     };
     let (index, term, revision, in_rollback) =
         inspect_checkpoint(&folder.path, look).and_then(|looked| looked)?;

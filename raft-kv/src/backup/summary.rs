@@ -1,11 +1,11 @@
 //! What users are told about a backup: its summary, or what is wrong with it.
 
 use bytes::Bytes;
+use raft_kv_formats::backup::BackupError;
+use raft_kv_formats::messages::BackupInfo;
+use raft_kv_types::error::{Error, NotDone, StorageFailure};
 
-use super::format::BackupError;
 use super::location::Location;
-use crate::error::{Error, NotDone, StorageFailure};
-use crate::member::messages::BackupInfo;
 use crate::member::start_error::StartError;
 
 /// Summary of an undamaged backup.
@@ -23,24 +23,22 @@ pub struct BackupSummary {
     pub digest: Bytes,
 }
 
-impl BackupError {
-    /// The error for the user, with the name of the backup file.
-    pub(crate) fn about(self, file: &Location) -> StartError {
-        match self {
-            Self::Rejected(rejection) => StartError::Rejected(rejection),
-            Self::Damaged { offset, why } => StartError::Storage(StorageFailure {
-                file: file.to_string(),
-                why: format!("the backup is damaged at byte {offset}: {why}"),
-                next: "nothing was restored from it; use another copy of the file, or another backup".into(),
-            }),
-            Self::Io(why) if matches!(file, Location::Object(_)) => {
-                Error::NotDone(NotDone::Unreachable(format!("backup {file}: {why}"))).into()
-            }
-            Self::Io(why) => StartError::Storage(StorageFailure {
-                file: file.to_string(),
-                why,
-                next: "nothing was restored from it; check the disk and try again".into(),
-            }),
+/// The error for the user, with the name of the backup file.
+pub(crate) fn backup_error(error: BackupError, file: &Location) -> StartError {
+    match error {
+        BackupError::Rejected(rejection) => StartError::Rejected(rejection),
+        BackupError::Damaged { offset, why } => StartError::Storage(StorageFailure {
+            file: file.to_string(),
+            why: format!("the backup is damaged at byte {offset}: {why}"),
+            next: "nothing was restored from it; use another copy of the file, or another backup".into(),
+        }),
+        BackupError::Io(why) if matches!(file, Location::Object(_)) => {
+            Error::NotDone(NotDone::Unreachable(format!("backup {file}: {why}"))).into()
         }
+        BackupError::Io(why) => StartError::Storage(StorageFailure {
+            file: file.to_string(),
+            why,
+            next: "nothing was restored from it; check the disk and try again".into(),
+        }),
     }
 }

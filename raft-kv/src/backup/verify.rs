@@ -2,13 +2,14 @@
 
 use std::io::{self, Read};
 
+use raft_kv_net::pki::BackupKey;
+use raft_kv_types::error::StorageFailure;
+
 use super::contents::read_all;
 use super::incremental::{open_backup, read_changes};
 use super::location::Location;
 use super::summary::BackupSummary;
-use crate::error::StorageFailure;
 use crate::member::start_error::StartError;
-use crate::pki::BackupKey;
 
 /// Reads and checks the whole backup in `file`, in bounded memory. Changes nothing. It blocks, so async
 /// code must call it with `spawn_blocking`.

@@ -4,11 +4,13 @@
 //! newest certificate. With a stolen root key anyone can make a certificate in the name of a node,
 //! but nobody else has the node's key. Role and name come only from the node's record.
 
+use raft_kv_net::pki;
+use raft_kv_net::pki::Sha256Digest;
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::{CaResponse, CertifiedNode, KeyDigest, Role, TrustChange};
+
 use super::issue::{Ca, CertificateSpec, IssuedCertificate, roots_of};
-use crate::error::{Error, Rejection};
 use crate::limits::MAX_NODE_ERROR_BYTES;
-use crate::types::{CaResponse, CertifiedNode, KeyDigest, Role, TrustChange};
-use crate::{pki, state_machine};
 
 fn bad<T>(why: &str) -> Result<T, Error> {
     Err(Rejection::CertificateRejected { why: why.into() }.into())
@@ -52,7 +54,7 @@ impl Ca {
 
     /// The trusted roots and the issuing one, as sent to followers.
     pub(crate) fn trusted_roots(&self) -> Result<CaResponse, Error> {
-        let trusted = self.member.read(state_machine::read::trusted)?;
+        let trusted = self.member.read(raft_kv_store::read::trusted)?;
         let (roots, issuing) = (roots_of(&trusted), trusted.issuing_root().digest);
         Ok(CaResponse::Certificate { chain: Vec::new(), roots, issuing })
     }

@@ -8,11 +8,12 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use raft_kv_net::pki;
+use raft_kv_net::pki::{CustomRoot, Keyring, Sha256Digest};
+use raft_kv_types::CertificateAuthority;
+use raft_kv_types::error::Rejection;
 
 use super::issue::CA_KEY;
-use crate::error::Rejection;
-use crate::pki::{self, CustomRoot, Keyring};
-use crate::types::CertificateAuthority;
 
 /// Larger files are not read.
 const MAX_FILE_BYTES: u64 = 256 * 1024;

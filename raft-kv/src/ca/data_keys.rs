@@ -5,21 +5,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use zeroize::Zeroizing;
-
-use super::issue::{CA_KEY, Ca, TOKEN_SECRET};
-use crate::error::{Error, NotDone, Rejection, StorageFailure};
-use crate::limits::MAX_RESEALED_SECRETS_PER_CHANGE;
-use crate::member::clock::now_seconds;
-use crate::member::keystore::Keystore;
-use crate::member::messages::{Request, Response};
-use crate::member::outgoing::{send_request, unexpected};
-use crate::pki::UnlockKey;
-use crate::state_machine::{self, DataKeyAction};
-use crate::types::{
+use raft_kv_formats::messages::{Request, Response};
+use raft_kv_net::pki::{DataKeyCipher, UnlockKey};
+use raft_kv_store::DataKeyAction;
+use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
+use raft_kv_types::{
     AutolockStatus, CaRequest, CaResponse, DataKey, DataKeyId, MemberRecord, PendingDataKey, ResealedSecret,
     SealingKeys, SealingState, SecretLocation, TrustChange,
 };
+use zeroize::Zeroizing;
+
+use super::issue::{CA_KEY, Ca, TOKEN_SECRET};
+use crate::limits::MAX_RESEALED_SECRETS_PER_CHANGE;
+use crate::member::clock::now_seconds;
+use crate::member::keystore::Keystore;
+use crate::member::outgoing::{send_request, unexpected};
 
 /// The encryption context of a data key, which the previous data key encrypts.
 const DATA_KEY: &str = "data key";
@@ -72,7 +72,7 @@ pub(crate) async fn maintain_data_keys(ca: Arc<Ca>) {
 impl Ca {
     /// Does everything that is due. Returns whether a change is in progress.
     async fn update_data_keys(&self) -> Result<bool, Error> {
-        let sealing = self.member.read(state_machine::read::sealing)?;
+        let sealing = self.member.read(raft_kv_store::read::sealing)?;
         let missing = |id: DataKeyId| !self.member.keyring.holds(id);
         if missing(sealing.active) || sealing.old.is_some_and(missing) {
             self.fetch_keys(&sealing).await?;
@@ -130,7 +130,7 @@ impl Ca {
 
     /// Fetches data keys that this member has missed from the other members.
     async fn fetch_keys(&self, sealing: &SealingState) -> Result<(), Error> {
-        let members = self.member.read(state_machine::read::members)?;
+        let members = self.member.read(raft_kv_store::read::members)?;
         let mut last = Rejection::invalid(DATA_KEY, "no other member returned it").into();
         for member in members.into_iter().filter(|member| member.record.id != self.member.me) {
             match self.ask_for_keys(&member.record).await {
@@ -161,12 +161,12 @@ impl Ca {
         let now = now_seconds();
         match self
             .member
-            .read(|view| state_machine::read::seal_step(view, now, MAX_RESEALED_SECRETS_PER_CHANGE))?
+            .read(|view| raft_kv_store::read::seal_step(view, now, MAX_RESEALED_SECRETS_PER_CHANGE))?
         {
             DataKeyAction::Settled | DataKeyAction::Wait { .. } => Ok(()),
             DataKeyAction::Activate(id) => self.propose_trust(TrustChange::KeyActivate { id }).await,
             DataKeyAction::Reseal(secrets) => {
-                let active = self.member.read(state_machine::read::sealing)?.active;
+                let active = self.member.read(raft_kv_store::read::sealing)?.active;
                 if self.member.keyring.active() != active {
                     // This member will activate the key soon.
                     return Ok(());
@@ -190,7 +190,7 @@ impl Ca {
 
     /// Starts the replacement of the data key.
     async fn replace_data_key(&self) -> Result<(), Error> {
-        let sealing = self.member.read(state_machine::read::sealing)?;
+        let sealing = self.member.read(raft_kv_store::read::sealing)?;
         if self.member.keyring.active() != sealing.active {
             return Err(Rejection::invalid(
                 DATA_KEY,
@@ -213,7 +213,7 @@ impl Ca {
 
     /// The keys for a new member.
     pub(crate) fn handed_keys(&self) -> Result<SealingKeys, Error> {
-        let sealing = self.member.read(state_machine::read::sealing)?;
+        let sealing = self.member.read(raft_kv_store::read::sealing)?;
         let unlock = self.unlock_key(&sealing)?;
         let key = |unlock: UnlockKey| {
             let bytes = unlock.as_bytes().try_into().expect("an unlock key has 32 bytes");
@@ -224,7 +224,7 @@ impl Ca {
 
     /// Turns autolock on or off. Does nothing if it already is.
     pub(crate) async fn autolock(&self, on: bool, timeout: Duration) -> Result<CaResponse, Error> {
-        let sealing = self.member.read(state_machine::read::sealing)?;
+        let sealing = self.member.read(raft_kv_store::read::sealing)?;
         if on == sealing.unlock.is_some() {
             return self.lock_status(on);
         }
@@ -237,7 +237,7 @@ impl Ca {
 
     /// Replaces the cluster's unlock key.
     pub(crate) async fn rotate_unlock_key(&self, timeout: Duration) -> Result<CaResponse, Error> {
-        let sealing = self.member.read(state_machine::read::sealing)?;
+        let sealing = self.member.read(raft_kv_store::read::sealing)?;
         if sealing.unlock.is_none() {
             let why = "there is none, because autolock is off; `raft-kv autolock on` creates one";
             return Err(Rejection::invalid(UNLOCK_KEY, why).into());
@@ -258,7 +258,7 @@ impl Ca {
         // fails.
         self.propose_trust(change).await?;
         let settled = async {
-            while !self.member.read(state_machine::read::sealing)?.is_settled() {
+            while !self.member.read(raft_kv_store::read::sealing)?.is_settled() {
                 if changes.changed().await.is_err() {
                     break;
                 }
@@ -275,7 +275,7 @@ impl Ca {
     /// The status of autolock, with the unlock key if requested.
     pub(crate) fn lock_status(&self, with_key: bool) -> Result<CaResponse, Error> {
         let (sealing, step) = self.member.read(|view| {
-            Ok((state_machine::read::sealing(view)?, state_machine::read::seal_step(view, now_seconds(), 1)?))
+            Ok((raft_kv_store::read::sealing(view)?, raft_kv_store::read::seal_step(view, now_seconds(), 1)?))
         })?;
         let key = if with_key { self.unlock_key(&sealing)? } else { None };
         let pending = if let DataKeyAction::Wait { pending } = step { pending } else { Vec::new() };

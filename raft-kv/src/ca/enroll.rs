@@ -5,19 +5,20 @@
 
 use std::net::IpAddr;
 
-use super::issue::{Ca, CertificateSpec};
-use super::tokens::AcceptedToken;
-use crate::error::{Error, Rejection};
-use crate::member::addresses::hosts_of;
-use crate::member::clock::now_seconds;
-use crate::member::context::random;
-use crate::member::node_config::check_name;
-use crate::pki::{self, Identity};
-use crate::state_machine;
-use crate::types::{
+use raft_kv_formats::node_config::check_name;
+use raft_kv_net::pki;
+use raft_kv_net::pki::{Identity, Sha256Digest};
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::{
     CLUSTER_TOKEN_ID, CaResponse, CertifiedNode, EnrollRequest, IssuedFor, KeyDigest, NodeId, ReadmitRequest,
     Role, TrustChange,
 };
+
+use super::issue::{Ca, CertificateSpec};
+use super::tokens::AcceptedToken;
+use crate::member::addresses::hosts_of;
+use crate::member::clock::now_seconds;
+use crate::member::context::random;
 
 fn bad<T>(why: impl Into<String>) -> Result<T, Error> {
     Err(Rejection::CertificateRejected { why: why.into() }.into())
@@ -84,7 +85,7 @@ impl Ca {
         }
         pki::request_public_key(&request.request)?;
         let member =
-            self.member.read(state_machine::read::members)?.into_iter().find(|it| it.record.id == record.id);
+            self.member.read(raft_kv_store::read::members)?.into_iter().find(|it| it.record.id == record.id);
         let hosts = member.map_or_else(Vec::new, |it| hosts_of(&it.record.addr, &it.record.client_url));
         let named = !record.name.is_empty() || record.role != Role::Client;
         let name = if named { record.name.clone() } else { record.id.to_string() };
@@ -102,14 +103,14 @@ impl Ca {
     fn verify_proof(&self, request: &ReadmitRequest) -> Result<CertifiedNode, Error> {
         let Identity { cluster, node, .. } = Identity::from_cert(&request.old)?;
         let succeeds =
-            || self.member.read(|view| Ok(state_machine::read::predecessors(view)?.contains(&cluster)));
+            || self.member.read(|view| Ok(raft_kv_store::read::predecessors(view)?.contains(&cluster)));
         if cluster != self.member.cluster && !succeeds()? {
             return bad("the old certificate belongs to another cluster");
         }
         let proven = pki::verify_possession_proof(&request.old, &request.request, &request.proof)?;
         let next = KeyDigest::of(&pki::request_public_key(&request.request)?);
         let (record, revoked) = self.member.read(|view| {
-            Ok((state_machine::read::node(view, node)?, state_machine::read::revocation(view, node)?))
+            Ok((raft_kv_store::read::node(view, node)?, raft_kv_store::read::revocation(view, node)?))
         })?;
         if revoked.is_some() {
             let why = "this node was removed from the cluster. To return, a member needs an empty data \

@@ -15,15 +15,16 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
+use raft_kv_net::pki::Subject;
+use raft_kv_net::{FairQueue, pki};
+use raft_kv_types::error::Rejection;
+use raft_kv_types::log_limit::LogLimit;
+use raft_kv_types::{CertificateAuthority, NodeId, Role};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 use tokio::sync::oneshot;
 
-use crate::error::Rejection;
 use crate::limits::{MAX_CONCURRENT_SIGNERS, MAX_SIGNER_OUTPUT_BYTES, SIGNER_TIMEOUT};
 use crate::member::config::ExternalSigner;
-use crate::net::{FairQueue, LogLimit};
-use crate::pki::{self, Subject};
-use crate::types::{CertificateAuthority, NodeId, Role};
 
 /// Maximum number of bytes of its standard error that are logged.
 const MAX_LOGGED: usize = 8 * 1024;

@@ -2,13 +2,14 @@
 
 use std::time::SystemTime;
 
+use raft_kv_net::pki::{Keyring, RootKey};
+use raft_kv_types::error::Rejection;
+use raft_kv_types::{CertificateAuthority, ClusterId};
+
 use super::custom_root::authority_of_custom_root;
 use super::issue::authority_of;
-use crate::error::Rejection;
 use crate::member::config::Config;
 use crate::member::start_error::StartError;
-use crate::pki::{Keyring, RootKey};
-use crate::types::{CertificateAuthority, ClusterId};
 
 /// The certificate authority of a new cluster: with the configured root, or with a generated one.
 pub(crate) fn initial_authority(

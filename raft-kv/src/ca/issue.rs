@@ -4,21 +4,20 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-
-use super::external_signer::{LeafRequest, Signer};
-use super::join_rate_limit::JoinRateLimiter;
-use crate::error::{Error, Rejection};
-use crate::limits::DEFAULT_REQUEST_TIMEOUT;
-use crate::member::clock::now_seconds;
-use crate::member::context::MemberContext;
-use crate::net::check_chain;
-use crate::pki::{self, Credentials, RootKey, Subject, certificate_serial, key_digest_of};
-use crate::state_machine;
-use crate::state_machine::command::Command;
-use crate::types::{
+use raft_kv_net::pki::{Credentials, RootKey, Sha256Digest, Subject, certificate_serial, key_digest_of};
+use raft_kv_net::{check_chain, pki};
+use raft_kv_store::command::Command;
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::{
     CaResponse, CertificateAuthority, CertifiedNode, IssuedFor, KeyDigest, NodeId, Role, RootDigest,
     TrustChange, TrustState,
 };
+
+use super::external_signer::{LeafRequest, Signer};
+use super::join_rate_limit::JoinRateLimiter;
+use crate::limits::DEFAULT_REQUEST_TIMEOUT;
+use crate::member::clock::now_seconds;
+use crate::member::context::MemberContext;
 
 /// The encryption context of the CA key.
 pub(crate) const CA_KEY: &str = "ca key";
@@ -213,7 +212,7 @@ impl Ca {
             let why = format!("a {role} can't act for an administrator or a user; use the role client");
             return Err(Rejection::invalid("role", why).into());
         }
-        Ok(self.member.read(|view| state_machine::auth::issued_for(view, issued_for))??)
+        Ok(self.member.read(|view| raft_kv_store::auth::issued_for(view, issued_for))??)
     }
 
     /// Issues a certificate for the key in `request` (a CSR in DER) and returns it once it is
@@ -229,7 +228,7 @@ impl Ca {
         if role == Role::Manager {
             hosts.extend(
                 self.member
-                    .read(state_machine::read::predecessors)?
+                    .read(raft_kv_store::read::predecessors)?
                     .into_iter()
                     .map(pki::predecessor_dns_name),
             );
@@ -238,7 +237,7 @@ impl Ca {
         let subject = Subject { cluster: self.member.cluster, node, role, name, hosts };
         let mut tries = 0;
         loop {
-            let trusted = self.member.read(state_machine::read::trusted)?;
+            let trusted = self.member.read(raft_kv_store::read::trusted)?;
             let authority = trusted.issuing_root();
             let chain = self.leaf_signer().sign(authority, &subject, public_key, request).await?;
             let record = record_of(&chain[0], public_key, wanted, authority.digest)?;
@@ -259,7 +258,7 @@ impl Ca {
                 }
                 Err(error) if tries < TRIES => {
                     // A retry helps only if the root was replaced in the meantime.
-                    let newer = self.member.read(state_machine::read::trusted)?;
+                    let newer = self.member.read(raft_kv_store::read::trusted)?;
                     if newer.issuing_root().digest == authority.digest {
                         return Err(error);
                     }

@@ -5,11 +5,12 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use crate::error::{Error, NotDone};
+use raft_kv_net::{FailureLimit, FailureLimiter, source_of};
+use raft_kv_types::error::{Error, NotDone};
+
 use crate::limits::{
     JOIN_FAILURE_DECAY, JOIN_FAILURE_DECAY_PER_SOURCE, MAX_JOIN_FAILURES, MAX_JOIN_FAILURES_PER_SOURCE,
 };
-use crate::net::{FailureLimit, FailureLimiter, source_of};
 
 /// Why a request with a token was rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

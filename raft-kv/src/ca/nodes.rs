@@ -2,11 +2,11 @@
 //!
 //! Members are removed by a membership change, which also revokes their certificates.
 
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::{CaResponse, NodeId, TrustChange};
+
 use super::issue::Ca;
-use crate::error::{Error, Rejection};
 use crate::member::clock::now_seconds;
-use crate::state_machine;
-use crate::types::{CaResponse, NodeId, TrustChange};
 
 /// Seconds within which a readmitted node must return.
 const READMISSION_PERIOD: i64 = 24 * 3600;
@@ -15,7 +15,7 @@ impl Ca {
     /// Rejects the ID of a node that the cluster does not know, and says whether it was removed.
     fn check_known(&self, id: NodeId) -> Result<(), Error> {
         let (record, revoked) = self.member.read(|view| {
-            Ok((state_machine::read::node(view, id)?, state_machine::read::revocation(view, id)?))
+            Ok((raft_kv_store::read::node(view, id)?, raft_kv_store::read::revocation(view, id)?))
         })?;
         match (record, revoked) {
             (Some(_), _) => Ok(()),

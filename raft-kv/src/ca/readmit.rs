@@ -2,13 +2,14 @@
 
 use std::time::{Duration, SystemTime};
 
-use crate::error::{Error, Rejection};
+use raft_kv_formats::messages::{Request, Response};
+use raft_kv_net::pki::{ConnectionPurpose, Credentials, MemberToken, NodeKey};
+use raft_kv_net::{MemberConnection, pki};
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::{CaResponse, ReadmitRequest, SecretString};
+
 use crate::member::find_cluster::{FoundServer, connect_with_token, find_cluster};
-use crate::member::messages::{Request, Response};
 use crate::member::outgoing::{JOIN_TIMEOUT, send_request};
-use crate::net::MemberConnection;
-use crate::pki::{self, ConnectionPurpose, Credentials, MemberToken, NodeKey};
-use crate::types::{CaResponse, ReadmitRequest, SecretString};
 
 /// How long to wait for a member that accepts or rejects a certificate.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -106,10 +107,11 @@ impl ReadmissionToken {
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_net::LiveTrust;
+    use raft_kv_net::pki::ClusterToken;
+
     use super::*;
     use crate::member::find_cluster::tests::{Server, serve};
-    use crate::net::LiveTrust;
-    use crate::pki::ClusterToken;
 
     /// Regression test: a member with data could not start while the others waited for a cluster.
     #[tokio::test]

@@ -7,28 +7,28 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use raft_kv_formats::node_config::NodeConfig;
+use raft_kv_net::pki::{Credentials, Identity, NodeKey, Subject};
+use raft_kv_net::{Endpoint, SeenCertificate, check_chain, pki};
+use raft_kv_rocks::state::StateDb;
+use raft_kv_store::StateStore;
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::{
+    CertificateAuthority, CertifiedNode, IssuedFor, Role, RootDigest, RotationPhase, TrustChange, TrustState,
+};
 use rand::Rng;
 
 use super::external_signer::Signer;
 use super::issue::{Ca, CertificateSpec, LeafSigner};
 use super::readmit::{LOST_CLUSTER, ReadmissionToken};
-use crate::error::{Error, Rejection};
 use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_NODE_ERROR_BYTES, MAX_VERIFIED_NODES_PER_CHANGE};
 use crate::member::addresses::{client_url, hosts_of};
 use crate::member::clock::now_seconds;
 use crate::member::config::Tuning;
 use crate::member::context::CATCH_UP_PAUSE;
 use crate::member::keystore::Keystore;
-use crate::member::node_config::NodeConfig;
 use crate::member::start_error::StartError;
 use crate::mutation;
-use crate::net::{Endpoint, SeenCertificate, check_chain};
-use crate::pki::{self, Credentials, Identity, NodeKey, Subject};
-use crate::state_machine::{self, StateStore};
-use crate::storage::state::StateDb;
-use crate::types::{
-    CertificateAuthority, CertifiedNode, IssuedFor, Role, RootDigest, RotationPhase, TrustChange, TrustState,
-};
 
 /// Interval between checks during a CA rotation.
 const ROTATION_INTERVAL: Duration = Duration::from_millis(50);
@@ -143,7 +143,7 @@ impl MemberRenewer {
         }
         let key = self.ca.on_disk(|keystore| keystore.next_key(&old.key))?;
         let new = token.request(&old, &key).await?;
-        let known = member.read(state_machine::read::trusted).unwrap_or_default();
+        let known = member.read(raft_kv_store::read::trusted).unwrap_or_default();
         let replaced_roots = replaced_roots(&known, &new);
         self.apply_credentials(Credentials { replaced_roots, ..new })?;
         tracing::info!("this member was readmitted with a new certificate");
@@ -153,7 +153,7 @@ impl MemberRenewer {
     /// Does everything that is due. Returns whether a CA rotation is in progress.
     async fn check(&mut self) -> Result<bool, Error> {
         self.replace_invalid().await?;
-        let trusted = self.ca.member.read(state_machine::read::trusted)?;
+        let trusted = self.ca.member.read(raft_kv_store::read::trusted)?;
         self.update_roots(&trusted)?;
         self.renew(&trusted).await?;
         if trusted.rotation.is_some() {
@@ -179,7 +179,7 @@ impl MemberRenewer {
         }
         let replaced = async {
             let (trusted, predecessors) = member.read(|view| {
-                Ok((state_machine::read::trusted(view)?, state_machine::read::predecessors(view)?))
+                Ok((raft_kv_store::read::trusted(view)?, raft_kv_store::read::predecessors(view)?))
             })?;
             let mut hosts = hosts_of(&member.addr, &member.client_url);
             hosts.extend(predecessors.into_iter().map(pki::predecessor_dns_name));
@@ -243,7 +243,7 @@ impl MemberRenewer {
             self.due = (leaf.clone(), due(from, until));
         }
         let introducing = trusted.rotation.as_ref().is_some_and(|it| it.phase == RotationPhase::Introduce);
-        let record = self.ca.member.read(|view| state_machine::read::node(view, self.ca.member.me))?;
+        let record = self.ca.member.read(|view| raft_kv_store::read::node(view, self.ca.member.me))?;
         let authority = trusted.issuing_root();
         let wanted = authority.digest;
         // The last issued certificate may never have arrived here, so compare with the certificate
@@ -343,7 +343,7 @@ impl MemberRenewer {
         let news = self.ca.member.read(|view| {
             let mut news = Vec::new();
             for (id, key) in seen {
-                let record = state_machine::read::node(view, id)?;
+                let record = raft_kv_store::read::node(view, id)?;
                 if record.is_some_and(|record| record.key == key && record.is_unconfirmed()) {
                     news.push((id, key));
                 }
@@ -364,9 +364,9 @@ impl MemberRenewer {
         self.endpoint.record_certificate();
         let mut seen = self.ca.member.trust.take_seen_certificates();
         // In a cluster of one member, no other member can verify its certificate.
-        let members = self.ca.member.read(state_machine::read::members)?;
+        let members = self.ca.member.read(raft_kv_store::read::members)?;
         if members.len() == 1 {
-            let record = self.ca.member.read(|view| state_machine::read::node(view, self.ca.member.me))?;
+            let record = self.ca.member.read(|view| raft_kv_store::read::node(view, self.ca.member.me))?;
             let leaf = self.ca.member.trust.credentials().chain.first().cloned().unwrap_or_default();
             if let Some(record) =
                 record.filter(|record| pki::certificate_serial(&leaf).is_ok_and(|own| own == record.serial))
@@ -390,12 +390,12 @@ impl MemberRenewer {
                         && record.verified != Some(seen.root)
                         && (record.key == seen.key || mutation!(VerifyByRoot))
                 };
-                news.extend(state_machine::read::node(view, seen.node)?.filter(newest));
+                news.extend(raft_kv_store::read::node(view, seen.node)?.filter(newest));
             }
-            Ok((state_machine::read::cluster_version(view)?, news))
+            Ok((raft_kv_store::read::cluster_version(view)?, news))
         })?;
         for nodes in news.chunks(MAX_VERIFIED_NODES_PER_CHANGE) {
-            self.ca.propose_trust(state_machine::verified_change(version, nodes)).await?;
+            self.ca.propose_trust(raft_kv_store::verified_change(version, nodes)).await?;
         }
         Ok(())
     }
@@ -457,9 +457,9 @@ pub(crate) async fn renew_invalid(
     tuning: &Tuning,
     has_token: bool,
 ) -> Result<Credentials, StartError> {
-    let held = |view: &dyn state_machine::StateView| {
-        if state_machine::read::holds_state(view)? {
-            state_machine::read::trusted(view).map(Some)
+    let held = |view: &dyn raft_kv_store::StateView| {
+        if raft_kv_store::read::holds_state(view)? {
+            raft_kv_store::read::trusted(view).map(Some)
         } else {
             Ok(None)
         }
@@ -482,7 +482,7 @@ pub(crate) async fn renew_invalid(
         return Ok(credentials);
     };
     let mut hosts = hosts_of(&node.advertise_addr, &client_url(node.client.as_ref()));
-    hosts.extend(state.view(state_machine::read::predecessors)?.into_iter().map(pki::predecessor_dns_name));
+    hosts.extend(state.view(raft_kv_store::read::predecessors)?.into_iter().map(pki::predecessor_dns_name));
     let leaf_signer = LeafSigner { keyring: &keystore.keyring(), external, validity: tuning.leaf_validity };
     let renewed =
         reissued(credentials, hosts, authority, &leaf_signer).await.map_err(|error| match error {

@@ -3,15 +3,15 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use raft_kv_net::pki::{CROSS_VALIDITY, Credentials, NodeKey, RootKey, Subject};
+use raft_kv_net::{check_chain, pki};
+use raft_kv_store::RotationAction;
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::{CaRotation, CertificateAuthority, CustomRoot, Role, TrustChange, TrustState};
 
 use super::custom_root::authority_of_custom_root;
 use super::issue::{Ca, authority_of, root_key};
-use crate::error::{Error, Rejection};
 use crate::member::clock::now_seconds;
-use crate::net::check_chain;
-use crate::pki::{self, CROSS_VALIDITY, Credentials, NodeKey, RootKey, Subject};
-use crate::state_machine::{self, RotationAction};
-use crate::types::{CaRotation, CertificateAuthority, CustomRoot, Role, TrustChange, TrustState};
 
 /// Default number of seconds after which a rotation completes without the pending nodes. That takes
 /// nothing from them, unless a key was stolen. Nodes that renew automatically need less time.
@@ -36,7 +36,7 @@ impl Ca {
             let why = format!("{deadline} s exceeds the maximum of {MAX_DEADLINE} s");
             return Err(Rejection::invalid("deadline", why).into());
         }
-        let trusted = self.member.read(state_machine::read::trusted)?;
+        let trusted = self.member.read(raft_kv_store::read::trusted)?;
         let authority = match new {
             Some(own) => self.custom_authority(&trusted, own).await?,
             None => self.new_authority(&trusted).await?,
@@ -137,7 +137,7 @@ impl Ca {
     /// Whether a rotation after a stolen key has just started. If this clock is behind that of the
     /// starting member, there is no grace period.
     fn in_stolen_grace(&self) -> Result<bool, Error> {
-        let rotation = self.member.read(state_machine::read::trusted)?.rotation;
+        let rotation = self.member.read(raft_kv_store::read::trusted)?.rotation;
         let age = |it: &CaRotation| SystemTime::now().duration_since(it.started);
         Ok(rotation.is_some_and(|it| it.stolen && age(&it).is_ok_and(|age| age < STOLEN_GRACE)))
     }
@@ -145,7 +145,7 @@ impl Ca {
     /// As the leader: takes the next step of a CA rotation.
     pub(crate) async fn advance_rotation(&self) -> Result<(), Error> {
         let now = now_seconds();
-        match self.member.read(|view| state_machine::read::rotation_action(view, now))? {
+        match self.member.read(|view| raft_kv_store::read::rotation_action(view, now))? {
             RotationAction::Stable | RotationAction::Wait { blocked: false, .. } => Ok(()),
             RotationAction::Wait { pending, blocked: true } => {
                 tracing::debug!(
@@ -159,7 +159,7 @@ impl Ca {
                 Ok(())
             }
             RotationAction::Settle { id, pending } => {
-                let tokens = self.member.read(state_machine::read::tokens)?;
+                let tokens = self.member.read(raft_kv_store::read::tokens)?;
                 let tokens = tokens.into_iter().map(|(token, _)| (token, self.fresh_secret())).collect();
                 self.propose_trust(TrustChange::Settle { id, tokens, now }).await?;
                 tracing::info!(?pending, "completed the CA rotation");

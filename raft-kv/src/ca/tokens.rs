@@ -6,19 +6,20 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant, SystemTime};
 
+use raft_kv_formats::messages::Response;
+use raft_kv_net::pki::{ClusterToken, JoinSecret, JoinToken, Keyring, MemberToken, TlsSessionId, TokenClaim};
+use raft_kv_store::StateView;
+use raft_kv_types::error::{Error, Rejection, StorageFailure};
+use raft_kv_types::time::to_seconds;
+use raft_kv_types::{
+    CLUSTER_TOKEN_ID, CaResponse, IssuedFor, Role, SealedSecret, SecretString, TokenRecord, TrustChange,
+};
+
 use super::issue::{Ca, TOKEN_SECRET};
 use super::join_rate_limit::JoinFailure;
-use crate::error::{Error, Rejection, StorageFailure};
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 use crate::member::clock::now_seconds;
 use crate::member::context::random;
-use crate::member::messages::Response;
-use crate::pki::{ClusterToken, JoinSecret, JoinToken, Keyring, MemberToken, TlsSessionId, TokenClaim};
-use crate::state_machine::{self, StateView};
-use crate::types::time::to_seconds;
-use crate::types::{
-    CLUSTER_TOKEN_ID, CaResponse, IssuedFor, Role, SealedSecret, SecretString, TokenRecord, TrustChange,
-};
 
 /// The record of a cluster token, with its ID.
 pub(crate) fn cluster_token_record(token: &ClusterToken, keyring: &Keyring) -> (String, TokenRecord) {
@@ -48,10 +49,10 @@ pub(crate) fn belongs_to_cluster(
     keyring: &Keyring,
 ) -> Result<bool, StorageFailure> {
     Ok(match token {
-        MemberToken::Join(token) => state_machine::read::trusted(view)?.accepts(token.root),
+        MemberToken::Join(token) => raft_kv_store::read::trusted(view)?.accepts(token.root),
         MemberToken::Cluster(token) => {
             let secret = token.secret();
-            let known = state_machine::read::token(view, CLUSTER_TOKEN_ID)?;
+            let known = raft_kv_store::read::token(view, CLUSTER_TOKEN_ID)?;
             // One that can't be decrypted could be the same.
             known.is_some_and(|known| !secret_of(&known, keyring).is_ok_and(|known| known != secret))
         }
@@ -179,7 +180,7 @@ impl Ca {
     /// certificate must then not be handed out.
     pub(crate) fn still_valid(&self, accepted: &AcceptedToken) -> Result<(), Error> {
         let record =
-            self.member.read(|view| state_machine::read::token(view, &accepted.id))?.ok_or_else(unknown)?;
+            self.member.read(|view| raft_kv_store::read::token(view, &accepted.id))?.ok_or_else(unknown)?;
         if secret_of(&record, &self.member.keyring)? == accepted.secret { Ok(()) } else { Err(unknown()) }
     }
 
@@ -188,7 +189,7 @@ impl Ca {
         &self,
         matches: impl Fn(&JoinSecret) -> bool,
     ) -> Result<Option<(String, TokenRecord)>, Error> {
-        let tokens = self.member.read(state_machine::read::tokens)?;
+        let tokens = self.member.read(raft_kv_store::read::tokens)?;
         // Compare with every token, so that the duration reveals nothing.
         let mut matching = None;
         for (id, record) in tokens {
@@ -206,7 +207,7 @@ impl Ca {
     fn token_text(&self, id: &str) -> Result<JoinToken, Error> {
         let (root, record) = self
             .member
-            .read(|view| Ok((state_machine::read::trusted(view)?, state_machine::read::token(view, id)?)))?;
+            .read(|view| Ok((raft_kv_store::read::trusted(view)?, raft_kv_store::read::token(view, id)?)))?;
         let what = || format!("token {id:?}; `raft-kv token ls` lists all tokens");
         let record = record.ok_or_else(|| Rejection::ObjectNotFound { what: what() })?;
         Ok(JoinToken { root: root.active_root().digest, secret: secret_of(&record, &self.member.keyring)? })
@@ -220,7 +221,7 @@ impl Ca {
 
     /// Lists the tokens, without their secrets.
     pub(crate) fn token_list(&self) -> Result<CaResponse, Error> {
-        let mut tokens = self.member.read(state_machine::read::tokens)?;
+        let mut tokens = self.member.read(raft_kv_store::read::tokens)?;
         for (_, record) in &mut tokens {
             record.secret = SealedSecret::default();
         }
@@ -258,7 +259,7 @@ impl Ca {
         let token: ClusterToken = text.0.parse()?;
         let (id, token) = cluster_token_record(&token, &self.member.keyring);
         let now = now_seconds();
-        let change = match self.member.read(|view| state_machine::read::token(view, &id))? {
+        let change = match self.member.read(|view| raft_kv_store::read::token(view, &id))? {
             Some(_) => TrustChange::TokenRotate { id, secret: token.secret, now },
             None => TrustChange::TokenCreate { id, token, now },
         };
@@ -294,11 +295,12 @@ impl Ca {
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_formats::messages::Request;
+    use raft_kv_types::AutolockStatus;
+    use raft_kv_types::time::from_seconds;
+
     use super::*;
     use crate::member::config::{Config, Readmission};
-    use crate::member::messages::Request;
-    use crate::types::AutolockStatus;
-    use crate::types::time::from_seconds;
 
     #[test]
     fn unusable_tokens_get_a_specific_error() {

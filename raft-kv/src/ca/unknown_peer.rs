@@ -13,16 +13,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_kv_formats::messages::{Request, Response};
+use raft_kv_types::error::Error;
+use raft_kv_types::{CaRequest, CaResponse, KeyDigest, MemberRecord, NodeId};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::error::Error;
 use crate::member::context::MemberContext;
-use crate::member::messages::{Request, Response};
 use crate::member::outgoing::{send_request, unexpected};
 use crate::member::transport::MemberTransport;
-use crate::state_machine;
-use crate::types::{CaRequest, CaResponse, KeyDigest, MemberRecord, NodeId};
 
 /// Timeout for asking one member.
 const TIMEOUT: Duration = Duration::from_secs(2);
@@ -71,7 +70,7 @@ impl MemberContext {
     /// The record of a member in this member's state, and the key of its newest certificate.
     pub(crate) fn find_member(&self, id: NodeId) -> Result<Option<(MemberRecord, KeyDigest)>, Error> {
         let (members, node) = self
-            .read(|view| Ok((state_machine::read::members(view)?, state_machine::read::node(view, id)?)))?;
+            .read(|view| Ok((raft_kv_store::read::members(view)?, raft_kv_store::read::node(view, id)?)))?;
         let found = members.into_iter().map(|member| member.record).find(|record| record.id == id);
         Ok(found.zip(node.map(|node| node.key)))
     }
@@ -84,7 +83,7 @@ impl MemberContext {
         transport: &Arc<MemberTransport>,
     ) -> Option<(MemberRecord, KeyDigest, NodeId)> {
         let known = self.find_member(id).ok()?.map(|(_, key)| key);
-        let members = self.read(state_machine::read::members).ok()?;
+        let members = self.read(raft_kv_store::read::members).ok()?;
         let mut asked = JoinSet::new();
         for member in members.into_iter().map(|member| member.record) {
             if member.id != self.me && member.id != id {

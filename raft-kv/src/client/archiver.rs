@@ -11,6 +11,11 @@ use std::pin::Pin;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use raft_kv_formats::messages::{Request, Response};
+use raft_kv_net::pki::BackupKey;
+use raft_kv_types::error::Error;
+use raft_kv_types::time::{from_millis, from_seconds, to_millis};
+use raft_kv_types::{Header, KeyRange, Revision, RevisionEvents, WatchBatch, WatchRequest};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, sleep_until};
 
 use super::backup::write_full;
@@ -23,14 +28,9 @@ use crate::backup::incremental::{
 };
 use crate::backup::location::Location;
 use crate::backup::partial_file::check_encrypted;
-use crate::error::Error;
 use crate::member::clock::{now_millis, now_seconds};
-use crate::member::messages::{Request, Response};
 use crate::member::outgoing::expect_response;
 use crate::member::start_error::StartError;
-use crate::pki::BackupKey;
-use crate::types::time::{from_millis, from_seconds, to_millis};
-use crate::types::{Header, KeyRange, Revision, RevisionEvents, WatchBatch, WatchRequest};
 
 impl Client {
     /// The times at which revisions after `since` existed, as the responding member has observed
@@ -255,7 +255,7 @@ impl Client {
         content.info.made = from_seconds(now_seconds() + 1);
         let entry = ArchiveFile::new_in(folder, &content.info);
         let (part, backup) = write_full(part.named(Catalog::file(folder, entry)), content, key).await?;
-        crate::crash_point!(ArchiveFullWritten);
+        raft_kv_types::crash_point!(ArchiveFullWritten);
         Ok(WrittenFull { part, entry, backup })
     }
 

@@ -1,12 +1,13 @@
 //! The client's methods for users, roles and permissions.
 
-use super::client::Client;
-use crate::error::Error;
+use raft_kv_formats::messages::{Request, Response};
+use raft_kv_types::error::Error;
 #[cfg(doc)]
-use crate::error::Rejection;
-use crate::member::messages::{Request, Response};
+use raft_kv_types::error::Rejection;
+use raft_kv_types::{AuthChange, AuthQuery, AuthQueryResponse, Header};
+
+use super::client::Client;
 use crate::member::outgoing::expect_response;
-use crate::types::{AuthChange, AuthQuery, AuthQueryResponse, Header};
 
 impl Client {
     /// Changes users, roles or permissions.
@@ -28,7 +29,7 @@ impl Client {
     /// Creates a token for a user with a password. All members accept it at once.
     ///
     /// # Errors
-    /// [`AuthRejection::Failed`](crate::error::AuthRejection::Failed), and see [`Error`].
+    /// [`AuthRejection::Failed`](raft_kv_types::error::AuthRejection::Failed), and see [`Error`].
     pub async fn authenticate(&self, name: &str, password: &str) -> Result<(Header, String), Error> {
         let call = Request::Authenticate { name: name.into(), password: password.into() };
         expect_response!(self.call(call).await, Response::Token(token) => token.0)

@@ -2,6 +2,10 @@
 //! another.
 
 use bytes::Bytes;
+use raft_kv_formats::messages::BackupInfo;
+use raft_kv_net::pki::BackupKey;
+use raft_kv_types::time::from_seconds;
+use raft_kv_types::{KeyRange, WatchRequest};
 use tokio::sync::mpsc;
 
 use super::backup_content::BackupContent;
@@ -15,11 +19,7 @@ use crate::backup::location::{Location, blocking};
 use crate::backup::partial_file::{PartialFile, check_encrypted};
 use crate::backup::summary::BackupSummary;
 use crate::member::clock::{now_millis, now_seconds};
-use crate::member::messages::BackupInfo;
 use crate::member::start_error::StartError;
-use crate::pki::BackupKey;
-use crate::types::time::from_seconds;
-use crate::types::{KeyRange, WatchRequest};
 
 /// Number of blocks in the queue of the writer.
 const QUEUED_BLOCKS: usize = 4;

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_kv_formats::messages::{BackupInfo, BackupPart, Request, Response};
+use raft_kv_types::error::{Error, NotDone, Unknown};
 use tokio::time::{Instant, timeout};
 
 use super::client::{Client, ClientBackend};
 use super::remote::OpenStream;
-use crate::error::{Error, NotDone, Unknown};
-use crate::member::messages::{BackupInfo, BackupPart, Request, Response};
 use crate::member::outgoing::{decode_response, unexpected};
 use crate::service::backup::{BlockReceiver, STALL_TIMEOUT};
 

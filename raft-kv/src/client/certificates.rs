@@ -3,22 +3,22 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-
-use super::client::Client;
-use crate::error::Error;
+use raft_kv_formats::messages::{Request, Response};
+use raft_kv_net::pki::ClusterToken;
 #[cfg(doc)]
-use crate::error::Rejection;
-use crate::limits::JOIN_TOKEN_VALIDITY;
-use crate::member::messages::{Request, Response};
-use crate::member::outgoing::expect_response;
-use crate::pki::ClusterToken;
+use raft_kv_types::CLUSTER_TOKEN_ID;
+use raft_kv_types::error::Error;
 #[cfg(doc)]
-use crate::types::CLUSTER_TOKEN_ID;
-use crate::types::time::seconds_rounded_up;
-use crate::types::{
+use raft_kv_types::error::Rejection;
+use raft_kv_types::time::seconds_rounded_up;
+use raft_kv_types::{
     AutolockStatus, CaRequest, CaResponse, CaStatus, CustomRoot, Header, IssuedFor, NodeId, Role,
     TokenRecord, setters,
 };
+
+use super::client::Client;
+use crate::limits::JOIN_TOKEN_VALIDITY;
+use crate::member::outgoing::expect_response;
 
 /// Options of a CA rotation.
 #[derive(Clone, Debug, Default)]
@@ -46,7 +46,6 @@ impl Client {
     ///
     /// # Errors
     /// See [`Error`].
-    #[doc(hidden)]
     pub async fn trust(&self, call: CaRequest) -> Result<(Header, CaResponse), Error> {
         expect_response!(self.call(Request::Trust(call)).await, Response::Trust(reply) => reply)
     }

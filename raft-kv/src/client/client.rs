@@ -5,6 +5,18 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use raft_kv_formats::messages::{Request, Response, ServiceResult};
+use raft_kv_net::pki::Credentials;
+use raft_kv_net::read_credentials_in;
+use raft_kv_store::CommandResponse;
+use raft_kv_store::command::Command;
+use raft_kv_types::error::Error;
+#[cfg(doc)]
+use raft_kv_types::error::Rejection;
+use raft_kv_types::{
+    Caller, DeleteRequest, DeleteResponse, Header, IdempotencyKey, KeyValue, PutRequest, PutResponse,
+    RangeRequest, RangeResponse, Revision, TreePage, TreeRequest, Txn, TxnResponse, WatchRequest,
+};
 
 use super::range_stream::RangeStream;
 use super::remote::{RemoteConnection, follow_members};
@@ -12,22 +24,10 @@ use super::renewal;
 use super::renewal_status::{RENEWAL_ADVICE, RenewalStatus};
 use super::watch::Watch;
 use super::weak_service::WeakService;
-use crate::error::Error;
-#[cfg(doc)]
-use crate::error::Rejection;
 use crate::limits;
-use crate::member::messages::{Request, Response, ServiceResult};
 use crate::member::outgoing::expect_response;
-use crate::net::read_credentials_in;
-use crate::pki::Credentials;
 use crate::service::context::RequestOrigin;
 use crate::service::requests::{Effect, describe};
-use crate::state_machine::CommandResponse;
-use crate::state_machine::command::Command;
-use crate::types::{
-    Caller, DeleteRequest, DeleteResponse, Header, IdempotencyKey, KeyValue, PutRequest, PutResponse,
-    RangeRequest, RangeResponse, Revision, TreePage, TreeRequest, Txn, TxnResponse, WatchRequest,
-};
 
 /// How much longer a client waits than the member that serves its request. Otherwise, the client's own
 /// timeout would hide the member's error, which says more.
@@ -39,7 +39,7 @@ pub(crate) enum ClientBackend {
     Remote(Arc<RemoteConnection>),
 }
 
-/// A client of the cluster: of the member in this process, from [`Node::client`](super::Node::client), or
+/// A client of the cluster: of the member in this process, from [`Node::client`](crate::service::node::Node::client), or
 /// of members elsewhere, from [`connect`](Self::connect). Clones share one connection.
 ///
 /// The short methods take keys and values and return the plain result. The others take a request
@@ -114,7 +114,7 @@ impl Client {
     ///
     /// The certificate is renewed at a random time between 50 and 80 % of its lifetime, and at once
     /// when the cluster's root is replaced. All files change atomically
-    /// ([`replace_credentials`](crate::net::replace_credentials)). Requests and watches continue
+    /// ([`replace_credentials`](raft_kv_net::replace_credentials)). Requests and watches continue
     /// during a renewal. If another process replaces the files, the client uses the new
     /// certificate.
     ///
@@ -177,7 +177,7 @@ impl Client {
     }
 
     /// The same client with a limit on how long its reads wait for a leader. They then fail with
-    /// [`NotDone::NoLeader`](crate::error::NotDone::NoLeader). An election usually takes one to two
+    /// [`NotDone::NoLeader`](raft_kv_types::error::NotDone::NoLeader). An election usually takes one to two
     /// seconds. Clients of the member in this process ignore the limit.
     #[must_use]
     pub fn with_leader_timeout(mut self, timeout: Duration) -> Self {
@@ -209,7 +209,6 @@ impl Client {
     ///
     /// # Errors
     /// See [`Error`].
-    #[doc(hidden)]
     pub async fn call(&self, call: Request) -> ServiceResult {
         // Boxed to keep the caller's future small, because futures are moved.
         match &self.backend {

@@ -5,18 +5,19 @@
 
 use std::path::Path;
 
+use raft_kv_formats::messages::Request;
+use raft_kv_net::pki::{Credentials, MemberToken, NodeKey};
+use raft_kv_net::{read_credentials_in, replace_credentials};
+use raft_kv_types::EnrollRequest;
+#[cfg(doc)]
+use raft_kv_types::error::Rejection;
+use raft_kv_types::error::{Error, StorageFailure};
+
 use super::renewal::{forget_key, next_key};
 use super::renewal_status::RenewalStatus;
 use crate::ca::readmit::{credentials_from, request_readmission};
-#[cfg(doc)]
-use crate::error::Rejection;
-use crate::error::{Error, StorageFailure};
 use crate::member::find_cluster::connect_with_token;
-use crate::member::messages::Request;
 use crate::member::outgoing::{JOIN_TIMEOUT, send_request};
-use crate::net::{read_credentials_in, replace_credentials};
-use crate::pki::{Credentials, MemberToken, NodeKey};
-use crate::types::EnrollRequest;
 
 /// Requests the first certificate of a client or worker with a token of that role, from a member at
 /// one of `endpoints` (`host:port`). With the cluster token, the client is an administrator. The key
@@ -35,7 +36,7 @@ use crate::types::EnrollRequest;
 ///
 /// # Errors
 /// [`Rejection::InvalidJoinToken`]; [`Rejection::Invalid`] for an invalid name or the name of a
-/// user; [`NotDone::TooManyJoinFailures`](crate::error::NotDone::TooManyJoinFailures). After
+/// user; [`NotDone::TooManyJoinFailures`](raft_kv_types::error::NotDone::TooManyJoinFailures). After
 /// [`Error::Unknown`] one use of the token may have been consumed.
 pub async fn enroll(token: &str, endpoints: &[String], name: &str) -> Result<Credentials, Error> {
     let (token, key) = (token.parse::<MemberToken>()?, NodeKey::generate());
@@ -52,7 +53,7 @@ pub async fn enroll(token: &str, endpoints: &[String], name: &str) -> Result<Cre
 /// # Errors
 /// [`Rejection::InvalidJoinToken`]; [`Rejection::CertificateRejected`] for a node that was removed,
 /// has a newer certificate, or was excluded by a CA rotation and not readmitted;
-/// [`NotDone::TooManyJoinFailures`](crate::error::NotDone::TooManyJoinFailures). After
+/// [`NotDone::TooManyJoinFailures`](raft_kv_types::error::NotDone::TooManyJoinFailures). After
 /// [`Error::Unknown`] the cluster may have recorded a key that is lost.
 pub async fn readmit(
     credentials: &Credentials,

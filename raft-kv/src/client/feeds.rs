@@ -1,16 +1,17 @@
 //! The client's methods for change feeds, and the reader of a feed.
 
-use super::client::Client;
-use super::watch::Watch;
-use crate::error::{Error, Rejection};
-use crate::member::messages::{Request, Response};
-use crate::member::outgoing::expect_response;
-use crate::state_machine::read::unknown_feed;
-use crate::state_machine::{Command, CommandResponse};
-use crate::types::{
+use raft_kv_formats::messages::{Request, Response};
+use raft_kv_store::read::unknown_feed;
+use raft_kv_store::{Command, CommandResponse};
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::{
     Feed, FeedChange, FeedList, FeedState, Header, KeyRange, Revision, RevisionEvents, WatchBatch,
     WatchRequest,
 };
+
+use super::client::Client;
+use super::watch::Watch;
+use crate::member::outgoing::expect_response;
 
 impl Client {
     /// Creates a feed, and returns it with its ID and position. Requires an administrator.

@@ -2,17 +2,18 @@
 
 use std::sync::Arc;
 
-use super::client::Client;
-use crate::error::Error;
+use raft_kv_formats::messages::{Request, Response};
+use raft_kv_store::{Command, CommandResponse};
+use raft_kv_types::error::Error;
 #[cfg(doc)]
-use crate::error::Rejection;
-use crate::member::messages::{Request, Response};
-use crate::member::outgoing::expect_response;
-use crate::state_machine::{Command, CommandResponse};
-use crate::types::{
+use raft_kv_types::error::Rejection;
+use raft_kv_types::{
     DiffPage, DiffRequest, Header, HistoryPage, HistoryQuery, HistoryQueryResponse, HistoryRequest,
     UndoPreview, UndoRequest,
 };
+
+use super::client::Client;
+use crate::member::outgoing::expect_response;
 
 impl Client {
     /// The same client with a reason, which is recorded with the author of each of its changes. Every

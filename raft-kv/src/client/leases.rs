@@ -2,16 +2,17 @@
 
 use std::time::Duration;
 
-use super::client::Client;
-use crate::error::Error;
+use raft_kv_formats::messages::{Request, Response};
+use raft_kv_store::CommandResponse;
+use raft_kv_store::command::Command;
+use raft_kv_types::error::Error;
 #[cfg(doc)]
-use crate::error::Rejection;
-use crate::member::messages::{Request, Response};
+use raft_kv_types::error::Rejection;
+use raft_kv_types::time::lease_seconds;
+use raft_kv_types::{Header, LeaseId, LeaseStatus};
+
+use super::client::Client;
 use crate::member::outgoing::{expect_response, unexpected};
-use crate::state_machine::CommandResponse;
-use crate::state_machine::command::Command;
-use crate::types::time::lease_seconds;
-use crate::types::{Header, LeaseId, LeaseStatus};
 
 fn seconds_of(ttl: i64) -> Duration {
     Duration::from_secs(ttl.max(0).unsigned_abs())

@@ -4,26 +4,26 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
+use raft_kv_formats::messages::Request;
+use raft_kv_net::ClientCertificate;
+use raft_kv_store::auth::refreshed;
+use raft_kv_store::read;
+use raft_kv_store::read::RangeMeasure;
+use raft_kv_types::error::Error;
+use raft_kv_types::{
+    AlarmKind, AlarmRequest, Alert, AuthChange, CaRequest, CaRotation, Caller, Header, IssuedFor,
+    KeyCollector, KeyRange, KeyValue, Leadership, MemberRecord, NodeId, RangeRequest, RangeResponse, Role,
+    TenantStatus, TransferCounts,
+};
 use tokio::sync::watch;
 
 use super::client::{Client, ClientBackend};
 use super::weak_service::WeakService;
-use crate::error::Error;
-use crate::member::messages::Request;
 use crate::member::metrics::MemberMetrics;
-use crate::net::ClientCertificate;
-use crate::raft::Leadership;
 use crate::service::context::RequestOrigin;
 use crate::service::node::Node;
 use crate::service::snapshot::Snapshot;
 use crate::service::watch_set::WatchSet;
-use crate::state_machine::auth::refreshed;
-use crate::state_machine::read::{self, RangeMeasure};
-use crate::types::{
-    AlarmKind, AlarmRequest, Alert, AuthChange, CaRequest, CaRotation, Caller, Header, IssuedFor,
-    KeyCollector, KeyRange, KeyValue, MemberRecord, NodeId, RangeRequest, RangeResponse, Role, TenantStatus,
-    TransferCounts,
-};
 
 /// What an administrator is about to do: see [`LocalMember::may_perform`].
 #[derive(Clone, Debug)]
@@ -38,7 +38,7 @@ pub enum AdminAction {
     Auth(AuthChange),
 }
 
-/// The member in this process, from [`Node::local`](super::Node::local). It dereferences to a
+/// The member in this process, from [`Node::local`](crate::service::node::Node::local). It dereferences to a
 /// [`Client`] for ordinary requests.
 ///
 /// A server that accepts requests from others makes them with [`acting_as`](Self::acting_as), so
@@ -132,7 +132,7 @@ impl LocalMember {
     /// Tokens are ignored while authentication is disabled.
     ///
     /// # Errors
-    /// [`AuthRejection::InvalidToken`](crate::error::AuthRejection::InvalidToken).
+    /// [`AuthRejection::InvalidToken`](raft_kv_types::error::AuthRejection::InvalidToken).
     pub fn caller(
         &self,
         token: Option<&str>,
@@ -146,7 +146,7 @@ impl LocalMember {
     /// outdated if the user was deleted and another one has its name.
     ///
     /// # Errors
-    /// [`NotDone::NoState`](crate::error::NotDone::NoState), [`Error::Stopped`].
+    /// [`NotDone::NoState`](raft_kv_types::error::NotDone::NoState), [`Error::Stopped`].
     pub fn refresh_caller(&self) -> Result<Self, Error> {
         let Caller::User { .. } = self.acts_for() else {
             return Ok(self.clone());
@@ -159,7 +159,7 @@ impl LocalMember {
     /// the changes of users and roles that the token depends on.
     ///
     /// # Errors
-    /// [`AuthRejection::InvalidToken`](crate::error::AuthRejection::InvalidToken), and see
+    /// [`AuthRejection::InvalidToken`](raft_kv_types::error::AuthRejection::InvalidToken), and see
     /// [`Error`].
     pub async fn resolve_caller(&self) -> Result<Self, Error> {
         let origin = self.here.service()?.resolve_origin(self.origin(), self.timeout()).await?;
@@ -170,7 +170,7 @@ impl LocalMember {
     /// state. Does not wait for other members.
     ///
     /// # Errors
-    /// [`Rejection::Auth`](crate::error::Rejection::Auth) if not.
+    /// [`Rejection::Auth`](raft_kv_types::error::Rejection::Auth) if not.
     pub fn may_watch(&self, range: &KeyRange) -> Result<(), Error> {
         self.here.service()?.may_watch(self.acts_for(), range)
     }
@@ -178,7 +178,7 @@ impl LocalMember {
     /// Checks whether the caller may write these keys now. Does not wait for other members.
     ///
     /// # Errors
-    /// [`Rejection::Auth`](crate::error::Rejection::Auth) if not.
+    /// [`Rejection::Auth`](raft_kv_types::error::Rejection::Auth) if not.
     pub fn may_write(&self, range: &KeyRange) -> Result<(), Error> {
         self.here.service()?.may_write(self.acts_for(), range)
     }
@@ -186,7 +186,7 @@ impl LocalMember {
     /// Checks whether the caller may change the tasks and the state of an orchestrator.
     ///
     /// # Errors
-    /// [`Rejection::Auth`](crate::error::Rejection::Auth) if not.
+    /// [`Rejection::Auth`](raft_kv_types::error::Rejection::Auth) if not.
     pub async fn may_orchestrate(&self) -> Result<(), Error> {
         self.here.service()?.may_orchestrate(self.origin(), self.timeout()).await
     }
@@ -195,7 +195,7 @@ impl LocalMember {
     /// themselves.
     ///
     /// # Errors
-    /// [`Rejection::Auth`](crate::error::Rejection::Auth) if not, and see [`Error`].
+    /// [`Rejection::Auth`](raft_kv_types::error::Rejection::Auth) if not, and see [`Error`].
     pub async fn may_manage(&self) -> Result<(), Error> {
         self.here.service()?.may_manage(self.origin(), self.timeout()).await
     }
@@ -234,7 +234,7 @@ impl LocalMember {
         self.here.auth_changes()
     }
 
-    /// Role, term and leader, as they change: see [`Node::leadership`](super::Node::leadership).
+    /// Role, term and leader, as they change: see [`Node::leadership`](crate::service::node::Node::leadership).
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.here.leadership()
     }
@@ -276,7 +276,7 @@ impl LocalMember {
     /// administrator.
     ///
     /// # Errors
-    /// [`NotDone::LimitReached`](crate::error::NotDone::LimitReached) if too many copies are in
+    /// [`NotDone::LimitReached`](raft_kv_types::error::NotDone::LimitReached) if too many copies are in
     /// progress, and see [`Error`].
     pub async fn snapshot(&self) -> Result<(Header, Snapshot), Error> {
         self.here.service()?.snapshot_as(self.origin(), self.timeout()).await
@@ -285,7 +285,7 @@ impl LocalMember {
     /// The header of a response sent now, without contacting other members.
     ///
     /// # Errors
-    /// [`NotDone::NoState`](crate::error::NotDone::NoState), [`Error::Stopped`].
+    /// [`NotDone::NoState`](raft_kv_types::error::NotDone::NoState), [`Error::Stopped`].
     pub fn local_header(&self) -> Result<Header, Error> {
         self.here.service()?.member.now()
     }
@@ -306,7 +306,7 @@ impl LocalMember {
     /// The tenants in this member's state, without contacting other members.
     ///
     /// # Errors
-    /// [`NotDone::NoState`](crate::error::NotDone::NoState), [`Error::Stopped`].
+    /// [`NotDone::NoState`](raft_kv_types::error::NotDone::NoState), [`Error::Stopped`].
     pub fn local_tenants(&self) -> Result<Vec<TenantStatus>, Error> {
         self.here.service()?.member.read(read::tenants)
     }
@@ -315,7 +315,7 @@ impl LocalMember {
     /// local state without contacting other members.
     ///
     /// # Errors
-    /// [`NotDone::NoState`](crate::error::NotDone::NoState), [`Error::Stopped`].
+    /// [`NotDone::NoState`](raft_kv_types::error::NotDone::NoState), [`Error::Stopped`].
     pub fn local_rotation(&self) -> Result<Option<(CaRotation, usize)>, Error> {
         self.here.service()?.local_rotation()
     }
@@ -329,7 +329,7 @@ impl LocalMember {
     /// What this member has measured since it started: durations, proposals and traffic.
     ///
     /// # Errors
-    /// [`NotDone::ShuttingDown`](crate::error::NotDone::ShuttingDown), [`Error::Stopped`].
+    /// [`NotDone::ShuttingDown`](raft_kv_types::error::NotDone::ShuttingDown), [`Error::Stopped`].
     pub async fn metrics(&self) -> Result<MemberMetrics, Error> {
         self.here.service()?.member.metrics().await
     }

@@ -1,15 +1,16 @@
 //! The client's methods for the members: their list, status and alarms.
 
-use super::client::Client;
-use crate::error::Error;
+use raft_kv_formats::info::{ClusterVersions, Info};
+use raft_kv_formats::messages::{Request, Response};
+use raft_kv_types::error::Error;
 #[cfg(doc)]
-use crate::error::Rejection;
-use crate::member::info::{ClusterVersions, Info};
-use crate::member::messages::{Request, Response};
-use crate::member::outgoing::expect_response;
-use crate::types::{
+use raft_kv_types::error::Rejection;
+use raft_kv_types::{
     AlarmKind, AlarmRequest, Alert, Header, Member, MemberRecord, NodeId, Placements, Revision, StateHash,
 };
+
+use super::client::Client;
+use crate::member::outgoing::expect_response;
 
 impl Client {
     /// The members.

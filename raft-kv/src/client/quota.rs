@@ -1,12 +1,13 @@
 //! The client's methods for the quota.
 
-use super::client::Client;
-use crate::error::Error;
+use raft_kv_formats::messages::{Request, Response};
+use raft_kv_types::error::Error;
 #[cfg(doc)]
-use crate::error::Rejection;
-use crate::member::messages::{Request, Response};
+use raft_kv_types::error::Rejection;
+use raft_kv_types::{Header, QuotaRequest, Usage};
+
+use super::client::Client;
 use crate::member::outgoing::expect_response;
-use crate::types::{Header, QuotaRequest, Usage};
 
 impl Client {
     /// The size of the live keys and values, and the quota.

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_kv_formats::messages::{Request, Response};
+use raft_kv_store::kv::count_cache::range_after;
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::{Header, KeyRange, KeyValue, RangeRequest, RangeResponse};
+
 use super::remote::RemoteConnection;
-use crate::error::{Error, Rejection};
-use crate::member::messages::{Request, Response};
 use crate::member::outgoing::expect_response;
 use crate::service::ranges::{LocalRange, RangeChunk, RangeCursor, check_streamed};
-use crate::state_machine::count_cache::range_after;
-use crate::types::{Header, KeyRange, KeyValue, RangeRequest, RangeResponse};
 
 enum RangeSource {
     Local(LocalRange),

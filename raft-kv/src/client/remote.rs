@@ -5,21 +5,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use raft_kv_formats::messages::{Request, Response, ServiceResult};
+use raft_kv_net::pki::{ConnectionPurpose, Credentials};
+use raft_kv_net::{MemberConnection, ResponseStream};
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
+use raft_kv_types::{Header, Member, MemberRole, witness_in};
 use rand::seq::SliceRandom;
 use tokio::sync::{RwLock, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::renewal_status::RenewalStatus;
-use crate::codec::Wire;
-use crate::error::{Error, NotDone, Rejection, Unknown};
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
-use crate::member::messages::{Request, Response, ServiceResult};
 use crate::member::outgoing::{decode_response, expect_response};
-use crate::net::{MemberConnection, ResponseStream};
-use crate::pki::{ConnectionPurpose, Credentials};
 use crate::service::requests::{Effect, describe};
-use crate::types::{Header, Member, MemberRole, witness_in};
 
 /// Pause before the endpoints are tried again.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -470,12 +470,13 @@ async fn send(dialer: &MemberConnection, request: &bytes::Bytes) -> Result<Respo
 mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
 
-    use super::*;
-    use crate::net::{AcceptedConnection, Endpoint, LiveTrust};
-    use crate::pki::{LEAF_VALIDITY, RootKey, Subject};
-    use crate::types::{
+    use raft_kv_net::pki::{LEAF_VALIDITY, RootKey, Subject};
+    use raft_kv_net::{AcceptedConnection, Endpoint, LiveTrust};
+    use raft_kv_types::{
         AlarmKind, AlarmRequest, AuthChange, CaRequest, ClusterId, MemberRecord, NodeId, QuotaRequest, Role,
     };
+
+    use super::*;
 
     /// Issues certificates of a new cluster.
     fn issuer() -> impl Fn(u64, Role) -> Credentials {

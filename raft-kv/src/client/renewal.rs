@@ -10,6 +10,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
+use raft_kv_formats::messages::{Request, Response};
+use raft_kv_net::pki::{Credentials, NodeKey, certificate_validity};
+use raft_kv_net::{
+    ResponseStream, direct_root_of, lock_credentials, read_credentials_in, update_credentials, write_private,
+};
+use raft_kv_types::error::{Error, Rejection, StorageFailure};
+use raft_kv_types::{CaRequest, CaResponse};
 use rand::Rng;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -18,15 +25,8 @@ use super::remote::RemoteConnection;
 use super::renewal_status::{RENEWAL_ADVICE, RenewalStatus};
 use crate::ca::readmit::credentials_from;
 use crate::ca::renewer::due;
-use crate::error::{Error, Rejection, StorageFailure};
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
-use crate::member::messages::{Request, Response};
 use crate::member::outgoing::{decode_response, unexpected};
-use crate::net::{
-    ResponseStream, direct_root_of, lock_credentials, read_credentials_in, update_credentials, write_private,
-};
-use crate::pki::{Credentials, NodeKey, certificate_validity};
-use crate::types::{CaRequest, CaResponse};
 
 /// The key of the next certificate.
 const NEXT_KEY: &str = "next-key.pem";
@@ -303,12 +303,13 @@ impl ClientRenewer {
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_formats::messages::ServiceResult;
+    use raft_kv_net::pki::{LEAF_VALIDITY, RootKey, Subject, issue, request_public_key};
+    use raft_kv_net::{AcceptedConnection, Endpoint, LiveTrust, write_credentials};
+    use raft_kv_types::codec::Wire;
+    use raft_kv_types::{ClusterId, Header, NodeId, Role};
+
     use super::*;
-    use crate::codec::Wire;
-    use crate::member::messages::ServiceResult;
-    use crate::net::{AcceptedConnection, Endpoint, LiveTrust, write_credentials};
-    use crate::pki::{LEAF_VALIDITY, RootKey, Subject, issue, request_public_key};
-    use crate::types::{ClusterId, Header, NodeId, Role};
 
     fn leaf(root: &RootKey, role: Role, public_key: &[u8], now: SystemTime) -> Vec<u8> {
         let node = NodeId(if role == Role::Manager { 1 } else { 2 });

@@ -2,10 +2,10 @@
 
 use std::time::SystemTime;
 
-use crate::error::{Error, Rejection};
-use crate::net::direct_root_of;
-use crate::pki::{Credentials, certificate_validity};
-use crate::types::RootDigest;
+use raft_kv_net::direct_root_of;
+use raft_kv_net::pki::{Credentials, certificate_validity};
+use raft_kv_types::RootDigest;
+use raft_kv_types::error::{Error, Rejection};
 
 /// Advice for an expired certificate.
 pub(crate) const RENEWAL_ADVICE: &str = "get a new one with `raft-kv enroll` and a token, or with `raft-kv cert \

@@ -3,21 +3,21 @@
 use std::time::SystemTime;
 
 use bytes::Bytes;
-
-use super::client::Client;
-use crate::error::Error;
+use raft_kv_formats::messages::{Request, Response};
+use raft_kv_store::CommandResponse;
+use raft_kv_store::command::Command;
+use raft_kv_types::error::Error;
 #[cfg(doc)]
-use crate::error::Rejection;
-use crate::limits::ROLLBACK_TIMEOUT;
-use crate::member::messages::{Request, Response};
-use crate::member::outgoing::expect_response;
-use crate::state_machine::CommandResponse;
-use crate::state_machine::command::Command;
-use crate::types::time::to_millis;
-use crate::types::{
+use raft_kv_types::error::Rejection;
+use raft_kv_types::time::to_millis;
+use raft_kv_types::{
     Header, PointChange, PointChangeResponse, PointDiffPage, PointDiffRequest, PointList, PointQuery,
     PointQueryResponse, PointSchedule, Revision, RollbackPoint, RollbackResult, setters,
 };
+
+use super::client::Client;
+use crate::limits::ROLLBACK_TIMEOUT;
+use crate::member::outgoing::expect_response;
 
 /// Options of a new rollback point.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -1,12 +1,13 @@
 //! The client's methods for the limits of tenants.
 
-use super::client::Client;
-use crate::error::Error;
+use raft_kv_formats::messages::{Request, Response};
+use raft_kv_types::error::Error;
 #[cfg(doc)]
-use crate::error::{NotDone, Rejection};
-use crate::member::messages::{Request, Response};
+use raft_kv_types::error::{NotDone, Rejection};
+use raft_kv_types::{Header, Tenant, TenantChange, TenantLimits, TenantStatus};
+
+use super::client::Client;
 use crate::member::outgoing::expect_response;
-use crate::types::{Header, Tenant, TenantChange, TenantLimits, TenantStatus};
 
 impl Client {
     /// The tenants with their limits and usage: prefixes, users and certificates, each in ascending order.

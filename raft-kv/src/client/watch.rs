@@ -7,16 +7,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_kv_formats::messages::{Request, Response};
+use raft_kv_net::MemberConnection;
+use raft_kv_types::error::{Error, Rejection, Unknown};
+use raft_kv_types::{Revision, RevisionEvents, WatchBatch, WatchRequest};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::remote::{OpenStream, RemoteConnection};
-use crate::error::{Error, Rejection, Unknown};
-use crate::member::messages::{Request, Response};
 use crate::member::outgoing::decode_response;
-use crate::net::MemberConnection;
 use crate::service::watch::LocalWatch;
-use crate::types::{Revision, RevisionEvents, WatchBatch, WatchRequest};
 
 /// How long a broken watch looks for a member that serves it.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -227,8 +227,9 @@ impl std::fmt::Debug for Watch {
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_types::{Event, EventKind, KeyValue};
+
     use super::*;
-    use crate::types::{Event, EventKind, KeyValue};
 
     fn change(revision: Revision, keys: &str) -> RevisionEvents {
         let event = |key: char| Event {

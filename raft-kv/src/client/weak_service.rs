@@ -3,10 +3,10 @@
 
 use std::sync::{Arc, Weak};
 
+use raft_kv_types::Leadership;
+use raft_kv_types::error::{Error, NotDone};
 use tokio::sync::watch;
 
-use crate::error::{Error, NotDone};
-use crate::raft::Leadership;
 use crate::service::context::Service;
 
 /// Reference to a member that may have ended.

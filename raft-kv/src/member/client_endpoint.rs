@@ -2,12 +2,13 @@
 
 use std::net::{SocketAddr, TcpListener};
 
+use raft_kv_formats::node_config::NodeConfig;
+use raft_kv_types::error::Rejection;
+
 use super::addresses::{advertised_client, client_url, host_of};
 use super::config::{Config, Overrides};
 use super::data_dir::DataDir;
-use super::node_config::NodeConfig;
 use super::start_error::StartError;
-use crate::error::Rejection;
 
 /// The socket of the etcd API and its advertised address.
 pub(crate) struct ClientEndpoint {

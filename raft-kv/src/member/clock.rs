@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use crate::types::time::{to_millis, to_seconds};
+use raft_kv_types::time::{to_millis, to_seconds};
 
 /// Seconds since 1970.
 pub(crate) fn now_seconds() -> i64 {

@@ -6,17 +6,18 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_kv_consensus::log;
+use raft_kv_formats::node_config::check_name;
+use raft_kv_net::pki::UnlockKey;
+use raft_kv_replica::replica::LogRetention;
+use raft_kv_rocks::state::StateOptions;
+use raft_kv_store::{validate_kind, validate_labels};
+use raft_kv_types::error::Rejection;
+use raft_kv_types::{CustomRoot, Labels, MemberKind, SecretString, setters};
+
 use super::addresses::advertised;
-use super::node_config::check_name;
 use super::start_error::StartError;
-use crate::error::Rejection;
 use crate::limits;
-use crate::node::replica::LogRetention;
-use crate::pki::UnlockKey;
-use crate::state_machine::{validate_kind, validate_labels};
-use crate::storage::log;
-use crate::storage::state::StateOptions;
-use crate::types::{CustomRoot, Labels, MemberKind, SecretString, setters};
 
 /// The configuration of a member.
 ///
@@ -213,7 +214,7 @@ impl Default for Tuning {
         Self {
             log_segment_bytes: limits::LOG_SEGMENT_BYTES,
             block_cache_bytes: 64 * 1024 * 1024,
-            leaf_validity: crate::pki::LEAF_VALIDITY,
+            leaf_validity: raft_kv_net::pki::LEAF_VALIDITY,
             disk_reserve_bytes: limits::DISK_RESERVE_BYTES,
             free_space: FreeSpace::FileSystem,
             scrub_bytes_per_second: limits::SCRUB_BYTES_PER_SECOND,

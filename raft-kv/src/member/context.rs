@@ -7,6 +7,13 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use raft_kv_net::pki::Keyring;
+use raft_kv_net::{LiveTrust, SnapshotTransfers};
+use raft_kv_replica::request::{NodeRequest, NodeResponse};
+use raft_kv_store::kv::count_cache::CountCache;
+use raft_kv_store::{CommandResponse, StateView};
+use raft_kv_types::error::{Error, NotDone, StorageFailure};
+use raft_kv_types::{Alert, ClusterId, ConfChange, Header, Member, MemberRecord, NodeId, Revision};
 use rand::RngCore;
 
 use super::disk_monitor::DiskMonitor;
@@ -14,15 +21,8 @@ use super::freshness::Freshness;
 use super::keystore::Keystore;
 use super::other_members::OtherMembers;
 use super::revision_times::RevisionTimes;
-use crate::error::{Error, NotDone, StorageFailure};
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
-use crate::net::{LiveTrust, SnapshotTransfers};
-use crate::node::request::{NodeRequest, NodeResponse};
-use crate::node::runtime::NodeRuntime;
-use crate::pki::Keyring;
-use crate::state_machine::count_cache::CountCache;
-use crate::state_machine::{self, CommandResponse, StateView};
-use crate::types::{Alert, ClusterId, ConfChange, Header, Member, MemberRecord, NodeId, Revision};
+use crate::runtime::NodeRuntime;
 
 /// Pause before a member that can't reach a quorum tries again.
 pub(crate) const CATCH_UP_PAUSE: Duration = Duration::from_millis(100);
@@ -81,7 +81,7 @@ impl MemberContext {
 
     /// The header of a response sent now.
     pub(crate) fn now(&self) -> Result<Header, Error> {
-        Ok(self.header(self.read(state_machine::read::current_revision)?))
+        Ok(self.header(self.read(raft_kv_store::read::current_revision)?))
     }
 
     /// This member's name and addresses, as the cluster has recorded them. If it was started with a
@@ -98,7 +98,7 @@ impl MemberContext {
 
     /// This member's record in its state.
     pub(crate) fn recorded(&self) -> Result<Option<MemberRecord>, Error> {
-        let members = self.read(state_machine::read::members)?;
+        let members = self.read(raft_kv_store::read::members)?;
         Ok(members.into_iter().map(|member| member.record).find(|record| record.id == self.me))
     }
 
@@ -159,7 +159,7 @@ impl MemberContext {
         timeout: Duration,
     ) -> Result<(Header, Vec<Member>), Error> {
         self.barrier(timeout).await?;
-        self.read(|view| state_machine::read::admit_change(view, &change))??;
+        self.read(|view| raft_kv_store::read::admit_change(view, &change))??;
         let (header, answer) = self.apply(NodeRequest::Conf(change), timeout).await?;
         let CommandResponse::Members(members) = answer else {
             unreachable!("a membership change returns the members");
@@ -170,7 +170,7 @@ impl MemberContext {
     /// Whether the cluster accepts changes, as far as this member knows. A new one needs more voters
     /// first.
     pub(crate) fn accepts_changes(&self) -> bool {
-        if !self.formed.load(Ordering::Relaxed) && matches!(self.read(state_machine::read::forming), Ok(None))
+        if !self.formed.load(Ordering::Relaxed) && matches!(self.read(raft_kv_store::read::forming), Ok(None))
         {
             self.formed.store(true, Ordering::Relaxed);
         }

@@ -6,15 +6,17 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_kv_consensus::files::FolderFiles;
+use raft_kv_formats::node_config::{NODE_FILE, NodeConfig, format, parse};
+use raft_kv_net::pki::Credentials;
+use raft_kv_net::write_private;
+use raft_kv_types::error::StorageFailure;
+
 use super::keyring_file::KEYRING_FILE;
 use super::keystore::Keystore;
-use super::metadata_copies::{self, COPIES_FILE};
-use super::node_config::{NODE_FILE, NodeConfig, format, parse};
+use super::metadata_copies;
+use super::metadata_copies::COPIES_FILE;
 use super::start_error::StartError;
-use crate::error::StorageFailure;
-use crate::net::write_private;
-use crate::pki::Credentials;
-use crate::storage::files::FolderFiles;
 
 /// Exists while a restore is incomplete.
 pub(crate) const RESTORING_FILE: &str = "restoring";

@@ -10,15 +10,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
+use raft_kv_store::command::Command;
+use raft_kv_types::error::Error;
+use raft_kv_types::{AlarmKind, AlarmRequest, NodeId};
+
 use super::context::MemberContext;
 use super::disk_monitor::DiskStatus;
-use crate::error::Error;
 use crate::limits::{
     DEFAULT_REQUEST_TIMEOUT, DISK_ALARM_TIMEOUT, DISK_CHECK_INTERVAL, LOW_DISK_CHECK_INTERVAL,
 };
-use crate::state_machine;
-use crate::state_machine::command::Command;
-use crate::types::{AlarmKind, AlarmRequest, NodeId};
 
 /// Monitors this member's disk and, as the leader, the alarms of members that are down. Runs until
 /// the node ends.
@@ -59,7 +59,7 @@ pub(crate) async fn monitor(member: Arc<MemberContext>) {
 
 impl MemberContext {
     fn disk_alarms(&self) -> Result<Vec<NodeId>, Error> {
-        let alarms = self.read(state_machine::read::alarms)?.into_iter();
+        let alarms = self.read(raft_kv_store::read::alarms)?.into_iter();
         Ok(alarms.filter(|(_, kind)| *kind == AlarmKind::DiskLow).map(|(id, _)| id).collect())
     }
 

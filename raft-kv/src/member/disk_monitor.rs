@@ -5,8 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use raft_kv_types::error::Rejection;
+
 use super::config::{FreeSpace, Tuning};
-use crate::error::Rejection;
 use crate::limits::{DISK_CHECK_INTERVAL, LOW_DISK_CHECK_INTERVAL};
 
 /// The disk of a data directory.

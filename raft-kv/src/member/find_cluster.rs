@@ -6,13 +6,14 @@
 
 use std::time::Duration;
 
-use super::messages::{Request, Response, WaitingMember};
+use raft_kv_formats::messages::{Request, Response, WaitingMember};
+use raft_kv_net::pki::{JoinSecret, MemberToken, TokenClaim};
+use raft_kv_net::{MemberConnection, connect_first};
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Error, NotDone, Rejection};
+
 use super::outgoing::{decode_response, unexpected};
-use crate::codec::Wire;
-use crate::error::{Error, NotDone, Rejection};
 use crate::limits::{DEFAULT_REQUEST_TIMEOUT, NEXT_ENDPOINT_DELAY};
-use crate::net::{MemberConnection, connect_first};
-use crate::pki::{JoinSecret, MemberToken, TokenClaim};
 
 /// Timeout for one server. A member that does not know the token first waits until its state is up
 /// to date.
@@ -105,11 +106,12 @@ async fn connect(secret: &JoinSecret, endpoints: &[String]) -> Result<MemberConn
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use super::super::messages::ServiceResult;
+    use raft_kv_formats::messages::ServiceResult;
+    use raft_kv_net::pki::ClusterToken;
+    use raft_kv_net::{AcceptedConnection, Endpoint, LiveTrust};
+    use raft_kv_types::Header;
+
     use super::*;
-    use crate::net::{AcceptedConnection, Endpoint, LiveTrust};
-    use crate::pki::ClusterToken;
-    use crate::types::Header;
 
     pub(crate) enum Server {
         /// It proves to every client that it knows this secret, without checking the client's proof.
@@ -171,10 +173,9 @@ pub(crate) mod tests {
         assert!(deceived.contains("not trusted"), "{deceived}");
     }
 
-    #[cfg(feature = "sim")]
     #[test]
     fn trusting_a_man_in_the_middle_is_detected() {
-        let bug = Some(crate::mutation::Mutation::TrustUnprovenServer);
+        let bug = Some(crate::mutation::TrustUnprovenServer);
         crate::mutation::with(bug, || ask(true)).unwrap();
     }
 }

@@ -8,13 +8,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_kv_formats::messages::{Request, Response};
+use raft_kv_net::Endpoint;
 use tokio::task::JoinSet;
 
 use super::context::MemberContext;
-use super::messages::{Request, Response};
 use super::other_members::OtherMembers;
 use super::outgoing::send_request;
-use crate::net::Endpoint;
 
 /// How long a member is without a leader before it asks for addresses: longer than an election.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(2);

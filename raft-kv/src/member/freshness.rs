@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use raft_kv_types::error::{Error, NotDone};
 
-use crate::error::{Error, NotDone};
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
-use crate::node::runtime::NodeRuntime;
+use crate::runtime::NodeRuntime;
 
 /// The number of checks within the allowed lag. A check can take most of that time before a read is rejected.
 const CHECKS_PER_LAG: u32 = 5;

@@ -2,9 +2,8 @@
 //! [copies](super::metadata_copies).
 
 use bytes::Bytes;
-
-use crate::codec::{Wire, wire_enum, wire_struct};
-use crate::types::{DataKey, SealedSecret};
+use raft_kv_types::codec::Wire;
+use raft_kv_types::{DataKey, SealedSecret, wire_enum, wire_struct};
 
 /// The file name in the data directory.
 pub(crate) const KEYRING_FILE: &str = "keyring";

@@ -13,17 +13,17 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use raft_kv_consensus::check::Problem;
+use raft_kv_net::pki::{Credentials, DataKeyCipher, Keyring, NodeKey, PemFiles, UnlockKey};
+use raft_kv_net::{read_credentials, write_credentials, write_private};
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::{DataKey, DataKeyId, SealingKeys, wire_struct};
 use zeroize::Zeroizing;
 
 use super::keyring_file::{KEYRING_FILE, KeyringFile, StoredMemberKey, with_checksum, without_checksum};
 use super::metadata_copies;
 use super::start_error::StartError;
-use crate::codec::{Wire, wire_struct};
-use crate::error::{Rejection, StorageFailure};
-use crate::net::{read_credentials, write_credentials, write_private};
-use crate::pki::{Credentials, Keyring, NodeKey, PemFiles, UnlockKey};
-use crate::storage::check::Problem;
-use crate::types::{DataKey, DataKeyId, SealingKeys};
 
 /// The encryption context of the file's content.
 const CONTENT: &str = "keyring";
@@ -347,9 +347,10 @@ impl Keystore {
 mod tests {
     use std::time::SystemTime;
 
+    use raft_kv_net::pki::{LEAF_VALIDITY, RootKey, Subject};
+    use raft_kv_types::{ClusterId, NodeId, Role};
+
     use super::*;
-    use crate::pki::{LEAF_VALIDITY, RootKey, Subject};
-    use crate::types::{ClusterId, NodeId, Role};
 
     fn credentials() -> Credentials {
         let (cluster, node) = (ClusterId(1), NodeId(2));

@@ -8,13 +8,13 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use raft_kv_consensus::raft::RaftStatus;
+use raft_kv_types::log_limit::LogLimit;
+use raft_kv_types::{Leadership, NodeId, RaftRole, Term};
+
 use super::context::MemberContext;
 use super::disk_alarm::LastActive;
 use super::membership::LEADERLESS_TIMEOUT;
-use crate::net::LogLimit;
-use crate::raft::{Leadership, RaftRole, RaftStatus};
-use crate::state_machine;
-use crate::types::{NodeId, Term};
 
 /// How often the members are checked even if the leader has not changed. Raft resets every second which of
 /// them respond, so a whole second could always hit the moment after that.
@@ -52,7 +52,7 @@ pub(crate) async fn log_leaders(member: Arc<MemberContext>) {
 
 /// The name of a member. One that has just joined does not know the names yet.
 fn name_of(member: &MemberContext, id: NodeId) -> Option<String> {
-    let members = member.read(state_machine::read::members).unwrap_or_default();
+    let members = member.read(raft_kv_store::read::members).unwrap_or_default();
     members.into_iter().map(|member| member.record).find(|record| record.id == id).map(|record| record.name)
 }
 

@@ -6,23 +6,22 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use raft_kv_formats::messages::Request;
+use raft_kv_formats::node_config::NodeConfig;
+use raft_kv_net::Endpoint;
+use raft_kv_store::command::Command;
+use raft_kv_store::members::cluster_version::PLACEMENTS;
+use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::{ConfChange, Header, Labels, Member, MemberRecord, NodeId};
 use rand::Rng;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::context::MemberContext;
 use super::data_dir::write_config_in;
-use super::messages::Request;
-use super::node_config::NodeConfig;
 use super::outgoing::send_request;
 use super::transport::{MemberTransport, removed_message};
-use crate::error::{Error, NotDone, Rejection};
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
-use crate::net::Endpoint;
-use crate::state_machine;
-use crate::state_machine::cluster_version::PLACEMENTS;
-use crate::state_machine::command::Command;
-use crate::types::{ConfChange, Header, Labels, Member, MemberRecord, NodeId};
 
 /// A member that needs longer for a response counts as down, and can be removed without force.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -106,8 +105,8 @@ impl MemberContext {
         let change = ConfChange::Remove(id);
         if !force {
             self.barrier(timeout).await?;
-            self.read(|view| state_machine::read::admit_change(view, &change))??;
-            let members = self.read(state_machine::read::members)?;
+            self.read(|view| raft_kv_store::read::admit_change(view, &change))??;
+            let members = self.read(raft_kv_store::read::members)?;
             let voter = members.iter().find(|it| it.record.id == id && it.role.votes());
             if let Some(voter) = voter
                 && self.responds(&voter.record).await
@@ -191,10 +190,10 @@ pub(crate) async fn update_addresses(
 pub(crate) async fn announce_labels(member: Arc<MemberContext>, labels: Labels) {
     let announce = async || {
         member.caught_up().await?;
-        if member.read(state_machine::read::cluster_version)? < PLACEMENTS {
+        if member.read(raft_kv_store::read::cluster_version)? < PLACEMENTS {
             return Ok(false);
         }
-        let recorded = member.read(state_machine::read::placements)?.remove(&member.me).unwrap_or_default();
+        let recorded = member.read(raft_kv_store::read::placements)?.remove(&member.me).unwrap_or_default();
         if recorded.labels != labels {
             let command = Command::MemberLabels { id: member.me, labels: labels.clone() };
             member.apply(command, DEFAULT_REQUEST_TIMEOUT).await?;

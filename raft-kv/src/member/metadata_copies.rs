@@ -10,13 +10,14 @@ use std::path::Path;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use raft_kv_formats::node_config::{NODE_FILE, is_node_file_intact};
+use raft_kv_net::pki::Credentials;
+use raft_kv_net::{check_chain, write_private};
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::wire_struct;
 
 use super::keyring_file::{KEYRING_FILE, is_keyring_intact, with_checksum, without_checksum};
-use super::node_config::{NODE_FILE, is_node_file_intact};
-use crate::codec::{Wire, wire_struct};
-use crate::error::StorageFailure;
-use crate::net::{check_chain, write_private};
-use crate::pki::Credentials;
 
 /// The file name in the data directory.
 pub(crate) const COPIES_FILE: &str = "spare";

@@ -2,17 +2,16 @@
 
 use std::time::SystemTime;
 
+use raft_kv_net::{PeerTraffic, pki};
+use raft_kv_replica::pending_requests::ProposalCounts;
+use raft_kv_rocks::state::StateDurations;
+use raft_kv_store::read;
+use raft_kv_types::error::Error;
 use tokio::task::spawn_blocking;
 
 use super::context::MemberContext;
 use super::data_dir::DAMAGED_FOLDER;
-use crate::error::Error;
-use crate::net::PeerTraffic;
-use crate::node::pending_requests::ProposalCounts;
-use crate::node::runtime::StageDurations;
-use crate::pki;
-use crate::state_machine::read;
-use crate::storage::state::StateDurations;
+use crate::runtime::StageDurations;
 
 /// What a member has measured since its start. The histograms are those that it records into.
 #[derive(Clone, Debug)]

@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::node_config::check_addr;
-use crate::error::Error;
+use raft_kv_formats::node_config::check_addr;
+use raft_kv_net::{Endpoint, MemberConnection, PeerNet};
+use raft_kv_types::NodeId;
+use raft_kv_types::error::Error;
+
 use crate::limits::MAX_MEMBERS_AND_REPLICAS;
-use crate::net::{Endpoint, MemberConnection, PeerNet};
-use crate::types::NodeId;
 
 /// The other members, as this one reaches them. Their recorded addresses may be outdated.
 pub(crate) struct OtherMembers {

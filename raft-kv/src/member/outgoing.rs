@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-
-use super::messages::{Request, Response, ServiceResult};
-use crate::codec::Wire;
-use crate::error::{Error, Rejection, Unknown};
-use crate::net::MemberConnection;
-use crate::pki::{ConnectionPurpose, Credentials};
+use raft_kv_formats::messages::{Request, Response, ServiceResult};
+use raft_kv_net::MemberConnection;
+use raft_kv_net::pki::{ConnectionPurpose, Credentials};
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Error, Rejection, Unknown};
 
 /// Timeout of a request with a token.
 pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(20);

@@ -4,13 +4,14 @@
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
-use crate::error::{Error, NotDone};
+use raft_kv_net::FairQueue;
+use raft_kv_store::read::read_limited;
+use raft_kv_store::{StateResult, StateView};
+use raft_kv_types::NodeId;
+use raft_kv_types::error::{Error, NotDone};
+
 use crate::limits;
-use crate::net::FairQueue;
-use crate::node::runtime::NodeRuntime;
-use crate::state_machine::read::read_limited;
-use crate::state_machine::{StateResult, StateView};
-use crate::types::NodeId;
+use crate::runtime::NodeRuntime;
 
 /// Limits concurrent blocking reads. The limit is shared by all members of the process, as is the
 /// thread pool.
@@ -78,10 +79,10 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     use parking_lot::Mutex;
+    use raft_kv_store::Table;
 
     use super::*;
-    use crate::state_machine::Table;
-    use crate::support::cluster;
+    use crate::tests::support::cluster;
 
     /// Concurrent reads never exceed the limit, and a cancelled request does not end its turn
     /// before its read is done.

@@ -3,19 +3,21 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
+use raft_kv_consensus::check::{Problem, Severity};
+use raft_kv_consensus::raft::PeerMessage;
+use raft_kv_net::{BulkConn, PeerEvent};
+use raft_kv_replica::wire::PeerFrame;
+use raft_kv_rocks::check::check_files;
+use raft_kv_types::NodeId;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::log_limit::LogLimit;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
 use super::context::MemberContext;
-use crate::codec::Wire;
-use crate::error::{Error, NotDone, Rejection};
 use crate::limits;
-use crate::net::{BulkConn, LogLimit, PeerEvent};
-use crate::node::runtime::IncomingSnapshot;
-use crate::node::wire::PeerFrame;
-use crate::raft::PeerMessage;
-use crate::storage::check::{Problem, Severity, check_files};
-use crate::types::NodeId;
+use crate::runtime::IncomingSnapshot;
 
 /// Maximum size of a snapshot.
 const MAX_SNAPSHOT_BYTES: u64 = 1 << 40;
@@ -198,14 +200,13 @@ mod tests {
         assert!(damage.file.ends_with("000007.sst"), "{damage}");
     }
 
-    #[cfg(feature = "sim")]
     #[test]
     fn mutation_install_damaged_is_detected() {
-        use crate::mutation::{Mutation, with};
+        use crate::mutation::{self, Mutation, with};
         let folder = tempfile::tempdir().unwrap();
         let table = folder.path().join("000007.sst");
         std::fs::write(&table, [7; 4096]).unwrap();
         assert!(damage_in(&table).is_some());
-        assert_eq!(with(Some(Mutation::InstallDamaged), || damage_in(&table)), None);
+        assert_eq!(with(Some(mutation::InstallDamaged), || damage_in(&table)), None);
     }
 }

@@ -4,7 +4,7 @@
 //! The list is in memory and bounded; older times are kept at a lower resolution. A revision never
 //! gets a time before it existed.
 
-use crate::types::Revision;
+use raft_kv_types::Revision;
 
 /// Maximum number of stored times.
 const MAX_TIMES: usize = 32_768;

@@ -1,6 +1,6 @@
 //! Why a node did not start.
 
-use crate::error::{Error, Rejection, StorageFailure};
+use raft_kv_types::error::{Error, Rejection, StorageFailure};
 
 /// Why a node did not start. Its data directory is unchanged.
 #[derive(Debug, thiserror::Error)]

@@ -8,23 +8,25 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use raft_kv_consensus::raft::PeerMessage;
+use raft_kv_net::{
+    BulkError, ConnectionInfo, Endpoint, FramePriority, SnapshotTransfers, TransferRateLimit, VerifiedPeer,
+    connect_first, process_has_exited,
+};
+use raft_kv_replica::wire::PeerFrame;
+use raft_kv_store::members::witness;
+use raft_kv_store::read;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::log_limit::LogLimit;
+use raft_kv_types::{KeyDigest, Member, MemberRecord, NodeId, NodeStanding};
 use tokio::sync::watch;
 
 use super::context::MemberContext;
 use super::other_members::OtherMembers;
 use super::witness_checkpoint::reduce_for_witness;
-use crate::codec::Wire;
-use crate::error::{Error, NotDone, Rejection};
 use crate::limits::NEXT_ENDPOINT_DELAY;
-use crate::net::{
-    BulkError, ConnectionInfo, Endpoint, FramePriority, LogLimit, SnapshotTransfers, TransferRateLimit,
-    VerifiedPeer, connect_first, process_has_exited,
-};
-use crate::node::runtime::PeerTransport;
-use crate::node::wire::PeerFrame;
-use crate::raft::PeerMessage;
-use crate::state_machine::{read, witness};
-use crate::types::{KeyDigest, Member, MemberRecord, NodeId, NodeStanding};
+use crate::runtime::PeerTransport;
 
 /// The network side of one member.
 pub(crate) struct MemberTransport {

@@ -5,14 +5,14 @@
 use std::path::Path;
 use std::time::Duration;
 
+use raft_kv_net::pki::UnlockKey;
+use raft_kv_types::error::Rejection;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::config::UnlockMode;
 use super::keystore::Keystore;
 use super::local_socket;
 use super::start_error::StartError;
-use crate::error::Rejection;
-use crate::pki::UnlockKey;
 
 /// The socket's name in the data directory.
 pub(crate) const SOCKET: &str = "unlock";

@@ -2,10 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
+use raft_kv_rocks::checkpoint::{inspect_checkpoint, write_checkpoint};
+use raft_kv_store::members::witness::reduce_state;
+use raft_kv_types::error::{Error, NotDone, StorageFailure};
+
 use super::context::random;
-use crate::error::{Error, NotDone, StorageFailure};
-use crate::state_machine::witness::reduce_state;
-use crate::storage::checkpoint::{inspect_checkpoint, write_checkpoint};
 
 /// A directory next to the complete checkpoint. It is removed with this value, or else at the next start.
 pub(super) struct ReducedCheckpoint(PathBuf);

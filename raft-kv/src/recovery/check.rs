@@ -4,18 +4,21 @@
 use std::fs;
 use std::path::Path;
 
+use raft_kv_consensus::check::{CheckAborted, Problem, Severity};
+use raft_kv_consensus::log::LogSummary;
+use raft_kv_formats::node_config::{NODE_FILE, NodeConfig};
+use raft_kv_net::pki::{Credentials, Identity, UnlockKey};
+use raft_kv_rocks::check::{StateSummary, check_log, check_state};
+use raft_kv_types::error::StorageFailure;
+
 use super::{damage, replace_directory};
-use crate::error::StorageFailure;
 use crate::member::data_dir::{DAMAGE_FILE, DAMAGED_FOLDER, DataDir, RECOVERED_FOLDER, is_unfinished};
 use crate::member::keyring_file::KEYRING_FILE;
 use crate::member::keystore::Keystore;
 use crate::member::local_socket::MONITORING_SOCKET;
-use crate::member::metadata_copies::{self, COPIES_FILE};
-use crate::member::node_config::{NODE_FILE, NodeConfig};
+use crate::member::metadata_copies;
+use crate::member::metadata_copies::COPIES_FILE;
 use crate::member::start_error::StartError;
-use crate::pki::{Credentials, Identity, UnlockKey};
-use crate::storage::check::{CheckAborted, Problem, Severity, StateSummary, check_log, check_state};
-use crate::storage::log::LogSummary;
 
 /// Expected names in a data directory.
 const KNOWN_NAMES: [&str; 8] =

@@ -12,13 +12,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use raft_kv_consensus::check::{Problem, Severity};
+use raft_kv_net::write_private;
+use raft_kv_rocks::check::{check_files, check_log, locate};
+use raft_kv_types::error::{Error, StorageFailure};
 
-use crate::error::{Error, StorageFailure};
 use crate::member::context::MemberContext;
 use crate::member::data_dir::{DAMAGE_FILE, DAMAGED_FOLDER, DataDir};
 use crate::member::start_error::StartError;
-use crate::net::write_private;
-use crate::storage::check::{Problem, Severity, check_files, check_log, locate};
 
 /// What is kept of a damaged member.
 const KEPT_FOLDERS: [&str; 2] = ["log", "state"];

@@ -13,11 +13,26 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use super::replace_directory::{self, StepHook};
+use raft_kv_consensus::files::FolderFiles;
+use raft_kv_consensus::log;
+use raft_kv_consensus::log::{LogInspection, RaftLog};
+use raft_kv_formats::node_config::NodeConfig;
+use raft_kv_net::pki::{Credentials, NodeKey, Subject};
+use raft_kv_net::write_private;
+use raft_kv_rocks::checkpoint;
+use raft_kv_rocks::state::StateDb;
+use raft_kv_store::{NewEpoch, StateMachine, StateStore, StateView, read};
+use raft_kv_types::error::{Error, Rejection, StorageFailure};
+use raft_kv_types::{
+    CommittedPayload, ConfChange, ConfState, HardState, IssuedFor, Member, MemberRecord, MemberRole, NodeId,
+    Revision, Role, SnapshotMeta, witness_in,
+};
+
+use super::replace_directory;
+use super::replace_directory::StepHook;
 use super::report::{RecoverOptions, RecoverStatus, Recovery};
 use crate::ca::external_signer::Signer;
 use crate::ca::issue::{CertificateSpec, LeafSigner, record_of, roots_of};
-use crate::error::{Error, Rejection, StorageFailure};
 use crate::limits::{MAX_RAISED_REVISION, RECOVERY_TERMS};
 use crate::member::addresses::{client_url, hosts_of};
 use crate::member::config::{log_options, state_options};
@@ -25,19 +40,7 @@ use crate::member::context::random;
 use crate::member::data_dir::{DataDir, log_files, write_config_in};
 use crate::member::keyring_file::KEYRING_FILE;
 use crate::member::keystore::Keystore;
-use crate::member::node_config::NodeConfig;
 use crate::member::start_error::StartError;
-use crate::net::write_private;
-use crate::pki::{Credentials, NodeKey, Subject};
-use crate::state_machine::{NewEpoch, StateMachine, StateStore, StateView, read};
-use crate::storage::checkpoint;
-use crate::storage::files::FolderFiles;
-use crate::storage::log::{self, LogInspection, RaftLog};
-use crate::storage::state::StateDb;
-use crate::types::{
-    CommittedPayload, ConfChange, ConfState, HardState, IssuedFor, Member, MemberRecord, MemberRole, NodeId,
-    Revision, Role, SnapshotMeta, witness_in,
-};
 
 /// Reports what [`recover_from_quorum_loss`] would do. Changes nothing.
 ///
@@ -277,7 +280,7 @@ async fn build(
     step("copied")?;
     let state = StateDb::open(&at, state_options(&options.tuning))?;
     let mut machine = StateMachine::open(state.clone())?.expect("the state was looked at");
-    let sure = found.log.apply_to(&mut machine)?;
+    let sure = raft_kv_replica::replay::apply_log(&found.log, &mut machine)?;
     if state.view(read::is_partially_applied)? {
         let why = "a rollback is incomplete, and the log lacks the entry that completes it; recover \
                    another member, or restore a backup";
@@ -318,7 +321,7 @@ async fn certify(
     state: &StateDb,
     me: &MemberRecord,
     options: &RecoverOptions,
-) -> Result<(Credentials, crate::types::CertifiedNode), StartError> {
+) -> Result<(Credentials, raft_kv_types::CertifiedNode), StartError> {
     let trusted = state.view(read::trusted)?;
     let authority = trusted.issuing_root();
     let signer = options.external_signer.as_ref().map(Signer::new).transpose()?;
@@ -376,5 +379,5 @@ fn write_member(
     Ok(write_config_in(fresh, &node_config)?)
 }
 
-#[cfg(all(test, feature = "sim"))]
+#[cfg(test)]
 mod tests;

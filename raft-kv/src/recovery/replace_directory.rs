@@ -12,14 +12,15 @@ use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use raft_kv_net::write_private;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::StorageFailure;
+
 use super::report::Recovery;
-use crate::codec::Wire;
-use crate::error::StorageFailure;
 use crate::member::data_dir::{DataDir, RECOVERED_FOLDER, RECOVERY_REPORT, is_unfinished};
 use crate::member::keyring_file::KEYRING_FILE;
 use crate::member::metadata_copies::COPIES_FILE;
 use crate::member::start_error::StartError;
-use crate::net::write_private;
 
 /// Called after each step, so that tests can stop there.
 pub(crate) type StepHook<'a> = dyn FnMut(&str) -> Result<(), StartError> + Send + 'a;

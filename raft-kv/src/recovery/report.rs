@@ -1,10 +1,10 @@
 //! Options and results of a recovery.
 
-use crate::codec::wire_struct;
+use raft_kv_net::pki::UnlockKey;
+use raft_kv_types::{ClusterId, Index, Member, MemberRole, NodeId, Revision, Term, setters, wire_struct};
+
 use crate::limits::RECOVERY_REVISIONS;
 use crate::member::config::{ExternalSigner, Tuning};
-use crate::pki::UnlockKey;
-use crate::types::{ClusterId, Index, Member, MemberRole, NodeId, Revision, Term, setters};
 
 /// Options of a recovery.
 #[derive(Clone, Debug)]

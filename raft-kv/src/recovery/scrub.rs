@@ -8,13 +8,13 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
 use parking_lot::Mutex;
+use raft_kv_consensus::check::Problem;
+use raft_kv_formats::info::ScrubStatus;
+use raft_kv_rocks::scrub::{ScrubControl, ScrubRound};
+use raft_kv_types::error::StorageFailure;
 
-use crate::error::StorageFailure;
 use crate::member::config::Tuning;
 use crate::member::context::MemberContext;
-use crate::member::info::ScrubStatus;
-use crate::storage::check::Problem;
-use crate::storage::scrub::{ScrubControl, ScrubRound};
 
 /// Maximum wait before the first round.
 const MAX_FIRST_PAUSE: Duration = Duration::from_secs(60);

@@ -4,22 +4,21 @@
 //! `requests.rs` decides which requests have a line. The member that receives a request writes it,
 //! when the outcome is known. A line never contains a password, a token or a key.
 
-use tracing::Level;
-
-use super::context::{RequestOrigin, Service};
-use super::requests::describe;
-use crate::error::{AuthRejection, Error};
-use crate::limits::MAX_AUDIT_FIELD_BYTES;
-use crate::member::messages::{Request, Response, ServiceResult};
-use crate::net::LogLimit;
-use crate::pki::Identity;
-use crate::state_machine;
-use crate::state_machine::command::Command;
-use crate::types::{
+use raft_kv_formats::messages::{Request, Response, ServiceResult};
+use raft_kv_net::pki::Identity;
+use raft_kv_store::command::Command;
+use raft_kv_types::error::{AuthRejection, Error};
+use raft_kv_types::log_limit::LogLimit;
+use raft_kv_types::{
     AlarmRequest, AuthChange, AuthQuery, CLUSTER_TOKEN_ID, CaRequest, CaResponse, Caller, FeedChange,
     IssuedFor, KeyRange, MemberKind, NodeId, PointChange, QuotaRequest, Role, TenantChange, TenantLimits,
     readable,
 };
+use tracing::Level;
+
+use super::context::{RequestOrigin, Service};
+use super::requests::describe;
+use crate::limits::MAX_AUDIT_FIELD_BYTES;
 
 /// The line of a request, if it has one. It is written when this value is dropped, so that a caller
 /// can't avoid it by giving up.
@@ -369,7 +368,7 @@ impl Service {
     /// The name of a user who logs in. Unknown names are not logged, because some people type their
     /// password there.
     fn user_label(&self, name: &str) -> String {
-        let known = self.member.read(|view| state_machine::auth::user(view, name));
+        let known = self.member.read(|view| raft_kv_store::auth::user(view, name));
         if matches!(known, Ok(Some(_))) { name.to_owned() } else { "unknown user".into() }
     }
 }

@@ -11,6 +11,13 @@ use std::task;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use raft_kv_formats::messages::sample_requests::sample_requests;
+use raft_kv_formats::messages::{Request, Response, ServiceResult};
+use raft_kv_net::pki::{ClusterToken, ConnectionPurpose, Identity, JoinToken};
+use raft_kv_net::{ClientCertificate, MemberConnection};
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::Error;
+use raft_kv_types::{AuthChange, AutolockStatus, CaRequest, CaResponse, Caller, NodeId, Role};
 use tracing::field::{Field, Visit};
 use tracing::subscriber::DefaultGuard;
 use tracing::{Event, Level, Subscriber};
@@ -18,15 +25,10 @@ use tracing_subscriber::Layer;
 use tracing_subscriber::layer::{Context, SubscriberExt};
 
 use super::requests::describe;
-use crate::client::{Node, enroll, hash_password};
-use crate::codec::Wire;
-use crate::error::Error;
-use crate::member::messages::sample_requests::sample_requests;
-use crate::member::messages::{Request, Response, ServiceResult};
-use crate::net::{ClientCertificate, MemberConnection};
-use crate::pki::{ClusterToken, ConnectionPurpose, Identity, JoinToken};
-use crate::support::{config, eventually, logs};
-use crate::types::{AuthChange, AutolockStatus, CaRequest, CaResponse, Caller, NodeId, Role};
+use crate::client::enroll;
+use crate::service::auth::hash_password;
+use crate::service::node::Node;
+use crate::tests::support::{config, eventually, logs};
 
 /// A node that does not exist.
 const OTHER: NodeId = NodeId(77);

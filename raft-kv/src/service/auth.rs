@@ -6,6 +6,17 @@
 
 use std::time::{Duration, SystemTime};
 
+use raft_kv_formats::messages::{Request, Response, ServiceResult};
+use raft_kv_net::ClientCertificate;
+use raft_kv_store::auth::{
+    AccessRequest, AuthStatus, authorize, certificate_user, named_user, status, still_authorized, user,
+};
+use raft_kv_store::command::Command;
+use raft_kv_store::{StateResult, StateView};
+use raft_kv_types::error::{AuthRejection, Error, NotDone, Rejection};
+use raft_kv_types::{
+    AuthChange, AuthQuery, Caller, DeleteRequest, IssuedFor, KeyRange, PasswordHash, Role, SealedSecret,
+};
 use rand::RngCore;
 use zeroize::Zeroizing;
 
@@ -14,18 +25,7 @@ use super::context::{RequestOrigin, Service};
 use super::requests::{AuthorizeOn, RequestInfo, describe};
 use super::reserved_keys;
 use crate::ca::data_keys::{TOKEN_KEY, password_of};
-use crate::error::{AuthRejection, Error, NotDone, Rejection};
 use crate::limits::{MAX_BCRYPT_COST, MAX_PASSWORD_BYTES, TOKEN_KEY_BYTES};
-use crate::member::messages::{Request, Response, ServiceResult};
-use crate::net::ClientCertificate;
-use crate::state_machine::auth::{
-    AccessRequest, AuthStatus, authorize, certificate_user, named_user, status, still_authorized, user,
-};
-use crate::state_machine::command::Command;
-use crate::state_machine::{self, StateResult, StateView};
-use crate::types::{
-    AuthChange, AuthQuery, Caller, DeleteRequest, IssuedFor, KeyRange, PasswordHash, Role, SealedSecret,
-};
 
 /// The bcrypt cost of new hashes; each step doubles the time of a check.
 const BCRYPT_COST: u32 = 10;
@@ -75,7 +75,7 @@ pub(crate) fn read_authorized<R>(
     if let Err(rejection) = authorize(view, caller, permission)? {
         return Ok(Err(rejection));
     }
-    if linearizable && let Err(rejection) = state_machine::read::check_read(view)? {
+    if linearizable && let Err(rejection) = raft_kv_store::read::check_read(view)? {
         return Ok(Err(rejection));
     }
     read()
@@ -115,7 +115,7 @@ impl Service {
             && let Err(rejection) = reserved_keys::check(command)
         {
             // Invalid arguments are reported before missing permissions, as in etcd.
-            state_machine::validate(command)?;
+            raft_kv_store::validate(command)?;
             return Err(rejection.into());
         }
         // A request that is not a log command is not authorized again, so check it on an up-to-date
@@ -124,7 +124,7 @@ impl Service {
             origin.cluster_node(self.member.me).filter(|_| authorize_on == AuthorizeOn::UpToDate)
         {
             self.member.barrier(timeout).await?;
-            self.member.read(|view| state_machine::read::check_node(view, node))??;
+            self.member.read(|view| raft_kv_store::read::check_node(view, node))??;
         }
         if caller.is_unrestricted()
             || permission == AccessRequest::Open
@@ -150,7 +150,7 @@ impl Service {
             (None, _) => Ok(()),
             // Invalid arguments are reported before missing permissions, as in etcd.
             (Some(rejection), Request::Command { command, .. }) => {
-                state_machine::validate(command)?;
+                raft_kv_store::validate(command)?;
                 Err(rejection.into())
             }
             (Some(rejection), _) => Err(rejection.into()),
@@ -274,7 +274,7 @@ impl Service {
     /// Reads users, roles or permissions.
     pub(crate) async fn auth_query(&self, query: AuthQuery, timeout: Duration) -> ServiceResult {
         self.member.barrier(timeout).await?;
-        let view = self.member.read(|view| state_machine::auth::query(view, &query))??;
+        let view = self.member.read(|view| raft_kv_store::auth::query(view, &query))??;
         Ok((self.member.now()?, Response::Auth(view)))
     }
 
@@ -346,7 +346,7 @@ impl Service {
         }
         let issued_for = match certificate.issued_for().get() {
             Some(known) => known,
-            None => match self.member.read(|view| state_machine::read::node(view, identity.node)) {
+            None => match self.member.read(|view| raft_kv_store::read::node(view, identity.node)) {
                 Ok(Some(record)) => certificate.issued_for().get_or_init(|| record.issued_for),
                 // This member does not have the record yet.
                 Ok(None) | Err(Error::NotDone(NotDone::NoState)) => return Ok(Caller::Anonymous),
@@ -413,7 +413,7 @@ mod tests {
         }
         let change = AuthChange::UserAdd { name: "u".into(), password: Some(hash.into()) };
         assert!(
-            state_machine::validate(&Command::Auth(change)).is_err(),
+            raft_kv_store::validate(&Command::Auth(change)).is_err(),
             "the log never contains a hash in plaintext"
         );
         assert!(hash_password(&"x".repeat(MAX_PASSWORD_BYTES)).is_ok());

@@ -11,8 +11,9 @@ use std::time::{Duration, SystemTime};
 use aws_lc_rs::hmac;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::wire_struct;
 
-use crate::codec::{Wire, wire_struct};
 use crate::limits::{MAX_TOKEN_BYTES, TOKEN_VALIDITY};
 
 /// Distinguishes these tokens from other kinds and from later versions.

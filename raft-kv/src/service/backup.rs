@@ -6,18 +6,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use raft_kv_formats::backup::BlockWriter;
+use raft_kv_formats::messages::{BackupInfo, BackupPart, Request, Response, ServiceResult};
+use raft_kv_net::RequestStream;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Error, NotDone};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::connection::{origin, send_response};
 use super::context::{RequestOrigin, Service};
-use crate::backup::format::BlockWriter;
 use crate::backup::state_copy::StateCopy;
-use crate::codec::Wire;
-use crate::error::{Error, NotDone};
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
-use crate::member::messages::{BackupInfo, BackupPart, Request, Response, ServiceResult};
-use crate::net::RequestStream;
 
 /// Size of a response in bytes.
 const BLOCK: usize = 256 * 1024;

@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
+use raft_kv_formats::messages::ServiceResult;
+use raft_kv_net::pki;
+use raft_kv_store::RotationAction;
+use raft_kv_types::error::Error;
+use raft_kv_types::time::from_seconds;
+use raft_kv_types::{CaRequest, CaResponse, CaRotation, CaStatus};
+
 use super::context::Service;
 use crate::ca::issue::roots_of;
-use crate::error::Error;
 use crate::member::clock::now_seconds;
-use crate::member::messages::ServiceResult;
-use crate::pki;
-use crate::state_machine::{self, RotationAction};
-use crate::types::time::from_seconds;
-use crate::types::{CaRequest, CaResponse, CaRotation, CaStatus};
 
 impl Service {
     /// Handles a request to the certificate authority. Certificate renewals and the stream of
@@ -55,8 +56,8 @@ impl Service {
         self.member.now()?;
         let now = now_seconds();
         self.member.read(|view| {
-            let Some(rotation) = state_machine::read::trusted(view)?.rotation else { return Ok(None) };
-            let pending = match state_machine::read::rotation_action(view, now)? {
+            let Some(rotation) = raft_kv_store::read::trusted(view)?.rotation else { return Ok(None) };
+            let pending = match raft_kv_store::read::rotation_action(view, now)? {
                 RotationAction::Wait { pending, .. } | RotationAction::Settle { pending, .. } => {
                     pending.len()
                 }
@@ -69,8 +70,8 @@ impl Service {
     fn ca_status(&self) -> Result<CaStatus, Error> {
         let now = now_seconds();
         let (trusted, nodes, verdict) = self.member.read(|view| {
-            let (trusted, nodes) = (state_machine::read::trusted(view)?, state_machine::read::nodes(view)?);
-            Ok((trusted, nodes, state_machine::read::rotation_action(view, now)?))
+            let (trusted, nodes) = (raft_kv_store::read::trusted(view)?, raft_kv_store::read::nodes(view)?);
+            Ok((trusted, nodes, raft_kv_store::read::rotation_action(view, now)?))
         })?;
         let pending = match verdict {
             RotationAction::Wait { pending, .. } | RotationAction::Settle { pending, .. } => pending,

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use raft_kv_formats::messages::ServiceResult;
+use raft_kv_net::RequestStream;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::{Caller, Role};
+
 use super::context::{RequestOrigin, Service};
 use super::worker_access::filter_response;
-use crate::codec::Wire;
-use crate::error::{Error, Rejection};
-use crate::member::messages::ServiceResult;
-use crate::net::RequestStream;
-use crate::types::{Caller, Role};
 
 /// How long the last response of a request may take to arrive.
 const LAST_RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -5,20 +5,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use raft_kv_formats::info::ScrubStatus;
+use raft_kv_formats::messages::{Response, ServiceResult};
+use raft_kv_net::{ClientCertificate, FairBudget, FairQueue, source_of};
+use raft_kv_store::CommandResponse;
+use raft_kv_store::command::Command;
+use raft_kv_types::error::Error;
+use raft_kv_types::log_limit::LogLimit;
+use raft_kv_types::{Annotation, CaResponse, Caller, CertifiedNode, Header, MemberRecord, NodeId};
 
 use super::login_limiter::LoginLimiter;
 use super::rate_limits::RateLimiter;
 use crate::backup::state_copy::StateCopies;
 use crate::ca::issue::Ca;
-use crate::error::Error;
 use crate::limits::MAX_AUTH_NAME_BYTES;
 use crate::member::context::MemberContext;
-use crate::member::info::ScrubStatus;
-use crate::member::messages::{Response, ServiceResult};
-use crate::net::{ClientCertificate, FairBudget, FairQueue, LogLimit, source_of};
-use crate::state_machine::command::Command;
-use crate::state_machine::{self, CommandResponse};
-use crate::types::{Annotation, CaResponse, Caller, CertifiedNode, Header, MemberRecord, NodeId};
 
 /// Handles the requests to this member, from this process and over QUIC.
 pub(crate) struct Service {
@@ -86,9 +87,9 @@ impl Service {
         id: NodeId,
     ) -> Result<(Option<MemberRecord>, Option<CertifiedNode>), Error> {
         self.member.read(|view| {
-            let members = state_machine::read::members(view)?;
+            let members = raft_kv_store::read::members(view)?;
             let member = members.into_iter().map(|member| member.record).find(|record| record.id == id);
-            Ok((member, state_machine::read::node(view, id)?))
+            Ok((member, raft_kv_store::read::node(view, id)?))
         })
     }
 
@@ -163,9 +164,10 @@ pub(crate) fn with_origin(origin: &RequestOrigin, me: NodeId, command: Command) 
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_net::pki::Identity;
+    use raft_kv_types::{ClusterId, Role};
+
     use super::*;
-    use crate::pki::Identity;
-    use crate::types::{ClusterId, Role};
 
     /// Without a node, their leases would have no limit.
     #[test]

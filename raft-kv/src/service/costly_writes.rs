@@ -6,15 +6,16 @@
 
 use std::time::{Duration, Instant};
 
+use raft_kv_replica::request::NodeRequest;
+use raft_kv_store::command::Command;
+use raft_kv_store::{CommandResponse, StateView};
+use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
+use raft_kv_types::{Header, IdempotencyKey, NodeId};
+
 use super::context::Service;
-use crate::error::{Error, NotDone, Rejection, Unknown};
 use crate::limits::MAX_TXN_READ_KEYS;
 use crate::member::read_limiter::read_state;
-use crate::node::request::NodeRequest;
-use crate::node::runtime::stages::StageRecorder;
-use crate::state_machine::command::Command;
-use crate::state_machine::{self, CommandResponse, StateView};
-use crate::types::{Header, IdempotencyKey, NodeId};
+use crate::runtime::stages::StageRecorder;
 
 impl Service {
     /// Checks the cost of a command, then waits until it is applied. The limits of `node` apply.
@@ -30,7 +31,7 @@ impl Service {
         timeout: Duration,
     ) -> Result<(Header, CommandResponse), Error> {
         // Invalid arguments are reported first, as when the command is applied.
-        state_machine::validate(&command)?;
+        raft_kv_store::validate(&command)?;
         let since = Instant::now();
         let left = || timeout.saturating_sub(since.elapsed());
         let mut keys = self.cost(node, &command, once, left()).await;
@@ -84,8 +85,8 @@ impl Service {
         let command = command.clone();
         let read = move |view: &dyn StateView| match once {
             // It gets the stored response.
-            Some(once) if state_machine::read::is_repeated(view, once)? => Ok(Ok(Some(1))),
-            _ => state_machine::read::check_cost(view, &command),
+            Some(once) if raft_kv_store::read::is_repeated(view, once)? => Ok(Ok(Some(1))),
+            _ => raft_kv_store::read::check_cost(view, &command),
         };
         read_state(&self.member.runtime, node, timeout, read).await
     }
@@ -99,10 +100,11 @@ fn too_many_skipped() -> Rejection {
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_types::{DeleteRequest, KeyRange, Txn, TxnOp};
+
     use super::*;
     use crate::limits::{MAX_TXN_OPS, MAX_TXN_SKIPPED_KEYS};
-    use crate::support::{cluster, put};
-    use crate::types::{DeleteRequest, KeyRange, Txn, TxnOp};
+    use crate::tests::support::{cluster, put};
 
     /// Every member would skip the deleted keys once for each range.
     #[tokio::test]

@@ -3,32 +3,35 @@
 use std::net::SocketAddr;
 use std::time::SystemTime;
 
+use raft_kv_consensus::log;
+use raft_kv_consensus::log::{OpenedLog, RaftLog};
+use raft_kv_formats::messages::{JoinRequest, Joined, Request, Response};
+use raft_kv_formats::node_config::NodeConfig;
+use raft_kv_net::pki::{Credentials, JoinSecret, NodeKey};
+use raft_kv_net::{MemberConnection, check_listen_addr};
+use raft_kv_replica::replica::ReplicaIdentity;
+use raft_kv_rocks::state::StateDb;
+use raft_kv_store::members::witness;
+use raft_kv_store::{Genesis, StateMachine, StateStore};
+use raft_kv_types::error::{Error, StorageFailure};
+use raft_kv_types::{
+    CertificateAuthority, ClusterId, ConfState, HardState, IssuedFor, Member, MemberKind, MemberRecord,
+    NodeId, Role, SnapshotMeta, TokenRecord,
+};
+
 use crate::ca::external_signer::Signer;
 use crate::ca::issue::{CertificateSpec, record_of};
 use crate::ca::readmit::ReadmissionToken;
-use crate::error::{Error, StorageFailure};
 use crate::member::addresses::client_url;
 use crate::member::client_endpoint::ClientEndpoint;
 use crate::member::config::{Config, Tuning, log_options, state_options, validate_config};
 use crate::member::context::random;
 use crate::member::data_dir::{DataDir, log_files, save_credentials};
 use crate::member::keystore::Keystore;
-use crate::member::messages::{JoinRequest, Joined, Request, Response};
-use crate::member::node_config::NodeConfig;
 use crate::member::outgoing::{JOIN_TIMEOUT, request_with_certificate, send_request, unexpected};
 use crate::member::start_error::StartError;
-use crate::net::{MemberConnection, check_listen_addr};
-use crate::node::replica::ReplicaIdentity;
-use crate::node::runtime::RuntimeParts;
-use crate::pki::{Credentials, JoinSecret, NodeKey};
 use crate::recovery::damage;
-use crate::state_machine::{Genesis, StateMachine, StateStore, witness};
-use crate::storage::log::{self, OpenedLog, RaftLog};
-use crate::storage::state::StateDb;
-use crate::types::{
-    CertificateAuthority, ClusterId, ConfState, HardState, IssuedFor, Member, MemberKind, MemberRecord,
-    NodeId, Role, SnapshotMeta, TokenRecord,
-};
+use crate::runtime::RuntimeParts;
 
 /// A new member, which has no data yet. While this value exists, no other process can put data into
 /// its directory.

@@ -6,11 +6,11 @@
 
 use std::time::{Duration, SystemTime};
 
+use raft_kv_net::RequestStream;
+use raft_kv_types::error::{Error, NotDone, Rejection};
+
 use super::context::Service;
-use crate::error::{Error, NotDone, Rejection};
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
-use crate::net::RequestStream;
-use crate::state_machine;
 
 /// The time after which a node must use its newest certificate.
 const SWITCH_PERIOD: Duration = Duration::from_secs(10);
@@ -24,7 +24,7 @@ impl Service {
     pub(crate) async fn require_current_certificate(&self, stream: &RequestStream) -> Result<(), Error> {
         let Some(identity) = stream.identity else { return Ok(()) };
         self.member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
-        let Some(record) = self.member.read(|view| state_machine::read::node(view, identity.node))? else {
+        let Some(record) = self.member.read(|view| raft_kv_store::read::node(view, identity.node))? else {
             let why = "the cluster has no record of the client's certificate".into();
             return Err(Rejection::CertificateRejected { why }.into());
         };

@@ -5,30 +5,30 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use super::auth::read_authorized;
-use super::context::{RequestOrigin, Service, with_origin};
-use super::requests::{Effect, RequestInfo, ServedBy, describe, needs_keys};
-use crate::ca::issue::{CertificateSpec, IssuedCertificate};
-use crate::error::{Error, NotDone, Rejection, Unknown};
-use crate::limits::{ROLLBACK_TIMEOUT, WAITING_REQUEST_BYTES};
-use crate::member::clock::now_millis;
-use crate::member::context::random;
-use crate::member::info::{ClusterVersions, Follower, Info};
-use crate::member::messages::{Request, Response, ServiceResult};
-use crate::member::node_config::check_name;
-use crate::member::read_limiter::read_state;
-use crate::net::BudgetShare;
-use crate::node::request::{NodeRequest, NodeResponse};
-use crate::node::runtime::stages::StageInProgress;
-use crate::pki;
-use crate::state_machine::auth::AccessRequest;
-use crate::state_machine::command::Command;
-use crate::state_machine::{self, StateView};
-use crate::types::{
+use raft_kv_formats::info::{ClusterVersions, Follower, Info};
+use raft_kv_formats::messages::{Request, Response, ServiceResult};
+use raft_kv_formats::node_config::check_name;
+use raft_kv_net::{BudgetShare, pki};
+use raft_kv_replica::request::{NodeRequest, NodeResponse};
+use raft_kv_store::StateView;
+use raft_kv_store::auth::AccessRequest;
+use raft_kv_store::command::Command;
+use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
+use raft_kv_types::{
     AlarmKind, Annotation, CaRequest, CaResponse, Caller, ConfChange, Header, KeyCollector, KeyRange,
     LeaseId, LeaseStatus, Member, NodeId, PointChange, RangeRequest, RangeResponse, Revision, Role,
     TransferCounts, TreeRequest, Txn, TxnOp,
 };
+
+use super::auth::read_authorized;
+use super::context::{RequestOrigin, Service, with_origin};
+use super::requests::{Effect, RequestInfo, ServedBy, describe, needs_keys};
+use crate::ca::issue::{CertificateSpec, IssuedCertificate};
+use crate::limits::{ROLLBACK_TIMEOUT, WAITING_REQUEST_BYTES};
+use crate::member::clock::now_millis;
+use crate::member::context::random;
+use crate::member::read_limiter::read_state;
+use crate::runtime::stages::StageInProgress;
 
 impl Service {
     /// Checks the caller's share and permissions, then handles the request.
@@ -190,7 +190,7 @@ impl Service {
             Request::Feeds => Box::pin(self.feeds(origin, timeout)).await,
             Request::Placements => Ok((
                 self.member.now()?,
-                Response::Placements(self.member.read(state_machine::read::placements)?),
+                Response::Placements(self.member.read(raft_kv_store::read::placements)?),
             )),
             Request::Tenants => {
                 self.member.barrier(timeout).await?;
@@ -210,7 +210,7 @@ impl Service {
     }
 
     async fn read_txn(&self, origin: &RequestOrigin, request: Txn, timeout: Duration) -> ServiceResult {
-        state_machine::validate::validate_txn(&request)?;
+        raft_kv_store::command::validate::validate_txn(&request)?;
         if !request.is_read_only() {
             return Err(Rejection::invalid("transaction", "it contains writes; send it as a command").into());
         }
@@ -222,7 +222,7 @@ impl Service {
         let caller = origin.caller.clone();
         let read = move |view: &dyn StateView| {
             read_authorized(view, &caller, &AccessRequest::ReadTxn(&request), linearizable, || {
-                state_machine::read::txn_read_only(view, &request)
+                raft_kv_store::read::txn_read_only(view, &request)
             })
         };
         let (revision, response) = read_state(&self.member.runtime, origin.node, timeout, read).await?;
@@ -236,7 +236,7 @@ impl Service {
         let caller = origin.caller.clone();
         let read = move |view: &dyn StateView| {
             read_authorized(view, &caller, &AccessRequest::Range(&range), true, || {
-                state_machine::read::tree(view, &request)
+                raft_kv_store::read::tree(view, &request)
             })
         };
         let page = read_state(&self.member.runtime, origin.node, timeout, read).await?;
@@ -248,8 +248,8 @@ impl Service {
         let caller = origin.caller.clone();
         // Feeds can be listed during an alarm, because they may be what keeps the disk full.
         let read = move |view: &dyn StateView| {
-            let revision = state_machine::read::current_revision(view)?;
-            let list = || state_machine::read::feeds_of(view, &caller);
+            let revision = raft_kv_store::read::current_revision(view)?;
+            let list = || raft_kv_store::read::feeds_of(view, &caller);
             Ok(read_authorized(view, &caller, &AccessRequest::Named, false, list)?
                 .map(|list| (revision, list)))
         };
@@ -261,7 +261,7 @@ impl Service {
         &self,
         origin: &RequestOrigin,
         mut command: Command,
-        once: Option<crate::types::IdempotencyKey>,
+        once: Option<raft_kv_types::IdempotencyKey>,
         mut timeout: Duration,
     ) -> ServiceResult {
         match &mut command {
@@ -287,7 +287,7 @@ impl Service {
         if once.is_none() {
             timeout = self.check_space(origin, &command, timeout).await?;
         }
-        let (header, answer) = if state_machine::read::depends_on_keys(&command) {
+        let (header, answer) = if raft_kv_store::read::depends_on_keys(&command) {
             Box::pin(self.apply_costly(origin.node, command, once, timeout)).await?
         } else {
             self.member.apply(NodeRequest::Command { command, once }, timeout).await?
@@ -305,7 +305,7 @@ impl Service {
         let (header, _) = self.apply(origin, Command::Compact { revision }, timeout).await?;
         if physical {
             // A feed may have stopped the compaction early.
-            let revision = revision.min(self.member.read(state_machine::read::compacted)?);
+            let revision = revision.min(self.member.read(raft_kv_store::read::compacted)?);
             let mut collected = self.member.runtime.collected();
             let done = collected.wait_for(|done| *done >= revision);
             match tokio::time::timeout(timeout, done).await {
@@ -338,7 +338,7 @@ impl Service {
             let caller = origin.caller.clone();
             let read = move |view: &dyn StateView| {
                 read_authorized(view, &caller, &AccessRequest::LeaseKeys(id), false, || {
-                    state_machine::read::lease_keys(view, id).map(Ok)
+                    raft_kv_store::read::lease_keys(view, id).map(Ok)
                 })
             };
             read_state(&self.member.runtime, origin.node, timeout, read).await?
@@ -356,8 +356,8 @@ impl Service {
         let caller = origin.caller.clone();
         let read = move |view: &dyn StateView| {
             read_authorized(view, &caller, &AccessRequest::Leases, false, || {
-                let revision = state_machine::read::current_revision(view)?;
-                Ok(Ok((revision, state_machine::read::leases(view)?)))
+                let revision = raft_kv_store::read::current_revision(view)?;
+                Ok(Ok((revision, raft_kv_store::read::leases(view)?)))
             })
         };
         let runtime = &self.member.runtime;
@@ -374,16 +374,16 @@ impl Service {
     }
 
     fn members(&self) -> ServiceResult {
-        Ok((self.member.now()?, Response::Members(self.member.read(state_machine::read::members)?)))
+        Ok((self.member.now()?, Response::Members(self.member.read(raft_kv_store::read::members)?)))
     }
 
     fn cluster_versions(&self) -> ServiceResult {
-        let cluster = self.member.read(state_machine::read::cluster_version)?;
+        let cluster = self.member.read(raft_kv_store::read::cluster_version)?;
         Ok((
             self.member.now()?,
             Response::ClusterVersions(ClusterVersions {
                 cluster,
-                member: state_machine::cluster_version::supported(),
+                member: raft_kv_store::members::cluster_version::supported(),
             }),
         ))
     }
@@ -391,15 +391,15 @@ impl Service {
     async fn info(&self) -> ServiceResult {
         let (status, _) = self.member.runtime.status().await?;
         let (revision, compacted, members, root) = self.member.read(|view| {
-            let root = state_machine::read::trusted(view)?.active_root().digest;
-            let read = state_machine::read::current_revision(view)?;
-            Ok((read, state_machine::read::compacted(view)?, state_machine::read::members(view)?, root))
+            let root = raft_kv_store::read::trusted(view)?.active_root().digest;
+            let read = raft_kv_store::read::current_revision(view)?;
+            Ok((read, raft_kv_store::read::compacted(view)?, raft_kv_store::read::members(view)?, root))
         })?;
         let (usage, alarms, epoch) = self.member.read(|view| {
             Ok((
-                state_machine::read::usage(view)?,
-                state_machine::read::alarms(view)?,
-                state_machine::read::epoch(view)?,
+                raft_kv_store::read::usage(view)?,
+                raft_kv_store::read::alarms(view)?,
+                raft_kv_store::read::epoch(view)?,
             ))
         })?;
         let disk_low = alarms.into_iter().filter(|(_, kind)| *kind == AlarmKind::DiskLow);
@@ -471,8 +471,8 @@ fn check_dispatched(origin: &RequestOrigin, call: &Request) -> Result<(), Error>
 }
 
 /// The progress of the other members, if this member leads.
-fn followers(status: &crate::raft::RaftStatus) -> Vec<Follower> {
-    let follower = |(member, progress): (&NodeId, &crate::raft::FollowerProgress)| Follower {
+fn followers(status: &raft_kv_consensus::raft::RaftStatus) -> Vec<Follower> {
+    let follower = |(member, progress): (&NodeId, &raft_kv_consensus::raft::FollowerProgress)| Follower {
         member: *member,
         lag: status.commit.saturating_sub(progress.matched),
         active: progress.recent_active,

@@ -41,6 +41,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_kv_formats::messages::Joined;
+use raft_kv_net::MemberConnection;
+use raft_kv_net::pki::{ClusterToken, JoinToken, Keyring, MemberToken, NodeKey};
+use raft_kv_rocks::state::StateDb;
+use raft_kv_store::{StateStore, StateView};
+use raft_kv_types::CLUSTER_TOKEN_ID;
+use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 use tokio::task::JoinSet;
 
 use super::context::Service;
@@ -50,16 +57,9 @@ use super::node::Node;
 use super::wait_log::WaitLog;
 use crate::ca::readmit::ReadmissionToken;
 use crate::ca::tokens::belongs_to_cluster;
-use crate::error::{Error, NotDone, Rejection, StorageFailure};
 use crate::member::addresses::own_endpoint;
 use crate::member::find_cluster::{FoundServer, find_cluster};
-use crate::member::messages::Joined;
 use crate::member::start_error::StartError;
-use crate::net::MemberConnection;
-use crate::pki::{ClusterToken, JoinToken, Keyring, MemberToken, NodeKey};
-use crate::state_machine::{self, StateStore, StateView};
-use crate::storage::state::StateDb;
-use crate::types::CLUSTER_TOKEN_ID;
 
 /// Pause before a server is asked again.
 const PAUSE: Duration = Duration::from_millis(500);
@@ -282,15 +282,15 @@ fn is_started_too_early(
     keyring: &Keyring,
     token: Option<&MemberToken>,
 ) -> Result<bool, StorageFailure> {
-    if !state_machine::read::holds_state(view)?
-        || state_machine::read::members(view)?.len() > 1
-        || state_machine::read::had_other_members(view)?
+    if !raft_kv_store::read::holds_state(view)?
+        || raft_kv_store::read::members(view)?.len() > 1
+        || raft_kv_store::read::had_other_members(view)?
     {
         return Ok(false);
     }
     Ok(match token {
         Some(token) => !belongs_to_cluster(token, view, keyring)?,
-        None => state_machine::read::token(view, CLUSTER_TOKEN_ID)?.is_none(),
+        None => raft_kv_store::read::token(view, CLUSTER_TOKEN_ID)?.is_none(),
     })
 }
 
@@ -306,7 +306,7 @@ pub(super) async fn wait_until_formed(node: Node) -> Result<Node, StartError> {
     let member = &node.service.member;
     let formed = async {
         let mut log = WaitLog::new();
-        while let Ok(Some(voters)) = member.read(state_machine::read::forming) {
+        while let Ok(Some(voters)) = member.read(raft_kv_store::read::forming) {
             log.write(|| format!("more members: the new cluster accepts changes when {voters} of them vote"));
             tokio::time::sleep(PAUSE / 10).await;
         }

@@ -9,16 +9,17 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use raft_kv_formats::messages::{Request, Response, WaitingMember};
+use raft_kv_net::pki::{JoinSecret, TlsSessionId, TokenClaim};
+use raft_kv_net::{AcceptedConnection, Endpoint, JoinConn, LiveTrust, check_listen_addr};
+use raft_kv_types::Header;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Error, NotDone};
+use raft_kv_types::log_limit::LogLimit;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use super::connection::send_response;
-use crate::codec::Wire;
-use crate::error::{Error, NotDone};
-use crate::member::messages::{Request, Response, WaitingMember};
-use crate::net::{AcceptedConnection, Endpoint, JoinConn, LiveTrust, LogLimit, check_listen_addr};
-use crate::pki::{JoinSecret, TlsSessionId, TokenClaim};
-use crate::types::Header;
 
 /// How long an announcement counts. Members repeat it several times in this time, so one that has
 /// stopped does not count for long.
@@ -179,8 +180,9 @@ impl FormingMembers {
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_net::pki::ClusterToken;
+
     use super::*;
-    use crate::pki::ClusterToken;
 
     /// Whether a cluster may be created. Each announcement is a position in the list of three and its
     /// time in seconds. This member is the first.
@@ -219,10 +221,9 @@ mod tests {
         assert!(matches!(answered, Err(Error::NotDone(_))), "{answered:?}");
     }
 
-    #[cfg(feature = "sim")]
     #[test]
     fn creating_a_cluster_without_the_others_is_detected() {
-        let bug = Some(crate::mutation::Mutation::CreateWithoutOthers);
+        let bug = Some(crate::mutation::CreateWithoutOthers);
         assert!(crate::mutation::with(bug, || may_create(&[(1, 0)], 0)));
     }
 }

@@ -3,16 +3,17 @@
 
 use std::time::Duration;
 
+use raft_kv_formats::messages::{Response, ServiceResult};
+use raft_kv_store::auth::AccessRequest;
+use raft_kv_store::command::validate::validate_annotation;
+use raft_kv_store::members::cluster_version::AUTHORS;
+use raft_kv_store::{Command, StateResult, StateView, read};
+use raft_kv_types::error::Error;
+use raft_kv_types::{Caller, HistoryQuery, HistoryQueryResponse};
+
 use super::auth::read_authorized;
 use super::context::{RequestOrigin, Service};
-use crate::error::Error;
-use crate::member::messages::{Response, ServiceResult};
 use crate::member::read_limiter::read_state;
-use crate::state_machine::auth::AccessRequest;
-use crate::state_machine::cluster_version::AUTHORS;
-use crate::state_machine::validate::validate_annotation;
-use crate::state_machine::{Command, StateResult, StateView, read};
-use crate::types::{Caller, HistoryQuery, HistoryQueryResponse};
 
 impl Service {
     /// Adds to a command what the log would not show about its author otherwise.

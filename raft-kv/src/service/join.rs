@@ -5,23 +5,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_kv_formats::messages::{JoinRequest, Joined, Response, ServiceResult};
+use raft_kv_formats::node_config::{check_addr, check_client_url, check_name};
+use raft_kv_net::RequestStream;
+use raft_kv_store::Command;
+use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::{
+    ConfChange, IssuedFor, Member, MemberKind, MemberRecord, MemberRole, NodeId, Placement, Role,
+    TrustChange, kind_in,
+};
 
 use super::context::Service;
 use crate::ca::issue::{CertificateSpec, IssuedCertificate};
 use crate::ca::tokens::AcceptedToken;
-use crate::error::{Error, NotDone, Rejection};
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 use crate::member::addresses::hosts_of;
 use crate::member::clock::now_seconds;
 use crate::member::context::{MemberContext, random};
-use crate::member::messages::{JoinRequest, Joined, Response, ServiceResult};
-use crate::member::node_config::{check_addr, check_client_url, check_name};
-use crate::net::RequestStream;
-use crate::state_machine::{self, Command};
-use crate::types::{
-    ConfChange, IssuedFor, Member, MemberKind, MemberRecord, MemberRole, NodeId, Placement, Role,
-    TrustChange, kind_in,
-};
 
 /// Attempts to add a member again after its old ID was removed, and the pause between them.
 const REJOIN_TRIES: u32 = 20;
@@ -94,7 +94,7 @@ pub(crate) async fn rejoin(
     // The connection must stay open until the node has its new ID.
     *rejoining = Some(RejoinGuard::new(&service.member, identity.node));
     // A read replica, a spare or a witness stays one.
-    let placement = service.member.read(state_machine::read::placements)?.remove(&identity.node);
+    let placement = service.member.read(raft_kv_store::read::placements)?.remove(&identity.node);
     let Placement { kind, labels } = placement.unwrap_or_default();
     let mut tries = 0;
     loop {
@@ -112,7 +112,7 @@ pub(crate) async fn rejoin(
         // member may hold the name.
         let taken = matches!(answered, Err(Error::Rejected(Rejection::MemberConflict { .. })));
         let repeatable = taken || matches!(answered, Err(Error::NotDone(_) | Error::Unknown(_)));
-        let members = service.member.runtime.read(state_machine::read::members)?;
+        let members = service.member.runtime.read(raft_kv_store::read::members)?;
         let known = members.iter().any(|member| member.record.id == identity.node);
         if !repeatable || known || tries == REJOIN_TRIES {
             return answered;
@@ -163,10 +163,10 @@ async fn admit_member(
     check_name(&name)?;
     check_addr(&addr)?;
     check_client_url(&client_url)?;
-    kind.map(state_machine::validate_kind).transpose()?;
+    kind.map(raft_kv_store::validate_kind).transpose()?;
     // Reject an invalid request before anything is changed for it.
-    crate::pki::request_public_key(request)?;
-    let members = service.member.runtime.read(state_machine::read::members)?;
+    raft_kv_net::pki::request_public_key(request)?;
+    let members = service.member.runtime.read(raft_kv_store::read::members)?;
     let is_known = |old: &NodeId| members.iter().any(|member| member.record.id == *old);
     let replaced = members.iter().find(|member| member.record.name == name && member.record.addr == addr);
     // Voters and spares exchange their parts, so the settings of a lost member may be outdated.
@@ -175,7 +175,7 @@ async fn admit_member(
         None => true,
     };
     let kind = match replaced.filter(may_be_outdated) {
-        Some(replaced) => kind_in(&service.member.read(state_machine::read::placements)?, replaced.record.id),
+        Some(replaced) => kind_in(&service.member.read(raft_kv_store::read::placements)?, replaced.record.id),
         None => kind,
     };
     let (node, hosts) = (NodeId(random()), hosts_of(&addr, &client_url));
@@ -184,7 +184,7 @@ async fn admit_member(
         service.member.change_membership(ConfChange::Remove(old), DEFAULT_REQUEST_TIMEOUT).await?;
     } else if let Some(replaced) = replaced {
         let id = replaced.record.id;
-        service.member.read(|view| state_machine::read::admit_replacement(view, &change, id))??;
+        service.member.read(|view| raft_kv_store::read::admit_replacement(view, &change, id))??;
         remove_replaced(service, &replaced.record).await?;
     }
     // Wait until this member has applied the removal, so that the name and address are free in the
@@ -193,7 +193,7 @@ async fn admit_member(
     let token_id = token.as_ref().map_or(String::new(), |token| token.id.clone());
     let (role, issued_for) = (Role::Manager, IssuedFor::Anyone);
     let wanted = CertificateSpec { node, role, name, issued_for, hosts, token: token_id, replaces: None };
-    service.member.read(|view| state_machine::read::admit_change(view, &change))??;
+    service.member.read(|view| raft_kv_store::read::admit_change(view, &change))??;
     // Record the certificate before the member is added: other members may connect to it at once
     // and must trust it.
     let IssuedCertificate { chain, roots, .. } = service.ca.issue_request(&wanted, request).await?;

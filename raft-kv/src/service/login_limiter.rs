@@ -8,13 +8,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::error::{Error, NotDone};
+use raft_kv_net::{FailureLimit, FailureLimiter, FairQueue};
+use raft_kv_types::NodeId;
+use raft_kv_types::error::{Error, NotDone};
+
 use crate::limits::{
     MAX_AUTH_NAME_BYTES, MAX_PASSWORD_CHECKS, MAX_WRONG_PASSWORDS, MAX_WRONG_PASSWORDS_PER_CLIENT,
     WRONG_PASSWORD_DECAY, WRONG_PASSWORD_DECAY_PER_CLIENT,
 };
-use crate::net::{FailureLimit, FailureLimiter, FairQueue};
-use crate::types::NodeId;
 
 /// A client: its certificate and its address. Many users can share one of them.
 type LoginClient = (Option<NodeId>, Option<IpAddr>);

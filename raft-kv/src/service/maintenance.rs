@@ -3,16 +3,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_kv_formats::messages::{Response, ServiceResult};
+use raft_kv_formats::node_config::{check_addr, check_client_url};
+use raft_kv_store::command::Command;
+use raft_kv_types::error::{Error, NotDone};
+use raft_kv_types::{AlarmRequest, MemberRecord, NodeId, Revision};
+
 use super::context::{RequestOrigin, Service};
-use crate::error::{Error, NotDone};
 use crate::member::clock::now_millis;
 use crate::member::context::MemberContext;
-use crate::member::messages::{Response, ServiceResult};
-use crate::member::node_config::{check_addr, check_client_url};
 use crate::member::read_limiter::LARGE_READS;
-use crate::state_machine;
-use crate::state_machine::command::Command;
-use crate::types::{AlarmRequest, MemberRecord, NodeId, Revision};
 
 /// Minimum interval between two observations.
 const OBSERVATION_INTERVAL: Duration = Duration::from_millis(50);
@@ -55,7 +55,7 @@ impl Service {
                 None
             }
         };
-        let mut alarms = self.member.read(state_machine::read::alarms)?;
+        let mut alarms = self.member.read(raft_kv_store::read::alarms)?;
         alarms.retain(|(_, kind)| only.is_none_or(|only| only == *kind));
         Ok((self.member.now()?, Response::Alarms(alarms)))
     }
@@ -70,8 +70,8 @@ impl Service {
         let runtime = self.member.runtime.clone();
         let read = move || {
             runtime.read(|view| {
-                let current = state_machine::read::current_revision(view)?;
-                Ok(state_machine::read::hash_kv(view, revision)?.map(|hash| (current, hash)))
+                let current = raft_kv_store::read::current_revision(view)?;
+                Ok(raft_kv_store::read::hash_kv(view, revision)?.map(|hash| (current, hash)))
             })
         };
         // Only the wait for a turn is limited by `timeout`. Reading the whole store takes as long
@@ -101,9 +101,9 @@ impl Service {
         check_addr(&record.addr)?;
         check_client_url(&record.client_url)?;
         self.member.barrier(timeout).await?;
-        self.member.read(|view| state_machine::read::admit_update(view, &record))??;
+        self.member.read(|view| raft_kv_store::read::admit_update(view, &record))??;
         let (header, answer) = self.apply(origin, Command::MemberUpdate(record), timeout).await?;
-        let state_machine::CommandResponse::Members(members) = answer else {
+        let raft_kv_store::CommandResponse::Members(members) = answer else {
             unreachable!("a member update returns the members");
         };
         Ok((header, Response::Members(members)))

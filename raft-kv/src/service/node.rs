@@ -6,27 +6,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use raft_kv_consensus::log;
+use raft_kv_formats::info::ScrubStatus;
+use raft_kv_formats::node_config::NodeConfig;
+use raft_kv_net::pki::{Credentials, UnlockKey};
+use raft_kv_net::{Endpoint, FairQueue, LiveTrust};
+use raft_kv_rocks::state::StateDb;
+use raft_kv_store::StateStore;
+use raft_kv_types::error::{Error, NotDone, StorageFailure};
+use raft_kv_types::{ClusterId, Leadership, NodeId, NodeStanding};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::context::Service;
 use crate::ca::readmit::LOST_CLUSTER;
-use crate::error::{Error, NotDone, StorageFailure};
 use crate::limits;
 use crate::member::config::{Tuning, state_options};
 use crate::member::data_dir::{DataDir, read_config_from};
-use crate::member::info::ScrubStatus;
 use crate::member::keystore::Keystore;
-use crate::member::node_config::NodeConfig;
 use crate::member::start_error::StartError;
-use crate::net::{Endpoint, FairQueue, LiveTrust};
-use crate::pki::{Credentials, UnlockKey};
-use crate::raft::Leadership;
 use crate::recovery::damage;
-use crate::state_machine::{self, StateStore};
-use crate::storage::log;
-use crate::storage::state::StateDb;
-use crate::types::{ClusterId, NodeId, NodeStanding};
 
 /// How long a clean shutdown waits for responses to reach their clients.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
@@ -102,7 +101,6 @@ impl Node {
     }
 
     /// Syncs, bytes and write batches of the Raft log since the start, for benchmarks.
-    #[doc(hidden)]
     pub fn log_stats(&self) -> log::LogStats {
         self.service.member.runtime.log_stats()
     }
@@ -152,7 +150,7 @@ impl Node {
         let dir = DataDir::open(&path, false)?;
         let state = StateDb::open(&dir.join("state"), state_options(&Tuning::default()))?;
         // Data may have arrived just before the end. Then it must be kept.
-        let has_data = state.view(state_machine::read::holds_state)?;
+        let has_data = state.view(raft_kv_store::read::holds_state)?;
         drop(state);
         if !has_data {
             dir.clear()?;

@@ -3,13 +3,14 @@
 
 use std::time::{Duration, Instant};
 
+use raft_kv_formats::messages::{Response, ServiceResult};
+use raft_kv_store::StateView;
+use raft_kv_store::command::Command;
+use raft_kv_types::error::Error;
+use raft_kv_types::{QuotaRequest, SpaceStatus};
+
 use super::context::{RequestOrigin, Service};
-use crate::error::Error;
-use crate::member::messages::{Response, ServiceResult};
 use crate::member::read_limiter::read_state;
-use crate::state_machine::command::Command;
-use crate::state_machine::{self, StateView};
-use crate::types::{QuotaRequest, SpaceStatus};
 
 impl Service {
     /// Rejects a command that exceeds the quota or a limit of a tenant, or needs disk space that is low, so
@@ -28,20 +29,20 @@ impl Service {
         let close = usage.quota.is_some_and(|quota| usage.bytes.saturating_add(size) > quota);
         let is_near_limit = || {
             let tenants = self.member.runtime.tenants();
-            let read = |view: &dyn StateView| state_machine::read::is_near_limit(view, &tenants, command);
+            let read = |view: &dyn StateView| raft_kv_store::read::is_near_limit(view, &tenants, command);
             if tenants.all.is_empty() { Ok(false) } else { self.member.read(read) }
         };
-        if !state_machine::read::needs_space(command.caller_and_command().1)
+        if !raft_kv_store::read::needs_space(command.caller_and_command().1)
             || !(space_low || close || is_near_limit()?)
         {
             return Ok(timeout);
         }
         // Invalid arguments are reported first, as when the command is applied.
-        state_machine::validate(command)?;
+        raft_kv_store::validate(command)?;
         let since = Instant::now();
         self.member.barrier(timeout).await?;
         let command = command.clone();
-        let read = move |view: &dyn StateView| state_machine::read::check_space(view, &command);
+        let read = move |view: &dyn StateView| raft_kv_store::read::check_space(view, &command);
         let left = timeout.saturating_sub(since.elapsed());
         Box::pin(read_state(&self.member.runtime, origin.node, left, read)).await?;
         Ok(timeout.saturating_sub(since.elapsed()))
@@ -61,7 +62,7 @@ impl Service {
             }
         }
         let read = |view: &dyn StateView| {
-            Ok((state_machine::read::current_revision(view)?, state_machine::read::usage(view)?))
+            Ok((raft_kv_store::read::current_revision(view)?, raft_kv_store::read::usage(view)?))
         };
         let (revision, usage) = self.member.read(read)?;
         Ok((self.member.header(revision), Response::Usage(usage)))

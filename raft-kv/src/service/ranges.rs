@@ -7,20 +7,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_kv_store::auth::AccessRequest;
+use raft_kv_store::kv::count_cache::{CachedCount, range_after};
+use raft_kv_store::read::RangeMeasure;
+use raft_kv_store::{StateResult, StateView};
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::{
+    Caller, Header, KeyCollector, KeyRange, KeyValue, RangeRequest, RangeResponse, Revision,
+};
+
 use super::auth::read_authorized;
 use super::context::{RequestOrigin, Service};
 use super::rate_limits::BURST;
-use crate::error::{Error, Rejection};
 use crate::limits::{
     DEFAULT_REQUEST_TIMEOUT, MAX_BRIEF_READ_KEYS, MAX_RANGE_CHUNK_KEYS, RANGE_CHUNK_BYTES, RANGE_FIRST_KEYS,
 };
 use crate::member::read_limiter::{LARGE_READS, read_state};
-use crate::node::runtime::stages::StageInProgress;
-use crate::state_machine::auth::AccessRequest;
-use crate::state_machine::count_cache::{CachedCount, range_after};
-use crate::state_machine::read::RangeMeasure;
-use crate::state_machine::{self, StateResult, StateView};
-use crate::types::{Caller, Header, KeyCollector, KeyRange, KeyValue, RangeRequest, RangeResponse, Revision};
+use crate::runtime::stages::StageInProgress;
 
 /// One part of a streamed range.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -123,7 +126,7 @@ impl LocalRange {
         self.service.still_may_read(&self.origin.caller, &self.range)?;
         let request = rest.clone();
         let read =
-            move |view: &dyn StateView| state_machine::read::page(view, &request, keys, RANGE_CHUNK_BYTES);
+            move |view: &dyn StateView| raft_kv_store::read::page(view, &request, keys, RANGE_CHUNK_BYTES);
         let (runtime, node) = (&self.service.member.runtime, self.origin.node);
         let (_, kvs, more) = read_state(runtime, node, DEFAULT_REQUEST_TIMEOUT, read).await?;
         Ok((kvs, more))
@@ -146,7 +149,7 @@ fn read_range<K: KeyCollector>(
     known: Option<CachedCount>,
 ) -> StateResult<(Revision, RangeResponse<K>)> {
     read_authorized(view, caller, &AccessRequest::Range(&request.range), !request.serializable, || {
-        state_machine::read::range_counted(view, request, known)
+        raft_kv_store::read::range_counted(view, request, known)
     })
 }
 
@@ -211,7 +214,7 @@ impl Service {
         let read = move || {
             runtime.read(|view| {
                 let what = AccessRequest::Range(&request.range);
-                let measure = || state_machine::read::measure(view, &request, weigh);
+                let measure = || raft_kv_store::read::measure(view, &request, weigh);
                 read_authorized(view, &caller, &what, !request.serializable, measure)
             })
         };
@@ -232,7 +235,7 @@ impl Service {
         let what = AccessRequest::Range(&request.range);
         let check = |view: &dyn StateView| {
             read_authorized(view, &caller, &what, !request.serializable, || {
-                state_machine::read::check_readable(view, request.revision)
+                raft_kv_store::read::check_readable(view, request.revision)
             })
         };
         let header = self.member.header(self.member.read(check)??);

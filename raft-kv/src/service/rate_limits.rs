@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+use raft_kv_store::{TenantId, TenantRecord};
+use raft_kv_types::error::NotDone;
+use raft_kv_types::{KeyAccess, NodeId, Tenant};
 
-use crate::error::NotDone;
 use crate::limits::MAX_TENANTS;
-use crate::state_machine::{TenantId, TenantRecord};
-use crate::types::{KeyAccess, NodeId, Tenant};
 
 /// The time whose requests a tenant may send at once.
 pub(super) const BURST: Duration = Duration::from_secs(1);
@@ -79,8 +79,9 @@ impl RateLimiter {
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_types::TenantLimits;
+
     use super::*;
-    use crate::types::TenantLimits;
 
     #[test]
     fn a_tenant_has_its_rate_after_a_burst() {

@@ -3,17 +3,16 @@
 
 use std::time::Duration;
 
+use raft_kv_formats::messages::{Response, ServiceResult};
+use raft_kv_net::{RequestStream, pki};
+use raft_kv_types::NodeId;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Error, NotDone, Rejection};
 use tokio::sync::Semaphore;
 
 use super::context::Service;
 use super::worker_access::filter_response;
-use crate::codec::Wire;
-use crate::error::{Error, NotDone, Rejection};
 use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_CA_WATCHES_PER_CONNECTION};
-use crate::member::messages::{Response, ServiceResult};
-use crate::net::RequestStream;
-use crate::types::NodeId;
-use crate::{pki, state_machine};
 
 /// Changes within this period are reported together. Most changes are of nodes, which concern no
 /// client.
@@ -53,9 +52,9 @@ impl Service {
         pki::request_public_key(request)?;
         self.member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
         let (member, record) = self.member.read(|view| {
-            let members = state_machine::read::members(view)?;
+            let members = raft_kv_store::read::members(view)?;
             let member = members.iter().any(|member| member.record.id == identity.node);
-            Ok((member, state_machine::read::node(view, identity.node)?))
+            Ok((member, raft_kv_store::read::node(view, identity.node)?))
         })?;
         if member {
             return rejected("a member renews its own certificate while it is running");

@@ -1,10 +1,9 @@
 //! The description of every request: what it does, who may send it, and where it is served.
 
+use raft_kv_formats::messages::Request;
+use raft_kv_store::auth::AccessRequest;
+use raft_kv_types::{AlarmRequest, AuthQuery, CaRequest, PointQuery, QuotaRequest, Role};
 use tracing::Level;
-
-use crate::member::messages::Request;
-use crate::state_machine::auth::AccessRequest;
-use crate::types::{AlarmRequest, AuthQuery, CaRequest, PointQuery, QuotaRequest, Role};
 
 /// What a request does to the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -241,12 +240,13 @@ pub(crate) fn needs_keys(request: &Request) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_formats::messages::sample_requests::sample_requests;
+    use raft_kv_store::auth::authorize;
+    use raft_kv_store::bench::Bench;
+    use raft_kv_store::command::Command;
+    use raft_kv_types::{AuthChange, Caller, NodeId, SealedSecret};
+
     use super::*;
-    use crate::member::messages::sample_requests::sample_requests;
-    use crate::state_machine::auth::authorize;
-    use crate::state_machine::command::Command;
-    use crate::state_machine::tests::Bench;
-    use crate::types::{AuthChange, Caller, NodeId, SealedSecret};
 
     /// Who may send a request.
     #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -341,7 +341,7 @@ mod tests {
     /// Compares the table with the permissions of a plain client certificate, of users, of an
     /// administrator's certificate and of a member's.
     fn check(bench: &Bench, enabled: bool) {
-        let revision = bench.view(crate::state_machine::auth::status).unwrap().revision;
+        let revision = bench.view(raft_kv_store::auth::status).unwrap().revision;
         let user = |name: &str| Caller::User { name: name.into(), revision };
         let mut used = vec![false; TABLE.len()];
         for request in sample_requests(NodeId(2), "s") {

@@ -6,11 +6,12 @@
 //! check does not depend on the state, only on the command. When the delete is applied,
 //! `state_machine/auth` decides whether the caller may remove existing tasks and state.
 
-use crate::error::Rejection;
+use raft_kv_store::command::Command;
+use raft_kv_types::error::Rejection;
+use raft_kv_types::{KeyRange, Txn, TxnOp};
+
 use crate::limits::ORCHESTRATION_PREFIX;
 use crate::mutation;
-use crate::state_machine::command::Command;
-use crate::types::{KeyRange, Txn, TxnOp};
 
 /// Rejects a command that could write some of the reserved keys.
 pub fn check(command: &Command) -> Result<(), Rejection> {
@@ -55,8 +56,9 @@ fn covers_partially(range: &KeyRange) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_types::{DeleteRequest, PutRequest};
+
     use super::*;
-    use crate::types::{DeleteRequest, PutRequest};
 
     fn put(key: &'static str) -> TxnOp {
         TxnOp::Put(PutRequest { key: key.into(), ..Default::default() })
@@ -137,7 +139,7 @@ mod tests {
     fn other_keys_need_only_a_comparison() {
         let _has_nothing_else: fn(&Command) -> Result<(), Rejection> = check;
         let elsewhere = |number: usize| match number % 3 {
-            0 => TxnOp::Range(crate::types::RangeRequest {
+            0 => TxnOp::Range(raft_kv_types::RangeRequest {
                 range: KeyRange::prefix("_rk/"),
                 ..Default::default()
             }),
@@ -152,11 +154,9 @@ mod tests {
         assert_eq!(check(&Command::Txn(reads)), Ok(()));
     }
 
-    #[cfg(feature = "sim")]
     #[test]
     fn mutation_open_reserved_prefix_is_detected() {
-        let found =
-            mutation::with(Some(mutation::Mutation::OpenReservedPrefix), || std::panic::catch_unwind(run));
+        let found = mutation::with(Some(mutation::OpenReservedPrefix), || std::panic::catch_unwind(run));
         assert!(found.is_err());
     }
 }

@@ -4,20 +4,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_kv_formats::messages::{Response, ServiceResult};
+use raft_kv_store::StateView;
+use raft_kv_store::auth::AccessRequest;
+use raft_kv_store::command::Command;
+use raft_kv_types::error::Error;
+use raft_kv_types::{
+    Caller, PointChange, PointDiffRequest, PointList, PointQuery, PointQueryResponse, point_range,
+};
+
 use super::auth::read_authorized;
 use super::context::{RequestOrigin, Service};
-use crate::error::Error;
 use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_POINT_NAME_BYTES, MAX_POINTS};
 use crate::member::clock::now_millis;
 use crate::member::context::MemberContext;
-use crate::member::messages::{Response, ServiceResult};
 use crate::member::read_limiter::read_state;
-use crate::state_machine::auth::AccessRequest;
-use crate::state_machine::command::Command;
-use crate::state_machine::{self, StateView};
-use crate::types::{
-    Caller, PointChange, PointDiffRequest, PointList, PointQuery, PointQueryResponse, point_range,
-};
 
 /// Interval between checks for scheduled and expired points.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -33,7 +34,7 @@ pub(crate) async fn run_schedules(member: Arc<MemberContext>) {
         }
         let now = now_millis();
         let read = member.read(|view| {
-            Ok((state_machine::read::points_due(view, now)?, state_machine::read::points_blocked(view, now)?))
+            Ok((raft_kv_store::read::points_due(view, now)?, raft_kv_store::read::points_blocked(view, now)?))
         });
         let (due, blocked) = match read {
             Ok(read) => read,
@@ -97,7 +98,7 @@ impl Service {
                 self.member.barrier(timeout).await?;
                 let list = self.member.read(|view| {
                     let (points, schedules) =
-                        (state_machine::read::points(view)?, state_machine::read::schedules(view)?);
+                        (raft_kv_store::read::points(view)?, raft_kv_store::read::schedules(view)?);
                     Ok(PointList { points, schedules })
                 })?;
                 Ok((self.member.now()?, Response::Points(PointQueryResponse::List(list))))
@@ -116,7 +117,7 @@ impl Service {
         let caller = origin.caller.clone();
         let read = move |view: &dyn StateView| {
             let range = point_range(request.prefix.as_ref());
-            let page = || state_machine::read::point_diff(view, &request);
+            let page = || raft_kv_store::read::point_diff(view, &request);
             read_authorized(view, &caller, &AccessRequest::Range(&range), true, page)
         };
         let page = read_state(&self.member.runtime, origin.node, timeout, read).await?;

@@ -4,22 +4,23 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use raft_kv_formats::messages::{Request, Response, ServiceResult};
+use raft_kv_net::pki::{Identity, TlsSessionId};
+use raft_kv_net::{
+    AcceptedConnection, ClientConn, Endpoint, FairQueue, JoinConn, PeerNet, RequestStream, Turn,
+};
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::{CaRequest, Caller, NodeId, WatchBatch, WatchRequest};
+
 use super::connection::{caller, origin, send_response, sender};
 use super::context::{RequestOrigin, Service};
 use super::join::{RequestedMember, join, rejoin};
 use super::renewals::{ConnectionLimits, follow};
 use super::requests::describe;
 use super::{backup, worker_access};
-use crate::codec::Wire;
-use crate::error::{Error, Rejection};
 use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_CONCURRENT_REQUESTS};
-use crate::member::messages::{Request, Response, ServiceResult};
 use crate::member::receive_snapshot::receive_snapshot;
-use crate::net::{
-    AcceptedConnection, ClientConn, Endpoint, FairQueue, JoinConn, PeerNet, RequestStream, Turn,
-};
-use crate::pki::{Identity, TlsSessionId};
-use crate::types::{CaRequest, Caller, NodeId, WatchBatch, WatchRequest};
 
 /// The requests that are served at the same time. A request has a turn while it is received, so
 /// several workers could otherwise keep all turns from the clients.
@@ -255,8 +256,9 @@ mod tests {
     use std::pin::pin;
     use std::task::{Context, Poll, Waker};
 
+    use raft_kv_types::{ClusterId, Role};
+
     use super::*;
-    use crate::types::{ClusterId, Role};
 
     #[test]
     fn workers_leave_turns_to_clients() {

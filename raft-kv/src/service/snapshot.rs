@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use bytes::{Bytes, BytesMut};
+use raft_kv_formats::backup::{BackupEncoding, BackupWriter, BlockWriter, plain_len};
+use raft_kv_formats::messages::Request;
+use raft_kv_types::Header;
+use raft_kv_types::error::{Error, NotDone};
 use tokio::sync::mpsc;
 
 use super::context::{RequestOrigin, Service};
-use crate::backup::format::{BackupEncoding, BackupWriter, BlockWriter, plain_len};
 use crate::backup::state_copy::StateCopy;
-use crate::error::{Error, NotDone};
-use crate::member::messages::Request;
-use crate::types::Header;
 
 /// Number of blocks of [`BLOCK`] bytes that are read ahead.
 const READ_AHEAD: usize = 8;

@@ -5,6 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use parking_lot::Mutex;
+use raft_kv_formats::messages::Joined;
+use raft_kv_formats::node_config::NodeConfig;
+use raft_kv_net::pki::{ClusterToken, Credentials, Keyring, MemberToken, NodeKey, Subject};
+use raft_kv_net::{Endpoint, FairBudget, FairQueue, LiveTrust, PeerNet, pki};
+use raft_kv_rocks::state::StateDb;
+use raft_kv_store::StateStore;
+use raft_kv_types::error::Rejection;
+use raft_kv_types::{ClusterId, Labels, MemberRecord, NodeId, NodeStanding, Role};
 use tokio::sync::mpsc;
 
 use super::context::{AuditLimits, Service};
@@ -27,7 +35,6 @@ use crate::ca::readmit::ReadmissionToken;
 use crate::ca::renewer::{renew_certificate, renew_invalid, replaced_roots};
 use crate::ca::tokens::cluster_token_record;
 use crate::ca::unknown_peer::vouch;
-use crate::error::Rejection;
 use crate::limits;
 use crate::member::addresses::{advertised, hosts_of};
 use crate::member::client_endpoint::ClientEndpoint;
@@ -40,21 +47,14 @@ use crate::member::find_members::find_members;
 use crate::member::freshness::Freshness;
 use crate::member::keystore::Keystore;
 use crate::member::leader_log::log_leaders;
-use crate::member::messages::Joined;
-use crate::member::node_config::NodeConfig;
 use crate::member::other_members::OtherMembers;
 use crate::member::receive_snapshot::{forward_frames, remove_partial_snapshot_later};
 use crate::member::start_error::StartError;
-use crate::member::transport::{self, MemberTransport};
+use crate::member::transport::MemberTransport;
 use crate::member::unlock::open_keystore;
-use crate::member::{disk_alarm, membership, metadata_copies};
-use crate::net::{Endpoint, FairBudget, FairQueue, LiveTrust, PeerNet};
-use crate::node::runtime::{NodeRuntime, PeerRuntime};
-use crate::pki::{self, ClusterToken, Credentials, Keyring, MemberToken, NodeKey, Subject};
+use crate::member::{disk_alarm, membership, metadata_copies, transport};
 use crate::recovery::{damage, scrub};
-use crate::state_machine::{self, StateStore};
-use crate::storage::state::StateDb;
-use crate::types::{ClusterId, Labels, MemberRecord, NodeId, NodeStanding, Role};
+use crate::runtime::{NodeRuntime, PeerRuntime};
 
 impl Node {
     /// Starts a member. If the data directory holds one, it is opened again with the addresses in
@@ -264,7 +264,7 @@ impl Node {
     /// a newer version; the certificate has expired; or the address is in use.
     pub async fn open(data_dir: &Path, mut overrides: Overrides, tuning: Tuning) -> Result<Self, StartError> {
         tuning.check()?;
-        state_machine::validate_labels(&overrides.labels)?;
+        raft_kv_store::validate_labels(&overrides.labels)?;
         let signer = overrides.external_signer.as_ref().map(Signer::new).transpose()?;
         let dir = DataDir::open(data_dir, false)?;
         metadata_copies::restore_damaged(dir.path());
@@ -330,7 +330,7 @@ impl Node {
         let hands = (&keystore, external_signer.as_ref());
         let credentials =
             renew_invalid(keystore.load()?, hands, &parts.state, &node, &tuning, token.is_some()).await?;
-        let known = parts.state.view(state_machine::read::trusted).unwrap_or_default();
+        let known = parts.state.view(raft_kv_store::read::trusted).unwrap_or_default();
         let replaced_roots = replaced_roots(&known, &credentials);
         let trust = LiveTrust::new(Credentials { replaced_roots, ..credentials })?;
         let state = parts.state.clone();
@@ -340,11 +340,11 @@ impl Node {
         trust.set_standing(move |identity| standing(&trust_state, identity));
         let trust_state = state.clone();
         trust.set_predecessors(move |cluster| {
-            trust_state.view(state_machine::read::predecessors).is_ok_and(|before| before.contains(&cluster))
+            trust_state.view(raft_kv_store::read::predecessors).is_ok_and(|before| before.contains(&cluster))
         });
         let trust_state = state.clone();
         trust.set_records(move |id| {
-            trust_state.view(|view| state_machine::read::node(view, id)).ok().flatten()
+            trust_state.view(|view| raft_kv_store::read::node(view, id)).ok().flatten()
         });
         let (events, incoming) = mpsc::channel(1024);
         let peers = PeerNet::new(endpoint.clone(), events);
@@ -399,9 +399,9 @@ impl Node {
             renewing: Mutex::default(),
         });
         transport.connect(&member);
-        let has_external_key = |trusted: crate::types::TrustState| trusted.issuing_root().key.is_none();
+        let has_external_key = |trusted: raft_kv_types::TrustState| trusted.issuing_root().key.is_none();
         if ca.external_signer.is_none()
-            && state.view(state_machine::read::trusted).is_ok_and(has_external_key)
+            && state.view(raft_kv_store::read::trusted).is_ok_and(has_external_key)
         {
             tracing::warn!(
                 "the cluster's signing key is external, but this member has no --external-signer: it can't \
@@ -460,8 +460,8 @@ impl Node {
 /// certificate alone.
 fn standing(state: &StateDb, identity: &pki::Identity) -> NodeStanding {
     let known = state.view(|view| {
-        if state_machine::read::holds_state(view)? {
-            state_machine::read::standing(view, identity.node).map(Some)
+        if raft_kv_store::read::holds_state(view)? {
+            raft_kv_store::read::standing(view, identity.node).map(Some)
         } else {
             Ok(None)
         }

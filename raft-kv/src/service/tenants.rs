@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use raft_kv_formats::messages::{Response, ServiceResult};
+use raft_kv_store::auth::{AccessRequest, still_authorized};
+use raft_kv_store::{Command, Tenants, read};
+use raft_kv_types::error::Error;
+use raft_kv_types::{Caller, KeyAccess, TenantChange};
 
 use super::context::{RequestOrigin, Service};
 use super::rate_limits::Admission;
-use crate::error::Error;
 use crate::limits::MAX_CONNECTIONS;
-use crate::member::messages::{Response, ServiceResult};
-use crate::state_machine::auth::{AccessRequest, still_authorized};
-use crate::state_machine::{Command, Tenants, read};
-use crate::types::{Caller, KeyAccess, TenantChange};
 
 impl Service {
     /// Lists the tenants in this member's state.

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_kv_types::error::{Error, NotDone};
+use raft_kv_types::{Revision, WatchBatch, WatchRequest};
 use tokio::time::Instant;
 
 use super::context::{RequestOrigin, Service};
 use super::watch_set::WatchSet;
-use crate::error::{Error, NotDone};
-use crate::types::{Revision, WatchBatch, WatchRequest};
 
 /// Interval of progress notifications to an idle watch that requested them.
 const WATCH_PROGRESS: Duration = Duration::from_secs(600);

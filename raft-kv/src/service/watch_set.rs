@@ -7,19 +7,19 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
+use raft_kv_net::BudgetShare;
+use raft_kv_replica::watch_history::read_history;
+use raft_kv_store::StateStore;
+use raft_kv_store::watch::{HistoryChunk, HistoryRange, ReadyQueue, WatchPoll, WatcherId};
+#[cfg(doc)]
+use raft_kv_types::error::Rejection;
+use raft_kv_types::error::{Error, NotDone};
+use raft_kv_types::{Caller, Header, KeyRange, NodeId, Revision, WatchBatch, WatchRequest};
 use tokio::sync::{oneshot, watch};
 
 use super::context::{RequestOrigin, Service};
-#[cfg(doc)]
-use crate::error::Rejection;
-use crate::error::{Error, NotDone};
 use crate::limits;
-use crate::net::BudgetShare;
-use crate::node::runtime::WatchNotifier;
-use crate::node::watch_history::read_history;
-use crate::state_machine::{self, StateStore};
-use crate::types::{Caller, Header, KeyRange, NodeId, Revision, WatchBatch, WatchRequest};
-use crate::watch::{HistoryChunk, HistoryRange, ReadyQueue, WatchPoll, WatcherId};
+use crate::runtime::WatchNotifier;
 
 /// Watches many ranges of keys. Dropping it ends all of them.
 pub struct WatchSet {
@@ -112,7 +112,7 @@ impl WatchSet {
         };
         // A compacted revision is rejected even if the ring still holds it.
         let compacted =
-            if request.start_revision > 0 { member.read(state_machine::read::compacted)? } else { 0 };
+            if request.start_revision > 0 { member.read(raft_kv_store::read::compacted)? } else { 0 };
         let mut inner = member.runtime.watches().lock();
         inner.hub.compacted(compacted);
         let watcher = inner.add(request, &self.notifier, id)?;

@@ -6,16 +6,16 @@
 
 use std::time::SystemTime;
 
+use raft_kv_formats::messages::{Request, Response, ServiceResult};
+use raft_kv_net::pki::Identity;
+use raft_kv_net::{RequestStream, pki};
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::{CaResponse, CaStatus, Header, NodeId, Role};
+
 use super::context::Service;
 use super::requests::describe;
 use crate::ca::issue::roots_of;
-use crate::error::{Error, Rejection};
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
-use crate::member::messages::{Request, Response, ServiceResult};
-use crate::net::RequestStream;
-use crate::pki::{self, Identity};
-use crate::state_machine;
-use crate::types::{CaResponse, CaStatus, Header, NodeId, Role};
 
 /// Whether the request comes from a worker.
 pub(crate) fn is_worker(identity: Option<Identity>) -> bool {
@@ -103,7 +103,7 @@ impl Service {
         self.member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
         let (trusted, record) = self
             .member
-            .read(|view| Ok((state_machine::read::trusted(view)?, state_machine::read::node(view, node)?)))?;
+            .read(|view| Ok((raft_kv_store::read::trusted(view)?, raft_kv_store::read::node(view, node)?)))?;
         let moved = |target| record.as_ref().is_some_and(|record| record.issuer == target);
         let pending = trusted.rotation.as_ref().is_some_and(|rotation| !moved(rotation.target));
         let status = CaStatus {
@@ -125,10 +125,11 @@ impl Service {
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_types::codec::Wire;
+    use raft_kv_types::error::NotDone;
+    use raft_kv_types::{CertifiedNode, ClusterId, MemberRecord, RootDigest};
+
     use super::*;
-    use crate::codec::Wire;
-    use crate::error::NotDone;
-    use crate::types::{CertifiedNode, ClusterId, MemberRecord, RootDigest};
 
     const SECRET: &str = "manager-3.internal:2380";
 
@@ -175,7 +176,7 @@ mod tests {
         let pending = CaStatus { pending: vec![NodeId(6)], ..CaStatus::default() };
         let renewing = CaStatus { renewing: vec![NodeId(6)], ..CaStatus::default() };
         let member = MemberRecord { addr: SECRET.into(), ..MemberRecord::default() };
-        let member = crate::types::Member { record: member, role: crate::types::MemberRole::Voter };
+        let member = raft_kv_types::Member { record: member, role: raft_kv_types::MemberRole::Voter };
         let replies = [
             Response::Trust(CaResponse::Status(status)),
             Response::Trust(CaResponse::Status(pending)),
@@ -208,9 +209,8 @@ mod tests {
         }
     }
 
-    #[cfg(feature = "sim")]
     #[test]
     fn mutation_tell_workers_is_detected() {
-        assert!(crate::mutation::with(Some(crate::mutation::Mutation::LeakErrorsToWorkers), leaks));
+        assert!(crate::mutation::with(Some(crate::mutation::LeakErrorsToWorkers), leaks));
     }
 }

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt, stream};
 use parking_lot::Mutex;
-use raft_kv::net::ClientCertificate;
 use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
 use raft_kv_grpc::etcdserverpb::*;
 use raft_kv_grpc::{v3electionpb as election, v3lockpb as lock_api};
+use raft_kv_net::ClientCertificate;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};

@@ -3,11 +3,10 @@
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use raft_kv::Client;
-use raft_kv::client::api::{Request, Response};
-use raft_kv::client::credentials_unlocked;
-use raft_kv::pki::{Credentials, Keyring, RootKey, UnlockKey};
-use raft_kv::types::{CaRequest, CaResponse, ClusterId};
+use raft_kv::{Client, ClusterId, Credentials, UnlockKey, credentials_unlocked};
+use raft_kv_formats::messages::{Request, Response};
+use raft_kv_net::pki::{Keyring, RootKey};
+use raft_kv_types::{CaRequest, CaResponse};
 use serde_json::Value;
 use test_kit::run_until_done;
 
@@ -139,7 +138,7 @@ impl RecordedCluster {
             self.secrets.add_key("a member's private key", &key);
         }
         for folder in ["tester", "worker"] {
-            let own = raft_kv::net::read_credentials_in(&self.path(folder)).unwrap();
+            let own = raft_kv::read_credentials_in(&self.path(folder)).unwrap();
             self.secrets.add_key("a client's private key", &own.key);
         }
     }

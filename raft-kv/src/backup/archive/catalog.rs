@@ -8,16 +8,16 @@
 //! In object storage, several archivers may write at once. Their files then overlap, and contain the same
 //! revisions where they do.
 
+use raft_kv_formats::messages::BackupInfo;
+use raft_kv_types::Revision;
+use raft_kv_types::error::Rejection;
+use raft_kv_types::time::{from_seconds, to_millis, to_seconds};
 use time::OffsetDateTime;
 
 use crate::backup::incremental::RestoreTo;
 use crate::backup::location::Location;
-use crate::error::Rejection;
-use crate::member::messages::BackupInfo;
 use crate::member::start_error::StartError;
 use crate::mutation;
-use crate::types::Revision;
-use crate::types::time::{from_seconds, to_millis, to_seconds};
 
 /// The extension of all file names.
 const SUFFIX: &str = ".rkb";

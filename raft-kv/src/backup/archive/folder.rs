@@ -15,6 +15,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::Mutex;
+use raft_kv_formats::messages::BackupInfo;
+use raft_kv_net::pki::BackupKey;
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::time::from_seconds;
+use raft_kv_types::{ClusterId, Header, Revision};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
@@ -24,14 +29,9 @@ use crate::backup::location::{Location, blocking, sync_parent};
 use crate::backup::partial_file::PartialFile;
 use crate::backup::summary::BackupSummary;
 use crate::backup::verify::verify_backup;
-use crate::error::{Rejection, StorageFailure};
 use crate::member::clock::now_millis;
-use crate::member::messages::BackupInfo;
 use crate::member::start_error::StartError;
 use crate::mutation;
-use crate::pki::BackupKey;
-use crate::types::time::from_seconds;
-use crate::types::{ClusterId, Header, Revision};
 
 /// Locked by the process that writes to the archive.
 const LOCK: &str = "archive.lock";
@@ -274,7 +274,7 @@ impl ArchiveFolder {
         on_event: &mut impl FnMut(&ArchiveEvent),
     ) -> Result<ArchiveTail, StartError> {
         self.change(|_| part.finish()).await?;
-        crate::crash_point!(ArchiveFullNamed);
+        raft_kv_types::crash_point!(ArchiveFullNamed);
         self.catalog.add(entry);
         if reason == FullReason::First {
             // An archiver of another cluster, or with another key, may have found the prefix empty too.
@@ -333,18 +333,18 @@ fn write_changes(
 ) -> Result<(ArchiveFile, BackupSummary), StartError> {
     let entry = ArchiveFile::new_in(folder, &info);
     let part = create_partial_file(folder, "changes")?.named(Catalog::file(folder, entry));
-    crate::crash_point!(ArchiveChangesBegun);
+    raft_kv_types::crash_point!(ArchiveChangesBegun);
     if mutation!(ArchiveRenamesEarly)
         && let Location::Path(folder) = folder
     {
         let _ = fs::rename(folder.join("changes.part"), folder.join(entry.name()));
     }
     let (part, backup) = part.write(info, key, blocks.into_iter().chain([Bytes::new()]))?;
-    crate::crash_point!(ArchiveChangesWritten);
+    raft_kv_types::crash_point!(ArchiveChangesWritten);
     if !mutation!(ArchiveRenamesEarly) {
         part.finish()?;
     }
-    crate::crash_point!(ArchiveChangesNamed);
+    raft_kv_types::crash_point!(ArchiveChangesNamed);
     Ok((entry, backup))
 }
 
@@ -373,11 +373,10 @@ mod tests {
         assert!(interrupted_write_leaves_no_file());
     }
 
-    #[cfg(feature = "sim")]
     #[test]
     fn mutation_archive_renames_early_is_detected() {
         use crate::mutation::{Mutation, with};
-        assert!(!with(Some(Mutation::ArchiveRenamesEarly), interrupted_write_leaves_no_file));
+        assert!(!with(Some(mutation::ArchiveRenamesEarly), interrupted_write_leaves_no_file));
     }
 
     /// Whether a write that still waits for a thread is cancelled when the archiver is dropped.
@@ -409,11 +408,10 @@ mod tests {
         assert!(dropped_archiver_writes_no_file());
     }
 
-    #[cfg(feature = "sim")]
     #[test]
     fn mutation_archive_writes_after_stop_is_detected() {
         use crate::mutation::{Mutation, with};
-        assert!(!with(Some(Mutation::ArchiveWritesAfterStop), dropped_archiver_writes_no_file));
+        assert!(!with(Some(mutation::ArchiveWritesAfterStop), dropped_archiver_writes_no_file));
     }
 
     /// An empty bucket. The runtime serves its requests.
@@ -447,11 +445,10 @@ mod tests {
         assert!(nothing_is_uploaded_without_a_key());
     }
 
-    #[cfg(feature = "sim")]
     #[test]
     fn mutations_of_objects_are_detected() {
         use crate::mutation::{Mutation, with};
-        assert!(!with(Some(Mutation::ArchiversShareNames), equal_files_do_not_replace_each_other));
-        assert!(!with(Some(Mutation::UploadUnencrypted), nothing_is_uploaded_without_a_key));
+        assert!(!with(Some(mutation::ArchiversShareNames), equal_files_do_not_replace_each_other));
+        assert!(!with(Some(mutation::UploadUnencrypted), nothing_is_uploaded_without_a_key));
     }
 }

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use raft_kv_net::pki::BackupKey;
+use raft_kv_types::{Revision, setters};
+
 use crate::backup::location::Location;
 use crate::backup::summary::BackupSummary;
-use crate::pki::BackupKey;
-use crate::types::{Revision, setters};
 
 /// Options of an archive.
 #[derive(Clone, Debug)]

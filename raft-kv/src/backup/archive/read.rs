@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use raft_kv_net::pki::BackupKey;
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::time::from_seconds;
+use raft_kv_types::{ClusterId, Revision};
 
 use super::catalog::{ArchiveFile, Catalog, RestoreFiles};
 use crate::backup::incremental::RestoreTo;
 use crate::backup::location::{Location, blocking};
 use crate::backup::verify::verify_backup;
-use crate::error::{Rejection, StorageFailure};
 use crate::member::start_error::StartError;
-use crate::pki::BackupKey;
-use crate::types::time::from_seconds;
-use crate::types::{ClusterId, Revision};
 
 /// Summary of an undamaged archive.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -1,8 +1,9 @@
 //! Signer commands with correct, wrong and missing responses.
 
+use raft_kv_net::pki::{NodeKey, RootKey};
+use raft_kv_types::{ClusterId, NodeId};
+
 use super::*;
-use crate::pki::{NodeKey, RootKey};
-use crate::types::{ClusterId, NodeId};
 
 struct SignerTest {
     folder: tempfile::TempDir,

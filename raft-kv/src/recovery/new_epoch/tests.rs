@@ -1,14 +1,17 @@
 //! Interrupts a recovery after every step. The directory then holds the old member, or the new one
 //! after a repeated call.
 
-use super::*;
-use crate::client::{Config, Node, Overrides};
-use crate::member::data_dir::is_unfinished;
-use crate::support::{cluster, config, eventually, put, tuning, value};
-use crate::types::RangeRequest;
 use std::fs;
 use std::path::Path;
+
+use raft_kv_types::RangeRequest;
 use test_kit::copy;
+
+use super::*;
+use crate::member::config::{Config, Overrides};
+use crate::member::data_dir::is_unfinished;
+use crate::service::node::Node;
+use crate::tests::support::{cluster, config, eventually, put, tuning, value};
 
 fn options() -> RecoverOptions {
     RecoverOptions { tuning: tuning(), ..RecoverOptions::default() }

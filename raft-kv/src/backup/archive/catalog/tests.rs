@@ -2,10 +2,12 @@
 //! revision and time outside the reported gaps must be restorable from files that exist and
 //! continue each other.
 
-use super::*;
-use crate::types::time::from_millis;
-use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
+
+use proptest::prelude::*;
+use raft_kv_types::time::from_millis;
+
+use super::*;
 
 #[test]
 fn file_names_round_trip() {
@@ -253,15 +255,14 @@ proptest! {
     }
 }
 
-#[cfg(feature = "sim")]
 #[test]
 fn mutations_are_detected_by_the_model() {
     use ModelStep::{Close, Commit, Full, Prune};
 
-    use crate::mutation::{Mutation, with};
+    use crate::mutation::{self, Mutation, with};
     let steps = [Full, Commit(3), Close, Commit(2), Close, Full, Commit(1), Close, Prune(30, 9), Close];
     assert_eq!(run(&steps), Ok(()));
-    for bug in [Mutation::ArchiveSkipsRevision, Mutation::ArchiveForgetsChain] {
+    for bug in [mutation::ArchiveSkipsRevision, mutation::ArchiveForgetsChain] {
         assert!(with(Some(bug), || run(&steps)).is_err(), "{bug:?}");
     }
 }

@@ -1,0 +1,70 @@
+//! The limits that this crate enforces, and those of the crates below it.
+
+pub use raft_kv_types::limits::*;
+
+// Members, nodes and certificates
+
+/// Maximum number of members of all kinds.
+pub const MAX_MEMBERS_AND_REPLICAS: usize = MAX_MEMBERS + MAX_REPLICAS;
+/// Maximum number of entries whose positions a witness gets in one message.
+pub const MAX_WITNESS_APPEND_ENTRIES: u64 = 1 << 16;
+
+// Recovery and restore
+
+/// Size of the log entries that a recovery applies at once, in bytes.
+pub const RECOVERY_READ_BYTES: u64 = 8 * 1024 * 1024;
+
+// The Raft log and its clock
+
+/// Maximum size of the requests that are combined into one log entry, in bytes. A single larger
+/// request has its own entry.
+pub const MAX_ENTRY_BATCH_BYTES: usize = 64 * 1024;
+/// Maximum size of a log entry, in bytes: a full batch and one request of the maximum size.
+pub const MAX_ENTRY_BYTES: usize = MAX_REQUEST_BYTES + MAX_ENTRY_BATCH_BYTES + 64 * 1024;
+/// Maximum size of the entries in one append message, in bytes as Raft counts them. A single larger
+/// entry has its own message.
+pub const MAX_APPEND_BYTES: u64 = 256 * 1024;
+/// Maximum number of unacknowledged append messages to one follower.
+pub const MAX_INFLIGHT_APPENDS: usize = 64;
+/// Maximum size of proposed but uncommitted entries, in bytes. Beyond it, clients are asked to
+/// wait.
+pub const MAX_UNCOMMITTED_BYTES: u64 = 64 * 1024 * 1024;
+/// Maximum size of the committed entries that are passed to the state machine at once, in bytes.
+pub const MAX_COMMITTED_BYTES: u64 = 4 * 1024 * 1024;
+/// Highest accepted term or index. It is far above what a cluster reaches and far below an
+/// overflow.
+pub const MAX_RAFT_NUMBER: u64 = 1 << 60;
+/// Maximum length of the context in a heartbeat, in bytes.
+pub const MAX_PEER_CONTEXT_BYTES: usize = 64;
+/// Maximum number of linearizable reads that wait for Raft's confirmation; further ones are
+/// rejected.
+pub const MAX_PENDING_READS: usize = 4096;
+/// Size of the part of the log that is cached in memory for followers, in bytes.
+pub const LOG_CACHE_BYTES: usize = 16 * 1024 * 1024;
+/// Size of a segment file of the Raft log, in bytes. A larger record has its own, larger file.
+pub const LOG_SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
+/// Number of emptied segment files of the Raft log that are kept for reuse. One flush of the state
+/// frees about as many.
+pub const LOG_SPARE_SEGMENTS: usize = 4;
+/// Number of ticks between heartbeats.
+pub const HEARTBEAT_TICKS: usize = 2;
+/// Minimum number of ticks without a leader before an election.
+pub const ELECTION_TICKS: usize = 20;
+/// The number of ticks without a leader before an election is below this value.
+pub const ELECTION_TICKS_MAX: usize = 30;
+/// Number of ticks without a message from the leader after which a member checks whether the
+/// leader's process still exists. By then, one heartbeat is missing.
+pub const LEADER_PROBE_TICKS: usize = 4;
+/// Number of ticks after which a leader proposes no further requests if less than a quorum has
+/// responded. Requests that wait are certainly not done.
+pub const QUORUM_SILENCE_TICKS: usize = 10;
+
+const _: () = {
+    assert!(MAX_ENTRY_BYTES < MAX_FRAME_BYTES);
+    assert!(MAX_ENTRY_BATCH_BYTES < MAX_APPEND_BYTES as usize);
+    assert!((MAX_APPEND_BYTES as usize) + MAX_ENTRY_BYTES < MAX_FRAME_BYTES);
+    assert!((MAX_ENTRY_BYTES as u64) < LOG_SEGMENT_BYTES && LOG_SEGMENT_BYTES < u32::MAX as u64);
+    assert!(HEARTBEAT_TICKS * 5 <= ELECTION_TICKS && ELECTION_TICKS < ELECTION_TICKS_MAX);
+    assert!(HEARTBEAT_TICKS < LEADER_PROBE_TICKS && LEADER_PROBE_TICKS * 3 < ELECTION_TICKS);
+    assert!(HEARTBEAT_TICKS * 3 < QUORUM_SILENCE_TICKS && QUORUM_SILENCE_TICKS < ELECTION_TICKS);
+};

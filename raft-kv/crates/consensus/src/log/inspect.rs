@@ -1,0 +1,142 @@
+//! Reads a log without changing it: no run begins, and nothing is synced, reused or repaired. This
+//! is for tools that show an operator what a member has before anything is decided.
+//!
+//! The data may come from the page cache only, so it must never be the reason for a promise to a
+//! peer.
+
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{CommittedEntry, ConfState, Entry, HardState, Index, SnapshotMeta};
+
+use super::format::{LogIdentity, LogPosition};
+use super::open::{OpenDecision, decide, list, merge_marker};
+use super::replay::{read_marker, replay};
+use super::segments::{MARKER, check_identity, segment_name};
+use super::{LogOptions, LogShared, RaftLog, path, sectors};
+use crate::files::Files;
+use crate::limits::RECOVERY_READ_BYTES;
+use crate::raft::{LogView, committed_entry};
+
+/// The content of a log, by the same rules as [`RaftLog::open`].
+pub struct LogInspection<F: Files> {
+    /// `None` if the state is ahead of the log.
+    log: Option<RaftLog<F>>,
+    state: Index,
+    /// The term, the vote, and the last index known to be committed.
+    pub hard: HardState,
+    /// The last entry acknowledged as durable, according to the marker.
+    pub acknowledged: LogPosition,
+    /// The last entry in the log or the state.
+    pub last: LogPosition,
+    /// Whether the log ends before what was acknowledged.
+    pub incomplete: bool,
+}
+
+/// A location in the files of a log.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LogOffset {
+    /// The name of the segment.
+    pub file: String,
+    /// The offset in bytes.
+    pub offset: u64,
+}
+
+impl<F: Files> std::fmt::Debug for LogInspection<F> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LogInspection")
+            .field("last", &self.last)
+            .field("incomplete", &self.incomplete)
+            .finish_non_exhaustive()
+    }
+}
+
+impl<F: Files> RaftLog<F> {
+    /// The end of the records. The sectors after it may be old, or belong to a write that a crash
+    /// interrupted, which is no damage. A changed byte before it is damage.
+    ///
+    /// # Errors
+    /// The log is damaged, unreadable, of another version, or ends before its marker.
+    pub fn end(files: &F) -> Result<LogOffset, StorageFailure> {
+        let names =
+            files.list().map_err(|e| StorageFailure::io(files.describe(), "listing the directory", &e))?;
+        let (_, marker) = read_marker(files)?;
+        let found = replay(files, &LogOptions::default(), &marker, &names)?;
+        match found.tail {
+            Some(tail) if found.reached => {
+                Ok(LogOffset { file: segment_name(tail.sequence), offset: sectors::file_offset(tail.offset) })
+            }
+            _ => Err(StorageFailure::damaged(
+                path(files, MARKER),
+                "the log ends before the position in the marker",
+            )),
+        }
+    }
+
+    /// Reads a log. `state` is the last entry in the flushed state, as for [`open`](Self::open).
+    ///
+    /// # Errors
+    /// The log is damaged or unreadable, or belongs to another member.
+    pub fn inspect(
+        files: F,
+        options: LogOptions,
+        identity: LogIdentity,
+        state: &SnapshotMeta,
+    ) -> Result<LogInspection<F>, StorageFailure> {
+        let shared = LogShared::new(files);
+        let names = list(&shared)?;
+        let (_, marker) = read_marker(&shared.files)?;
+        check_identity(&shared.files, MARKER, marker.identity, identity)?;
+        let mut found = replay(&shared.files, &options, &marker, &names)?;
+        merge_marker(&shared, &marker, &mut found)?;
+        let plan = decide(&shared, &found, state)?;
+        let at_state = LogPosition { term: state.term, index: state.index };
+        let mut hard = found.hard;
+        hard.commit = hard.commit.max(state.index);
+        hard.term = hard.term.max(state.term);
+        let whole = matches!(plan, OpenDecision::Keep | OpenDecision::Incomplete)
+            && found.slots.len() as u64 + found.boundary.index >= state.index;
+        let last = if whole { found.end } else { at_state };
+        let log = found
+            .tail
+            .filter(|_| whole)
+            .map(|tail| Self::found(shared.clone(), options, identity, marker.counter + 1, found, tail));
+        let (acknowledged, incomplete) = (marker.acked, plan == OpenDecision::Incomplete);
+        Ok(LogInspection { log, state: state.index, hard, acknowledged, last, incomplete })
+    }
+}
+
+impl<F: Files> LogInspection<F> {
+    /// Stands for a log that can't be read: there are no entries after the state.
+    pub fn given_up(state: &SnapshotMeta) -> Self {
+        let last = LogPosition { term: state.term, index: state.index };
+        let hard = HardState { term: state.term, commit: state.index, ..HardState::default() };
+        Self { log: None, state: state.index, hard, acknowledged: last, last, incomplete: false }
+    }
+
+    /// Returns entries after the state in ascending order, beginning with `from`. Returns at least
+    /// one, and then as many as fit into `max_bytes`; none at the end.
+    ///
+    /// # Errors
+    /// An entry is damaged or can't be read.
+    pub fn entries(&self, from: Index, max_bytes: u64) -> Result<Vec<Entry>, StorageFailure> {
+        assert!(from > self.state, "entries in the state are not read from the log");
+        match &self.log {
+            Some(log) if from <= self.last.index => log.entries(from, self.last.index + 1, max_bytes),
+            _ => Ok(Vec::new()),
+        }
+    }
+
+    /// Returns the next [`entries`](Self::entries) as if they were committed. `conf` is the
+    /// configuration before them, and becomes the one after them.
+    ///
+    /// # Errors
+    /// An entry is damaged or can't be read.
+    pub fn committed_entries(
+        &self,
+        from: Index,
+        conf: &mut ConfState,
+    ) -> Result<Vec<CommittedEntry>, StorageFailure> {
+        let entries = self.entries(from, RECOVERY_READ_BYTES)?;
+        let committed: Result<_, _> = entries.iter().map(|entry| committed_entry(entry, conf)).collect();
+        committed.map_err(|error| StorageFailure::damaged("raft log", error.to_string()))
+    }
+}

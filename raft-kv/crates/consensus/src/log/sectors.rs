@@ -1,0 +1,249 @@
+//! The sectors of a segment. Each has a seal, which shows that the sector is complete and which run
+//! wrote it.
+//!
+//! A disk writes a sector completely or not at all. So an interrupted write leaves old sectors
+//! among new ones, all with valid seals. An invalid seal means damage. This distinguishes an
+//! interrupted write from an acknowledged one that is damaged, without writing a second file for
+//! each group.
+//!
+//! Everywhere else, positions in a segment do not count seals. Only this module converts them to
+//! offsets in the file.
+
+use std::io;
+
+use bytes::BytesMut;
+
+use crate::files::File;
+
+/// Bytes of a sector.
+const SECTOR_BYTES: usize = 512;
+/// Bytes of the log in each sector.
+pub const SECTOR_DATA_BYTES: usize = SECTOR_BYTES - SEAL_BYTES;
+/// Bytes of a seal: the tag, and a checksum of the tag, the sector's number and its bytes.
+const SEAL_BYTES: usize = 8;
+/// Bytes of sectors written at once into a new file.
+const CLEAR_BYTES: usize = 64 * 1024;
+
+/// Identifies the run of a member that wrote a sector, and the use of the file.
+pub type SectorTag = u32;
+
+/// The tag of a sector that no run has written.
+const NO_RUN: SectorTag = 0;
+
+/// The tag of the run `run` in the segment with this salt.
+pub fn tag(salt: u64, run: u64) -> SectorTag {
+    crc32c::crc32c_append(crc32c::crc32c(&salt.to_le_bytes()), &run.to_le_bytes()).max(NO_RUN + 1)
+}
+
+/// The offset in the file of the position `at`.
+pub fn file_offset(at: u64) -> u64 {
+    let capacity = SECTOR_DATA_BYTES as u64;
+    at / capacity * SECTOR_BYTES as u64 + at % capacity
+}
+
+/// The bytes of the log that fit into a file of this length.
+pub fn capacity(length: u64) -> u64 {
+    length / SECTOR_BYTES as u64 * SECTOR_DATA_BYTES as u64
+}
+
+/// The length of the smallest file with this capacity.
+pub fn file_length(capacity: u64) -> u64 {
+    capacity.div_ceil(SECTOR_DATA_BYTES as u64) * SECTOR_BYTES as u64
+}
+
+/// Fills a new file with `length` bytes of empty sectors.
+pub fn clear<T: File>(file: &T, length: u64) -> io::Result<()> {
+    let mut bytes = vec![0; CLEAR_BYTES.min(length as usize)];
+    for at in (0..length).step_by(CLEAR_BYTES) {
+        let step = (length - at).min(CLEAR_BYTES as u64) as usize;
+        seal(&mut bytes[..step], at / SECTOR_BYTES as u64, NO_RUN);
+        file.write_at(at, &bytes[..step])?;
+    }
+    Ok(())
+}
+
+/// Removes the seals from the bytes of a whole file. Returns the log in it, and the tag of each
+/// sector; `None` if the seal is invalid.
+pub fn open(bytes: BytesMut) -> (BytesMut, Vec<Option<SectorTag>>) {
+    let tags = bytes
+        .chunks(SECTOR_BYTES)
+        .enumerate()
+        .map(|(number, sector)| unseal(sector, number as u64))
+        .collect();
+    (close_gaps(bytes, 0), tags)
+}
+
+/// Reads `len` bytes of the log at the position `at`. Seals are not checked, because records have
+/// checksums.
+pub fn read<T: File>(file: &T, at: u64, len: usize) -> io::Result<BytesMut> {
+    let (from, to) = (file_offset(at), file_offset(at + len as u64));
+    let mut bytes = BytesMut::zeroed((to - from) as usize);
+    file.read_at(from, &mut bytes)?;
+    Ok(close_gaps(bytes, at as usize % SECTOR_DATA_BYTES))
+}
+
+/// Closes the gaps that the seals leave. `partial` is the offset of the first byte within its
+/// sector.
+fn close_gaps(mut bytes: BytesMut, partial: usize) -> BytesMut {
+    let (mut from, mut to) = (0, 0);
+    let mut left = SECTOR_DATA_BYTES - partial;
+    while from < bytes.len() {
+        let len = left.min(bytes.len() - from);
+        bytes.copy_within(from..from + len, to);
+        (from, to, left) = (from + len + SEAL_BYTES, to + len, SECTOR_DATA_BYTES);
+    }
+    bytes.truncate(to);
+    bytes
+}
+
+fn seal(sectors: &mut [u8], first: u64, tag: SectorTag) {
+    for (sector, number) in sectors.chunks_exact_mut(SECTOR_BYTES).zip(first..) {
+        sector[SECTOR_DATA_BYTES..SECTOR_DATA_BYTES + 4].copy_from_slice(&tag.to_le_bytes());
+        let sum = checksum(&sector[..SECTOR_DATA_BYTES + 4], number);
+        sector[SECTOR_DATA_BYTES + 4..].copy_from_slice(&sum.to_le_bytes());
+    }
+}
+
+fn unseal(sector: &[u8], number: u64) -> Option<SectorTag> {
+    let (body, sum) = sector.split_at_checked(SECTOR_BYTES - 4)?;
+    let whole = sum == checksum(body, number).to_le_bytes();
+    whole.then(|| u32::from_le_bytes(body[SECTOR_DATA_BYTES..].try_into().expect("four bytes")))
+}
+
+fn checksum(body: &[u8], number: u64) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&number.to_le_bytes()), body)
+}
+
+/// The end of a segment that is being written.
+pub struct SegmentAppender<T> {
+    file: T,
+    tag: SectorTag,
+    at: u64,
+    /// The start of the sector in which the end is. It is written again with the next bytes.
+    partial: Vec<u8>,
+}
+
+impl<T: File> SegmentAppender<T> {
+    /// Continues at the position `at` with this tag.
+    pub fn new(file: T, tag: SectorTag, at: u64) -> io::Result<Self> {
+        let partial = at as usize % SECTOR_DATA_BYTES;
+        let partial = read(&file, at - partial as u64, partial)?.to_vec();
+        Ok(Self { file, tag, at, partial })
+    }
+
+    /// The position of the next byte.
+    pub fn at(&self) -> u64 {
+        self.at
+    }
+
+    /// Appends `bytes`, at least one, in a single write. Returns the number of bytes written to
+    /// disk.
+    pub fn append(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        debug_assert!(!bytes.is_empty());
+        let first = self.at / SECTOR_DATA_BYTES as u64;
+        let mut sectors =
+            Vec::with_capacity((self.partial.len() + bytes.len()).div_ceil(SECTOR_DATA_BYTES) * SECTOR_BYTES);
+        sectors.extend_from_slice(&self.partial);
+        let mut rest = bytes;
+        while !rest.is_empty() {
+            let (part, more) =
+                rest.split_at(rest.len().min(SECTOR_DATA_BYTES - sectors.len() % SECTOR_BYTES));
+            sectors.extend_from_slice(part);
+            sectors.resize(sectors.len().next_multiple_of(SECTOR_BYTES), 0);
+            rest = more;
+        }
+        seal(&mut sectors, first, self.tag);
+        self.file.write_at(first * SECTOR_BYTES as u64, &sectors)?;
+        self.at += bytes.len() as u64;
+        let partial = self.at as usize % SECTOR_DATA_BYTES;
+        match bytes.len().checked_sub(partial) {
+            Some(before) => {
+                self.partial.clear();
+                self.partial.extend_from_slice(&bytes[before..]);
+            }
+            None => self.partial.extend_from_slice(bytes),
+        }
+        Ok(sectors.len())
+    }
+
+    /// Makes what was written survive a crash.
+    pub fn sync(&self) -> io::Result<()> {
+        self.file.sync()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use rand::SeedableRng;
+
+    use super::*;
+    use crate::files::Files;
+    use crate::files::sim_disk::{SimDisk, SimFile};
+
+    /// Returns a function that opens the same empty segment again and again.
+    fn segment(length: u64) -> impl Fn() -> SimFile {
+        let disk = SimDisk::new(rand_chacha::ChaCha8Rng::seed_from_u64(1));
+        clear(&disk.create("segment", 0).expect("a healthy disk"), length).expect("a healthy disk");
+        move || disk.open("segment").expect("it was made")
+    }
+
+    fn whole(file: &SimFile) -> BytesMut {
+        let mut bytes = BytesMut::zeroed(file.len().expect("a healthy disk") as usize);
+        file.read_at(0, &mut bytes).expect("a healthy disk");
+        bytes
+    }
+
+    #[test]
+    fn positions_skip_the_seals() {
+        assert_eq!([0, 503, 504, 1007, 1008].map(file_offset), [0, 503, 512, 1015, 1024]);
+        for bytes in [1, 504, 505, 5000] {
+            assert!((bytes..bytes + SECTOR_DATA_BYTES as u64).contains(&capacity(file_length(bytes))));
+        }
+        assert_eq!((capacity(4096), file_length(4032), file_length(4033)), (4032, 4096, 4608));
+    }
+
+    #[test]
+    fn a_flipped_bit_or_a_moved_sector_breaks_a_seal() {
+        let file = segment(1024);
+        SegmentAppender::new(file(), 7, 0).expect("reads").append(&[3; 700]).expect("writes");
+        let bytes = whole(&file());
+        assert_eq!(open(bytes.clone()).1, [Some(7), Some(7)]);
+        for bit in 0..SECTOR_BYTES * 8 {
+            let mut bytes = bytes.clone();
+            bytes[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(open(bytes).1, [None, Some(7)], "bit {bit}");
+        }
+        let mut moved = bytes.clone();
+        moved.copy_within(..SECTOR_BYTES, SECTOR_BYTES);
+        assert_eq!(open(moved).1, [Some(7), None]);
+        assert_eq!(open(BytesMut::zeroed(1000)).1, [None, None], "zeros have no seal, nor has a part");
+    }
+
+    proptest! {
+        #[test]
+        fn parts_that_are_appended_are_read_as_one(
+            parts in proptest::collection::vec((proptest::collection::vec(any::<u8>(), 1..1300), any::<bool>()), 1..8),
+            from in any::<proptest::sample::Index>(),
+            to in any::<proptest::sample::Index>(),
+        ) {
+            let file = segment(file_length(8 * 1300));
+            let mut end = SegmentAppender::new(file(), 1, 0).expect("reads");
+            let mut expect = Vec::new();
+            for (part, again) in &parts {
+                if *again {
+                    end = SegmentAppender::new(file(), 2, end.at()).expect("reads");
+                }
+                end.append(part).expect("writes");
+                expect.extend_from_slice(part);
+                prop_assert_eq!(end.at(), expect.len() as u64);
+            }
+            let (log, tags) = open(whole(&file()));
+            prop_assert_eq!(&log[..expect.len()], &expect[..]);
+            prop_assert!(tags.iter().all(Option::is_some));
+            let (from, to) = (from.index(expect.len()), to.index(expect.len()));
+            let (from, to) = (from.min(to), from.max(to) + 1);
+            prop_assert_eq!(&read(&file(), from as u64, to - from).expect("reads")[..], &expect[from..to]);
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! Segment files: created ahead of use, reused, and removed.
+//!
+//! A segment gets its final name only after its header is synced. Records are written only after
+//! the name is synced. A segment must not be reused before the cut that releases it is on disk; the
+//! caller must ensure this.
+
+use std::sync::Arc;
+
+use raft_kv_types::error::StorageFailure;
+
+use super::format::{BadHeader, LogIdentity, SEGMENT_HEADER_BYTES, SegmentHeader, VERSION, salt};
+use super::sectors::SegmentAppender;
+use super::{LogOptions, LogShared, path, sectors};
+use crate::files::{File, Files};
+use crate::mutation;
+
+/// The name of the marker.
+pub const MARKER: &str = "marker";
+/// The name of the marker until the log is complete.
+pub const MARKER_NEW: &str = "marker-new";
+/// The name of a new segment until it is complete.
+const SEGMENT_NEW: &str = "segment-new";
+
+/// The name of the segment `sequence`.
+pub fn segment_name(sequence: u64) -> String {
+    format!("segment-{sequence:016x}")
+}
+
+fn spare_name(number: u64) -> String {
+    format!("spare-{number:016x}")
+}
+
+/// Returns the sequence number in a segment's name.
+pub fn segment_sequence(name: &str) -> Option<u64> {
+    parse(name, "segment-")
+}
+
+fn parse(name: &str, prefix: &str) -> Option<u64> {
+    let digits = name.strip_prefix(prefix)?;
+    if digits.len() != 16 {
+        return None;
+    }
+    u64::from_str_radix(digits, 16).ok()
+}
+
+/// A segment that is being written.
+pub struct OpenSegment<T> {
+    pub sequence: u64,
+    /// Length of the file in bytes.
+    pub length: u64,
+    pub end: SegmentAppender<T>,
+}
+
+/// Creates segments ahead of use, and takes released ones back.
+pub struct SegmentPool<F: Files> {
+    shared: Arc<LogShared<F>>,
+    options: LogOptions,
+    identity: LogIdentity,
+    run: u64,
+    spares: Vec<String>,
+    next_spare: u64,
+}
+
+impl<F: Files> SegmentPool<F> {
+    /// Finds spare files among `names`. Removes those of a wrong size, and a segment whose creation
+    /// was interrupted.
+    pub fn new(
+        shared: Arc<LogShared<F>>,
+        options: LogOptions,
+        identity: LogIdentity,
+        run: u64,
+        names: &[String],
+    ) -> Result<Self, StorageFailure> {
+        let mut found: Vec<u64> = names.iter().filter_map(|name| parse(name, "spare-")).collect();
+        found.sort_unstable();
+        let next_spare = found.last().map_or(1, |last| last + 1);
+        let mut pool = Self { shared, options, identity, run, spares: Vec::new(), next_spare };
+        if names.iter().any(|name| name == SEGMENT_NEW) {
+            pool.remove(SEGMENT_NEW)?;
+        }
+        for number in found {
+            let name = spare_name(number);
+            if pool.spares.len() < options.spare_segments && pool.len(&name)? == options.segment_bytes {
+                pool.spares.push(name);
+            } else {
+                pool.remove(&name)?;
+            }
+        }
+        Ok(pool)
+    }
+
+    /// Returns a file named for `sequence` with a synced header and `length` bytes, ready to be
+    /// written.
+    pub fn prepare(&mut self, sequence: u64, length: u64) -> Result<OpenSegment<F::File>, StorageFailure> {
+        let files = &self.shared.files;
+        let recycled = if length == self.options.segment_bytes { self.spares.pop() } else { None };
+        let stamped = recycled.is_some() && mutation!(ReuseUnstampedFile);
+        let made = recycled.as_deref().unwrap_or(SEGMENT_NEW);
+        let failed = |action: &str, e: &std::io::Error| self.shared.failed(made, action, e);
+        let file = match &recycled {
+            Some(spare) => files.open(spare).map_err(|e| failed("opening it", &e))?,
+            None => {
+                let file = files.create(made, 0).map_err(|e| failed("creating it", &e))?;
+                sectors::clear(&file, length).map_err(|e| failed("creating it", &e))?;
+                file
+            }
+        };
+        let salt = salt(self.identity, sequence, self.run);
+        let header = SegmentHeader { identity: self.identity, sequence, salt, length }.encode();
+        let begin = if stamped { SEGMENT_HEADER_BYTES as u64 } else { 0 };
+        let end = SegmentAppender::new(file, sectors::tag(salt, self.run), begin);
+        let mut end = end.map_err(|e| failed("reading it", &e))?;
+        if !stamped {
+            end.append(&header).map_err(|e| failed("writing its header", &e))?;
+        }
+        end.sync().map_err(|e| failed("syncing it", &e))?;
+        let name = segment_name(sequence);
+        files.rename(made, &name).map_err(|e| failed("renaming it", &e))?;
+        if !mutation!(SkipDirectorySync) {
+            self.sync_folder()?;
+        }
+        Ok(OpenSegment { sequence, length, end })
+    }
+
+    /// Opens the segment `sequence` to continue at the position `at`. It is synced first, because
+    /// its content may have been read only from the page cache.
+    pub fn resume(
+        &self,
+        sequence: u64,
+        length: u64,
+        salt: u64,
+        at: u64,
+    ) -> Result<OpenSegment<F::File>, StorageFailure> {
+        let name = segment_name(sequence);
+        let failed = |action: &str, e: &std::io::Error| self.shared.failed(&name, action, e);
+        let file = self.shared.files.open(&name).map_err(|e| failed("opening it", &e))?;
+        let end = SegmentAppender::new(file, sectors::tag(salt, self.run), at);
+        let end = end.map_err(|e| failed("reading it", &e))?;
+        end.sync().map_err(|e| failed("syncing it", &e))?;
+        Ok(OpenSegment { sequence, length, end })
+    }
+
+    /// Takes back the segments `sequences`, which are not needed any more.
+    pub fn recycle(&mut self, sequences: impl Iterator<Item = u64>) -> Result<(), StorageFailure> {
+        let mut changed = false;
+        for sequence in sequences {
+            changed = true;
+            let name = segment_name(sequence);
+            if self.spares.len() < self.options.spare_segments
+                && self.len(&name)? == self.options.segment_bytes
+            {
+                let spare = spare_name(self.next_spare);
+                self.next_spare += 1;
+                self.shared
+                    .files
+                    .rename(&name, &spare)
+                    .map_err(|e| self.shared.failed(&name, "renaming it", &e))?;
+                self.spares.push(spare);
+            } else {
+                self.remove(&name)?;
+            }
+        }
+        // Synced before a spare is written. Otherwise a crash could bring its old name back with a
+        // new header.
+        if changed { self.sync_folder() } else { Ok(()) }
+    }
+
+    /// Removes the segments `sequences`, which are not needed any more, and all spare files.
+    /// Nothing stays on disk of what any of them held.
+    pub fn erase(&mut self, sequences: &[u64]) -> Result<(), StorageFailure> {
+        let kept = std::mem::take(&mut self.spares);
+        for name in kept.into_iter().chain(sequences.iter().map(|sequence| segment_name(*sequence))) {
+            self.remove(&name)?;
+        }
+        self.sync_folder()
+    }
+
+    /// See [`Files::sync_folder`].
+    pub fn sync_folder(&self) -> Result<(), StorageFailure> {
+        self.shared.files.sync_folder().map_err(|e| self.shared.failed("", "syncing the directory", &e))
+    }
+
+    fn len(&self, name: &str) -> Result<u64, StorageFailure> {
+        let open = self.shared.files.open(name).and_then(|file| file.len());
+        open.map_err(|e| self.shared.failed(name, "opening it", &e))
+    }
+
+    fn remove(&self, name: &str) -> Result<(), StorageFailure> {
+        self.shared.files.remove(name).map_err(|e| self.shared.failed(name, "removing it", &e))
+    }
+}
+
+pub fn other<F: Files>(files: &F, name: &str, version: u32) -> StorageFailure {
+    StorageFailure {
+        file: path(files, name),
+        why: format!("it has format {version}, but this version of raft-kv supports only format {VERSION}"),
+        next: "start the version of raft-kv that wrote it".into(),
+    }
+}
+
+/// Fails unless the log belongs to `expected`.
+pub fn check_identity<F: Files>(
+    files: &F,
+    name: &str,
+    found: LogIdentity,
+    expected: LogIdentity,
+) -> Result<(), StorageFailure> {
+    if found == expected {
+        return Ok(());
+    }
+    Err(StorageFailure {
+        file: path(files, name),
+        why: format!(
+            "it belongs to node {} of cluster {}, but this is node {} of cluster {}",
+            found.node, found.cluster, expected.node, expected.cluster
+        ),
+        next: "start this node with its own data directory".into(),
+    })
+}
+
+/// Decodes and checks the header of segment `sequence` from its first bytes.
+pub fn header<F: Files>(
+    files: &F,
+    sequence: u64,
+    bytes: &[u8],
+    identity: Option<LogIdentity>,
+) -> Result<SegmentHeader, StorageFailure> {
+    let name = segment_name(sequence);
+    let header = match SegmentHeader::decode(bytes) {
+        Ok(header) => header,
+        Err(BadHeader::Other(version)) => return Err(other(files, &name, version)),
+        Err(BadHeader::Damaged) => {
+            return Err(StorageFailure::damaged(path(files, &name), "its header at offset 0 is damaged"));
+        }
+    };
+    if let Some(identity) = identity {
+        check_identity(files, &name, header.identity, identity)?;
+    }
+    if header.sequence != sequence {
+        let why = format!("its header at offset 0 is that of segment {}", header.sequence);
+        return Err(StorageFailure::damaged(path(files, &name), why));
+    }
+    Ok(header)
+}

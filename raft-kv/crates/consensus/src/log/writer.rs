@@ -1,0 +1,259 @@
+//! The part of the log that writes to disk.
+//!
+//! For each group of writes there is one write and one sync for each segment it touches (nearly
+//! always one), then the proof. The marker is written when the caller has time. It is written
+//! before the proof if a run or a segment begins. The proof is never created earlier. After the
+//! first error the writer rejects everything, because the content of the disk is unknown.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use bytes::BytesMut;
+use raft_kv_types::error::StorageFailure;
+
+use super::format::{LogIdentity, Marker};
+use super::segments::{MARKER, OpenSegment, SegmentPool, segment_name};
+use super::staged::{Chunk, LogWrite};
+use super::{LogOptions, LogShared, LogStats, sectors};
+use crate::files::{File, Files};
+use crate::mutation;
+use crate::raft::DurabilityProof;
+
+/// Proves that a write and all writes before it are on disk. Only [`LogWriter`] creates it, after
+/// the syncs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Durable {
+    number: u64,
+}
+
+impl DurabilityProof for Durable {
+    fn number(&self) -> u64 {
+        self.number
+    }
+}
+
+/// Writes what a [`RaftLog`](super::RaftLog) has staged, in the same order.
+pub struct LogWriter<F: Files> {
+    shared: Arc<LogShared<F>>,
+    options: LogOptions,
+    identity: LogIdentity,
+    pool: SegmentPool<F>,
+    current: Option<OpenSegment<F::File>>,
+    prepared: Option<OpenSegment<F::File>>,
+    marker: F::File,
+    counter: u64,
+    /// The newest marker, if it is not written yet.
+    unmarked: Option<Marker>,
+    /// The segment to which the written marker points. 0 until this run has written one.
+    marked: u64,
+    last_number: u64,
+    failed: Option<StorageFailure>,
+    stats: LogStats,
+}
+
+impl<F: Files> std::fmt::Debug for LogWriter<F> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("LogWriter").field("failed", &self.failed).field("stats", &self.stats).finish()
+    }
+}
+
+impl<F: Files> LogWriter<F> {
+    pub(super) fn new(
+        shared: Arc<LogShared<F>>,
+        options: LogOptions,
+        identity: LogIdentity,
+        pool: SegmentPool<F>,
+        current: Option<OpenSegment<F::File>>,
+        (marker, counter): (F::File, u64),
+    ) -> Self {
+        Self {
+            shared,
+            options,
+            identity,
+            pool,
+            current,
+            prepared: None,
+            marker,
+            counter,
+            unmarked: None,
+            marked: 0,
+            last_number: 0,
+            failed: None,
+            stats: LogStats::default(),
+        }
+    }
+
+    /// Writes one staged write: see [`write_all`](Self::write_all).
+    pub fn write(&mut self, write: LogWrite) -> Result<Durable, StorageFailure> {
+        self.write_all(vec![write])
+    }
+
+    /// Writes all of `writes` as one group. They must be in the order in which they were staged,
+    /// without gaps. The proof covers the last write, and so all of them. After an error the writer
+    /// rejects everything with that error. Panics if `writes` is empty or out of order.
+    pub fn write_all(&mut self, writes: Vec<LogWrite>) -> Result<Durable, StorageFailure> {
+        self.guarded(|writer| writer.persist(writes))
+    }
+
+    /// Makes the next segment ready, if it is not. Call this when idle: a write that finds no
+    /// segment ready creates one itself, which is slow.
+    pub fn prepare(&mut self) -> Result<(), StorageFailure> {
+        self.guarded(|writer| {
+            if let (None, Some(current)) = (&writer.prepared, &writer.current) {
+                let next = current.sequence + 1;
+                writer.prepared = Some(writer.pool.prepare(next, writer.options.segment_bytes)?);
+                writer.stats.prepared += 1;
+            }
+            Ok(())
+        })
+    }
+
+    /// Updates the marker to everything acknowledged since it was last written. Call this about
+    /// once a second. Until then, a disk that loses an acknowledged write and returns older sectors
+    /// instead is not detected.
+    pub fn mark(&mut self) -> Result<(), StorageFailure> {
+        self.guarded(|writer| match writer.unmarked.take() {
+            Some(marker) => writer.put_marker(marker),
+            None => Ok(()),
+        })
+    }
+
+    /// Whether [`prepare`](Self::prepare) would make a segment ready.
+    pub fn wants_prepare(&self) -> bool {
+        self.prepared.is_none() && self.failed.is_none()
+    }
+
+    /// Work done so far.
+    pub fn stats(&self) -> LogStats {
+        self.stats
+    }
+
+    fn guarded<R>(
+        &mut self,
+        run: impl FnOnce(&mut Self) -> Result<R, StorageFailure>,
+    ) -> Result<R, StorageFailure> {
+        if let Some(failed) = &self.failed {
+            return Err(failed.clone());
+        }
+        run(self).inspect_err(|failed| self.failed = Some(failed.clone()))
+    }
+
+    fn persist(&mut self, writes: Vec<LogWrite>) -> Result<Durable, StorageFailure> {
+        assert!(!writes.is_empty(), "a group has at least one write");
+        let count = writes.len() as u64;
+        let mut chunks: Vec<Chunk> = Vec::new();
+        let mut free: Vec<u64> = Vec::new();
+        let mut marker = None;
+        let erases = writes.iter().any(|write| write.erase);
+        if erases {
+            // The segment that is ready may be a reused file, which still contains old entries.
+            let ready = self.prepared.take().map(|ready| ready.sequence);
+            self.pool.erase(ready.as_slice())?;
+        }
+        for write in writes {
+            assert!(
+                write.number > self.last_number || write.number == 0,
+                "writes arrive in the order they were staged"
+            );
+            self.last_number = write.number;
+            marker = write.mark.or(marker);
+            free.extend(write.free);
+            write.chunks.into_iter().for_each(|chunk| merge(&mut chunks, chunk));
+        }
+        if mutation!(ReuseFileEarly) {
+            self.pool.recycle(std::mem::take(&mut free).into_iter())?;
+        }
+        if let (Some(marker), true) = (marker, mutation!(MarkerBeforeLog)) {
+            self.put_marker(marker)?;
+        }
+        for chunk in &chunks {
+            self.put_chunk(chunk)?;
+        }
+        self.unmarked = marker.or(self.unmarked.take());
+        // The marker must never point to a released segment, and a run must not begin like the
+        // previous one.
+        if let Some(marker) = self.unmarked.take_if(|marker| marker.sequence != self.marked) {
+            self.put_marker(marker)?;
+        }
+        self.stats.writes += count;
+        self.stats.batches += u64::from(!chunks.is_empty());
+        let durable = Durable { number: self.last_number };
+        self.shared.durable.store(durable.number, Ordering::Release);
+        // Only now, because what these segments held is replaced by what was just synced.
+        if erases {
+            self.pool.erase(&free)?;
+        } else {
+            self.pool.recycle(free.into_iter())?;
+        }
+        Ok(durable)
+    }
+
+    fn put_chunk(&mut self, chunk: &Chunk) -> Result<(), StorageFailure> {
+        if self.current.as_ref().is_none_or(|current| current.sequence != chunk.sequence) {
+            self.advance(chunk.sequence, chunk.length)?;
+        }
+        let current = self.current.as_mut().expect("a segment was just opened");
+        assert!(
+            chunk.offset == current.end.at()
+                && chunk.offset + chunk.bytes.len() as u64 <= sectors::capacity(current.length)
+                && chunk.length == current.length,
+            "records follow each other and stay within their segment"
+        );
+        let name = segment_name(current.sequence);
+        let failed = |action: &str, e: &std::io::Error| self.shared.failed(&name, action, e);
+        let bytes = current.end.append(&chunk.bytes).map_err(|e| failed("writing it", &e))?;
+        if !mutation!(SkipFsync) {
+            let mut synced = current.end.sync();
+            if synced.is_err() && mutation!(RetrySync) {
+                synced = current.end.sync();
+            }
+            synced.map_err(|e| failed("syncing it", &e))?;
+        }
+        self.stats.fsyncs += 1;
+        self.stats.bytes += bytes as u64;
+        Ok(())
+    }
+
+    fn advance(&mut self, sequence: u64, length: u64) -> Result<(), StorageFailure> {
+        let ready = match self.prepared.take() {
+            Some(ready) if ready.sequence == sequence && ready.length == length => ready,
+            Some(unfit) => {
+                assert_eq!(unfit.sequence, sequence, "segments follow each other");
+                drop(unfit);
+                self.pool.recycle(std::iter::once(sequence))?;
+                self.pool.prepare(sequence, length)?
+            }
+            None => self.pool.prepare(sequence, length)?,
+        };
+        self.current = Some(ready);
+        Ok(())
+    }
+
+    fn put_marker(&mut self, marker: Marker) -> Result<(), StorageFailure> {
+        self.counter += 1;
+        let marker = Marker { counter: self.counter, identity: self.identity, ..marker };
+        let bytes = marker.two_copies();
+        let failed = |action: &str, e: &std::io::Error| self.shared.failed(MARKER, action, e);
+        self.marker.write_at(Marker::slot(marker.counter), &bytes).map_err(|e| failed("writing it", &e))?;
+        self.marker.sync().map_err(|e| failed("syncing it", &e))?;
+        self.marked = marker.sequence;
+        self.stats.fsyncs += 1;
+        self.stats.bytes += bytes.len() as u64;
+        Ok(())
+    }
+}
+
+/// Joins chunks of the same segment. They follow each other without a gap, so they become one
+/// write.
+fn merge(chunks: &mut Vec<Chunk>, chunk: Chunk) {
+    match chunks.last_mut() {
+        Some(last) if last.sequence == chunk.sequence => {
+            assert_eq!(last.offset + last.bytes.len() as u64, chunk.offset, "no gap between writes");
+            let mut bytes = BytesMut::with_capacity(0);
+            std::mem::swap(&mut bytes, &mut last.bytes);
+            bytes.extend_from_slice(&chunk.bytes);
+            last.bytes = bytes;
+        }
+        _ => chunks.push(chunk),
+    }
+}

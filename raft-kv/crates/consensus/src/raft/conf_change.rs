@@ -1,0 +1,201 @@
+//! Membership changes: whether a change fits the active configuration, and the conversion to Raft's
+//! types.
+//!
+//! Raft's own encoding of a change is written only for Raft's check of the proposal, and is never
+//! read back. A committed change is rebuilt from our [`ConfProposal`] beside it.
+
+use raft::eraftpb::{ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2};
+use raft_kv_types::codec::{Malformed, Wire, malformed};
+use raft_kv_types::error::Rejection;
+use raft_kv_types::{
+    CommittedEntry, CommittedPayload, ConfChange, ConfProposal, ConfState, Entry, EntryKind, NodeId,
+};
+
+use super::adapter::is_in;
+use crate::limits::MAX_MEMBERS_AND_REPLICAS;
+use crate::mutation;
+
+/// Checks whether `change` can be applied to `conf`.
+pub(super) fn check(change: &ConfChange, conf: &ConfState) -> Result<(), Rejection> {
+    let unfit = |id: NodeId, why: &str| Err(Rejection::InvalidMemberChange { id, why: why.into() });
+    match change {
+        ConfChange::LeaveJoint if conf.is_joint() => Ok(()),
+        ConfChange::LeaveJoint => {
+            Err(Rejection::invalid("membership change", "no joint change is in progress"))
+        }
+        _ if conf.is_joint() => Err(Rejection::invalid("membership change", "another one is in progress")),
+        ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) if record.id == NodeId(0) => {
+            Err(Rejection::invalid("member ID", "it is 0; choose a random ID"))
+        }
+        ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) if conf.votes(record.id) => {
+            unfit(record.id, "is a voter and can't become a learner; remove it and add it under a new ID")
+        }
+        ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) => {
+            let members = conf.voters.len() + conf.learners.len();
+            if !is_in(conf, record.id) && members >= MAX_MEMBERS_AND_REPLICAS {
+                return Err(Rejection::TooManyMembers { max: MAX_MEMBERS_AND_REPLICAS as u64 });
+            }
+            Ok(())
+        }
+        ConfChange::Promote(id) if !is_in(conf, *id) => Err(Rejection::MemberNotFound { id: *id }),
+        ConfChange::Promote(id) if !conf.learners.contains(id) => unfit(*id, "is already a voter"),
+        ConfChange::Promote(_) => Ok(()),
+        ConfChange::Replace { voter, .. } if !conf.votes(*voter) => unfit(*voter, "is not a voter"),
+        ConfChange::Replace { spare, .. } => check(&ConfChange::Promote(*spare), conf),
+        ConfChange::Remove(id) if !is_in(conf, *id) => Err(Rejection::MemberNotFound { id: *id }),
+        ConfChange::Remove(id) if conf.voters == [*id] => {
+            Err(Rejection::MemberRequired { id: *id, why: "it is the only voter; add another first".into() })
+        }
+        ConfChange::Remove(_) => Ok(()),
+    }
+}
+
+/// Converts `change` to Raft's type.
+pub(super) fn to_raft(change: &ConfChange) -> ConfChangeV2 {
+    let mut all = ConfChangeV2::default();
+    let mut add = |id: NodeId, kind| {
+        let mut single = ConfChangeSingle::default();
+        single.set_node_id(id.0);
+        single.set_change_type(kind);
+        all.mut_changes().push(single);
+    };
+    match change {
+        ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) => {
+            add(record.id, ConfChangeType::AddLearnerNode);
+        }
+        ConfChange::Promote(id) => add(*id, ConfChangeType::AddNode),
+        ConfChange::Remove(id) => add(*id, ConfChangeType::RemoveNode),
+        ConfChange::Replace { spare, .. } if mutation!(PromoteBeforeDemote) => {
+            add(*spare, ConfChangeType::AddNode);
+        }
+        ConfChange::Replace { spare, voter } => {
+            add(*spare, ConfChangeType::AddNode);
+            add(*voter, ConfChangeType::AddLearnerNode);
+            // A leader that is being replaced must transfer its leadership before the joint change ends.
+            all.set_transition(ConfChangeTransition::Explicit);
+        }
+        ConfChange::LeaveJoint => {}
+    }
+    all
+}
+
+/// Returns the change in a configuration entry. An entry that Raft made itself ends a joint change.
+pub(super) fn from_entry(entry: &Entry) -> Result<ConfProposal, Malformed> {
+    if entry.kind != EntryKind::Config {
+        return malformed("a membership change is not a configuration entry");
+    }
+    if entry.context.is_empty() {
+        return Ok(ConfProposal { change: ConfChange::LeaveJoint, request: None });
+    }
+    ConfProposal::from_bytes(entry.context.clone())
+}
+
+/// Converts an entry for the state machine and updates the configuration. For tools that apply
+/// entries without running consensus. As in the core, a change that does not fit has no effect.
+pub fn committed_entry(entry: &Entry, conf: &mut ConfState) -> Result<CommittedEntry, Malformed> {
+    let payload = match entry.kind {
+        EntryKind::Normal => CommittedPayload::Proposals(entry.data.clone()),
+        EntryKind::Config => {
+            let ConfProposal { change, request } = from_entry(entry)?;
+            if check(&change, conf).is_ok() {
+                *conf = apply_to(&change, conf);
+            }
+            CommittedPayload::Config { change, request, after: conf.clone() }
+        }
+    };
+    Ok(CommittedEntry { index: entry.index, term: entry.term, payload })
+}
+
+/// Applies `change`, which fits, to `conf`.
+fn apply_to(change: &ConfChange, conf: &ConfState) -> ConfState {
+    let mut after = conf.clone();
+    let without = |all: &mut Vec<NodeId>, id: NodeId| all.retain(|other| *other != id);
+    let with = |all: &mut Vec<NodeId>, id: NodeId| {
+        if let Err(at) = all.binary_search(&id) {
+            all.insert(at, id);
+        }
+    };
+    match change {
+        ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) => with(&mut after.learners, record.id),
+        ConfChange::Promote(id) => {
+            without(&mut after.learners, *id);
+            with(&mut after.voters, *id);
+        }
+        ConfChange::Replace { spare, voter } => {
+            after = apply_to(&ConfChange::Promote(*spare), conf);
+            without(&mut after.voters, *voter);
+            after.voters_outgoing.clone_from(&conf.voters);
+            after.learners_next = vec![*voter];
+        }
+        ConfChange::Remove(id) => {
+            without(&mut after.learners, *id);
+            without(&mut after.voters, *id);
+        }
+        ConfChange::LeaveJoint => {
+            after.voters_outgoing.clear();
+            for id in std::mem::take(&mut after.learners_next) {
+                with(&mut after.learners, id);
+            }
+            after.auto_leave = false;
+        }
+    }
+    after
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use raft::{Changer, ProgressTracker};
+    use raft_kv_types::MemberRecord;
+    use raft_kv_types::codec::Wire;
+
+    use super::super::adapter::conf_from_raft;
+    use super::*;
+
+    fn change() -> impl Strategy<Value = ConfChange> {
+        (0..5u8, 1..6u64).prop_map(|(kind, id)| match kind {
+            0 => ConfChange::AddLearner(MemberRecord { id: NodeId(id), ..MemberRecord::default() }),
+            1 => ConfChange::Promote(NodeId(id)),
+            2 => ConfChange::Replace { spare: NodeId(id), voter: NodeId(id % 5 + 1) },
+            3 => ConfChange::LeaveJoint,
+            _ => ConfChange::Remove(NodeId(id)),
+        })
+    }
+
+    fn entry(index: u64, change: &ConfChange) -> Entry {
+        let proposal = ConfProposal { change: change.clone(), request: None };
+        let (kind, context) = (EntryKind::Config, proposal.to_bytes());
+        Entry { index, term: 1, kind, data: bytes::Bytes::new(), context }
+    }
+
+    proptest! {
+        /// Entries applied without consensus lead to the same configuration as in raft.
+        #[test]
+        fn the_configuration_equals_that_of_raft(changes in proptest::collection::vec(change(), 0..40)) {
+            let mut tracker = ProgressTracker::new(16);
+            let take = |tracker: &mut ProgressTracker, change: &ConfChange| {
+                let raw = to_raft(change);
+                let (conf, changes) = match raw.enter_joint() {
+                    Some(auto_leave) => Changer::new(tracker).enter_joint(auto_leave, raw.get_changes()),
+                    None if raw.leave_joint() => Changer::new(tracker).leave_joint(),
+                    None => Changer::new(tracker).simple(raw.get_changes()),
+                }
+                .unwrap();
+                tracker.apply_conf(conf, changes, 1);
+            };
+            take(&mut tracker, &ConfChange::Promote(NodeId(1)));
+            let mut conf = ConfState { voters: vec![NodeId(1)], ..ConfState::default() };
+            for (index, change) in changes.iter().enumerate() {
+                let fits = check(change, &conf).is_ok();
+                let done = committed_entry(&entry(index as u64 + 1, change), &mut conf).unwrap();
+                if fits {
+                    take(&mut tracker, change);
+                }
+                let raw = conf_from_raft(&tracker.conf().to_conf_state());
+                prop_assert_eq!(&conf, &raw);
+                let expect = CommittedPayload::Config { change: change.clone(), request: None, after: raw };
+                prop_assert_eq!(done.payload, expect);
+            }
+        }
+    }
+}

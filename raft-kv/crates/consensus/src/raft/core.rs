@@ -1,0 +1,875 @@
+//! The step function: one input in, everything that it causes out.
+//!
+//! A message that promises something is released only with the proof that the promise is on disk.
+//! Writes go out in order and are numbered without gaps. Raft uses a configuration before the entry
+//! that holds it is handed out. Nothing is handed out twice. A message from a peer never causes a
+//! panic, and nothing is done after a storage failure.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use bytes::Bytes;
+use protobuf::Message as _;
+use raft::eraftpb::{Entry as RaftEntry, EntryType, Message, MessageType};
+use raft::{Config, ProgressState, RawNode, ReadOnlyOption, SnapshotStatus, StateRole};
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Error, NotDone, StorageFailure};
+use raft_kv_types::{
+    CommittedEntry, CommittedPayload, ConfChange, ConfProposal, ConfState, Entry, EntryKind, HardState,
+    Index, Leadership, NodeId, RaftRole, SnapshotMeta, Term,
+};
+
+use super::adapter::{StorageAdapter, conf_from_raft, entry_from_raft, hard_from_raft, snapshot_from_raft};
+use super::election_timer::ElectionTimer;
+use super::message::{is_continuous, split};
+use super::validation::{LEADER_EXITED, ValidationContext, is_sound, reports_leader_exit, validate};
+use super::{
+    DurabilityProof, FollowerProgress, LogView, MessageRejection, PeerMessage, RaftInput, RaftOptions,
+    RaftOutput, RaftStatus, ReadContext, RejectedConfChange, RelayOrder, ReplicationState, conf_change,
+    log_forwarding,
+};
+use crate::{limits, mutation};
+
+/// A write that is not on disk yet.
+struct PendingWrite {
+    number: u64,
+    /// The number of the last `Ready` that is on disk once this write is.
+    ready: u64,
+    /// The write holds entries or a snapshot.
+    log: bool,
+    /// The write holds a new term or vote.
+    vote: bool,
+    /// Messages that may be sent once the write is on disk.
+    messages: Vec<(NodeId, PeerMessage)>,
+}
+
+/// The consensus state of one member.
+pub struct RaftCore<L: LogView> {
+    raw: RawNode<StorageAdapter<L>>,
+    election_timer: ElectionTimer,
+    /// The hard state that the log was last given.
+    hard: HardState,
+    writes: u64,
+    outstanding: VecDeque<PendingWrite>,
+    /// Reads of the current leadership that Raft has not confirmed yet.
+    reads: BTreeSet<ReadContext>,
+    handed_out: Index,
+    applied_index: Index,
+    conf: ConfState,
+    last_leadership: Leadership,
+    /// An election was requested and starts when it is possible.
+    campaign: bool,
+    /// Set when this member was told that the leader's process has exited: the ticks without a
+    /// heartbeat at that time.
+    leader_exited: Option<usize>,
+    /// As leader: the commit index that the followers were last sent.
+    announced_commit: Index,
+    /// As leader: the number of ticks since each other member last responded.
+    silent_ticks: BTreeMap<NodeId, usize>,
+    /// The member that must never lead, because its entries have no content.
+    witness: Option<NodeId>,
+    /// See [`is_leaving`](Self::is_leaving).
+    is_leaving: bool,
+}
+
+impl<L: LogView> RaftCore<L> {
+    /// Starts from what the log and the state machine have.
+    ///
+    /// # Errors
+    /// If log and state don't match: the state must end within the log, including its boundary. (A
+    /// crash during an installation is repaired earlier.)
+    ///
+    /// # Panics
+    /// If the ID is 0, or if no member can have been in the configuration.
+    pub fn new(options: RaftOptions, log: L) -> Result<Self, StorageFailure> {
+        let RaftOptions { id, seed, applied, conf } = options;
+        assert!(id.0 != 0, "a member's ID is never 0");
+        assert!(conf == ConfState::default() || is_sound(&conf), "invalid configuration: {conf:?}");
+        let hard = check_start(&log, applied)?;
+        let config = Config {
+            id: id.0,
+            election_tick: limits::ELECTION_TICKS,
+            heartbeat_tick: limits::HEARTBEAT_TICKS,
+            min_election_tick: limits::ELECTION_TICKS,
+            max_election_tick: limits::ELECTION_TICKS_MAX,
+            applied,
+            max_size_per_msg: limits::MAX_APPEND_BYTES,
+            max_inflight_msgs: limits::MAX_INFLIGHT_APPENDS,
+            check_quorum: true,
+            pre_vote: true,
+            read_only_option: ReadOnlyOption::Safe,
+            skip_bcast_commit: false,
+            batch_append: true,
+            priority: 0,
+            max_uncommitted_size: limits::MAX_UNCOMMITTED_BYTES,
+            max_committed_size_per_ready: limits::MAX_COMMITTED_BYTES,
+        };
+        let adapter = StorageAdapter::new(log, hard, conf.clone());
+        let raw = RawNode::new(&config, adapter, &log_forwarding::logger())
+            .expect("settings and start were checked");
+        let last_leadership =
+            Leadership { term: hard.term, role: RaftRole::Follower, leader: None, ready: false };
+        let mut core = Self {
+            raw,
+            election_timer: ElectionTimer::new(seed, id),
+            hard,
+            writes: 0,
+            outstanding: VecDeque::new(),
+            reads: BTreeSet::new(),
+            handed_out: applied,
+            applied_index: applied,
+            conf,
+            last_leadership,
+            campaign: false,
+            leader_exited: None,
+            announced_commit: 0,
+            silent_ticks: BTreeMap::new(),
+            witness: None,
+            is_leaving: false,
+        };
+        core.election_timer.update(&mut core.raw, false);
+        core.last_leadership = core.leadership();
+        core.check_failure()?;
+        Ok(core)
+    }
+
+    /// Takes one input and returns everything that it causes.
+    ///
+    /// # Errors
+    /// If the log can't be read. Every later call then fails too.
+    pub fn step(&mut self, input: RaftInput<L::Proof>) -> Result<RaftOutput<L::Write>, StorageFailure> {
+        self.check_failure()?;
+        let mut out = RaftOutput::default();
+        let leading = self.leading_term();
+        let begun = self.handle(input, &mut out)?;
+        self.drain(&mut out)?;
+        while self.report_applied() {
+            self.drain(&mut out)?;
+        }
+        if self.campaign && self.try_campaign() {
+            self.drain(&mut out)?;
+        }
+        if let Some(silence) = self.leader_exited.take_if(|_| begun) {
+            // An election that was started early does not delay the next regular one.
+            self.raw.raft.election_elapsed = silence;
+        }
+        self.leader_exited.take_if(|_| self.raw.raft.leader_id != 0);
+        self.election_timer.update(&mut self.raw, begun);
+        if leading != self.leading_term() {
+            self.announced_commit = 0;
+            // A new leader has just received the votes of a quorum.
+            let voters = self.conf.voters.iter().chain(&self.conf.voters_outgoing);
+            self.silent_ticks = voters.map(|id| (*id, 0)).collect();
+            // Raft has forgotten these reads, and a late response must not confirm them.
+            out.rejected_reads.extend(std::mem::take(&mut self.reads));
+        }
+        out.want_snapshot = self.raw.store().take_wanted();
+        let now = self.leadership();
+        if now != self.last_leadership {
+            if now.role == RaftRole::Leader && self.last_leadership.role != RaftRole::Leader {
+                self.is_leaving = self.witness.is_some() && self.has_uncommitted_removal()?;
+            }
+            self.last_leadership = now;
+            out.leadership = Some(now);
+        }
+        self.check_failure()?;
+        Ok(out)
+    }
+
+    /// Stops sending a message for each commit. From now on followers learn the commit index from
+    /// the next entries, from [`RaftInput::AnnounceCommit`], or from a heartbeat.
+    pub fn defer_commit_messages(&mut self) {
+        self.raw.skip_bcast_commit(true);
+    }
+
+    /// As leader: the commit index last sent to the followers, if the log is committed further.
+    pub fn unannounced_commit(&self) -> Option<Index> {
+        let raft = &self.raw.raft;
+        let unannounced = raft.state == StateRole::Leader && raft.raft_log.committed > self.announced_commit;
+        unannounced.then_some(self.announced_commit)
+    }
+
+    /// Whether a proposal has no chance at the moment: this member is the leader and less than a
+    /// quorum responds, or it is a follower and the leader is silent. Raft needs longer to notice.
+    pub fn is_cut_off(&self) -> bool {
+        if self.raw.raft.state != StateRole::Leader {
+            return self.silent_leader().is_some();
+        }
+        !self.quorum_responds(limits::QUORUM_SILENCE_TICKS, None)
+    }
+
+    /// As leader: whether a quorum has responded within `ticks`, not counting the member `without`.
+    fn quorum_responds(&self, ticks: usize, without: Option<NodeId>) -> bool {
+        let responds = |id: &NodeId| {
+            let has_responded = self.silent_ticks.get(id).is_some_and(|silent| *silent < ticks);
+            id.0 == self.raw.raft.id || (has_responded && Some(*id) != without)
+        };
+        let majority_responds = |voters: &[NodeId]| {
+            voters.is_empty() || voters.iter().filter(|id| responds(id)).count() > voters.len() / 2
+        };
+        majority_responds(&self.conf.voters) && majority_responds(&self.conf.voters_outgoing)
+    }
+
+    /// Sets the member that must never lead. For this member itself, that must be known before the state
+    /// machine reports its first snapshot as applied.
+    pub fn set_witness(&mut self, witness: Option<NodeId>) {
+        self.witness = witness;
+    }
+
+    /// The member that must never lead.
+    pub fn witness(&self) -> Option<NodeId> {
+        self.witness
+    }
+
+    /// Whether this leader of a cluster with a witness is about to lose its vote: it was elected with its own
+    /// removal in its log, or while a spare replaces it.
+    pub fn is_leaving(&self) -> bool {
+        self.is_leaving || !self.conf.voters.contains(&NodeId(self.raw.raft.id))
+    }
+
+    fn has_uncommitted_removal(&self) -> Result<bool, StorageFailure> {
+        let removal = ConfChange::Remove(NodeId(self.raw.raft.id));
+        let (mut next, end) = (self.raw.raft.raft_log.committed + 1, self.last_index() + 1);
+        while next < end {
+            let entries = self.log().entries(next, end, limits::MAX_APPEND_BYTES)?;
+            if entries.iter().any(|entry| conf_change::from_entry(entry).is_ok_and(|it| it.change == removal))
+            {
+                return Ok(true);
+            }
+            next += entries.len() as Index;
+        }
+        Ok(false)
+    }
+
+    fn is_witness(&self) -> bool {
+        self.witness == Some(NodeId(self.raw.raft.id)) && !mutation!(WitnessCampaigns)
+    }
+
+    /// The number of ticks until this member has to send heartbeats, or until it checks why the
+    /// leader sends none. At least 1.
+    pub fn quiet_ticks(&self) -> u32 {
+        let raft = &self.raw.raft;
+        let left = match raft.state {
+            StateRole::Leader => limits::HEARTBEAT_TICKS.saturating_sub(raft.heartbeat_elapsed()),
+            StateRole::Follower if raft.leader_id != raft::INVALID_ID && !self.campaign => {
+                limits::LEADER_PROBE_TICKS.saturating_sub(raft.election_elapsed)
+            }
+            _ => 1,
+        };
+        left.max(1) as u32
+    }
+
+    /// The log's last index, including entries that are not on disk yet.
+    pub fn last_index(&self) -> Index {
+        self.raw.raft.raft_log.last_index()
+    }
+
+    /// The log's last entry known to be on disk.
+    pub fn persisted(&self) -> Index {
+        self.raw.raft.raft_log.persisted
+    }
+
+    /// As leader: the last entry that a member has acknowledged in this term.
+    pub fn matched(&self, id: NodeId) -> Index {
+        self.raw.raft.prs().get(id.0).map_or(0, |progress| progress.matched)
+    }
+
+    /// As leader: the last entry sent to a member that gets entries without waiting for its responses.
+    pub fn sent_to(&self, id: NodeId) -> Option<Index> {
+        let progress = self.raw.raft.prs().get(id.0)?;
+        (progress.state == ProgressState::Replicate).then(|| progress.next_idx - 1)
+    }
+
+    /// The append that the leader wants this member to pass on; `None` if its log lacks the entries.
+    ///
+    /// # Errors
+    /// If the log can't be read.
+    pub fn fill(&self, order: RelayOrder) -> Result<Option<PeerMessage>, StorageFailure> {
+        let append = order.fill(&self.raw.raft.raft_log);
+        self.check_failure().map(|()| append)
+    }
+
+    /// The log.
+    pub fn log(&self) -> &L {
+        &self.raw.store().log
+    }
+
+    /// The core's current state.
+    pub fn status(&self) -> RaftStatus {
+        let raft = &self.raw.raft;
+        let mut progress = BTreeMap::new();
+        if raft.state == StateRole::Leader {
+            for (id, peer) in raft.prs().iter().filter(|(id, _)| **id != raft.id) {
+                let sending = match peer.state {
+                    ProgressState::Probe => ReplicationState::Probe,
+                    ProgressState::Replicate => ReplicationState::Replicate,
+                    ProgressState::Snapshot => ReplicationState::Snapshot,
+                };
+                let known =
+                    FollowerProgress { matched: peer.matched, recent_active: peer.recent_active, sending };
+                progress.insert(NodeId(*id), known);
+            }
+        }
+        let now = self.leadership();
+        RaftStatus {
+            id: NodeId(raft.id),
+            role: now.role,
+            term: now.term,
+            leader: now.leader,
+            commit: raft.raft_log.committed,
+            handed_out: self.handed_out,
+            applied: raft.raft_log.applied,
+            first_index: self.log().first_index(),
+            last_index: raft.raft_log.last_index(),
+            persisted: raft.raft_log.persisted,
+            transfer_to: raft.lead_transferee.map(NodeId),
+            conf: self.conf.clone(),
+            progress,
+        }
+    }
+
+    fn check_failure(&self) -> Result<(), StorageFailure> {
+        self.raw.store().failure().map_or(Ok(()), Err)
+    }
+
+    fn leading_term(&self) -> (Term, bool) {
+        (self.raw.raft.term, self.raw.raft.state == StateRole::Leader)
+    }
+
+    /// The current leadership, as in [`RaftOutput::leadership`].
+    pub fn leadership(&self) -> Leadership {
+        let raft = &self.raw.raft;
+        let role = match raft.state {
+            StateRole::Leader => RaftRole::Leader,
+            StateRole::Candidate => RaftRole::Candidate,
+            StateRole::PreCandidate => RaftRole::PreCandidate,
+            StateRole::Follower if raft.promotable() => RaftRole::Follower,
+            StateRole::Follower => RaftRole::Learner,
+        };
+        let leader = Some(NodeId(raft.leader_id)).filter(|id| id.0 != 0);
+        let ready = raft.state == StateRole::Leader
+            && raft.raft_log.term(self.handed_out).is_ok_and(|term| term == raft.term);
+        Leadership { term: raft.term, role, leader, ready }
+    }
+
+    /// Passes one input to raft. Returns whether a timeout started an election.
+    fn handle(
+        &mut self,
+        input: RaftInput<L::Proof>,
+        out: &mut RaftOutput<L::Write>,
+    ) -> Result<bool, StorageFailure> {
+        match input {
+            RaftInput::Tick => {
+                let begun = self.tick();
+                out.silent_leader = self.silent_leader();
+                return Ok(begun);
+            }
+            RaftInput::Messages(messages) => self.messages(messages, out)?,
+            RaftInput::Propose { entries } => self.propose(entries, out),
+            RaftInput::ProposeConf { proposal } => self.propose_conf(proposal, out),
+            RaftInput::Read { context } => self.read(context, out),
+            RaftInput::Durable(proof) => self.durable(proof.number(), out),
+            RaftInput::Applied(index) => {
+                assert!(index <= self.handed_out, "applied {index}, handed out {}", self.handed_out);
+                self.applied_index = self.applied_index.max(index);
+            }
+            RaftInput::AnnounceCommit => self.announce_commit(),
+            RaftInput::Transfer { to } => self.transfer(to),
+            RaftInput::Campaign => self.campaign = true,
+            RaftInput::Unreachable(id) => self.raw.report_unreachable(id.0),
+            RaftInput::ProcessExited(id) => self.on_leader_exit(id),
+            RaftInput::SnapshotSent { to, ok } => {
+                let status = if ok { SnapshotStatus::Finish } else { SnapshotStatus::Failure };
+                self.raw.report_snapshot(to.0, status);
+            }
+            RaftInput::SnapshotMade(meta) => {
+                assert!(
+                    meta.index <= self.handed_out,
+                    "a snapshot can't contain entries that were never handed out"
+                );
+                self.raw.mut_store().offer(meta);
+            }
+            RaftInput::Cut(meta) => self.cut(&meta, false, out),
+            RaftInput::Erase(meta) => self.cut(&meta, true, out),
+        }
+        Ok(false)
+    }
+
+    fn announce_commit(&mut self) {
+        if self.raw.raft.state == StateRole::Leader {
+            self.raw.raft.bcast_append();
+            self.note_commit_announced();
+        }
+    }
+
+    /// Entries carry the commit index, and so do appends without entries. A peer that gets none now
+    /// gets it with the next.
+    fn note_commit_announced(&mut self) {
+        self.announced_commit = self.raw.raft.raft_log.committed;
+    }
+
+    fn tick(&mut self) -> bool {
+        let leads = self.raw.raft.state == StateRole::Leader;
+        self.silent_ticks.values_mut().for_each(|ticks| *ticks += 1);
+        self.forget_silent_leader();
+        if !leads && !self.may_campaign() {
+            // Time passes all the same. Otherwise other members would be denied a vote for longer.
+            self.raw.raft.election_elapsed += 1;
+            return false;
+        }
+        let acted = self.raw.tick();
+        acted && !leads
+    }
+
+    /// A witness or a member without a vote never campaigns, so Raft would keep its leader forever. Such a
+    /// member must not trust a leader that has been silent for long, because it may have been
+    /// removed. The next heartbeat names the leader again.
+    fn forget_silent_leader(&mut self) {
+        let never_campaigns = !self.raw.raft.promotable() || self.is_witness();
+        let raft = &mut self.raw.raft;
+        let silent = raft.election_elapsed >= limits::ELECTION_TICKS_MAX;
+        if silent && raft.state == StateRole::Follower && never_campaigns {
+            raft.leader_id = raft::INVALID_ID;
+        }
+    }
+
+    /// The leader, if it has missed a heartbeat.
+    fn silent_leader(&self) -> Option<NodeId> {
+        let raft = &self.raw.raft;
+        let silent = raft.state == StateRole::Follower && raft.election_elapsed >= limits::LEADER_PROBE_TICKS;
+        Some(NodeId(raft.leader_id)).filter(|id| silent && id.0 != 0)
+    }
+
+    /// Stops following a leader whose process has exited, and campaigns soon. The request for
+    /// pre-votes gives this reason. Members that miss the leader too accept it, and members that
+    /// still hear the leader reject it. So false information deposes no leader.
+    fn on_leader_exit(&mut self, id: NodeId) {
+        if self.silent_leader() != Some(id) {
+            return;
+        }
+        let me = self.raw.raft.id;
+        let before = self
+            .conf
+            .voters
+            .iter()
+            .filter(|other| **other != id && Some(**other) != self.witness && other.0 < me)
+            .count();
+        self.leader_exited = Some(self.raw.raft.election_elapsed);
+        self.election_timer.shorten(&mut self.raw, before);
+        self.raw.raft.leader_id = raft::INVALID_ID;
+        if mutation!(SkipLeaderProbeConfirmation) {
+            self.raw.raft.pre_vote = false;
+        }
+    }
+
+    /// Raft panics in two cases: when it campaigns while the state machine is behind the log's
+    /// start, and when it wins with a log that is not on disk (for example by its own vote alone).
+    fn may_campaign(&self) -> bool {
+        !self.installing() && !self.unpersisted() && !self.is_witness()
+    }
+
+    fn installing(&self) -> bool {
+        self.raw.raft.raft_log.applied + 1 < self.raw.raft.raft_log.first_index()
+    }
+
+    fn unpersisted(&self) -> bool {
+        let log = &self.raw.raft.raft_log;
+        log.persisted != log.last_index() || self.outstanding.iter().any(|write| write.log)
+    }
+
+    fn try_campaign(&mut self) -> bool {
+        let follows = self.raw.raft.state == StateRole::Follower;
+        if !follows || self.raw.raft.leader_id != 0 {
+            self.campaign = false;
+            return false;
+        }
+        if !self.raw.raft.promotable() || !self.may_campaign() {
+            return false;
+        }
+        // Raft itself declines, without an error, while membership changes wait to be applied.
+        let done = self.raw.campaign().is_ok() && self.raw.raft.state != StateRole::Follower;
+        self.campaign = !done;
+        done
+    }
+
+    fn messages(
+        &mut self,
+        messages: Vec<(NodeId, PeerMessage)>,
+        out: &mut RaftOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        for (sender, PeerMessage(mut message)) in messages {
+            let verdict = self.validate(sender, &message);
+            if let Err(rejected) = verdict
+                && !mutation!(SkipMessageValidation)
+            {
+                tracing::debug!(%sender, %rejected, "rejected a message from a peer");
+                out.invalid_messages.push((sender, rejected));
+                continue;
+            }
+            if reports_leader_exit(&message)
+                && let Some(leader) = self.silent_leader().filter(|leader| *leader != sender)
+            {
+                self.on_leader_exit(leader);
+            }
+            if matches!(
+                message.get_msg_type(),
+                MessageType::MsgHeartbeatResponse | MessageType::MsgAppendResponse
+            ) {
+                self.silent_ticks.insert(sender, 0);
+            }
+            match message.get_msg_type() {
+                MessageType::MsgTimeoutNow if self.is_witness() => continue,
+                MessageType::MsgRequestVote | MessageType::MsgRequestPreVote
+                    if self.is_witness() && mutation!(WitnessVotesForAnyLog) =>
+                {
+                    message.set_log_term(Term::MAX);
+                }
+                _ => {}
+            }
+            let snapshot = message.get_msg_type() == MessageType::MsgSnapshot;
+            // Raft may still decline a message, such as a response without a request. That needs no
+            // response.
+            let _ = self.raw.step(message);
+            // The next message must find a log that begins after the snapshot.
+            if snapshot {
+                self.drain(out)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn validate(&self, sender: NodeId, message: &Message) -> Result<(), MessageRejection> {
+        let raft = &self.raw.raft;
+        let view = ValidationContext {
+            id: NodeId(raft.id),
+            term: raft.term,
+            role: raft.state,
+            leader: raft.leader_id,
+            committed: raft.raft_log.committed,
+            last_index: raft.raft_log.last_index(),
+            is_member: &|id| raft.prs().get(id).is_some(),
+            term_at: &|index| raft.raft_log.term(index).ok().filter(|term| *term != 0),
+            unconfigured: self.conf.voters.is_empty(),
+            unpersisted: self.unpersisted(),
+            installing: self.installing(),
+        };
+        validate(sender, message, &view)
+    }
+
+    fn propose(&mut self, entries: Vec<Bytes>, out: &mut RaftOutput<L::Write>) {
+        let fits = entries.iter().all(|entry| entry.len() <= limits::MAX_ENTRY_BYTES);
+        if entries.is_empty() {
+            return;
+        }
+        let mut message = Message::default();
+        message.set_msg_type(MessageType::MsgPropose);
+        message.set_from(self.raw.raft.id);
+        let raws: Vec<RaftEntry> =
+            entries.iter().map(|data| RaftEntry { data: data.clone(), ..Default::default() }).collect();
+        message.set_entries(raws.into());
+        let leads = self.raw.raft.state == StateRole::Leader;
+        if !leads || !fits || self.raw.step(message).is_err() {
+            out.rejected = entries;
+        } else {
+            self.note_commit_announced();
+        }
+    }
+
+    fn propose_conf(&mut self, proposal: ConfProposal, out: &mut RaftOutput<L::Write>) {
+        if let Err(reason) = self.try_propose_conf(&proposal) {
+            out.rejected_conf_change = Some(RejectedConfChange { proposal, reason });
+        }
+    }
+
+    fn try_propose_conf(&mut self, proposal: &ConfProposal) -> Result<(), Error> {
+        let raft = &self.raw.raft;
+        if raft.state != StateRole::Leader {
+            return Err(Error::NotDone(NotDone::NotLeader));
+        }
+        if raft.has_pending_conf() || (self.conf.is_joint() && proposal.change != ConfChange::LeaveJoint) {
+            return Err(Error::NotDone(NotDone::ChangeInProgress));
+        }
+        conf_change::check(&proposal.change, &self.conf)?;
+        let raw = conf_change::to_raft(&proposal.change);
+        debug_assert!(raw.compute_size() < 1024);
+        self.raw
+            .propose_conf_change(proposal.to_bytes().to_vec(), raw)
+            .map_err(|_| Error::NotDone(NotDone::Busy))
+    }
+
+    fn read(&mut self, context: ReadContext, out: &mut RaftOutput<L::Write>) {
+        let raft = &self.raw.raft;
+        let may = raft.state == StateRole::Leader
+            && raft.commit_to_current_term()
+            && self.reads.len() < limits::MAX_PENDING_READS;
+        if may {
+            self.reads.insert(context);
+            self.raw.read_index(context.encoded());
+            // Only voters confirm a read, and there may be many more learners. The witness is skipped while the
+            // others suffice; if they fail now, the next regular heartbeat asks it.
+            let skipped =
+                self.witness.filter(|id| self.quorum_responds(limits::LEADER_PROBE_TICKS, Some(*id)));
+            let is_needed =
+                |to: u64| !self.conf.learners.contains(&NodeId(to)) && skipped != Some(NodeId(to));
+            self.raw
+                .raft
+                .msgs
+                .retain(|it| it.get_msg_type() != MessageType::MsgHeartbeat || is_needed(it.to));
+        } else {
+            out.rejected_reads.push(context);
+        }
+    }
+
+    fn transfer(&mut self, to: Option<NodeId>) {
+        let raft = &self.raw.raft;
+        if raft.state != StateRole::Leader {
+            return;
+        }
+        let can_lead = |id: &NodeId| self.conf.voters.contains(id) && Some(*id) != self.witness;
+        let to = to.or_else(|| {
+            let others = raft
+                .prs()
+                .iter()
+                .filter(|(id, peer)| **id != raft.id && peer.recent_active && can_lead(&NodeId(**id)));
+            others.max_by_key(|(id, peer)| (peer.matched, **id)).map(|(id, _)| NodeId(*id))
+        });
+        if let Some(to) = to.filter(can_lead) {
+            self.raw.transfer_leader(to.0);
+        }
+    }
+
+    fn cut(&mut self, meta: &SnapshotMeta, forget: bool, out: &mut RaftOutput<L::Write>) {
+        let applied = self.raw.raft.raft_log.applied;
+        let log = &mut self.raw.mut_store().log;
+        // Earlier cuts may have left something to erase.
+        let first = log.first_index() - u64::from(forget);
+        if meta.index < first || meta.index > applied {
+            return;
+        }
+        self.writes += 1;
+        out.writes.push(match forget {
+            true => log.stage_erase(self.writes, meta),
+            false => log.stage_cut(self.writes, meta),
+        });
+        self.outstanding.push_back(PendingWrite {
+            number: self.writes,
+            ready: 0,
+            log: false,
+            vote: false,
+            messages: Vec::new(),
+        });
+    }
+
+    /// Notes that writes up to `number` are on disk, and releases the messages that waited for
+    /// them.
+    fn durable(&mut self, number: u64, out: &mut RaftOutput<L::Write>) {
+        assert!(number <= self.writes, "write {number} was never staged");
+        let mut ready = 0;
+        while self.outstanding.front().is_some_and(|write| write.number <= number) {
+            let write = self.outstanding.pop_front().expect("it was just looked at");
+            ready = ready.max(write.ready);
+            out.messages.extend(write.messages);
+        }
+        if ready != 0 {
+            self.raw.on_persist_ready(ready);
+        }
+    }
+
+    /// Tells Raft how far the state machine has applied. Returns whether that was new.
+    fn report_applied(&mut self) -> bool {
+        let log = &self.raw.raft.raft_log;
+        // A snapshot may be installed before the log's record of it is on disk.
+        let index = self.applied_index.min(log.committed).min(log.persisted);
+        let news = index > log.applied;
+        if news {
+            self.raw.advance_apply_to(index);
+        }
+        news
+    }
+
+    /// Carries out everything that Raft has ready.
+    fn drain(&mut self, out: &mut RaftOutput<L::Write>) -> Result<(), StorageFailure> {
+        while self.raw.has_ready() {
+            let mut ready = self.raw.ready();
+            let number = ready.number();
+            let at_once = ready.take_messages();
+            let promises = ready.take_persisted_messages();
+            for state in ready.take_read_states() {
+                let context = ReadContext::decoded(&state.request_ctx);
+                let asked = context.filter(|context| self.reads.remove(context));
+                out.reads.extend(asked.map(|context| (context, state.index)));
+            }
+            let entries: Vec<Entry> = ready.entries().iter().map(entry_from_raft).collect();
+            let snapshot = (!ready.snapshot().is_empty()).then(|| snapshot_from_raft(ready.snapshot()));
+            let committed = ready.take_committed_entries();
+            if let Some(meta) = snapshot {
+                self.stage_snapshot(meta, out);
+            }
+            if !entries.is_empty() || self.vote_changed() || self.activates_conf_change(&committed) {
+                self.stage(&entries, out);
+            }
+            self.raw.advance_append_async(ready);
+            self.track_ready(number);
+            self.send_when_durable(at_once, false, out);
+            self.send_when_durable(promises, true, out);
+            for raw in &committed {
+                self.hand_out(&entry_from_raft(raw), out)?;
+            }
+            self.check_failure()?;
+        }
+        Ok(())
+    }
+
+    fn current_hard_state(&self) -> HardState {
+        let mut hard = hard_from_raft(&self.raw.raft.hard_state());
+        if mutation!(ForgetVote) {
+            hard.vote = NodeId(0);
+        }
+        hard
+    }
+
+    /// Whether there is a new term or vote to write. A new commit index alone waits for the next
+    /// write, because it is soon known again after a crash. The exception is a commit index that
+    /// activates a membership change. If the leader's disk were lost then, the other members would
+    /// not know that they are enough to elect a new leader.
+    fn vote_changed(&self) -> bool {
+        let now = self.current_hard_state();
+        (now.term, now.vote) != (self.hard.term, self.hard.vote)
+    }
+
+    /// Whether these entries activate a membership change that the log does not record as committed
+    /// yet.
+    fn activates_conf_change(&self, committed: &[RaftEntry]) -> bool {
+        let change = |entry: &RaftEntry| entry.get_entry_type() != EntryType::EntryNormal;
+        !mutation!(UseUncommittedMembership)
+            && committed.iter().any(change)
+            && self.current_hard_state() != self.hard
+    }
+
+    fn stage_snapshot(&mut self, meta: SnapshotMeta, out: &mut RaftOutput<L::Write>) {
+        let hard = self.current_hard_state();
+        let vote = self.vote_changed();
+        self.hard = hard;
+        self.writes += 1;
+        let number = self.writes;
+        out.writes.push(self.raw.mut_store().log.stage_snapshot(number, hard, &meta));
+        self.track_write(true, vote);
+        self.handed_out = meta.index;
+        self.conf = meta.conf.clone();
+        // A newer snapshot replaces one that the caller has not begun to install.
+        out.committed.retain(|entry| entry.index > meta.index);
+        out.install = Some(meta);
+    }
+
+    fn stage(&mut self, entries: &[Entry], out: &mut RaftOutput<L::Write>) {
+        let hard = self.current_hard_state();
+        let vote = self.vote_changed();
+        let news = (hard != self.hard).then_some(hard);
+        self.hard = hard;
+        self.writes += 1;
+        let number = self.writes;
+        out.writes.push(self.raw.mut_store().log.stage(number, news, entries));
+        self.track_write(!entries.is_empty(), vote);
+    }
+
+    fn track_write(&mut self, log: bool, vote: bool) {
+        let number = self.writes;
+        self.outstanding.push_back(PendingWrite { number, ready: 0, log, vote, messages: Vec::new() });
+    }
+
+    /// A `Ready` is on disk once the last write before it is.
+    fn track_ready(&mut self, ready: u64) {
+        match self.outstanding.back_mut() {
+            Some(write) => write.ready = ready,
+            None => self.raw.on_persist_ready(ready),
+        }
+    }
+
+    /// Sends messages, or holds them back until the disk has what they rest on. A leader's entries
+    /// may be sent before its own disk has them, but its term may not. After a crash it could
+    /// otherwise lead the same term again, with other entries.
+    fn send_when_durable(&mut self, messages: Vec<Message>, promise: bool, out: &mut RaftOutput<L::Write>) {
+        if messages.is_empty() {
+            return;
+        }
+        let leader_exited = self.leader_exited.is_some();
+        let with_reason = move |mut message: Message| {
+            if leader_exited && message.get_msg_type() == MessageType::MsgRequestPreVote {
+                message.set_context(LEADER_EXITED.into());
+            }
+            message
+        };
+        let messages = messages
+            .into_iter()
+            .filter(is_continuous)
+            .flat_map(split)
+            .map(with_reason)
+            .map(|message| (NodeId(message.get_to()), PeerMessage(message)));
+        let rests_on = if promise {
+            self.outstanding.back_mut()
+        } else {
+            self.outstanding.iter_mut().rev().find(|write| write.vote)
+        };
+        match rests_on {
+            Some(write) if !mutation!(SendBeforeDurable) => write.messages.extend(messages),
+            _ => out.messages.extend(messages),
+        }
+    }
+
+    fn hand_out(&mut self, entry: &Entry, out: &mut RaftOutput<L::Write>) -> Result<(), StorageFailure> {
+        assert_eq!(entry.index, self.handed_out + 1, "committed entries come without gaps");
+        let payload = match entry.kind {
+            EntryKind::Normal => CommittedPayload::Proposals(entry.data.clone()),
+            EntryKind::Config => {
+                let ConfProposal { change, request } = conf_change::from_entry(entry).map_err(|error| {
+                    let why = format!("entry {}: {error}", entry.index);
+                    self.raw.store().keep(StorageFailure::damaged("raft log", why))
+                })?;
+                self.apply_change(&change);
+                CommittedPayload::Config { change, request, after: self.conf.clone() }
+            }
+        };
+        self.handed_out = entry.index;
+        out.committed.push(CommittedEntry { index: entry.index, term: entry.term, payload });
+        Ok(())
+    }
+
+    /// Activates a committed membership change. A change that does not fit has no effect. This is
+    /// the same on every member, because all have the same configuration at this entry.
+    fn apply_change(&mut self, change: &ConfChange) {
+        assert!(!self.conf.voters.is_empty(), "a member without a configuration accepts no entries");
+        match self.raw.apply_conf_change(&conf_change::to_raft(change)) {
+            Ok(raw) => self.conf = conf_from_raft(&raw),
+            Err(error) => tracing::error!(?change, %error, "a committed membership change had no effect"),
+        }
+        // Raft would continue to lead, and panic at the next commit.
+        if !self.raw.raft.promotable() && self.raw.raft.state != StateRole::Follower {
+            let term = self.raw.raft.term;
+            self.raw.raft.become_follower(term, raft::INVALID_ID);
+        }
+    }
+}
+
+/// Returns the hard state to start from, if log and state match.
+fn check_start<L: LogView>(log: &L, applied: Index) -> Result<HardState, StorageFailure> {
+    let (mut hard, boundary) = log.start();
+    let last = log.last_index();
+    let damaged = |why: String| Err(StorageFailure::damaged("raft log", why));
+    if applied < boundary.index {
+        return damaged(format!(
+            "the state ends with entry {applied}, but the log starts after entry {}",
+            boundary.index
+        ));
+    }
+    if applied > last || hard.commit > last {
+        let known = applied.max(hard.commit);
+        return damaged(format!("it ends with entry {last}, but entry {known} was committed"));
+    }
+    // The commit index on disk may lag. The term is never lower than that of the last entry.
+    hard.commit = hard.commit.max(applied).max(boundary.index);
+    let last_term = log.term(last)?.unwrap_or(0);
+    if hard.term < last_term {
+        hard.term = last_term;
+        hard.vote = NodeId(0);
+    }
+    Ok(hard)
+}

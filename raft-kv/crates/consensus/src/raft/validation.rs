@@ -1,0 +1,306 @@
+//! Validates messages from peers before Raft sees them.
+//!
+//! Raft trusts its peers. It panics on a commit index beyond its log, on a term of 0, on a snapshot
+//! with an invalid configuration, and more. A faulty peer must never stop another member. So every
+//! message passes this function, which handles all inputs. Each rule names the failure that it
+//! prevents. Every message that a correct member sends must pass.
+
+use raft::eraftpb::{Message, MessageType};
+use raft::{CAMPAIGN_TRANSFER, StateRole};
+use raft_kv_types::{ConfState, Index, NodeId, Term};
+
+use super::adapter::{conf_from_raft, entry_from_raft, is_in};
+use super::conf_change;
+use crate::limits::{MAX_ENTRY_BYTES, MAX_MEMBERS_AND_REPLICAS, MAX_PEER_CONTEXT_BYTES, MAX_RAFT_NUMBER};
+
+/// The context of a request for pre-votes whose sender was told that the leader's process has
+/// exited.
+pub(super) const LEADER_EXITED: &[u8] = b"leader gone";
+
+/// Whether the sender was told that the leader's process has exited.
+pub(super) fn reports_leader_exit(message: &Message) -> bool {
+    message.get_msg_type() == MessageType::MsgRequestPreVote && message.get_context() == LEADER_EXITED
+}
+
+/// Why a message was rejected.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, thiserror::Error)]
+pub enum MessageRejection {
+    /// The message names another sender than the one that the connection belongs to.
+    #[error("the message names another node as its sender")]
+    FalseSender,
+    /// The message is addressed to another member.
+    #[error("the message is for another member")]
+    WrongReceiver,
+    /// Members never send this kind of message to each other.
+    #[error("members never send this kind of message")]
+    NotForPeers,
+    /// A number is out of range: term 0, or a term or index that no member can have reached.
+    #[error("a term or index is out of range")]
+    OutOfRange,
+    /// Fields that do not belong to this kind of message, or contradict each other.
+    #[error("the fields of the message contradict each other")]
+    Inconsistent,
+    /// The entries have a gap, are out of order, are too large, or hold an unreadable membership
+    /// change.
+    #[error("the entries of the message are not a part of a valid log")]
+    BadEntries,
+    /// No member can have made this snapshot.
+    #[error("no member can have made the snapshot in the message")]
+    BadSnapshot,
+    /// The message refers to entries that this log does not have. Either the sender is faulty, or
+    /// this member has lost entries that it had acknowledged.
+    #[error("the message refers to entries that this member never had")]
+    BeyondLog,
+    /// A second leader in one term.
+    #[error("the sender claims to lead a term that has another leader")]
+    SecondLeader,
+    /// A response from a node that is not a member. A member that was just removed may send one.
+    #[error("the response comes from a node that is not a member")]
+    NotAMember,
+    /// The message comes at the wrong time. Correct members send such messages when the network
+    /// delays them.
+    #[error("the message comes at the wrong time")]
+    NotNow,
+}
+
+impl MessageRejection {
+    /// Whether the message shows that a member (this one or the sender) is faulty. Otherwise it is
+    /// only late.
+    pub fn is_fault(self) -> bool {
+        !matches!(self, Self::NotAMember | Self::NotNow)
+    }
+}
+
+/// What the rules need to know about this member.
+pub(super) struct ValidationContext<'a> {
+    pub(super) id: NodeId,
+    pub(super) term: Term,
+    pub(super) role: StateRole,
+    pub(super) leader: u64,
+    pub(super) committed: Index,
+    pub(super) last_index: Index,
+    pub(super) is_member: &'a dyn Fn(u64) -> bool,
+    pub(super) term_at: &'a dyn Fn(Index) -> Option<Term>,
+    /// This member waits for its first snapshot and has no configuration.
+    pub(super) unconfigured: bool,
+    /// Entries or a snapshot are not on disk yet, so this member could not lead.
+    pub(super) unpersisted: bool,
+    /// A snapshot is being installed.
+    pub(super) installing: bool,
+}
+
+/// Checks whether `message` from the verified `sender` may be passed to raft.
+pub(super) fn validate(
+    sender: NodeId,
+    message: &Message,
+    view: &ValidationContext<'_>,
+) -> Result<(), MessageRejection> {
+    check_addressing(sender, message, view)?;
+    check_fields(message)?;
+    match message.get_msg_type() {
+        MessageType::MsgAppend => append(message, view),
+        MessageType::MsgHeartbeat => heartbeat(message, view),
+        MessageType::MsgSnapshot => snapshot(message, view),
+        MessageType::MsgRequestVote | MessageType::MsgRequestPreVote => vote(message),
+        MessageType::MsgRequestVoteResponse | MessageType::MsgRequestPreVoteResponse => {
+            vote_response(message, view)
+        }
+        MessageType::MsgAppendResponse => append_response(message, view),
+        MessageType::MsgHeartbeatResponse => member(message, view),
+        MessageType::MsgTimeoutNow => timeout_now(message, view),
+        _ => Err(MessageRejection::NotForPeers),
+    }
+}
+
+fn ensure(holds: bool, otherwise: MessageRejection) -> Result<(), MessageRejection> {
+    if holds { Ok(()) } else { Err(otherwise) }
+}
+
+fn check_addressing(
+    sender: NodeId,
+    message: &Message,
+    view: &ValidationContext<'_>,
+) -> Result<(), MessageRejection> {
+    ensure(
+        sender.0 != 0 && sender != view.id && message.get_from() == sender.0,
+        MessageRejection::FalseSender,
+    )?;
+    ensure(message.get_to() == view.id.0, MessageRejection::WrongReceiver)?;
+    // Raft treats a message of term 0 as one of its own. It also adds to numbers without checking
+    // for overflow.
+    let term = message.get_term();
+    ensure((1..=MAX_RAFT_NUMBER).contains(&term), MessageRejection::OutOfRange)?;
+    let numbers = [
+        message.get_index(),
+        message.get_log_term(),
+        message.get_commit(),
+        message.get_commit_term(),
+        message.get_reject_hint(),
+    ];
+    ensure(numbers.iter().all(|number| *number <= MAX_RAFT_NUMBER), MessageRejection::OutOfRange)
+}
+
+/// Checks that only the fields that this kind of message uses are set.
+fn check_fields(message: &Message) -> Result<(), MessageRejection> {
+    use MessageType::*;
+    let kind = message.get_msg_type();
+    let votes = matches!(
+        kind,
+        MsgRequestVote | MsgRequestPreVote | MsgRequestVoteResponse | MsgRequestPreVoteResponse
+    );
+    let context = message.get_context().len();
+    let plain = message.get_request_snapshot() == 0
+        && message.get_priority() == 0
+        && message.get_deprecated_priority() == 0
+        && (kind == MsgAppend || message.get_entries().is_empty())
+        && (kind == MsgSnapshot || !message.has_snapshot())
+        && (votes || message.get_commit_term() == 0)
+        && (kind == MsgAppendResponse || message.get_reject_hint() == 0)
+        && match kind {
+            MsgHeartbeat | MsgHeartbeatResponse => context <= MAX_PEER_CONTEXT_BYTES,
+            MsgRequestPreVote => context == 0 || reports_leader_exit(message),
+            MsgRequestVote => context == 0 || message.get_context() == CAMPAIGN_TRANSFER,
+            _ => context == 0,
+        };
+    ensure(plain, MessageRejection::Inconsistent)
+}
+
+/// The term is 0 exactly if the index is 0.
+fn is_log_position(index: Index, term: Term) -> bool {
+    (index == 0) == (term == 0)
+}
+
+fn from_leader(message: &Message, view: &ValidationContext<'_>) -> Result<(), MessageRejection> {
+    let same_term = message.get_term() == view.term;
+    let other_leads = view.leader != 0 && view.leader != message.get_from();
+    ensure(!(same_term && other_leads), MessageRejection::SecondLeader)
+}
+
+fn append(message: &Message, view: &ValidationContext<'_>) -> Result<(), MessageRejection> {
+    let (index, log_term) = (message.get_index(), message.get_log_term());
+    ensure(
+        is_log_position(index, log_term) && log_term <= message.get_term(),
+        MessageRejection::Inconsistent,
+    )?;
+    let mut expected = index;
+    let mut term = log_term.max(1);
+    for raw in message.get_entries() {
+        expected += 1;
+        let in_order = raw.get_index() == expected
+            && (term..=message.get_term()).contains(&raw.get_term())
+            && raw.data.len() + raw.context.len() <= MAX_ENTRY_BYTES;
+        ensure(in_order && !raw.get_sync_log(), MessageRejection::BadEntries)?;
+        term = raw.get_term();
+        match raw.get_entry_type() {
+            raft::eraftpb::EntryType::EntryNormal => {}
+            raft::eraftpb::EntryType::EntryConfChangeV2 => {
+                let readable = conf_change::from_entry(&entry_from_raft(raw)).is_ok();
+                ensure(readable, MessageRejection::BadEntries)?;
+            }
+            raft::eraftpb::EntryType::EntryConfChange => return Err(MessageRejection::BadEntries),
+        }
+    }
+    from_leader(message, view)?;
+    // A member without a configuration must not append entries: a later promotion in them would
+    // make it its own majority. Its first configuration comes with a snapshot. An append that does
+    // not fit its empty log passes, so that the leader learns its position.
+    ensure(!view.unconfigured || index > view.last_index, MessageRejection::NotNow)?;
+    // A committed entry must not be contradicted.
+    if message.get_term() >= view.term {
+        for raw in message.get_entries() {
+            if raw.get_index() > view.committed {
+                break;
+            }
+            let known = (view.term_at)(raw.get_index());
+            let agrees = known.is_none_or(|known| known == raw.get_term());
+            ensure(agrees, MessageRejection::BadEntries)?;
+        }
+    }
+    Ok(())
+}
+
+fn heartbeat(message: &Message, view: &ValidationContext<'_>) -> Result<(), MessageRejection> {
+    ensure(message.get_index() == 0 && message.get_log_term() == 0, MessageRejection::Inconsistent)?;
+    from_leader(message, view)?;
+    // A leader sends only a commit index that this member has acknowledged. Raft panics on a higher
+    // one.
+    let current = message.get_term() >= view.term;
+    ensure(!current || message.get_commit() <= view.last_index, MessageRejection::BeyondLog)
+}
+
+fn snapshot(message: &Message, view: &ValidationContext<'_>) -> Result<(), MessageRejection> {
+    let raw = message.get_snapshot();
+    let (index, term) = (raw.get_metadata().get_index(), raw.get_metadata().get_term());
+    ensure(message.get_index() == 0 && message.get_log_term() == 0, MessageRejection::Inconsistent)?;
+    let possible = (1..=MAX_RAFT_NUMBER).contains(&index)
+        && (1..=message.get_term()).contains(&term)
+        && raw.get_data().is_empty();
+    ensure(possible, MessageRejection::BadSnapshot)?;
+    // Raft stops on a configuration that it can't use, and assumes that this member is part of it.
+    let conf = conf_from_raft(raw.get_metadata().get_conf_state());
+    ensure(is_sound(&conf) && is_in(&conf, view.id), MessageRejection::BadSnapshot)?;
+    from_leader(message, view)?;
+    // A committed entry must not be contradicted.
+    let contradicts = index <= view.committed && (view.term_at)(index).is_some_and(|known| known != term);
+    ensure(!contradicts, MessageRejection::BadSnapshot)
+}
+
+/// Whether a member can have been in this configuration.
+pub(super) fn is_sound(conf: &ConfState) -> bool {
+    let ascending = |ids: &[NodeId]| {
+        ids.first().is_none_or(|first| first.0 != 0) && ids.windows(2).all(|pair| pair[0] < pair[1])
+    };
+    let lists = [&conf.voters, &conf.learners, &conf.voters_outgoing, &conf.learners_next];
+    lists.iter().all(|list| ascending(list) && list.len() <= MAX_MEMBERS_AND_REPLICAS)
+        && !conf.voters.is_empty()
+        && conf.learners.iter().all(|id| !conf.votes(*id) && !conf.learners_next.contains(id))
+        && conf.learners_next.iter().all(|id| conf.voters_outgoing.contains(id) && !conf.voters.contains(id))
+        && (conf.is_joint() || (conf.learners_next.is_empty() && !conf.auto_leave))
+}
+
+fn vote(message: &Message) -> Result<(), MessageRejection> {
+    let (index, log_term) = (message.get_index(), message.get_log_term());
+    let (commit, commit_term) = (message.get_commit(), message.get_commit_term());
+    // A candidate campaigns for a term above all terms in its log.
+    let possible = is_log_position(index, log_term)
+        && is_log_position(commit, commit_term)
+        && log_term < message.get_term()
+        && commit <= index
+        && commit_term <= log_term
+        && !message.get_reject();
+    ensure(possible, MessageRejection::Inconsistent)
+}
+
+fn vote_response(message: &Message, view: &ValidationContext<'_>) -> Result<(), MessageRejection> {
+    member(message, view)?;
+    let possible = is_log_position(message.get_commit(), message.get_commit_term())
+        && message.get_commit_term() <= message.get_term()
+        && message.get_index() == 0
+        && message.get_log_term() == 0;
+    ensure(possible, MessageRejection::Inconsistent)?;
+    // Raft asserts that a new leader has its whole log on disk. Our own requests for votes are sent
+    // only then, so no member can grant a vote earlier.
+    ensure(message.get_reject() || !view.unpersisted, MessageRejection::NotNow)
+}
+
+fn append_response(message: &Message, view: &ValidationContext<'_>) -> Result<(), MessageRejection> {
+    member(message, view)?;
+    // The index counts for the commit index, and for where the next append starts.
+    let counts = view.role == StateRole::Leader && message.get_term() == view.term;
+    ensure(!counts || message.get_index() <= view.last_index, MessageRejection::BeyondLog)
+}
+
+fn timeout_now(message: &Message, view: &ValidationContext<'_>) -> Result<(), MessageRejection> {
+    let empty = message.get_index() == 0 && message.get_log_term() == 0 && message.get_commit() == 0;
+    ensure(empty && !message.get_reject(), MessageRejection::Inconsistent)?;
+    // This message starts an election without any protection against disruption, so only the leader
+    // may send it.
+    let from_leader = view.role == StateRole::Follower
+        && message.get_term() == view.term
+        && message.get_from() == view.leader;
+    ensure(from_leader && !view.installing && !view.unpersisted, MessageRejection::NotNow)
+}
+
+fn member(message: &Message, view: &ValidationContext<'_>) -> Result<(), MessageRejection> {
+    ensure((view.is_member)(message.get_from()), MessageRejection::NotAMember)
+}

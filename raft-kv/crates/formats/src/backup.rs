@@ -1,0 +1,90 @@
+//! The format of backup files. A file has a header and parts of bounded size, each compressed,
+//! checksummed and optionally encrypted. The last part contains the checksum of the whole content.
+//! Zeros fill the file up to a multiple of 512 bytes. `docs/src/internals/disk-format.md` describes
+//! the format byte by byte.
+//!
+//! Memory use is limited to one part, whatever sizes a file claims. The reader returns only bytes
+//! whose part was checked, and succeeds only if the whole file is intact.
+
+use aws_lc_rs::digest::SHA256;
+use bytes::Bytes;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::wire_struct;
+
+use crate::messages::BackupInfo;
+
+mod reader;
+mod writer;
+
+pub use reader::{BackupError, BackupReader, FileSummary};
+pub use writer::{BackupEncoding, BackupWriter, BlockWriter, plain_len};
+
+const MAGIC: &[u8; 8] = b"RKVBACKU";
+const VERSION: u32 = 1;
+/// Maximum content of a part in bytes. Only the last one is shorter.
+const PART: usize = 256 * 1024;
+/// Size of a part's header in bytes.
+const FRAME: usize = 16;
+/// Bytes that encryption adds to a part.
+const TAG: usize = 16;
+/// The length of a file is a multiple of this, except for the checksum that etcd's clients append.
+pub const UNIT: u64 = 512;
+/// Maximum length of the file header.
+const MAX_HEAD: usize = 64 * 1024;
+const CONTENT: u8 = 1;
+const END: u8 = 2;
+const PLAIN: u8 = 0;
+const LZ4: u8 = 1;
+
+/// The header of a file.
+struct FileHeader {
+    info: BackupInfo,
+    /// Salt and check value of the key; empty if the file is not encrypted.
+    salt: Bytes,
+    check: Bytes,
+}
+wire_struct!(FileHeader { info, salt, check });
+
+/// The content of the last part.
+struct FileTrailer {
+    content: u64,
+    parts: u64,
+    digest: Bytes,
+}
+wire_struct!(FileTrailer { content, parts, digest });
+
+fn head_bytes(head: &FileHeader) -> Vec<u8> {
+    let head = head.to_bytes();
+    let len = u32::try_from(head.len()).expect("headers are short");
+    let mut bytes = [MAGIC, &VERSION.to_le_bytes()[..], &len.to_le_bytes(), &head].concat();
+    let sum = crc32c::crc32c(&bytes);
+    bytes.extend(sum.to_le_bytes());
+    bytes
+}
+
+/// The header of a part, without its checksum.
+fn frame_of(stored: usize, plain: usize, kind: u8, form: u8) -> [u8; FRAME - 4] {
+    let mut frame = [0; FRAME - 4];
+    frame[..4].copy_from_slice(&u32::try_from(stored).expect("parts are bounded").to_le_bytes());
+    frame[4..8].copy_from_slice(&u32::try_from(plain).expect("parts are bounded").to_le_bytes());
+    frame[8] = kind;
+    frame[9] = form;
+    frame
+}
+
+fn checksum(number: u64, frame: &[u8], body: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c_append(crc32c::crc32c(&number.to_le_bytes()), frame), body)
+}
+
+/// The data that authenticated encryption binds a part to: the file header, the part's number and
+/// the part's header except the stored length.
+fn about(head: &[u8], number: u64, frame: &[u8]) -> Vec<u8> {
+    [head, &number.to_le_bytes(), &frame[4..]].concat()
+}
+
+fn digest_of(bytes: &[u8]) -> Vec<u8> {
+    aws_lc_rs::digest::digest(&SHA256, bytes).as_ref().to_vec()
+}
+
+#[cfg(test)]
+mod tests;

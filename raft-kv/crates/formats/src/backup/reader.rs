@@ -1,0 +1,290 @@
+//! Reads backup files.
+
+use std::io::{self, Read};
+
+use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
+use bytes::Bytes;
+use raft_kv_net::pki::{BACKUP_CHECK_BYTES, BACKUP_SALT_BYTES, BackupCipher, BackupKey};
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::Rejection;
+
+use super::{
+    CONTENT, END, FRAME, FileHeader, FileTrailer, LZ4, MAGIC, MAX_HEAD, PART, PLAIN, TAG, UNIT, VERSION,
+    about, checksum, digest_of,
+};
+use crate::messages::BackupInfo;
+
+/// Why a file can't be read.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum BackupError {
+    /// The file was changed: the offset and the problem.
+    Damaged { offset: u64, why: String },
+    /// The file is intact as far as it was read, but this reader can't use it.
+    Rejected(Rejection),
+    /// An I/O error.
+    Io(String),
+}
+
+impl BackupError {
+    fn damaged(offset: u64, why: impl Into<String>) -> Self {
+        Self::Damaged { offset, why: why.into() }
+    }
+}
+
+/// Size and digest of a file that was read completely.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct FileSummary {
+    /// Size of the file in bytes.
+    pub file: u64,
+    /// Size of the content in bytes.
+    pub content: u64,
+    /// SHA-256 of the file, without the checksum that etcd's clients append.
+    pub digest: Bytes,
+}
+
+/// A reader that counts and hashes the input.
+struct CountingReader<R> {
+    input: R,
+    offset: u64,
+    digest: Context,
+}
+
+impl<R: Read> CountingReader<R> {
+    fn exact(&mut self, out: &mut [u8], what: &str) -> Result<(), BackupError> {
+        match self.input.read_exact(out) {
+            Ok(()) => {}
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                return Err(BackupError::damaged(self.offset, format!("the file is truncated in {what}")));
+            }
+            Err(error) => return Err(BackupError::Io(format!("reading it failed: {error}"))),
+        }
+        self.offset += out.len() as u64;
+        self.digest.update(out);
+        Ok(())
+    }
+
+    fn word(&mut self, what: &str) -> Result<u32, BackupError> {
+        let mut bytes = [0; 4];
+        self.exact(&mut bytes, what)?;
+        Ok(u32::from_le_bytes(bytes))
+    }
+}
+
+/// Reads a backup file and returns its content.
+pub struct BackupReader<R: Read> {
+    source: CountingReader<R>,
+    info: BackupInfo,
+    encrypted: bool,
+    cipher: Option<BackupCipher>,
+    head: Vec<u8>,
+    digest: Context,
+    number: u64,
+    content: u64,
+    part: Vec<u8>,
+    at: usize,
+    ended: bool,
+    /// The digest of the file, available after its end.
+    whole: Bytes,
+    fault: Option<BackupError>,
+}
+
+impl<R: Read> BackupReader<R> {
+    pub fn new(input: R, key: Option<&BackupKey>) -> Result<Self, BackupError> {
+        let mut source = CountingReader { input, offset: 0, digest: Context::new(&SHA256) };
+        let foreign = |why: &str| BackupError::Rejected(Rejection::invalid("backup", why));
+        let mut start = [0; 16];
+        source
+            .exact(&mut start, "its header")
+            .map_err(|_| foreign("it is too short to be a raft-kv backup"))?;
+        let word = |at: usize| u32::from_le_bytes(start[at..at + 4].try_into().expect("four bytes"));
+        if &start[..8] != MAGIC {
+            return Err(foreign("it is not a raft-kv backup"));
+        }
+        let len = word(12) as usize;
+        if len > MAX_HEAD {
+            return Err(BackupError::damaged(12, "its header is too long"));
+        }
+        let mut head = vec![0; len];
+        source.exact(&mut head, "its header")?;
+        let raw = [&start[..], &head].concat();
+        if source.word("its header")? != crc32c::crc32c(&raw) {
+            return Err(BackupError::damaged(0, "the checksum of its header is wrong"));
+        }
+        if word(8) != VERSION {
+            let why =
+                format!("it has version {} of a newer raft-kv; this one supports version {VERSION}", word(8));
+            return Err(foreign(&why));
+        }
+        let FileHeader { info, salt, check } = FileHeader::from_bytes(head.into()).map_err(|error| {
+            BackupError::damaged(16, format!("its header can't be decoded: {}", error.what))
+        })?;
+        let encrypted = !salt.is_empty();
+        let cipher = if encrypted { Some(cipher_of(&salt, &check, key)?) } else { None };
+        let raw = [&raw[..], &crc32c::crc32c(&raw).to_le_bytes()].concat();
+        let mut digest = Context::new(&SHA256);
+        digest.update(&raw);
+        let head = digest_of(&raw);
+        let (part, at, number, content, ended) = (Vec::new(), 0, 0, 0, false);
+        Ok(Self {
+            source,
+            info,
+            encrypted,
+            cipher,
+            head,
+            digest,
+            number,
+            content,
+            part,
+            at,
+            ended,
+            whole: Bytes::new(),
+            fault: None,
+        })
+    }
+
+    pub fn info(&self) -> &BackupInfo {
+        &self.info
+    }
+
+    pub fn encrypted(&self) -> bool {
+        self.encrypted
+    }
+
+    /// Takes the reason of a failed read.
+    pub fn take_error(&mut self) -> Option<BackupError> {
+        self.fault.take()
+    }
+
+    fn next_part(&mut self) -> Result<(), BackupError> {
+        let start = self.source.offset;
+        let bad = |why: &str| BackupError::damaged(start, why);
+        let mut frame = [0; FRAME];
+        self.source.exact(&mut frame, "the header of a part")?;
+        let (frame, sum) = frame.split_at(FRAME - 4);
+        let word = |at: usize| u32::from_le_bytes(frame[at..at + 4].try_into().expect("four bytes")) as usize;
+        let (stored, plain, kind, form) = (word(0), word(4), frame[8], frame[9]);
+        if stored > PART + TAG || plain > PART {
+            return Err(bad("a part is too long"));
+        }
+        let mut body = vec![0; stored];
+        // If the file ends too soon, the length in the part's header may be damaged. Report its
+        // offset.
+        self.source.exact(&mut body, "a part").map_err(|fault| match fault {
+            BackupError::Damaged { why, .. } => BackupError::damaged(start, why),
+            other => other,
+        })?;
+        if checksum(self.number, frame, &body).to_le_bytes() != *sum {
+            return Err(bad("the checksum of a part is wrong"));
+        }
+        if let Some(cipher) = &self.cipher
+            && !cipher.open(self.number, &about(&self.head, self.number, frame), &mut body)
+        {
+            return Err(bad("a part can't be decrypted: it was changed"));
+        }
+        let body = match form {
+            PLAIN => body,
+            LZ4 => {
+                lz4_flex::block::decompress(&body, plain).map_err(|_| bad("a part can't be decompressed"))?
+            }
+            _ => return Err(bad("a part has an unknown format")),
+        };
+        if body.len() != plain {
+            return Err(bad("a part has the wrong length"));
+        }
+        match kind {
+            CONTENT if plain > 0 => {
+                self.number += 1;
+                self.digest.update(&body);
+                self.content += plain as u64;
+                (self.part, self.at) = (body, 0);
+                Ok(())
+            }
+            END => self.end(body.into(), start),
+            _ => Err(bad("a part has an unknown type")),
+        }
+    }
+
+    fn end(&mut self, body: Bytes, start: u64) -> Result<(), BackupError> {
+        let bad = |why: &str| BackupError::damaged(start, why);
+        let end = FileTrailer::from_bytes(body).map_err(|_| bad("its last part can't be decoded"))?;
+        let digest = self.digest.clone().finish();
+        // The size of incremental backups is not known in advance.
+        let foreseen = self.info.since > 0 || self.content == self.info.bytes;
+        if (end.content, end.parts) != (self.content, self.number) || !foreseen {
+            return Err(bad("its number of parts or bytes is wrong"));
+        }
+        if end.digest.as_ref() != digest.as_ref() {
+            return Err(bad("the checksum of the whole content is wrong"));
+        }
+        self.check_end()?;
+        self.ended = true;
+        Ok(())
+    }
+
+    /// Checks the zeros at the end, and the SHA-256 that etcd's clients may have appended.
+    fn check_end(&mut self) -> Result<(), BackupError> {
+        let start = self.source.offset;
+        let zeros = start.next_multiple_of(UNIT) - start;
+        let mut padding = vec![0; usize::try_from(zeros).expect("below 512")];
+        self.source.exact(&mut padding, "the padding at its end")?;
+        if padding.iter().any(|byte| *byte != 0) {
+            return Err(BackupError::damaged(start, "the padding at its end is not zero"));
+        }
+        let expect = self.source.digest.clone().finish();
+        self.whole = Bytes::copy_from_slice(expect.as_ref());
+        let (at, mut rest) = (self.source.offset, Vec::new());
+        (&mut self.source.input)
+            .take(SHA256_OUTPUT_LEN as u64 + 1)
+            .read_to_end(&mut rest)
+            .map_err(|error| BackupError::Io(format!("reading it failed: {error}")))?;
+        self.source.offset += rest.len() as u64;
+        match rest.len() {
+            0 => Ok(()),
+            SHA256_OUTPUT_LEN if rest == expect.as_ref() => Ok(()),
+            SHA256_OUTPUT_LEN => Err(BackupError::damaged(at, "the SHA-256 appended to it is wrong")),
+            _ => Err(BackupError::damaged(at, "it has unexpected data after its end")),
+        }
+    }
+
+    /// Reads and checks the rest of the file.
+    pub fn finish(mut self) -> Result<FileSummary, BackupError> {
+        if let Some(fault) = self.fault.take() {
+            return Err(fault);
+        }
+        while !self.ended {
+            self.next_part()?;
+        }
+        let digest = self.whole;
+        Ok(FileSummary { file: self.source.offset, content: self.content, digest })
+    }
+}
+
+fn cipher_of(salt: &[u8], check: &[u8], key: Option<&BackupKey>) -> Result<BackupCipher, BackupError> {
+    let (Ok(salt), Ok(check)) =
+        (<[u8; BACKUP_SALT_BYTES]>::try_from(salt), <[u8; BACKUP_CHECK_BYTES]>::try_from(check))
+    else {
+        return Err(BackupError::damaged(16, "its salt has the wrong size"));
+    };
+    let refused = |why: &str| BackupError::Rejected(Rejection::invalid("backup key", why));
+    let key = key.ok_or_else(|| refused("the backup is encrypted; give its key with --key-file"))?;
+    let cipher = key.cipher(&salt);
+    if cipher.check() != check {
+        return Err(refused("the backup was made with another key"));
+    }
+    Ok(cipher)
+}
+
+impl<R: Read> Read for BackupReader<R> {
+    fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
+        while self.at == self.part.len() && !self.ended {
+            if let Err(fault) = self.next_part() {
+                self.fault = Some(fault);
+                return Err(io::Error::other("the backup can't be read"));
+            }
+        }
+        let taken = out.len().min(self.part.len() - self.at);
+        out[..taken].copy_from_slice(&self.part[self.at..self.at + taken]);
+        self.at += taken;
+        Ok(taken)
+    }
+}

@@ -1,0 +1,166 @@
+//! Writes backup files.
+
+use std::io::{self, Write};
+
+use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
+use bytes::{Bytes, BytesMut};
+use raft_kv_net::pki::{BACKUP_SALT_BYTES, BackupCipher, BackupKey};
+use raft_kv_types::codec::Wire;
+use rand::RngCore;
+
+use super::{
+    CONTENT, END, FRAME, FileHeader, FileTrailer, LZ4, PART, PLAIN, TAG, UNIT, about, checksum, digest_of,
+    frame_of, head_bytes,
+};
+use crate::messages::BackupInfo;
+
+/// How the parts of a file are stored.
+#[derive(Clone, Copy, Debug)]
+pub enum BackupEncoding<'a> {
+    /// Unchanged, so that the file length is known in advance.
+    Plain,
+    /// Compressed.
+    Compressed,
+    /// Compressed and encrypted.
+    Encrypted(&'a BackupKey),
+}
+
+/// The length of a [`BackupEncoding::Plain`] file with this content.
+pub fn plain_len(info: &BackupInfo) -> u64 {
+    let head = FileHeader { info: info.clone(), salt: Bytes::new(), check: Bytes::new() };
+    let end = FileTrailer { content: 0, parts: 0, digest: vec![0; SHA256_OUTPUT_LEN].into() };
+    let frames = info.bytes.div_ceil(PART as u64) + 1;
+    let len =
+        head_bytes(&head).len() as u64 + frames * FRAME as u64 + info.bytes + end.to_bytes().len() as u64;
+    len.next_multiple_of(UNIT)
+}
+
+/// Writes a backup file.
+pub struct BackupWriter<W: Write> {
+    out: W,
+    part: Vec<u8>,
+    number: u64,
+    compress: bool,
+    cipher: Option<BackupCipher>,
+    /// The digest of the file header.
+    head: Vec<u8>,
+    digest: Context,
+    content: u64,
+    written: u64,
+}
+
+impl<W: Write> BackupWriter<W> {
+    pub fn new(mut out: W, info: &BackupInfo, form: BackupEncoding<'_>) -> io::Result<Self> {
+        let mut head = FileHeader { info: info.clone(), salt: Bytes::new(), check: Bytes::new() };
+        let cipher = match form {
+            BackupEncoding::Encrypted(key) => {
+                let mut salt = [0; BACKUP_SALT_BYTES];
+                rand::rng().fill_bytes(&mut salt);
+                let cipher = key.cipher(&salt);
+                head.salt = Bytes::copy_from_slice(&salt);
+                head.check = Bytes::copy_from_slice(&cipher.check());
+                Some(cipher)
+            }
+            BackupEncoding::Plain | BackupEncoding::Compressed => None,
+        };
+        let head = head_bytes(&head);
+        out.write_all(&head)?;
+        let mut digest = Context::new(&SHA256);
+        digest.update(&head);
+        let compress = !matches!(form, BackupEncoding::Plain);
+        let (part, number, content, written) = (Vec::with_capacity(PART), 0, 0, head.len() as u64);
+        let head = digest_of(&head);
+        Ok(Self { out, part, number, compress, cipher, head, digest, content, written })
+    }
+
+    fn put(&mut self, kind: u8, plain: &[u8]) -> io::Result<()> {
+        let (mut form, mut body) = (PLAIN, Vec::new());
+        if self.compress && kind == CONTENT {
+            body = lz4_flex::block::compress(plain);
+            form = LZ4;
+        }
+        if form == PLAIN || body.len() >= plain.len() {
+            body.clear();
+            body.extend_from_slice(plain);
+            form = PLAIN;
+        }
+        let stored = body.len() + if self.cipher.is_some() { TAG } else { 0 };
+        let frame = frame_of(stored, plain.len(), kind, form);
+        if let Some(cipher) = &self.cipher {
+            cipher.seal(self.number, &about(&self.head, self.number, &frame), &mut body);
+        }
+        let sum = checksum(self.number, &frame, &body);
+        self.out.write_all(&frame)?;
+        self.out.write_all(&sum.to_le_bytes())?;
+        self.out.write_all(&body)?;
+        self.number += 1;
+        self.written += (FRAME + body.len()) as u64;
+        Ok(())
+    }
+
+    fn put_part(&mut self) -> io::Result<()> {
+        if self.part.is_empty() {
+            return Ok(());
+        }
+        let part = std::mem::take(&mut self.part);
+        self.digest.update(&part);
+        self.content += part.len() as u64;
+        self.put(CONTENT, &part)?;
+        self.part = part;
+        self.part.clear();
+        Ok(())
+    }
+
+    /// Writes the end of the file. Returns the output and the number of bytes written.
+    pub fn finish(mut self) -> io::Result<(W, u64)> {
+        self.put_part()?;
+        let digest = Bytes::copy_from_slice(self.digest.clone().finish().as_ref());
+        let end = FileTrailer { content: self.content, parts: self.number, digest };
+        self.put(END, &end.to_bytes())?;
+        let zeros = self.written.next_multiple_of(UNIT) - self.written;
+        self.out.write_all(&vec![0; usize::try_from(zeros).expect("below 512")])?;
+        self.out.flush()?;
+        Ok((self.out, self.written + zeros))
+    }
+}
+
+impl<W: Write> Write for BackupWriter<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let taken = bytes.len().min(PART - self.part.len());
+        self.part.extend_from_slice(&bytes[..taken]);
+        if self.part.len() == PART {
+            self.put_part()?;
+        }
+        Ok(taken)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Collects the output in blocks of equal size and passes them on.
+pub struct BlockWriter<F: FnMut(Bytes) -> io::Result<()>> {
+    pub block: BytesMut,
+    pub size: usize,
+    pub emit: F,
+}
+
+impl<F: FnMut(Bytes) -> io::Result<()>> Write for BlockWriter<F> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let taken = bytes.len().min(self.size - self.block.len());
+        self.block.extend_from_slice(&bytes[..taken]);
+        if self.block.len() == self.size {
+            self.flush()?;
+        }
+        Ok(taken)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        if self.block.is_empty() {
+            return Ok(());
+        }
+        let block = std::mem::replace(&mut self.block, BytesMut::with_capacity(self.size)).freeze();
+        (self.emit)(block)
+    }
+}

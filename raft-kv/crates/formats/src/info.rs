@@ -1,0 +1,129 @@
+//! What a member reports about itself and its view of the cluster.
+
+use std::time::SystemTime;
+
+use raft_kv_types::{
+    ClusterId, ClusterVersion, Index, NodeId, Revision, Term, TransferCounts, Usage, wire_struct,
+};
+
+/// The cluster version and the supported version: see docs/src/operate/members.md, "Upgrade".
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ClusterVersions {
+    /// The cluster version, which every member's build supports.
+    pub cluster: ClusterVersion,
+    /// The highest cluster version that the responding member's build supports.
+    pub member: ClusterVersion,
+}
+wire_struct!(ClusterVersions { cluster, member });
+
+/// A member and its view of the cluster. Other builds decode this type, so new information gets a
+/// request of its own instead of a new field.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Info {
+    /// The cluster.
+    pub cluster: ClusterId,
+    /// The responding member.
+    pub member: NodeId,
+    /// Its name.
+    pub name: String,
+    /// Its advertised address.
+    pub addr: String,
+    /// The current leader, if this member knows one.
+    pub leader: Option<NodeId>,
+    /// Its Raft term.
+    pub term: Term,
+    /// Whether it has no vote: it is a learner, a read replica or a spare.
+    pub learner: bool,
+    /// The last log entry it knows to be committed.
+    pub committed: Index,
+    /// The last log entry applied to its state.
+    pub applied: Index,
+    /// Its current revision.
+    pub revision: Revision,
+    /// The oldest revision that can be read, or 0 if nothing was compacted.
+    pub compacted: Revision,
+    /// Size of its state on disk in bytes.
+    pub state_bytes: u64,
+    /// The version of `raft-kv`.
+    pub version: String,
+    /// SHA-256 of the active root certificate, in hexadecimal.
+    pub root_digest: String,
+    /// When its own certificate expires.
+    pub certificate_expires: SystemTime,
+    /// Number of open watches.
+    pub watchers: u64,
+    /// Syncs of the Raft log, and requests proposed, since the member started: (syncs, requests).
+    pub syncs: (u64, u64),
+    /// Whether renewal of its certificate is overdue: less than a fifth of its lifetime is left.
+    pub certificate_expires_soon: bool,
+    /// Size of the live keys and values, and the quota.
+    pub usage: Usage,
+    /// Free bytes on the disk with its data directory; 0 if unknown.
+    pub disk_free: u64,
+    /// Members with low disk space, as this member knows them.
+    pub disk_low: Vec<NodeId>,
+    /// Snapshots sent, received and in progress.
+    pub snapshots: TransferCounts,
+    /// Progress of the scrub.
+    pub scrub: ScrubStatus,
+    /// The first entry in its log. Members that need an older one get a snapshot.
+    pub log_first: Index,
+    /// The cluster's epoch: it starts at 1 and each recovery increases it by one.
+    pub epoch: u64,
+    /// The progress of the other members if this member leads; empty otherwise.
+    pub followers: Vec<Follower>,
+}
+wire_struct!(Info + Default {
+    cluster,
+    member,
+    name,
+    addr,
+    leader,
+    term,
+    learner,
+    committed,
+    applied,
+    revision,
+    compacted,
+    state_bytes,
+    version,
+    root_digest,
+    certificate_expires as seconds,
+    watchers,
+    syncs,
+    certificate_expires_soon,
+    usage,
+    disk_free,
+    disk_low,
+    snapshots,
+    scrub,
+    log_first,
+    epoch,
+    followers,
+});
+
+/// The progress of a member, as the leader knows it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Follower {
+    /// The member.
+    pub member: NodeId,
+    /// Committed entries that it may not have yet.
+    pub lag: u64,
+    /// Whether it responded recently.
+    pub active: bool,
+}
+wire_struct!(Follower { member, lag, active });
+
+/// The progress of a member's scrub, which reads the disk again to detect corruption.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct ScrubStatus {
+    /// Completed rounds since the member started.
+    pub rounds: u64,
+    /// When the last round was completed; `None` before the first.
+    pub ended: Option<SystemTime>,
+    /// Bytes read in the last round.
+    pub bytes: u64,
+    /// Damaged places found since the member started.
+    pub problems: u64,
+}
+wire_struct!(ScrubStatus { rounds, ended as seconds_or_zero, bytes, problems });

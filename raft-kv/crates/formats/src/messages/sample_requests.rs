@@ -1,0 +1,128 @@
+//! One request of every kind, for tests that send them all. A test in `member/messages.rs` fails if
+//! a kind is missing here.
+
+use bytes::Bytes;
+use raft_kv_net::pki::NodeKey;
+use raft_kv_store::Command;
+use raft_kv_types::{
+    AlarmKind, AlarmRequest, AuthChange, AuthQuery, CaRequest, DiffRequest, EnrollRequest, HistoryQuery,
+    HistoryRequest, IdempotencyKey, IssuedFor, KeyRange, MemberKind, MemberRecord, Moment, NodeId,
+    PointDiffRequest, PointQuery, PutRequest, QuotaRequest, RangeRequest, ReadmitRequest, Role, Tenant,
+    TenantChange, TreeRequest, Txn, UndoRequest, WatchRequest,
+};
+
+use super::{JoinRequest, Request, WaitingMember};
+
+/// Requests in the order of their wire tags, as a malicious client could send them. They change or
+/// remove the node `other`, and join with the secret part of a join token.
+pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
+    let request = Bytes::from(NodeKey::generate().request());
+    let (name, addr, client_url) = (String::from("w"), String::from("127.0.0.1:9"), String::new());
+    let command = Command::Put(PutRequest::new("user/key", "x"));
+    let record = MemberRecord { id: other, name: name.clone(), addr: addr.clone(), ..Default::default() };
+    let join = JoinRequest {
+        secret: secret.into(),
+        request: request.clone(),
+        name: name.clone(),
+        addr: addr.clone(),
+        client_url: client_url.clone(),
+    };
+    let enroll = EnrollRequest { secret: secret.into(), request: request.clone(), name: name.clone() };
+    let (old, proof) = (Bytes::new(), Bytes::new());
+    let readmit = ReadmitRequest { secret: secret.into(), request: request.clone(), old, proof };
+    let trust = [
+        CaRequest::Status,
+        CaRequest::Rotate { new: None, deadline: 0, stolen: true },
+        CaRequest::Abort,
+        CaRequest::Tokens,
+        CaRequest::TokenCreate {
+            role: Role::Manager,
+            issued_for: IssuedFor::Anyone,
+            label: name.clone(),
+            ttl: 0,
+            uses: 0,
+        },
+        CaRequest::TokenRotate("manager-1".into()),
+        CaRequest::TokenRevoke("manager-1".into()),
+        CaRequest::Token("manager-1".into()),
+        CaRequest::NodeRemove(other),
+        CaRequest::NodeReadmit(other),
+        CaRequest::Renew { request: request.clone() },
+        CaRequest::Watch,
+        CaRequest::FindMember(other),
+        CaRequest::TokenAdd(secret.into()),
+        CaRequest::AutolockStatus,
+        CaRequest::Autolock(true),
+        CaRequest::UnlockKey,
+        CaRequest::UnlockKeyRotate,
+        CaRequest::Keys,
+    ];
+    let mut all = vec![
+        Request::Range(RangeRequest::new(KeyRange::all())),
+        Request::Command { command, once: Some(IdempotencyKey { client: 1, seq: 1 }) },
+        Request::ReadTxn(Txn::default()),
+        Request::Compact { revision: 1, physical: true },
+        Request::LeaseKeepAlive(i64::MIN),
+        Request::LeaseTimeToLive { id: 1, keys: true },
+        Request::LeaseTimeToLive { id: 1, keys: false },
+        Request::Leases,
+        Request::Members,
+        Request::MemberPromote(other),
+        Request::MemberRemove { id: other, force: true },
+        Request::Info,
+        Request::IssueCertificate {
+            name: name.clone(),
+            role: Role::Client,
+            issued_for: IssuedFor::Administrator,
+            request: request.clone(),
+        },
+        Request::MoveLeader(None),
+        Request::MoveLeader(Some(other)),
+        Request::Watch(WatchRequest::new(KeyRange::all()).from_revision(1)),
+        Request::Join(join.clone()),
+        Request::Rejoin { request, name: name.clone(), addr, client_url },
+        Request::Auth(AuthChange::Disable),
+        Request::AuthQuery(AuthQuery::Status),
+        Request::AuthQuery(AuthQuery::User(name.clone())),
+        Request::AuthQuery(AuthQuery::Users),
+        Request::AuthQuery(AuthQuery::Role(name.clone())),
+        Request::AuthQuery(AuthQuery::Roles),
+        Request::Authenticate { name, password: secret.into() },
+        Request::Alarm(AlarmRequest::List(None)),
+        Request::Alarm(AlarmRequest::Activate(other, AlarmKind::NoSpace)),
+        Request::Alarm(AlarmRequest::Deactivate(other, AlarmKind::NoSpace)),
+        Request::HashKv(0),
+        Request::MemberUpdate(record),
+        Request::RaiseRevision(9),
+    ];
+    all.extend(trust.map(Request::Trust));
+    all.extend([
+        Request::Enroll(enroll),
+        Request::Readmit(readmit),
+        Request::Points(PointQuery::List),
+        Request::Points(PointQuery::Diff(PointDiffRequest::default())),
+        Request::Backup { keys: false },
+        Request::Backup { keys: true },
+        Request::Quota(QuotaRequest::Show),
+        Request::Quota(QuotaRequest::Set(None)),
+        Request::RevisionTimes { since: 0 },
+        Request::ClusterVersions,
+        Request::MemberAddresses(vec![(other, "127.0.0.1:9".into())]),
+        Request::LocalMembers,
+        Request::FindCluster {
+            proof: secret.to_owned().into(),
+            new_member: Some(WaitingMember { endpoints: Bytes::new(), position: 1 }),
+        },
+        Request::UnstoredAlerts,
+        Request::History(HistoryQuery::Changes(HistoryRequest::new(KeyRange::key("k")))),
+        Request::History(HistoryQuery::Diff(DiffRequest::new(Moment::Revision(1), Moment::Now))),
+        Request::History(HistoryQuery::Undo(UndoRequest::new(2))),
+        Request::Tree(TreeRequest::default()),
+        Request::Feeds,
+        Request::JoinAs(join, MemberKind::Replica),
+        Request::Placements,
+        Request::Tenants,
+        Request::ChangeTenant(TenantChange::Remove(Tenant::User("u".into()))),
+    ]);
+    all
+}

@@ -1,0 +1,206 @@
+//! The open connections of an endpoint, which can be listed and closed.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+use quinn::VarInt;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::{NodeId, Role};
+
+use crate::fair_share::{BudgetShare, FairBudget};
+use crate::handshakes::source_of;
+use crate::limits;
+use crate::limits::OPEN_REQUEST_BYTES;
+use crate::pki::{ConnectionPurpose, Identity, TlsSessionId};
+use crate::tls::VerifiedPeer;
+
+/// Application close code: the connection is no longer needed.
+pub(crate) const CLOSE_DONE: u32 = 0;
+/// Application close code: the peer was rejected. The reason is an encoded [`Rejection`].
+pub(crate) const CLOSE_REFUSED: u32 = 1;
+/// Application close code: this node has too many connections.
+pub(crate) const CLOSE_BUSY: u32 = 2;
+/// The label of the value that both ends derive for [`TlsSessionId`].
+const SESSION_LABEL: &[u8] = b"EXPORTER-raft-kv-token-proof";
+
+/// An open connection, as [`Endpoint::connections`](crate::Endpoint::connections) lists it.
+#[derive(Clone, Debug)]
+pub struct ConnectionInfo {
+    /// The verified peer; `None` for a joining node.
+    pub peer: Option<VerifiedPeer>,
+    /// What the connection is used for.
+    pub purpose: ConnectionPurpose,
+    /// Whether this node opened the connection.
+    pub outgoing: bool,
+    /// Address of the peer. Use it only in this node's log.
+    pub remote: SocketAddr,
+}
+
+/// The address of a peer, and whether it is a member. Clients on the machine of a member do not use
+/// the member's share.
+type SlotOwner = (IpAddr, bool);
+
+/// Limits the number of accepted connections.
+pub(crate) struct ConnectionSlots {
+    /// For members and clients.
+    clients: Arc<FairBudget<SlotOwner>>,
+    workers: Arc<FairBudget<SlotOwner>>,
+    joining: Arc<FairBudget<SlotOwner>>,
+}
+
+impl ConnectionSlots {
+    pub(crate) fn new() -> Self {
+        Self {
+            clients: FairBudget::new(limits::MAX_CONNECTIONS, limits::RESERVED_MEMBER_CONNECTIONS),
+            workers: FairBudget::new(limits::MAX_WORKER_CONNECTIONS, 0),
+            joining: FairBudget::new(limits::MAX_JOIN_CONNECTIONS, 0),
+        }
+    }
+
+    /// Takes a place for a connection from this address. A joining node has no role.
+    pub(crate) fn try_take(&self, from: IpAddr, role: Option<Role>) -> Option<BudgetShare<SlotOwner>> {
+        // Operators on a member's machine use its certificate as well.
+        let is_member = role == Some(Role::Manager);
+        let slots = match role {
+            Some(Role::Manager | Role::Client) => &self.clients,
+            Some(Role::Worker) => &self.workers,
+            None => &self.joining,
+        };
+        slots.try_take((source_of(from), is_member), 1, is_member)
+    }
+}
+
+/// What an accepted connection has taken of the limits that it shares with others.
+#[derive(Debug)]
+pub(crate) struct ConnectionShares {
+    /// Its place among the connections of its kind.
+    pub(crate) _slot: BudgetShare<SlotOwner>,
+    /// Its receive window. `None` if it has the smallest one, or if it belongs to a member.
+    pub(crate) _window: Option<BudgetShare<NodeId>>,
+    /// The memory for requests that are received.
+    pub(crate) requests: Arc<FairBudget<NodeId>>,
+}
+
+/// A registered connection. It is closed when the last reference is dropped.
+#[derive(Debug)]
+pub(crate) struct RegisteredConnection {
+    pub(crate) quic: quinn::Connection,
+    pub(crate) info: ConnectionInfo,
+    /// The certificate that this side presented, in DER. Empty if unknown or if there was none.
+    pub(crate) leaf: Vec<u8>,
+    registry: Weak<Mutex<ConnectionRegistry>>,
+    number: u64,
+    shares: Option<ConnectionShares>,
+}
+
+impl RegisteredConnection {
+    pub(crate) fn identity(&self) -> Option<Identity> {
+        self.info.peer.as_ref().map(VerifiedPeer::identity)
+    }
+
+    /// The ID of the TLS session.
+    pub(crate) fn session_id(&self) -> TlsSessionId {
+        // If the session has failed, this random value stays, and no proof is valid.
+        let mut id: [u8; 32] = rand::random();
+        let _ = self.quic.export_keying_material(&mut id, SESSION_LABEL, b"");
+        TlsSessionId(id)
+    }
+
+    /// Reserves memory for a request of `bytes` bytes, before it is received. Small requests need
+    /// none, because their number is limited.
+    ///
+    /// # Errors
+    /// [`NotDone::LimitReached`].
+    pub(crate) fn reserve(&self, bytes: usize) -> Result<Option<BudgetShare<NodeId>>, Error> {
+        let (Some(shares), Some(peer)) = (&self.shares, self.identity()) else { return Ok(None) };
+        if bytes <= OPEN_REQUEST_BYTES {
+            return Ok(None);
+        }
+        let reserved = shares.requests.try_take(peer.node, bytes, peer.role == Role::Manager);
+        match reserved {
+            Some(reserved) => Ok(Some(reserved)),
+            None => Err(Error::NotDone(NotDone::limit_reached("unfinished requests of this member"))),
+        }
+    }
+
+    /// Closes the connection and sends the reason to the peer.
+    pub(crate) fn refuse(&self, rejection: &Rejection) {
+        refuse(&self.quic, rejection);
+    }
+}
+
+impl Drop for RegisteredConnection {
+    fn drop(&mut self) {
+        self.quic.close(VarInt::from_u32(CLOSE_DONE), b"");
+        if let Some(registry) = self.registry.upgrade() {
+            registry.lock().open.remove(&self.number);
+        }
+    }
+}
+
+pub(crate) fn refuse(connection: &quinn::Connection, rejection: &Rejection) {
+    connection.close(VarInt::from_u32(CLOSE_REFUSED), &rejection.to_bytes());
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct ConnectionRegistry {
+    pub(crate) open: BTreeMap<u64, Weak<RegisteredConnection>>,
+    pub(crate) next: u64,
+}
+
+/// Registers an open connection, so that it can be listed and closed. An accepted connection has
+/// `shares`, an outgoing one has none.
+pub(crate) fn register(
+    registry: &Arc<Mutex<ConnectionRegistry>>,
+    connection: quinn::Connection,
+    peer: Option<VerifiedPeer>,
+    purpose: ConnectionPurpose,
+    shares: Option<ConnectionShares>,
+    leaf: Vec<u8>,
+) -> Arc<RegisteredConnection> {
+    let remote = connection.remote_address();
+    let info = ConnectionInfo { peer, purpose, outgoing: shares.is_none(), remote };
+    let mut all = registry.lock();
+    let number = all.next;
+    all.next += 1;
+    let connection = Arc::new(RegisteredConnection {
+        quic: connection,
+        info,
+        leaf,
+        registry: Arc::downgrade(registry),
+        number,
+        shares,
+    });
+    all.open.insert(number, Arc::downgrade(&connection));
+    connection
+}
+
+/// A verified connection from another member.
+#[derive(Debug)]
+pub struct PeerConn(pub(crate) Arc<RegisteredConnection>);
+
+impl PeerConn {
+    /// The identity in the member's verified certificate.
+    pub fn identity(&self) -> Identity {
+        self.0.identity().expect("only joining nodes are unverified")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_do_not_lock_out_a_member_on_the_same_machine() {
+        let (slots, address) = (ConnectionSlots::new(), |last: u8| IpAddr::from([10, 0, 0, last]));
+        let mut used = Vec::new();
+        for last in 1..=20 {
+            used.extend(std::iter::from_fn(|| slots.try_take(address(last), Some(Role::Client))));
+        }
+        assert_eq!(used.len(), limits::MAX_CONNECTIONS - limits::RESERVED_MEMBER_CONNECTIONS);
+        assert!(slots.try_take(address(1), Some(Role::Manager)).is_some());
+    }
+}

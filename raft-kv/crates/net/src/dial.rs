@@ -1,0 +1,450 @@
+//! Outgoing connections: from a node's own socket to another member, or from a process that is only
+//! a client.
+//!
+//! A connection is returned only after the listener has confirmed the admission. This way a
+//! rejection is reported as such, and not as a broken stream later.
+
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quinn::{ConnectionError, SendStream};
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
+use raft_kv_types::{KeyDigest, NodeId};
+use tokio::time::Instant;
+
+use crate::connect_first::connect_first;
+use crate::connections::{CLOSE_BUSY, CLOSE_REFUSED, ConnectionRegistry, RegisteredConnection, register};
+use crate::endpoint::{ADMITTED, Endpoint, PEER_CONNECTION_ID_BYTES, outgoing_transport};
+use crate::frame::{FrameError, FrameReader, write_frames};
+use crate::limits;
+use crate::peers::NEXT_ADDRESS_DELAY;
+use crate::pki::{ConnectionPurpose, Credentials, JoinToken, TLS_NAME, TlsSessionId};
+use crate::tls::{DialVerifier, ExpectedServer, VerifiedPeer, alert_rejection, client_config};
+
+/// QUIC error code of the TLS alert 0.
+const CRYPTO_ERROR: u64 = 0x100;
+/// How often [`MemberConnection::silence`] checks the connection.
+const SILENCE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
+
+fn unreachable(why: impl Into<String>) -> Error {
+    Error::NotDone(NotDone::Unreachable(why.into()))
+}
+
+/// Returns the rejection that closed a connection, if any.
+pub(crate) fn rejection_in(error: &ConnectionError) -> Option<Rejection> {
+    match error {
+        ConnectionError::ApplicationClosed(close)
+            if close.error_code.into_inner() == u64::from(CLOSE_REFUSED) =>
+        {
+            let unclear = || Rejection::CertificateRejected { why: "the peer gave no reason".into() };
+            Some(Rejection::from_bytes(close.reason.clone()).unwrap_or_else(|_| unclear()))
+        }
+        ConnectionError::ConnectionClosed(close) => {
+            u64::from(close.error_code).checked_sub(CRYPTO_ERROR).and_then(alert_rejection)
+        }
+        ConnectionError::TransportError(error) => {
+            u64::from(error.code).checked_sub(CRYPTO_ERROR).and_then(alert_rejection)
+        }
+        _ => None,
+    }
+}
+
+fn failed(error: &ConnectionError, verifier: &DialVerifier) -> Error {
+    if let Some(rejection) = verifier.rejection().or_else(|| rejection_in(error)) {
+        return Error::Rejected(rejection);
+    }
+    match error {
+        ConnectionError::TimedOut => unreachable("there is no response"),
+        ConnectionError::ApplicationClosed(close)
+            if close.error_code.into_inner() == u64::from(CLOSE_BUSY) =>
+        {
+            unreachable("it has too many connections; try again later, or use another member")
+        }
+        ConnectionError::ConnectionClosed(close)
+            if close.error_code == quinn::TransportErrorCode::CONNECTION_REFUSED =>
+        {
+            Error::NotDone(NotDone::Busy)
+        }
+        other => unreachable(other.to_string()),
+    }
+}
+
+/// An attempt to connect: purpose, own credentials, and the verifier for the listener.
+struct DialAttempt<'a> {
+    purpose: ConnectionPurpose,
+    credentials: Option<&'a Credentials>,
+    verifier: Arc<DialVerifier>,
+    registry: &'a Arc<Mutex<ConnectionRegistry>>,
+}
+
+impl DialAttempt<'_> {
+    async fn to(
+        &self,
+        quinn: &quinn::Endpoint,
+        addr: SocketAddr,
+    ) -> Result<Arc<RegisteredConnection>, Error> {
+        let mut config = client_config(self.purpose, self.credentials, self.verifier.clone())?;
+        config.transport_config(Arc::new(outgoing_transport()));
+        if self.purpose == ConnectionPurpose::Peer {
+            let id = || quinn::ConnectionId::new(&rand::random::<[u8; PEER_CONNECTION_ID_BYTES]>());
+            config.initial_dst_cid_provider(Arc::new(id));
+        }
+        let all = async {
+            let connecting =
+                quinn.connect_with(config, addr, TLS_NAME).map_err(|error| unreachable(error.to_string()))?;
+            let lost = |error: ConnectionError| failed(&error, &self.verifier);
+            let connection = connecting.await.map_err(lost)?;
+            let mut word = connection.accept_uni().await.map_err(lost)?;
+            match word.read_to_end(1).await {
+                Ok(word) if word == [ADMITTED] => {}
+                Err(quinn::ReadToEndError::Read(quinn::ReadError::ConnectionLost(error))) => {
+                    return Err(lost(error));
+                }
+                _ => return Err(unreachable("the server uses an incompatible protocol version")),
+            }
+            let peer = self.verifier.verifies().then(|| VerifiedPeer::outgoing(&connection)).transpose()?;
+            let leaf = self.credentials.and_then(|own| own.chain.first()).cloned().unwrap_or_default();
+            Ok(register(self.registry, connection, peer, self.purpose, None, leaf))
+        };
+        let deadline = tokio::time::timeout(limits::HANDSHAKE_TIMEOUT, all);
+        deadline.await.unwrap_or_else(|_| Err(unreachable("there is no response")))
+    }
+}
+
+/// Resolves `addr` (`host:port`) to its addresses, IPv4 first. The result is never empty.
+///
+/// # Errors
+/// [`Rejection::Invalid`] if `addr` has another form, [`NotDone::Unreachable`] if the name is not
+/// known now.
+pub async fn resolve(addr: &str) -> Result<Vec<SocketAddr>, Error> {
+    if addr.len() > limits::MAX_ADDR_BYTES {
+        return Err(Rejection::invalid("address", "it is too long; give host:port").into());
+    }
+    let found = tokio::net::lookup_host(addr).await.map_err(|error| match error.kind() {
+        ErrorKind::InvalidInput => {
+            let why = format!("it can't be resolved ({error}); give host:port");
+            Error::Rejected(Rejection::invalid(format!("address {addr:?}"), why))
+        }
+        _ => unreachable(format!("the name can't be resolved ({error})")),
+    })?;
+    let mut found: Vec<SocketAddr> = found.collect();
+    found.sort_by_key(SocketAddr::is_ipv6);
+    if found.is_empty() { Err(unreachable("the name has no address")) } else { Ok(found) }
+}
+
+impl Endpoint {
+    /// Connects to the member at `addr` (`host:port`). If `node` is given, the member must have
+    /// this ID. It must use the key in its record.
+    pub(crate) async fn dial(
+        &self,
+        purpose: ConnectionPurpose,
+        addr: &str,
+        node: Option<NodeId>,
+    ) -> Result<Arc<RegisteredConnection>, Error> {
+        let connection = self.dial_any_key(purpose, addr, node).await?;
+        if let Some(peer) = &connection.info.peer {
+            self.live().wait_key_admitted(&peer.identity(), &peer.key()).await?;
+        }
+        Ok(connection)
+    }
+
+    /// Returns the key of the member `node` at `addr` (`host:port`), without comparing it with its
+    /// record. Nothing is sent to it.
+    ///
+    /// # Errors
+    /// Those of [`connect_to`](Self::connect_to).
+    pub async fn key_at(&self, addr: &str, node: NodeId) -> Result<KeyDigest, Error> {
+        let connection = self.dial_any_key(ConnectionPurpose::Join, addr, Some(node)).await?;
+        let peer = connection.info.peer.as_ref().ok_or_else(|| unreachable("there is no certificate"))?;
+        Ok(peer.key())
+    }
+
+    async fn dial_any_key(
+        &self,
+        purpose: ConnectionPurpose,
+        addr: &str,
+        node: Option<NodeId>,
+    ) -> Result<Arc<RegisteredConnection>, Error> {
+        let trust = self.live().current();
+        if node.is_some_and(|node| self.live().is_removed(node)) {
+            return Err(unreachable("that node was removed from the cluster"));
+        }
+        let mut found = resolve(addr).await?;
+        found.retain(|found| self.local_addr().is_ipv6() || found.is_ipv4());
+        let (found, trust) = (&found, &trust);
+        let connect = |at: usize| async move {
+            let verifier = DialVerifier::new(ExpectedServer::member_of(trust, node));
+            // Without a certificate, the connection does not depend on whether the member knows
+            // this one's key.
+            let credentials = (purpose != ConnectionPurpose::Join).then_some(&trust.credentials);
+            let dial = DialAttempt { purpose, credentials, verifier, registry: self.registry() };
+            let connection = dial.to(self.quinn(), found[at]).await?;
+            // Don't send anything to a removed member, whichever address it has.
+            let removed = connection.identity().is_some_and(|peer| self.live().is_removed(peer.node));
+            if removed && !crate::mutation!(ContactRemovedMember) {
+                return Err(unreachable("the member at this address was removed from the cluster"));
+            }
+            Ok(connection)
+        };
+        // A peer keeps only the newest connection from this node. So a second one is opened only if
+        // the first has probably failed.
+        let delay = match purpose {
+            ConnectionPurpose::Peer => NEXT_ADDRESS_DELAY,
+            _ => limits::NEXT_ENDPOINT_DELAY,
+        };
+        let no_address = || unreachable("the name has no address that the listening socket can reach");
+        connect_first(found.len(), delay, connect)
+            .await
+            .map_err(|mut errors| errors.pop().unwrap_or_else(no_address))
+    }
+
+    /// Connects to the member at `addr` (`host:port`) for requests, with this node's own
+    /// certificate. If `node` is given, the member must have this ID.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`] if one side rejects the other, [`Error::NotDone`] if there is no
+    /// response.
+    pub async fn connect_to(&self, addr: &str, node: Option<NodeId>) -> Result<MemberConnection, Error> {
+        let connection = self.dial(ConnectionPurpose::Client, addr, node).await?;
+        Ok(MemberConnection::new(connection, addr, self.registry()))
+    }
+}
+
+/// A connection to one member, used to send requests. It closes when dropped.
+#[derive(Debug)]
+pub struct MemberConnection {
+    connection: Arc<RegisteredConnection>,
+    endpoint: String,
+    /// The number of packets received at the last check, and when it had changed.
+    received: Mutex<(u64, Instant)>,
+    _registry: Arc<Mutex<ConnectionRegistry>>,
+}
+
+impl MemberConnection {
+    fn new(
+        connection: Arc<RegisteredConnection>,
+        endpoint: &str,
+        registry: &Arc<Mutex<ConnectionRegistry>>,
+    ) -> Self {
+        let received = Mutex::new((0, Instant::now()));
+        Self { connection, endpoint: endpoint.to_owned(), received, _registry: registry.clone() }
+    }
+
+    /// Connects to the first of `endpoints` (`host:port`) that admits this client, without
+    /// listening. Endpoints that do not respond soon delay the others only for a moment.
+    ///
+    /// # Errors
+    /// [`Error::Rejected`] if the credentials are rejected or the member that responds is not
+    /// trusted; [`NotDone::Unreachable`] with the reason of each endpoint if none responds.
+    pub async fn connect(
+        endpoints: &[String],
+        credentials: &Credentials,
+        purpose: ConnectionPurpose,
+    ) -> Result<Self, Error> {
+        let expect = || ExpectedServer::member(credentials, None);
+        Self::first(endpoints, purpose, Some(credentials), expect).await
+    }
+
+    /// Connects without a certificate to the first of `endpoints` that proves to belong to the
+    /// cluster of `token`. No part of the token is sent.
+    ///
+    /// # Errors
+    /// As for [`connect`](Self::connect).
+    pub async fn join(endpoints: &[String], token: &JoinToken) -> Result<Self, Error> {
+        let expect = || Ok(ExpectedServer::Pinned(token.root));
+        Self::first(endpoints, ConnectionPurpose::Join, None, expect).await
+    }
+
+    /// Connects without a certificate to the server at `endpoint`, which can be anyone. Both ends
+    /// must [prove](crate::pki::JoinSecret::prove) on this connection that they know a token before
+    /// they use what the other one says. Never send a secret on it.
+    ///
+    /// # Errors
+    /// [`NotDone::Unreachable`] if there is no response.
+    pub async fn unverified(endpoint: &str) -> Result<Self, Error> {
+        let expect = || Ok(ExpectedServer::Unverified);
+        Self::to_endpoint(endpoint, ConnectionPurpose::Join, None, &expect, &Arc::default()).await
+    }
+
+    async fn first(
+        endpoints: &[String],
+        purpose: ConnectionPurpose,
+        credentials: Option<&Credentials>,
+        expect: impl Fn() -> Result<ExpectedServer, Rejection>,
+    ) -> Result<Self, Error> {
+        if endpoints.is_empty() {
+            return Err(Rejection::invalid("endpoints", "none is given; give at least one host:port").into());
+        }
+        let (expect, registry) = (&expect, &Arc::default());
+        let connect = |at: usize| Self::to_endpoint(&endpoints[at], purpose, credentials, expect, registry);
+        let connected = connect_first(endpoints.len(), limits::NEXT_ENDPOINT_DELAY, connect).await;
+        let errors = match connected {
+            Ok(connection) => return Ok(connection),
+            Err(errors) => errors,
+        };
+        let reason = |(endpoint, error): (&String, &Error)| match error {
+            Error::NotDone(why) => format!("{endpoint}: {why}"),
+            error => format!("{endpoint}: {error}"),
+        };
+        let reasons: Vec<String> = endpoints.iter().zip(&errors).map(reason).collect();
+        let why = format!(
+            "no endpoint could be reached ({}); members listen on UDP, by default on port 2380",
+            reasons.join("; ")
+        );
+        let refused = errors.into_iter().find(|error| matches!(error, Error::Rejected(_)));
+        Err(refused.unwrap_or_else(|| unreachable(why)))
+    }
+
+    /// Connects to the first address of `endpoint` that admits this client.
+    async fn to_endpoint(
+        endpoint: &str,
+        purpose: ConnectionPurpose,
+        credentials: Option<&Credentials>,
+        expect: &impl Fn() -> Result<ExpectedServer, Rejection>,
+        registry: &Arc<Mutex<ConnectionRegistry>>,
+    ) -> Result<Self, Error> {
+        let found = &resolve(endpoint).await?;
+        let connect = |at: usize| async move {
+            let verifier = DialVerifier::new(expect()?);
+            let dial = DialAttempt { purpose, credentials, verifier, registry };
+            let quinn = quinn::Endpoint::client(any_port(found[at]))
+                .map_err(|error| unreachable(error.to_string()))?;
+            dial.to(&quinn, found[at]).await
+        };
+        match connect_first(found.len(), limits::NEXT_ENDPOINT_DELAY, connect).await {
+            Ok(connection) => Ok(Self::new(connection, endpoint, registry)),
+            Err(mut errors) => Err(errors.pop().expect("a name has at least one address")),
+        }
+    }
+
+    /// The ID of the TLS session, with which both ends prove that they know a token.
+    pub fn session_id(&self) -> TlsSessionId {
+        self.connection.session_id()
+    }
+
+    /// The endpoint that responded, as it was given.
+    pub fn endpoint(&self) -> &str {
+        &self.endpoint
+    }
+
+    /// Completes when the member has sent nothing for [`limits::SILENCE_TIMEOUT`], although it has
+    /// to acknowledge keep-alive packets. Its process hangs, or the network is broken. Cancel safe.
+    pub async fn silence(&self) {
+        while !self.is_silent() {
+            tokio::time::sleep(SILENCE_CHECK_INTERVAL).await;
+        }
+    }
+
+    fn is_silent(&self) -> bool {
+        let packets = self.connection.quic.stats().udp_rx.datagrams;
+        let mut received = self.received.lock();
+        if received.0 != packets {
+            *received = (packets, Instant::now());
+        }
+        received.1.elapsed() >= limits::SILENCE_TIMEOUT
+    }
+
+    /// Whether the connection has ended, so that the next call would fail.
+    pub fn is_closed(&self) -> bool {
+        self.connection.quic.close_reason().is_some()
+    }
+
+    /// Sends a request and waits for its single response. There is no deadline. If the call is
+    /// cancelled, the outcome is unknown.
+    ///
+    /// # Errors
+    /// [`Error::NotDone`] if the request was not sent, [`Error::Unknown`] if it was sent but no
+    /// response arrived.
+    pub async fn call(&self, request: Bytes) -> Result<Bytes, Error> {
+        let mut stream = self.open_stream(request).await?;
+        stream.finish();
+        stream.next().await?.ok_or(Error::Unknown(Unknown::ConnectionLost))
+    }
+
+    /// Sends a request on a new stream, which stays open in both directions.
+    ///
+    /// # Errors
+    /// [`Error::NotDone`] if the request was not sent completely, [`Error::Rejected`] if it is too
+    /// large or the peer closed the connection with a rejection.
+    pub async fn open_stream(&self, request: Bytes) -> Result<ResponseStream, Error> {
+        if request.len() > limits::MAX_REQUEST_FRAME_BYTES {
+            let (len, max) = (request.len() as u64, limits::MAX_REQUEST_FRAME_BYTES as u64);
+            return Err(Rejection::RequestTooLarge { len, max }.into());
+        }
+        let not_sent = |error: &ConnectionError| match rejection_in(error) {
+            Some(rejection) => Error::Rejected(rejection),
+            None => unreachable(format!("the connection broke before the request was sent ({error})")),
+        };
+        let (send, recv) = self.connection.quic.open_bi().await.map_err(|error| not_sent(&error))?;
+        let recv = FrameReader::new(recv, limits::MAX_RESPONSE_FRAME_BYTES);
+        let mut stream = ResponseStream { send, recv, _connection: self.connection.clone() };
+        // The server never processes a truncated frame, so a failure here means that nothing was
+        // done.
+        match write_frames(&mut stream.send, [request]).await {
+            Ok(()) => Ok(stream),
+            Err(quinn::WriteError::ConnectionLost(error)) => Err(not_sent(&error)),
+            // The server responded early and stopped reading. Its response contains the reason.
+            Err(quinn::WriteError::Stopped(_)) => Ok(stream),
+            Err(error) => Err(unreachable(error.to_string())),
+        }
+    }
+}
+
+pub(crate) fn any_port(to: SocketAddr) -> SocketAddr {
+    match to {
+        SocketAddr::V4(_) => (Ipv4Addr::UNSPECIFIED, 0).into(),
+        SocketAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, 0).into(),
+    }
+}
+
+/// The responses to one request. Dropping this value asks the server to stop.
+pub struct ResponseStream {
+    send: SendStream,
+    recv: FrameReader,
+    _connection: Arc<RegisteredConnection>,
+}
+
+impl ResponseStream {
+    /// Ends the request: no more frames follow.
+    pub fn finish(&mut self) {
+        let _ = self.send.finish();
+    }
+
+    /// Returns the next response; `None` after the last one. Cancel safe.
+    ///
+    /// # Errors
+    /// [`Error::Unknown`] if the connection failed or the server gave up, [`Error::Rejected`] if
+    /// the server closed the connection with a rejection.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
+        self.recv.next().await.map_err(|error| match error {
+            FrameError::Lost(quinn::ReadError::ConnectionLost(error)) => match rejection_in(&error) {
+                Some(rejection) => Error::Rejected(rejection),
+                None => Error::Unknown(Unknown::ConnectionLost),
+            },
+            _ => Error::Unknown(Unknown::ConnectionLost),
+        })
+    }
+}
+
+impl std::fmt::Debug for ResponseStream {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ResponseStream(..)")
+    }
+}
+
+/// For tests: connects with the trusted roots of `trusting` but without a certificate. Only the
+/// join protocol admits such a client.
+#[cfg(test)]
+pub(crate) async fn without_certificate(
+    addr: &str,
+    trusting: &Credentials,
+    purpose: ConnectionPurpose,
+) -> Result<MemberConnection, Error> {
+    MemberConnection::first(&[addr.to_owned()], purpose, None, || ExpectedServer::member(trusting, None))
+        .await
+}

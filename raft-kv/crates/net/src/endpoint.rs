@@ -1,0 +1,465 @@
+//! One UDP socket, which a node uses to listen and to connect.
+//!
+//! A connecting peer is untrusted until [`VerifiedPeer::accept`] succeeds. Until then its
+//! connection can't open streams, uses a bounded amount of memory, and counts against a limit and a
+//! deadline. Handshakes, joining nodes and peers with a certificate have separate limits, so that
+//! peers without a certificate can't use up the connections of the others.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use quinn::{AckFrequencyConfig, IdleTimeout, TransportConfig, VarInt};
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::log_limit::LogLimit;
+use raft_kv_types::{NodeId, Role};
+use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, mpsc, watch};
+
+use crate::bulk::BulkConn;
+use crate::connections::{
+    CLOSE_BUSY, CLOSE_DONE, ConnectionInfo, ConnectionRegistry, ConnectionShares, ConnectionSlots, PeerConn,
+    RegisteredConnection, refuse, register,
+};
+use crate::fair_share::{BudgetShare, FairBudget};
+use crate::handshakes::{KnownSources, run_handshake, source_of};
+use crate::live_trust::LiveTrust;
+use crate::pki::ConnectionPurpose;
+use crate::request::{ClientConn, JoinConn};
+use crate::tls::VerifiedPeer;
+use crate::{limits, tls};
+
+/// Sent by the listener on the first stream after it has admitted the peer.
+pub(crate) const ADMITTED: u8 = 1;
+
+/// An accepted connection whose peer was verified.
+#[derive(Debug)]
+pub enum AcceptedConnection {
+    /// Raft messages from a member. Pass it to [`PeerNet::receive`](crate::PeerNet::receive).
+    Peer(PeerConn),
+    /// A snapshot from a member.
+    Bulk(BulkConn),
+    /// Requests from a client, or from a member that forwards them.
+    Client(ClientConn),
+    /// A certificate request from a joining node, which is not authenticated.
+    Join(JoinConn),
+}
+
+/// The length of the first connection ID of a connection for Raft messages, in bytes. All others use
+/// quinn's default of 20. So the listener knows what the connection is for before its handshake.
+pub(crate) const PEER_CONNECTION_ID_BYTES: usize = 16;
+
+struct EndpointInner {
+    quinn: quinn::Endpoint,
+    peer_runtime: Handle,
+    live: LiveTrust,
+    registry: Arc<Mutex<ConnectionRegistry>>,
+    accepted: tokio::sync::Mutex<mpsc::Receiver<AcceptedConnection>>,
+}
+
+impl Drop for EndpointInner {
+    fn drop(&mut self) {
+        self.quinn.close(VarInt::from_u32(CLOSE_DONE), b"");
+    }
+}
+
+/// The node's UDP endpoint. Clones share it, and it closes when the last clone is dropped.
+#[derive(Clone)]
+pub struct Endpoint {
+    inner: Arc<EndpointInner>,
+}
+
+/// A reference that does not keep the [`Endpoint`] open.
+#[derive(Clone)]
+pub struct WeakEndpoint(Weak<EndpointInner>);
+
+impl WeakEndpoint {
+    /// Returns the endpoint if it is still open.
+    pub fn upgrade(&self) -> Option<Endpoint> {
+        self.0.upgrade().map(|inner| Endpoint { inner })
+    }
+}
+
+/// Checks whether [`Endpoint::bind`] can listen on `listen`.
+///
+/// # Errors
+/// Those of [`Endpoint::bind`].
+pub fn check_listen_addr(listen: SocketAddr) -> Result<(), Rejection> {
+    std::net::UdpSocket::bind(listen).map(drop).map_err(|error| listen_rejection(listen, &error))
+}
+
+fn listen_rejection(listen: SocketAddr, error: &std::io::Error) -> Rejection {
+    let why = match error.kind() {
+        std::io::ErrorKind::AddrInUse => {
+            "it is in use by another process; stop that process, or choose another port".into()
+        }
+        std::io::ErrorKind::AddrNotAvailable => {
+            "this machine does not have this address; choose one of its own, or 0.0.0.0 for all".into()
+        }
+        _ => error.to_string(),
+    };
+    Rejection::invalid(format!("listen address {listen}"), why)
+}
+
+impl Endpoint {
+    /// Listens on `listen` (UDP; port 0 selects a free port) with the credentials and trusted roots
+    /// in `live`. Later changes of `live` apply to new handshakes. Must be called within a tokio
+    /// runtime.
+    ///
+    /// # Errors
+    /// [`Rejection::Invalid`] if the address is in use or does not belong to this machine.
+    pub fn bind(listen: SocketAddr, live: LiveTrust) -> Result<Self, Error> {
+        Self::bind_with(listen, live, &Handle::current())
+    }
+
+    /// Like [`bind`](Self::bind). The tasks of the socket, and those of connections for Raft messages,
+    /// run on `peer_runtime`.
+    ///
+    /// # Errors
+    /// Those of [`bind`](Self::bind).
+    pub fn bind_with(listen: SocketAddr, live: LiveTrust, peer_runtime: &Handle) -> Result<Self, Error> {
+        let runtime = Handle::current();
+        let _on_peer_runtime = peer_runtime.enter();
+        let mut server = tls::server_config(live.clone());
+        server.transport_config(Arc::new(incoming_transport()));
+        server.max_incoming(limits::MAX_HANDSHAKES);
+        server.incoming_buffer_size(u64::from(limits::UNVERIFIED_WINDOW_BYTES));
+        server.incoming_buffer_size_total(u64::from(limits::UNVERIFIED_WINDOW_BYTES) * 64);
+        let quinn_runtime = Arc::new(quinn::TokioRuntime);
+        let open =
+            |socket| quinn::Endpoint::new(stateless_reset_config(&live), Some(server), socket, quinn_runtime);
+        let socket = std::net::UdpSocket::bind(listen);
+        let quinn = socket.and_then(open).map_err(|error| listen_rejection(listen, &error))?;
+        let (sender, accepted) = mpsc::channel(limits::ACCEPT_QUEUE);
+        let registry = Arc::new(Mutex::new(ConnectionRegistry::default()));
+        let listener = ConnectionAcceptor {
+            runtime,
+            peer_handshakes: Arc::new(Semaphore::new(MAX_PEER_HANDSHAKES)),
+            live: live.clone(),
+            registry: registry.clone(),
+            accepted: sender,
+            handshakes: FairBudget::new(limits::MAX_HANDSHAKES, limits::RESERVED_HANDSHAKES),
+            slots: ConnectionSlots::new(),
+            windows: FairBudget::new(limits::MAX_UNREAD_BYTES, 0),
+            requests: FairBudget::new(limits::MAX_OPEN_REQUEST_BYTES, limits::MAX_OPEN_REQUEST_BYTES / 8),
+            known: KnownSources::default(),
+        };
+        tokio::spawn(listen_on(quinn.clone(), Arc::new(listener)));
+        let accepted = tokio::sync::Mutex::new(accepted);
+        let peer_runtime = peer_runtime.clone();
+        Ok(Self { inner: Arc::new(EndpointInner { quinn, peer_runtime, live, registry, accepted }) })
+    }
+
+    /// Returns a reference that does not keep the endpoint open.
+    pub fn downgrade(&self) -> WeakEndpoint {
+        WeakEndpoint(Arc::downgrade(&self.inner))
+    }
+
+    /// Returns the next admitted connection; `None` after the endpoint is closed.
+    pub async fn accept(&self) -> Option<AcceptedConnection> {
+        self.inner.accepted.lock().await.recv().await
+    }
+
+    /// The runtime of the connections for Raft messages.
+    pub fn peer_runtime(&self) -> &Handle {
+        &self.inner.peer_runtime
+    }
+
+    /// The local socket address.
+    pub fn local_addr(&self) -> SocketAddr {
+        self.inner.quinn.local_addr().expect("a bound socket has an address")
+    }
+
+    /// The node's credentials and the peers that it trusts.
+    pub fn live(&self) -> &LiveTrust {
+        &self.inner.live
+    }
+
+    /// Returns all open connections, in no particular order.
+    pub fn connections(&self) -> Vec<ConnectionInfo> {
+        self.registered().iter().map(|connection| connection.info.clone()).collect()
+    }
+
+    /// Closes connections whose peer is no longer trusted or no longer admitted, except those for
+    /// which `keep` returns true. Returns the number of closed connections.
+    pub fn recheck(&self, keep: impl Fn(&ConnectionInfo) -> bool) -> usize {
+        let mut ended = 0;
+        for connection in self.registered() {
+            let Some(peer) = connection.info.peer.as_ref().filter(|_| !keep(&connection.info)) else {
+                continue;
+            };
+            if let Err(rejection) = peer.verify_again(&self.inner.live, connection.info.outgoing) {
+                connection.refuse(&rejection);
+                ended += 1;
+            }
+        }
+        ended
+    }
+
+    /// Records again which root each peer's certificate chain leads to.
+    pub fn record_certificate(&self) {
+        self.registered().iter().filter_map(|connection| connection.info.peer.as_ref()).for_each(|peer| {
+            peer.record_certificate(&self.inner.live);
+        });
+    }
+
+    fn registered(&self) -> Vec<Arc<RegisteredConnection>> {
+        self.inner.registry.lock().open.values().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Closes all connections and the listener, and waits up to four seconds until the peers are
+    /// notified. If a handshake was in progress, this takes three seconds.
+    pub async fn close(&self) {
+        self.inner.quinn.close(VarInt::from_u32(CLOSE_DONE), b"");
+        let _ = tokio::time::timeout(Duration::from_secs(4), self.inner.quinn.wait_idle()).await;
+    }
+
+    pub(crate) fn quinn(&self) -> &quinn::Endpoint {
+        &self.inner.quinn
+    }
+
+    pub(crate) fn registry(&self) -> &Arc<Mutex<ConnectionRegistry>> {
+        &self.inner.registry
+    }
+}
+
+impl std::fmt::Debug for Endpoint {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Endpoint").field("live", &self.inner.live).finish_non_exhaustive()
+    }
+}
+
+/// Configures stateless resets, with which a restarted node tells its peers that their old
+/// connections are gone. Without them, peers would wait for the idle timeout. The reset key is
+/// derived from the node's private key, so that no other node can reset its connections.
+fn stateless_reset_config(live: &LiveTrust) -> quinn::EndpointConfig {
+    use aws_lc_rs::hmac;
+    let own = hmac::Key::new(hmac::HMAC_SHA256, &live.credentials().key);
+    let reset = hmac::sign(&own, b"raft-kv stateless reset");
+    let reset = hmac::Key::new(hmac::HMAC_SHA256, reset.as_ref());
+    let mut config = quinn::EndpointConfig::new(Arc::new(reset));
+    // The default generator recognizes its connection IDs by a key that it draws at each start. It
+    // would not send resets for connections of the previous run.
+    config.cid_generator(|| Box::new(RandomIds));
+    config
+}
+
+struct RandomIds;
+
+impl quinn::ConnectionIdGenerator for RandomIds {
+    fn generate_cid(&mut self) -> quinn::ConnectionId {
+        quinn::ConnectionId::new(&rand::random::<[u8; 8]>())
+    }
+
+    fn cid_len(&self) -> usize {
+        8
+    }
+
+    fn cid_lifetime(&self) -> Option<Duration> {
+        None
+    }
+}
+
+fn transport() -> TransportConfig {
+    let mut transport = TransportConfig::default();
+    let idle = IdleTimeout::try_from(limits::IDLE_TIMEOUT).expect("the timeout is in range");
+    let mut acks = AckFrequencyConfig::default();
+    acks.ack_eliciting_threshold(VarInt::from_u32(limits::PACKETS_PER_ACK - 1));
+    transport
+        .ack_frequency_config(Some(acks))
+        .max_idle_timeout(Some(idle))
+        .initial_rtt(limits::INITIAL_ROUND_TRIP)
+        .stream_receive_window(VarInt::from_u32(limits::STREAM_WINDOW_BYTES))
+        .send_window(u64::from(limits::VERIFIED_WINDOW_BYTES))
+        .datagram_receive_buffer_size(None)
+        .max_concurrent_bidi_streams(VarInt::from_u32(0));
+    transport
+}
+
+/// Transport settings for accepted connections: the peer can't open any stream before it is
+/// verified.
+fn incoming_transport() -> TransportConfig {
+    let mut transport = transport();
+    transport
+        .max_concurrent_uni_streams(VarInt::from_u32(0))
+        .receive_window(VarInt::from_u32(limits::UNVERIFIED_WINDOW_BYTES));
+    transport
+}
+
+/// Transport settings for outgoing connections: the listener may open one stream, on which it
+/// confirms the admission.
+pub(crate) fn outgoing_transport() -> TransportConfig {
+    let mut transport = transport();
+    transport
+        .max_concurrent_uni_streams(VarInt::from_u32(1))
+        .receive_window(VarInt::from_u32(limits::VERIFIED_WINDOW_BYTES))
+        .keep_alive_interval(Some(limits::KEEP_ALIVE));
+    transport
+}
+
+/// The number of handshakes at the same time on the runtime of the connections for Raft messages.
+/// Anyone can start one there, so further ones run elsewhere.
+const MAX_PEER_HANDSHAKES: usize = 2 * limits::MAX_MEMBERS;
+
+struct ConnectionAcceptor {
+    /// The runtime of all connections that are not for Raft messages.
+    runtime: Handle,
+    peer_handshakes: Arc<Semaphore>,
+    live: LiveTrust,
+    registry: Arc<Mutex<ConnectionRegistry>>,
+    accepted: mpsc::Sender<AcceptedConnection>,
+    /// Handshakes that are being served.
+    handshakes: Arc<FairBudget<IpAddr>>,
+    slots: ConnectionSlots,
+    /// The receive windows of clients.
+    windows: Arc<FairBudget<NodeId>>,
+    /// The memory for requests that are received.
+    requests: Arc<FairBudget<NodeId>>,
+    known: KnownSources,
+}
+
+async fn listen_on(quinn: quinn::Endpoint, listener: Arc<ConnectionAcceptor>) {
+    static IGNORED: LogLimit = LogLimit::new();
+    while let Some(incoming) = quinn.accept().await {
+        // Under load, clients must prove that they own their address before a handshake is started.
+        // Otherwise a single sender could use up the share of any address.
+        let busy = listener.handshakes.used() >= limits::MAX_UNVALIDATED_HANDSHAKES;
+        if busy && !incoming.remote_address_validated() {
+            let _ = incoming.retry();
+            continue;
+        }
+        let from = incoming.remote_address().ip();
+        let is_known = listener.known.contains(from, incoming.local_ip());
+        let Some(turn) = listener.handshakes.try_take(source_of(from), 1, is_known) else {
+            if let Some(omitted) = IGNORED.admit() {
+                tracing::warn!(%from, omitted, "delayed a connection: too many handshakes are in progress");
+            }
+            // The client sends its first packet again, several times within its timeout.
+            incoming.ignore();
+            continue;
+        };
+        listener.clone().start_handshake(incoming, turn);
+    }
+}
+
+impl ConnectionAcceptor {
+    /// Starts a task for a new connection. The connection stays on the runtime where this happens.
+    fn start_handshake(self: Arc<Self>, incoming: quinn::Incoming, turn: BudgetShare<IpAddr>) {
+        let is_for_peers = incoming.orig_dst_cid().len() == PEER_CONNECTION_ID_BYTES;
+        let peer_handshake =
+            if is_for_peers { self.peer_handshakes.clone().try_acquire_owned().ok() } else { None };
+        let runtime = self.runtime.clone();
+        let _runtime = peer_handshake.is_none().then(|| runtime.enter());
+        let Ok(connecting) = incoming.accept() else { return };
+        // Subscribed before the handshake, so that no change during the handshake is missed.
+        let changed = self.live.changed();
+        tokio::spawn(async move {
+            let (turn_time, timeout) = (limits::HANDSHAKE_TURN, limits::HANDSHAKE_TIMEOUT);
+            let handshake = run_handshake((turn, peer_handshake), turn_time, timeout, connecting).await;
+            if let Some(Ok(connection)) = handshake {
+                self.admit(connection, changed).await;
+            }
+        });
+    }
+
+    /// `changed` was subscribed before the handshake started.
+    async fn admit(&self, connection: quinn::Connection, changed: watch::Receiver<u64>) {
+        static REFUSED: LogLimit = LogLimit::new();
+        let from = connection.remote_address().ip();
+        let (purpose, peer) = match VerifiedPeer::accept(&connection, &self.live) {
+            Ok(verified) => verified,
+            Err(rejection) => {
+                tracing::debug!(%from, %rejection, "rejected a connection");
+                return refuse(&connection, &rejection);
+            }
+        };
+        let role = peer.as_ref().map(|peer| peer.identity().role);
+        let Some(slot) = self.slots.try_take(from, role) else {
+            if let Some(omitted) = REFUSED.admit() {
+                let kind = role.map_or("joining node", Role::as_str);
+                tracing::warn!(%from, omitted, "refused a {kind}: there are too many connections");
+            }
+            return connection.close(VarInt::from_u32(CLOSE_BUSY), b"");
+        };
+        let (window, share) = self.receive_window(peer.as_ref());
+        let shares = ConnectionShares { _slot: slot, _window: share, requests: self.requests.clone() };
+        let connection = register(&self.registry, connection, peer, purpose, Some(shares), Vec::new());
+        // The connection is registered now and can be closed from outside. Check again, because the
+        // peer may have been removed in the meantime.
+        if let Some(peer) = &connection.info.peer {
+            let admitted = self.live.wait_admitted(&peer.identity(), &peer.key()).await;
+            // The handshake has verified the chain. It is verified again only if credentials or
+            // trusted roots have changed since.
+            let again = || match changed.has_changed() {
+                Ok(false) => self.live.admitted(&peer.identity()).map(drop),
+                _ => peer.verify_again(&self.live, false),
+            };
+            if let Err(rejection) = admitted.and_then(|()| again()) {
+                tracing::debug!(remote = %connection.info.remote, %rejection, "rejected a connection");
+                return connection.refuse(&rejection);
+            }
+            peer.record_certificate(&self.live);
+            self.known.insert(from);
+        }
+        open_limits(&connection, window);
+        let say = async {
+            let mut stream = connection.quic.open_uni().await.ok()?;
+            stream.write_all(&[ADMITTED]).await.ok()?;
+            stream.finish().ok()
+        };
+        if !matches!(tokio::time::timeout(limits::HANDSHAKE_TIMEOUT, say).await, Ok(Some(()))) {
+            return;
+        }
+        let accepted = match purpose {
+            ConnectionPurpose::Peer => AcceptedConnection::Peer(PeerConn(connection)),
+            ConnectionPurpose::Bulk => AcceptedConnection::Bulk(BulkConn(connection)),
+            ConnectionPurpose::Client => AcceptedConnection::Client(ClientConn(connection)),
+            ConnectionPurpose::Join => {
+                tokio::spawn(close_after(connection.quic.clone(), limits::MAX_JOIN_CONNECTION_TIME));
+                AcceptedConnection::Join(JoinConn(connection))
+            }
+        };
+        let _ = self.accepted.send(accepted).await;
+    }
+
+    /// The receive window of a new connection, in bytes, and its part of the budget. A peer can
+    /// fill the window without completing any request. Those of clients are therefore limited
+    /// together.
+    fn receive_window(&self, peer: Option<&VerifiedPeer>) -> (usize, Option<BudgetShare<NodeId>>) {
+        let largest = limits::VERIFIED_WINDOW_BYTES as usize;
+        let smallest = limits::UNVERIFIED_WINDOW_BYTES as usize;
+        match peer.map(VerifiedPeer::identity) {
+            Some(peer) if peer.role == Role::Manager => (largest, None),
+            Some(peer) if peer.role == Role::Client => {
+                let share = self.windows.take_up_to(peer.node, largest, smallest);
+                (share.as_ref().map_or(smallest, BudgetShare::amount), share)
+            }
+            _ => (smallest, None),
+        }
+    }
+}
+
+/// Closes a connection that is still open after `time`. Requests in progress are completed, but
+/// their responses are lost.
+async fn close_after(connection: quinn::Connection, time: Duration) {
+    if tokio::time::timeout(time, connection.closed()).await.is_err() {
+        connection.close(VarInt::from_u32(CLOSE_DONE), b"");
+    }
+}
+
+/// Lets an admitted peer open streams, with a receive window of `window` bytes for all of them.
+fn open_limits(connection: &RegisteredConnection, window: usize) {
+    let is_worker = connection.identity().is_some_and(|peer| peer.role == Role::Worker);
+    let (uni, bi) = match connection.info.purpose {
+        ConnectionPurpose::Peer => (2, 0),
+        ConnectionPurpose::Bulk => (0, 1),
+        ConnectionPurpose::Client if is_worker => (0, limits::MAX_WORKER_STREAMS),
+        ConnectionPurpose::Client => (0, limits::MAX_STREAMS_PER_CONNECTION),
+        ConnectionPurpose::Join => (0, 1),
+    };
+    let window = u32::try_from(window).expect("it is at most that of a member");
+    connection.quic.set_receive_window(VarInt::from_u32(window));
+    connection.quic.set_max_concurrent_uni_streams(VarInt::from_u32(uni));
+    connection.quic.set_max_concurrent_bi_streams(VarInt::from_u32(bi));
+}

@@ -1,0 +1,312 @@
+//! TLS over TCP for clients that speak HTTP: which clients may connect, and which may stay
+//! connected.
+//!
+//! The same certificates, roots and rules apply as for QUIC, and each handshake uses the current
+//! ones. Clients must always present a certificate, and sessions are never resumed. A client is
+//! admitted only if its cluster and role are valid and its node has not been removed, or if it has a
+//! certificate of the client CA.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use raft_kv_types::error::Rejection;
+use raft_kv_types::{KeyDigest, NodeId, Role};
+use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use rustls::{CertificateError, DistinguishedName, OtherError};
+
+use crate::chain_verifier::{TlsCredentials, certificate_error, tls13_signatures};
+use crate::client_certificate::ClientCertificate;
+use crate::limits::REPLACED_CERTIFICATE_GRACE;
+use crate::live_trust::LiveTrust;
+use crate::pki::{
+    ConnectionPurpose, Identity, Sha256Digest, TLS_NAME, admit, certificate_validity, common_name_of,
+    key_digest_of,
+};
+use crate::tls::listener_config;
+
+/// A client connected through TLS over TCP. Its certificate was verified in the handshake, so only
+/// this module creates values of this type.
+#[derive(Clone, Debug)]
+pub struct HttpsPeer {
+    certificate: ClientCertificate,
+    key: KeyDigest,
+    chain: Arc<[CertificateDer<'static>]>,
+    expires: SystemTime,
+}
+
+impl HttpsPeer {
+    /// The node that the certificate was issued to. For a certificate of the client CA, the ID stands for
+    /// its common name, and no node has it.
+    pub fn identity(&self) -> Identity {
+        self.certificate.identity()
+    }
+
+    /// The certificate, for the permissions of the client's requests.
+    pub fn certificate(&self) -> &ClientCertificate {
+        &self.certificate
+    }
+
+    fn is_of_client_ca(&self) -> bool {
+        self.certificate.common_name().is_some()
+    }
+
+    /// The client's leaf certificate in DER.
+    pub fn leaf(&self) -> &[u8] {
+        &self.chain[0]
+    }
+
+    /// When the client's certificate expires.
+    pub fn expires(&self) -> SystemTime {
+        self.expires
+    }
+}
+
+/// Value of [`HandshakeError::reason`] if the certificate chain ends in a root that is not trusted.
+pub const UNKNOWN_ROOT: &str = "unknown_root";
+/// Value of [`HandshakeError::reason`] if the certificate is not the newest one of its node.
+pub const REPLACED: &str = "replaced";
+
+/// Why a TLS handshake failed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct HandshakeError {
+    /// The reason as one word, for metrics: `no_certificate`, `expired`, `unknown_root`,
+    /// `other_cluster`, `role`, `removed`, `unknown`, `replaced`, `certificate`, `version`,
+    /// `not_tls`, `broken_off`.
+    pub reason: &'static str,
+    /// The reason as text for people.
+    pub why: String,
+}
+
+impl fmt::Display for HandshakeError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.why)
+    }
+}
+
+impl std::error::Error for HandshakeError {}
+
+impl HandshakeError {
+    fn of(reason: &'static str, why: impl Into<String>) -> Self {
+        Self { reason, why: why.into() }
+    }
+
+    /// Interprets the error of a handshake with [`LiveTrust::https_config`].
+    pub fn from_io_error(error: &std::io::Error) -> Self {
+        let cause = error.get_ref().and_then(|cause| cause.downcast_ref::<rustls::Error>());
+        match cause {
+            Some(rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(cause)))) => {
+                match cause.downcast_ref::<Self>() {
+                    Some(fault) => fault.clone(),
+                    None => Self::of("certificate", cause.to_string()),
+                }
+            }
+            Some(rustls::Error::NoCertificatesPresented) => {
+                Self::of("no_certificate", "the client presented no certificate")
+            }
+            Some(rustls::Error::InvalidMessage(_)) => Self::of("not_tls", "the client did not send TLS"),
+            Some(rustls::Error::PeerIncompatible(why)) => Self::of(
+                "version",
+                format!(
+                    "the client does not support the required TLS 1.3 features \
+                                             ({why:?})"
+                ),
+            ),
+            Some(rustls::Error::AlertReceived(alert)) => Self::of(
+                "broken_off",
+                format!(
+                    "the client aborted the handshake ({alert:?}); check that it trusts the CA of this \
+                         member's certificate"
+                ),
+            ),
+            Some(other) => Self::of("certificate", other.to_string()),
+            None => {
+                Self::of("broken_off", format!("the connection was closed during the handshake ({error})"))
+            }
+        }
+    }
+}
+
+/// For the listener of the etcd API.
+impl LiveTrust {
+    /// Returns the TLS configuration for an HTTP listener. It stays valid when the credentials are
+    /// replaced with [`swap`](Self::swap). `alpn` lists the supported protocols, the preferred one
+    /// first. Clients that don't use ALPN are accepted too.
+    pub fn https_config(&self, alpn: &[&[u8]]) -> Arc<rustls::ServerConfig> {
+        Arc::new(listener_config(HttpsServerTls(self.clone()), alpn))
+    }
+
+    /// Returns the client of a connection that has completed a handshake with
+    /// [`https_config`](Self::https_config).
+    ///
+    /// # Errors
+    /// [`HandshakeError`] if the client presented no certificate. The handshake does not allow
+    /// this.
+    pub fn https_peer(&self, connection: &rustls::ServerConnection) -> Result<HttpsPeer, HandshakeError> {
+        let chain = connection.peer_certificates().unwrap_or_default();
+        let chain: Arc<[_]> = chain.iter().map(|cert| cert.clone().into_owned()).collect();
+        let leaf = chain.first().ok_or(HandshakeError::of("no_certificate", "there is no certificate"))?;
+        let unfit = |rejection: Rejection| HandshakeError::of("certificate", rejection.to_string());
+        let key = key_digest_of(leaf).map_err(unfit)?;
+        let expires = certificate_validity(leaf).map_err(unfit)?.1;
+        let certificate = match Identity::from_cert(leaf) {
+            Ok(identity) => ClientCertificate::new(identity),
+            // The handshake has admitted it, so the client CA has issued it.
+            Err(_) => {
+                let name = common_name_of(leaf).unwrap_or_default();
+                let (cluster, node) = (self.identity().cluster, id_of(&name, &key));
+                let identity = Identity { cluster, node, role: Role::Client };
+                ClientCertificate::of_client_ca(identity, name.into())
+            }
+        };
+        Ok(HttpsPeer { certificate, key, chain, expires })
+    }
+
+    /// Waits until this member knows that `peer` is admitted. Don't serve the client before this
+    /// returns.
+    ///
+    /// # Errors
+    /// [`HandshakeError`] if the member does not learn about the node in time.
+    pub async fn https_admitted(&self, peer: &HttpsPeer) -> Result<(), HandshakeError> {
+        if peer.is_of_client_ca() {
+            return Ok(());
+        }
+        let identity = peer.identity();
+        self.wait_admitted(&identity, &peer.key).await.map_err(|rejection| {
+            let known = self.admitted(&identity).is_ok_and(|known| known.is_some());
+            HandshakeError::of(if known { REPLACED } else { "unknown" }, rejection.to_string())
+        })?;
+        self.record_certificate(&identity, &peer.key, &peer.chain);
+        Ok(())
+    }
+
+    /// When `peer` must be checked again at the latest: its certificate expires then, or was
+    /// replaced a while before.
+    pub fn check_again_at(&self, peer: &HttpsPeer) -> SystemTime {
+        if peer.is_of_client_ca() {
+            return peer.expires;
+        }
+        let record = self.record(peer.identity().node).filter(|record| record.key != peer.key);
+        let ends = record.and_then(|record| record.replaced?.checked_add(REPLACED_CERTIFICATE_GRACE));
+        ends.map_or(peer.expires, |ends| ends.min(peer.expires))
+    }
+
+    /// Whether `peer` would be admitted at time `now`. Call this for open connections whenever
+    /// [`changed`](Self::changed) reports a change, and at the time that
+    /// [`check_again_at`](Self::check_again_at) returns.
+    ///
+    /// # Errors
+    /// [`HandshakeError`] with the reason.
+    pub fn still_admits(&self, peer: &HttpsPeer, now: SystemTime) -> Result<(), HandshakeError> {
+        let since = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO);
+        let time = UnixTime::since_unix_epoch(since);
+        check(self, &self.current(), &peer.chain[0], &peer.chain[1..], time)?;
+        if peer.is_of_client_ca() {
+            return Ok(());
+        }
+        self.check_key(peer.identity().node, &peer.key, now)
+            .map_err(|rejection| HandshakeError::of(REPLACED, rejection.to_string()))
+    }
+}
+
+/// The ID to which limits apply for a client with a certificate of the client CA. It is that of the
+/// common name: a client that gets one certificate can usually get more of them, for other keys.
+fn id_of(name: &str, key: &KeyDigest) -> NodeId {
+    let owner = if name.is_empty() { *key } else { KeyDigest::of(name.as_bytes()) };
+    let (first, _) = owner.0.split_first_chunk().expect("a digest is longer");
+    NodeId(u64::from_be_bytes(*first))
+}
+
+/// Runs all checks on a client's certificate chain.
+fn check(
+    live: &LiveTrust,
+    trust: &TlsCredentials,
+    leaf: &CertificateDer<'_>,
+    others: &[CertificateDer<'_>],
+    now: UnixTime,
+) -> Result<(), HandshakeError> {
+    let failed = |error: &rustls::Error, why: &str| {
+        HandshakeError::of(reason_of(error), format!("the client's certificate {why}"))
+    };
+    let etcd_clients = live.etcd_client_tls();
+    if let Some(clients) = etcd_clients.verifier_for(leaf) {
+        let verified = clients.verify_client_cert(leaf, others, now);
+        verified.map_err(|error| match reason_of(&error) {
+            UNKNOWN_ROOT => failed(&error, "is signed by neither the client CA nor the cluster"),
+            _ => failed(&error, &certificate_error(&error)),
+        })?;
+        if etcd_clients.is_issued_by_valid_ca(leaf, others, now) {
+            return Ok(());
+        }
+        let why = "the client CA has expired, or this machine's clock is wrong";
+        return Err(HandshakeError::of("expired", why));
+    }
+    let verified = trust.verifier.verify_client(leaf, others, now);
+    verified.map_err(|error| failed(&error, &certificate_error(&error)))?;
+    let identity = Identity::from_cert(leaf)
+        .map_err(|rejection| HandshakeError::of("certificate", rejection.to_string()))?;
+    if crate::mutation!(SkipClientCertificateCheck) {
+        return Ok(());
+    }
+    let is_predecessor = |cluster| live.is_predecessor(cluster);
+    admit(&identity, ConnectionPurpose::Client, trust.identity.cluster, is_predecessor).map_err(
+        |rejection| {
+            let reason = if identity.cluster == trust.identity.cluster { "role" } else { "other_cluster" };
+            HandshakeError::of(reason, format!("{} {}: {rejection}", identity.role, identity.node))
+        },
+    )?;
+    live.admitted(&identity).map(drop).map_err(|rejection| {
+        HandshakeError::of("removed", format!("{} {}: {rejection}", identity.role, identity.node))
+    })
+}
+
+fn reason_of(error: &rustls::Error) -> &'static str {
+    use CertificateError::*;
+    match error {
+        rustls::Error::InvalidCertificate(Expired | ExpiredContext { .. }) => "expired",
+        rustls::Error::InvalidCertificate(UnknownIssuer | BadSignature) => UNKNOWN_ROOT,
+        _ => "certificate",
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct HttpsServerTls(pub(crate) LiveTrust);
+
+impl ResolvesServerCert for HttpsServerTls {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let name = hello.server_name();
+        match self.0.etcd_client_tls().server_key() {
+            // Workers ask for this name. They know only the cluster's root.
+            Some(key) if name != Some(TLS_NAME) => Some(key.clone()),
+            _ => Some(self.0.current().key_for_host(name)),
+        }
+    }
+}
+
+impl ClientCertVerifier for HttpsServerTls {
+    fn client_auth_mandatory(&self) -> bool {
+        true
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        // Unauthenticated clients learn nothing about the cluster.
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        match check(&self.0, &self.0.current(), leaf, others, now) {
+            Ok(()) => Ok(ClientCertVerified::assertion()),
+            Err(fault) => Err(CertificateError::Other(OtherError(Arc::new(fault))).into()),
+        }
+    }
+
+    tls13_signatures!();
+}

@@ -1,0 +1,66 @@
+//! QUIC with TLS 1.3 between members, and from clients and joining nodes to members. This is the
+//! only module that uses sockets. One UDP port serves every purpose, and each purpose has its own
+//! ALPN protocol name. For the TCP listener that the server adds, this module provides only the TLS
+//! configuration.
+//!
+//! Listening and connecting always use TLS. No stream of a connection is read before the peer's
+//! certificate, cluster, role and ID are verified and the node is known not to be removed.
+//! Everything that a peer sends is bounded before it is stored.
+
+mod bulk;
+mod chain_verifier;
+mod client_certificate;
+mod connect_first;
+mod connections;
+mod credential_files;
+mod dial;
+mod endpoint;
+mod etcd_client_tls;
+mod failure_limiter;
+mod fair_share;
+mod frame;
+mod handshakes;
+mod https;
+pub mod limits;
+mod live_trust;
+pub mod mutation;
+mod outbox;
+mod peer_addresses;
+mod peer_traffic;
+mod peers;
+pub mod pki;
+mod process_probe;
+mod public_https;
+mod request;
+mod tls;
+mod transfer_progress;
+
+pub use bulk::{BulkConn, BulkError, BulkIncoming, FileOperation, TransferDecoder};
+pub use chain_verifier::{check_chain, direct_root_of};
+pub use client_certificate::ClientCertificate;
+pub use connect_first::connect_first;
+pub use connections::{ConnectionInfo, PeerConn};
+pub use credential_files::{
+    CERT_FILES, lock_credentials, read_credentials, read_credentials_in, replace_credentials,
+    update_credentials, write_credentials, write_private,
+};
+pub use dial::{MemberConnection, ResponseStream, resolve};
+pub use endpoint::{AcceptedConnection, Endpoint, WeakEndpoint, check_listen_addr};
+pub use etcd_client_tls::EtcdClientTls;
+pub use failure_limiter::{FailureLimit, FailureLimiter};
+pub use fair_share::{BudgetShare, FairBudget, FairQueue, Turn};
+pub use handshakes::{KnownSources, run_handshake, source_of};
+pub use https::{HandshakeError, HttpsPeer, REPLACED, UNKNOWN_ROOT};
+pub use live_trust::{LiveTrust, SeenCertificate};
+pub use peer_traffic::PeerTraffic;
+pub use peers::{FramePriority, PeerEvent, PeerNet};
+pub use process_probe::process_has_exited;
+pub(crate) use raft_kv_types::is_mutated as mutation;
+pub use request::{ClientConn, JoinConn, RequestStream};
+pub use tls::VerifiedPeer;
+pub use transfer_progress::{SnapshotTransfer, SnapshotTransfers, TransferRateLimit};
+
+pub use crate::pki::ConnectionPurpose;
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,137 @@
+//! The limits that this crate enforces, and those of the crates below it.
+
+use std::time::Duration;
+
+pub use raft_kv_types::limits::*;
+
+// Members, nodes and certificates
+
+/// Maximum size of a certificate signing request, in bytes. A typical one has about 250 bytes.
+pub const MAX_CSR_BYTES: usize = 8 * 1024;
+
+// Requests in progress
+
+/// Maximum size of the requests in progress on each of a node's two ports, in bytes: the part of
+/// their bodies that has arrived, and at least [`OPEN_REQUEST_BYTES`] for each. One caller can use
+/// half of it.
+pub const MAX_OPEN_REQUEST_BYTES: usize = 512 * 1024 * 1024;
+/// Memory that each request in progress needs besides a large body, in bytes.
+pub const OPEN_REQUEST_BYTES: usize = 8 * 1024;
+/// Maximum size of the data that clients may send before one of a node's two ports reads it, in
+/// bytes. One caller can use half of it. Beyond it, each connection has the smallest window,
+/// [`UNVERIFIED_WINDOW_BYTES`].
+pub const MAX_UNREAD_BYTES: usize = 512 * 1024 * 1024;
+/// Timeout for receiving a complete request, or a complete message of a request stream, from the
+/// network.
+pub const REQUEST_READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+// Connections between nodes
+
+/// Maximum number of connections to one node with a certificate. One address can use half of them.
+pub const MAX_CONNECTIONS: usize = 8192;
+/// Number of these connections that only members can use, and operators with a member's
+/// certificate.
+pub const RESERVED_MEMBER_CONNECTIONS: usize = 256;
+/// Maximum number of connections to one node from workers. One address can use half of them.
+pub const MAX_WORKER_CONNECTIONS: usize = 8192;
+/// Maximum number of connections to one node from joining nodes, which have no certificate. One
+/// address can use half of them.
+pub const MAX_JOIN_CONNECTIONS: usize = 512;
+/// Longest duration of a connection from a joining node.
+pub const MAX_JOIN_CONNECTION_TIME: Duration = Duration::from_secs(30);
+/// Maximum number of addresses that are remembered because a valid certificate was used there.
+pub const MAX_KNOWN_SOURCES: usize = 4096;
+/// Maximum number of clients whose failed joins, or whose wrong passwords, are remembered.
+pub const MAX_FAILING_CLIENTS: usize = 4096;
+/// Maximum number of TLS handshakes on one node that are served at the same time. One address can
+/// use half of them. Further clients have to send their first packet again.
+pub const MAX_HANDSHAKES: usize = 512;
+/// Number of these handshakes that are reserved for this machine, and for addresses where a valid
+/// certificate was used.
+pub const RESERVED_HANDSHAKES: usize = 64;
+/// Number of handshakes at which clients must prove that they receive packets at their address.
+pub const MAX_UNVALIDATED_HANDSHAKES: usize = 64;
+/// A handshake that takes longer than this can continue, but no longer counts as being served.
+pub const HANDSHAKE_TURN: Duration = Duration::from_secs(1);
+/// Timeout of a handshake.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// If an endpoint has not responded after this time, the next one is tried at the same time.
+pub const NEXT_ENDPOINT_DELAY: Duration = Duration::from_millis(200);
+/// Maximum number of streams that a peer may open on one connection.
+pub const MAX_STREAMS_PER_CONNECTION: u32 = 1024;
+/// Maximum number of streams that a worker may open on one connection.
+pub const MAX_WORKER_STREAMS: u32 = 16;
+/// Maximum size of a request frame, in bytes: a request of the maximum size with its envelope.
+pub const MAX_REQUEST_FRAME_BYTES: usize = MAX_REQUEST_BYTES + 64 * 1024;
+/// Maximum size of a response frame, in bytes: a range of the maximum size with its envelope.
+pub const MAX_RESPONSE_FRAME_BYTES: usize = MAX_RANGE_BYTES + MAX_REQUEST_FRAME_BYTES;
+/// Maximum size of a frame from a worker or from a node that has not joined yet, in bytes.
+pub const MAX_JOIN_FRAME_BYTES: usize = 32 * 1024;
+/// Smallest receive window of a connection, in bytes. Workers and unauthenticated peers have it.
+pub const UNVERIFIED_WINDOW_BYTES: u32 = 64 * 1024;
+/// Largest receive window of an authenticated connection, in bytes, over all its streams.
+pub const VERIFIED_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
+/// Receive window of one stream, in bytes.
+pub const STREAM_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+/// Maximum number of authenticated connections that wait to be accepted by the node.
+pub const ACCEPT_QUEUE: usize = 64;
+/// A connection without any packet for this long is closed.
+pub const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Number of packets that the other side acknowledges at once, without waiting for more.
+///
+/// Frames to a member and frames from it use separate connections, so acknowledgements are sent on
+/// their own. A new connection may have ten packets in flight.
+pub const PACKETS_PER_ACK: u32 = 8;
+/// Interval of the keep-alive packets that the side which opened a connection sends.
+pub const KEEP_ALIVE: Duration = Duration::from_secs(1);
+/// If a member has sent no packet for this long, its clients move their reads and watches to
+/// another member. Writes in progress wait for [`IDLE_TIMEOUT`], because they must not be sent
+/// twice.
+pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The assumed round-trip time before one has been measured. If the first packet arrives before its
+/// receiver listens, it is sent again after three times this value.
+pub const INITIAL_ROUND_TRIP: Duration = Duration::from_millis(50);
+/// Pause after the first failed connection attempt to a member. It doubles up to
+/// [`MAX_DIAL_PAUSE`].
+pub const MIN_DIAL_PAUSE: Duration = Duration::from_millis(50);
+/// Longest pause between two connection attempts to a member.
+pub const MAX_DIAL_PAUSE: Duration = Duration::from_secs(1);
+
+// Snapshots between members
+
+/// Size of a chunk of a snapshot file, in bytes. Each chunk has a checksum.
+pub const BULK_CHUNK_BYTES: usize = 256 * 1024;
+/// Size of a chunk of a snapshot file if the transfer rate is low, in bytes.
+pub const MIN_BULK_CHUNK_BYTES: usize = 16 * 1024;
+/// Maximum size of a snapshot frame, in bytes: a chunk with its checksum, or the header.
+pub const MAX_BULK_FRAME_BYTES: usize = 1024 * 1024;
+/// Maximum number of files in a snapshot.
+pub const MAX_BULK_FILES: u32 = 100_000;
+/// A snapshot transfer is aborted if its sender has sent nothing for this long.
+pub const SNAPSHOT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+// The Raft log and its clock
+
+/// Maximum number of frames queued for one member.
+pub const MAX_PEER_OUTBOX_FRAMES: usize = 4096;
+/// Maximum size of the frames queued for one member, in bytes. Beyond it, frames are dropped and
+/// Raft is notified.
+pub const MAX_PEER_OUTBOX_BYTES: usize = 16 * 1024 * 1024;
+
+const _: () = {
+    assert!(MAX_FRAME_BYTES < MAX_PEER_OUTBOX_BYTES);
+    assert!(MAX_REQUEST_FRAME_BYTES <= MAX_OPEN_REQUEST_BYTES / 8);
+    assert!(VERIFIED_WINDOW_BYTES as usize <= MAX_UNREAD_BYTES / 8);
+    assert!(MAX_CSR_BYTES < MAX_JOIN_FRAME_BYTES);
+    assert!(MAX_JOIN_FRAME_BYTES < UNVERIFIED_WINDOW_BYTES as usize);
+    assert!(STREAM_WINDOW_BYTES <= VERIFIED_WINDOW_BYTES);
+    assert!(BULK_CHUNK_BYTES < MAX_BULK_FRAME_BYTES);
+    assert!(KEEP_ALIVE.as_millis() * 3 < IDLE_TIMEOUT.as_millis());
+    assert!(KEEP_ALIVE.as_millis() * 3 < SILENCE_TIMEOUT.as_millis() * 2);
+    assert!(SILENCE_TIMEOUT.as_millis() * 2 < IDLE_TIMEOUT.as_millis());
+    assert!(NEXT_ENDPOINT_DELAY.as_millis() * 5 < HANDSHAKE_TIMEOUT.as_millis());
+    assert!(MAX_UNVALIDATED_HANDSHAKES + RESERVED_HANDSHAKES < MAX_HANDSHAKES);
+    assert!(RESERVED_MEMBER_CONNECTIONS > 8 * MAX_MEMBERS + 4 * MAX_REPLICAS);
+    assert!(RESERVED_MEMBER_CONNECTIONS < MAX_CONNECTIONS);
+    assert!(HANDSHAKE_TURN.as_millis() < HANDSHAKE_TIMEOUT.as_millis());
+};

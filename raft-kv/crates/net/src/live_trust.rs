@@ -1,0 +1,401 @@
+//! Credentials, trusted roots and admitted peers of a running node. They can be replaced while the
+//! node serves requests.
+//!
+//! Each handshake uses the current values. A change does not affect open connections: call
+//! [`Endpoint::recheck`](crate::Endpoint::recheck) to close those that are no longer admitted.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use raft_kv_types::error::Rejection;
+use raft_kv_types::{CertifiedNode, ClusterId, KeyDigest, NodeId, NodeStanding, Role};
+use rustls::pki_types::CertificateDer;
+use tokio::sync::{Notify, watch};
+use tokio::time::Instant;
+
+use crate::chain_verifier::TlsCredentials;
+use crate::etcd_client_tls::EtcdClientTls;
+use crate::pki::{Credentials, Identity, RootDigest};
+
+type StandingLookup = Box<dyn Fn(&Identity) -> NodeStanding + Send + Sync>;
+type PredecessorCheck = Box<dyn Fn(ClusterId) -> bool + Send + Sync>;
+type RecordLookup = Box<dyn Fn(NodeId) -> Option<CertifiedNode> + Send + Sync>;
+
+/// How long an unknown node is waited for. The log entry that admits it may not have arrived here
+/// yet.
+pub(crate) const UNKNOWN_NODE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often the state is checked during this time.
+const UNKNOWN_NODE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum number of verified certificates that are stored until they are collected.
+const MAX_SEEN_CERTIFICATES: usize = 4096;
+/// How long another member's confirmation of a manager is valid. The local state includes the
+/// manager by then.
+const VOUCH_DURATION: Duration = Duration::from_secs(600);
+/// Maximum number of unknown managers that are checked with other members at a time.
+const MAX_UNKNOWN_MANAGERS: usize = 16;
+/// Why a key is rejected. The second reason is that of a certificate made with a stolen root key.
+const NOT_NEWEST: &str = "this node has a newer certificate, or the cluster did not issue this one; use the \
+                          newest one, or get another with `raft-kv cert issue` or a token";
+
+/// A certificate that was verified in a handshake.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub struct SeenCertificate {
+    /// The node it was issued to.
+    pub node: NodeId,
+    /// The root that its chain leads to.
+    pub root: RootDigest,
+    /// Digest of its public key.
+    pub key: KeyDigest,
+}
+
+/// A node's current certificate, its trusted roots, and the rules that admit peers. Clones share
+/// the same state.
+#[derive(Clone)]
+pub struct LiveTrust {
+    trust: Arc<ArcSwap<TlsCredentials>>,
+    standing: Arc<ArcSwap<StandingLookup>>,
+    is_predecessor: Arc<ArcSwap<PredecessorCheck>>,
+    record: Arc<ArcSwap<RecordLookup>>,
+    etcd_clients: Arc<ArcSwap<EtcdClientTls>>,
+    /// Verified certificates, collected while more than one root is trusted.
+    seen: Arc<Mutex<BTreeSet<SeenCertificate>>>,
+    /// Nodes that were seen with the key of their newest certificate for the first time.
+    new_keys: Arc<Mutex<BTreeSet<(NodeId, KeyDigest)>>>,
+    unknown_managers: Arc<UnknownManagers>,
+    changes: watch::Sender<u64>,
+}
+
+/// Managers with a valid certificate that the local state does not include, or includes with
+/// another key. The state may be out of date.
+#[derive(Default)]
+struct UnknownManagers {
+    /// Managers to check with other members.
+    waiting: Mutex<BTreeSet<NodeId>>,
+    added: Notify,
+    /// Managers that were confirmed, with their keys, and until when the confirmation is valid.
+    vouched: Mutex<BTreeMap<NodeId, (KeyDigest, Instant)>>,
+}
+
+impl LiveTrust {
+    /// The identity of this node.
+    pub fn identity(&self) -> Identity {
+        self.trust.load().identity
+    }
+
+    /// The current credentials.
+    pub fn credentials(&self) -> Credentials {
+        self.trust.load().credentials.clone()
+    }
+
+    /// Returns a counter that increases whenever an admitted peer may have lost its access: new
+    /// credentials, other trusted roots, or a removed node. Check open connections when it changes.
+    pub fn changed(&self) -> watch::Receiver<u64> {
+        self.changes.subscribe()
+    }
+}
+
+/// Only the member itself and its listeners need these.
+impl LiveTrust {
+    /// Creates the state with `credentials`. All peers with a valid certificate chain are admitted.
+    ///
+    /// # Errors
+    /// [`Rejection::CertificateRejected`] if the credentials can't be used.
+    pub fn new(credentials: Credentials) -> Result<Self, Rejection> {
+        let standing: StandingLookup = Box::new(|identity| NodeStanding::Known(identity.role));
+        let is_predecessor: PredecessorCheck = Box::new(|_| false);
+        let record: RecordLookup = Box::new(|_| None);
+        Ok(Self {
+            trust: Arc::new(ArcSwap::from_pointee(TlsCredentials::new(credentials)?)),
+            standing: Arc::new(ArcSwap::from_pointee(standing)),
+            is_predecessor: Arc::new(ArcSwap::from_pointee(is_predecessor)),
+            record: Arc::new(ArcSwap::from_pointee(record)),
+            etcd_clients: Arc::default(),
+            seen: Arc::default(),
+            new_keys: Arc::default(),
+            unknown_managers: Arc::default(),
+            changes: watch::Sender::new(0),
+        })
+    }
+
+    /// Uses `credentials`, including their trusted roots, for all new handshakes.
+    ///
+    /// # Errors
+    /// [`Rejection::CertificateRejected`] if the credentials can't be used or belong to another
+    /// node or cluster. The old ones then stay in use.
+    pub fn swap(&self, credentials: Credentials) -> Result<(), Rejection> {
+        let (old, new) = (self.identity(), TlsCredentials::new(credentials)?);
+        if (new.identity.cluster, new.identity.node) != (old.cluster, old.node) {
+            return Err(Rejection::CertificateRejected {
+                why: "it belongs to another node or cluster".into(),
+            });
+        }
+        self.trust.store(Arc::new(new));
+        self.note_change();
+        Ok(())
+    }
+
+    /// Sets the function that decides which peers are admitted after their chain was verified. It
+    /// is called in each handshake and must be fast.
+    pub fn set_standing(&self, standing: impl Fn(&Identity) -> NodeStanding + Send + Sync + 'static) {
+        self.standing.store(Arc::new(Box::new(standing)));
+        self.note_change();
+    }
+
+    /// Sets the function that recognizes the clusters from which this one was restored. It is
+    /// called only for certificates of other clusters.
+    pub fn set_predecessors(&self, is_predecessor: impl Fn(ClusterId) -> bool + Send + Sync + 'static) {
+        self.is_predecessor.store(Arc::new(Box::new(is_predecessor)));
+    }
+
+    /// Sets the function that returns the record of a node, with the key that it must use. Nodes
+    /// without a record may use any key. The function is called in each handshake and must be fast.
+    pub fn set_records(&self, record: impl Fn(NodeId) -> Option<CertifiedNode> + Send + Sync + 'static) {
+        self.record.store(Arc::new(Box::new(record)));
+        self.note_change();
+    }
+
+    /// Sets the client CA and the server certificate of the listener for etcd clients. Clients whose
+    /// CA is no longer there lose their access.
+    pub fn set_etcd_client_tls(&self, tls: EtcdClientTls) {
+        self.etcd_clients.store(Arc::new(tls));
+        self.note_change();
+    }
+
+    pub(crate) fn etcd_client_tls(&self) -> Arc<EtcdClientTls> {
+        self.etcd_clients.load_full()
+    }
+
+    pub(crate) fn record(&self, node: NodeId) -> Option<CertifiedNode> {
+        (self.record.load())(node)
+    }
+
+    /// Whether this cluster was restored from `cluster`.
+    pub(crate) fn is_predecessor(&self, cluster: ClusterId) -> bool {
+        (self.is_predecessor.load())(cluster)
+    }
+
+    /// Reports that the set of removed nodes may have changed.
+    pub fn note_change(&self) {
+        self.changes.send_modify(|count| *count += 1);
+    }
+
+    /// Returns the status of a node with a valid chain, according to the local state or another
+    /// member's confirmation.
+    pub fn standing(&self, identity: &Identity) -> NodeStanding {
+        match (self.standing.load())(identity) {
+            NodeStanding::Unknown if identity.role == Role::Manager && self.is_vouched(identity.node) => {
+                if crate::mutation!(IgnoreMemberLookup) {
+                    NodeStanding::Unknown
+                } else {
+                    NodeStanding::Known(Role::Manager)
+                }
+            }
+            standing => standing,
+        }
+    }
+
+    /// Waits for managers that are not in the local state, or are there with another key, and
+    /// returns them. After one of them was confirmed, call [`vouch`](Self::vouch).
+    pub async fn unknown_managers(&self) -> BTreeSet<NodeId> {
+        loop {
+            let added = self.unknown_managers.added.notified();
+            let waiting = std::mem::take(&mut *self.unknown_managers.waiting.lock());
+            if !waiting.is_empty() {
+                return waiting;
+            }
+            added.await;
+        }
+    }
+
+    /// Admits a manager with this key, although the local state does not include it or has another
+    /// key. This expires after some time. A removal in the local state takes precedence.
+    pub fn vouch(&self, node: NodeId, key: KeyDigest) {
+        let now = Instant::now();
+        let mut vouched = self.unknown_managers.vouched.lock();
+        vouched.retain(|_, (_, until)| *until > now);
+        vouched.insert(node, (key, now + VOUCH_DURATION));
+    }
+
+    /// Whether this manager was confirmed recently.
+    pub fn is_vouched(&self, node: NodeId) -> bool {
+        self.vouched_key(node).is_some()
+    }
+
+    fn vouched_key(&self, node: NodeId) -> Option<KeyDigest> {
+        let vouched = self.unknown_managers.vouched.lock();
+        vouched.get(&node).filter(|(_, until)| *until > Instant::now()).map(|(key, _)| *key)
+    }
+
+    fn add_unknown_manager(&self, identity: &Identity) {
+        // Forged IDs must not displace the members.
+        let known = self.record(identity.node).is_some();
+        let mut waiting = self.unknown_managers.waiting.lock();
+        if identity.role == Role::Manager
+            && (known || waiting.len() < MAX_UNKNOWN_MANAGERS)
+            && waiting.insert(identity.node)
+        {
+            self.unknown_managers.added.notify_one();
+        }
+    }
+
+    /// Whether a member with this ID was removed.
+    pub fn is_removed(&self, node: NodeId) -> bool {
+        let identity = Identity { node, role: Role::Manager, ..self.identity() };
+        self.standing(&identity) == NodeStanding::Removed
+    }
+
+    /// Whether a node with a valid chain may be admitted now; `None` while the node is unknown.
+    ///
+    /// # Errors
+    /// [`Rejection::CertificateRejected`] if the node was removed, or its certificate has a role
+    /// that the node was not given.
+    pub(crate) fn admitted(&self, identity: &Identity) -> Result<Option<()>, Rejection> {
+        let bad = |why: &str| Err(Rejection::CertificateRejected { why: why.into() });
+        match self.standing(identity) {
+            NodeStanding::Removed if crate::mutation!(AdmitRemoved) => Ok(Some(())),
+            NodeStanding::Removed => bad("this node was removed from the cluster; it must join again"),
+            NodeStanding::Known(role) if role.covers(identity.role) => Ok(Some(())),
+            NodeStanding::Known(_) => bad("this node was not given that role; request a new certificate"),
+            NodeStanding::Unknown if crate::mutation!(AdmitUnknown) => Ok(Some(())),
+            NodeStanding::Unknown => Ok(None),
+        }
+    }
+
+    /// Whether a node may use this key at `now`; `None` if its record has other keys. A newer
+    /// record may not have arrived yet.
+    ///
+    /// With a stolen root key, anyone can make a certificate with a node's ID, but only the node
+    /// has the key in its record.
+    ///
+    /// # Errors
+    /// [`Rejection::CertificateRejected`] if the key was replaced.
+    fn key_admitted(&self, node: NodeId, key: &KeyDigest, now: SystemTime) -> Result<Option<()>, Rejection> {
+        let (record, vouched) = (self.record(node), self.vouched_key(node));
+        let known = record.as_ref().map_or(vouched.is_none(), |record| record.accepts_key(key, now));
+        if known || crate::mutation!(AdmitAnyKey) {
+            return Ok(Some(()));
+        }
+        if record.is_some_and(|record| record.previous_key == Some(*key)) {
+            return Err(Rejection::CertificateRejected { why: NOT_NEWEST.into() });
+        }
+        Ok((vouched == Some(*key)).then_some(()))
+    }
+
+    /// Checks whether a node may still use this key on an open connection.
+    ///
+    /// # Errors
+    /// [`Rejection::CertificateRejected`] if not.
+    pub(crate) fn check_key(&self, node: NodeId, key: &KeyDigest, now: SystemTime) -> Result<(), Rejection> {
+        let not_newest = || Rejection::CertificateRejected { why: NOT_NEWEST.into() };
+        self.key_admitted(node, key, now)?.ok_or_else(not_newest)
+    }
+
+    /// Whether a newer certificate of the node is in use.
+    pub(crate) fn is_replaced(&self, node: NodeId, key: &KeyDigest) -> bool {
+        self.record(node).is_some_and(|record| record.key != *key && record.replaced.is_some())
+    }
+
+    /// Waits until the node can be admitted with this key. The log entry that admits it may not
+    /// have arrived yet, and other members are asked about a manager.
+    ///
+    /// # Errors
+    /// [`Rejection::CertificateRejected`] with the reason.
+    pub async fn wait_admitted(&self, identity: &Identity, key: &KeyDigest) -> Result<(), Rejection> {
+        let why = "the cluster does not know this node; it must join first";
+        self.wait(identity, why, || self.admitted(identity)).await?;
+        self.wait_key_admitted(identity, key).await
+    }
+
+    /// Waits until the node may use this key.
+    ///
+    /// # Errors
+    /// [`Rejection::CertificateRejected`] with the reason.
+    pub(crate) async fn wait_key_admitted(
+        &self,
+        identity: &Identity,
+        key: &KeyDigest,
+    ) -> Result<(), Rejection> {
+        self.wait(identity, NOT_NEWEST, || self.key_admitted(identity.node, key, SystemTime::now())).await
+    }
+
+    async fn wait(
+        &self,
+        identity: &Identity,
+        why: &str,
+        admitted: impl Fn() -> Result<Option<()>, Rejection>,
+    ) -> Result<(), Rejection> {
+        let deadline = Instant::now() + UNKNOWN_NODE_TIMEOUT;
+        let mut asked = false;
+        while admitted()?.is_none() {
+            if !std::mem::replace(&mut asked, true) {
+                self.add_unknown_manager(identity);
+            }
+            if Instant::now() >= deadline {
+                return Err(Rejection::CertificateRejected { why: why.into() });
+            }
+            tokio::time::sleep(UNKNOWN_NODE_POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Records that a node was verified: the root that its certificate leads to, while more than
+    /// one root is trusted, and the first use of a new key.
+    pub(crate) fn record_certificate(
+        &self,
+        identity: &Identity,
+        key: &KeyDigest,
+        chain: &[CertificateDer<'_>],
+    ) {
+        let (node, key) = (identity.node, *key);
+        if self.record(node).is_some_and(|record| record.key == key && record.is_unconfirmed()) {
+            self.note_new_key(node, key);
+        }
+        let trust = self.current();
+        if trust.credentials.roots.len() < 2 {
+            return;
+        }
+        if let Some(root) = trust.verifier.direct_root(chain) {
+            let mut seen = self.seen.lock();
+            if seen.len() < MAX_SEEN_CERTIFICATES {
+                seen.insert(SeenCertificate { node, root, key });
+            }
+        }
+    }
+
+    /// Adds a key that a node uses for the first time.
+    pub fn note_new_key(&self, node: NodeId, key: KeyDigest) {
+        let mut new_keys = self.new_keys.lock();
+        if new_keys.len() < MAX_SEEN_CERTIFICATES {
+            new_keys.insert((node, key));
+        }
+    }
+
+    /// Returns the keys that nodes have used for the first time since the last call.
+    pub fn take_new_keys(&self) -> BTreeSet<(NodeId, KeyDigest)> {
+        std::mem::take(&mut self.new_keys.lock())
+    }
+
+    /// Returns the certificates verified since the last call. Processes of the same node may use
+    /// different certificates.
+    pub fn take_seen_certificates(&self) -> BTreeSet<SeenCertificate> {
+        std::mem::take(&mut self.seen.lock())
+    }
+
+    /// The certificate that this node presents, in DER.
+    pub(crate) fn leaf(&self) -> Vec<u8> {
+        self.trust.load().credentials.chain.first().cloned().unwrap_or_default()
+    }
+
+    pub(crate) fn current(&self) -> Arc<TlsCredentials> {
+        self.trust.load_full()
+    }
+}
+
+impl std::fmt::Debug for LiveTrust {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("LiveTrust").field(&self.identity()).finish()
+    }
+}

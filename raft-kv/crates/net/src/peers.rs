@@ -1,0 +1,593 @@
+//! Raft messages between members. For each peer there is one outgoing and one incoming connection.
+//!
+//! The sender of a frame is always taken from the certificate of its connection, never from the
+//! frame. Sending never blocks. Frames that can't be sent are dropped and reported, and Raft sends
+//! them again.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use quinn::ConnectionError;
+use raft_kv_types::NodeId;
+use raft_kv_types::error::{Error, NotDone, Rejection};
+use rand::Rng;
+use tokio::sync::{Notify, mpsc};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+use crate::connections::{PeerConn, RegisteredConnection};
+use crate::endpoint::Endpoint;
+use crate::frame::{FrameError, FrameReader, write_frames};
+use crate::limits::{MAX_DIAL_PAUSE, MAX_FRAME_BYTES, MIN_DIAL_PAUSE};
+pub use crate::outbox::FramePriority;
+use crate::outbox::Outbox;
+use crate::peer_addresses::PeerAddresses;
+use crate::peer_traffic::{PeerTraffic, SentCounters};
+use crate::pki::ConnectionPurpose;
+
+/// How long pending writes may take when a connection is renewed.
+const RENEWAL_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a peer gets to read the last frames of a renewed connection.
+const FINAL_READ_TIME: Duration = Duration::from_millis(20);
+/// Random delay of a renewal, so that members that got new certificates at the same time do not all
+/// connect at once.
+const MAX_RENEWAL_JITTER: Duration = Duration::from_millis(100);
+/// How long one address of a peer may take to respond before the next one is tried.
+pub(crate) const NEXT_ADDRESS_DELAY: Duration = Duration::from_secs(1);
+/// While a member has not yet learned of another's new certificate, the two may reject each other.
+/// Only longer rejections are logged.
+const EXPECTED_REJECTION_TIME: Duration = Duration::from_secs(3);
+/// Minimum time between two warnings about the same peer.
+const WARNING_INTERVAL: Duration = Duration::from_secs(600);
+/// How often the round-trip time to a connected peer is recorded.
+const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Events from the connections to and from peers.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum PeerEvent {
+    /// A frame arrived. `from` is the ID in the verified certificate, which belongs to a manager of
+    /// this cluster. Whether it is a member of the Raft group is checked later.
+    Frame {
+        /// The peer whose certificate the connection uses.
+        from: NodeId,
+        /// The frame, at most [`MAX_FRAME_BYTES`] long.
+        frame: Bytes,
+    },
+    /// The connection to this peer is open, and frames are sent from now on.
+    Connected(NodeId),
+    /// The connection to this peer failed or was closed by the peer.
+    Disconnected(NodeId),
+    /// Frames to this peer were dropped.
+    Unreachable(NodeId),
+}
+
+struct PeerLink {
+    addresses: Arc<PeerAddresses>,
+    outbox: Arc<Outbox>,
+    sent: Arc<SentCounters>,
+    task: JoinHandle<()>,
+}
+
+/// The newest connection from each peer. Frames from older ones are ignored.
+#[derive(Default)]
+struct LatestConnections {
+    newest: Mutex<BTreeMap<NodeId, LatestConnection>>,
+}
+
+#[derive(Default)]
+struct LatestConnection {
+    /// Increases with each connection from this peer.
+    sequence: u64,
+    connection: Weak<RegisteredConnection>,
+    /// Bytes received over all connections from this peer.
+    received: u64,
+}
+
+#[derive(Default)]
+struct UnreachablePeers {
+    unreachable: Mutex<BTreeSet<NodeId>>,
+    filled: Notify,
+}
+
+impl UnreachablePeers {
+    fn unreachable(&self, node: NodeId) {
+        self.unreachable.lock().insert(node);
+        self.filled.notify_one();
+    }
+}
+
+struct PeerNetInner {
+    endpoint: Endpoint,
+    events: mpsc::Sender<PeerEvent>,
+    links: Mutex<BTreeMap<NodeId, PeerLink>>,
+    reports: Arc<UnreachablePeers>,
+    reporter: JoinHandle<()>,
+    latest: Arc<LatestConnections>,
+}
+
+impl Drop for PeerNetInner {
+    fn drop(&mut self) {
+        self.reporter.abort();
+        self.links.lock().values().for_each(|link| link.task.abort());
+    }
+}
+
+/// Connections to all peers. Clones share them, and they close when the last clone is dropped.
+#[derive(Clone)]
+pub struct PeerNet {
+    inner: Arc<PeerNetInner>,
+}
+
+impl PeerNet {
+    /// Creates the network without peers on `endpoint`. Events are sent to `events`. Its capacity
+    /// limits the number of frames that wait for the node, and a full channel slows the senders
+    /// down. All tasks run on [`Endpoint::peer_runtime`].
+    pub fn new(endpoint: Endpoint, events: mpsc::Sender<PeerEvent>) -> Self {
+        let reports = Arc::new(UnreachablePeers::default());
+        let reporter = endpoint.peer_runtime().spawn(report(reports.clone(), events.clone()));
+        let links = Mutex::default();
+        let inner = PeerNetInner { endpoint, events, links, reports, reporter, latest: Arc::default() };
+        Self { inner: Arc::new(inner) }
+    }
+
+    /// Sets the peers (ID and `host:port`) to keep connections to. Missing peers are disconnected
+    /// without an event, and their queued frames are dropped. If the address of a peer changes, its
+    /// connection stays open, and the new address is tried when the last one no longer works.
+    pub fn set_peers(&self, peers: Vec<(NodeId, String)>) {
+        let own = self.inner.endpoint.live().identity().node;
+        let wanted: BTreeMap<NodeId, String> = peers.into_iter().filter(|(node, _)| *node != own).collect();
+        let mut links = self.inner.links.lock();
+        links.retain(|node, link| {
+            let keep = wanted.contains_key(node);
+            if !keep {
+                link.task.abort();
+            }
+            keep
+        });
+        for (node, addr) in wanted {
+            match links.entry(node) {
+                Entry::Occupied(link) => link.get().addresses.set_recorded(addr),
+                Entry::Vacant(link) => {
+                    link.insert(self.link(node, addr));
+                }
+            }
+        }
+    }
+
+    fn link(&self, node: NodeId, addr: String) -> PeerLink {
+        let incoming = self.inner.latest.of(node);
+        let addresses = Arc::new(PeerAddresses::new(addr, incoming));
+        let (outbox, sent) = (Arc::new(Outbox::default()), Arc::new(SentCounters::default()));
+        let task = self.inner.endpoint.peer_runtime().spawn(run_link(PeerSender {
+            node,
+            addresses: addresses.clone(),
+            endpoint: self.inner.endpoint.clone(),
+            events: self.inner.events.clone(),
+            reports: self.inner.reports.clone(),
+            outbox: outbox.clone(),
+            sent: sent.clone(),
+        }));
+        PeerLink { addresses, outbox, sent, task }
+    }
+
+    /// Adds an address at which the peer may be, according to the peer itself or to another member.
+    pub fn report_address(&self, node: NodeId, addr: String) {
+        if let Some(link) = self.inner.links.lock().get(&node) {
+            link.addresses.set_reported(addr);
+        }
+    }
+
+    /// The address at which each peer was reached last, or is expected.
+    pub fn addresses(&self) -> BTreeMap<NodeId, String> {
+        self.inner.links.lock().iter().map(|(node, link)| (*node, link.addresses.first())).collect()
+    }
+
+    /// The connected peers, with their addresses for other members.
+    pub fn connected(&self) -> BTreeMap<NodeId, String> {
+        let links = self.inner.links.lock();
+        let connected = links.iter().filter(|(_, link)| link.outbox.is_open());
+        connected.map(|(node, link)| (*node, link.addresses.for_others())).collect()
+    }
+
+    /// What was exchanged with each peer.
+    pub fn traffic(&self) -> Vec<PeerTraffic> {
+        let (links, newest) = (self.inner.links.lock(), self.inner.latest.newest.lock());
+        let of = |(node, link): (&NodeId, &PeerLink)| {
+            let received = newest.get(node).map_or(0, |latest| latest.received);
+            link.sent.traffic(*node, link.outbox.is_open(), received)
+        };
+        links.iter().map(of).collect()
+    }
+
+    /// Counts a snapshot that was sent to a peer over a connection of its own.
+    pub fn count_sent(&self, to: NodeId, bytes: u64) {
+        if let Some(link) = self.inner.links.lock().get(&to) {
+            link.sent.add_bytes(bytes);
+        }
+    }
+
+    /// Counts a snapshot that was received from a peer over a connection of its own.
+    pub fn count_received(&self, from: NodeId, bytes: u64) {
+        self.inner.latest.newest.lock().entry(from).or_default().received += bytes;
+    }
+
+    /// Sends `frames` to `to` as soon as possible, ordered within each priority. Never blocks:
+    /// without a connection, or if the queue is full, frames are dropped and
+    /// [`PeerEvent::Unreachable`] follows.
+    ///
+    /// # Panics
+    /// If a frame is longer than [`MAX_FRAME_BYTES`].
+    pub fn send(&self, to: NodeId, frames: Vec<(FramePriority, Bytes)>) {
+        assert!(
+            frames.iter().all(|(_, frame)| frame.len() <= MAX_FRAME_BYTES),
+            "a frame exceeds MAX_FRAME_BYTES"
+        );
+        let links = self.inner.links.lock();
+        let link = links.get(&to);
+        if !link.is_some_and(|link| link.outbox.push(frames)) {
+            if let Some(link) = link {
+                link.sent.add_failure();
+            }
+            drop(links);
+            self.inner.reports.unreachable(to);
+        }
+    }
+
+    /// Connects to a peer that has connected to this node, until [`set_peers`](Self::set_peers) is called
+    /// again. The peer listens on the socket that it connects from.
+    pub fn connect_back(&self, connection: &PeerConn) {
+        let (node, addr) = (connection.identity().node, connection.0.info.remote.to_string());
+        self.inner.links.lock().entry(node).or_insert_with(|| self.link(node, addr));
+    }
+
+    /// Reads the frames of a peer's connection until it ends. Older connections from the same peer
+    /// are closed, and their frames are no longer delivered.
+    pub fn receive(&self, connection: PeerConn) {
+        let from = connection.identity().node;
+        let connection = connection.0;
+        let sequence = self.inner.latest.begin(from, &connection);
+        // The peer is alive: connect to it immediately instead of waiting.
+        if let Some(link) = self.inner.links.lock().get(&from) {
+            link.addresses.set_incoming(&connection);
+        }
+        let incoming = PeerReceiver {
+            from,
+            sequence,
+            connection,
+            events: self.inner.events.clone(),
+            latest: self.inner.latest.clone(),
+        };
+        self.inner.endpoint.peer_runtime().spawn(incoming.run());
+    }
+}
+
+impl std::fmt::Debug for PeerNet {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("PeerNet").field("endpoint", &self.inner.endpoint).finish_non_exhaustive()
+    }
+}
+
+/// Delivers reports of unreachable peers. If the node is busy, each peer waits here at most once.
+async fn report(reports: Arc<UnreachablePeers>, events: mpsc::Sender<PeerEvent>) {
+    loop {
+        let next = reports.unreachable.lock().pop_first();
+        match next {
+            Some(node) => {
+                if events.send(PeerEvent::Unreachable(node)).await.is_err() {
+                    return;
+                }
+            }
+            None => reports.filled.notified().await,
+        }
+    }
+}
+
+struct PeerSender {
+    node: NodeId,
+    addresses: Arc<PeerAddresses>,
+    endpoint: Endpoint,
+    events: mpsc::Sender<PeerEvent>,
+    reports: Arc<UnreachablePeers>,
+    outbox: Arc<Outbox>,
+    sent: Arc<SentCounters>,
+}
+
+/// Warns from time to time if a peer rejects this member for longer than a change of certificates
+/// explains. This happens if the member was offline while the root was replaced, and no other
+/// message shows it.
+#[derive(Default)]
+struct RejectionWarning {
+    since: Option<Instant>,
+    warned: Option<Instant>,
+}
+
+impl RejectionWarning {
+    fn note(&mut self, peer: NodeId, error: &Error) {
+        if !matches!(error, Error::Rejected(Rejection::CertificateRejected { .. })) {
+            self.since = None;
+            return;
+        }
+        let since = *self.since.get_or_insert_with(Instant::now);
+        if since.elapsed() >= EXPECTED_REJECTION_TIME
+            && self.warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL)
+        {
+            self.warned = Some(Instant::now());
+            tracing::warn!(%peer, %error, "this member and a peer reject each other's certificates");
+        }
+    }
+}
+
+async fn run_link(link: PeerSender) {
+    let mut pause = MIN_DIAL_PAUSE;
+    let mut rejections = RejectionWarning::default();
+    let mut changes = link.addresses.changes();
+    loop {
+        changes.mark_unchanged();
+        let since = Instant::now();
+        let mut connected = false;
+        loop {
+            match link.connect().await {
+                Ok(connection) => {
+                    rejections = RejectionWarning::default();
+                    link.outbox.open();
+                    if !connected && link.events.send(PeerEvent::Connected(link.node)).await.is_err() {
+                        return;
+                    }
+                    connected = true;
+                    let Some(why) = link.serve(&connection).await else {
+                        tracing::debug!(peer = %link.node, "reconnecting to a peer after a certificate \
+                                                            change");
+                        continue;
+                    };
+                    tracing::debug!(peer = %link.node, %why, "lost the connection to a peer");
+                }
+                Err(error) => {
+                    tracing::debug!(peer = %link.node, %error, "failed to connect to a peer");
+                    rejections.note(link.node, &error);
+                }
+            }
+            break;
+        }
+        if connected {
+            if link.outbox.close() {
+                link.report_dropped();
+            }
+            if link.events.send(PeerEvent::Disconnected(link.node)).await.is_err() {
+                return;
+            }
+            if since.elapsed() > MAX_DIAL_PAUSE {
+                pause = MIN_DIAL_PAUSE;
+            }
+        }
+        // Random delay, so that members that lost each other at the same time do not all reconnect
+        // at once.
+        let jitter = pause.mul_f64(rand::rng().random_range(0.5..1.0));
+        let _ = tokio::time::timeout(jitter, changes.changed()).await;
+        pause = (pause * 2).min(MAX_DIAL_PAUSE);
+    }
+}
+
+impl PeerSender {
+    /// Reports that frames were dropped.
+    fn report_dropped(&self) {
+        self.sent.add_failure();
+        self.reports.unreachable(self.node);
+    }
+
+    /// Connects to the peer at the first of its addresses that responds.
+    async fn connect(&self) -> Result<Arc<RegisteredConnection>, Error> {
+        let (mut addr, mut tried) = (self.addresses.first(), Vec::new());
+        loop {
+            tried.push(addr.clone());
+            let next_address = async {
+                self.addresses.wait_for_next(&tried).await;
+                tokio::time::sleep(NEXT_ADDRESS_DELAY).await;
+            };
+            let connected = tokio::select! {
+                connected = self.endpoint.dial(ConnectionPurpose::Peer, &addr, Some(self.node)) => connected,
+                () = next_address => Err(Error::NotDone(NotDone::Unreachable("there is no response".into()))),
+            };
+            match connected {
+                Ok(connection) => {
+                    self.addresses.set_working(addr);
+                    return Ok(connection);
+                }
+                Err(error) => addr = self.addresses.next(&tried).ok_or(error)?,
+            }
+        }
+    }
+
+    /// Writes both queues until the connection ends, and returns the reason. Returns `None` if the
+    /// connection must be renewed because one side's certificate has changed; no frame is lost
+    /// then.
+    async fn serve(&self, connection: &RegisteredConnection) -> Option<String> {
+        let stop = StopSignal::default();
+        let writers = async {
+            tokio::join!(
+                self.write_queue(connection, FramePriority::Urgent, &stop),
+                self.write_queue(connection, FramePriority::Append, &stop)
+            )
+        };
+        tokio::pin!(writers);
+        let mut ended = tokio::select! {
+            (urgent, append) = &mut writers => return urgent.or(append),
+            why = self.measure_until_closed(connection) => Some(why.to_string()),
+            () = self.renewal(connection) => None,
+        };
+        if ended.is_none() {
+            // Pending writes are completed. Queued frames go over the next connection.
+            stop.trigger();
+            let written = tokio::time::timeout(RENEWAL_WRITE_TIMEOUT, writers).await;
+            ended = written.ok().and_then(|(urgent, append)| urgent.or(append));
+        }
+        ended
+    }
+
+    /// Completes when this connection must be renewed: this node or the peer has a new certificate,
+    /// or the peer's certificate is no longer trusted.
+    async fn renewal(&self, connection: &RegisteredConnection) {
+        let mut changes = self.endpoint.live().changed();
+        let leaf = connection.leaf.clone();
+        let live = self.endpoint.live();
+        let trusted =
+            || connection.info.peer.as_ref().is_none_or(|peer| peer.verify_again(live, true).is_ok());
+        let replaced = || {
+            let peer = connection.info.peer.as_ref();
+            peer.is_some_and(|peer| live.is_replaced(peer.identity().node, &peer.key()))
+        };
+        // The sender lives as long as the endpoint.
+        let _ = changes.wait_for(|_| live.leaf() != leaf || replaced() || !trusted()).await;
+        if !trusted() {
+            return;
+        }
+        // Not all members should reconnect at the same time.
+        let jitter = rand::rng().random_range(0..MAX_RENEWAL_JITTER.as_millis() as u64);
+        tokio::time::sleep(Duration::from_millis(jitter)).await;
+    }
+
+    /// Records round-trip times until the connection is closed, and returns the reason.
+    async fn measure_until_closed(&self, connection: &RegisteredConnection) -> ConnectionError {
+        loop {
+            self.sent.round_trip.record(connection.quic.rtt());
+            let closed = tokio::time::timeout(ROUND_TRIP_INTERVAL, connection.quic.closed());
+            if let Ok(why) = closed.await {
+                return why;
+            }
+        }
+    }
+
+    async fn write_queue(
+        &self,
+        connection: &RegisteredConnection,
+        priority: FramePriority,
+        stop: &StopSignal,
+    ) -> Option<String> {
+        let mut stream = match connection.quic.open_uni().await {
+            Ok(stream) => stream,
+            Err(error) => return Some(error.to_string()),
+        };
+        let _ = stream.set_priority(if priority == FramePriority::Urgent { 1 } else { 0 });
+        loop {
+            let frames = tokio::select! {
+                biased;
+                () = stop.triggered() => break,
+                frames = self.outbox.take(priority) => frames,
+            };
+            let bytes = frames.iter().map(Bytes::len).sum::<usize>();
+            if let Err(error) = write_frames(&mut stream, frames).await {
+                self.report_dropped();
+                return Some(error.to_string());
+            }
+            self.sent.add_bytes(bytes as u64);
+        }
+        // The peer has received everything at this point. Give it time to read it before a newer
+        // connection replaces this one.
+        let _ = stream.finish();
+        let _ = stream.stopped().await;
+        tokio::time::sleep(FINAL_READ_TIME).await;
+        None
+    }
+}
+
+/// Tells both queues of a connection to stop.
+#[derive(Default)]
+struct StopSignal(tokio::sync::watch::Sender<bool>);
+
+impl StopSignal {
+    fn trigger(&self) {
+        self.0.send_replace(true);
+    }
+
+    async fn triggered(&self) {
+        // The sender is `self`.
+        let _ = self.0.subscribe().wait_for(|triggered| *triggered).await;
+    }
+}
+
+impl LatestConnections {
+    /// The newest connection from this peer.
+    fn of(&self, node: NodeId) -> Weak<RegisteredConnection> {
+        self.newest.lock().get(&node).map(|latest| latest.connection.clone()).unwrap_or_default()
+    }
+
+    fn begin(&self, from: NodeId, connection: &Arc<RegisteredConnection>) -> u64 {
+        let mut newest = self.newest.lock();
+        let latest = newest.entry(from).or_default();
+        latest.sequence += 1;
+        let sequence = latest.sequence;
+        let before = std::mem::replace(&mut latest.connection, Arc::downgrade(connection));
+        drop(newest);
+        if let Some(before) = before.upgrade()
+            && !crate::mutation!(DeliverStaleFrames)
+        {
+            before.quic.close(0u32.into(), b"replaced by a newer connection");
+        }
+        sequence
+    }
+}
+
+struct PeerReceiver {
+    from: NodeId,
+    sequence: u64,
+    connection: Arc<RegisteredConnection>,
+    events: mpsc::Sender<PeerEvent>,
+    latest: Arc<LatestConnections>,
+}
+
+impl PeerReceiver {
+    async fn run(self) {
+        let this = Arc::new(self);
+        // The stream limit of the connection bounds the number of tasks.
+        while let Ok(stream) = this.connection.quic.accept_uni().await {
+            let this = this.clone();
+            tokio::spawn(async move { this.read(FrameReader::new(stream, MAX_FRAME_BYTES)).await });
+        }
+    }
+
+    async fn read(&self, mut frames: FrameReader) {
+        loop {
+            match frames.next().await {
+                Ok(Some(frame)) => {
+                    if !self.deliver(frame).await {
+                        return;
+                    }
+                }
+                Ok(None) | Err(FrameError::Lost(_)) => return,
+                Err(FrameError::Truncated) => {
+                    return self
+                        .connection
+                        .refuse(&Rejection::Malformed { what: "a frame is truncated".into() });
+                }
+                Err(FrameError::TooLarge { len, max }) => {
+                    let why = format!("it has {len} bytes, the limit is {max}");
+                    return self.connection.refuse(&Rejection::invalid("frame", why));
+                }
+            }
+        }
+    }
+
+    /// Delivers a frame to the node. Returns whether to continue.
+    async fn deliver(&self, frame: Bytes) -> bool {
+        // Reserve the slot first: nothing may wait between the check for a newer connection and the
+        // delivery.
+        let Ok(permit) = self.events.reserve().await else { return false };
+        let mut newest = self.latest.newest.lock();
+        match newest.get_mut(&self.from) {
+            Some(latest) if latest.sequence == self.sequence => latest.received += frame.len() as u64,
+            _ if crate::mutation!(DeliverStaleFrames) => {}
+            _ => return false,
+        }
+        let mut from = self.from;
+        if crate::mutation!(TrustFrameSender)
+            && let Some(claim) = frame.first_chunk::<8>()
+        {
+            from = NodeId(u64::from_le_bytes(*claim));
+        }
+        permit.send(PeerEvent::Frame { from, frame });
+        true
+    }
+}

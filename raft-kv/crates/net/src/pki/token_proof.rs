@@ -1,0 +1,103 @@
+//! Proofs that both ends of a connection know the secret of a token. Neither of them sends it.
+//!
+//! A node with a cluster token does not know the cluster's root, so it can't verify the certificate
+//! of a server. Instead, the server proves that it knows the secret. The node sends the secret only
+//! after that.
+//!
+//! Each proof is a MAC over the [`TlsSessionId`] of its connection, so it is valid only there. That
+//! excludes replayed proofs, and a man in the middle: its connections to the two ends have
+//! different IDs. Each [`TokenClaim`] has its own number, so that no proof can be sent back as the
+//! response to itself.
+
+use aws_lc_rs::hmac;
+use bytes::{Bytes, BytesMut};
+use raft_kv_types::codec::Wire;
+
+use super::token::JoinSecret;
+
+/// Separates these MACs from others with the same key.
+const CONTEXT: &[u8] = b"raft-kv token proof 1\0";
+
+/// A value that both ends of a TLS session derive from its keys (RFC 9266). No two sessions have
+/// the same one, even if one forwards the messages of the other.
+#[derive(Clone, Copy)]
+pub struct TlsSessionId(pub [u8; 32]);
+
+/// What an end of the connection proves, besides that it knows the secret.
+#[derive(Clone, Copy)]
+pub enum TokenClaim<'a> {
+    /// It is the connecting node.
+    Node,
+    /// It is the connecting node, and was started with these endpoints.
+    Endpoints(&'a [String]),
+    /// It is the listening member, and its cluster knows the secret.
+    Member,
+}
+
+impl TokenClaim<'_> {
+    fn encode(self, out: &mut BytesMut) {
+        match self {
+            Self::Node => 1u8.encode(out),
+            Self::Endpoints(endpoints) => {
+                2u8.encode(out);
+                endpoints.iter().for_each(|endpoint| endpoint.encode(out));
+            }
+            Self::Member => 3u8.encode(out),
+        }
+    }
+}
+
+impl JoinSecret {
+    /// Proves `claim` on the connection with this ID.
+    pub fn prove(&self, claim: TokenClaim<'_>, session: &TlsSessionId) -> Bytes {
+        Bytes::copy_from_slice(hmac::sign(&self.proof_key(), &proven(claim, session)).as_ref())
+    }
+
+    /// Whether `proof` was created for `claim`, with this secret and on the connection with this
+    /// ID.
+    pub fn verify(&self, claim: TokenClaim<'_>, session: &TlsSessionId, proof: &[u8]) -> bool {
+        let valid = hmac::verify(&self.proof_key(), &proven(claim, session), proof).is_ok();
+        valid || (matches!(claim, TokenClaim::Member) && crate::mutation!(TrustUnprovenServer))
+    }
+
+    fn proof_key(&self) -> hmac::Key {
+        hmac::Key::new(hmac::HMAC_SHA256, self.bytes())
+    }
+}
+
+fn proven(claim: TokenClaim<'_>, TlsSessionId(session): &TlsSessionId) -> BytesMut {
+    let mut message = BytesMut::from(CONTEXT);
+    message.extend_from_slice(session);
+    claim.encode(&mut message);
+    message
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::pki::ClusterToken;
+
+    #[test]
+    fn a_proof_is_valid_for_one_claim_on_one_connection() {
+        let (secret, other) = (ClusterToken::generate().secret(), ClusterToken::generate().secret());
+        let list =
+            |endpoints: &[&str]| endpoints.iter().map(|&endpoint| endpoint.into()).collect::<Vec<String>>();
+        let lists =
+            [list(&[]), list(&["a:1", "b:2"]), list(&["b:2", "a:1"]), list(&["a:1b:2"]), list(&["a:1"])];
+        let claims = [TokenClaim::Node, TokenClaim::Member]
+            .into_iter()
+            .chain(lists.iter().map(|endpoints| TokenClaim::Endpoints(endpoints)));
+        let claims: Vec<TokenClaim> = claims.collect();
+        let sessions = [TlsSessionId([7; 32]), TlsSessionId([8; 32])];
+        for (number, claim) in claims.iter().enumerate() {
+            let proof = secret.prove(*claim, &sessions[0]);
+            for (checked, of) in claims.iter().enumerate() {
+                assert_eq!(secret.verify(*of, &sessions[0], &proof), number == checked, "{number} {checked}");
+            }
+            assert!(!secret.verify(*claim, &sessions[1], &proof));
+            assert!(!other.verify(*claim, &sessions[0], &proof));
+            assert!(!secret.verify(*claim, &sessions[0], &proof[..31]));
+            assert!(!secret.verify(*claim, &sessions[0], b""));
+        }
+    }
+}

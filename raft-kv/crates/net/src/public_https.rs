@@ -1,0 +1,40 @@
+//! TLS for pages that anyone may read. Clients are not asked for a certificate, and nothing else may
+//! be served on such a listener.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use raft_kv_types::error::Rejection;
+use raft_kv_types::{ClusterId, NodeId, Role};
+
+use crate::chain_verifier::provider;
+use crate::https::HttpsServerTls;
+use crate::live_trust::LiveTrust;
+use crate::pki::{LEAF_VALIDITY, RootKey, Subject};
+
+impl LiveTrust {
+    /// Returns the TLS configuration of a listener with public pages. It presents the same
+    /// certificates as the one for clients, and stays valid when they are renewed.
+    pub fn public_https_config(&self, alpn: &[&[u8]]) -> Arc<rustls::ServerConfig> {
+        let mut config = rustls::ServerConfig::builder_with_provider(provider())
+            .with_protocol_versions(&[&rustls::version::TLS13])
+            .expect("the provider supports TLS 1.3")
+            .with_no_client_auth()
+            .with_cert_resolver(Arc::new(HttpsServerTls(self.clone())));
+        config.alpn_protocols = alpn.iter().map(|name| name.to_vec()).collect();
+        config.send_tls13_tickets = 0;
+        Arc::new(config)
+    }
+
+    /// A certificate that nobody trusts, for a listener that is open before its node has one. The key of
+    /// its root is forgotten at once.
+    ///
+    /// # Errors
+    /// [`Rejection::CertificateRejected`] if it can't be created.
+    pub fn untrusted() -> Result<Self, Rejection> {
+        let (cluster, now) = (ClusterId(rand::random()), SystemTime::now());
+        let (node, name, hosts) = (NodeId(rand::random()), String::new(), Vec::new());
+        let subject = Subject { cluster, node, role: Role::Manager, name, hosts };
+        Self::new(RootKey::generate(cluster, now).issue_credentials(&subject, now, LEAF_VALIDITY)?)
+    }
+}

@@ -1,0 +1,139 @@
+//! Incoming requests. Each one has its own stream, on which one or several responses are sent.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use quinn::SendStream;
+use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
+use raft_kv_types::{KeyDigest, NodeId, Role};
+
+use crate::client_certificate::ClientCertificate;
+use crate::connections::RegisteredConnection;
+use crate::fair_share::BudgetShare;
+use crate::frame::{FrameError, FrameReader, write_frames};
+use crate::limits::{MAX_JOIN_FRAME_BYTES, MAX_REQUEST_FRAME_BYTES, REQUEST_READ_TIMEOUT};
+use crate::pki::{Identity, TlsSessionId};
+use crate::tls::VerifiedPeer;
+
+/// A connection from a client, or from a member that forwards requests of its clients.
+#[derive(Debug)]
+pub struct ClientConn(pub(crate) Arc<RegisteredConnection>);
+
+impl ClientConn {
+    /// Returns the next request; `None` after the connection has ended. The connection stays open
+    /// until this value and all of its streams are dropped.
+    pub async fn next_stream(&self) -> Option<RequestStream> {
+        let is_worker = self.0.identity().is_some_and(|peer| peer.role == Role::Worker);
+        next_stream(&self.0, if is_worker { MAX_JOIN_FRAME_BYTES } else { MAX_REQUEST_FRAME_BYTES }).await
+    }
+}
+
+/// A connection from a joining node, which is not authenticated.
+#[derive(Debug)]
+pub struct JoinConn(pub(crate) Arc<RegisteredConnection>);
+
+impl JoinConn {
+    /// Address of the joining node. Use it only in this node's log.
+    pub fn remote_addr(&self) -> SocketAddr {
+        self.0.info.remote
+    }
+
+    /// The ID of the TLS session, with which both ends prove that they know a token.
+    pub fn session_id(&self) -> TlsSessionId {
+        self.0.session_id()
+    }
+
+    /// Returns the next request; `None` after the connection has ended.
+    pub async fn next_stream(&self) -> Option<RequestStream> {
+        // Unauthenticated peers must not keep idle connections open.
+        let next = next_stream(&self.0, MAX_JOIN_FRAME_BYTES);
+        tokio::time::timeout(REQUEST_READ_TIMEOUT, next).await.ok()?
+    }
+}
+
+async fn next_stream(connection: &Arc<RegisteredConnection>, max: usize) -> Option<RequestStream> {
+    let (send, recv) = connection.quic.accept_bi().await.ok()?;
+    Some(RequestStream {
+        identity: connection.identity(),
+        certificate: connection.info.peer.as_ref().map(|peer| peer.certificate().clone()),
+        send,
+        recv: FrameReader::new(recv, max),
+        _reserved: None,
+        connection: connection.clone(),
+    })
+}
+
+/// A request and the stream for its responses.
+pub struct RequestStream {
+    /// The sender of the request; `None` for a joining node.
+    pub identity: Option<Identity>,
+    /// The sender's certificate; `None` for a joining node.
+    pub certificate: Option<ClientCertificate>,
+    send: SendStream,
+    recv: FrameReader,
+    /// The memory for the last request, until the stream ends.
+    _reserved: Option<BudgetShare<NodeId>>,
+    connection: Arc<RegisteredConnection>,
+}
+
+impl RequestStream {
+    /// The public key of the sender's verified certificate; `None` for a joining node.
+    pub fn key(&self) -> Option<KeyDigest> {
+        self.connection.info.peer.as_ref().map(VerifiedPeer::key)
+    }
+
+    /// Returns the request, which must arrive within [`REQUEST_READ_TIMEOUT`]; `None` if there is
+    /// none.
+    ///
+    /// # Errors
+    /// [`Rejection::RequestTooLarge`] or [`NotDone::LimitReached`], after which a response can
+    /// still be sent; [`NotDone::Deadline`]; [`Unknown::ConnectionLost`].
+    pub async fn recv(&mut self) -> Result<Option<Bytes>, Error> {
+        let received = tokio::time::timeout(REQUEST_READ_TIMEOUT, self.receive()).await;
+        let received = received.unwrap_or(Err(Error::NotDone(NotDone::Deadline)));
+        if received.is_err() {
+            self.recv.stop();
+        }
+        received
+    }
+
+    async fn receive(&mut self) -> Result<Option<Bytes>, Error> {
+        let failed = |error: FrameError| match error {
+            FrameError::TooLarge { len, max } => Error::from(Rejection::RequestTooLarge { len, max }),
+            FrameError::Truncated => Rejection::Malformed { what: "it is truncated".into() }.into(),
+            FrameError::Lost(_) => Error::Unknown(Unknown::ConnectionLost),
+        };
+        let Some(len) = self.recv.next_len().await.map_err(failed)? else { return Ok(None) };
+        self._reserved = self.connection.reserve(len)?;
+        self.recv.next().await.map_err(failed)
+    }
+
+    /// Sends one response. Waits if the client reads too slowly.
+    ///
+    /// # Errors
+    /// [`Unknown::ConnectionLost`] if the client no longer reads responses.
+    pub async fn send(&mut self, answer: Bytes) -> Result<(), Error> {
+        let sent = write_frames(&mut self.send, [answer]).await;
+        sent.map_err(|_| Error::Unknown(Unknown::ConnectionLost))
+    }
+
+    /// Ends the stream of responses. Dropping this value does the same.
+    pub fn finish(&mut self) {
+        let _ = self.send.finish();
+    }
+
+    /// Completes when the client stops reading responses.
+    pub fn stopped(&self) -> impl Future<Output = ()> + Send + Sync + 'static {
+        let stopped = self.send.stopped();
+        async move {
+            let _ = stopped.await;
+        }
+    }
+}
+
+impl std::fmt::Debug for RequestStream {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RequestStream").field("identity", &self.identity).finish_non_exhaustive()
+    }
+}

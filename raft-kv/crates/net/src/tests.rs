@@ -1,0 +1,131 @@
+//! Tests with real sockets on the loopback interface: which peers are admitted or rejected, and
+//! which reason they receive.
+
+mod bulk;
+mod chains;
+mod endpoints;
+mod etcd_clients;
+mod floods;
+mod https;
+mod peers;
+mod trust;
+
+use std::net::SocketAddr;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use raft_kv_types::error::Error;
+use raft_kv_types::{ClusterId, NodeId, Role};
+
+use super::*;
+use crate::limits;
+use crate::pki::{Credentials, JoinSecret, JoinToken, LEAF_VALIDITY, NodeKey, RootKey, Subject, issue};
+
+const CLUSTER: ClusterId = ClusterId(0xc1);
+const DAY: Duration = Duration::from_secs(86400);
+
+/// The CA of a test cluster, which issues certificates and tokens.
+struct TestCa {
+    root: RootKey,
+    cluster: ClusterId,
+}
+
+impl TestCa {
+    fn new(cluster: ClusterId) -> Self {
+        Self { root: RootKey::generate(cluster, SystemTime::now()), cluster }
+    }
+
+    fn node(&self, node: u64, role: Role) -> Credentials {
+        self.node_at(node, role, SystemTime::now())
+    }
+
+    fn node_at(&self, node: u64, role: Role, now: SystemTime) -> Credentials {
+        let subject =
+            Subject { cluster: self.cluster, node: NodeId(node), role, name: "tester".into(), hosts: vec![] };
+        self.root.issue_credentials(&subject, now, LEAF_VALIDITY).unwrap()
+    }
+
+    fn manager(&self, node: u64) -> Endpoint {
+        bind(self.node(node, Role::Manager), 0)
+    }
+
+    fn token(&self) -> JoinToken {
+        JoinToken { root: self.root.digest(), secret: JoinSecret::generate(&mut rand::rng()) }
+    }
+}
+
+fn bind(credentials: Credentials, port: u16) -> Endpoint {
+    let listen = SocketAddr::from(([127, 0, 0, 1], port));
+    Endpoint::bind(listen, LiveTrust::new(credentials).unwrap()).unwrap()
+}
+
+fn addr(endpoint: &Endpoint) -> String {
+    endpoint.local_addr().to_string()
+}
+
+/// Runs `test` on a single thread, so that an active mutation affects all of it, and with a
+/// timeout.
+fn run<T>(test: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async { tokio::time::timeout(Duration::from_secs(8), test).await.unwrap() })
+}
+
+/// Responds to each request from clients and joining nodes with the request and the id of its
+/// sender.
+fn serve_echo(endpoint: Endpoint) {
+    tokio::spawn(async move {
+        while let Some(accepted) = endpoint.accept().await {
+            tokio::spawn(async move {
+                match accepted {
+                    AcceptedConnection::Client(client) => {
+                        while let Some(stream) = client.next_stream().await {
+                            tokio::spawn(echo(stream));
+                        }
+                    }
+                    AcceptedConnection::Join(joiner) => {
+                        while let Some(stream) = joiner.next_stream().await {
+                            tokio::spawn(echo(stream));
+                        }
+                    }
+                    // Keeps the connection open until the peer is done.
+                    AcceptedConnection::Peer(peer) => {
+                        tokio::time::sleep(Duration::from_secs(5)).await;
+                        drop(peer);
+                    }
+                    AcceptedConnection::Bulk(bulk) => drop(bulk.incoming().await),
+                }
+            });
+        }
+    });
+}
+
+async fn echo(mut stream: RequestStream) {
+    loop {
+        let answer = match stream.recv().await {
+            Ok(Some(request)) => {
+                let who = stream.identity.map_or("nobody".into(), |who| who.node.to_string());
+                [who.as_bytes(), b":", &request].concat().into()
+            }
+            Ok(None) => return,
+            Err(error) => {
+                let _ = stream.send(Bytes::from(error.to_string())).await;
+                return;
+            }
+        };
+        if stream.send(answer).await.is_err() {
+            return;
+        }
+    }
+}
+
+#[track_caller]
+fn refused<T: std::fmt::Debug>(result: Result<T, Error>, expect: &str) {
+    match result {
+        Err(Error::Rejected(rejection)) => {
+            let text = rejection.to_string();
+            assert!(text.contains(expect), "{text:?} does not contain {expect:?}");
+            assert!(!text.contains("127.0.0.1"), "{text:?} contains an address");
+        }
+        other => panic!("not rejected with {expect:?}: {other:?}"),
+    }
+}

@@ -1,0 +1,340 @@
+//! TLS verification in both directions.
+//!
+//! The rules are in `pki`; this module connects them to the rustls handshake. Sessions are never
+//! resumed and early data is disabled, so that each connection is verified with the current
+//! credentials and roots.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use parking_lot::Mutex;
+use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
+use raft_kv_types::error::Rejection;
+use raft_kv_types::{ClusterId, KeyDigest, NodeId};
+use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::{ClientHello, NoServerSessionStorage, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use rustls::{CertificateError, DistinguishedName};
+
+use crate::chain_verifier::{
+    ChainVerifier, TlsCredentials, bad, certificate_error, certificates, provider, tls13_signatures,
+};
+use crate::client_certificate::ClientCertificate;
+use crate::live_trust::LiveTrust;
+use crate::pki::{
+    ConnectionPurpose, Credentials, Identity, RootDigest, admit, check_server_identity, has_alternative_name,
+    key_digest_of, pinned_root, predecessor_dns_name,
+};
+
+/// A peer whose certificate was verified in the handshake. Its cluster and role are valid for the
+/// purpose of the connection. Only this module creates values of this type.
+#[derive(Clone, Debug)]
+pub struct VerifiedPeer {
+    identity: Identity,
+    certificate: ClientCertificate,
+    key: KeyDigest,
+    chain: Arc<[CertificateDer<'static>]>,
+}
+
+impl VerifiedPeer {
+    /// The node that the certificate was issued to.
+    pub fn identity(&self) -> Identity {
+        self.identity
+    }
+
+    /// The certificate, for the permissions of the peer's requests.
+    pub fn certificate(&self) -> &ClientCertificate {
+        &self.certificate
+    }
+
+    /// The public key of the certificate.
+    pub fn key(&self) -> KeyDigest {
+        self.key
+    }
+
+    fn of(connection: &quinn::Connection) -> Result<Option<Self>, Rejection> {
+        // rustls has verified this chain with the verifiers below, or there is no chain.
+        let Some(chain) = connection.peer_identity() else { return Ok(None) };
+        let chain = chain.downcast::<Vec<CertificateDer<'static>>>().expect("the type that rustls returns");
+        let leaf = chain.first().ok_or_else(|| bad("there is no certificate"))?;
+        let identity = Identity::from_cert(leaf)?;
+        let certificate = ClientCertificate::new(identity).received_from(connection.remote_address());
+        let key = key_digest_of(leaf)?;
+        Ok(Some(Self { identity, certificate, key, chain: (*chain).into() }))
+    }
+
+    /// Verifies a connection accepted by this node after its handshake. Returns a peer for every
+    /// purpose except [`ConnectionPurpose::Join`], which needs no certificate.
+    pub(crate) fn accept(
+        connection: &quinn::Connection,
+        live: &LiveTrust,
+    ) -> Result<(ConnectionPurpose, Option<Self>), Rejection> {
+        let data = connection.handshake_data().and_then(|data| data.downcast::<HandshakeData>().ok());
+        let purpose = data
+            .and_then(|data| data.protocol)
+            .and_then(|name| ConnectionPurpose::from_alpn(&name))
+            .ok_or_else(|| bad("the client did not request a supported protocol"))?;
+        if purpose == ConnectionPurpose::Join {
+            return Ok((purpose, None));
+        }
+        let peer = Self::of(connection)?.ok_or_else(|| bad("no certificate was presented"))?;
+        admit(&peer.identity, purpose, live.identity().cluster, |cluster| live.is_predecessor(cluster))?;
+        live.admitted(&peer.identity)?;
+        Ok((purpose, Some(peer)))
+    }
+
+    /// Records which root the peer's chain leads to, and the first use of its key.
+    pub(crate) fn record_certificate(&self, live: &LiveTrust) {
+        live.record_certificate(&self.identity, &self.key, &self.chain);
+    }
+
+    /// Verifies the peer again with the current trusted roots and its current record.
+    ///
+    /// # Errors
+    /// [`Rejection::CertificateRejected`] with the reason.
+    pub(crate) fn verify_again(&self, live: &LiveTrust, outgoing: bool) -> Result<(), Rejection> {
+        let trust = live.current();
+        trust.verifier.verify(&self.chain[0], &self.chain[1..], UnixTime::now(), outgoing)?;
+        // If the node is unknown now, its record has expired together with its certificate.
+        live.admitted(&self.identity)?;
+        live.check_key(self.identity.node, &self.key, SystemTime::now())
+    }
+
+    /// Returns the peer of a connection opened by this node. The verifier has already checked it in
+    /// the handshake.
+    pub(crate) fn outgoing(connection: &quinn::Connection) -> Result<Self, Rejection> {
+        Self::of(connection)?.ok_or_else(|| bad("the server presented no certificate"))
+    }
+}
+
+/// TLS configuration of a listener. It is built only once, because `listener` reads [`LiveTrust`]
+/// in each handshake.
+pub(crate) fn listener_config(
+    listener: impl ClientCertVerifier + ResolvesServerCert + 'static,
+    protocols: &[&[u8]],
+) -> rustls::ServerConfig {
+    let listener = Arc::new(listener);
+    let mut config = rustls::ServerConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .expect("the provider supports TLS 1.3")
+        .with_client_cert_verifier(listener.clone())
+        .with_cert_resolver(listener);
+    config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
+    config.max_early_data_size = 0;
+    config
+}
+
+/// Configuration of the QUIC listener.
+pub(crate) fn server_config(live: LiveTrust) -> quinn::ServerConfig {
+    let config = listener_config(QuicServerTls(live), &ConnectionPurpose::ALL.map(ConnectionPurpose::alpn));
+    let crypto = QuicServerConfig::try_from(config).expect("TLS 1.3 has the suite that QUIC needs");
+    quinn::ServerConfig::with_crypto(Arc::new(crypto))
+}
+
+#[derive(Debug)]
+struct QuicServerTls(LiveTrust);
+
+impl ResolvesServerCert for QuicServerTls {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let trust = self.0.current();
+        let joins =
+            hello.alpn().is_some_and(|mut names| names.any(|name| name == ConnectionPurpose::Join.alpn()));
+        Some(if joins { trust.key_for_joiners.clone() } else { trust.key.clone() })
+    }
+}
+
+impl ClientCertVerifier for QuicServerTls {
+    fn offer_client_auth(&self) -> bool {
+        true
+    }
+
+    fn client_auth_mandatory(&self) -> bool {
+        // A joining node has no certificate yet. `VerifiedPeer::accept` requires one for all other
+        // purposes.
+        false
+    }
+
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        // Unauthenticated clients learn nothing about the cluster.
+        &[]
+    }
+
+    fn verify_client_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, rustls::Error> {
+        self.0.current().verifier.verify_client(leaf, others, now)
+    }
+
+    tls13_signatures!();
+}
+
+/// What a connecting node expects of the listener.
+#[derive(Debug)]
+pub(crate) enum ExpectedServer {
+    /// A chain to a trusted root, the same cluster, and this node if given. With `successors`,
+    /// clusters that were restored from this one are accepted too.
+    Member { trust: Arc<ChainVerifier>, cluster: ClusterId, node: Option<NodeId>, successors: bool },
+    /// A chain to the root that a join token pins.
+    Pinned(RootDigest),
+    /// Any server. It is not trusted, and gets no secret.
+    Unverified,
+}
+
+impl ExpectedServer {
+    pub(crate) fn member(credentials: &Credentials, node: Option<NodeId>) -> Result<Self, Rejection> {
+        let cluster = credentials.identity()?.cluster;
+        Ok(Self::Member {
+            trust: Arc::new(ChainVerifier::new(credentials)?),
+            cluster,
+            node,
+            successors: true,
+        })
+    }
+
+    pub(crate) fn member_of(trust: &TlsCredentials, node: Option<NodeId>) -> Self {
+        let cluster = trust.identity.cluster;
+        Self::Member { trust: trust.verifier.clone(), cluster, node, successors: false }
+    }
+}
+
+/// Verifies the listener during the handshake, before this side sends its own certificate. It
+/// stores the reason for a rejection, because TLS does not transmit it.
+#[derive(Debug)]
+pub(crate) struct DialVerifier {
+    expect: ExpectedServer,
+    why: Mutex<Option<Rejection>>,
+}
+
+impl DialVerifier {
+    pub(crate) fn new(expect: ExpectedServer) -> Arc<Self> {
+        Arc::new(Self { expect, why: Mutex::new(None) })
+    }
+
+    /// Whether the listener's certificate is verified.
+    pub(crate) fn verifies(&self) -> bool {
+        !matches!(self.expect, ExpectedServer::Unverified)
+    }
+
+    /// The reason, if the listener was rejected.
+    pub(crate) fn rejection(&self) -> Option<Rejection> {
+        self.why.lock().clone()
+    }
+
+    fn check(
+        &self,
+        leaf: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), Rejection> {
+        let (trust, cluster, node) = match &self.expect {
+            ExpectedServer::Member { trust, cluster, node, successors } => {
+                let succeeds = *successors && has_alternative_name(leaf, &predecessor_dns_name(*cluster));
+                (trust.clone(), Some(*cluster).filter(|_| !succeeds), *node)
+            }
+            ExpectedServer::Pinned(digest) => {
+                let root = pinned_root(others.iter().map(AsRef::as_ref), digest).ok_or_else(|| {
+                    bad("the server does not belong to the token's cluster, or the cluster's root was \
+                         replaced since the token was created; nothing was sent to it")
+                })?;
+                let roots = vec![root.to_vec()];
+                let pinned = ChainVerifier::new(&Credentials { roots, ..Credentials::default() })?;
+                (Arc::new(pinned), None, None)
+            }
+            ExpectedServer::Unverified => return Ok(()),
+        };
+        trust.verify_server(leaf, others, now).map_err(|error| {
+            let why = certificate_error(&error);
+            let advice = match error {
+                // A custom root can have the name of the previous one, but another key.
+                rustls::Error::InvalidCertificate(
+                    CertificateError::UnknownIssuer | CertificateError::BadSignature,
+                ) if cluster.is_some() => REPLACED_ROOT_ADVICE,
+                _ => "",
+            };
+            bad(format!("the server's certificate {why}{advice}"))
+        })?;
+        check_server_identity(&Identity::from_cert(leaf)?, cluster, node)
+    }
+}
+
+impl ServerCertVerifier for DialVerifier {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        others: &[CertificateDer<'_>],
+        _: &ServerName<'_>,
+        _: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        self.check(leaf, others, now).map(|()| ServerCertVerified::assertion()).map_err(|rejection| {
+            *self.why.lock() = Some(rejection);
+            CertificateError::ApplicationVerificationFailure.into()
+        })
+    }
+
+    tls13_signatures!();
+}
+
+/// TLS configuration for connecting. Without `credentials`, only [`ConnectionPurpose::Join`] is
+/// admitted.
+pub(crate) fn client_config(
+    purpose: ConnectionPurpose,
+    credentials: Option<&Credentials>,
+    verifier: Arc<DialVerifier>,
+) -> Result<quinn::ClientConfig, Rejection> {
+    let builder = rustls::ClientConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[&rustls::version::TLS13])
+        .expect("the provider supports TLS 1.3")
+        .dangerous()
+        .with_custom_certificate_verifier(verifier);
+    let mut config = match credentials {
+        Some(own) => {
+            let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(own.key.clone()));
+            builder
+                .with_client_auth_cert(certificates(own.split_chain().0), key)
+                .map_err(|error| bad(error.to_string()))?
+        }
+        None => builder.with_no_client_auth(),
+    };
+    config.alpn_protocols = vec![purpose.alpn().to_vec()];
+    config.resumption = rustls::client::Resumption::disabled();
+    config.enable_early_data = false;
+    let crypto = QuicClientConfig::try_from(config).expect("TLS 1.3 has the suite that QUIC needs");
+    Ok(quinn::ClientConfig::new(Arc::new(crypto)))
+}
+
+/// What to do if the cluster's root was replaced.
+const REPLACED_ROOT_ADVICE: &str = ". On a member's machine, `raft-kv cert issue NAME --out DIR --data-dir D` \
+    creates a new certificate. To keep the ID instead, run `raft-kv node readmit NODE` there, then `raft-kv \
+    cert renew --token-file FILE`, or for a member `raft-kv start --token-file FILE`";
+
+/// Translates a TLS alert from the peer into a rejection; `None` if the alert is not about this
+/// side's certificate or protocol.
+pub(crate) fn alert_rejection(alert: u64) -> Option<Rejection> {
+    let why = match alert {
+        45 => {
+            "it has expired, or a clock is wrong; get a new one with a token: `raft-kv enroll`, for a member \
+             `raft-kv start --token-file FILE`; or use `raft-kv cert issue NAME --out DIR --data-dir D` on a \
+             machine that runs a member"
+        }
+        48 | 51 => {
+            return Some(bad(format!(
+                "the peer does not trust its root: it belongs to another cluster, or the cluster's root was \
+                 replaced{REPLACED_ROOT_ADVICE}"
+            )));
+        }
+        44 => "it was revoked",
+        42 | 43 | 46 | 49 => "the peer rejected it",
+        116 => "the peer requires a certificate",
+        120 => "the peer does not support this protocol; check that both run the same version",
+        _ => return None,
+    };
+    Some(bad(why))
+}

@@ -1,0 +1,304 @@
+//! Alerts for operators, stored in the cluster so that they survive restarts. Their number is
+//! limited.
+//!
+//! There is one alert for each kind and subject. If it is raised again, its count increases. If it
+//! is resolved, it is marked and stays readable. When the limit is reached, resolved alerts are
+//! deleted before active ones.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::{
+    Alert, AlertKind, Compare, CompareOp, CompareTarget, DeleteRequest, KeyRange, KeyValue, PutRequest,
+    RangeRequest, Txn, TxnOp, TxnOpResponse,
+};
+
+use crate::limits::{MAX_ALERT_TEXT_BYTES, MAX_ALERTS, MAX_SUBJECT_BYTES};
+use crate::store::{Clock, KeyValueStore};
+use crate::{Fence, mutation};
+
+/// Maximum number of attempts if other writers interfere.
+const MAX_ATTEMPTS: usize = 8;
+
+const PREFIX: &str = "_rk/e/";
+
+/// The alerts of a cluster.
+///
+/// The module `raft_kv::orchestration` has an example.
+#[derive(Clone, Debug)]
+pub struct Alerts<S, C> {
+    store: S,
+    clock: C,
+    fence: Option<Fence>,
+}
+
+impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
+    /// Creates access to the alerts in `store`.
+    pub fn new(store: S, clock: C) -> Self {
+        Self { store, clock, fence: None }
+    }
+
+    /// Writes under `fence`, so that writes of a former leader are rejected.
+    #[must_use]
+    pub fn fenced(self, fence: Fence) -> Self {
+        Self { fence: Some(fence), ..self }
+    }
+
+    /// Raises an alert, or increases the count of an active one. If there are more than
+    /// [`MAX_ALERTS`], the oldest are deleted, resolved ones first.
+    ///
+    /// # Errors
+    /// [`Rejection::Invalid`] if the subject or text is too long, [`Rejection::Fenced`] for a
+    /// former leader, and errors of the store.
+    pub async fn raise(&self, kind: AlertKind, subject: &str, text: &str) -> Result<(), Error> {
+        bounded("subject", subject, MAX_SUBJECT_BYTES)?;
+        bounded("text", text, MAX_ALERT_TEXT_BYTES)?;
+        let now = self.clock.now();
+        let (subject, text) = (subject.to_owned(), text.to_owned());
+        self.change(kind, &subject.clone(), move |old| {
+            let active = old.filter(|alert| alert.ended.is_none());
+            Some(Alert {
+                first: active.map_or(now, |alert| alert.first),
+                count: active.map_or(0, |alert| alert.count).saturating_add(1),
+                ..Alert::new(kind, &subject, &text, now)
+            })
+        })
+        .await
+    }
+
+    /// Resolves an alert. Writes nothing if there is no active one.
+    ///
+    /// # Errors
+    /// As [`raise`](Self::raise).
+    pub async fn end(&self, kind: AlertKind, subject: &str) -> Result<(), Error> {
+        let now = self.clock.now();
+        self.change(kind, subject, |old| {
+            let alert = old.filter(|alert| alert.ended.is_none())?;
+            Some(Alert { ended: Some(now), ..alert.clone() })
+        })
+        .await
+    }
+
+    /// Makes the active alerts of these kinds equal to `wanted`, which maps kinds and subjects to
+    /// texts. New alerts are raised and missing ones are resolved. Alerts that stay active are not
+    /// raised again.
+    ///
+    /// # Errors
+    /// As [`raise`](Self::raise).
+    pub async fn settle(
+        &self,
+        kinds: &[AlertKind],
+        wanted: &BTreeMap<(AlertKind, String), String>,
+    ) -> Result<(), Error> {
+        let mut open = self.all().await?;
+        open.retain(|alert| alert.ended.is_none() && kinds.contains(&alert.kind));
+        for ((kind, subject), text) in wanted {
+            if !open.iter().any(|alert| alert.kind == *kind && alert.subject == *subject) {
+                self.raise(*kind, subject, text).await?;
+            }
+        }
+        for alert in open {
+            let active = wanted.contains_key(&(alert.kind, alert.subject.clone()));
+            if !active && !mutation!(AlertNeverEnds) {
+                self.end(alert.kind, &alert.subject).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns all stored alerts, the latest last.
+    ///
+    /// # Errors
+    /// Errors of the store.
+    pub async fn all(&self) -> Result<Vec<Alert>, Error> {
+        let mut all: Vec<Alert> = self.stored(false).await?.into_iter().map(|(_, alert)| alert).collect();
+        all.sort_by(|a, b| (a.last, a.kind, &a.subject).cmp(&(b.last, b.kind, &b.subject)));
+        Ok(all)
+    }
+
+    /// Counts the active alerts of each kind in the local state. This works without a leader, as
+    /// metrics require.
+    ///
+    /// # Errors
+    /// Errors of the store.
+    pub async fn active_locally(&self) -> Result<BTreeMap<AlertKind, u64>, Error> {
+        let mut open: BTreeMap<AlertKind, u64> = AlertKind::ALL.into_iter().map(|kind| (kind, 0)).collect();
+        for (_, alert) in self.stored(true).await? {
+            if alert.ended.is_none() {
+                *open.entry(alert.kind).or_default() += 1;
+            }
+        }
+        Ok(open)
+    }
+
+    /// Returns the stored alerts. Values that can't be decoded are ignored.
+    async fn stored(&self, serializable: bool) -> Result<Vec<(KeyValue, Alert)>, Error> {
+        let range = KeyRange::prefix(PREFIX);
+        let request = RangeRequest { range, serializable, ..Default::default() };
+        let (_, found) = self.store.range(request).await?;
+        let read = |kv: KeyValue| Alert::from_bytes(kv.value.clone()).ok().map(|alert| (kv, alert));
+        Ok(found.kvs.into_iter().filter_map(read).collect())
+    }
+
+    async fn change(
+        &self,
+        kind: AlertKind,
+        subject: &str,
+        change: impl Fn(Option<&Alert>) -> Option<Alert>,
+    ) -> Result<(), Error> {
+        let key = key_of(kind, subject);
+        for _ in 0..MAX_ATTEMPTS {
+            let stored = self.stored(false).await?;
+            let old = stored.iter().find(|(kv, _)| kv.key == key);
+            let Some(new) = change(old.map(|(_, alert)| alert)) else { return Ok(()) };
+            let compare = Compare {
+                range: KeyRange::key(key.clone()),
+                op: CompareOp::Equal,
+                target: CompareTarget::Mod(old.map_or(0, |(kv, _)| kv.mod_revision)),
+            };
+            let put = PutRequest { key: key.clone(), value: new.to_bytes(), ..Default::default() };
+            let mut success = vec![TxnOp::Put(put)];
+            success.extend(too_many(&stored, &key).map(|kv| {
+                TxnOp::Delete(DeleteRequest { range: KeyRange::key(kv.key.clone()), prev_kv: false })
+            }));
+            // The outer transaction distinguishes a stale fence from an interfering write.
+            let fence: Vec<Compare> = self.fence.iter().map(Fence::compare).collect();
+            let inner = Txn { compares: vec![compare], success, ..Default::default() };
+            let request = Txn { compares: fence, success: vec![TxnOp::Txn(inner)], ..Default::default() };
+            let (_, done) = self.store.txn(request).await?;
+            if !done.succeeded {
+                let fence = self.fence.expect("the fence is the only condition");
+                return Err(fence.lost(&self.store).await);
+            }
+            let [TxnOpResponse::Txn(inner)] = &done.responses[..] else { continue };
+            if inner.succeeded {
+                return Ok(());
+            }
+        }
+        Err(Error::NotDone(NotDone::Busy))
+    }
+}
+
+/// Selects the alerts to delete so that `key` fits: resolved ones first, then the oldest. At most
+/// 16 are deleted at a time, so that a large excess is removed in several steps.
+fn too_many<'a>(stored: &'a [(KeyValue, Alert)], key: &Bytes) -> impl Iterator<Item = &'a KeyValue> {
+    let mut others: Vec<&(KeyValue, Alert)> = stored.iter().filter(|(kv, _)| kv.key != *key).collect();
+    others.sort_by_key(|(kv, alert)| (alert.ended.is_none(), alert.last, kv.mod_revision));
+    let over = (others.len() + 1).saturating_sub(MAX_ALERTS).min(16);
+    others.into_iter().take(over).map(|(kv, _)| kv)
+}
+
+fn bounded(field: &str, given: &str, max: usize) -> Result<(), Error> {
+    if given.len() <= max {
+        return Ok(());
+    }
+    let why = format!("it has {} bytes, the limit is {max}; use a shorter text", given.len());
+    Err(Rejection::Invalid { field: field.into(), why }.into())
+}
+
+fn key_of(kind: AlertKind, subject: &str) -> Bytes {
+    let subject = subject.replace('%', "%25").replace('/', "%2F");
+    format!("{PREFIX}{}/{subject}", kind.as_str()).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::session::tests::test_store::{TestClock, TestStore};
+
+    fn in_test_time<R>(run: impl Future<Output = R>) -> R {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        builder.enable_time().start_paused(true).build().unwrap().block_on(run)
+    }
+
+    fn ring() -> (TestStore, Alerts<TestStore, TestClock>) {
+        let world = TestStore::new();
+        (world.clone(), Alerts::new(world, TestClock::new()))
+    }
+
+    #[test]
+    fn repeated_alerts_are_counted_and_resolved_ones_are_marked() {
+        in_test_time(async {
+            let (_, alerts) = ring();
+            for text in ["first", "second"] {
+                alerts.raise(AlertKind::NodeDown, "a/b", text).await.unwrap();
+            }
+            let all = alerts.all().await.unwrap();
+            assert_eq!((all.len(), all[0].count, all[0].text.as_str()), (1, 2, "second"));
+            alerts.end(AlertKind::NodeDown, "a/b").await.unwrap();
+            assert!(alerts.all().await.unwrap()[0].ended.is_some());
+            alerts.raise(AlertKind::NodeDown, "a/b", "new").await.unwrap();
+            let again = alerts.all().await.unwrap();
+            assert_eq!((again[0].count, again[0].ended), (1, None));
+        });
+    }
+
+    /// Applies each step and returns the active alerts with their counts.
+    async fn settled(steps: &[&[&str]]) -> Vec<(String, u64)> {
+        let (_, alerts) = ring();
+        alerts.raise(AlertKind::NoCapacity, "unrelated", "").await.unwrap();
+        for step in steps {
+            let wanted = step.iter().map(|it| ((AlertKind::NodeDown, (*it).to_owned()), String::new()));
+            alerts.settle(&[AlertKind::NodeDown], &wanted.collect()).await.unwrap();
+        }
+        let mut all = alerts.all().await.unwrap();
+        all.retain(|alert| alert.ended.is_none() && alert.kind == AlertKind::NodeDown);
+        assert!(alerts.all().await.unwrap().iter().any(|alert| alert.kind == AlertKind::NoCapacity));
+        all.sort_by(|a, b| a.subject.cmp(&b.subject));
+        all.into_iter().map(|alert| (alert.subject, alert.count)).collect()
+    }
+
+    #[test]
+    fn active_alerts_are_raised_once_and_missing_ones_resolved() {
+        in_test_time(async {
+            let once = |subjects: &[&str]| -> Vec<(String, u64)> {
+                subjects.iter().map(|it| ((*it).to_owned(), 1)).collect()
+            };
+            assert_eq!(settled(&[&["a", "b"], &["a", "b"], &["b", "c"]]).await, once(&["b", "c"]));
+            assert_eq!(settled(&[&["a"], &[], &["a"]]).await, once(&["a"]));
+            assert_eq!(settled(&[&["a"], &[]]).await, once(&[]));
+        });
+    }
+
+    #[test]
+    fn an_alert_that_is_never_resolved_is_detected() {
+        let open = mutation::with(Some(mutation::AlertNeverEnds), || in_test_time(settled(&[&["a"], &[]])));
+        assert_eq!(open.len(), 1);
+    }
+
+    #[test]
+    fn the_number_of_alerts_is_limited_and_active_ones_are_kept() {
+        in_test_time(async {
+            let (_, alerts) = ring();
+            alerts.raise(AlertKind::NoCapacity, "goes on", "").await.unwrap();
+            for number in 0..MAX_ALERTS + 20 {
+                let subject = number.to_string();
+                alerts.raise(AlertKind::NodeDown, &subject, "").await.unwrap();
+                alerts.end(AlertKind::NodeDown, &subject).await.unwrap();
+            }
+            let all = alerts.all().await.unwrap();
+            assert_eq!(all.len(), MAX_ALERTS);
+            assert!(all.iter().any(|alert| alert.subject == "goes on"));
+        });
+    }
+
+    #[test]
+    fn long_texts_and_former_leaders_are_rejected() {
+        in_test_time(async {
+            let (world, alerts) = ring();
+            let long = "x".repeat(MAX_ALERT_TEXT_BYTES + 1);
+            assert!(alerts.raise(AlertKind::NoCapacity, &long, "").await.is_err());
+            assert!(alerts.raise(AlertKind::NoCapacity, "a", &long).await.is_err());
+            let stale = alerts.clone().fenced(Fence::acquire(&world, 1).await.unwrap());
+            Fence::acquire(&world, 2).await.unwrap();
+            let refused = stale.raise(AlertKind::NoCapacity, "a", "").await;
+            assert!(
+                matches!(refused, Err(Error::Rejected(Rejection::Fenced { term: 1, held: 2 }))),
+                "{refused:?}"
+            );
+            assert!(alerts.all().await.unwrap().is_empty());
+        });
+    }
+}

@@ -1,0 +1,229 @@
+//! A stream of objects or tasks: first all existing ones, then every change. Each step contains the
+//! state of a single revision.
+//!
+//! The last change of an object or task is never missed, whatever fails in between. Memory is
+//! limited to one page or one watch batch.
+
+use std::collections::BTreeSet;
+
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::{Event, KeyRange, Revision, WatchBatch, WatchRequest};
+
+use crate::limits::{MAX_OBJECTS_PER_WATCH_STEP, ORCHESTRATION_WATCH_RETRY_PAUSE};
+use crate::orchestrator::Orchestrator;
+use crate::page::Page;
+use crate::store::{Clock, KeyValueStore, WatchStream};
+use crate::stored::{object_of, task_of};
+use crate::types::{Object, ObjectKey, Task};
+use crate::{ObjectBy, TaskBy, layout, page};
+
+/// One step of the stream.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ChangeStep {
+    /// Revision up to which the stream is complete. Pass it to [`follow`](Orchestrator::follow) to
+    /// continue from there later.
+    pub revision: Revision,
+    /// More steps follow for the initial list, or for a revision that is too large for one step.
+    pub more: bool,
+    /// Objects that were created or changed.
+    pub objects: Vec<Object>,
+    /// Deleted objects.
+    pub removed_objects: Vec<ObjectKey>,
+    /// Tasks that were created or changed, with their status.
+    pub tasks: Vec<Task>,
+    /// Deleted tasks.
+    pub removed_tasks: Vec<String>,
+}
+
+/// What to follow.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum FollowTarget {
+    /// Objects of one kind. A change of the status alone is not reported; the status is current
+    /// whenever something else changes.
+    Objects(String),
+    /// All tasks, including changes of their status.
+    Tasks,
+}
+
+impl FollowTarget {
+    fn range(&self) -> KeyRange {
+        match self {
+            Self::Objects(kind) => layout::objects(kind),
+            Self::Tasks if crate::mutation!(WatchOmitsStatus) => layout::tasks(),
+            // The two prefixes are adjacent.
+            Self::Tasks => {
+                let (statuses, tasks) = (layout::statuses(), layout::tasks());
+                KeyRange { key: statuses.key, end: tasks.end }
+            }
+        }
+    }
+
+    /// Returns the ID of the object or task that an event belongs to.
+    fn id_of(&self, event: &Event) -> Option<String> {
+        let mut parts = layout::parts(&event.kv.key)?;
+        let ours = match (self, parts.len(), parts[0].as_str()) {
+            (Self::Objects(kind), 3, "o") => parts[1] == *kind,
+            (Self::Tasks, 2, "t" | "s") => true,
+            _ => false,
+        };
+        parts.pop().filter(|_| ours)
+    }
+}
+
+/// A stream of objects or tasks; see [`Orchestrator::follow`].
+#[derive(Debug)]
+pub struct ChangeStream<S: KeyValueStore, C> {
+    orchestrator: Orchestrator<S, C>,
+    subject: FollowTarget,
+    /// The next page of the initial list, until it is complete.
+    listing: Option<Page>,
+    complete_to: Revision,
+    watch: Option<S::Watch>,
+    /// Pending changes: their revision, whether more of the revision follows, and the IDs.
+    changed: Option<(Revision, bool, BTreeSet<String>)>,
+    /// The last step announced that more of its revision follows.
+    revision_incomplete: bool,
+}
+
+impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
+    /// Follows objects or tasks. The stream continues after the revision `after`, or starts with
+    /// all existing ones if it is 0.
+    pub fn follow(&self, subject: FollowTarget, after: Revision) -> ChangeStream<S, C> {
+        let listing = (after <= 0).then(|| Page::first(MAX_OBJECTS_PER_WATCH_STEP));
+        ChangeStream {
+            orchestrator: self.clone(),
+            subject,
+            listing,
+            complete_to: after,
+            watch: None,
+            changed: None,
+            revision_incomplete: false,
+        }
+    }
+}
+
+impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
+    /// Returns the next step. Cancel safe, and can be called again after an error.
+    ///
+    /// # Errors
+    /// [`Rejection::Compacted`] if the changes are no longer available: start again from 0. Errors
+    /// of the store.
+    pub async fn next(&mut self) -> Result<ChangeStep, Error> {
+        if let Some(page) = self.listing.clone() {
+            return self.list(page).await;
+        }
+        loop {
+            if let Some((revision, more, ids)) = self.changed.clone() {
+                let complete_to = if more { self.complete_to } else { revision };
+                let followed = self.read(revision, complete_to, more, ids).await?;
+                (self.changed, self.complete_to, self.revision_incomplete) = (None, complete_to, more);
+                return Ok(followed);
+            }
+            self.wait_for_changes().await?;
+        }
+    }
+
+    async fn list(&mut self, page: Page) -> Result<ChangeStep, Error> {
+        let mut followed = ChangeStep::default();
+        let (revision, next) = match &self.subject {
+            FollowTarget::Objects(kind) => {
+                let listed = self.orchestrator.objects(kind, ObjectBy::All, page).await?;
+                followed.objects = listed.items;
+                (listed.revision, listed.next)
+            }
+            FollowTarget::Tasks => {
+                let listed = self.orchestrator.tasks(TaskBy::All, page).await?;
+                followed.tasks = listed.items;
+                (listed.revision, listed.next)
+            }
+        };
+        followed.more = next.is_some();
+        followed.revision = if followed.more { 0 } else { revision };
+        self.complete_to = followed.revision;
+        self.listing = next.map(|after| Page { after: Some(after), limit: MAX_OBJECTS_PER_WATCH_STEP });
+        Ok(followed)
+    }
+
+    /// Waits for changes.
+    async fn wait_for_changes(&mut self) -> Result<(), Error> {
+        let store = self.orchestrator.store();
+        let watch = match &mut self.watch {
+            Some(watch) => watch,
+            none => {
+                let (range, start_revision) = (self.subject.range(), self.complete_to + 1);
+                none.insert(store.watch(WatchRequest { range, start_revision, ..Default::default() }).await?)
+            }
+        };
+        let (changes, more) = match watch.next().await {
+            Ok(Some(WatchBatch::Changes(changes))) => (changes, false),
+            Ok(Some(WatchBatch::Part(change))) => (vec![change], true),
+            Ok(Some(WatchBatch::Progress(revision))) => {
+                match self.revision_incomplete {
+                    true => self.changed = Some((revision, false, BTreeSet::new())),
+                    false => self.complete_to = self.complete_to.max(revision),
+                }
+                return Ok(());
+            }
+            Ok(Some(WatchBatch::Compacted(oldest))) => {
+                self.watch = None;
+                return Err(
+                    Rejection::Compacted { requested: self.complete_to + 1, compacted: oldest }.into()
+                );
+            }
+            Ok(None) => {
+                self.watch = None;
+                self.orchestrator.clock().sleep(ORCHESTRATION_WATCH_RETRY_PAUSE).await;
+                return Ok(());
+            }
+            Err(error) => {
+                self.watch = None;
+                return Err(error);
+            }
+        };
+        let Some(revision) = changes.last().map(|change| change.revision) else { return Ok(()) };
+        let events = changes.iter().flat_map(|change| &change.events);
+        let ids = events.filter_map(|event| self.subject.id_of(event)).collect();
+        self.changed = Some((revision, more, ids));
+        Ok(())
+    }
+
+    async fn read(
+        &self,
+        at: Revision,
+        complete_to: Revision,
+        more: bool,
+        ids: BTreeSet<String>,
+    ) -> Result<ChangeStep, Error> {
+        let mut followed = ChangeStep { revision: complete_to, more, ..ChangeStep::default() };
+        let store = self.orchestrator.store();
+        match &self.subject {
+            FollowTarget::Objects(kind) => {
+                let of = |id: &String| ObjectKey { kind: kind.clone(), id: id.clone() };
+                let both = |id| [layout::object(&of(id)), layout::object_status(&of(id))];
+                let keys: Vec<_> = ids.iter().flat_map(both).collect();
+                let found = page::read_all(store, &keys, at).await?;
+                for (id, pair) in ids.iter().zip(found.chunks(2)) {
+                    match pair {
+                        [Some(kv), status] => followed.objects.push(object_of(kv, status.as_ref())?),
+                        _ => followed.removed_objects.push(of(id)),
+                    }
+                }
+            }
+            FollowTarget::Tasks => {
+                let both = |id: &String| [layout::task(id), layout::task_status(id)];
+                let keys: Vec<_> = ids.iter().flat_map(both).collect();
+                let found = page::read_all(store, &keys, at).await?;
+                for (id, pair) in ids.into_iter().zip(found.chunks(2)) {
+                    match pair {
+                        [Some(kv), status] => followed.tasks.push(task_of(kv, status.as_ref())?),
+                        _ => followed.removed_tasks.push(id),
+                    }
+                }
+            }
+        }
+        Ok(followed)
+    }
+}
+
+#[cfg(test)]
+mod tests;

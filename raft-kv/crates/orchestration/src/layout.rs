@@ -1,0 +1,199 @@
+//! The key layout below the reserved prefix (docs/src/orchestrate/tasks.md). No other module builds
+//! these keys.
+//!
+//! Parts are escaped: `/` separates parts, and `=` separates a label's name from its value.
+//! Different lists of parts never produce the same key, nor a key that matches the prefix of
+//! another list.
+
+use bytes::Bytes;
+use raft_kv_types::{KeyRange, NodeId};
+
+use crate::limits::ORCHESTRATION_PREFIX;
+use crate::types::{ObjectKey, TaskState};
+
+/// Builds the key of these parts.
+pub fn key(parts: &[&str]) -> Bytes {
+    let mut out = String::from(ORCHESTRATION_PREFIX);
+    for (at, part) in parts.iter().enumerate() {
+        if at > 0 {
+            out.push('/');
+        }
+        escape(part, &mut out);
+    }
+    out.into()
+}
+
+/// The range of all keys that start with these parts and have more.
+pub fn below(parts: &[&str]) -> KeyRange {
+    let mut start = key(parts).to_vec();
+    start.push(b'/');
+    KeyRange::prefix(start)
+}
+
+/// Splits a key made by [`key`] into its parts; `None` for other keys.
+pub fn parts(key: &[u8]) -> Option<Vec<String>> {
+    let text = std::str::from_utf8(key).ok()?.strip_prefix(ORCHESTRATION_PREFIX)?;
+    text.split('/').map(unescape).collect()
+}
+
+pub fn last_part(key: &[u8]) -> Option<String> {
+    parts(key)?.pop()
+}
+
+/// The node in the second of `len` parts, if the first one is `first`.
+fn node_in(key: &[u8], first: &str, len: usize) -> Option<NodeId> {
+    let parts = parts(key).filter(|parts| parts.len() == len && parts[0] == first)?;
+    u64::from_str_radix(&parts[1], 16).ok().map(NodeId)
+}
+
+fn escape(part: &str, out: &mut String) {
+    for symbol in part.chars() {
+        match symbol {
+            '%' | '/' | '=' | '\0'..='\x1f' | '\x7f' => out.push_str(&format!("%{:02X}", u32::from(symbol))),
+            symbol => out.push(symbol),
+        }
+    }
+}
+
+fn unescape(part: &str) -> Option<String> {
+    let mut pieces = part.split('%');
+    let mut out = pieces.next()?.to_owned();
+    for piece in pieces {
+        let code = u8::from_str_radix(piece.get(..2)?, 16).ok().filter(u8::is_ascii)?;
+        out.push(char::from(code));
+        out.push_str(piece.get(2..)?);
+    }
+    Some(out)
+}
+
+/// Builds the prefix for a label. It is already escaped, so it can't be built with [`key`].
+fn labelled(parts: &[&str], label: &(String, String)) -> String {
+    let mut out = String::from_utf8_lossy(&key(parts)).into_owned();
+    out.push('/');
+    escape(&label.0, &mut out);
+    out.push('=');
+    escape(&label.1, &mut out);
+    out.push('/');
+    out
+}
+
+fn with_last(mut start: String, last: &str) -> Bytes {
+    escape(last, &mut start);
+    start.into()
+}
+
+pub fn object(of: &ObjectKey) -> Bytes {
+    key(&["o", &of.kind, &of.id])
+}
+pub fn objects(kind: &str) -> KeyRange {
+    below(&["o", kind])
+}
+pub fn all_objects() -> KeyRange {
+    below(&["o"])
+}
+pub fn object_key_of(key: &[u8]) -> Option<ObjectKey> {
+    let mut parts = parts(key).filter(|parts| parts.len() == 3 && parts[0] == "o")?;
+    let id = parts.pop()?;
+    Some(ObjectKey { kind: parts.pop()?, id })
+}
+pub fn object_status(of: &ObjectKey) -> Bytes {
+    key(&["x", &of.kind, &of.id])
+}
+/// Index from an object's name to its ID.
+pub fn object_name(kind: &str, name: &str) -> Bytes {
+    key(&["oi", "n", kind, name])
+}
+/// Index of objects by label.
+pub fn object_label(of: &ObjectKey, label: &(String, String)) -> Bytes {
+    with_last(labelled(&["oi", "l", &of.kind], label), &of.id)
+}
+pub fn objects_labelled(kind: &str, label: &(String, String)) -> KeyRange {
+    KeyRange::prefix(labelled(&["oi", "l", kind], label))
+}
+/// Index of objects by reference.
+pub fn object_ref(of: &ObjectKey, to: &ObjectKey) -> Bytes {
+    key(&["oi", "r", &to.kind, &to.id, &of.kind, &of.id])
+}
+pub fn referring(to: &ObjectKey) -> KeyRange {
+    below(&["oi", "r", &to.kind, &to.id])
+}
+/// The objects of one kind that refer to an object.
+pub fn referring_of_kind(to: &ObjectKey, kind: &str) -> KeyRange {
+    below(&["oi", "r", &to.kind, &to.id, kind])
+}
+
+pub fn task(id: &str) -> Bytes {
+    key(&["t", id])
+}
+pub fn tasks() -> KeyRange {
+    below(&["t"])
+}
+pub fn statuses() -> KeyRange {
+    below(&["s"])
+}
+pub fn task_status(id: &str) -> Bytes {
+    key(&["s", id])
+}
+/// Index of tasks by node.
+pub fn task_by_node(node: NodeId, id: &str) -> Bytes {
+    key(&["tn", &node.to_string(), id])
+}
+pub fn tasks_of_node(node: NodeId) -> KeyRange {
+    below(&["tn", &node.to_string()])
+}
+pub fn tasks_by_node() -> KeyRange {
+    below(&["tn"])
+}
+/// The node in a key of the index by node.
+pub fn task_node_of(key: &[u8]) -> Option<NodeId> {
+    node_in(key, "tn", 3)
+}
+/// Index of tasks by service and slot.
+pub fn task_by_slot(service: &str, slot: u64, id: &str) -> Bytes {
+    key(&["ts", service, &format!("{slot:016x}"), id])
+}
+pub fn tasks_of_slot(service: &str, slot: u64) -> KeyRange {
+    below(&["ts", service, &format!("{slot:016x}")])
+}
+pub fn tasks_of_service(service: &str) -> KeyRange {
+    below(&["ts", service])
+}
+/// Index of tasks by desired state.
+pub fn task_by_desired(desired: TaskState, id: &str) -> Bytes {
+    key(&["td", &format!("{:03}", desired.number()), id])
+}
+pub fn tasks_desired(desired: TaskState) -> KeyRange {
+    below(&["td", &format!("{:03}", desired.number())])
+}
+/// Index of tasks by label.
+pub fn task_by_label(label: &(String, String), id: &str) -> Bytes {
+    with_last(labelled(&["tl"], label), id)
+}
+pub fn tasks_labelled(label: &(String, String)) -> KeyRange {
+    KeyRange::prefix(labelled(&["tl"], label))
+}
+
+pub fn node(node: NodeId) -> Bytes {
+    key(&["w", &node.to_string()])
+}
+pub fn nodes() -> KeyRange {
+    below(&["w"])
+}
+/// Exists while a node is connected.
+pub fn alive(node: NodeId) -> Bytes {
+    key(&["a", &node.to_string()])
+}
+pub fn all_alive() -> KeyRange {
+    below(&["a"])
+}
+pub fn alive_node_of(key: &[u8]) -> Option<NodeId> {
+    node_in(key, "a", 2)
+}
+/// The key for session tokens.
+pub fn token_key() -> Bytes {
+    key(&["k"])
+}
+/// The leader's fence.
+pub fn fence() -> Bytes {
+    key(&["f"])
+}

@@ -1,0 +1,271 @@
+//! Runs a manager's control loops on the leading member, and only there.
+//!
+//! Two members can both believe that they lead, until the former leader learns of the new one. So
+//! each run starts with a [`Fence`] for its term, and writes with that fence are rejected after a
+//! later leader has acquired its own. The loops stop as soon as the member learns that it no longer
+//! leads, but the safety of writes never depends on this.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use raft_kv_types::{Leadership, Term};
+use tokio::sync::watch;
+
+use crate::store::{Clock, KeyValueStore};
+use crate::{Fence, mutation};
+
+/// Delay between attempts to acquire the fence, and before the loops are restarted in the same
+/// term.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// Arguments for the control loops of a leading member.
+#[derive(Clone, Copy, Debug)]
+pub struct LeaderContext {
+    /// The leader's term.
+    pub term: Term,
+    /// The fence for all writes; see [`Orchestrator::fenced`](crate::Orchestrator::fenced).
+    pub fence: Fence,
+}
+
+/// Runs `duties` while this member leads and is ready, with the term and a fence for it. The
+/// returned future is dropped as soon as `leadership` reports a change, and started again when the
+/// member leads again. Returns when the sender of `leadership` is dropped, which happens when the
+/// node stops.
+///
+/// The future must not spawn tasks that outlive it. The fence decides about writes already sent
+/// when it is dropped. If it completes, it is run again in the same term after a delay, so wait
+/// forever if there is nothing left to do.
+///
+/// The module `raft_kv::orchestration` has an example.
+pub async fn run_while_leader<S, C, F, Fut>(
+    mut leadership: watch::Receiver<Leadership>,
+    store: S,
+    clock: C,
+    duties: F,
+) where
+    S: KeyValueStore,
+    C: Clock,
+    F: Fn(LeaderContext) -> Fut,
+    Fut: Future,
+{
+    loop {
+        let term = match leadership.wait_for(|now| now.ready).await {
+            Ok(now) => now.term,
+            Err(_) => return,
+        };
+        let over = async {
+            let ended = |now: &Leadership| {
+                let led = now.ready || mutation!(LeaderTaskOutlivesTerm);
+                !led || now.term != term && now.ready
+            };
+            leadership.wait_for(ended).await.is_err()
+        };
+        let stopped = tokio::select! {
+            biased;
+            stopped = over => stopped,
+            never = lead(&store, &clock, term, &duties) => match never {},
+        };
+        if stopped {
+            return;
+        }
+    }
+}
+
+/// Acquires the fence and runs the control loops. If the fence can't be acquired, the attempt is
+/// repeated until this member learns that it no longer leads.
+async fn lead<S, C, F, Fut>(store: &S, clock: &C, term: Term, duties: &F) -> Infallible
+where
+    S: KeyValueStore,
+    C: Clock,
+    F: Fn(LeaderContext) -> Fut,
+    Fut: Future,
+{
+    loop {
+        if let Ok(fence) = Fence::acquire(store, term).await {
+            duties(LeaderContext { term, fence }).await;
+        }
+        clock.sleep(PAUSE).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use bytes::Bytes;
+    use raft_kv_types::{KeyRange, PutRequest, RaftRole, RangeRequest, Txn, TxnOp};
+
+    use super::*;
+    use crate::session::tests::test_store::{TestClock, TestStore};
+
+    fn says(term: Term, ready: bool) -> Leadership {
+        let role = if ready { RaftRole::Leader } else { RaftRole::Follower };
+        Leadership { term, role, leader: None, ready }
+    }
+
+    /// Counts the running control loops of a member.
+    #[derive(Clone, Default)]
+    struct Running(Arc<AtomicUsize>);
+
+    struct Run(Running);
+
+    impl Running {
+        fn begin(&self) -> Run {
+            self.0.fetch_add(1, Ordering::SeqCst);
+            Run(self.clone())
+        }
+
+        fn count(&self) -> usize {
+            self.0.load(Ordering::SeqCst)
+        }
+    }
+
+    impl Drop for Run {
+        fn drop(&mut self) {
+            self.0.0.fetch_sub(1, Ordering::SeqCst);
+        }
+    }
+
+    async fn settle() {
+        for _ in 0..20 {
+            tokio::task::yield_now().await;
+        }
+    }
+
+    fn in_test_time<R>(run: impl Future<Output = R>) -> R {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        builder.enable_time().start_paused(true).build().unwrap().block_on(run)
+    }
+
+    /// Returns the number of running loops after each change of the leadership.
+    async fn running_after(words: &[Leadership]) -> Vec<usize> {
+        let (sender, receiver) = watch::channel(says(0, false));
+        let running = Running::default();
+        let begin = running.clone();
+        let duties = run_while_leader(receiver, TestStore::new(), TestClock::new(), move |_| {
+            let run = begin.begin();
+            async move {
+                std::future::pending::<()>().await;
+                drop(run);
+            }
+        });
+        let task = tokio::spawn(duties);
+        let mut seen = Vec::new();
+        for word in words {
+            sender.send_replace(*word);
+            settle().await;
+            seen.push(running.count());
+        }
+        drop(sender);
+        task.await.unwrap();
+        assert_eq!(running.count(), 0, "a control loop outlived its node");
+        seen
+    }
+
+    #[test]
+    fn control_loops_run_while_the_member_leads_and_is_ready() {
+        let words =
+            [says(1, false), says(2, true), says(3, false), says(4, true), says(5, true), says(5, false)];
+        assert_eq!(in_test_time(running_after(&words)), [0, 1, 0, 1, 1, 0]);
+    }
+
+    #[test]
+    fn control_loops_that_outlive_their_term_are_detected() {
+        let words = [says(2, true), says(3, false)];
+        let bug = Some(mutation::LeaderTaskOutlivesTerm);
+        assert_eq!(mutation::with(bug, || in_test_time(running_after(&words))), [1, 1]);
+    }
+
+    #[test]
+    fn completed_control_loops_are_restarted_in_the_same_term() {
+        in_test_time(async {
+            let (sender, receiver) = watch::channel(says(3, true));
+            let (runs, count) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
+            let (begun, counted) = (runs.clone(), count.clone());
+            let task =
+                tokio::spawn(run_while_leader(receiver, TestStore::new(), TestClock::new(), move |duty| {
+                    assert_eq!((duty.term, duty.fence.term), (3, 3));
+                    begun.fetch_add(1, Ordering::SeqCst);
+                    counted.fetch_add(1, Ordering::SeqCst);
+                    std::future::ready(())
+                }));
+            while runs.load(Ordering::SeqCst) < 3 {
+                tokio::time::sleep(PAUSE).await;
+            }
+            drop(sender);
+            task.await.unwrap();
+        });
+    }
+
+    #[test]
+    fn acquiring_the_fence_is_retried() {
+        in_test_time(async {
+            let world = TestStore::new();
+            world.fail(3);
+            let (sender, receiver) = watch::channel(says(3, true));
+            let running = Running::default();
+            let begin = running.clone();
+            let task = tokio::spawn(run_while_leader(receiver, world, TestClock::new(), move |_| {
+                let run = begin.begin();
+                async move {
+                    std::future::pending::<()>().await;
+                    drop(run);
+                }
+            }));
+            while running.count() == 0 {
+                tokio::time::sleep(PAUSE).await;
+            }
+            drop(sender);
+            task.await.unwrap();
+        });
+    }
+
+    const COUNTER: &str = "counter";
+
+    /// Writes once with the fence of the term. Returns whether the write succeeded.
+    async fn write(store: &TestStore, duty: &LeaderContext) -> bool {
+        let put = PutRequest {
+            key: COUNTER.into(),
+            value: Bytes::copy_from_slice(&duty.term.to_be_bytes()),
+            ..Default::default()
+        };
+        let request = Txn {
+            compares: vec![duty.fence.compare()],
+            success: vec![TxnOp::Put(put)],
+            ..Default::default()
+        };
+        store.txn(request).await.unwrap().1.succeeded
+    }
+
+    async fn last_term(store: &TestStore) -> Term {
+        let request = RangeRequest { range: KeyRange::key(COUNTER), ..Default::default() };
+        let kvs = store.range(request).await.unwrap().1.kvs;
+        kvs.first().map_or(0, |kv| Term::from_be_bytes(kv.value.as_ref().try_into().unwrap()))
+    }
+
+    #[test]
+    fn a_former_leader_cannot_write_with_its_fence() {
+        in_test_time(async {
+            let store = TestStore::new();
+            // Former leaders keep their fence, as if they never learned of the new one.
+            let mut duties: Vec<LeaderContext> = Vec::new();
+            for term in 1..=20 {
+                let fence = Fence::acquire(&store, term).await.unwrap();
+                duties.push(LeaderContext { term, fence });
+                for duty in &duties {
+                    let taken = write(&store, duty).await;
+                    assert_eq!(taken, duty.term == term, "term {} wrote in {term}", duty.term);
+                    assert!(last_term(&store).await == term || !taken);
+                }
+                assert_eq!(last_term(&store).await, term);
+                for old in 0..term {
+                    assert!(
+                        Fence::acquire(&store, old).await.is_err(),
+                        "term {old} acquired the fence of term {term}"
+                    );
+                }
+            }
+        });
+    }
+}

@@ -1,0 +1,78 @@
+//! The limits that this crate enforces, and those of the crates below it.
+
+use std::time::Duration;
+
+pub use raft_kv_types::limits::*;
+
+// Tasks and state
+
+/// Maximum length of a kind, ID or name of an object, task or service, in bytes.
+pub const MAX_ORCHESTRATION_NAME_BYTES: usize = 256;
+/// Maximum number of labels of an object, task or node.
+pub const MAX_LABELS: usize = 64;
+/// Maximum length of a label's name, in bytes.
+pub const MAX_LABEL_NAME_BYTES: usize = 128;
+/// Maximum length of a label's value, in bytes.
+pub const MAX_LABEL_VALUE_BYTES: usize = 512;
+/// Maximum number of objects that one object or task refers to.
+pub const MAX_REFS: usize = 64;
+/// Maximum size of the spec of an object or task, in bytes.
+pub const MAX_SPEC_BYTES: usize = 512 * 1024;
+/// Maximum size of an object's status, in bytes.
+pub const MAX_OBJECT_STATUS_BYTES: usize = 128 * 1024;
+/// Maximum length of the message and of the error in a task's status, in bytes each.
+pub const MAX_STATUS_TEXT_BYTES: usize = 4 * 1024;
+/// Maximum size of a node's description, in bytes.
+pub const MAX_DESCRIPTION_BYTES: usize = 128 * 1024;
+/// Length of a generated task ID, in letters and digits.
+pub const TASK_ID_LEN: usize = 25;
+/// Maximum number of conditions in one batch of changes of tasks and state. Each change needs one
+/// or two, and each reference one.
+pub const MAX_BATCH_COMPARES: usize = 96;
+/// Number of operations in each nested transaction of a batch.
+pub const ORCHESTRATION_NESTED_OPS: usize = MAX_TXN_OPS - MAX_BATCH_COMPARES;
+/// Maximum number of keys that one batch writes.
+pub const MAX_BATCH_WRITES: usize = MAX_BATCH_COMPARES * ORCHESTRATION_NESTED_OPS;
+/// Maximum number of keys of tasks and state that one transaction reads.
+pub const MAX_ORCHESTRATION_READ_KEYS: usize = 64;
+/// Maximum number of keys in one step of a listing.
+pub const MAX_KEYS_PER_LIST_STEP: usize = 1000;
+/// Minimum interval between two transactions with which a member writes the reports of its workers.
+pub const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(5);
+/// Maximum number of object kinds that are counted.
+pub const MAX_COUNTED_KINDS: usize = 64;
+/// Maximum number of stored alerts.
+pub const MAX_ALERTS: usize = 256;
+/// Maximum length of an alert's subject, in bytes.
+pub const MAX_SUBJECT_BYTES: usize = 256;
+/// Maximum length of an alert's text, in bytes.
+pub const MAX_ALERT_TEXT_BYTES: usize = 1_024;
+/// Maximum number of existing objects or tasks in one step of the initial listing of a watch.
+pub const MAX_OBJECTS_PER_WATCH_STEP: usize = 200;
+/// Pause before a watch of tasks and state that ended is started again.
+pub const ORCHESTRATION_WATCH_RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// Maximum number of attempts for a change that conflicts with concurrent changes.
+pub const MAX_ORCHESTRATION_ATTEMPTS: usize = 32;
+/// Maximum number of tasks whose status one transaction takes from their node.
+pub const MAX_REPORTS_PER_TXN: usize = 32;
+/// Maximum number of tasks of a slot that are searched for finished ones.
+pub const MAX_SLOT_SCAN: usize = 256;
+/// Maximum number of finished tasks of a slot that one transaction removes.
+pub const MAX_TRIMMED_PER_TXN: usize = 8;
+/// Maximum number of tasks of a node that are examined before the node's record is removed.
+pub const MAX_NODE_TASK_SCAN: usize = 4096;
+
+const _: () = {
+    // An escaped byte takes three bytes. Changing an object writes its labels and references and
+    // removes the previous ones.
+    assert!(
+        3 * (MAX_LABEL_NAME_BYTES + MAX_LABEL_VALUE_BYTES + 5 * MAX_ORCHESTRATION_NAME_BYTES) < MAX_KEY_BYTES
+    );
+    assert!(MAX_REFS + 4 <= MAX_BATCH_COMPARES && 4 * MAX_LABELS + 2 * MAX_REFS + 8 <= MAX_BATCH_WRITES);
+    assert!(2 * MAX_REPORTS_PER_TXN < MAX_BATCH_COMPARES && MAX_TRIMMED_PER_TXN * 2 <= MAX_BATCH_COMPARES);
+    assert!(
+        2 * MAX_REPORTS_PER_TXN * MAX_STATUS_TEXT_BYTES + MAX_SPEC_BYTES + MAX_OBJECT_STATUS_BYTES
+            < MAX_REQUEST_BYTES
+    );
+    assert!(MAX_ORCHESTRATION_READ_KEYS * MAX_SPEC_BYTES <= MAX_RANGE_BYTES);
+};

@@ -1,0 +1,134 @@
+//! Reads and writes objects and their indexes within a transaction.
+
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use raft_kv_types::Revision;
+use raft_kv_types::error::{Error, Rejection};
+
+use crate::store::KeyValueStore;
+use crate::stored::{object_bytes, object_of};
+use crate::txn_builder::{CHANGED, TxnBuilder};
+use crate::types::{Object, ObjectKey};
+use crate::{layout, rules};
+
+fn what(key: &ObjectKey) -> String {
+    format!("{} {}", key.kind, key.id)
+}
+
+pub async fn read<S: KeyValueStore>(
+    txn: &mut TxnBuilder<'_, S>,
+    key: &ObjectKey,
+) -> Result<Option<Object>, Error> {
+    let Some(kv) = txn.get(&layout::object(key)).await? else { return Ok(None) };
+    let status = txn.get(&layout::object_status(key)).await?;
+    object_of(&kv, status.as_ref()).map(Some)
+}
+
+pub async fn needed<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, key: &ObjectKey) -> Result<Object, Error> {
+    read(txn, key).await?.ok_or_else(|| Rejection::ObjectNotFound { what: what(key) }.into())
+}
+
+/// The index keys of an object, except for the name index.
+fn indexes(object: &Object) -> impl Iterator<Item = Bytes> {
+    let labels = object.labels.iter().map(|label| layout::object_label(&object.key, label));
+    labels.chain(object.refs.iter().map(|to| layout::object_ref(&object.key, to)))
+}
+
+async fn reserve_name<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, object: &Object) -> Result<(), Error> {
+    let key = layout::object_name(&object.key.kind, &object.name);
+    if txn.get(&key).await?.is_some() {
+        let (kind, name) = (object.key.kind.clone(), object.name.clone());
+        return Err(Rejection::NameTaken { kind, name }.into());
+    }
+    txn.require_unchanged(&key).await?;
+    txn.put(key, object.key.id.clone().into());
+    Ok(())
+}
+
+async fn check_refs<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, object: &Object) -> Result<(), Error> {
+    for to in object.refs.iter().filter(|to| **to != object.key) {
+        let key = layout::object(to);
+        if txn.get(&key).await?.is_none() {
+            return Err(Rejection::ObjectNotFound { what: what(to) }.into());
+        }
+        txn.require_same_existence(&key).await?;
+    }
+    Ok(())
+}
+
+fn write<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, object: &Object) {
+    txn.put(layout::object(&object.key), object_bytes(object));
+    for key in indexes(object) {
+        txn.put(key, Bytes::new());
+    }
+}
+
+pub async fn create<S: KeyValueStore>(
+    txn: &mut TxnBuilder<'_, S>,
+    mut object: Object,
+    now: SystemTime,
+) -> Result<Object, Error> {
+    let key = layout::object(&object.key);
+    if txn.get(&key).await?.is_some() {
+        return Err(Rejection::Exists { what: what(&object.key) }.into());
+    }
+    txn.require_unchanged(&key).await?;
+    reserve_name(txn, &object).await?;
+    check_refs(txn, &object).await?;
+    (object.created, object.updated, object.version) = (now, now, CHANGED);
+    write(txn, &object);
+    match object.status.is_empty() {
+        true => txn.remove(layout::object_status(&object.key)),
+        false => txn.put(layout::object_status(&object.key), object.status.clone()),
+    }
+    Ok(object)
+}
+
+pub async fn update<S: KeyValueStore>(
+    txn: &mut TxnBuilder<'_, S>,
+    mut object: Object,
+    now: SystemTime,
+) -> Result<Object, Error> {
+    let before = needed(txn, &object.key).await?;
+    rules::version(|| what(&object.key), object.version, before.version)?;
+    txn.require_unchanged(&layout::object(&object.key)).await?;
+    (object.created, object.updated, object.version) = (before.created, now, CHANGED);
+    object.status = before.status.clone();
+    if object.name != before.name {
+        reserve_name(txn, &object).await?;
+        txn.remove(layout::object_name(&before.key.kind, &before.name));
+    }
+    check_refs(txn, &object).await?;
+    if !crate::mutation!(KeepStaleIndex) {
+        for key in indexes(&before) {
+            txn.remove(key);
+        }
+    }
+    write(txn, &object);
+    Ok(object)
+}
+
+pub async fn delete<S: KeyValueStore>(
+    txn: &mut TxnBuilder<'_, S>,
+    key: &ObjectKey,
+    version: Revision,
+) -> Result<(), Error> {
+    let before = needed(txn, key).await?;
+    rules::version(|| what(key), version, before.version)?;
+    txn.require_unchanged(&layout::object(key)).await?;
+    let (users, _) = txn.list_unchanged(layout::referring(key), 2).await?;
+    let own = layout::object_ref(key, key);
+    if let Some(user) = users.into_iter().find(|user| *user != own) {
+        let parts = layout::parts(&user).unwrap_or_default();
+        let by = parts.iter().rev().take(2).rev().cloned().collect::<Vec<_>>().join(" ");
+        return Err(Rejection::InUse { what: what(key), by }.into());
+    }
+    txn.remove(layout::object(key));
+    txn.remove(layout::object_status(key));
+    txn.remove(layout::object_name(&key.kind, &before.name));
+    for index in indexes(&before) {
+        txn.remove(index);
+    }
+    Ok(())
+}

@@ -1,0 +1,126 @@
+//! Objects, as orchestrators store and list them.
+
+use bytes::Bytes;
+use raft_kv_types::Revision;
+use raft_kv_types::error::{Error, NotDone, Rejection};
+
+use crate::limits::{MAX_OBJECT_STATUS_BYTES, MAX_ORCHESTRATION_ATTEMPTS};
+use crate::object_records::{needed, read};
+use crate::orchestrator::{Change, Orchestrator};
+use crate::page::{ListPage, Page};
+use crate::store::{Clock, KeyValueStore};
+use crate::stored::object_of;
+use crate::txn_builder::TxnBuilder;
+use crate::types::{Object, ObjectKey};
+use crate::{layout, page};
+
+/// Selects objects of a kind.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ObjectBy {
+    /// All objects.
+    All,
+    /// Objects with this label name and value.
+    Label(String, String),
+    /// Objects that refer to this object.
+    Ref(ObjectKey),
+}
+
+impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
+    /// Stores a new object. `version`, `created` and `updated` are ignored.
+    ///
+    /// # Errors
+    /// [`Rejection::Exists`], [`Rejection::NameTaken`], [`Rejection::ObjectNotFound`] for a missing
+    /// reference, and the errors of [`batch`](Self::batch).
+    pub async fn create(&self, object: Object) -> Result<Object, Error> {
+        self.change_object(Change::Create(object)).await
+    }
+
+    /// Changes everything except the status of an object. Its `version` must be the stored one.
+    ///
+    /// # Errors
+    /// [`Rejection::VersionConflict`], and the errors of [`create`](Self::create).
+    pub async fn update(&self, object: Object) -> Result<Object, Error> {
+        self.change_object(Change::Update(object)).await
+    }
+
+    /// Deletes an object and its status. `version` must be the stored one.
+    ///
+    /// # Errors
+    /// [`Rejection::VersionConflict`], [`Rejection::ObjectNotFound`], [`Rejection::InUse`] if
+    /// another object refers to it, and the errors of [`batch`](Self::batch).
+    pub async fn delete(&self, key: &ObjectKey, version: Revision) -> Result<(), Error> {
+        self.batch(vec![Change::Delete(key.clone(), version)]).await.map(drop)
+    }
+
+    /// Sets an object's status, without a version check.
+    ///
+    /// # Errors
+    /// [`Rejection::ObjectNotFound`], [`Rejection::Invalid`] if the status is too long, and errors
+    /// of the store.
+    pub async fn set_status(&self, key: &ObjectKey, status: Bytes) -> Result<(), Error> {
+        if status.len() > MAX_OBJECT_STATUS_BYTES {
+            let why = format!("it has {} bytes, the limit is {MAX_OBJECT_STATUS_BYTES}", status.len());
+            return Err(Rejection::invalid("status", why).into());
+        }
+        for _ in 0..MAX_ORCHESTRATION_ATTEMPTS {
+            let mut txn = TxnBuilder::new(&self.store);
+            needed(&mut txn, key).await?;
+            txn.require_same_existence(&layout::object(key)).await?;
+            txn.put(layout::object_status(key), status.clone());
+            if self.commit(txn).await?.is_some() {
+                return Ok(());
+            }
+        }
+        Err(Error::NotDone(NotDone::Busy))
+    }
+
+    /// Returns the object with this key.
+    ///
+    /// # Errors
+    /// Errors of the store.
+    pub async fn object(&self, key: &ObjectKey) -> Result<Option<Object>, Error> {
+        let mut txn = TxnBuilder::new(&self.store);
+        txn.fetch(vec![layout::object(key), layout::object_status(key)]).await?;
+        read(&mut txn, key).await
+    }
+
+    /// Returns the object with this name.
+    ///
+    /// # Errors
+    /// Errors of the store.
+    pub async fn object_named(&self, kind: &str, name: &str) -> Result<Option<Object>, Error> {
+        let mut txn = TxnBuilder::new(&self.store);
+        let Some(kv) = txn.get(&layout::object_name(kind, name)).await? else { return Ok(None) };
+        let id = String::from_utf8_lossy(&kv.value).into_owned();
+        let key = ObjectKey { kind: kind.into(), id };
+        txn.fetch(vec![layout::object(&key), layout::object_status(&key)]).await?;
+        read(&mut txn, &key).await
+    }
+
+    /// Lists objects of a kind, ordered by ID.
+    ///
+    /// # Errors
+    /// [`Rejection::Invalid`] for a cursor of another listing, [`Rejection::Compacted`] if its
+    /// revision has been compacted, and errors of the store.
+    pub async fn objects(&self, kind: &str, by: ObjectBy, page: Page) -> Result<ListPage<Object>, Error> {
+        let range = match by {
+            ObjectBy::All => layout::objects(kind),
+            ObjectBy::Label(name, value) => layout::objects_labelled(kind, &(name, value)),
+            ObjectBy::Ref(to) => layout::referring_of_kind(&to, kind),
+        };
+        let page::Keys { kvs, revision, next } = page::keys(&self.store, range, page, true).await?;
+        let of = |kv: &raft_kv_types::KeyValue| layout::last_part(&kv.key);
+        let ids: Vec<ObjectKey> =
+            kvs.iter().filter_map(of).map(|id| ObjectKey { kind: kind.into(), id }).collect();
+        let wanted: Vec<Bytes> =
+            ids.iter().flat_map(|id| [layout::object(id), layout::object_status(id)]).collect();
+        let found = page::read_all(&self.store, &wanted, revision).await?;
+        let mut items = Vec::with_capacity(ids.len());
+        for pair in found.chunks(2) {
+            if let [Some(kv), status] = pair {
+                items.push(object_of(kv, status.as_ref())?);
+            }
+        }
+        Ok(ListPage { items, revision, next })
+    }
+}

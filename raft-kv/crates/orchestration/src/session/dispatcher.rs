@@ -1,0 +1,141 @@
+//! Opens the worker sessions of one member, and notifies them when their tasks or objects change.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use raft_kv_types::error::Error;
+#[cfg(doc)]
+use raft_kv_types::error::{NotDone, Rejection};
+use raft_kv_types::{EventKind, KeyValue, NodeId, RangeRequest, WatchBatch, WatchRequest};
+
+use super::dispatcher_state::{DispatcherInner, from_name};
+use super::registry::{SessionId, SessionRegistry};
+use super::report_queue::ReportQueue;
+use super::types::SessionSettings;
+use super::worker_session::Session;
+use super::worker_state::WorkerState;
+use super::write_limiter::WriteLimiter;
+use crate::store::{Clock, KeyValueStore, WatchStream};
+use crate::{Orchestrator, layout};
+
+/// The worker sessions of one member. Clones share them.
+#[derive(Debug)]
+pub struct Dispatcher<S, C>(Arc<DispatcherInner<S, C>>);
+
+impl<S, C> Clone for Dispatcher<S, C> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
+    /// Creates the dispatcher. `orchestrator` needs no fence. Sessions are notified of changes only
+    /// while [`run`](Self::run) is polled.
+    pub fn new(orchestrator: Orchestrator<S, C>, settings: SessionSettings) -> Self {
+        let member = orchestrator.clock().random();
+        let (registry, reports, sealer) =
+            (SessionRegistry::default(), ReportQueue::default(), Mutex::new(None));
+        let writes = WriteLimiter::default();
+        Self(Arc::new(DispatcherInner { orchestrator, settings, member, registry, reports, writes, sealer }))
+    }
+
+    /// The limits and intervals.
+    pub fn settings(&self) -> &SessionSettings {
+        &self.0.settings
+    }
+
+    /// Number of open sessions on this member.
+    pub fn sessions(&self) -> usize {
+        self.0.registry.len()
+    }
+
+    /// Opens a session for `node`, whose identity the caller has verified. `resume` is the worker's
+    /// last token: the session then continues from that state. If the token is invalid or its
+    /// revision was compacted, the session starts with the complete state. An existing session of
+    /// the node ends, on any member.
+    ///
+    /// # Errors
+    /// [`Rejection::TooManySessions`], [`NotDone::LimitReached`] if the node has written too much, and
+    /// errors of the store.
+    pub async fn open(&self, node: NodeId, resume: Option<Bytes>) -> Result<Session<S, C>, Error> {
+        let inner = &self.0;
+        let clock = inner.orchestrator.clock();
+        let id: SessionId = [inner.member, clock.random()];
+        let sealer = inner.sealer().await?;
+        let signal = inner.registry.add(node, id, inner.settings.max_sessions)?;
+        // From here on, dropping the session also removes it from the registry, for example after
+        // an error.
+        let mut session = Session::new(inner.clone(), sealer.clone(), node, id, signal);
+        if inner.orchestrator.node(node).await?.is_none() {
+            inner.orchestrator.describe_node(node, String::new(), Bytes::new()).await?;
+        }
+        session.holds(inner.take_over(node, id).await?);
+        let position = resume.and_then(|token| Some((sealer.open(node, &token)?, token)));
+        if let Some((position, token)) = position.filter(|(position, _)| position.base > 0) {
+            match WorkerState::at(inner.orchestrator.store(), node, position).await {
+                Ok(held) => session.has(position, token, held),
+                Err(Error::Rejected(_)) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(session)
+    }
+
+    /// Notifies sessions of changes while it is polled.
+    pub async fn run(&self) -> Infallible {
+        loop {
+            // An error loses no change: after the watches are open again, all sessions check their
+            // state.
+            let _ = self.follow().await;
+            self.0.orchestrator.clock().sleep(self.0.settings.retry_delay).await;
+        }
+    }
+
+    async fn follow(&self) -> Result<(), Error> {
+        let store = self.0.orchestrator.store();
+        let watch = |range| WatchRequest { range, ..Default::default() };
+        let mut tasks = store.watch(watch(layout::tasks_by_node())).await?;
+        let mut objects = store.watch(watch(layout::all_objects())).await?;
+        let mut alive = store.watch(watch(layout::all_alive())).await?;
+        self.0.registry.all_changed();
+        // Another member may have taken over a session while no watch was open.
+        let range = RangeRequest { range: layout::all_alive(), ..Default::default() };
+        for kv in &store.range(range).await?.1.kvs {
+            self.recorded(kv);
+        }
+        loop {
+            // The most frequent events come last, so that they can't delay the others.
+            let batch = tokio::select! {
+                biased;
+                batch = alive.next() => batch?,
+                batch = objects.next() => batch?,
+                batch = tasks.next() => batch?,
+            };
+            let changes = match batch {
+                Some(WatchBatch::Changes(changes)) => changes,
+                Some(WatchBatch::Part(change)) => vec![change],
+                Some(WatchBatch::Progress(_)) => continue,
+                Some(WatchBatch::Compacted(_)) | None => return Ok(()),
+            };
+            for event in changes.into_iter().flat_map(|change| change.events) {
+                let key = &event.kv.key;
+                if let Some(node) = layout::task_node_of(key) {
+                    self.0.registry.tasks_changed(node);
+                } else if let Some(object) = layout::object_key_of(key) {
+                    self.0.registry.object_changed(&object);
+                } else if event.kind == EventKind::Put {
+                    self.recorded(&event.kv);
+                }
+            }
+        }
+    }
+
+    /// Reports the session in the record of a connected node to the registry.
+    fn recorded(&self, kv: &KeyValue) {
+        if let (Some(node), Some(id)) = (layout::alive_node_of(&kv.key), from_name(&kv.value)) {
+            self.0.registry.recorded(node, id, kv.mod_revision);
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! What the worker sessions of one member share, and the keys that mark nodes as connected.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::{
+    Compare, CompareOp, CompareTarget, KeyRange, LeaseId, NodeId, PutRequest, RangeRequest, Txn, TxnOp,
+};
+
+use super::registry::{SessionId, SessionRegistry};
+use super::report_queue::ReportQueue;
+use super::token::{SyncPosition, TokenSealer};
+use super::types::SessionSettings;
+use super::write_limiter::WriteLimiter;
+use crate::store::{Clock, KeyValueStore};
+use crate::{Orchestrator, layout};
+
+/// What the record of a new session costs in the [`WriteLimiter`]. This is much more than its size,
+/// because each one is a revision that all members receive.
+const SESSION_COST: usize = 64 * 1024;
+
+/// What the sessions of one member share.
+#[derive(Debug)]
+pub(super) struct DispatcherInner<S, C> {
+    pub orchestrator: Orchestrator<S, C>,
+    pub settings: SessionSettings,
+    /// The first number in the IDs of all sessions of this member.
+    pub member: u64,
+    pub registry: SessionRegistry,
+    pub reports: ReportQueue,
+    pub writes: WriteLimiter,
+    pub sealer: Mutex<Option<Arc<TokenSealer>>>,
+}
+
+impl<S: KeyValueStore, C: Clock> DispatcherInner<S, C> {
+    /// Marks the node as connected through a new session, which ends all others. Writes nothing if
+    /// the node's last session was on this member and is still recorded: the registry has ended it.
+    pub async fn take_over(&self, node: NodeId, id: SessionId) -> Result<LeaseId, Error> {
+        let store = self.orchestrator.store();
+        let request = RangeRequest { range: KeyRange::key(layout::alive(node)), ..Default::default() };
+        let (_, found) = store.range(request).await?;
+        if let Some(kv) = found.kvs.first()
+            && from_name(&kv.value).is_some_and(|last| last[0] == self.member)
+            && store.lease_keep_alive(kv.lease).await.is_ok()
+        {
+            self.registry.recorded(node, id, kv.mod_revision);
+            return Ok(kv.lease);
+        }
+        if self.writes.admit(node, SESSION_COST, self.orchestrator.clock().now()).is_err() {
+            return Err(Error::NotDone(NotDone::limit_reached("new sessions of this worker")));
+        }
+        let lease = self.mark_connected(node, id, true).await?;
+        Ok(lease.expect("a session that takes over is never rejected"))
+    }
+
+    /// Marks the node as connected with a key that is bound to a new lease. Returns `None` if
+    /// another session of the node has done so, unless `takes_over` is true.
+    pub async fn mark_connected(
+        &self,
+        node: NodeId,
+        id: SessionId,
+        takes_over: bool,
+    ) -> Result<Option<LeaseId>, Error> {
+        let store = self.orchestrator.store();
+        let lease = store.lease_grant(self.settings.ttl()).await?;
+        let key = layout::alive(node);
+        let put = |key| PutRequest { key, value: to_name(id), lease, ..Default::default() };
+        let mine = vec![value_is(&key, to_name(id))];
+        let again = Txn {
+            compares: vec![created_at(&key, 0)],
+            success: vec![TxnOp::Put(put(key.clone()))],
+            ..Default::default()
+        };
+        let request = if takes_over {
+            Txn { success: vec![TxnOp::Put(put(key))], ..Default::default() }
+        } else {
+            Txn { compares: mine, success: vec![TxnOp::Put(put(key))], failure: vec![TxnOp::Txn(again)] }
+        };
+        let (header, answer) = store.txn(request).await?;
+        let nested = answer.responses.iter().any(
+            |response| matches!(response, raft_kv_types::TxnOpResponse::Txn(nested) if nested.succeeded),
+        );
+        if answer.succeeded || nested {
+            self.registry.recorded(node, id, header.revision);
+            return Ok(Some(lease));
+        }
+        store.lease_revoke(lease).await?;
+        Ok(None)
+    }
+
+    /// Returns the cluster's key for session tokens. The first member that needs the key creates
+    /// it.
+    pub async fn sealer(&self) -> Result<Arc<TokenSealer>, Error> {
+        if let Some(sealer) = self.sealer.lock().clone() {
+            return Ok(sealer);
+        }
+        let clock = self.orchestrator.clock();
+        let mut fresh = [0; 32];
+        for part in fresh.chunks_mut(8) {
+            part.copy_from_slice(&clock.random().to_le_bytes());
+        }
+        let key = layout::token_key();
+        let put = PutRequest { key: key.clone(), value: fresh.to_vec().into(), ..Default::default() };
+        let request =
+            Txn { compares: vec![created_at(&key, 0)], success: vec![TxnOp::Put(put)], ..Default::default() };
+        self.orchestrator.store().txn(request).await?;
+        let request = RangeRequest { range: KeyRange::key(key), ..Default::default() };
+        let (_, found) = self.orchestrator.store().range(request).await?;
+        let broken = || Rejection::Malformed { what: "the key for session tokens".into() };
+        let sealer = found.kvs.first().and_then(|kv| TokenSealer::of(&kv.value)).ok_or_else(broken)?;
+        Ok(self.sealer.lock().get_or_insert_with(|| Arc::new(sealer)).clone())
+    }
+}
+
+fn created_at(key: &Bytes, revision: i64) -> Compare {
+    let target = CompareTarget::Create(revision);
+    Compare { range: KeyRange::key(key.clone()), op: CompareOp::Equal, target }
+}
+
+fn value_is(key: &Bytes, value: Bytes) -> Compare {
+    Compare { range: KeyRange::key(key.clone()), op: CompareOp::Equal, target: CompareTarget::Value(value) }
+}
+
+fn to_name(id: SessionId) -> Bytes {
+    [id[0].to_le_bytes(), id[1].to_le_bytes()].concat().into()
+}
+
+pub(super) fn from_name(name: &[u8]) -> Option<SessionId> {
+    let (one, two) = name.split_at_checked(8)?;
+    Some([u64::from_le_bytes(one.try_into().ok()?), u64::from_le_bytes(two.try_into().ok()?)])
+}
+
+/// The position before the first update.
+pub(super) const NOTHING: SyncPosition = SyncPosition { base: 0, seen: 0 };

@@ -1,0 +1,30 @@
+//! Worker sessions. A worker receives its own tasks and the objects that they reference: the
+//! complete state first, then changes. It reports the status of its tasks.
+//!
+//! A worker can connect to any member and continue its session on another one. It keeps an
+//! encrypted [token](SessionUpdate::results_in) that identifies its state, and the member reads
+//! that state from history. A session never reveals anything about other nodes, managers or the
+//! size of the cluster, not even through IDs, revisions or counts. Requests for missing tasks and
+//! for tasks of other nodes get the same response.
+//!
+//! docs/src/orchestrate/workers.md describes the protocol.
+
+mod dispatcher;
+mod dispatcher_state;
+mod node_monitor;
+mod registry;
+mod report_queue;
+mod token;
+mod types;
+mod worker_session;
+mod worker_state;
+mod write_limiter;
+
+#[cfg(test)]
+pub(crate) mod tests;
+
+pub use dispatcher::Dispatcher;
+pub use node_monitor::monitor_nodes;
+pub use token::TOKEN_BYTES;
+pub use types::{AssignedTask, RequiredObject, SessionSettings, SessionUpdate};
+pub use worker_session::{Session, SessionHandle};

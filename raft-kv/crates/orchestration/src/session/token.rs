@@ -1,0 +1,133 @@
+//! The position of a worker in its stream of updates, and the encrypted token for it that the
+//! worker keeps.
+//!
+//! Revisions are counted for the whole cluster, so a token must not reveal them. It is valid for
+//! one node only.
+
+use std::fmt;
+
+use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use bytes::Bytes;
+use raft_kv_types::{NodeId, Revision};
+
+use crate::mutation;
+
+/// Describes which state a worker has after an update.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct SyncPosition {
+    /// The worker has everything up to this revision; 0 if it has nothing.
+    pub base: Revision,
+    /// The worker has no task or object that did not belong to the node at this revision. Equal to
+    /// `base` if the update was complete.
+    pub seen: Revision,
+}
+
+const PLAIN: usize = 16;
+const TAG: usize = 16;
+
+/// Length of every token.
+pub const TOKEN_BYTES: usize = NONCE_LEN + PLAIN + TAG;
+
+/// Encrypts and decrypts tokens. All members use the same key.
+pub struct TokenSealer(LessSafeKey);
+
+impl fmt::Debug for TokenSealer {
+    /// Never shows the key.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("TokenSealer")
+    }
+}
+
+impl TokenSealer {
+    /// Creates a sealer from a key of 32 bytes; `None` for any other length.
+    pub fn of(key: &[u8]) -> Option<Self> {
+        UnboundKey::new(&AES_256_GCM, key).ok().map(|key| Self(LessSafeKey::new(key)))
+    }
+
+    /// Creates the token of `position` for `node`. `chance` is the nonce and must be random for
+    /// each token.
+    pub fn seal(&self, node: NodeId, position: SyncPosition, chance: [u64; 2]) -> Bytes {
+        let mut nonce = [0; NONCE_LEN];
+        nonce[..8].copy_from_slice(&chance[0].to_le_bytes());
+        nonce[8..].copy_from_slice(&chance[1].to_le_bytes()[..NONCE_LEN - 8]);
+        let mut text = Vec::with_capacity(PLAIN + TAG);
+        text.extend_from_slice(&position.base.to_le_bytes());
+        text.extend_from_slice(&position.seen.to_le_bytes());
+        let sealed = self.0.seal_in_place_append_tag(
+            Nonce::assume_unique_for_key(nonce),
+            Aad::from(about(node)),
+            &mut text,
+        );
+        sealed.expect("a token is far smaller than what one call can encrypt");
+        [&nonce[..], &text].concat().into()
+    }
+
+    /// Decrypts a token of `node`; `None` if it is invalid or belongs to another node.
+    pub fn open(&self, node: NodeId, token: &[u8]) -> Option<SyncPosition> {
+        if token.len() != TOKEN_BYTES {
+            return None;
+        }
+        let (nonce, text) = token.split_at_checked(NONCE_LEN)?;
+        let nonce = Nonce::try_assume_unique_for_key(nonce).ok()?;
+        let mut text = text.to_vec();
+        let plain = self.0.open_in_place(nonce, Aad::from(about(node)), &mut text).ok()?;
+        let (base, seen) = plain.split_at_checked(8)?;
+        let position = SyncPosition {
+            base: Revision::from_le_bytes(base.try_into().ok()?),
+            seen: Revision::from_le_bytes(seen.try_into().ok()?),
+        };
+        (position.base >= 0 && position.seen >= position.base).then_some(position)
+    }
+}
+
+fn about(node: NodeId) -> [u8; 24] {
+    let mut about = *b"raft-kv session.........";
+    let node = if mutation!(ResumeTrustsAnyToken) { 0 } else { node.0 };
+    about[16..].copy_from_slice(&node.to_le_bytes());
+    about
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_valid_for_one_node_and_cluster_only() {
+        let sealer = TokenSealer::of(&[7; 32]).unwrap();
+        let position = SyncPosition { base: 3, seen: 9 };
+        let token = sealer.seal(NodeId(5), position, [1, 2]);
+        assert_eq!(token.len(), TOKEN_BYTES);
+        assert_eq!(sealer.open(NodeId(5), &token), Some(position));
+        assert_eq!(sealer.open(NodeId(6), &token), None);
+        assert_eq!(TokenSealer::of(&[8; 32]).unwrap().open(NodeId(5), &token), None);
+        for at in 0..token.len() {
+            let mut forged = token.to_vec();
+            forged[at] ^= 1;
+            assert_eq!(sealer.open(NodeId(5), &forged), None, "byte {at}");
+            assert_eq!(sealer.open(NodeId(5), &token[..at]), None, "cut at {at}");
+        }
+        assert!(TokenSealer::of(&[1; 31]).is_none());
+    }
+
+    #[test]
+    fn tokens_have_equal_length_and_are_opaque() {
+        let sealer = TokenSealer::of(&[7; 32]).unwrap();
+        for (base, seen) in [(0, 0), (1, 1), (1, i64::MAX), (i64::MAX, i64::MAX)] {
+            let token = sealer.seal(NodeId(1), SyncPosition { base, seen }, [1, 2]);
+            assert_eq!(token.len(), TOKEN_BYTES);
+        }
+        let position = SyncPosition { base: 4, seen: 4 };
+        assert_ne!(sealer.seal(NodeId(1), position, [1, 2]), sealer.seal(NodeId(1), position, [1, 3]));
+    }
+
+    #[test]
+    fn a_token_valid_for_any_node_is_detected() {
+        let foreign = || {
+            let sealer = TokenSealer::of(&[7; 32]).unwrap();
+            let token = sealer.seal(NodeId(5), SyncPosition { base: 3, seen: 9 }, [1, 2]);
+            sealer.open(NodeId(6), &token).is_some()
+        };
+        assert!(!foreign());
+        assert!(mutation::with(Some(mutation::ResumeTrustsAnyToken), foreign));
+    }
+}

@@ -1,0 +1,198 @@
+//! The updates that a worker receives, and the limits of sessions.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_kv_types::setters;
+
+use crate::types::{Labels, Object, ObjectKey, Task, TaskState};
+
+/// A task as its node sees it, without information about its creation or revisions.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct AssignedTask {
+    /// Unique and never reused.
+    pub id: String,
+    /// The ID of the task's service.
+    pub service: String,
+    /// Number of the service's slot that the task fills.
+    pub slot: u64,
+    /// Labels, by which managers list the task.
+    pub labels: Labels,
+    /// What to run, in the orchestrator's own format.
+    pub spec: Bytes,
+    /// The state that the managers want.
+    pub desired: TaskState,
+    /// The state that the node itself last reported, at the time of the read. Recent reports may be
+    /// missing, and a report alone does not cause an update. A node that has lost its state uses
+    /// this to avoid running an ended task again.
+    pub reported: TaskState,
+    /// The objects that the task requires. They are sent as well.
+    pub refs: Vec<ObjectKey>,
+}
+
+impl AssignedTask {
+    pub(super) fn of(task: Task) -> Self {
+        let Task { id, service, slot, labels, refs, spec, desired, status, .. } = task;
+        Self { id, service, slot, labels, spec, desired, reported: status.state, refs }
+    }
+
+    pub(super) fn weight(&self) -> usize {
+        let labels: usize = self.labels.iter().map(|(name, value)| name.len() + value.len()).sum();
+        let refs: usize = self.refs.iter().map(|key| key.kind.len() + key.id.len()).sum();
+        128 + self.id.len() + self.service.len() + self.spec.len() + labels + refs
+    }
+}
+
+/// An object as a worker sees it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RequiredObject {
+    /// The object's kind and ID.
+    pub key: ObjectKey,
+    /// The object's name.
+    pub name: String,
+    /// The desired state, in the orchestrator's own format.
+    pub spec: Bytes,
+}
+
+impl RequiredObject {
+    pub(super) fn of(object: Object) -> Self {
+        Self { key: object.key, name: object.name, spec: object.spec }
+    }
+
+    pub(super) fn weight(&self) -> usize {
+        128 + self.key.kind.len() + self.key.id.len() + self.name.len() + self.spec.len()
+    }
+}
+
+/// The changes for a worker since its previous update.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SessionUpdate {
+    /// Token of the state to which this update applies. If it is empty, the update replaces the
+    /// worker's whole state. If it differs from the worker's token, the worker has missed an update
+    /// and must open a new session.
+    pub applies_to: Bytes,
+    /// Token of the state after this update. The worker can resume its session with it on any
+    /// member.
+    pub results_in: Bytes,
+    /// The next update follows immediately and may contain referenced objects.
+    pub more: bool,
+    /// New or changed tasks.
+    pub tasks: Vec<AssignedTask>,
+    /// IDs of tasks that no longer belong to the node.
+    pub removed: Vec<String>,
+    /// New or changed objects.
+    pub objects: Vec<RequiredObject>,
+    /// Objects that were deleted or that no task of the node requires any more.
+    pub removed_objects: Vec<ObjectKey>,
+}
+
+impl SessionUpdate {
+    /// Whether the update contains only a newer token.
+    pub fn is_empty(&self) -> bool {
+        self.tasks.is_empty()
+            && self.removed.is_empty()
+            && self.objects.is_empty()
+            && self.removed_objects.is_empty()
+    }
+}
+
+/// Limits and intervals of worker sessions.
+#[derive(Clone, Debug)]
+pub struct SessionSettings {
+    /// Average interval between a worker's heartbeats.
+    pub heartbeat: Duration,
+    /// Random variation of the heartbeat interval in percent, so that workers do not synchronize.
+    pub jitter: u64,
+    /// Number of missed heartbeats after which a node is down.
+    pub missed: u32,
+    /// Changes within this time are sent in one update.
+    pub batch_delay: Duration,
+    /// An idle session gets a new token after this time, because the history of an old token may be
+    /// compacted. Must be much shorter than the interval between compactions.
+    pub refresh: Duration,
+    /// Delay after a failed read.
+    pub retry_delay: Duration,
+    /// Maximum number of tasks and objects in one update.
+    pub max_items: usize,
+    /// Approximate maximum size of an update in bytes. A single task or object can exceed it.
+    pub max_bytes: usize,
+    /// Maximum number of sessions on one member.
+    pub max_sessions: usize,
+    /// Maximum number of statuses in one report.
+    pub max_reports: usize,
+    /// Maximum size in bytes of a status message, a status error and a name.
+    pub max_text: usize,
+    /// Maximum size of a node's description in bytes.
+    pub max_description: usize,
+    /// Tasks on a node that is down for longer than this are given up.
+    pub orphan_after: Duration,
+    /// How often the leader checks for such nodes.
+    pub tick: Duration,
+}
+
+setters!(SessionSettings {
+    heartbeat: Duration,
+    jitter: u64,
+    missed: u32,
+    batch_delay: Duration,
+    refresh: Duration,
+    retry_delay: Duration,
+    max_items: usize,
+    max_bytes: usize,
+    max_sessions: usize,
+    max_reports: usize,
+    max_text: usize,
+    max_description: usize,
+    orphan_after: Duration,
+    tick: Duration,
+});
+
+impl Default for SessionSettings {
+    fn default() -> Self {
+        Self {
+            heartbeat: Duration::from_secs(5),
+            jitter: 10,
+            missed: 3,
+            batch_delay: Duration::from_millis(50),
+            refresh: Duration::from_secs(60),
+            retry_delay: Duration::from_millis(200),
+            max_items: 200,
+            max_bytes: 512 * 1024,
+            max_sessions: 10_000,
+            max_reports: 100,
+            max_text: 4 * 1024,
+            max_description: 64 * 1024,
+            orphan_after: Duration::from_secs(24 * 3600),
+            tick: Duration::from_secs(1),
+        }
+    }
+}
+
+impl SessionSettings {
+    /// The time after which a silent worker is down.
+    pub(super) fn ttl(&self) -> Duration {
+        self.heartbeat * self.missed
+    }
+
+    /// Returns a randomly varied heartbeat interval. `chance` is a random number.
+    pub fn next_heartbeat(&self, chance: u64) -> Duration {
+        let span = self.jitter.min(50) * 2;
+        let percent = 100 - span / 2 + if span == 0 { 0 } else { chance % (span + 1) };
+        self.heartbeat.mul_f64(f64::from(u32::try_from(percent).unwrap_or(100)) / 100.0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn heartbeat_intervals_vary_within_limits() {
+        let settings = SessionSettings::default();
+        assert_eq!(settings.ttl(), Duration::from_secs(15));
+        for chance in [0, 1, 7, 20, 21, u64::MAX] {
+            let beat = settings.next_heartbeat(chance);
+            assert!((4500..=5500).contains(&beat.as_millis()), "{beat:?}");
+        }
+    }
+}

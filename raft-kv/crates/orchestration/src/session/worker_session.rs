@@ -1,0 +1,313 @@
+//! An open worker session: the updates for the worker, and the worker's own requests.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::{LeaseId, NodeId};
+use tokio::sync::watch;
+
+use super::dispatcher_state::{DispatcherInner, NOTHING};
+use super::registry::{SessionId, SessionSignal};
+use super::token::{SyncPosition, TokenSealer};
+use super::types::{SessionSettings, SessionUpdate};
+use super::worker_state::WorkerState;
+use crate::store::{Clock, KeyValueStore};
+use crate::types::TaskStatus;
+use crate::{Reported, rules};
+
+/// What the stored status of a task costs in the [`WriteLimiter`](super::write_limiter::WriteLimiter)
+/// besides its texts.
+const STATUS_COST: usize = 128;
+
+/// A worker session. It ends when dropped. The node still counts as connected until its heartbeats
+/// time out.
+#[derive(Debug)]
+pub struct Session<S: KeyValueStore, C: Clock> {
+    handle: SessionHandle<S, C>,
+    sealer: Arc<TokenSealer>,
+    signal: watch::Receiver<SessionSignal>,
+    position: SyncPosition,
+    token: Bytes,
+    held: WorkerState,
+    seen_changes: u64,
+    more: bool,
+    begun: bool,
+    sent: SystemTime,
+}
+
+/// Handles the worker's requests in a session. Clones belong to the same session.
+#[derive(Debug)]
+pub struct SessionHandle<S: KeyValueStore, C: Clock>(Arc<SessionContext<S, C>>);
+
+impl<S: KeyValueStore, C: Clock> Clone for SessionHandle<S, C> {
+    fn clone(&self) -> Self {
+        Self(self.0.clone())
+    }
+}
+
+#[derive(Debug)]
+struct SessionContext<S: KeyValueStore, C: Clock> {
+    inner: Arc<DispatcherInner<S, C>>,
+    node: NodeId,
+    id: SessionId,
+    signal: watch::Receiver<SessionSignal>,
+    lease: Mutex<SessionLease>,
+    /// The newest name and description, until they are stored.
+    description: Mutex<Option<(String, Bytes)>>,
+}
+
+#[derive(Debug)]
+struct SessionLease {
+    lease: LeaseId,
+    renewed: SystemTime,
+}
+
+impl<S: KeyValueStore, C: Clock> Drop for Session<S, C> {
+    fn drop(&mut self) {
+        let context = &self.handle.0;
+        context.inner.registry.remove(context.node, context.id);
+    }
+}
+
+impl<S: KeyValueStore, C: Clock> Session<S, C> {
+    pub(super) fn new(
+        inner: Arc<DispatcherInner<S, C>>,
+        sealer: Arc<TokenSealer>,
+        node: NodeId,
+        id: SessionId,
+        signal: watch::Receiver<SessionSignal>,
+    ) -> Self {
+        let lease = Mutex::new(SessionLease { lease: 0, renewed: SystemTime::UNIX_EPOCH });
+        let description = Mutex::default();
+        let context = SessionContext { inner, node, id, signal: signal.clone(), lease, description };
+        Self {
+            handle: SessionHandle(Arc::new(context)),
+            sealer,
+            signal,
+            position: NOTHING,
+            token: Bytes::new(),
+            held: WorkerState::default(),
+            seen_changes: 0,
+            more: false,
+            begun: false,
+            sent: SystemTime::UNIX_EPOCH,
+        }
+    }
+
+    pub(super) fn holds(&mut self, lease: LeaseId) {
+        *self.handle.0.lease.lock() = SessionLease { lease, renewed: self.clock().now() };
+    }
+
+    pub(super) fn has(&mut self, position: SyncPosition, token: Bytes, held: WorkerState) {
+        (self.position, self.token, self.held) = (position, token, held);
+        self.update_needs();
+    }
+
+    /// Returns the part of the session that handles the worker's requests.
+    pub fn handle(&self) -> SessionHandle<S, C> {
+        self.handle.clone()
+    }
+
+    /// Waits for the next update. The first one is returned immediately, even if nothing is new.
+    /// Cancel safe. Failed reads are retried.
+    ///
+    /// # Errors
+    /// [`Rejection::SessionReplaced`] after a newer session of the node was opened, and
+    /// [`Error::Stopped`].
+    pub async fn next(&mut self) -> Result<SessionUpdate, Error> {
+        loop {
+            self.handle.still_newest()?;
+            let settings = self.settings();
+            let signalled = self.signal.borrow().changes != self.seen_changes;
+            if self.begun && !self.more {
+                let left = self.until_refresh();
+                if signalled {
+                    self.clock().sleep(settings.batch_delay).await;
+                } else if !left.is_zero() {
+                    let clock = self.clock().clone();
+                    tokio::select! {
+                        biased;
+                        // The registry owns the sender and drops it only for a newer session.
+                        changed = self.signal.changed() => if changed.is_err() {
+                            return Err(Rejection::SessionReplaced.into());
+                        },
+                        () = clock.sleep(left) => {}
+                    }
+                    continue;
+                }
+            }
+            let changes = self.signal.borrow_and_update().changes;
+            // Boxed, so that a waiting session does not reserve memory for it.
+            match Box::pin(self.step(changes)).await {
+                Ok(Some(update)) => return Ok(update),
+                Ok(None) => {}
+                Err(Error::Stopped(why)) => return Err(Error::Stopped(why)),
+                Err(_) => self.clock().sleep(settings.retry_delay).await,
+            }
+        }
+    }
+
+    async fn step(&mut self, changes: u64) -> Result<Option<SessionUpdate>, Error> {
+        let context = self.handle.0.clone();
+        let store = context.inner.orchestrator.store();
+        let step = self.held.step(store, context.node, &context.inner.settings).await?;
+        if step.revision < self.position.seen {
+            // The read was served by a member that is behind. A worker's state must never go back.
+            return Err(Error::NotDone(NotDone::NoState));
+        }
+        let position = SyncPosition {
+            base: if step.more { self.position.base } else { step.revision },
+            seen: step.revision,
+        };
+        let clock = self.clock();
+        let results_in = self.sealer.seal(context.node, position, [clock.random(), clock.random()]);
+        let update = SessionUpdate {
+            applies_to: self.token.clone(),
+            results_in: results_in.clone(),
+            more: step.more,
+            tasks: step.tasks,
+            removed: step.removed,
+            objects: step.objects,
+            removed_objects: step.removed_objects,
+        };
+        let now = clock.now();
+        self.seen_changes = changes;
+        if self.begun && !self.more && update.is_empty() && !step.more && !self.until_refresh().is_zero() {
+            return Ok(None);
+        }
+        (self.position, self.token, self.held) = (position, results_in, step.held);
+        (self.more, self.begun, self.sent) = (step.more, true, now);
+        self.update_needs();
+        Ok(Some(update))
+    }
+
+    fn update_needs(&self) {
+        let context = &self.handle.0;
+        context.inner.registry.needs(context.node, context.id, self.held.objects());
+    }
+
+    fn until_refresh(&self) -> Duration {
+        let since = self.clock().now().duration_since(self.sent).unwrap_or_default();
+        self.settings().refresh.saturating_sub(since)
+    }
+
+    fn clock(&self) -> &C {
+        self.handle.0.inner.orchestrator.clock()
+    }
+
+    fn settings(&self) -> SessionSettings {
+        self.handle.0.inner.settings.clone()
+    }
+}
+
+impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
+    fn still_newest(&self) -> Result<(), Error> {
+        if self.0.signal.borrow().replaced { Err(Rejection::SessionReplaced.into()) } else { Ok(()) }
+    }
+
+    /// Confirms that the node is alive, and returns the delay until its next heartbeat. Heartbeats
+    /// that come too early have no effect.
+    ///
+    /// # Errors
+    /// [`Rejection::SessionReplaced`] after a newer session of the node was opened, and errors of
+    /// the store.
+    pub async fn heartbeat(&self) -> Result<Duration, Error> {
+        self.still_newest()?;
+        let SessionContext { inner, node, id, lease, .. } = &*self.0;
+        let (orchestrator, settings) = (&inner.orchestrator, &inner.settings);
+        let now = orchestrator.clock().now();
+        let (held, renewed) = {
+            let alive = lease.lock();
+            (alive.lease, alive.renewed)
+        };
+        let beat = settings.next_heartbeat(orchestrator.clock().random());
+        // If the clock was set back, the lease is renewed at once.
+        if now.duration_since(renewed).is_ok_and(|since| since < settings.heartbeat / 3) {
+            return Ok(beat);
+        }
+        let held = match orchestrator.store().lease_keep_alive(held).await {
+            Ok(()) => held,
+            Err(Error::Rejected(Rejection::LeaseNotFound { .. })) => {
+                inner.mark_connected(*node, *id, false).await?.ok_or(Rejection::SessionReplaced)?
+            }
+            Err(error) => return Err(error),
+        };
+        *lease.lock() = SessionLease { lease: held, renewed: now };
+        self.store_description().await?;
+        Ok(beat)
+    }
+
+    /// Stores status reports for the node's tasks and returns one result for each. They are
+    /// committed when this returns. Missing tasks and tasks of other nodes get the same result.
+    /// Concurrent reports of several sessions on this member share a transaction. The reports of a
+    /// worker that has written too much are delayed.
+    ///
+    /// # Errors
+    /// [`Rejection::SessionReplaced`], [`Rejection::Invalid`] if a [limit](SessionSettings) is
+    /// exceeded, and errors of the store.
+    pub async fn report(&self, reports: Vec<(String, TaskStatus)>) -> Result<Vec<Reported>, Error> {
+        self.still_newest()?;
+        let SessionSettings { max_reports, max_text, heartbeat, .. } = self.0.inner.settings;
+        if reports.len() > max_reports {
+            return Err(
+                Rejection::invalid("report", format!("it has more than {max_reports} statuses")).into()
+            );
+        }
+        let too_long = |(id, status): &(String, TaskStatus)| {
+            id.len() > max_text || status.message.len() > max_text || status.error.len() > max_text
+        };
+        if reports.iter().any(too_long) {
+            return Err(Rejection::invalid("report", format!("a text has more than {max_text} bytes")).into());
+        }
+        if reports.is_empty() {
+            return Ok(Vec::new());
+        }
+        let DispatcherInner { orchestrator, reports: gathered, writes, .. } = &*self.0.inner;
+        let size = |(id, status): &(String, TaskStatus)| {
+            STATUS_COST + id.len() + status.message.len() + status.error.len()
+        };
+        let size = reports.iter().map(size).sum();
+        while let Err(wait) = writes.admit(self.0.node, size, orchestrator.clock().now()) {
+            orchestrator.clock().sleep(wait.min(heartbeat)).await;
+            // The worker's own heartbeats wait behind this report.
+            self.heartbeat().await?;
+        }
+        gathered.report(orchestrator, self.0.node, reports).await
+    }
+
+    /// Stores the node's name and description, if they have changed. If the worker has written too
+    /// much, the newest ones are stored with a later heartbeat.
+    ///
+    /// # Errors
+    /// As [`report`](Self::report).
+    pub async fn describe(&self, name: String, description: Bytes) -> Result<(), Error> {
+        self.still_newest()?;
+        let SessionSettings { max_text, max_description, .. } = self.0.inner.settings;
+        if name.len() > max_text || description.len() > max_description {
+            let why = format!("a name has at most {max_text} bytes, a description {max_description}");
+            return Err(Rejection::invalid("description", why).into());
+        }
+        rules::description(&name, &description)?;
+        *self.0.description.lock() = Some((name, description));
+        self.store_description().await
+    }
+
+    async fn store_description(&self) -> Result<(), Error> {
+        let SessionContext { inner, node, description, .. } = &*self.0;
+        let newest = {
+            let mut waiting = description.lock();
+            let size = waiting.as_ref().map_or(0, |(name, description)| name.len() + description.len());
+            let admitted = inner.writes.admit(*node, size, inner.orchestrator.clock().now());
+            if admitted.is_ok() { waiting.take() } else { None }
+        };
+        let Some(newest) = newest else { return Ok(()) };
+        let stored = inner.orchestrator.describe_node(*node, newest.0.clone(), newest.1.clone()).await;
+        if stored.is_err() {
+            description.lock().get_or_insert(newest);
+        }
+        stored.map(drop)
+    }
+}

@@ -1,0 +1,279 @@
+//! Compares the state that a node should have at a revision with the state that its worker has.
+//!
+//! It reads only the node's own tasks and the objects that they reference. The cost does not depend
+//! on other nodes.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::{KeyRange, KeyValue, NodeId, RangeRequest, Revision, Txn, TxnOp, TxnOpResponse};
+
+use super::token::SyncPosition;
+use super::types::{AssignedTask, RequiredObject, SessionSettings};
+use crate::store::KeyValueStore;
+use crate::stored::{object_of, task_of};
+use crate::types::ObjectKey;
+use crate::{layout, mutation};
+
+/// Maximum number of tasks or objects that one transaction reads with their values.
+const READ_AT_ONCE: usize = 16;
+/// Maximum number of keys that one transaction reads without values.
+const LOOK_AT_ONCE: usize = 100;
+
+/// A task that the worker has.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+struct SentTask {
+    /// Revision of the task's last change; 0 if the worker's version is unknown.
+    changed: Revision,
+    refs: Vec<ObjectKey>,
+}
+
+/// The tasks and objects that a worker has, with their revisions.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct WorkerState {
+    tasks: BTreeMap<String, SentTask>,
+    /// Revision of each object's last change; 0 if the worker's version is unknown.
+    objects: BTreeMap<ObjectKey, Revision>,
+}
+
+/// The next changes for the worker, as far as they fit one update.
+#[derive(Debug)]
+pub struct StateChanges {
+    /// The revision that was read.
+    pub revision: Revision,
+    /// More changes follow.
+    pub more: bool,
+    /// New or changed tasks.
+    pub tasks: Vec<AssignedTask>,
+    /// IDs of removed tasks.
+    pub removed: Vec<String>,
+    /// New or changed objects.
+    pub objects: Vec<RequiredObject>,
+    /// Removed objects.
+    pub removed_objects: Vec<ObjectKey>,
+    /// What the worker has after this update.
+    pub held: WorkerState,
+}
+
+impl WorkerState {
+    /// The objects that the worker has.
+    pub fn objects(&self) -> impl Iterator<Item = &ObjectKey> {
+        self.objects.keys()
+    }
+
+    /// Reads from history what a worker at `position` has.
+    ///
+    /// # Errors
+    /// [`Rejection::Compacted`] if that revision was compacted, and errors of the store.
+    pub async fn at<S: KeyValueStore>(
+        store: &S,
+        node: NodeId,
+        position: SyncPosition,
+    ) -> Result<Self, Error> {
+        let (_, index) = node_index(store, node, position.seen).await?;
+        let ids: Vec<&String> = index.keys().collect();
+        let mut held = Self::default();
+        for ids in ids.chunks(READ_AT_ONCE) {
+            for (id, read) in ids.iter().zip(read_tasks(store, ids, position.seen).await?) {
+                let changed = index[*id];
+                let changed = if changed <= position.base { changed } else { 0 };
+                let refs = read.map(|task| task.refs).unwrap_or_default();
+                held.tasks.insert((*id).clone(), SentTask { changed, refs });
+            }
+        }
+        let sent = |task: &&SentTask| task.changed != 0;
+        let certain: Vec<ObjectKey> =
+            held.tasks.values().filter(sent).flat_map(|task| task.refs.clone()).collect();
+        for key in held.tasks.values().flat_map(|task| task.refs.clone()) {
+            held.objects.insert(key, 0);
+        }
+        for (key, changed) in read_revisions(store, &certain, position.seen).await? {
+            held.objects.insert(key, if changed <= position.base { changed } else { 0 });
+        }
+        Ok(held)
+    }
+
+    /// Returns the next changes for the worker. All removals are in the first step.
+    ///
+    /// # Errors
+    /// Errors of the store.
+    pub async fn step<S: KeyValueStore>(
+        &self,
+        store: &S,
+        node: NodeId,
+        settings: &SessionSettings,
+    ) -> Result<StateChanges, Error> {
+        let (revision, index) = node_index(store, node, 0).await?;
+        let mut held = self.clone();
+        let gone = |id: &&String| !index.contains_key(*id);
+        let removed: Vec<String> = self.tasks.keys().filter(gone).cloned().collect();
+        for id in &removed {
+            held.tasks.remove(id);
+        }
+        let changed =
+            |(id, at): &(&String, &Revision)| self.tasks.get(*id).is_none_or(|had| had.changed != **at);
+        let mut changed: Vec<&String> = index.iter().filter(changed).map(|(id, _)| id).collect();
+        if mutation!(SessionSkipsChange) && changed.len() > 1 {
+            let skipped = changed.pop().expect("more than one");
+            held.tasks.entry(skipped.clone()).or_default().changed = index[skipped];
+        }
+        let mut budget = UpdateBudget::of(settings);
+        let mut tasks = Vec::new();
+        let mut rest = changed.chunks(READ_AT_ONCE);
+        while budget.left()
+            && let Some(ids) = rest.next()
+        {
+            for (id, read) in ids.iter().zip(read_tasks(store, ids, revision).await?) {
+                let Some(task) = read else { continue };
+                budget.take(task.weight());
+                held.tasks.insert((*id).clone(), SentTask { changed: index[*id], refs: task.refs.clone() });
+                tasks.push(task);
+            }
+        }
+        let mut more = rest.next().is_some();
+        let (objects, removed_objects) = held.step_objects(store, revision, &mut budget, &mut more).await?;
+        Ok(StateChanges { revision, more, tasks, removed, objects, removed_objects, held })
+    }
+
+    /// Compares the objects that the worker's tasks require with those that it has.
+    async fn step_objects<S: KeyValueStore>(
+        &mut self,
+        store: &S,
+        revision: Revision,
+        budget: &mut UpdateBudget,
+        more: &mut bool,
+    ) -> Result<(Vec<RequiredObject>, Vec<ObjectKey>), Error> {
+        let mut needed: Vec<ObjectKey> = self.tasks.values().flat_map(|task| task.refs.clone()).collect();
+        needed.sort_unstable();
+        needed.dedup();
+        let now: BTreeMap<ObjectKey, Revision> =
+            read_revisions(store, &needed, revision).await?.into_iter().collect();
+        let gone: Vec<ObjectKey> =
+            self.objects.keys().filter(|key| !now.contains_key(*key)).cloned().collect();
+        self.objects.retain(|key, _| now.contains_key(key));
+        let changed: Vec<ObjectKey> = now
+            .iter()
+            .filter(|(key, at)| self.objects.get(*key) != Some(*at))
+            .map(|(key, _)| key.clone())
+            .collect();
+        let mut objects = Vec::new();
+        let mut rest = changed.chunks(READ_AT_ONCE);
+        while budget.left()
+            && let Some(keys) = rest.next()
+        {
+            for (key, object) in keys.iter().zip(read_objects(store, keys, revision).await?) {
+                let Some(object) = object else { continue };
+                budget.take(object.weight());
+                self.objects.insert(key.clone(), now[key]);
+                objects.push(object);
+            }
+        }
+        *more |= rest.next().is_some();
+        Ok((objects, gone))
+    }
+}
+
+/// Remaining space in an update. The first item always fits.
+struct UpdateBudget {
+    items: usize,
+    bytes: usize,
+}
+
+impl UpdateBudget {
+    fn of(settings: &SessionSettings) -> Self {
+        Self { items: settings.max_items.max(1), bytes: settings.max_bytes.max(1) }
+    }
+
+    fn left(&self) -> bool {
+        self.items > 0 && self.bytes > 0
+    }
+
+    fn take(&mut self, bytes: usize) {
+        self.items = self.items.saturating_sub(1);
+        self.bytes = self.bytes.saturating_sub(bytes);
+    }
+}
+
+/// Returns the node's tasks with the revision of their last change. Reads at `revision`, or at the
+/// current one if it is 0, and returns that revision.
+async fn node_index<S: KeyValueStore>(
+    store: &S,
+    node: NodeId,
+    revision: Revision,
+) -> Result<(Revision, BTreeMap<String, Revision>), Error> {
+    let mut range = layout::tasks_of_node(node);
+    if mutation!(SessionLeaksOthers) {
+        range = KeyRange::prefix(range.key.slice(..range.key.len() - 2));
+    }
+    let request = RangeRequest { range, revision, keys_only: true, ..Default::default() };
+    let (header, found) = store.range(request).await?;
+    let index =
+        found.kvs.iter().filter_map(|kv| Some((layout::last_part(&kv.key)?, kv.mod_revision))).collect();
+    Ok((if revision == 0 { header.revision } else { revision }, index))
+}
+
+async fn read_tasks<S: KeyValueStore>(
+    store: &S,
+    ids: &[&String],
+    revision: Revision,
+) -> Result<Vec<Option<AssignedTask>>, Error> {
+    let keys = ids.iter().flat_map(|id| [layout::task(id), layout::task_status(id)]);
+    let found = read(store, keys, revision, false).await?;
+    let mut tasks = Vec::with_capacity(ids.len());
+    for pair in found.chunks(2) {
+        let task = match &pair[0] {
+            Some(kv) => Some(AssignedTask::of(task_of(kv, pair[1].as_ref())?)),
+            None => None,
+        };
+        tasks.push(task);
+    }
+    Ok(tasks)
+}
+
+async fn read_objects<S: KeyValueStore>(
+    store: &S,
+    keys: &[ObjectKey],
+    revision: Revision,
+) -> Result<Vec<Option<RequiredObject>>, Error> {
+    let found = read(store, keys.iter().map(layout::object), revision, false).await?;
+    found
+        .iter()
+        .map(|kv| kv.as_ref().map(|kv| object_of(kv, None).map(RequiredObject::of)).transpose())
+        .collect()
+}
+
+/// Returns the existing objects among `keys` with the revision of their last change.
+async fn read_revisions<S: KeyValueStore>(
+    store: &S,
+    keys: &[ObjectKey],
+    revision: Revision,
+) -> Result<Vec<(ObjectKey, Revision)>, Error> {
+    let mut there = Vec::new();
+    for keys in keys.chunks(LOOK_AT_ONCE) {
+        let found = read(store, keys.iter().map(layout::object), revision, true).await?;
+        let found = keys.iter().zip(found).filter_map(|(key, kv)| Some((key.clone(), kv?.mod_revision)));
+        there.extend(found);
+    }
+    Ok(there)
+}
+
+/// Reads individual keys in one transaction.
+async fn read<S: KeyValueStore>(
+    store: &S,
+    keys: impl Iterator<Item = Bytes>,
+    revision: Revision,
+    keys_only: bool,
+) -> Result<Vec<Option<KeyValue>>, Error> {
+    let request = |key| RangeRequest { range: KeyRange::key(key), revision, keys_only, ..Default::default() };
+    let success: Vec<TxnOp> = keys.map(|key| TxnOp::Range(request(key))).collect();
+    if success.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (_, answer) = store.txn(Txn { success, ..Default::default() }).await?;
+    let kvs = answer.responses.into_iter().map(|response| match response {
+        TxnOpResponse::Range(mut found) => Ok(found.kvs.pop()),
+        _ => Err(Rejection::Malformed { what: "the response to a read".into() }.into()),
+    });
+    kvs.collect()
+}

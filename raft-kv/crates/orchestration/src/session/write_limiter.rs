@@ -1,0 +1,58 @@
+//! Limits how much each worker can write to the cluster through a member. Every change stays in the
+//! history until it is compacted, and the quota counts only current data.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
+
+use parking_lot::Mutex;
+use raft_kv_types::NodeId;
+
+/// Number of bytes per second that a worker can write over a long time.
+const BYTES_PER_SECOND: u32 = 8 * 1024;
+/// A worker that has written nothing for this long can write 2 MiB at once.
+const MAX_CREDIT: Duration = Duration::from_secs(256);
+
+/// For each node the time at which its past writes are paid off. There are at most as many entries
+/// as nodes with certificates.
+#[derive(Debug, Default)]
+pub struct WriteLimiter(Mutex<BTreeMap<NodeId, SystemTime>>);
+
+impl WriteLimiter {
+    /// Counts a write of the node. If the node has written too much, returns how long it has to
+    /// wait and counts nothing.
+    pub fn admit(&self, node: NodeId, bytes: usize, now: SystemTime) -> Result<(), Duration> {
+        let cost = (Duration::from_secs(bytes as u64) / BYTES_PER_SECOND).min(MAX_CREDIT);
+        let latest = now + MAX_CREDIT;
+        let mut nodes = self.0.lock();
+        let paid = nodes.entry(node).or_insert(now);
+        // It is later than `latest` only if the clock was set back.
+        let next = (*paid).clamp(now, latest) + cost;
+        if next > latest {
+            return Err(next.duration_since(latest).unwrap_or_default());
+        }
+        *paid = next;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_node_has_its_own_limit() {
+        let (limiter, now) = (WriteLimiter::default(), SystemTime::UNIX_EPOCH + Duration::from_secs(1000));
+        let kib = 1024;
+        assert_eq!(limiter.admit(NodeId(1), 2048 * kib, now), Ok(()));
+        assert_eq!(limiter.admit(NodeId(1), 64 * kib, now), Err(Duration::from_secs(8)));
+        assert_eq!(limiter.admit(NodeId(2), 64 * kib, now), Ok(()));
+        assert_eq!(limiter.admit(NodeId(1), 64 * kib, now + Duration::from_secs(8)), Ok(()));
+        assert_eq!(
+            limiter.admit(NodeId(1), 8 * kib, now),
+            Err(Duration::from_secs(1)),
+            "the clock went back"
+        );
+        let later = now + Duration::from_secs(10_000);
+        assert_eq!(limiter.admit(NodeId(1), usize::MAX, later), Ok(()), "any write is possible at some time");
+    }
+}

@@ -1,0 +1,60 @@
+//! The environment of the orchestration layer: a key-value store and a clock. They are traits, so
+//! that the same code runs in a manager's process and in the simulator.
+
+use std::time::{Duration, SystemTime};
+
+use raft_kv_types::error::Error;
+use raft_kv_types::{
+    Header, LeaseId, RangeRequest, RangeResponse, Txn, TxnResponse, WatchBatch, WatchRequest,
+};
+
+/// The key-value store that holds the objects and tasks: a `Client`, or the store of
+/// a simulated member. Implement it to change or count the requests, or for tests.
+///
+/// The methods behave like those of the client, including their errors. Clones are cheap and use the
+/// same store.
+pub trait KeyValueStore: Clone + Send + Sync + 'static {
+    /// What [`watch`](Self::watch) returns.
+    type Watch: WatchStream;
+
+    /// Reads keys. Reads are linearizable unless the request is serializable.
+    fn range(
+        &self,
+        request: RangeRequest,
+    ) -> impl Future<Output = Result<(Header, RangeResponse), Error>> + Send;
+
+    /// Runs a transaction: compares and writes atomically at one revision.
+    fn txn(&self, request: Txn) -> impl Future<Output = Result<(Header, TxnResponse), Error>> + Send;
+
+    /// Watches keys.
+    fn watch(&self, request: WatchRequest) -> impl Future<Output = Result<Self::Watch, Error>> + Send;
+
+    /// Grants a lease. The store chooses the ID.
+    fn lease_grant(&self, ttl: Duration) -> impl Future<Output = Result<LeaseId, Error>> + Send;
+
+    /// Renews a lease. Returns [`Rejection::LeaseNotFound`](raft_kv_types::error::Rejection::LeaseNotFound) if
+    /// it has ended.
+    fn lease_keep_alive(&self, id: LeaseId) -> impl Future<Output = Result<(), Error>> + Send;
+
+    /// Revokes a lease and deletes its keys.
+    fn lease_revoke(&self, id: LeaseId) -> impl Future<Output = Result<(), Error>> + Send;
+}
+
+/// The changes that a watch receives.
+pub trait WatchStream: Send + 'static {
+    /// Returns the next changes; `None` after the watch has ended, for example after
+    /// [`WatchBatch::Compacted`]. Cancel safe.
+    fn next(&mut self) -> impl Future<Output = Result<Option<WatchBatch>, Error>> + Send;
+}
+
+/// Time and randomness: a `SystemClock`, or those of a simulated machine.
+pub trait Clock: Clone + Send + Sync + 'static {
+    /// The current time. It is stored in whole milliseconds.
+    fn now(&self) -> SystemTime;
+
+    /// Waits for `time`.
+    fn sleep(&self, time: Duration) -> impl Future<Output = ()> + Send;
+
+    /// Returns 64 unpredictable bits. In the simulator they are derived from the seed.
+    fn random(&self) -> u64;
+}

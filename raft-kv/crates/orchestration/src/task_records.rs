@@ -1,0 +1,157 @@
+//! Reads and writes tasks and their indexes within a transaction.
+
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use raft_kv_types::NodeId;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Error, Rejection};
+
+use crate::limits::{MAX_SLOT_SCAN, MAX_TRIMMED_PER_TXN, TASK_ID_LEN};
+use crate::store::{Clock, KeyValueStore};
+use crate::stored::{task_bytes, task_of};
+use crate::txn_builder::{CHANGED, TxnBuilder};
+use crate::types::{Task, TaskState, TaskStatus};
+use crate::{layout, rules};
+
+/// Generates an unpredictable ID of [`TASK_ID_LEN`] lowercase letters and digits.
+pub fn draw_id<C: Clock>(clock: &C) -> String {
+    let mut number = (u128::from(clock.random()) << 64) | u128::from(clock.random());
+    let mut id = String::with_capacity(TASK_ID_LEN);
+    for _ in 0..TASK_ID_LEN {
+        id.push(char::from(b"0123456789abcdefghijklmnopqrstuvwxyz"[(number % 36) as usize]));
+        number /= 36;
+    }
+    id
+}
+
+pub async fn read<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, id: &str) -> Result<Option<Task>, Error> {
+    let Some(kv) = txn.get(&layout::task(id)).await? else { return Ok(None) };
+    let status = txn.get(&layout::task_status(id)).await?;
+    task_of(&kv, status.as_ref()).map(Some)
+}
+
+pub async fn needed<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, id: &str) -> Result<Task, Error> {
+    rules::check_name("task ID", id)?;
+    read(txn, id).await?.ok_or_else(|| Rejection::ObjectNotFound { what: format!("task {id}") }.into())
+}
+
+fn indexes(task: &Task) -> Vec<Bytes> {
+    let id = &task.id;
+    let mut keys =
+        vec![layout::task_by_slot(&task.service, task.slot, id), layout::task_by_desired(task.desired, id)];
+    keys.extend(task.node.map(|node| layout::task_by_node(node, id)));
+    keys.extend(task.labels.iter().map(|label| layout::task_by_label(label, id)));
+    keys
+}
+
+/// Writes a task without its status. Removes the index keys of `before` that no longer apply.
+fn write<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, task: &Task, before: Option<&Task>) {
+    let after = indexes(task);
+    let had = before.map(indexes).unwrap_or_default();
+    for key in had.iter().filter(|key| !after.contains(key)) {
+        txn.remove(key.clone());
+    }
+    txn.put(layout::task(&task.id), task_bytes(task));
+    let by_node = task.node.map(|node| layout::task_by_node(node, &task.id));
+    for key in after {
+        // The index by node is written with every change, because the node's session watches it.
+        if Some(&key) == by_node.as_ref() || !had.contains(&key) {
+            txn.put(key, Bytes::new());
+        }
+    }
+}
+
+pub async fn create<S: KeyValueStore>(
+    txn: &mut TxnBuilder<'_, S>,
+    mut task: Task,
+    history: Option<usize>,
+    now: SystemTime,
+) -> Result<Task, Error> {
+    let key = layout::task(&task.id);
+    if txn.get(&key).await?.is_some() {
+        return Err(Rejection::Exists { what: format!("task {}", task.id) }.into());
+    }
+    txn.require_unchanged(&key).await?;
+    (task.created, task.updated, task.version) = (now, now, CHANGED);
+    if let Some(keep) = history {
+        trim(txn, &task.service, task.slot, keep).await?;
+    }
+    write(txn, &task, None);
+    txn.put(layout::task_status(&task.id), task.status.to_bytes());
+    Ok(task)
+}
+
+pub async fn assign<S: KeyValueStore>(
+    txn: &mut TxnBuilder<'_, S>,
+    id: &str,
+    node: NodeId,
+    now: SystemTime,
+) -> Result<Task, Error> {
+    let before = needed(txn, id).await?;
+    if !rules::assigned(&before, node)? {
+        return Ok(before);
+    }
+    let mut task = Task { node: Some(node), updated: now, version: CHANGED, ..before.clone() };
+    txn.require_unchanged(&layout::task(id)).await?;
+    if task.status.state < TaskState::Assigned {
+        task.status = TaskStatus { state: TaskState::Assigned, at: now, ..task.status };
+        txn.require_unchanged(&layout::task_status(id)).await?;
+        txn.put(layout::task_status(id), task.status.to_bytes());
+    }
+    write(txn, &task, Some(&before));
+    Ok(task)
+}
+
+pub async fn set_desired<S: KeyValueStore>(
+    txn: &mut TxnBuilder<'_, S>,
+    id: &str,
+    desired: TaskState,
+    now: SystemTime,
+) -> Result<Task, Error> {
+    let before = needed(txn, id).await?;
+    rules::desired(id, before.desired, desired)?;
+    if before.desired == desired {
+        return Ok(before);
+    }
+    let task = Task { desired, updated: now, version: CHANGED, ..before.clone() };
+    txn.require_unchanged(&layout::task(id)).await?;
+    write(txn, &task, Some(&before));
+    Ok(task)
+}
+
+pub async fn delete<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, id: &str) -> Result<(), Error> {
+    let before = needed(txn, id).await?;
+    txn.require_unchanged(&layout::task(id)).await?;
+    for key in indexes(&before) {
+        txn.remove(key);
+    }
+    txn.remove(layout::task(id));
+    txn.remove(layout::task_status(id));
+    Ok(())
+}
+
+/// Deletes the ended tasks except for the newest `keep`, the oldest first, at most
+/// [`MAX_TRIMMED_PER_TXN`].
+pub async fn trim<S: KeyValueStore>(
+    txn: &mut TxnBuilder<'_, S>,
+    service: &str,
+    slot: u64,
+    keep: usize,
+) -> Result<usize, Error> {
+    let (keys, _) = txn.list(layout::tasks_of_slot(service, slot), MAX_SLOT_SCAN).await?;
+    let ids: Vec<String> = keys.iter().filter_map(|key| layout::last_part(key)).collect();
+    txn.fetch(ids.iter().flat_map(|id| [layout::task(id), layout::task_status(id)]).collect()).await?;
+    let mut ended = Vec::new();
+    for id in ids {
+        if let Some(task) = read(txn, &id).await?.filter(|task| task.status.state.is_final()) {
+            ended.push((task.created, task.id));
+        }
+    }
+    ended.sort();
+    let beyond = ended.len().saturating_sub(keep).min(MAX_TRIMMED_PER_TXN);
+    for (_, id) in &ended[..beyond] {
+        delete(txn, id).await?;
+    }
+    Ok(beyond)
+}

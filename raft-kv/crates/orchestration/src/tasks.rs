@@ -1,0 +1,255 @@
+//! Tasks, as orchestrators store and list them, and the status reports of their nodes.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use raft_kv_types::codec::Wire;
+#[cfg(doc)]
+use raft_kv_types::error::Rejection;
+use raft_kv_types::error::{Error, NotDone};
+use raft_kv_types::{KeyRange, NodeId};
+
+use crate::limits::{MAX_ORCHESTRATION_ATTEMPTS, MAX_REPORTS_PER_TXN, MAX_TRIMMED_PER_TXN};
+use crate::orchestrator::{Change, Orchestrator};
+use crate::page::{ListPage, Page};
+use crate::store::{Clock, KeyValueStore};
+use crate::stored::task_of;
+use crate::task_records::{needed, read, trim};
+use crate::txn_builder::TxnBuilder;
+use crate::types::{Task, TaskState, TaskStatus};
+use crate::{layout, page, rules};
+
+/// Selects tasks.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum TaskBy {
+    /// All tasks.
+    All,
+    /// Tasks of a node.
+    Node(NodeId),
+    /// Tasks of a service.
+    Service(String),
+    /// Tasks of one slot of a service.
+    Slot(String, u64),
+    /// Tasks with this desired state.
+    Desired(TaskState),
+    /// Tasks with this label name and value.
+    Label(String, String),
+}
+
+/// The result of a status report.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Reported {
+    /// The status is committed, now or earlier.
+    Committed,
+    /// A later state is already known.
+    Outdated,
+    /// The node has no such task. The task may exist on another node, but this is not revealed.
+    NotAssigned,
+}
+
+/// A node's status report for one task.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct NodeReport {
+    /// The node that sends the report.
+    pub node: NodeId,
+    /// The task's ID.
+    pub id: String,
+    /// The reported status.
+    pub status: TaskStatus,
+}
+
+impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
+    /// Stores a new task. An ID is generated if it is empty. `version`, `created` and `updated` are
+    /// ignored.
+    ///
+    /// # Errors
+    /// [`Rejection::Exists`], [`Rejection::InvalidTaskChange`], and the errors of
+    /// [`batch`](Self::batch).
+    pub async fn create_task(&self, task: Task) -> Result<Task, Error> {
+        self.change_task(Change::CreateTask(task, None)).await
+    }
+
+    /// Assigns a task to a node. This is possible once; repeating the same assignment changes
+    /// nothing.
+    ///
+    /// # Errors
+    /// [`Rejection::InvalidTaskChange`] if the task is on another node or has ended,
+    /// [`Rejection::ObjectNotFound`], and the errors of [`batch`](Self::batch).
+    pub async fn assign(&self, id: &str, node: NodeId) -> Result<Task, Error> {
+        self.change_task(Change::Assign { id: id.into(), node }).await
+    }
+
+    /// Sets the desired state of a task. Writes nothing if it is unchanged.
+    ///
+    /// # Errors
+    /// [`Rejection::InvalidTaskChange`] if the desired state would go back,
+    /// [`Rejection::ObjectNotFound`], and the errors of [`batch`](Self::batch).
+    pub async fn set_desired(&self, id: &str, desired: TaskState) -> Result<Task, Error> {
+        self.change_task(Change::SetDesired { id: id.into(), desired }).await
+    }
+
+    /// Deletes a task in any state.
+    ///
+    /// # Errors
+    /// [`Rejection::ObjectNotFound`], and the errors of [`batch`](Self::batch).
+    pub async fn delete_task(&self, id: &str) -> Result<(), Error> {
+        self.batch(vec![Change::DeleteTask(id.into())]).await.map(drop)
+    }
+
+    /// Sets the status of a task on behalf of a manager: up to `Assigned`, or `Orphaned`.
+    ///
+    /// # Errors
+    /// [`Rejection::InvalidTaskChange`], [`Rejection::ObjectNotFound`], and errors of the store.
+    pub async fn set_task_status(&self, id: &str, status: TaskStatus) -> Result<(), Error> {
+        for _ in 0..MAX_ORCHESTRATION_ATTEMPTS {
+            let mut txn = TxnBuilder::new(&self.store);
+            txn.fetch(vec![layout::task(id), layout::task_status(id)]).await?;
+            let task = needed(&mut txn, id).await?;
+            rules::manager_status(&task, &status)?;
+            txn.require_same_existence(&layout::task(id)).await?;
+            txn.require_unchanged(&layout::task_status(id)).await?;
+            txn.put(layout::task_status(id), status.to_bytes());
+            if self.commit(txn).await?.is_some() {
+                return Ok(());
+            }
+        }
+        Err(Error::NotDone(NotDone::Busy))
+    }
+
+    /// Returns the task with this ID.
+    ///
+    /// # Errors
+    /// Errors of the store.
+    pub async fn task(&self, id: &str) -> Result<Option<Task>, Error> {
+        let mut txn = TxnBuilder::new(&self.store);
+        txn.fetch(vec![layout::task(id), layout::task_status(id)]).await?;
+        read(&mut txn, id).await
+    }
+
+    /// Lists tasks, ordered by ID. Tasks of a service are ordered by slot, then ID. The cost is
+    /// proportional to the number of listed tasks.
+    ///
+    /// # Errors
+    /// As [`objects`](Self::objects).
+    pub async fn tasks(&self, by: TaskBy, page: Page) -> Result<ListPage<Task>, Error> {
+        let page::Keys { kvs, revision, next } = page::keys(&self.store, range_of(by), page, true).await?;
+        let ids: Vec<String> = kvs.iter().filter_map(|kv| layout::last_part(&kv.key)).collect();
+        let wanted: Vec<Bytes> =
+            ids.iter().flat_map(|id| [layout::task(id), layout::task_status(id)]).collect();
+        let found = page::read_all(&self.store, &wanted, revision).await?;
+        let mut items = Vec::with_capacity(ids.len());
+        for pair in found.chunks(2) {
+            if let [Some(kv), status] = pair {
+                items.push(task_of(kv, status.as_ref())?);
+            }
+        }
+        Ok(ListPage { items, revision, next })
+    }
+
+    /// Stores a node's status reports and returns one result for each, in the same order. They are
+    /// committed when this returns. Up to [`MAX_REPORTS_PER_TXN`] tasks need one read and one
+    /// transaction.
+    ///
+    /// # Errors
+    /// [`Rejection::Invalid`] for a status that a node can't report, with nothing written;
+    /// [`NotDone::Busy`] if other writers keep changing the same keys; errors of the store. After
+    /// an error, all reports can safely be repeated.
+    pub async fn report(
+        &self,
+        node: NodeId,
+        mut all: Vec<(String, TaskStatus)>,
+    ) -> Result<Vec<Reported>, Error> {
+        for (_, status) in &mut all {
+            rules::reported(status)?;
+        }
+        let of_node = |(id, status)| NodeReport { node, id, status };
+        self.report_of_many(&all.into_iter().map(of_node).collect::<Vec<_>>()).await
+    }
+
+    /// Like [`report`](Self::report), but for reports of several nodes, which share transactions.
+    /// The caller has checked that a node can report these statuses.
+    pub(crate) async fn report_of_many(&self, all: &[NodeReport]) -> Result<Vec<Reported>, Error> {
+        let mut answers = Vec::with_capacity(all.len());
+        for reports in all.chunks(MAX_REPORTS_PER_TXN) {
+            answers.extend(self.report_some(reports).await?);
+        }
+        Ok(answers)
+    }
+
+    async fn report_some(&self, reports: &[NodeReport]) -> Result<Vec<Reported>, Error> {
+        // An invalid ID can't be a key, and the store would reject it with another error.
+        let possible = |id: &str| rules::check_name("task ID", id).is_ok();
+        for attempt in 0..MAX_ORCHESTRATION_ATTEMPTS {
+            // The first attempt reads the local state, which may be out of date; the commit detects
+            // this. If everything is already stored, nothing is written. Reports that would be
+            // rejected are checked again with current data.
+            let local = attempt == 0;
+            let mut txn = if local { TxnBuilder::local(&self.store) } else { TxnBuilder::new(&self.store) };
+            let ids = reports.iter().map(|report| report.id.as_str()).filter(|id| possible(id));
+            txn.fetch(ids.flat_map(|id| [layout::task(id), layout::task_status(id)]).collect()).await?;
+            let mut answers = Vec::with_capacity(reports.len());
+            let mut newest: BTreeMap<&str, TaskStatus> = BTreeMap::new();
+            for NodeReport { node, id, status } in reports {
+                let task = if possible(id) { read(&mut txn, id).await? } else { None };
+                let Some(task) = task.filter(|task| task.node == Some(*node)) else {
+                    answers.push(Reported::NotAssigned);
+                    continue;
+                };
+                let known = newest.entry(id).or_insert(task.status);
+                if status.state < TaskState::Accepted || !rules::may_follow(known.state, status.state) {
+                    answers.push(Reported::Outdated);
+                    continue;
+                }
+                answers.push(Reported::Committed);
+                if *known != *status {
+                    txn.require_same_existence(&layout::task(id)).await?;
+                    txn.require_unchanged(&layout::task_status(id)).await?;
+                    txn.put(layout::task_status(id), status.to_bytes());
+                    *known = status.clone();
+                }
+            }
+            if local && answers.iter().any(|one| *one != Reported::Committed) {
+                continue;
+            }
+            if self.commit(txn).await?.is_some() {
+                return Ok(answers);
+            }
+        }
+        Err(Error::NotDone(NotDone::Busy))
+    }
+
+    /// Deletes the ended tasks of a slot except for the newest `keep`. Returns the number of
+    /// deleted tasks.
+    ///
+    /// # Errors
+    /// [`NotDone::Busy`], and errors of the store.
+    pub async fn trim(&self, service: &str, slot: u64, keep: usize) -> Result<usize, Error> {
+        let (mut gone, mut tries) = (0, 0);
+        while tries < MAX_ORCHESTRATION_ATTEMPTS {
+            let mut txn = TxnBuilder::new(&self.store);
+            let went = trim(&mut txn, service, slot, keep).await?;
+            match self.commit(txn).await? {
+                Some(_) => (gone, tries) = (gone + went, 0),
+                None => {
+                    tries += 1;
+                    continue;
+                }
+            }
+            if went < MAX_TRIMMED_PER_TXN {
+                return Ok(gone);
+            }
+        }
+        Err(Error::NotDone(NotDone::Busy))
+    }
+}
+
+fn range_of(by: TaskBy) -> KeyRange {
+    match by {
+        TaskBy::All => layout::tasks(),
+        TaskBy::Node(node) => layout::tasks_of_node(node),
+        TaskBy::Service(service) => layout::tasks_of_service(&service),
+        TaskBy::Slot(service, slot) => layout::tasks_of_slot(&service, slot),
+        TaskBy::Desired(desired) => layout::tasks_desired(desired),
+        TaskBy::Label(name, value) => layout::tasks_labelled(&(name, value)),
+    }
+}

@@ -1,0 +1,46 @@
+//! The typed layer on the real state machine. Random interleaved calls are compared with a simple
+//! model, and individual tests check specific guarantees.
+
+mod guarantees;
+mod invariants;
+mod machine_store;
+mod random_calls;
+
+use machine_store::{CountingClock, MachineStore};
+use raft_kv_types::NodeId;
+use raft_kv_types::time::from_millis;
+
+use crate::types::{Object, ObjectKey, Task, TaskState, TaskStatus};
+use crate::{Orchestrator, types};
+
+type Orch = Orchestrator<MachineStore, CountingClock>;
+
+fn orchestrator() -> (MachineStore, Orch) {
+    let world = MachineStore::new();
+    (world.clone(), Orchestrator::new(world, CountingClock::default()))
+}
+
+fn key(kind: &str, id: &str) -> ObjectKey {
+    ObjectKey { kind: kind.into(), id: id.into() }
+}
+
+fn object(id: &str, name: &str) -> Object {
+    Object::new(key("service", id), name, "spec")
+}
+
+fn status(state: TaskState) -> TaskStatus {
+    TaskStatus::new(state, from_millis(1))
+}
+
+fn task(id: &str, service: &str, slot: u64, node: Option<u64>) -> Task {
+    Task {
+        id: id.into(),
+        node: node.map(NodeId),
+        status: status(if node.is_some() { TaskState::Assigned } else { TaskState::New }),
+        ..Task::new(service, slot, "run")
+    }
+}
+
+fn labels(pairs: &[(&str, &str)]) -> types::Labels {
+    pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+}

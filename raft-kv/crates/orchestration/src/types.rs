@@ -1,0 +1,333 @@
+//! The objects, tasks and nodes of an orchestrator. In stored types, new fields are only ever added
+//! at the end.
+
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use raft_kv_types::{NodeId, Revision, setters, wire_enum, wire_struct};
+
+/// User-defined names and values, sorted by name. Names are unique.
+pub type Labels = Vec<(String, String)>;
+
+/// Identifies an object by its kind (`service`, `network`, `secret`, …) and ID.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct ObjectKey {
+    /// A kind defined by the orchestrator.
+    pub kind: String,
+    /// Unique within the kind and never reused.
+    pub id: String,
+}
+wire_struct!(ObjectKey { kind, id });
+
+impl ObjectKey {
+    /// Identifies an object.
+    pub fn new(kind: impl Into<String>, id: impl Into<String>) -> Self {
+        Self { kind: kind.into(), id: id.into() }
+    }
+}
+
+/// A part of the desired state: a service, a network, a secret, or any other kind that the
+/// orchestrator defines.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Object {
+    /// The object's kind and ID.
+    pub key: ObjectKey,
+    /// Unique within the kind. The name can be reused after the object is deleted.
+    pub name: String,
+    /// Labels, by which objects can be listed.
+    pub labels: Labels,
+    /// Other objects that this one requires. They can't be deleted before it. Objects can be listed
+    /// by their references.
+    pub refs: Vec<ObjectKey>,
+    /// The desired state, in the orchestrator's own format.
+    pub spec: Bytes,
+    /// The observed state, in the orchestrator's own format. It is changed separately and without a
+    /// version check.
+    pub status: Bytes,
+    /// The revision of the last change, except for changes of the status. 0 for an object that is
+    /// not stored yet. Not part of the stored value.
+    pub version: Revision,
+    /// Time of creation, by the clock of the manager.
+    pub created: SystemTime,
+    /// Time of the last change.
+    pub updated: SystemTime,
+}
+
+setters!(Object { labels: Labels, refs: Vec<ObjectKey> });
+
+impl Object {
+    /// A new object without labels, references and status. The store sets version and times.
+    pub fn new(key: ObjectKey, name: impl Into<String>, spec: impl Into<Bytes>) -> Self {
+        Self {
+            key,
+            name: name.into(),
+            labels: Labels::new(),
+            refs: Vec::new(),
+            spec: spec.into(),
+            status: Bytes::new(),
+            version: 0,
+            created: SystemTime::UNIX_EPOCH,
+            updated: SystemTime::UNIX_EPOCH,
+        }
+    }
+}
+
+/// The observed or desired state of a task. The numbers are those of SwarmKit. A task's observed
+/// state never goes back.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub enum TaskState {
+    /// Created.
+    New,
+    /// Waiting for a node.
+    Pending,
+    /// Assigned to a node. From here on only that node reports the state.
+    Assigned,
+    /// Accepted by the node.
+    Accepted,
+    /// The node is preparing the resources for the task.
+    Preparing,
+    /// Ready to start.
+    Ready,
+    /// Starting.
+    Starting,
+    /// Running.
+    Running,
+    /// Ended successfully.
+    Complete,
+    /// Stopped on request.
+    Shutdown,
+    /// Ended with an error.
+    Failed,
+    /// Rejected by the node.
+    Rejected,
+    /// To be removed; only a desired state.
+    Remove,
+    /// Given up because its node was down for too long.
+    Orphaned,
+}
+wire_enum!(TaskState {
+    0 => New, 1 => Pending, 2 => Assigned, 3 => Accepted, 4 => Preparing, 5 => Ready, 6 => Starting,
+    7 => Running, 8 => Complete, 9 => Shutdown, 10 => Failed, 11 => Rejected, 12 => Remove, 13 => Orphaned,
+});
+
+impl TaskState {
+    /// All states, in their order.
+    pub const ALL: [Self; 14] = [
+        Self::New,
+        Self::Pending,
+        Self::Assigned,
+        Self::Accepted,
+        Self::Preparing,
+        Self::Ready,
+        Self::Starting,
+        Self::Running,
+        Self::Complete,
+        Self::Shutdown,
+        Self::Failed,
+        Self::Rejected,
+        Self::Remove,
+        Self::Orphaned,
+    ];
+
+    /// The number in SwarmKit.
+    pub fn number(self) -> u32 {
+        match self {
+            Self::New => 0,
+            Self::Pending => 64,
+            Self::Assigned => 192,
+            Self::Accepted => 256,
+            Self::Preparing => 320,
+            Self::Ready => 384,
+            Self::Starting => 448,
+            Self::Running => 512,
+            Self::Complete => 576,
+            Self::Shutdown => 640,
+            Self::Failed => 704,
+            Self::Rejected => 768,
+            Self::Remove => 800,
+            Self::Orphaned => 832,
+        }
+    }
+
+    /// Returns the state with this number.
+    pub fn of_number(number: u32) -> Option<Self> {
+        Self::ALL.into_iter().find(|state| state.number() == number)
+    }
+
+    /// The lowercase name, for command lines and labels.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::New => "new",
+            Self::Pending => "pending",
+            Self::Assigned => "assigned",
+            Self::Accepted => "accepted",
+            Self::Preparing => "preparing",
+            Self::Ready => "ready",
+            Self::Starting => "starting",
+            Self::Running => "running",
+            Self::Complete => "complete",
+            Self::Shutdown => "shutdown",
+            Self::Failed => "failed",
+            Self::Rejected => "rejected",
+            Self::Remove => "remove",
+            Self::Orphaned => "orphaned",
+        }
+    }
+
+    /// Whether the task has ended and will not run again.
+    pub fn is_final(self) -> bool {
+        self >= Self::Complete
+    }
+}
+
+/// Status of a task as last reported by its node, or up to `Assigned` by a manager.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TaskStatus {
+    /// The observed state.
+    pub state: TaskState,
+    /// A message for people.
+    pub message: String,
+    /// The error, or empty.
+    pub error: String,
+    /// Exit code of the process, if it has ended.
+    pub exit_code: Option<u32>,
+    /// Time of the observation, by the reporter's clock.
+    pub at: SystemTime,
+}
+wire_struct!(TaskStatus { state, message, error, exit_code, at as millis });
+
+setters!(TaskStatus {
+    message: impl Into<String>,
+    error: impl Into<String>,
+    exit_code: impl Into<Option<u32>>,
+});
+
+impl TaskStatus {
+    /// A status without message, error and exit code, observed at the time `at`.
+    pub fn new(state: TaskState, at: SystemTime) -> Self {
+        Self { state, message: String::new(), error: String::new(), exit_code: None, at }
+    }
+}
+
+/// A unit of work on one node. It is created once and runs at most once.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Task {
+    /// Unique and never reused.
+    pub id: String,
+    /// The ID of the task's service.
+    pub service: String,
+    /// Number of the service's slot that the task fills. A replacement task has the same slot.
+    pub slot: u64,
+    /// The node that runs the task. It is set once and never changes.
+    pub node: Option<NodeId>,
+    /// Labels, by which tasks can be listed.
+    pub labels: Labels,
+    /// Objects that the node needs to run the task, for example secrets and configs. They are sent
+    /// together with the task.
+    pub refs: Vec<ObjectKey>,
+    /// What to run, in the orchestrator's own format.
+    pub spec: Bytes,
+    /// The state that the managers want.
+    pub desired: TaskState,
+    /// The observed status. It has its own key, so that a status report writes only a small value.
+    pub status: TaskStatus,
+    /// The revision of the last change, except for changes of the status. 0 for a task that is not
+    /// stored yet. Not part of the stored value.
+    pub version: Revision,
+    /// Time of creation, by the clock of the manager.
+    pub created: SystemTime,
+    /// Time of the last change by a manager.
+    pub updated: SystemTime,
+}
+
+setters!(Task {
+    id: impl Into<String>,
+    node: impl Into<Option<NodeId>>,
+    labels: Labels,
+    refs: Vec<ObjectKey>,
+    desired: TaskState,
+    status: TaskStatus,
+});
+
+impl Task {
+    /// A new task that is to run, without a node, labels and references. The store generates its ID
+    /// and sets version and times.
+    pub fn new(service: impl Into<String>, slot: u64, spec: impl Into<Bytes>) -> Self {
+        Self {
+            id: String::new(),
+            service: service.into(),
+            slot,
+            node: None,
+            labels: Labels::new(),
+            refs: Vec::new(),
+            spec: spec.into(),
+            desired: TaskState::Running,
+            status: TaskStatus::new(TaskState::New, SystemTime::UNIX_EPOCH),
+            version: 0,
+            created: SystemTime::UNIX_EPOCH,
+            updated: SystemTime::UNIX_EPOCH,
+        }
+    }
+}
+
+/// Whether a node can run tasks.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Availability {
+    /// The node accepts new tasks.
+    Active,
+    /// Existing tasks continue, but the node gets no new ones.
+    Pause,
+    /// Existing tasks are to be stopped.
+    Drain,
+}
+wire_enum!(Availability { 0 => Active, 1 => Pause, 2 => Drain });
+
+/// Whether a node is connected.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum NodeState {
+    /// The node has never connected.
+    Unknown,
+    /// The node has an open session.
+    Ready,
+    /// The node's heartbeats have stopped.
+    Down,
+}
+wire_enum!(NodeState { 0 => Unknown, 1 => Ready, 2 => Down });
+
+/// A worker as the orchestrator sees it. The records of its certificates are stored elsewhere; see
+/// docs/src/internals/trust.md.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct NodeRecord {
+    /// The ID in the node's certificate.
+    pub id: NodeId,
+    /// The name that the node reports.
+    pub name: String,
+    /// Labels for listing and placement, set by managers.
+    pub labels: Labels,
+    /// Set by managers.
+    pub availability: Availability,
+    /// The node's own description (platform, resources), in the orchestrator's own format.
+    pub description: Bytes,
+    /// Whether the node is connected.
+    pub state: NodeState,
+    /// Time of the last change of `state`.
+    pub since: SystemTime,
+    /// The revision of the last change. Not part of the stored value.
+    pub version: Revision,
+}
+
+impl NodeRecord {
+    /// A node that can run tasks and was not seen yet, without labels and description.
+    pub fn new(id: NodeId, name: impl Into<String>) -> Self {
+        Self {
+            id,
+            name: name.into(),
+            labels: Labels::new(),
+            availability: Availability::Active,
+            description: Bytes::new(),
+            state: NodeState::Unknown,
+            since: SystemTime::UNIX_EPOCH,
+            version: 0,
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Which cluster versions the members support, as far as one member knows.
+//!
+//! A report counts for a few seconds, and only for the run in which it was made. So the version
+//! stays where it is while a member is down, or has joined and not reported yet.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raft_kv_store::members::cluster_version;
+use raft_kv_types::{ClusterVersion, MemberRun, NodeId};
+
+use crate::{limits, mutation};
+
+/// How long a report counts.
+const REPORT_LIFETIME: Duration = limits::TICK.saturating_mul(50);
+
+/// The versions that the members support, as far as this member knows.
+pub(crate) struct SupportedVersions {
+    /// The highest version that this build supports.
+    pub(crate) own: ClusterVersion,
+    /// The cluster version, as applied here.
+    pub(crate) cluster: ClusterVersion,
+    /// The last report of each other member: its run, the version, and the time.
+    pub(crate) reports: BTreeMap<NodeId, (MemberRun, ClusterVersion, Duration)>,
+    /// When this member last reported or proposed.
+    pub(crate) last: Option<Duration>,
+    pub(crate) due: bool,
+}
+
+impl SupportedVersions {
+    pub(crate) fn new(cluster: ClusterVersion) -> Self {
+        Self { own: cluster_version::supported(), cluster, reports: BTreeMap::new(), last: None, due: false }
+    }
+
+    /// The highest version that all `members` support, and the runs in which they reported it.
+    pub(crate) fn common(
+        &mut self,
+        now: Duration,
+        me: (NodeId, MemberRun),
+        members: impl Iterator<Item = (NodeId, MemberRun)>,
+    ) -> Option<(ClusterVersion, Vec<(NodeId, MemberRun)>)> {
+        self.reports.retain(|_, (_, _, at)| now.saturating_sub(*at) < REPORT_LIFETIME);
+        let (mut to, mut counted) = (self.own, vec![me]);
+        for (id, newest) in members.filter(|(id, _)| *id != me.0) {
+            match self.reports.get(&id).filter(|(run, ..)| run.number >= newest.number) {
+                Some((run, version, _)) => {
+                    to = to.min(*version);
+                    counted.push((id, *run));
+                }
+                None if mutation!(RaiseClusterVersionEarly) => {}
+                None => return None,
+            }
+        }
+        (to > self.cluster).then_some((to, counted))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ME: (NodeId, MemberRun) = (NodeId(1), MemberRun { number: 4, boot: 40 });
+
+    fn run(number: u64) -> MemberRun {
+        MemberRun { number, boot: number * 10 }
+    }
+
+    /// Checks which version the leader chooses. `reports` are the reports of members 2 and 3:
+    /// member, run, version, and age in milliseconds.
+    fn check(reports: &[(u64, u64, ClusterVersion, u64)], newest: [u64; 2], expect: Option<ClusterVersion>) {
+        let now = Duration::from_secs(60);
+        let mut supported_versions = SupportedVersions { own: 8, ..SupportedVersions::new(6) };
+        for (id, number, version, ago) in reports {
+            supported_versions
+                .reports
+                .insert(NodeId(*id), (run(*number), *version, now - Duration::from_millis(*ago)));
+        }
+        let members = [ME, (NodeId(2), run(newest[0])), (NodeId(3), run(newest[1]))];
+        let common = supported_versions.common(now, ME, members.into_iter());
+        assert_eq!(common.as_ref().map(|(to, _)| *to), expect, "{reports:?} {newest:?}");
+        assert!(common.is_none_or(|(_, counted)| counted.len() == 3));
+    }
+
+    #[test]
+    fn the_version_is_the_highest_that_all_members_reported_recently() {
+        check(&[(2, 5, 7, 100), (3, 5, 8, 100)], [5, 5], Some(7));
+        check(&[(2, 5, 8, 100), (3, 5, 8, 100)], [5, 5], Some(8));
+        check(&[(2, 5, 6, 100), (3, 5, 8, 100)], [5, 5], None);
+        // One member has not reported, has reported long ago, or has restarted since.
+        check(&[(3, 5, 8, 100)], [5, 5], None);
+        check(&[(2, 5, 8, 5_000), (3, 5, 8, 100)], [5, 5], None);
+        check(&[(2, 5, 8, 100), (3, 5, 8, 100)], [5, 6], None);
+    }
+}

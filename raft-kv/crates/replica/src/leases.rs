@@ -1,0 +1,379 @@
+//! The leader's timers for leases. Granting and ending a lease are log entries. Only the leader
+//! decides when a lease expires, and its decision carries its term.
+//!
+//! A lease never ends earlier than its time to live after the last renewal that a quorum confirmed.
+//! A new leader gives every lease its full time to live.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raft_kv_store::LeaseChange;
+use raft_kv_store::command::Command;
+use raft_kv_types::error::{Error, NotDone};
+use raft_kv_types::{LeaseId, LeaseStatus, NodeId};
+
+use crate::{limits, mutation};
+
+/// An expiry that is not applied within this time is proposed again.
+const EXPIRY_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Default)]
+struct LeaseDeadlines {
+    /// When each lease expires.
+    due: BTreeMap<LeaseId, Duration>,
+    /// The same, ordered by time.
+    by_time: BTreeSet<(Duration, LeaseId)>,
+    /// Expired leases whose expiry is proposed and not applied yet, with the time of the proposal.
+    expiring: BTreeMap<LeaseId, Duration>,
+    /// The same, ordered by time, so that expiries to propose again are found without a search.
+    proposed: BTreeSet<(Duration, LeaseId)>,
+    /// The number of leases examined to find expired ones.
+    #[cfg(test)]
+    looked_at: usize,
+}
+
+/// All leases, and their timers while this member leads.
+#[derive(Debug, Default)]
+pub struct LeaseTimers {
+    /// The time to live granted to each lease, in seconds, and the node whose client requested it.
+    granted: BTreeMap<LeaseId, (i64, Option<NodeId>)>,
+    /// The number of leases that clients of each node requested.
+    by_node: BTreeMap<Option<NodeId>, usize>,
+    deadlines: Option<LeaseDeadlines>,
+}
+
+/// The result of a lease renewal or query.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum LeaseLookup {
+    /// The lease and its remaining time.
+    Status(LeaseStatus),
+    /// The lease does not exist.
+    NotFound,
+    /// The lease is being ended. Ask again when that is applied.
+    Expiring,
+}
+
+fn time_of(ttl: i64) -> Duration {
+    Duration::from_secs(ttl.max(0).unsigned_abs())
+}
+
+impl LeaseTimers {
+    /// Replaces all leases with those in the state.
+    pub fn reset(&mut self, leases: &[LeaseChange], now: Duration) {
+        let leads = self.deadlines.is_some();
+        *self = Self::default();
+        self.applied(leases, now);
+        if leads {
+            self.start_leading(now);
+        }
+    }
+
+    /// Rejects a command that grants a lease to a client that has its share of
+    /// [`limits::MAX_LEASES`]: as many as are still free. Those that are being granted are not
+    /// counted, so the client can have a few more.
+    pub fn admit(&self, command: &Command) -> Result<(), Error> {
+        let node = command.node_and_command().0;
+        if node.is_none() || !matches!(command.caller_and_command().1, Command::LeaseGrant { .. }) {
+            return Ok(());
+        }
+        let held = self.by_node.get(&node).copied().unwrap_or_default();
+        let free = limits::MAX_LEASES.saturating_sub(self.granted.len());
+        if held < free { Ok(()) } else { Err(Error::NotDone(NotDone::limit_reached("leases"))) }
+    }
+
+    /// Takes in which leases were granted or ended by applied entries.
+    pub fn applied(&mut self, changes: &[LeaseChange], now: Duration) {
+        for change in changes {
+            match *change {
+                LeaseChange::Granted { id, ttl, node } => {
+                    self.granted.insert(id, (ttl, node));
+                    *self.by_node.entry(node).or_default() += 1;
+                    self.set(id, now + time_of(ttl));
+                }
+                LeaseChange::Ended { id } => {
+                    if let Some((_, node)) = self.granted.remove(&id)
+                        && let Entry::Occupied(mut held) = self.by_node.entry(node)
+                    {
+                        *held.get_mut() -= 1;
+                        if *held.get() == 0 {
+                            held.remove();
+                        }
+                    }
+                    if let Some(deadlines) = &mut self.deadlines {
+                        if let Some(proposed) = deadlines.expiring.remove(&id) {
+                            deadlines.proposed.remove(&(proposed, id));
+                        }
+                        if let Some(due) = deadlines.due.remove(&id) {
+                            deadlines.by_time.remove(&(due, id));
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    fn set(&mut self, id: LeaseId, due: Duration) {
+        if let Some(deadlines) = &mut self.deadlines {
+            if let Some(before) = deadlines.due.insert(id, due) {
+                deadlines.by_time.remove(&(before, id));
+            }
+            deadlines.by_time.insert((due, id));
+        }
+    }
+
+    /// This member became the leader: every lease gets its full time to live.
+    pub fn start_leading(&mut self, now: Duration) {
+        self.deadlines = Some(LeaseDeadlines::default());
+        for (id, (ttl, _)) in self.granted.clone() {
+            let time = if mutation!(ExpireLeasesImmediately) { Duration::ZERO } else { time_of(ttl) };
+            self.set(id, now + time);
+        }
+    }
+
+    /// This member does not lead any more.
+    pub fn stop_leading(&mut self) {
+        self.deadlines = None;
+    }
+
+    /// Renews a lease or returns its remaining time. Only for a leader that a quorum has confirmed
+    /// since the request arrived.
+    pub fn lookup(&mut self, id: LeaseId, renew: bool, now: Duration) -> LeaseLookup {
+        let Some(&(ttl, _)) = self.granted.get(&id) else {
+            return LeaseLookup::NotFound;
+        };
+        let Some(deadlines) = &self.deadlines else {
+            return LeaseLookup::Expiring;
+        };
+        if deadlines.expiring.contains_key(&id) {
+            return LeaseLookup::Expiring;
+        }
+        if renew {
+            self.set(id, now + time_of(ttl));
+        }
+        let due =
+            self.deadlines.as_ref().and_then(|deadlines| deadlines.due.get(&id).copied()).unwrap_or(now);
+        let left = due.saturating_sub(now).as_secs_f64().ceil() as u64;
+        let (remaining, granted) = (Some(Duration::from_secs(left)), time_of(ttl));
+        LeaseLookup::Status(LeaseStatus { id, remaining, granted, keys: Vec::new() })
+    }
+
+    /// The leases in the order in which they expire; empty if this member does not lead.
+    pub fn by_expiry(&self) -> Vec<LeaseId> {
+        let ordered = |deadlines: &LeaseDeadlines| {
+            deadlines.proposed.iter().chain(&deadlines.by_time).map(|(_, id)| *id).collect()
+        };
+        self.deadlines.as_ref().map(ordered).unwrap_or_default()
+    }
+
+    /// Returns expired leases that are not being ended yet, at most as many as fit one log entry.
+    /// The cost depends on the number returned, not on the number of leases.
+    pub fn expire(&mut self, now: Duration) -> Vec<LeaseId> {
+        let Some(deadlines) = &mut self.deadlines else {
+            return Vec::new();
+        };
+        let mut ids = Vec::new();
+        while ids.len() < limits::MAX_LEASES_PER_EXPIRY
+            && let Some(id) = deadlines.next_due(now)
+        {
+            deadlines.expiring.insert(id, now);
+            deadlines.proposed.insert((now, id));
+            ids.push(id);
+        }
+        ids
+    }
+}
+
+impl LeaseDeadlines {
+    /// Takes the next expired lease: first those to be proposed again, then new ones.
+    fn next_due(&mut self, now: Duration) -> Option<LeaseId> {
+        #[cfg(test)]
+        {
+            self.looked_at += 1;
+        }
+        if let Some(&(proposed, id)) = self.proposed.first()
+            && proposed + EXPIRY_RETRY_INTERVAL <= now
+        {
+            self.proposed.pop_first();
+            return Some(id);
+        }
+        let &(due, id) = self.by_time.first()?;
+        if due > now {
+            return None;
+        }
+        self.by_time.pop_first();
+        self.due.remove(&id);
+        Some(id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const fn s(seconds: u64) -> Duration {
+        Duration::from_secs(seconds)
+    }
+
+    const NONE: [LeaseId; 0] = [];
+
+    fn granted(id: LeaseId, ttl: i64) -> LeaseChange {
+        LeaseChange::Granted { id, ttl, node: None }
+    }
+
+    fn leading(leases: &[(LeaseId, i64)]) -> LeaseTimers {
+        let mut all = LeaseTimers::default();
+        let leases: Vec<_> = leases.iter().map(|&(id, ttl)| granted(id, ttl)).collect();
+        all.reset(&leases, s(0));
+        all.start_leading(s(100));
+        all
+    }
+
+    #[test]
+    fn a_new_leader_gives_every_lease_its_full_time() {
+        let mut leases = leading(&[(1, 5), (2, 10)]);
+        assert_eq!(leases.expire(s(105) - Duration::from_nanos(1)), NONE);
+        assert_eq!(leases.expire(s(105)), vec![1]);
+        assert_eq!(leases.expire(s(110)), vec![1, 2], "an expiry that is not applied yet is proposed again");
+        leases.stop_leading();
+        assert_eq!(leases.expire(s(1_000)), NONE);
+        leases.start_leading(s(2_000));
+        assert_eq!(leases.expire(s(2_004)), NONE);
+    }
+
+    #[test]
+    fn leases_are_listed_in_the_order_of_their_expiry() {
+        let mut leases = leading(&[(1, 30), (2, 10), (3, 20)]);
+        assert_eq!(leases.by_expiry(), [2, 3, 1]);
+        leases.lookup(3, true, s(119));
+        assert_eq!(leases.by_expiry(), [2, 1, 3]);
+        assert_eq!(leases.expire(s(110)), vec![2]);
+        assert_eq!(leases.by_expiry(), [2, 1, 3], "it still exists");
+        leases.stop_leading();
+        assert_eq!(leases.by_expiry(), NONE);
+    }
+
+    #[test]
+    fn a_follower_expires_no_lease() {
+        let mut leases = LeaseTimers::default();
+        leases.reset(&[granted(1, 5)], s(0));
+        leases.applied(&[granted(2, 2)], s(1));
+        assert_eq!(leases.expire(s(1_000)), NONE);
+        assert_eq!(leases.lookup(1, true, s(1)), LeaseLookup::Expiring);
+    }
+
+    #[test]
+    fn a_renewal_counts_from_when_it_was_confirmed() {
+        let mut leases = leading(&[(1, 5)]);
+        let left = |asked: LeaseLookup| match asked {
+            LeaseLookup::Status(status) => (status.remaining, status.granted),
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(left(leases.lookup(1, false, s(103))), (Some(s(2)), s(5)));
+        assert_eq!(left(leases.lookup(1, true, s(104))), (Some(s(5)), s(5)));
+        assert_eq!(leases.expire(s(108)), NONE);
+        assert_eq!(leases.expire(s(109)), vec![1]);
+        assert_eq!(leases.lookup(1, true, s(109)), LeaseLookup::Expiring, "it can't be renewed any more");
+        leases.applied(&[LeaseChange::Ended { id: 1 }], s(110));
+        assert_eq!(leases.lookup(1, true, s(110)), LeaseLookup::NotFound);
+        assert_eq!(leases.expire(s(1_000)), NONE);
+    }
+
+    #[test]
+    fn a_lease_granted_again_with_the_same_id_has_a_new_deadline() {
+        let mut leases = leading(&[(1, 5)]);
+        let changes = [LeaseChange::Ended { id: 1 }, granted(1, 50)];
+        leases.applied(&changes, s(104));
+        assert_eq!(leases.expire(s(153)), NONE);
+        assert_eq!(leases.expire(s(154)), vec![1]);
+    }
+
+    #[test]
+    fn many_leases_expire_in_several_entries() {
+        let most = limits::MAX_LEASES_PER_EXPIRY as LeaseId;
+        let all: Vec<_> = (1..=2 * most + 1).map(|id| (id, 5)).collect();
+        let mut leases = leading(&all);
+        let sizes = [(); 4].map(|()| leases.expire(s(105)).len() as LeaseId);
+        assert_eq!(sizes, [most, most, 1, 0]);
+    }
+
+    /// The number of leases examined since the timers were started.
+    fn looked_at(leases: &LeaseTimers) -> usize {
+        leases.deadlines.as_ref().map_or(0, |deadlines| deadlines.looked_at)
+    }
+
+    #[test]
+    fn the_cost_of_expiry_depends_on_the_expired_leases() {
+        const LEASES: LeaseId = 100_000;
+        let all: Vec<_> = (1..=LEASES).map(|id| (id, if id <= 1_000 { 5 } else { 60 })).collect();
+        let mut leases = leading(&all);
+        // Nothing has expired: each call examines one lease, however many calls and renewals there
+        // are.
+        for round in 0..1_000 {
+            assert!(matches!(leases.lookup(LEASES - round, true, s(104)), LeaseLookup::Status(_)));
+            assert_eq!(leases.expire(s(104)), NONE);
+        }
+        assert_eq!(looked_at(&leases), 1_000);
+        // A thousand leases have expired: only those are examined, and one more at the end of a
+        // call.
+        let before = looked_at(&leases);
+        let sizes = [(); 5].map(|()| leases.expire(s(105)).len());
+        assert_eq!(sizes, [256, 256, 256, 232, 0]);
+        assert_eq!(looked_at(&leases) - before, 1_000 + 2);
+        // None of these expiries is applied yet: they cost nothing until they are proposed again.
+        let before = looked_at(&leases);
+        (0..1_000).for_each(|_| assert_eq!(leases.expire(s(106)), NONE));
+        assert_eq!(looked_at(&leases) - before, 1_000);
+        let again: usize = [(); 4].map(|()| leases.expire(s(110)).len()).iter().sum();
+        assert_eq!(again, 1_000);
+        // Once the expiries are applied, nothing is left of these leases.
+        let ended: Vec<_> = (1..=1_000).map(|id| LeaseChange::Ended { id }).collect();
+        leases.applied(&ended, s(111));
+        assert_eq!(leases.expire(s(150)), NONE);
+        assert_eq!(leases.lookup(1, true, s(150)), LeaseLookup::NotFound);
+    }
+
+    #[test]
+    fn a_new_leader_restarts_the_deadlines_of_100_000_leases() {
+        let all: Vec<_> = (1..=100_000).map(|id| (id, 5)).collect();
+        let mut leases = leading(&all);
+        assert_eq!(leases.expire(s(105)).len(), limits::MAX_LEASES_PER_EXPIRY);
+        leases.stop_leading();
+        leases.start_leading(s(200));
+        assert_eq!(leases.expire(s(205) - Duration::from_nanos(1)), NONE);
+        assert_eq!(looked_at(&leases), 1);
+        let calls = 100_000usize.div_ceil(limits::MAX_LEASES_PER_EXPIRY);
+        let ended: usize = (0..calls).map(|_| leases.expire(s(205)).len()).sum();
+        assert_eq!((ended, leases.expire(s(205)).len()), (100_000, 0));
+    }
+
+    #[test]
+    fn a_client_leaves_leases_to_others() {
+        let grant = |node: u64| Command::From {
+            node: NodeId(node),
+            command: Box::new(Command::LeaseGrant { id: 1, ttl: 5 }),
+        };
+        let half = limits::MAX_LEASES as LeaseId / 2;
+        let of_one = |id| LeaseChange::Granted { id, ttl: 5, node: Some(NodeId(1)) };
+        let mut leases = LeaseTimers::default();
+        leases.reset(&(1..half).map(of_one).collect::<Vec<_>>(), s(0));
+        assert_eq!(leases.admit(&grant(1)), Ok(()));
+        leases.applied(&[of_one(half)], s(0));
+        assert_eq!(leases.admit(&grant(1)), Err(Error::NotDone(NotDone::limit_reached("leases"))));
+        assert_eq!(leases.admit(&grant(2)), Ok(()));
+        assert_eq!(leases.admit(&Command::LeaseGrant { id: 1, ttl: 5 }), Ok(()), "of a member itself");
+        let ended: Vec<_> = (1..=half).map(|id| LeaseChange::Ended { id }).collect();
+        leases.applied(&ended[..1], s(0));
+        assert_eq!(leases.admit(&grant(1)), Ok(()));
+        leases.applied(&ended, s(0));
+        assert!(leases.by_node.is_empty());
+    }
+
+    #[test]
+    fn a_snapshot_restarts_the_deadlines() {
+        let mut leases = leading(&[(1, 5)]);
+        leases.reset(&[granted(2, 5)], s(104));
+        assert_eq!(leases.lookup(1, false, s(104)), LeaseLookup::NotFound);
+        assert_eq!((leases.expire(s(108)), leases.expire(s(109))), (vec![], vec![2]));
+    }
+}

@@ -1,0 +1,72 @@
+//! The limits that this crate enforces, and those of the crates below it.
+
+use std::time::Duration;
+
+pub use raft_kv_consensus::limits::*;
+pub use raft_kv_store::limits::*;
+
+// Keys, values and requests
+
+/// Default timeout of a request.
+pub const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
+
+// Leases
+
+/// Maximum number of leases. One client can have half of them. Only the members themselves can have
+/// more, for example for the sessions of workers.
+pub const MAX_LEASES: usize = 500_000;
+
+// Ranges and watches
+
+/// Maximum size of the events in one message to a watcher, in bytes. A single larger revision has
+/// its own message.
+pub const WATCH_BATCH_BYTES: usize = 1024 * 1024;
+
+// Members, nodes and certificates
+
+/// Maximum number of read replicas that share one copy of the leader's entries.
+pub const REPLICA_GROUP: usize = 8;
+/// How long the leader waits for a voter before it commits entries with the witness instead.
+pub const WITNESS_WAIT: Duration = Duration::from_millis(300);
+
+// Quota and disk space
+
+/// How often a member checks its free disk space.
+pub const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a member checks its free disk space when it is close to the reserve.
+pub const LOW_DISK_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The low-disk alarm of a member is deactivated if the leader has not heard from the member for
+/// this long.
+pub const DISK_ALARM_TIMEOUT: Duration = Duration::from_secs(10);
+
+// Recovery and restore
+
+/// The default increase of the revision for a new epoch or a restored cluster. It covers a week of
+/// 1,500 writes per second that the surviving data does not contain.
+pub const RECOVERY_REVISIONS: i64 = 1_000_000_000;
+/// The increase of the term for a new epoch. It covers 30 years with one election per second.
+pub const RECOVERY_TERMS: u64 = 1_000_000_000;
+
+// Snapshots between members
+
+/// How long the checkpoint of an interrupted transfer, and the log after it, are kept for the next
+/// attempt.
+pub const CHECKPOINT_RETENTION: Duration = Duration::from_secs(60);
+
+// The Raft log and its clock
+
+/// Maximum number of requests that are combined into one log entry.
+pub const MAX_ENTRY_BATCH_REQUESTS: usize = 256;
+/// Maximum size of committed entries that wait for the state machine, in bytes. Beyond it,
+/// proposals are rejected.
+pub const MAX_APPLY_LAG_BYTES: usize = 32 * 1024 * 1024;
+/// Maximum number of local requests that wait for a response on one node.
+pub const MAX_WAITING_REQUESTS: usize = 32 * 1024;
+/// Maximum size of the local requests that wait for a response on one node, in bytes. Each counts
+/// with its size and `WAITING_REQUEST_BYTES`. One caller can use half of it.
+pub const MAX_WAITING_BYTES: usize = 64 * 1024 * 1024;
+/// Duration of one tick of Raft's clock.
+pub const TICK: Duration = Duration::from_millis(50);
+/// How long a leader may delay notifying the other members of committed entries if none of their
+/// clients waits for them. The next entries carry the same information.
+pub const MAX_COMMIT_NOTIFICATION_DELAY: Duration = Duration::from_millis(2);

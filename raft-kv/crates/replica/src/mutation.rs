@@ -1,0 +1,54 @@
+//! The deliberate bugs of this crate and of those below it. A test must detect each of them.
+
+pub use raft_kv_consensus::mutation::*;
+pub use raft_kv_store::mutation::*;
+
+raft_kv_types::mutations! {
+    /// The leader responds to a write before a quorum has stored it.
+    RespondBeforeQuorum,
+    /// A retried linearizable read reuses its previous context.
+    ReuseReadContext,
+    /// A linearizable read is served before its index has been applied.
+    ReadBeforeApplied,
+    /// A leader serves linearizable reads without confirming that it is still the leader.
+    SkipReadConfirmation,
+    /// A leader renews leases without confirming that it is still the leader.
+    SkipRenewalConfirmation,
+    /// A request is retried as soon as the leader changes, although it may still be executed.
+    RetryTooEarly,
+    /// A request that times out while it is in progress is reported as not executed.
+    UnknownAsNotDone,
+    /// The log is truncated for a received snapshot before the snapshot is installed.
+    TruncateBeforeInstall,
+    /// The log is truncated up to the applied index, even if the state has not been flushed.
+    TruncateUnflushed,
+    /// A new leader expires all leases immediately.
+    ExpireLeasesImmediately,
+    /// The verification of any certificate with the same root as the newest one counts for the
+    /// newest one.
+    VerifyByRoot,
+    /// A member starts with a directory that is older than its last known run.
+    IgnoreRun,
+    /// A member starts although its directory lacks votes or entries that other members have seen.
+    IgnoreMissingPromise,
+    /// A read replica becomes a voter when it has caught up.
+    PromoteReplica,
+    /// A member that may vote accepts appends from others than the leader.
+    VoterAcceptsRelayed,
+    /// A spare that does not respond, or that is behind, gets a vote.
+    PromoteAbsentSpare,
+    /// A witness receives entries before the leader has them on its disk.
+    WitnessAheadOfLeader,
+    /// A witness receives entries before the voters that are in sync.
+    WitnessAheadOfVoters,
+    /// A witness receives entries that only a leader has whose removal is about to be committed.
+    WitnessFollowsLeavingLeader,
+    /// The last voter with data can be removed if a witness remains.
+    LeaveWitnessAlone,
+    /// A received snapshot replaces the state although the sender's files were damaged.
+    InstallDamaged,
+    /// A leader proposes a request that its sender has cancelled.
+    ProposeCancelledRequest,
+    /// A leader delays notifying the other members of a commit that one of their clients waits for.
+    DelayCommitNotification,
+}

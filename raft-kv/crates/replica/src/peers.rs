@@ -1,0 +1,234 @@
+//! Handles frames from other members. Raft's messages go to the core in one piece. Forwarded
+//! requests are accepted if this member leads. Responses go to local clients.
+//!
+//! The sender is verified by its certificate and speaks only for itself.
+
+use std::time::Duration;
+
+use raft_kv_consensus::raft::{LogView, RaftInput};
+use raft_kv_store::Proposal;
+use raft_kv_types::error::{Error, NotDone, StorageFailure};
+use raft_kv_types::log_limit::LogLimit;
+use raft_kv_types::{ConfProposal, LeaseId, LeaseStatus, NodeId, RequestId, Term};
+
+use crate::reads::{IndexWaiter, LeaseCaller};
+use crate::replica::{Replica, ReplicaOutput};
+use crate::request::{NodeRequest, NodeResponse};
+use crate::wire::PeerFrame;
+use crate::{limits, request};
+
+impl<L: LogView> Replica<L> {
+    pub(crate) fn handle_frames(
+        &mut self,
+        now: Duration,
+        frames: Vec<(NodeId, PeerFrame)>,
+        out: &mut ReplicaOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        let (mut messages, mut orders) = (Vec::new(), Vec::new());
+        for (from, frame) in frames {
+            if from == self.me {
+                static OWN_ID: LogLimit = LogLimit::new();
+                // Only a copy of this member's own data directory has the key for its ID.
+                if let Some(omitted) = OWN_ID.admit() {
+                    tracing::warn!(omitted, "dropped a frame from a node that has this member's id");
+                }
+                continue;
+            }
+            match frame {
+                PeerFrame::Raft(_) | PeerFrame::Positions(_) => {
+                    let Some(message) = self.raft_message(frame).filter(|_| self.accepts_raft(from, out))
+                    else {
+                        continue;
+                    };
+                    if let Some(promise) = message.promise() {
+                        self.directory_check.note_promise(from, promise);
+                    }
+                    messages.push((from, message));
+                }
+                PeerFrame::Relayed(append) if self.accepts_relayed(&append) => {
+                    messages.push((append.from(), append))
+                }
+                PeerFrame::Relayed(_) => {}
+                PeerFrame::Relay(order) => orders.push((from, *order)),
+                PeerFrame::LastPromise { term, index } => {
+                    self.directory_check.note_promise(from, (term, index))
+                }
+                PeerFrame::AnnounceRun { run, end } => self.handle_run(now, from, run, end, out),
+                PeerFrame::RunReply { run, stale, leads, conf, applied } => {
+                    self.directory_check.note_conf(conf, applied, self.applied.index);
+                    self.handle_run_reply(now, from, (run, stale, leads), out)
+                }
+                PeerFrame::Forward { term, proposals } => self.handle_forwarded(from, term, proposals, out),
+                PeerFrame::ForwardConf { term, proposal } => {
+                    self.handle_forwarded_conf(now, from, term, proposal, out)?
+                }
+                PeerFrame::Declined { requests, why } => {
+                    for request in requests {
+                        self.handle_declined(&request, &why, out);
+                    }
+                }
+                PeerFrame::ReadIndex { context } => {
+                    if self.leads() {
+                        self.reads.add(IndexWaiter::Remote { from, context });
+                    } else {
+                        out.frames.push((from, PeerFrame::ReadConfirmed { context, index: None }));
+                    }
+                }
+                PeerFrame::ReadConfirmed { context, index: Some(index) } => {
+                    for (to, context) in self.reads.confirm(from, context, index) {
+                        out.frames.push((to, PeerFrame::ReadConfirmed { context, index: Some(index) }));
+                    }
+                }
+                PeerFrame::ReadConfirmed { .. } => {} // repeated at a later tick
+                PeerFrame::LeaseCall { request, id, renew } => {
+                    self.handle_lease_call(from, request, id, renew, out)
+                }
+                PeerFrame::LeaseReply { request, result } => self.handle_lease_reply(&request, result, out),
+                PeerFrame::CloseRequests { term, boot, up_to } => {
+                    self.handle_close(from, (term, boot, up_to))
+                }
+                PeerFrame::RequestsClosed { term, boot, up_to, index } => {
+                    self.handle_closed((term, boot, up_to), index);
+                }
+                PeerFrame::SupportedVersion { run, version } => {
+                    self.note_supported_version(now, from, run, version)
+                }
+                PeerFrame::Transfer { to } => {
+                    if self.leads() {
+                        self.step(now, RaftInput::Transfer { to }, out)?;
+                    }
+                }
+            }
+        }
+        if !messages.is_empty() {
+            self.step(now, RaftInput::Messages(messages), out)?;
+        }
+        orders.into_iter().try_for_each(|(from, order)| self.relay(from, order, out))
+    }
+
+    fn handle_forwarded(
+        &mut self,
+        from: NodeId,
+        term: Term,
+        proposals: Vec<Proposal>,
+        out: &mut ReplicaOutput<L::Write>,
+    ) {
+        let accepting = self.accepts_forwarded(term);
+        let queued: usize = self.forwarded.len() + proposals.len();
+        let why = if !accepting {
+            NotDone::NotLeader
+        } else if queued > limits::MAX_WAITING_REQUESTS || self.apply_lag > limits::MAX_APPLY_LAG_BYTES {
+            NotDone::Busy
+        } else {
+            self.queue_forwarded(from, proposals, out);
+            return;
+        };
+        let requests = proposals.into_iter().map(|proposal| proposal.request).collect();
+        out.frames.push((from, PeerFrame::Declined { requests, why: Error::NotDone(why) }));
+    }
+
+    /// Whether this member proposes requests of other members that were forwarded in `term`. They
+    /// retry the others.
+    fn accepts_forwarded(&self, term: Term) -> bool {
+        self.leads() && self.leadership.term == term && self.stopping.is_none() && !self.core.is_cut_off()
+    }
+
+    fn queue_forwarded(&mut self, from: NodeId, proposals: Vec<Proposal>, out: &mut ReplicaOutput<L::Write>) {
+        for proposal in proposals {
+            // A member forwards requests of its own clients only, within the same limits.
+            let speaks_for_itself = proposal.request.origin == from;
+            match request::admit_command(&proposal.command) {
+                // The request came too late. Its sender retries it under another number.
+                Ok(()) if self.forward_retry.is_closed(&proposal.request) => {}
+                Ok(()) if speaks_for_itself => self.forwarded.push_back(proposal),
+                Ok(()) => warn_of_foreign_origin(from, "a request"),
+                Err(rejection) => {
+                    let requests = vec![proposal.request];
+                    out.frames
+                        .push((from, PeerFrame::Declined { requests, why: Error::Rejected(rejection) }));
+                }
+            }
+        }
+    }
+
+    fn handle_forwarded_conf(
+        &mut self,
+        now: Duration,
+        from: NodeId,
+        term: Term,
+        proposal: ConfProposal,
+        out: &mut ReplicaOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        if proposal.request.is_none_or(|request| request.origin != from) {
+            warn_of_foreign_origin(from, "a membership change");
+            return Ok(());
+        }
+        if !self.accepts_forwarded(term) {
+            self.decline(proposal.request, Error::NotDone(NotDone::NotLeader), out);
+            return Ok(());
+        }
+        if proposal.request.is_some_and(|request| self.forward_retry.is_closed(&request)) {
+            return Ok(()); // too late; its sender retries it under another number
+        }
+        if let Err(error) = request::admit(&NodeRequest::Conf(proposal.change.clone())) {
+            self.decline(proposal.request, error, out);
+            return Ok(());
+        }
+        self.propose_conf(now, proposal, out)
+    }
+
+    fn handle_declined(&mut self, request: &RequestId, why: &Error, out: &mut ReplicaOutput<L::Write>) {
+        if request.origin == self.me {
+            self.decline(Some(*request), why.clone(), out);
+        }
+    }
+
+    fn handle_lease_call(
+        &mut self,
+        from: NodeId,
+        request: RequestId,
+        id: LeaseId,
+        renew: bool,
+        out: &mut ReplicaOutput<L::Write>,
+    ) {
+        let busy = self.reads.len() > limits::MAX_WAITING_REQUESTS;
+        if request.origin == from && self.leads() && !busy {
+            self.reads.add(IndexWaiter::Lease { to: LeaseCaller::Remote(from, request), id, renew });
+        } else {
+            let result = Err(Error::NotDone(if busy { NotDone::Busy } else { NotDone::NotLeader }));
+            out.frames.push((from, PeerFrame::LeaseReply { request, result }));
+        }
+    }
+
+    fn handle_lease_reply(
+        &mut self,
+        request: &RequestId,
+        result: Result<LeaseStatus, Error>,
+        out: &mut ReplicaOutput<L::Write>,
+    ) {
+        if request.boot != self.boot || request.origin != self.me {
+            return;
+        }
+        let Some(((ticket, id, renew), _)) = self.lease_calls.remove(&request.seq) else {
+            return;
+        };
+        match result {
+            // The leader changed: the request is sent again at the next tick, until it times out.
+            Err(Error::NotDone(NotDone::NotLeader)) => {
+                self.lease_retries.push((ticket, id, renew));
+            }
+            result => {
+                if self.pending_reads.remove(&ticket).is_some() {
+                    out.answers.push((ticket, result.map(NodeResponse::Lease)));
+                }
+            }
+        }
+    }
+}
+
+fn warn_of_foreign_origin(from: NodeId, what: &str) {
+    static DROPPED: LogLimit = LogLimit::new();
+    if let Some(omitted) = DROPPED.admit() {
+        tracing::warn!(%from, omitted, "dropped {what} that claims another origin");
+    }
+}

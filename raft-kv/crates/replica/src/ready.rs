@@ -1,0 +1,505 @@
+//! Distributes what Raft returns, and does what is due: deadlines, changes of leadership, reads,
+//! promotions and shutdown.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raft_kv_consensus::raft::{LogView, RaftInput, RaftOutput, RaftStatus};
+use raft_kv_store::{CommandResponse, ProposalResult};
+use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure, Unknown};
+use raft_kv_types::{ConfChange, ConfProposal, Leadership, LeaseId, LeaseStatus, NodeId, witness_in};
+
+use crate::apply::{ApplyReport, ApplyWork};
+use crate::feeders::Feeders;
+use crate::leases::LeaseLookup;
+use crate::reads::{IndexWaiter, LeaseCaller};
+use crate::replica::{Replica, ReplicaOutput};
+use crate::request::NodeResponse;
+use crate::wire::PeerFrame;
+use crate::witness_gate::WitnessGate;
+use crate::{membership, mutation};
+
+/// A lease request that the leader has not answered within this time is sent again.
+const LEASE_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
+/// A member that has received a whole snapshot and is silent for this long is probed.
+const INSTALL_PROBE_DELAY: Duration = Duration::from_secs(2);
+/// How long a clean shutdown waits for leadership to move and for requests to be answered.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
+
+impl<L: LogView> Replica<L> {
+    /// Passes an input to Raft and distributes what comes out.
+    pub(crate) fn step(
+        &mut self,
+        now: Duration,
+        input: RaftInput<L::Proof>,
+        out: &mut ReplicaOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        let output = self.core.step(input)?;
+        self.distribute_output(now, output, out);
+        Ok(())
+    }
+
+    fn distribute_output(
+        &mut self,
+        now: Duration,
+        output: RaftOutput<L::Write>,
+        out: &mut ReplicaOutput<L::Write>,
+    ) {
+        if let Some(leadership) = output.leadership {
+            self.leadership_changed(now, leadership, out);
+        }
+        out.silent_leader = output.silent_leader.or(out.silent_leader);
+        let mut orders = Vec::new();
+        for (to, message) in output.messages {
+            self.directory_check.note_own_promise(message.promise());
+            if message.is_snapshot() {
+                self.sending.insert(to);
+                out.snapshots.push((to, message));
+            } else if let Some(order) = self.relay_order(&message) {
+                orders.push(order);
+            } else if let Some(message) = self.pass_gate(now, message) {
+                out.frames.push((to, PeerFrame::Raft(message)));
+            }
+        }
+        // A feeder needs its own append first.
+        out.frames.append(&mut orders);
+        if let Some(meta) = output.install {
+            out.apply.push(ApplyWork::Install(meta));
+            if !mutation!(TruncateBeforeInstall) {
+                self.held_writes.push_back(Vec::new());
+            }
+        }
+        match self.held_writes.back_mut() {
+            Some(held_writes) => held_writes.extend(output.writes),
+            None => out.writes.extend(output.writes),
+        }
+        if !output.committed.is_empty() {
+            self.apply_lag += output.committed.iter().map(crate::apply::size_of_entry).sum::<usize>();
+            out.apply.push(ApplyWork::Entries(output.committed));
+        }
+        for (context, index) in output.reads {
+            for (from, context) in self.reads.confirm(self.me, context, index) {
+                out.frames.push((from, PeerFrame::ReadConfirmed { context, index: Some(index) }));
+            }
+        }
+        for context in output.rejected_reads {
+            self.reads.rejected(context);
+        }
+        self.take_back(output.rejected, out);
+        if let Some(rejected) = output.rejected_conf_change {
+            self.decline(rejected.proposal.request, rejected.reason, out);
+        }
+        if !output.want_snapshot.is_empty() && !self.making_checkpoint {
+            self.making_checkpoint = true;
+            out.make_checkpoint = true;
+        }
+    }
+
+    fn leadership_changed(
+        &mut self,
+        now: Duration,
+        leadership: Leadership,
+        out: &mut ReplicaOutput<L::Write>,
+    ) {
+        let led = self.leads();
+        let leader_before = self.leadership.leader;
+        let moved = leader_before != leadership.leader || self.leadership.term != leadership.term;
+        self.leadership = leadership;
+        if moved {
+            for (from, context) in self.reads.leader_changed() {
+                out.frames.push((from, PeerFrame::ReadConfirmed { context, index: None }));
+            }
+            // The members that forwarded them retry with the new leader, or with this one in its
+            // new term.
+            let forwarded: Vec<_> = self.forwarded.drain(..).collect();
+            for proposal in forwarded {
+                self.decline(Some(proposal.request), Error::NotDone(NotDone::NotLeader), out);
+            }
+            self.forward_retry.leader_changed();
+            (self.feeders, self.witness_gate) = (Feeders::default(), WitnessGate::default());
+            let calls = std::mem::take(&mut self.lease_calls);
+            self.lease_retries.extend(calls.into_values().map(|(call, _)| call));
+            for reader in std::mem::take(&mut self.deferred_renewals) {
+                self.reads.add(reader);
+            }
+        }
+        if self.leads() && (!led || moved) {
+            self.leases.start_leading(now);
+        } else if !self.leads() && led {
+            self.leases.stop_leading();
+        }
+        if mutation!(RetryTooEarly) && moved {
+            self.pending.term_applied(self.leadership.term);
+        }
+        if self.leadership.leader.is_some() && moved {
+            self.pending.wake();
+        }
+        if self.leadership.leader.is_some() && self.leadership.leader != leader_before {
+            for (ticket, _, to) in std::mem::take(&mut self.transfers) {
+                let there = to.is_none() || to == self.leadership.leader;
+                let told =
+                    if there { Ok(NodeResponse::Done) } else { Err(Error::NotDone(NotDone::NotLeader)) };
+                out.answers.push((ticket, told));
+            }
+        }
+        out.leadership = Some(leadership);
+    }
+
+    /// Probes members that received a snapshot but have not reported its installation. A member
+    /// that is probed too early gets a second snapshot for nothing. A member that is never probed
+    /// stays behind if it found the files damaged or if its response was lost.
+    fn probe_snapshot_receivers(
+        &mut self,
+        now: Duration,
+        out: &mut ReplicaOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        let late = |at: &Duration| now.saturating_sub(*at) >= INSTALL_PROBE_DELAY;
+        let due: Vec<NodeId> = self.installing.iter().filter(|(_, at)| late(at)).map(|(to, _)| *to).collect();
+        for to in due {
+            self.installing.remove(&to);
+            if !self.sending.contains(&to) {
+                self.step(now, RaftInput::SnapshotSent { to, ok: true }, out)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Remembers which members respond. Raft itself resets this information every second.
+    fn note_responding_members(&mut self, now: Duration) {
+        if !self.leads() {
+            (self.led_since, self.last_heard, self.responding_since) =
+                (None, BTreeMap::new(), BTreeMap::new());
+            return;
+        }
+        self.led_since.get_or_insert(now);
+        let active = self.core.status().progress.into_iter().filter(|(_, progress)| progress.recent_active);
+        for (id, _) in active {
+            let before = self.last_heard.insert(id, now);
+            if before.is_none_or(|at| now.saturating_sub(at) >= membership::SILENCE) {
+                self.responding_since.insert(id, now);
+            }
+        }
+    }
+
+    /// The status of Raft, in which a member is active if it has responded within [`membership::SILENCE`].
+    pub(crate) fn status_with_recent_responses(&self, now: Duration) -> RaftStatus {
+        let mut status = self.core.status();
+        for (id, _) in self.last_heard.iter().filter(|(_, at)| now.saturating_sub(**at) < membership::SILENCE)
+        {
+            status.progress.entry(*id).and_modify(|progress| progress.recent_active = true);
+        }
+        status
+    }
+
+    pub(crate) fn tick(
+        &mut self,
+        now: Duration,
+        out: &mut ReplicaOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        self.announce_run(now, out);
+        self.check_cluster_version(now, out);
+        // Raft's clock stands still until the check for a stale directory is over: the member does
+        // not campaign before.
+        if !self.directory_check.is_passive() {
+            self.step(now, RaftInput::Tick, out)?;
+        }
+        if self.leadership.leader.is_none()
+            && self.applied.conf.voters == [self.me]
+            && !self.directory_check.is_passive()
+        {
+            self.step(now, RaftInput::Campaign, out)?;
+        }
+        self.probe_snapshot_receivers(now, out)?;
+        self.note_responding_members(now);
+        self.feed_witness(now, true, out);
+        let no_leader = self.leadership.leader.is_none();
+        for (ticket, error) in self.pending.tick(now, no_leader) {
+            out.answers.push((ticket, Err(error)));
+        }
+        self.request_close(now, out);
+        self.expire_reads(now, no_leader, out);
+        self.reads.tick(now, self.leadership.leader);
+        // A request or its response may be lost. Renewing twice has the same effect as renewing
+        // once.
+        let late = |asked: Duration| now.saturating_sub(asked) >= LEASE_REQUEST_TIMEOUT;
+        let retries = &mut self.lease_retries;
+        self.lease_calls.retain(|_, (call, asked)| {
+            if late(*asked) {
+                retries.push(*call);
+            }
+            !late(*asked)
+        });
+        for (ticket, id, renew) in std::mem::take(&mut self.lease_retries) {
+            if self.pending_reads.contains_key(&ticket) {
+                self.send_lease_request(now, ticket, id, renew, out);
+            }
+        }
+        if self.leads() && self.leadership.ready && self.stopping.is_none() {
+            self.promote(now, out)?;
+            self.manage_standbys(now, out)?;
+        }
+        if self.stopping.is_some() {
+            self.transfer_leadership(now, out)?;
+        }
+        self.flush_if_due(now, out);
+        Ok(())
+    }
+
+    fn expire_reads(&mut self, now: Duration, no_leader: bool, out: &mut ReplicaOutput<L::Write>) {
+        let late: Vec<_> = self
+            .pending_reads
+            .iter()
+            .filter(|(_, deadline)| **deadline <= now)
+            .map(|(ticket, _)| *ticket)
+            .collect();
+        if late.is_empty() && self.transfers.is_empty() {
+            return;
+        }
+        let why = if no_leader { NotDone::NoLeader } else { NotDone::Deadline };
+        for ticket in &late {
+            self.pending_reads.remove(ticket);
+            out.answers.push((*ticket, Err(Error::NotDone(why.clone()))));
+        }
+        let pending_reads = &self.pending_reads;
+        let gone = |ticket| !pending_reads.contains_key(&ticket);
+        self.reads.forget(gone);
+        self.lease_calls.retain(|_, ((ticket, ..), _)| pending_reads.contains_key(ticket));
+        let (late, waiting): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut self.transfers).into_iter().partition(|(_, deadline, _)| *deadline <= now);
+        self.transfers = waiting;
+        for (ticket, ..) in late {
+            out.answers.push((ticket, Err(Error::Unknown(Unknown::Deadline))));
+        }
+    }
+
+    fn promote(&mut self, now: Duration, out: &mut ReplicaOutput<L::Write>) -> Result<(), StorageFailure> {
+        let learner = membership::to_promote(&self.members, &self.core.status());
+        learner.map_or(Ok(()), |id| self.propose_own_change(now, ConfChange::Promote(id), out))
+    }
+
+    /// Proposes a membership change that nobody has requested, unless another one is in progress.
+    pub(crate) fn propose_own_change(
+        &mut self,
+        now: Duration,
+        change: ConfChange,
+        out: &mut ReplicaOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        self.step(now, RaftInput::ProposeConf { proposal: ConfProposal { change, request: None } }, out)
+    }
+
+    /// Handles a finished piece of work of the apply stage.
+    pub(crate) fn applied(
+        &mut self,
+        now: Duration,
+        report: ApplyReport,
+        out: &mut ReplicaOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        let newer_term = report.applied.term > self.applied.term;
+        self.applied = report.applied.clone();
+        self.revision = report.revision;
+        self.supported_versions.cluster = self.supported_versions.cluster.max(report.cluster_version);
+        self.apply_lag = self.apply_lag.saturating_sub(report.bytes);
+        self.unflushed += report.bytes;
+        // The flush in progress, if any, may include these writes.
+        self.flush_soon |= report.flush_due && !self.flushing;
+        for outcome in report.outcomes {
+            self.answer(outcome, out);
+        }
+        if report.installed {
+            for ticket in self.pending.skipped(self.applied.term) {
+                out.answers.push((ticket, Err(Error::Unknown(Unknown::SkippedBySnapshot))));
+            }
+            let held_writes = self.held_writes.pop_front();
+            assert!(
+                held_writes.is_some() || mutation!(TruncateBeforeInstall),
+                "writes are held back during each installation"
+            );
+            out.writes.extend(held_writes.unwrap_or_default());
+        }
+        if newer_term {
+            self.pending.term_applied(self.applied.term);
+        }
+        self.retry_closed();
+        match report.all_leases {
+            Some(leases) => self.leases.reset(&leases, now),
+            None => self.leases.applied(&report.leases, now),
+        }
+        if let Some(runs) = report.runs {
+            // The run must be known as soon as this member restarts: see
+            // docs/src/internals/disk-format.md.
+            self.flush_soon = true;
+            self.runs_recorded(runs, out);
+        }
+        if let Some(stranded) = report.stranded {
+            self.stranded = stranded;
+        }
+        if let Some(members) = report.members {
+            // A commit index alone is not synced. If all members crashed, they could forget that
+            // the change was committed. They would then use the old configuration and wait for a
+            // member that may be gone for good.
+            self.flush_soon = true;
+            self.members = members.clone();
+            self.placements = report.placements;
+            let witness = witness_in(&self.placements);
+            if self.core.witness() != witness {
+                self.core.set_witness(witness);
+                self.witness_gate = WitnessGate::default();
+            }
+            self.forget_runs();
+            out.members = Some(members);
+        }
+        if report.erase_to > self.erase_to {
+            self.erase_to = report.erase_to;
+            self.flush_soon |= self.must_erase();
+        }
+        self.step(now, RaftInput::Applied(self.applied.index), out)
+    }
+
+    fn answer(&mut self, outcome: ProposalResult, out: &mut ReplicaOutput<L::Write>) {
+        let Some(ticket) = self.pending.finish(&outcome.request) else {
+            return;
+        };
+        let (revision, term) = (outcome.revision, self.applied.term);
+        let result = match outcome.result {
+            Ok(CommandResponse::TooLarge) => Err(Error::Unknown(Unknown::ResponseTooLarge)),
+            Ok(answer) => Ok(NodeResponse::Applied { revision, term, answer }),
+            Err(rejection) => Err(Error::Rejected(rejection)),
+        };
+        out.answers.push((ticket, result));
+    }
+
+    /// Starts a ReadIndex round for the pending reads.
+    pub(crate) fn confirm_reads(
+        &mut self,
+        now: Duration,
+        out: &mut ReplicaOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        let Some(leader) = self.leadership.leader else {
+            return Ok(());
+        };
+        if !self.leads() {
+            if let Some(context) = self.reads.start(leader, now) {
+                out.frames.push((leader, PeerFrame::ReadIndex { context }));
+            }
+        } else if self.leadership.ready
+            && let Some(context) = self.reads.start(leader, now)
+        {
+            if mutation!(SkipReadConfirmation) {
+                let index = self.applied.index;
+                for (from, context) in self.reads.confirm(self.me, context, index) {
+                    out.frames.push((from, PeerFrame::ReadConfirmed { context, index: Some(index) }));
+                }
+                return Ok(());
+            }
+            self.step(now, RaftInput::Read { context }, out)?;
+        }
+        Ok(())
+    }
+
+    /// Serves the reads whose index is applied.
+    pub(crate) fn serve_reads(&mut self, now: Duration, out: &mut ReplicaOutput<L::Write>) {
+        let mut readers = std::mem::take(&mut self.deferred_renewals);
+        readers.extend(self.reads.ready(self.applied.index));
+        for reader in readers {
+            match reader {
+                IndexWaiter::Local(ticket) => {
+                    if self.pending_reads.remove(&ticket).is_some() {
+                        out.answers.push((ticket, Ok(NodeResponse::MayRead)));
+                    }
+                }
+                IndexWaiter::Lease { to, id, renew } => self.serve_lease(now, to, id, renew, out),
+                IndexWaiter::Remote { .. } => unreachable!("other members' requests wait at those members"),
+            }
+        }
+    }
+
+    fn serve_lease(
+        &mut self,
+        now: Duration,
+        to: LeaseCaller,
+        id: LeaseId,
+        renew: bool,
+        out: &mut ReplicaOutput<L::Write>,
+    ) {
+        let result = if self.leads() {
+            match self.leases.lookup(id, renew, now) {
+                LeaseLookup::Status(status) => Ok(status),
+                LeaseLookup::NotFound if renew => Err(Error::Rejected(Rejection::LeaseNotFound { id })),
+                LeaseLookup::NotFound => Ok(LeaseStatus { id, ..LeaseStatus::default() }),
+                LeaseLookup::Expiring => {
+                    self.deferred_renewals.push(IndexWaiter::Lease { to, id, renew });
+                    return;
+                }
+            }
+        } else {
+            Err(Error::NotDone(NotDone::NotLeader))
+        };
+        self.reply_lease(to, id, renew, result, out);
+    }
+
+    fn reply_lease(
+        &mut self,
+        to: LeaseCaller,
+        id: LeaseId,
+        renew: bool,
+        result: Result<LeaseStatus, Error>,
+        out: &mut ReplicaOutput<L::Write>,
+    ) {
+        match to {
+            LeaseCaller::Remote(from, request) => {
+                out.frames.push((from, PeerFrame::LeaseReply { request, result }));
+            }
+            LeaseCaller::Local(ticket) if result == Err(Error::NotDone(NotDone::NotLeader)) => {
+                self.lease_retries.push((ticket, id, renew));
+            }
+            LeaseCaller::Local(ticket) => {
+                if self.pending_reads.remove(&ticket).is_some() {
+                    out.answers.push((ticket, result.map(NodeResponse::Lease)));
+                }
+            }
+        }
+    }
+
+    /// The process is shutting down: transfers leadership, answers pending requests, then stops.
+    pub(crate) fn stop(
+        &mut self,
+        now: Duration,
+        out: &mut ReplicaOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        if self.stopping.is_none() {
+            self.stopping = Some(now);
+            self.transfer_leadership(now, out)?;
+        }
+        Ok(())
+    }
+
+    /// Transfers leadership, unless a transfer is running. A transfer may fail, and this member may
+    /// win an election while requests are pending, so every tick calls this again.
+    pub(crate) fn transfer_leadership(
+        &mut self,
+        now: Duration,
+        out: &mut ReplicaOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        if self.leads() && self.other_leaders().next().is_some() && self.core.status().transfer_to.is_none() {
+            self.step(now, RaftInput::Transfer { to: None }, out)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn check_stop(&mut self, now: Duration, out: &mut ReplicaOutput<L::Write>) {
+        let Some(since) = self.stopping else {
+            return;
+        };
+        let alone = self.other_leaders().next().is_none();
+        let quiet = self.pending.is_empty() && self.pending_reads.is_empty();
+        if ((!self.leads() || alone) && quiet) || now.saturating_sub(since) >= SHUTDOWN_TIMEOUT {
+            for (ticket, error) in self.pending.stop() {
+                out.answers.push((ticket, Err(error)));
+            }
+            for ticket in std::mem::take(&mut self.pending_reads).into_keys() {
+                out.answers.push((ticket, Err(Error::NotDone(NotDone::ShuttingDown))));
+            }
+            out.stopped = true;
+        }
+    }
+}

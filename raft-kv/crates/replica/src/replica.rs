@@ -1,0 +1,451 @@
+//! One member's decisions: everything between clients, peers, the log and the state machine.
+//!
+//! The code is pure: inputs and the time are arguments, effects are return values. A request is
+//! never answered before its entry is applied. A read is never served without a confirmed index. A
+//! lease expiry proposed by a deposed leader has no effect. [`Replica::process`] calls the stages
+//! in the order of the data flow.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::{Duration, SystemTime};
+
+use raft_kv_consensus::raft::{LogView, PeerMessage, RaftCore, RaftInput, RaftOptions, RaftStatus};
+use raft_kv_store::Proposal;
+use raft_kv_types::error::{Error, StorageFailure};
+use raft_kv_types::time::to_millis;
+use raft_kv_types::{
+    Index, Leadership, LeaseId, Member, MemberRun, NodeId, Placements, Revision, SnapshotMeta,
+    StaleDirectory, setters, witness_in,
+};
+
+use crate::apply::{ApplyReport, ApplyWork};
+use crate::cluster_version::SupportedVersions;
+use crate::feeders::Feeders;
+use crate::forward_retry::ForwardRetry;
+use crate::leases::LeaseTimers;
+use crate::limits;
+use crate::pending_requests::{PendingRequests, ProposalCounts};
+use crate::reads::{IndexWaiter, ReadIndexQueue};
+use crate::request::{LocalRequest, NodeResponse, Ticket};
+use crate::stale_directory_check::StaleDirectoryCheck;
+use crate::wire::PeerFrame;
+use crate::witness_gate::WitnessGate;
+
+/// An event that a replica handles.
+#[derive(Debug)]
+pub enum ReplicaInput<P> {
+    /// [`limits::TICK`] has passed.
+    Tick,
+    /// Frames from verified members. A Raft snapshot message arrives here only after all of its
+    /// files are on this member's disk.
+    Frames(Vec<(NodeId, PeerFrame)>),
+    /// Requests from clients of this member.
+    Requests(Vec<LocalRequest>),
+    /// A log write is on disk.
+    Durable(P),
+    /// The apply stage finished a piece of work. Boxed, because most calls have no such input.
+    Applied(Box<ApplyReport>),
+    /// The connection to a member broke, or its send queue overflowed.
+    Unreachable(NodeId),
+    /// The process of a member has exited: the response to [`ReplicaOutput::silent_leader`].
+    ProcessExited(NodeId),
+    /// A checkpoint is ready to be sent to members that are too far behind.
+    CheckpointMade(SnapshotMeta),
+    /// The transfer of a snapshot ended.
+    SnapshotSent {
+        /// The receiver.
+        to: NodeId,
+        /// Whether the receiver has the whole snapshot.
+        ok: bool,
+    },
+    /// Everything applied up to here survives a crash without the log.
+    Flushed(SnapshotMeta),
+    /// The process is shutting down.
+    Stop,
+}
+
+/// What one call of [`Replica::process`] causes. Frames are sent first, then the writes go to the
+/// log.
+#[derive(Debug)]
+pub struct ReplicaOutput<W> {
+    /// Frames to send to members.
+    pub frames: Vec<(NodeId, PeerFrame)>,
+    /// Snapshots to send from the newest checkpoint: the receiver and the Raft message.
+    pub snapshots: Vec<(NodeId, PeerMessage)>,
+    /// Writes for the log, in order.
+    pub writes: Vec<W>,
+    /// Work for the apply stage, in order.
+    pub apply: Vec<ApplyWork>,
+    /// Responses to local requests.
+    pub answers: Vec<(Ticket, Result<NodeResponse, Error>)>,
+    /// Whether to make a checkpoint of the state.
+    pub make_checkpoint: bool,
+    /// Whether to flush the state.
+    pub flush: bool,
+    /// Whether that flush also erases data sealed with a retired data key from the state's files.
+    pub rewrite: bool,
+    /// The log was truncated up to this index. Older checkpoints are of no use.
+    pub cut: Option<Index>,
+    /// Set when the role, the term or the leader changed.
+    pub leadership: Option<Leadership>,
+    /// The leader has missed heartbeats: check whether its process still runs.
+    pub silent_leader: Option<NodeId>,
+    /// Set when the members changed.
+    pub members: Option<Vec<Member>>,
+    /// This member's data directory is an old copy. The member must not vote or acknowledge
+    /// anything, and stops.
+    pub stale_directory: Option<StaleDirectory>,
+    /// When to call [`Replica::process`] again, even without input.
+    pub wake: Option<Duration>,
+    /// Nothing prevents the process from exiting any more.
+    pub stopped: bool,
+}
+
+impl<W> Default for ReplicaOutput<W> {
+    fn default() -> Self {
+        Self {
+            frames: Vec::new(),
+            snapshots: Vec::new(),
+            writes: Vec::new(),
+            apply: Vec::new(),
+            answers: Vec::new(),
+            make_checkpoint: false,
+            flush: false,
+            rewrite: false,
+            cut: None,
+            leadership: None,
+            silent_leader: None,
+            members: None,
+            stale_directory: None,
+            wake: None,
+            stopped: false,
+        }
+    }
+}
+
+/// When the state is flushed, and how many log entries are kept after that. Tests and the simulator
+/// use small values; production uses the default.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct LogRetention {
+    /// Bytes of unflushed log entries that trigger a flush.
+    pub flush_bytes: usize,
+    /// The longest time before unflushed entries are flushed.
+    pub flush_after: Duration,
+    /// Log entries kept behind the flushed state, for followers that lag slightly.
+    pub keep_for_followers: Index,
+    /// The most entries kept for a follower that is far behind but responds.
+    pub keep_at_most: Index,
+    /// The most bytes of entries kept, regardless of followers.
+    pub keep_at_most_bytes: u64,
+}
+
+setters!(LogRetention {
+    flush_bytes: usize,
+    flush_after: Duration,
+    keep_for_followers: Index,
+    keep_at_most: Index,
+    keep_at_most_bytes: u64,
+});
+
+impl Default for LogRetention {
+    fn default() -> Self {
+        Self {
+            flush_bytes: 64 * 1024 * 1024,
+            flush_after: Duration::from_secs(60),
+            keep_for_followers: 5_000,
+            keep_at_most: 200_000,
+            keep_at_most_bytes: 2 * 1024 * 1024 * 1024,
+        }
+    }
+}
+
+/// The identity of a replica.
+#[derive(Clone, Debug)]
+pub struct ReplicaIdentity {
+    /// The member's ID.
+    pub me: NodeId,
+    /// Unique to this run of the process.
+    pub boot: u64,
+    /// The log's number for this run. 0 if the log does not count runs; the check for a stale
+    /// directory is then skipped.
+    pub run: u64,
+    /// The seed for election timeouts and lease IDs.
+    pub seed: u64,
+}
+
+/// The commits that the leader has not announced to its followers yet.
+#[derive(Debug, Default)]
+pub(crate) struct CommitAnnouncer {
+    /// The newest entry that holds a request forwarded by another member.
+    pub(crate) forwarded: Index,
+    /// The latest time to announce the commit index.
+    pub(crate) deadline: Option<Duration>,
+}
+
+/// A lease request to be sent again: its ticket, the lease, and whether to renew it.
+pub(crate) type LeaseRetry = (Ticket, LeaseId, bool);
+
+/// One member's decisions: see the module documentation.
+pub struct Replica<L: LogView> {
+    pub(crate) core: RaftCore<L>,
+    pub(crate) log_retention: LogRetention,
+    pub(crate) me: NodeId,
+    pub(crate) boot: u64,
+    pub(crate) leadership: Leadership,
+    /// The requests of local clients that wait for their result.
+    pub pending: PendingRequests,
+    /// Requests forwarded by other members, to be proposed.
+    pub(crate) forwarded: VecDeque<Proposal>,
+    pub(crate) reads: ReadIndexQueue,
+    /// Pending reads and lease requests, with their deadlines.
+    pub(crate) pending_reads: BTreeMap<Ticket, Duration>,
+    /// Lease renewals that wait until a pending expiry is applied.
+    pub(crate) deferred_renewals: Vec<IndexWaiter>,
+    /// Lease requests forwarded to the leader, by number, with the time they were sent.
+    pub(crate) lease_calls: BTreeMap<u64, (LeaseRetry, Duration)>,
+    pub(crate) next_lease_call: u64,
+    /// Lease requests to be sent again at the next tick.
+    pub(crate) lease_retries: Vec<LeaseRetry>,
+    /// Pending transfers of leadership: deadline and new leader.
+    pub(crate) transfers: Vec<(Ticket, Duration, Option<NodeId>)>,
+    pub(crate) leases: LeaseTimers,
+    pub(crate) members: Vec<Member>,
+    pub(crate) placements: Placements,
+    pub(crate) feeders: Feeders,
+    pub(crate) witness_gate: WitnessGate,
+    /// Members that no other member will accept soon, and whether a running CA rotation can still
+    /// change that.
+    pub(crate) stranded: (Vec<NodeId>, bool),
+    /// The last entry that the state machine has reported as applied.
+    pub applied: SnapshotMeta,
+    pub(crate) revision: Revision,
+    /// For each snapshot that is not installed yet, oldest first: its log write and all later ones.
+    /// The log must not drop entries before the state that covers them is in place.
+    pub(crate) held_writes: VecDeque<Vec<L::Write>>,
+    /// Bytes of entries handed to the apply stage and not yet reported as applied.
+    pub(crate) apply_lag: usize,
+    pub(crate) unflushed: usize,
+    pub(crate) flushed_at: Duration,
+    pub(crate) flushing: bool,
+    /// Since the last flush began, the configuration changed or the memory for writes became short.
+    pub(crate) flush_soon: bool,
+    /// Whether the running flush also erases data sealed with a retired key.
+    pub(crate) rewriting: bool,
+    /// Entries up to here may hold data sealed with a retired key. They are kept only for followers
+    /// that respond.
+    pub(crate) erase_to: Index,
+    /// When this member became leader, by its ticks; and when each other voter was last heard from
+    /// since then.
+    pub(crate) led_since: Option<Duration>,
+    pub(crate) last_heard: BTreeMap<NodeId, Duration>,
+    /// Since when each of them has responded without a long silence.
+    pub(crate) responding_since: BTreeMap<NodeId, Duration>,
+    pub(crate) checkpoint: Option<SnapshotMeta>,
+    pub(crate) making_checkpoint: bool,
+    pub(crate) sending: BTreeSet<NodeId>,
+    /// Members that received a whole snapshot, and when. They verify and install it before they
+    /// respond.
+    pub(crate) installing: BTreeMap<NodeId, Duration>,
+    /// The checkpoint is kept until then, for members whose transfer broke.
+    pub(crate) checkpoint_until: Duration,
+    pub(crate) stopping: Option<Duration>,
+    pub(crate) internal_seq: u64,
+    pub(crate) directory_check: StaleDirectoryCheck,
+    pub(crate) supported_versions: SupportedVersions,
+    pub(crate) forward_retry: ForwardRetry,
+    pub(crate) commit_announcer: CommitAnnouncer,
+    /// See [`set_wall_clock`](Self::set_wall_clock).
+    pub(crate) wall_clock: Option<i64>,
+}
+
+impl<L: LogView> Replica<L> {
+    /// Starts from the log and from what the state holds.
+    pub fn new(identity: &ReplicaIdentity, log: L, start: ApplyReport) -> Result<Self, StorageFailure> {
+        let options = RaftOptions {
+            id: identity.me,
+            seed: identity.seed,
+            applied: start.applied.index,
+            conf: start.applied.conf.clone(),
+        };
+        let run = MemberRun { number: identity.run, boot: identity.boot };
+        let mut directory_check = StaleDirectoryCheck::new(identity.me, run, &start.applied.conf);
+        let mut core = RaftCore::new(options, log)?;
+        core.defer_commit_messages();
+        core.set_witness(witness_in(&start.placements));
+        let status = core.status();
+        directory_check.begin(start.runs.unwrap_or_default(), (status.term, status.last_index));
+        let mut leases = LeaseTimers::default();
+        leases.reset(start.all_leases.as_deref().unwrap_or_default(), Duration::ZERO);
+        Ok(Self {
+            leadership: core.leadership(),
+            core,
+            log_retention: LogRetention::default(),
+            me: identity.me,
+            boot: identity.boot,
+            pending: PendingRequests::new(identity.me, identity.boot),
+            forwarded: VecDeque::new(),
+            reads: ReadIndexQueue::new(identity.me, identity.boot),
+            pending_reads: BTreeMap::new(),
+            deferred_renewals: Vec::new(),
+            lease_calls: BTreeMap::new(),
+            next_lease_call: 1,
+            lease_retries: Vec::new(),
+            transfers: Vec::new(),
+            leases,
+            members: start.members.unwrap_or_default(),
+            placements: start.placements,
+            feeders: Feeders::default(),
+            witness_gate: WitnessGate::default(),
+            stranded: start.stranded.unwrap_or_default(),
+            erase_to: start.erase_to,
+            applied: start.applied,
+            revision: start.revision,
+            held_writes: VecDeque::new(),
+            apply_lag: 0,
+            unflushed: 0,
+            flushed_at: Duration::ZERO,
+            flushing: false,
+            flush_soon: false,
+            rewriting: false,
+            led_since: None,
+            last_heard: BTreeMap::new(),
+            responding_since: BTreeMap::new(),
+            checkpoint: None,
+            making_checkpoint: false,
+            sending: BTreeSet::new(),
+            installing: BTreeMap::new(),
+            checkpoint_until: Duration::ZERO,
+            stopping: None,
+            internal_seq: 0,
+            directory_check,
+            supported_versions: SupportedVersions::new(start.cluster_version),
+            forward_retry: ForwardRetry::default(),
+            commit_announcer: CommitAnnouncer::default(),
+            wall_clock: None,
+        })
+    }
+
+    /// Replaces the rules for flushing the state and keeping the log.
+    #[must_use]
+    pub fn with_log_retention(mut self, log_retention: LogRetention) -> Self {
+        self.log_retention = log_retention;
+        self
+    }
+
+    /// Sets the time for the next entries that this member proposes as the leader. It only dates
+    /// revisions; no decision depends on it.
+    pub fn set_wall_clock(&mut self, now: SystemTime) {
+        self.wall_clock = Some(to_millis(now));
+    }
+
+    /// Role, term and leader, as last reported.
+    pub fn leadership(&self) -> &Leadership {
+        &self.leadership
+    }
+
+    /// The status of raft.
+    pub fn status(&self) -> RaftStatus {
+        self.core.status()
+    }
+
+    /// The last entry in the log.
+    pub fn last_index(&self) -> Index {
+        self.core.last_index()
+    }
+
+    /// The number of ticks that may be handled together, when the last of them is due: until then,
+    /// nothing depends on the time. At least 1.
+    pub fn ticks_together(&self) -> u32 {
+        let is_idle = self.pending.is_empty()
+            && self.pending_reads.is_empty()
+            && self.reads.is_empty()
+            && self.transfers.is_empty()
+            && self.stopping.is_none()
+            && !self.flush_soon
+            && !self.directory_check.is_passive();
+        if is_idle { self.core.quiet_ticks() } else { 1 }
+    }
+
+    /// The numbers of this member's proposals.
+    pub fn proposal_counts(&self) -> ProposalCounts {
+        self.pending.counts()
+    }
+
+    /// The leases in the order in which they expire; empty if this member does not lead.
+    pub fn leases_by_expiry(&self) -> Vec<LeaseId> {
+        self.leases.by_expiry()
+    }
+
+    /// The members, as last applied.
+    pub fn members(&self) -> &[Member] {
+        &self.members
+    }
+
+    /// The log, for tests.
+    pub fn log(&self) -> &L {
+        self.core.log()
+    }
+
+    /// Whether this member is the leader.
+    pub fn leads(&self) -> bool {
+        self.leadership.leader == Some(self.me)
+    }
+
+    /// Handles all inputs and calls the stages in the order of the data flow.
+    pub fn process(
+        &mut self,
+        now: Duration,
+        inputs: Vec<ReplicaInput<L::Proof>>,
+    ) -> Result<ReplicaOutput<L::Write>, StorageFailure> {
+        let mut out = ReplicaOutput::default();
+        for input in inputs {
+            self.handle_input(now, input, &mut out)?;
+        }
+        self.propose(now, &mut out)?;
+        self.announce_commit(now, &mut out)?;
+        self.feed_witness(now, false, &mut out);
+        self.confirm_closes(&mut out);
+        self.confirm_reads(now, &mut out)?;
+        self.serve_reads(now, &mut out);
+        self.check_stop(now, &mut out);
+        Ok(out)
+    }
+
+    fn handle_input(
+        &mut self,
+        now: Duration,
+        input: ReplicaInput<L::Proof>,
+        out: &mut ReplicaOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        match input {
+            ReplicaInput::Tick => self.tick(now, out),
+            ReplicaInput::Frames(frames) => self.handle_frames(now, frames, out),
+            ReplicaInput::Requests(requests) => {
+                for request in requests {
+                    self.admit_request(now, request, out);
+                }
+                Ok(())
+            }
+            ReplicaInput::Durable(proof) => self.step(now, RaftInput::Durable(proof), out),
+            ReplicaInput::Applied(report) => self.applied(now, *report, out),
+            ReplicaInput::Unreachable(id) => self.step(now, RaftInput::Unreachable(id), out),
+            ReplicaInput::ProcessExited(id) => self.step(now, RaftInput::ProcessExited(id), out),
+            ReplicaInput::CheckpointMade(meta) => {
+                self.making_checkpoint = false;
+                self.checkpoint = Some(meta.clone());
+                self.step(now, RaftInput::SnapshotMade(meta), out)
+            }
+            ReplicaInput::SnapshotSent { to, ok: true } => {
+                self.sending.remove(&to);
+                self.installing.insert(to, now);
+                Ok(())
+            }
+            ReplicaInput::SnapshotSent { to, ok: false } => {
+                self.sending.remove(&to);
+                self.checkpoint_until = now + limits::CHECKPOINT_RETENTION;
+                self.step(now, RaftInput::SnapshotSent { to, ok: false }, out)
+            }
+            ReplicaInput::Flushed(meta) => self.flushed(now, &meta, out),
+            ReplicaInput::Stop => self.stop(now, out),
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! Requests from local clients and their responses, and the limits checked when a request arrives.
+
+use std::time::Duration;
+
+use raft_kv_store::command::{Command, validate};
+use raft_kv_store::{CommandResponse, validate_kind};
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::{ConfChange, IdempotencyKey, LeaseId, LeaseStatus, NodeId, Revision, Term};
+
+use crate::limits;
+use crate::membership::automatic_change;
+
+/// Identifies a request within this process until it is answered.
+pub type Ticket = u64;
+
+/// A request from a local client, with its ticket and deadline.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LocalRequest {
+    /// The ticket that the response carries.
+    pub ticket: Ticket,
+    /// When the request times out, on the loop's clock.
+    pub deadline: Duration,
+    /// The request.
+    pub request: NodeRequest,
+}
+
+/// A request to the node.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum NodeRequest {
+    /// Apply a command to the store.
+    Command {
+        /// The command.
+        command: Command,
+        /// The client's own ID for the request, so that a repeated request is not done twice.
+        once: Option<IdempotencyKey>,
+    },
+    /// Change the membership.
+    Conf(ConfChange),
+    /// Wait until a linearizable read may be served from this member's own state.
+    Barrier,
+    /// Renew a lease, or return its remaining time.
+    Lease {
+        /// The lease.
+        id: LeaseId,
+        /// Whether to renew the lease.
+        renew: bool,
+    },
+    /// Move leadership to another member.
+    Transfer {
+        /// The new leader. If absent, the most caught-up voter.
+        to: Option<NodeId>,
+    },
+}
+
+impl From<Command> for NodeRequest {
+    fn from(command: Command) -> Self {
+        Self::Command { command, once: None }
+    }
+}
+
+/// The response to a successful request.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum NodeResponse {
+    /// The command was applied.
+    Applied {
+        /// The store's revision after the command.
+        revision: Revision,
+        /// The term in which it was applied.
+        term: Term,
+        /// The result from the state machine.
+        answer: CommandResponse,
+    },
+    /// The read may be served now.
+    MayRead,
+    /// The lease and its remaining time.
+    Lease(LeaseStatus),
+    /// The request is done and has no result.
+    Done,
+}
+
+/// Checks a command against the limits, whether it comes from a local client or from another
+/// member.
+pub fn admit_command(command: &Command) -> Result<(), Rejection> {
+    // Only the leader's own loop proposes these commands.
+    let rejected = match command.caller_and_command().1 {
+        Command::LeaseExpire { .. } => Some("only the leader expires leases; revoke the lease instead"),
+        Command::RecordRun { .. } => Some("only the leader records which members run"),
+        Command::RaiseClusterVersion { .. } => {
+            Some("only the leader raises the cluster version, when all members support it")
+        }
+        _ => None,
+    };
+    if let Some(why) = rejected {
+        return Err(Rejection::invalid("command", why));
+    }
+    validate::validate(command)?;
+    let len = command.size();
+    if len > limits::MAX_REQUEST_BYTES {
+        return Err(Rejection::RequestTooLarge { len: len as u64, max: limits::MAX_REQUEST_BYTES as u64 });
+    }
+    Ok(())
+}
+
+/// Checks a request against the limits before anything is done for it.
+pub fn admit(request: &NodeRequest) -> Result<(), Error> {
+    match request {
+        NodeRequest::Command { command, once } => {
+            if once.is_some() {
+                validate::validate_repeatable(command)?;
+            }
+            Ok(admit_command(command)?)
+        }
+        NodeRequest::Conf(ConfChange::AddLearner(record)) => {
+            validate::validate(&Command::MemberUpdate(record.clone())).map_err(Error::Rejected)
+        }
+        NodeRequest::Conf(ConfChange::AddAs(record, kind)) => {
+            validate_kind(*kind)?;
+            validate::validate(&Command::MemberUpdate(record.clone())).map_err(Error::Rejected)
+        }
+        NodeRequest::Conf(ConfChange::LeaveJoint | ConfChange::Replace { .. }) => Err(automatic_change()),
+        NodeRequest::Conf(_)
+        | NodeRequest::Barrier
+        | NodeRequest::Lease { .. }
+        | NodeRequest::Transfer { .. } => Ok(()),
+    }
+}

@@ -1,0 +1,778 @@
+//! Replicas driven by hand: values in, values out, with a log in memory.
+
+mod standbys;
+mod witness;
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_kv_consensus::raft::memory_log::{LogImage, MemLog, MemWrite, WriteDone};
+use raft_kv_consensus::raft::{LogView, PeerMessage, ReadContext};
+use raft_kv_store::command::{Command, CommandResponse};
+use raft_kv_store::{Genesis, MemoryStore, Proposal, StateMachine};
+use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
+use raft_kv_types::{
+    CertificateAuthority, CertifiedNode, ClusterId, CommittedEntry, CommittedPayload, ConfChange,
+    ConfProposal, ConfState, HardState, KeyRange, LeaseId, MemberKind, MemberRecord, NodeId, PutRequest,
+    RangeRequest, RequestId, Role, RootDigest, SealedSecret, SnapshotMeta, TrustChange, Txn, TxnOp,
+    TxnOpResponse,
+};
+
+use crate::apply::{Applier, ApplyWork};
+use crate::limits;
+use crate::replica::{LogRetention, Replica, ReplicaIdentity, ReplicaInput, ReplicaOutput};
+use crate::request::{LocalRequest, NodeRequest, NodeResponse, Ticket};
+use crate::wire::PeerFrame;
+
+type Responses = Vec<(Ticket, Result<NodeResponse, Error>)>;
+
+/// One member. Its disk and its state machine respond at once, unless `held` is set.
+struct TestReplica {
+    replica: Replica<MemLog>,
+    applier: Applier<MemoryStore>,
+    /// Work that the apply stage has not begun.
+    held: Option<Vec<ApplyWork>>,
+}
+
+/// Members whose frames arrive when the test delivers them.
+struct TestCluster {
+    now: Duration,
+    members: BTreeMap<NodeId, TestReplica>,
+    frames: Vec<(NodeId, NodeId, PeerFrame)>,
+    answers: BTreeMap<NodeId, Responses>,
+    entries: Vec<usize>,
+    next_ticket: Ticket,
+    /// When each member wants to be called again.
+    wakes: BTreeMap<NodeId, Duration>,
+}
+
+fn put(key: &str, len: usize) -> NodeRequest {
+    let request =
+        PutRequest { key: key.to_owned().into(), value: Bytes::from(vec![7; len]), ..PutRequest::default() };
+    NodeRequest::Command { command: Command::Put(request), once: None }
+}
+
+fn is_append(frame: &PeerFrame) -> bool {
+    matches!(frame, PeerFrame::Raft(message) if message.kind() == "append")
+}
+
+impl TestCluster {
+    /// A cluster of `size` voters, all with the same initial state.
+    fn new(size: u64) -> Self {
+        Self::with_standbys(size, &[])
+    }
+
+    /// The same with members of other kinds, which have the next IDs.
+    fn with_standbys(size: u64, standbys: &[MemberKind]) -> Self {
+        let all: Vec<_> = (1..=size + standbys.len() as u64).map(NodeId).collect();
+        let (voters, learners) = all.split_at(size as usize);
+        let conf = ConfState { voters: voters.into(), learners: learners.into(), ..ConfState::default() };
+        let meta = SnapshotMeta { index: all.len() as u64, term: 1, conf };
+        let members = all.iter().map(|id| (*id, TestReplica::new(*id, &meta, standbys))).collect();
+        let answers = all.iter().map(|id| (*id, Vec::new())).collect();
+        let (frames, entries) = (Vec::new(), Vec::new());
+        let (now, wakes) = (Duration::ZERO, BTreeMap::new());
+        let mut cluster = Self { now, members, frames, answers, entries, next_ticket: 1, wakes };
+        cluster.until(|cluster| cluster.leader().is_some());
+        cluster
+    }
+
+    fn leader(&self) -> Option<NodeId> {
+        let ready = |member: &TestReplica| member.replica.leadership().ready;
+        self.members.iter().find(|(_, member)| ready(member)).map(|(id, _)| *id)
+    }
+
+    fn follower(&self) -> NodeId {
+        let leader = self.leader().expect("there is a leader");
+        *self.members.keys().find(|id| **id != leader).unwrap()
+    }
+
+    fn process(&mut self, id: NodeId, inputs: Vec<ReplicaInput<WriteDone>>) {
+        let mut inputs = inputs;
+        loop {
+            let member = self.members.get_mut(&id).unwrap();
+            let effects = member.replica.process(self.now, std::mem::take(&mut inputs)).unwrap();
+            match effects.wake {
+                Some(wake) => self.wakes.insert(id, wake),
+                None => self.wakes.remove(&id),
+            };
+            self.frames.extend(effects.frames.iter().map(|(to, frame)| (id, *to, frame.clone())));
+            self.answers.get_mut(&id).unwrap().extend(effects.answers.clone());
+            for write in &effects.writes {
+                self.entries.extend(write.entries().iter().map(|entry| entry.data.len()));
+            }
+            inputs = member.carry_out(effects);
+            if inputs.is_empty() {
+                return;
+            }
+        }
+    }
+
+    /// Delivers all frames, and those that they cause, without advancing the time.
+    fn deliver_now(&mut self) {
+        self.deliver_if(|_, _| true);
+    }
+
+    /// The same, but only for the frames that `arrives` accepts.
+    fn deliver_if(&mut self, mut arrives: impl FnMut(NodeId, &PeerFrame) -> bool) {
+        while !self.frames.is_empty() {
+            for (from, to, frame) in std::mem::take(&mut self.frames) {
+                if self.members.contains_key(&to) && arrives(to, &frame) {
+                    self.process(to, vec![ReplicaInput::Frames(vec![(from, frame)])]);
+                }
+            }
+        }
+    }
+
+    /// The same, and also calls the members at the times that they asked for.
+    fn deliver(&mut self) {
+        self.deliver_now();
+        self.wakes.retain(|id, _| self.members.contains_key(id));
+        while let Some((id, wake)) = self.wakes.pop_first() {
+            self.now = self.now.max(wake);
+            self.process(id, Vec::new());
+            self.deliver_now();
+        }
+    }
+
+    fn tick(&mut self) {
+        self.now += limits::TICK;
+        for id in self.members.keys().copied().collect::<Vec<_>>() {
+            self.process(id, vec![ReplicaInput::Tick]);
+        }
+        self.deliver();
+    }
+
+    /// A tick in which entries sent to `late` are lost. It still answers heartbeats.
+    fn tick_without(&mut self, late: NodeId) {
+        self.now += limits::TICK;
+        for id in self.members.keys().copied().collect::<Vec<_>>() {
+            self.process(id, vec![ReplicaInput::Tick]);
+        }
+        self.deliver_if(|to, frame| !(to == late && is_append(frame)));
+    }
+
+    fn until(&mut self, done: impl Fn(&Self) -> bool) {
+        for _ in 0..400 {
+            if done(self) {
+                return;
+            }
+            self.tick();
+        }
+        panic!("not within 400 ticks");
+    }
+
+    fn request(&mut self, id: NodeId, requests: Vec<NodeRequest>) -> Vec<Ticket> {
+        let first = self.next_ticket;
+        self.next_ticket += requests.len() as Ticket;
+        let deadline = self.now + Duration::from_secs(7);
+        let requests = requests.into_iter().zip(first..).map(|(request, ticket)| LocalRequest {
+            ticket,
+            deadline,
+            request,
+        });
+        self.process(id, vec![ReplicaInput::Requests(requests.collect())]);
+        (first..self.next_ticket).collect()
+    }
+
+    /// The response to a request. Fails if there is more than one.
+    fn response(&self, id: NodeId, ticket: Ticket) -> Option<Result<NodeResponse, Error>> {
+        let mut all = self.answers[&id].iter().filter(|(other, _)| *other == ticket);
+        let response = all.next().map(|(_, response)| response.clone());
+        assert!(all.next().is_none(), "{ticket} is answered twice");
+        response
+    }
+
+    fn revision(&self, id: NodeId) -> i64 {
+        self.members[&id].replica.revision
+    }
+}
+
+impl TestReplica {
+    fn new(id: NodeId, meta: &SnapshotMeta, standbys: &[MemberKind]) -> Self {
+        let record = |id: NodeId| MemberRecord {
+            id,
+            name: format!("m{id}"),
+            addr: format!("h{id}:1"),
+            ..Default::default()
+        };
+        let genesis = Genesis {
+            cluster: ClusterId(5),
+            member: record(NodeId(1)),
+            authority: CertificateAuthority::default(),
+            node: CertifiedNode::new(NodeId(1), Role::Manager, "m1", RootDigest::default()),
+            tokens: Vec::new(),
+            voters: 1,
+        };
+        let store = MemoryStore::default();
+        StateMachine::create(&store, &genesis).unwrap();
+        let mut applier = Applier::open(store, id, 70 + id.0).unwrap();
+        let joined = (2..=meta.index).map(|index| {
+            let kind = meta.conf.learners.iter().position(|id| id.0 == index).map(|at| standbys[at]);
+            let change = ConfChange::add(record(NodeId(index)), kind);
+            let payload = CommittedPayload::Config { change, request: None, after: meta.conf.clone() };
+            CommittedEntry { index, term: 1, payload }
+        });
+        applier.entries(joined.collect()).unwrap();
+        let start = applier.start().unwrap();
+        assert_eq!(start.applied, *meta);
+        let hard = HardState { term: 1, vote: NodeId(0), commit: meta.index };
+        let log = MemLog::new(LogImage { hard, boundary: meta.clone(), entries: Vec::new() });
+        let identity = ReplicaIdentity { me: id, boot: 70 + id.0, run: 0, seed: id.0 };
+        Self { replica: Replica::new(&identity, log, start).unwrap(), applier, held: None }
+    }
+
+    /// Restarts the member with what is on its disk.
+    fn restart(&mut self) {
+        self.restart_with(self.replica.core.log().image.clone());
+    }
+
+    fn restart_with(&mut self, disk: LogImage) {
+        let me = self.replica.me;
+        let identity = ReplicaIdentity { me, boot: self.replica.boot + 100, run: 0, seed: me.0 };
+        let log = MemLog::new(disk);
+        self.applier = Applier::open(self.applier.store().clone(), me, identity.boot).unwrap();
+        self.replica = Replica::new(&identity, log, self.applier.start().unwrap()).unwrap();
+    }
+
+    fn carry_out(&mut self, effects: ReplicaOutput<MemWrite>) -> Vec<ReplicaInput<WriteDone>> {
+        let mut inputs: Vec<_> =
+            effects.writes.iter().map(|write| ReplicaInput::Durable(WriteDone(write.number))).collect();
+        if let Some(held) = &mut self.held {
+            held.extend(effects.apply);
+        } else {
+            inputs.extend(effects.apply.into_iter().map(|work| self.apply(work)));
+        }
+        if effects.flush {
+            inputs.push(ReplicaInput::Flushed(self.applier.applied()));
+        }
+        inputs
+    }
+
+    fn apply(&mut self, work: ApplyWork) -> ReplicaInput<WriteDone> {
+        match work {
+            ApplyWork::Entries(entries) => {
+                ReplicaInput::Applied(Box::new(self.applier.entries(entries).unwrap().0))
+            }
+            ApplyWork::Install(_) => panic!("no snapshots here"),
+        }
+    }
+}
+
+#[test]
+fn requests_at_every_member_are_answered() {
+    let mut cluster = TestCluster::new(3);
+    for id in [1, 2, 3].map(NodeId) {
+        let before = cluster.revision(id);
+        let tickets = cluster.request(id, vec![put("k", 10), NodeRequest::Barrier]);
+        cluster.deliver();
+        cluster.until(|cluster| tickets.iter().all(|ticket| cluster.response(id, *ticket).is_some()));
+        let Some(Ok(NodeResponse::Applied { revision, answer: CommandResponse::Put(_), .. })) =
+            cluster.response(id, tickets[0])
+        else {
+            panic!("{:?}", cluster.response(id, tickets[0]));
+        };
+        assert_eq!(revision, before + 1);
+        assert_eq!(cluster.response(id, tickets[1]), Some(Ok(NodeResponse::MayRead)));
+        cluster.tick();
+        cluster.tick();
+    }
+}
+
+/// Only the member with the client reads the ranges in a transaction, so their size must not reject
+/// it.
+#[test]
+fn a_transaction_is_executed_even_if_its_response_is_too_large() {
+    let mut cluster = TestCluster::new(3);
+    let follower = cluster.follower();
+    let txn = |reads: usize| {
+        let read = RangeRequest { range: KeyRange::key("k"), ..RangeRequest::default() };
+        let mut success = vec![TxnOp::Range(read); reads];
+        success.push(TxnOp::Put(PutRequest { key: "a".into(), ..PutRequest::default() }));
+        let command = Command::Txn(Txn { success, ..Txn::default() });
+        NodeRequest::Command { command, once: None }
+    };
+    let responses = [put("k", 1024 * 1024), txn(1), txn(100)].map(|request| {
+        let ticket = cluster.request(follower, vec![request])[0];
+        cluster.deliver();
+        cluster.until(|cluster| cluster.response(follower, ticket).is_some());
+        cluster.response(follower, ticket).unwrap()
+    });
+    let Ok(NodeResponse::Applied { answer: CommandResponse::Txn(small), .. }) = &responses[1] else {
+        panic!("{:?}", responses[1]);
+    };
+    assert!(matches!(&small.responses[0], TxnOpResponse::Range(found) if found.count == 1));
+    assert_eq!(responses[2], Err(Error::Unknown(Unknown::ResponseTooLarge)));
+    cluster.until(|cluster| cluster.members.keys().all(|id| cluster.revision(*id) == 4));
+}
+
+#[test]
+fn requests_are_batched_into_entries_of_limited_size() {
+    let check = |sizes: Vec<usize>, expect: usize| {
+        for from_leader in [true, false] {
+            let mut cluster = TestCluster::new(3);
+            let id = if from_leader { cluster.leader().unwrap() } else { cluster.follower() };
+            cluster.entries.clear();
+            let count = sizes.len();
+            let requests = sizes.iter().enumerate().map(|(at, size)| put(&format!("k{at}"), *size)).collect();
+            let tickets = cluster.request(id, requests);
+            cluster.deliver();
+            cluster.until(|cluster| tickets.iter().all(|ticket| cluster.response(id, *ticket).is_some()));
+            let ok =
+                tickets.iter().filter(|ticket| matches!(cluster.response(id, **ticket), Some(Ok(_)))).count();
+            assert_eq!(ok, count);
+            assert_eq!(cluster.entries.len(), 3 * expect, "{count} requests, from the leader {from_leader}");
+            assert!(cluster.entries.iter().all(|len| *len <= limits::MAX_ENTRY_BYTES));
+            assert_eq!(cluster.revision(id), 1 + count as i64);
+        }
+    };
+    check(vec![10], 1);
+    check(vec![10; limits::MAX_ENTRY_BATCH_REQUESTS], 1);
+    check(vec![10; limits::MAX_ENTRY_BATCH_REQUESTS + 1], 2);
+    check(vec![40 * 1024; 2], 2);
+    check(vec![10, 1024 * 1024, 10], 3);
+}
+
+#[test]
+fn a_forged_or_oversized_request_has_no_effect() {
+    let mut cluster = TestCluster::new(3);
+    let (leader, follower) = (cluster.leader().unwrap(), cluster.follower());
+    let term = cluster.members[&leader].replica.leadership().term;
+    let before = cluster.revision(leader);
+    let request = RequestId { origin: follower, boot: 70 + follower.0, seq: 1 << 40 };
+    let expire = Command::LeaseExpire { ids: vec![1], term };
+    let huge = PutRequest {
+        key: "k".into(),
+        value: Bytes::from(vec![0; limits::MAX_REQUEST_BYTES]),
+        ..PutRequest::default()
+    };
+    let other = RequestId { origin: leader, ..request };
+    let proposal = |request, command| Proposal { request, once: None, command };
+    let leave = ConfProposal { change: ConfChange::LeaveJoint, request: Some(request) };
+    let context = ReadContext { node: leader, boot: 70 + leader.0, counter: 1 };
+    let frames = vec![
+        PeerFrame::Forward { term, proposals: vec![proposal(request, expire)] },
+        PeerFrame::Forward { term, proposals: vec![proposal(request, Command::Put(huge))] },
+        PeerFrame::Forward { term, proposals: vec![proposal(other, Command::Noop)] },
+        PeerFrame::Forward { term: term + 1, proposals: vec![proposal(request, Command::Noop)] },
+        PeerFrame::ForwardConf { term, proposal: leave },
+        PeerFrame::ForwardConf {
+            term,
+            proposal: ConfProposal { change: ConfChange::LeaveJoint, request: None },
+        },
+        PeerFrame::Declined { requests: vec![request, other], why: Error::Unknown(Unknown::Deadline) },
+        PeerFrame::ReadConfirmed { context, index: Some(u64::MAX) },
+        PeerFrame::ReadConfirmed { context, index: None },
+        PeerFrame::LeaseReply { request: other, result: Err(Error::NotDone(NotDone::NotLeader)) },
+        PeerFrame::LeaseCall { request: other, id: -1, renew: true },
+        PeerFrame::Transfer { to: Some(NodeId(99)) },
+    ];
+    for frame in frames {
+        let inputs = vec![ReplicaInput::Frames(vec![(follower, frame.clone()), (leader, frame)])];
+        cluster.process(leader, inputs);
+        cluster.deliver();
+    }
+    cluster.tick();
+    assert_eq!((cluster.revision(leader), cluster.leader()), (before, Some(leader)));
+    let ticket = cluster.request(follower, vec![put("k", 1)])[0];
+    cluster.deliver();
+    cluster.until(|cluster| cluster.response(follower, ticket).is_some());
+    assert!(cluster.response(follower, ticket).unwrap().is_ok());
+}
+
+#[test]
+fn a_clean_shutdown_of_the_leader_answers_every_request() {
+    let mut cluster = TestCluster::new(3);
+    let (leader, follower) = (cluster.leader().unwrap(), cluster.follower());
+    let tickets = cluster.request(leader, vec![put("a", 1), put("b", 1), NodeRequest::Barrier]);
+    cluster.process(leader, vec![ReplicaInput::Stop]);
+    let late = cluster.request(leader, vec![put("c", 1)])[0];
+    assert_eq!(cluster.response(leader, late), Some(Err(Error::NotDone(NotDone::ShuttingDown))));
+    let other = cluster.request(follower, vec![put("d", 1)])[0];
+    cluster.deliver();
+    cluster.until(|cluster| {
+        cluster.response(follower, other).is_some() && cluster.leader().is_some_and(|now| now != leader)
+    });
+    assert!(cluster.response(follower, other).unwrap().is_ok());
+    for ticket in tickets {
+        assert!(
+            matches!(cluster.response(leader, ticket), Some(Ok(_))),
+            "{:?}",
+            cluster.response(leader, ticket)
+        );
+    }
+}
+
+/// Holds back a follower's forwarded write for longer than the retry timeout, then delivers it.
+/// Returns by how many revisions the store advanced.
+fn revisions_from_a_delayed_frame() -> i64 {
+    let mut cluster = TestCluster::new(3);
+    let (leader, follower) = (cluster.leader().unwrap(), cluster.follower());
+    let before = cluster.revision(leader);
+    let ticket = cluster.request(follower, vec![put("k", 1)])[0];
+    let late = std::mem::take(&mut cluster.frames);
+    assert!(matches!(late[..], [(_, _, PeerFrame::Forward { .. })]), "{late:?}");
+    let began = cluster.now;
+    cluster.until(|cluster| cluster.response(follower, ticket).is_some());
+    assert!(cluster.response(follower, ticket).unwrap().is_ok());
+    assert!(cluster.now - began < Duration::from_secs(2), "long before its deadline");
+    cluster.frames.extend(late);
+    cluster.deliver();
+    (0..20).for_each(|_| cluster.tick());
+    assert_eq!(cluster.leader(), Some(leader));
+    cluster.revision(leader) - before
+}
+
+#[test]
+fn a_lost_request_is_retried_and_done_once() {
+    assert_eq!(revisions_from_a_delayed_frame(), 1);
+    {
+        use crate::mutation;
+
+        assert_eq!(
+            mutation::with(Some(mutation::ProposeCancelledRequest), revisions_from_a_delayed_frame),
+            2
+        );
+    }
+}
+
+/// A request at a follower, then ten at the leader, without advancing the time. Returns whether the
+/// follower's request was answered, and the number of append messages that the leader sent to the
+/// follower for the ten.
+fn commit_announcement() -> (bool, usize) {
+    let mut cluster = TestCluster::new(3);
+    let (leader, follower) = (cluster.leader().unwrap(), cluster.follower());
+    cluster.deliver();
+    let ticket = cluster.request(follower, vec![put("k", 1)])[0];
+    cluster.deliver_now();
+    let answered = cluster.response(follower, ticket).is_some();
+    let mut appends = 0;
+    for round in 0..10 {
+        let ticket = cluster.request(leader, vec![put("k", round)])[0];
+        cluster.deliver_if(|to, frame| {
+            appends += usize::from(to == follower && is_append(frame));
+            true
+        });
+        assert!(cluster.response(leader, ticket).is_some());
+    }
+    let behind = |cluster: &TestCluster| cluster.revision(leader) - cluster.revision(follower);
+    assert_eq!(behind(&cluster), 1, "the next entries carry the commit index");
+    cluster.deliver();
+    assert_eq!(
+        behind(&cluster),
+        0,
+        "without further entries, the leader announces the commit a moment later"
+    );
+    (answered, appends)
+}
+
+#[test]
+fn a_commit_is_announced_at_once_only_if_a_client_waits_for_it() {
+    assert_eq!(commit_announcement(), (true, 10));
+    {
+        use crate::mutation;
+
+        assert!(!mutation::with(Some(mutation::DelayCommitNotification), commit_announcement).0);
+    }
+}
+
+#[test]
+fn a_slow_request_is_done_once() {
+    let mut cluster = TestCluster::new(3);
+    let (leader, follower) = (cluster.leader().unwrap(), cluster.follower());
+    let before = cluster.revision(leader);
+    // The leader proposes the request at once. The follower applies nothing for three seconds.
+    cluster.members.get_mut(&follower).unwrap().held = Some(Vec::new());
+    let ticket = cluster.request(follower, vec![put("k", 1)])[0];
+    cluster.deliver();
+    let end = cluster.now + Duration::from_secs(3);
+    cluster.until(|cluster| cluster.now >= end);
+    assert_eq!((cluster.response(follower, ticket), cluster.revision(leader)), (None, before + 1));
+    let member = cluster.members.get_mut(&follower).unwrap();
+    let held = member.held.take().unwrap();
+    let reports = held.into_iter().map(|work| member.apply(work)).collect();
+    cluster.process(follower, reports);
+    cluster.deliver();
+    cluster.until(|cluster| cluster.response(follower, ticket).is_some());
+    assert!(cluster.response(follower, ticket).unwrap().is_ok());
+    (0..20).for_each(|_| cluster.tick());
+    assert_eq!(cluster.revision(leader), before + 1);
+}
+
+/// Cuts a member off from the others for a moment, in which it still knows a leader. Returns the
+/// others, and the ticket of a request that it got then.
+fn request_without_quorum(cluster: &mut TestCluster, id: NodeId) -> (BTreeMap<NodeId, TestReplica>, Ticket) {
+    let member = cluster.members.remove(&id).unwrap();
+    let others = std::mem::replace(&mut cluster.members, BTreeMap::from([(id, member)]));
+    (0..=limits::QUORUM_SILENCE_TICKS).for_each(|_| cluster.tick());
+    let leadership = cluster.members[&id].replica.leadership();
+    assert!(leadership.leader.is_some(), "Raft notices later that the quorum is lost");
+    (others, cluster.request(id, vec![put("k", 1)])[0])
+}
+
+#[test]
+fn without_a_quorum_requests_are_certainly_not_done() {
+    for at_leader in [true, false] {
+        let mut cluster = TestCluster::new(3);
+        let id = if at_leader { cluster.leader().unwrap() } else { cluster.follower() };
+        let (_, ticket) = request_without_quorum(&mut cluster, id);
+        cluster.until(|cluster| cluster.response(id, ticket).is_some());
+        let response = cluster.response(id, ticket);
+        assert_eq!(response, Some(Err(Error::NotDone(NotDone::NoLeader))), "at the leader: {at_leader}");
+    }
+}
+
+#[test]
+fn waiting_requests_are_done_as_soon_as_a_quorum_responds() {
+    for at_leader in [true, false] {
+        let mut cluster = TestCluster::new(3);
+        let id = if at_leader { cluster.leader().unwrap() } else { cluster.follower() };
+        let (others, ticket) = request_without_quorum(&mut cluster, id);
+        cluster.members.extend(others);
+        let began = cluster.now;
+        cluster.until(|cluster| cluster.response(id, ticket).is_some());
+        assert!(cluster.response(id, ticket).unwrap().is_ok());
+        assert!(cluster.now - began < Duration::from_secs(1), "there is no election");
+    }
+}
+
+#[test]
+fn a_lost_lease_request_is_sent_again() {
+    let mut cluster = TestCluster::new(3);
+    let (leader, follower) = (cluster.leader().unwrap(), cluster.follower());
+    let id: LeaseId = 9;
+    let grant = NodeRequest::Command { command: Command::LeaseGrant { id, ttl: 100 }, once: None };
+    let ticket = cluster.request(leader, vec![grant])[0];
+    cluster.deliver();
+    cluster.until(|cluster| cluster.response(leader, ticket).is_some());
+    let ticket = cluster.request(follower, vec![NodeRequest::Lease { id, renew: true }])[0];
+    assert!(matches!(cluster.frames[..], [(_, _, PeerFrame::LeaseCall { .. })]), "{:?}", cluster.frames);
+    cluster.frames.clear();
+    let lost_at = cluster.now;
+    cluster.until(|cluster| cluster.response(follower, ticket).is_some());
+    assert!(
+        matches!(cluster.response(follower, ticket), Some(Ok(NodeResponse::Lease(status))) if status.remaining == Some(Duration::from_secs(100)))
+    );
+    assert!(cluster.now - lost_at < Duration::from_secs(1));
+}
+
+#[test]
+fn a_transfer_moves_leadership_to_the_requested_member() {
+    let mut cluster = TestCluster::new(3);
+    let (leader, follower) = (cluster.leader().unwrap(), cluster.follower());
+    let check = |cluster: &mut TestCluster, at: NodeId, to: NodeId| {
+        let ticket = cluster.request(at, vec![NodeRequest::Transfer { to: Some(to) }])[0];
+        cluster.deliver();
+        cluster.until(|cluster| cluster.response(at, ticket).is_some());
+        assert_eq!(cluster.response(at, ticket), Some(Ok(NodeResponse::Done)));
+        cluster.until(|cluster| cluster.leader() == Some(to));
+    };
+    check(&mut cluster, leader, follower);
+    check(&mut cluster, leader, leader);
+    check(&mut cluster, leader, leader);
+    let unfit = cluster.request(leader, vec![NodeRequest::Transfer { to: Some(NodeId(8)) }])[0];
+    assert!(matches!(
+        cluster.response(leader, unfit),
+        Some(Err(Error::Rejected(Rejection::InvalidMemberChange { .. })))
+    ));
+    // The frame is lost and leadership does not move: the outcome is unknown.
+    let at = cluster.follower();
+    let lost = cluster.request(at, vec![NodeRequest::Transfer { to: Some(at) }])[0];
+    cluster.frames.clear();
+    cluster.until(|cluster| cluster.response(at, lost).is_some());
+    assert_eq!(cluster.response(at, lost), Some(Err(Error::Unknown(Unknown::Deadline))));
+}
+
+#[test]
+fn a_second_snapshot_may_arrive_before_the_first_is_installed() {
+    let conf = ConfState { voters: vec![NodeId(1), NodeId(2)], ..ConfState::default() };
+    let meta = |index| SnapshotMeta { index, term: 2, conf: conf.clone() };
+    let mut member =
+        TestReplica::new(NodeId(2), &SnapshotMeta { index: 2, term: 1, conf: conf.clone() }, &[]);
+    let snapshot = |index| {
+        let message = PeerMessage::snapshot(NodeId(1), NodeId(2), 2, &meta(index));
+        ReplicaInput::Frames(vec![(NodeId(1), PeerFrame::Raft(message))])
+    };
+    let mut process = |input| member.replica.process(Duration::ZERO, vec![input]).unwrap();
+    let installed = |index| {
+        let applied = meta(index);
+        ReplicaInput::Applied(Box::new(crate::apply::ApplyReport {
+            applied,
+            installed: true,
+            ..Default::default()
+        }))
+    };
+    for index in [100, 200] {
+        let effects = process(snapshot(index));
+        assert_eq!(effects.apply, vec![ApplyWork::Install(meta(index))]);
+        assert!(effects.writes.is_empty(), "the log continues only after the state is installed");
+    }
+    for _ in [100, 200] {
+        assert!(process(ReplicaInput::Tick).writes.is_empty());
+    }
+    for index in [100, 200] {
+        assert_eq!(process(installed(index)).writes.len(), 1);
+    }
+}
+
+/// Activates a new data key and retires the previous one. `pass` lets time pass.
+fn replace_data_key(cluster: &mut TestCluster, pass: impl Fn(&mut TestCluster)) {
+    let sealed = |key| SealedSecret([&SealedSecret::head(key)[..], b"a data key"].concat().into());
+    let stored = |node| TrustChange::KeyStored { id: 2, node: NodeId(node) };
+    let changes = [
+        TrustChange::KeyNext { id: 2, key: sealed(1), now: 1 },
+        stored(1),
+        stored(2),
+        TrustChange::KeyActivate { id: 2 },
+        TrustChange::KeySettle { id: 2 },
+    ];
+    let leader = cluster.leader().unwrap();
+    for change in changes {
+        let cut = |member: &TestReplica| member.replica.core.log().first_index() > 4;
+        assert!(!cluster.members.values().any(cut), "earlier entries are kept for followers");
+        let request = NodeRequest::Command { command: Command::Trust(change), once: None };
+        let ticket = cluster.request(leader, vec![request])[0];
+        (0..20).for_each(|_| pass(cluster));
+        assert!(matches!(cluster.response(leader, ticket), Some(Ok(NodeResponse::Applied { .. }))));
+    }
+}
+
+#[test]
+fn the_log_erases_data_sealed_with_a_retired_key() {
+    let mut cluster = TestCluster::new(3);
+    let leader = cluster.leader().unwrap();
+    replace_data_key(&mut cluster, TestCluster::tick);
+    let settled = cluster.members[&leader].applier.applied().index;
+    cluster.request(leader, vec![put("k", 1)]);
+    let forgot = |member: &TestReplica| member.replica.core.log().first_index() > settled;
+    cluster.until(|cluster| cluster.members.values().all(forgot));
+}
+
+#[test]
+fn the_log_erases_such_data_even_if_the_member_restarts_first() {
+    let mut cluster = TestCluster::new(1);
+    let id = cluster.leader().unwrap();
+    // The disk does not finish a flush before the restart.
+    cluster.members.get_mut(&id).unwrap().replica.flushing = true;
+    replace_data_key(&mut cluster, TestCluster::tick);
+    let settled = cluster.members[&id].applier.applied().index;
+    assert!(cluster.members[&id].replica.core.log().first_index() <= settled);
+    cluster.members.get_mut(&id).unwrap().restart();
+    cluster.until(|cluster| cluster.members[&id].replica.core.log().first_index() > settled);
+    assert!(!cluster.members[&id].replica.must_erase());
+}
+
+#[test]
+fn the_log_erases_such_data_even_after_a_slow_follower() {
+    let mut cluster = TestCluster::new(3);
+    let (leader, late) = (cluster.leader().unwrap(), cluster.follower());
+    replace_data_key(&mut cluster, |cluster| cluster.tick_without(late));
+    let settled = cluster.members[&leader].applier.applied().index;
+    assert!(
+        cluster.members[&leader].replica.core.log().first_index() <= settled,
+        "a follower still needs it"
+    );
+    let forgot = |member: &TestReplica| member.replica.core.log().first_index() >= settled;
+    cluster.until(|cluster| cluster.members.values().all(forgot));
+}
+
+#[test]
+fn the_log_erases_such_data_even_if_a_snapshot_was_interrupted() {
+    let mut cluster = TestCluster::new(3);
+    let leader = cluster.leader().unwrap();
+    let member = cluster.members.get_mut(&leader).unwrap();
+    member.replica.checkpoint = Some(member.applier.applied().clone());
+    member.replica.checkpoint_until = Duration::MAX;
+    replace_data_key(&mut cluster, TestCluster::tick);
+    let settled = cluster.members[&leader].applier.applied().index;
+    let forgot = |member: &TestReplica| member.replica.core.log().first_index() >= settled;
+    cluster.until(|cluster| cluster.members.values().all(forgot));
+}
+
+#[test]
+fn the_state_is_flushed_once_when_its_memory_is_short() {
+    let conf = ConfState { voters: vec![NodeId(1), NodeId(2)], ..ConfState::default() };
+    let meta = SnapshotMeta { index: 2, term: 1, conf };
+    let mut member = TestReplica::new(NodeId(2), &meta, &[]);
+    let mut flushes = |input| member.replica.process(Duration::ZERO, vec![input]).unwrap().flush;
+    let applied = |flush_due| {
+        let report = crate::apply::ApplyReport { applied: meta.clone(), flush_due, ..Default::default() };
+        ReplicaInput::Applied(Box::new(report))
+    };
+    assert!(!flushes(applied(false)) && !flushes(ReplicaInput::Tick));
+    assert!(!flushes(applied(true)) && flushes(ReplicaInput::Tick));
+    // Until that flush ends, reports may concern the same writes.
+    assert!(!flushes(applied(true)) && !flushes(ReplicaInput::Flushed(meta.clone())));
+    assert!(!flushes(ReplicaInput::Tick));
+    assert!(!flushes(applied(true)) && flushes(ReplicaInput::Tick));
+}
+
+#[test]
+fn the_log_is_kept_only_for_responding_followers_and_within_limits() {
+    let mut cluster = TestCluster::new(3);
+    let (leader, late) = (cluster.leader().unwrap(), cluster.follower());
+    let log_retention =
+        LogRetention { flush_bytes: 1, keep_for_followers: 5, keep_at_most: 60, ..LogRetention::default() };
+    cluster.members.get_mut(&leader).unwrap().replica.log_retention = log_retention;
+    let write = |cluster: &mut TestCluster, count: usize, len: usize| {
+        for _ in 0..count {
+            cluster.request(leader, vec![put("k", len)]);
+            cluster.tick_without(late);
+        }
+        // Lets the flush cover what was written last.
+        (0..3).for_each(|_| cluster.tick_without(late));
+    };
+    let kept = |cluster: &TestCluster| {
+        let (member, log) = (&cluster.members[&leader], cluster.members[&leader].replica.core.log());
+        (log.first_index(), member.applier.applied().index + 1 - log.first_index())
+    };
+    let has = cluster.members[&late].replica.core.log().last_index();
+    write(&mut cluster, 30, 1);
+    assert!(kept(&cluster).0 <= has + 1, "the follower is behind and responds: {:?} {has}", kept(&cluster));
+    write(&mut cluster, 60, 1);
+    assert!((60..64).contains(&kept(&cluster).1), "the follower is too far behind: {:?}", kept(&cluster));
+    // The limit in bytes applies to large entries.
+    cluster.members.get_mut(&leader).unwrap().replica.log_retention.keep_at_most_bytes = 100_000;
+    write(&mut cluster, 30, 10_000);
+    assert!((8..=10).contains(&kept(&cluster).1), "ten entries fit: {:?}", kept(&cluster));
+    // The follower is gone: entries are kept only for followers that lag slightly.
+    cluster.members.get_mut(&leader).unwrap().replica.log_retention = log_retention;
+    cluster.members.remove(&late);
+    // After tens of seconds the follower does not count any more.
+    (0..300).for_each(|_| cluster.tick());
+    write(&mut cluster, 30, 1);
+    assert!((5..9).contains(&kept(&cluster).1), "no follower needs more: {:?}", kept(&cluster));
+}
+
+/// The runtime of an idle member delays ticks, to wake up less often.
+#[test]
+fn ticks_that_can_be_delayed_cause_nothing() {
+    let mut cluster = TestCluster::new(3);
+    (0..40).for_each(|_| cluster.tick());
+    let follower = cluster.follower();
+    let (mut delayed, mut on_time) = (0, 0);
+    for _ in 0..40 {
+        cluster.now += limits::TICK;
+        for id in cluster.members.keys().copied().collect::<Vec<_>>() {
+            let can_wait = cluster.members[&id].replica.ticks_together() > 1;
+            cluster.process(id, vec![ReplicaInput::Tick]);
+            let sent = cluster.frames.iter().any(|(from, ..)| *from == id);
+            assert!(!(can_wait && sent), "a frame was due");
+            *(if can_wait { &mut delayed } else { &mut on_time }) += 1;
+        }
+        cluster.deliver();
+    }
+    assert_eq!((delayed, on_time), (100, 20), "only the leader acts, at every second tick");
+    // Without heartbeats, the follower checks the leader as early as ever.
+    let together = |cluster: &TestCluster| cluster.members[&follower].replica.ticks_together();
+    while together(&cluster) > 1 {
+        cluster.process(follower, vec![ReplicaInput::Tick]);
+    }
+    assert!(!cluster.members[&follower].replica.core.is_cut_off());
+    cluster.process(follower, vec![ReplicaInput::Tick]);
+    assert!(cluster.members[&follower].replica.core.is_cut_off());
+    let leader = cluster.leader().unwrap();
+    cluster.request(leader, vec![put("k", 1)]);
+    assert_eq!(cluster.members[&leader].replica.ticks_together(), 1, "a request can time out");
+}

@@ -1,0 +1,179 @@
+//! Checks the directory of the state: which SST files must be there, and whether they are intact.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use raft_kv_consensus::check::{CheckAborted, Problem, ReadThrottle, Severity};
+use raft_kv_store::StateView;
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{ClusterId, Member, Revision, SnapshotMeta};
+
+use super::{check_ends, check_files, manifest};
+use crate::checkpoint::inspect_checkpoint;
+use crate::rocks;
+
+/// A summary of an undamaged state.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct StateSummary {
+    /// The cluster that it belongs to.
+    pub cluster: ClusterId,
+    /// The last applied entry.
+    pub applied: SnapshotMeta,
+    /// Its revision.
+    pub revision: Revision,
+    /// A checksum of the whole state. Members that have applied the same entries have the same
+    /// checksum.
+    pub hash: u64,
+    /// The members.
+    pub members: Vec<Member>,
+}
+
+/// Checks the state in `dir`, which no process may have open, and reads all of it. Returns a
+/// summary only if there is a state without damage.
+pub fn check_state(
+    dir: &Path,
+    mut pace: ReadThrottle<'_>,
+) -> Result<(Vec<Problem>, Option<StateSummary>), CheckAborted> {
+    let mut problems = Vec::new();
+    let Some(folder) = newest(dir, &mut problems)? else {
+        problems.push(Problem::damage(dir, None, "it holds no state"));
+        return Ok((problems, None));
+    };
+    let manifest = check_manifest(&folder, &mut pace)?;
+    let sound = manifest.is_none();
+    problems.extend(manifest);
+    // What RocksDB reads from a damaged manifest can't be relied on.
+    let live = if sound { Some(rocks::live_sst_files(&folder)) } else { None };
+    let (live, failed) = match live {
+        Some(Ok(live)) => (Some(live), None),
+        Some(Err(failed)) => (None, Some(failed)),
+        None => (None, None),
+    };
+    let files = match live {
+        Some(live) => check_presence(&folder, live, &mut problems)?,
+        None => sst_files_in(&folder)?,
+    };
+    problems.extend(check_files(&files, &mut pace)?);
+    let damaged = |problems: &[Problem]| problems.iter().any(|problem| problem.severity == Severity::Damage);
+    if let Some(failed) = failed.filter(|_| !damaged(&problems)) {
+        problems.push(problem_from(&failed));
+    }
+    if damaged(&problems) {
+        return Ok((problems, None));
+    }
+    let found = inspect_checkpoint(&folder, read).and_then(|found| found);
+    match found {
+        Ok(found) => Ok((problems, found)),
+        Err(failed) => {
+            problems.push(problem_from(&failed));
+            Ok((problems, None))
+        }
+    }
+}
+
+/// Locates damage in a state that can't be opened, as far as possible without reading all of it.
+pub fn locate(dir: &Path) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    let Ok(Some(folder)) = newest(dir, &mut Vec::new()) else { return problems };
+    if let Ok(problem) = check_manifest(&folder, &mut |_| true) {
+        problems.extend(problem);
+    }
+    problems.extend(check_ends(&sst_files_in(&folder).unwrap_or_default()));
+    problems
+}
+
+/// Returns the first problem in the files that list the SST files in `folder`.
+pub(crate) fn check_manifest(
+    folder: &Path,
+    mut pace: ReadThrottle<'_>,
+) -> Result<Option<Problem>, CheckAborted> {
+    let path = match manifest::current(folder) {
+        Ok(path) => path,
+        Err(problem) => return Ok(Some(problem)),
+    };
+    match manifest::check(&path, &mut pace) {
+        Err(CheckAborted::Failed(error)) => Ok(Some(Problem::unreadable(&path, &error))),
+        checked => checked,
+    }
+}
+
+/// Converts an error from RocksDB to a problem.
+fn problem_from(failed: &StorageFailure) -> Problem {
+    let (file, offset) = rocks::location_in(&failed.why).unwrap_or((failed.file.clone(), None));
+    Problem { file, offset, description: failed.why.clone(), severity: Severity::Damage }
+}
+
+fn read(view: &dyn StateView) -> Result<Option<StateSummary>, StorageFailure> {
+    if !raft_kv_store::read::holds_state(view)? {
+        return Ok(None);
+    }
+    Ok(Some(StateSummary {
+        cluster: raft_kv_store::read::cluster(view)?,
+        applied: raft_kv_store::read::applied(view)?,
+        revision: raft_kv_store::read::current_revision(view)?,
+        hash: raft_kv_store::read::hash(view)?,
+        members: raft_kv_store::read::members(view)?,
+    }))
+}
+
+/// Returns the current directory, and reports what else is there.
+fn newest(dir: &Path, problems: &mut Vec<Problem>) -> Result<Option<PathBuf>, CheckAborted> {
+    let mut folders = Vec::new();
+    let entries = match fs::read_dir(dir) {
+        Ok(entries) => entries,
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(error.into()),
+    };
+    for entry in entries {
+        let path = entry?.path();
+        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        match name.strip_prefix("db-").and_then(|number| number.parse::<u64>().ok()) {
+            Some(number) => folders.push((number, path)),
+            None => problems.push(Problem::note(&path, "left over; it is not read")),
+        }
+    }
+    folders.sort();
+    let newest = folders.pop();
+    let older = folders.iter().map(|(_, path)| Problem::note(path, "left over; the next start removes it"));
+    problems.extend(older);
+    Ok(newest.map(|(_, path)| path))
+}
+
+fn sst_files_in(folder: &Path) -> Result<Vec<PathBuf>, CheckAborted> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(folder)? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|extension| extension == "sst") {
+            files.push(path);
+        }
+    }
+    files.sort();
+    Ok(files)
+}
+
+/// Returns the SST files that must be there and are. Reports files that are missing, have another
+/// length, or are left over.
+fn check_presence(
+    folder: &Path,
+    mut live: BTreeMap<String, u64>,
+    problems: &mut Vec<Problem>,
+) -> Result<Vec<PathBuf>, CheckAborted> {
+    let mut files = Vec::new();
+    for path in sst_files_in(folder)? {
+        let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+        let Some(length) = live.remove(name) else {
+            problems.push(Problem::note(&path, "left over; the next start removes it"));
+            continue;
+        };
+        let found = fs::metadata(&path)?.len();
+        if found != length {
+            let description = format!("it has {found} bytes, but was written with {length}");
+            problems.push(Problem::damage(&path, found.min(length), description));
+        } else {
+            files.push(path);
+        }
+    }
+    problems.extend(live.keys().map(|name| Problem::damage(&folder.join(name), None, "it is missing")));
+    Ok(files)
+}

@@ -1,0 +1,118 @@
+//! Complete copies of the state, made with hard links. Raft sends them to members that are behind,
+//! where such a copy replaces the state.
+//!
+//! At every moment, also during a crash, the data directory has either the complete old state or
+//! the complete new one.
+
+use std::cell::Cell;
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use raft_kv_store::store::{StateBatch, StateStore, StateView};
+use raft_kv_types::error::StorageFailure;
+
+use crate::generations::{
+    Database, generation_folder, generations, install, io_failed, make_private_dir, sync, sync_tree,
+};
+use crate::rocks::{DatabaseSetup, StateOptions, failed};
+use crate::shared_snapshot::SharedSnapshot;
+use crate::state::{StateDb, StateDbView};
+use crate::state_version::StateVersion;
+
+impl StateDb {
+    /// Writes a copy of the state as a flat directory of files at `folder`. It must not exist yet,
+    /// and must be on the same file system as the data directory. The copy holds everything written
+    /// before the call. Its files never change and survive a crash. It costs a flush and one hard
+    /// link per file.
+    pub fn checkpoint(&self, folder: &Path) -> Result<(), StorageFailure> {
+        let database = self.shared.flush()?;
+        let made = rocksdb::checkpoint::Checkpoint::new(database.db())
+            .and_then(|checkpoint| checkpoint.create_checkpoint(folder));
+        made.map_err(|error| failed(folder, "creating a checkpoint", &error))?;
+        make_private_dir(folder)?;
+        sync_tree(folder)?;
+        folder.parent().map_or(Ok(()), sync)
+    }
+
+    /// Writes a copy of the state into the new directory `dir`, on the same file system, so that
+    /// [`open`](Self::open) can open it. It costs the same as [`checkpoint`](Self::checkpoint).
+    pub fn copy_to(&self, dir: &Path) -> Result<(), StorageFailure> {
+        make_private_dir(dir)?;
+        self.checkpoint(&generation_folder(dir, 1))?;
+        dir.parent().map_or(Ok(()), sync)
+    }
+
+    /// Replaces the state with the checkpoint in the directory `with`, and removes that directory.
+    /// The checkpoint must be complete and on the same file system as the data directory. Open
+    /// views continue on the old state, whose files are removed when the last view ends.
+    ///
+    /// # Errors
+    /// If `with` can't be opened, the state is unchanged and this store stays usable.
+    pub fn replace(&self, with: &Path) -> Result<(), StorageFailure> {
+        let shared = &self.shared;
+        let _flushing = shared.flushing.lock();
+        let old = shared.database();
+        shared.check(&old)?;
+        // Opened before it is installed, because a damaged copy must not replace a good state.
+        drop(shared.setup.open(with, false)?);
+        make_private_dir(with)?;
+        let generation = old.generation + 1;
+        // If a step fails from here on, it is undecided which of the two states the next open
+        // finds.
+        let installed = install(with, &shared.dir, generation).and_then(|folder| {
+            let db = shared.setup.open(&folder, false)?;
+            Ok(Database::new(db, folder, generation))
+        });
+        let new = installed.map_err(|failure| shared.fail(failure))?;
+        let new = StateVersion::new(SharedSnapshot::new(Arc::new(new)));
+        *shared.current.lock() = Arc::new(new);
+        old.replaced.store(true, Ordering::Release);
+        Ok(())
+    }
+}
+
+/// Runs `read` on the checkpoint in `folder` without changing it, to inspect it before it is
+/// installed.
+pub fn inspect_checkpoint<R>(
+    folder: &Path,
+    read: impl FnOnce(&dyn StateView) -> R,
+) -> Result<R, StorageFailure> {
+    fs::metadata(folder).map_err(|error| io_failed(folder, "opening", &error))?;
+    let options = StateOptions { block_cache_bytes: 1 << 20, ..StateOptions::default() };
+    let db = DatabaseSetup::new(options).open_to_read(folder)?;
+    let report = |error| failed(folder, "reading", &error);
+    let snapshot = db.snapshot();
+    Ok(read(&StateDbView {
+        db: &db,
+        snapshot: &snapshot,
+        version: None,
+        skipped: Cell::new(0),
+        report: &report,
+        broken: None,
+        is_too_long: None,
+    }))
+}
+
+/// Writes a checkpoint that has only these records to `folder`, as [`StateDb::checkpoint`] does. The directory
+/// `scratch` must not exist yet, and can be removed afterwards.
+pub fn write_checkpoint(records: StateBatch, scratch: &Path, folder: &Path) -> Result<(), StorageFailure> {
+    let state =
+        StateDb::open(scratch, StateOptions { block_cache_bytes: 1 << 20, ..StateOptions::default() })?;
+    state.write(records)?;
+    state.checkpoint(folder)
+}
+
+/// Runs `read` on the state in `dir`, which no process has open, without changing it. Returns
+/// `None` if there is no state.
+pub fn inspect<R>(dir: &Path, read: impl FnOnce(&dyn StateView) -> R) -> Result<Option<R>, StorageFailure> {
+    if !dir.exists() {
+        return Ok(None);
+    }
+    let newest = generations(dir)?.pop();
+    newest.map(|newest| inspect_checkpoint(&generation_folder(dir, newest), read)).transpose()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,92 @@
+//! The directories of the state, called generations, and the open database in one of them.
+
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::{fs, io};
+
+use raft_kv_types::error::StorageFailure;
+use rocksdb::DB;
+
+/// One open generation. It is closed when its last user drops it. If another generation has
+/// replaced it, its directory is removed too.
+pub(crate) struct Database {
+    /// An option, so that dropping can close the database before its directory is removed.
+    db: Option<DB>,
+    pub(crate) folder: PathBuf,
+    pub(crate) generation: u64,
+    pub(crate) replaced: AtomicBool,
+}
+
+impl Database {
+    pub(crate) fn new(db: DB, folder: PathBuf, generation: u64) -> Self {
+        Self { db: Some(db), folder, generation, replaced: AtomicBool::new(false) }
+    }
+
+    pub(crate) fn db(&self) -> &DB {
+        self.db.as_ref().expect("it is open until it is dropped")
+    }
+}
+
+impl Drop for Database {
+    fn drop(&mut self) {
+        self.db = None;
+        if self.replaced.load(Ordering::Acquire) {
+            // The next open removes what is left.
+            let _ = fs::remove_dir_all(&self.folder);
+        }
+    }
+}
+
+pub(crate) fn generation_folder(dir: &Path, generation: u64) -> PathBuf {
+    dir.join(format!("db-{generation:08}"))
+}
+
+/// The complete generations in `dir`, in ascending order.
+pub(crate) fn generations(dir: &Path) -> Result<Vec<u64>, StorageFailure> {
+    let failed = |error: io::Error| io_failed(dir, "listing", &error);
+    let mut found = Vec::new();
+    for entry in fs::read_dir(dir).map_err(failed)? {
+        let name = entry.map_err(failed)?.file_name();
+        let number = name.to_str().and_then(|name| name.strip_prefix("db-"));
+        found.extend(number.and_then(|number| number.parse::<u64>().ok()));
+    }
+    found.sort_unstable();
+    Ok(found)
+}
+
+/// Names the complete database directory `from` as `generation`. This single step decides which
+/// state the next open finds.
+pub(crate) fn install(from: &Path, dir: &Path, generation: u64) -> Result<PathBuf, StorageFailure> {
+    sync_tree(from)?;
+    let folder = generation_folder(dir, generation);
+    fs::rename(from, &folder).map_err(|error| io_failed(from, "moving into the data directory", &error))?;
+    sync(dir)?;
+    Ok(folder)
+}
+
+/// Makes the files in `folder`, their names and their contents, survive a crash.
+pub(crate) fn sync_tree(folder: &Path) -> Result<(), StorageFailure> {
+    let failed = |error: io::Error| io_failed(folder, "listing", &error);
+    for entry in fs::read_dir(folder).map_err(failed)? {
+        sync(&entry.map_err(failed)?.path())?;
+    }
+    sync(folder)
+}
+
+/// Syncs one file or directory.
+pub(crate) fn sync(path: &Path) -> Result<(), StorageFailure> {
+    let synced = fs::File::open(path).and_then(|file| file.sync_all());
+    synced.map_err(|error| io_failed(path, "syncing", &error))
+}
+
+/// Creates `dir` with its parents, for its owner only.
+pub(crate) fn make_private_dir(dir: &Path) -> Result<(), StorageFailure> {
+    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    let closed = made.and_then(|()| fs::set_permissions(dir, fs::Permissions::from_mode(0o700)));
+    closed.map_err(|error| io_failed(dir, "creating the directory", &error))
+}
+
+pub(crate) fn io_failed(path: &Path, action: &str, error: &io::Error) -> StorageFailure {
+    StorageFailure::io(path.display().to_string(), action, error)
+}

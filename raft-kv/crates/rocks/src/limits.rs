@@ -1,0 +1,9 @@
+//! The limits that this crate enforces, and those of the crates below it.
+
+pub use raft_kv_consensus::limits::*;
+pub use raft_kv_store::limits::*;
+
+// Data on disk
+
+/// Maximum number of files that the database of a member keeps open. This is enough for 30 GiB.
+pub const MAX_DATABASE_FILES: i32 = 512;

@@ -1,0 +1,244 @@
+//! The configuration of RocksDB, and the translation of its errors. It does not decide about the
+//! order of writes.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use raft_kv_store::store::Table;
+use raft_kv_types::error::StorageFailure;
+use rocksdb::{
+    BlockBasedIndexType, BlockBasedOptions, Cache, ChecksumType, ColumnFamilyDescriptor, DB,
+    DBCompressionType, Error as RocksError, ErrorKind, LogLevel, Options,
+};
+
+use crate::limits::MAX_DATABASE_FILES;
+
+/// Options that have no function in the crate:
+/// - The age, in seconds, at which a file on the last level is rewritten without data that only old
+///   views could see.
+/// - Where a record is inserted in memory: the search begins at the previous one, because a flush
+///   writes the keys of a table in order. All keys share this position, because all have the same
+///   prefix of no bytes.
+const MORE_OPTIONS: &str = "bottommost_file_compaction_delay=86400;\
+     memtable_insert_with_hint_prefix_extractor=rocksdb.FixedPrefix.0";
+
+/// A table may have this many more files on level 0 than begin a compaction, before writes slow down.
+const SPARE_FILES: i32 = 16;
+/// Each further file delays the writes by this time for each MiB.
+const DELAY_PER_FILE: Duration = Duration::from_millis(8);
+/// After this many further files, writes wait for the compaction. Until then they slow down to
+/// 2 MiB per second, and that takes more than five minutes.
+const DELAYED_FILES: i32 = 64;
+
+/// The number of files on level 0 that begins a compaction.
+fn compaction_trigger(table: Table) -> i32 {
+    // Only reads of old revisions search `Past`. So more files can wait until they are merged with the older
+    // ones, and these are rewritten less often.
+    if table == Table::Past { 16 } else { 4 }
+}
+
+/// How long writes wait for each MiB if a table has this many files on level 0.
+///
+/// RocksDB can't slow down our writes gradually, because it only gets whole flushes. From its limit on, they
+/// wait until a compaction has ended. With gigabytes to merge, that takes longer than any client waits.
+pub(crate) fn write_delay(table: Table, files: u64) -> Duration {
+    let excess = i32::try_from(files).unwrap_or(i32::MAX) - compaction_trigger(table) - SPARE_FILES;
+    DELAY_PER_FILE * excess.clamp(0, DELAYED_FILES).unsigned_abs()
+}
+
+/// The memory and threads that the state may use.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct StateOptions {
+    /// Size of the cache for uncompressed blocks in bytes, including indexes and filters.
+    pub block_cache_bytes: usize,
+    /// Memory for writes that are not flushed yet, in bytes. A flush should begin at half of it. This
+    /// also limits how much of the Raft log is replayed after a crash.
+    pub write_buffer_bytes: usize,
+    /// Threads for flushes and compactions.
+    pub background_jobs: i32,
+}
+
+impl Default for StateOptions {
+    fn default() -> Self {
+        Self { block_cache_bytes: 64 << 20, write_buffer_bytes: 48 << 20, background_jobs: 2 }
+    }
+}
+
+/// What all databases of one store share, including an old one and its replacement. So a
+/// replacement does not double the cache.
+pub(crate) struct DatabaseSetup {
+    pub(crate) options: StateOptions,
+    cache: Cache,
+}
+
+impl DatabaseSetup {
+    pub(crate) fn new(options: StateOptions) -> Self {
+        Self { options, cache: Cache::new_lru_cache(options.block_cache_bytes) }
+    }
+
+    /// Opens the database in `folder`. Creates one only if `create` is set.
+    pub(crate) fn open(&self, folder: &Path, create: bool) -> Result<DB, StorageFailure> {
+        let mut options = self.database();
+        options.create_if_missing(create);
+        if !create {
+            reject_unknown_tables(&options, folder)?;
+        }
+        DB::open_cf_descriptors(&options, folder, self.tables()).map_err(|error| open_failed(folder, &error))
+    }
+
+    /// Opens the database in `folder` read-only.
+    pub(crate) fn open_to_read(&self, folder: &Path) -> Result<DB, StorageFailure> {
+        let options = self.database();
+        reject_unknown_tables(&options, folder)?;
+        DB::open_cf_descriptors_read_only(&options, folder, self.tables(), false)
+            .map_err(|error| open_failed(folder, &error))
+    }
+
+    fn database(&self) -> Options {
+        let mut options = Options::default();
+        // A table that was added by a newer version is missing in the directory of an older one.
+        options.create_missing_column_families(true);
+        // All tables are flushed together, so a crash leaves them at the same batch.
+        options.set_atomic_flush(true);
+        // `StateDb` writes one batch at a time.
+        options.set_allow_concurrent_memtable_write(false);
+        options.set_max_background_jobs(self.options.background_jobs);
+        options.set_paranoid_checks(true);
+        // Each open file costs memory outside of the cache.
+        options.set_max_open_files(MAX_DATABASE_FILES);
+        options.set_keep_log_file_num(2);
+        options.set_max_log_file_size(1 << 20);
+        options.set_log_level(LogLevel::Warn);
+        options.set_bytes_per_sync(1 << 20);
+        options
+    }
+
+    fn tables(&self) -> impl Iterator<Item = ColumnFamilyDescriptor> {
+        Table::ALL.into_iter().map(|table| ColumnFamilyDescriptor::new(table.name(), self.table(table)))
+    }
+
+    fn table(&self, table: Table) -> Options {
+        let mut blocks = BlockBasedOptions::default();
+        blocks.set_block_cache(&self.cache);
+        // Indexes and filters count toward the cache, so memory does not grow with the number of
+        // keys.
+        blocks.set_cache_index_and_filter_blocks(true);
+        blocks.set_pin_l0_filter_and_index_blocks_in_cache(true);
+        // Partitioned, because a file with a million keys has a filter of more than a megabyte.
+        // That fits no shard of the cache, and would be read again for every lookup.
+        blocks.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
+        blocks.set_partition_filters(true);
+        blocks.set_metadata_block_size(16 * 1024);
+        blocks.set_pin_top_level_index_and_filter(true);
+        // This format has checksums that depend on the position of a block, and one for the footer.
+        // With CRC-32C the checksum of every prefix of a block can be computed, so `check` can
+        // locate damage in every byte of a file.
+        blocks.set_format_version(crate::check::TABLE_FORMAT);
+        blocks.set_checksum_type(ChecksumType::CRC32c);
+        if matches!(table, Table::Live | Table::Past | Table::Once | Table::Lease | Table::Values) {
+            blocks.set_bloom_filter(10.0, false);
+            blocks.set_whole_key_filtering(true);
+            blocks.set_optimize_filters_for_memory(true);
+        }
+        let mut options = Options::default();
+        options.set_block_based_table_factory(&blocks);
+        // Level 0 and the level after it are rewritten soon, so speed matters there.
+        let mut levels = [DBCompressionType::Zstd; 7];
+        levels[..2].fill(DBCompressionType::None);
+        options.set_compression_per_level(&levels);
+        options.set_compression_options(-14, 1, 0, 0);
+        options.set_bottommost_compression_type(DBCompressionType::Zstd);
+        options.set_bottommost_compression_options(-14, 1, 0, 0, true);
+        // A flush passes all writes to RocksDB at once. It should not divide them among files.
+        options.set_write_buffer_size(self.options.write_buffer_bytes);
+        options.set_level_compaction_dynamic_level_bytes(true);
+        // Compaction of history removes long runs of keys at the start of a table. Without this,
+        // every scan from the start would step over the removed keys.
+        options.add_compact_on_deletion_collector_factory(4096, 2048, 0.5);
+        let limit = compaction_trigger(table) + SPARE_FILES + DELAYED_FILES;
+        options.set_level_zero_file_num_compaction_trigger(compaction_trigger(table));
+        options.set_level_zero_slowdown_writes_trigger(limit);
+        options.set_level_zero_stop_writes_trigger(limit + SPARE_FILES);
+        if table == Table::Past {
+            options.set_max_bytes_for_level_base(1 << 30);
+        }
+        if table == Table::Trust {
+            // Data sealed with a retired key must disappear as soon as no reader needs it.
+            return options;
+        }
+        // There is always a view of the state. Without the delay, a file on the last level would be
+        // rewritten as soon as that view is released, to save a few bytes.
+        options.get_options_from_string(MORE_OPTIONS).expect("RocksDB knows the option")
+    }
+}
+
+/// Fails if the directory has a table that this version does not know, because it must not be
+/// dropped silently.
+fn reject_unknown_tables(options: &Options, folder: &Path) -> Result<(), StorageFailure> {
+    let names = DB::list_cf(options, folder).map_err(|error| open_failed(folder, &error))?;
+    let known = |name: &String| name == "default" || Table::ALL.iter().any(|table| table.name() == name);
+    match names.iter().find(|name| !known(name)) {
+        None => Ok(()),
+        Some(name) => Err(StorageFailure {
+            file: folder.display().to_string(),
+            why: format!("it holds a table {name:?} that this version does not know"),
+            next: "it was written by a newer version: start that version, or a later one".into(),
+        }),
+    }
+}
+
+/// The SST files of the database in `folder`, and their lengths. Opens it read-only.
+pub(crate) fn live_sst_files(folder: &Path) -> Result<BTreeMap<String, u64>, StorageFailure> {
+    let options = StateOptions { block_cache_bytes: 1 << 20, ..StateOptions::default() };
+    let db = DatabaseSetup::new(options).open_to_read(folder)?;
+    sst_files_of(&db, folder)
+}
+
+/// The same for an open database.
+pub(crate) fn sst_files_of(db: &DB, folder: &Path) -> Result<BTreeMap<String, u64>, StorageFailure> {
+    let files = db.live_files().map_err(|error| failed(folder, "listing its files", &error))?;
+    let name = |name: &str| name.trim_start_matches('/').to_owned();
+    Ok(files.iter().map(|file| (name(&file.name), file.size as u64)).collect())
+}
+
+/// The file and the offset named in an error message of RocksDB.
+pub(crate) fn location_in(why: &str) -> Option<(String, Option<u64>)> {
+    let path = why.split_whitespace().find(|word| word.starts_with('/') && word.contains(".sst"))?;
+    let offset = why.split_once(" offset ").and_then(|(_, rest)| rest.split_whitespace().next());
+    Some((path.trim_end_matches([',', ';', ':']).to_owned(), offset.and_then(|offset| offset.parse().ok())))
+}
+
+/// Translates an error from opening a database.
+fn open_failed(folder: &Path, error: &RocksError) -> StorageFailure {
+    let text = error.to_string();
+    if error.kind() == ErrorKind::IOError && text.contains("LOCK") && !text.contains("ermission denied") {
+        return StorageFailure {
+            file: folder.join("LOCK").display().to_string(),
+            why: "the data directory is in use: another process holds this lock".into(),
+            next: "stop the other process, or give this one a data directory of its own".into(),
+        };
+    }
+    let missing_part = error.kind() == ErrorKind::IOError && text.contains("No such file");
+    if missing_part {
+        return StorageFailure::damaged(folder.display().to_string(), format!("a file is missing: {text}"));
+    }
+    failed(folder, "opening", error)
+}
+
+/// Translates an error during `action`.
+pub(crate) fn failed(folder: &Path, action: &str, error: &RocksError) -> StorageFailure {
+    let file = folder.display().to_string();
+    match error.kind() {
+        ErrorKind::Corruption
+        | ErrorKind::NotFound
+        | ErrorKind::InvalidArgument
+        | ErrorKind::NotSupported => StorageFailure::damaged(file, format!("{action} failed: {error}")),
+        _ => {
+            let text = error.to_string();
+            let full = text.contains("No space left on device");
+            let kind = if full { std::io::ErrorKind::StorageFull } else { std::io::ErrorKind::Other };
+            StorageFailure::io(file, action, &std::io::Error::new(kind, text))
+        }
+    }
+}

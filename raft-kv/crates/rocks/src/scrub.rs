@@ -1,0 +1,109 @@
+//! Reads all files again while a member runs, slowly, to find damage before a client needs the
+//! data.
+//!
+//! It works on files only, and keeps no file open except the one that it reads. Damage is reported
+//! only after several checks agree, because a running member creates and removes files.
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use raft_kv_consensus::check::{CheckAborted, Problem, Severity};
+
+use crate::check::{check_files, check_log, check_manifest};
+
+/// The longest sleep between two checks of the stop flag.
+const MAX_SLEEP: Duration = Duration::from_millis(50);
+/// The pause between two checks of what seems damaged.
+const RECHECK_PAUSE: Duration = Duration::from_millis(200);
+/// The number of checks that must agree.
+const CHECKS: usize = 3;
+
+/// What to read, and how fast.
+#[derive(Clone, Debug)]
+pub struct ScrubRound {
+    /// The directory of the current database.
+    pub state: PathBuf,
+    /// The SST files of that database.
+    pub files: Vec<PathBuf>,
+    /// The directory of the Raft log.
+    pub log: PathBuf,
+    /// Bytes per second.
+    pub rate: u64,
+}
+
+/// Shared between a running round and the code that observes it.
+#[derive(Debug, Default)]
+pub struct ScrubControl {
+    /// Set to end the round.
+    pub stop: AtomicBool,
+    /// Bytes read so far.
+    pub bytes: AtomicU64,
+}
+
+impl ScrubRound {
+    /// Reads all files. Blocks for as long as the rate requires. Returns damage that all checks
+    /// found, at most one problem for each file. Returns `None` if the round was stopped.
+    pub fn run(&self, shared: &ScrubControl) -> Option<Vec<Problem>> {
+        let mut found = Vec::new();
+        for file in &self.files {
+            found.extend(self.confirm(shared, |pace| check_files(std::slice::from_ref(file), pace))?);
+        }
+        found.extend(
+            self.confirm(shared, |pace| Ok(check_manifest(&self.state, pace)?.into_iter().collect()))?,
+        );
+        found.extend(self.confirm(shared, |pace| Ok(check_log(&self.log, true, pace)?.0))?);
+        found.retain(|problem| problem.severity == Severity::Damage);
+        Some(found)
+    }
+
+    /// Repeats a check and returns only the problems that every run finds.
+    fn confirm(
+        &self,
+        shared: &ScrubControl,
+        mut look: impl FnMut(&mut dyn FnMut(u64) -> bool) -> Result<Vec<Problem>, CheckAborted>,
+    ) -> Option<Vec<Problem>> {
+        let mut agreed: Option<Vec<Problem>> = None;
+        for turn in 0..CHECKS {
+            let mut pace = |bytes| self.pace(shared, bytes);
+            let found = match look(&mut pace) {
+                Ok(found) => found,
+                Err(CheckAborted::Stopped) => return None,
+                // The directory is being replaced at this moment.
+                Err(CheckAborted::Failed(_)) => Vec::new(),
+            };
+            let both = match agreed {
+                None => found,
+                Some(before) => before.into_iter().filter(|problem| found.contains(problem)).collect(),
+            };
+            if both.is_empty() {
+                return Some(both);
+            }
+            agreed = Some(both);
+            if turn + 1 < CHECKS && !sleep(shared, RECHECK_PAUSE) {
+                return None;
+            }
+        }
+        agreed
+    }
+
+    fn pace(&self, shared: &ScrubControl, bytes: u64) -> bool {
+        shared.bytes.fetch_add(bytes, Ordering::Relaxed);
+        sleep(shared, Duration::from_secs_f64(bytes as f64 / self.rate.max(1) as f64))
+    }
+}
+
+/// Sleeps. Returns false if the round must end.
+fn sleep(shared: &ScrubControl, pause: Duration) -> bool {
+    let end = Instant::now() + pause;
+    loop {
+        if shared.stop.load(Ordering::Acquire) {
+            return false;
+        }
+        let left = end.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            return true;
+        }
+        std::thread::sleep(left.min(MAX_SLEEP));
+    }
+}

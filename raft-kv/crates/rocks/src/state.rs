@@ -1,0 +1,556 @@
+//! The state machine's tables. New writes stay in memory until a flush passes them to RocksDB. There
+//! is no write-ahead log, because the Raft log has this role.
+//!
+//! Writes survive a crash only after a flush. A crash falls back to an earlier flush, which is the
+//! same in all tables. The first failure is final: every later read, write and flush returns it,
+//! and nothing is retried.
+//!
+//! The data directory has one subdirectory `db-<generation>`. [`checkpoint`](crate::checkpoint)
+//! installs a new one with a single rename. A directory without any is a new, empty store. Only the
+//! Raft log knows whether there should have been one.
+
+use std::cell::Cell;
+use std::ffi::CStr;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+use std::{fs, io, thread};
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use raft_kv_store::store::{Pairs, STORE, StateBatch, StateStore, StateView, Table, Visitor, with_changes};
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::histogram::Histogram;
+use rocksdb::{
+    BottommostLevelCompaction, ColumnFamily, CompactOptions, DB, Direction, ErrorKind, FlushOptions,
+    IteratorMode, PerfContext, PerfMetric, ReadOptions, ReadTier, Snapshot, WriteBatch, WriteOptions,
+    properties,
+};
+use tokio::sync::Notify;
+
+use crate::generations::{Database, generation_folder, generations, install, io_failed, make_private_dir};
+use crate::mutation;
+pub use crate::rocks::StateOptions;
+use crate::rocks::{DatabaseSetup, failed, sst_files_of, write_delay};
+use crate::shared_snapshot::SharedSnapshot;
+use crate::state_version::{StateVersion, with_own_memory};
+
+/// The most removed records that a brief read skips at once.
+const MAX_BRIEFLY_SKIPPED: u64 = 1000;
+
+/// RocksDB's property for the sequence number of the oldest snapshot that a reader holds.
+const OLDEST_SNAPSHOT: &CStr = c"rocksdb.oldest-snapshot-sequence";
+
+/// The store of one member. Clones refer to the same store; only one of them writes.
+#[derive(Clone)]
+pub struct StateDb {
+    pub(crate) shared: Arc<StateShared>,
+}
+
+pub(crate) struct StateShared {
+    /// The data directory.
+    pub(crate) dir: PathBuf,
+    pub(crate) setup: DatabaseSetup,
+    /// The state after the last batch. It is changed in place if no reader uses it. Locked only for
+    /// that, and to get a reference.
+    pub(crate) current: Mutex<Arc<StateVersion>>,
+    /// Held during a flush, and while the database is replaced.
+    pub(crate) flushing: Mutex<()>,
+    /// Whether compactions were behind when this was last checked.
+    is_behind: AtomicBool,
+    /// The first failure.
+    failure: OnceLock<StorageFailure>,
+    /// Notified of it.
+    failed: Notify,
+    /// Released after the database is closed, because fields are dropped in their order.
+    lock: OnceLock<Arc<fs::File>>,
+    durations: StateDurations,
+}
+
+/// How long changes of the store take.
+#[derive(Clone, Debug, Default)]
+pub struct StateDurations {
+    /// Writing a batch, which then is in memory. Takes long if the disk can't keep up.
+    pub write: Histogram,
+    /// Flushing what was written to disk, in the background.
+    pub flush: Histogram,
+}
+
+impl StateDb {
+    /// Opens the store in `dir`. Creates the directory (mode 0700) and an empty store if there is
+    /// none. Removes what an interrupted replacement has left.
+    ///
+    /// # Errors
+    /// The directory is in use by another process, unreadable, damaged, or of a newer version.
+    pub fn open(dir: &Path, options: StateOptions) -> Result<Self, StorageFailure> {
+        make_private_dir(dir)?;
+        let setup = DatabaseSetup::new(options);
+        let generations = generations(dir)?;
+        let generation = match generations.last() {
+            Some(newest) => *newest,
+            None => create_first(dir, &setup)?,
+        };
+        let folder = generation_folder(dir, generation);
+        let db = setup.open(&folder, false)?;
+        reject_truncated_files(&db, &folder)?;
+        // Only now, with the lock held, is it certain that no other process uses the directory.
+        for older in generations.into_iter().filter(|other| *other != generation) {
+            let folder = generation_folder(dir, older);
+            fs::remove_dir_all(&folder).map_err(|error| io_failed(&folder, "removing", &error))?;
+        }
+        let stored = SharedSnapshot::new(Arc::new(Database::new(db, folder, generation)));
+        let current = Mutex::new(Arc::new(StateVersion::new(stored)));
+        let (flushing, failure, failed, lock) =
+            (Mutex::new(()), OnceLock::new(), Notify::new(), OnceLock::new());
+        let (durations, is_behind) = (StateDurations::default(), AtomicBool::new(false));
+        let shared = StateShared {
+            dir: dir.into(),
+            setup,
+            current,
+            flushing,
+            is_behind,
+            failure,
+            failed,
+            lock,
+            durations,
+        };
+        Ok(Self { shared: Arc::new(shared) })
+    }
+
+    /// Keeps the file `lock` open until the last clone is dropped and the store is closed.
+    pub fn with_lock(self, lock: Arc<fs::File>) -> Self {
+        let _first = self.shared.lock.set(lock);
+        self
+    }
+
+    /// The first failure, which every later call returns.
+    pub fn failure(&self) -> Option<StorageFailure> {
+        self.shared.failure.get().cloned()
+    }
+
+    /// Completes after the first failure.
+    pub async fn wait_for_failure(&self) {
+        // Subscribed before the check, so that no failure is missed.
+        let failed = self.shared.failed.notified();
+        if self.shared.failure.get().is_none() {
+            failed.await;
+        }
+    }
+
+    /// Marks the store as failed: every later read and write returns `failure`.
+    pub fn mark_failed(&self, failure: StorageFailure) {
+        self.shared.fail(failure);
+    }
+
+    /// The directory of the current database, and its SST files.
+    pub fn sst_files(&self) -> Result<(PathBuf, Vec<PathBuf>), StorageFailure> {
+        let database = self.shared.database();
+        let files = sst_files_of(database.db(), &database.folder)?;
+        let files = files.keys().map(|name| database.folder.join(name)).collect();
+        Ok((database.folder.clone(), files))
+    }
+
+    /// Creates the directory of the first generation in `dir`, which has no store yet, for files
+    /// from another source. Once the files are there, [`open`](Self::open) finds the store.
+    pub fn empty_generation(dir: &Path) -> Result<PathBuf, StorageFailure> {
+        let folder = generation_folder(dir, 1);
+        make_private_dir(dir)?;
+        make_private_dir(&folder)?;
+        Ok(folder)
+    }
+
+    /// How long changes have taken.
+    pub fn durations(&self) -> &StateDurations {
+        &self.shared.durations
+    }
+
+    /// Whether so much is in memory that a flush should begin soon. Writes wait for a flush once it is
+    /// twice as much.
+    pub fn is_flush_due(&self) -> bool {
+        self.shared.current.lock().unflushed_bytes() >= self.shared.setup.options.write_buffer_bytes / 2
+    }
+
+    /// The size of the files on disk, in bytes.
+    pub fn disk_bytes(&self) -> u64 {
+        let database = self.shared.database();
+        let of = |table| {
+            let size = properties::TOTAL_SST_FILES_SIZE;
+            database.db().property_int_value_cf(family(database.db(), table), size).ok().flatten()
+        };
+        Table::ALL.into_iter().filter_map(of).sum()
+    }
+}
+
+impl StateDb {
+    /// Rewrites all of `table`, so that no file contains what was overwritten or removed before
+    /// this call. Waits for the readers that may still need it. Only for small tables, because the
+    /// duration depends on the size.
+    pub fn rewrite(&self, table: Table) -> Result<(), StorageFailure> {
+        let database = self.shared.flush()?;
+        let newest = database.db().latest_sequence_number();
+        let oldest = || database.db().property_int_value(OLDEST_SNAPSHOT).ok().flatten();
+        // It is 0 if there is none, because this database was replaced in the meantime.
+        while oldest().is_some_and(|oldest| (1..newest).contains(&oldest)) {
+            thread::sleep(Duration::from_millis(10));
+        }
+        let mut options = CompactOptions::default();
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
+        let all = None::<&[u8]>;
+        database.db().compact_range_cf_opt(family(database.db(), table), all, all, &options);
+        self.shared.check(&database)
+    }
+}
+
+impl StateDb {
+    /// Like [`view`](StateStore::view), but returns `None` if `read` would have to wait for the disk, or to
+    /// skip many removed records at once. So async code can call it.
+    pub fn view_briefly<R>(&self, read: impl FnOnce(&dyn StateView) -> R) -> Option<R> {
+        let is_too_long = Cell::new(false);
+        let result = self.view_with(Some(&is_too_long), read);
+        (!is_too_long.get()).then_some(result)
+    }
+
+    fn view_with<R>(&self, is_too_long: Option<&Cell<bool>>, read: impl FnOnce(&dyn StateView) -> R) -> R {
+        let version = self.shared.current.lock().clone();
+        let stored = &version.stored;
+        let database = stored.database();
+        let looked =
+            if stored.checks_background() { self.shared.check(database) } else { self.shared.check_known() };
+        let broken = looked.err().filter(|_| !mutation!(ServeDamaged));
+        let view = StateDbView {
+            db: database.db(),
+            snapshot: stored.snapshot(),
+            version: Some(&version),
+            skipped: Cell::new(0),
+            report: &|error| self.shared.fail(failed(&database.folder, "reading", &error)),
+            broken,
+            is_too_long,
+        };
+        let result = read(&view);
+        if let Some(is_too_long) = is_too_long
+            && view.skipped.get() > MAX_BRIEFLY_SKIPPED
+        {
+            is_too_long.set(true);
+        }
+        result
+    }
+}
+
+impl StateStore for StateDb {
+    fn view<R>(&self, read: impl FnOnce(&dyn StateView) -> R) -> R {
+        self.view_with(None, read)
+    }
+
+    fn write(&self, batch: StateBatch) -> Result<(), StorageFailure> {
+        let begun = Instant::now();
+        self.shared.check_known()?;
+        let batch = with_own_memory(batch);
+        let (before, unflushed) = self.shared.change(|version| {
+            let before = version.unflushed_bytes();
+            version.write(batch);
+            (before, version.unflushed_bytes())
+        });
+        if self.shared.is_behind.load(Ordering::Relaxed) {
+            let mebibytes = unflushed.saturating_sub(before) as f64 / f64::from(1 << 20);
+            thread::sleep(self.shared.update_delay().mul_f64(mebibytes));
+        }
+        if unflushed >= self.shared.setup.options.write_buffer_bytes {
+            self.shared.flush()?;
+        }
+        self.shared.durations.write.record(begun.elapsed());
+        Ok(())
+    }
+
+    /// Blocks for as long as the disk takes. Others can read and write in the meantime. The node
+    /// reads the applied index first and then calls this from a blocking thread. Afterwards that
+    /// index is durable.
+    fn flush(&self) -> Result<(), StorageFailure> {
+        self.shared.flush().map(drop)
+    }
+}
+
+impl StateShared {
+    /// The current database.
+    pub(crate) fn database(&self) -> Arc<Database> {
+        self.current.lock().stored.database().clone()
+    }
+
+    /// Changes the current version. Readers keep theirs.
+    fn change<R>(&self, change: impl FnOnce(&mut StateVersion) -> R) -> R {
+        change(Arc::make_mut(&mut self.current.lock()))
+    }
+
+    /// Passes what was written to RocksDB and flushes all tables together. Returns the database.
+    pub(crate) fn flush(&self) -> Result<Arc<Database>, StorageFailure> {
+        let _flushing = self.flushing.lock();
+        let before = self.current.lock().stored.clone();
+        let database = before.database().clone();
+        self.check(&database)?;
+        let Some(writes) = self.change(StateVersion::begin_flush) else { return Ok(database) };
+        let begun = Instant::now();
+        // One batch, because RocksDB may flush at any time, and must then have all or nothing.
+        let mut batch = WriteBatch::with_capacity_bytes(writes.bytes);
+        for table in Table::ALL {
+            let family = family(database.db(), table);
+            for (key, value) in writes.table(table) {
+                match value {
+                    Some(value) => batch.put_cf(family, key, value),
+                    None => batch.delete_cf(family, key),
+                }
+            }
+        }
+        let mut options = WriteOptions::default();
+        options.disable_wal(true);
+        let written = database.db().write_opt(batch, &options);
+        written.map_err(|error| self.fail(failed(&database.folder, "writing", &error)))?;
+        let stored = before.renewed();
+        self.change(|version| version.end_flush(stored));
+        // RocksDB has a copy.
+        drop((before, writes));
+        let families: Vec<&ColumnFamily> =
+            Table::ALL.into_iter().map(|table| family(database.db(), table)).collect();
+        let families: Vec<&&ColumnFamily> = families.iter().collect();
+        let mut options = FlushOptions::default();
+        options.set_wait(true);
+        let flushed = database.db().flush_cfs_opt(&families, &options);
+        flushed.map_err(|error| self.fail(failed(&database.folder, "flushing", &error)))?;
+        self.durations.flush.record(begun.elapsed());
+        self.update_delay();
+        Ok(database)
+    }
+
+    /// Notes whether compactions are behind. Returns how long writes then wait for each MiB.
+    fn update_delay(&self) -> Duration {
+        let (database, property) = (self.database(), properties::num_files_at_level(0));
+        let delay = |table| {
+            let files = database.db().property_int_value_cf(family(database.db(), table), &property);
+            write_delay(table, files.ok().flatten().unwrap_or(0))
+        };
+        let delay = Table::ALL.into_iter().map(delay).max().unwrap_or_default();
+        self.is_behind.store(!delay.is_zero(), Ordering::Relaxed);
+        delay
+    }
+
+    /// Fails if a failure is known.
+    fn check_known(&self) -> Result<(), StorageFailure> {
+        self.failure.get().cloned().map_or(Ok(()), Err)
+    }
+
+    /// Fails if there was a failure, including one in the background.
+    pub(crate) fn check(&self, database: &Database) -> Result<(), StorageFailure> {
+        self.check_known()?;
+        match database.db().property_int_value(properties::BACKGROUND_ERRORS) {
+            Ok(Some(0)) => Ok(()),
+            Ok(_) => {
+                let why = background_failed(&database.folder);
+                Err(self.fail(io_failed(&database.folder, "flushing or compacting", &why)))
+            }
+            Err(error) => Err(self.fail(failed(&database.folder, "checking for background errors", &error))),
+        }
+    }
+
+    /// Keeps the first failure and returns it.
+    pub(crate) fn fail(&self, failure: StorageFailure) -> StorageFailure {
+        let first = self.failure.get_or_init(|| failure).clone();
+        self.failed.notify_waiters();
+        first
+    }
+}
+
+impl Drop for StateShared {
+    fn drop(&mut self) {
+        // If this fails, the next start applies the entries of the Raft log again.
+        let _ = self.flush();
+    }
+}
+
+/// A consistent view of one database.
+pub(crate) struct StateDbView<'a> {
+    pub(crate) db: &'a DB,
+    pub(crate) snapshot: &'a Snapshot<'a>,
+    /// Newer writes, and a cache for records of the database; `None` if there are neither.
+    pub(crate) version: Option<&'a StateVersion>,
+    /// The number of removed keys in memory that scans have stepped over.
+    pub(crate) skipped: Cell<u64>,
+    /// Converts an error of RocksDB.
+    pub(crate) report: &'a dyn Fn(rocksdb::Error) -> StorageFailure,
+    /// An earlier failure.
+    pub(crate) broken: Option<StorageFailure>,
+    /// For a read that must be brief: whether one had to be given up. See [`StateDb::view_briefly`].
+    pub(crate) is_too_long: Option<&'a Cell<bool>>,
+}
+
+impl<'v> StateDbView<'v> {
+    fn read(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageFailure> {
+        let found = self.snapshot.get_pinned_cf_opt(family(self.db, table), key, self.options());
+        let found = found.map_err(|error| self.failed(error))?;
+        Ok(found.map(|value| Bytes::copy_from_slice(&value)))
+    }
+
+    /// The writes in this range that RocksDB does not have. Removed keys are counted. If a brief read has
+    /// stepped over too many of them, the result is incomplete, and the read is given up.
+    fn written_in<'a>(
+        &'a self,
+        table: Table,
+        from: &[u8],
+        to: Option<&[u8]>,
+    ) -> impl Iterator<Item = (&'a Bytes, &'a Option<Bytes>)> + use<'a, 'v> {
+        let written = self.version.map(|version| version.written_in(table, from, to));
+        written.into_iter().flatten().take_while(|(_, value)| {
+            self.skipped.set(self.skipped.get() + u64::from(value.is_none()));
+            self.is_too_long.is_none() || self.skipped.get() <= MAX_BRIEFLY_SKIPPED
+        })
+    }
+
+    fn options(&self) -> ReadOptions {
+        let mut options = ReadOptions::default();
+        options.set_verify_checksums(!mutation!(SkipBlockChecksums));
+        if self.is_too_long.is_some() {
+            options.set_read_tier(ReadTier::BlockCache);
+            options.set_max_skippable_internal_keys(MAX_BRIEFLY_SKIPPED);
+        }
+        options
+    }
+
+    /// The options for a scan from `from` to `to`; `None` if that range is empty.
+    fn scan_options(&self, from: &[u8], to: Option<&[u8]>) -> Option<ReadOptions> {
+        let mut options = self.options();
+        options.set_total_order_seek(true);
+        if let Some(to) = to {
+            if to <= from {
+                return None;
+            }
+            options.set_iterate_upper_bound(to);
+        }
+        Some(options)
+    }
+
+    fn failed(&self, error: rocksdb::Error) -> StorageFailure {
+        match self.is_too_long {
+            Some(is_too_long) if error.kind() == ErrorKind::Incomplete => {
+                is_too_long.set(true);
+                // `view_briefly` never returns this error.
+                StorageFailure {
+                    file: STORE.into(),
+                    why: "the read takes too long".into(),
+                    next: String::new(),
+                }
+            }
+            _ => (self.report)(error),
+        }
+    }
+}
+
+impl StateView for StateDbView<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageFailure> {
+        if let Some(failure) = &self.broken {
+            return Err(failure.clone());
+        }
+        let Some(version) = self.version else { return self.read(table, key) };
+        match version.written(table, key) {
+            Some(value) if value.is_some() || !mutation!(ReadRemovedKeys) => Ok(value.clone()),
+            _ => version.stored.get(table, key, || self.read(table, key)),
+        }
+    }
+
+    fn scan<'a>(&'a self, table: Table, from: &[u8], to: Option<&[u8]>) -> Pairs<'a> {
+        if let Some(failure) = &self.broken {
+            return Box::new(std::iter::once(Err(failure.clone())));
+        }
+        let Some(options) = self.scan_options(from, to) else { return Box::new(std::iter::empty()) };
+        let mode = IteratorMode::From(from, Direction::Forward);
+        let pairs = self.snapshot.iterator_cf_opt(family(self.db, table), options, mode);
+        let stored: Pairs = Box::new(pairs.map(move |pair| match pair {
+            Ok((key, value)) => Ok((Bytes::from(key), Bytes::from(value))),
+            Err(error) => Err(self.failed(error)),
+        }));
+        with_changes(stored, self.written_in(table, from, to))
+    }
+
+    fn visit(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: Option<&[u8]>,
+        visit: Visitor<'_>,
+    ) -> Result<(), StorageFailure> {
+        if let Some(failure) = &self.broken {
+            return Err(failure.clone());
+        }
+        let Some(options) = self.scan_options(from, to) else { return Ok(()) };
+        let mut written = self.written_in(table, from, to).peekable();
+        let mut pairs = self.snapshot.raw_iterator_cf_opt(family(self.db, table), options);
+        pairs.seek(from);
+        loop {
+            let stored = pairs.item();
+            if stored.is_none() {
+                // A failure may hide a key that comes before the next one in memory.
+                pairs.status().map_err(|error| self.failed(error))?;
+            }
+            let is_next = |(key, _): &(&Bytes, _)| stored.is_none_or(|(stored, _)| key[..] <= *stored);
+            let (key, value) = match (written.next_if(is_next), stored) {
+                (Some((key, value)), _) => (&key[..], value.as_deref()),
+                (None, Some((key, value))) => (key, Some(value)),
+                (None, None) => return Ok(()),
+            };
+            if value.is_some_and(|value| visit(key, value).is_break()) {
+                return Ok(());
+            }
+            if stored.is_some_and(|(stored, _)| stored == key) {
+                pairs.next();
+            }
+        }
+    }
+
+    fn skipped(&self) -> u64 {
+        // RocksDB counts on each thread, by default.
+        PerfContext::default().metric(PerfMetric::InternalDeleteSkippedCount) + self.skipped.get()
+    }
+}
+
+pub(crate) fn family(db: &DB, table: Table) -> &ColumnFamily {
+    db.cf_handle(table.name()).expect("every table is opened with the database")
+}
+
+/// Checks the ends of all SST files. RocksDB checks a file only when it first reads it.
+fn reject_truncated_files(db: &DB, folder: &Path) -> Result<(), StorageFailure> {
+    let files: Vec<PathBuf> = sst_files_of(db, folder)?.keys().map(|name| folder.join(name)).collect();
+    match crate::check::check_ends(&files).into_iter().next() {
+        None => Ok(()),
+        Some(problem) => Err(problem.into()),
+    }
+}
+
+/// Creates the first, empty generation. It gets its name when it is complete. So a generation with
+/// missing files is always damaged, and never one that was just created.
+fn create_first(dir: &Path, setup: &DatabaseSetup) -> Result<u64, StorageFailure> {
+    let unfinished = dir.join("unfinished");
+    if unfinished.exists() {
+        // Left by a first start that was interrupted. It never held data.
+        fs::remove_dir_all(&unfinished).map_err(|error| io_failed(&unfinished, "removing", &error))?;
+    }
+    make_private_dir(&unfinished)?;
+    drop(setup.open(&unfinished, true)?);
+    install(&unfinished, dir, 1)?;
+    Ok(1)
+}
+
+/// If less than this is free, in bytes, a background write has most likely failed for lack of
+/// space. What it had written is already removed when this is checked.
+const LOW_SPACE_BYTES: u64 = 64 << 20;
+
+/// RocksDB does not report the reason, so this looks at the free disk space.
+fn background_failed(folder: &Path) -> io::Error {
+    let why = "RocksDB reports that a background write failed";
+    let free = rustix::fs::statvfs(folder).map(|found| found.f_bavail.saturating_mul(found.f_frsize));
+    match free {
+        Ok(free) if free < LOW_SPACE_BYTES => {
+            io::Error::new(io::ErrorKind::StorageFull, format!("{why}; {free} bytes are free"))
+        }
+        _ => io::Error::other(why),
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

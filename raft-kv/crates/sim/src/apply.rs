@@ -1,0 +1,308 @@
+//! How a member applies committed entries: batches, flushes, checkpoints and the transfer of
+//! snapshots.
+//!
+//! Each batch of an entry that takes several is a separate event, so that anything may happen in
+//! between.
+
+use std::time::Duration;
+
+use raft_kv_consensus::raft::PeerMessage;
+use raft_kv_replica::apply::{ApplyInProgress, ApplyWork};
+use raft_kv_replica::replica::ReplicaInput;
+use raft_kv_replica::wire::PeerFrame;
+use raft_kv_store::watch::{WatchHub, WatcherId};
+use raft_kv_store::{CommandResponse, MemoryStore, StateStore, StateView};
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{CommittedEntry, NodeId, PointChangeResponse, Revision, RevisionEvents, SnapshotMeta};
+use rand::Rng;
+
+use crate::HostId;
+use crate::bitrot::SimStore;
+use crate::cluster::{COMPARE_EVERY, Cluster, ClusterEvent, ScheduledEvent, WatchKey};
+use crate::member::ApplyTask;
+use crate::scheduler::span;
+
+/// Longest time to install a received snapshot.
+const INSTALL: Duration = Duration::from_millis(600);
+
+impl Cluster {
+    pub(crate) fn queue_for_apply(&mut self, host: HostId, item: ApplyTask) {
+        let process = self.hosts[host].process.as_mut().expect("the process runs");
+        process.apply_queue.push_back(item);
+        self.apply_soon(host);
+    }
+
+    pub(crate) fn apply_soon(&mut self, host: HostId) {
+        let most = self.hosts[host].speed.apply;
+        let process = self.hosts[host].process.as_mut().expect("the process runs");
+        if !process.applying && !process.apply_queue.is_empty() {
+            process.applying = true;
+            let incarnation = process.incarnation;
+            // Replacing a whole state takes longer.
+            let installs =
+                matches!(process.apply_queue.front(), Some(ApplyTask::Work(ApplyWork::Install(_))));
+            let most = if installs { most.max(INSTALL) } else { most };
+            let delay = span(&mut self.streams.delays, Duration::from_micros(10), most);
+            self.scheduler.after(delay, ScheduledEvent::Apply(host, incarnation));
+        }
+    }
+
+    pub(crate) fn run_apply_task(&mut self, host: HostId) {
+        let process = self.hosts[host].process.as_mut().expect("the process runs");
+        process.applying = false;
+        if process.partially_applied.is_some() {
+            return match self.advance(host) {
+                Ok(()) => self.apply_soon(host),
+                Err(failed) => self.failed(host, failed),
+            };
+        }
+        let Some(item) = process.next_apply_task(COMPARE_EVERY) else { return };
+        let done = match item {
+            ApplyTask::Work(ApplyWork::Entries(entries)) => self.apply(host, entries),
+            ApplyTask::Work(ApplyWork::Install(meta)) => self.install(host, &meta),
+            ApplyTask::Checkpoint => {
+                self.checkpoint(host);
+                Ok(())
+            }
+            ApplyTask::Flush => {
+                self.flush(host);
+                Ok(())
+            }
+        };
+        match done {
+            Ok(()) => self.apply_soon(host),
+            Err(failed) => self.failed(host, failed),
+        }
+    }
+
+    pub(crate) fn apply(&mut self, host: HostId, entries: Vec<CommittedEntry>) -> Result<(), StorageFailure> {
+        let process = self.hosts[host].process.as_mut().expect("the process runs");
+        process.partially_applied = Some(process.applier.begin(entries));
+        self.advance(host)
+    }
+
+    /// Whether a member's state has a partially applied entry.
+    pub(crate) fn has_partial_entry(&self, host: HostId) -> bool {
+        self.hosts[host]
+            .store
+            .view(raft_kv_store::read::is_partially_applied)
+            .expect("the in-memory store does not fail")
+    }
+
+    /// Writes the next batches of the entries being applied. It returns after each part of an
+    /// entry, so that other events may happen before the next part. Only other work for the state
+    /// machine has to wait.
+    pub(crate) fn advance(&mut self, host: HostId) -> Result<(), StorageFailure> {
+        let process = self.hosts[host].process.as_mut().expect("the process runs");
+        let mut partially_applied = process.partially_applied.take().expect("entries are being applied");
+        while process.applier.advance(&mut partially_applied)? {
+            if process.applier.store().view(raft_kv_store::read::is_partially_applied)? {
+                process.partially_applied = Some(partially_applied);
+                process.applying = true;
+                let incarnation = process.incarnation;
+                let longest =
+                    Duration::from_millis(if self.streams.delays.random_bool(0.2) { 40 } else { 4 });
+                let delay = span(&mut self.streams.delays, Duration::from_micros(10), longest);
+                self.scheduler.after(delay, ScheduledEvent::Apply(host, incarnation));
+                self.counts.partial_applies += 1;
+                self.happened.push(ClusterEvent::PartiallyApplied(host));
+                if self.streams.delays.random_bool(0.05) {
+                    self.hosts[host].visible_state().flush()?;
+                }
+                return Ok(());
+            }
+        }
+        self.applied(host, partially_applied)
+    }
+
+    /// The last batch is written. Publishes the results.
+    pub(crate) fn applied(
+        &mut self,
+        host: HostId,
+        partially_applied: ApplyInProgress,
+    ) -> Result<(), StorageFailure> {
+        let process = self.hosts[host].process.as_mut().expect("the process runs");
+        let outcomes = partially_applied.done().outcomes.clone();
+        let (report, mut changes) = process.applier.finish(partially_applied)?;
+        let incarnation = process.incarnation;
+        let rolled = |outcome: &raft_kv_store::ProposalResult| {
+            matches!(outcome.result, Ok(CommandResponse::Point(PointChangeResponse::RolledBack(_))))
+        };
+        let living = if outcomes.iter().any(rolled) {
+            let leases = process.applier.store().view(raft_kv_store::read::leases)?;
+            Some(leases.into_iter().map(|(id, _)| id).collect())
+        } else {
+            None
+        };
+        let mut woken = Vec::new();
+        let mut done = 0;
+        for &revision in &report.large {
+            let at = changes.partition_point(|change| change.revision < revision);
+            woken.extend(process.hub.publish(changes[done..at].to_vec()));
+            let (change, ids) =
+                process.applier.store().view(|view| publish_large(&mut process.hub, view, revision))?;
+            woken.extend(ids);
+            changes.insert(at, change);
+            done = at + 1;
+        }
+        woken.extend(process.hub.publish(changes[done..].to_vec()));
+        for id in woken {
+            let delay = span(&mut self.streams.delays, Duration::from_micros(10), Duration::from_millis(2));
+            self.scheduler.after(delay, ScheduledEvent::Watch(WatchKey { host, incarnation, id }));
+        }
+        self.trace.fold(&[report.applied.index, report.revision as u64]);
+        self.happened.push(ClusterEvent::Applied {
+            host,
+            at: report.applied.clone(),
+            revision: report.revision,
+            changes,
+            leases: report.leases.clone(),
+            outcomes,
+            living,
+            installed: false,
+        });
+        if report.trust {
+            self.trust_changed(host);
+        }
+        self.input(host, ReplicaInput::Applied(Box::new(report)));
+        // The store also flushes on its own when its memory is full, and collects garbage.
+        if self.streams.delays.random_bool(0.02) {
+            self.hosts[host].visible_state().flush()?;
+        }
+        if self.streams.delays.random_bool(0.2) {
+            self.hosts[host].process.as_mut().expect("the process runs").applier.collect()?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn install(&mut self, host: HostId, meta: &SnapshotMeta) -> Result<(), StorageFailure> {
+        let process = self.hosts[host].process.as_mut().expect("the process runs");
+        let accepted = process.received_snapshot.accepted.take();
+        let Some((_, store)) = accepted.filter(|(at, _)| at.index == meta.index && at.term == meta.term)
+        else {
+            let why = format!("the snapshot up to entry {} that raft accepted is missing", meta.index);
+            return Err(StorageFailure::damaged("incoming", why));
+        };
+        self.counts.partial_apply_installs += u64::from(self.has_partial_entry(host));
+        self.hosts[host].store.replace(&store.sound);
+        self.hosts[host].bitrot.replace(&store.bitrot);
+        let process = self.hosts[host].process.as_mut().expect("the process runs");
+        let report = process.applier.installed(meta)?;
+        let incarnation = process.incarnation;
+        for id in process.hub.advance(report.revision) {
+            self.scheduler
+                .after(Duration::from_micros(100), ScheduledEvent::Watch(WatchKey { host, incarnation, id }));
+        }
+        self.counts.snapshots_installed += 1;
+        self.trace.line(self.scheduler.now(), || format!("m{host} installs {meta:?}"));
+        self.happened.push(ClusterEvent::Applied {
+            host,
+            at: report.applied.clone(),
+            revision: report.revision,
+            changes: Vec::new(),
+            leases: Vec::new(),
+            outcomes: Vec::new(),
+            living: None,
+            installed: true,
+        });
+        self.trust_changed(host);
+        self.input(host, ReplicaInput::Applied(Box::new(report)));
+        Ok(())
+    }
+
+    pub(crate) fn checkpoint(&mut self, host: HostId) {
+        self.counts.partial_apply_checkpoints += u64::from(self.has_partial_entry(host));
+        let store = self.hosts[host].visible_state().snapshot();
+        let process = self.hosts[host].process.as_mut().expect("the process runs");
+        let meta = process.applier.applied();
+        process.checkpoint = Some((meta.clone(), store));
+        self.input(host, ReplicaInput::CheckpointMade(meta));
+    }
+
+    pub(crate) fn flush(&mut self, host: HostId) {
+        let process = self.hosts[host].process.as_mut().expect("the process runs");
+        let (incarnation, meta) = (process.incarnation, process.applier.applied());
+        if self.hosts[host].visible_state().flush().is_err() {
+            // Its state is damaged. The process ends soon.
+            return;
+        }
+        let delay = span(&mut self.streams.delays, Duration::from_millis(1), Duration::from_millis(100));
+        self.scheduler.after(delay, ScheduledEvent::Flushed(host, incarnation, Box::new(meta)));
+    }
+
+    // ---- snapshots ----
+
+    pub(crate) fn send_snapshot(&mut self, host: HostId, to: NodeId, message: PeerMessage) {
+        let from = self.hosts[host].id;
+        self.counts.snapshots_sent += 1;
+        let process = self.hosts[host].process.as_ref().expect("the process runs");
+        let meta = message.snapshot_meta().expect("a snapshot message has metadata");
+        let time = span(&mut self.streams.transfers, Duration::from_millis(2), Duration::from_millis(400));
+        let lost = self.streams.transfers.random_bool(0.1);
+        let store = process.checkpoint.as_ref().filter(|(at, _)| at.index == meta.index);
+        match store {
+            Some((_, store)) if !lost && !self.network.is_cut(from, to) => {
+                let store = store.snapshot();
+                if self.is_witness(self.host_by_id[&to]) {
+                    let reduced = MemoryStore::new();
+                    let records = store.sound.view(raft_kv_store::members::witness::reduce_state);
+                    records
+                        .and_then(|records| reduced.write(records))
+                        .expect("the in-memory store does not fail");
+                    reduced.flush().expect("the in-memory store does not fail");
+                    store.sound.replace(&reduced);
+                }
+                let message = Box::new(message);
+                self.scheduler.after(time, ScheduledEvent::Snapshot { from, to, message, store });
+            }
+            _ => {
+                self.counts.snapshots_lost += 1;
+                self.scheduler.after(time, ScheduledEvent::SnapshotSent { from, to, ok: false });
+            }
+        }
+    }
+
+    pub(crate) fn snapshot(&mut self, from: NodeId, to: NodeId, message: PeerMessage, store: SimStore) {
+        let cut = self.network.is_cut(from, to) || self.network.is_cut(to, from);
+        let cut = cut || !self.connected(from, to);
+        let taker = self.running(to).filter(|host| !cut && !self.hosts[*host].removed.contains(&from));
+        let busy = |process: &crate::member::MemberProcess| {
+            process.received_snapshot.whole.is_some() || process.received_snapshot.accepted.is_some()
+        };
+        let taker = taker.filter(|host| self.hosts[*host].process.as_ref().is_some_and(|it| !busy(it)));
+        // The receiver reads the complete snapshot before it replaces its state.
+        let damaged = store.bitrot.has_damage(&store.sound) && !crate::mutation!(InstallDamaged);
+        self.counts.damaged_snapshots += u64::from(taker.is_some() && damaged);
+        // The sender is notified of the arrival before the snapshot is verified.
+        let ok = taker.is_some();
+        let taker = taker.filter(|_| !damaged);
+        self.counts.snapshots_lost += u64::from(taker.is_none());
+        if let Some(host) = taker {
+            let meta = message.snapshot_meta().expect("a snapshot message has metadata");
+            let process = self.hosts[host].process.as_mut().expect("the process runs");
+            process.received_snapshot.whole = Some((meta, store));
+            process.frames.push((from, PeerFrame::Raft(message)));
+            self.run_replica_soon(host);
+        }
+        self.scheduler.after(Duration::from_millis(1), ScheduledEvent::SnapshotSent { from, to, ok });
+    }
+}
+
+/// Publishes a revision that is too large for the state machine to return at once, as the
+/// production runtime does. Returns its events for the checks.
+fn publish_large(
+    hub: &mut WatchHub,
+    view: &dyn StateView,
+    revision: Revision,
+) -> Result<(RevisionEvents, Vec<WatcherId>), StorageFailure> {
+    hub.begin_large();
+    for part in 0.. {
+        let Some(keys) = raft_kv_store::read::keys_changed(view, revision, part)? else { break };
+        hub.note_large(revision, &keys);
+    }
+    let woken = hub.publish_large(revision);
+    let (changes, _) = raft_kv_store::read::history(view, (revision, 0), revision, usize::MAX)?
+        .expect("the revision was just made");
+    let change = changes.into_iter().next().expect("the revision was just made");
+    Ok((change, woken))
+}

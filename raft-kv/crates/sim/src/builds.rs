@@ -1,0 +1,213 @@
+//! Upgrades: hosts run this build or the next one. Operators upgrade them one by one, sometimes
+//! downgrade one, and install a newer build where a member reports that it needs one.
+//!
+//! The next build has a cluster version that is one higher; see
+//! `state_machine/sim_future_version.rs`. A member of this build cannot read what only the next one
+//! understands. It drops such a frame, and such a log entry ends the run.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raft_kv_replica::request::NodeRequest;
+use raft_kv_store::members::cluster_version::NEWEST;
+use raft_kv_store::members::newer_build;
+use raft_kv_store::members::newer_build::Entered;
+use raft_kv_store::{Command, FutureValue, StateStore};
+use rand::Rng;
+use rand_chacha::ChaCha8Rng;
+
+use crate::HostId;
+use crate::cluster::{Cluster, ScheduledEvent};
+use crate::fault_kinds::Fault;
+use crate::faults::Nemesis;
+use crate::member::{Host, StopReason};
+use crate::scheduler::stream;
+
+/// Interval between the decisions of operators.
+pub(crate) const INTERVAL: Duration = Duration::from_millis(400);
+/// Timeout of a request that only the next build understands.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+impl Cluster {
+    /// Installs the next build or this one on a host. A running process keeps its build until it
+    /// ends.
+    pub fn install_build(&mut self, host: HostId, next: bool) {
+        self.hosts[host].installed = next;
+    }
+
+    /// The cluster version in a host's state; 0 if it has none.
+    pub fn cluster_version(&self, host: HostId) -> u32 {
+        self.hosts[host].store.view(raft_kv_store::read::cluster_version).unwrap_or_default()
+    }
+
+    /// Activates the build of the host that processes the event.
+    pub(crate) fn enter_build(&self, event: &ScheduledEvent) -> Option<Entered> {
+        let host = match event {
+            ScheduledEvent::Frame { to, .. } | ScheduledEvent::Snapshot { to, .. } => self.running(*to)?,
+            ScheduledEvent::Start(host, _) => return Some(newer_build::enter(self.hosts[*host].installed)),
+            event => crate::process::place_of(event)?.0,
+        };
+        Some(newer_build::enter(self.hosts[host].next))
+    }
+}
+
+impl StopReason {
+    /// Reports a storage failure as `TooOld` if the build does not support the cluster version.
+    pub(crate) fn with_version_errors(self) -> Self {
+        match self {
+            Self::Storage(failed) if failed.next.starts_with("this build is too old") => Self::TooOld(failed),
+            why => why,
+        }
+    }
+}
+
+/// The operators who install builds.
+pub(crate) struct Upgrader {
+    random: ChaCha8Rng,
+    /// Probability that a host gets another build at each interval; 0 if this run has no upgrades.
+    chance: f64,
+    /// Probability that this is a downgrade.
+    back: f64,
+    over: bool,
+    pub(crate) counts: BTreeMap<&'static str, u64>,
+}
+
+impl Upgrader {
+    /// Half of the runs have no upgrades.
+    pub(crate) fn new(seed: u64) -> Self {
+        let mut random = stream(seed, "builds");
+        let chance = if random.random_bool(0.5) { random.random_range(0.02..0.3) } else { 0.0 };
+        let back = [0.0, 0.1, 0.4][random.random_range(0..3)];
+        Self { random, chance, back, over: false, counts: BTreeMap::new() }
+    }
+
+    fn count(&mut self, what: &'static str) {
+        *self.counts.entry(what).or_default() += 1;
+    }
+
+    /// From now on, every host gets the next build, one after the other.
+    pub(crate) fn end(&mut self) {
+        self.over = true;
+    }
+
+    /// Whether the upgrade, if there was one, is complete and has raised the cluster version.
+    pub(crate) fn is_done(&self, cluster: &Cluster) -> bool {
+        self.chance == 0.0 || (0..cluster.hosts().len()).all(|host| cluster.cluster_version(host) > NEWEST)
+    }
+
+    /// A process ended. If its build was too old, its host gets a newer one.
+    pub(crate) fn stopped(&mut self, cluster: &mut Cluster, host: HostId, why: &StopReason) {
+        if matches!(why, StopReason::TooOld(_)) {
+            self.count("members that needed a newer build");
+            cluster.install_build(host, true);
+        }
+    }
+
+    /// May change the build of a host, and sends requests that only the next build understands.
+    pub(crate) fn look(&mut self, cluster: &mut Cluster, nemesis: &mut Nemesis) {
+        // Members that could detect an old disk must stay up.
+        let known = self.over || !cluster.hosts().iter().any(Host::is_disk_damaged);
+        if self.chance == 0.0 || !known {
+            return;
+        }
+        let hosts = cluster.hosts().len();
+        self.ask(cluster);
+        if self.over {
+            let all = (0..hosts).all(|host| cluster.hosts()[host].runs()) && cluster.is_complete();
+            let old = (0..hosts).find(|host| !cluster.hosts()[*host].next);
+            if let Some(host) = old.filter(|_| all) {
+                self.replace(cluster, nemesis, host, true);
+            }
+            return;
+        }
+        if !self.random.random_bool(self.chance) {
+            return;
+        }
+        let host = self.random.random_range(0..hosts);
+        // No host can be downgraded once the cluster version has been raised.
+        let raised = (0..hosts).any(|host| cluster.cluster_version(host) > NEWEST);
+        let back = !raised && self.random.random_bool(self.back);
+        if cluster.hosts()[host].installed == back {
+            self.replace(cluster, nemesis, host, !back);
+        }
+    }
+
+    fn replace(&mut self, cluster: &mut Cluster, nemesis: &mut Nemesis, host: HostId, next: bool) {
+        let fault = if next { Fault::Upgrade } else { Fault::Downgrade };
+        nemesis.record_fault(fault, cluster.now(), cluster.now());
+        self.count(if next { "hosts upgraded" } else { "hosts downgraded" });
+        cluster.install_build(host, next);
+        if self.random.random_bool(0.3) { cluster.crash(host, false) } else { cluster.stop(host) }
+    }
+
+    /// Sends a member a command that the next build introduced, once the member runs that build.
+    fn ask(&mut self, cluster: &mut Cluster) {
+        let host = self.random.random_range(0..cluster.hosts().len());
+        let mark = Command::FutureCommand { mark: FutureValue(self.random.random()) };
+        let command = if cluster.hosts()[host].next { mark } else { Command::Noop };
+        let command = if self.random.random_bool(0.3) { Command::Noop } else { command };
+        // The response is ignored.
+        cluster.ask(host, NodeRequest::Command { command, once: None }, TIMEOUT);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{ClusterEvent, ClusterOptions};
+
+    fn run(cluster: &mut Cluster, seconds: u64) -> Vec<ClusterEvent> {
+        let mut happened = Vec::new();
+        cluster.run_for(Duration::from_secs(seconds), &mut happened);
+        happened
+    }
+
+    fn levels(cluster: &Cluster) -> Vec<u32> {
+        (0..3).map(|host| cluster.cluster_version(host)).collect()
+    }
+
+    fn upgrade(cluster: &mut Cluster, host: HostId, next: bool) -> Vec<ClusterEvent> {
+        cluster.install_build(host, next);
+        cluster.crash(host, false);
+        cluster.restart(host, Duration::from_millis(100));
+        run(cluster, 8)
+    }
+
+    #[test]
+    fn version_rises_with_the_last_member_and_excludes_downgrades() {
+        let mut cluster = Cluster::new(5, ClusterOptions::default());
+        run(&mut cluster, 20);
+        for host in [0, 1] {
+            upgrade(&mut cluster, host, true);
+            assert_eq!(levels(&cluster), [NEWEST; 3]);
+        }
+        // Hosts are upgraded and downgraded while one member still lacks the new build.
+        upgrade(&mut cluster, 0, false);
+        upgrade(&mut cluster, 2, true);
+        assert_eq!(levels(&cluster), [NEWEST; 3]);
+        upgrade(&mut cluster, 0, true);
+        assert_eq!(levels(&cluster), [NEWEST + 1; 3]);
+        let happened = upgrade(&mut cluster, 1, false);
+        let told = |event: &ClusterEvent| matches!(event, ClusterEvent::Stopped(1, StopReason::TooOld(_)));
+        assert!(happened.iter().any(told));
+        upgrade(&mut cluster, 1, true);
+        assert!(cluster.hosts()[1].runs());
+    }
+
+    #[test]
+    fn stopped_member_delays_the_version() {
+        let mut cluster = Cluster::new(6, ClusterOptions::default());
+        run(&mut cluster, 20);
+        (0..3).for_each(|host| cluster.install_build(host, true));
+        cluster.crash(0, false);
+        cluster.crash(1, false);
+        cluster.crash(2, false);
+        cluster.restart(0, Duration::ZERO);
+        cluster.restart(1, Duration::ZERO);
+        run(&mut cluster, 15);
+        assert_eq!(levels(&cluster), [NEWEST; 3]);
+        cluster.restart(2, Duration::ZERO);
+        run(&mut cluster, 10);
+        assert_eq!(levels(&cluster), [NEWEST + 1; 3]);
+    }
+}

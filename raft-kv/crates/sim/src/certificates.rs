@@ -1,0 +1,194 @@
+//! Certificates in the simulator, and what the members of a cluster know and request about them.
+//!
+//! A certificate consists of its properties: its node, its root, its serial number, and the roots
+//! that its cross certificates lead to.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_kv_replica::request::Ticket;
+use raft_kv_types::time::from_seconds;
+use raft_kv_types::{
+    CertificateAuthority, CertifiedNode, KeyDigest, MemberRecord, NodeId, Role, RootDigest, TrustState,
+};
+
+use crate::HostId;
+use crate::limits::MAX_MISSED_ROTATIONS;
+
+/// Lifetime of members' certificates, in seconds. They expire after the run.
+pub(crate) const NINETY_DAYS: i64 = 90 * 24 * 3600;
+
+/// A certificate with its chain.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SimCertificate {
+    /// The node that it identifies.
+    pub node: NodeId,
+    /// The root under which it was issued.
+    pub root: RootDigest,
+    /// The key that signed it.
+    pub signer: KeyDigest,
+    /// Its serial number.
+    pub serial: u64,
+    /// The earlier roots that its cross certificates lead to, the newest first. The others are
+    /// zero.
+    pub cross: [RootDigest; MAX_MISSED_ROTATIONS],
+}
+
+impl SimCertificate {
+    /// Issues a certificate with the key of `authority`.
+    pub fn of(authority: &CertificateAuthority, node: NodeId, serial: u64) -> Self {
+        let mut cross = [RootDigest::default(); MAX_MISSED_ROTATIONS];
+        let earlier = authority.cross.as_deref().unwrap_or_default().as_chunks::<32>().0;
+        cross.iter_mut().zip(earlier).for_each(|(root, digest)| *root = RootDigest(*digest));
+        Self { node, root: authority.digest, signer: authority.signer, serial, cross }
+    }
+
+    pub(crate) fn record(&self, role: Role, name: &str, now: i64) -> CertifiedNode {
+        let serial = Bytes::copy_from_slice(&self.serial.to_be_bytes());
+        let (issued, expires) = (from_seconds(now), Some(from_seconds(now + NINETY_DAYS)));
+        CertifiedNode { serial, issued, expires, ..CertifiedNode::new(self.node, role, name, self.root) }
+    }
+}
+
+/// A root of the simulator, cross-signed by another one if `cross` names it.
+pub fn authority(number: u64, cross: Option<RootDigest>) -> CertificateAuthority {
+    let mut digest = [0; 32];
+    digest[..8].copy_from_slice(&number.to_be_bytes());
+    CertificateAuthority {
+        digest: RootDigest(digest),
+        signer: KeyDigest(digest),
+        root: Bytes::copy_from_slice(&digest),
+        cross: cross.map(|by| Bytes::copy_from_slice(&by.0)),
+        ..CertificateAuthority::default()
+    }
+}
+
+/// The trust settings that a member uses in handshakes.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TrustSettings {
+    /// The trust revision from which they come.
+    pub trust_revision: u64,
+    /// The trusted roots.
+    pub roots: Vec<RootDigest>,
+    /// Keys that are rejected even if their chain leads to a trusted root.
+    pub revoked_keys: Vec<KeyDigest>,
+    /// The serial numbers of nodes' newest certificates that replaced roots have issued.
+    pub kept: Vec<Bytes>,
+}
+
+impl TrustSettings {
+    /// The trust settings in a state with these nodes, at the time `now`.
+    pub fn of(trusted: &TrustState, nodes: &[CertifiedNode], now: i64) -> Self {
+        let revoked_keys = trusted.revoked_keys.iter().filter(|(_, until)| *until > now);
+        let is_replaced = |issuer| trusted.replaced.iter().any(|root| root.digest == issuer);
+        let kept = nodes.iter().filter(|node| is_replaced(node.issuer));
+        Self {
+            trust_revision: trusted.trust_revision,
+            roots: trusted.roots.iter().map(|root| root.digest).collect(),
+            revoked_keys: revoked_keys.map(|(key, _)| *key).collect(),
+            kept: kept.map(|node| node.serial.clone()).collect(),
+        }
+    }
+
+    /// Whether the certificate's chain leads to a trusted root, or its node still has it from a
+    /// replaced one.
+    pub fn accepts(&self, certificate: &SimCertificate) -> bool {
+        let leads = |root: &RootDigest| self.roots.contains(root);
+        !self.revoked_keys.contains(&certificate.signer)
+            && (leads(&certificate.root) || certificate.cross.iter().any(leads))
+            || self.kept.iter().any(|serial| serial[..] == certificate.serial.to_be_bytes())
+    }
+}
+
+/// The files that a member has in addition to its log and state.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SimCredentials {
+    /// Its certificate.
+    pub certificate: SimCertificate,
+    /// Its trust settings.
+    pub trust_settings: TrustSettings,
+}
+
+/// A connection, with the certificates that both ends presented.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct SimConnection {
+    /// The certificate of the end that dialed, and that of the other end.
+    pub(crate) shown: (SimCertificate, SimCertificate),
+}
+
+/// A member's proposal for its certificate or for a rotation.
+pub(crate) enum TrustProposal {
+    /// A certificate for the member itself. The member uses it once it is recorded.
+    Certificate(SimCertificate),
+    /// A report of the certificates that the member has seen.
+    Report,
+    /// The next step of a rotation.
+    Drive,
+    /// A certificate and trusted roots for an excluded member.
+    Readmission(HostId, SimCertificate),
+}
+
+/// The certificates and connections of a cluster.
+#[derive(Default)]
+pub(crate) struct CaState {
+    pub(crate) links: BTreeMap<(NodeId, NodeId), SimConnection>,
+    pub(crate) proposals: BTreeMap<Ticket, (HostId, u64, TrustProposal)>,
+    /// Hosts on which a certificate is being saved, with the run of the process.
+    pub(crate) saving_certificate: BTreeMap<HostId, u64>,
+    /// The next check of each host: the run of its process, and the time.
+    pub(crate) certificate_checks: BTreeMap<HostId, (u64, Duration)>,
+    pub(crate) rejected: u64,
+    pub(crate) closed: u64,
+    pub(crate) issued: u64,
+    pub(crate) readmitted: u64,
+    /// When a rotation was last requested.
+    pub(crate) rotated: Option<Duration>,
+}
+
+/// A join in progress.
+pub(crate) struct PendingJoin {
+    pub(crate) ticket: Ticket,
+    pub(crate) contact: HostId,
+    pub(crate) step: JoinStep,
+}
+
+pub(crate) enum JoinStep {
+    /// Removes the old member that the cluster still has under the host's name.
+    Remove,
+    /// Issues a certificate for the new member.
+    Issue(MemberRecord, SimCertificate),
+    /// Adds the new member, with its certificate and trusted roots.
+    Add(MemberRecord, SimCredentials),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NODE: NodeId = NodeId(1);
+
+    fn trust_settings(roots: &[u64], revoked_keys: &[u64]) -> TrustSettings {
+        let roots = roots.iter().map(|root| authority(*root, None).digest).collect();
+        let revoked_keys = revoked_keys.iter().map(|root| authority(*root, None).signer).collect();
+        TrustSettings { trust_revision: 1, roots, revoked_keys, kept: Vec::new() }
+    }
+
+    fn check(trust_settings: &TrustSettings, root: u64, cross: Option<u64>, expect: bool) {
+        let cross = cross.map(|by| authority(by, None).digest);
+        let certificate = SimCertificate::of(&authority(root, cross), NODE, 1);
+        assert_eq!(trust_settings.accepts(&certificate), expect, "{trust_settings:?} {certificate:?}");
+    }
+
+    #[test]
+    fn chain_must_lead_to_a_trusted_root() {
+        check(&trust_settings(&[1], &[]), 1, None, true);
+        check(&trust_settings(&[1], &[]), 2, None, false);
+        check(&trust_settings(&[1], &[]), 2, Some(1), true);
+        check(&trust_settings(&[2], &[]), 2, Some(1), true);
+        check(&trust_settings(&[2], &[]), 1, None, false);
+        check(&trust_settings(&[1], &[2]), 2, Some(1), false);
+        let kept = vec![Bytes::copy_from_slice(&1_u64.to_be_bytes())];
+        check(&TrustSettings { kept, ..trust_settings(&[2], &[]) }, 1, None, true);
+    }
+}

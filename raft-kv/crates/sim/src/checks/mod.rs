@@ -1,0 +1,47 @@
+//! Invariants, one property per file. Each check takes plain data and returns a verdict. Its tests
+//! use good and bad histories.
+
+pub mod authors;
+pub mod changes;
+pub mod cluster_versions;
+pub mod commits;
+pub mod elections;
+pub mod history;
+pub mod leases;
+pub mod logs;
+pub mod model;
+pub mod permissions;
+pub mod points;
+pub mod promises;
+pub mod revision_order;
+pub mod space;
+pub mod standbys;
+pub mod states;
+pub mod trust;
+pub mod undo;
+pub mod watches;
+pub mod witness;
+
+/// A violated invariant.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Violation {
+    /// The name of the check.
+    pub check: &'static str,
+    /// What was observed.
+    pub detail: String,
+}
+
+impl Violation {
+    /// A violation of `check`.
+    pub fn new(check: &'static str, detail: impl Into<String>) -> Self {
+        Self { check, detail: detail.into() }
+    }
+}
+
+/// Whether a property held.
+pub type CheckResult = Result<(), Violation>;
+
+/// Returns a violation.
+pub(crate) fn violation(check: &'static str, detail: String) -> CheckResult {
+    Err(Violation { check, detail })
+}

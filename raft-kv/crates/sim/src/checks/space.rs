@@ -1,0 +1,448 @@
+//! Quota and disk space. A simple model processes every command in the order of the log, and every
+//! change of keys. It checks that:
+//!
+//! - no command raises the size of the live keys above the quota
+//! - no command that needs no space is rejected for lack of space
+//! - no command takes space while the disk space of a voter is low
+//! - no write raises the bytes or keys of a prefix above its limits, and no put within them is rejected
+//!
+//! The size is computed from events only, never read from the store.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use raft_kv_store::command::Command;
+use raft_kv_store::{CommandResponse, Proposal, ProposalResult};
+use raft_kv_types::error::Rejection;
+use raft_kv_types::{
+    AlarmKind, AlarmRequest, ConfChange, ConfState, EventKind, IdempotencyKey, Index, MemberKind, NodeId,
+    PointChange, PointChangeResponse, RequestId, Revision, RevisionEvents, Tenant, TenantChange,
+    TenantLimits, Txn, TxnOp,
+};
+
+use super::{CheckResult, violation};
+use crate::limits::TENANT_COUNT_STEPS;
+
+const CHECK: &str = "quota and disk space";
+
+struct PendingCommand {
+    index: Index,
+    once: Option<IdempotencyKey>,
+    command: Command,
+}
+
+/// A prefix with limits.
+#[derive(Default)]
+struct LimitedPrefix {
+    limits: TenantLimits,
+    /// Whether the members have certainly counted all its keys. Until then, they may allow more.
+    is_counted: bool,
+    /// Its bytes and keys before the current command.
+    before: [u64; 2],
+}
+
+/// Counters of requests that were rejected for lack of space, and of changes made despite it.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct SpaceCounts {
+    /// Quotas set.
+    pub quotas: u64,
+    /// Quotas set below the current usage.
+    pub below: u64,
+    /// Requests rejected because of the quota.
+    pub over: u64,
+    /// Requests rejected because of the limits of a prefix.
+    pub limited: u64,
+    /// Requests rejected because disk space was low.
+    pub short: u64,
+    /// Changes of keys that succeeded while the usage was above the quota.
+    pub shrunk: u64,
+    /// Alarms that members raised for their disks.
+    pub raised: u64,
+    /// Alarms that were cleared.
+    pub ended: u64,
+}
+
+/// The live keys, the quota and the alarms that are expected after each entry.
+#[derive(Default)]
+pub struct SpaceCheck {
+    requests: BTreeMap<RequestId, PendingCommand>,
+    witness: Option<NodeId>,
+    confs: BTreeMap<Index, (ConfChange, ConfState)>,
+    named: BTreeSet<IdempotencyKey>,
+    front: Index,
+    revision: Revision,
+    /// The size of each live key's value.
+    values: BTreeMap<Bytes, usize>,
+    live: u64,
+    quota: Option<u64>,
+    prefixes: BTreeMap<Bytes, LimitedPrefix>,
+    alarms: BTreeSet<(NodeId, AlarmKind)>,
+    conf: ConfState,
+    /// Counters of this check.
+    pub counts: SpaceCounts,
+}
+
+impl SpaceCheck {
+    /// An entry was committed for the first time. Records its command.
+    pub fn committed(&mut self, index: Index, proposal: &Proposal) {
+        let Proposal { request, once, command, .. } = proposal;
+        self.requests.insert(
+            *request,
+            PendingCommand { index, once: *once, command: command.caller_and_command().1.clone() },
+        );
+    }
+
+    /// A change of the configuration was committed for the first time.
+    pub fn configured(&mut self, index: Index, change: &ConfChange, after: &ConfState) {
+        self.confs.insert(index, (change.clone(), after.clone()));
+    }
+
+    /// Whether a voter has an alarm for low disk space.
+    pub fn is_disk_space_low(&self) -> bool {
+        // The disk of a witness does not matter.
+        let votes = |id: &NodeId| self.conf.votes(*id) && Some(*id) != self.witness;
+        self.alarms.iter().any(|(id, kind)| *kind == AlarmKind::DiskLow && votes(id))
+    }
+
+    /// A member has applied entries up to `at`, with these outcomes and changes.
+    pub fn applied(
+        &mut self,
+        at: Index,
+        outcomes: &[ProposalResult],
+        changes: &[RevisionEvents],
+    ) -> CheckResult {
+        let mut changes = changes.iter().filter(|change| change.revision > self.revision).peekable();
+        let mut news = Vec::new();
+        while let Some(change) = changes.next_if(|_| true) {
+            news.push(change.clone());
+        }
+        let mut news = news.into_iter().peekable();
+        for outcome in outcomes {
+            let Some(pending) =
+                self.requests.get(&outcome.request).filter(|pending| pending.index > self.front)
+            else {
+                continue;
+            };
+            self.configure(pending.index - 1);
+            let pending = self.requests.remove(&outcome.request).expect("the command was just found");
+            let before = self.live;
+            for (prefix, limited) in &mut self.prefixes {
+                limited.before = usage(&self.values, prefix);
+            }
+            let mut made = None;
+            while let Some(change) = news.next_if(|change| change.revision <= outcome.revision) {
+                made = Some(change.revision);
+                self.count(&change);
+            }
+            if matches!(outcome.result, Err(Rejection::Auth(_))) {
+                continue;
+            }
+            // A repeated request returns its original result.
+            if pending.once.is_none_or(|once| self.named.insert(once)) {
+                self.check_outcome(&pending.command, outcome, before, made)?;
+            }
+        }
+        if at > self.front {
+            self.configure(at);
+            self.front = at;
+        }
+        Ok(())
+    }
+
+    fn configure(&mut self, to: Index) {
+        while let Some(entry) = self.confs.first_entry().filter(|entry| *entry.key() <= to) {
+            let (change, after) = entry.remove();
+            if let ConfChange::Remove(id) = change {
+                self.alarms.retain(|(member, _)| *member != id);
+            }
+            if let ConfChange::AddAs(record, MemberKind::Witness) = change {
+                self.witness = Some(record.id);
+            }
+            self.conf = after;
+        }
+    }
+
+    fn count(&mut self, change: &RevisionEvents) {
+        self.revision = change.revision;
+        for event in &change.events {
+            let key = &event.kv.key;
+            let before = match event.kind {
+                EventKind::Put => self.values.insert(key.clone(), event.kv.value.len()),
+                EventKind::Delete => self.values.remove(key),
+            };
+            self.live -= before.map_or(0, |value| key.len() + value) as u64;
+            if event.kind == EventKind::Put {
+                self.live += (key.len() + event.kv.value.len()) as u64;
+            }
+        }
+    }
+
+    fn check_outcome(
+        &mut self,
+        command: &Command,
+        outcome: &ProposalResult,
+        before: u64,
+        made: Option<Revision>,
+    ) -> CheckResult {
+        match &outcome.result {
+            Ok(answer) => {
+                self.done(command, answer, before, made)?;
+                self.check_limits(command)?;
+                self.take_on(command, before);
+                Ok(())
+            }
+            Err(rejection) => self.rejected(command, rejection),
+        }
+    }
+
+    fn done(
+        &mut self,
+        command: &Command,
+        answer: &CommandResponse,
+        before: u64,
+        made: Option<Revision>,
+    ) -> CheckResult {
+        let short = self.is_disk_space_low();
+        let rolls_up = matches!(answer, CommandResponse::Point(PointChangeResponse::RolledBack(_)))
+            && self.live > before;
+        if short && (takes_space(command) || rolls_up) {
+            let detail = format!("{command:?} succeeded in spite of the alarms {:?}", self.alarms);
+            return violation(CHECK, detail);
+        }
+        let Some(quota) = self.quota else { return Ok(()) };
+        let grown = made.is_some() && self.live > before && self.live > quota;
+        let leased = matches!(command, Command::LeaseGrant { .. }) && self.live >= quota;
+        if grown || leased {
+            let detail = format!(
+                "{command:?} changed the live bytes from {before} to {}, with a quota of \
+                                  {quota}",
+                self.live
+            );
+            return violation(CHECK, detail);
+        }
+        self.counts.shrunk += u64::from(made.is_some() && before > quota);
+        Ok(())
+    }
+
+    fn check_limits(&self, command: &Command) -> CheckResult {
+        for (prefix, LimitedPrefix { limits, is_counted, before }) in &self.prefixes {
+            let after = usage(&self.values, prefix);
+            // The rollback of an administrator is not limited.
+            if *is_counted && !matches!(command, Command::Point(_)) && exceeds(limits, *before, after) {
+                let detail =
+                    format!("{command:?} changed {prefix:?} from {before:?} to {after:?}: {limits:?}");
+                return violation(CHECK, detail);
+            }
+        }
+        Ok(())
+    }
+
+    fn take_on(&mut self, command: &Command, live: u64) {
+        match command {
+            Command::Quota { bytes } => {
+                self.quota = *bytes;
+                self.counts.quotas += 1;
+                self.counts.below += u64::from(bytes.is_some_and(|bytes| bytes < live));
+            }
+            Command::Tenant(TenantChange::Set(Tenant::Prefix(prefix), limits)) => {
+                let limited = self.prefixes.entry(prefix.clone()).or_default();
+                limited.limits = *limits;
+                limited.is_counted |= usage(&self.values, prefix)[1] <= TENANT_COUNT_STEPS as u64;
+            }
+            Command::Tenant(TenantChange::Remove(Tenant::Prefix(prefix))) => {
+                self.prefixes.remove(prefix);
+            }
+            Command::Alarm(AlarmRequest::Activate(id, kind)) => {
+                self.counts.raised += u64::from(self.alarms.insert((*id, *kind)));
+            }
+            Command::Alarm(AlarmRequest::Deactivate(id, kind)) => {
+                self.counts.ended += u64::from(self.alarms.remove(&(*id, *kind)));
+            }
+            _ => {}
+        }
+    }
+
+    fn rejected(&mut self, command: &Command, rejection: &Rejection) -> CheckResult {
+        let correct = match rejection {
+            Rejection::QuotaExceeded { live, quota } => {
+                self.counts.over += 1;
+                (*live, Some(*quota)) == (self.live, self.quota) && self.exceeds_quota(command)
+            }
+            Rejection::LimitExceeded { .. } => {
+                self.counts.limited += 1;
+                self.prefixes.iter().any(|(prefix, limited)| self.exceeds_limits(command, prefix, limited))
+            }
+            Rejection::AlarmActive { kind: AlarmKind::DiskLow } => {
+                self.counts.short += 1;
+                let grows = matches!(command, Command::Point(PointChange::Rollback { .. }));
+                self.is_disk_space_low() && (takes_space(command) || grows)
+            }
+            _ => true,
+        };
+        if correct {
+            return Ok(());
+        }
+        let (live, quota) = (self.live, self.quota);
+        violation(
+            CHECK,
+            format!(
+                "{command:?} was rejected ({rejection}) with {live} live bytes, quota {quota:?}, alarms {:?}",
+                self.alarms
+            ),
+        )
+    }
+
+    /// Whether the limits of a prefix may reject the command. For puts, the result is exact.
+    fn exceeds_limits(&self, command: &Command, prefix: &Bytes, limited: &LimitedPrefix) -> bool {
+        match command {
+            Command::Put(put) if !put.ignore_value => {
+                let mut values = self.values.clone();
+                values.insert(put.key.clone(), put.value.len());
+                exceeds(&limited.limits, limited.before, usage(&values, prefix))
+            }
+            Command::Point(PointChange::Rollback { .. }) => true,
+            command => takes_space(command),
+        }
+    }
+
+    /// Whether the quota may reject the command. For puts, the result is exact.
+    fn exceeds_quota(&self, command: &Command) -> bool {
+        let Some(quota) = self.quota else { return false };
+        match command {
+            Command::Put(put) if !put.ignore_value => {
+                let before = self.values.get(&put.key).map_or(0, |value| put.key.len() + value);
+                let after = put.key.len() + put.value.len();
+                after > before && self.live - before as u64 + after as u64 > quota
+            }
+            Command::LeaseGrant { .. } => self.live >= quota,
+            Command::Point(PointChange::Rollback { .. }) => true,
+            command => takes_space(command),
+        }
+    }
+}
+
+/// The bytes and the keys of a prefix.
+fn usage(values: &BTreeMap<Bytes, usize>, prefix: &Bytes) -> [u64; 2] {
+    let sizes =
+        values.iter().filter(|(key, _)| key.starts_with(prefix)).map(|(key, value)| key.len() + value);
+    sizes.fold([0, 0], |[bytes, keys], size| [bytes + size as u64, keys + 1])
+}
+
+/// Whether the bytes or the keys have grown, and are above their limit.
+fn exceeds(limits: &TenantLimits, before: [u64; 2], after: [u64; 2]) -> bool {
+    let limits = [limits.bytes, limits.keys];
+    (0..2).any(|at| after[at] > before[at] && limits[at].is_some_and(|limit| after[at] > limit))
+}
+
+/// Whether the command may increase the used space.
+fn takes_space(command: &Command) -> bool {
+    fn puts(request: &Txn) -> bool {
+        request.success.iter().chain(&request.failure).any(|op| match op {
+            TxnOp::Put(_) => true,
+            TxnOp::Txn(nested) => puts(nested),
+            _ => false,
+        })
+    }
+    match command {
+        Command::Undo(_)
+        | Command::Put(_)
+        | Command::LeaseGrant { .. }
+        | Command::Point(PointChange::Create { .. }) => true,
+        Command::Txn(request) => puts(request),
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv_types::{DeleteRequest, Event, KeyRange, KeyValue, PutRequest, PutResponse};
+
+    use super::*;
+
+    /// A log with one command per entry.
+    #[derive(Default)]
+    struct Log {
+        space: SpaceCheck,
+        index: Index,
+    }
+
+    impl Log {
+        fn one(
+            &mut self,
+            command: Command,
+            result: Result<CommandResponse, Rejection>,
+            events: &[(&'static str, Option<usize>)],
+        ) -> CheckResult {
+            self.index += 1;
+            let request = RequestId { origin: NodeId(1), boot: 1, seq: self.index };
+            self.space.requests.insert(request, PendingCommand { index: self.index, once: None, command });
+            let revision = self.space.revision + i64::from(!events.is_empty());
+            let event = |(key, value): &(&'static str, Option<usize>)| {
+                let kv = KeyValue {
+                    key: (*key).into(),
+                    value: vec![b'v'; value.unwrap_or(0)].into(),
+                    ..KeyValue::default()
+                };
+                let kind = if value.is_some() { EventKind::Put } else { EventKind::Delete };
+                Event { kind, kv, prev: None }
+            };
+            let change = RevisionEvents { revision, events: events.iter().map(event).collect() };
+            let changes = if events.is_empty() { Vec::new() } else { vec![change] };
+            self.space.applied(self.index, &[ProposalResult { request, revision, result }], &changes)
+        }
+
+        fn put(&mut self, bytes: usize) -> CheckResult {
+            let answer = Ok(CommandResponse::Put(PutResponse::default()));
+            self.one(a_put(bytes), answer, &[("k", Some(bytes))])
+        }
+    }
+
+    fn a_put(bytes: usize) -> Command {
+        Command::Put(PutRequest { key: "k".into(), value: vec![b'v'; bytes].into(), ..PutRequest::default() })
+    }
+
+    fn quota(bytes: u64) -> Command {
+        Command::Quota { bytes: Some(bytes) }
+    }
+
+    #[test]
+    fn quota_limits_only_growth() {
+        let mut log = Log::default();
+        log.put(20).unwrap();
+        log.one(quota(11), Ok(CommandResponse::Done), &[]).unwrap();
+        log.put(15).unwrap();
+        assert_eq!((log.space.live, log.space.counts.below, log.space.counts.shrunk), (16, 1, 1));
+        assert!(log.put(17).is_err(), "over the quota and more than before");
+        let delete = Command::Delete(DeleteRequest { range: KeyRange::key("k"), prev_kv: false });
+        let rejection = Rejection::QuotaExceeded { live: log.space.live, quota: 11 };
+        log.one(a_put(30), Err(rejection.clone()), &[]).unwrap();
+        assert!(log.one(a_put(3), Err(rejection.clone()), &[]).is_err(), "there is enough space");
+        assert!(log.one(delete, Err(rejection), &[]).is_err(), "a delete is never rejected");
+        let wrong = Rejection::QuotaExceeded { live: 3, quota: 11 };
+        assert!(log.one(a_put(30), Err(wrong), &[]).is_err(), "live bytes are reported correctly");
+        let grant = Command::LeaseGrant { id: 7, ttl: 3 };
+        assert!(log.one(grant, Ok(CommandResponse::Done), &[]).is_err(), "a lease in spite of the quota");
+    }
+
+    #[test]
+    fn low_disk_space_of_a_voter_rejects_growth() {
+        let mut log = Log::default();
+        let conf = ConfState { voters: vec![NodeId(4)], ..ConfState::default() };
+        log.space.configured(1, &ConfChange::LeaveJoint, &conf);
+        log.index = 1;
+        let raise = |id| Command::Alarm(AlarmRequest::Activate(NodeId(id), AlarmKind::DiskLow));
+        let alarmed = || Err(Rejection::AlarmActive { kind: AlarmKind::DiskLow });
+        log.one(raise(5), Ok(CommandResponse::Done), &[]).unwrap();
+        log.put(3).unwrap();
+        assert!(log.one(a_put(3), alarmed(), &[]).is_err(), "the alarm of a nonvoter has no effect");
+        log.one(raise(4), Ok(CommandResponse::Done), &[]).unwrap();
+        log.one(a_put(3), alarmed(), &[]).unwrap();
+        assert!(log.put(2).is_err(), "it shrinks, but may take space");
+        log.one(quota(1), Ok(CommandResponse::Done), &[]).unwrap();
+        assert!(log.one(quota(2), alarmed(), &[]).is_err(), "a quota takes no space");
+        log.space.configured(log.index + 1, &ConfChange::Remove(NodeId(4)), &conf);
+        log.index += 1;
+        assert!(log.one(a_put(3), alarmed(), &[]).is_err(), "its alarm was removed with the member");
+        assert_eq!(log.space.counts.short, 4);
+    }
+}

@@ -1,0 +1,130 @@
+//! Undo. It must restore the values before its revision and change nothing else. It must never overwrite
+//! a later change that its request does not allow it to.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use raft_kv_store::{Command, CommandResponse, Proposal, ProposalResult};
+use raft_kv_types::error::Rejection;
+use raft_kv_types::{Event, EventKind, KeyValue, RequestId, Revision, UndoRequest};
+
+use super::changes::ChangeHistory;
+use super::{CheckResult, violation};
+
+const CHECK: &str = "undo";
+
+/// The undos in the log, and their results.
+#[derive(Debug, Default)]
+pub struct UndoCheck {
+    requests: BTreeMap<RequestId, UndoRequest>,
+    results: Vec<(UndoRequest, ProposalResult)>,
+    /// The undo that made each of these revisions.
+    pub made: BTreeMap<Revision, UndoRequest>,
+}
+
+fn version_after(event: &Event) -> Option<&KeyValue> {
+    (event.kind == EventKind::Put).then_some(&event.kv)
+}
+
+fn value(version: Option<&KeyValue>) -> Option<&Bytes> {
+    version.map(|version| &version.value)
+}
+
+impl UndoCheck {
+    /// A proposal was committed for the first time.
+    pub fn committed(&mut self, proposal: &Proposal) {
+        if let Command::Undo(request) = proposal.command.caller_and_command().1 {
+            self.requests.insert(proposal.request, request.clone());
+        }
+    }
+
+    /// A member has applied entries with these outcomes.
+    pub fn applied(&mut self, outcomes: &[ProposalResult]) {
+        for outcome in outcomes {
+            let Some(request) = self.requests.remove(&outcome.request) else { continue };
+            if let Ok(CommandResponse::Undone { keys: 1.. }) = outcome.result {
+                self.made.insert(outcome.revision, request.clone());
+            }
+            self.results.push((request, outcome.clone()));
+        }
+    }
+
+    /// Checks all results against the changes that were made.
+    pub fn check(&self, changes: &ChangeHistory) -> CheckResult {
+        self.results.iter().try_for_each(|(request, outcome)| check(request, outcome, changes))
+    }
+}
+
+fn check(request: &UndoRequest, outcome: &ProposalResult, changes: &ChangeHistory) -> CheckResult {
+    let fail = |why: &str| violation(CHECK, format!("{request:?} returned {outcome:?}: {why}"));
+    let events_of = |revision| changes.get(revision).map_or(&[][..], |change| &change.events);
+    let (before, made) = match outcome.result {
+        Ok(CommandResponse::Undone { keys: 0 }) | Err(Rejection::UndoConflict { .. }) => {
+            (outcome.revision, &[][..])
+        }
+        Ok(CommandResponse::Undone { keys }) if events_of(outcome.revision).len() as u64 == keys => {
+            (outcome.revision - 1, events_of(outcome.revision))
+        }
+        Ok(_) => return fail("its revision has another number of changes"),
+        Err(_) => return Ok(()),
+    };
+    let (mut has_later_changes, mut restored) = (false, 0);
+    for undone in events_of(request.revision).iter().filter(|event| request.range.contains(&event.kv.key)) {
+        let of_key = |event: &&Event| event.kv.key == undone.kv.key;
+        let last =
+            (request.revision..=before).rev().find_map(|revision| events_of(revision).iter().find(of_key));
+        let Some(last) = last else { return fail("it precedes the revision that it undoes") };
+        let is_later = last.kv.mod_revision > request.revision.max(request.overwrite_until);
+        has_later_changes |= is_later;
+        if outcome.result.is_err() {
+            continue;
+        }
+        let written = made.iter().find(of_key);
+        restored += usize::from(written.is_some());
+        if value(version_after(written.unwrap_or(last))) != value(undone.prev.as_ref()) {
+            return fail(&format!("{undone:?} was not reverted"));
+        }
+        let lease = written.map_or(0, |written| written.kv.lease);
+        if lease != 0 && undone.prev.as_ref().is_none_or(|prev| prev.lease != lease) {
+            return fail(&format!("{written:?} has another lease than before"));
+        }
+        if written.is_some() && is_later && value(version_after(last)) != value(version_after(undone)) {
+            return fail(&format!("it has overwritten {last:?}"));
+        }
+    }
+    if restored != made.len() {
+        return fail(&format!("it made {made:?}, which includes other keys"));
+    }
+    if outcome.result.is_err() && !has_later_changes { fail("no key has changed since") } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::checks::changes::tests::change;
+
+    /// Revisions 2 to 4 write `a`. Revision 5 undoes one of them and writes `value`.
+    fn check_undo(request: UndoRequest, value: &'static str) -> CheckResult {
+        let (mut changes, mut prev) = (ChangeHistory::default(), None);
+        for revision in 2..=5 {
+            let mut change = change(revision, &["a"]);
+            if revision == 5 {
+                change.events[0].kv.value = value.into();
+            }
+            change.events[0].prev = prev.replace(change.events[0].kv.clone());
+            changes.made(&change, Duration::ZERO).unwrap();
+        }
+        let result = Ok(CommandResponse::Undone { keys: 1 });
+        check(&request, &ProposalResult { request: RequestId::default(), revision: 5, result }, &changes)
+    }
+
+    #[test]
+    fn an_undo_restores_the_previous_value_and_respects_later_changes() {
+        check_undo(UndoRequest::new(4), "a3").unwrap();
+        check_undo(UndoRequest::new(3).overwrite_until(4), "a2").unwrap();
+        assert!(check_undo(UndoRequest::new(4), "a2").is_err(), "another value");
+        assert!(check_undo(UndoRequest::new(3), "a2").is_err(), "a later change is lost");
+    }
+}

@@ -1,0 +1,221 @@
+//! Watches: a watcher receives each event once and in order, complete revisions without gaps, and
+//! correct progress notifications. Crashes do not change that, if the watcher resumes after the
+//! last revision that it has.
+
+use raft_kv_types::{Event, EventKind, Revision, RevisionEvents, WatchBatch, WatchRequest};
+
+use super::changes::ChangeHistory;
+use super::{CheckResult, violation};
+
+/// The progress of one watcher.
+#[derive(Debug)]
+pub struct WatchCheck {
+    request: WatchRequest,
+    /// The watcher has received everything up to this revision.
+    done: Revision,
+    /// The events received so far of a revision that arrives in parts.
+    parts: Option<RevisionEvents>,
+}
+
+impl WatchCheck {
+    /// Creates a watcher that requested everything after `done`.
+    pub fn new(request: WatchRequest, done: Revision) -> Self {
+        Self { request, done, parts: None }
+    }
+
+    /// The revision up to which the watcher has received everything.
+    pub fn done(&self) -> Revision {
+        self.done
+    }
+
+    /// The watcher starts again, possibly at another member. It discards a revision that it has
+    /// only received in part.
+    pub fn resumed(&mut self) {
+        self.parts = None;
+    }
+
+    fn wants(&self, event: &Event) -> bool {
+        let filtered = match event.kind {
+            EventKind::Put => self.request.no_put,
+            EventKind::Delete => self.request.no_delete,
+        };
+        !filtered && self.request.range.contains(&event.kv.key)
+    }
+
+    /// The events of a revision that this watcher must receive.
+    fn owed(&self, change: &RevisionEvents) -> Vec<Event> {
+        change.events.iter().filter(|event| self.wants(event)).cloned().collect()
+    }
+
+    /// The first revision up to `to` with events that this watcher must still receive.
+    fn next_owed(&self, changes: &ChangeHistory, to: Revision) -> Option<Revision> {
+        (self.done + 1..=to)
+            .find(|revision| changes.get(*revision).is_some_and(|change| !self.owed(change).is_empty()))
+    }
+
+    /// The watcher received a batch. `compacted` is the highest revision of all compaction
+    /// requests.
+    pub fn handed(
+        &mut self,
+        changes: &ChangeHistory,
+        batch: &WatchBatch,
+        compacted: Revision,
+    ) -> CheckResult {
+        match batch {
+            WatchBatch::Part(part) => match &mut self.parts {
+                Some(parts) if parts.revision == part.revision => {
+                    parts.events.extend(part.events.iter().cloned());
+                    return Ok(());
+                }
+                Some(parts) => {
+                    let why = format!(
+                        "a part of revision {} arrived before the rest of revision {}",
+                        part.revision, parts.revision
+                    );
+                    return violation("watch", why);
+                }
+                none => {
+                    *none = Some(part.clone());
+                    return Ok(());
+                }
+            },
+            WatchBatch::Changes(handed) => {
+                let rest = handed.first().map(|first| first.revision);
+                let mut handed = handed.clone();
+                if let Some(mut parts) = self.parts.take() {
+                    if rest == Some(parts.revision) {
+                        parts.events.extend(handed.remove(0).events);
+                    }
+                    handed.insert(0, parts);
+                }
+                return handed.iter().try_for_each(|change| self.change(changes, change, compacted));
+            }
+            WatchBatch::Progress(_) => {
+                if let Some(parts) = self.parts.take() {
+                    self.change(changes, &parts, compacted)?;
+                }
+            }
+            WatchBatch::Compacted(_) => {}
+        }
+        match batch {
+            WatchBatch::Changes(_) | WatchBatch::Part(_) => unreachable!("these variants are handled above"),
+            WatchBatch::Progress(revision) => match self.next_owed(changes, *revision) {
+                None => {
+                    self.done = self.done.max(*revision);
+                    Ok(())
+                }
+                Some(owed) => violation(
+                    "watch",
+                    format!(
+                        "progress up to revision {revision} was reported, but revision {owed} was not \
+                             delivered"
+                    ),
+                ),
+            },
+            WatchBatch::Compacted(revision) if *revision <= compacted => Ok(()),
+            WatchBatch::Compacted(revision) => violation(
+                "watch",
+                format!(
+                    "revision {revision} was reported as compacted, but no request compacted beyond \
+                         {compacted}"
+                ),
+            ),
+        }
+    }
+
+    fn change(
+        &mut self,
+        changes: &ChangeHistory,
+        handed: &RevisionEvents,
+        compacted: Revision,
+    ) -> CheckResult {
+        let revision = handed.revision;
+        if revision <= self.done {
+            return violation("watch", format!("revision {revision} arrived after revision {}", self.done));
+        }
+        if let Some(owed) = self.next_owed(changes, revision - 1) {
+            return violation(
+                "watch",
+                format!("revision {revision} arrived, but revision {owed} was skipped"),
+            );
+        }
+        let Some(change) = changes.get(revision) else {
+            return violation("watch", format!("revision {revision} arrived, but no member has made it"));
+        };
+        let mut owed = self.owed(change);
+        for (event, handed) in owed.iter_mut().zip(&handed.events) {
+            // At and below the compacted revision, the previous value is no longer available.
+            if !self.request.prev_kv || (handed.prev.is_none() && revision <= compacted) {
+                event.prev = None;
+            }
+        }
+        if owed != handed.events {
+            return violation(
+                "watch",
+                format!("revision {revision} has {:?}, expected {owed:?}", handed.events),
+            );
+        }
+        self.done = revision;
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv_types::KeyRange;
+
+    use super::*;
+    use crate::checks::changes::tests::change;
+
+    fn check(batches: &[WatchBatch]) -> CheckResult {
+        let mut changes = ChangeHistory::default();
+        for (revision, keys) in [(2, &["a"][..]), (3, &["b"]), (4, &["a", "b"]), (5, &["a"])] {
+            changes.made(&change(revision, keys), std::time::Duration::ZERO).unwrap();
+        }
+        let request = WatchRequest { range: KeyRange::key("a"), ..WatchRequest::default() };
+        let mut check = WatchCheck::new(request, 1);
+        batches.iter().try_for_each(|batch| check.handed(&changes, batch, 3))
+    }
+
+    fn handed(revisions: &[Revision]) -> WatchBatch {
+        WatchBatch::Changes(revisions.iter().map(|revision| change(*revision, &["a"])).collect())
+    }
+
+    #[test]
+    fn good_histories_pass() {
+        check(&[handed(&[2]), handed(&[4, 5])]).unwrap();
+        check(&[handed(&[2]), WatchBatch::Progress(3), handed(&[4])]).unwrap();
+        check(&[WatchBatch::Compacted(3)]).unwrap();
+    }
+
+    #[test]
+    fn resumed_watcher_discards_a_partial_revision() {
+        let mut changes = ChangeHistory::default();
+        changes.made(&change(2, &["a", "b"]), std::time::Duration::ZERO).unwrap();
+        let part = |key| WatchBatch::Part(change(2, &[key]));
+        let request = WatchRequest { range: KeyRange::all(), ..WatchRequest::default() };
+        let mut check = WatchCheck::new(request, 1);
+        check.handed(&changes, &part("a"), -1).unwrap();
+        check.resumed();
+        check.handed(&changes, &part("a"), -1).unwrap();
+        check.handed(&changes, &WatchBatch::Changes(vec![change(2, &["b"])]), -1).unwrap();
+        assert_eq!(check.done(), 2);
+    }
+
+    #[test]
+    fn bad_histories_are_found() {
+        let torn = WatchBatch::Changes(vec![change(2, &["a", "b"])]);
+        for bad in [
+            vec![handed(&[4])],
+            vec![handed(&[2, 2])],
+            vec![handed(&[2, 5])],
+            vec![handed(&[4, 2])],
+            vec![torn],
+            vec![handed(&[2]), WatchBatch::Progress(4)],
+            vec![handed(&[2, 4, 5, 6])],
+            vec![WatchBatch::Compacted(4)],
+        ] {
+            assert!(check(&bad).is_err(), "{bad:?}");
+        }
+    }
+}

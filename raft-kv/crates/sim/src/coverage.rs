@@ -1,0 +1,173 @@
+//! Counters of a run: what was done, and what shows that faults had an effect.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raft_kv_types::error::Rejection;
+
+use crate::checks::history::{Operation, OperationOutcome};
+use crate::checks::points::RollbackRecord;
+use crate::fault_kinds::Fault;
+use crate::run::SeedRun;
+
+/// A fault may have effects for this long, for example a stopped process or a missing leader.
+const AFTERMATH: Duration = Duration::from_millis(1500);
+/// A request that takes longer was delayed. Without faults, none takes this long.
+const DELAYED: Duration = Duration::from_millis(300);
+
+/// For each kind of fault, how many overlapped a request that failed or was delayed.
+fn effective_faults(spans: &[(Fault, Duration, Duration)], history: &[Operation]) -> BTreeMap<Fault, u64> {
+    let hit = |operation: &&Operation| match operation.outcome {
+        OperationOutcome::Unknown | OperationOutcome::NotDone => true,
+        OperationOutcome::Rejected(Rejection::AlarmActive { .. }) => true,
+        _ => operation.returned.is_some_and(|returned| returned - operation.invoked > DELAYED),
+    };
+    let hit: Vec<(Duration, Duration)> = history
+        .iter()
+        .filter(hit)
+        .map(|operation| (operation.invoked, operation.returned.unwrap_or(Duration::MAX)))
+        .collect();
+    let mut matter = BTreeMap::new();
+    for (fault, from, to) in spans {
+        let overlaps = |(began, ended): &(Duration, Duration)| *began <= *to + AFTERMATH && ended >= from;
+        if hit.iter().any(overlaps) {
+            *matter.entry(*fault).or_default() += 1;
+        }
+    }
+    matter
+}
+
+impl SeedRun {
+    /// For each kind of fault, how many had an effect on requests.
+    pub(crate) fn effective_fault_counts(&self) -> BTreeMap<Fault, u64> {
+        effective_faults(&self.nemesis.spans, &self.workload.history)
+    }
+
+    /// Counters of CA rotations and handshakes.
+    pub(crate) fn rotation_counts(&self) -> Vec<(&'static str, u64)> {
+        let (cluster, trust) = (self.cluster.counts(), self.invariants.trust.counts);
+        vec![
+            ("roots introduced", trust.introduced),
+            ("roots introduced on top of others", trust.on_top),
+            ("rotations settled", trust.settled),
+            ("rotations aborted", trust.aborted),
+            ("rotations settled without pending nodes", trust.settled_without_all),
+            ("members excluded", trust.excluded),
+            ("rotations seen waiting", trust.waited),
+            ("rotations seen blocked", trust.blocked),
+            ("certificates installed", cluster.issued),
+            ("handshakes rejected", cluster.rejected),
+            ("connections closed", cluster.closed),
+            ("members readmitted", cluster.readmitted),
+            ("members notified that their leader's process is gone", cluster.exit_reports),
+            ("members notified of this although it was running", cluster.false_exit_reports),
+        ]
+    }
+
+    /// Counters of upgrades, and of requests that users sent.
+    pub(crate) fn upgrade_counts(&self) -> Vec<(&'static str, u64)> {
+        let cluster_versions = &self.invariants.cluster_versions;
+        let permissions = &self.invariants.permissions;
+        vec![
+            ("cluster versions raised", cluster_versions.raised),
+            ("proposals to raise the cluster version without effect", cluster_versions.rejected),
+            ("user requests allowed by their roles", permissions.allowed),
+            ("user requests denied by their roles", permissions.denied),
+        ]
+    }
+
+    /// Counters of quotas, disk space alarms and damage.
+    pub(crate) fn space_counts(&self) -> Vec<(&'static str, u64)> {
+        let counts = self.invariants.space.counts;
+        vec![
+            ("quotas set", counts.quotas),
+            ("quotas set below the usage", counts.below),
+            ("requests rejected because of the quota", counts.over),
+            ("requests rejected because of the limits of a prefix", counts.limited),
+            ("requests rejected because of low disk space", counts.short),
+            ("changes made above the quota", counts.shrunk),
+            ("members that found their state damaged", self.cluster.counts().damage_found),
+            ("starts that failed because of damage", self.cluster.counts().damaged_starts),
+            ("damaged snapshots rejected", self.cluster.counts().damaged_snapshots),
+            ("disk space alarms raised", counts.raised),
+            ("disk space alarms cleared", counts.ended),
+        ]
+    }
+
+    /// Counters of rollbacks.
+    pub(crate) fn rollback_counts(&self) -> Vec<(&'static str, u64)> {
+        let (cluster, all) = (self.cluster.counts(), &self.invariants.points.rolled);
+        let many = |of: fn(&RollbackRecord) -> bool| all.iter().filter(|rolled| of(rolled)).count() as u64;
+        vec![
+            ("rollbacks done", many(|it| it.done.events > 0)),
+            ("rollbacks undone", many(|it| it.done.events > 0 && it.is_undo())),
+            ("rollbacks without effect", many(|it| it.done.events == 0)),
+            ("keys rolled back", all.iter().map(|rolled| rolled.done.events).sum()),
+            ("rollbacks seen partially applied", cluster.partial_applies),
+            ("rollbacks interrupted by a crash", cluster.partial_apply_stops),
+            ("starts with a partially applied rollback", cluster.partial_apply_starts),
+            ("checkpoints with a partially applied rollback", cluster.partial_apply_checkpoints),
+            ("snapshots installed over a partially applied rollback", cluster.partial_apply_installs),
+        ]
+    }
+
+    /// Counters that show the effects of faults.
+    pub(crate) fn fault_effect_counts(&self) -> Vec<(&'static str, u64)> {
+        let (cluster, network) = (self.cluster.counts(), self.cluster.network_counts());
+        let disk = |of: fn(&raft_kv_consensus::files::sim_disk::DiskCounts) -> u64| {
+            self.cluster.hosts().iter().map(|host| of(&host.disk().counts())).sum::<u64>()
+        };
+        let (renewals, expiries) = self.workload.leases.counts();
+        vec![
+            ("frames sent", network.sent),
+            ("frames lost", network.lost),
+            ("frames lost at a cut", network.cut),
+            ("frames delivered twice", network.duplicated),
+            ("frames reordered", network.reordered),
+            ("sectors lost in a crash", disk(|counts| counts.sectors_lost)),
+            ("files torn in a crash", disk(|counts| counts.torn)),
+            ("names lost in a crash", disk(|counts| counts.names_lost)),
+            ("syncs that failed", disk(|counts| counts.syncs_failed)),
+            ("writes that failed", disk(|counts| counts.writes_failed)),
+            ("disk writes rejected for lack of space", disk(|counts| counts.full)),
+            ("bits flipped", disk(|counts| counts.flips)),
+            ("batches of state lost in a crash", cluster.batches_lost),
+            ("snapshots sent", cluster.snapshots_sent),
+            ("snapshots lost", cluster.snapshots_lost),
+            ("snapshots installed", cluster.snapshots_installed),
+            ("logs compacted", cluster.cuts),
+            ("members joined", cluster.joins),
+            ("voters replaced by a spare", cluster.replacements),
+            ("appends passed on by a replica", cluster.relayed),
+            ("reads of history for watchers", cluster.watch_reads),
+            ("watches resumed", self.workload.resumed),
+            ("leases granted and renewed", renewals),
+            ("leases expired", expiries),
+        ]
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::checks::history::OperationInput;
+
+    #[test]
+    fn fault_counts_if_it_affects_a_request() {
+        let ms = Duration::from_millis;
+        let check = |(began, ended), outcome, expect: u64| {
+            let mut operation = Operation::new(OperationInput::Points, ms(began));
+            (operation.returned, operation.outcome) = (Some(ms(ended)), outcome);
+            let matter = effective_faults(&[(Fault::Kill, ms(10_000), ms(11_000))], &[operation]);
+            assert_eq!(matter.get(&Fault::Kill).copied().unwrap_or(0), expect, "{began} {ended}");
+        };
+        check((10_500, 10_600), OperationOutcome::Renewed, 0);
+        check((10_500, 10_900), OperationOutcome::Renewed, 1);
+        check((10_500, 10_501), OperationOutcome::NotDone, 1);
+        check((9_000, 9_900), OperationOutcome::NotDone, 0);
+        check((9_000, 10_100), OperationOutcome::Unknown, 1);
+        check((12_400, 12_410), OperationOutcome::NotDone, 1);
+        check((12_600, 12_610), OperationOutcome::NotDone, 0);
+        check((10_500, 10_501), OperationOutcome::Rejected(Rejection::EmptyKey), 0);
+    }
+}

@@ -1,0 +1,120 @@
+//! The fault "an old image of a whole disk is restored". The log, its marker and the state of a
+//! member return to an earlier time and are consistent with each other. The stale directory check
+//! must detect this while any member knows better.
+//!
+//! An image must not be restored if nobody could detect it. This is the case if every member that
+//! saw the later acknowledgments has restarted since.
+
+use raft_kv_consensus::files::sim_disk::DiskImage;
+use raft_kv_store::{MemoryStore, StateStore};
+use raft_kv_types::NodeId;
+
+use crate::HostId;
+use crate::bitrot::Bitrot;
+use crate::cluster::Cluster;
+use crate::member::KnownProgress;
+
+/// A copy of a member's disk.
+pub(crate) struct HostImage {
+    id: NodeId,
+    /// The run of the member's process at that time.
+    run: u64,
+    disk: DiskImage,
+    store: MemoryStore,
+    bitrot: Bitrot,
+    incarnations: Vec<u64>,
+}
+
+impl Cluster {
+    pub(crate) fn other_incarnations(&self, host: HostId) -> Vec<u64> {
+        let others = self.hosts().iter().enumerate().filter(|(other, _)| *other != host);
+        others.map(|(_, other)| other.incarnation).collect()
+    }
+
+    /// Whether the processes of all hosts run and are not suspended.
+    pub(crate) fn all_processes_run(&self) -> bool {
+        self.hosts().iter().all(|host| host.runs() && !host.is_paused(self.now()))
+    }
+
+    /// Makes everything durable that a lying disk has acknowledged.
+    pub(crate) fn stop_lying(&mut self, host: HostId) {
+        let member = &mut self.hosts_mut()[host];
+        member.disk.lie(false);
+        member.disk_damaged = false;
+    }
+
+    /// Cuts the power of a lying disk, while other members remember what its member has
+    /// acknowledged.
+    pub(crate) fn cut_power_after_lies(&mut self, host: HostId) {
+        let (id, incarnations) = (self.hosts()[host].id, self.other_incarnations(host));
+        let seen = self.hosts().iter().filter(|other| other.id != id).filter_map(|other| other.replica());
+        let promised = seen.map(|replica| replica.promise_of(id)).max().unwrap_or_default();
+        self.crash(host, true);
+        self.hosts_mut()[host].known_progress = Some(KnownProgress { run: 0, promised, incarnations });
+    }
+
+    /// Copies a member's disk.
+    pub(crate) fn image_of(&self, host: HostId) -> HostImage {
+        let member = &self.hosts()[host];
+        HostImage {
+            id: member.id,
+            run: member.replica().map_or(u64::MAX, |replica| replica.began().0),
+            disk: member.disk.image(),
+            store: member.store.snapshot(),
+            bitrot: member.bitrot.copy(),
+            incarnations: self.other_incarnations(host),
+        }
+    }
+
+    /// Restores an image if other members can detect that it is old, and crashes the member. With
+    /// `restart`, the other members are stopped first, so that only recorded facts remain.
+    pub(crate) fn restore_image(&mut self, host: HostId, image: &HostImage, restart: bool) -> bool {
+        let now = self.now();
+        let others: Vec<HostId> = (0..self.hosts().len()).filter(|other| *other != host).collect();
+        let ready = |other: &HostId| self.hosts()[*other].runs() && !self.hosts()[*other].is_paused(now);
+        if self.hosts()[host].id != image.id || !others.iter().all(ready) {
+            return false;
+        }
+        let recorded = |other: &HostId| {
+            let runs = self.hosts()[*other].store.view(raft_kv_store::read::runs).unwrap_or_default();
+            runs.iter().find(|(id, _)| *id == image.id).map_or(0, |(_, run)| run.number)
+        };
+        let run = others.iter().map(recorded).min().unwrap_or(0);
+        let seen = others.iter().filter_map(|other| self.hosts()[*other].replica());
+        let promised = seen.map(|replica| replica.promise_of(image.id)).max().unwrap_or_default();
+        let known_progress = match restart {
+            // No later run is recorded, and no running member has seen a later acknowledgment.
+            true if run <= image.run => return false,
+            true => KnownProgress { run, promised: (0, 0), incarnations: Vec::new() },
+            false if self.other_incarnations(host) != image.incarnations => return false,
+            false => KnownProgress { run, promised, incarnations: image.incarnations.clone() },
+        };
+        if restart {
+            for other in others {
+                self.stop(other);
+            }
+        }
+        self.crash(host, true);
+        let member = &mut self.hosts_mut()[host];
+        member.disk_damaged = true;
+        member.disk = member.disk.restore(&image.disk);
+        member.store.replace(&image.store);
+        member.bitrot.replace(&image.bitrot);
+        member.known_progress = Some(known_progress);
+        true
+    }
+
+    /// Whether the member runs from an old image that other members can detect, and has not been
+    /// rejected yet.
+    pub(crate) fn runs_old_image(&self, id: NodeId) -> bool {
+        let Some(host) = self.running(id) else { return false };
+        let member = &self.hosts()[host];
+        let (Some(known_progress), Some(replica)) = (&member.known_progress, member.replica()) else {
+            return false;
+        };
+        let known = known_progress.incarnations.is_empty()
+            || known_progress.incarnations == self.other_incarnations(host);
+        let (run, begun) = replica.began();
+        known && (run < known_progress.run || begun < known_progress.promised)
+    }
+}

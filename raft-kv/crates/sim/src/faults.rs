@@ -1,0 +1,602 @@
+//! Faults: crashes, power cuts, pauses, partitions, failing disks, and members that are removed and
+//! join again. Each seed enables some kinds of fault, each with its own rate.
+//!
+//! The cluster must remain able to recover. Faults permanently remove at most a minority of the
+//! members, because the product guarantees no more.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raft_kv_consensus::files::sim_disk::DiskImage;
+use raft_kv_replica::request::NodeRequest;
+use raft_kv_types::{ConfChange, NodeId};
+use rand::Rng;
+use rand_chacha::ChaCha8Rng;
+
+use crate::HostId;
+use crate::cluster::Cluster;
+use crate::disk_image::HostImage;
+use crate::fault_kinds::{ALL, Fault, crash_moments};
+use crate::member::{Speed, StopReason};
+use crate::network::NetworkOptions;
+use crate::scheduler::{span, stream};
+
+/// Largest change of a clock, in seconds. Rotations still end in time with it.
+const STEP: i64 = 20;
+
+/// Rates of clocks that are far from correct, in seconds per second.
+const SLOWEST: f64 = 0.7;
+const FASTEST: f64 = 1.5;
+
+/// Time until the new member of a host is removed, too.
+const CHURN: Duration = Duration::from_secs(2);
+
+/// How long no other fault occurs after an old image was restored.
+pub(crate) const QUIET: Duration = Duration::from_secs(4);
+
+/// The purpose of a timer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum RunTimer {
+    /// Injects the next fault.
+    Next,
+    /// Restores all links and normal speeds.
+    Repair,
+    /// Isolates a member, or connects it again.
+    Flap(HostId, u32),
+    /// Restores a log from its old image.
+    OldLog(HostId),
+    /// Restores a disk from its old image.
+    OldImage(HostId),
+    /// Cuts the power of a disk that has lied about syncs.
+    LyingDisk(HostId),
+    /// Sets a jumping clock again.
+    Strobe(HostId, u32),
+    /// Removes the member of a host once more.
+    Churn(HostId, u32),
+    /// Starts a stopped process.
+    Restart(HostId),
+    /// Kills a process.
+    Kill(HostId),
+    /// Removes the limit on the space of a disk.
+    FreeDisk(HostId),
+    /// Makes a backup.
+    Backup,
+    /// Records what would remain of all hosts if they stopped now.
+    Lose,
+    /// Lets operators change the CA.
+    Operator,
+    /// Lets operators change zones and tenants.
+    Standbys,
+    /// Lets operators install builds.
+    Builds,
+    /// Checks which members accept each other's certificates.
+    Probe,
+}
+
+/// Chooses faults and injects them.
+pub(crate) struct Nemesis {
+    pub(crate) random: ChaCha8Rng,
+    pub(crate) weights: Vec<(Fault, u32)>,
+    /// The longest pause between two faults.
+    pub(crate) pause: Duration,
+    pub(crate) normal_network: NetworkOptions,
+    /// Hosts with an injected disk error. Their process may stop because of it.
+    pub(crate) disk_errors: BTreeSet<HostId>,
+    /// Hosts that lose power when their process stops because of a failed sync.
+    pub(crate) power_cycle_on_stop: BTreeSet<HostId>,
+    /// Old disk images, with the member to which each belongs. If the host has another member by
+    /// now, that member would correctly reject the image.
+    pub(crate) log_images: BTreeMap<HostId, (NodeId, DiskImage)>,
+    pub(crate) disk_images: BTreeMap<HostId, HostImage>,
+    /// Disks that lie about syncs, with the member and the other processes that ran when this
+    /// began.
+    pub(crate) lying: BTreeMap<HostId, (NodeId, Vec<u64>)>,
+    /// The probability of a crash at each critical moment of this run.
+    pub(crate) crash_moments: BTreeMap<Fault, f64>,
+    /// Hosts whose clock runs at an abnormal rate.
+    pub(crate) odd_clocks: BTreeSet<HostId>,
+    /// No other fault occurs until this time, because the members that can detect an old image must
+    /// run.
+    pub(crate) quiet: Duration,
+    pub(crate) over: bool,
+    pub(crate) ends: Duration,
+    pub(crate) removed_at: Duration,
+    /// Processes that stay stopped until a certain time, once they end.
+    pub(crate) stopped_until: BTreeMap<HostId, Duration>,
+    pub(crate) counts: BTreeMap<Fault, u64>,
+    /// The faults that were injected, with their beginning and the end of their own duration.
+    pub(crate) spans: Vec<(Fault, Duration, Duration)>,
+}
+
+impl Nemesis {
+    pub(crate) fn new(seed: u64, normal_network: NetworkOptions, intensity: f64) -> Self {
+        let mut random = stream(seed, "faults");
+        // Damage and removal both take members away permanently. A run has only one of the two.
+        let damage = random.random_bool(0.5);
+        let mut weights = Vec::new();
+        for fault in ALL {
+            let weight = random.random_range(1..10);
+            let fits = match fault {
+                _ if fault.damages_disk() => damage,
+                Fault::LostDisk => damage,
+                Fault::Remove | Fault::Churn => !damage,
+                _ => true,
+            };
+            if random.random_bool(0.5) && fits && intensity > 0.0 {
+                weights.push((fault, weight));
+            }
+        }
+        let pause = Duration::from_millis(random.random_range(300..6000)).div_f64(intensity.max(0.01));
+        Self {
+            random,
+            weights,
+            pause,
+            normal_network,
+            disk_errors: BTreeSet::new(),
+            power_cycle_on_stop: BTreeSet::new(),
+            log_images: BTreeMap::new(),
+            disk_images: BTreeMap::new(),
+            lying: BTreeMap::new(),
+            crash_moments: if intensity > 0.0 { crash_moments(seed) } else { BTreeMap::new() },
+            odd_clocks: BTreeSet::new(),
+            quiet: Duration::ZERO,
+            over: false,
+            ends: Duration::MAX,
+            removed_at: Duration::ZERO,
+            stopped_until: BTreeMap::new(),
+            counts: BTreeMap::new(),
+            spans: Vec::new(),
+        }
+    }
+
+    /// The fastest rate of any clock, if normal clocks are at most as fast as `sound`.
+    pub(crate) fn fastest_clock(&self, sound: f64) -> f64 {
+        let odd = self.weights.iter().any(|(fault, _)| *fault == Fault::ClockRate);
+        if odd { FASTEST } else { sound }
+    }
+
+    /// Records a fault.
+    pub(crate) fn record_fault(&mut self, fault: Fault, from: Duration, until: Duration) {
+        *self.counts.entry(fault).or_default() += 1;
+        self.spans.push((fault, from, until));
+    }
+
+    /// Sets the time at which the last fault must be over.
+    pub(crate) fn ends_at(&mut self, ends: Duration) {
+        self.ends = ends;
+    }
+
+    /// Once the process of a host ends, it does not start again before `until`.
+    pub(crate) fn keep_stopped(&mut self, host: HostId, until: Duration) {
+        self.stopped_until.insert(host, until);
+    }
+
+    /// Whether a disk error was injected at this host since the last call.
+    pub(crate) fn take_disk_error(&mut self, host: HostId) -> bool {
+        self.disk_errors.remove(&host)
+    }
+
+    /// Ends all faults and repairs everything. Returns the hosts whose process must be started.
+    pub(crate) fn end(&mut self, cluster: &mut Cluster) -> Vec<HostId> {
+        self.over = true;
+        self.repair_links(cluster);
+        for host in 0..cluster.hosts().len() {
+            cluster.set_log_space(host, u64::MAX);
+            cluster.step_clock(host, 0);
+            let disk = cluster.hosts()[host].disk();
+            disk.fail_syncs(0);
+            disk.fail_writes(0);
+            cluster.hang_disk(host, Duration::ZERO);
+        }
+        for host in std::mem::take(&mut self.lying).into_keys() {
+            cluster.stop_lying(host);
+        }
+        for host in std::mem::take(&mut self.odd_clocks) {
+            // A clock's rate can only be corrected while the process is stopped.
+            cluster.crash(host, false);
+            cluster.set_speed(host, Speed::default());
+        }
+        (0..cluster.hosts().len())
+            .filter(|host| cluster.hosts()[*host].is_member() && !cluster.hosts()[*host].runs())
+            .collect()
+    }
+
+    pub(crate) fn repair_links(&mut self, cluster: &mut Cluster) {
+        cluster.network().heal();
+        let normal_network = self.normal_network;
+        cluster.network().set_options(normal_network);
+        for host in 0..cluster.hosts().len() {
+            cluster.set_speed(host, Speed::default());
+        }
+    }
+
+    /// A process ended. Returns when to start it again, if at all.
+    pub(crate) fn stopped(
+        &mut self,
+        cluster: &mut Cluster,
+        host: HostId,
+        why: &StopReason,
+    ) -> Vec<(Duration, RunTimer)> {
+        let failed_sync = self.power_cycle_on_stop.remove(&host);
+        if failed_sync && matches!(why, StopReason::Storage(_)) {
+            cluster.power_cycle(host);
+        }
+        match why {
+            StopReason::Removed => {
+                cluster.join(host);
+                Vec::new()
+            }
+            StopReason::Behind | StopReason::Older(_) => Vec::new(),
+            _ if !cluster.hosts()[host].is_member() => Vec::new(),
+            _ => {
+                let most = if self.over { Duration::from_millis(300) } else { Duration::from_secs(5) };
+                let pause = span(&mut self.random, Duration::from_millis(20), most);
+                let stopped_until = self.stopped_until.remove(&host).filter(|_| !self.over);
+                let stopped_until =
+                    stopped_until.map_or(Duration::ZERO, |until| until.saturating_sub(cluster.now()));
+                vec![(pause.max(stopped_until), RunTimer::Restart(host))]
+            }
+        }
+    }
+
+    /// A timer expired. Returns the timers to set next.
+    pub(crate) fn timer_expired(
+        &mut self,
+        cluster: &mut Cluster,
+        timer: RunTimer,
+    ) -> Vec<(Duration, RunTimer)> {
+        match timer {
+            RunTimer::Restart(host) => {
+                cluster.restart(host, Duration::ZERO);
+                Vec::new()
+            }
+            RunTimer::FreeDisk(host) => {
+                cluster.set_log_space(host, u64::MAX);
+                Vec::new()
+            }
+            _ if self.over => Vec::new(),
+            RunTimer::LyingDisk(host) => {
+                self.lose_lies(cluster, host);
+                Vec::new()
+            }
+            RunTimer::Operator
+            | RunTimer::Standbys
+            | RunTimer::Builds
+            | RunTimer::Probe
+            | RunTimer::Backup
+            | RunTimer::Lose => Vec::new(),
+            later if cluster.now() < self.quiet => vec![(self.quiet - cluster.now(), later)],
+            RunTimer::OldImage(host) => {
+                self.restore_old_image(cluster, host);
+                Vec::new()
+            }
+            RunTimer::Kill(host) => {
+                let power = self.random.random_bool(0.5);
+                cluster.crash(host, power);
+                Vec::new()
+            }
+            RunTimer::Repair => {
+                self.repair_links(cluster);
+                Vec::new()
+            }
+            RunTimer::OldLog(host) => {
+                let image = self.log_images.remove(&host);
+                let same = |(id, _): &(NodeId, DiskImage)| *id == cluster.hosts()[host].id();
+                let image = image.filter(same).filter(|_| !Self::is_weakened(cluster, None));
+                if let Some((_, image)) = image.filter(|_| cluster.mark(host)) {
+                    cluster.mark_disk_damaged(host);
+                    cluster.restore_log(host, &image);
+                }
+                Vec::new()
+            }
+            RunTimer::Flap(host, left) => {
+                if left % 2 == 0 {
+                    self.isolate(cluster, host);
+                } else {
+                    cluster.network().heal();
+                }
+                let pause = Duration::from_millis(self.random.random_range(20..1500));
+                if left == 0 {
+                    vec![(pause, RunTimer::Repair)]
+                } else {
+                    vec![(pause, RunTimer::Flap(host, left - 1))]
+                }
+            }
+            RunTimer::Strobe(host, left) => {
+                cluster.step_clock(host, if left == 0 { 0 } else { self.random.random_range(-STEP..=STEP) });
+                let pause = Duration::from_millis(self.random.random_range(5..400));
+                if left == 0 { Vec::new() } else { vec![(pause, RunTimer::Strobe(host, left - 1))] }
+            }
+            RunTimer::Churn(host, left) => {
+                if !Self::is_weakened(cluster, None) {
+                    Self::remove_member(cluster, host);
+                    return if left == 0 {
+                        Vec::new()
+                    } else {
+                        vec![(CHURN, RunTimer::Churn(host, left - 1))]
+                    };
+                }
+                vec![(CHURN / 4, RunTimer::Churn(host, left))]
+            }
+            RunTimer::Next => {
+                let mut next = self.fault(cluster);
+                let pause = span(&mut self.random, Duration::from_millis(10), self.pause);
+                next.push((pause, RunTimer::Next));
+                next
+            }
+        }
+    }
+
+    /// Restores an old image while every member that can detect it runs.
+    fn restore_old_image(&mut self, cluster: &mut Cluster, host: HostId) {
+        let Some(image) = self.disk_images.remove(&host) else { return };
+        let restart = self.random.random_bool(0.6);
+        if Self::is_weakened(cluster, None) || !cluster.restore_image(host, &image, restart) {
+            return;
+        }
+        self.repair_links(cluster);
+        self.quiet = cluster.now() + QUIET;
+        cluster.restart(host, Duration::from_millis(20));
+    }
+
+    fn pick(&mut self) -> Option<Fault> {
+        let total: u32 = self.weights.iter().map(|(_, weight)| weight).sum();
+        let mut at = self.random.random_range(0..total.max(1));
+        for (fault, weight) in &self.weights {
+            if at < *weight {
+                return Some(*fault);
+            }
+            at -= weight;
+        }
+        None
+    }
+
+    /// Injects one fault.
+    fn fault(&mut self, cluster: &mut Cluster) -> Vec<(Duration, RunTimer)> {
+        let Some(fault) = self.pick() else { return Vec::new() };
+        let running: Vec<HostId> =
+            (0..cluster.hosts().len()).filter(|host| cluster.hosts()[*host].runs()).collect();
+        if running.is_empty() {
+            return Vec::new();
+        }
+        let host = running[self.random.random_range(0..running.len())];
+        let leader = cluster.leader().unwrap_or(host);
+        // Damage is found later, when a member with data may be the only one with the newest writes.
+        let (host, leader) = match cluster.witness_host().filter(|_| fault.damages_disk()) {
+            Some(witness) if running.contains(&witness) => (witness, witness),
+            Some(_) => return Vec::new(),
+            None => (host, leader),
+        };
+        let mend = vec![(
+            span(&mut self.random, Duration::from_millis(50), Duration::from_secs(7)),
+            RunTimer::Repair,
+        )];
+        let (mut next, mut lasts) = (Vec::new(), Duration::ZERO);
+        match fault {
+            Fault::Kill => cluster.crash(host, false),
+            Fault::KillLeader => cluster.crash(leader, self.random.random_bool(0.5)),
+            Fault::PowerCut => cluster.crash(host, true),
+            Fault::PowerCutAll => running.iter().for_each(|host| cluster.crash(*host, true)),
+            Fault::KillSome => {
+                for host in running {
+                    if self.random.random_bool(0.6) {
+                        cluster.crash(host, self.random.random_bool(0.5));
+                    }
+                }
+            }
+            Fault::PowerCutInWrite => {
+                let operations = self.random.random_range(0..6);
+                cluster.hosts()[host].disk().cut_power_after(operations);
+            }
+            Fault::KillAll => running.iter().for_each(|host| cluster.crash(*host, false)),
+            Fault::PauseAll => running.iter().for_each(|host| self.pause(cluster, *host)),
+            Fault::Pause => self.pause(cluster, host),
+            Fault::PauseLeader => self.pause(cluster, leader),
+            Fault::CleanStop => cluster.stop(host),
+            Fault::IsolateLeader
+            | Fault::Isolate
+            | Fault::Split
+            | Fault::Bridge
+            | Fault::OneWay
+            | Fault::Ring
+            | Fault::Swizzle
+            | Fault::Loss
+            | Fault::Duplicates
+            | Fault::Reorder
+            | Fault::SlowFrames
+            | Fault::CorruptFrames
+            | Fault::Replay
+            | Fault::BadLinks => {
+                if !self.links(cluster, fault, host, leader) {
+                    return Vec::new();
+                }
+                next = mend;
+            }
+            Fault::Flap => {
+                let times = self.random.random_range(2..8);
+                next.push((Duration::ZERO, RunTimer::Flap(host, times)));
+            }
+            Fault::SlowDisk | Fault::SlowApply => {
+                self.slow(cluster, fault, host);
+                next = mend;
+            }
+            Fault::DiskFull | Fault::DiskLow => {
+                let used = cluster.hosts()[host].disk().used();
+                let spare = if fault == Fault::DiskFull { 0 } else { cluster.disk_reserve() };
+                cluster.set_log_space(host, used + self.random.random_range(0..=spare));
+                let most = Duration::from_secs(9);
+                next.push((
+                    span(&mut self.random, Duration::from_millis(50), most),
+                    RunTimer::FreeDisk(host),
+                ));
+            }
+            Fault::Bitrot | Fault::LostTable => {
+                // The leader is chosen often, because it sends its data to others.
+                let host = if self.random.random_bool(0.5) { leader } else { host };
+                if Self::is_weakened(cluster, None) || !cluster.damage_state(host, fault == Fault::LostTable)
+                {
+                    return Vec::new();
+                }
+            }
+            Fault::HungDisk => {
+                let host = if self.random.random_bool(0.5) { leader } else { host };
+                let time = Duration::from_millis(self.random.random_range(500..6000));
+                cluster.hang_disk(host, time);
+                lasts = time;
+            }
+            Fault::LyingSync => {
+                if !self.begin_to_lie(cluster, host) {
+                    return Vec::new();
+                }
+                next.push((
+                    Duration::from_millis(self.random.random_range(20..1500)),
+                    RunTimer::LyingDisk(host),
+                ));
+            }
+            Fault::LostDisk => {
+                if Self::is_weakened(cluster, Some(host)) || !cluster.can_lose_disk(host) {
+                    return Vec::new();
+                }
+                cluster.lose_disk(host);
+            }
+            Fault::MisdirectedWrite
+            | Fault::LostSegment
+            | Fault::SyncError
+            | Fault::WriteError
+            | Fault::BitFlip
+            | Fault::MarkerFlip
+            | Fault::OldLog => {
+                if !self.disk(cluster, fault, host) {
+                    return Vec::new();
+                }
+                if fault == Fault::OldLog {
+                    next.push((
+                        Duration::from_millis(self.random.random_range(100..3000)),
+                        RunTimer::OldLog(host),
+                    ));
+                }
+            }
+            Fault::Remove => {
+                if !self.remove(cluster, host) {
+                    return Vec::new();
+                }
+            }
+            Fault::Transfer => self.transfer(cluster, host),
+            Fault::OldImage => {
+                if self.disk_images.contains_key(&host) || Self::is_weakened(cluster, None) {
+                    return Vec::new();
+                }
+                self.disk_images.insert(host, cluster.image_of(host));
+                // The next run of the process may be recorded, too.
+                if self.random.random_bool(0.7) {
+                    cluster.crash(host, false);
+                }
+                let pause = Duration::from_millis(self.random.random_range(200..8000));
+                next.push((pause, RunTimer::OldImage(host)));
+            }
+            Fault::ClockStep => {
+                let host = if self.random.random_bool(0.5) { leader } else { host };
+                cluster.step_clock(host, self.random.random_range(-STEP..=STEP));
+            }
+            Fault::ClockStrobe => {
+                let host = if self.random.random_bool(0.5) { leader } else { host };
+                next.push((Duration::ZERO, RunTimer::Strobe(host, self.random.random_range(4..30))));
+                lasts = Duration::from_secs(2);
+            }
+            Fault::ClockRate => {
+                let far = if self.random.random_bool(0.5) { FASTEST } else { SLOWEST };
+                cluster.crash(host, false);
+                cluster.set_speed(host, Speed { clock: far, ..Speed::default() });
+                self.odd_clocks.insert(host);
+            }
+            Fault::Churn => {
+                if Self::is_weakened(cluster, None) {
+                    return Vec::new();
+                }
+                next.push((Duration::ZERO, RunTimer::Churn(host, self.random.random_range(1..4))));
+                lasts = CHURN;
+            }
+            other => unreachable!("{other:?} is injected elsewhere"),
+        }
+        lasts = next.iter().map(|(delay, _)| *delay).max().unwrap_or_default().max(lasts);
+        self.record_fault(fault, cluster.now(), cluster.now() + lasts);
+        next
+    }
+
+    fn pause(&mut self, cluster: &mut Cluster, host: HostId) {
+        let most = Duration::from_secs(5).min(self.ends.saturating_sub(cluster.now()));
+        let time = span(&mut self.random, Duration::from_millis(1), most);
+        cluster.pause(host, time);
+    }
+
+    pub(crate) fn ids(cluster: &Cluster) -> Vec<NodeId> {
+        cluster.hosts().iter().filter(|host| host.is_member()).map(|host| host.id()).collect()
+    }
+
+    fn slow(&mut self, cluster: &mut Cluster, fault: Fault, host: HostId) {
+        let time = Duration::from_millis(self.random.random_range(20..1000));
+        let speed = match fault {
+            Fault::SlowDisk => Speed { sync: time, ..Speed::default() },
+            _ => Speed { apply: time, ..Speed::default() },
+        };
+        cluster.set_speed(host, speed);
+    }
+
+    /// Whether no further member may be taken away: some host is unsound, or a rotation in progress
+    /// could exclude one.
+    pub(crate) fn is_weakened(cluster: &Cluster, except: Option<HostId>) -> bool {
+        cluster.may_exclude() || Self::has_unsound_host(cluster, except)
+    }
+
+    /// Whether any host except `except` is unsound. A sound host has a member in its final role, with an undamaged
+    /// disk and a trusted certificate.
+    ///
+    /// The current configuration must also be on its disk. Otherwise the remaining members could
+    /// not tell that they are a quorum.
+    pub(crate) fn has_unsound_host(cluster: &Cluster, except: Option<HostId>) -> bool {
+        let conf = cluster.leader().and_then(|leader| cluster.hosts()[leader].applied()).map(|at| at.conf);
+        let Some(conf) = conf else { return true };
+        let sound = |host: &HostId| {
+            let member = &cluster.hosts()[*host];
+            let part = if cluster.standbys.by_host.contains_key(host) && !cluster.is_witness(*host) {
+                &conf.learners
+            } else {
+                &conf.voters
+            };
+            let sound = member.is_member() && !member.is_disk_damaged() && part.contains(&member.id());
+            sound && member.durable_conf == conf && !cluster.is_excluded(*host)
+        };
+        conf.is_joint()
+            || conf.voters.len() < 3
+            || !(0..cluster.hosts().len()).filter(|host| Some(*host) != except).all(|host| sound(&host))
+    }
+
+    fn remove(&mut self, cluster: &mut Cluster, host: HostId) -> bool {
+        let now = cluster.now();
+        if Self::is_weakened(cluster, None) || now < self.removed_at + Duration::from_secs(12) {
+            return false;
+        }
+        self.removed_at = now;
+        let victim = self.random.random_range(0..cluster.hosts().len());
+        // The response is ignored.
+        let change = ConfChange::Remove(cluster.hosts()[victim].id());
+        cluster.ask(host, NodeRequest::Conf(change), Duration::from_secs(5)).is_some()
+    }
+
+    /// Removes the member of a host through any other running member.
+    fn remove_member(cluster: &mut Cluster, victim: HostId) {
+        let change = ConfChange::Remove(cluster.hosts()[victim].id());
+        let contact =
+            (0..cluster.hosts().len()).find(|host| *host != victim && cluster.hosts()[*host].runs());
+        if let Some(contact) = contact {
+            cluster.ask(contact, NodeRequest::Conf(change), Duration::from_secs(5));
+        }
+    }
+
+    fn transfer(&mut self, cluster: &mut Cluster, host: HostId) {
+        let to = self.random.random_range(0..cluster.hosts().len());
+        let to = self.random.random_bool(0.7).then(|| cluster.hosts()[to].id());
+        // The response is ignored.
+        let _ = cluster.ask(host, NodeRequest::Transfer { to }, Duration::from_secs(3));
+    }
+}

@@ -1,0 +1,430 @@
+//! Passes everything that happens in a cluster to the checks.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use raft_kv_consensus::raft::LogView;
+use raft_kv_store::command::Command;
+use raft_kv_store::members::cluster_version::NEWEST;
+use raft_kv_store::{EntryData, LeaseChange, StateStore, Table};
+use raft_kv_types::{
+    CommittedEntry, CommittedPayload, HistoryRequest, Index, KeyRange, Leadership, LeaseId, MemberRole,
+    NodeId, RaftRole, RevisionEvents, SnapshotMeta, Term, TrustChange,
+};
+
+use crate::checks::authors::AuthorCheck;
+use crate::checks::changes::ChangeHistory;
+use crate::checks::cluster_versions::ClusterVersionCheck;
+use crate::checks::commits::CommitCheck;
+use crate::checks::elections::ElectionCheck;
+use crate::checks::logs::LogCheck;
+use crate::checks::permissions::PermissionCheck;
+use crate::checks::points::PointCheck;
+use crate::checks::space::SpaceCheck;
+use crate::checks::standbys::StandbyCheck;
+use crate::checks::states::StateCheck;
+use crate::checks::trust::{MemberTrust, RotationCheck};
+use crate::checks::undo::UndoCheck;
+use crate::checks::witness::WitnessCheck;
+use crate::checks::{CheckResult, Violation, promises};
+use crate::cluster::{COMPARE_EVERY, Cluster, ClusterEvent};
+use crate::{HostId, Promise};
+
+/// The state of all checks.
+#[derive(Default)]
+pub(crate) struct InvariantChecks {
+    pub(crate) elections: ElectionCheck,
+    pub(crate) changes: ChangeHistory,
+    logs: LogCheck,
+    commits: CommitCheck,
+    states: StateCheck,
+    /// Leases in committed expiries.
+    expiring: Vec<LeaseId>,
+    /// Leases that ended, for the check of leases, and whether each expired.
+    pub(crate) ended: Vec<(LeaseId, bool)>,
+    promised: Vec<Promise>,
+    pub(crate) trust: RotationCheck,
+    pub(crate) points: PointCheck,
+    pub(crate) space: SpaceCheck,
+    pub(crate) cluster_versions: ClusterVersionCheck,
+    pub(crate) permissions: PermissionCheck,
+    pub(crate) undos: UndoCheck,
+    authors: AuthorCheck,
+    standbys: StandbyCheck,
+    witness: WitnessCheck,
+    /// The records that a witness has too, by the index of their state.
+    witness_states: BTreeMap<Index, BTreeSet<(Table, Bytes, Option<Bytes>)>>,
+    partial_applies: u64,
+}
+
+impl InvariantChecks {
+    /// Checks what happened in one step, except for what clients and watchers received.
+    pub(crate) fn check_event(&mut self, cluster: &Cluster, event: &ClusterEvent) -> CheckResult {
+        if let ClusterEvent::Applied { host, at, .. } = event
+            && cluster.witness_host().is_some()
+        {
+            self.check_witness_state(cluster, *host, at.index)?;
+        }
+        match event {
+            // The entries of a witness differ from those of the others.
+            ClusterEvent::Committed(host, _) | ClusterEvent::Applied { host, .. }
+                if cluster.is_witness(*host) =>
+            {
+                Ok(())
+            }
+            ClusterEvent::Leadership(host, leadership)
+                if cluster.is_witness(*host)
+                    && leadership.role != RaftRole::Follower
+                    && leadership.role != RaftRole::Learner =>
+            {
+                Err(Violation::new("a witness never leads", format!("m{host} is {leadership:?}")))
+            }
+            ClusterEvent::Started(host) => self.started(cluster, *host),
+            ClusterEvent::Stopped(host, _) => {
+                self.promised.resize(cluster.hosts().len(), Promise::default());
+                self.promised[*host] = cluster.hosts()[*host].promise();
+                Ok(())
+            }
+            ClusterEvent::Joined(host) => {
+                self.promised.resize(cluster.hosts().len(), Promise::default());
+                self.promised[*host] = Promise::default();
+                Ok(())
+            }
+            ClusterEvent::StalePromise(id) => promises::old(*id),
+            ClusterEvent::Leadership(host, leadership) => self.leadership(cluster, *host, leadership),
+            ClusterEvent::Voted { voter, term, candidate } => self.elections.voted(*voter, *term, *candidate),
+            ClusterEvent::SentToWitness(host, last) => self.sent_to_witness(cluster, *host, *last),
+            ClusterEvent::LogWritten(host) => {
+                if let Some(leader) = cluster.hosts()[*host].replica()
+                    && leader.leadership().role == RaftRole::Leader
+                {
+                    self.witness.appended(cluster.now(), leader.leadership().term, leader.last_index());
+                }
+                self.scan(cluster, *host)
+            }
+            ClusterEvent::Committed(host, entries) => self.committed(cluster, *host, entries),
+            ClusterEvent::Applied { host, at, revision, changes, leases, outcomes, living, .. } => {
+                self.points.applied(at.index, outcomes, living.as_ref())?;
+                self.space.applied(at.index, outcomes, changes)?;
+                self.permissions.applied(outcomes, changes)?;
+                self.undos.applied(outcomes);
+                self.authors.applied(outcomes);
+                for outcome in outcomes {
+                    self.cluster_versions.record_outcome(&outcome.request, outcome.result.is_ok())?;
+                }
+                self.applied(cluster, *host, at, *revision)?;
+                self.changed(cluster, changes, leases)
+            }
+            ClusterEvent::TrustChanged(host) => self.trusted(cluster, *host),
+            ClusterEvent::PartiallyApplied(host) => {
+                // This reads all keys, so it does not happen at every step.
+                self.partial_applies += 1;
+                if self.partial_applies.is_multiple_of(8) { self.checksum(cluster, *host) } else { Ok(()) }
+            }
+            ClusterEvent::DamageFound(_)
+            | ClusterEvent::Response(..)
+            | ClusterEvent::Watched(..)
+            | ClusterEvent::Timer(_) => Ok(()),
+        }
+    }
+
+    fn started(&mut self, cluster: &Cluster, host: HostId) -> CheckResult {
+        self.states.started(host);
+        if let Some(replica) = cluster.hosts()[host].replica() {
+            let supported = NEWEST + u32::from(cluster.hosts()[host].next);
+            self.cluster_versions.started(cluster.hosts()[host].id(), replica.began().0, supported);
+        }
+        self.logs.forget(host);
+        self.scan(cluster, host)?;
+        let promised = self.promised.get(host).copied().unwrap_or_default();
+        match cluster.hosts()[host].log_end() {
+            // A disk that was restored from an old image has lost entries. The stale directory
+            // check must detect that.
+            Some(_) if cluster.hosts()[host].known_progress.is_some() => Ok(()),
+            Some(end) => promises::kept(host, promised, end),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that the witness has the same members, certificates and users as the others, and no keys.
+    fn check_witness_state(&mut self, cluster: &Cluster, host: HostId, index: Index) -> CheckResult {
+        let member = &cluster.hosts()[host];
+        if !index.is_multiple_of(COMPARE_EVERY) || !member.runs() {
+            return Ok(());
+        }
+        let records =
+            member.store().view(raft_kv_store::members::witness::reduce_state).map_err(storage_failure)?;
+        let shared: BTreeSet<_> =
+            records.writes.into_iter().filter(|(table, ..)| *table != Table::Meta).collect();
+        let first = self.witness_states.entry(index).or_insert_with(|| shared.clone());
+        let has_keys = member.store().view(|view| view.scan(Table::Live, b"", None).next().is_some());
+        if *first != shared || (has_keys && cluster.is_witness(host)) {
+            let different: Vec<_> = first.symmetric_difference(&shared).collect();
+            let detail = format!("m{host} has keys, or differs after entry {index}: {different:?}");
+            return Err(Violation::new("the state of a witness", detail));
+        }
+        Ok(())
+    }
+
+    fn sent_to_witness(&mut self, cluster: &Cluster, host: HostId, last: Index) -> CheckResult {
+        // The sender may have stopped or lost its leadership in the same step.
+        let leader = cluster.hosts()[host].replica().filter(|it| it.leadership().role == RaftRole::Leader);
+        let Some(leader) = leader else { return Ok(()) };
+        let status = leader.status();
+        let voters = leader.members().iter().filter(|member| member.role == MemberRole::Voter);
+        let voters = voters.map(|member| member.record.id).filter(|id| status.conf.votes(*id));
+        let matched: Vec<_> = voters.filter_map(|id| Some((id, status.progress.get(&id)?.matched))).collect();
+        self.witness.sent(cluster.now(), (status.term, last), status.persisted, &matched)
+    }
+
+    fn scan(&mut self, cluster: &Cluster, host: HostId) -> CheckResult {
+        let Some(replica) = cluster.hosts()[host].replica().filter(|_| !cluster.is_witness(host)) else {
+            return Ok(());
+        };
+        match self.logs.scan(host, replica.log()) {
+            Ok(verdict) => verdict,
+            // Reads from a damaged disk may fail. The member detects that itself.
+            Err(_) if cluster.hosts()[host].is_disk_damaged() => Ok(()),
+            Err(failed) => Err(Violation::new("healthy disks work", failed.to_string())),
+        }
+    }
+
+    fn leadership(&mut self, cluster: &Cluster, host: HostId, leadership: &Leadership) -> CheckResult {
+        let id = cluster.hosts()[host].id();
+        if leadership.leader != Some(id) {
+            return Ok(());
+        }
+        self.elections.leads(leadership.term, id)?;
+        self.complete(cluster, host, leadership.term)
+    }
+
+    fn complete(&self, cluster: &Cluster, host: HostId, term: Term) -> CheckResult {
+        let Some(replica) = cluster.hosts()[host].replica() else { return Ok(()) };
+        let log = replica.log();
+        self.commits.leader(term, log.last_index(), |index| log.term(index).ok().flatten())
+    }
+
+    fn committed(&mut self, cluster: &Cluster, host: HostId, entries: &[CommittedEntry]) -> CheckResult {
+        let Some(replica) = cluster.hosts()[host].replica() else { return Ok(()) };
+        let by = replica.leadership().term;
+        let mut news = false;
+        for entry in entries {
+            if self.commits.committed(entry, by)? {
+                news = true;
+                self.record_requests(entry);
+                if let CommittedPayload::Config { change, after, .. } = &entry.payload {
+                    self.standbys.configured(change, after)?;
+                    self.witness.configured(change, after)?;
+                }
+            }
+        }
+        if !news {
+            return Ok(());
+        }
+        for (host, member) in cluster.hosts().iter().enumerate() {
+            let leads = member.replica().map(|replica| replica.leadership());
+            if let Some(leadership) = leads.filter(|it| it.leader == Some(member.id()) && it.term > by) {
+                self.complete(cluster, host, leadership.term)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn record_requests(&mut self, entry: &CommittedEntry) {
+        let bytes = match &entry.payload {
+            CommittedPayload::Proposals(bytes) => bytes,
+            CommittedPayload::Config { change, after, .. } => {
+                self.cluster_versions.configured(after);
+                return self.space.configured(entry.index, change, after);
+            }
+        };
+        let data = EntryData::from_bytes(bytes.clone()).unwrap_or_default();
+        self.authors.committed(&data);
+        for proposal in data.proposals {
+            self.undos.committed(&proposal);
+            self.points.committed(entry.index, &proposal);
+            self.space.committed(entry.index, &proposal);
+            self.permissions.committed(&proposal);
+            match proposal.command {
+                Command::RaiseClusterVersion { to, counted } => {
+                    self.cluster_versions.record_proposal(proposal.request, to, &counted)
+                }
+                Command::LeaseExpire { ids, .. } => self.expiring.extend(ids),
+                Command::Trust(TrustChange::Settle { id, now, .. }) => self.trust.settles(id, now),
+                _ => {}
+            }
+        }
+    }
+
+    fn trusted(&mut self, cluster: &Cluster, host: HostId) -> CheckResult {
+        let member = &cluster.hosts()[host];
+        let (Some(at), Some(trusted)) = (member.applied(), cluster.trusted(host)) else { return Ok(()) };
+        let nodes = member.store().view(raft_kv_store::read::nodes).map_err(storage_failure)?;
+        self.trust.holds(at.index, &trusted, &nodes, &at.conf)
+    }
+
+    /// Checks which members accept each other's certificates now.
+    pub(crate) fn probe(&mut self, cluster: &mut Cluster) -> CheckResult {
+        let now = cluster.now();
+        let (mut places, mut members): (Vec<HostId>, Vec<MemberTrust>) = (Vec::new(), Vec::new());
+        for (host, member) in cluster.hosts().iter().enumerate() {
+            // A removed member is rejected, even if it does not know of its removal yet. That is
+            // correct.
+            let removed = cluster.hosts().iter().any(|other| other.removed.contains(&member.id()));
+            let Some(credentials) = member.credentials().filter(|_| member.is_member() && !removed) else {
+                continue;
+            };
+            let state = cluster.trust_settings(host);
+            members.push(MemberTrust {
+                id: member.id(),
+                up: member.runs() && !member.is_paused(now),
+                certificate: credentials.certificate,
+                trust_settings: credentials.trust_settings.clone(),
+                state,
+                applied: member.applied().unwrap_or_default().index,
+            });
+            places.push(host);
+        }
+        let cut: Vec<(NodeId, NodeId)> = {
+            let ids: Vec<NodeId> = members.iter().map(|member| member.id).collect();
+            let all = ids.iter().flat_map(|one| ids.iter().map(|other| (*one, *other))).collect::<Vec<_>>();
+            let network = cluster.network();
+            all.into_iter().filter(|(one, other)| network.is_cut(*one, *other)).collect()
+        };
+        let cluster = &*cluster;
+        self.trust.check_members(
+            now,
+            &members,
+            |one, other| cut.contains(&(one, other)),
+            |one, other| cluster.rejection(places[one], places[other]),
+        )?;
+        let open: Vec<_> = cluster.links().collect();
+        self.trust.only_open(&open.iter().map(|(ends, _)| *ends).collect());
+        for (ends, shown) in open {
+            let end = |id: NodeId| members.iter().find(|member| member.id == id);
+            self.trust.open(now, ends, true, end(ends.0), &shown.1)?;
+            self.trust.open(now, ends, false, end(ends.1), &shown.0)?;
+        }
+        self.check_waiting_rotation(cluster)
+    }
+
+    fn check_waiting_rotation(&mut self, cluster: &Cluster) -> CheckResult {
+        let Some(leader) = cluster.leader() else { return Ok(()) };
+        let (store, now) = (cluster.hosts()[leader].store(), cluster.wall(leader));
+        match store.view(|view| raft_kv_store::read::rotation_action(view, now)).map_err(storage_failure)? {
+            raft_kv_store::RotationAction::Wait { pending, blocked } => {
+                let known =
+                    |id| store.view(|view| raft_kv_store::read::node(view, id)).is_ok_and(|it| it.is_some());
+                self.trust.waits(&pending, blocked, known)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn applied(&mut self, cluster: &Cluster, host: HostId, at: &SnapshotMeta, revision: i64) -> CheckResult {
+        self.states.applied(host, at.index, revision)?;
+        // A member that found damage while it published changes has ended already, and has lost
+        // what was not flushed.
+        let ended = !cluster.hosts()[host].runs();
+        if at.index.is_multiple_of(COMPARE_EVERY) && !ended {
+            // The snapshot may contain a partially applied rollback, whose entry is the next one.
+            let partial = cluster.hosts()[host]
+                .store()
+                .view(raft_kv_store::read::is_partially_applied)
+                .map_err(storage_failure)?;
+            if !partial {
+                self.check_state(cluster, host, at.index)?;
+            }
+            self.checksum(cluster, host)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that all members have the same state after an entry, and that its usage is counted
+    /// correctly.
+    fn check_state(&mut self, cluster: &Cluster, host: HostId, index: Index) -> CheckResult {
+        self.states.hash(host, index, cluster.state_hash(host).map_err(storage_failure)?)?;
+        let look = |view: &dyn raft_kv_store::StateView| {
+            Ok((raft_kv_store::read::usage(view)?, raft_kv_store::read::recount(view)?))
+        };
+        let (noted, found) = cluster.hosts()[host].store().view(look).map_err(storage_failure)?;
+        if noted != found {
+            let detail = format!(
+                "m{host} has counted {noted:?} after entry {index}, but a recount gives \
+                                  {found:?}"
+            );
+            return Err(Violation::new("live bytes are counted correctly", detail));
+        }
+        let miscounted = cluster.hosts()[host].store().view(raft_kv_store::read::miscounted_tenant);
+        if let Some(tenant) = miscounted.map_err(storage_failure)? {
+            let detail = format!("m{host} has a wrong usage of the {tenant} after entry {index}");
+            return Err(Violation::new("live bytes are counted correctly", detail));
+        }
+        Ok(())
+    }
+
+    /// Checks the checksum that a member reports for its keys. It must not include partially
+    /// applied changes.
+    fn checksum(&mut self, cluster: &Cluster, host: HostId) -> CheckResult {
+        let sum = cluster.hosts()[host]
+            .store()
+            .view(|view| raft_kv_store::read::hash_kv(view, 0))
+            .map_err(storage_failure)?;
+        let sum = sum.map_err(|rejection| Violation::new("equal states", rejection.to_string()))?;
+        self.states.sum(host, (sum.revision, sum.compacted), sum.hash)
+    }
+
+    fn changed(
+        &mut self,
+        cluster: &Cluster,
+        changes: &[RevisionEvents],
+        leases: &[LeaseChange],
+    ) -> CheckResult {
+        for change in changes {
+            self.changes.made(change, cluster.now())?;
+        }
+        for lease in leases {
+            if let LeaseChange::Ended { id } = lease {
+                self.ended.push((*id, self.expiring.contains(id)));
+            }
+        }
+        Ok(())
+    }
+
+    /// At the end, all members must have applied the same entries and have the same state.
+    pub(crate) fn at_end(&mut self, cluster: &Cluster) -> CheckResult {
+        let mut first = None;
+        for (host, member) in cluster.hosts().iter().enumerate().take(cluster.hosts_with_keys()) {
+            let at = member.applied().map(|at| at.index);
+            let hash = cluster.state_hash(host).ok();
+            let (index, sum) = *first.get_or_insert((at, hash));
+            if (index, sum) != (at, hash) {
+                let detail =
+                    format!("m0 has applied {index:?} with hash {sum:x?}, m{host} {at:?} with {hash:x?}");
+                return Err(Violation::new("members converge", detail));
+            }
+        }
+        self.undos.check(&self.changes)?;
+        self.check_history(cluster)
+    }
+
+    /// Reads the history of all keys from one member. The hashes show that the others have the same.
+    fn check_history(&self, cluster: &Cluster) -> CheckResult {
+        let (mut request, mut listed) = (HistoryRequest::new(KeyRange::all()).limit(7), Vec::new());
+        loop {
+            let page = cluster.hosts()[0].store().view(|view| raft_kv_store::read::changes(view, &request));
+            let page = page
+                .map_err(storage_failure)?
+                .map_err(|why| Violation::new("history of keys", why.to_string()))?;
+            listed.extend(page.changes);
+            let Some(next) = page.next else {
+                return self.authors.check(&listed, page.compacted, &self.changes);
+            };
+            request.page = Some(next);
+        }
+    }
+}
+
+fn storage_failure(failed: raft_kv_types::error::StorageFailure) -> Violation {
+    Violation::new("healthy disks work", failed.to_string())
+}

@@ -1,0 +1,95 @@
+//! Runs your own programs on a whole cluster in one thread, over a simulated disk, network and clock.
+//! An hour of cluster time takes seconds, and a seed reproduces every failure.
+//!
+//! Managers run in the processes of the members. Other programs, such as workers, run on machines of
+//! their own. A program is an async function that receives its [`ProgramEnv`]: the store of its
+//! member, a clock, randomness, further tasks, and connections to other machines. It must not use
+//! anything else, and must select among futures only with `tokio::select! { biased; … }`. Then a run
+//! repeats exactly.
+//!
+//! A [`Simulation`] advances programs and cluster one event at a time. It also injects faults: machines
+//! can crash, pause or be disconnected.
+//!
+//! ```
+//! use std::sync::Arc;
+//! use std::sync::atomic::{AtomicUsize, Ordering};
+//! use std::time::Duration;
+//!
+//! use raft_kv_orchestration::run_while_leader;
+//! use crate::{ClusterOptions, Simulation};
+//!
+//! let terms = Arc::new(AtomicUsize::new(0));
+//! let counted = terms.clone();
+//! let mut simulation = Simulation::new(7, ClusterOptions::default(), move |env| {
+//!     let counted = counted.clone();
+//!     run_while_leader(env.leadership(), env.store(), env.clock(), move |_duty| {
+//!         counted.fetch_add(1, Ordering::Relaxed);
+//!         std::future::pending::<()>()
+//!     })
+//! });
+//! simulation.run_for(Duration::from_secs(20));
+//! let leader = simulation.leader().unwrap();
+//! simulation.crash(leader);
+//! simulation.run_for(Duration::from_secs(20));
+//! assert!(terms.load(Ordering::Relaxed) >= 2, "another member took over");
+//! ```
+
+// The hidden items are for the simulator's own command, tests and fuzz targets. `run` adds clients,
+// faults and checks to a cluster; `cargo xtask sim` calls it. `docs/src/internals/simulation.md`
+// describes what is simulated and what is checked.
+
+mod apply;
+mod bitrot;
+mod builds;
+mod certificates;
+pub mod checks;
+mod cluster;
+mod coverage;
+mod disk_faults;
+mod disk_image;
+mod fault_kinds;
+mod faults;
+mod invariants;
+mod join;
+pub mod limits;
+mod link_faults;
+mod member;
+pub mod mutation;
+mod mutations;
+mod network;
+mod operator;
+mod point_clients;
+mod process;
+mod program;
+mod rbac_clients;
+mod reads;
+mod requests;
+mod restore_recovery;
+mod run;
+mod scheduler;
+mod space_tasks;
+mod standbys;
+mod targeted_crashes;
+mod trust;
+mod watch_delivery;
+mod workload;
+
+pub use certificates::{SimCertificate, SimCredentials, TrustSettings, authority};
+pub use cluster::{COMPARE_EVERY, Cluster, ClusterCounts, ClusterEvent, ClusterOptions, WatchKey};
+pub use member::{Host, Promise, Speed, StopReason};
+pub use mutations::{FOUND_BY_SIMULATION, is_about_rotations, mutation_named};
+pub use network::{Network, NetworkCounts, NetworkOptions};
+pub use program::{
+    Connection, Disconnected, MachineId, MemberEvents, MemberStore, MessageSender, ProgramClock, ProgramEnv,
+    Simulation,
+};
+pub(crate) use raft_kv_types::is_mutated as mutation;
+pub use run::{RunFailure, RunOptions, RunReport, quiet_panics, run};
+pub use scheduler::{Trace, stream};
+pub use trust::HandshakeFailure;
+
+/// Number of keys that clients use.
+const KEYS: u64 = 8;
+
+/// Index of a host in the cluster, from 0.
+pub type HostId = usize;

@@ -1,0 +1,299 @@
+//! The network between members. Each directed link can have delays, loss, duplicates, reordering
+//! and cuts. The network decides whether and when a frame arrives, and never reads its content.
+//!
+//! A link keeps the order of frames unless reordering is on. It may lose single frames, which the
+//! production transport loses only together with the connection. Code that tolerates the former
+//! tolerates the latter.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use raft_kv_types::{NodeId, setters};
+use rand::Rng;
+use rand_chacha::ChaCha8Rng;
+
+use crate::scheduler::span;
+
+/// Longest delay of a slow frame.
+const SLOWEST: Duration = Duration::from_secs(2);
+
+/// Longest time until a frame is delivered again.
+const OLDEST: Duration = Duration::from_secs(8);
+/// Longest time until the transport has resent a damaged frame.
+const AGAIN: Duration = Duration::from_millis(600);
+
+/// Behavior of the links.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct NetworkOptions {
+    /// Shortest delay.
+    pub least_delay: Duration,
+    /// Longest usual delay.
+    pub most_delay: Duration,
+    /// Probability that a frame takes up to two seconds.
+    pub slow: f64,
+    /// Probability that a frame is lost.
+    pub loss: f64,
+    /// Probability that a frame is delivered twice, if that is allowed for it.
+    pub duplicates: f64,
+    /// Probability that a frame does not wait for those before it.
+    pub reorder: f64,
+    /// Probability that a frame is damaged in transit, so that the transport drops and resends it.
+    pub corrupt: f64,
+    /// Probability that a frame is delivered again much later, if that is allowed for it.
+    pub replay: f64,
+}
+
+setters!(NetworkOptions {
+    least_delay: Duration,
+    most_delay: Duration,
+    slow: f64,
+    loss: f64,
+    duplicates: f64,
+    reorder: f64,
+    corrupt: f64,
+    replay: f64,
+});
+
+impl Default for NetworkOptions {
+    fn default() -> Self {
+        Self {
+            least_delay: Duration::from_micros(100),
+            most_delay: Duration::from_millis(2),
+            slow: 0.0,
+            loss: 0.0,
+            duplicates: 0.0,
+            reorder: 0.0,
+            corrupt: 0.0,
+            replay: 0.0,
+        }
+    }
+}
+
+/// Counters of the network.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct NetworkCounts {
+    /// Frames sent.
+    pub sent: u64,
+    /// Frames lost at random.
+    pub lost: u64,
+    /// Frames lost at a cut link.
+    pub cut: u64,
+    /// Frames delivered twice.
+    pub duplicated: u64,
+    /// Frames that overtook others.
+    pub reordered: u64,
+    /// Frames damaged in transit and resent.
+    pub corrupted: u64,
+    /// Frames delivered again much later.
+    pub replayed: u64,
+    /// Frames that waited at a clogged link.
+    pub clogged: u64,
+}
+
+/// The links between all members.
+#[derive(Debug)]
+pub struct Network {
+    random: ChaCha8Rng,
+    options: NetworkOptions,
+    /// Arrival time of the last frame of each link.
+    last: BTreeMap<(NodeId, NodeId), Duration>,
+    cuts: BTreeSet<(NodeId, NodeId)>,
+    /// Links that hold back all frames during a span of time, without losing any.
+    clogs: BTreeMap<(NodeId, NodeId), (Duration, Duration)>,
+    last_replay: Duration,
+    counts: NetworkCounts,
+}
+
+impl Network {
+    /// Creates a network without cuts. All randomness comes from `random`.
+    pub fn new(random: ChaCha8Rng, options: NetworkOptions) -> Self {
+        let counts = NetworkCounts::default();
+        Self {
+            random,
+            options,
+            last: BTreeMap::new(),
+            cuts: BTreeSet::new(),
+            clogs: BTreeMap::new(),
+            last_replay: Duration::ZERO,
+            counts,
+        }
+    }
+
+    /// Sets the behavior of all links from now on.
+    pub fn set_options(&mut self, options: NetworkOptions) {
+        self.options = options;
+    }
+
+    /// Cuts the link in this direction only.
+    pub fn cut(&mut self, from: NodeId, to: NodeId) {
+        self.cuts.insert((from, to));
+    }
+
+    /// Cuts all links between two groups, in both directions.
+    pub fn split(&mut self, one: &[NodeId], other: &[NodeId]) {
+        for a in one {
+            for b in other.iter().filter(|b| *b != a) {
+                self.cut(*a, *b);
+                self.cut(*b, *a);
+            }
+        }
+    }
+
+    /// Holds back what is sent on a link between `from` and `until`. It arrives after `until`.
+    pub fn clog(&mut self, link: (NodeId, NodeId), from: Duration, until: Duration) {
+        self.clogs.insert(link, (from, until));
+    }
+
+    /// Decides whether a frame is delivered again much later, and when. Only for frames that may be
+    /// delivered twice.
+    pub fn replays(&mut self, now: Duration) -> Option<Duration> {
+        if !self.chance(self.options.replay) {
+            return None;
+        }
+        self.counts.replayed += 1;
+        let at = now + span(&mut self.random, SLOWEST, OLDEST);
+        self.last_replay = self.last_replay.max(at);
+        Some(at)
+    }
+
+    /// When the last repeated frame arrives. Until then, members may receive messages of former
+    /// leaders.
+    pub fn last_replay(&self) -> Duration {
+        self.last_replay
+    }
+
+    /// Removes all cuts and clogs.
+    pub fn heal(&mut self) {
+        self.clogs.clear();
+        self.cuts.clear();
+    }
+
+    /// Whether the link is cut in this direction.
+    pub fn is_cut(&self, from: NodeId, to: NodeId) -> bool {
+        self.cuts.contains(&(from, to))
+    }
+
+    /// Counters of this network.
+    pub fn counts(&self) -> NetworkCounts {
+        self.counts
+    }
+
+    /// Sends a frame. Returns when it arrives: never, once, or twice if it `may_repeat`.
+    pub fn send(
+        &mut self,
+        now: Duration,
+        (from, to): (NodeId, NodeId),
+        may_repeat: bool,
+    ) -> [Option<Duration>; 2] {
+        self.counts.sent += 1;
+        if self.is_cut(from, to) {
+            self.counts.cut += 1;
+            return [None, None];
+        }
+        if self.chance(self.options.loss) {
+            self.counts.lost += 1;
+            return [None, None];
+        }
+        let first = self.arrival(now, (from, to));
+        if may_repeat && self.chance(self.options.duplicates) {
+            self.counts.duplicated += 1;
+            return [Some(first), Some(self.arrival(now, (from, to)))];
+        }
+        [Some(first), None]
+    }
+
+    fn chance(&mut self, chance: f64) -> bool {
+        chance > 0.0 && self.random.random_bool(chance)
+    }
+
+    fn arrival(&mut self, now: Duration, link: (NodeId, NodeId)) -> Duration {
+        let options = self.options;
+        let most = if self.chance(options.slow) { SLOWEST } else { options.most_delay };
+        let mut at = now + span(&mut self.random, options.least_delay, most);
+        if self.chance(options.corrupt) {
+            self.counts.corrupted += 1;
+            at += span(&mut self.random, options.most_delay, AGAIN);
+        }
+        if let Some((_, until)) = self.clogs.get(&link).filter(|(from, until)| (*from..*until).contains(&now))
+        {
+            self.counts.clogged += 1;
+            at = at.max(*until);
+        }
+        let overtakes = self.chance(options.reorder);
+        let last = self.last.entry(link).or_default();
+        if at < *last {
+            if overtakes {
+                self.counts.reordered += 1;
+                return at;
+            }
+            return *last;
+        }
+        *last = at;
+        at
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::scheduler::stream;
+
+    const A: NodeId = NodeId(1);
+    const B: NodeId = NodeId(2);
+
+    fn arrivals(options: NetworkOptions, frames: u64) -> (Vec<Duration>, NetworkCounts) {
+        let mut network = Network::new(stream(7, "test"), options);
+        let mut all = Vec::new();
+        for frame in 0..frames {
+            let now = Duration::from_micros(frame * 10);
+            all.extend(network.send(now, (A, B), true).into_iter().flatten());
+        }
+        (all, network.counts())
+    }
+
+    #[test]
+    fn healthy_link_keeps_order_and_frames() {
+        let (all, counts) = arrivals(NetworkOptions { slow: 0.1, ..NetworkOptions::default() }, 1000);
+        assert!(all.is_sorted() && all.len() == 1000);
+        assert_eq!((counts.lost, counts.duplicated, counts.reordered), (0, 0, 0));
+    }
+
+    #[test]
+    fn enabled_faults_occur() {
+        let calm = NetworkOptions::default();
+        let (_, counts) = arrivals(NetworkOptions { loss: 0.1, ..calm }, 1000);
+        assert!(counts.lost > 50, "{counts:?}");
+        let (_, counts) = arrivals(NetworkOptions { duplicates: 0.1, ..calm }, 1000);
+        assert!(counts.duplicated > 50, "{counts:?}");
+        let (all, counts) = arrivals(NetworkOptions { reorder: 0.5, ..calm }, 1000);
+        assert!(counts.reordered > 50 && !all.is_sorted(), "{counts:?}");
+        let (all, counts) = arrivals(NetworkOptions { corrupt: 0.1, ..calm }, 1000);
+        assert!(counts.corrupted > 50 && all.len() == 1000 && all.is_sorted(), "{counts:?}");
+        let mut network = Network::new(stream(7, "test"), NetworkOptions { replay: 1.0, ..calm });
+        assert!(network.replays(SLOWEST).is_some_and(|at| at >= SLOWEST * 2 && at == network.last_replay()));
+    }
+
+    #[test]
+    fn clogged_link_delays_frames_without_loss() {
+        let mut network = Network::new(stream(7, "test"), NetworkOptions::default());
+        let ms = Duration::from_millis;
+        network.clog((A, B), ms(10), ms(500));
+        let mut at = |now, link| network.send(now, link, false)[0].unwrap();
+        assert!(at(ms(5), (A, B)) < ms(10));
+        assert!(at(ms(20), (B, A)) < ms(30));
+        assert!(at(ms(20), (A, B)) >= ms(500) && at(ms(501), (A, B)) < ms(510));
+    }
+
+    #[test]
+    fn cut_is_directional_and_heals() {
+        let mut network = Network::new(stream(7, "test"), NetworkOptions::default());
+        let now = Duration::ZERO;
+        network.cut(A, B);
+        assert_eq!(network.send(now, (A, B), true), [None, None]);
+        assert!(network.send(now, (B, A), true)[0].is_some());
+        network.split(&[A], &[A, B]);
+        assert!(network.is_cut(B, A) && !network.is_cut(A, A));
+        network.heal();
+        assert!(network.send(now, (A, B), true)[0].is_some());
+    }
+}

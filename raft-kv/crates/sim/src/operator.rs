@@ -1,0 +1,178 @@
+//! What operators do with the cluster's CA. They rotate it, sometimes because a key was stolen,
+//! abort rotations, and start another rotation on top. Clients disappear, members stay off during a
+//! rotation, and excluded members are readmitted. Leaders crash at each step.
+//!
+//! The cluster must remain able to recover: no member may be excluded while another one may be
+//! lost.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use rand::Rng;
+use rand_chacha::ChaCha8Rng;
+
+use crate::HostId;
+use crate::cluster::Cluster;
+use crate::fault_kinds::Fault;
+use crate::faults::{Nemesis, RunTimer};
+use crate::scheduler::stream;
+
+/// Interval between the decisions of operators.
+pub(crate) const INTERVAL: Duration = Duration::from_millis(500);
+/// Deadline of a rotation that must wait for every node, in seconds.
+const NEVER: i64 = 1 << 40;
+
+/// Decides what operators do, and counts it.
+pub(crate) struct Operator {
+    random: ChaCha8Rng,
+    /// Probability that operators act at each interval.
+    chance: f64,
+    /// Probability that a leader crashes at a step of a rotation.
+    crash: f64,
+    roots: u64,
+    lost: u32,
+    over: bool,
+    /// Since when each excluded member has been rejected by the others.
+    excluded: BTreeMap<HostId, Duration>,
+    /// The newest trust revision for which a crash of the leader was considered.
+    considered: u64,
+    pub(crate) counts: BTreeMap<&'static str, u64>,
+}
+
+impl Operator {
+    /// In a quarter of the runs, the CA does not change, unless `always` is set.
+    pub(crate) fn new(seed: u64, always: bool) -> Self {
+        let mut random = stream(seed, "operator");
+        let busy = random.random_range(0.03..0.25);
+        let at_all = always || random.random_bool(0.75);
+        let chance = if always { busy * 2.0 } else { busy };
+        Self {
+            chance: if at_all { chance } else { 0.0 },
+            crash: [0.0, 0.1, 0.4][random.random_range(0..3)],
+            roots: 1,
+            lost: 0,
+            over: false,
+            excluded: BTreeMap::new(),
+            considered: 0,
+            counts: BTreeMap::new(),
+            random,
+        }
+    }
+
+    /// Stops new actions. Rotations in progress end, and excluded members are readmitted.
+    pub(crate) fn end(&mut self) {
+        self.over = true;
+    }
+
+    fn count(&mut self, what: &'static str) {
+        *self.counts.entry(what).or_default() += 1;
+    }
+
+    /// Readmits excluded members, and may take one random action.
+    pub(crate) fn look(&mut self, cluster: &mut Cluster, nemesis: &mut Nemesis) {
+        self.readmit_excluded(cluster);
+        if self.over || !self.random.random_bool(self.chance) {
+            return;
+        }
+        let running: Vec<HostId> =
+            (0..cluster.hosts().len()).filter(|host| cluster.hosts()[*host].runs()).collect();
+        if running.is_empty() {
+            return;
+        }
+        let host = running[self.random.random_range(0..running.len())];
+        let Some(trusted) = cluster.trusted(host) else { return };
+        let rotating = trusted.rotation.is_some();
+        match self.random.random_range(0..20) {
+            0..=2 if self.lost < 3 => {
+                let lifetime =
+                    if self.random.random_bool(0.5) { self.random.random_range(3..20) } else { NEVER };
+                self.lost += 1;
+                cluster.lose_client(host, lifetime);
+                nemesis.record_fault(Fault::LostClient, cluster.now(), cluster.now());
+                self.count("clients lost");
+            }
+            3..=5 => self.keep_stopped(cluster, nemesis, host),
+            6..=9 if rotating => {
+                let deadline = self.deadline(cluster);
+                cluster.abort_rotation(host, deadline);
+                self.count("rotations aborted by an operator");
+            }
+            kind => {
+                // A second rotation on top of another one is rarer.
+                if rotating && kind > 14 {
+                    return;
+                }
+                let deadline = self.deadline(cluster);
+                let stolen = deadline != NEVER && self.random.random_bool(0.25);
+                self.roots += 1;
+                cluster.rotate(host, self.roots, deadline, stolen);
+                let fault = if stolen { Fault::StolenRoot } else { Fault::ReplaceRoot };
+                nemesis.record_fault(fault, cluster.now(), cluster.now());
+                self.count("rotations requested");
+            }
+        }
+    }
+
+    fn deadline(&mut self, cluster: &Cluster) -> i64 {
+        match self.random.random_bool(0.5) {
+            _ if Nemesis::has_unsound_host(cluster, None) => NEVER,
+            true => self.random.random_range(1..4),
+            false => self.random.random_range(4..25),
+        }
+    }
+
+    /// Keeps a member off for so long that rotations end without it.
+    fn keep_stopped(&mut self, cluster: &mut Cluster, nemesis: &mut Nemesis, host: HostId) {
+        if (0..cluster.hosts().len()).all(|host| cluster.hosts()[host].runs())
+            && !Nemesis::has_unsound_host(cluster, None)
+        {
+            let time = Duration::from_millis(self.random.random_range(2000..15_000));
+            nemesis.keep_stopped(host, cluster.now() + time);
+            nemesis.record_fault(Fault::LongAbsence, cluster.now(), cluster.now() + time);
+            cluster.crash(host, self.random.random_bool(0.5));
+            self.count("members stopped for a long time");
+        }
+    }
+
+    /// Issues new certificates to members that have been excluded for a while.
+    fn readmit_excluded(&mut self, cluster: &mut Cluster) {
+        let now = cluster.now();
+        for host in 0..cluster.hosts().len() {
+            if !cluster.is_excluded(host) {
+                self.excluded.remove(&host);
+                continue;
+            }
+            let since = *self.excluded.entry(host).or_insert(now);
+            let timeout = Duration::from_millis(self.random.random_range(2500..8000));
+            let Some(contact) = cluster.leader().filter(|_| self.over || now - since > timeout) else {
+                continue;
+            };
+            let (excluded_host, id) = (cluster.hosts()[host].id(), cluster.hosts()[contact].id());
+            if !cluster.network().is_cut(excluded_host, id) && !cluster.network().is_cut(id, excluded_host) {
+                cluster.readmit(host, contact);
+            }
+        }
+    }
+
+    /// The trusted roots changed at a member. If it leads, it or another member may crash shortly
+    /// after.
+    pub(crate) fn trust_changed(&mut self, cluster: &Cluster, host: HostId) -> Option<(Duration, RunTimer)> {
+        if self.over || cluster.leader() != Some(host) {
+            return None;
+        }
+        let epoch = cluster.trusted(host)?.trust_revision;
+        if epoch <= self.considered || !self.random.random_bool(self.crash) {
+            return None;
+        }
+        self.considered = epoch;
+        let delay = Duration::from_micros(self.random.random_range(0..30_000));
+        if self.random.random_bool(0.3) {
+            // Another member crashes, when it is about to receive its new certificate.
+            self.count("members that crashed at a step of a rotation");
+            let other = self.random.random_range(0..cluster.hosts().len());
+            return Some((delay, RunTimer::Kill(other)));
+        }
+        self.count("leaders that crashed at a step of a rotation");
+        Some((delay, RunTimer::Kill(host)))
+    }
+}

@@ -1,0 +1,168 @@
+//! The network between programs. It delays messages, keeps their order, and breaks connections at a
+//! cut.
+//!
+//! A program notices a broken connection only after seconds, as in a real network. If the other end
+//! closed the connection, it notices at once.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use rand_chacha::ChaCha8Rng;
+use tokio::sync::mpsc;
+
+use super::executor::{MachineId, ProcessId};
+use super::mailbox::{Connection, LinkEnd, LinkId, Mailbox, ProgramMessage};
+use crate::scheduler::span;
+
+const LEAST: Duration = Duration::from_micros(100);
+const MOST: Duration = Duration::from_millis(3);
+/// A broken connection is noticed within this time.
+const SILENCE: Duration = Duration::from_secs(6);
+
+/// What arrives at an end: a message, or the end of the connection.
+pub(super) struct Arrival {
+    link: LinkId,
+    at: LinkEnd,
+    message: Option<ProgramMessage>,
+}
+
+struct LinkEndState {
+    process: ProcessId,
+    inbox: Option<mpsc::UnboundedSender<ProgramMessage>>,
+    last: Duration,
+}
+
+/// All connections between programs.
+pub(super) struct ProgramNetwork {
+    random: ChaCha8Rng,
+    links: BTreeMap<LinkId, BTreeMap<LinkEnd, LinkEndState>>,
+    broken: BTreeSet<LinkId>,
+    cuts: BTreeSet<(MachineId, MachineId)>,
+    next: LinkId,
+}
+
+impl ProgramNetwork {
+    pub(super) fn new(random: ChaCha8Rng) -> Self {
+        let (links, broken, cuts) = (BTreeMap::new(), BTreeSet::new(), BTreeSet::new());
+        Self { random, links, broken, cuts, next: 0 }
+    }
+
+    pub(super) fn split(&mut self, one: &[MachineId], other: &[MachineId]) {
+        for a in one {
+            self.cuts.extend(other.iter().flat_map(|b| [(*a, *b), (*b, *a)]));
+        }
+    }
+
+    pub(super) fn heal(&mut self) {
+        self.cuts.clear();
+    }
+
+    pub(super) fn is_cut(&self, from: MachineId, to: MachineId) -> bool {
+        self.cuts.contains(&(from, to))
+    }
+
+    /// How long a message takes to another machine.
+    pub(super) fn delay(&mut self) -> Duration {
+        span(&mut self.random, LEAST, MOST)
+    }
+
+    /// How long it takes until a program notices a broken connection.
+    pub(super) fn detection_delay(&mut self) -> Duration {
+        span(&mut self.random, Duration::from_millis(1), SILENCE)
+    }
+
+    pub(super) fn connect(
+        &mut self,
+        mailbox: &Mailbox,
+        caller: ProcessId,
+        called: ProcessId,
+    ) -> (Connection, Connection) {
+        let id = self.next;
+        self.next += 1;
+        let mut ends = BTreeMap::new();
+        let mut end = |side, process: ProcessId, peer: MachineId| {
+            let (inbox, receiver) = mpsc::unbounded_channel();
+            ends.insert(side, LinkEndState { process, inbox: Some(inbox), last: Duration::ZERO });
+            Connection { mailbox: mailbox.clone(), id, side, peer, receiver }
+        };
+        let both =
+            (end(LinkEnd::Caller, caller, called.machine), end(LinkEnd::Called, called, caller.machine));
+        self.links.insert(id, ends);
+        both
+    }
+
+    /// Sends a message from one end. Returns what arrives, and when.
+    pub(super) fn send(
+        &mut self,
+        link: LinkId,
+        from: LinkEnd,
+        message: ProgramMessage,
+        now: Duration,
+    ) -> Vec<(Duration, Arrival)> {
+        self.on_its_way(link, from.other(), Some(message), now)
+    }
+
+    /// Closes one end.
+    pub(super) fn close(&mut self, link: LinkId, side: LinkEnd, now: Duration) -> Vec<(Duration, Arrival)> {
+        if let Some(end) = self.links.get_mut(&link).and_then(|ends| ends.get_mut(&side)) {
+            end.inbox = None;
+        }
+        self.on_its_way(link, side.other(), None, now)
+    }
+
+    fn on_its_way(
+        &mut self,
+        link: LinkId,
+        at: LinkEnd,
+        message: Option<ProgramMessage>,
+        now: Duration,
+    ) -> Vec<(Duration, Arrival)> {
+        let way = self.delay();
+        let Some(end) = self.links.get_mut(&link).and_then(|ends| ends.get_mut(&at)) else {
+            return Vec::new();
+        };
+        end.last = end.last.max(now + way);
+        vec![(end.last, Arrival { link, at, message })]
+    }
+
+    /// A process ended. The programs connected to it notice sooner or later.
+    pub(super) fn ended(&mut self, process: ProcessId, now: Duration) -> Vec<(Duration, Arrival)> {
+        let of = |ends: &BTreeMap<LinkEnd, LinkEndState>| ends.values().any(|end| end.process == process);
+        let all: Vec<LinkId> = self.links.iter().filter(|(_, ends)| of(ends)).map(|(id, _)| *id).collect();
+        all.into_iter().flat_map(|link| self.break_off(link, now)).collect()
+    }
+
+    /// Breaks a connection. Each end notices after a time of its own.
+    fn break_off(&mut self, link: LinkId, now: Duration) -> Vec<(Duration, Arrival)> {
+        if !self.broken.insert(link) {
+            return Vec::new();
+        }
+        let hangup = |at| Arrival { link, at, message: None };
+        [LinkEnd::Caller, LinkEnd::Called].map(|side| (now + self.detection_delay(), hangup(side))).into()
+    }
+
+    /// Delivers a message or a close. Returns the notifications to send if the connection is
+    /// broken.
+    pub(super) fn arrived(&mut self, arrival: Arrival, now: Duration) -> Vec<(Duration, Arrival)> {
+        let Arrival { link, at, message } = arrival;
+        let Some(ends) = self.links.get_mut(&link) else { return Vec::new() };
+        let machines = (ends[&LinkEnd::Caller].process.machine, ends[&LinkEnd::Called].process.machine);
+        match message {
+            Some(_) if self.broken.contains(&link) => return Vec::new(),
+            Some(_) if self.cuts.contains(&machines) => return self.break_off(link, now),
+            Some(message) => {
+                if let Some(inbox) = &ends[&at].inbox {
+                    let _ = inbox.send(message);
+                }
+            }
+            None => {
+                ends.get_mut(&at).expect("a connection has two ends").inbox = None;
+                if ends.values().all(|end| end.inbox.is_none()) {
+                    self.links.remove(&link);
+                    self.broken.remove(&link);
+                }
+            }
+        }
+        Vec::new()
+    }
+}

@@ -1,0 +1,112 @@
+//! The store that a member offers to the program in its process.
+
+use std::time::Duration;
+
+use raft_kv_orchestration::{KeyValueStore, WatchStream};
+use raft_kv_replica::request::{NodeRequest, NodeResponse};
+use raft_kv_store::CommandResponse;
+use raft_kv_store::command::Command;
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::time::lease_seconds;
+use raft_kv_types::{
+    Header, LeaseId, RangeRequest, RangeResponse, Txn, TxnResponse, WatchBatch, WatchRequest,
+};
+use rand::RngCore;
+use tokio::sync::{mpsc, oneshot};
+
+use super::executor::ProcessId;
+use super::mailbox::{Mailbox, ProgramRequest};
+use crate::WatchKey;
+
+/// The store of a program; see [`ProgramEnv::store`](super::ProgramEnv::store). Its requests have
+/// the same timeout as those of a client.
+#[derive(Clone)]
+pub struct MemberStore {
+    pub(super) mailbox: Mailbox,
+    pub(super) process: ProcessId,
+}
+
+/// The error of a request whose process has ended.
+fn stopped() -> Error {
+    Error::Stopped("no member runs on this machine".into())
+}
+
+impl MemberStore {
+    async fn ask(&self, what: NodeRequest) -> Result<(Header, NodeResponse), Error> {
+        let (reply, answered) = oneshot::channel();
+        self.mailbox.request(ProgramRequest::Ask(self.process, what, reply));
+        answered.await.unwrap_or_else(|_| Err(stopped()))
+    }
+
+    async fn change(&self, command: Command) -> Result<(Header, CommandResponse), Error> {
+        match self.ask(NodeRequest::Command { command, once: None }).await? {
+            (header, NodeResponse::Applied { answer, .. }) => Ok((header, answer)),
+            (_, told) => unreachable!("a command was answered by {told:?}"),
+        }
+    }
+}
+
+impl KeyValueStore for MemberStore {
+    type Watch = MemberEvents;
+
+    async fn range(&self, request: RangeRequest) -> Result<(Header, RangeResponse), Error> {
+        let (reply, answered) = oneshot::channel();
+        self.mailbox.request(ProgramRequest::Range(self.process, request, reply));
+        answered.await.unwrap_or_else(|_| Err(stopped()))
+    }
+
+    async fn txn(&self, request: Txn) -> Result<(Header, TxnResponse), Error> {
+        match self.change(Command::Txn(request)).await? {
+            (header, CommandResponse::Txn(response)) => Ok((header, response)),
+            (_, answer) => unreachable!("a transaction was answered by {answer:?}"),
+        }
+    }
+
+    async fn watch(&self, request: WatchRequest) -> Result<MemberEvents, Error> {
+        let (sender, batches) = mpsc::unbounded_channel();
+        let (reply, answered) = oneshot::channel();
+        self.mailbox.request(ProgramRequest::Watch(self.process, request, sender, reply));
+        let key = answered.await.unwrap_or_else(|_| Err(stopped()))?;
+        Ok(MemberEvents { mailbox: self.mailbox.clone(), key, batches })
+    }
+
+    async fn lease_grant(&self, ttl: Duration) -> Result<LeaseId, Error> {
+        let id = self.mailbox.chance(|random| (random.next_u64() >> 1) as LeaseId | 1);
+        match self.change(Command::LeaseGrant { id, ttl: lease_seconds(ttl) }).await? {
+            (_, CommandResponse::Lease { id, .. }) => Ok(id),
+            (_, answer) => unreachable!("a grant was answered by {answer:?}"),
+        }
+    }
+
+    async fn lease_keep_alive(&self, id: LeaseId) -> Result<(), Error> {
+        match self.ask(NodeRequest::Lease { id, renew: true }).await? {
+            (_, NodeResponse::Lease(status)) if status.remaining.is_none() => {
+                Err(Rejection::LeaseNotFound { id }.into())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    async fn lease_revoke(&self, id: LeaseId) -> Result<(), Error> {
+        self.change(Command::LeaseRevoke { id }).await.map(drop)
+    }
+}
+
+/// Receives changes of keys that a program watches.
+pub struct MemberEvents {
+    mailbox: Mailbox,
+    key: WatchKey,
+    batches: mpsc::UnboundedReceiver<WatchBatch>,
+}
+
+impl WatchStream for MemberEvents {
+    async fn next(&mut self) -> Result<Option<WatchBatch>, Error> {
+        Ok(self.batches.recv().await)
+    }
+}
+
+impl Drop for MemberEvents {
+    fn drop(&mut self) {
+        self.mailbox.request(ProgramRequest::Unwatch(self.key));
+    }
+}

@@ -1,0 +1,209 @@
+//! Client reads of a member's state, with checks that apply at once. The revision of a rollback
+//! point must be readable. Partially applied entries must be invisible. A member that has found
+//! damage must not answer.
+
+use bytes::Bytes;
+use raft_kv_store::StateView;
+use raft_kv_types::error::{Error, Rejection, StorageFailure};
+use raft_kv_types::{KeyRange, KeyValue, PointDiffRequest, PointList, RangeRequest, RangeResponse, Revision};
+
+use crate::checks::history::{OperationInput, OperationOutcome};
+use crate::checks::{CheckResult, Violation, violation};
+use crate::cluster::Cluster;
+use crate::workload::Workload;
+use crate::{HostId, KEYS};
+
+impl Workload {
+    pub(crate) fn read(&mut self, cluster: &Cluster, host: HostId, position: usize) -> CheckResult {
+        let damage_found = cluster.hosts()[host].has_found_damage();
+        let outcome = match self.history[position].input.clone() {
+            OperationInput::Range(request) => self.read_range(cluster, host, &request)?,
+            OperationInput::Points => self.read_points(cluster, host),
+            OperationInput::Diff(request) => self.read_difference(cluster, host, &request)?,
+            OperationInput::Command(_) | OperationInput::KeepAlive(_) => {
+                unreachable!("the request is a read")
+            }
+        };
+        self.settle(cluster, position, outcome);
+        if damage_found && self.history[position].is_ok() {
+            let detail = format!("m{host} has found damage, but answered {:?}", self.history[position]);
+            return violation("damage is never served", detail);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn read_points(&mut self, cluster: &Cluster, host: HostId) -> OperationOutcome {
+        let found = read_state(cluster, host, |view| {
+            let (points, schedules) =
+                (raft_kv_store::read::points(view)?, raft_kv_store::read::schedules(view)?);
+            let (applied, revision) =
+                (raft_kv_store::read::applied(view)?, raft_kv_store::read::current_revision(view)?);
+            Ok((revision, applied.index, PointList { points, schedules }))
+        });
+        let Some((revision, index, list)) = found else { return OperationOutcome::NotDone };
+        self.point_clients.record_list(&list);
+        OperationOutcome::Listed { revision, index, list }
+    }
+
+    pub(crate) fn read_difference(
+        &mut self,
+        cluster: &Cluster,
+        host: HostId,
+        request: &PointDiffRequest,
+    ) -> Result<OperationOutcome, Violation> {
+        let found = read_state(cluster, host, |view| {
+            let (page, named) = (
+                raft_kv_store::read::point_diff(view, request)?,
+                raft_kv_store::read::point(view, &request.point)?,
+            );
+            Ok((page, named, raft_kv_store::read::applied(view)?, raft_kv_store::read::leases(view)?))
+        });
+        Ok(match found {
+            Some((Ok(page), _, applied, leases)) => {
+                self.point_clients.record_page(request, &page);
+                let living = leases.into_iter().map(|(id, _)| id).collect();
+                OperationOutcome::Page { index: applied.index, page, living }
+            }
+            Some((Err(rejection), Some(point), ..)) if request.revision == 0 => {
+                let detail = format!("the differences from {point:?} were rejected: {rejection}");
+                return Err(Violation::new("rollback points are readable", detail));
+            }
+            Some((Err(rejection), ..)) => OperationOutcome::Rejected(rejection),
+            None => OperationOutcome::NotDone,
+        })
+    }
+
+    pub(crate) fn read_range(
+        &mut self,
+        cluster: &Cluster,
+        host: HostId,
+        request: &RangeRequest,
+    ) -> Result<OperationOutcome, Violation> {
+        let found = cluster.read(host, |view| Ok(raft_kv_store::read::range(view, request)));
+        if let Ok(Ok(read)) = &found {
+            self.check_point_read(cluster, host, request, read)?;
+        }
+        let outcome = match found {
+            Ok(Ok(Ok((revision, response)))) => {
+                if request.revision == 0
+                    && request.range.is_single()
+                    && !request.keys_only
+                    && !request.count_only
+                {
+                    self.remember(&request.range.key, response.kvs.first());
+                }
+                OperationOutcome::Read(revision, response)
+            }
+            Ok(Ok(Err(rejection))) => OperationOutcome::Rejected(rejection),
+            Ok(Err(_)) | Err(_) => OperationOutcome::NotDone,
+        };
+        Ok(outcome)
+    }
+
+    /// Checks that the revision of a rollback point can be read, even if it is below the compacted
+    /// revision.
+    pub(crate) fn check_point_read(
+        &mut self,
+        cluster: &Cluster,
+        host: HostId,
+        request: &RangeRequest,
+        read: &Result<(Revision, RangeResponse), Rejection>,
+    ) -> CheckResult {
+        let state = read_state(cluster, host, |view| {
+            let (partial, compacted) =
+                (raft_kv_store::read::is_partially_applied(view)?, raft_kv_store::read::compacted(view)?);
+            let below = request.revision > 0 && request.revision < compacted;
+            let named = below
+                && raft_kv_store::read::points(view)?.iter().any(|point| point.revision == request.revision);
+            Ok((partial, compacted, named))
+        });
+        let Some((partial, compacted, named)) = state else { return Ok(()) };
+        if partial {
+            self.point_clients.count("reads during a partially applied rollback");
+        }
+        if request.revision <= 0 || request.revision >= compacted {
+            return Ok(());
+        }
+        match read {
+            Ok(_) if named => {
+                self.point_clients.count("reads at rollback points below the compacted revision");
+                Ok(())
+            }
+            Err(Rejection::Compacted { .. }) if !named => Ok(()),
+            _ => {
+                let detail = format!(
+                    "{request:?} is below the compacted revision {compacted} (rollback point: \
+                             {named}), and returned {read:?}"
+                );
+                violation("rollback points are readable", detail)
+            }
+        }
+    }
+
+    /// Reads from a member with a partially applied rollback. The rollback must appear not to have
+    /// begun.
+    pub(crate) fn read_during_rollback(&mut self, cluster: &Cluster, host: HostId) -> CheckResult {
+        if !self.point_clients.reads_partial_rollback() {
+            return Ok(());
+        }
+        let request = RangeRequest { range: KeyRange::all(), serializable: true, ..RangeRequest::default() };
+        let position = self.begin(cluster, OperationInput::Range(request.clone()));
+        self.read(cluster, host, position)?;
+        let OperationOutcome::Read(revision, response) = &self.history[position].outcome else {
+            return Ok(());
+        };
+        let (revision, kvs) = (*revision, &response.kvs);
+        let found = read_state(cluster, host, |view| {
+            let leases = raft_kv_store::read::leases(view)?;
+            let keys: Result<Vec<_>, StorageFailure> =
+                leases.iter().map(|(id, _)| Ok((*id, raft_kv_store::read::lease_keys(view, *id)?))).collect();
+            Ok((keys?, raft_kv_store::read::history(view, (revision + 1, 0), revision + 1, usize::MAX)?))
+        });
+        let Some((leases, later)) = found else { return Ok(()) };
+        for (id, keys) in leases {
+            let right: Vec<_> = kvs.iter().filter(|kv| kv.lease == id).map(|kv| kv.key.clone()).collect();
+            if keys != right {
+                let detail = format!(
+                    "m{host} at revision {revision}: lease {id} has the keys {keys:?}, \
+                                      expected {right:?}"
+                );
+                return violation("rollbacks are atomic", detail);
+            }
+        }
+        match later {
+            Ok((changes, _)) if changes.is_empty() => Ok(()),
+            other => violation(
+                "rollbacks are atomic",
+                format!("m{host} at revision {revision} already has the history {other:?}"),
+            ),
+        }
+    }
+
+    /// Reads from a member that has found damage in its state.
+    pub(crate) fn read_damaged_state(&mut self, cluster: &Cluster, host: HostId) -> CheckResult {
+        for key in 0..KEYS {
+            let range = KeyRange::key(format!("k{key}"));
+            let request = RangeRequest { range, serializable: true, ..RangeRequest::default() };
+            let position = self.begin(cluster, OperationInput::Range(request));
+            self.read(cluster, host, position)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn remember(&mut self, key: &Bytes, kv: Option<&KeyValue>) {
+        match kv {
+            Some(kv) => self.known.insert(key.clone(), kv.clone()),
+            None => self.known.remove(key),
+        };
+    }
+}
+
+/// Reads a member's state. Returns `None` if it has none.
+fn read_state<R>(
+    cluster: &Cluster,
+    host: HostId,
+    read: impl FnOnce(&dyn StateView) -> Result<R, StorageFailure>,
+) -> Option<R> {
+    let read = |view: &dyn StateView| read(view).map_err(|failed| Error::Stopped(failed.to_string()));
+    cluster.read(host, read).ok()
+}

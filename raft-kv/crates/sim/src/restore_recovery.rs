@@ -1,0 +1,598 @@
+//! What follows the end of a cluster: a new cluster restored from a backup, or a new epoch that one
+//! surviving member begins alone.
+//!
+//! The data is copied at random times during the run and does not affect it. The new clusters start
+//! after the run has ended and passed its checks. A new cluster must:
+//!
+//! - have the data of the copied revision
+//! - never use a revision again
+//! - reject every node that the copy rejects, and every former member
+//! - report *compacted* to watchers of the former cluster
+//! - serve requests
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_kv_consensus::log;
+use raft_kv_consensus::log::RaftLog;
+use raft_kv_replica::request::{NodeRequest, NodeResponse, Ticket};
+use raft_kv_store::command::Command;
+use raft_kv_store::{
+    CommandResponse, MemoryStore, NewEpoch, RestoreOptions, StateMachine, StateStore, StateView,
+};
+use raft_kv_types::error::{Error, Rejection, StorageFailure};
+use raft_kv_types::{
+    ClusterId, EventKind, KeyRange, KeyValue, MemberRecord, NodeId, NodeStanding, PutRequest, RangeRequest,
+    Revision, RevisionEvents, Role, SealedSecret, TenantChange, WatchBatch, WatchRequest,
+};
+use rand::seq::SliceRandom;
+use rand::{Rng, RngCore};
+use rand_chacha::ChaCha8Rng;
+
+use crate::HostId;
+use crate::certificates::{SimCertificate, SimCredentials, TrustSettings, authority};
+use crate::checks::changes::{ChangeHistory, FIRST};
+use crate::checks::elections::ElectionCheck;
+use crate::checks::states::StateCheck;
+use crate::checks::{CheckResult, Violation, violation};
+use crate::cluster::{COMPARE_EVERY, Cluster, ClusterEvent, ClusterOptions};
+use crate::limits::{RECOVERY_REVISIONS, RECOVERY_TERMS};
+use crate::member::{FirstMember, Host, StopReason, StoppedHost};
+use crate::scheduler::stream;
+
+const CHECK: &str = "restored and recovered clusters work";
+/// Longest time that the new cluster runs.
+const TIMEOUT: Duration = Duration::from_secs(90);
+/// How long faults are injected.
+const DISTURBED: Duration = Duration::from_secs(12);
+/// Number of a root that no run creates.
+const FRESH: u64 = 1 << 40;
+
+/// A copy of a member's state.
+pub(crate) struct StateBackup {
+    store: MemoryStore,
+    at: Duration,
+}
+
+/// The data of all hosts at one moment. One of them survives.
+pub(crate) struct QuorumLoss {
+    survivor: HostId,
+    machines: Vec<StoppedHost>,
+    /// So many hosts are no quorum in any member's configuration.
+    minority: usize,
+    at: Duration,
+}
+
+/// The data that was copied during a run, for the clusters that follow it.
+pub(crate) struct RestoreRecovery {
+    random: ChaCha8Rng,
+    pub(crate) backup: Option<StateBackup>,
+    pub(crate) lost: Option<QuorumLoss>,
+    pub(crate) counts: BTreeMap<&'static str, u64>,
+}
+
+impl RestoreRecovery {
+    pub(crate) fn new(seed: u64) -> Self {
+        let random = stream(seed, "afterlife");
+        Self { random, backup: None, lost: None, counts: BTreeMap::new() }
+    }
+
+    /// Chooses when a backup is made and when the quorum is lost. Each happens in two of five runs.
+    pub(crate) fn draw(&mut self, faults: Duration) -> (Option<Duration>, Option<Duration>) {
+        let mut time = || {
+            let at = faults.mul_f64(self.random.random::<f64>());
+            self.random.random_bool(0.4).then_some(at)
+        };
+        (time(), time())
+    }
+
+    fn count(&mut self, what: &'static str) {
+        *self.counts.entry(what).or_default() += 1;
+    }
+
+    /// Copies the state of a running member, if it is complete and undamaged. Returns whether it
+    /// was.
+    pub(crate) fn back_up(&mut self, cluster: &Cluster) -> bool {
+        let host = self.random.random_range(0..cluster.hosts().len());
+        if !has_complete_state(cluster, host) || !cluster.hosts()[host].runs() {
+            return false;
+        }
+        self.backup =
+            Some(StateBackup { store: cluster.hosts()[host].store().snapshot(), at: cluster.now() });
+        self.count("backups made");
+        true
+    }
+
+    /// Records what would remain of all hosts if they stopped now. Returns whether one member could
+    /// continue.
+    pub(crate) fn lose(&mut self, cluster: &Cluster) -> bool {
+        let survivor = self.random.random_range(0..cluster.hosts().len());
+        let member = &cluster.hosts()[survivor];
+        let fit = member.is_member() && !member.is_disk_damaged() && !member.disk().is_off();
+        if !fit || !has_complete_state(cluster, survivor) {
+            return false;
+        }
+        let machines = cluster.hosts().iter().map(|host| host.gone(&mut self.random)).collect();
+        let voters = |host: &Host| {
+            host.store().view(raft_kv_store::read::applied).map_or(0, |at| at.conf.voters.len())
+        };
+        let fewest = cluster.hosts().iter().map(voters).filter(|voters| *voters > 0).min();
+        let minority = fewest.map_or(0, |voters| (voters - 1) / 2);
+        self.lost = Some(QuorumLoss { survivor, machines, minority, at: cluster.now() });
+        true
+    }
+
+    /// Runs and checks the clusters that follow the ended one. `changes` are all changes of the
+    /// ended cluster.
+    pub(crate) fn run_successors(
+        &mut self,
+        seed: u64,
+        ended: &Cluster,
+        changes: &ChangeHistory,
+    ) -> CheckResult {
+        if let Some(backup) = self.backup.take() {
+            self.restore(seed, ended, changes, &backup)?;
+        }
+        match self.lost.take() {
+            Some(lost) => self.recover(seed, ended, changes, lost),
+            None => Ok(()),
+        }
+    }
+
+    fn restore(
+        &mut self,
+        seed: u64,
+        ended: &Cluster,
+        changes: &ChangeHistory,
+        backup: &StateBackup,
+    ) -> CheckResult {
+        let store = &backup.store;
+        let (before, rejected) =
+            (read_store(store, raft_kv_store::read::current_revision)?, rejected(store, ended)?);
+        same_keys(store, 0, changes, before)?;
+        let members = read_store(store, raft_kv_store::read::members)?;
+        let record = self.record("r0");
+        let fresh = self.random.random_bool(0.3).then(|| authority(FRESH, None));
+        let trusted = read_store(store, raft_kv_store::read::trusted)?;
+        let certificate = SimCertificate::of(
+            fresh.as_ref().unwrap_or(trusted.issuing_root()),
+            record.id,
+            self.random.next_u64(),
+        );
+        let cluster = ClusterId(self.random.next_u64() | 1);
+        let plan = RestoreOptions {
+            cluster,
+            member: record.clone(),
+            node: certificate.record(Role::Manager, &record.name, ended.wall(0)),
+            token_key: SealedSecret::default(),
+            tokens: Vec::new(),
+            fresh: fresh.map(|authority| (authority, self.random.next_u64())),
+            without: Vec::new(),
+            raise: RECOVERY_REVISIONS,
+        };
+        let restored = match StateMachine::restore(store, &plan).map_err(storage_failure)? {
+            Ok(restored) => restored,
+            Err(rejection) => return violation(CHECK, format!("the backup cannot be restored: {rejection}")),
+        };
+        self.count("backups restored");
+        same_keys(store, 0, changes, before)?;
+        let handed = changes.head();
+        check_rejected(store, rejected.into_iter().chain(members.iter().map(|it| it.record.id)))?;
+        let credentials = self.credentials(store, certificate, ended.wall(0))?;
+        let first =
+            FirstMember { cluster, record, credentials, store: store.clone(), boundary: restored.applied };
+        let mut successor = Successor::begin(seed ^ 1, ended, first, backup.at, handed)?;
+        successor.run_and_check(&mut self.random, Vec::new())?;
+        *self.counts.entry("requests completed after a restore").or_default() += successor.done;
+        *self.counts.entry("watchers of a former cluster notified of the compaction").or_default() +=
+            successor.told_compacted;
+        Ok(())
+    }
+
+    fn recover(
+        &mut self,
+        seed: u64,
+        ended: &Cluster,
+        changes: &ChangeHistory,
+        lost: QuorumLoss,
+    ) -> CheckResult {
+        let QuorumLoss { survivor, mut machines, minority, at } = lost;
+        let one = machines.remove(survivor);
+        let log = RaftLog::inspect(
+            one.disk.clone(),
+            ended.options().log,
+            log::LogIdentity { cluster: ended.id(), node: one.id },
+            &read_store(&one.store, raft_kv_store::read::applied)?,
+        );
+        let log = log.map_err(storage_failure)?;
+        if log.incomplete {
+            return Ok(());
+        }
+        let mut machine = StateMachine::open(one.store.clone())
+            .map_err(storage_failure)?
+            .expect("the survivor has a state");
+        let sure = raft_kv_replica::replay::apply_log(&log, &mut machine).map_err(storage_failure)?;
+        if read_store(&one.store, raft_kv_store::read::is_partially_applied)? {
+            // Production code rejects this survivor too. Another member or a backup is needed.
+            self.count("survivors with a partially applied rollback");
+            return Ok(());
+        }
+        self.count("epochs started");
+        let kept = machine.revision();
+        *self.counts.entry("revisions kept that may not be committed").or_default() += (kept - sure) as u64;
+        // Everything that was certainly committed must be unchanged. Later entries may differ from
+        // those of other members.
+        if read_store(&one.store, raft_kv_store::read::compacted)? <= sure {
+            same_keys(&one.store, sure, changes, sure)?;
+        }
+        let (rejected, members) =
+            (rejected(&one.store, ended)?, read_store(&one.store, raft_kv_store::read::members)?);
+        let trusted = read_store(&one.store, raft_kv_store::read::trusted)?;
+        let record = self.record("s0");
+        let certificate = SimCertificate::of(trusted.issuing_root(), record.id, self.random.next_u64());
+        let epoch = NewEpoch {
+            member: record.clone(),
+            node: certificate.record(Role::Manager, &record.name, ended.wall(0)),
+            term: log.hard.term.max(log.last.term) + RECOVERY_TERMS,
+            revision: kept + RECOVERY_REVISIONS,
+            last_committed: sure,
+        };
+        let boundary = machine.begin_epoch(&epoch).map_err(storage_failure)?;
+        check_rejected(&one.store, rejected.into_iter().chain(members.iter().map(|it| it.record.id)))?;
+        // The new epoch rejects members that the survivor never knew, without notifying them.
+        // Operators must wipe such hosts.
+        let all = machines.len();
+        let store = one.store.clone();
+        let known =
+            |id| store.view(|view| raft_kv_store::read::standing(view, id)) == Ok(NodeStanding::Removed);
+        machines.retain(|machine| !machine.member || known(machine.id));
+        *self.counts.entry("members unknown to the survivor").or_default() += (all - machines.len()) as u64;
+        let credentials = self.credentials(&one.store, certificate, ended.wall(0))?;
+        let first = FirstMember { cluster: ended.id(), record, credentials, store: one.store, boundary };
+        let mut successor = Successor::begin(seed ^ 2, ended, first, at, kept.max(changes.head()))?;
+        // Some hosts of the old epoch, too few for a quorum, return with their data. The others are
+        // empty.
+        machines.retain(|machine| machine.member && machine.credentials.is_some());
+        machines.shuffle(&mut self.random);
+        machines.truncate(minority);
+        successor.run_and_check(&mut self.random, machines)?;
+        *self.counts.entry("requests completed in a new epoch").or_default() += successor.done;
+        *self.counts.entry("watchers of a former cluster notified of the compaction").or_default() +=
+            successor.told_compacted;
+        *self.counts.entry("members of an old epoch rejected").or_default() += successor.turned_away;
+        Ok(())
+    }
+
+    fn record(&mut self, name: &str) -> MemberRecord {
+        let id = NodeId(self.random.next_u64() | 1);
+        MemberRecord { id, name: name.into(), addr: format!("{name}:1"), ..MemberRecord::default() }
+    }
+
+    fn credentials(
+        &self,
+        store: &MemoryStore,
+        certificate: SimCertificate,
+        now: i64,
+    ) -> Result<SimCredentials, Violation> {
+        let trusted = read_store(store, raft_kv_store::read::trusted)?;
+        let nodes = read_store(store, raft_kv_store::read::nodes)?;
+        Ok(SimCredentials { certificate, trust_settings: TrustSettings::of(&trusted, &nodes, now) })
+    }
+}
+
+/// Whether a member has an undamaged state without a partially applied rollback.
+fn has_complete_state(cluster: &Cluster, host: HostId) -> bool {
+    let whole = |view: &dyn StateView| {
+        Ok::<_, StorageFailure>(
+            raft_kv_store::read::holds_state(view)? && !raft_kv_store::read::is_partially_applied(view)?,
+        )
+    };
+    cluster.hosts()[host].store().view(whole).unwrap_or(false)
+        && !cluster.hosts()[host].has_damaged_state()
+        && !cluster.is_witness(host)
+}
+
+fn storage_failure(failed: StorageFailure) -> Violation {
+    Violation::new(CHECK, failed.to_string())
+}
+
+fn read_store<R>(
+    store: &MemoryStore,
+    read: impl FnOnce(&dyn StateView) -> Result<R, StorageFailure>,
+) -> Result<R, Violation> {
+    store.view(read).map_err(storage_failure)
+}
+
+/// All former members that the state rejects.
+fn rejected(store: &MemoryStore, ended: &Cluster) -> Result<Vec<NodeId>, Violation> {
+    let mut rejected = Vec::new();
+    for id in ended.ids() {
+        if read_store(store, |view| raft_kv_store::read::standing(view, id))? == NodeStanding::Removed {
+            rejected.push(id);
+        }
+    }
+    Ok(rejected)
+}
+
+fn check_rejected(store: &MemoryStore, ids: impl Iterator<Item = NodeId>) -> CheckResult {
+    for id in ids {
+        let standing = read_store(store, |view| raft_kv_store::read::standing(view, id))?;
+        if standing != NodeStanding::Removed {
+            return violation(
+                CHECK,
+                format!("{id} was a member or rejected before, and is {standing:?} now"),
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the state has, at `revision`, the keys that the changes up to `to` have left.
+fn same_keys(store: &MemoryStore, revision: Revision, changes: &ChangeHistory, to: Revision) -> CheckResult {
+    let request = RangeRequest { range: KeyRange::all(), revision, ..RangeRequest::default() };
+    let found = read_store(store, |view| raft_kv_store::read::range(view, &request))?;
+    let found = match found {
+        Ok((_, response)) => response.kvs,
+        Err(rejection) => return violation(CHECK, format!("revision {to} cannot be read: {rejection}")),
+    };
+    let right = replay(changes.iter().take_while(|change| change.revision <= to));
+    let right: Vec<KeyValue> = right.into_values().collect();
+    if to <= changes.head() && found != right {
+        return violation(CHECK, format!("revision {to} has {found:?}, expected {right:?}"));
+    }
+    Ok(())
+}
+
+fn replay<'a>(changes: impl Iterator<Item = &'a RevisionEvents>) -> BTreeMap<Bytes, KeyValue> {
+    let mut keys = BTreeMap::new();
+    for event in changes.flat_map(|change| &change.events) {
+        match event.kind {
+            EventKind::Put => keys.insert(event.kv.key.clone(), event.kv.clone()),
+            EventKind::Delete => keys.remove(&event.kv.key),
+        };
+    }
+    keys
+}
+
+/// A cluster that follows another one, with its own clients and checks.
+struct Successor {
+    cluster: Cluster,
+    elections: ElectionCheck,
+    states: StateCheck,
+    changes: ChangeHistory,
+    base: Revision,
+    acknowledged: BTreeMap<Ticket, Bytes>,
+    told: BTreeMap<Revision, Bytes>,
+    told_compacted: u64,
+    old: Vec<NodeId>,
+    turned_away: u64,
+    done: u64,
+}
+
+impl Successor {
+    fn begin(
+        seed: u64,
+        ended: &Cluster,
+        first: FirstMember,
+        at: Duration,
+        handed: Revision,
+    ) -> Result<Self, Violation> {
+        let base = read_store(&first.store, raft_kv_store::read::current_revision)?;
+        let compacted = read_store(&first.store, raft_kv_store::read::compacted)?;
+        if base <= handed || compacted < handed {
+            let detail = format!(
+                "the new cluster starts at revision {base}, compacted at {compacted}, \
+                                  but revision {handed} was already used"
+            );
+            return violation(CHECK, detail).map(|()| unreachable!("a violation is an error"));
+        }
+        let options = ClusterOptions { text: false, standbys: Vec::new(), ..ended.options().clone() };
+        let old = ended.ids().collect();
+        Ok(Self {
+            cluster: Cluster::successor(seed, options, first, ended.now().max(at)),
+            elections: ElectionCheck::default(),
+            states: StateCheck::default(),
+            changes: ChangeHistory::after(base),
+            base,
+            acknowledged: BTreeMap::new(),
+            told: BTreeMap::new(),
+            told_compacted: 0,
+            old,
+            turned_away: 0,
+            done: 0,
+        })
+    }
+
+    fn run_and_check(&mut self, random: &mut ChaCha8Rng, back: Vec<StoppedHost>) -> CheckResult {
+        let begun = self.cluster.now();
+        for (place, gone) in back.into_iter().enumerate() {
+            self.cluster.replace_host(place + 1, gone);
+        }
+        self.run(begun + Duration::from_secs(2))?;
+        // A watcher resumes at a revision of the former cluster.
+        let start_revision = random.random_range(FIRST..=self.base);
+        let request = WatchRequest { start_revision, ..all_keys() };
+        let watched = self.cluster.watch(0, request);
+        assert!(watched.is_none_or(|it| it.is_ok()), "the watch request is valid");
+        let mut number = 0;
+        while self.cluster.now() < begun + DISTURBED {
+            let host = random.random_range(0..self.cluster.hosts().len());
+            number += 1;
+            self.put(host, number, random);
+            if random.random_bool(0.03) {
+                self.cluster.crash(host, random.random_bool(0.5));
+            }
+            let pause = Duration::from_millis(random.random_range(10..300));
+            self.run(self.cluster.now() + pause)?;
+        }
+        let hosts = self.cluster.hosts().len();
+        while self.cluster.now() < begun + TIMEOUT {
+            if self.cluster.voters() == hosts && self.done > 0 && self.converged() {
+                return self.end();
+            }
+            number += 1;
+            if self.cluster.voters() < hosts || self.done == 0 {
+                self.put(0, number, random);
+            }
+            self.run(self.cluster.now() + Duration::from_millis(500))?;
+        }
+        let at = |member: &Host| (member.id(), member.runs(), member.applied().map(|at| at.index));
+        let members: Vec<_> = self.cluster.hosts().iter().map(at).collect();
+        let voters = self.cluster.voters();
+        let detail = format!(
+            "the new cluster has {voters} of {hosts} voters and completed {} writes: \
+                              {members:?}",
+            self.done
+        );
+        violation(CHECK, detail)
+    }
+
+    fn put(&mut self, host: HostId, number: u64, random: &mut ChaCha8Rng) {
+        let key = Bytes::from(format!("k{}", random.random_range(0..8)));
+        let value = Bytes::from(format!("after{number}"));
+        let put = PutRequest { key, value: value.clone(), ..PutRequest::default() };
+        let what = NodeRequest::Command { command: Command::Put(put), once: None };
+        if let Some(ticket) = self.cluster.ask(host, what, Duration::from_secs(3)) {
+            self.acknowledged.insert(ticket, value);
+        }
+    }
+
+    fn converged(&self) -> bool {
+        let at = |host: HostId| self.cluster.hosts()[host].applied().map(|at| at.index);
+        let hosts = 1..self.cluster.hosts().len();
+        at(0).is_some() && hosts.clone().all(|host| at(host) == at(0))
+    }
+
+    fn run(&mut self, until: Duration) -> CheckResult {
+        // Advances the time even if there are no other events.
+        self.cluster.timer(until.saturating_sub(self.cluster.now()), 0);
+        let mut happened = Vec::new();
+        while self.cluster.next_at().is_some_and(|at| at <= until) {
+            self.cluster.step(&mut happened);
+            for event in happened.drain(..) {
+                self.check_event(event)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_event(&mut self, event: ClusterEvent) -> CheckResult {
+        match event {
+            ClusterEvent::Started(host) => self.states.started(host),
+            ClusterEvent::Stopped(host, why) => return self.stopped(host, &why),
+            ClusterEvent::Leadership(host, leadership) => {
+                let id = self.cluster.hosts()[host].id();
+                if leadership.leader == Some(id) {
+                    if self.old.contains(&id) {
+                        return violation(CHECK, format!("the former member {id} leads: {leadership:?}"));
+                    }
+                    return self.elections.leads(leadership.term, id);
+                }
+            }
+            ClusterEvent::Applied { host, at, revision, changes, .. } => {
+                if self.old.contains(&self.cluster.hosts()[host].id()) {
+                    return Ok(());
+                }
+                self.states.applied(host, at.index, revision)?;
+                if at.index.is_multiple_of(COMPARE_EVERY) {
+                    let hash = self.cluster.state_hash(host).map_err(storage_failure)?;
+                    self.states.hash(host, at.index, hash)?;
+                }
+                let now = self.cluster.now();
+                return changes.iter().try_for_each(|change| self.changes.made(change, now));
+            }
+            ClusterEvent::Response(_, ticket, result) => return self.answered(ticket, result),
+            ClusterEvent::Watched(_, batch) => return self.watched(&batch),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn stopped(&mut self, host: HostId, why: &StopReason) -> CheckResult {
+        match why {
+            StopReason::Removed => {
+                self.turned_away += 1;
+                self.cluster.join(host);
+                Ok(())
+            }
+            StopReason::Crashed | StopReason::Clean => {
+                self.cluster.restart(host, Duration::from_millis(400));
+                Ok(())
+            }
+            StopReason::Storage(_) | StopReason::Behind | StopReason::Older(_) | StopReason::TooOld(_) => {
+                violation(CHECK, format!("m{host} stopped: {why:?}"))
+            }
+        }
+    }
+
+    fn answered(&mut self, ticket: Ticket, result: Result<NodeResponse, Error>) -> CheckResult {
+        let Some(value) = self.acknowledged.remove(&ticket) else { return Ok(()) };
+        match result {
+            Ok(NodeResponse::Applied { revision, answer: CommandResponse::Put(_), .. }) => {
+                self.done += 1;
+                self.told.insert(revision, value);
+                if revision > self.base {
+                    return Ok(());
+                }
+                violation(
+                    CHECK,
+                    format!("revision {revision} was used again; the new cluster started at {}", self.base),
+                )
+            }
+            Err(Error::Rejected(Rejection::QuotaExceeded { .. })) => {
+                // The quota is part of the copied data, so this is correct. It is removed, so that
+                // writes succeed.
+                let command = Command::Quota { bytes: None };
+                self.cluster.ask(0, NodeRequest::Command { command, once: None }, Duration::from_secs(3));
+                Ok(())
+            }
+            Err(Error::Rejected(Rejection::LimitExceeded { tenant, .. })) => {
+                let command = Command::Tenant(TenantChange::Remove(*tenant));
+                self.cluster.ask(0, command.into(), Duration::from_secs(3));
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn watched(&mut self, batch: &WatchBatch) -> CheckResult {
+        match batch {
+            WatchBatch::Compacted(oldest) if *oldest >= self.base => {
+                self.told_compacted += 1;
+                Ok(())
+            }
+            batch => violation(CHECK, format!("a watcher of the former cluster received {batch:?}")),
+        }
+    }
+
+    fn end(&self) -> CheckResult {
+        let hashes: Result<Vec<u64>, _> =
+            (0..self.cluster.hosts().len()).map(|host| self.cluster.state_hash(host)).collect();
+        let hashes = hashes.map_err(storage_failure)?;
+        if hashes.iter().any(|hash| *hash != hashes[0]) {
+            return violation(CHECK, format!("members have different states: {hashes:x?}"));
+        }
+        for (revision, value) in &self.told {
+            let wrote = self.changes.get(*revision).and_then(|change| change.events.first());
+            if wrote.is_none_or(|event| event.kv.value != *value) {
+                return violation(
+                    CHECK,
+                    format!("the write of {value:?} at revision {revision} is lost: {wrote:?}"),
+                );
+            }
+        }
+        Ok(())
+    }
+}
+
+fn all_keys() -> WatchRequest {
+    WatchRequest {
+        range: KeyRange::all(),
+        start_revision: 0,
+        no_put: false,
+        no_delete: false,
+        prev_kv: false,
+        progress_notify: false,
+    }
+}

@@ -1,0 +1,123 @@
+//! Quotas and disk space. Each member raises an alarm when its disk space is low and clears it when
+//! there is enough again. The leader clears the alarms of members that have been silent for long.
+//!
+//! Clients set quotas. Alarms of other kinds must not be changed here.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raft_kv_replica::request::NodeRequest;
+use raft_kv_store::StateView;
+use raft_kv_store::command::Command;
+use raft_kv_types::error::Error;
+use raft_kv_types::{AlarmKind, AlarmRequest, NodeId};
+use rand::Rng;
+use rand_chacha::ChaCha8Rng;
+
+use crate::HostId;
+use crate::cluster::Cluster;
+use crate::limits::{DISK_ALARM_TIMEOUT, DISK_CHECK_INTERVAL, LOW_DISK_CHECK_INTERVAL};
+use crate::scheduler::stream;
+
+/// Timeout of a request that changes an alarm.
+const TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How often clients change the quota.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct QuotaParams {
+    /// Fraction of the requests that set or remove the quota.
+    pub share: f64,
+}
+
+impl QuotaParams {
+    /// In half of the runs, clients do not use quotas.
+    pub(crate) fn of(seed: u64) -> Self {
+        let mut random = stream(seed, "space");
+        Self { share: if random.random_bool(0.5) { random.random_range(0.005..0.05) } else { 0.0 } }
+    }
+}
+
+/// Creates requests about quotas and alarms, for clients and for members.
+pub(crate) struct SpaceTasks {
+    random: ChaCha8Rng,
+    params: QuotaParams,
+    /// When the leader last heard from each member with an alarm.
+    silent: BTreeMap<(HostId, NodeId), Duration>,
+}
+
+impl SpaceTasks {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self { random: stream(seed, "steward"), params: QuotaParams::of(seed), silent: BTreeMap::new() }
+    }
+
+    /// The client's next change of the quota, if any. The new quota is above or below the current
+    /// usage, or removed.
+    pub(crate) fn quota(&mut self, cluster: &Cluster, host: HostId) -> Option<Command> {
+        if self.params.share == 0.0 || !self.random.random_bool(self.params.share) {
+            return None;
+        }
+        let used = read_running(cluster, host, raft_kv_store::read::usage)?.bytes;
+        let bytes = match self.random.random_range(0..10) {
+            0..=2 => Some(used * self.random.random_range(30..100) / 100),
+            3..=5 => Some(used + self.random.random_range(0..200)),
+            _ => None,
+        };
+        Some(Command::Quota { bytes: bytes.map(|bytes| bytes.max(1)) })
+    }
+
+    /// Checks the disk space of a member. Returns the time until the next check.
+    pub(crate) fn look(&mut self, cluster: &mut Cluster, host: HostId) -> Duration {
+        self.clear_alarms_of_silent(cluster, host);
+        let member = &cluster.hosts()[host];
+        let (id, free, reserve) = (member.id(), member.free(), cluster.disk_reserve());
+        let Some(raised) = low_space_alarms(cluster, host) else { return DISK_CHECK_INTERVAL };
+        let raised = raised.contains(&id);
+        let enough = if raised { reserve + reserve / 4 } else { reserve };
+        let change = match (free < enough, raised) {
+            (true, false) => Some(AlarmRequest::Activate(id, AlarmKind::DiskLow)),
+            (false, true) => Some(AlarmRequest::Deactivate(id, AlarmKind::DiskLow)),
+            _ => None,
+        };
+        if let Some(change) = change {
+            // The response is ignored. The next check repeats the request if necessary.
+            cluster.ask(host, NodeRequest::Command { command: Command::Alarm(change), once: None }, TIMEOUT);
+        }
+        if free < reserve.saturating_mul(4) { LOW_DISK_CHECK_INTERVAL } else { DISK_CHECK_INTERVAL }
+    }
+
+    fn clear_alarms_of_silent(&mut self, cluster: &mut Cluster, host: HostId) {
+        let member = &cluster.hosts()[host];
+        let (me, now) = (member.id(), cluster.now());
+        let status = member.replica().map(|replica| replica.status());
+        let Some(status) = status.filter(|status| status.leader == Some(me)) else {
+            return self.silent.retain(|(at, _), _| *at != host);
+        };
+        let raised = low_space_alarms(cluster, host).unwrap_or_default();
+        self.silent.retain(|(at, id), _| *at != host || raised.contains(id));
+        for id in raised.into_iter().filter(|id| *id != me) {
+            let last = self.silent.entry((host, id)).or_insert(now);
+            if status.progress.get(&id).is_some_and(|progress| progress.recent_active) {
+                *last = now;
+            } else if now - *last >= DISK_ALARM_TIMEOUT {
+                let command = Command::Alarm(AlarmRequest::Deactivate(id, AlarmKind::DiskLow));
+                cluster.ask(host, NodeRequest::Command { command, once: None }, TIMEOUT);
+            }
+        }
+    }
+}
+
+fn low_space_alarms(cluster: &Cluster, host: HostId) -> Option<Vec<NodeId>> {
+    let alarms = read_running(cluster, host, raft_kv_store::read::alarms)?.into_iter();
+    Some(alarms.filter(|(_, kind)| *kind == AlarmKind::DiskLow).map(|(id, _)| id).collect())
+}
+
+fn read_running<R>(
+    cluster: &Cluster,
+    host: HostId,
+    read: impl FnOnce(&dyn StateView) -> Result<R, raft_kv_types::error::StorageFailure>,
+) -> Option<R> {
+    if !cluster.hosts()[host].runs() {
+        return None;
+    }
+    cluster.read(host, |view| read(view).map_err(|failed| Error::Stopped(failed.to_string()))).ok()
+}

@@ -1,0 +1,44 @@
+//! Sends changes to the watchers of a simulated member.
+
+use std::time::Duration;
+
+use raft_kv_replica::watch_history::read_history;
+use raft_kv_store::watch::WatchPoll;
+use raft_kv_store::{StateStore, StateView};
+use raft_kv_types::WatchBatch;
+
+use crate::cluster::{Cluster, ClusterEvent, ScheduledEvent, WatchKey};
+use crate::scheduler::span;
+
+/// Maximum size of one batch for a watcher, in bytes.
+const WATCH_BATCH_BYTES: usize = 512;
+
+impl Cluster {
+    pub(crate) fn serve_watch(&mut self, key: WatchKey) {
+        let host = key.host;
+        let process = self.hosts[host].process.as_mut().expect("the process runs");
+        let batch = match process.hub.poll(key.id, WATCH_BATCH_BYTES) {
+            WatchPoll::Idle => return,
+            WatchPoll::Again => return self.serve_watch(key),
+            WatchPoll::Batch(batch) => Some(batch),
+            WatchPoll::Read(wanted) => {
+                self.counts.watch_reads += 1;
+                let read = |view: &dyn StateView| read_history(view, wanted, WATCH_BATCH_BYTES);
+                let history = match self.hosts[host].visible_state().view(read) {
+                    Ok(history) => history,
+                    Err(failed) => return self.failed(host, failed),
+                };
+                self.hosts[host].process.as_mut().expect("the process runs").hub.supply(key.id, &history)
+            }
+        };
+        if let Some(batch) = batch {
+            let ended = matches!(batch, WatchBatch::Compacted(_));
+            self.happened.push(ClusterEvent::Watched(key, batch));
+            if ended {
+                return;
+            }
+        }
+        let delay = span(&mut self.streams.delays, Duration::from_micros(10), Duration::from_micros(500));
+        self.scheduler.after(delay, ScheduledEvent::Watch(key));
+    }
+}

@@ -1,0 +1,541 @@
+//! Clients and watchers. They send random requests to random members and record the responses.
+//!
+//! A request is only retried if it has an `IdempotencyKey`, which lets the cluster recognize the
+//! repetition. Every attempt of such a request belongs to the same record.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_kv_replica::request::{NodeRequest, NodeResponse, Ticket};
+use raft_kv_store::command::Command;
+use raft_kv_store::{CommandResponse, StateView};
+use raft_kv_types::error::Error;
+use raft_kv_types::{
+    IdempotencyKey, KeyRange, KeyValue, LeaseId, PointChange, Revision, WatchBatch, WatchRequest,
+};
+use rand::Rng;
+use rand_chacha::ChaCha8Rng;
+
+use crate::HostId;
+use crate::checks::CheckResult;
+use crate::checks::changes::ChangeHistory;
+use crate::checks::history::{Operation, OperationInput, OperationOutcome};
+use crate::checks::leases::LeaseCheck;
+use crate::checks::watches::WatchCheck;
+use crate::cluster::{Cluster, WatchKey};
+use crate::point_clients::{PointClients, PointParams, PointRequest};
+use crate::rbac_clients::{RbacClients, in_name_of};
+use crate::scheduler::{span, stream};
+use crate::space_tasks::SpaceTasks;
+
+/// Interval at which the leader checks whether schedules or expiries of rollback points are due.
+const KEEP: Duration = Duration::from_secs(1);
+/// Maximum number of retries of a request.
+const RETRIES: u32 = 4;
+
+/// What clients do, and how often.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct WorkloadParams {
+    /// Number of clients.
+    pub clients: usize,
+    /// Number of watchers.
+    pub watchers: usize,
+    /// The longest pause between two requests of a client.
+    pub think: Duration,
+    /// Maximum number of bytes with which a value is padded.
+    pub padding: usize,
+    /// Weights of the requests: put, get, old read, range, delete, transaction, lease, renewal,
+    /// revocation, compaction.
+    pub weights: [u32; 10],
+    /// Fraction of the changes that have an `IdempotencyKey`.
+    pub named: f64,
+    /// Fraction of the reads that may be stale.
+    pub serializable: f64,
+}
+
+/// The purpose of a workload timer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum WorkloadTimer {
+    Client(usize),
+    Watcher(usize),
+    /// The member checks, if it leads, whether anything is due for rollback points.
+    PointMaintenance(HostId),
+    /// The member checks its disk space.
+    DiskSpace(HostId),
+    /// The administrator changes permissions.
+    Administrator,
+}
+
+pub(crate) struct RequestClient {
+    /// The position of its current request in the history.
+    busy: Option<usize>,
+    once: u64,
+    pub(crate) leases: Vec<LeaseId>,
+    pub(crate) made: i64,
+}
+
+struct PendingRequest {
+    client: usize,
+    position: usize,
+    once: Option<IdempotencyKey>,
+    retries: u32,
+    lease: Option<LeaseId>,
+    /// The user that sends the request, if any.
+    name: Option<String>,
+}
+
+struct WatchClient {
+    key: Option<WatchKey>,
+    request: WatchRequest,
+    check: WatchCheck,
+}
+
+/// All clients and watchers.
+pub(crate) struct Workload {
+    pub(crate) random: ChaCha8Rng,
+    pub(crate) params: WorkloadParams,
+    pub(crate) clients: Vec<RequestClient>,
+    watchers: Vec<WatchClient>,
+    pending: BTreeMap<Ticket, PendingRequest>,
+    pub(crate) known: BTreeMap<Bytes, KeyValue>,
+    pub(crate) newest: Revision,
+    pub(crate) values: u64,
+    pub(crate) history: Vec<Operation>,
+    pub(crate) leases: LeaseCheck,
+    pub(crate) revoked: Vec<LeaseId>,
+    /// The highest revision of all compaction requests.
+    pub(crate) compacted: Revision,
+    pub(crate) handed: u64,
+    pub(crate) resumed: u64,
+    pub(crate) point_clients: PointClients,
+    space_tasks: SpaceTasks,
+    rbac_clients: RbacClients,
+    hosts: usize,
+    quiet: bool,
+}
+
+impl Workload {
+    pub(crate) fn new(
+        seed: u64,
+        params: WorkloadParams,
+        points: PointParams,
+        hosts: usize,
+        fastest: f64,
+    ) -> Self {
+        let mut random = stream(seed, "workload");
+        let client = |_| RequestClient { busy: None, once: 0, leases: Vec::new(), made: 0 };
+        let clients = (0..params.clients).map(client).collect();
+        let watchers = (0..params.watchers).map(|_| watcher(&mut random)).collect();
+        Self {
+            random,
+            params,
+            clients,
+            watchers,
+            pending: BTreeMap::new(),
+            known: BTreeMap::new(),
+            newest: 1,
+            values: 0,
+            history: Vec::new(),
+            leases: LeaseCheck::new(fastest),
+            revoked: Vec::new(),
+            compacted: -1,
+            handed: 0,
+            resumed: 0,
+            point_clients: PointClients::new(seed, points),
+            space_tasks: SpaceTasks::new(seed),
+            rbac_clients: RbacClients::new(seed),
+            hosts,
+            quiet: false,
+        }
+    }
+
+    /// The timers that start with the run.
+    pub(crate) fn workload_timers(&self) -> Vec<WorkloadTimer> {
+        let clients = (0..self.clients.len()).map(WorkloadTimer::Client);
+        let point_maintainers = if self.point_clients.is_busy() { self.hosts } else { 0 };
+        let watchers = (0..self.watchers.len()).map(WorkloadTimer::Watcher);
+        let disk_checks = (0..self.hosts).map(WorkloadTimer::DiskSpace);
+        let administrator = self.rbac_clients.is_enabled().then_some(WorkloadTimer::Administrator);
+        let all = clients
+            .chain(watchers)
+            .chain((0..point_maintainers).map(WorkloadTimer::PointMaintenance))
+            .chain(disk_checks);
+        all.chain(administrator).collect()
+    }
+
+    /// Clients send no new requests from now on.
+    pub(crate) fn stop_requests(&mut self) {
+        self.quiet = true;
+    }
+
+    /// Number of requests without a response.
+    pub(crate) fn waiting(&self) -> usize {
+        self.pending.len()
+    }
+
+    /// A timer expired. Returns the delay until it expires again.
+    pub(crate) fn timer_expired(
+        &mut self,
+        cluster: &mut Cluster,
+        timer: WorkloadTimer,
+        changes: &ChangeHistory,
+    ) -> Result<Option<Duration>, crate::checks::Violation> {
+        match timer {
+            WorkloadTimer::Client(client) => {
+                if self.quiet {
+                    return Ok(None);
+                }
+                if self.clients[client].busy.is_none() {
+                    self.request(cluster, client)?;
+                }
+                Ok(Some(span(&mut self.random, Duration::from_millis(1), self.params.think)))
+            }
+            WorkloadTimer::PointMaintenance(host) => {
+                if self.quiet {
+                    return Ok(None);
+                }
+                self.keep_schedules(cluster, host);
+                Ok(Some(KEEP))
+            }
+            // This continues after the clients have stopped, because alarms must be cleared.
+            WorkloadTimer::DiskSpace(host) => Ok(Some(self.space_tasks.look(cluster, host))),
+            WorkloadTimer::Administrator => {
+                if self.quiet {
+                    return Ok(None);
+                }
+                let host = self.host(cluster);
+                Ok(Some(self.rbac_clients.administer(cluster, host)))
+            }
+            WorkloadTimer::Watcher(position) => {
+                self.check_watcher(cluster, position, changes)?;
+                Ok(Some(Duration::from_millis(self.random.random_range(100..700))))
+            }
+        }
+    }
+
+    fn host(&mut self, cluster: &Cluster) -> HostId {
+        self.random.random_range(0..cluster.hosts_with_keys())
+    }
+
+    // ---- requests ----
+
+    fn request(&mut self, cluster: &mut Cluster, client: usize) -> CheckResult {
+        let host = self.host(cluster);
+        if !cluster.hosts()[host].runs() {
+            return Ok(());
+        }
+        if let Some(command) = self.space_tasks.quota(cluster, host) {
+            self.change(cluster, client, host, command);
+            return Ok(());
+        }
+        if self.point_clients.wants() {
+            return self.request_points(cluster, client, host);
+        }
+        match self.pick() {
+            1..=3 => {}
+            7 => {
+                self.renew(cluster, client, host);
+                return Ok(());
+            }
+            kind => {
+                if let Some(command) = self.command(cluster, client, kind) {
+                    self.change(cluster, client, host, command);
+                }
+                return Ok(());
+            }
+        }
+        let request = self.range();
+        self.send_read(cluster, client, host, OperationInput::Range(request))
+    }
+
+    /// Sends a read request.
+    fn send_read(
+        &mut self,
+        cluster: &mut Cluster,
+        client: usize,
+        host: HostId,
+        input: OperationInput,
+    ) -> CheckResult {
+        let old = matches!(&input, OperationInput::Range(request) if request.serializable);
+        let position = self.begin(cluster, input);
+        if old {
+            return self.read(cluster, host, position);
+        }
+        let pending = PendingRequest { client, position, once: None, retries: 0, lease: None, name: None };
+        self.send(cluster, host, NodeRequest::Barrier, pending);
+        Ok(())
+    }
+
+    /// Sends a request about rollback points.
+    fn request_points(&mut self, cluster: &mut Cluster, client: usize, host: HostId) -> CheckResult {
+        match self.point_clients.draw(self.newest, cluster.millis(host)) {
+            None => {}
+            Some(PointRequest::Change(change)) => self.change(cluster, client, host, Command::Point(change)),
+            Some(PointRequest::Undo(request)) => self.change(cluster, client, host, Command::Undo(request)),
+            Some(PointRequest::List) => self.send_read(cluster, client, host, OperationInput::Points)?,
+            Some(PointRequest::Diff(request)) => {
+                self.send_read(cluster, client, host, OperationInput::Diff(request))?
+            }
+            Some(PointRequest::Read(request)) => {
+                self.send_read(cluster, client, host, OperationInput::Range(request))?
+            }
+        }
+        Ok(())
+    }
+
+    /// Requests the changes that are due, as the leader does in production once a second.
+    fn keep_schedules(&mut self, cluster: &mut Cluster, host: HostId) {
+        let member = &cluster.hosts()[host];
+        let leads = member.replica().is_some_and(|it| it.leadership().leader == Some(member.id()));
+        let now = cluster.millis(host);
+        let due = |view: &dyn StateView| {
+            raft_kv_store::read::points_due(view, now).map_err(|failed| Error::Stopped(failed.to_string()))
+        };
+        if leads && cluster.read(host, due).unwrap_or(false) {
+            let command = Command::Point(PointChange::Tidy { now });
+            cluster.ask(host, NodeRequest::Command { command, once: None }, Duration::from_secs(5));
+            self.point_clients.count("maintenance requests for rollback points");
+        }
+    }
+
+    fn pick(&mut self) -> usize {
+        let total: u32 = self.params.weights.iter().sum();
+        let mut at = self.random.random_range(0..total.max(1));
+        for (kind, weight) in self.params.weights.iter().enumerate() {
+            if at < *weight {
+                return kind;
+            }
+            at -= weight;
+        }
+        0
+    }
+
+    pub(crate) fn begin(&mut self, cluster: &Cluster, input: OperationInput) -> usize {
+        self.history.push(Operation::new(input, cluster.now()));
+        self.history.len() - 1
+    }
+
+    fn send(&mut self, cluster: &mut Cluster, host: HostId, what: NodeRequest, pending: PendingRequest) {
+        let timeout = Duration::from_millis(self.random.random_range(1500..7000));
+        let (client, position) = (pending.client, pending.position);
+        let what = match (what, &pending.name) {
+            (NodeRequest::Command { command, once }, Some(name)) => {
+                NodeRequest::Command { command: in_name_of(cluster, host, name, command), once }
+            }
+            (what, _) => what,
+        };
+        match cluster.ask(host, what, timeout) {
+            Some(ticket) => {
+                self.clients[client].busy = Some(position);
+                self.pending.insert(ticket, pending);
+            }
+            None if pending.retries == 0 => self.finish(cluster, client, position, OperationOutcome::NotDone),
+            None => self.finish(cluster, client, position, OperationOutcome::Unknown),
+        }
+    }
+
+    fn change(&mut self, cluster: &mut Cluster, client: usize, host: HostId, command: Command) {
+        let named = self.random.random_bool(self.params.named);
+        let name = self.rbac_clients.pick();
+        let once = named.then(|| {
+            self.clients[client].once += 1;
+            // The result that is kept for one user is never returned to another, so each user has
+            // separate IDs.
+            let user = name.as_ref().map_or(0, |name| u64::from(crc32c::crc32c(name.as_bytes())));
+            IdempotencyKey { client: user << 32 | (client as u64 + 1), seq: self.clients[client].once }
+        });
+        let position = self.begin(cluster, OperationInput::Command(command.clone()));
+        let lease = match command {
+            Command::LeaseGrant { id, .. } => Some(id),
+            _ => None,
+        };
+        let pending = PendingRequest { client, position, once, retries: 0, lease, name };
+        self.send(cluster, host, NodeRequest::Command { command, once }, pending);
+    }
+
+    fn renew(&mut self, cluster: &mut Cluster, client: usize, host: HostId) {
+        let Some(id) = self.some_lease(client) else { return };
+        let position = self.begin(cluster, OperationInput::KeepAlive(id));
+        let pending =
+            PendingRequest { client, position, once: None, retries: 0, lease: Some(id), name: None };
+        self.send(cluster, host, NodeRequest::Lease { id, renew: true }, pending);
+    }
+
+    // ---- responses ----
+
+    /// A request was answered.
+    pub(crate) fn answered(
+        &mut self,
+        cluster: &mut Cluster,
+        host: HostId,
+        ticket: Ticket,
+        result: Result<NodeResponse, Error>,
+    ) -> CheckResult {
+        let Some(pending) = self.pending.remove(&ticket) else { return Ok(()) };
+        let (client, position) = (pending.client, pending.position);
+        let now = cluster.now();
+        let outcome = match result {
+            Ok(NodeResponse::MayRead) => {
+                self.clients[client].busy = None;
+                return self.read(cluster, host, position);
+            }
+            Ok(NodeResponse::Applied { revision, answer, .. }) => {
+                if let (CommandResponse::Lease { id, .. }, Some(_)) = (&answer, pending.lease) {
+                    self.leases.acknowledged(*id, self.history[position].invoked, now)?;
+                }
+                if let (OperationInput::Command(Command::Point(change)), CommandResponse::Point(reply)) =
+                    (&self.history[position].input, &answer)
+                {
+                    self.point_clients.record_response(change, reply);
+                }
+                OperationOutcome::Done(revision, answer)
+            }
+            Ok(NodeResponse::Lease(status)) => {
+                self.leases.acknowledged(status.id, self.history[position].invoked, now)?;
+                OperationOutcome::Renewed
+            }
+            Ok(NodeResponse::Done) => OperationOutcome::Unknown,
+            Err(_) if pending.once.is_some() => return self.retry(cluster, pending, result.unwrap_err()),
+            Err(Error::Rejected(rejection)) => OperationOutcome::Rejected(rejection),
+            Err(Error::NotDone(_)) => OperationOutcome::NotDone,
+            Err(Error::Unknown(_) | Error::Stopped(_)) => OperationOutcome::Unknown,
+        };
+        self.finish(cluster, client, position, outcome);
+        Ok(())
+    }
+
+    /// Retries a request that has an `IdempotencyKey` and got no response.
+    fn retry(&mut self, cluster: &mut Cluster, pending: PendingRequest, error: Error) -> CheckResult {
+        let PendingRequest { client, position, once, retries, lease, name } = pending;
+        match error {
+            Error::Rejected(rejection) if retries == 0 => {
+                self.finish(cluster, client, position, OperationOutcome::Rejected(rejection));
+            }
+            Error::NotDone(_) if retries == 0 => {
+                self.finish(cluster, client, position, OperationOutcome::NotDone)
+            }
+            Error::Rejected(_) => self.finish(cluster, client, position, OperationOutcome::Unknown),
+            _ if retries >= RETRIES || self.quiet => {
+                self.finish(cluster, client, position, OperationOutcome::Unknown)
+            }
+            _ => {
+                let OperationInput::Command(command) = self.history[position].input.clone() else {
+                    unreachable!("only changes have a IdempotencyKey")
+                };
+                let running: Vec<HostId> =
+                    (0..cluster.hosts_with_keys()).filter(|host| cluster.hosts()[*host].runs()).collect();
+                if running.is_empty() {
+                    self.finish(cluster, client, position, OperationOutcome::Unknown);
+                    return Ok(());
+                }
+                let host = running[self.random.random_range(0..running.len())];
+                let pending = PendingRequest { client, position, once, retries: retries + 1, lease, name };
+                self.send(cluster, host, NodeRequest::Command { command, once }, pending);
+            }
+        }
+        Ok(())
+    }
+
+    fn finish(&mut self, cluster: &Cluster, client: usize, position: usize, outcome: OperationOutcome) {
+        self.clients[client].busy = None;
+        self.settle(cluster, position, outcome);
+    }
+
+    pub(crate) fn settle(&mut self, cluster: &Cluster, position: usize, outcome: OperationOutcome) {
+        if let OperationOutcome::Done(revision, _)
+        | OperationOutcome::Read(revision, _)
+        | OperationOutcome::Listed { revision, .. } = &outcome
+        {
+            self.newest = self.newest.max(*revision);
+        }
+        let operation = &mut self.history[position];
+        operation.returned = Some(cluster.now());
+        operation.outcome = outcome;
+    }
+
+    // ---- watchers ----
+
+    fn check_watcher(
+        &mut self,
+        cluster: &mut Cluster,
+        position: usize,
+        changes: &ChangeHistory,
+    ) -> CheckResult {
+        let watcher = &mut self.watchers[position];
+        if let Some(key) = watcher.key {
+            if let Some(revision) = cluster.progress(key) {
+                watcher.check.handed(changes, &WatchBatch::Progress(revision), self.compacted)?;
+            }
+            if self.random.random_bool(0.02) {
+                // The watcher moves to another member.
+                self.watchers[position].key = None;
+            }
+            return Ok(());
+        }
+        let host = self.host(cluster);
+        let start_revision = self.watchers[position].check.done() + 1;
+        let request = WatchRequest { start_revision, ..self.watchers[position].request.clone() };
+        if let Some(Ok(key)) = cluster.watch(host, request) {
+            self.watchers[position].key = Some(key);
+            self.watchers[position].check.resumed();
+            self.resumed += 1;
+        }
+        Ok(())
+    }
+
+    /// A watcher received a batch.
+    pub(crate) fn watched(
+        &mut self,
+        key: WatchKey,
+        batch: &WatchBatch,
+        changes: &ChangeHistory,
+    ) -> CheckResult {
+        let compacted = self.compacted;
+        let found = self.watchers.iter_mut().find(|watcher| watcher.key == Some(key));
+        let Some(watcher) = found else { return Ok(()) };
+        watcher.check.handed(changes, batch, compacted)?;
+        self.handed += 1;
+        if let WatchBatch::Compacted(oldest) = batch {
+            watcher.key = None;
+            watcher.check = WatchCheck::new(watcher.request.clone(), oldest - 1);
+        }
+        Ok(())
+    }
+
+    /// A process ended. Its watchers move to other members.
+    pub(crate) fn stopped(&mut self, host: HostId) {
+        for watcher in &mut self.watchers {
+            watcher.key = watcher.key.filter(|key| key.host != host);
+        }
+    }
+
+    /// The revision up to which each watcher has received everything.
+    pub(crate) fn watcher_revisions(&self) -> Vec<Revision> {
+        self.watchers.iter().map(|watcher| watcher.check.done()).collect()
+    }
+
+    /// The revision up to which the slowest watcher has received everything.
+    pub(crate) fn slowest_watcher(&self) -> Revision {
+        self.watcher_revisions().into_iter().min().unwrap_or(Revision::MAX)
+    }
+}
+
+fn watcher(random: &mut ChaCha8Rng) -> WatchClient {
+    let range = match random.random_range(0..4) {
+        0 => KeyRange::all(),
+        1 => KeyRange::prefix(Bytes::from_static(b"k")),
+        2 => KeyRange::span(&b"k2"[..], &b"k6"[..]),
+        _ => KeyRange::key(format!("k{}", random.random_range(0..4))),
+    };
+    let request = WatchRequest {
+        range,
+        start_revision: 0,
+        no_put: random.random_bool(0.1),
+        no_delete: random.random_bool(0.1),
+        prev_kv: random.random_bool(0.5),
+        progress_notify: false,
+    };
+    let check = WatchCheck::new(request.clone(), 1);
+    WatchClient { key: None, request, check }
+}

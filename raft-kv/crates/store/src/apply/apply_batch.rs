@@ -1,0 +1,444 @@
+//! A batch of entries while it is applied: pending writes, the revision, and the results to publish
+//! once the batch is stored.
+//!
+//! Only this module creates revisions. [`ApplyBatch::seal`] combines all changes since the last
+//! call into exactly one new revision, or none if nothing changed.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::{
+    Caller, ClusterVersion, ConfState, Event, EventKind, KeyValue, LeaseId, NodeId, Revision, RevisionEvents,
+    SnapshotMeta, Tenant,
+};
+
+use super::overlay::Overlay;
+use crate::auth::Authorizer;
+use crate::command::ProposalResult;
+use crate::history::authors::EntryAuthors;
+use crate::history::points;
+use crate::lease::LeaseChange;
+use crate::members::cluster_version::FIRST;
+use crate::quota::active_alarms::ActiveAlarms;
+use crate::quota::live_usage::LiveUsage;
+use crate::quota::tenant_usage::{PrefixUsage, TenantRecord, Tenants};
+use crate::store::format::{
+    ChangeRecord, LogRecord, StoredValue, SupersededVersion, VersionRecord, attached_key, load, load_meta,
+    log_key, meta, past_key,
+};
+use crate::store::{StateView, Table};
+use crate::{lease, mutation};
+
+/// The number of changes after which the revisions of one log entry continue in another record. A
+/// read of one revision decodes all changes of its record.
+const CHANGES_PER_RECORD: usize = 64;
+
+/// What the results of the ranges in a transaction are needed for. They never change the state.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ReadResults {
+    /// Nothing at this member, so the ranges are not read.
+    Ignored,
+    /// The response to a client of this member.
+    Returned,
+    /// The response that every member stores for a retry.
+    Stored,
+}
+
+/// The results of applying a batch of entries. They can be published, because the batch has been
+/// written.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ApplyOutput {
+    /// One result for each proposal, in order, including membership changes that a request waits
+    /// for.
+    pub outcomes: Vec<ProposalResult>,
+    /// The new revisions in ascending order. Every event contains the previous version of its key.
+    pub changes: Vec<RevisionEvents>,
+    /// Whether the members or their records changed.
+    pub members_changed: bool,
+    /// Leases that were granted or ended, in order.
+    pub leases: Vec<LeaseChange>,
+    /// Revisions of large rollbacks whose events are not held in memory. They are missing in
+    /// `changes` and must be read from the store.
+    pub large: Vec<Revision>,
+    /// Whether the revision was raised and some revisions were skipped. `changes` then has a gap,
+    /// and watchers must read from the store.
+    pub raised: bool,
+    /// The revision of users and roles, if it changed.
+    pub auth_changed: Option<u64>,
+    /// Whether the trusted roots, the nodes or the join tokens changed.
+    pub trust_changed: bool,
+    /// Whether alarms were activated or deactivated.
+    pub alarms_changed: bool,
+    /// Whether the recorded run of a member changed or was removed.
+    pub runs_changed: bool,
+    /// Whether the log up to this point must be erased, because it contains secrets that are sealed
+    /// with a retired key.
+    pub forget_log: bool,
+}
+
+/// What the state machine keeps in memory of its store. It equals the records in the `Meta` table.
+#[derive(Debug)]
+pub struct AppliedState {
+    /// The last applied entry and the membership at that entry.
+    pub applied: SnapshotMeta,
+    /// The current revision.
+    pub revision: Revision,
+    /// The oldest readable revision.
+    pub compacted: Revision,
+    /// The revisions of all rollback points, in ascending order.
+    pub pins: Arc<Vec<Revision>>,
+    /// The size of the live keys.
+    pub used: LiveUsage,
+    /// The quota for live keys and values, in bytes.
+    pub quota: Option<u64>,
+    /// The tenants with their limits.
+    pub tenants: Arc<Tenants>,
+    /// The cluster version.
+    pub cluster_version: ClusterVersion,
+}
+
+impl AppliedState {
+    /// Reads it from the store.
+    pub fn load(view: &dyn StateView) -> Result<Self, StorageFailure> {
+        Ok(Self {
+            applied: load_meta(view, meta::APPLIED)?,
+            revision: load_meta(view, meta::REVISION)?,
+            compacted: load_meta(view, meta::COMPACTED)?,
+            pins: Arc::new(points::pins(view)?),
+            used: load_meta(view, meta::USED)?,
+            quota: load_meta(view, meta::QUOTA)?,
+            tenants: Arc::new(Tenants::load(view)?),
+            cluster_version: load_meta(view, meta::LEVEL)?,
+        })
+    }
+}
+
+/// The state while a batch of entries is applied.
+pub struct ApplyBatch<'a> {
+    /// Pending writes on top of the store.
+    pub overlay: Overlay<'a>,
+    /// The current revision, which is that of the last completed change.
+    pub revision: Revision,
+    /// The oldest readable revision.
+    pub compacted: Revision,
+    /// The Raft membership.
+    pub conf: ConfState,
+    /// The revisions of all rollback points, in ascending order.
+    pub pins: Arc<Vec<Revision>>,
+    /// Whether the current command may change rollback points.
+    pub may_change_points: bool,
+    /// The number of keys that one step of a rollback processes.
+    pub step_keys: usize,
+    /// The run of this member whose clients wait for responses; see
+    /// [`with_clients`](crate::StateMachine::with_clients).
+    pub clients: Option<(NodeId, u64)>,
+    /// The node that sent the current command over the network, if any.
+    pub sender: Option<NodeId>,
+    /// What the results of the ranges in the current command are needed for.
+    pub read_results: ReadResults,
+    /// The cluster version, which determines how commands are executed.
+    pub cluster_version: ClusterVersion,
+    /// The size of the live keys, including the changes of the current command.
+    pub used: LiveUsage,
+    /// The size of the live keys before the current command.
+    pub used_before: LiveUsage,
+    /// The quota for live keys and values, in bytes.
+    pub quota: Option<u64>,
+    /// The tenants with their limits.
+    pub tenants: Arc<Tenants>,
+    /// The usage of the prefixes among them, which is stored at the end of the batch.
+    pub prefix_usage: PrefixUsage,
+    /// The tenants of the current command's caller, if it grants a lease.
+    pub lease_holders: Vec<(Tenant, TenantRecord)>,
+    /// The caller of the current command, if it is an undo.
+    pub undo_caller: Caller,
+    /// The authors in the current entry.
+    pub authors: EntryAuthors,
+    /// Events of the revision in progress. Empty between commands.
+    events: Vec<Event>,
+    /// The same changes as they will be logged.
+    changes: Vec<ChangeRecord>,
+    /// The changes of completed revisions whose record is not written yet.
+    logged: Vec<ChangeRecord>,
+    /// The last of these revisions.
+    logged_to: Revision,
+    /// The size of the values that this batch has written and replaced. They stay in memory.
+    pub value_bytes: usize,
+    /// The results of this batch.
+    pub output: ApplyOutput,
+    /// The permissions of callers by their names, so that the store is read only once for each.
+    /// Cleared whenever users or roles change.
+    pub authorizers: BTreeMap<Option<String>, Rc<Authorizer>>,
+    /// Whether nodes may send commands, so that the store is read only once for each. Cleared
+    /// whenever roots, nodes or members may have changed.
+    pub node_checks: BTreeMap<NodeId, Result<(), Rejection>>,
+    /// The active alarms, once they have been read.
+    pub alarms: Option<ActiveAlarms>,
+    /// Whether a node was removed in this batch. The batch must then be flushed, so that a crash
+    /// cannot undo the removal.
+    pub revoked: bool,
+}
+
+impl<'a> ApplyBatch<'a> {
+    /// Creates a batch without pending changes on top of `view`.
+    pub fn new(view: &'a dyn StateView, state: &AppliedState) -> Self {
+        Self {
+            overlay: Overlay::new(view),
+            revision: state.revision,
+            compacted: state.compacted,
+            conf: state.applied.conf.clone(),
+            pins: state.pins.clone(),
+            may_change_points: false,
+            step_keys: crate::limits::ROLLBACK_STEP_KEYS,
+            clients: None,
+            sender: None,
+            read_results: ReadResults::Ignored,
+            cluster_version: state.cluster_version,
+            used: state.used,
+            used_before: state.used,
+            quota: state.quota,
+            tenants: state.tenants.clone(),
+            prefix_usage: PrefixUsage::default(),
+            lease_holders: Vec::new(),
+            undo_caller: Caller::Internal,
+            authors: EntryAuthors::default(),
+            events: Vec::new(),
+            changes: Vec::new(),
+            logged: Vec::new(),
+            logged_to: state.revision,
+            value_bytes: 0,
+            output: ApplyOutput::default(),
+            authorizers: BTreeMap::new(),
+            node_checks: BTreeMap::new(),
+            alarms: None,
+            revoked: false,
+        }
+    }
+
+    /// The revision in progress.
+    pub fn next(&self) -> Revision {
+        self.revision + 1
+    }
+
+    /// Returns the current version of `key`, without reading its value.
+    pub fn live(&self, key: &[u8]) -> Result<Option<VersionRecord>, StorageFailure> {
+        load(&self.overlay, Table::Live, key)
+    }
+
+    /// Writes `key` in the revision in progress. `before` is the current version, which is returned
+    /// with its value.
+    pub fn put(
+        &mut self,
+        key: Bytes,
+        value: Bytes,
+        lease: LeaseId,
+        before: Option<VersionRecord>,
+    ) -> Result<Option<KeyValue>, StorageFailure> {
+        let next = self.next();
+        let stored = VersionRecord {
+            create_revision: before.as_ref().map_or(next, |before| before.create_revision),
+            mod_revision: next,
+            version: before.as_ref().map_or(1, |before| before.version + 1),
+            lease,
+            value: StoredValue::place(&value, self.cluster_version),
+        };
+        self.note_changed(EventKind::Put, &key, before.as_ref());
+        self.value_bytes += value.len();
+        let lease_before = before.as_ref().map_or(0, |before| before.lease);
+        let len_before = before.as_ref().map_or(0, VersionRecord::value_len);
+        self.used.put(&key, before.as_ref().map(VersionRecord::value_len), value.len())?;
+        self.count_for_tenant(&key, before.as_ref().map(VersionRecord::value_len), Some(value.len()))?;
+        if (lease_before, len_before) != (lease, value.len()) {
+            if lease_before != 0 {
+                lease::release(&mut self.overlay, lease_before, &key, len_before)?;
+            }
+            if lease != 0 {
+                lease::hold(&mut self.overlay, lease, &key, value.len())?;
+            }
+        }
+        if lease_before != 0 && lease_before != lease {
+            self.overlay.remove(Table::Attached, attached_key(lease_before, &key));
+        }
+        if lease != 0 && lease_before != lease {
+            self.overlay.write(Table::Attached, attached_key(lease, &key), Some(Bytes::new()));
+        }
+        let prev = before.map(|before| self.supersede(&key, before)).transpose()?;
+        self.overlay.put(Table::Live, key.clone(), &stored);
+        if matches!(stored.value, StoredValue::Separate(_)) {
+            self.overlay.write(Table::Values, past_key(&key, next), Some(value.clone()));
+        }
+        let kv = KeyValue { value, ..stored.without_value(key) };
+        self.events.push(Event { kind: EventKind::Put, kv, prev: prev.clone() });
+        Ok(prev)
+    }
+
+    /// Deletes `key` in the revision in progress. `before` is the current version, which is
+    /// returned with its value.
+    pub fn delete(&mut self, key: Bytes, before: VersionRecord) -> Result<KeyValue, StorageFailure> {
+        self.note_changed(EventKind::Delete, &key, Some(&before));
+        self.used.delete(&key, before.value_len())?;
+        self.count_for_tenant(&key, Some(before.value_len()), None)?;
+        if before.lease != 0 {
+            self.overlay.remove(Table::Attached, attached_key(before.lease, &key));
+            lease::release(&mut self.overlay, before.lease, &key, before.value_len())?;
+        }
+        let prev = self.supersede(&key, before)?;
+        self.overlay.remove(Table::Live, key.clone());
+        let kv = KeyValue { key, mod_revision: self.next(), ..KeyValue::default() };
+        self.events.push(Event { kind: EventKind::Delete, kv, prev: Some(prev.clone()) });
+        Ok(prev)
+    }
+
+    /// Counts a change of a key for the tenant of its prefix. `before` and `after` are the sizes of its value.
+    fn count_for_tenant(
+        &mut self,
+        key: &Bytes,
+        before: Option<usize>,
+        after: Option<usize>,
+    ) -> Result<(), StorageFailure> {
+        self.prefix_usage.count_key(&self.overlay, &self.tenants, key, before, after)
+    }
+
+    /// Moves the record of a version to the `Past` table. A separately stored value stays where it
+    /// is. The value is read anyway, because watchers receive the previous version.
+    fn supersede(&mut self, key: &Bytes, before: VersionRecord) -> Result<KeyValue, StorageFailure> {
+        let end = self.next();
+        assert!(before.mod_revision < end, "a key changes at most once in a revision");
+        let past = SupersededVersion { end, stored: before };
+        self.overlay.put(Table::Past, past_key(key, past.stored.mod_revision), &past);
+        let prev = past.stored.load(&self.overlay, key.clone())?;
+        self.value_bytes += prev.value.len();
+        Ok(prev)
+    }
+
+    /// Combines the changes since the last call into one revision, if there are any.
+    pub fn seal(&mut self) {
+        self.used.settle();
+        self.used_before = self.used;
+        self.prefix_usage.settle();
+        let events = self.take_events();
+        if events.is_empty() {
+            return;
+        }
+        if self.logged_to != self.revision {
+            // The revision was raised since then.
+            self.write_log();
+        }
+        if let Some(last) = self.logged.last_mut() {
+            last.ends_revision = true;
+        }
+        self.logged.append(&mut self.changes);
+        self.authors.note_revision();
+        self.revision += 1;
+        self.logged_to = self.revision;
+        self.output.changes.push(RevisionEvents { revision: self.revision, events });
+        // At the first cluster version, each revision has its own record.
+        if self.cluster_version == FIRST || self.logged.len() >= CHANGES_PER_RECORD {
+            self.write_log();
+        }
+    }
+
+    /// Writes the record of the revisions that were completed since the last one. Must be called after
+    /// each entry, because all members must write the same records.
+    pub fn write_log(&mut self) {
+        if !self.logged.is_empty() {
+            let record = LogRecord::encode(&self.logged, self.authors.take().as_ref());
+            self.overlay.write(Table::Log, log_key(self.logged_to, 0), Some(record));
+            self.logged.clear();
+        }
+    }
+
+    fn take_events(&mut self) -> Vec<Event> {
+        if mutation!(LoseDelete)
+            && self.events.len() > 1
+            && let Some(at) = self.events.iter().position(|event| event.kind == EventKind::Delete)
+        {
+            self.events.remove(at);
+            self.changes.remove(at);
+        }
+        std::mem::take(&mut self.events)
+    }
+
+    /// Writes the record of the changes since the last call, as one part of the revision that a
+    /// rollback makes. Returns the number of events; if there are none, no record is written. With
+    /// `of_many`, the events are not kept in memory, and watchers read them from the store.
+    pub fn seal_part(&mut self, part: u32, of_many: bool) -> u64 {
+        let events = self.take_events();
+        if events.is_empty() {
+            return 0;
+        }
+        let revision = self.next();
+        self.authors.note_revision();
+        let record = LogRecord::encode(&std::mem::take(&mut self.changes), self.authors.take().as_ref());
+        self.overlay.write(Table::Log, log_key(revision, part), Some(record));
+        let many = events.len() as u64;
+        if !of_many {
+            self.output.changes.push(RevisionEvents { revision, events });
+        }
+        many
+    }
+
+    /// Completes the revision whose parts were written.
+    pub fn seal_parts(&mut self) {
+        self.revision += 1;
+    }
+
+    /// Records that a rollback point names this revision.
+    pub fn pin(&mut self, revision: Revision) {
+        if let Err(at) = self.pins.binary_search(&revision) {
+            Arc::make_mut(&mut self.pins).insert(at, revision);
+        }
+    }
+
+    /// Records that no rollback point names this revision any more.
+    pub fn unpin(&mut self, revision: Revision) {
+        if let Ok(at) = self.pins.binary_search(&revision) {
+            Arc::make_mut(&mut self.pins).remove(at);
+        }
+    }
+
+    /// Replaces the revisions of all rollback points.
+    pub fn repin(&mut self, pins: Vec<Revision>) {
+        self.pins = Arc::new(pins);
+    }
+
+    /// Adds a change to the record of the revision. Also records that the key changed after the newest
+    /// rollback point, unless that is recorded already.
+    fn note_changed(&mut self, kind: EventKind, key: &Bytes, before: Option<&VersionRecord>) {
+        self.changes.push(ChangeRecord {
+            kind,
+            key: key.clone(),
+            superseded: before.map_or(0, |before| before.mod_revision),
+            inline: self.cluster_version > FIRST
+                && before.is_some_and(|before| matches!(before.value, StoredValue::Inline(_))),
+            ends_revision: false,
+        });
+        let Some(&pin) = self.pins.last() else { return };
+        if before.is_none_or(|before| before.mod_revision <= pin) {
+            self.overlay.put(Table::Changed, points::changed_key(pin, key), &());
+        }
+    }
+
+    /// Reverts the current command, which must not have completed a revision.
+    pub fn revert(&mut self) -> Result<(), StorageFailure> {
+        self.overlay.undo();
+        self.events.clear();
+        self.changes.clear();
+        self.alarms = None;
+        self.used = self.used_before;
+        self.prefix_usage.revert(&self.tenants);
+        if self.may_change_points {
+            self.may_change_points = false;
+            self.repin(points::pins(self.view())?);
+        }
+        Ok(())
+    }
+
+    /// The current state, including pending writes.
+    pub fn view(&self) -> &dyn StateView {
+        &self.overlay
+    }
+}

@@ -1,0 +1,138 @@
+//! Checks before a command is proposed how much work it is for every member.
+//!
+//! Every member applies all commands, one after another. The cost of most commands depends only on
+//! their size. Others name ranges or leases, and can be very expensive although they are short.
+
+use bytes::Bytes;
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{CompareTarget, KeyRange, PointChange, Txn, TxnOp};
+
+use super::apply_error::{ApplyError, StateResult, split_rejection};
+use super::request_budget::RequestBudget;
+use crate::auth::Authorizer;
+use crate::command::Command;
+use crate::history::points::{check_client_rollback, has_partial_entry};
+use crate::history::undo;
+use crate::kv::txn;
+use crate::limits::{
+    DELETE_KEY_BYTES, MAX_DELETE_SKIPPED_KEYS, MAX_TXN_READ_KEYS, MAX_TXN_SKIPPED_KEYS, SKIPPED_KEYS_PER_READ,
+};
+use crate::store::format::{load_meta, meta};
+use crate::store::{Pairs, STORE, StateView, Table};
+use crate::{kv, lease};
+
+/// The number of values that a transaction can read without a check.
+const FEW_VALUES: usize = 16;
+
+/// Whether the cost of a command depends on the stored keys.
+pub fn depends_on_keys(command: &Command) -> bool {
+    match command.caller_and_command().1 {
+        Command::Delete(request) => !request.range.is_single(),
+        Command::LeaseRevoke { .. } | Command::Undo(_) => true,
+        Command::Txn(request) => values_read(request) > FEW_VALUES,
+        command => command.must_apply_alone(),
+    }
+}
+
+/// The number of values that a transaction may read; `usize::MAX` if it contains a range.
+fn values_read(request: &Txn) -> usize {
+    let of = |range: &KeyRange, single| if range.is_single() { single } else { usize::MAX };
+    let compares = request
+        .compares
+        .iter()
+        .map(|compare| of(&compare.range, usize::from(matches!(compare.target, CompareTarget::Value(_)))));
+    let ops = request.success.iter().chain(&request.failure).map(|op| match op {
+        TxnOp::Range(request) => of(&request.range, 1),
+        TxnOp::Delete(request) => of(&request.range, 0),
+        TxnOp::Put(_) => 0,
+        TxnOp::Txn(nested) => values_read(nested),
+    });
+    compares.chain(ops).fold(0, usize::saturating_add)
+}
+
+/// Returns the number of keys that a validated command reads and deletes, or the maximum for one
+/// without a limit. Every [`SKIPPED_KEYS_PER_READ`] deleted keys that the store still has to skip
+/// count as another key; `None` if these are too many. Rejects a command that exceeds another limit;
+/// all other errors are left to the actual execution.
+///
+/// If the state includes all writes that were confirmed earlier, a rejection can be returned to the
+/// client instead of proposing the command.
+pub fn check_cost(view: &dyn StateView, command: &Command) -> StateResult<Option<u64>> {
+    // While an entry is partially applied, the records are newer than the current revision. The
+    // command has to wait for that entry in any case. Rollbacks are checked even then, because
+    // clients could otherwise send several at once to avoid the limit.
+    let is_rollback = matches!(command.caller_and_command().1, Command::Point(PointChange::Rollback { .. }));
+    if !is_rollback && (has_partial_entry(view)? || command.must_apply_alone()) {
+        return Ok(Ok(Some(MAX_TXN_READ_KEYS)));
+    }
+    let max = match command.caller_and_command().1 {
+        Command::Txn(_) | Command::Point(_) => MAX_TXN_SKIPPED_KEYS,
+        _ => MAX_DELETE_SKIPPED_KEYS,
+    };
+    let view = SkipLimitedView { view, before: view.skipped(), max };
+    let keys = split_rejection(measure(&view, command));
+    let skipped = view.skipped_here();
+    if skipped > max {
+        return Ok(Ok(None));
+    }
+    Ok(keys?.map(|keys| Some(keys + skipped / SKIPPED_KEYS_PER_READ)))
+}
+
+fn measure(view: &dyn StateView, command: &Command) -> Result<u64, ApplyError> {
+    let mut budget = RequestBudget::new();
+    let (caller, command) = command.caller_and_command();
+    match command {
+        Command::Point(PointChange::Rollback { point, prefix, .. }) => {
+            if let Some(caller) = caller
+                && !Authorizer::of(view, caller)?.is_administrator()
+            {
+                check_client_rollback(view, point, prefix.as_ref())?;
+            }
+            return Ok(MAX_TXN_READ_KEYS);
+        }
+        Command::Delete(request) => kv::search_deletes(view, request, &mut budget, &mut |_, _| {})?,
+        Command::Txn(request) => {
+            let revisions = (load_meta(view, meta::REVISION)?, load_meta(view, meta::COMPACTED)?);
+            txn::measure(view, request, revisions, &mut budget)?;
+        }
+        Command::Undo(request) => return undo::cost(view, request),
+        Command::LeaseRevoke { id } => {
+            for key in lease::attached(view, *id, b"") {
+                key?;
+            }
+            return Ok(lease::held(view, *id)? / DELETE_KEY_BYTES as u64);
+        }
+        _ => {}
+    }
+    Ok(budget.visited()?)
+}
+
+/// A view whose scans fail once they have skipped too many removed records.
+struct SkipLimitedView<'a> {
+    view: &'a dyn StateView,
+    /// What the thread had skipped before.
+    before: u64,
+    max: u64,
+}
+
+impl SkipLimitedView<'_> {
+    fn skipped_here(&self) -> u64 {
+        self.view.skipped().saturating_sub(self.before)
+    }
+}
+
+impl StateView for SkipLimitedView<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageFailure> {
+        self.view.get(table, key)
+    }
+
+    fn scan<'a>(&'a self, table: Table, from: &[u8], to: Option<&[u8]>) -> Pairs<'a> {
+        let pairs = self.view.scan(table, from, to);
+        if self.skipped_here() <= self.max {
+            return pairs;
+        }
+        // `check_cost` never returns this error.
+        let why = "too many deleted keys".into();
+        Box::new(std::iter::once(Err(StorageFailure { file: STORE.into(), why, next: String::new() })))
+    }
+}

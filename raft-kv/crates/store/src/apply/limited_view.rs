@@ -1,0 +1,125 @@
+//! Limits how many records a request reads, so that it can't hold up others.
+
+use std::cell::Cell;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use raft_kv_types::error::StorageFailure;
+
+use crate::limits::VALUE_READ_BYTES;
+use crate::store::{Pairs, STORE, StateView, Table, Visitor};
+
+/// Calls `read` with a view of which it can read at most `keys` records, and deducts those that it
+/// has read. Every [`VALUE_READ_BYTES`] of a value count as another record. Returns `None` if
+/// `read` needs more.
+pub fn read_limited<R, E>(
+    view: &dyn StateView,
+    keys: &mut u64,
+    read: impl FnOnce(&dyn StateView) -> Result<R, E>,
+) -> Result<Option<R>, E> {
+    let limited = LimitedView { view, left: Cell::new(Some(*keys)) };
+    let result = read(&limited);
+    let left = limited.left.get();
+    *keys = left.unwrap_or(0);
+    if left.is_some() { result.map(Some) } else { Ok(None) }
+}
+
+/// A view whose reads fail after a number of records.
+struct LimitedView<'a> {
+    view: &'a dyn StateView,
+    /// The number of records that can still be read; `None` once more were requested.
+    left: Cell<Option<u64>>,
+}
+
+impl LimitedView<'_> {
+    fn take(&self, value: usize) -> Result<(), StorageFailure> {
+        let cost = 1 + (value / VALUE_READ_BYTES) as u64;
+        let left = self.left.get().and_then(|left| left.checked_sub(cost));
+        self.left.set(left);
+        // `read_limited` never returns this error.
+        let stop = || StorageFailure { file: STORE.into(), why: "too many keys".into(), next: String::new() };
+        left.map(drop).ok_or_else(stop)
+    }
+}
+
+impl StateView for LimitedView<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageFailure> {
+        let value = self.view.get(table, key)?;
+        self.take(value.as_ref().map_or(0, Bytes::len))?;
+        Ok(value)
+    }
+
+    fn scan<'a>(&'a self, table: Table, from: &[u8], to: Option<&[u8]>) -> Pairs<'a> {
+        Box::new(self.view.scan(table, from, to).map(move |pair| {
+            let (key, value) = pair?;
+            self.take(value.len())?;
+            Ok((key, value))
+        }))
+    }
+
+    fn visit(
+        &self,
+        table: Table,
+        from: &[u8],
+        to: Option<&[u8]>,
+        visit: Visitor<'_>,
+    ) -> Result<(), StorageFailure> {
+        let mut taken = Ok(());
+        self.view.visit(table, from, to, &mut |key, value| {
+            taken = self.take(value.len());
+            if taken.is_ok() { visit(key, value) } else { ControlFlow::Break(()) }
+        })?;
+        taken
+    }
+
+    fn skipped(&self) -> u64 {
+        self.view.skipped()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::MemoryStore;
+    use crate::store::{StateBatch, StateStore};
+
+    #[test]
+    fn a_read_ends_at_its_limit() {
+        let store = MemoryStore::new();
+        let record = |key: &'static str, value: usize| {
+            (Table::Live, Bytes::from_static(key.as_bytes()), Some(Bytes::from(vec![0; value])))
+        };
+        let writes = vec![record("a", 0), record("b", VALUE_READ_BYTES - 1), record("c", VALUE_READ_BYTES)];
+        store.write(StateBatch { writes }).unwrap();
+        let scan = |view: &dyn StateView| {
+            view.scan(Table::Live, b"", None).map(|pair| pair.map(drop)).collect::<Result<_, _>>()
+        };
+        let visit = |view: &dyn StateView| {
+            let mut found = Vec::new();
+            let visited = view.visit(Table::Live, b"", None, &mut |_, _| {
+                found.push(());
+                ControlFlow::Continue(())
+            });
+            visited.map(|()| found)
+        };
+        type Read<'a> = &'a dyn Fn(&dyn StateView) -> Result<Vec<()>, StorageFailure>;
+        let reads: [Read<'_>; 2] = [&scan, &visit];
+        let check = |keys: u64, expect: Option<usize>, left: u64| {
+            for read in reads {
+                let mut rest = keys;
+                let found = store.view(|view| read_limited(view, &mut rest, read)).unwrap();
+                assert_eq!((found.map(|found| found.len()), rest), (expect, left), "{keys} keys");
+            }
+        };
+        // The value of the last key counts as another one.
+        check(5, Some(3), 1);
+        check(4, Some(3), 0);
+        check(3, None, 0);
+        check(0, None, 0);
+        let mut rest = 2;
+        let get = |view: &dyn StateView| view.get(Table::Live, b"c");
+        let found = store.view(|view| read_limited(view, &mut rest, get)).unwrap();
+        assert_eq!((found.flatten().map(|value| value.len()), rest), (Some(VALUE_READ_BYTES), 0));
+        assert_eq!(store.view(|view| read_limited(view, &mut rest, get)).unwrap(), None);
+    }
+}

@@ -1,0 +1,186 @@
+//! What one request may still read, return and delete.
+//!
+//! Members must agree on whether a command is rejected, but only one of them reads its ranges. So
+//! what ranges return is counted separately, and never rejects a command that has changed keys.
+
+use raft_kv_types::error::Rejection;
+use raft_kv_types::{KeyRange, KeyValue};
+
+use super::apply_error::ApplyError;
+use super::limited_view::read_limited;
+use crate::limits::{
+    DELETE_KEY_BYTES, MAX_DELETE_BYTES, MAX_RANGE_BYTES, MAX_TXN_READ_KEYS, SKIPPED_KEY_BYTES,
+    VALUE_READ_BYTES,
+};
+use crate::store::StateView;
+
+/// The overhead of a key in a response, in bytes, besides the key and its value.
+const KEY_OVERHEAD: usize = 64;
+
+/// The size of a key in a response, in bytes.
+pub fn response_size(key: usize, value: usize) -> usize {
+    key.saturating_add(value).saturating_add(KEY_OVERHEAD)
+}
+
+/// The remaining limits of one request, in bytes unless noted otherwise.
+#[derive(Debug)]
+pub struct RequestBudget {
+    /// For keys that ranges return.
+    ranges: usize,
+    /// For the previous versions of changed keys that the response contains.
+    previous: usize,
+    /// For deleted keys, and values that puts replace.
+    deletes: usize,
+    /// The number of keys that were deleted.
+    deleted: u64,
+    /// The parts of [`VALUE_READ_BYTES`] that their values had.
+    deleted_parts: u64,
+    /// The number of keys that a transaction may still read; `None` once its ranges needed more.
+    keys: Option<u64>,
+}
+
+impl RequestBudget {
+    /// The limits of a new request.
+    pub fn new() -> Self {
+        Self {
+            ranges: MAX_RANGE_BYTES,
+            previous: MAX_RANGE_BYTES,
+            deletes: MAX_DELETE_BYTES,
+            deleted: 0,
+            deleted_parts: 0,
+            keys: Some(MAX_TXN_READ_KEYS),
+        }
+    }
+
+    /// The remaining size of what ranges return.
+    pub fn ranges(&self) -> usize {
+        self.ranges
+    }
+
+    /// Deducts a key that a range returns.
+    pub fn take(&mut self, kv: &KeyValue) -> Result<(), Rejection> {
+        let size = response_size(kv.key.len(), kv.value.len());
+        self.ranges = self.ranges.checked_sub(size).ok_or_else(too_large)?;
+        Ok(())
+    }
+
+    /// Deducts the previous version of a changed key that the response contains.
+    pub fn take_previous(&mut self, key: usize, value: usize) -> Result<(), Rejection> {
+        self.previous = self.previous.checked_sub(response_size(key, value)).ok_or_else(too_large)?;
+        Ok(())
+    }
+
+    /// Deducts the search for keys to delete, which skips those that are deleted already.
+    pub fn take_search(&mut self, range: &KeyRange) -> Result<(), Rejection> {
+        let skipped = usize::try_from(self.skipped(range)).unwrap_or(usize::MAX);
+        self.take_deleted(skipped.saturating_mul(SKIPPED_KEY_BYTES))
+    }
+
+    /// Deducts a deleted key.
+    pub fn take_delete(&mut self, key: usize, value: usize) -> Result<(), Rejection> {
+        self.deleted += 1;
+        self.deleted_parts += (value / VALUE_READ_BYTES) as u64;
+        self.take_deleted(key.saturating_add(value).saturating_add(DELETE_KEY_BYTES))
+    }
+
+    /// Deducts a value that a put replaces. Every member reads it for watchers.
+    pub fn take_replaced(&mut self, value: usize) -> Result<(), Rejection> {
+        let why = || format!("it replaces values of more than {MAX_DELETE_BYTES} bytes; split it");
+        let left = self.deletes.checked_sub(value);
+        self.deletes = left.ok_or_else(|| Rejection::invalid("transaction", why()))?;
+        Ok(())
+    }
+
+    fn take_deleted(&mut self, bytes: usize) -> Result<(), Rejection> {
+        let why = || {
+            format!(
+                "it contains more than {MAX_DELETE_BYTES} bytes, including {DELETE_KEY_BYTES} for each \
+                key; delete it in parts"
+            )
+        };
+        self.deletes = self.deletes.checked_sub(bytes).ok_or_else(|| Rejection::invalid("range", why()))?;
+        Ok(())
+    }
+
+    /// The number of deleted keys that a read of `range` may have to skip.
+    fn skipped(&self, range: &KeyRange) -> u64 {
+        if range.is_single() { 0 } else { self.deleted }
+    }
+
+    /// Evaluates the conditions of a transaction. They read only current versions, which are the
+    /// same on every member, so all members reject the same transactions.
+    pub fn conditions<R>(
+        &mut self,
+        view: &dyn StateView,
+        evaluate: impl FnOnce(&dyn StateView) -> Result<R, ApplyError>,
+    ) -> Result<R, ApplyError> {
+        let mut keys = self.keys.unwrap_or(0);
+        let result = read_limited(view, &mut keys, evaluate)?;
+        self.keys = Some(keys);
+        result.ok_or_else(|| too_many_keys("split it, or use conditions on fewer keys").into())
+    }
+
+    /// Takes the number of keys that a transaction may still read for `range`. The caller
+    /// [gives back](Self::give_back) the rest, unless the range needs more.
+    pub fn take_keys(&mut self, range: &KeyRange) -> Option<u64> {
+        let skipped = self.skipped(range);
+        self.keys.take()?.checked_sub(skipped)
+    }
+
+    /// See [`take_keys`](Self::take_keys).
+    pub fn give_back(&mut self, keys: u64) {
+        self.keys = Some(keys);
+    }
+
+    /// Whether the response of a transaction is incomplete or too large.
+    pub fn is_exceeded(&self) -> bool {
+        self.keys.is_none() || self.ranges + self.previous < MAX_RANGE_BYTES
+    }
+
+    /// The number of keys that the request has read and deleted, where every [`VALUE_READ_BYTES`] of
+    /// a value count as another key. Rejects a transaction whose response would be incomplete or too
+    /// large.
+    pub fn visited(&self) -> Result<u64, Rejection> {
+        match self.keys {
+            None => Err(too_many_keys("read the ranges in a request of their own")),
+            Some(_) if self.is_exceeded() => Err(too_large()),
+            Some(keys) => Ok(MAX_TXN_READ_KEYS - keys + self.deleted + self.deleted_parts),
+        }
+    }
+}
+
+/// The error for a response that is too large.
+pub fn too_large() -> Rejection {
+    Rejection::ResponseTooLarge { max: MAX_RANGE_BYTES as u64 }
+}
+
+fn too_many_keys(advice: &str) -> Rejection {
+    let why = format!(
+        "it may change keys, so its conditions and ranges can read at most {MAX_TXN_READ_KEYS} keys, where \
+        every {VALUE_READ_BYTES} bytes of a value count as another key; {advice}"
+    );
+    Rejection::invalid("transaction", why)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A short transaction can delete many keys and then search them again very often.
+    #[test]
+    fn searching_deleted_keys_again_is_limited() {
+        let mut budget = RequestBudget::new();
+        let many = 1000;
+        for _ in 0..many {
+            budget.take_delete(1, 0).unwrap();
+        }
+        let all = KeyRange::all();
+        let searches = (MAX_DELETE_BYTES - many * (DELETE_KEY_BYTES + 1)) / (many * SKIPPED_KEY_BYTES);
+        for _ in 0..searches {
+            budget.take_search(&all).unwrap();
+        }
+        assert!(budget.take_search(&all).is_err());
+        // A single key is found without a search.
+        budget.take_search(&KeyRange::key("k")).unwrap();
+    }
+}

@@ -1,0 +1,303 @@
+//! Changes of users, roles and permissions, and enabling and disabling authentication, with the
+//! rules of etcd.
+//!
+//! While authentication is enabled, the user `root` keeps its role, so nobody is locked out. A
+//! change without effect does not increase the revision of users and roles.
+
+use raft_kv_types::error::{AuthRejection, Rejection};
+use raft_kv_types::{AuthChange, KeyRange, PasswordHash, Permission, SealedSecret};
+
+use super::records::{
+    AuthStatus, ROOT, RoleRecord, UserRecord, role, role_key, status, status_key, user, user_key, users,
+};
+use crate::apply::apply_batch::ApplyBatch;
+use crate::apply::apply_error::ApplyError;
+use crate::command::CommandResponse;
+use crate::limits::{
+    MAX_AUTH_NAME_BYTES, MAX_KEY_BYTES, MAX_ROLE_PERMISSIONS, MAX_ROLES, MAX_SECRET_BYTES, MAX_USER_ROLES,
+    MAX_USERS,
+};
+use crate::mutation;
+use crate::store::Table;
+use crate::trust::check_key;
+
+/// Whether the change had an effect.
+type ChangeResult = Result<bool, ApplyError>;
+
+fn rejected<T>(why: AuthRejection) -> Result<T, ApplyError> {
+    Err(Rejection::Auth(why).into())
+}
+
+/// Rejects a change with invalid values. Does not depend on the existing users and roles.
+pub fn validate(change: &AuthChange) -> Result<(), Rejection> {
+    let names: &[&String] = match change {
+        AuthChange::Enable { token_key } => {
+            check_sealed("token key", token_key)?;
+            &[]
+        }
+        AuthChange::Disable => &[],
+        AuthChange::UserAdd { name, password } | AuthChange::UserPassword { name, password } => {
+            password.as_ref().map_or(Ok(()), check_password)?;
+            &[name]
+        }
+        AuthChange::UserDelete { name } => &[name],
+        AuthChange::UserGrant { name, role } | AuthChange::UserRevoke { name, role } => &[name, role],
+        AuthChange::RoleAdd { role } | AuthChange::RoleDelete { role } => &[role],
+        AuthChange::RoleGrant { role, permission } => {
+            check_range(&permission.range)?;
+            &[role]
+        }
+        AuthChange::RoleRevoke { role, range } => {
+            check_len(range)?;
+            &[role]
+        }
+    };
+    match names.iter().find(|name| name.len() > MAX_AUTH_NAME_BYTES) {
+        Some(name) => {
+            let why = format!("it has {} bytes, the limit is {MAX_AUTH_NAME_BYTES}", name.len());
+            Err(Rejection::invalid("name", why))
+        }
+        None => Ok(()),
+    }
+}
+
+/// The log may only contain sealed secrets.
+fn check_sealed(field: &str, secret: &SealedSecret) -> Result<(), Rejection> {
+    if secret.key().is_none() || secret.0.len() > MAX_SECRET_BYTES {
+        return Err(Rejection::invalid(field, "it is not sealed; send it to a member, which seals it"));
+    }
+    Ok(())
+}
+
+fn check_password(hash: &PasswordHash) -> Result<(), Rejection> {
+    match hash {
+        PasswordHash::Sealed(hash) => check_sealed("password's hash", hash),
+        PasswordHash::Clear(_) if mutation!(LogUnsealedSecret) => Ok(()),
+        PasswordHash::Clear(_) => check_sealed("password's hash", &SealedSecret::default()),
+    }
+}
+
+/// Returns a password hash as it is stored. Rejects one that is sealed with a retired data key,
+/// because no member could decrypt it.
+fn stored(draft: &ApplyBatch, password: &Option<PasswordHash>) -> Result<Option<SealedSecret>, ApplyError> {
+    match password {
+        None => Ok(None),
+        Some(PasswordHash::Sealed(hash)) => {
+            check_key(draft, hash)?;
+            Ok(Some(hash.clone()))
+        }
+        // Validation rejects this before it is proposed. If the log contains one anyway, storing it
+        // does no further harm.
+        Some(PasswordHash::Clear(hash)) => Ok(Some(SealedSecret(hash.clone().into()))),
+    }
+}
+
+fn check_len(range: &KeyRange) -> Result<(), Rejection> {
+    let len = range.key.len().max(range.end.len());
+    if len > MAX_KEY_BYTES {
+        return Err(Rejection::KeyTooLarge { len: len as u64, max: MAX_KEY_BYTES as u64 });
+    }
+    Ok(())
+}
+
+/// A permission must cover at least one key.
+fn check_range(range: &KeyRange) -> Result<(), Rejection> {
+    check_len(range)?;
+    let open = range.is_single() || range.end.as_ref() == b"\0";
+    if range.key.is_empty() || !(open || range.key < range.end) {
+        return Err(Rejection::Auth(AuthRejection::InvalidAuthManagement));
+    }
+    Ok(())
+}
+
+/// Applies a change.
+pub fn change(draft: &mut ApplyBatch, change: &AuthChange) -> Result<CommandResponse, ApplyError> {
+    let mut status = status(draft.view())?;
+    let changed = match change {
+        AuthChange::Enable { token_key } => enable(draft, &mut status, token_key)?,
+        AuthChange::Disable => std::mem::take(&mut status.enabled),
+        AuthChange::UserAdd { name, password } => user_add(draft, &mut status, name, password)?,
+        AuthChange::UserDelete { name } => user_delete(draft, &mut status, name)?,
+        AuthChange::UserPassword { name, password } => user_password(draft, &status, name, password)?,
+        AuthChange::UserGrant { name, role } => user_grant(draft, name, role)?,
+        AuthChange::UserRevoke { name, role } => user_revoke(draft, &status, name, role)?,
+        AuthChange::RoleAdd { role } => role_add(draft, &mut status, role)?,
+        AuthChange::RoleDelete { role } => role_delete(draft, &mut status, role)?,
+        AuthChange::RoleGrant { role, permission } => role_grant(draft, role, permission)?,
+        AuthChange::RoleRevoke { role, range } => role_revoke(draft, role, range)?,
+    };
+    if changed {
+        status.revision += 1;
+        draft.overlay.put(Table::Trust, status_key(), &status);
+        draft.authorizers.clear();
+        draft.output.auth_changed = Some(status.revision);
+    }
+    Ok(CommandResponse::Done)
+}
+
+fn enable(draft: &ApplyBatch, status: &mut AuthStatus, token_key: &SealedSecret) -> ChangeResult {
+    if status.enabled {
+        return Ok(false);
+    }
+    match user(draft.view(), ROOT)? {
+        None => return rejected(AuthRejection::RootMissing),
+        Some(root) if !root.is_root() => return rejected(AuthRejection::RootRoleMissing),
+        Some(_) => {}
+    }
+    check_key(draft, token_key)?;
+    status.enabled = true;
+    status.token_key = token_key.clone();
+    Ok(true)
+}
+
+fn full(what: &str, max: u64) -> ApplyError {
+    Rejection::invalid(what, format!("there are already {max}, which is the limit")).into()
+}
+
+fn user_add(
+    draft: &mut ApplyBatch,
+    status: &mut AuthStatus,
+    name: &str,
+    password: &Option<PasswordHash>,
+) -> ChangeResult {
+    if name.is_empty() {
+        return rejected(AuthRejection::UserEmpty);
+    }
+    if user(draft.view(), name)?.is_some() {
+        return rejected(AuthRejection::UserExists);
+    }
+    if status.users >= MAX_USERS {
+        return Err(full("users", MAX_USERS));
+    }
+    status.users += 1;
+    let created = status.revision + 1;
+    let password = stored(draft, password)?;
+    let record = UserRecord { password, created, password_revision: created, roles: Vec::new() };
+    draft.overlay.put(Table::Trust, user_key(name), &record);
+    Ok(true)
+}
+
+fn user_delete(draft: &mut ApplyBatch, status: &mut AuthStatus, name: &str) -> ChangeResult {
+    if status.enabled && name == ROOT {
+        return rejected(AuthRejection::InvalidAuthManagement);
+    }
+    existing_user(draft, name)?;
+    status.users = status.users.saturating_sub(1);
+    draft.overlay.remove(Table::Trust, user_key(name));
+    Ok(true)
+}
+
+/// Changes a user's password. A user without a password does not get one, because it authenticates
+/// only by certificate.
+fn user_password(
+    draft: &mut ApplyBatch,
+    status: &AuthStatus,
+    name: &str,
+    password: &Option<PasswordHash>,
+) -> ChangeResult {
+    let mut record = existing_user(draft, name)?;
+    if record.password.is_some() {
+        record.password = stored(draft, password)?;
+    }
+    record.password_revision = status.revision + 1;
+    draft.overlay.put(Table::Trust, user_key(name), &record);
+    Ok(true)
+}
+
+fn user_grant(draft: &mut ApplyBatch, name: &str, granted: &str) -> ChangeResult {
+    let mut record = existing_user(draft, name)?;
+    // The role `root` has all permissions even without a record.
+    if granted != ROOT {
+        existing_role(draft, granted)?;
+    }
+    let Err(at) = record.roles.binary_search_by(|role| role.as_str().cmp(granted)) else {
+        return Ok(false);
+    };
+    if record.roles.len() >= MAX_USER_ROLES {
+        return Err(full("the user's roles", MAX_USER_ROLES as u64));
+    }
+    record.roles.insert(at, granted.to_owned());
+    draft.overlay.put(Table::Trust, user_key(name), &record);
+    Ok(true)
+}
+
+fn user_revoke(draft: &mut ApplyBatch, status: &AuthStatus, name: &str, revoked: &str) -> ChangeResult {
+    if status.enabled && name == ROOT && revoked == ROOT {
+        return rejected(AuthRejection::InvalidAuthManagement);
+    }
+    let mut record = existing_user(draft, name)?;
+    let Ok(at) = record.roles.binary_search_by(|role| role.as_str().cmp(revoked)) else {
+        return rejected(AuthRejection::RoleNotGranted);
+    };
+    record.roles.remove(at);
+    draft.overlay.put(Table::Trust, user_key(name), &record);
+    Ok(true)
+}
+
+fn role_add(draft: &mut ApplyBatch, status: &mut AuthStatus, name: &str) -> ChangeResult {
+    if name.is_empty() {
+        return rejected(AuthRejection::RoleEmpty);
+    }
+    if role(draft.view(), name)?.is_some() {
+        return rejected(AuthRejection::RoleExists);
+    }
+    if status.roles >= MAX_ROLES {
+        return Err(full("roles", MAX_ROLES));
+    }
+    status.roles += 1;
+    draft.overlay.put(Table::Trust, role_key(name), &RoleRecord::default());
+    Ok(true)
+}
+
+fn role_delete(draft: &mut ApplyBatch, status: &mut AuthStatus, name: &str) -> ChangeResult {
+    if status.enabled && name == ROOT {
+        return rejected(AuthRejection::InvalidAuthManagement);
+    }
+    existing_role(draft, name)?;
+    for (user, mut record) in users(draft.view())? {
+        if let Ok(at) = record.roles.binary_search_by(|role| role.as_str().cmp(name)) {
+            record.roles.remove(at);
+            draft.overlay.put(Table::Trust, user_key(&user), &record);
+        }
+    }
+    status.roles = status.roles.saturating_sub(1);
+    draft.overlay.remove(Table::Trust, role_key(name));
+    Ok(true)
+}
+
+fn place(record: &RoleRecord, range: &KeyRange) -> Result<usize, usize> {
+    let order = |held: &Permission| held.range.key.cmp(&range.key).then(held.range.end.cmp(&range.end));
+    record.permissions.binary_search_by(order)
+}
+
+fn role_grant(draft: &mut ApplyBatch, name: &str, permission: &Permission) -> ChangeResult {
+    let mut record = existing_role(draft, name)?;
+    match place(&record, &permission.range) {
+        Ok(at) if record.permissions[at] == *permission => return Ok(false),
+        Ok(at) => record.permissions[at] = permission.clone(),
+        Err(_) if record.permissions.len() >= MAX_ROLE_PERMISSIONS => {
+            return Err(full("the role's permissions", MAX_ROLE_PERMISSIONS as u64));
+        }
+        Err(at) => record.permissions.insert(at, permission.clone()),
+    }
+    draft.overlay.put(Table::Trust, role_key(name), &record);
+    Ok(true)
+}
+
+fn role_revoke(draft: &mut ApplyBatch, name: &str, range: &KeyRange) -> ChangeResult {
+    let mut record = existing_role(draft, name)?;
+    let Ok(at) = place(&record, range) else {
+        return rejected(AuthRejection::PermissionNotGranted);
+    };
+    record.permissions.remove(at);
+    draft.overlay.put(Table::Trust, role_key(name), &record);
+    Ok(true)
+}
+
+fn existing_user(draft: &ApplyBatch, name: &str) -> Result<UserRecord, ApplyError> {
+    user(draft.view(), name)?.ok_or_else(|| Rejection::Auth(AuthRejection::UserNotFound).into())
+}
+
+fn existing_role(draft: &ApplyBatch, name: &str) -> Result<RoleRecord, ApplyError> {
+    role(draft.view(), name)?.ok_or_else(|| Rejection::Auth(AuthRejection::RoleNotFound).into())
+}

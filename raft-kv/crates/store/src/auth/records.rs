@@ -1,0 +1,127 @@
+//! The records of users, roles and the state of authentication. Each has its own key in the `Trust`
+//! table. They are part of the state that members compare.
+
+use bytes::Bytes;
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{Permission, SealedSecret, wire_struct};
+
+use crate::store::format::{decode, load};
+use crate::store::{StateView, Table};
+
+const STATUS: &[u8] = b"auth";
+const USERS: &[u8] = b"user/";
+/// The first key after all users.
+const USERS_END: &[u8] = b"user0";
+const ROLES: &[u8] = b"role/";
+/// The first key after all roles.
+const ROLES_END: &[u8] = b"role0";
+
+/// The name of the user and of the role with all permissions.
+pub const ROOT: &str = "root";
+
+/// The state of authentication.
+#[derive(Clone, PartialEq, Eq)]
+pub struct AuthStatus {
+    /// Whether authentication is enabled.
+    pub enabled: bool,
+    /// Increases with each change of users and roles, and when authentication is enabled or
+    /// disabled. Starts at 1.
+    pub revision: u64,
+    /// The key that signs users' tokens. It is secret, and replaced whenever authentication is
+    /// enabled.
+    pub token_key: SealedSecret,
+    /// The number of users.
+    pub users: u64,
+    /// The number of roles.
+    pub roles: u64,
+}
+wire_struct!(AuthStatus { enabled, revision, token_key, users, roles });
+
+impl Default for AuthStatus {
+    fn default() -> Self {
+        Self { enabled: false, revision: 1, token_key: SealedSecret::default(), users: 0, roles: 0 }
+    }
+}
+
+/// A user.
+#[derive(Clone, PartialEq, Eq)]
+pub struct UserRecord {
+    /// The sealed bcrypt hash of the password. `None` for a user that authenticates only by
+    /// certificate.
+    pub password: Option<SealedSecret>,
+    /// The revision of users and roles that added the user. A user who was deleted and added again
+    /// is another one.
+    pub created: u64,
+    /// The revision of users and roles at which the password last changed. Older tokens are
+    /// invalid.
+    pub password_revision: u64,
+    /// The names of the roles, in ascending order.
+    pub roles: Vec<String>,
+}
+wire_struct!(UserRecord { password, created, password_revision, roles });
+
+impl UserRecord {
+    /// Whether the user has all permissions.
+    pub fn is_root(&self) -> bool {
+        self.roles.iter().any(|role| role == ROOT)
+    }
+}
+
+/// A role.
+#[derive(Clone, PartialEq, Eq, Default)]
+pub struct RoleRecord {
+    /// The permissions, ordered by range. No range occurs twice.
+    pub permissions: Vec<Permission>,
+}
+wire_struct!(RoleRecord { permissions });
+
+/// The key of the state of authentication.
+pub fn status_key() -> Bytes {
+    Bytes::from_static(STATUS)
+}
+
+/// The key of a user.
+pub fn user_key(name: &str) -> Bytes {
+    [USERS, name.as_bytes()].concat().into()
+}
+
+/// The key of a role.
+pub fn role_key(name: &str) -> Bytes {
+    [ROLES, name.as_bytes()].concat().into()
+}
+
+/// Returns the state of authentication.
+pub fn status(view: &dyn StateView) -> Result<AuthStatus, StorageFailure> {
+    Ok(load(view, Table::Trust, STATUS)?.unwrap_or_default())
+}
+
+/// Returns the user with this name.
+pub fn user(view: &dyn StateView, name: &str) -> Result<Option<UserRecord>, StorageFailure> {
+    load(view, Table::Trust, &user_key(name))
+}
+
+/// Returns the role with this name.
+pub fn role(view: &dyn StateView, name: &str) -> Result<Option<RoleRecord>, StorageFailure> {
+    load(view, Table::Trust, &role_key(name))
+}
+
+/// Returns all users, ordered by name.
+pub fn users(view: &dyn StateView) -> Result<Vec<(String, UserRecord)>, StorageFailure> {
+    view.scan(Table::Trust, USERS, Some(USERS_END))
+        .map(|pair| {
+            let (key, value) = pair?;
+            Ok((name_in(&key, USERS), decode(Table::Trust, value)?))
+        })
+        .collect()
+}
+
+/// Returns the names of all users, or of all roles, in ascending order.
+pub fn names(view: &dyn StateView, of_users: bool) -> Result<Vec<String>, StorageFailure> {
+    let (from, to) = if of_users { (USERS, USERS_END) } else { (ROLES, ROLES_END) };
+    view.scan(Table::Trust, from, Some(to)).map(|pair| Ok(name_in(&pair?.0, from))).collect()
+}
+
+/// Names are valid UTF-8, so the conversion loses nothing.
+fn name_in(key: &Bytes, prefix: &[u8]) -> String {
+    String::from_utf8_lossy(&key[prefix.len()..]).into_owned()
+}

@@ -1,0 +1,57 @@
+//! Checks of single fields, which several kinds of requests have in common.
+
+use raft_kv_types::error::Rejection;
+pub use raft_kv_types::validate::key_len;
+use raft_kv_types::{Labels, MemberKind, MemberRecord, NodeId};
+
+use crate::limits::{MAX_ADDR_BYTES, MAX_MEMBER_LABELS, MAX_NAME_BYTES, MIN_REPLACE_AFTER};
+
+pub fn text(field: &str, text: &str, max: usize) -> Result<(), Rejection> {
+    if text.is_empty() {
+        return Err(Rejection::invalid(field, "it is empty; use at least one character"));
+    }
+    if text.len() > max {
+        return Err(Rejection::invalid(field, format!("it has {} bytes, the limit is {max}", text.len())));
+    }
+    if text.chars().any(char::is_control) {
+        return Err(Rejection::invalid(field, "it contains control characters; remove them"));
+    }
+    Ok(())
+}
+
+/// Rejects an invalid record of a member.
+pub fn member(record: &MemberRecord) -> Result<(), Rejection> {
+    if record.id == NodeId(0) {
+        return Err(Rejection::invalid("member ID", "it must not be 0"));
+    }
+    text("member name", &record.name, MAX_NAME_BYTES)?;
+    text("member address", &record.addr, MAX_ADDR_BYTES)?;
+    match record.client_url.as_str() {
+        "" => Ok(()),
+        url => text("member client URL", url, MAX_ADDR_BYTES + "https://".len()),
+    }
+}
+
+/// Rejects invalid labels of a member.
+pub fn labels(labels: &Labels) -> Result<(), Rejection> {
+    if labels.len() > MAX_MEMBER_LABELS {
+        return Err(Rejection::invalid(
+            "labels",
+            format!("there are {}, the limit is {MAX_MEMBER_LABELS}", labels.len()),
+        ));
+    }
+    labels.iter().try_for_each(|(name, value)| {
+        text("label name", name, MAX_NAME_BYTES).and_then(|()| text("label value", value, MAX_NAME_BYTES))
+    })
+}
+
+/// Rejects a spare that would replace a voter during a restart or an election.
+pub fn kind(kind: MemberKind) -> Result<(), Rejection> {
+    match kind {
+        MemberKind::Spare { replace_after } if replace_after < MIN_REPLACE_AFTER => {
+            let why = format!("{replace_after:?} is too short; use at least {MIN_REPLACE_AFTER:?}");
+            Err(Rejection::invalid("time until a spare replaces a voter", why))
+        }
+        MemberKind::Spare { .. } | MemberKind::Replica | MemberKind::Witness => Ok(()),
+    }
+}

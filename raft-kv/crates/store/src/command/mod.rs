@@ -1,0 +1,305 @@
+//! The commands of the state machine and their responses.
+
+pub(crate) mod command_size;
+pub(crate) mod field_limits;
+pub mod validate;
+
+use bytes::{Bytes, BytesMut};
+use raft_kv_types::codec::{Malformed, Wire, with_optional_end};
+use raft_kv_types::error::Rejection;
+use raft_kv_types::{
+    AlarmRequest, Annotation, AuthChange, Caller, ClusterVersion, DeleteRequest, DeleteResponse, Feed,
+    FeedChange, IdempotencyKey, KeyAccess, Labels, LeaseId, Member, MemberRecord, MemberRun, NodeId,
+    PointChange, PointChangeResponse, PutRequest, PutResponse, RequestId, Revision, TenantChange, Term,
+    TrustChange, Txn, TxnResponse, UndoRequest, wire_enum, wire_struct,
+};
+
+/// A command that changes the state machine. It has the same result on every member. The tags are
+/// stored on disk and sent over the network; they never change their meaning.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Command {
+    /// Writes a key.
+    Put(PutRequest),
+    /// Deletes keys.
+    Delete(DeleteRequest),
+    /// Executes a transaction.
+    Txn(Txn),
+    /// Makes versions unreadable that were replaced at or before `revision`.
+    Compact {
+        /// The oldest revision that stays readable, unless a feed needs older ones.
+        revision: Revision,
+    },
+    /// Grants a lease. The proposer chooses the `id` if the client sent 0.
+    LeaseGrant {
+        /// The ID; not 0.
+        id: LeaseId,
+        /// The time to live, in seconds.
+        ttl: i64,
+    },
+    /// Revokes a lease and deletes its keys in one revision.
+    LeaseRevoke {
+        /// The lease.
+        id: LeaseId,
+    },
+    /// Revokes leases that the leader of `term` found expired. Rejected if the entry has another
+    /// term.
+    LeaseExpire {
+        /// The leases. Unknown ones are ignored. Each one ends in its own revision.
+        ids: Vec<LeaseId>,
+        /// The term of the leader that found them expired.
+        term: Term,
+    },
+    /// Changes the name or address of a member.
+    MemberUpdate(MemberRecord),
+    /// Changes trusted roots, nodes, join tokens or data keys.
+    Trust(TrustChange),
+    /// Changes nothing, but has a position in the log.
+    Noop,
+    /// Changes users, roles or permissions.
+    Auth(AuthChange),
+    /// Activates or deactivates an alarm.
+    Alarm(AlarmRequest),
+    /// A command on behalf of a caller with limited permissions, which are checked when the command
+    /// is applied. Cannot be nested.
+    As {
+        /// The caller.
+        caller: Caller,
+        /// The command of the caller.
+        command: Box<Command>,
+    },
+    /// A command that was received over the network with a node's certificate.
+    ///
+    /// Whether the node is still accepted is checked when the command is applied. So a member that
+    /// does not know of a removal yet cannot execute commands of the removed node. Only
+    /// [`Annotated`](Self::Annotated) can contain this command.
+    From {
+        /// The node that the certificate belongs to.
+        node: NodeId,
+        /// The command of the node.
+        command: Box<Command>,
+    },
+    /// Changes rollback points, or rolls back to one.
+    Point(PointChange),
+    /// Sets the quota on live bytes.
+    Quota {
+        /// The maximum size of the live keys and values, in bytes; at least 1. `None` for no quota.
+        bytes: Option<u64>,
+    },
+    /// Raises the revision to at least `to`, without events, and discards the history. See
+    /// `raise_revision`.
+    RaiseRevision {
+        /// The minimum revision afterwards.
+        to: Revision,
+    },
+    /// Records the current run of a member. Proposed by the leader; see `member_runs`.
+    RecordRun {
+        /// The member.
+        id: NodeId,
+        /// Its current run.
+        run: MemberRun,
+    },
+    /// Raises the cluster version. Proposed by the leader once every member supports it; see
+    /// `upgrade`.
+    RaiseClusterVersion {
+        /// The new cluster version.
+        to: ClusterVersion,
+        /// The members that have reported that they support it, each with its run at that time.
+        counted: Vec<(NodeId, MemberRun)>,
+    },
+    /// Reverts the changes of a revision.
+    Undo(UndoRequest),
+    /// Changes feeds.
+    Feed(FeedChange),
+    /// Replaces the labels of a member.
+    MemberLabels {
+        /// The member.
+        id: NodeId,
+        /// Its labels.
+        labels: Labels,
+    },
+    /// Changes the limits of a tenant.
+    Tenant(TenantChange),
+    /// A command with more details about its author. This is always the outermost command.
+    Annotated {
+        /// The details.
+        annotation: Box<Annotation>,
+        /// The command.
+        command: Box<Command>,
+    },
+    /// A command that only the simulated newer build supports; see `sim_future_version`.
+    #[cfg(any(test, feature = "test-hooks"))]
+    FutureCommand {
+        /// The value that it records.
+        mark: FutureValue,
+    },
+}
+wire_enum!(Command {
+    1 => Put(request), 2 => Delete(request), 3 => Txn(request), 4 => Compact { revision },
+    5 => LeaseGrant { id, ttl }, 6 => LeaseRevoke { id }, 7 => LeaseExpire { ids, term },
+    8 => MemberUpdate(record), 10 => Noop,
+    11 => Auth(change), 12 => Alarm(request), 13 => As { caller, command },
+    14 => Trust(change), 15 => From { node, command }, 16 => Point(change), 19 => Quota { bytes }, 20 => RaiseRevision { to },
+    21 => RecordRun { id, run }, 22 => RaiseClusterVersion { to, counted },
+    23 => Undo(request), 24 => Annotated { annotation, command }, 25 => Feed(change),
+    26 => MemberLabels { id, labels }, 27 => Tenant(change),
+    #[cfg(any(test, feature = "test-hooks"))]
+    255 => FutureCommand { mark },
+});
+
+/// The response of the state machine to a [`Command`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum CommandResponse {
+    /// The response to a put.
+    Put(PutResponse),
+    /// The response to a delete.
+    Delete(DeleteResponse),
+    /// The response to a transaction.
+    Txn(TxnResponse),
+    /// The granted lease.
+    Lease {
+        /// The ID of the lease.
+        id: LeaseId,
+        /// The time to live, in seconds; at least the minimum.
+        ttl: i64,
+    },
+    /// The members after a membership change.
+    Members(Vec<Member>),
+    /// The response to any other command.
+    Done,
+    /// The response to a change of rollback points, or to a rollback.
+    Point(PointChangeResponse),
+    /// The transaction was executed, but its response is too large. The client gets
+    /// [`Unknown::ResponseTooLarge`](raft_kv_types::error::Unknown::ResponseTooLarge).
+    TooLarge,
+    /// The response to an undo.
+    Undone {
+        /// The number of keys that it changed. If there are none, it made no revision.
+        keys: u64,
+    },
+    /// The feed that was created.
+    Feed(Box<Feed>),
+}
+wire_enum!(CommandResponse {
+    1 => Put(response), 2 => Delete(response), 3 => Txn(response), 4 => Lease { id, ttl },
+    5 => Members(members), 6 => Done, 7 => Point(reply), 8 => TooLarge, 9 => Undone { keys },
+    10 => Feed(feed),
+});
+
+/// A command in a log entry.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Proposal {
+    /// The request that waits for the response.
+    pub request: RequestId,
+    /// Set by the client if a retry must not execute the command again.
+    pub once: Option<IdempotencyKey>,
+    /// The command.
+    pub command: Command,
+}
+wire_struct!(Proposal { request, once, command });
+
+/// The data of a log entry.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct EntryData {
+    /// The proposals, in the order in which they are applied.
+    pub proposals: Vec<Proposal>,
+    /// The leader's time, in milliseconds since 1970. `None` before cluster version
+    /// [`AUTHORS`](crate::members::cluster_version::AUTHORS).
+    pub time: Option<i64>,
+}
+
+impl EntryData {
+    /// Encodes the proposals, followed by the time if there is one.
+    pub fn to_bytes(&self) -> Bytes {
+        let mut out = BytesMut::with_capacity(128);
+        self.proposals.encode(&mut out);
+        if let Some(time) = self.time {
+            time.encode(&mut out);
+        }
+        out.freeze()
+    }
+
+    /// Decodes the data of an entry. The first entry of a leader has none, which is an error here.
+    pub fn from_bytes(bytes: Bytes) -> Result<Self, Malformed> {
+        with_optional_end(bytes).map(|(proposals, time)| Self { proposals, time })
+    }
+}
+
+/// The result of a proposal.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ProposalResult {
+    /// The request that waits for it.
+    pub request: RequestId,
+    /// The revision of the store right after the proposal was applied.
+    pub revision: Revision,
+    /// The response, or why the command was rejected.
+    pub result: Result<CommandResponse, Rejection>,
+}
+
+impl Command {
+    /// Whether the command must be the only one in its entry, because it may need several batches
+    /// and no other command may be applied between them.
+    pub fn must_apply_alone(&self) -> bool {
+        match self.caller_and_command().1 {
+            Self::Point(PointChange::Rollback { .. }) => true,
+            Self::Point(PointChange::Create { at, .. }) => at.is_some(),
+            _ => false,
+        }
+    }
+
+    /// Visits the first key of each range that the command names; the empty key if the range is empty.
+    pub fn for_each_key(&self, visit: &mut dyn FnMut(KeyAccess, &Bytes)) {
+        match self.caller_and_command().1 {
+            Self::Put(request) => visit(KeyAccess::Write, &request.key),
+            Self::Delete(DeleteRequest { range, .. }) | Self::Undo(UndoRequest { range, .. }) => {
+                visit(KeyAccess::Write, range.tenant_key())
+            }
+            Self::Txn(request) => request.for_each_key(visit),
+            Self::Point(PointChange::Rollback { prefix, .. }) => {
+                visit(KeyAccess::Write, &prefix.clone().unwrap_or_default())
+            }
+            _ => {}
+        }
+    }
+
+    /// The node that sent the command over the network, if any, and the command without it.
+    pub fn node_and_command(&self) -> (Option<NodeId>, &Self) {
+        let command = if let Self::Annotated { command, .. } = self { command } else { self };
+        match command {
+            Self::From { node, command } => (Some(*node), command),
+            command => (None, command),
+        }
+    }
+
+    /// The caller with limited permissions, if any, and the innermost command.
+    pub fn caller_and_command(&self) -> (Option<&Caller>, &Self) {
+        self.node_and_command().1.inner_caller_and_command()
+    }
+
+    /// Like [`caller_and_command`](Self::caller_and_command), for the command within a
+    /// [`Command::From`].
+    pub(crate) fn inner_caller_and_command(&self) -> (Option<&Caller>, &Self) {
+        match self {
+            Self::As { caller, command } => (Some(caller), command),
+            command => (None, command),
+        }
+    }
+}
+
+/// A value that only the next build can decode.
+#[cfg(any(test, feature = "test-hooks"))]
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct FutureValue(pub u64);
+
+#[cfg(any(test, feature = "test-hooks"))]
+impl raft_kv_types::codec::Wire for FutureValue {
+    fn encode(&self, out: &mut bytes::BytesMut) {
+        self.0.encode(out);
+    }
+    fn decode(input: &mut raft_kv_types::codec::Reader) -> Result<Self, raft_kv_types::codec::Malformed> {
+        if crate::members::newer_build::runs() {
+            Ok(Self(u64::decode(input)?))
+        } else {
+            raft_kv_types::codec::malformed("unknown kind of Command")
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! The authors of revisions: identified when a proposal is applied, and stored after the changes in the
+//! records of [`Table::Log`].
+//!
+//! Only entries with a time get authors. The leader adds it once every member can read it.
+
+use std::collections::BTreeMap;
+
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{Attribution, Author, AuthorKind, Caller, CertifiedNode, NodeId, Revision, Role};
+
+use crate::command::{Command, Proposal};
+use crate::mutation;
+use crate::store::format::{LogRecord, RecordAuthors, log_key};
+use crate::store::{StateView, Table};
+
+/// The authors in the entry that is being applied.
+#[derive(Debug, Default)]
+pub struct EntryAuthors {
+    /// The time of the entry, in milliseconds since 1970.
+    time: Option<i64>,
+    /// Each author once, so that its name is read once.
+    known: Vec<Author>,
+    /// The position of the current proposal's author in `known`.
+    current: usize,
+    /// The position of the author of each revision whose record is not written yet.
+    unwritten: Vec<usize>,
+}
+
+impl EntryAuthors {
+    /// Begins the next entry. Members group entries differently, so nothing may be kept between them.
+    pub fn begin(&mut self, time: Option<i64>) {
+        self.time = time;
+        self.known.clear();
+    }
+
+    /// Makes the sender of `proposal` the author of the next revisions. `read_node` returns the record of a
+    /// node.
+    pub fn identify(
+        &mut self,
+        proposal: &Proposal,
+        read_node: impl FnOnce(NodeId) -> Result<Option<CertifiedNode>, StorageFailure>,
+    ) -> Result<(), StorageFailure> {
+        if self.time.is_none() {
+            return Ok(());
+        }
+        let member = proposal.request.origin;
+        let (caller, command) = proposal.command.caller_and_command();
+        let mut node = proposal.command.node_and_command().0.unwrap_or(member);
+        let mut user = if let Some(Caller::User { name, .. }) = caller { name.as_str() } else { "" };
+        let (mut common_name, mut reason) = ("", "");
+        if let Command::Annotated { annotation, .. } = &proposal.command {
+            (common_name, reason) = (&annotation.common_name, &annotation.reason);
+            node = annotation.node.unwrap_or(node);
+            if user.is_empty() {
+                user = &annotation.user;
+            }
+        }
+        let has_expired = matches!(command, Command::LeaseExpire { .. });
+        let node = (!has_expired && common_name.is_empty()).then_some(node);
+        let is_same = |known: &Author| {
+            (known.member, known.node) == (member, node)
+                && (node.is_some() || known.name == common_name)
+                && (known.user == user || mutation!(ConfuseAuthors))
+                && known.reason == reason
+        };
+        if let Some(position) = self.known.iter().position(is_same) {
+            self.current = position;
+            return Ok(());
+        }
+        let (kind, name) = match node.map(read_node).transpose()? {
+            None if has_expired => (AuthorKind::LeaseExpiry, String::new()),
+            None => (AuthorKind::ExternalClient, common_name.to_owned()),
+            Some(Some(record)) if record.role == Role::Manager => (AuthorKind::Member, record.name),
+            Some(Some(record)) => (AuthorKind::Client, record.name),
+            // The node was removed while the request was on its way.
+            Some(None) => (AuthorKind::Client, String::new()),
+        };
+        self.current = self.known.len();
+        self.known.push(Author { kind, user: user.into(), name, node, member, reason: reason.into() });
+        Ok(())
+    }
+
+    /// Notes that the current author has made a revision.
+    pub fn note_revision(&mut self) {
+        if self.time.is_some() {
+            self.unwritten.push(self.current);
+        }
+    }
+
+    /// Takes the authors of the revisions since the last call, for their record.
+    pub fn take(&mut self) -> Option<RecordAuthors> {
+        let time = self.time?;
+        let mut used: Vec<usize> = Vec::new();
+        let mut position_in_record = |known: usize| {
+            let position = used.iter().position(|used| *used == known).unwrap_or_else(|| {
+                used.push(known);
+                used.len() - 1
+            });
+            u8::try_from(position).expect("a record has few revisions")
+        };
+        let positions = self.unwritten.drain(..).map(&mut position_in_record).collect();
+        let authors = used.into_iter().map(|known| self.known[known].clone()).collect();
+        Some(RecordAuthors { time, authors, positions })
+    }
+}
+
+/// Returns the first record with changes of `revision`. It may already be removed if the revision is
+/// below the compacted one.
+pub fn record_of(view: &dyn StateView, revision: Revision) -> Result<Option<LogRecord>, StorageFailure> {
+    let first = view.scan(Table::Log, &log_key(revision, 0), None).next().transpose()?;
+    let record = first.map(|(key, value)| LogRecord::decode(&key, value)).transpose()?;
+    Ok(record.filter(|record| !record.changes_of(revision).is_empty()))
+}
+
+/// Reads the authors of revisions, each once, because one revision may have very many changes.
+pub struct AuthorReader<'a> {
+    view: &'a dyn StateView,
+    known: BTreeMap<Revision, Option<Attribution>>,
+}
+
+impl<'a> AuthorReader<'a> {
+    pub fn new(view: &'a dyn StateView) -> Self {
+        Self { view, known: BTreeMap::new() }
+    }
+
+    /// The author and time of a revision that is not compacted, if they were recorded.
+    pub fn of(&mut self, revision: Revision) -> Result<Option<Attribution>, StorageFailure> {
+        if let Some(known) = self.known.get(&revision) {
+            return Ok(known.clone());
+        }
+        let found = record_of(self.view, revision)?.and_then(|record| record.attribution(revision));
+        self.known.insert(revision, found.clone());
+        Ok(found)
+    }
+}

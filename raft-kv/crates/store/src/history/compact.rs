@@ -1,0 +1,162 @@
+//! Compaction, in two parts. A log entry moves the compacted revision, which immediately determines
+//! what is readable. Each member then removes the unreadable versions on its own, in small steps.
+//!
+//! A step never changes what can be read or hashed, and it keeps the versions that rollback points
+//! need. Its cost is proportional to the versions that it removes, because it scans the revisions
+//! since the last step and not the keys.
+
+use bytes::Bytes;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::{EventKind, Revision, wire_struct};
+
+use super::feeds::compaction_limit;
+use super::points::{KeptChange, has_partial_entry, keep, needs_sweep, pinned, pins, sweep};
+use crate::apply::apply_batch::ApplyBatch;
+use crate::apply::apply_error::ApplyError;
+use crate::command::CommandResponse;
+use crate::limits::COMPACT_STEP_KEYS;
+use crate::mutation;
+use crate::store::format::{
+    ChangeRecord, LogRecord, StoredValue, SupersededVersion, damaged, load, load_meta, log_key, meta,
+    past_key, split_log,
+};
+use crate::store::{StateBatch, StateView, Table};
+
+/// The compacted revision before the first compaction. As in etcd, revision 0 can still be
+/// compacted once.
+pub const NEVER: Revision = -1;
+
+/// The progress of removing old versions. Everything before this position has been removed: the
+/// records of older revisions and the versions that their changes superseded, except versions that
+/// a rollback point keeps.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct CompactionProgress {
+    /// The last revision in the record to continue with.
+    pub revision: Revision,
+    /// The part of that revision, if it has several records.
+    pub part: u32,
+    /// The number of changes in that record that have been processed.
+    pub done: u32,
+}
+wire_struct!(CompactionProgress { revision, part, done });
+
+/// Moves the compacted revision, but not past a feed. Such a compaction still succeeds, because etcd's clients
+/// know no error for it.
+pub fn compact(draft: &mut ApplyBatch, revision: Revision) -> Result<CommandResponse, ApplyError> {
+    if revision <= draft.compacted {
+        return Err(Rejection::Compacted { requested: revision, compacted: draft.compacted }.into());
+    }
+    if revision > draft.revision {
+        return Err(Rejection::FutureRevision { requested: revision, current: draft.revision }.into());
+    }
+    let limit = compaction_limit(draft)?.unwrap_or(revision);
+    draft.compacted = revision.min(limit).max(draft.compacted);
+    draft.overlay.put(Table::Meta, meta::COMPACTED, &draft.compacted);
+    Ok(CommandResponse::Done)
+}
+
+/// Returns the next batch of removals, and whether there are more. Returns `None` if nothing is
+/// left to remove.
+pub fn step(view: &dyn StateView, compacted: Revision) -> Result<Option<(StateBatch, bool)>, StorageFailure> {
+    // A partially applied entry must find the same data again when it continues.
+    if has_partial_entry(view)? {
+        return Ok(None);
+    }
+    let pins = pins(view)?;
+    if compacted > 0
+        && let Some((batch, more)) = collect_revisions(view, compacted, &pins)?
+    {
+        return Ok(Some((batch, more || needs_sweep(view)?)));
+    }
+    sweep(view, compacted, &pins)
+}
+
+/// Returns the next batch of removals for revisions up to the compacted one.
+fn collect_revisions(
+    view: &dyn StateView,
+    compacted: Revision,
+    pins: &[Revision],
+) -> Result<Option<(StateBatch, bool)>, StorageFailure> {
+    let start: CompactionProgress = load_meta(view, meta::COLLECTED)?;
+    let mut mark = start.clone();
+    let mut writes: Vec<(Table, Bytes, Option<Bytes>)> = Vec::new();
+    let mut more = false;
+    for pair in view.scan(Table::Log, &log_key(start.revision, start.part), None) {
+        if writes.len() >= COMPACT_STEP_KEYS {
+            more = true;
+            break;
+        }
+        let (key, value) = pair?;
+        let (revision, part) = split_log(&key)?;
+        let done = if (revision, part) == (start.revision, start.part) { start.done as usize } else { 0 };
+        let record = LogRecord::decode(&key, value)?;
+        let logged = &record.changes;
+        let due = logged.partition_point(|(changed, _)| *changed <= compacted);
+        if due == 0 {
+            break;
+        }
+        let Some(rest) = logged.get(done..due) else {
+            return Err(damaged(Table::Meta, "the compaction progress exceeds the compacted changes"));
+        };
+        let mut at = done;
+        for (changed, change) in rest {
+            if writes.len() >= COMPACT_STEP_KEYS {
+                break;
+            }
+            at += 1;
+            if change.superseded != 0 && !pinned(pins, change.superseded, *changed) {
+                remove_version(view, change, &mut writes)?;
+            }
+            if !pins.is_empty()
+                && let Some(by) = record.attribution(*changed)
+            {
+                let kept = KeptChange { revision: *changed, is_delete: change.kind == EventKind::Delete, by };
+                keep(pins, &change.key, &kept, &mut writes);
+            }
+            if mutation!(CollectLiveValue) {
+                writes.push((Table::Values, past_key(&change.key, *changed), None));
+            }
+            if mutation!(CompactNewestVersion) {
+                writes.push((Table::Past, past_key(&change.key, *changed), None));
+            }
+        }
+        if at < due {
+            mark = CompactionProgress { revision, part, done: at as u32 };
+            more = true;
+            break;
+        }
+        // Keep the record of the compacted revision itself, because it can still be watched.
+        if revision < compacted {
+            writes.push((Table::Log, key, None));
+            mark = CompactionProgress { revision, part: part + 1, done: 0 };
+        } else {
+            mark = CompactionProgress { revision, part, done: at as u32 };
+        }
+    }
+    if mark.revision < compacted && !more {
+        mark = CompactionProgress { revision: compacted, part: 0, done: 0 };
+    }
+    if mark == start {
+        return Ok(None);
+    }
+    writes.push((Table::Meta, Bytes::from_static(meta::COLLECTED), Some(mark.to_bytes())));
+    Ok(Some((StateBatch { writes }, more)))
+}
+
+/// Removes the version that a change superseded, and its value if that is stored separately.
+fn remove_version(
+    view: &dyn StateView,
+    change: &ChangeRecord,
+    writes: &mut Vec<(Table, Bytes, Option<Bytes>)>,
+) -> Result<(), StorageFailure> {
+    let key = past_key(&change.key, change.superseded);
+    if !change.inline {
+        let past: Option<SupersededVersion> = load(view, Table::Past, &key)?;
+        if past.is_some_and(|past| matches!(past.stored.value, StoredValue::Separate(_))) {
+            writes.push((Table::Values, key.clone(), None));
+        }
+    }
+    writes.push((Table::Past, key, None));
+    Ok(())
+}

@@ -1,0 +1,95 @@
+//! Change feeds. A feed is only a position in the history of keys; its changes are read with a watch.
+//! Compaction must not remove the changes after the position while the feed is within its limit.
+//!
+//! The positions are not keys, because each acknowledgement would then be another change to deliver.
+
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::{Feed, FeedChange, FeedState, Revision};
+
+use super::feed_list::{feeds, unknown_feed};
+use crate::apply::apply_batch::ApplyBatch;
+use crate::apply::apply_error::ApplyError;
+use crate::command::CommandResponse;
+use crate::command::field_limits::text;
+use crate::limits::{MAX_AUTH_NAME_BYTES, MAX_FEED_PREFIX_BYTES, MAX_FEEDS, MAX_NAME_BYTES};
+use crate::mutation;
+use crate::store::Table;
+use crate::store::format::meta;
+
+/// Rejects a change that exceeds a limit.
+pub fn validate(change: &FeedChange) -> Result<(), Rejection> {
+    let (FeedChange::Create(Feed { name, .. })
+    | FeedChange::Remove { name }
+    | FeedChange::Acknowledge { name, .. }) = change;
+    text("feed name", name, MAX_NAME_BYTES)?;
+    let FeedChange::Create(feed) = change else { return Ok(()) };
+    if !name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)) {
+        return Err(Rejection::invalid("feed name", "use only letters, digits, `-`, `_` and `.`"));
+    }
+    if !feed.user.is_empty() {
+        text("user", &feed.user, MAX_AUTH_NAME_BYTES)?;
+    }
+    if feed.prefix.len() > MAX_FEED_PREFIX_BYTES {
+        let why = format!("it has {} bytes, the limit is {MAX_FEED_PREFIX_BYTES}", feed.prefix.len());
+        return Err(Rejection::invalid("prefix", why));
+    }
+    if feed.position < 0 {
+        return Err(Rejection::invalid("position", "it must not be negative"));
+    }
+    if feed.max_lag < 1 {
+        return Err(Rejection::invalid("maximum lag", "it must be at least 1 revision"));
+    }
+    Ok(())
+}
+
+/// Applies a change that has been [validated](validate).
+pub fn change(draft: &mut ApplyBatch, change: &FeedChange) -> Result<CommandResponse, ApplyError> {
+    let mut all = feeds(draft.view())?;
+    let find = |name: &String| all.binary_search_by(|feed| feed.name.cmp(name));
+    let existing = |requested: Revision| match requested <= draft.revision {
+        true => Ok(requested),
+        false => Err(Rejection::FutureRevision { requested, current: draft.revision }),
+    };
+    let response = match change {
+        FeedChange::Create(feed) => {
+            let Err(at) = find(&feed.name) else {
+                return Err(Rejection::NameTaken { kind: "feed".into(), name: feed.name.clone() }.into());
+            };
+            if all.len() >= MAX_FEEDS {
+                let why = format!("the cluster already has {MAX_FEEDS} feeds; remove one first");
+                return Err(Rejection::invalid("feed", why).into());
+            }
+            let position = if feed.position == 0 { draft.revision } else { existing(feed.position)? };
+            if position < draft.compacted {
+                return Err(Rejection::Compacted { requested: position, compacted: draft.compacted }.into());
+            }
+            all.insert(at, feed.clone().position(position));
+            CommandResponse::Feed(Box::new(all[at].clone()))
+        }
+        FeedChange::Remove { name } => {
+            let at = find(name).map_err(|_| unknown_feed(name))?;
+            all.remove(at);
+            CommandResponse::Done
+        }
+        FeedChange::Acknowledge { name, id, position } => {
+            let at = find(name).map_err(|_| unknown_feed(name))?;
+            // The new feed may need changes that the reader of the old one has never seen.
+            if all[at].id != *id && !mutation!(AcknowledgeReplacedFeed) {
+                let what = format!("feed {name:?} with the ID {id:016x}; it was replaced, so read it again");
+                return Err(Rejection::ObjectNotFound { what }.into());
+            }
+            all[at].position = all[at].position.max(existing(*position)?);
+            CommandResponse::Done
+        }
+    };
+    draft.overlay.put(Table::Meta, meta::FEEDS, &all);
+    Ok(response)
+}
+
+/// The highest revision up to which feeds let the history be compacted, if they limit it.
+pub fn compaction_limit(draft: &ApplyBatch) -> Result<Option<Revision>, StorageFailure> {
+    let holds = |feed: &Feed| {
+        feed.state(draft.revision, draft.compacted) == FeedState::Healthy && !mutation!(CompactIgnoresFeeds)
+    };
+    Ok(feeds(draft.view())?.into_iter().filter(holds).map(|feed| feed.position).min())
+}

@@ -1,0 +1,142 @@
+//! The difference between a rollback point and a later revision.
+//!
+//! A rollback and the preview of it use the same function, so each key that differs here becomes
+//! exactly one event of the rollback.
+
+use bytes::Bytes;
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{
+    KeyDifference, KeyValue, LeaseId, PointDiffPage, PointDiffRequest, Revision, point_range,
+};
+
+use super::partial_entry::has_partial_entry;
+use super::records::known;
+use super::segments::ChangedSince;
+use crate::apply::apply_error::ApplyError;
+use crate::command::field_limits::key_len;
+use crate::kv::range::check_revision;
+use crate::kv::versions::{superseded_at, version_at};
+use crate::lease;
+use crate::limits::{MAX_DIFF_PAGE_BYTES, MAX_DIFF_STEPS};
+use crate::store::StateView;
+use crate::store::format::{VersionRecord, load_meta, meta};
+
+/// A key that differs, with its version at the point and the later one.
+pub struct Differing {
+    /// The version at the point.
+    pub then: Option<VersionRecord>,
+    /// The version at the later revision.
+    pub now: Option<VersionRecord>,
+}
+
+/// Compares `key` at the revision `now`, or the current one for `None`, with its state at `pin`.
+///
+/// Two versions are equal if both exist with the same value and lease. A lease of the old version
+/// that has ended is ignored.
+pub fn differing(
+    view: &dyn StateView,
+    key: &[u8],
+    pin: Revision,
+    now: Option<Revision>,
+) -> Result<Option<Differing>, StorageFailure> {
+    compare(view, key, pin, now, |then, now| same_lease(view, then, now))
+}
+
+/// Like [`differing`], but every other lease is a difference, also if the old one has ended.
+pub fn differing_exactly(
+    view: &dyn StateView,
+    key: &[u8],
+    pin: Revision,
+    now: Revision,
+) -> Result<Option<Differing>, StorageFailure> {
+    compare(view, key, pin, Some(now), |then, now| Ok(then.lease == now.lease))
+}
+
+fn compare(
+    view: &dyn StateView,
+    key: &[u8],
+    pin: Revision,
+    now: Option<Revision>,
+    same_lease: impl Fn(&VersionRecord, &VersionRecord) -> Result<bool, StorageFailure>,
+) -> Result<Option<Differing>, StorageFailure> {
+    let now = version_at(view, key, now)?;
+    if now.as_ref().is_some_and(|now| now.mod_revision <= pin) {
+        return Ok(None);
+    }
+    // The version at `now` is newer than the point, so the one at the point was superseded.
+    let then = superseded_at(view, key, pin)?.map(|(_, past)| past.stored);
+    let same = match (&then, &now) {
+        (None, None) => true,
+        (Some(then), Some(now)) => same_lease(then, now)? && same_value(view, key, then, now)?,
+        _ => false,
+    };
+    Ok((!same).then_some(Differing { then, now }))
+}
+
+/// The lease that a restored version is attached to: its own if that still exists, otherwise none.
+pub fn restored_lease(view: &dyn StateView, then: &VersionRecord) -> Result<LeaseId, StorageFailure> {
+    let lives = lease::exists(view, then.lease)? || (crate::mutation!(RestoreEndedLease) && then.lease != 0);
+    Ok(if lives { then.lease } else { 0 })
+}
+
+/// A lease that has ended since is not a difference, because it cannot be restored.
+fn same_lease(
+    view: &dyn StateView,
+    then: &VersionRecord,
+    now: &VersionRecord,
+) -> Result<bool, StorageFailure> {
+    Ok(then.lease == now.lease || (then.lease != 0 && restored_lease(view, then)? == 0))
+}
+
+fn same_value(
+    view: &dyn StateView,
+    key: &[u8],
+    then: &VersionRecord,
+    now: &VersionRecord,
+) -> Result<bool, StorageFailure> {
+    Ok(then.value_len() == now.value_len() && then.value(view, key)? == now.value(view, key)?)
+}
+
+/// Returns one page of the difference.
+pub fn diff(view: &dyn StateView, request: &PointDiffRequest) -> Result<PointDiffPage, ApplyError> {
+    for key in [&request.prefix, &request.after].into_iter().flatten() {
+        key_len(key)?;
+    }
+    let point = known(view, &request.point)?;
+    let current: Revision = load_meta(view, meta::REVISION)?;
+    check_revision(view, request.revision, current, load_meta(view, meta::COMPACTED)?)?;
+    let to = if request.revision > 0 { request.revision } else { current };
+    let at = (to != current || has_partial_entry(view)?).then_some(to);
+    let limit = if request.limit == 0 { u64::MAX } else { request.limit };
+    let range = point_range(request.prefix.as_ref());
+    let mut page = PointDiffPage { from: point.revision, to, ..PointDiffPage::default() };
+    let mut bytes = 0;
+    let mut last: Option<Bytes> = None;
+    for key in ChangedSince::new(view, point.revision, &range, request.after.as_deref())? {
+        let key = key?;
+        let full = bytes >= MAX_DIFF_PAGE_BYTES || page.counts.differing() >= limit;
+        if full || page.counts.compared >= MAX_DIFF_STEPS {
+            page.next = last;
+            break;
+        }
+        page.counts.compared += 1;
+        last = Some(key.clone());
+        let Some(found) = differing(view, &key, point.revision, at)? else { continue };
+        match (&found.then, &found.now) {
+            (None, _) => page.counts.created += 1,
+            (_, None) => page.counts.deleted += 1,
+            _ => page.counts.changed += 1,
+        }
+        if request.count_only {
+            continue;
+        }
+        let whole = |version: Option<VersionRecord>| {
+            version.map(|version| version.load(view, key.clone())).transpose()
+        };
+        let (then, now) = (whole(found.then)?, whole(found.now)?);
+        let size = |kv: &Option<KeyValue>| kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len() + 64);
+        bytes += key.len() + size(&then) + size(&now);
+        page.differences.push(KeyDifference { key, then, now });
+    }
+    Ok(page)
+}

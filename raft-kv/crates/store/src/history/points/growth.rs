@@ -1,0 +1,74 @@
+//! Computes how much a rollback would change, without executing it.
+
+use bytes::Bytes;
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::{PointChange, point_range};
+
+use super::records::{known, point};
+use super::segments::ChangedSince;
+use crate::apply::apply_error::ApplyError;
+use crate::apply::limited_view::read_limited;
+use crate::kv::versions::{superseded_at, version_at};
+use crate::limits::{MAX_CLIENT_ROLLBACK_KEYS, SKIPPED_KEYS_PER_READ, VALUE_READ_BYTES};
+use crate::store::StateView;
+use crate::store::format::VersionRecord;
+
+/// Returns the increase of the live keys and values in bytes; negative if they would shrink. 0 if
+/// `change` is not a rollback or its point does not exist.
+///
+/// Reads only records, not values, and holds one key at a time. The cost is proportional to the
+/// changes since the point.
+pub fn growth(view: &dyn StateView, change: &PointChange) -> Result<i128, StorageFailure> {
+    let PointChange::Rollback { point: name, prefix, .. } = change else { return Ok(0) };
+    let Some(point) = point(view, name)? else { return Ok(0) };
+    let mut grown = 0;
+    for key in ChangedSince::new(view, point.revision, &point_range(prefix.as_ref()), None)? {
+        let key = key?;
+        let now = version_at(view, &key, None)?;
+        if now.as_ref().is_some_and(|now| now.mod_revision <= point.revision) {
+            continue;
+        }
+        let then = superseded_at(view, &key, point.revision)?.map(|(_, past)| past.stored);
+        let size =
+            |version: Option<VersionRecord>| version.map_or(0, |it| (key.len() + it.value_len()) as i128);
+        grown += size(then) - size(now);
+    }
+    Ok(grown)
+}
+
+/// Rejects a rollback that is too large for a client that is not an administrator, because all other
+/// writes wait for it. Reads a limited number of records.
+pub fn check_client_rollback(
+    view: &dyn StateView,
+    name: &str,
+    prefix: Option<&Bytes>,
+) -> Result<(), ApplyError> {
+    let pin = known(view, name)?.revision;
+    let count = |view: &dyn StateView| {
+        let mut keys = 0;
+        for key in ChangedSince::new(view, pin, &point_range(prefix), None)? {
+            let key = key?;
+            let now = version_at(view, &key, None)?;
+            let then = superseded_at(view, &key, pin)?.map(|(_, past)| past.stored);
+            let parts = |version: Option<VersionRecord>| {
+                version.map_or(0, |version| (version.value_len() / VALUE_READ_BYTES) as u64)
+            };
+            keys += 1 + parts(then) + parts(now);
+            if keys > MAX_CLIENT_ROLLBACK_KEYS {
+                break;
+            }
+        }
+        Ok::<u64, StorageFailure>(keys)
+    };
+    // A key is recorded once for each later point since which it changed.
+    let mut records = MAX_CLIENT_ROLLBACK_KEYS * SKIPPED_KEYS_PER_READ;
+    if read_limited(view, &mut records, count)?.is_some_and(|keys| keys <= MAX_CLIENT_ROLLBACK_KEYS) {
+        return Ok(());
+    }
+    let why = format!(
+        "more than {MAX_CLIENT_ROLLBACK_KEYS} keys changed since the rollback point, where every \
+        {VALUE_READ_BYTES} bytes of a value count as another key; use a longer prefix, or ask an \
+        administrator"
+    );
+    Err(Rejection::invalid("rollback", why).into())
+}

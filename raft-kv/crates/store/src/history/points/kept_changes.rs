@@ -1,0 +1,117 @@
+//! The authors that rollback points keep when the history is compacted.
+//!
+//! The points divide the revisions into periods. For each key, the last change in each period is kept.
+//! That is the change whose result the next point or the current state contains, so the records grow
+//! like the versions that the points keep. They are in [`Table::Changed`], and local like its segments.
+
+use bytes::Bytes;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{Attribution, Revision, wire_struct};
+
+use crate::limits::COMPACT_STEP_KEYS;
+use crate::mutation;
+use crate::store::format::{decode, past_key};
+use crate::store::{StateView, Table};
+
+/// The tag of the keys, followed by the user key and the revision of the point that begins the period.
+const TAG: u8 = b'a';
+/// The key of the first record that is not removed yet, while all of them are being removed.
+const REMOVAL: &[u8] = b"b";
+
+type Writes = Vec<(Table, Bytes, Option<Bytes>)>;
+
+/// A compacted change of a key.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct KeptChange {
+    pub revision: Revision,
+    pub is_delete: bool,
+    pub by: Attribution,
+}
+wire_struct!(KeptChange { revision, is_delete, by });
+
+fn kept_key(key: &[u8], pin: Revision) -> Bytes {
+    [&[TAG], &past_key(key, pin)[..]].concat().into()
+}
+
+/// The revision of the newest point before `revision`; 0 if there is none.
+fn period(pins: &[Revision], revision: Revision) -> Revision {
+    pins[..pins.partition_point(|pin| *pin < revision)].last().copied().unwrap_or(0)
+}
+
+/// Keeps a change that is being compacted, in place of earlier ones in its period.
+pub fn keep(pins: &[Revision], key: &[u8], change: &KeptChange, writes: &mut Writes) {
+    let period = period(pins, change.revision);
+    // No point has a key that was deleted before the first one.
+    let is_needed = (period > 0 || !change.is_delete) && !mutation!(CompactKeptAuthors);
+    writes.push((Table::Changed, kept_key(key, period), is_needed.then(|| change.to_bytes())));
+}
+
+/// The records of a key with their keys in the table.
+fn records(view: &dyn StateView, key: &[u8]) -> Result<Vec<(Bytes, KeptChange)>, StorageFailure> {
+    let (from, to) = (kept_key(key, Revision::MAX), [&kept_key(key, 0)[..], b"\0"].concat());
+    let decoded = |pair: Result<(Bytes, Bytes), _>| {
+        let (record, value) = pair?;
+        Ok((record, decode(Table::Changed, value)?))
+    };
+    view.scan(Table::Changed, &from, Some(&to)).map(decoded).collect()
+}
+
+/// Returns the kept changes of a key, the newest first.
+pub fn kept_changes(view: &dyn StateView, key: &[u8]) -> Result<Vec<KeptChange>, StorageFailure> {
+    let mut changes: Vec<_> = records(view, key)?.into_iter().map(|(_, change)| change).collect();
+    changes.sort_by_key(|change| -change.revision);
+    Ok(changes)
+}
+
+/// Joins the periods of a key after points were removed.
+pub(super) fn regroup(
+    view: &dyn StateView,
+    pins: &[Revision],
+    key: &[u8],
+    writes: &mut Writes,
+) -> Result<(), StorageFailure> {
+    let mut found = records(view, key)?;
+    // Later writes replace earlier ones.
+    found.sort_by_key(|(_, change)| change.revision);
+    let mut replaced = None;
+    for (record, change) in found {
+        let target = kept_key(key, period(pins, change.revision));
+        let moves = record != target;
+        if moves {
+            writes.push((Table::Changed, record, None));
+        }
+        if moves || replaced.as_ref() == Some(&target) {
+            keep(pins, key, &change, writes);
+            replaced = Some(target);
+        }
+    }
+    Ok(())
+}
+
+/// Notes that all kept changes must be removed, because there is no point any more.
+pub(super) fn mark_for_removal(writes: &mut Writes) {
+    writes.push((Table::Changed, Bytes::from_static(REMOVAL), Some(Bytes::from_static(&[TAG]))));
+}
+
+/// Returns the next removals after [`mark_for_removal`]; `None` if there are none. They end early if a
+/// point was created since.
+pub(super) fn remove_step(view: &dyn StateView, pins: &[Revision]) -> Result<Option<Writes>, StorageFailure> {
+    let Some(from) = view.get(Table::Changed, REMOVAL)? else { return Ok(None) };
+    let (mut writes, mut next) = (Vec::new(), None);
+    for pair in view.scan(Table::Changed, &from, Some(&[TAG + 1])).take_while(|_| pins.is_empty()) {
+        let (record, _) = pair?;
+        if writes.len() >= COMPACT_STEP_KEYS {
+            next = Some(record);
+            break;
+        }
+        writes.push((Table::Changed, record, None));
+    }
+    writes.push((Table::Changed, Bytes::from_static(REMOVAL), next));
+    Ok(Some(writes))
+}
+
+/// Whether [`remove_step`] has something to do.
+pub(super) fn needs_removal(view: &dyn StateView) -> Result<bool, StorageFailure> {
+    Ok(view.get(Table::Changed, REMOVAL)?.is_some())
+}

@@ -1,0 +1,121 @@
+//! The records of rollback points, and the rule which versions they keep.
+
+use bytes::Bytes;
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::{PointOrigin, Revision, RollbackPoint, ScheduleStatus};
+
+use crate::apply::apply_error::ApplyError;
+use crate::limits::{MAX_CLIENT_POINTS, MAX_POINTS};
+use crate::mutation;
+use crate::store::format::{damaged, decode, from_ordered, load, ordered};
+use crate::store::{StateView, Table};
+
+const NAMED: &[u8] = b"name/";
+const PINS: &[u8] = b"pin/";
+const SCHEDULES: &[u8] = b"schedule/";
+
+pub(super) fn named_key(name: &str) -> Bytes {
+    [NAMED, name.as_bytes()].concat().into()
+}
+
+/// The key that marks that a point with this name has this revision.
+pub(super) fn pin_key(revision: Revision, name: &str) -> Bytes {
+    [PINS, &ordered(revision), name.as_bytes()].concat().into()
+}
+
+pub(super) fn schedule_key(name: &str) -> Bytes {
+    [SCHEDULES, name.as_bytes()].concat().into()
+}
+
+/// The first key after all keys that start with `prefix`, which must end with a slash.
+fn prefix_end(prefix: &[u8]) -> Vec<u8> {
+    let mut end = prefix.to_vec();
+    *end.last_mut().expect("no prefix is empty") += 1;
+    end
+}
+
+/// Returns the point with this name.
+pub fn point(view: &dyn StateView, name: &str) -> Result<Option<RollbackPoint>, StorageFailure> {
+    load(view, Table::Points, &named_key(name))
+}
+
+/// Like [`point`], but rejects an unknown name.
+pub fn known(view: &dyn StateView, name: &str) -> Result<RollbackPoint, ApplyError> {
+    point(view, name)?.ok_or_else(|| {
+        let what = format!("rollback point {name:?}; `raft-kv rollback-point ls` lists all points");
+        Rejection::ObjectNotFound { what }.into()
+    })
+}
+
+/// Returns all points, ordered by name.
+pub fn list(view: &dyn StateView) -> Result<Vec<RollbackPoint>, StorageFailure> {
+    view.scan(Table::Points, NAMED, Some(&prefix_end(NAMED)))
+        .map(|pair| decode(Table::Points, pair?.1))
+        .collect()
+}
+
+/// Returns all schedules, ordered by name.
+pub fn schedules(view: &dyn StateView) -> Result<Vec<ScheduleStatus>, StorageFailure> {
+    view.scan(Table::Points, SCHEDULES, Some(&prefix_end(SCHEDULES)))
+        .map(|pair| decode(Table::Points, pair?.1))
+        .collect()
+}
+
+/// Returns the revisions of all points in ascending order, each once.
+pub fn pins(view: &dyn StateView) -> Result<Vec<Revision>, StorageFailure> {
+    let mut pins = Vec::new();
+    for pair in view.scan(Table::Points, PINS, Some(&prefix_end(PINS))) {
+        let (key, _) = pair?;
+        let revision = key
+            .get(PINS.len()..PINS.len() + 8)
+            .ok_or_else(|| damaged(Table::Points, "a key is too short"))?;
+        let revision = from_ordered(Table::Points, revision)?;
+        if pins.last() != Some(&revision) {
+            pins.push(revision);
+        }
+    }
+    Ok(pins)
+}
+
+/// Whether a point has this revision.
+pub fn pin_exists(view: &dyn StateView, revision: Revision) -> Result<bool, StorageFailure> {
+    if revision <= 0 {
+        return Ok(false);
+    }
+    let (from, to) = (pin_key(revision, ""), pin_key(revision + 1, ""));
+    Ok(view.scan(Table::Points, &from, Some(&to)).next().transpose()?.is_some())
+}
+
+/// Whether a version that was created at `made` and ended at `end` is visible at one of `pins`.
+/// Compaction then keeps it.
+pub fn pinned(pins: &[Revision], made: Revision, end: Revision) -> bool {
+    if mutation!(CompactIgnoresPoints) {
+        return false;
+    }
+    let after = if mutation!(PinOffByOne) {
+        pins.partition_point(|pin| *pin <= made)
+    } else {
+        pins.partition_point(|pin| *pin < made)
+    };
+    pins.get(after).is_some_and(|pin| *pin < end)
+}
+
+/// Whether another point may be created. Points created by rollbacks do not count.
+pub(super) fn has_free_point(view: &dyn StateView) -> Result<bool, StorageFailure> {
+    let counted = |point: &&RollbackPoint| !matches!(point.origin, PointOrigin::Rollback { .. });
+    Ok(list(view)?.iter().filter(counted).count() < MAX_POINTS)
+}
+
+/// Rejects a new point of a client that is not an administrator if clients have used their share.
+/// An existing name passes, because the request may be a retry.
+pub fn check_client_limit(view: &dyn StateView, name: &str) -> Result<(), ApplyError> {
+    let requested = |point: &&RollbackPoint| point.origin == PointOrigin::Request;
+    if point(view, name)?.is_some() || list(view)?.iter().filter(requested).count() < MAX_CLIENT_POINTS {
+        return Ok(());
+    }
+    let why = format!(
+        "there are already {MAX_CLIENT_POINTS}, and only an administrator can create more; ask one to remove \
+        some, or let points end with `--expires`"
+    );
+    Err(Rejection::invalid("rollback points", why).into())
+}

@@ -1,0 +1,222 @@
+//! Commands that need several batches: rollbacks, and points at an older revision.
+//!
+//! Both process keys in a fixed order and a limited number in each step, so memory use is bounded.
+//! Each step also writes its progress. After a crash, the command continues where the last batch
+//! ended and produces the same bytes.
+//!
+//! The versions that a rollback writes belong to the next revision, which becomes current only with
+//! the last step. Until then they must be invisible, so every read of the newest state uses the
+//! current revision instead; see [`has_partial_entry`](super::has_partial_entry). Nothing else may
+//! be applied or collected between the steps.
+
+use bytes::Bytes;
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::time::from_millis;
+use raft_kv_types::{
+    Index, PointChange, PointChangeResponse, PointOrigin, Revision, RollbackPoint, RollbackResult,
+    point_range, undo_point_name,
+};
+
+use super::diff::{Differing, differing, restored_lease};
+use super::edit::{admit, place, put_undo};
+use super::partial_entry::{PartialEntry, partial_entry};
+use super::records::{known, pin_exists, pins};
+use super::segments::{ChangedSince, changed_key};
+use crate::apply::apply_batch::ApplyBatch;
+use crate::apply::apply_error::ApplyError;
+use crate::command::CommandResponse;
+use crate::limits::ROLLBACK_STEP_BYTES;
+use crate::store::Table;
+use crate::store::format::{VersionRecord, log_key, logged_changes, meta};
+use crate::{lease, mutation};
+
+/// Executes one step of the entry `index`. Returns `None` if more steps follow; the progress has
+/// then been written. Only the first step can reject the command, and a rejected command has
+/// changed nothing.
+pub fn step(
+    draft: &mut ApplyBatch,
+    change: &PointChange,
+    index: Index,
+) -> Result<Option<CommandResponse>, ApplyError> {
+    let partial_entry = partial_entry(draft.view())?;
+    assert!(
+        partial_entry.as_ref().is_none_or(|partial_entry| partial_entry.index == index),
+        "another entry is partially applied"
+    );
+    let first = partial_entry.is_none();
+    let mut partial_entry =
+        partial_entry.unwrap_or(PartialEntry { index, used: draft.used, ..PartialEntry::default() });
+    if !mutation!(QuotaForgetsSteps) {
+        draft.used = partial_entry.used;
+    }
+    if mutation!(RecountRollback) {
+        partial_entry.parts = 0;
+    }
+    let reply = match change {
+        PointChange::Rollback { point, .. } => {
+            let point = known(draft.view(), point)?;
+            rollback_step(draft, change, &point, &mut partial_entry)?.map(PointChangeResponse::RolledBack)
+        }
+        PointChange::Create { at: Some(at), .. } => {
+            if first {
+                admit(draft, change)?;
+            }
+            let done = find_changed(draft, *at, &mut partial_entry)?;
+            done.then(|| PointChangeResponse::Created(place(draft, change)))
+        }
+        _ => unreachable!("other changes fit into one batch"),
+    };
+    partial_entry.used = draft.used;
+    match &reply {
+        None => draft.overlay.put(Table::Meta, meta::PARTIAL_ENTRY, &partial_entry),
+        Some(_) if !first => draft.overlay.remove(Table::Meta, meta::PARTIAL_ENTRY),
+        Some(_) => {}
+    }
+    Ok(reply.map(CommandResponse::Point))
+}
+
+/// Executes one step of a rollback.
+fn rollback_step(
+    draft: &mut ApplyBatch,
+    change: &PointChange,
+    point: &RollbackPoint,
+    partial_entry: &mut PartialEntry,
+) -> Result<Option<RollbackResult>, ApplyError> {
+    let PointChange::Rollback { prefix, author, now, .. } = change else {
+        unreachable!("the caller passes only rollbacks");
+    };
+    let range = point_range(prefix.as_ref());
+    let before = draft.revision;
+    // The keys that the rollback changes are those that changed since the point that undoes it.
+    draft.pin(before);
+    let after = (!partial_entry.place.is_empty()).then_some(&partial_entry.place[..]);
+    let (keys, mut more) =
+        next_keys(ChangedSince::new(draft.view(), point.revision, &range, after)?, draft.step_keys)?;
+    let (many, mut bytes) = (keys.len(), 0);
+    for (at, key) in keys.into_iter().enumerate() {
+        partial_entry.place = key.clone();
+        partial_entry.compared += 1;
+        if let Some(found) = differing(draft.view(), &key, point.revision, None)? {
+            bytes += restore_key(draft, key, found)?;
+        }
+        if bytes >= ROLLBACK_STEP_BYTES && at + 1 < many {
+            more = true;
+            break;
+        }
+    }
+    let events = draft.seal_part(partial_entry.parts, more || partial_entry.parts > 0);
+    if events > 0 {
+        partial_entry.events += events;
+        partial_entry.parts += 1;
+    }
+    if more {
+        return Ok(None);
+    }
+    let mut done = RollbackResult {
+        to: point.revision,
+        revision: before,
+        compared: partial_entry.compared,
+        events: partial_entry.events,
+        undo: None,
+    };
+    if partial_entry.events == 0 {
+        draft.repin(pins(draft.view())?);
+        return Ok(Some(done));
+    }
+    draft.seal_parts();
+    if draft.output.changes.is_empty() {
+        draft.output.large.push(draft.revision);
+    }
+    done.revision = draft.revision;
+    done.undo = Some(undo_point_name(draft.revision));
+    let undo = RollbackPoint {
+        name: undo_point_name(draft.revision),
+        revision: before,
+        created: from_millis(*now),
+        expires: None,
+        author: author.clone(),
+        comment: String::new(),
+        origin: PointOrigin::Rollback { to: point.name.clone(), revision: draft.revision },
+    };
+    put_undo(draft, undo)?;
+    Ok(Some(done))
+}
+
+/// Returns the keys to process in one step, and whether there are more.
+fn next_keys(changed: ChangedSince, most: usize) -> Result<(Vec<Bytes>, bool), StorageFailure> {
+    let (mut keys, mut bytes) = (Vec::new(), 0);
+    for key in changed {
+        if keys.len() >= most || bytes >= ROLLBACK_STEP_BYTES {
+            return Ok((keys, true));
+        }
+        let key = key?;
+        bytes += key.len();
+        keys.push(key);
+    }
+    Ok((keys, false))
+}
+
+/// Restores a key, and returns how many bytes this processed.
+pub fn restore_key(draft: &mut ApplyBatch, key: Bytes, found: Differing) -> Result<usize, ApplyError> {
+    let len = |version: &Option<VersionRecord>| version.as_ref().map_or(0, VersionRecord::value_len);
+    let bytes = key.len() + len(&found.then) + len(&found.now);
+    match (found.then, found.now) {
+        (Some(then), now) => {
+            let value = then.value(draft.view(), &key)?;
+            let mut lease = restored_lease(draft.view(), &then)?;
+            if lease != 0 && !mutation!(RestoreEndedLease) {
+                let same = now.as_ref().filter(|now| now.lease == lease).map(VersionRecord::value_len);
+                match lease::check_lease_size(draft.view(), lease, &key, value.len(), same) {
+                    // Restoring the key is more important than its lease, so it is restored without
+                    // one.
+                    Err(ApplyError::Rejected(_)) => lease = 0,
+                    other => other?,
+                }
+            }
+            draft.put(key, value, lease, now)?;
+        }
+        (None, Some(_)) if mutation!(KeepCreatedSince) => {}
+        (None, Some(now)) => drop(draft.delete(key, now)?),
+        (None, None) => unreachable!("a key that exists in neither state does not differ"),
+    }
+    Ok(bytes)
+}
+
+/// Executes one step of collecting the keys that changed between an older revision and the next
+/// point, or the current revision if there is none. Returns whether it was the last step.
+fn find_changed(
+    draft: &mut ApplyBatch,
+    at: Revision,
+    partial_entry: &mut PartialEntry,
+) -> Result<bool, ApplyError> {
+    if pin_exists(draft.view(), at)? {
+        return Ok(true);
+    }
+    let newer = pins(draft.view())?.into_iter().find(|pin| *pin > at);
+    let changed = at + 1..=newer.unwrap_or(draft.revision);
+    let from = if partial_entry.place.is_empty() { log_key(at + 1, 0) } else { partial_entry.place.clone() };
+    let mut found: Vec<Bytes> = Vec::new();
+    let mut bytes = 0;
+    let mut next = None;
+    for pair in draft.view().scan(Table::Log, &from, None) {
+        let (key, value) = pair?;
+        if found.len() >= draft.step_keys || bytes >= ROLLBACK_STEP_BYTES {
+            next = Some(key);
+            break;
+        }
+        let logged = logged_changes(&key, value)?;
+        if logged.first().is_some_and(|(revision, _)| revision > changed.end()) {
+            break;
+        }
+        for (_, change) in logged.iter().filter(|(revision, _)| changed.contains(revision)) {
+            bytes += change.key.len();
+            found.push(changed_key(at, &change.key));
+        }
+    }
+    for key in found {
+        draft.overlay.put(Table::Changed, key, &());
+    }
+    let Some(next) = next else { return Ok(true) };
+    partial_entry.place = next;
+    Ok(false)
+}

@@ -1,0 +1,138 @@
+//! Scheduled rollback points and their expiry.
+//!
+//! The leader proposes the current time in an entry. What is due at that time is decided when the
+//! entry is applied, so if two leaders propose the same time, it is done only once.
+
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::time::{from_millis, to_millis};
+use raft_kv_types::{PointChangeResponse, PointOrigin, PointSchedule, RollbackPoint, ScheduleStatus};
+use time::OffsetDateTime;
+
+use super::edit;
+use super::records::{has_free_point, list, point, schedule_key, schedules};
+use crate::apply::apply_batch::ApplyBatch;
+use crate::apply::apply_error::ApplyError;
+use crate::limits::MAX_SCHEDULES;
+use crate::store::format::load;
+use crate::store::{StateView, Table};
+
+/// Whether a [`Tidy`](raft_kv_types::PointChange::Tidy) at this time would change anything.
+pub fn due(view: &dyn StateView, now: i64) -> Result<bool, StorageFailure> {
+    let expired = list(view)?.iter().any(|point| has_expired(point, now));
+    Ok(expired || !due_schedules(view, now, true)?.is_empty())
+}
+
+/// Returns the names of the schedules that are due but cannot create their points, because there are
+/// too many.
+pub fn blocked(view: &dyn StateView, now: i64) -> Result<Vec<String>, StorageFailure> {
+    due_schedules(view, now, false)
+}
+
+/// Returns the names of the schedules that are due, and that have room for a point or not.
+fn due_schedules(view: &dyn StateView, now: i64, room: bool) -> Result<Vec<String>, StorageFailure> {
+    let mut due = Vec::new();
+    for status in schedules(view)?.into_iter().filter(|status| is_due(status, now)) {
+        if has_room(view, &status.schedule)? == room {
+            due.push(status.schedule.name);
+        }
+    }
+    Ok(due)
+}
+
+/// Whether a schedule can create a point: there is a free one, or it replaces one of its own.
+fn has_room(view: &dyn StateView, schedule: &PointSchedule) -> Result<bool, StorageFailure> {
+    Ok(has_free_point(view)? || points_of(view, schedule)?.len() >= schedule.keep as usize)
+}
+
+fn points_of(view: &dyn StateView, schedule: &PointSchedule) -> Result<Vec<RollbackPoint>, StorageFailure> {
+    let origin = PointOrigin::Schedule { name: schedule.name.clone() };
+    Ok(list(view)?.into_iter().filter(|point| point.origin == origin).collect())
+}
+
+fn has_expired(point: &RollbackPoint, now: i64) -> bool {
+    point.expires.is_some_and(|expires| to_millis(expires) <= now)
+}
+
+fn is_due(status: &ScheduleStatus, now: i64) -> bool {
+    let Some(last) = status.last.map(to_millis) else { return true };
+    let every = i64::try_from(status.schedule.every.as_millis()).unwrap_or(i64::MAX);
+    // If the clock was far ahead and has been corrected, the schedule must not pause until that
+    // time.
+    now >= last.saturating_add(every) || last > now.saturating_add(every)
+}
+
+/// Stores a schedule. If one with the same name exists, the interval continues from its last point.
+pub(super) fn set(
+    draft: &mut ApplyBatch,
+    schedule: &PointSchedule,
+) -> Result<PointChangeResponse, ApplyError> {
+    let before: Option<ScheduleStatus> = load(draft.view(), Table::Points, &schedule_key(&schedule.name))?;
+    if before.is_none() && schedules(draft.view())?.len() >= MAX_SCHEDULES {
+        let why = format!("there are already {MAX_SCHEDULES}, which is the limit; remove one first");
+        return Err(Rejection::invalid("schedules", why).into());
+    }
+    let status = ScheduleStatus { schedule: schedule.clone(), last: before.and_then(|before| before.last) };
+    draft.overlay.put(Table::Points, schedule_key(&schedule.name), &status);
+    Ok(PointChangeResponse::Done)
+}
+
+/// Removes a schedule.
+pub(super) fn remove(draft: &mut ApplyBatch, name: &str) -> Result<PointChangeResponse, ApplyError> {
+    if load::<ScheduleStatus>(draft.view(), Table::Points, &schedule_key(name))?.is_none() {
+        let what = format!("schedule {name:?}; `raft-kv rollback-point ls` lists all schedules");
+        return Err(Rejection::ObjectNotFound { what }.into());
+    }
+    draft.overlay.remove(Table::Points, schedule_key(name));
+    Ok(PointChangeResponse::Done)
+}
+
+/// Removes expired points and creates those that are due.
+pub(super) fn tidy(draft: &mut ApplyBatch, now: i64) -> Result<PointChangeResponse, ApplyError> {
+    for point in list(draft.view())?.iter().filter(|point| has_expired(point, now)) {
+        edit::remove(draft, &point.name)?;
+    }
+    for status in schedules(draft.view())?.into_iter().filter(|status| is_due(status, now)) {
+        // Without room, the schedule stays due, and is tried again once there is a free point.
+        if has_room(draft.view(), &status.schedule)? {
+            run(draft, status.schedule, now)?;
+        }
+    }
+    Ok(PointChangeResponse::Done)
+}
+
+/// Creates the next point of a schedule and removes its excess points. If the name is taken, this one
+/// is skipped.
+fn run(draft: &mut ApplyBatch, schedule: PointSchedule, now: i64) -> Result<(), ApplyError> {
+    let name = format!("{}-{}", schedule.name, stamp(now));
+    if point(draft.view(), &name)?.is_none() {
+        let point = RollbackPoint {
+            name,
+            revision: draft.revision,
+            created: from_millis(now),
+            expires: None,
+            author: String::new(),
+            comment: String::new(),
+            origin: PointOrigin::Schedule { name: schedule.name.clone() },
+        };
+        edit::put(draft, &point);
+    }
+    let mut made = points_of(draft.view(), &schedule)?;
+    made.sort_by(|one, other| {
+        (one.revision, one.created, &one.name).cmp(&(other.revision, other.created, &other.name))
+    });
+    let too_many = made.len().saturating_sub(schedule.keep as usize);
+    for point in made.into_iter().take(too_many) {
+        edit::remove(draft, &point.name)?;
+    }
+    let key = schedule_key(&schedule.name);
+    draft.overlay.put(Table::Points, key, &ScheduleStatus { schedule, last: Some(from_millis(now)) });
+    Ok(())
+}
+
+/// A readable time without spaces: `20261122T100000Z`.
+fn stamp(millis: i64) -> String {
+    let Ok(at) = OffsetDateTime::from_unix_timestamp(millis / 1000) else { return millis.to_string() };
+    let (year, month, day) = at.to_calendar_date();
+    let (hour, minute, second) = at.to_hms();
+    format!("{year:04}{:02}{day:02}T{hour:02}{minute:02}{second:02}Z", u8::from(month))
+}

@@ -1,0 +1,30 @@
+//! Raising the revision, for a store that replaces another one.
+//!
+//! Clients that watched or listed the other store must not mistake the history of this one for its
+//! continuation. So the new revision has no events, and all revisions below it count as compacted.
+//! A watch or paged list that continues from an older revision gets this error and starts again.
+//! Rollback points are removed as well, because they would keep older revisions readable.
+
+use raft_kv_types::Revision;
+
+use super::points;
+use crate::apply::apply_batch::ApplyBatch;
+use crate::apply::apply_error::ApplyError;
+use crate::command::CommandResponse;
+use crate::mutation;
+use crate::store::Table;
+use crate::store::format::meta;
+
+/// Raises the revision to at least `to` and discards the history. The command has been
+/// [validated](crate::command::validate()).
+pub fn raise(draft: &mut ApplyBatch, to: Revision) -> Result<CommandResponse, ApplyError> {
+    draft.revision = draft.revision.max(to);
+    if mutation!(KeepHistoryOnRaise) {
+        return Ok(CommandResponse::Done);
+    }
+    points::remove_all(draft)?;
+    draft.used.forget_peak();
+    draft.compacted = draft.revision;
+    draft.overlay.put(Table::Meta, meta::COMPACTED, &draft.compacted);
+    Ok(CommandResponse::Done)
+}

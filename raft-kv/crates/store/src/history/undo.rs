@@ -1,0 +1,199 @@
+//! Undo: writes the keys of one revision as they were before it, in one new revision.
+//!
+//! It never overwrites a later change unless the request allows it. The preview and the undo use the
+//! same plan, so they can't disagree.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::{Caller, KeyChange, Revision, UndoPreview, UndoRequest, readable};
+
+use super::authors::AuthorReader;
+use super::key_history::{CHANGES_PER_READ, ChangedKeys, PageBuilder, Revisions, validate_keys, with_value};
+use super::points::{Differing, differing, differing_exactly, restore_key, restored_lease};
+use crate::apply::apply_batch::ApplyBatch;
+use crate::apply::apply_error::{ApplyError, split_rejection};
+use crate::auth::{AccessRequest, Authorizer};
+use crate::command::CommandResponse;
+use crate::kv::versions::{last_change, version_at};
+use crate::limits::{DELETE_KEY_BYTES, MAX_DELETE_BYTES, ORCHESTRATION_PREFIX, VALUE_READ_BYTES};
+use crate::mutation;
+use crate::store::StateView;
+
+/// The most changes of a revision that an undo searches: as many as one request can delete.
+const MAX_CHANGES: u64 = (MAX_DELETE_BYTES / DELETE_KEY_BYTES) as u64;
+
+/// A key that an undo writes.
+struct UndoStep {
+    key: Bytes,
+    /// The version to restore, and the current one.
+    versions: Differing,
+    /// The revision of a later change that the request does not allow to be overwritten.
+    conflict: Option<Revision>,
+}
+
+/// Rejects a request with invalid values.
+pub fn validate(request: &UndoRequest) -> Result<(), Rejection> {
+    if request.revision <= 1 {
+        return Err(Rejection::invalid("revision", "the first revision with changes is 2"));
+    }
+    validate_keys(&request.range)
+}
+
+/// The keys in the request's range that its revision changed, and the cost of finding them.
+fn changed_keys(view: &dyn StateView, request: &UndoRequest) -> Result<(Vec<Bytes>, u64), ApplyError> {
+    let (revision, range) = (request.revision, &request.range);
+    if range.is_single() {
+        let changed = last_change(view, &range.key, revision - 1, revision)?;
+        return Ok((changed.map(|_| range.key.clone()).into_iter().collect(), 0));
+    }
+    let (mut all, mut keys, mut searched) = (ChangedKeys::new(view, revision - 1, revision), Vec::new(), 0);
+    while let Some((_, key)) = all.next_key()? {
+        searched += 1;
+        if searched > MAX_CHANGES {
+            let why =
+                format!("it is a rollback of more than {MAX_CHANGES} keys; undo it with another rollback");
+            return Err(Rejection::invalid("revision", why).into());
+        }
+        keys.extend(range.contains(&key).then_some(key));
+    }
+    Ok((keys, searched / CHANGES_PER_READ))
+}
+
+/// The keys to write, and the cost in keys, where every [`VALUE_READ_BYTES`] of a value count as another.
+fn plan(
+    view: &dyn StateView,
+    Revisions { compacted, current }: Revisions,
+    request: &UndoRequest,
+) -> Result<(Vec<UndoStep>, u64), ApplyError> {
+    let &UndoRequest { revision, overwrite_until, .. } = request;
+    if revision > current {
+        return Err(Rejection::FutureRevision { requested: revision, current }.into());
+    }
+    if revision <= compacted {
+        let why = format!(
+            "the changes up to revision {compacted} were compacted; roll back to a rollback point instead"
+        );
+        return Err(Rejection::invalid("revision", why).into());
+    }
+    let (keys, mut cost) = changed_keys(view, request)?;
+    if keys.is_empty() {
+        let what =
+            format!("change of these keys in revision {revision}; `raft-kv history` lists their changes");
+        return Err(Rejection::ObjectNotFound { what }.into());
+    }
+    let (mut steps, mut bytes) = (Vec::new(), 0);
+    for key in keys {
+        if key.starts_with(ORCHESTRATION_PREFIX.as_bytes()) {
+            let why = format!(
+                "it changed tasks or state, which depend on each other; roll back the prefix \
+                {ORCHESTRATION_PREFIX} instead, or undo only the other keys"
+            );
+            return Err(Rejection::invalid("revision", why).into());
+        }
+        let len =
+            |at| Ok::<_, StorageFailure>(version_at(view, &key, Some(at))?.map_or(0, |it| it.value_len()));
+        let values = len(revision - 1)? + len(current)?;
+        cost += 1 + (values / VALUE_READ_BYTES) as u64;
+        bytes += key.len() + values + DELETE_KEY_BYTES;
+        if bytes > MAX_DELETE_BYTES {
+            let why = format!(
+                "its keys and values have more than {MAX_DELETE_BYTES} bytes, including {DELETE_KEY_BYTES} for \
+                each key; undo it in parts, by prefix"
+            );
+            return Err(Rejection::invalid("revision", why).into());
+        }
+        let Some(versions) = differing(view, &key, revision - 1, Some(current))? else { continue };
+        // Later changes that have canceled each other out are no conflict.
+        let later = match differing_exactly(view, &key, revision, current)? {
+            Some(_) => last_change(view, &key, revision.max(overwrite_until), current)?,
+            None => None,
+        };
+        steps.push(UndoStep { key, versions, conflict: later.filter(|_| !mutation!(UndoIgnoresConflicts)) });
+    }
+    Ok((steps, cost))
+}
+
+/// Removes the leases that have ended from the versions to restore, and those to which the caller may not
+/// attach keys. Returns the number of these versions.
+fn remove_leases(view: &dyn StateView, caller: &Caller, steps: &mut [UndoStep]) -> Result<u64, ApplyError> {
+    let (authorizer, mut usable, mut removed) = (Authorizer::of(view, caller)?, BTreeMap::new(), 0);
+    for then in steps.iter_mut().filter_map(|step| step.versions.then.as_mut()).filter(|then| then.lease != 0)
+    {
+        let is_usable = match usable.get(&then.lease) {
+            Some(known) => *known,
+            None => {
+                let allowed =
+                    split_rejection(authorizer.check(view, &AccessRequest::LeaseRenewal(then.lease)))?;
+                restored_lease(view, then)? != 0 && (allowed.is_ok() || mutation!(UndoAttachesToAnyLease))
+            }
+        };
+        usable.insert(then.lease, is_usable);
+        if !is_usable {
+            (then.lease, removed) = (0, removed + 1);
+        }
+    }
+    Ok(removed)
+}
+
+/// The number of keys that an undo reads, where every [`VALUE_READ_BYTES`] of a value count as another.
+pub fn cost(view: &dyn StateView, request: &UndoRequest) -> Result<u64, ApplyError> {
+    Ok(plan(view, Revisions::load(view)?, request)?.1)
+}
+
+/// Executes a validated undo.
+pub fn undo(draft: &mut ApplyBatch, request: &UndoRequest) -> Result<CommandResponse, ApplyError> {
+    let (mut steps, _) = plan(draft.view(), Revisions::new(draft.compacted, draft.revision), request)?;
+    let mut conflicts = steps.iter().filter_map(|step| Some((&step.key, step.conflict?)));
+    if let Some((key, changed)) = conflicts.next() {
+        return Err(Rejection::UndoConflict {
+            key: readable(key),
+            changed,
+            keys: 1 + conflicts.count() as u64,
+        }
+        .into());
+    }
+    remove_leases(draft.view(), &draft.undo_caller, &mut steps)?;
+    let keys = steps.len() as u64;
+    for UndoStep { key, versions, .. } in steps {
+        restore_key(draft, key, versions)?;
+    }
+    Ok(CommandResponse::Undone { keys })
+}
+
+/// Returns what an undo would do now.
+pub fn preview(
+    view: &dyn StateView,
+    caller: &Caller,
+    request: &UndoRequest,
+) -> Result<UndoPreview, ApplyError> {
+    validate(request)?;
+    let revisions = Revisions::load(view)?;
+    let (mut steps, _) = plan(view, revisions, request)?;
+    let keys_without_lease = remove_leases(view, caller, &mut steps)?;
+    let (keys, mut conflicting_keys) = (steps.len() as u64, 0);
+    let (mut changes, mut conflicts) = (PageBuilder::new(0), PageBuilder::new(0));
+    let mut authors = AuthorReader::new(view);
+    for UndoStep { key, versions: Differing { then, now }, conflict } in steps {
+        conflicting_keys += u64::from(conflict.is_some());
+        if let Some(revision) = conflict.filter(|_| conflicts.take_step()) {
+            let old = with_value(view, &key, version_at(view, &key, Some(request.revision))?)?;
+            let (new, by) = (with_value(view, &key, now.clone())?, authors.of(revision)?);
+            conflicts.push(KeyChange { key: key.clone(), revision, by, old, new, compacted: false });
+        }
+        if changes.take_step() {
+            let new = with_value(view, &key, then)?;
+            changes.push(KeyChange { old: with_value(view, &key, now)?, new, key, ..KeyChange::default() });
+        }
+    }
+    Ok(UndoPreview {
+        revision: revisions.current,
+        by: authors.of(request.revision)?,
+        keys,
+        changes: changes.changes,
+        keys_without_lease,
+        conflicting_keys,
+        conflicts: conflicts.changes,
+    })
+}

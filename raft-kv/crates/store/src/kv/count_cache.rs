@@ -1,0 +1,167 @@
+//! A cache for the number of keys in a range, so that paged reads do not scan the whole range for
+//! every page. A cached count is updated to another revision by the changes in between.
+//!
+//! A cached count always equals the result of a scan, or is not used. [`CountCache`] is not part of
+//! the replicated state, so it must not influence how an entry is applied.
+
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{EventKind, KeyCollector, KeyRange, RangeRequest, RangeResponse, Revision};
+
+use crate::limits::{MAX_CACHED_COUNTS, MAX_CACHED_RANGE_BYTES, MAX_COUNT_STEPS};
+use crate::mutation;
+use crate::store::format::{log_key, logged_changes};
+use crate::store::{StateView, Table};
+
+/// Smaller counts are not cached, because scanning is as fast.
+const WORTH: i64 = 64;
+
+/// The number of keys in a range at a revision.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct CachedCount {
+    /// The revision.
+    pub revision: Revision,
+    /// The number of keys in the range.
+    pub count: i64,
+}
+
+/// The number of revisions for which the count of one range is cached.
+const REVISIONS: usize = 4;
+
+/// Counts from recent responses, at most [`MAX_CACHED_COUNTS`].
+///
+/// Half of the entries are reserved for the rest of paged reads, so that a client that reads many
+/// pages does not evict the counts of others. In each half, the least recently used entry is
+/// evicted first.
+#[derive(Debug)]
+pub struct CountCache {
+    /// In order of use, the oldest first. Each pair of range and revision occurs at most once.
+    entries: Vec<CacheEntry>,
+    min_count: i64,
+}
+
+#[derive(Debug)]
+struct CacheEntry {
+    range: KeyRange,
+    one: CachedCount,
+    /// Whether this is the rest of a range, for the next page.
+    page: bool,
+}
+
+impl Default for CountCache {
+    fn default() -> Self {
+        Self::with_min_count(WORTH)
+    }
+}
+
+impl CountCache {
+    /// Creates a cache for counts of at least `least`.
+    pub fn with_min_count(least: i64) -> Self {
+        Self { entries: Vec::new(), min_count: least }
+    }
+
+    /// Returns a cached count of exactly this range, at the revision closest to `revision`, or at
+    /// the newest one if `revision` is 0 or less.
+    pub fn lookup(&mut self, range: &KeyRange, revision: Revision) -> Option<CachedCount> {
+        if range.is_single() {
+            return None;
+        }
+        let wanted = if revision > 0 { revision } else { Revision::MAX };
+        let known = self.entries.iter().enumerate().filter(|(_, known)| known.range == *range);
+        let (at, _) = known.min_by_key(|(_, known)| known.one.revision.abs_diff(wanted))?;
+        let entry = self.entries.remove(at);
+        let found = entry.one;
+        self.entries.push(entry);
+        Some(found)
+    }
+
+    /// Caches the number of keys in the range of a response at revision `at`, and the number of
+    /// keys that are left for the next page.
+    pub fn record<K: KeyCollector>(
+        &mut self,
+        request: &RangeRequest,
+        at: Revision,
+        response: &RangeResponse<K>,
+    ) {
+        if request.range.is_single() {
+            return;
+        }
+        self.remember(request.range.clone(), CachedCount { revision: at, count: response.count }, false);
+        if !response.more || request.has_filters() || !request.in_key_order() {
+            return;
+        }
+        if let Some((keys, last)) = response.kvs.last_key() {
+            let count = response.count - keys as i64;
+            self.remember(range_after(&request.range, last), CachedCount { revision: at, count }, true);
+        }
+    }
+
+    fn remember(&mut self, range: KeyRange, one: CachedCount, page: bool) {
+        if one.count < self.min_count || range.key.len() + range.end.len() > MAX_CACHED_RANGE_BYTES {
+            return;
+        }
+        let page = page || self.entries.iter().any(|known| known.page && known.range == range);
+        self.entries.retain(|known| known.range != range || known.one.revision != one.revision);
+        self.forget(REVISIONS, |known| known.range == range);
+        self.forget(MAX_CACHED_COUNTS / 2, |known| known.page == page);
+        // Copied, because a key can keep the whole message in memory that it arrived in.
+        self.entries.push(CacheEntry { range: range.with_own_memory(), one, page });
+    }
+
+    /// Evicts the oldest entry that matches `kind` if there are `most` of them.
+    fn forget(&mut self, most: usize, kind: impl Fn(&CacheEntry) -> bool) {
+        if self.entries.iter().filter(|known| kind(known)).count() >= most
+            && let Some(oldest) = self.entries.iter().position(kind)
+        {
+            self.entries.remove(oldest);
+        }
+    }
+}
+
+/// The part of `range` after `key`.
+pub fn range_after(range: &KeyRange, key: &[u8]) -> KeyRange {
+    let mut next = key.to_vec();
+    next.push(0);
+    KeyRange::span(next, range.end.clone())
+}
+
+/// Updates a cached count to the revision `to` by the changes in between. Returns `None` if that
+/// history is compacted or takes longer than a scan. `current` is the revision of `view`.
+pub fn update_count(
+    view: &dyn StateView,
+    range: &KeyRange,
+    known: CachedCount,
+    to: Revision,
+    (current, compacted): (Revision, Revision),
+) -> Result<Option<i64>, StorageFailure> {
+    if known.revision == to {
+        return Ok(Some(known.count));
+    }
+    let (low, high) = (known.revision.min(to), known.revision.max(to));
+    let mut left = MAX_COUNT_STEPS.min(known.count.max(WORTH));
+    if high > current || low + 1 < compacted || high - low > left {
+        return Ok(None);
+    }
+    let mut added = 0;
+    for pair in view.scan(Table::Log, &log_key(low + 1, 0), None) {
+        let (key, value) = pair?;
+        let logged = logged_changes(&key, value)?;
+        if logged.first().is_some_and(|(revision, _)| *revision > high) {
+            break;
+        }
+        left -= logged.len() as i64;
+        if left < 0 {
+            return Ok(None);
+        }
+        for (revision, change) in logged {
+            if !(low + 1..=high).contains(&revision) || !range.contains(&change.key) {
+                continue;
+            }
+            match change.kind {
+                EventKind::Put if change.superseded == 0 || mutation!(CountOverwrites) => added += 1,
+                EventKind::Put => {}
+                EventKind::Delete => added -= 1,
+            }
+        }
+    }
+    Ok(Some(if to > known.revision { known.count + added } else { known.count - added }))
+}

@@ -1,0 +1,188 @@
+//! A hash of the whole logical state, and a checksum of the keys up to a revision, to compare
+//! members with each other.
+//!
+//! Neither depends on local differences, such as which compacted versions a member has already
+//! removed, or how entries were grouped into batches.
+
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{ClusterId, ClusterVersion, KeyRange, Revision, SnapshotMeta};
+
+use super::value_reader::ValueReader;
+use crate::history::points::{pinned, pins};
+use crate::members::cluster_version::FIRST;
+use crate::mutation;
+use crate::store::format::{
+    StoredValue, SupersededVersion, VersionRecord, decode, load_meta, log_key, meta, past_key, split_past,
+    unescape,
+};
+use crate::store::{StateView, Table};
+
+/// Computes the hash of the state after the last applied entry. Members with the same applied index
+/// have the same hash.
+///
+/// The upper half covers the keys, the lower half everything else. It is not comparable while an
+/// entry is [partially applied](crate::read::is_partially_applied). It reads the whole store.
+pub fn hash(view: &dyn StateView) -> Result<u64, StorageFailure> {
+    let revision: Revision = load_meta(view, meta::REVISION)?;
+    let compacted: Revision = load_meta(view, meta::COMPACTED)?;
+    let cluster: ClusterId = load_meta(view, meta::CLUSTER)?;
+    let applied: SnapshotMeta = load_meta(view, meta::APPLIED)?;
+    let pins = pins(view)?;
+    let mut keys = ChecksumBuilder::default();
+    keys.add(&revision.to_le_bytes());
+    keys.add(&compacted.to_le_bytes());
+    for pair in view.scan(Table::Live, b"", None) {
+        let (key, value) = pair?;
+        keys.add(&key);
+        keys.add(&value);
+        add_value(view, &key, &decode(Table::Live, value)?, &mut keys)?;
+    }
+    for pair in view.scan(Table::Past, b"", None) {
+        let (key, value) = pair?;
+        let past: SupersededVersion = decode(Table::Past, value.clone())?;
+        if past.end > compacted || pinned(&pins, past.stored.mod_revision, past.end) {
+            keys.add(&key);
+            keys.add(&value);
+            add_value(view, &unescape(&split_past(&key)?.0)?, &past.stored, &mut keys)?;
+        }
+    }
+    table(view, Table::Log, &log_key(compacted.max(0), 0), &mut keys)?;
+    let mut rest = ChecksumBuilder::default();
+    rest.add(&cluster.0.to_le_bytes());
+    rest.add(&applied.index.to_le_bytes());
+    rest.add(&applied.term.to_le_bytes());
+    for key in [meta::USED, meta::QUOTA] {
+        rest.add(&view.get(Table::Meta, key)?.unwrap_or_default());
+    }
+    if let Some(feeds) = view.get(Table::Meta, meta::FEEDS)? {
+        rest.add(&feeds);
+    }
+    for pair in view.scan(Table::Meta, meta::TENANTS, KeyRange::prefix(meta::TENANTS).upper().as_deref()) {
+        rest.add(&pair?.1);
+    }
+    let cluster_version: ClusterVersion = load_meta(view, meta::LEVEL)?;
+    if cluster_version > FIRST {
+        rest.add(&cluster_version.to_le_bytes());
+    }
+    for one in [Table::Lease, Table::Attached, Table::Members, Table::Trust, Table::Once, Table::Points] {
+        table(view, one, b"", &mut rest)?;
+    }
+    Ok(u64::from(keys.total()) << 32 | u64::from(rest.total()))
+}
+
+/// Computes a CRC-32C checksum over all versions that are readable at some revision from
+/// `compacted` to `revision`. Versions are ordered by key, the newest first, and include the
+/// revision that ended them if that is not after `revision`.
+///
+/// The table that contains a version depends on how far the member is, so both tables are merged.
+/// Versions that ended at or before `compacted` may have been removed and are skipped.
+pub fn keys(view: &dyn StateView, revision: Revision, compacted: Revision) -> Result<u32, StorageFailure> {
+    let live = view.scan(Table::Live, b"", None).map(|pair| {
+        let (key, value) = pair?;
+        let stored: VersionRecord = decode(Table::Live, value)?;
+        Ok::<_, StorageFailure>((past_key(&key, stored.mod_revision), 0, stored))
+    });
+    let past = view.scan(Table::Past, b"", None).map(|pair| {
+        let (key, value) = pair?;
+        let past: SupersededVersion = decode(Table::Past, value)?;
+        Ok::<_, StorageFailure>((key, past.end, past.stored))
+    });
+    let (mut live, mut past) = (live.peekable(), past.peekable());
+    let mut values = ValueReader::new(view);
+    let mut sum = ChecksumBuilder::default();
+    loop {
+        let first = match (live.peek(), past.peek()) {
+            (Some(Ok((newest, ..))), Some(Ok((older, ..)))) if newest < older => live.next(),
+            (Some(Err(_)), _) | (_, None) => live.next(),
+            _ => past.next(),
+        };
+        let Some(first) = first else { return Ok(sum.total()) };
+        let (key, end, stored) = first?;
+        let gone = end != 0 && end <= compacted && !mutation!(HashRemovedVersions);
+        if gone || stored.mod_revision > revision {
+            continue;
+        }
+        let end = if end <= revision { end } else { 0 };
+        sum.add(&key);
+        for number in [stored.create_revision, stored.mod_revision, stored.version, stored.lease, end] {
+            sum.add(&number.to_le_bytes());
+        }
+        sum.add(&values.value(&unescape(&split_past(&key)?.0)?, &stored)?);
+    }
+}
+
+/// Adds a value that is stored separately from its record.
+fn add_value(
+    view: &dyn StateView,
+    key: &[u8],
+    stored: &VersionRecord,
+    sum: &mut ChecksumBuilder,
+) -> Result<(), StorageFailure> {
+    if let StoredValue::Separate(_) = stored.value {
+        sum.add(&stored.value(view, key)?);
+    }
+    Ok(())
+}
+
+fn table(
+    view: &dyn StateView,
+    table: Table,
+    from: &[u8],
+    sum: &mut ChecksumBuilder,
+) -> Result<(), StorageFailure> {
+    for pair in view.scan(table, from, None) {
+        let (key, value) = pair?;
+        sum.add(&key);
+        sum.add(&value);
+    }
+    Ok(())
+}
+
+/// The buffer size in bytes. Few calls with much data are faster than many calls with little.
+const GATHERED: usize = 4096;
+
+/// A CRC-32C checksum over several parts. Each part is preceded by its length, so that different
+/// divisions give different sums.
+#[derive(Default)]
+struct ChecksumBuilder {
+    crc: u32,
+    held: Vec<u8>,
+}
+
+impl ChecksumBuilder {
+    fn add(&mut self, part: &[u8]) {
+        self.held.extend_from_slice(&(part.len() as u64).to_le_bytes());
+        self.held.extend_from_slice(part);
+        if self.held.len() >= GATHERED {
+            self.settle();
+        }
+    }
+
+    fn settle(&mut self) {
+        self.crc = crc32c::crc32c_append(self.crc, &self.held);
+        self.held.clear();
+    }
+
+    fn total(mut self) -> u32 {
+        self.settle();
+        self.crc
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sum_is_that_of_all_bytes_however_they_are_gathered() {
+        let parts =
+            [vec![1; 3], Vec::new(), vec![2; GATHERED], vec![3; 5], vec![4; 3 * GATHERED], vec![5; 1]];
+        let (mut sum, mut all) = (ChecksumBuilder::default(), Vec::new());
+        for part in parts {
+            sum.add(&part);
+            all.extend((part.len() as u64).to_le_bytes());
+            all.extend(part);
+        }
+        assert_eq!(sum.total(), crc32c::crc32c(&all));
+    }
+}

@@ -1,0 +1,347 @@
+//! Range reads: limit, sorting, filters and count, as in etcd.
+//!
+//! Memory use is bounded by the size of the response. If all keys must be sorted and there is a
+//! limit, keys that cannot be in the response are dropped early. Values are read only for keys in
+//! the response, not for counting or filtering.
+
+use std::cmp::Ordering;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::{
+    KeyCollector, KeyValue, KeyValueRef, RangeRequest, RangeResponse, Revision, SortOrder, SortTarget,
+};
+
+use super::count_cache::range_after;
+use super::value_reader::ValueReader;
+use super::versions::{count, version_at, versions};
+use crate::apply::apply_error::ApplyError;
+use crate::apply::request_budget::{RequestBudget, response_size, too_large};
+use crate::history::points::pin_exists;
+use crate::limits::MAX_RANGE_BYTES;
+use crate::store::format::{BorrowedValue, VersionRecord, borrow_version};
+use crate::store::{StateView, Table};
+
+/// A sum over the keys that match a range request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct RangeMeasure {
+    /// The sum over the keys in the response.
+    pub sum: u64,
+    /// The number of keys in the range, regardless of the limit.
+    pub count: i64,
+    /// Whether the limit leaves out some keys.
+    pub more: bool,
+}
+
+/// Rejects a revision that cannot be read: a future one, or a compacted one that no rollback point
+/// keeps.
+pub fn check_revision(
+    view: &dyn StateView,
+    revision: Revision,
+    current: Revision,
+    compacted: Revision,
+) -> Result<(), ApplyError> {
+    if revision <= 0 {
+        return Ok(());
+    }
+    if revision > current {
+        return Err(Rejection::FutureRevision { requested: revision, current }.into());
+    }
+    if revision < compacted && !pin_exists(view, revision)? {
+        return Err(Rejection::Compacted { requested: revision, compacted }.into());
+    }
+    Ok(())
+}
+
+/// Like [`check_revision`], for a range within a transaction. As in etcd, a negative revision does
+/// not mean the current one there, but one before all readable revisions. Before the first
+/// compaction, `compacted` is -1.
+pub fn check_txn_revision(
+    view: &dyn StateView,
+    revision: Revision,
+    current: Revision,
+    compacted: Revision,
+) -> Result<(), ApplyError> {
+    if revision < 0 && revision < compacted {
+        return Err(Rejection::Compacted { requested: revision, compacted }.into());
+    }
+    check_revision(view, revision, current, compacted)
+}
+
+/// Reads the keys for `request`, whose revision has been checked, and deducts the response from
+/// `budget`. If the number of keys in the range is `known`, only the keys in the response are read.
+pub fn range(
+    view: &dyn StateView,
+    request: &RangeRequest,
+    known: Option<i64>,
+    budget: &mut RequestBudget,
+) -> Result<RangeResponse, ApplyError> {
+    let at = (request.revision > 0).then_some(request.revision);
+    if request.count_only {
+        let count = known.map_or_else(|| count(view, &request.range, at), Ok)?;
+        return Ok(RangeResponse { count, ..RangeResponse::default() });
+    }
+    let mut picked = RangeCollector::new(request);
+    let mut seen = 0;
+    let mut rest = 0;
+    for pair in versions(view, &request.range, at) {
+        let (key, stored) = pair?;
+        seen += 1;
+        picked.offer(view, &key, stored, budget.ranges())?;
+        if picked.is_complete() {
+            if known.is_none() {
+                rest = count(view, &range_after(&request.range, &key), at)?;
+            }
+            break;
+        }
+    }
+    let (kvs, more) = picked.finish(view)?;
+    for kv in &kvs {
+        budget.take(kv)?;
+    }
+    Ok(RangeResponse { kvs, more, count: known.unwrap_or(seen + rest) })
+}
+
+/// Like [`range`], at the revision `at` or the current one for `None`, and with the keys in the form
+/// `K`. Current keys that [come in order](RangeRequest::comes_in_order) are passed to it directly from the store.
+pub fn collect<K: KeyCollector>(
+    view: &dyn StateView,
+    request: &RangeRequest,
+    at: Option<Revision>,
+    known: Option<i64>,
+) -> Result<RangeResponse<K>, ApplyError> {
+    let (range, mut kvs) = (&request.range, K::default());
+    if request.count_only || !request.comes_in_order() || (at.is_some() && !range.is_single()) {
+        let request = RangeRequest { revision: at.unwrap_or(0), ..request.clone() };
+        let found = self::range(view, &request, known, &mut RequestBudget::new())?;
+        found.kvs.into_iter().for_each(|kv| kvs.add_owned(kv));
+        return Ok(RangeResponse { kvs, more: found.more, count: found.count });
+    }
+    if range.is_single() {
+        let Some(stored) = version_at(view, &range.key, at)? else {
+            return Ok(RangeResponse { kvs, more: false, count: 0 });
+        };
+        let key = range.key.clone();
+        kvs.add_owned(if request.keys_only { stored.without_value(key) } else { stored.load(view, key)? });
+        return Ok(RangeResponse { kvs, more: false, count: 1 });
+    }
+    let limit = usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
+    let (mut values, mut found, mut bytes) = (ValueReader::new(view), 0, 0_usize);
+    let mut add = |key: &[u8], record: &[u8]| -> Result<(), ApplyError> {
+        let (kv, place) = borrow_version(key, record)?;
+        let separate;
+        let value: &[u8] = match place {
+            _ if request.keys_only => &[],
+            BorrowedValue::Inline(value) => value,
+            BorrowedValue::Separate(bytes) => {
+                separate = values.separate(key, kv.mod_revision, bytes)?;
+                &separate[..]
+            }
+        };
+        bytes = bytes.saturating_add(response_size(key.len(), value.len()));
+        if bytes > MAX_RANGE_BYTES {
+            return Err(too_large().into());
+        }
+        kvs.add(KeyValueRef { value, ..kv });
+        Ok(())
+    };
+    let (mut added, mut more) = (Ok(()), false);
+    view.visit(Table::Live, &range.key, range.upper().as_deref(), &mut |key, record| {
+        more = found == limit;
+        if more {
+            return ControlFlow::Break(());
+        }
+        found += 1;
+        added = add(key, record);
+        if added.is_ok() { ControlFlow::Continue(()) } else { ControlFlow::Break(()) }
+    })?;
+    added?;
+    let count = match (known, kvs.last_key()) {
+        (Some(count), _) => count,
+        (None, Some((_, last))) if more => found as i64 + count(view, &range_after(range, last), None)?,
+        _ => found as i64,
+    };
+    Ok(RangeResponse { kvs, more, count })
+}
+
+/// Reads keys in order at the revision `at`, or at the current one for `None`. Returns at most
+/// `keys` keys and about `bytes` bytes, but at least one key, and whether there are more. Does not
+/// count the range.
+pub fn page(
+    view: &dyn StateView,
+    request: &RangeRequest,
+    at: Option<Revision>,
+    keys: usize,
+    bytes: usize,
+) -> Result<(Vec<KeyValue>, bool), StorageFailure> {
+    let mut kvs: Vec<KeyValue> = Vec::new();
+    let mut taken = 0;
+    let mut values = ValueReader::new(view);
+    for pair in versions(view, &request.range, at) {
+        let (key, stored) = pair?;
+        if kvs.len() >= keys || taken >= bytes {
+            return Ok((kvs, true));
+        }
+        let value = if request.keys_only { Bytes::new() } else { values.value(&key, &stored)? };
+        let kv = KeyValue { value, ..stored.without_value(key) };
+        taken += response_size(kv.key.len(), kv.value.len());
+        kvs.push(kv);
+    }
+    Ok((kvs, false))
+}
+
+/// Sums the result of `weigh` over the keys in the response, without reading values. `weigh` gets
+/// each key with an empty value, and the length that the value has in the response, in bytes.
+pub fn measure(
+    view: &dyn StateView,
+    request: &RangeRequest,
+    at: Option<Revision>,
+    weigh: fn(&KeyValue, u64) -> u64,
+) -> Result<RangeMeasure, StorageFailure> {
+    let limit = if request.limit > 0 { request.limit } else { i64::MAX };
+    let mut measured = RangeMeasure::default();
+    for pair in versions(view, &request.range, at) {
+        let (key, stored) = pair?;
+        measured.count += 1;
+        if measured.count > limit {
+            measured.more = true;
+        } else {
+            let value = if request.keys_only { 0 } else { stored.value_len() as u64 };
+            measured.sum += weigh(&stored.without_value(key), value);
+        }
+    }
+    Ok(measured)
+}
+
+/// Whether only the first keys of the range are sorted, one more than the limit. etcd does this if
+/// the sort target is not the key and no order is given.
+fn sorts_first(request: &RangeRequest) -> bool {
+    request.sort_target != SortTarget::Key
+        && request.sort_order == SortOrder::None
+        && request.limit > 0
+        && !request.has_filters()
+}
+
+/// A key that may be in the response.
+struct Candidate {
+    key: Bytes,
+    stored: VersionRecord,
+    /// The value, if it is the sort target.
+    value: Bytes,
+}
+
+/// Collects the keys that may be in the response.
+struct RangeCollector<'a> {
+    request: &'a RangeRequest,
+    limit: usize,
+    found: Vec<Candidate>,
+    bytes: usize,
+    more: bool,
+}
+
+impl<'a> RangeCollector<'a> {
+    fn new(request: &'a RangeRequest) -> Self {
+        let limit = match usize::try_from(request.limit) {
+            Ok(0) | Err(_) => usize::MAX,
+            Ok(limit) => limit,
+        };
+        Self { request, limit, found: Vec::new(), bytes: 0, more: false }
+    }
+
+    /// Whether further keys cannot change the response.
+    fn is_complete(&self) -> bool {
+        self.more && (self.request.in_key_order() || sorts_first(self.request))
+    }
+
+    /// The size of a candidate in memory or in the response, in bytes.
+    fn size(&self, one: &Candidate) -> usize {
+        let valued = !self.request.keys_only || self.request.sort_target == SortTarget::Value;
+        let value = if valued { one.stored.value_len() } else { 0 };
+        response_size(one.key.len(), value)
+    }
+
+    fn offer(
+        &mut self,
+        view: &dyn StateView,
+        key: &Bytes,
+        stored: VersionRecord,
+        budget: usize,
+    ) -> Result<(), ApplyError> {
+        if !passes(self.request, &stored) {
+            return Ok(());
+        }
+        if self.request.in_key_order() && self.found.len() == self.limit {
+            self.more = true;
+            return Ok(());
+        }
+        let value = match self.request.sort_target {
+            SortTarget::Value => stored.value(view, key)?,
+            _ => Bytes::new(),
+        };
+        let one = Candidate { key: key.clone(), stored, value };
+        self.bytes = self.bytes.saturating_add(self.size(&one));
+        self.found.push(one);
+        let many = self.limit.saturating_mul(2).max(1024);
+        let first = sorts_first(self.request) && self.found.len() > self.limit;
+        if first || self.found.len() >= many || self.bytes > budget {
+            self.cut();
+        }
+        // Rejected early, so that memory use never exceeds the budget.
+        if self.bytes > budget { Err(too_large().into()) } else { Ok(()) }
+    }
+
+    /// Sorts the collected keys and applies the limit.
+    fn cut(&mut self) {
+        if !self.request.in_key_order() {
+            let descend = self.request.sort_order == SortOrder::Descend;
+            let target = self.request.sort_target;
+            self.found.sort_by(|a, b| {
+                let order = compare(target, a, b);
+                if descend { order.reverse() } else { order }
+            });
+        }
+        if self.found.len() > self.limit {
+            self.found.truncate(self.limit);
+            self.more = true;
+        }
+        self.bytes = self.found.iter().map(|one| self.size(one)).fold(0, usize::saturating_add);
+    }
+
+    /// Returns the response. Values are read only now, so only for keys in the response.
+    fn finish(mut self, view: &dyn StateView) -> Result<(Vec<KeyValue>, bool), StorageFailure> {
+        self.cut();
+        let mut values = ValueReader::new(view);
+        let answer = |one: Candidate| match self.request {
+            RangeRequest { keys_only: true, .. } => Ok(one.stored.without_value(one.key)),
+            RangeRequest { sort_target: SortTarget::Value, .. } => {
+                Ok(KeyValue { value: one.value, ..one.stored.without_value(one.key) })
+            }
+            _ => {
+                let value = values.value(&one.key, &one.stored)?;
+                Ok(KeyValue { value, ..one.stored.without_value(one.key) })
+            }
+        };
+        let kvs = self.found.into_iter().map(answer).collect::<Result<_, StorageFailure>>()?;
+        Ok((kvs, self.more))
+    }
+}
+
+fn compare(target: SortTarget, a: &Candidate, b: &Candidate) -> Ordering {
+    match target {
+        SortTarget::Key => a.key.cmp(&b.key),
+        SortTarget::Version => a.stored.version.cmp(&b.stored.version),
+        SortTarget::Create => a.stored.create_revision.cmp(&b.stored.create_revision),
+        SortTarget::Mod => a.stored.mod_revision.cmp(&b.stored.mod_revision),
+        SortTarget::Value => a.value.cmp(&b.value),
+    }
+}
+
+fn passes(request: &RangeRequest, stored: &VersionRecord) -> bool {
+    let least = |bound: Revision, found: Revision| bound == 0 || found >= bound;
+    let most = |bound: Revision, found: Revision| bound == 0 || found <= bound;
+    least(request.min_mod_revision, stored.mod_revision)
+        && most(request.max_mod_revision, stored.mod_revision)
+        && least(request.min_create_revision, stored.create_revision)
+        && most(request.max_create_revision, stored.create_revision)
+}

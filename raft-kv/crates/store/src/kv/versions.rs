@@ -1,0 +1,229 @@
+//! Finds the versions of keys at a revision: the current ones in the table `Live`, older ones in
+//! `Past`. Separately stored values are not read here.
+//!
+//! A version is visible at revision R if it was created at or before R and superseded after R.
+//! Deleted keys need no tombstone, because the last version contains the revision at which it
+//! ended.
+
+use std::iter::Peekable;
+use std::ops::ControlFlow;
+
+use bytes::Bytes;
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{KeyRange, Revision};
+
+use crate::mutation;
+use crate::store::format::{
+    SupersededVersion, VersionRecord, damaged, decode, escape, load, past_key, split_past, unescape,
+};
+use crate::store::{Pairs, StateView, Table};
+
+/// The number of versions of one key that are skipped one by one before a seek is used.
+const STEPS_BEFORE_SEEK: u32 = 16;
+
+/// Keys with their versions, in ascending order of the keys.
+pub type Versions<'a> = Box<dyn Iterator<Item = Result<(Bytes, VersionRecord), StorageFailure>> + 'a>;
+
+/// Returns the version of `key` at the revision `at`, or the current one for `None`.
+pub fn version_at(
+    view: &dyn StateView,
+    key: &[u8],
+    at: Option<Revision>,
+) -> Result<Option<VersionRecord>, StorageFailure> {
+    let live: Option<VersionRecord> = load(view, Table::Live, key)?;
+    let Some(at) = at else { return Ok(live) };
+    if live.as_ref().is_some_and(|live| live.mod_revision <= at) {
+        return Ok(live);
+    }
+    Ok(superseded_at(view, key, at)?.map(|(_, past)| past.stored))
+}
+
+/// Returns the superseded version of `key` that was current at `at`, with its key in
+/// [`Table::Past`].
+pub fn superseded_at(
+    view: &dyn StateView,
+    key: &[u8],
+    at: Revision,
+) -> Result<Option<(Bytes, SupersededVersion)>, StorageFailure> {
+    let (from, to) = (past_key(key, at), past_key(key, 0));
+    let Some(pair) = view.scan(Table::Past, &from, Some(&to)).next() else { return Ok(None) };
+    let (past_key, value) = pair?;
+    let past: SupersededVersion = decode(Table::Past, value)?;
+    Ok((past.end > at || mutation!(IgnoreVersionEnd)).then_some((past_key, past)))
+}
+
+/// Returns the version of `key` that `revision` created, if it still exists.
+pub fn version_made(
+    view: &dyn StateView,
+    key: &[u8],
+    revision: Revision,
+) -> Result<Option<VersionRecord>, StorageFailure> {
+    let live: Option<VersionRecord> = load(view, Table::Live, key)?;
+    if live.as_ref().is_some_and(|live| live.mod_revision == revision) {
+        return Ok(live);
+    }
+    let past: Option<SupersededVersion> = load(view, Table::Past, &past_key(key, revision))?;
+    Ok(past.map(|past| past.stored))
+}
+
+/// Returns the revision of the last change of `key` after the revision `after` and up to `at`. `after`
+/// must not be below the compacted revision.
+pub fn last_change(
+    view: &dyn StateView,
+    key: &[u8],
+    after: Revision,
+    at: Revision,
+) -> Result<Option<Revision>, StorageFailure> {
+    let live: Option<VersionRecord> = load(view, Table::Live, key)?;
+    let last = match live.filter(|live| live.mod_revision <= at) {
+        Some(live) => live.mod_revision,
+        None => {
+            let (from, to) = (past_key(key, at), past_key(key, 0));
+            let Some(pair) = view.scan(Table::Past, &from, Some(&to)).next() else { return Ok(None) };
+            let past: SupersededVersion = decode(Table::Past, pair?.1)?;
+            // No version follows it up to `at`, so it can only have ended by a delete.
+            if past.end <= at { past.end } else { past.stored.mod_revision }
+        }
+    };
+    Ok((last > after).then_some(last))
+}
+
+/// Returns all keys in `range` with their versions at the revision `at`, or the current ones for
+/// `None`.
+pub fn versions<'a>(view: &'a dyn StateView, range: &KeyRange, at: Option<Revision>) -> Versions<'a> {
+    if range.is_single() {
+        let key = range.key.clone();
+        let found = version_at(view, &key, at).transpose();
+        return Box::new(found.map(|found| found.map(|stored| (key, stored))).into_iter());
+    }
+    let upper = range.upper();
+    if upper.as_ref().is_some_and(|upper| *upper <= range.key) {
+        return Box::new(std::iter::empty());
+    }
+    let live = view.scan(Table::Live, &range.key, upper.as_deref()).map(|pair| {
+        let (key, value) = pair?;
+        Ok((key, decode::<VersionRecord>(Table::Live, value)?))
+    });
+    let Some(at) = at else { return Box::new(live) };
+    // For each key, either its live version or one of its past versions is visible at `at`, never
+    // both.
+    let live: Versions = Box::new(
+        live.filter(move |pair| pair.as_ref().map_or(true, |(_, stored)| stored.mod_revision <= at)),
+    );
+    let past: Versions = Box::new(PastVersions::new(view, &range.key, upper.as_deref(), at));
+    Box::new(MergedVersions { left: live.peekable(), right: past.peekable() })
+}
+
+/// Counts the keys in `range` at the revision `at`, or the current ones for `None`. Does not read
+/// values.
+pub fn count(view: &dyn StateView, range: &KeyRange, at: Option<Revision>) -> Result<i64, StorageFailure> {
+    let mut count = 0;
+    if at.is_none() {
+        view.visit(Table::Live, &range.key, range.upper().as_deref(), &mut |_, _| {
+            count += 1;
+            ControlFlow::Continue(())
+        })?;
+        return Ok(count);
+    }
+    for pair in versions(view, range, at) {
+        pair?;
+        count += 1;
+    }
+    Ok(count)
+}
+
+/// Merges two ascending sources that have no key in common.
+struct MergedVersions<'a> {
+    left: Peekable<Versions<'a>>,
+    right: Peekable<Versions<'a>>,
+}
+
+impl Iterator for MergedVersions<'_> {
+    type Item = Result<(Bytes, VersionRecord), StorageFailure>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        match (self.left.peek(), self.right.peek()) {
+            // Return errors first: a failed read may hide the next key, and the caller may stop
+            // after a few keys.
+            (_, Some(Err(_))) => self.right.next(),
+            (Some(Ok((left, _))), Some(Ok((right, _)))) if right < left => self.right.next(),
+            (Some(_), _) => self.left.next(),
+            (None, _) => self.right.next(),
+        }
+    }
+}
+
+/// The superseded versions that were current at a revision.
+struct PastVersions<'a> {
+    view: &'a dyn StateView,
+    pairs: Pairs<'a>,
+    to: Option<Vec<u8>>,
+    at: Revision,
+    /// The escaped key whose newest version at or before `at` has been processed.
+    done: Bytes,
+    steps: u32,
+}
+
+impl<'a> PastVersions<'a> {
+    fn new(view: &'a dyn StateView, from: &[u8], to: Option<&[u8]>, at: Revision) -> Self {
+        let to = to.map(escape);
+        let pairs = view.scan(Table::Past, &escape(from), to.as_deref());
+        Self { view, pairs, to, at, done: Bytes::new(), steps: 0 }
+    }
+
+    /// Counts a skipped version. After several ones, seeks directly to `target`.
+    fn pass(
+        &mut self,
+        target: impl FnOnce() -> Result<Vec<u8>, StorageFailure>,
+    ) -> Result<(), StorageFailure> {
+        self.steps += 1;
+        if self.steps > STEPS_BEFORE_SEEK {
+            self.pairs = self.view.scan(Table::Past, &target()?, self.to.as_deref());
+            self.steps = 0;
+        }
+        Ok(())
+    }
+
+    fn step(&mut self, key: &Bytes, value: Bytes) -> Result<Option<(Bytes, VersionRecord)>, StorageFailure> {
+        let (escaped, made) = split_past(key)?;
+        let at = self.at;
+        if escaped == self.done {
+            self.pass(|| {
+                let mut behind = escaped.to_vec();
+                match behind.last_mut() {
+                    Some(last) => *last += 1,
+                    None => return Err(damaged(Table::Past, "a key is too short")),
+                }
+                Ok(behind)
+            })?;
+            return Ok(None);
+        }
+        if made > at {
+            self.pass(|| Ok(past_key(&unescape(&escaped)?, at).to_vec()))?;
+            return Ok(None);
+        }
+        self.steps = 0;
+        self.done = escaped.clone();
+        let past: SupersededVersion = decode(Table::Past, value)?;
+        if past.end > at || mutation!(IgnoreVersionEnd) {
+            return Ok(Some((unescape(&escaped)?, past.stored)));
+        }
+        Ok(None)
+    }
+}
+
+impl Iterator for PastVersions<'_> {
+    type Item = Result<(Bytes, VersionRecord), StorageFailure>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        loop {
+            let pair = match self.pairs.next()? {
+                Ok(pair) => pair,
+                Err(failed) => return Some(Err(failed)),
+            };
+            if let Some(found) = self.step(&pair.0, pair.1).transpose() {
+                return Some(found);
+            }
+        }
+    }
+}

@@ -1,0 +1,78 @@
+//! Granting, revoking and expiring leases. The state machine has no clock; the leader watches the
+//! time and proposes the expiry.
+//!
+//! An expiry that was decided in an earlier term than that of its entry must be rejected, because a
+//! newer leader may have renewed the lease since.
+
+use raft_kv_types::error::Rejection;
+use raft_kv_types::{LeaseId, Term};
+
+use crate::apply::apply_batch::ApplyBatch;
+use crate::apply::apply_error::ApplyError;
+use crate::command::CommandResponse;
+use crate::lease::{LeaseChange, exists, keys};
+use crate::limits::{MAX_DELETE_BYTES, MIN_LEASE_TTL};
+use crate::mutation;
+use crate::quota::{tenant_usage, tenants};
+use crate::store::Table;
+use crate::store::format::{LeaseRecord, damaged, lease_key, load};
+
+/// Grants a lease.
+pub fn grant(draft: &mut ApplyBatch, id: LeaseId, ttl: i64) -> Result<CommandResponse, ApplyError> {
+    if exists(draft.view(), id)? {
+        return Err(Rejection::LeaseExists { id }.into());
+    }
+    let (ttl, node) = (ttl.max(MIN_LEASE_TTL), draft.sender);
+    let tenants = tenants::hold_lease(draft)?;
+    draft.overlay.put(Table::Lease, lease_key(id), &LeaseRecord { ttl, held: 0, node, tenants });
+    draft.output.leases.push(LeaseChange::Granted { id, ttl, node });
+    Ok(CommandResponse::Lease { id, ttl })
+}
+
+/// Revokes a lease and deletes its keys.
+pub fn revoke(draft: &mut ApplyBatch, id: LeaseId) -> Result<CommandResponse, ApplyError> {
+    let record = load(draft.view(), Table::Lease, &lease_key(id))?.ok_or(Rejection::LeaseNotFound { id })?;
+    end(draft, id, &record)?;
+    Ok(CommandResponse::Done)
+}
+
+/// Ends the leases that the leader of term `decided` found expired. `applied` is the term of the
+/// entry. It ends as many as may be deleted at once, but at least one; the leader proposes the
+/// others again.
+pub fn expire(
+    draft: &mut ApplyBatch,
+    ids: &[LeaseId],
+    decided: Term,
+    applied: Term,
+) -> Result<CommandResponse, ApplyError> {
+    if decided != applied && !mutation!(AcceptStaleExpiry) {
+        return Err(Rejection::StaleLeader { decided, applied }.into());
+    }
+    let mut left = MAX_DELETE_BYTES as u64;
+    for (at, &id) in ids.iter().enumerate() {
+        let Some(record) = load::<LeaseRecord>(draft.view(), Table::Lease, &lease_key(id))? else { continue };
+        match left.checked_sub(record.held) {
+            None if at > 0 => break,
+            rest => left = rest.unwrap_or(0),
+        }
+        end(draft, id, &record)?;
+        draft.seal();
+    }
+    Ok(CommandResponse::Done)
+}
+
+fn end(draft: &mut ApplyBatch, id: LeaseId, record: &LeaseRecord) -> Result<(), ApplyError> {
+    for tenant in &record.tenants {
+        tenant_usage::release_lease(&mut draft.overlay, *tenant)?;
+    }
+    let keys = keys(draft.view(), id)?;
+    draft.overlay.remove(Table::Lease, lease_key(id));
+    for key in keys {
+        let stored = draft
+            .live(&key)?
+            .ok_or_else(|| damaged(Table::Attached, "a key that is attached to a lease does not exist"))?;
+        draft.delete(key, stored)?;
+    }
+    draft.output.leases.push(LeaseChange::Ended { id });
+    Ok(())
+}

@@ -1,0 +1,199 @@
+//! The limits that this crate enforces, and those of the crates below it.
+
+use std::time::Duration;
+
+pub use raft_kv_types::limits::*;
+
+// Keys, values and requests
+
+/// Maximum nesting depth of transactions.
+pub const MAX_TXN_DEPTH: usize = 8;
+/// Maximum number of keys that the conditions and ranges of one transaction may read, if the
+/// transaction goes through the log. Every [`VALUE_READ_BYTES`] of a value count as another key.
+///
+/// All members evaluate the conditions, so changing this value changes the meaning of the log.
+pub const MAX_TXN_READ_KEYS: u64 = 10_000;
+/// Size of the part of a value that counts as one more key that is read, in bytes.
+pub const VALUE_READ_BYTES: usize = 4 * 1024;
+/// Maximum amount that one request may delete, in bytes: keys, values and [`DELETE_KEY_BYTES`] for
+/// each key. A lease never holds more keys than can be deleted when it expires.
+pub const MAX_DELETE_BYTES: usize = 256 * 1024 * 1024;
+/// Memory that deleting a key needs besides the key and its value, in bytes: records in four tables
+/// and an event.
+pub const DELETE_KEY_BYTES: usize = 512;
+/// Amount by which each key that a transaction has deleted reduces what its later ranges may
+/// delete, in bytes. They skip these keys one by one.
+pub const SKIPPED_KEY_BYTES: usize = 32;
+/// Number of earlier deleted keys that cost a command as much as one key that it reads. The store
+/// keeps deleted keys for a while, and a search of their range skips them one by one.
+pub const SKIPPED_KEYS_PER_READ: u64 = 16;
+/// Maximum number of earlier deleted keys that one transaction may skip.
+pub const MAX_TXN_SKIPPED_KEYS: u64 = MAX_TXN_READ_KEYS * SKIPPED_KEYS_PER_READ;
+/// Maximum number of earlier deleted keys that any other delete, or the end of a lease, may skip.
+pub const MAX_DELETE_SKIPPED_KEYS: u64 = 5_000_000;
+/// Maximum number of clients whose last response is kept for retries.
+pub const MAX_RETRY_CLIENTS: u64 = 10_000;
+/// Maximum size of a response that is kept for retries, in bytes. A request with a larger response
+/// cannot have a retry ID.
+pub const MAX_RETRY_RESPONSE_BYTES: usize = 2 * 1024 * 1024;
+
+// Leases
+
+/// Longest time to live of a lease, in seconds; the same as in etcd.
+pub const MAX_LEASE_TTL: i64 = 9_000_000_000;
+/// Shortest time to live of a lease, in seconds. Shorter ones are raised to it.
+pub const MIN_LEASE_TTL: i64 = 2;
+/// Maximum number of leases that one log entry expires.
+pub const MAX_LEASES_PER_EXPIRY: usize = 256;
+
+// Ranges and watches
+
+/// Size of the recent events that are cached in memory for watchers, in bytes.
+pub const RECENT_CHANGES_BYTES: usize = 16 * 1024 * 1024;
+/// Maximum number of recent changes that one poll of a watcher examines. The hub is locked during
+/// the poll.
+pub const MAX_POLL_SCAN: usize = 4096;
+/// Maximum number of range counts that one node caches.
+pub const MAX_CACHED_COUNTS: usize = 256;
+/// Maximum length of the key and end of a range whose count is cached, in bytes.
+pub const MAX_CACHED_RANGE_BYTES: usize = 4 * 1024;
+/// Maximum number of revisions, and of changes, over which a cached count is updated to another
+/// revision.
+pub const MAX_COUNT_STEPS: i64 = 4096;
+
+// Members, nodes and certificates
+
+/// Maximum number of join tokens.
+pub const MAX_JOIN_TOKENS: usize = 1000;
+/// Maximum number of nodes with a certificate: members, clients and workers.
+pub const MAX_NODES: u64 = 100_000;
+/// Maximum number of expired records of nodes that one change removes.
+pub const MAX_EXPIRED_NODES_PER_CHANGE: usize = 64;
+/// By how much one change may advance the time at which records of nodes expire, in seconds. A
+/// member whose clock is ahead for a while can't remove the records of valid certificates.
+pub const MAX_EXPIRY_STEP: i64 = 24 * 3600;
+/// Maximum number of verified nodes that one change records.
+pub const MAX_VERIFIED_NODES_PER_CHANGE: usize = 256;
+/// Maximum number of secrets that one change seals again.
+pub const MAX_RESEALED_SECRETS_PER_CHANGE: usize = 256;
+/// Maximum size of a sealed secret, in bytes. The signing key of a root is the largest.
+pub const MAX_SEALED_BYTES: usize = 8 * 1024;
+/// How long a new data key waits for members that have not stored it and are not needed for a
+/// quorum, in seconds.
+pub const DATA_KEY_STORE_TIMEOUT: i64 = 5;
+/// Maximum length of the last error of a node, in bytes.
+pub const MAX_NODE_ERROR_BYTES: usize = 512;
+/// Maximum number of former clusters, in a chain of restores, whose client and worker certificates
+/// are still accepted.
+pub const MAX_PREDECESSORS: usize = 16;
+/// Maximum number of roots that are trusted at the same time: the active one and those introduced
+/// to replace it.
+pub const MAX_TRUSTED_ROOTS: usize = 4;
+/// Maximum number of remembered keys of revoked roots.
+pub const MAX_REVOKED_KEYS: usize = 64;
+/// Minimum time for which a voter is gone before a spare replaces it.
+pub const MIN_REPLACE_AFTER: Duration = Duration::from_secs(3);
+/// Maximum number of labels of a member. Their names and values are limited like the member's name.
+pub const MAX_MEMBER_LABELS: usize = 16;
+/// Maximum length of a join token's secret, in bytes.
+pub const MAX_SECRET_BYTES: usize = 256;
+
+// Users and roles
+
+/// Maximum number of users.
+pub const MAX_USERS: u64 = 10_000;
+/// Maximum number of roles.
+pub const MAX_ROLES: u64 = 10_000;
+/// Maximum number of roles of one user.
+pub const MAX_USER_ROLES: usize = 256;
+/// Maximum number of permissions of one role.
+pub const MAX_ROLE_PERMISSIONS: usize = 1024;
+
+// Quota and disk space
+
+/// The default quota of a new cluster for live keys and values, in bytes.
+pub const DEFAULT_QUOTA_BYTES: u64 = 8 * 1024 * 1024 * 1024;
+
+// Rollback points and compaction
+
+/// Maximum number of old versions that one compaction step removes between two batches of entries.
+pub const COMPACT_STEP_KEYS: usize = 1000;
+/// Maximum number of rollback points, not counting those created by rollbacks. Computing a
+/// difference opens one scan for each.
+pub const MAX_POINTS: usize = 512;
+/// Clients that are not administrators cannot create rollback points if this many were created on
+/// request. The others remain for administrators and schedules.
+pub const MAX_CLIENT_POINTS: usize = 256;
+/// Maximum number of keys that changed since a rollback point, for a rollback by a client that is not
+/// an administrator. Every [`VALUE_READ_BYTES`] of their values count as another key.
+pub const MAX_CLIENT_ROLLBACK_KEYS: u64 = 10_000;
+/// Number of rollback points created by the rollbacks of one author that are kept.
+pub const MAX_UNDO_POINTS: usize = 16;
+/// Number of rollback points created by rollbacks that are kept for all authors together.
+pub const MAX_ALL_UNDO_POINTS: usize = 64;
+/// Maximum number of schedules for rollback points.
+pub const MAX_SCHEDULES: usize = 16;
+/// Maximum number of points that one schedule keeps.
+pub const MAX_SCHEDULE_KEEP: u32 = 256;
+/// Shortest interval of a schedule, in seconds.
+pub const MIN_SCHEDULE_SECONDS: u64 = 10;
+/// Longest interval of a schedule, in seconds.
+pub const MAX_SCHEDULE_SECONDS: u64 = 366 * 24 * 3600;
+/// Maximum length of the name of a rollback point, a schedule or an author, in bytes. The names of
+/// a schedule's points are 17 bytes longer.
+pub const MAX_POINT_NAME_BYTES: usize = 128;
+/// Maximum length of the comment on a rollback point, in bytes.
+pub const MAX_POINT_COMMENT_BYTES: usize = 1024;
+/// Latest creation or expiry time of a rollback point, in milliseconds since 1970: the year 2500.
+pub const MAX_POINT_TIME: i64 = 16_725_225_600_000;
+/// Number of keys that one step of a rollback processes in one write to the store.
+///
+/// All members must use the same steps to write the same records, so changing this value changes
+/// the meaning of the log.
+pub const ROLLBACK_STEP_KEYS: usize = 1024;
+/// Size of the keys and values that one step of a rollback processes, in bytes. A single larger key
+/// has its own step. Changing this value also changes the meaning of the log.
+pub const ROLLBACK_STEP_BYTES: usize = 4 * 1024 * 1024;
+/// Maximum number of keys and folders in one page of the tree of keys.
+pub const MAX_TREE_ENTRIES: usize = 100;
+/// Maximum number of keys that are counted for a folder in the tree of keys.
+pub const MAX_COUNTED_FOLDER_KEYS: u64 = 1000;
+/// Maximum number of change feeds.
+pub const MAX_FEEDS: usize = 64;
+/// Maximum number of prefixes, users and certificates with limits of their own.
+pub const MAX_TENANTS: usize = 1024;
+/// Maximum length of such a prefix, in bytes.
+pub const MAX_TENANT_PREFIX_BYTES: usize = 1024;
+/// One log entry counts as many keys of a new prefix as this number of steps of a rollback process.
+pub const TENANT_COUNT_STEPS: usize = 4;
+/// Maximum length of the prefix of a change feed, in bytes.
+pub const MAX_FEED_PREFIX_BYTES: usize = 1024;
+/// Maximum length of the reason for a change, in bytes.
+pub const MAX_REASON_BYTES: usize = 256;
+/// Maximum number of changes that one page of the history or of a difference examines.
+pub const MAX_DIFF_STEPS: u64 = 10_000;
+/// Maximum size of the keys and values in one page of the history or of a difference, in bytes. A single
+/// larger key has its own page.
+pub const MAX_DIFF_PAGE_BYTES: usize = 1024 * 1024;
+
+// Recovery and restore
+
+/// The highest revision that the store can be raised to. It leaves as many revisions above it for
+/// later writes.
+pub const MAX_RAISED_REVISION: i64 = 1 << 62;
+
+// The Raft log and its clock
+
+/// Number of records after which a member writes what it has applied to the store, although more
+/// entries wait. Large deletes that follow one another are therefore not in memory together.
+pub const APPLY_BATCH_RECORDS: usize = 20_000;
+
+const _: () = {
+    // Each nested transaction adds two levels, a list and an operation. The outer message adds a
+    // few more.
+    assert!(2 * MAX_TXN_DEPTH + 7 <= raft_kv_types::codec::MAX_DEPTH as usize);
+    assert!(MAX_SCHEDULE_KEEP as usize <= MAX_POINTS && MAX_DIFF_PAGE_BYTES < MAX_RANGE_BYTES);
+    assert!(
+        ROLLBACK_STEP_BYTES > MAX_KEY_BYTES + 2 * MAX_VALUE_BYTES && MAX_POINT_NAME_BYTES < MAX_KEY_BYTES
+    );
+};

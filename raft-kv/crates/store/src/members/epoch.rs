@@ -1,0 +1,109 @@
+//! Recovery from permanent quorum loss: the cluster continues in a new epoch with one surviving
+//! member.
+//!
+//! Like the genesis, it is written directly to the state and not through the log, because there is
+//! no quorum. Everything except the members is kept: keys, leases, users, join tokens, roots, and
+//! the records of clients and workers.
+//!
+//! No other node may act as a manager afterwards. The new epoch must not reuse a revision or a term
+//! of the previous one. No revision may stay readable for which the previous epoch may have had
+//! other data.
+
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{CertifiedNode, ConfState, MemberRecord, Placements, Revision, SnapshotMeta, Term};
+
+use super::{member_changes, member_runs};
+use crate::apply::apply_batch::ApplyBatch;
+use crate::apply::apply_error::split_rejection;
+use crate::history::points;
+use crate::machine::PreparedBatch;
+use crate::quota::alarm;
+use crate::store::format::{load, member_key, meta};
+use crate::store::{StateStore, StateView, Table};
+use crate::{ApplyOutput, StateMachine, members, mutation, read, trust};
+
+/// The parameters of a new epoch.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct NewEpoch {
+    /// The only member, with an ID that was never used before.
+    pub member: MemberRecord,
+    /// The certificate record of the member.
+    pub node: CertifiedNode,
+    /// The term of the last entry before the new epoch. Higher than every term of the previous
+    /// epoch.
+    pub term: Term,
+    /// The first revision of the new epoch. Higher than every revision of the previous one.
+    pub revision: Revision,
+    /// The last revision that was certainly committed in the previous epoch. Later revisions may
+    /// have had other data there, so no rollback point may refer to them.
+    pub last_committed: Revision,
+}
+
+/// Returns the epoch of the cluster. It starts at 1 and increases with each recovery.
+pub fn epoch(view: &dyn StateView) -> Result<u64, StorageFailure> {
+    Ok(load(view, Table::Meta, meta::EPOCH)?.unwrap_or(1))
+}
+
+impl<S: StateStore> StateMachine<S> {
+    /// Starts a new epoch after the applied state and flushes it. The Raft log must continue after
+    /// the returned position.
+    ///
+    /// # Panics
+    /// If the ID of the member is known, the revision or the term is not higher than the current
+    /// one, or an entry is partially applied. The caller must check this.
+    pub fn begin_epoch(&mut self, new: &NewEpoch) -> Result<SnapshotMeta, StorageFailure> {
+        let store_half = self.store.view(read::is_partially_applied)?;
+        assert!(!store_half, "no entry is partially applied");
+        let known = self.store.view(|view| trust::standing(view, new.member.id))?;
+        assert_eq!(known, raft_kv_types::NodeStanding::Unknown, "the member of a new epoch has a new ID");
+        let applied = self.applied();
+        assert!(
+            new.term > applied.term && new.revision > self.revision(),
+            "the term and revision of a new \
+            epoch are higher"
+        );
+        let drafted = self.store.view(|view| -> Result<_, StorageFailure> {
+            let mut draft = self.new_draft(view);
+            remove_members(&mut draft)?;
+            start_epoch(&mut draft, new)?;
+            Ok(PreparedBatch::of(draft, applied.index + 1, new.term))
+        })?;
+        self.write_batch(drafted, &mut ApplyOutput::default())?;
+        self.store.flush()?;
+        Ok(self.applied())
+    }
+}
+
+/// Removes all members and revokes all other nodes with the role manager, such as one that was
+/// joining.
+fn remove_members(draft: &mut ApplyBatch) -> Result<(), StorageFailure> {
+    draft.output.members_changed = true;
+    if mutation!(RecoverKeepsOldMembers) {
+        return Ok(());
+    }
+    for record in members::records(draft.view())? {
+        draft.overlay.remove(Table::Members, member_key(record.id));
+        trust::revoke_member(draft, record.id, &record.name)?;
+        alarm::forget(draft, record.id)?;
+        member_runs::forget(draft, record.id)?;
+    }
+    member_changes::change_placements(draft, Placements::clear)?;
+    trust::revoke_remaining_managers(draft)
+}
+
+fn start_epoch(draft: &mut ApplyBatch, new: &NewEpoch) -> Result<(), StorageFailure> {
+    let epoch = epoch(draft.view())? + 1;
+    draft.overlay.put(Table::Meta, bytes::Bytes::from_static(meta::EPOCH), &epoch);
+    draft.overlay.remove(Table::Meta, meta::FORMING);
+    draft.overlay.put(Table::Members, member_key(new.member.id), &new.member);
+    trust::store_epoch_member(draft, &new.node)?;
+    draft.conf = ConfState { voters: vec![new.member.id], ..ConfState::default() };
+    let forgotten = split_rejection(points::remove_after(draft, new.last_committed))?;
+    forgotten.expect("listed points exist");
+    if !mutation!(RecoverReusesRevisions) {
+        draft.revision = new.revision;
+    }
+    draft.compacted = draft.revision;
+    draft.overlay.put(Table::Meta, bytes::Bytes::from_static(meta::COMPACTED), &draft.compacted);
+    Ok(())
+}

@@ -1,0 +1,197 @@
+//! Changes of the members' records.
+//!
+//! Raft decides who is a member. A committed change cannot be rejected here, so [`admit`] must pass
+//! before it is proposed. The ID of a removed member is never used again.
+
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::{
+    ConfChange, ConfState, Labels, MemberKind, MemberRecord, NodeId, Placement, Placements, SnapshotMeta,
+};
+
+use super::{member_runs, placements, upgrade};
+use crate::apply::apply_batch::ApplyBatch;
+use crate::apply::apply_error::ApplyError;
+use crate::command::{CommandResponse, field_limits};
+use crate::members::{check_one_witness, check_room, forming, ids, list, records};
+use crate::quota::alarm;
+use crate::store::format::{load, load_meta, member_key, meta};
+use crate::store::{StateView, Table};
+use crate::trust;
+
+/// Whether the ID belongs to a node that was removed and whose certificate may still be valid.
+pub fn removed(view: &dyn StateView, id: NodeId) -> Result<bool, StorageFailure> {
+    Ok(trust::revocation(view, id)?.is_some())
+}
+
+/// Stores the membership `after`, which is the result of `change` in Raft.
+pub fn config(
+    draft: &mut ApplyBatch,
+    change: &ConfChange,
+    after: ConfState,
+) -> Result<CommandResponse, ApplyError> {
+    if let ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) = change {
+        draft.overlay.put(Table::Members, member_key(record.id), record);
+    }
+    draft.conf = after;
+    if forming(draft.view())?.is_some_and(|voters| draft.conf.voters.len() as u64 >= voters) {
+        draft.overlay.remove(Table::Meta, meta::FORMING);
+    }
+    let present = ids(&draft.conf);
+    change_placements(draft, |placements| {
+        place(placements, change);
+        placements.retain(|id, _| present.contains(id));
+    })?;
+    for record in records(draft.view())? {
+        if !present.contains(&record.id) {
+            draft.overlay.remove(Table::Members, member_key(record.id));
+            trust::revoke_member(draft, record.id, &record.name)?;
+            alarm::forget(draft, record.id)?;
+            member_runs::forget(draft, record.id)?;
+        }
+    }
+    draft.output.members_changed = true;
+    Ok(CommandResponse::Members(list(draft.view(), &draft.conf)?))
+}
+
+/// Changes the placements. There is no record while all members have the default one, as in older
+/// cluster versions.
+pub fn change_placements(
+    draft: &mut ApplyBatch,
+    change: impl FnOnce(&mut Placements),
+) -> Result<(), StorageFailure> {
+    let before = placements::placements(draft.view())?;
+    let mut after = before.clone();
+    change(&mut after);
+    after.retain(|_, placement| *placement != Placement::default());
+    if after == before {
+        return Ok(());
+    }
+    if after.is_empty() {
+        draft.overlay.remove(Table::Members, placements::KEY);
+    } else {
+        draft.overlay.put(Table::Members, placements::KEY, &after);
+    }
+    draft.output.members_changed = true;
+    Ok(())
+}
+
+/// Records which members are read replicas, spares or witnesses after a change.
+fn place(placements: &mut Placements, change: &ConfChange) {
+    match change {
+        ConfChange::AddAs(record, kind) => placements.entry(record.id).or_default().kind = Some(*kind),
+        ConfChange::Promote(id) => {
+            placements.entry(*id).or_default().kind.take_if(|kind| *kind != MemberKind::Witness);
+        }
+        ConfChange::Replace { spare, voter } => {
+            let kind = placements.entry(*spare).or_default().kind.take();
+            placements.entry(*voter).or_default().kind = kind;
+        }
+        ConfChange::AddLearner(_) | ConfChange::Remove(_) | ConfChange::LeaveJoint => {}
+    }
+}
+
+/// Replaces the labels of a member.
+pub fn set_labels(
+    draft: &mut ApplyBatch,
+    id: NodeId,
+    labels: &Labels,
+) -> Result<CommandResponse, ApplyError> {
+    if load::<MemberRecord>(draft.view(), Table::Members, &member_key(id))?.is_none() {
+        return Err(Rejection::MemberNotFound { id }.into());
+    }
+    change_placements(draft, |placements| placements.entry(id).or_default().labels.clone_from(labels))?;
+    Ok(CommandResponse::Done)
+}
+
+/// Changes the name or address of a member. The address may be in use: members that exchange their
+/// addresses announce them one after the other.
+pub fn update(draft: &mut ApplyBatch, record: &MemberRecord) -> Result<CommandResponse, ApplyError> {
+    if load::<MemberRecord>(draft.view(), Table::Members, &member_key(record.id))?.is_none() {
+        return Err(Rejection::MemberNotFound { id: record.id }.into());
+    }
+    check_name(draft.view(), record)?;
+    draft.overlay.put(Table::Members, member_key(record.id), record);
+    draft.output.members_changed = true;
+    Ok(CommandResponse::Members(list(draft.view(), &draft.conf)?))
+}
+
+/// Rejects a name that another member uses.
+fn check_name(view: &dyn StateView, record: &MemberRecord) -> Result<(), ApplyError> {
+    check_unique(view, record, "name", |record| &record.name)
+}
+
+/// Rejects a name or address that another member uses.
+pub fn check_free(view: &dyn StateView, record: &MemberRecord) -> Result<(), ApplyError> {
+    check_name(view, record)?;
+    check_unique(view, record, "address", |record| &record.addr)
+}
+
+fn check_unique(
+    view: &dyn StateView,
+    record: &MemberRecord,
+    field: &str,
+    value: impl Fn(&MemberRecord) -> &String,
+) -> Result<(), ApplyError> {
+    let mut others = records(view)?.into_iter().filter(|other| other.id != record.id);
+    match others.find(|other| value(other) == value(record)) {
+        Some(other) => {
+            let (field, value) = (field.into(), value(record).clone());
+            Err(Rejection::MemberConflict { field, value, owner: other.id }.into())
+        }
+        None => Ok(()),
+    }
+}
+
+/// Rejects a new member that could not be added even after the member `old` was removed.
+pub fn admit_replacement(view: &dyn StateView, change: &ConfChange, old: NodeId) -> Result<(), ApplyError> {
+    let applied: SnapshotMeta = load_meta(view, meta::APPLIED)?;
+    upgrade::check_change(change, load_meta(view, meta::LEVEL)?)?;
+    let (mut members, mut placements) = (list(view, &applied.conf)?, placements::placements(view)?);
+    members.retain(|member| member.record.id != old);
+    placements.remove(&old);
+    check_room(&members, change.adds_replica())?;
+    Ok(check_one_witness(change, &placements)?)
+}
+
+/// Rejects a membership change that the records do not allow. Must be called before the change is
+/// proposed, on a state that contains all earlier changes.
+pub fn admit(view: &dyn StateView, change: &ConfChange) -> Result<(), ApplyError> {
+    let applied: SnapshotMeta = load_meta(view, meta::APPLIED)?;
+    let conf = applied.conf;
+    let known = ids(&conf);
+    upgrade::check_change(change, load_meta(view, meta::LEVEL)?)?;
+    match change {
+        ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) => {
+            field_limits::member(record)?;
+            if removed(view, record.id)? {
+                let why = "was removed, and its ID can't be used again; empty its data directory and let it \
+                    join again";
+                return Err(Rejection::InvalidMemberChange { id: record.id, why: why.into() }.into());
+            }
+            if conf.votes(record.id) {
+                let why = "is already a voter";
+                return Err(Rejection::InvalidMemberChange { id: record.id, why: why.into() }.into());
+            }
+            if !known.contains(&record.id) {
+                check_room(&list(view, &conf)?, change.adds_replica())?;
+            }
+            check_one_witness(change, &placements::placements(view)?)?;
+            check_free(view, record)
+        }
+        ConfChange::Promote(id) | ConfChange::Remove(id) if !known.contains(id) => {
+            Err(Rejection::MemberNotFound { id: *id }.into())
+        }
+        ConfChange::Promote(id) if !conf.learners.contains(id) => {
+            let why = "already votes; only a learner or a spare can be promoted";
+            Err(Rejection::InvalidMemberChange { id: *id, why: why.into() }.into())
+        }
+        ConfChange::Remove(id) if conf.voters.as_slice() == [*id] => {
+            let why = "it is the only voter; promote another member first";
+            Err(Rejection::MemberRequired { id: *id, why: why.into() }.into())
+        }
+        ConfChange::Promote(_)
+        | ConfChange::Remove(_)
+        | ConfChange::LeaveJoint
+        | ConfChange::Replace { .. } => Ok(()),
+    }
+}

@@ -1,0 +1,206 @@
+//! Turns a copy of a state into the initial state of another cluster with one member.
+//!
+//! Keys, leases, users and revoked nodes are kept. Members, rollback points, alarms and join tokens
+//! are removed. The revision and the term are raised above everything that the original cluster may
+//! have used. As in [`raise`](crate::history::raise_revision), the history is discarded, so clients that
+//! continue from an older revision are told that it was compacted and start again. The new cluster
+//! must never accept a node that the copy had revoked, nor a member of the original cluster.
+
+use std::collections::BTreeSet;
+
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::{
+    ClusterId, ConfState, Event, EventKind, NodeId, Placements, Revision, RevisionEvents, SnapshotMeta,
+};
+
+use super::genesis::RestoreOptions;
+use super::{member_changes, member_runs};
+use crate::apply::apply_batch::ApplyBatch;
+use crate::apply::apply_error::{ApplyError, StateResult, split_rejection};
+use crate::history::{points, raise_revision};
+use crate::limits::MAX_RAISED_REVISION;
+use crate::machine::PreparedBatch;
+use crate::quota::{active_alarms, alarm};
+use crate::store::format::{load_meta, member_key, members_end, meta};
+use crate::store::{STORE, StateStore, Table};
+use crate::{ApplyOutput, StateMachine, auth, mutation, read, trust};
+
+/// How many terms the original cluster may have used after the copy was made. The fencing tokens of
+/// the new cluster must be higher.
+const TERMS: u64 = 1 << 20;
+/// How many changes of users and roles it may have made after the copy.
+const AUTH_CHANGES: u64 = 1 << 20;
+
+/// The result of a restore.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RestoreResult {
+    /// The index and term where the log begins.
+    pub applied: SnapshotMeta,
+    /// The current revision, which is also the oldest readable one.
+    pub revision: Revision,
+    /// The revision of the copy.
+    pub before: Revision,
+    /// The cluster that the copy came from.
+    pub predecessor: ClusterId,
+}
+
+/// An error for archived changes that do not follow the state or do not reproduce it. They must be
+/// damaged.
+fn unusable_change(why: impl Into<String>) -> ApplyError {
+    ApplyError::Storage(StorageFailure::damaged("changes", why))
+}
+
+impl<S: StateStore> StateMachine<S> {
+    /// Applies the next revision again from its events, as watchers received them. Afterwards the
+    /// keys equal those at that revision, except that a key without an existing lease is not
+    /// attached to one. Nothing is flushed.
+    ///
+    /// # Errors
+    /// [`StorageFailure`] if it is not the next revision or the result would differ from the
+    /// original one.
+    pub fn replay(&mut self, change: &RevisionEvents) -> Result<(), StorageFailure> {
+        let drafted = self.store.view(|view| {
+            let redone = split_rejection((|| {
+                let mut draft = self.new_draft(view);
+                if points::has_partial_entry(view)?
+                    || change.revision != draft.next()
+                    || change.events.is_empty()
+                {
+                    return Err(unusable_change(format!(
+                        "revision {} does not follow revision {}",
+                        change.revision, draft.revision
+                    )));
+                }
+                for event in &change.events {
+                    replay_event(&mut draft, event)?;
+                }
+                draft.seal();
+                Ok(PreparedBatch::of(draft, self.state.applied.index, self.state.applied.term))
+            })())?;
+            Ok::<_, StorageFailure>(redone.expect("no command is executed that could be rejected"))
+        })?;
+        self.write_batch(drafted, &mut ApplyOutput::default())
+    }
+}
+
+fn replay_event(draft: &mut ApplyBatch, event: &Event) -> Result<(), ApplyError> {
+    let Event { kind, kv, .. } = event;
+    let before = draft.live(&kv.key)?;
+    match (kind, before) {
+        (EventKind::Delete, Some(before)) => {
+            draft.delete(kv.key.clone(), before)?;
+            Ok(())
+        }
+        (EventKind::Delete, None) => Err(unusable_change("a deleted key does not exist")),
+        (EventKind::Put, before) => {
+            let lease = if read::lease(draft.view(), kv.lease)?.is_some() { kv.lease } else { 0 };
+            draft.put(kv.key.clone(), kv.value.clone(), lease, before)?;
+            let made = draft.live(&kv.key)?.map(|now| (now.create_revision, now.mod_revision, now.version));
+            match made == Some((kv.create_revision, kv.mod_revision, kv.version)) {
+                true => Ok(()),
+                false => Err(unusable_change("the revisions of a key would differ from the original ones")),
+            }
+        }
+    }
+}
+
+/// Rejects a raise that is not positive or leaves too few revisions.
+pub fn check_raise(revision: Revision, raise: Revision) -> Result<Revision, Rejection> {
+    let to = revision.checked_add(raise).filter(|to| raise > 0 && *to <= MAX_RAISED_REVISION);
+    to.ok_or_else(|| {
+        let most = MAX_RAISED_REVISION.saturating_sub(revision);
+        Rejection::invalid("revision increase", format!("{raise} is not from 1 to {most}"))
+    })
+}
+
+impl<S: StateStore> StateMachine<S> {
+    /// Turns the copy in `store` into the initial state of another cluster and flushes it. Nothing
+    /// else may use the store. After a crash during this function the store is unusable, and the
+    /// copy must be provided again.
+    pub fn restore(store: &S, plan: &RestoreOptions) -> StateResult<RestoreResult> {
+        let Some(machine) = Self::open(store.clone())? else {
+            return Err(StorageFailure::damaged(STORE, "the copy contains no state"));
+        };
+        let drafted = store.view(|view| {
+            split_rejection((|| {
+                if points::has_partial_entry(view)? {
+                    let why = "it was created during a rollback; create another one";
+                    return Err(ApplyError::Rejected(Rejection::invalid("copy", why)));
+                }
+                let before = machine.revision();
+                check_raise(before, plan.raise)?;
+                let mut draft = machine.new_draft(view);
+                replace_cluster(&mut draft, plan)?;
+                if !mutation!(RestoreKeepsRevision) {
+                    raise_revision::raise(&mut draft, before + plan.raise)?;
+                }
+                let SnapshotMeta { index, term, .. } = machine.applied();
+                let restored = RestoreResult {
+                    applied: SnapshotMeta { index, term: term + TERMS, conf: draft.conf.clone() },
+                    revision: draft.revision,
+                    before,
+                    predecessor: machine.cluster,
+                };
+                Ok((PreparedBatch::of(draft, index, term + TERMS).batch, restored))
+            })())
+        })?;
+        match drafted {
+            Err(rejection) => Ok(Err(rejection)),
+            Ok((batch, restored)) => {
+                store.write(batch)?;
+                store.flush()?;
+                Ok(Ok(restored))
+            }
+        }
+    }
+}
+
+fn replace_cluster(draft: &mut ApplyBatch, plan: &RestoreOptions) -> Result<(), ApplyError> {
+    let old: ClusterId = load_meta(draft.view(), meta::CLUSTER)?;
+    assert!(
+        plan.cluster.0 != 0 && plan.cluster != old && plan.member.id.0 != 0,
+        "a new cluster has a new \
+        ID"
+    );
+    draft.overlay.put(Table::Meta, bytes::Bytes::from_static(meta::CLUSTER), &plan.cluster);
+    draft.overlay.remove(Table::Meta, meta::FORMING);
+    let members: BTreeSet<NodeId> = read::members(draft.view())?.iter().map(|it| it.record.id).collect();
+    let (from, to) = (member_key(NodeId(0)), members_end());
+    let keys: Vec<_> = draft
+        .view()
+        .scan(Table::Members, &from, Some(&to))
+        .map(|pair| pair.map(|(key, _)| key))
+        .collect::<Result<_, StorageFailure>>()?;
+    keys.into_iter().for_each(|key| draft.overlay.remove(Table::Members, key));
+    for (id, _) in active_alarms::alarms(draft.view())? {
+        alarm::forget(draft, id)?;
+    }
+    for (id, _) in member_runs::runs(draft.view())? {
+        member_runs::forget(draft, id)?;
+    }
+    member_changes::change_placements(draft, Placements::clear)?;
+    draft.conf = ConfState { voters: vec![plan.member.id], ..ConfState::default() };
+    let gone = members.iter().chain(&plan.without).copied().collect();
+    trust::restore(draft, old, plan, &gone)?;
+    draft.overlay.put(Table::Members, member_key(plan.member.id), &plan.member);
+    users(draft, plan)?;
+    Ok(())
+}
+
+/// Keeps the users with their roles. If the passwords cannot be decrypted, they are removed, and
+/// users must authenticate by certificate until they get a new password.
+fn users(draft: &mut ApplyBatch, plan: &RestoreOptions) -> Result<(), StorageFailure> {
+    let mut status = auth::status(draft.view())?;
+    status.revision += AUTH_CHANGES;
+    if !status.token_key.0.is_empty() {
+        status.token_key = plan.token_key.clone();
+    }
+    if plan.fresh.is_some() {
+        for (name, mut record) in auth::users(draft.view())? {
+            record.password = None;
+            draft.overlay.put(Table::Trust, auth::user_key(&name), &record);
+        }
+    }
+    draft.overlay.put(Table::Trust, auth::status_key(), &status);
+    Ok(())
+}

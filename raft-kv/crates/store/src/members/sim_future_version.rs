@@ -1,0 +1,40 @@
+//! Simulates the next build for upgrade tests: a command that no older build can decode, and an
+//! existing command that it executes differently. Both write a value to the state, which members
+//! compare. Also creates the state that a build without cluster versions leaves.
+//!
+//! Only compiled with the feature `test-hooks`.
+
+use bytes::Bytes;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::StorageFailure;
+
+use super::cluster_version::{FIRST, NEWEST, supported};
+use crate::apply::apply_batch::ApplyBatch;
+use crate::apply::apply_error::ApplyError;
+use crate::command::{CommandResponse, FutureValue};
+use crate::store::format::{load, meta};
+use crate::store::{StateBatch, StateStore, Table};
+
+/// The key of the value, after the members, alarms and runs.
+const KEY: &[u8] = &[9];
+
+/// Changes a new state to that of a build without cluster versions.
+pub fn set_first_cluster_version(store: &impl StateStore) -> Result<(), StorageFailure> {
+    let cluster_version = (Table::Meta, Bytes::from_static(meta::LEVEL), Some(FIRST.to_bytes()));
+    store.write(StateBatch { writes: vec![cluster_version] })?;
+    store.flush()
+}
+
+/// Executes the new command.
+pub fn mark(draft: &mut ApplyBatch, mark: FutureValue) -> Result<CommandResponse, ApplyError> {
+    let before: u64 = load(draft.view(), Table::Members, KEY)?.unwrap_or_default();
+    draft.overlay.put(Table::Members, KEY, &(before.rotate_left(5) ^ mark.0));
+    Ok(CommandResponse::Done)
+}
+
+/// Executes a command that has no effect in older builds.
+pub fn noop(draft: &mut ApplyBatch) -> Result<CommandResponse, ApplyError> {
+    let cluster_version =
+        if crate::mutation!(ApplyUnsupportedVersion) { supported() } else { draft.cluster_version };
+    if cluster_version > NEWEST { mark(draft, FutureValue(1)) } else { Ok(CommandResponse::Done) }
+}

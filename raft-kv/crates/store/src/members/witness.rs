@@ -1,0 +1,85 @@
+//! The part of the log and of the state that a witness has: members, certificates and users, but no keys,
+//! leases or history.
+//!
+//! The commands that it gets must depend only on the records that it has, and no other command may change
+//! these. It then computes the same records as every other member.
+
+use bytes::Bytes;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{NodeId, witness_in};
+
+use super::placements::placements;
+use crate::command::{Command, EntryData};
+use crate::history::compact::{CompactionProgress, NEVER};
+use crate::mutation;
+use crate::quota::live_usage::LiveUsage;
+use crate::store::format::meta;
+use crate::store::{StateBatch, StateView, Table};
+
+/// Whether a witness applies this command.
+pub fn applies(command: &Command) -> bool {
+    match command {
+        Command::As { command, .. } | Command::From { command, .. } | Command::Annotated { command, .. } => {
+            applies(command)
+        }
+        Command::MemberUpdate(_)
+        | Command::MemberLabels { .. }
+        | Command::Trust(_)
+        | Command::Auth(_)
+        | Command::Alarm(_)
+        | Command::RecordRun { .. }
+        | Command::RaiseClusterVersion { .. }
+        | Command::Noop => true,
+        #[cfg(any(test, feature = "test-hooks"))]
+        Command::FutureCommand { .. } => true,
+        Command::Put(_) => mutation!(WitnessGetsValues),
+        Command::Delete(_)
+        | Command::Txn(_)
+        | Command::Compact { .. }
+        | Command::LeaseGrant { .. }
+        | Command::LeaseRevoke { .. }
+        | Command::LeaseExpire { .. }
+        | Command::Point(_)
+        | Command::Quota { .. }
+        | Command::RaiseRevision { .. }
+        | Command::Undo(_)
+        | Command::Feed(_)
+        | Command::Tenant(_) => false,
+    }
+}
+
+/// The data of a log entry with only the proposals that a witness applies; empty if there are none.
+pub fn reduce_entry(data: &Bytes) -> Bytes {
+    // The first entry of a leader has no data.
+    let mut entry = EntryData::from_bytes(data.clone()).unwrap_or_default();
+    entry.proposals.retain(|proposal| applies(&proposal.command));
+    if entry.proposals.is_empty() { Bytes::new() } else { entry.to_bytes() }
+}
+
+/// The state of a witness after the same entry as `view`.
+pub fn reduce_state(view: &dyn StateView) -> Result<StateBatch, StorageFailure> {
+    let without_keys = [
+        (meta::REVISION, 1i64.to_bytes()),
+        (meta::COMPACTED, NEVER.to_bytes()),
+        (meta::COLLECTED, CompactionProgress::default().to_bytes()),
+        (meta::USED, LiveUsage::default().to_bytes()),
+        (meta::QUOTA, None::<u64>.to_bytes()),
+    ];
+    let mut writes = Vec::from(without_keys.map(|(key, value)| (Table::Meta, key.into(), Some(value))));
+    for key in [meta::LEVEL, meta::APPLIED, meta::CLUSTER, meta::EPOCH, meta::FORMING, meta::ERASE_TO] {
+        writes.extend(view.get(Table::Meta, key)?.map(|value| (Table::Meta, key.into(), Some(value))));
+    }
+    for table in [Table::Members, Table::Trust] {
+        for pair in view.scan(table, b"", None) {
+            let (key, value) = pair?;
+            writes.push((table, key, Some(value)));
+        }
+    }
+    Ok(StateBatch { writes })
+}
+
+/// Whether this member is the witness.
+pub fn is_witness(view: &dyn StateView, id: NodeId) -> Result<bool, StorageFailure> {
+    Ok(witness_in(&placements(view)?) == Some(id))
+}

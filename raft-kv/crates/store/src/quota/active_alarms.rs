@@ -1,0 +1,65 @@
+//! The stored alarms, and which of them are in effect.
+
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::{AlarmKind, ConfState, NodeId, SnapshotMeta, witness_in};
+
+use crate::apply::apply_error::{StateResult, split_rejection};
+use crate::members::placements::placements;
+use crate::mutation;
+use crate::store::format::{load, load_meta, meta};
+use crate::store::{StateView, Table};
+
+/// The key in [`Table::Members`] of the record with all alarms. A single record keeps the check
+/// before a read cheap. It contains at most three alarms for each member.
+pub const KEY: &[u8] = &[2];
+
+/// Returns the active alarms, ordered by member and kind.
+pub fn alarms(view: &dyn StateView) -> Result<Vec<(NodeId, AlarmKind)>, StorageFailure> {
+    Ok(load(view, Table::Members, KEY)?.unwrap_or_default())
+}
+
+/// Whether an alarm forbids commands that need space.
+pub fn is_space_low(view: &dyn StateView) -> Result<bool, StorageFailure> {
+    let applied: SnapshotMeta = load_meta(view, meta::APPLIED)?;
+    Ok(ActiveAlarms::of(view, &applied.conf)?.space_alarm().is_some())
+}
+
+/// Rejects a linearizable read while a member's state is corrupt.
+pub fn check_read(view: &dyn StateView) -> StateResult<()> {
+    let check = || match alarms(view)?.iter().any(|(_, kind)| *kind == AlarmKind::Corrupt) {
+        true => Err(Rejection::AlarmActive { kind: AlarmKind::Corrupt }.into()),
+        false => Ok(()),
+    };
+    split_rejection(check())
+}
+
+/// The kinds of alarms that are in effect.
+#[derive(Clone, Copy, Default)]
+pub struct ActiveAlarms {
+    pub no_space: bool,
+    pub corrupt: bool,
+    pub disk_low: bool,
+}
+
+impl ActiveAlarms {
+    pub fn of(view: &dyn StateView, conf: &ConfState) -> Result<Self, StorageFailure> {
+        let alarms = alarms(view)?;
+        let any = |kind| alarms.iter().any(|(_, raised)| *raised == kind);
+        // A learner's disk does not matter, because nobody waits for learners. The witness stores no keys.
+        let witness = if any(AlarmKind::DiskLow) { witness_in(&placements(view)?) } else { None };
+        let votes = |id: &NodeId| conf.votes(*id) && Some(*id) != witness;
+        Ok(Self {
+            no_space: any(AlarmKind::NoSpace),
+            corrupt: any(AlarmKind::Corrupt),
+            disk_low: alarms.iter().any(|(id, kind)| *kind == AlarmKind::DiskLow && votes(id)),
+        })
+    }
+
+    /// The alarm that forbids commands that need space, if any.
+    pub fn space_alarm(&self) -> Option<AlarmKind> {
+        if self.no_space && !mutation!(IgnoreNoSpace) {
+            return Some(AlarmKind::NoSpace);
+        }
+        (self.disk_low && !mutation!(IgnoreDiskLow)).then_some(AlarmKind::DiskLow)
+    }
+}

@@ -1,0 +1,152 @@
+//! Alarms: known problems of members, and the commands that they forbid.
+//!
+//! While space is low, commands that need space are rejected, and those that free space are
+//! accepted. Space is low while an operator has activated the `NOSPACE` alarm, as in etcd, or while
+//! the disk of a voter is nearly full. Members activate and deactivate the alarm for their disk
+//! automatically. The two alarms are independent.
+//!
+//! While a member's state is corrupt, commands and linearizable reads of keys are rejected. Alarms
+//! can always be deactivated.
+
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::{AlarmKind, AlarmRequest, MemberRecord, NodeId, PointChange, Txn, TxnOp};
+
+use super::active_alarms::{ActiveAlarms, KEY, alarms};
+use crate::apply::apply_batch::ApplyBatch;
+use crate::apply::apply_error::ApplyError;
+use crate::command::{Command, CommandResponse};
+use crate::store::Table;
+use crate::store::format::{load, member_key};
+
+fn store(draft: &mut ApplyBatch, alarms: &[(NodeId, AlarmKind)]) {
+    match alarms {
+        [] => draft.overlay.remove(Table::Members, KEY),
+        some => draft.overlay.put(Table::Members, KEY, &some.to_vec()),
+    }
+    (draft.alarms, draft.output.alarms_changed) = (None, true);
+}
+
+/// Activates or deactivates an alarm of a member. Deactivating an inactive alarm is not an error.
+pub fn change(draft: &mut ApplyBatch, request: &AlarmRequest) -> Result<CommandResponse, ApplyError> {
+    let mut alarms = alarms(draft.view())?;
+    match *request {
+        AlarmRequest::List(_) => {
+            return Err(Rejection::invalid("alarm", "a list request can't be written to the log").into());
+        }
+        AlarmRequest::Activate(id, kind) => {
+            if load::<MemberRecord>(draft.view(), Table::Members, &member_key(id))?.is_none() {
+                return Err(Rejection::MemberNotFound { id }.into());
+            }
+            if let Err(at) = alarms.binary_search(&(id, kind)) {
+                alarms.insert(at, (id, kind));
+            }
+        }
+        AlarmRequest::Deactivate(id, kind) => alarms.retain(|alarm| *alarm != (id, kind)),
+    }
+    store(draft, &alarms);
+    Ok(CommandResponse::Done)
+}
+
+/// Removes the alarms of a removed member.
+pub fn forget(draft: &mut ApplyBatch, id: NodeId) -> Result<(), StorageFailure> {
+    let mut alarms = alarms(draft.view())?;
+    alarms.retain(|(member, _)| *member != id);
+    store(draft, &alarms);
+    Ok(())
+}
+
+/// Rejects a command that an active alarm forbids.
+pub fn check(draft: &mut ApplyBatch, command: &Command) -> Result<(), ApplyError> {
+    let raised = match draft.alarms {
+        Some(raised) => raised,
+        None => *draft.alarms.insert(ActiveAlarms::of(draft.view(), &draft.conf)?),
+    };
+    let forbidden = if raised.corrupt && touches_keys(command) {
+        Some(AlarmKind::Corrupt)
+    } else {
+        raised.space_alarm().filter(|_| needs_space(command))
+    };
+    match forbidden {
+        Some(kind) => Err(Rejection::AlarmActive { kind }.into()),
+        None => Ok(()),
+    }
+}
+
+/// Rejects a rollback that increases the size of the state while disk space is low.
+pub fn check_growth(draft: &ApplyBatch) -> Result<(), ApplyError> {
+    match draft.alarms.is_some_and(|raised| raised.disk_low) {
+        true => Err(Rejection::AlarmActive { kind: AlarmKind::DiskLow }.into()),
+        false => Ok(()),
+    }
+}
+
+/// Whether the command may use space that later commands do not free automatically.
+pub fn needs_space(command: &Command) -> bool {
+    match command {
+        Command::Put(_) | Command::Undo(_) | Command::LeaseGrant { .. } => true,
+        // Versions that a new point keeps cannot be removed, whereas a rollback may free space.
+        Command::Point(change) => matches!(change, PointChange::Create { .. }),
+        Command::Txn(request) => puts(request),
+        #[cfg(any(test, feature = "test-hooks"))]
+        Command::FutureCommand { .. } => false,
+        Command::Delete(_)
+        | Command::Compact { .. }
+        | Command::RecordRun { .. }
+        | Command::RaiseClusterVersion { .. }
+        | Command::RaiseRevision { .. }
+        | Command::LeaseRevoke { .. }
+        | Command::LeaseExpire { .. }
+        | Command::MemberUpdate(_)
+        | Command::Trust(_)
+        | Command::Noop
+        | Command::Auth(_)
+        | Command::Alarm(_)
+        | Command::Quota { .. }
+        | Command::Feed(_)
+        | Command::MemberLabels { .. }
+        | Command::Tenant(_)
+        | Command::As { .. }
+        | Command::From { .. }
+        | Command::Annotated { .. } => false,
+    }
+}
+
+/// Whether the transaction contains a put in any branch.
+fn puts(request: &Txn) -> bool {
+    request.success.iter().chain(&request.failure).any(|op| match op {
+        TxnOp::Put(_) => true,
+        TxnOp::Txn(nested) => puts(nested),
+        TxnOp::Range(_) | TxnOp::Delete(_) => false,
+    })
+}
+
+fn touches_keys(command: &Command) -> bool {
+    match command {
+        Command::Put(_)
+        | Command::Delete(_)
+        | Command::Txn(_)
+        | Command::Compact { .. }
+        | Command::RecordRun { .. }
+        | Command::RaiseRevision { .. }
+        | Command::Point(_)
+        | Command::Undo(_)
+        | Command::LeaseGrant { .. }
+        | Command::LeaseRevoke { .. }
+        | Command::LeaseExpire { .. } => true,
+        #[cfg(any(test, feature = "test-hooks"))]
+        Command::FutureCommand { .. } => false,
+        Command::MemberUpdate(_)
+        | Command::RaiseClusterVersion { .. }
+        | Command::Trust(_)
+        | Command::Noop
+        | Command::Auth(_)
+        | Command::Alarm(_)
+        | Command::Quota { .. }
+        | Command::Feed(_)
+        | Command::MemberLabels { .. }
+        | Command::Tenant(_)
+        | Command::As { .. }
+        | Command::From { .. }
+        | Command::Annotated { .. } => false,
+    }
+}

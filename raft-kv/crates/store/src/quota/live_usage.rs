@@ -1,0 +1,88 @@
+//! The size of the live keys: the current version of each key.
+//!
+//! The usage is updated with each change and never recounted, which needs no additional reads
+//! because the size of the previous version is known. It must always equal the result of
+//! [`recount`].
+
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{Usage, wire_struct};
+
+use crate::mutation;
+use crate::store::format::{VersionRecord, damaged, decode, load_meta, meta};
+use crate::store::{StateView, Table};
+
+/// The size of the live keys.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct LiveUsage {
+    /// The size of all live keys and values, in bytes.
+    pub bytes: u64,
+    /// The number of live keys.
+    pub keys: u64,
+    /// The largest value of `bytes` at any revision that a rollback point can restore.
+    pub peak: u64,
+}
+wire_struct!(LiveUsage { bytes, keys, peak });
+
+impl LiveUsage {
+    /// Returns the usage together with the quota.
+    pub fn usage(&self, quota: Option<u64>) -> Usage {
+        Usage { bytes: self.bytes, keys: self.keys, quota }
+    }
+
+    /// Counts a write of `key`. `before` is the size of its previous value, if it existed, and
+    /// `after` that of the new one.
+    pub fn put(&mut self, key: &[u8], before: Option<usize>, after: usize) -> Result<(), StorageFailure> {
+        match before {
+            Some(before) => self.bytes = less(self.bytes, before)?,
+            None => {
+                self.keys += 1;
+                self.bytes += key.len() as u64;
+            }
+        }
+        self.bytes += after as u64;
+        Ok(())
+    }
+
+    /// Counts the deletion of `key`. `value` is the size of its value.
+    pub fn delete(&mut self, key: &[u8], value: usize) -> Result<(), StorageFailure> {
+        if mutation!(QuotaCountsDeletes) {
+            return Ok(());
+        }
+        self.keys = less(self.keys, 1)?;
+        self.bytes = less(self.bytes, key.len() + value)?;
+        Ok(())
+    }
+
+    /// Updates the peak after a revision has been completed.
+    pub fn settle(&mut self) {
+        self.peak = self.peak.max(self.bytes);
+    }
+
+    /// Resets the peak, because no rollback point can restore an earlier revision any more.
+    pub fn forget_peak(&mut self) {
+        self.peak = self.bytes;
+    }
+}
+
+fn less(from: u64, by: usize) -> Result<u64, StorageFailure> {
+    let rest = from.checked_sub(by as u64);
+    rest.ok_or_else(|| damaged(Table::Meta, "the stored size of the live keys is smaller than a single key"))
+}
+
+/// Returns the size of the live keys at the current revision, and the quota.
+pub fn usage(view: &dyn StateView) -> Result<Usage, StorageFailure> {
+    Ok(load_meta::<LiveUsage>(view, meta::USED)?.usage(load_meta(view, meta::QUOTA)?))
+}
+
+/// Computes the expected result of [`usage`] by reading all keys. For checks only; not valid while
+/// an entry is [partially applied](crate::read::is_partially_applied).
+pub fn recount(view: &dyn StateView) -> Result<Usage, StorageFailure> {
+    let mut found = Usage { quota: load_meta(view, meta::QUOTA)?, ..Usage::default() };
+    for pair in view.scan(Table::Live, b"", None) {
+        let (key, value) = pair?;
+        let stored: VersionRecord = decode(Table::Live, value)?;
+        found.keys += 1;
+        found.bytes += (key.len() + stored.value_len()) as u64;
+    }
+    Ok(found)
+}

@@ -1,0 +1,332 @@
+//! Reads the state from any thread, through a frozen view of the store.
+//!
+//! All functions depend only on the view and change nothing. The caller decides whether a view is
+//! recent enough.
+
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::{
+    Caller, ClusterId, ClusterVersion, ConfChange, DiffPage, DiffRequest, FeedList, HistoryPage,
+    HistoryRequest, Index, KeyCollector, KeyValue, Member, MemberRecord, NodeId, PointDiffPage,
+    PointDiffRequest, RangeRequest, RangeResponse, Revision, RevisionEvents, RotationPhase, SnapshotMeta,
+    StateHash, TreePage, TreeRequest, Txn, TxnResponse, UndoPreview, UndoRequest,
+};
+
+use crate::apply::apply_error::{ApplyError, StateResult, split_rejection};
+pub use crate::apply::cost_check::{check_cost, depends_on_keys};
+pub use crate::apply::idempotency::is_repeated;
+pub use crate::apply::limited_view::read_limited;
+pub use crate::apply::space_check::check_space;
+use crate::command::validate::validate_txn;
+pub use crate::history::feed_list::{feeds, unknown_feed};
+pub use crate::history::keys_changed;
+pub use crate::history::points::{
+    blocked as points_blocked, due as points_due, list as points, point, schedules,
+};
+use crate::history::{key_history, points, undo};
+use crate::kv::count_cache::CachedCount;
+pub use crate::kv::hash::hash;
+pub use crate::kv::range::RangeMeasure;
+use crate::kv::range::check_revision;
+use crate::kv::{count_cache, key_tree, range, txn};
+pub use crate::lease::{all as leases, granted as lease, grants as lease_grants, keys as lease_keys};
+pub use crate::members::epoch::epoch;
+pub use crate::members::forming;
+pub use crate::members::member_changes::removed;
+pub use crate::members::member_runs::runs;
+pub use crate::members::placements::placements;
+use crate::members::{cluster_version, member_changes};
+pub use crate::quota::active_alarms::{alarms, check_read, is_space_low};
+pub use crate::quota::alarm::needs_space;
+pub use crate::quota::live_usage::{recount, usage};
+pub use crate::quota::tenant_usage::tenants;
+pub use crate::quota::tenants::{is_near_limit, miscounted_tenant};
+use crate::store::format::{load, load_meta, meta};
+use crate::store::{StateView, Table};
+pub use crate::trust::{
+    had_other_members, node, nodes, predecessors, revocation, rotation_action, seal_step, sealing, standing,
+    token, tokens, trusted,
+};
+use crate::{history, members, trust};
+
+/// Returns the last entry that may contain secrets sealed with a retired data key; 0 if there was
+/// none. Members erase their logs up to it.
+pub fn erase_to(view: &dyn StateView) -> Result<Index, StorageFailure> {
+    Ok(load(view, Table::Meta, meta::ERASE_TO)?.unwrap_or_default())
+}
+
+/// Reads a range of keys. Also returns the current revision of the store.
+pub fn range(view: &dyn StateView, request: &RangeRequest) -> StateResult<(Revision, RangeResponse)> {
+    range_counted(view, request, None)
+}
+
+/// Like [`range()`], with the keys in the form `K`, and with a cached count of the keys in the range.
+/// With a count, only the keys in the response are read.
+pub fn range_counted<K: KeyCollector>(
+    view: &dyn StateView,
+    request: &RangeRequest,
+    remembered: Option<CachedCount>,
+) -> StateResult<(Revision, RangeResponse<K>)> {
+    split_rejection((|| {
+        request.validate()?;
+        let bounds @ (current, compacted) = (current_revision(view)?, compacted(view)?);
+        check_revision(view, request.revision, current, compacted)?;
+        let at = read_at(view, request.revision, current)?;
+        let known = match remembered {
+            Some(known) => {
+                count_cache::update_count(view, &request.range, known, at.unwrap_or(current), bounds)?
+            }
+            None => None,
+        };
+        Ok((current, range::collect(view, request, at, known)?))
+    })())
+}
+
+/// Reads one part of a range: at most `keys` keys in order and about `bytes` bytes, but at least
+/// one key. Returns the current revision, the keys, and whether there are more. Of the request,
+/// only the range, the revision and `keys_only` are used.
+pub fn page(
+    view: &dyn StateView,
+    request: &RangeRequest,
+    keys: usize,
+    bytes: usize,
+) -> StateResult<(Revision, Vec<KeyValue>, bool)> {
+    split_rejection((|| {
+        request.validate()?;
+        let current = current_revision(view)?;
+        check_revision(view, request.revision, current, compacted(view)?)?;
+        let (kvs, more) = range::page(view, request, read_at(view, request.revision, current)?, keys, bytes)?;
+        Ok((current, kvs, more))
+    })())
+}
+
+/// Sums the result of `weigh` over all keys in the response to `request`, without reading values;
+/// see [`RangeMeasure`]. Also returns the current revision.
+pub fn measure(
+    view: &dyn StateView,
+    request: &RangeRequest,
+    weigh: fn(&KeyValue, u64) -> u64,
+) -> StateResult<(Revision, RangeMeasure)> {
+    split_rejection((|| {
+        request.validate()?;
+        let current = current_revision(view)?;
+        check_revision(view, request.revision, current, compacted(view)?)?;
+        let at = read_at(view, request.revision, current)?;
+        Ok((current, range::measure(view, request, at, weigh)?))
+    })())
+}
+
+/// Returns one page of the keys and folders below a prefix. Rejected if a field is longer than a key.
+pub fn tree(view: &dyn StateView, request: &TreeRequest) -> StateResult<TreePage> {
+    let at = read_at(view, 0, current_revision(view)?)?;
+    split_rejection(key_tree::tree(view, request, at))
+}
+
+/// Checks that `revision` can be read; 0 or less is the current one. Returns the current revision.
+pub fn check_readable(view: &dyn StateView, revision: Revision) -> StateResult<Revision> {
+    split_rejection((|| {
+        let current = current_revision(view)?;
+        check_revision(view, revision, current, compacted(view)?)?;
+        Ok(current)
+    })())
+}
+
+/// Returns the revision to read at. `None` means that the newest versions can be read directly,
+/// because no rollback in progress has written newer ones.
+fn read_at(
+    view: &dyn StateView,
+    revision: Revision,
+    current: Revision,
+) -> Result<Option<Revision>, StorageFailure> {
+    if revision > 0 && revision != current {
+        return Ok(Some(revision));
+    }
+    Ok(points::has_partial_entry(view)?.then_some(current))
+}
+
+/// Computes the checksum of this member's keys up to `revision`, or the current revision for 0 or
+/// less.
+///
+/// It is equal on all members with the same revision and the same compacted revision, regardless of
+/// what each has physically removed. It reads the whole store.
+pub fn hash_kv(view: &dyn StateView, revision: Revision) -> StateResult<StateHash> {
+    split_rejection((|| {
+        let (current, compacted) = (current_revision(view)?, compacted(view)?);
+        if revision > 0 && revision < compacted {
+            // A rollback point's revision can be read, but members differ in the other old versions
+            // that they still have.
+            return Err(Rejection::Compacted { requested: revision, compacted }.into());
+        }
+        check_revision(view, revision, current, compacted)?;
+        let revision = if revision > 0 { revision } else { current };
+        Ok(StateHash { hash: crate::kv::hash::keys(view, revision, compacted)?, revision, compacted })
+    })())
+}
+
+/// Executes a read-only transaction. Also returns the current revision. A transaction that may
+/// write is rejected, because it must go through the log.
+pub fn txn_read_only(view: &dyn StateView, request: &Txn) -> StateResult<(Revision, TxnResponse)> {
+    split_rejection((|| {
+        validate_txn(request)?;
+        if !request.is_read_only() {
+            let rejection =
+                Rejection::invalid("transaction", "it may write, so it can't be executed as a read");
+            return Err(ApplyError::Rejected(rejection));
+        }
+        let current = current_revision(view)?;
+        let at = read_at(view, 0, current)?;
+        let response = txn::read_only(view, request, at, (current, compacted(view)?))?;
+        Ok((current, response))
+    })())
+}
+
+/// Returns the changes of the existing revisions in `from..=to_inclusive`. The result starts with
+/// record `part` of the revision `from`; 0 is the first one.
+///
+/// The result has about `max_bytes` of keys and values, but at least one revision if there is one.
+/// If the first revision alone has more, it is returned in parts of one or more records, with the
+/// record to continue with. A revision below the compacted one is rejected; events at the compacted
+/// one have no `prev`.
+pub fn history(
+    view: &dyn StateView,
+    (from, part): (Revision, u32),
+    to_inclusive: Revision,
+    max_bytes: usize,
+) -> StateResult<(Vec<RevisionEvents>, Option<u32>)> {
+    split_rejection((|| {
+        // Exclude the revision of a rollback in progress.
+        let to = to_inclusive.min(current_revision(view)?);
+        history::history(view, compacted(view)?, (from, part), to, max_bytes)
+    })())
+}
+
+/// Returns the members with their Raft roles, ordered by ID.
+pub fn members(view: &dyn StateView) -> Result<Vec<Member>, StorageFailure> {
+    members::list(view, &applied(view)?.conf)
+}
+
+/// Returns the members whose newest certificate may not be accepted once the current CA rotation
+/// settles, and whether a rotation is in progress. The settling entry may already be in the log.
+/// Without a rotation, other members reject these members until they have a new certificate.
+pub fn stranded(view: &dyn StateView) -> Result<(Vec<NodeId>, bool), StorageFailure> {
+    let trusted = trusted(view)?;
+    let target =
+        trusted.rotation.as_ref().filter(|it| it.phase == RotationPhase::Reissue).map(|it| it.target);
+    let stays = |issuer| match target {
+        Some(target) => issuer == target,
+        None => trusted.accepts(issuer),
+    };
+    let mut stranded = Vec::new();
+    for member in members(view)? {
+        let record = node(view, member.record.id)?;
+        stranded.extend(record.filter(|record| !stays(record.issuer)).map(|record| record.id));
+    }
+    Ok((stranded, target.is_some()))
+}
+
+/// Rejects a membership change that the records of the members do not allow. Must be called before
+/// the change is proposed, because a committed change cannot be rejected.
+pub fn admit_change(view: &dyn StateView, change: &ConfChange) -> StateResult<()> {
+    split_rejection(member_changes::admit(view, change))
+}
+
+/// Rejects a new member that could not be added even after the member `old` was removed.
+pub fn admit_replacement(view: &dyn StateView, change: &ConfChange, old: NodeId) -> StateResult<()> {
+    split_rejection(member_changes::admit_replacement(view, change, old))
+}
+
+/// Rejects an operator's change of a member's record if another member uses the name or address.
+pub fn admit_update(view: &dyn StateView, record: &MemberRecord) -> StateResult<()> {
+    split_rejection(member_changes::check_free(view, record))
+}
+
+/// Checks that a node may send commands: it must be known, and certificates of its root must still
+/// be accepted.
+pub fn check_node(view: &dyn StateView, id: NodeId) -> StateResult<()> {
+    split_rejection(trust::check_node(view, id))
+}
+
+/// Returns one page of the difference between a rollback point and a later revision, ordered by
+/// key. A rollback to the point would revert exactly these differences.
+///
+/// A page has at most the requested number of differences and about
+/// [`MAX_DIFF_PAGE_BYTES`](crate::limits::MAX_DIFF_PAGE_BYTES) of keys and values. It compares at
+/// most [`MAX_DIFF_STEPS`](crate::limits::MAX_DIFF_STEPS) keys, so it may be empty without being
+/// the last one. Rejected if the point does not exist or the revision cannot be read.
+pub fn point_diff(view: &dyn StateView, request: &PointDiffRequest) -> StateResult<PointDiffPage> {
+    split_rejection(points::diff(view, request))
+}
+
+/// Returns one page of the changes of some keys, the newest first. It is limited like a page of
+/// [`point_diff`]. Rejected if the request or its position is invalid.
+pub fn changes(view: &dyn StateView, request: &HistoryRequest) -> StateResult<HistoryPage> {
+    split_rejection(key_history::changes(view, request))
+}
+
+/// Returns one page of the differences between two states. It is limited like a page of [`point_diff`].
+/// Rejected if one of the states can't be read.
+pub fn diff(view: &dyn StateView, request: &DiffRequest) -> StateResult<DiffPage> {
+    split_rejection(key_history::diff(view, request))
+}
+
+/// Returns what an undo of `caller` would do now. Rejected like the undo itself, except for conflicts and lack of
+/// space.
+pub fn undo_preview(
+    view: &dyn StateView,
+    caller: &Caller,
+    request: &UndoRequest,
+) -> StateResult<UndoPreview> {
+    split_rejection(undo::preview(view, caller, request))
+}
+
+/// Whether an entry is partially applied, because a crash interrupted it. It continues once the
+/// entry is known to be committed again. Reads do not see the partial changes, but [`hash`] does.
+pub fn is_partially_applied(view: &dyn StateView) -> Result<bool, StorageFailure> {
+    Ok(points::partial_entry(view)?.is_some())
+}
+
+/// Whether the store contains a state. A member that has just joined has none yet.
+pub fn holds_state(view: &dyn StateView) -> Result<bool, StorageFailure> {
+    Ok(view.get(Table::Meta, meta::LEVEL)?.is_some())
+}
+
+/// Like [`holds_state`], but returns an error if this build does not support the cluster version.
+pub fn holds_supported_state(view: &dyn StateView) -> Result<bool, StorageFailure> {
+    match load::<ClusterVersion>(view, Table::Meta, meta::LEVEL)? {
+        None => Ok(false),
+        Some(held) => cluster_version::check_supported(held).map(|()| true),
+    }
+}
+
+/// Returns the cluster version.
+pub fn cluster_version(view: &dyn StateView) -> Result<ClusterVersion, StorageFailure> {
+    load_meta(view, meta::LEVEL)
+}
+
+/// Returns the last applied entry and the membership at that entry.
+pub fn applied(view: &dyn StateView) -> Result<SnapshotMeta, StorageFailure> {
+    load_meta(view, meta::APPLIED)
+}
+
+/// Returns the current revision; 1 for an empty store.
+pub fn current_revision(view: &dyn StateView) -> Result<Revision, StorageFailure> {
+    load_meta(view, meta::REVISION)
+}
+
+/// Returns the oldest revision that can be read and watched, or -1 before the first compaction.
+pub fn compacted(view: &dyn StateView) -> Result<Revision, StorageFailure> {
+    load_meta(view, meta::COMPACTED)
+}
+
+/// Returns the feeds that `caller` may see.
+pub fn feeds_of(view: &dyn StateView, caller: &Caller) -> StateResult<FeedList> {
+    split_rejection((|| {
+        let authorizer = crate::auth::Authorizer::of(view, caller)?;
+        let feeds = feeds(view)?.into_iter().filter(|feed| authorizer.owns(feed)).collect();
+        Ok(FeedList { feeds, compacted: compacted(view)? })
+    })())
+}
+
+/// Returns the ID of the cluster.
+pub fn cluster(view: &dyn StateView) -> Result<ClusterId, StorageFailure> {
+    load_meta(view, meta::CLUSTER)
+}

@@ -1,0 +1,556 @@
+//! The format of the state machine's records in the tables of the store. Keys are ordered as reads
+//! need them, and values use the format of [`codec`](raft_kv_types::codec).
+//!
+//! The records are stored on disk and are equal on all members, so a change requires a new [cluster
+//! version](crate::members::cluster_version). Stored bytes must never cause a panic; invalid ones are
+//! reported as damaged data.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use raft_kv_types::codec::{Malformed, Reader, Wire, malformed, with_optional_end};
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::time::from_millis;
+use raft_kv_types::{
+    Attribution, Author, ClusterVersion, EventKind, KeyValue, KeyValueRef, LeaseId, NodeId, Revision,
+    wire_enum, wire_struct,
+};
+
+use crate::members::cluster_version;
+use crate::store::{STORE, StateView, Table};
+
+/// The maximum size of a value that is stored in the record of its version, in bytes. Larger values
+/// are stored separately in [`Table::Values`].
+///
+/// A value in the record is read together with its key and written again when the version is
+/// superseded. All members must use the same limit, because they must write the same records.
+pub const MAX_INLINE_BYTES: usize = 512;
+/// [`MAX_INLINE_BYTES`] at the [first cluster version](cluster_version::FIRST).
+const MAX_INLINE_BYTES_AT_FIRST: usize = 64;
+
+/// The keys of [`Table::Meta`].
+pub mod meta {
+    /// The [cluster version](crate::members::cluster_version).
+    pub const LEVEL: &[u8] = b"format";
+    /// The last applied index with its term and the membership at that entry.
+    pub const APPLIED: &[u8] = b"applied";
+    /// The current revision.
+    pub const REVISION: &[u8] = b"revision";
+    /// The oldest readable revision, or -1 before the first compaction.
+    pub const COMPACTED: &[u8] = b"compacted";
+    /// How far this member has physically removed compacted versions. Differs between members.
+    pub const COLLECTED: &[u8] = b"collected";
+    /// The cluster's ID.
+    pub const CLUSTER: &[u8] = b"cluster";
+    /// The number of clients in [`super::Table::Once`], and the counter that orders them by use.
+    pub const ONCE: &[u8] = b"once";
+    /// The size of the live keys; see [`crate::quota::live_usage::LiveUsage`].
+    pub const USED: &[u8] = b"used";
+    /// The quota for live keys and values.
+    pub const QUOTA: &[u8] = b"quota";
+    /// All change feeds; absent until the first one is created.
+    pub const FEEDS: &[u8] = b"feeds";
+    /// All tenants; absent until the first one is added.
+    pub const TENANTS: &[u8] = b"tenants";
+    /// Followed by the ID of a tenant: its usage.
+    pub const TENANT_USAGE: &[u8] = b"tenants/";
+    /// The recovery epoch of the cluster; absent in the first one.
+    pub const EPOCH: &[u8] = b"epoch";
+    /// The number of voters with which a new cluster begins to accept changes; absent since then.
+    pub const FORMING: &[u8] = b"forming";
+    /// The last entry that may contain secrets sealed with a retired data key; absent if there was
+    /// none. May differ between members that grouped entries differently.
+    pub const ERASE_TO: &[u8] = b"erase";
+    /// The progress of an entry that needs several batches; absent between entries.
+    pub const PARTIAL_ENTRY: &[u8] = b"half";
+}
+
+/// The record of a version in [`Table::Live`]. It contains all fields of [`KeyValue`] except the
+/// key and a large value.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct VersionRecord {
+    /// See [`KeyValue`].
+    pub create_revision: Revision,
+    /// See [`KeyValue`].
+    pub mod_revision: Revision,
+    /// See [`KeyValue`].
+    pub version: i64,
+    /// See [`KeyValue`].
+    pub lease: LeaseId,
+    /// The value, or where it is stored.
+    pub value: StoredValue,
+}
+wire_struct!(VersionRecord { create_revision, mod_revision, version, lease, value });
+
+/// Where the value of a version is stored.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum StoredValue {
+    /// In this record.
+    Inline(Bytes),
+    /// In [`Table::Values`]; contains its length in bytes. The value is written and removed
+    /// together with its version and never moved.
+    Separate(u64),
+}
+wire_enum!(StoredValue { 1 => Inline(value), 2 => Separate(bytes) });
+
+impl StoredValue {
+    /// Decides where a new value is stored at this cluster version.
+    pub fn place(value: &Bytes, cluster_version: ClusterVersion) -> Self {
+        let most = if cluster_version > cluster_version::FIRST {
+            MAX_INLINE_BYTES
+        } else {
+            MAX_INLINE_BYTES_AT_FIRST
+        };
+        if value.len() <= most { Self::Inline(value.clone()) } else { Self::Separate(value.len() as u64) }
+    }
+}
+
+impl VersionRecord {
+    /// The length of the value in bytes, without reading it.
+    pub fn value_len(&self) -> usize {
+        match &self.value {
+            StoredValue::Inline(value) => value.len(),
+            StoredValue::Separate(bytes) => usize::try_from(*bytes).unwrap_or(usize::MAX),
+        }
+    }
+
+    /// Returns the value, reading it if it is stored separately.
+    pub fn value(&self, view: &dyn StateView, key: &[u8]) -> Result<Bytes, StorageFailure> {
+        let bytes = match &self.value {
+            StoredValue::Inline(value) => return Ok(value.clone()),
+            StoredValue::Separate(bytes) => *bytes,
+        };
+        check_value(view.get(Table::Values, &past_key(key, self.mod_revision))?, bytes)
+    }
+
+    /// Returns the version with its key but an empty value, without reading anything.
+    pub fn without_value(&self, key: Bytes) -> KeyValue {
+        KeyValue {
+            key,
+            create_revision: self.create_revision,
+            mod_revision: self.mod_revision,
+            version: self.version,
+            value: Bytes::new(),
+            lease: self.lease,
+        }
+    }
+
+    /// Returns the version with its key and value.
+    pub fn load(&self, view: &dyn StateView, key: Bytes) -> Result<KeyValue, StorageFailure> {
+        let value = self.value(view, &key)?;
+        Ok(KeyValue { value, ..self.without_value(key) })
+    }
+}
+
+/// The place of a value whose record is borrowed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum BorrowedValue<'a> {
+    /// In the record.
+    Inline(&'a [u8]),
+    /// See [`StoredValue::Separate`].
+    Separate(u64),
+}
+
+/// Decodes a [`VersionRecord`] without copying it. Returns the version with an empty value, and the
+/// place of the value.
+pub fn borrow_version<'a>(
+    key: &'a [u8],
+    record: &'a [u8],
+) -> Result<(KeyValueRef<'a>, BorrowedValue<'a>), StorageFailure> {
+    let mut rest = record;
+    let mut number = || {
+        let (number, behind) = rest.split_first_chunk()?;
+        rest = behind;
+        Some(i64::from_le_bytes(*number))
+    };
+    let numbers = (|| Some([number()?, number()?, number()?, number()?]))();
+    let value = match rest {
+        [1, rest @ ..] => rest
+            .split_first_chunk()
+            .filter(|(len, value)| u32::from_le_bytes(**len) as usize == value.len())
+            .map(|(_, value)| BorrowedValue::Inline(value)),
+        [2, rest @ ..] => {
+            <[u8; 8]>::try_from(rest).ok().map(|bytes| BorrowedValue::Separate(u64::from_le_bytes(bytes)))
+        }
+        _ => None,
+    };
+    let (Some([create_revision, mod_revision, version, lease]), Some(value)) = (numbers, value) else {
+        return Err(damaged(Table::Live, "the record of a version is malformed"));
+    };
+    Ok((KeyValueRef { key, create_revision, mod_revision, version, value: &[], lease }, value))
+}
+
+/// Returns a separately stored value, or an error if it is missing or its length differs from the
+/// record.
+pub fn check_value(found: Option<Bytes>, bytes: u64) -> Result<Bytes, StorageFailure> {
+    match found {
+        Some(value) if value.len() as u64 == bytes => Ok(value),
+        Some(_) => Err(damaged(Table::Values, "the length of a value differs from its record")),
+        None => Err(damaged(Table::Values, "a readable value is missing")),
+    }
+}
+
+/// A version that has been replaced or deleted.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SupersededVersion {
+    /// The revision that replaced or deleted it. The version was current at all revisions between
+    /// its own and this one.
+    pub end: Revision,
+    /// The version.
+    pub stored: VersionRecord,
+}
+wire_struct!(SupersededVersion { end, stored });
+
+/// One change in a record of [`Table::Log`]. [`logged_changes`] returns them with their revisions.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ChangeRecord {
+    /// The kind of change.
+    pub kind: EventKind,
+    /// The changed key.
+    pub key: Bytes,
+    /// The mod revision of the version that it replaced; 0 if there was none.
+    pub superseded: Revision,
+    /// Whether the record of that version is known to contain its value, so that compaction need not
+    /// read it. Stored as the sign of `superseded`.
+    pub inline: bool,
+    /// Whether the next change in the record belongs to the next revision. Stored with the kind.
+    pub ends_revision: bool,
+}
+
+impl Wire for ChangeRecord {
+    fn encode(&self, out: &mut BytesMut) {
+        let kind = match self.kind {
+            EventKind::Put => 0,
+            EventKind::Delete => 1,
+        };
+        (kind | u8::from(self.ends_revision) << 1).encode(out);
+        self.key.encode(out);
+        let superseded = if self.inline { -self.superseded } else { self.superseded };
+        superseded.encode(out);
+    }
+    fn decode(input: &mut Reader) -> Result<Self, Malformed> {
+        let kind = u8::decode(input)?;
+        let (key, signed) = (Bytes::decode(input)?, i64::decode(input)?);
+        let (0..=3, Some(superseded)) = (kind, signed.checked_abs()) else {
+            return malformed("unknown kind of change");
+        };
+        Ok(Self {
+            kind: if kind & 1 == 0 { EventKind::Put } else { EventKind::Delete },
+            key,
+            superseded,
+            inline: signed < 0,
+            ends_revision: kind & 2 != 0,
+        })
+    }
+}
+
+/// The record of a lease. Only the leader knows the remaining time.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct LeaseRecord {
+    /// The granted time to live, in seconds.
+    pub ttl: i64,
+    /// The size of its keys, as counted by a delete, in bytes.
+    pub held: u64,
+    /// The node whose client requested the lease; `None` for a member itself.
+    pub node: Option<NodeId>,
+    /// The IDs of the tenants that it counts for. Older cluster versions have none, so an empty list is not
+    /// stored.
+    pub tenants: Vec<u64>,
+}
+
+impl Wire for LeaseRecord {
+    fn encode(&self, out: &mut BytesMut) {
+        self.ttl.encode(out);
+        self.held.encode(out);
+        self.node.encode(out);
+        if !self.tenants.is_empty() {
+            self.tenants.encode(out);
+        }
+    }
+    fn decode(input: &mut Reader) -> Result<Self, Malformed> {
+        let (ttl, held, node) = (Wire::decode(input)?, Wire::decode(input)?, Wire::decode(input)?);
+        let tenants = if input.remaining() > 0 { Wire::decode(input)? } else { Vec::new() };
+        Ok(Self { ttl, held, node, tenants })
+    }
+}
+
+/// The authors of the revisions in a record of [`Table::Log`]. They follow its changes, if the entry had
+/// a time.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RecordAuthors {
+    /// The time of the entry, in milliseconds since 1970.
+    pub time: i64,
+    /// Each author once.
+    pub authors: Vec<Author>,
+    /// One byte for each revision: the position of its author.
+    pub positions: Bytes,
+}
+wire_struct!(RecordAuthors { time, authors, positions });
+
+/// A record of [`Table::Log`]: the changes of consecutive revisions, or a part of those of one.
+#[derive(Debug)]
+pub struct LogRecord {
+    /// The changes in ascending order of their revisions.
+    pub changes: Vec<(Revision, ChangeRecord)>,
+    authors: Option<RecordAuthors>,
+}
+
+impl LogRecord {
+    /// Encodes the value of a record.
+    pub fn encode(changes: &Vec<ChangeRecord>, authors: Option<&RecordAuthors>) -> Bytes {
+        let len: usize = changes.iter().map(|change| change.key.len() + 14).sum();
+        let mut out = BytesMut::with_capacity(len + authors.map_or(4, |all| 64 * (all.authors.len() + 1)));
+        changes.encode(&mut out);
+        if let Some(authors) = authors {
+            authors.encode(&mut out);
+        }
+        out.freeze()
+    }
+
+    /// Decodes the record with this key and value.
+    pub fn decode(key: &[u8], value: Bytes) -> Result<Self, StorageFailure> {
+        let (last, _) = split_log(key)?;
+        let (logged, authors) = with_optional_end::<Vec<ChangeRecord>, _>(value)
+            .map_err(|error| damaged(Table::Log, error.what))?;
+        let mut revision = last - logged.iter().filter(|change| change.ends_revision).count() as Revision;
+        let with_revision = |change: ChangeRecord| {
+            let at = revision;
+            revision += Revision::from(change.ends_revision);
+            (at, change)
+        };
+        Ok(Self { changes: logged.into_iter().map(with_revision).collect(), authors })
+    }
+
+    /// The changes of one revision.
+    pub fn changes_of(&self, revision: Revision) -> &[(Revision, ChangeRecord)] {
+        let start = self.changes.partition_point(|(at, _)| *at < revision);
+        &self.changes[start..self.changes.partition_point(|(at, _)| *at <= revision)]
+    }
+
+    /// Whether the record has changes of several revisions. Its revisions then have no other records.
+    pub fn has_several_revisions(&self) -> bool {
+        self.changes.first().map(|(at, _)| at) != self.changes.last().map(|(at, _)| at)
+    }
+
+    /// The author and time of one of its revisions, if they were recorded.
+    pub fn attribution(&self, revision: Revision) -> Option<Attribution> {
+        let RecordAuthors { time, authors, positions } = self.authors.as_ref()?;
+        let position = positions.get(usize::try_from(revision - self.changes.first()?.0).ok()?)?;
+        Some(Attribution { author: authors.get(usize::from(*position))?.clone(), time: from_millis(*time) })
+    }
+}
+
+/// Returns the changes in a record of [`Table::Log`], each with its revision.
+pub fn logged_changes(key: &[u8], value: Bytes) -> Result<Vec<(Revision, ChangeRecord)>, StorageFailure> {
+    Ok(LogRecord::decode(key, value)?.changes)
+}
+
+/// The key of a record in [`Table::Log`]: the last revision in it, and the part, if a revision has
+/// several records.
+pub fn log_key(revision: Revision, part: u32) -> Bytes {
+    let first = ordered(revision);
+    if part == 0 { first } else { [&first[..], &part.to_be_bytes()].concat().into() }
+}
+
+/// Splits a key of [`Table::Log`] into the revision and the part.
+pub fn split_log(key: &[u8]) -> Result<(Revision, u32), StorageFailure> {
+    let (first, part) = key.split_at_checked(8).unwrap_or((key, b""));
+    let part = match part {
+        [] => 0,
+        part => u32::from_be_bytes(
+            part.try_into().map_err(|_| damaged(Table::Log, "a key is neither 8 nor 12 bytes long"))?,
+        ),
+    };
+    Ok((from_ordered(Table::Log, first)?, part))
+}
+
+/// Encodes a non-negative number so that the bytes have the same order as the numbers.
+pub fn ordered(number: i64) -> Bytes {
+    debug_assert!(number >= 0);
+    Bytes::copy_from_slice(&(number as u64).to_be_bytes())
+}
+
+/// Decodes a number encoded by [`ordered`].
+pub fn from_ordered(table: Table, key: &[u8]) -> Result<i64, StorageFailure> {
+    let raw: [u8; 8] = key.try_into().map_err(|_| damaged(table, "a key is not 8 bytes long"))?;
+    i64::try_from(u64::from_be_bytes(raw)).map_err(|_| damaged(table, "a number in a key is too large"))
+}
+
+/// Escapes `key` so that no escaped key is a prefix of another one, and keeps the order of keys. A
+/// zero byte becomes `00 ff`, and `00 01` terminates the key.
+pub fn escape(key: &[u8]) -> Vec<u8> {
+    let mut out = Vec::with_capacity(key.len() + 10);
+    for &byte in key {
+        out.push(byte);
+        if byte == 0 {
+            out.push(0xff);
+        }
+    }
+    out.extend([0, 1]);
+    out
+}
+
+/// The key in [`Table::Past`] and [`Table::Values`] for the version of `key` created at `revision`.
+/// Newer versions come first, so one seek to (key, R) finds the newest version created at or before
+/// R.
+pub fn past_key(key: &[u8], revision: Revision) -> Bytes {
+    let mut out = escape(key);
+    out.extend((!(revision as u64)).to_be_bytes());
+    out.into()
+}
+
+/// Splits a key of [`Table::Past`] into the escaped key and the revision.
+pub fn split_past(key: &Bytes) -> Result<(Bytes, Revision), StorageFailure> {
+    let Some(at) = key.len().checked_sub(8) else {
+        return Err(damaged(Table::Past, "a key is too short"));
+    };
+    let raw: [u8; 8] = key[at..].try_into().expect("the slice has eight bytes");
+    Ok((key.slice(..at), !u64::from_be_bytes(raw) as Revision))
+}
+
+/// Reverts [`escape`].
+pub fn unescape(escaped: &[u8]) -> Result<Bytes, StorageFailure> {
+    let mut out = BytesMut::with_capacity(escaped.len());
+    let mut rest = escaped;
+    loop {
+        match rest {
+            [0, 1] => return Ok(out.freeze()),
+            [0, 0xff, after @ ..] => {
+                out.put_u8(0);
+                rest = after;
+            }
+            [byte, after @ ..] if *byte != 0 => {
+                out.put_u8(*byte);
+                rest = after;
+            }
+            _ => return Err(damaged(Table::Past, "a key is not escaped correctly")),
+        }
+    }
+}
+
+/// Encodes the ID of a lease, which may be negative, so that the bytes have the same order as the
+/// IDs.
+pub fn lease_key(id: LeaseId) -> Bytes {
+    Bytes::copy_from_slice(&((id as u64) ^ SIGN).to_be_bytes())
+}
+
+/// Decodes an ID encoded by [`lease_key`].
+pub fn from_lease_key(key: &[u8]) -> Result<LeaseId, StorageFailure> {
+    let raw: [u8; 8] = key.try_into().map_err(|_| damaged(Table::Lease, "a key is not 8 bytes long"))?;
+    Ok((u64::from_be_bytes(raw) ^ SIGN) as LeaseId)
+}
+
+const SIGN: u64 = 1 << 63;
+
+/// The key in [`Table::Attached`] that attaches `key` to a lease. With an empty `key`, the common
+/// prefix of all keys of that lease.
+pub fn attached_key(lease: LeaseId, key: &[u8]) -> Bytes {
+    let mut out = Vec::with_capacity(8 + key.len());
+    out.extend(lease_key(lease));
+    out.extend(key);
+    out.into()
+}
+
+/// The key of a member in [`Table::Members`].
+pub fn member_key(id: NodeId) -> Bytes {
+    tagged(0, id.0)
+}
+
+/// The first key after all members.
+pub fn members_end() -> Bytes {
+    tagged(1, 0)
+}
+
+/// Encodes a tag and a number. Keys with the same tag are ordered by number.
+pub fn tagged(tag: u8, number: u64) -> Bytes {
+    let mut out = Vec::with_capacity(9);
+    out.push(tag);
+    out.extend(number.to_be_bytes());
+    out.into()
+}
+
+/// Decodes a stored value. The error names the table.
+pub fn decode<T: Wire>(table: Table, bytes: Bytes) -> Result<T, StorageFailure> {
+    T::from_bytes(bytes).map_err(|error| damaged(table, error.what))
+}
+
+/// Reads and decodes the value of `key` in `table`, if it exists.
+pub fn load<T: Wire>(view: &dyn StateView, table: Table, key: &[u8]) -> Result<Option<T>, StorageFailure> {
+    view.get(table, key)?.map(|bytes| decode(table, bytes)).transpose()
+}
+
+/// Reads a record of [`Table::Meta`] that every store has.
+pub fn load_meta<T: Wire>(view: &dyn StateView, key: &[u8]) -> Result<T, StorageFailure> {
+    load(view, Table::Meta, key)?
+        .ok_or_else(|| damaged(Table::Meta, &format!("the record \"{}\" is missing", key.escape_ascii())))
+}
+
+/// Creates an error for damaged data in `table`.
+pub fn damaged(table: Table, why: &str) -> StorageFailure {
+    StorageFailure::damaged(STORE, format!("table {}: {why}", table.name()))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn keys() -> impl Strategy<Value = Vec<u8>> {
+        proptest::collection::vec(prop_oneof![Just(0u8), Just(1), Just(0xff), any::<u8>()], 0..6)
+    }
+
+    proptest! {
+        #[test]
+        fn leases_keep_their_order_and_come_back(a: i64, b: i64) {
+            prop_assert_eq!(lease_key(a).cmp(&lease_key(b)), a.cmp(&b));
+            prop_assert_eq!(from_lease_key(&lease_key(a)).unwrap(), a);
+        }
+
+        #[test]
+        fn escaped_keys_keep_their_order_and_come_back(a in keys(), b in keys(), r in 1i64..9, s in 1i64..9) {
+            prop_assert_eq!(unescape(&escape(&a)).unwrap(), a.clone());
+            prop_assert_eq!(past_key(&a, r).cmp(&past_key(&b, s)), a.cmp(&b).then(s.cmp(&r)));
+            let (escaped, revision) = split_past(&past_key(&a, r)).unwrap();
+            prop_assert_eq!((escaped.to_vec(), revision), (escape(&a), r));
+        }
+
+        #[test]
+        fn a_borrowed_version_equals_the_decoded_one(
+            numbers in any::<[i64; 4]>(),
+            value in prop_oneof![
+                keys().prop_map(|value| StoredValue::Inline(value.into())),
+                any::<u64>().prop_map(StoredValue::Separate),
+            ],
+            change in prop::option::of((any::<prop::sample::Index>(), any::<u8>())),
+            cut in 0usize..3,
+        ) {
+            let [create_revision, mod_revision, version, lease] = numbers;
+            let record = VersionRecord { create_revision, mod_revision, version, lease, value };
+            let mut bytes = record.to_bytes().to_vec();
+            if let Some((at, byte)) = change {
+                let at = at.index(bytes.len());
+                bytes[at] = byte;
+            }
+            bytes.truncate(bytes.len() - cut);
+            let borrowed = borrow_version(b"k", &bytes).map(|(kv, value)| VersionRecord {
+                create_revision: kv.create_revision,
+                mod_revision: kv.mod_revision,
+                version: kv.version,
+                lease: kv.lease,
+                value: match value {
+                    BorrowedValue::Inline(value) => StoredValue::Inline(Bytes::copy_from_slice(value)),
+                    BorrowedValue::Separate(bytes) => StoredValue::Separate(bytes),
+                },
+            });
+            prop_assert_eq!(borrowed.ok(), VersionRecord::from_bytes(bytes.into()).ok());
+        }
+
+        #[test]
+        fn any_bytes_are_a_key_or_a_damaged_store(bytes in keys()) {
+            let _ = unescape(&bytes);
+            let _ = split_past(&bytes.clone().into());
+            let _ = from_ordered(Table::Log, &bytes);
+            let _ = split_log(&bytes);
+            let _ = from_lease_key(&bytes);
+        }
+    }
+}

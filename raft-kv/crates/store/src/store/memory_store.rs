@@ -1,0 +1,162 @@
+//! An in-memory implementation of the store for tests and the simulator. A simulated crash loses
+//! the writes that were not flushed.
+//!
+//! It gives no stronger guarantees than RocksDB: after a crash, a prefix of the unflushed batches
+//! remains, and the caller chooses its length.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use raft_kv_types::error::StorageFailure;
+
+use super::cow_map::CowMap;
+use crate::store::{Pairs, StateBatch, StateStore, StateView, Table};
+
+/// The tables.
+#[derive(Clone, Default, Debug)]
+struct Maps([CowMap<Bytes>; Table::ALL.len()]);
+
+#[derive(Default, Debug)]
+struct Inner {
+    /// Shared with the open views and snapshots. Copied if it is written while one of them uses it.
+    maps: Arc<Maps>,
+    /// For each batch since the last flush, the previous values in the order of its writes.
+    unflushed: Vec<Vec<(Table, Bytes, Option<Bytes>)>>,
+}
+
+/// An ordered in-memory store. Clones share the same data.
+#[derive(Clone, Default, Debug)]
+pub struct MemoryStore(Arc<Mutex<Inner>>);
+
+impl MemoryStore {
+    /// Creates an empty store.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Reverts to the last flush plus the first `keep` batches after it. The remaining data
+    /// survives further crashes.
+    pub fn crash(&self, keep: usize) {
+        let mut inner = self.0.lock();
+        let inner = &mut *inner;
+        while inner.unflushed.len() > keep {
+            let undo = inner.unflushed.pop().expect("there are more batches than to keep");
+            for (table, key, before) in undo.into_iter().rev() {
+                Arc::make_mut(&mut inner.maps).set(table, key, before);
+            }
+        }
+        inner.unflushed.clear();
+    }
+
+    /// The number of batches that a crash could lose.
+    pub fn unflushed(&self) -> usize {
+        self.0.lock().unflushed.len()
+    }
+
+    /// Returns an independent copy whose content counts as flushed.
+    pub fn snapshot(&self) -> Self {
+        let maps = self.0.lock().maps.clone();
+        Self(Arc::new(Mutex::new(Inner { maps, unflushed: Vec::new() })))
+    }
+
+    /// Returns an independent copy as it would be after a crash that keeps `keep` batches.
+    pub fn after_crash(&self, keep: usize) -> Self {
+        let (maps, unflushed) = {
+            let inner = self.0.lock();
+            (inner.maps.clone(), inner.unflushed.clone())
+        };
+        let copy = Self(Arc::new(Mutex::new(Inner { maps, unflushed })));
+        copy.crash(keep);
+        copy
+    }
+
+    /// Replaces the content with that of `other` and flushes it, like a member that installs a
+    /// snapshot.
+    pub fn replace(&self, other: &MemoryStore) {
+        let maps = other.0.lock().maps.clone();
+        *self.0.lock() = Inner { maps, unflushed: Vec::new() };
+    }
+}
+
+impl Maps {
+    fn set(&mut self, table: Table, key: Bytes, value: Option<Bytes>) -> Option<Bytes> {
+        let map = &mut self.0[table as usize];
+        match value {
+            Some(value) => map.insert(key, value),
+            None => map.remove(&key),
+        }
+    }
+}
+
+impl StateView for Maps {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageFailure> {
+        Ok(self.0[table as usize].get(key).cloned())
+    }
+
+    fn scan<'a>(&'a self, table: Table, from: &[u8], to: Option<&[u8]>) -> Pairs<'a> {
+        let pairs = self.0[table as usize].range(from, to);
+        Box::new(pairs.map(|(key, value)| Ok((key.clone(), value.clone()))))
+    }
+}
+
+impl StateStore for MemoryStore {
+    fn view<R>(&self, read: impl FnOnce(&dyn StateView) -> R) -> R {
+        let maps = self.0.lock().maps.clone();
+        read(&*maps)
+    }
+
+    fn write(&self, batch: StateBatch) -> Result<(), StorageFailure> {
+        let mut inner = self.0.lock();
+        let maps = Arc::make_mut(&mut inner.maps);
+        let mut undo = Vec::with_capacity(batch.writes.len());
+        for (table, key, value) in batch.writes {
+            let before = maps.set(table, key.clone(), value);
+            undo.push((table, key, before));
+        }
+        inner.unflushed.push(undo);
+        Ok(())
+    }
+
+    fn flush(&self) -> Result<(), StorageFailure> {
+        self.0.lock().unflushed.clear();
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::conformance::store_conformance;
+
+    #[test]
+    fn conforms_whatever_a_crash_keeps() {
+        for keep in [0, 1, 3, usize::MAX] {
+            store_conformance(MemoryStore::new, |store| {
+                store.crash(keep);
+                store
+            });
+        }
+    }
+
+    #[test]
+    fn a_snapshot_goes_its_own_way() {
+        let store = MemoryStore::new();
+        let write = |store: &MemoryStore, value: &'static [u8]| {
+            let writes = vec![(Table::Live, Bytes::from_static(b"k"), Some(Bytes::from_static(value)))];
+            store.write(StateBatch { writes }).unwrap();
+        };
+        let read = |store: &MemoryStore| store.view(|view| view.get(Table::Live, b"k").unwrap().unwrap());
+        write(&store, b"1");
+        let snapshot = store.snapshot();
+        write(&store, b"2");
+        assert_eq!((read(&snapshot).as_ref(), read(&store).as_ref()), (&b"1"[..], &b"2"[..]));
+        snapshot.crash(0);
+        assert_eq!(read(&snapshot).as_ref(), b"1");
+        let crashed = store.after_crash(0);
+        assert_eq!(crashed.view(|view| view.get(Table::Live, b"k").unwrap()), None);
+        assert_eq!((crashed.unflushed(), read(&store).as_ref()), (0, &b"2"[..]));
+        store.replace(&snapshot);
+        assert_eq!(read(&store).as_ref(), b"1");
+    }
+}

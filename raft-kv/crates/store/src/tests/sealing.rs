@@ -1,0 +1,180 @@
+//! Data keys: after any sequence of requests, every secret can be decrypted with keys that a quorum
+//! has on disk.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use rand::rngs::StdRng;
+use rand::seq::IteratorRandom;
+use rand::{Rng, SeedableRng};
+
+use super::users::sealed;
+use super::*;
+
+pub const SEEDS: u64 = 60;
+
+fn with_key(key: DataKeyId, text: &str) -> SealedSecret {
+    SealedSecret([&SealedSecret::head(key)[..], text.as_bytes()].concat().into())
+}
+
+fn learner(id: u64) -> Command {
+    let name = format!("m{id}");
+    let record = MemberRecord { id: NodeId(id), addr: format!("{name}:1"), name, ..Default::default() };
+    Command::Trust(TrustChange::Issue {
+        node: CertifiedNode::new(NodeId(id), Role::Manager, record.name.clone(), RootDigest([1; 32])).into(),
+        renewal: false,
+        now: 1,
+    })
+}
+
+impl Bench {
+    fn trust(&mut self, change: TrustChange) -> Result<CommandResponse, Rejection> {
+        self.ask(Command::Trust(change))
+    }
+
+    fn sealing(&self) -> SealingState {
+        self.view(read::sealing).unwrap()
+    }
+
+    fn step(&self, now: i64) -> DataKeyAction {
+        self.view(|view| read::seal_step(view, now, 100)).unwrap()
+    }
+
+    fn next_key(&mut self) -> Result<CommandResponse, Rejection> {
+        let active = self.sealing().active;
+        self.trust(TrustChange::KeyNext { id: active + 1, key: with_key(active, "next"), now: 10 })
+    }
+
+    /// Executes the leader's steps until nothing is left to do.
+    fn drive(&mut self) {
+        loop {
+            let change = match self.step(i64::MAX) {
+                DataKeyAction::Settled | DataKeyAction::Wait { .. } => return,
+                DataKeyAction::Activate(id) => TrustChange::KeyActivate { id },
+                DataKeyAction::Settle(id) => TrustChange::KeySettle { id },
+                DataKeyAction::Again(_) => {
+                    self.next_key().unwrap();
+                    continue;
+                }
+                DataKeyAction::Reseal(secrets) => {
+                    let active = self.sealing().active;
+                    let sealed_again = |(place, old): (SecretLocation, SealedSecret)| {
+                        let new =
+                            SealedSecret([&SealedSecret::head(active)[..], &old.0[12..]].concat().into());
+                        ResealedSecret { place, old, new }
+                    };
+                    TrustChange::Reseal { items: secrets.into_iter().map(sealed_again).collect() }
+                }
+            };
+            self.trust(change).unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_data_key_rotation_seals_every_secret_again() {
+    let mut bench = Bench::new();
+    let user = AuthChange::UserAdd { name: "u".into(), password: Some(PasswordHash::Sealed(sealed("h"))) };
+    bench.ask(Command::Auth(user)).unwrap();
+    let secret = TokenRecord { secret: sealed("t"), ..token(Role::Worker) };
+    bench.trust(TrustChange::TokenCreate { id: "t2".into(), token: secret, now: 1 }).unwrap();
+    bench.trust(TrustChange::Unlock { key: Some(sealed("unlock")), version: 0 }).unwrap();
+    assert!(bench.trust(TrustChange::Unlock { key: None, version: 0 }).is_err(), "of another version");
+    assert_eq!(bench.step(0), DataKeyAction::Again(2), "another lock, another data key");
+
+    bench.next_key().unwrap();
+    assert_eq!(bench.step(10), DataKeyAction::Wait { pending: vec![VOTER] });
+    assert!(bench.trust(TrustChange::KeyActivate { id: 2 }).is_err(), "on nobody's disk");
+    bench.trust(TrustChange::KeyStored { id: 2, node: NodeId(99) }).unwrap();
+    assert!(bench.trust(TrustChange::KeyActivate { id: 2 }).is_err(), "a stranger does not count");
+    bench.trust(TrustChange::KeyStored { id: 2, node: VOTER }).unwrap();
+    assert_eq!(bench.step(10), DataKeyAction::Activate(2));
+    bench.trust(TrustChange::KeyActivate { id: 2 }).unwrap();
+    assert!(bench.trust(TrustChange::KeySettle { id: 2 }).is_err(), "something is sealed with the old one");
+    // A rotation that is requested in the meantime starts afterwards.
+    bench.next_key().unwrap();
+    assert!(bench.sealing().rotation_requested && bench.sealing().next.is_none());
+    // A secret that changes while it is being sealed again keeps its new value.
+    let DataKeyAction::Reseal(secrets) = bench.step(10) else { panic!("{:?}", bench.step(10)) };
+    assert_eq!(secrets.len(), 3);
+    bench.trust(TrustChange::TokenRotate { id: "t2".into(), secret: with_key(2, "new"), now: 1 }).unwrap();
+    let items =
+        secrets.into_iter().map(|(place, old)| ResealedSecret { place, old, new: with_key(2, "new") });
+    bench.trust(TrustChange::Reseal { items: items.collect() }).unwrap();
+    let kept = bench.view(|view| read::token(view, "t2")).unwrap().unwrap();
+    assert_eq!(kept.secret, with_key(2, "new"));
+    let applied = bench.run(Command::Trust(TrustChange::KeySettle { id: 2 }));
+    assert!(applied.outcomes[0].result.is_ok() && applied.forget_log);
+    let pending = AuthChange::UserAdd { name: "v".into(), password: Some(PasswordHash::Sealed(sealed("h"))) };
+    assert!(bench.ask(Command::Auth(pending)).is_err(), "sealed with a key that was given up");
+    assert_eq!(bench.step(10), DataKeyAction::Again(3));
+}
+
+#[test]
+fn unsealed_or_too_many_secrets_are_rejected() {
+    let mut bench = Bench::new();
+    let clear = SealedSecret(bytes("clear"));
+    assert!(bench.trust(TrustChange::KeyNext { id: 2, key: clear.clone(), now: 1 }).is_err());
+    assert!(bench.trust(TrustChange::Unlock { key: Some(clear), version: 0 }).is_err());
+    assert!(bench.trust(TrustChange::KeyNext { id: 3, key: sealed("k"), now: 1 }).is_err());
+    assert!(bench.trust(TrustChange::KeyNext { id: 2, key: with_key(2, "k"), now: 1 }).is_err());
+    let item = ResealedSecret { place: SecretLocation::TokenKey, old: sealed("a"), new: sealed("b") };
+    let items = vec![item; crate::limits::MAX_RESEALED_SECRETS_PER_CHANGE + 1];
+    assert!(bench.trust(TrustChange::Reseal { items }).is_err());
+    assert!(bench.trust(TrustChange::KeyActivate { id: 1 }).is_err());
+    assert!(bench.trust(TrustChange::KeySettle { id: 1 }).is_err());
+}
+
+/// Executes random requests. After each one, a quorum of the voters must have the keys on disk to
+/// decrypt every secret.
+pub fn run(seed: u64) {
+    let mut random = StdRng::seed_from_u64(seed);
+    let mut bench = Bench::new();
+    // The keys on each voter's disk. There is only one voter here.
+    let mut disks: BTreeMap<NodeId, BTreeSet<DataKeyId>> = BTreeMap::from([(VOTER, BTreeSet::from([1]))]);
+    for step in 0..60 {
+        let sealing = bench.sealing();
+        let key = (1..=sealing.active + 1).choose(&mut random).unwrap();
+        let _ = match random.random_range(0..9) {
+            0 => bench.next_key(),
+            1 => {
+                let password = Some(PasswordHash::Sealed(with_key(key, "h")));
+                bench.ask(Command::Auth(AuthChange::UserAdd { name: format!("u{step}"), password }))
+            }
+            2 => {
+                bench.trust(TrustChange::TokenRotate { id: "t1".into(), secret: with_key(key, "s"), now: 1 })
+            }
+            3 => bench.trust(TrustChange::KeyActivate { id: sealing.active + 1 }),
+            4 => bench.trust(TrustChange::KeySettle { id: sealing.active }),
+            5 => {
+                let unlock = random.random_bool(0.7).then(|| with_key(key, "u"));
+                bench.trust(TrustChange::Unlock { key: unlock, version: sealing.version })
+            }
+            6 => bench.trust(TrustChange::KeyStored { id: key, node: NodeId(50) }),
+            7 => {
+                bench.drive();
+                bench.ask(learner(100 + step))
+            }
+            _ => {
+                if let Some(next) = &sealing.next {
+                    disks.get_mut(&VOTER).unwrap().insert(next.id);
+                    bench.trust(TrustChange::KeyStored { id: next.id, node: VOTER }).unwrap();
+                }
+                Ok(CommandResponse::Done)
+            }
+        };
+        // Members delete keys that the state no longer needs.
+        let sealing = bench.sealing();
+        let disk = disks.get_mut(&VOTER).unwrap();
+        disk.retain(|id| *id >= sealing.old.unwrap_or(sealing.active));
+        let secrets = bench.view(crate::trust::secrets).unwrap();
+        for (place, secret) in secrets.iter().filter(|(_, secret)| secret.key().is_some()) {
+            assert!(disk.contains(&secret.key().unwrap()), "{place:?} can't be opened by {disk:?}");
+        }
+        assert!(disk.contains(&sealing.active), "what seals now is on no disk");
+    }
+}
+
+#[test]
+fn every_secret_can_be_opened_at_a_quorum() {
+    (0..SEEDS).for_each(run);
+}

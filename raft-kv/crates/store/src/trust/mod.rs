@@ -1,0 +1,121 @@
+//! The replicated state of the certificate authority: trusted roots, nodes with certificates,
+//! revoked nodes, and join tokens. Each has its own key, so no record grows with the number of
+//! others.
+//!
+//! This module neither verifies certificates nor decrypts secrets; the module `pki` does. Each
+//! change is a log entry that is checked again when it is applied, so a replaced leader cannot
+//! change anything.
+
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::{NodeId, NodeStanding, TrustChange};
+
+use crate::apply::apply_batch::ApplyBatch;
+use crate::apply::apply_error::ApplyError;
+use crate::command::CommandResponse;
+use crate::store::StateView;
+
+mod nodes;
+mod records;
+mod restore;
+mod rotation;
+mod sealing;
+mod tokens;
+
+pub use nodes::{EXPIRY_TIME, check_node, verified_change};
+pub(crate) use nodes::{admit, revoke_member, revoke_remaining_managers, store_epoch_member};
+pub use records::{
+    ends_key, had_other_members, node, node_key, nodes, revocation, token, token_key, tokens, trusted,
+    trusted_key,
+};
+pub use restore::predecessors;
+pub(crate) use restore::restore;
+pub use rotation::{RotationAction, rotation_action};
+pub(crate) use sealing::check_key;
+#[cfg(test)]
+pub use sealing::secrets;
+pub use sealing::{DataKeyAction, seal_step, sealing};
+
+/// Whether a node with a valid certificate chain may connect, and with which role. Called in every
+/// handshake.
+pub fn standing(view: &dyn StateView, id: NodeId) -> Result<NodeStanding, StorageFailure> {
+    if revocation(view, id)?.is_some() {
+        return Ok(NodeStanding::Removed);
+    }
+    if crate::members::is_member(view, id)? {
+        return Ok(NodeStanding::Known(raft_kv_types::Role::Manager));
+    }
+    Ok(node(view, id)?.map_or(NodeStanding::Unknown, |node| NodeStanding::Known(node.role)))
+}
+
+/// Applies a change.
+pub fn change(draft: &mut ApplyBatch, change: &TrustChange) -> Result<CommandResponse, ApplyError> {
+    for secret in sealing::secrets_of(change) {
+        check_key(draft, secret)?;
+    }
+    draft.node_checks.clear();
+    match change {
+        TrustChange::Rotate { id, authority, deadline, stolen, now } => {
+            rotation::rotate(draft, *id, authority, *deadline, *stolen, *now)
+        }
+        TrustChange::Reissue { id } => rotation::reissue(draft, *id),
+        TrustChange::Abort { deadline, now } => rotation::abort(draft, *deadline, *now),
+        TrustChange::Settle { id, tokens, now } => rotation::settle(draft, *id, tokens, *now),
+        TrustChange::Issue { node, renewal, now } => nodes::issue(draft, node, *renewal, *now),
+        TrustChange::VerifiedRoots { nodes } => nodes::verified_roots(draft, nodes),
+        TrustChange::VerifiedCertificates { nodes } => nodes::verified_certificates(draft, nodes),
+        TrustChange::Confirmed { nodes, now } => nodes::confirmed(draft, nodes, *now),
+        TrustChange::Failed { id, error } => nodes::failed(draft, *id, error),
+        TrustChange::TokenCreate { id, token, now } => tokens::create(draft, id, token, *now),
+        TrustChange::TokenRotate { id, secret, now } => tokens::rotate(draft, id, secret, *now),
+        TrustChange::TokenRevoke { id } => tokens::revoke(draft, id),
+        TrustChange::NodeRemove { id, now } => nodes::remove(draft, *id, *now),
+        TrustChange::NodeRole { id, role } => nodes::set_role(draft, *id, *role),
+        TrustChange::Readmit { id, until } => nodes::readmit(draft, *id, *until),
+        TrustChange::Tidy { now } => nodes::remove_expired(draft, *now),
+        TrustChange::KeyNext { id, key, now } => sealing::next(draft, *id, key, *now),
+        TrustChange::KeyStored { id, node } => sealing::stored(draft, *id, *node),
+        TrustChange::KeyActivate { id } => sealing::activate(draft, *id),
+        TrustChange::Reseal { items } => sealing::reseal(draft, items),
+        TrustChange::KeySettle { id } => sealing::settle(draft, *id),
+        TrustChange::Unlock { key, version } => sealing::unlock(draft, key, *version),
+    }?;
+    draft.output.trust_changed = true;
+    Ok(CommandResponse::Done)
+}
+
+/// Rejects a change that exceeds a limit.
+pub fn validate(change: &TrustChange) -> Result<(), Rejection> {
+    match change {
+        TrustChange::Rotate { authority, .. } => rotation::validate(authority),
+        TrustChange::Settle { tokens, .. } if tokens.len() > crate::limits::MAX_JOIN_TOKENS => {
+            Err(Rejection::invalid("tokens", "there are more than the limit"))
+        }
+        TrustChange::Issue { node, .. } => nodes::validate(node),
+        TrustChange::VerifiedRoots { nodes }
+            if nodes.len() > crate::limits::MAX_VERIFIED_NODES_PER_CHANGE =>
+        {
+            Err(Rejection::invalid("nodes", "there are too many for one change"))
+        }
+        TrustChange::VerifiedCertificates { nodes }
+            if nodes.len() > crate::limits::MAX_VERIFIED_NODES_PER_CHANGE =>
+        {
+            Err(Rejection::invalid("nodes", "there are too many for one change"))
+        }
+        TrustChange::Confirmed { nodes, .. }
+            if nodes.len() > crate::limits::MAX_VERIFIED_NODES_PER_CHANGE =>
+        {
+            Err(Rejection::invalid("nodes", "there are too many for one change"))
+        }
+        TrustChange::Failed { error, .. } if error.len() > crate::limits::MAX_NODE_ERROR_BYTES => {
+            Err(Rejection::invalid("error", "it is too long"))
+        }
+        TrustChange::TokenCreate { id, token, .. } => tokens::validate(id, token),
+        TrustChange::TokenRotate { secret, .. } if secret.0.len() > crate::limits::MAX_SECRET_BYTES => {
+            Err(Rejection::invalid("token secret", "it is too long"))
+        }
+        TrustChange::KeyNext { .. } | TrustChange::Reseal { .. } | TrustChange::Unlock { .. } => {
+            sealing::validate(change)
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,381 @@
+//! Nodes with certificates, and revoked nodes.
+//!
+//! A node is accepted because it has a record, not because it has no revocation. Someone with the
+//! stolen key of a root can issue a certificate but cannot create a record. The record of a node is
+//! removed when its newest certificate expires, and its revocation when its last certificate has
+//! expired.
+
+use bytes::Bytes;
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::time::{from_seconds, to_seconds, to_seconds_or_max};
+use raft_kv_types::{
+    CertifiedNode, ClusterVersion, KeyDigest, NodeId, Revocation, Role, RootDigest, TrustChange,
+};
+
+use super::records::{ENDS, ends_key, node, node_key, nodes, revocation, revoked_key, trusted};
+use super::tokens;
+use crate::apply::apply_batch::ApplyBatch;
+use crate::apply::apply_error::{ApplyError, split_rejection};
+use crate::limits::{
+    MAX_AUTH_NAME_BYTES, MAX_EXPIRED_NODES_PER_CHANGE, MAX_EXPIRY_STEP, MAX_NAME_BYTES, MAX_NODES,
+};
+use crate::members::cluster_version;
+use crate::store::format::load;
+use crate::store::{StateView, Table};
+
+/// The key of the number of nodes, which avoids counting them each time.
+const COUNT: &[u8] = b"nodes";
+/// The key of the time at which records were last removed because they had expired.
+pub const EXPIRY_TIME: &[u8] = b"expiry time";
+
+fn not_found(id: NodeId) -> ApplyError {
+    Rejection::ObjectNotFound { what: format!("node {id}; `raft-kv node ls` lists all nodes") }.into()
+}
+
+pub(super) fn validate(node: &CertifiedNode) -> Result<(), Rejection> {
+    let CertifiedNode { id, name, issued_for, serial, token, error, .. } = node;
+    if *id == NodeId(0) {
+        return Err(Rejection::invalid("node ID", "it must not be 0"));
+    }
+    if name.len() > MAX_NAME_BYTES
+        || issued_for.user_name().len() > MAX_AUTH_NAME_BYTES
+        || serial.len() > 20
+        || token.len() > MAX_NAME_BYTES
+        || !error.is_empty()
+    {
+        return Err(Rejection::invalid("node", "one of its fields is too long"));
+    }
+    Ok(())
+}
+
+fn count(view: &dyn StateView) -> Result<u64, StorageFailure> {
+    Ok(load(view, Table::Trust, COUNT)?.unwrap_or(0))
+}
+
+pub(super) fn put(draft: &mut ApplyBatch, record: &CertifiedNode) -> Result<(), StorageFailure> {
+    match node(draft.view(), record.id)? {
+        Some(old) => draft.overlay.remove(Table::Trust, ends_key(to_seconds_or_max(old.expires), old.id)),
+        None => {
+            let count = count(draft.view())? + 1;
+            draft.overlay.put(Table::Trust, Bytes::from_static(COUNT), &count);
+        }
+    }
+    draft.overlay.put(Table::Trust, node_key(record.id), record);
+    draft.overlay.put(Table::Trust, ends_key(to_seconds_or_max(record.expires), record.id), &());
+    Ok(())
+}
+
+pub(super) fn forget(draft: &mut ApplyBatch, record: &CertifiedNode) -> Result<(), StorageFailure> {
+    let count = count(draft.view())?.saturating_sub(1);
+    draft.overlay.put(Table::Trust, Bytes::from_static(COUNT), &count);
+    draft.overlay.remove(Table::Trust, node_key(record.id));
+    draft.overlay.remove(Table::Trust, ends_key(to_seconds_or_max(record.expires), record.id));
+    Ok(())
+}
+
+/// Records a certificate that is about to be issued.
+pub(super) fn issue(
+    draft: &mut ApplyBatch,
+    new: &CertifiedNode,
+    renewal: bool,
+    now: i64,
+) -> Result<(), ApplyError> {
+    if trusted(draft.view())?.issuing_root().digest != new.issuer {
+        let why = "the root was rotated while it was being issued; try again".into();
+        return Err(Rejection::CertificateRejected { why }.into());
+    }
+    if revocation(draft.view(), new.id)?.is_some() {
+        let why = "this node was removed from the cluster; let it join again".into();
+        return Err(Rejection::CertificateRejected { why }.into());
+    }
+    remove_expired(draft, now)?;
+    let known = node(draft.view(), new.id)?;
+    match &known {
+        Some(known) if !renewal || known.role != new.role => {
+            let why = "another node has this ID, or the role of the node has changed; try again".into();
+            return Err(Rejection::CertificateRejected { why }.into());
+        }
+        None if renewal && !crate::members::is_member(draft.view(), new.id)? => {
+            let why = "the cluster does not know this node; let it join again with `raft-kv enroll`".into();
+            return Err(Rejection::CertificateRejected { why }.into());
+        }
+        None if count(draft.view())? >= MAX_NODES => {
+            let why = format!(
+                "there are already {MAX_NODES}, which is the limit; remove unused ones with \
+                `raft-kv node rm`"
+            );
+            return Err(Rejection::invalid("nodes", why).into());
+        }
+        _ => {}
+    }
+    // A known node that uses a join token needs it, because its certificate is no longer trusted.
+    if !new.token.is_empty() {
+        if let Some(known) = known.as_ref().filter(|_| renewal) {
+            check_readmission(draft.view(), known, now)?;
+        }
+        tokens::take(draft, &new.token, new.role, now)?;
+    }
+    // Verifications with another root do not count for the new certificate. After a crash the node
+    // may have lost the new one and present the previous one again.
+    let verified = known.as_ref().and_then(|known| match known.issuer == new.issuer {
+        false if !crate::mutation!(KeepVerified) => Some(known.issuer),
+        _ => known.verified,
+    });
+    // A renewal gives no other rights.
+    let (token, issued_for) = match known {
+        Some(known) => (known.token, known.issued_for),
+        None => (new.token.clone(), new.issued_for.clone()),
+    };
+    let record =
+        CertifiedNode { verified, token, issued_for, error: String::new(), readmit: None, ..new.clone() };
+    Ok(put(draft, &record)?)
+}
+
+/// Rejects a node that was excluded by a CA rotation and has not been readmitted.
+///
+/// If certificates of the node's root are still accepted, its own one has merely expired, and a
+/// join token is sufficient. Otherwise the key of that root was stolen. A thief who controls the
+/// machine may also know a current join token. So an operator must explicitly readmit the node.
+fn check_readmission(view: &dyn StateView, known: &CertifiedNode, now: i64) -> Result<(), ApplyError> {
+    if trusted(view)?.accepts(known.issuer)
+        || known.readmit.is_some_and(|until| to_seconds(until) > now)
+        || crate::mutation!(SkipReadmission)
+    {
+        return Ok(());
+    }
+    let why = format!(
+        "the root was replaced without this node; run `raft-kv node readmit {}` on a member, then try again",
+        known.id
+    );
+    Err(Rejection::CertificateRejected { why }.into())
+}
+
+/// Creates the change which records that listeners have verified the newest certificates of these
+/// nodes. Its form depends on the cluster version.
+pub fn verified_change(cluster_version: ClusterVersion, nodes: &[CertifiedNode]) -> TrustChange {
+    if cluster_version > cluster_version::FIRST {
+        TrustChange::VerifiedCertificates {
+            nodes: nodes.iter().map(|node| (node.id, node.serial.clone())).collect(),
+        }
+    } else {
+        TrustChange::VerifiedRoots { nodes: nodes.iter().map(|node| (node.id, node.issuer)).collect() }
+    }
+}
+
+/// Records which certificates listeners have verified.
+///
+/// This can be delayed. In the meantime the node may have been issued another certificate under the
+/// same root, for example when a rotation was aborted, and may not have received it yet.
+pub(super) fn verified_certificates(
+    draft: &mut ApplyBatch,
+    seen: &[(NodeId, Bytes)],
+) -> Result<(), ApplyError> {
+    seen.iter().try_for_each(|(id, serial)| mark_verified(draft, *id, |newest| newest.serial == *serial))
+}
+
+/// Records the roots of the certificates that listeners have verified. Verifications from before a
+/// removal or a new certificate are ignored.
+pub(super) fn verified_roots(
+    draft: &mut ApplyBatch,
+    seen: &[(NodeId, RootDigest)],
+) -> Result<(), ApplyError> {
+    seen.iter().try_for_each(|(id, root)| mark_verified(draft, *id, |newest| newest.issuer == *root))
+}
+
+/// Marks the newest certificate of a node as verified if `was` confirms that it is the one that was
+/// presented.
+fn mark_verified(
+    draft: &mut ApplyBatch,
+    id: NodeId,
+    was: impl Fn(&CertifiedNode) -> bool,
+) -> Result<(), ApplyError> {
+    let news = |record: &CertifiedNode| was(record) && record.verified != Some(record.issuer);
+    if let Some(record) = node(draft.view(), id)?.filter(news) {
+        put(draft, &CertifiedNode { verified: Some(record.issuer), ..record })?;
+    }
+    Ok(())
+}
+
+/// Records that nodes use the keys of their newest certificates, so that the previous ones expire.
+pub(super) fn confirmed(
+    draft: &mut ApplyBatch,
+    seen: &[(NodeId, KeyDigest)],
+    now: i64,
+) -> Result<(), ApplyError> {
+    for (id, key) in seen {
+        let news = |record: &CertifiedNode| record.key == *key && record.is_unconfirmed();
+        if let Some(record) = node(draft.view(), *id)?.filter(news) {
+            put(draft, &CertifiedNode { replaced: Some(from_seconds(now)), ..record })?;
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn failed(draft: &mut ApplyBatch, id: NodeId, error: &str) -> Result<(), ApplyError> {
+    let record = node(draft.view(), id)?.ok_or_else(|| not_found(id))?;
+    Ok(put(draft, &CertifiedNode { error: error.into(), ..record })?)
+}
+
+/// Removes and revokes a node that is not a member.
+pub(super) fn remove(draft: &mut ApplyBatch, id: NodeId, now: i64) -> Result<(), ApplyError> {
+    if crate::members::is_member(draft.view(), id)? {
+        let why = "can only be removed with `raft-kv member rm`";
+        return Err(Rejection::InvalidMemberChange { id, why: why.into() }.into());
+    }
+    remove_expired(draft, now)?;
+    let record = node(draft.view(), id)?.ok_or_else(|| not_found(id))?;
+    revoke(draft, &record)?;
+    Ok(())
+}
+
+pub(super) fn revoke(draft: &mut ApplyBatch, record: &CertifiedNode) -> Result<(), StorageFailure> {
+    forget(draft, record)?;
+    draft.revoked = true;
+    let revoked =
+        Revocation { until: to_seconds_or_max(record.expires), role: record.role, name: record.name.clone() };
+    if crate::mutation!(ForgetRevocation) {
+        return Ok(());
+    }
+    draft.overlay.put(Table::Trust, revoked_key(record.id), &revoked);
+    draft.overlay.put(Table::Trust, ends_key(revoked.until, record.id), &());
+    Ok(())
+}
+
+/// Rejects a command whose node is not accepted at this position in the log.
+pub fn admit(draft: &mut ApplyBatch, id: NodeId) -> Result<(), ApplyError> {
+    if crate::mutation!(SkipNodeCheckOnApply) {
+        return Ok(());
+    }
+    let known = match draft.node_checks.get(&id) {
+        Some(known) => known.clone(),
+        None => {
+            let known = split_rejection(check_node(draft.view(), id))?;
+            draft.node_checks.insert(id, known.clone());
+            known
+        }
+    };
+    Ok(known?)
+}
+
+/// Checks that a node may send commands: it must be known, and certificates of its root must still
+/// be accepted.
+pub fn check_node(view: &dyn StateView, id: NodeId) -> Result<(), ApplyError> {
+    let bad = |why: &str| Err(Rejection::CertificateRejected { why: why.into() }.into());
+    match node(view, id)? {
+        // A removed node has no record, so its revocation need not be checked.
+        Some(record) => match trusted(view)?.accepts(record.issuer) {
+            true => Ok(()),
+            false => bad("the root of this node's certificate was replaced; renew the certificate"),
+        },
+        None if crate::members::is_member(view, id)? => Ok(()),
+        None => bad("this node was removed from the cluster, or never joined it; let it join again"),
+    }
+}
+
+/// Revokes the certificate of a member that was removed from the cluster.
+pub(crate) fn revoke_member(draft: &mut ApplyBatch, id: NodeId, name: &str) -> Result<(), StorageFailure> {
+    draft.output.trust_changed = true;
+    match node(draft.view(), id)? {
+        Some(record) => revoke(draft, &record),
+        None => {
+            let revoked = Revocation { until: i64::MAX, role: Role::Manager, name: name.into() };
+            draft.revoked = true;
+            draft.overlay.put(Table::Trust, revoked_key(id), &revoked);
+            Ok(())
+        }
+    }
+}
+
+/// Revokes all remaining nodes with the role manager. They had certificates but had not become
+/// members.
+pub(crate) fn revoke_remaining_managers(draft: &mut ApplyBatch) -> Result<(), StorageFailure> {
+    draft.output.trust_changed = true;
+    for record in nodes(draft.view())?.into_iter().filter(|record| record.role == Role::Manager) {
+        revoke(draft, &record)?;
+    }
+    Ok(())
+}
+
+/// Stores the certificate record of the only member of a new epoch.
+pub(crate) fn store_epoch_member(
+    draft: &mut ApplyBatch,
+    record: &CertifiedNode,
+) -> Result<(), StorageFailure> {
+    draft.output.trust_changed = true;
+    put(draft, record)
+}
+
+pub(super) fn set_role(draft: &mut ApplyBatch, id: NodeId, role: Role) -> Result<(), ApplyError> {
+    let record = node(draft.view(), id)?.ok_or_else(|| not_found(id))?;
+    if crate::members::is_member(draft.view(), id)? {
+        let why = "is a member, which always has the role manager; remove it from the cluster first";
+        return Err(Rejection::InvalidMemberChange { id, why: why.into() }.into());
+    }
+    Ok(put(draft, &CertifiedNode { role, ..record })?)
+}
+
+pub(super) fn readmit(draft: &mut ApplyBatch, id: NodeId, until: i64) -> Result<(), ApplyError> {
+    let record = node(draft.view(), id)?.ok_or_else(|| not_found(id))?;
+    Ok(put(draft, &CertifiedNode { readmit: Some(from_seconds(until)), ..record })?)
+}
+
+/// Removes a limited number of records that expired before `now`. The records of members are kept.
+pub(super) fn remove_expired(draft: &mut ApplyBatch, now: i64) -> Result<(), ApplyError> {
+    let before: Option<i64> = load(draft.view(), Table::Trust, EXPIRY_TIME)?;
+    // A proposer's clock may be wrong. One that is far behind must not stop the removals either.
+    let near = |before: i64| {
+        now.clamp(before.saturating_sub(MAX_EXPIRY_STEP), before.saturating_add(MAX_EXPIRY_STEP))
+    };
+    let now = before.map_or(now, near);
+    draft.overlay.put(Table::Trust, Bytes::from_static(EXPIRY_TIME), &now);
+    let mut ended = Vec::new();
+    for pair in draft.view().scan(Table::Trust, ENDS, Some(&ends_key(now, NodeId(0)))) {
+        let (key, _) = pair?;
+        let id: [u8; 8] = key[key.len() - 8..].try_into().expect("keys have an ID at their end");
+        ended.push((key, NodeId(u64::from_be_bytes(id))));
+        if ended.len() == MAX_EXPIRED_NODES_PER_CHANGE {
+            break;
+        }
+    }
+    for (key, id) in ended {
+        if crate::members::is_member(draft.view(), id)? {
+            // The member may renew its certificate, which adds a new key to the expiry index.
+            draft.overlay.remove(Table::Trust, key);
+            continue;
+        }
+        if let Some(record) = node(draft.view(), id)?.filter(|record| to_seconds_or_max(record.expires) < now)
+        {
+            forget(draft, &record)?;
+        }
+        if revocation(draft.view(), id)?.is_some_and(|revoked| revoked.until < now) {
+            draft.overlay.remove(Table::Trust, revoked_key(id));
+        }
+        draft.overlay.remove(Table::Trust, key);
+    }
+    Ok(())
+}
+
+/// Returns all nodes with a valid certificate at `now` that have not been verified with a
+/// certificate of `target`.
+pub(super) fn pending_nodes(
+    view: &dyn StateView,
+    target: RootDigest,
+    aborting: bool,
+    now: i64,
+) -> Result<Vec<CertifiedNode>, StorageFailure> {
+    let moved = |record: &CertifiedNode| match record.verified {
+        Some(verified) => verified == target,
+        // If a rotation is aborted, nodes that never switched need not be verified again.
+        None => aborting && record.issuer == target,
+    };
+    let member = |id| crate::members::is_member(view, id);
+    let mut behind = Vec::new();
+    for record in nodes(view)? {
+        if (!moved(&record) || record.issuer != target)
+            && (to_seconds_or_max(record.expires) > now || member(record.id)?)
+        {
+            behind.push(record);
+        }
+    }
+    Ok(behind)
+}

@@ -1,0 +1,97 @@
+//! The trust state of a cluster that is restored from a copy.
+//!
+//! Revoked nodes stay revoked, members of the original cluster are revoked, and its join tokens are
+//! removed. If the root is kept, clients and workers keep their certificates. These name the
+//! original cluster, which is therefore remembered for them.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{CertifiedNode, ClusterId, NodeId, Role, TrustState};
+
+use super::records::{REVOKED, prefix_end, put_trusted, token_key, tokens, trusted};
+use super::{nodes, sealing};
+use crate::apply::apply_batch::ApplyBatch;
+use crate::limits::MAX_PREDECESSORS;
+use crate::members::genesis::RestoreOptions;
+use crate::mutation;
+use crate::store::format::load;
+use crate::store::{StateView, Table};
+
+const PREDECESSORS: &[u8] = b"predecessors";
+
+/// Returns the clusters that this one was restored from, the newest last. Certificates of their
+/// clients and workers are accepted if their root is trusted.
+pub fn predecessors(view: &dyn StateView) -> Result<Vec<ClusterId>, StorageFailure> {
+    Ok(load(view, Table::Trust, PREDECESSORS)?.unwrap_or_default())
+}
+
+/// Converts the trust state of the original cluster. `gone` contains its members and the nodes that
+/// were removed after the copy was made.
+pub fn restore(
+    draft: &mut ApplyBatch,
+    old: ClusterId,
+    plan: &RestoreOptions,
+    gone: &BTreeSet<NodeId>,
+) -> Result<(), StorageFailure> {
+    for (id, _) in tokens(draft.view())? {
+        draft.overlay.remove(Table::Trust, token_key(&id));
+    }
+    for (id, token) in &plan.tokens {
+        draft.overlay.put(Table::Trust, token_key(id), token);
+    }
+    reject(draft, plan, gone)?;
+    nodes::put(draft, &plan.node)?;
+    let mut before = predecessors(draft.view())?;
+    let trust_state = trusted(draft.view())?;
+    match &plan.fresh {
+        Some((authority, _)) => {
+            before.clear();
+            let (roots, replaced) = (vec![authority.clone()], Vec::new());
+            put_trusted(draft, TrustState { roots, rotation: None, replaced, ..trust_state });
+        }
+        None => {
+            before.push(old);
+            let first = before.len().saturating_sub(MAX_PREDECESSORS);
+            before.drain(..first);
+            put_trusted(draft, trust_state);
+        }
+    }
+    draft.overlay.put(Table::Trust, Bytes::from_static(PREDECESSORS), &before);
+    sealing::restore(draft, plan.fresh.as_ref().map(|(_, key)| *key))
+}
+
+/// Keeps the clients and workers of the copy and revokes all other nodes.
+fn reject(
+    draft: &mut ApplyBatch,
+    plan: &RestoreOptions,
+    gone: &BTreeSet<NodeId>,
+) -> Result<(), StorageFailure> {
+    let known = nodes(draft.view())?;
+    let is_gone = |node: &CertifiedNode| node.role == Role::Manager || gone.contains(&node.id);
+    for node in &known {
+        if is_gone(node) {
+            nodes::revoke(draft, node)?;
+        } else if plan.fresh.is_some() {
+            // The root of its certificate is no longer trusted.
+            nodes::forget(draft, node)?;
+        } else {
+            // It may have renewed its certificate since the copy was made.
+            let previous_key = Some(CertifiedNode::ANY_KEY);
+            nodes::put(draft, &CertifiedNode { previous_key, replaced: None, ..node.clone() })?;
+        }
+    }
+    for id in gone.iter().filter(|id| !known.iter().any(|node| node.id == **id)) {
+        nodes::revoke_member(draft, *id, "")?;
+    }
+    if mutation!(RestoreForgetsRevocations) {
+        let all: Vec<Bytes> = draft
+            .view()
+            .scan(Table::Trust, REVOKED, Some(&prefix_end(REVOKED)))
+            .map(|pair| pair.map(|(key, _)| key))
+            .collect::<Result<_, StorageFailure>>()?;
+        all.into_iter().for_each(|key| draft.overlay.remove(Table::Trust, key));
+    }
+    Ok(())
+}

@@ -1,0 +1,320 @@
+//! The data keys that seal the cluster's secrets, and their rotation: next → active → settled.
+//!
+//! A key seals secrets only after a quorum has stored it on disk, and it is kept as long as a
+//! secret is sealed with it. So a quorum can decrypt every secret at any time. Nothing is decrypted
+//! here; the header of a secret names its key.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::{
+    ConfState, DataKeyId, NodeId, PendingDataKey, ResealedSecret, SealedSecret, SealingState, SecretLocation,
+    SnapshotMeta, TrustChange,
+};
+
+use super::records::{token, token_key, tokens, trusted, trusted_key};
+use crate::apply::apply_batch::ApplyBatch;
+use crate::apply::apply_error::ApplyError;
+use crate::limits::{DATA_KEY_STORE_TIMEOUT, MAX_RESEALED_SECRETS_PER_CHANGE, MAX_SEALED_BYTES};
+use crate::store::format::{load, load_meta, meta};
+use crate::store::{StateView, Table};
+use crate::{auth, members, mutation};
+
+const SEALING: &[u8] = b"sealing";
+
+/// The leader's next step in a rotation of data keys.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum DataKeyAction {
+    /// Nothing.
+    Settled,
+    /// Wait for members that must still store the next key.
+    Wait {
+        /// The members that have not stored it.
+        pending: Vec<NodeId>,
+    },
+    /// Activate the next key.
+    Activate(DataKeyId),
+    /// Seal these secrets with the active key.
+    Reseal(Vec<(SecretLocation, SealedSecret)>),
+    /// Give up the previous key, which is no longer needed.
+    Settle(DataKeyId),
+    /// Start another rotation, which was requested during the last one.
+    Again(DataKeyId),
+}
+
+/// Returns the data keys in use and the state of autolock.
+pub fn sealing(view: &dyn StateView) -> Result<SealingState, StorageFailure> {
+    Ok(load(view, Table::Trust, SEALING)?.unwrap_or_default())
+}
+
+fn put(draft: &mut ApplyBatch, sealing: &SealingState) {
+    draft.overlay.put(Table::Trust, Bytes::from_static(SEALING), sealing);
+}
+
+fn reject(why: &str) -> ApplyError {
+    Rejection::invalid("data key", why).into()
+}
+
+/// Rejects a secret that is sealed with a key which is no longer in use.
+pub fn check_key(draft: &ApplyBatch, secret: &SealedSecret) -> Result<(), ApplyError> {
+    match secret.key() {
+        Some(key) if !sealing(draft.view())?.takes(key) => {
+            Err(reject("it was rotated in the meantime; try again"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the secrets that a change adds to the state.
+pub(super) fn secrets_of(change: &TrustChange) -> Vec<&SealedSecret> {
+    match change {
+        TrustChange::Rotate { authority, .. } => authority.key.iter().collect(),
+        TrustChange::Settle { tokens, .. } => tokens.iter().map(|(_, secret)| secret).collect(),
+        TrustChange::TokenCreate { token, .. } => vec![&token.secret],
+        TrustChange::TokenRotate { secret, .. } => vec![secret],
+        TrustChange::KeyNext { key, .. } => vec![key],
+        TrustChange::Reseal { items } => items.iter().map(|item| &item.new).collect(),
+        TrustChange::Unlock { key, .. } => key.iter().collect(),
+        TrustChange::Reissue { .. }
+        | TrustChange::Abort { .. }
+        | TrustChange::Issue { .. }
+        | TrustChange::VerifiedRoots { .. }
+        | TrustChange::VerifiedCertificates { .. }
+        | TrustChange::Confirmed { .. }
+        | TrustChange::Failed { .. }
+        | TrustChange::TokenRevoke { .. }
+        | TrustChange::NodeRemove { .. }
+        | TrustChange::NodeRole { .. }
+        | TrustChange::Readmit { .. }
+        | TrustChange::Tidy { .. }
+        | TrustChange::KeyStored { .. }
+        | TrustChange::KeyActivate { .. }
+        | TrustChange::KeySettle { .. } => Vec::new(),
+    }
+}
+
+/// Rejects secrets that are too large, too many or not sealed.
+pub(super) fn validate(change: &TrustChange) -> Result<(), Rejection> {
+    if let TrustChange::Reseal { items } = change
+        && items.len() > MAX_RESEALED_SECRETS_PER_CHANGE
+    {
+        return Err(Rejection::invalid("secrets", "there are too many for one change"));
+    }
+    let unfit = |secret: &&SealedSecret| secret.key().is_none() || secret.0.len() > MAX_SEALED_BYTES;
+    match secrets_of(change).iter().find(|secret| unfit(secret)) {
+        Some(_) => Err(Rejection::invalid("secret", "it is not sealed, or it is too long")),
+        None => Ok(()),
+    }
+}
+
+pub(super) fn next(
+    draft: &mut ApplyBatch,
+    id: DataKeyId,
+    key: &SealedSecret,
+    now: i64,
+) -> Result<(), ApplyError> {
+    let mut sealing = sealing(draft.view())?;
+    if sealing.next.is_some() || sealing.old.is_some() {
+        sealing.rotation_requested = true;
+        put(draft, &sealing);
+        return Ok(());
+    }
+    if id != sealing.active + 1 || key.key() != Some(sealing.active) {
+        return Err(reject("another one was created in the meantime; try again"));
+    }
+    sealing.rotation_requested = false;
+    sealing.next = Some(PendingDataKey { id, key: key.clone(), stored: Vec::new(), made: now });
+    put(draft, &sealing);
+    Ok(())
+}
+
+pub(super) fn stored(draft: &mut ApplyBatch, id: DataKeyId, node: NodeId) -> Result<(), ApplyError> {
+    let mut sealing = sealing(draft.view())?;
+    if !members::is_member(draft.view(), node)? {
+        return Ok(());
+    }
+    let Some(next) = sealing.next.as_mut().filter(|next| next.id == id) else { return Ok(()) };
+    if let Err(at) = next.stored.binary_search(&node) {
+        next.stored.insert(at, node);
+        put(draft, &sealing);
+    }
+    Ok(())
+}
+
+/// Whether `stored` contains a quorum of the voters, or of both voter sets in a joint
+/// configuration.
+fn is_quorum(conf: &ConfState, stored: &[NodeId]) -> bool {
+    let most = |voters: &[NodeId]| {
+        voters.is_empty() || voters.iter().filter(|id| stored.contains(id)).count() > voters.len() / 2
+    };
+    most(&conf.voters) && most(&conf.voters_outgoing)
+}
+
+pub(super) fn activate(draft: &mut ApplyBatch, id: DataKeyId) -> Result<(), ApplyError> {
+    let mut sealing = sealing(draft.view())?;
+    let Some(next) = sealing.next.take().filter(|next| next.id == id) else {
+        return Err(reject("it is not the next one"));
+    };
+    if !is_quorum(&draft.conf, &next.stored) && !mutation!(SealWithUnsavedKey) {
+        return Err(reject("a quorum of the members has not stored it yet"));
+    }
+    sealing.old = Some(sealing.active);
+    sealing.active = id;
+    put(draft, &sealing);
+    Ok(())
+}
+
+/// Returns all secrets in the state and where they are stored.
+pub fn secrets(view: &dyn StateView) -> Result<Vec<(SecretLocation, SealedSecret)>, StorageFailure> {
+    let mut all = Vec::new();
+    for root in trusted(view)?.roots {
+        all.extend(root.key.map(|key| (SecretLocation::Authority(root.digest), key)));
+    }
+    for (id, record) in tokens(view)? {
+        all.push((SecretLocation::Token(id), record.secret));
+    }
+    for (name, record) in auth::users(view)? {
+        all.extend(record.password.map(|hash| (SecretLocation::User(name), hash)));
+    }
+    let token_key = auth::status(view)?.token_key;
+    if !token_key.0.is_empty() {
+        all.push((SecretLocation::TokenKey, token_key));
+    }
+    all.extend(sealing(view)?.unlock.map(|key| (SecretLocation::UnlockKey, key)));
+    Ok(all)
+}
+
+/// Returns the secrets that are not sealed with the active key.
+fn outdated(
+    view: &dyn StateView,
+    active: DataKeyId,
+) -> Result<Vec<(SecretLocation, SealedSecret)>, StorageFailure> {
+    let other = |secret: &SealedSecret| secret.key().is_some_and(|key| key != active);
+    Ok(secrets(view)?.into_iter().filter(|(_, secret)| other(secret)).collect())
+}
+
+pub(super) fn reseal(draft: &mut ApplyBatch, items: &[ResealedSecret]) -> Result<(), ApplyError> {
+    for item in items {
+        let swap = |held: &mut SealedSecret| {
+            let fits = *held == item.old;
+            if fits {
+                held.clone_from(&item.new);
+            }
+            fits
+        };
+        match &item.place {
+            SecretLocation::Authority(digest) => {
+                let mut trusted = trusted(draft.view())?;
+                let root = trusted.roots.iter_mut().find(|root| root.digest == *digest);
+                if root.and_then(|root| root.key.as_mut()).is_some_and(swap) {
+                    draft.overlay.put(Table::Trust, trusted_key(), &trusted);
+                }
+            }
+            SecretLocation::Token(id) => {
+                if let Some(mut record) = token(draft.view(), id)?
+                    && swap(&mut record.secret)
+                {
+                    draft.overlay.put(Table::Trust, token_key(id), &record);
+                }
+            }
+            SecretLocation::User(name) => {
+                if let Some(mut record) = auth::user(draft.view(), name)?
+                    && record.password.as_mut().is_some_and(swap)
+                {
+                    draft.overlay.put(Table::Trust, auth::user_key(name), &record);
+                }
+            }
+            SecretLocation::TokenKey => {
+                let mut status = auth::status(draft.view())?;
+                if swap(&mut status.token_key) {
+                    draft.overlay.put(Table::Trust, auth::status_key(), &status);
+                }
+            }
+            SecretLocation::UnlockKey => {
+                let mut sealing = sealing(draft.view())?;
+                if sealing.unlock.as_mut().is_some_and(swap) {
+                    put(draft, &sealing);
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+pub(super) fn settle(draft: &mut ApplyBatch, id: DataKeyId) -> Result<(), ApplyError> {
+    let mut sealing = sealing(draft.view())?;
+    if sealing.active != id || sealing.old.is_none() {
+        return Err(reject("there is no rotation to settle"));
+    }
+    if !outdated(draft.view(), id)?.is_empty() && !mutation!(DropUsedKey) {
+        return Err(reject("some secrets are still sealed with the previous one"));
+    }
+    sealing.old = None;
+    put(draft, &sealing);
+    // The log up to this point contains secrets that are sealed with the old key.
+    draft.output.forget_log = true;
+    Ok(())
+}
+
+pub(super) fn unlock(
+    draft: &mut ApplyBatch,
+    key: &Option<SealedSecret>,
+    version: u64,
+) -> Result<(), ApplyError> {
+    let mut sealing = sealing(draft.view())?;
+    if sealing.version != version {
+        return Err(Rejection::invalid("unlock key", "it was changed in the meantime; try again").into());
+    }
+    sealing.version += 1;
+    sealing.unlock.clone_from(key);
+    // The previous data keys were stored on disks without this unlock key, so the leader rotates
+    // them.
+    sealing.rotation_requested |= key.is_some();
+    put(draft, &sealing);
+    Ok(())
+}
+
+/// Sets the data keys of a restored cluster: those of the copy, or a new one if they are not
+/// available.
+pub(super) fn restore(draft: &mut ApplyBatch, fresh: Option<DataKeyId>) -> Result<(), StorageFailure> {
+    let mut sealing = sealing(draft.view())?;
+    match fresh {
+        Some(active) => {
+            assert!(active > sealing.active, "the number of a data key is never reused");
+            sealing = SealingState { active, version: sealing.version + 1, ..SealingState::default() };
+        }
+        // Members of the original cluster do not store keys for this one.
+        None => sealing.next.iter_mut().for_each(|next| next.stored.clear()),
+    }
+    put(draft, &sealing);
+    Ok(())
+}
+
+/// Returns the next step of a data key rotation. After a timeout, members that are not needed for a
+/// quorum are no longer waited for. They later request the key from other members.
+pub fn seal_step(view: &dyn StateView, now: i64, most: usize) -> Result<DataKeyAction, StorageFailure> {
+    let sealing = sealing(view)?;
+    if let Some(next) = &sealing.next {
+        let conf = load_meta::<SnapshotMeta>(view, meta::APPLIED)?.conf;
+        let members: BTreeSet<NodeId> =
+            members::list(view, &conf)?.iter().map(|member| member.record.id).collect();
+        let pending: Vec<NodeId> = members.into_iter().filter(|id| !next.stored.contains(id)).collect();
+        let waited = now.saturating_sub(next.made) >= DATA_KEY_STORE_TIMEOUT;
+        let may = is_quorum(&conf, &next.stored) && (pending.is_empty() || waited);
+        return Ok(if may { DataKeyAction::Activate(next.id) } else { DataKeyAction::Wait { pending } });
+    }
+    if sealing.old.is_some() {
+        let mut outdated = outdated(view, sealing.active)?;
+        outdated.truncate(most.min(MAX_RESEALED_SECRETS_PER_CHANGE));
+        return Ok(match outdated.is_empty() {
+            true => DataKeyAction::Settle(sealing.active),
+            false => DataKeyAction::Reseal(outdated),
+        });
+    }
+    Ok(if sealing.rotation_requested {
+        DataKeyAction::Again(sealing.active + 1)
+    } else {
+        DataKeyAction::Settled
+    })
+}

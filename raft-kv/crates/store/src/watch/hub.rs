@@ -1,0 +1,416 @@
+//! The hub, which keeps recent events and the position of each watcher.
+//!
+//! The caller publishes changes with [`WatchHub::publish`], which returns the watchers that have
+//! new events. Each of them is [polled](WatchHub::poll) until it is idle. If a poll requests
+//! history, the caller reads it from the state machine without holding a lock and
+//! [supplies](WatchHub::supply) it.
+//!
+//! The results of a poll or supply must be sent before the results of later calls. This also
+//! applies to [progress notifications](WatchHub::progress).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use raft_kv_types::error::Rejection;
+use raft_kv_types::{Event, EventKind, Revision, RevisionEvents, WatchBatch, WatchRequest};
+
+use super::history::{HistoryChunk, HistoryRange};
+use super::recent_changes::{RecentChanges, change_bytes};
+use super::watcher_index::{WatcherId, WatcherIndex};
+use crate::{limits, mutation};
+
+/// The options of a [`WatchHub`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct WatchHubOptions {
+    /// The maximum size of the recent events kept in memory, in bytes.
+    pub recent_bytes: usize,
+}
+
+impl Default for WatchHubOptions {
+    fn default() -> Self {
+        Self { recent_bytes: limits::RECENT_CHANGES_BYTES }
+    }
+}
+
+/// The next step for a watcher.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum WatchPoll {
+    /// There is nothing to send. [`WatchHub::publish`] or [`WatchHub::advance`] will return the
+    /// watcher when there is.
+    Idle,
+    /// Send this, then poll again.
+    Batch(WatchBatch),
+    /// None of the [`limits::MAX_POLL_SCAN`] examined changes matched. Poll other watchers first,
+    /// then this one again.
+    Again,
+    /// The events are not in memory. Read this history, or a part of it, and
+    /// [supply](WatchHub::supply) it.
+    Read(HistoryRange),
+}
+
+/// Distributes events to watchers.
+#[derive(Debug)]
+pub struct WatchHub {
+    ring: RecentChanges,
+    /// The oldest revision whose history can be read.
+    compacted: Revision,
+    watchers: BTreeMap<WatcherId, Watcher>,
+    index: WatcherIndex,
+    /// The watchers that match the large revision being published, if there is one.
+    large: Option<BTreeSet<WatcherId>>,
+    next: WatcherId,
+}
+
+#[derive(Debug)]
+struct Watcher {
+    request: WatchRequest,
+    /// The first revision to deliver.
+    start: Revision,
+    /// If the start was in the future, no progress is reported before this revision exists;
+    /// otherwise 0.
+    no_progress_before: Revision,
+    state: WatcherState,
+    /// The part of the next revision to continue with; 0 for the whole revision.
+    part: u32,
+    /// Whether the watcher has received a part of the next revision and must be notified of its
+    /// end.
+    received_part: bool,
+}
+
+/// The position of a watcher.
+///
+/// A synced watcher has no revision of its own, so it does not fall behind because of events that
+/// it does not match.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum WatcherState {
+    /// It has received all events up to the newest revision.
+    Synced,
+    /// It has received all events before `next`. A read of history for it may be in progress.
+    Unsynced { next: Revision, reading: bool },
+    /// It requested history that had already been compacted, and the next poll reports this. That
+    /// is so even if the events are still in memory, because compacted revisions are not readable
+    /// anywhere.
+    Compacted,
+    /// It has been notified that its history was compacted.
+    Cancelled,
+}
+
+impl WatchHub {
+    /// Creates a hub for a store at revision `head`.
+    pub fn new(options: WatchHubOptions, head: Revision) -> Self {
+        Self {
+            ring: RecentChanges::new(options.recent_bytes, head),
+            compacted: 0,
+            watchers: BTreeMap::new(),
+            index: WatcherIndex::default(),
+            large: None,
+            next: 1,
+        }
+    }
+
+    /// The newest published revision.
+    pub fn head(&self) -> Revision {
+        self.ring.head()
+    }
+
+    /// The number of watchers.
+    pub fn len(&self) -> usize {
+        self.watchers.len()
+    }
+
+    /// Whether there are no watchers.
+    pub fn is_empty(&self) -> bool {
+        self.watchers.is_empty()
+    }
+
+    /// Publishes the next revisions, which must directly follow the previous ones. Returns the
+    /// watchers that were idle and have events now, each once. Watchers that were already behind
+    /// are not returned again.
+    pub fn publish(&mut self, changes: Vec<RevisionEvents>) -> Vec<WatcherId> {
+        let mut woken = Vec::new();
+        for change in changes {
+            for event in &change.events {
+                self.index.holding(&event.kv.key, |id| {
+                    let watcher = self.watchers.get_mut(&id).expect("matched watchers exist");
+                    if watcher.state == WatcherState::Synced && watcher.wants(change.revision, event) {
+                        watcher.state = WatcherState::Unsynced { next: change.revision, reading: false };
+                        woken.push(id);
+                    }
+                });
+            }
+            self.ring.push(change);
+        }
+        woken
+    }
+
+    /// Starts publishing a revision that is too large to be held in memory.
+    /// [Register](Self::note_large) its keys, then [publish](Self::publish_large) it. No other
+    /// revision may be published in between.
+    pub fn begin_large(&mut self) {
+        let before = self.large.replace(BTreeSet::new());
+        assert!(before.is_none(), "no other large revision is being published");
+    }
+
+    /// Records which watchers match these events of the large revision.
+    pub fn note_large(&mut self, revision: Revision, keys: &[(EventKind, Bytes)]) {
+        let concerned = self.large.as_mut().expect("a large revision is being published");
+        for (kind, key) in keys {
+            self.index.holding(key, |id| {
+                if self.watchers[&id].wants_key(revision, *kind, key) {
+                    concerned.insert(id);
+                }
+            });
+        }
+    }
+
+    /// Publishes the large revision. Returns the watchers that were idle and must read it now.
+    pub fn publish_large(&mut self, revision: Revision) -> Vec<WatcherId> {
+        assert_eq!(revision, self.head() + 1, "revisions are published in order and once");
+        let mut concerned = self.large.take().expect("a large revision is being published");
+        concerned.retain(|id| {
+            let Some(watcher) = self.watchers.get_mut(id) else { return false };
+            let wakes = watcher.state == WatcherState::Synced && watcher.start <= revision;
+            if wakes {
+                watcher.state = WatcherState::Unsynced { next: revision, reading: false };
+            }
+            wakes
+        });
+        self.ring.restart(revision);
+        concerned.into_iter().collect()
+    }
+
+    /// Advances to the revision `head` after the store installed a snapshot. The revisions in
+    /// between were not published and must be read. Returns the watchers that were idle and must
+    /// read now.
+    pub fn advance(&mut self, head: Revision) -> Vec<WatcherId> {
+        let before = self.head();
+        assert!(head >= before, "the revision of a store never decreases");
+        if head == before {
+            return Vec::new();
+        }
+        self.ring.restart(head);
+        let mut woken = Vec::new();
+        for (id, watcher) in &mut self.watchers {
+            let next = watcher.start.max(before + 1);
+            if watcher.state == WatcherState::Synced && next <= head {
+                watcher.state = WatcherState::Unsynced { next, reading: false };
+                woken.push(*id);
+            }
+        }
+        woken
+    }
+
+    /// Records that the history before `revision` was compacted. A watcher that needs compacted
+    /// events which are not in memory is notified at its next poll.
+    pub fn compacted(&mut self, revision: Revision) {
+        self.compacted = self.compacted.max(revision);
+    }
+
+    /// Adds a watcher, which must then be polled. Start revision 0 means the next revision. With a
+    /// start in the future, no older events are delivered.
+    ///
+    /// # Errors
+    /// If the range is empty, a key is too long, or the start revision is negative.
+    pub fn add(&mut self, mut request: WatchRequest) -> Result<WatcherId, Rejection> {
+        if request.range.key.is_empty() {
+            // As in etcd, an empty key means the smallest possible key.
+            request.range.key = Bytes::from_static(b"\0");
+        }
+        Self::vet(&request)?;
+        request.range = request.range.with_own_memory();
+        let head = self.head();
+        let start = if request.start_revision == 0 { head + 1 } else { request.start_revision };
+        let watcher = Watcher {
+            start,
+            no_progress_before: if start > head + 1 { start } else { 0 },
+            state: match start {
+                start if start > head => WatcherState::Synced,
+                start if start < self.compacted => WatcherState::Compacted,
+                next => WatcherState::Unsynced { next, reading: false },
+            },
+            part: 0,
+            received_part: false,
+            request,
+        };
+        let id = self.next;
+        self.next += 1;
+        self.index.add(&watcher.request.range, id);
+        self.watchers.insert(id, watcher);
+        if let Some(concerned) = &mut self.large {
+            // Some of the keys may have been registered already, so assume that it matches.
+            concerned.insert(id);
+        }
+        Ok(id)
+    }
+
+    fn vet(request: &WatchRequest) -> Result<(), Rejection> {
+        let range = &request.range;
+        for bytes in [&range.key, &range.end] {
+            if bytes.len() > limits::MAX_KEY_BYTES {
+                return Err(Rejection::KeyTooLarge {
+                    len: bytes.len() as u64,
+                    max: limits::MAX_KEY_BYTES as u64,
+                });
+            }
+        }
+        if range.upper().is_some_and(|end| end <= range.key) {
+            return Err(Rejection::EmptyRange);
+        }
+        if request.start_revision < 0 {
+            return Err(Rejection::NegativeRevision { revision: request.start_revision });
+        }
+        Ok(())
+    }
+
+    /// Removes a watcher. Unknown ones are ignored.
+    pub fn remove(&mut self, id: WatcherId) {
+        if let Some(watcher) = self.watchers.remove(&id) {
+            self.index.remove(&watcher.request.range, id);
+        }
+    }
+
+    /// Returns the next events of a watcher: as many complete revisions as fit into `max_bytes`,
+    /// but at least one. A revision that is too large to be held in memory is returned in parts.
+    /// Returns [`WatchPoll::Idle`] for a watcher that has ended or was removed.
+    pub fn poll(&mut self, id: WatcherId, max_bytes: usize) -> WatchPoll {
+        let Some(watcher) = self.watchers.get_mut(&id) else { return WatchPoll::Idle };
+        if watcher.state == WatcherState::Compacted {
+            watcher.state = WatcherState::Cancelled;
+            return WatchPoll::Batch(WatchBatch::Compacted(self.compacted));
+        }
+        let WatcherState::Unsynced { mut next, .. } = watcher.state else { return WatchPoll::Idle };
+        let floor = self.ring.floor();
+        if next <= floor && mutation!(SkipEvictedEvents) {
+            next = floor + 1;
+        }
+        if next <= floor {
+            if next < self.compacted {
+                watcher.state = WatcherState::Cancelled;
+                return WatchPoll::Batch(WatchBatch::Compacted(self.compacted));
+            }
+            watcher.state = WatcherState::Unsynced { next, reading: true };
+            let (part, to) = (watcher.part, if watcher.part > 0 { next } else { floor });
+            return WatchPoll::Read(HistoryRange { from: next, part, to });
+        }
+        let mut picked = Vec::new();
+        let mut bytes = 0;
+        watcher.state = WatcherState::Synced;
+        for (looked_at, change) in self.ring.from(next).enumerate() {
+            if looked_at == limits::MAX_POLL_SCAN {
+                watcher.state = WatcherState::Unsynced { next: change.revision, reading: false };
+                break;
+            }
+            let Some(change) = watcher.pick(change) else { continue };
+            bytes += change_bytes(&change);
+            if bytes > max_bytes && !picked.is_empty() {
+                watcher.state = WatcherState::Unsynced { next: change.revision, reading: false };
+                break;
+            }
+            picked.push(change);
+        }
+        match watcher.state {
+            _ if !picked.is_empty() => WatchPoll::Batch(WatchBatch::Changes(picked)),
+            WatcherState::Synced => WatchPoll::Idle,
+            _ => WatchPoll::Again,
+        }
+    }
+
+    /// Whether polling this watcher returns nothing until the hub returns it again.
+    pub fn is_idle(&self, id: WatcherId) -> bool {
+        self.watchers
+            .get(&id)
+            .is_none_or(|watcher| matches!(watcher.state, WatcherState::Synced | WatcherState::Cancelled))
+    }
+
+    /// No progress may be reported to this watcher before this revision exists; 0 for no
+    /// restriction.
+    pub fn no_progress_before(&self, id: WatcherId) -> Revision {
+        self.watchers.get(&id).map_or(0, |watcher| watcher.no_progress_before)
+    }
+
+    /// Supplies history that was [requested](WatchPoll::Read). Returns the events that match the
+    /// watcher, if any. The watcher must be polled again in any case.
+    pub fn supply(&mut self, id: WatcherId, history: &HistoryChunk) -> Option<WatchBatch> {
+        let head = self.head();
+        let watcher = self.watchers.get_mut(&id)?;
+        let WatcherState::Unsynced { next, reading: true } = watcher.state else { return None };
+        let changes = match &history.changes {
+            Ok(changes) => changes,
+            Err(oldest) => {
+                watcher.state = WatcherState::Cancelled;
+                self.compacted = self.compacted.max(*oldest);
+                return Some(WatchBatch::Compacted(*oldest));
+            }
+        };
+        let HistoryRange { part, to, .. } = history.range;
+        assert!(changes.is_sorted_by(|a, b| a.revision < b.revision), "the history is in ascending order");
+        assert!(to <= head, "only published revisions are read");
+        if to < next || part != watcher.part {
+            // This result belongs to an older read.
+            return None;
+        }
+        let skip = changes.partition_point(|change| change.revision < next);
+        let wanted = changes[skip..].iter().take_while(|change| change.revision <= to);
+        let mut picked: Vec<RevisionEvents> = wanted.filter_map(|change| watcher.pick(change)).collect();
+        if let Some(rest) = history.rest.filter(|_| !mutation!(DropParts)) {
+            watcher.part = rest;
+            // The read may have begun with a revision that has no events.
+            watcher.state = WatcherState::Unsynced { next: to, reading: false };
+            watcher.received_part |= !picked.is_empty();
+            return picked.pop().map(WatchBatch::Part);
+        }
+        watcher.part = 0;
+        watcher.state = WatcherState::Unsynced { next: to + 1, reading: false };
+        if to == head {
+            watcher.state = WatcherState::Synced;
+        }
+        let received_part = std::mem::take(&mut watcher.received_part);
+        match picked.is_empty() {
+            false => Some(WatchBatch::Changes(picked)),
+            // The watcher must learn that the revision is complete.
+            true => received_part.then_some(WatchBatch::Progress(to)),
+        }
+    }
+
+    /// Returns the revision up to which this watcher has received all events, for a progress
+    /// notification. It must be sent after all events returned earlier. Returns `None` if the
+    /// watcher is behind, has ended, or starts in the future.
+    pub fn progress(&self, id: WatcherId) -> Option<Revision> {
+        let watcher = self.watchers.get(&id)?;
+        let told = watcher.state == WatcherState::Synced || mutation!(ReportProgressEarly);
+        (told && self.head() >= watcher.no_progress_before).then(|| self.head())
+    }
+}
+
+impl Watcher {
+    fn wants(&self, revision: Revision, event: &Event) -> bool {
+        self.wants_key(revision, event.kind, &event.kv.key)
+    }
+
+    fn wants_key(&self, revision: Revision, kind: EventKind, key: &[u8]) -> bool {
+        let filtered = match kind {
+            EventKind::Put => self.request.no_put,
+            EventKind::Delete => self.request.no_delete,
+        };
+        revision >= self.start && !filtered && self.request.range.contains(key)
+    }
+
+    /// Returns the events of a change that match this watcher, if any.
+    fn pick(&self, change: &RevisionEvents) -> Option<RevisionEvents> {
+        if mutation!(DropEvent) && change.revision % 5 == 0 {
+            return None;
+        }
+        let wanted = change.events.iter().filter(|event| self.wants(change.revision, event));
+        let events: Vec<Event> = wanted
+            .map(|event| Event {
+                kind: event.kind,
+                kv: event.kv.clone(),
+                prev: event.prev.as_ref().filter(|_| self.request.prev_kv).cloned(),
+            })
+            .collect();
+        (!events.is_empty()).then_some(RevisionEvents { revision: change.revision, events })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,86 @@
+//! Alerts for operators.
+
+use std::time::SystemTime;
+
+use crate::{wire_enum, wire_struct};
+
+/// The kind of an alert.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum AlertKind {
+    /// No node has enough resources for a task. Raised by the orchestrator.
+    NoCapacity,
+    /// A worker's heartbeats have stopped.
+    NodeDown,
+    /// A member is far behind the leader.
+    MemberLagging,
+    /// A certificate expires soon.
+    CertificateExpires,
+    /// A member has little disk space left.
+    DiskLow,
+    /// A member does not respond to the leader.
+    MemberDown,
+    /// A CA rotation can't complete.
+    CaRotationBlocked,
+    /// The keys and values have nearly reached the quota.
+    QuotaNearlyReached,
+}
+wire_enum!(AlertKind {
+    0 => NoCapacity, 1 => NodeDown, 2 => MemberLagging, 3 => CertificateExpires, 4 => DiskLow,
+    5 => MemberDown, 6 => CaRotationBlocked, 7 => QuotaNearlyReached,
+});
+
+impl AlertKind {
+    /// All kinds.
+    pub const ALL: [Self; 8] = [
+        Self::NoCapacity,
+        Self::NodeDown,
+        Self::MemberLagging,
+        Self::CertificateExpires,
+        Self::DiskLow,
+        Self::MemberDown,
+        Self::CaRotationBlocked,
+        Self::QuotaNearlyReached,
+    ];
+
+    /// The name on command lines.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::NoCapacity => "no-capacity",
+            Self::NodeDown => "node-down",
+            Self::MemberLagging => "member-lagging",
+            Self::CertificateExpires => "certificate-expires",
+            Self::DiskLow => "disk-low",
+            Self::MemberDown => "member-down",
+            Self::CaRotationBlocked => "ca-rotation-blocked",
+            Self::QuotaNearlyReached => "quota-nearly-reached",
+        }
+    }
+}
+
+/// An alert.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Alert {
+    /// The kind of problem.
+    pub kind: AlertKind,
+    /// The affected service, node or member.
+    pub subject: String,
+    /// The latest message, for people.
+    pub text: String,
+    /// When the alert was first raised since it was last resolved.
+    pub first: SystemTime,
+    /// When the alert was last raised.
+    pub last: SystemTime,
+    /// How often the alert was raised since `first`.
+    pub count: u64,
+    /// When the alert was resolved; `None` while it is active.
+    pub ended: Option<SystemTime>,
+}
+wire_struct!(Alert { kind, subject, text, first as millis, last as millis, count, ended as optional_millis });
+
+impl Alert {
+    /// An active alert that was raised once, at the time `at`.
+    pub fn new(kind: AlertKind, subject: impl Into<String>, text: impl Into<String>, at: SystemTime) -> Self {
+        let (subject, text) = (subject.into(), text.into());
+        Self { kind, subject, text, first: at, last: at, count: 1, ended: None }
+    }
+}

@@ -1,0 +1,327 @@
+//! The binary format of network frames, log entries and stored records: little-endian integers and
+//! length-prefixed bytes.
+//!
+//! Decoding untrusted bytes must never panic, allocate more memory than the input justifies, or
+//! recurse deeper than [`MAX_DEPTH`].
+
+use std::collections::BTreeMap;
+
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+
+/// The maximum nesting depth of values. For example, a transaction within a transaction is one
+/// level.
+pub const MAX_DEPTH: u32 = 32;
+
+/// The initial buffer size, in bytes. Most frames and records fit without growing the buffer.
+const USUAL_BYTES: usize = 128;
+
+/// The bytes do not match the format.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("malformed bytes: {what}")]
+pub struct Malformed {
+    /// The first part that does not match.
+    pub what: &'static str,
+}
+
+/// Returns a [`Malformed`] error for `what`.
+pub fn malformed<T>(what: &'static str) -> Result<T, Malformed> {
+    Err(Malformed { what })
+}
+
+/// A value that can be encoded in the binary format.
+pub trait Wire: Sized {
+    /// Appends the encoded value to `out`.
+    fn encode(&self, out: &mut BytesMut);
+    /// Decodes a value from the front of `input`.
+    fn decode(input: &mut Reader) -> Result<Self, Malformed>;
+
+    /// Encodes the value on its own.
+    fn to_bytes(&self) -> Bytes {
+        let mut out = BytesMut::with_capacity(USUAL_BYTES);
+        self.encode(&mut out);
+        out.freeze()
+    }
+
+    /// Decodes a value from bytes that contain nothing else.
+    fn from_bytes(bytes: Bytes) -> Result<Self, Malformed> {
+        let mut input = Reader::new(bytes);
+        let value = Self::decode(&mut input)?;
+        input.end()?;
+        Ok(value)
+    }
+}
+
+/// Decodes a value, and a second one if there are more bytes. Later cluster versions add to a format in
+/// this way.
+pub fn with_optional_end<A: Wire, B: Wire>(bytes: Bytes) -> Result<(A, Option<B>), Malformed> {
+    let mut input = Reader::new(bytes);
+    let first = A::decode(&mut input)?;
+    let second = (input.remaining() > 0).then(|| B::decode(&mut input)).transpose()?;
+    input.end()?;
+    Ok((first, second))
+}
+
+/// Decodes values from the front of a buffer. Byte strings share the buffer instead of being
+/// copied.
+#[derive(Debug)]
+pub struct Reader {
+    rest: Bytes,
+    depth: u32,
+}
+
+impl Reader {
+    /// Starts at the front of `bytes`.
+    pub fn new(bytes: Bytes) -> Self {
+        Self { rest: bytes, depth: 0 }
+    }
+
+    /// The number of bytes left.
+    pub fn remaining(&self) -> usize {
+        self.rest.len()
+    }
+
+    /// Returns an error unless all input was decoded.
+    pub fn end(&self) -> Result<(), Malformed> {
+        if self.rest.is_empty() { Ok(()) } else { malformed("bytes after the end") }
+    }
+
+    /// Takes exactly `len` bytes, or returns an error for `what`.
+    pub fn take(&mut self, len: usize, what: &'static str) -> Result<Bytes, Malformed> {
+        if len > self.rest.len() {
+            return malformed(what);
+        }
+        Ok(self.rest.split_to(len))
+    }
+
+    /// Takes exactly `N` bytes by value. Most of the input is numbers, and a shared slice of the
+    /// buffer for each of them would dominate the cost of decoding.
+    fn array<const N: usize>(&mut self, what: &'static str) -> Result<[u8; N], Malformed> {
+        let Some(&front) = self.rest.first_chunk() else { return malformed(what) };
+        self.rest.advance(N);
+        Ok(front)
+    }
+
+    /// Runs `inner` one level deeper, or returns an error if that exceeds [`MAX_DEPTH`].
+    pub fn nested<T>(
+        &mut self,
+        inner: impl FnOnce(&mut Self) -> Result<T, Malformed>,
+    ) -> Result<T, Malformed> {
+        if self.depth >= MAX_DEPTH {
+            return malformed("nested too deep");
+        }
+        self.depth += 1;
+        let value = inner(self);
+        self.depth -= 1;
+        value
+    }
+}
+
+macro_rules! wire_int {
+    ($($int:ty),*) => {$(
+        impl Wire for $int {
+            fn encode(&self, out: &mut BytesMut) {
+                out.put_slice(&self.to_le_bytes());
+            }
+            fn decode(input: &mut Reader) -> Result<Self, Malformed> {
+                input.array(concat!("a ", stringify!($int), " is cut short")).map(Self::from_le_bytes)
+            }
+        }
+    )*};
+}
+wire_int!(u8, u16, u32, u64, i64);
+
+impl Wire for bool {
+    fn encode(&self, out: &mut BytesMut) {
+        out.put_u8(u8::from(*self));
+    }
+    fn decode(input: &mut Reader) -> Result<Self, Malformed> {
+        match u8::decode(input)? {
+            0 => Ok(false),
+            1 => Ok(true),
+            _ => malformed("a bool is neither 0 nor 1"),
+        }
+    }
+}
+
+fn put_bytes(bytes: &[u8], out: &mut BytesMut) {
+    let len = u32::try_from(bytes.len()).expect("byte strings are bounded far below 4 GiB");
+    out.put_u32_le(len);
+    out.put_slice(bytes);
+}
+
+impl Wire for Bytes {
+    fn encode(&self, out: &mut BytesMut) {
+        put_bytes(self, out);
+    }
+    fn decode(input: &mut Reader) -> Result<Self, Malformed> {
+        let len = u32::decode(input)? as usize;
+        input.take(len, "a byte string is cut short")
+    }
+}
+
+impl Wire for String {
+    fn encode(&self, out: &mut BytesMut) {
+        put_bytes(self.as_bytes(), out);
+    }
+    fn decode(input: &mut Reader) -> Result<Self, Malformed> {
+        let raw = Bytes::decode(input)?;
+        String::from_utf8(raw.to_vec()).or(malformed("a text is not UTF-8"))
+    }
+}
+
+impl<T: Wire> Wire for Option<T> {
+    fn encode(&self, out: &mut BytesMut) {
+        self.is_some().encode(out);
+        if let Some(value) = self {
+            value.encode(out);
+        }
+    }
+    fn decode(input: &mut Reader) -> Result<Self, Malformed> {
+        if bool::decode(input)? { T::decode(input).map(Some) } else { Ok(None) }
+    }
+}
+
+impl<T: Wire> Wire for Vec<T> {
+    fn encode(&self, out: &mut BytesMut) {
+        let len = u32::try_from(self.len()).expect("lists are bounded far below 2^32");
+        out.put_u32_le(len);
+        for item in self {
+            item.encode(out);
+        }
+    }
+    fn decode(input: &mut Reader) -> Result<Self, Malformed> {
+        let len = u32::decode(input)? as usize;
+        // Every item takes at least one byte, so a larger count is invalid.
+        if len > input.remaining() {
+            return malformed("a list is longer than its bytes");
+        }
+        input.nested(|input| {
+            // Grow the list while decoding: an item may be much larger in memory than in the input.
+            let mut items = Vec::new();
+            for _ in 0..len {
+                items.push(T::decode(input)?);
+            }
+            Ok(items)
+        })
+    }
+}
+
+/// Encoded like the list of its pairs, in ascending order.
+impl<K: Wire + Ord, V: Wire> Wire for BTreeMap<K, V> {
+    fn encode(&self, out: &mut BytesMut) {
+        out.put_u32_le(u32::try_from(self.len()).expect("maps are bounded far below 2^32"));
+        for (key, value) in self {
+            key.encode(out);
+            value.encode(out);
+        }
+    }
+    fn decode(input: &mut Reader) -> Result<Self, Malformed> {
+        let pairs = Vec::<(K, V)>::decode(input)?;
+        if !pairs.is_sorted_by(|(one, _), (next, _)| one < next) {
+            return malformed("the keys of a map are not in ascending order");
+        }
+        Ok(pairs.into_iter().collect())
+    }
+}
+
+/// Encoded like the value without the box. A type that contains itself through a box must bound its
+/// depth; see [`MAX_DEPTH`].
+impl<T: Wire> Wire for Box<T> {
+    fn encode(&self, out: &mut BytesMut) {
+        T::encode(self, out);
+    }
+    fn decode(input: &mut Reader) -> Result<Self, Malformed> {
+        T::decode(input).map(Box::new)
+    }
+}
+
+impl<A: Wire, B: Wire> Wire for (A, B) {
+    fn encode(&self, out: &mut BytesMut) {
+        self.0.encode(out);
+        self.1.encode(out);
+    }
+    fn decode(input: &mut Reader) -> Result<Self, Malformed> {
+        Ok((A::decode(input)?, B::decode(input)?))
+    }
+}
+
+impl<T: Wire, E: Wire> Wire for Result<T, E> {
+    fn encode(&self, out: &mut BytesMut) {
+        self.is_ok().encode(out);
+        match self {
+            Ok(value) => value.encode(out),
+            Err(error) => error.encode(out),
+        }
+    }
+    fn decode(input: &mut Reader) -> Result<Self, Malformed> {
+        if bool::decode(input)? { T::decode(input).map(Ok) } else { E::decode(input).map(Err) }
+    }
+}
+
+impl Wire for () {
+    fn encode(&self, _: &mut BytesMut) {}
+    fn decode(_: &mut Reader) -> Result<Self, Malformed> {
+        Ok(())
+    }
+}
+
+/// Implements [`Wire`] for a struct by encoding the fields in the given order. `as` names the form of
+/// a time; see `types::time`. `+ Default` also implements `Default`, with times in 1970.
+#[macro_export]
+macro_rules! wire_struct {
+    ($name:ident + Default { $($field:ident $(as $form:ident)?),* $(,)? }) => {
+        $crate::wire_struct!($name { $($field $(as $form)?),* });
+        impl Default for $name {
+            fn default() -> Self {
+                Self { $($field: $crate::wire_struct!(@default $($form)?)),* }
+            }
+        }
+    };
+    (@default) => { Default::default() };
+    (@default seconds) => { std::time::SystemTime::UNIX_EPOCH };
+    (@encode $value:expr, $out:ident) => { $crate::codec::Wire::encode($value, $out) };
+    (@encode $value:expr, $out:ident, $form:ident) => { $crate::time::$form::encode($value, $out) };
+    (@decode $input:ident) => { $crate::codec::Wire::decode($input) };
+    (@decode $input:ident, $form:ident) => { $crate::time::$form::decode($input) };
+    ($name:ty { $($field:ident $(as $form:ident)?),* $(,)? }) => {
+        impl $crate::codec::Wire for $name {
+            fn encode(&self, out: &mut bytes::BytesMut) {
+                $($crate::wire_struct!(@encode &self.$field, out $(, $form)?);)*
+            }
+            fn decode(input: &mut $crate::codec::Reader) -> Result<Self, $crate::codec::Malformed> {
+                Ok(Self { $($field: $crate::wire_struct!(@decode input $(, $form)?)?),* })
+            }
+        }
+    };
+}
+
+/// Implements [`Wire`] for an enum: a tag byte followed by the fields of the variant.
+///
+/// A released tag must keep its meaning forever. A variant may be preceded by `#[cfg]`. `as` names the
+/// form of a time, as in [`wire_struct`].
+#[macro_export]
+macro_rules! wire_enum {
+    ($name:ty { $($(#[$attribute:meta])* $tag:literal => $variant:ident $(( $($item:ident),* ))? $({ $($field:ident $(as $form:ident)?),* $(,)? })?),* $(,)? }) => {
+        impl $crate::codec::Wire for $name {
+            fn encode(&self, out: &mut bytes::BytesMut) {
+                match self {
+                    $($(#[$attribute])* Self::$variant $(( $($item),* ))? $({ $($field),* })? => {
+                        $crate::codec::Wire::encode(&($tag as u8), out);
+                        $($($crate::codec::Wire::encode($item, out);)*)?
+                        $($($crate::wire_struct!(@encode $field, out $(, $form)?);)*)?
+                    })*
+                }
+            }
+            fn decode(input: &mut $crate::codec::Reader) -> Result<Self, $crate::codec::Malformed> {
+                input.nested(|input| match <u8 as $crate::codec::Wire>::decode(input)? {
+                    $($(#[$attribute])* $tag => {
+                        $($(let $item = $crate::codec::Wire::decode(input)?;)*)?
+                        $($(let $field = $crate::wire_struct!(@decode input $(, $form)?)?;)*)?
+                        Ok(Self::$variant $(( $($item),* ))? $({ $($field),* })?)
+                    })*
+                    _ => $crate::codec::malformed(concat!("unknown kind of ", stringify!($name))),
+                })
+            }
+        }
+    };
+}

@@ -1,0 +1,116 @@
+//! Crash points: named places where the process kills itself if an environment variable says so.
+//!
+//! Tests use them to check that the next start recovers from a `kill -9` at that place. They are
+//! only compiled with the feature `test-hooks`; otherwise `crash_point!(…)` does nothing. Production
+//! builds must never enable them.
+
+#[cfg(any(test, feature = "test-hooks"))]
+use std::sync::OnceLock;
+#[cfg(any(test, feature = "test-hooks"))]
+use std::sync::atomic::{AtomicU32, Ordering};
+
+/// The environment variable. It contains the name of a point in [`Point::ALL`], optionally followed
+/// by a colon and the number of passes to skip, as in `rollback-step:2`.
+pub const VARIABLE: &str = "RAFT_KV_CRASH_AT";
+
+macro_rules! points {
+    ($($(#[$doc:meta])* $point:ident = $name:literal,)*) => {
+        /// A crash point.
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        pub enum Point {
+            $($(#[$doc])* $point,)*
+        }
+
+        impl Point {
+            /// All crash points with their names.
+            pub const ALL: &'static [(&'static str, Point)] = &[$(($name, Point::$point),)*];
+        }
+    };
+}
+
+points! {
+    /// The log contains a rollback that has not started.
+    RollbackBegins = "rollback-begins",
+    /// A step of a rollback is prepared but not written.
+    RollbackStepDrafted = "rollback-step-drafted",
+    /// A step of a rollback, but not the last one, is written.
+    RollbackStepWritten = "rollback-step-written",
+    /// A step of a rollback is written and flushed.
+    RollbackStepFlushed = "rollback-step-flushed",
+    /// The last step of a rollback is prepared but not written.
+    RollbackLastDrafted = "rollback-last-drafted",
+    /// The last step of a rollback is written but not published.
+    RollbackDone = "rollback-done",
+    /// The events of a rollback are published, but the client has no response yet.
+    RollbackPublished = "rollback-published",
+    /// A full backup of an archive is complete but not renamed to its final name.
+    ArchiveFullWritten = "archive-full-written",
+    /// A full backup of an archive has its final name, and no later file exists.
+    ArchiveFullNamed = "archive-full-named",
+    /// An archive's change file has been started.
+    ArchiveChangesBegun = "archive-changes-begun",
+    /// An archive's change file is complete but not renamed to its final name.
+    ArchiveChangesWritten = "archive-changes-written",
+    /// An archive's change file has its final name.
+    ArchiveChangesNamed = "archive-changes-named",
+    /// The first of the expired archive files has been removed.
+    ArchivePruning = "archive-pruning",
+}
+
+/// The crash point from the environment, and the number of passes to skip.
+#[cfg(any(test, feature = "test-hooks"))]
+fn asked() -> Option<&'static (Point, AtomicU32)> {
+    static ASKED: OnceLock<Option<(Point, AtomicU32)>> = OnceLock::new();
+    let read = || {
+        let asked = std::env::var(VARIABLE).ok()?;
+        let (name, passes) = asked.split_once(':').unwrap_or((&asked, "0"));
+        let known = Point::ALL.iter().find(|(known, _)| *known == name);
+        let (_, point) = known.unwrap_or_else(|| panic!("{VARIABLE} names no crash point: {name:?}"));
+        let passes = passes.parse().unwrap_or_else(|_| panic!("{VARIABLE} counts no passes: {passes:?}"));
+        Some((*point, AtomicU32::new(passes)))
+    };
+    ASKED.get_or_init(read).as_ref()
+}
+
+/// Whether the process will be killed the next time it reaches `point`.
+#[cfg(any(test, feature = "test-hooks"))]
+pub fn is_due(point: Point) -> bool {
+    asked().is_some_and(|(asked, passes)| *asked == point && passes.load(Ordering::Acquire) == 0)
+}
+
+/// Kills the process if the environment selects this point and this pass.
+#[cfg(any(test, feature = "test-hooks"))]
+pub fn reach(point: Point) {
+    let Some((_, passes)) = asked().filter(|(asked, _)| *asked == point) else { return };
+    if passes.fetch_update(Ordering::AcqRel, Ordering::Acquire, |left| left.checked_sub(1)).is_err() {
+        die();
+    }
+}
+
+/// Always `false` without the feature `test-hooks`.
+#[cfg(not(any(test, feature = "test-hooks")))]
+#[inline(always)]
+pub const fn is_due(_: Point) -> bool {
+    false
+}
+
+/// Ends the process as `kill -9` does, without flushing anything.
+#[cfg(any(test, feature = "test-hooks"))]
+fn die() -> ! {
+    use rustix::process::{Signal, getpid, kill_process};
+    let _ = kill_process(getpid(), Signal::KILL);
+    std::process::abort()
+}
+
+/// Does nothing without the feature `test-hooks`.
+#[cfg(not(any(test, feature = "test-hooks")))]
+#[inline(always)]
+pub const fn reach(_: Point) {}
+
+/// Kills the process here if its environment selects this crash point.
+#[macro_export]
+macro_rules! crash_point {
+    ($point:ident) => {
+        $crate::crash::reach($crate::crash::Point::$point)
+    };
+}

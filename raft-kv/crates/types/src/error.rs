@@ -1,0 +1,810 @@
+//! Errors, grouped by what the caller should do next.
+//!
+//! There are three kinds of failure. A bug stops the process, invalid input returns a
+//! [`Rejection`], and a failing disk returns [`StorageFailure`] and stops the process. A message
+//! never contains a member's address.
+
+use std::time::Duration;
+
+use crate::{AlarmKind, LeaseId, NodeId, Revision, Tenant, wire_enum, wire_struct};
+
+/// Why a request failed. Each variant says what to do next.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// The request is invalid or not allowed, and nothing was changed. Correct it before sending it
+    /// again.
+    #[error("rejected: {0}")]
+    Rejected(#[from] Rejection),
+    /// The request was not carried out. It is safe to retry after a pause.
+    #[error("not done: {0}")]
+    NotDone(NotDone),
+    /// The request may have been carried out, or may still be. Check the state before retrying.
+    #[error("outcome unknown: {0}")]
+    Unknown(Unknown),
+    /// This node has stopped permanently; the process should exit.
+    #[error("stopped: {0}")]
+    Stopped(String),
+}
+wire_enum!(Error { 1 => Rejected(rejection), 2 => NotDone(why), 3 => Unknown(why), 4 => Stopped(why) });
+
+impl Error {
+    /// The same error as it is shown to a worker. Workers must not learn about members or about
+    /// other clients' data, so such details are removed.
+    #[must_use]
+    pub fn for_worker(self) -> Self {
+        match self {
+            Self::Rejected(rejection) => Self::Rejected(rejection.for_worker()),
+            Self::NotDone(why) => Self::NotDone(match why {
+                NotDone::Unreachable(_)
+                | NotDone::Witness
+                | NotDone::Lagging { .. }
+                | NotDone::RateLimited { .. } => {
+                    NotDone::Unreachable("the request can't be served at the moment; try again later".into())
+                }
+                NotDone::NoLeader
+                | NotDone::NotLeader
+                | NotDone::Busy
+                | NotDone::ShuttingDown
+                | NotDone::Deadline
+                | NotDone::ChangeInProgress
+                | NotDone::NoState
+                | NotDone::LimitReached { .. }
+                | NotDone::TooManyJoinFailures { .. }
+                | NotDone::TooManyWrongPasswords { .. } => why,
+            }),
+            Self::Unknown(why) => Self::Unknown(why),
+            Self::Stopped(_) => Self::Stopped("the node has stopped; connect to another one".into()),
+        }
+    }
+}
+
+/// Why a request was not carried out.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum NotDone {
+    /// The cluster has no known leader.
+    #[error("the cluster has no leader; try again in a second")]
+    NoLeader,
+    /// The member that received the request is no longer the leader.
+    #[error("the leader has changed; try again")]
+    NotLeader,
+    /// A request queue is full.
+    #[error("too many requests; try again later")]
+    Busy,
+    /// The node is shutting down.
+    #[error("this node is shutting down; connect to another one")]
+    ShuttingDown,
+    /// The deadline passed before the request was proposed.
+    #[error("the request timed out before it was proposed; try again")]
+    Deadline,
+    /// Another membership change is in progress, or a new leader is not ready for one yet.
+    #[error("another membership change is in progress; try again when it is complete")]
+    ChangeInProgress,
+    /// No endpoint could be reached.
+    #[error("{0}")]
+    Unreachable(String),
+    /// The member has just joined and has no state yet.
+    #[error(
+        "this member has just joined and has no data yet; try again in a second, or connect to \
+        another member"
+    )]
+    NoState,
+    /// The client already has its share of something that is limited, such as watches. The share is
+    /// smaller if many clients use the same.
+    #[error("this client has used up its share of the {what}; end some of them, or try again later")]
+    LimitReached {
+        /// What is limited, for example `watches of this member`.
+        what: String,
+    },
+    /// Too many join attempts with an invalid token. The token of this request was not checked.
+    #[error(
+        "too many join attempts with an invalid token; try again in {seconds} s",
+        seconds = .retry_after.as_secs()
+    )]
+    TooManyJoinFailures {
+        /// The time until the next attempt is accepted, in whole seconds.
+        retry_after: Duration,
+    },
+    /// Too many wrong passwords for this user from this client. The password of this request was
+    /// not checked.
+    #[error(
+        "too many wrong passwords for this user from this client; try again in {seconds} s",
+        seconds = .retry_after.as_secs()
+    )]
+    TooManyWrongPasswords {
+        /// The time until the next attempt is accepted, in whole seconds.
+        retry_after: Duration,
+    },
+    /// The member can't tell that its data is as new as its `max_lag` requires.
+    #[error("this member may be more than {max_lag:?} behind the cluster; read from another member")]
+    Lagging {
+        /// The allowed lag.
+        max_lag: Duration,
+    },
+    /// The member is a witness.
+    #[error("this member is a witness, which has no keys; connect to another one")]
+    Witness,
+    /// The request exceeds the rate of reads or writes of a tenant.
+    #[error(
+        "too many requests for the {tenant}; try again in {millis} ms",
+        millis = .retry_after.as_millis()
+    )]
+    RateLimited {
+        /// The prefix, user or certificate.
+        tenant: Box<Tenant>,
+        /// The time until the next request is accepted, in whole milliseconds.
+        retry_after: Duration,
+    },
+}
+wire_enum!(NotDone {
+    1 => NoLeader, 2 => NotLeader, 3 => Busy, 4 => ShuttingDown, 5 => Deadline, 6 => ChangeInProgress,
+    7 => Unreachable(why), 8 => NoState, 9 => LimitReached { what },
+    20 => TooManyJoinFailures { retry_after as whole_seconds },
+    21 => TooManyWrongPasswords { retry_after as whole_seconds },
+    22 => Lagging { max_lag as micros }, 23 => RateLimited { tenant, retry_after as micros }, 24 => Witness,
+});
+
+impl NotDone {
+    /// Creates a [`NotDone::LimitReached`] for `what`.
+    pub fn limit_reached(what: impl Into<String>) -> Self {
+        Self::LimitReached { what: what.into() }
+    }
+}
+
+/// Why the outcome of a request is unknown.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Unknown {
+    /// The deadline passed after the request was forwarded or proposed.
+    #[error("the request timed out while the cluster was processing it")]
+    Deadline,
+    /// The leader changed after the request was forwarded or proposed.
+    #[error("the leader changed while the cluster was processing the request")]
+    LeaderChanged,
+    /// The connection was lost after the request was sent.
+    #[error("the connection was lost after the request was sent")]
+    ConnectionLost,
+    /// This member caught up by a snapshot, which does not contain the response.
+    #[error("this member fell behind and installed a snapshot, which does not contain the response")]
+    SkippedBySnapshot,
+    /// The node stopped after the request was forwarded or proposed.
+    #[error("this node stopped while the cluster was processing the request")]
+    ShuttingDown,
+    /// The transaction was executed, but its ranges had grown too large for a response since it was
+    /// sent.
+    #[error(
+        "the transaction was executed, but its ranges are too large for a response; read them in a request \
+        of their own"
+    )]
+    ResponseTooLarge,
+}
+wire_enum!(Unknown {
+    1 => Deadline, 2 => LeaderChanged, 3 => ConnectionLost, 4 => ShuttingDown, 5 => SkippedBySnapshot,
+    6 => ResponseTooLarge,
+});
+
+/// Why a request was rejected. Nothing was changed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum Rejection {
+    /// The key is empty.
+    #[error("the key is empty; use a key of at least one byte")]
+    EmptyKey,
+    /// The key is too long.
+    #[error("the key has {len} bytes, the limit is {max}; use a shorter key")]
+    KeyTooLarge {
+        /// Length of the key, in bytes.
+        len: u64,
+        /// Longest allowed key, in bytes.
+        max: u64,
+    },
+    /// The value is too large.
+    #[error("the value has {len} bytes, the limit is {max}; split it or store a reference")]
+    ValueTooLarge {
+        /// Size of the value, in bytes.
+        len: u64,
+        /// Largest allowed value, in bytes.
+        max: u64,
+    },
+    /// The request as a whole is too large.
+    #[error("the request has {len} bytes, the limit is {max}; split it")]
+    RequestTooLarge {
+        /// Size of the request, in bytes.
+        len: u64,
+        /// Largest allowed request, in bytes.
+        max: u64,
+    },
+    /// A transaction has too many operations.
+    #[error("the transaction has {len} {list} entries, the limit is {max}; split it")]
+    TooManyOps {
+        /// The list that is too long: `compare`, `success` or `failure`.
+        list: String,
+        /// Number of entries in the list.
+        len: u64,
+        /// Largest allowed number of entries.
+        max: u64,
+    },
+    /// Transactions are nested too deeply.
+    #[error("transactions are nested more than {max} levels deep; flatten the request")]
+    NestedTooDeep {
+        /// Largest allowed depth.
+        max: u64,
+    },
+    /// A transaction changes the same key twice.
+    #[error("the transaction changes the key \"{key}\" twice; change each key only once")]
+    DuplicateKey {
+        /// The key, escaped for display.
+        key: String,
+    },
+    /// The end of a range is not greater than its start.
+    #[error("invalid range: the end must be greater than the start")]
+    EmptyRange,
+    /// The limit is negative.
+    #[error("invalid limit {limit}; use 0 for no limit, or a positive number")]
+    NegativeLimit {
+        /// The given limit.
+        limit: i64,
+    },
+    /// The revision is negative where only 0 or a positive number is valid.
+    #[error("invalid revision {revision}; use 0 or a positive number")]
+    NegativeRevision {
+        /// The given revision.
+        revision: Revision,
+    },
+    /// The requested revision has been compacted.
+    #[error("revision {requested} has been compacted; the oldest available revision is {compacted}")]
+    Compacted {
+        /// The requested revision.
+        requested: Revision,
+        /// The oldest revision that can be read.
+        compacted: Revision,
+    },
+    /// The requested revision does not exist yet.
+    #[error("revision {requested} does not exist yet; the current revision is {current}")]
+    FutureRevision {
+        /// The requested revision.
+        requested: Revision,
+        /// The current revision.
+        current: Revision,
+    },
+    /// `ignore_value` or `ignore_lease` was set for a key that does not exist.
+    #[error(
+        "the key does not exist, so its value or lease can't be kept; put it without ignore_value and \
+        ignore_lease"
+    )]
+    KeyNotFound,
+    /// Both a value and `ignore_value` were given.
+    #[error("both a value and ignore_value are set; use only one of them")]
+    ValueProvided,
+    /// Both a lease and `ignore_lease` were given.
+    #[error("both a lease and ignore_lease are set; use only one of them")]
+    LeaseProvided,
+    /// The lease does not exist or has expired.
+    #[error("lease {id:x} does not exist or has expired; grant a new one")]
+    LeaseNotFound {
+        /// The requested lease.
+        id: LeaseId,
+    },
+    /// A lease with this ID exists already.
+    #[error("lease {id:x} exists already; use another ID, or 0 to have one assigned")]
+    LeaseExists {
+        /// The requested lease.
+        id: LeaseId,
+    },
+    /// A lease's ID or time to live (TTL) is out of range.
+    #[error("invalid lease {field} {value}; it must be from {min} to {max}")]
+    LeaseOutOfBounds {
+        /// `id` or `ttl`.
+        field: String,
+        /// The given value.
+        value: i64,
+        /// Smallest allowed value.
+        min: i64,
+        /// Largest allowed value.
+        max: i64,
+    },
+    /// A retried request is older than the newest one executed for this client, so its response is
+    /// no longer kept.
+    #[error(
+        "request {seq} of this client is older than its request {newest}, so its response is no \
+        longer available"
+    )]
+    RequestSuperseded {
+        /// Sequence number of the retried request.
+        seq: u64,
+        /// Newest sequence number executed for this client.
+        newest: u64,
+    },
+    /// A leader proposed this command, but a later leader's term had begun when the entry was
+    /// written.
+    #[error("this command comes from the leader of term {decided}, which was replaced in term {applied}")]
+    StaleLeader {
+        /// Term of the leader that proposed the command.
+        decided: u64,
+        /// Term of the log entry.
+        applied: u64,
+    },
+    /// No member has this ID.
+    #[error("no member has the ID {id}; `raft-kv member ls` lists all members")]
+    MemberNotFound {
+        /// The requested member.
+        id: NodeId,
+    },
+    /// Another member already uses this name or address.
+    #[error(
+        "the {field} {value:?} is used by member {owner}; choose another one, or remove that member \
+        first"
+    )]
+    MemberConflict {
+        /// `name` or `address`.
+        field: String,
+        /// The given name or address.
+        value: String,
+        /// The member that uses it.
+        owner: NodeId,
+    },
+    /// The member cannot be removed because the cluster needs it.
+    #[error("can't remove member {id}: {why}")]
+    MemberRequired {
+        /// The member.
+        id: NodeId,
+        /// The rule that forbids it, and what to do.
+        why: String,
+    },
+    /// The change does not apply to this member in its current state.
+    #[error("member {id} {why}")]
+    InvalidMemberChange {
+        /// The member.
+        id: NodeId,
+        /// Why it does not apply, and what to do.
+        why: String,
+    },
+    /// The cluster has the maximum number of members.
+    #[error("the cluster already has {max} members, which is the limit; remove one first")]
+    TooManyMembers {
+        /// Largest allowed number of members.
+        max: u64,
+    },
+    /// The join token is invalid.
+    #[error("invalid join token: {why}")]
+    InvalidJoinToken {
+        /// What is wrong with it, and what to do.
+        why: String,
+    },
+    /// The certificate is not accepted.
+    #[error("certificate rejected: {why}")]
+    CertificateRejected {
+        /// Why, and what to do.
+        why: String,
+    },
+    /// The role of the caller's certificate does not allow this request.
+    #[error(
+        "a {role} certificate does not allow this request; use the certificate of a member: run the \
+        command on its machine, with `--data-dir DIR`"
+    )]
+    NotAllowed {
+        /// The role of the caller's certificate.
+        role: String,
+    },
+    /// Another field of the request is invalid.
+    #[error("invalid {field}: {why}")]
+    Invalid {
+        /// The field.
+        field: String,
+        /// What is wrong with it, and what to do.
+        why: String,
+    },
+    /// The request cannot be decoded.
+    #[error("the request can't be decoded: {what}; the client may be newer than this member")]
+    Malformed {
+        /// The first part that could not be decoded.
+        what: String,
+    },
+    /// An error about users, roles or permissions.
+    #[error("{0}")]
+    Auth(AuthRejection),
+    /// An active alarm forbids this request.
+    #[error("{}", alarmed(*.kind))]
+    AlarmActive {
+        /// The kind of alarm.
+        kind: AlarmKind,
+    },
+    /// The response would exceed the maximum size of a response.
+    #[error("the response would have more than {max} bytes; read it in pages, or as a stream")]
+    ResponseTooLarge {
+        /// Largest allowed response, in bytes.
+        max: u64,
+    },
+    /// A raw write below the reserved prefix of tasks and state.
+    #[error(
+        "keys with the prefix \"_rk/\" are reserved for tasks and state; use the typed API \
+        (raft_kv_orchestration) in a manager's process"
+    )]
+    ReservedPrefix,
+    /// The object was changed after it was read.
+    #[error(
+        "{what} was changed: the request is based on version {given}, but the current version is \
+        {stored}; read it again and retry"
+    )]
+    VersionConflict {
+        /// The object.
+        what: String,
+        /// The version that the request is based on.
+        given: Revision,
+        /// The current version.
+        stored: Revision,
+    },
+    /// The object exists already.
+    #[error("{what} exists already; choose another ID, or update the existing one")]
+    Exists {
+        /// The object.
+        what: String,
+    },
+    /// The object does not exist.
+    #[error("there is no {what}")]
+    ObjectNotFound {
+        /// The object, and perhaps what to do.
+        what: String,
+    },
+    /// Another object of this kind already has this name.
+    #[error("another {kind} has the name {name:?}; choose another name")]
+    NameTaken {
+        /// The kind of object.
+        kind: String,
+        /// The name.
+        name: String,
+    },
+    /// Another object refers to this one.
+    #[error("{what} is used by {by}; remove that first")]
+    InUse {
+        /// The object.
+        what: String,
+        /// The object that refers to it.
+        by: String,
+    },
+    /// The change is not allowed in the task's current state.
+    #[error("task {task}: {why}")]
+    InvalidTaskChange {
+        /// The task.
+        task: String,
+        /// The rule that forbids it, and what to do.
+        why: String,
+    },
+    /// A write by a leader that has been replaced.
+    #[error(
+        "this write comes from the leader of term {term}, which was replaced in term {held}; stop its \
+        tasks"
+    )]
+    Fenced {
+        /// Term of the leader that sent the write.
+        term: u64,
+        /// Newest known term.
+        held: u64,
+    },
+    /// A batch of changes is too large for one transaction.
+    #[error("the batch has {len} {what}, the limit is {max}; split it")]
+    BatchTooLarge {
+        /// What there are too many of.
+        what: String,
+        /// Their number.
+        len: u64,
+        /// Largest allowed number.
+        max: u64,
+    },
+    /// A newer session of the same node has replaced this one.
+    #[error(
+        "this session was replaced by a newer one of the same node; two workers may be using the same \
+        certificate"
+    )]
+    SessionReplaced,
+    /// The member has the maximum number of worker sessions.
+    #[error("this member has the maximum number of worker sessions; connect to another member")]
+    TooManySessions,
+    /// The write would exceed the storage quota.
+    #[error(
+        "the write would exceed the quota of {quota} bytes; the live keys and values already have {live} \
+        bytes. Delete keys, or raise the quota with `raft-kv quota set`"
+    )]
+    QuotaExceeded {
+        /// Size of all live keys and values before the write, in bytes.
+        live: u64,
+        /// The quota, in bytes.
+        quota: u64,
+    },
+    /// The receiver of a snapshot does not have enough free disk space for it.
+    #[error(
+        "the snapshot needs {needed} bytes on the receiver's disk, but only {free} are free; free some \
+        space there, and the snapshot is sent again automatically"
+    )]
+    InsufficientDiskSpace {
+        /// Required free space, in bytes: the rest of the snapshot and the disk reserve.
+        needed: u64,
+        /// Free space, in bytes.
+        free: u64,
+    },
+    /// Keys have changed since the revision to undo.
+    #[error(
+        "the undo would overwrite later changes of {keys} of its keys, such as that of \"{key}\" in revision \
+        {changed}; undo those first, or allow it to overwrite them"
+    )]
+    UndoConflict {
+        /// The first of these keys, escaped.
+        key: String,
+        /// The revision of its last change.
+        changed: Revision,
+        /// The number of these keys.
+        keys: u64,
+    },
+    /// The write would exceed a limit of a tenant.
+    #[error(
+        "the {tenant} would have too many {what} (the limit is {limit}); free some, or raise the limit with \
+        `raft-kv limit set`"
+    )]
+    LimitExceeded {
+        /// The prefix, user or certificate.
+        tenant: Box<Tenant>,
+        /// `bytes`, `keys` or `leases`.
+        what: String,
+        /// The limit.
+        limit: u64,
+    },
+}
+wire_enum!(Rejection {
+    1 => EmptyKey, 2 => KeyTooLarge { len, max }, 3 => ValueTooLarge { len, max },
+    4 => RequestTooLarge { len, max }, 5 => TooManyOps { list, len, max }, 6 => NestedTooDeep { max },
+    7 => DuplicateKey { key }, 8 => EmptyRange, 9 => NegativeLimit { limit },
+    10 => NegativeRevision { revision }, 11 => Compacted { requested, compacted },
+    12 => FutureRevision { requested, current }, 13 => KeyNotFound, 14 => ValueProvided,
+    15 => LeaseProvided, 16 => LeaseNotFound { id }, 17 => LeaseExists { id },
+    18 => LeaseOutOfBounds { field, value, min, max }, 19 => RequestSuperseded { seq, newest },
+    20 => StaleLeader { decided, applied }, 21 => MemberNotFound { id },
+    22 => MemberConflict { field, value, owner }, 23 => MemberRequired { id, why },
+    24 => InvalidMemberChange { id, why }, 25 => TooManyMembers { max }, 26 => InvalidJoinToken { why },
+    27 => CertificateRejected { why }, 28 => NotAllowed { role }, 29 => Invalid { field, why },
+    30 => Malformed { what }, 31 => Auth(why), 32 => AlarmActive { kind },
+    33 => ResponseTooLarge { max }, 40 => QuotaExceeded { live, quota },
+    41 => InsufficientDiskSpace { needed, free },
+    45 => ReservedPrefix, 46 => VersionConflict { what, given, stored }, 47 => Exists { what },
+    48 => ObjectNotFound { what }, 49 => NameTaken { kind, name }, 50 => InUse { what, by },
+    51 => InvalidTaskChange { task, why }, 52 => Fenced { term, held }, 53 => BatchTooLarge { what, len, max },
+    55 => SessionReplaced, 56 => TooManySessions, 57 => UndoConflict { key, changed, keys },
+    58 => LimitExceeded { tenant, what, limit },
+});
+
+/// The message for an active alarm.
+fn alarmed(kind: AlarmKind) -> String {
+    match kind {
+        AlarmKind::NoSpace | AlarmKind::Corrupt => format!(
+            "the alarm {kind:?} is active; see `etcdctl alarm list`, fix its cause, then run `etcdctl \
+            alarm disarm`"
+        ),
+        AlarmKind::DiskLow => "the disk of a member is nearly full, so writes that need space are \
+            rejected; free some space there (the log of that member names its data directory), or \
+            delete keys and compact. The alarm ends automatically"
+            .into(),
+    }
+}
+
+impl Rejection {
+    /// The same rejection as it is shown to a worker; see [`Error::for_worker`].
+    fn for_worker(self) -> Self {
+        match self {
+            // These contain only numbers and what the worker itself sent.
+            Self::EmptyKey
+            | Self::KeyTooLarge { .. }
+            | Self::ValueTooLarge { .. }
+            | Self::RequestTooLarge { .. }
+            | Self::NestedTooDeep { .. }
+            | Self::EmptyRange
+            | Self::NegativeLimit { .. }
+            | Self::NegativeRevision { .. }
+            | Self::Compacted { .. }
+            | Self::FutureRevision { .. }
+            | Self::KeyNotFound
+            | Self::ValueProvided
+            | Self::LeaseProvided
+            | Self::LeaseNotFound { .. }
+            | Self::LeaseExists { .. }
+            | Self::RequestSuperseded { .. }
+            | Self::StaleLeader { .. }
+            | Self::TooManyMembers { .. }
+            | Self::Auth(_)
+            | Self::AlarmActive { .. }
+            | Self::QuotaExceeded { .. }
+            | Self::InsufficientDiskSpace { .. }
+            | Self::SessionReplaced
+            | Self::TooManySessions
+            | Self::ResponseTooLarge { .. } => self,
+            Self::LimitExceeded { .. } => Self::invalid("request", "it would exceed a limit of the cluster"),
+            Self::InvalidJoinToken { .. } => Self::InvalidJoinToken { why: "request a new one".into() },
+            Self::CertificateRejected { .. } => Self::CertificateRejected {
+                why: "it is no longer trusted, or none could be issued; try again later, and if that does \
+                    not help, let this node join again"
+                    .into(),
+            },
+            Self::TooManyOps { .. }
+            | Self::DuplicateKey { .. }
+            | Self::LeaseOutOfBounds { .. }
+            | Self::Invalid { .. } => Self::invalid("request", "one of its values is out of range"),
+            Self::Malformed { .. } => Self::Malformed { what: "invalid data".into() },
+            Self::ReservedPrefix
+            | Self::VersionConflict { .. }
+            | Self::UndoConflict { .. }
+            | Self::Exists { .. }
+            | Self::ObjectNotFound { .. }
+            | Self::NameTaken { .. }
+            | Self::InUse { .. }
+            | Self::InvalidTaskChange { .. }
+            | Self::Fenced { .. }
+            | Self::BatchTooLarge { .. }
+            | Self::NotAllowed { .. }
+            | Self::MemberNotFound { .. }
+            | Self::MemberConflict { .. }
+            | Self::MemberRequired { .. }
+            | Self::InvalidMemberChange { .. } => Self::NotAllowed { role: "worker".into() },
+        }
+    }
+
+    /// Creates a [`Rejection::Invalid`] for `field` with the reason `why`.
+    pub fn invalid(field: impl Into<String>, why: impl Into<String>) -> Self {
+        Self::Invalid { field: field.into(), why: why.into() }
+    }
+}
+
+/// Errors about authentication, users, roles and permissions.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum AuthRejection {
+    /// The caller does not have the required permission.
+    #[error("permission denied; a user with the role root can grant it")]
+    Denied,
+    /// Authentication is enabled and the request names no user.
+    #[error(
+        "authentication is enabled, but the request names no user; log in, or use a certificate that \
+        was issued for a user"
+    )]
+    NoUser,
+    /// The token is unknown, has expired, or belongs to a user that was changed.
+    #[error("the token is invalid or has expired; log in again")]
+    InvalidToken,
+    /// Users or roles were changed after this request was checked.
+    #[error("users or roles were changed after this request was checked; send it again")]
+    OldRevision,
+    /// The user name or the password is wrong. The error does not say which.
+    #[error("the user name or the password is wrong")]
+    Failed,
+    /// Authentication is not enabled.
+    #[error("authentication is not enabled; enable it with `etcdctl auth enable`")]
+    NotEnabled,
+    /// The user `root` does not exist.
+    #[error("the user root does not exist; add it first")]
+    RootMissing,
+    /// The user `root` does not have the role `root`.
+    #[error("the user root does not have the role root; grant it first")]
+    RootRoleMissing,
+    /// The change would remove what the user `root` needs while authentication is enabled, or the
+    /// permission covers no key.
+    #[error(
+        "invalid change: while authentication is enabled, the user root must keep the role root, and a \
+        permission must cover at least one key"
+    )]
+    InvalidAuthManagement,
+    /// A user with this name exists already.
+    #[error("a user with this name exists already")]
+    UserExists,
+    /// No user has this name.
+    #[error("no user has this name")]
+    UserNotFound,
+    /// The user name is empty.
+    #[error("the user name is empty")]
+    UserEmpty,
+    /// A role with this name exists already.
+    #[error("a role with this name exists already")]
+    RoleExists,
+    /// No role has this name.
+    #[error("no role has this name")]
+    RoleNotFound,
+    /// The role name is empty.
+    #[error("the role name is empty")]
+    RoleEmpty,
+    /// The user does not have this role.
+    #[error("the user does not have this role")]
+    RoleNotGranted,
+    /// The role has no permission on exactly this range.
+    #[error("the role has no permission on exactly this range")]
+    PermissionNotGranted,
+    /// The request contains no permission.
+    #[error("the request contains no permission")]
+    PermissionMissing,
+    /// The user has no password.
+    #[error("the user has no password; it can only authenticate by certificate")]
+    NoPassword,
+    /// The request needs an administrator, and authentication is disabled.
+    #[error(
+        "this request needs an administrator: use the data directory of a member (`--data-dir`), or a \
+        certificate that was issued with `--admin`"
+    )]
+    NotAdministrator,
+    /// The request could change tasks and state, and authentication is disabled.
+    #[error(
+        "this request would also change the keys with the prefix \"_rk/\", which are reserved for tasks and \
+        state: choose a prefix without them, or send it as an administrator (`--data-dir` of a member, or a \
+        certificate that was issued with `--admin`)"
+    )]
+    ReservedKeys,
+}
+wire_enum!(AuthRejection {
+    1 => Denied, 2 => NoUser, 3 => InvalidToken, 4 => OldRevision, 5 => Failed, 6 => NotEnabled,
+    7 => RootMissing, 8 => RootRoleMissing, 9 => InvalidAuthManagement, 10 => UserExists, 11 => UserNotFound,
+    12 => UserEmpty, 13 => RoleExists, 14 => RoleNotFound, 15 => RoleEmpty, 16 => RoleNotGranted,
+    17 => PermissionNotGranted, 18 => PermissionMissing, 19 => NoPassword, 20 => NotAdministrator,
+    21 => ReservedKeys,
+});
+
+impl From<AuthRejection> for Rejection {
+    fn from(why: AuthRejection) -> Self {
+        Self::Auth(why)
+    }
+}
+
+impl From<AuthRejection> for Error {
+    fn from(why: AuthRejection) -> Self {
+        Self::Rejected(why.into())
+    }
+}
+
+/// The disk of a node failed, or its data is damaged.
+///
+/// The process must stop and nothing is retried: after a failed sync, the content of the disk is
+/// unknown.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{file}: {why}; {next}")]
+pub struct StorageFailure {
+    /// The affected file or directory.
+    pub file: String,
+    /// What happened.
+    pub why: String,
+    /// What to do.
+    pub next: String,
+}
+wire_struct!(StorageFailure { file, why, next });
+
+impl StorageFailure {
+    /// Creates an error for an I/O error on `file` during `action`.
+    pub fn io(file: impl Into<String>, action: &str, error: &std::io::Error) -> Self {
+        let next = match error.kind() {
+            std::io::ErrorKind::StorageFull | std::io::ErrorKind::QuotaExceeded => {
+                "the disk is full: free some space, then restart this member"
+            }
+            std::io::ErrorKind::PermissionDenied => {
+                "start this member as the owner of its data directory; if other users own some of the \
+                files, correct that with `chown -R`"
+            }
+            // RocksDB reports this only in the text of the error.
+            _ if error.to_string().contains("Too many open files") => {
+                "allow this process to open more files (`ulimit -n`), then restart this member"
+            }
+            _ => {
+                "check the disk, then restart this member; if the disk is faulty, remove the member and \
+                let it join again"
+            }
+        };
+        Self { file: file.into(), why: format!("{action} failed: {error}"), next: next.into() }
+    }
+
+    /// Creates an error for a `file` whose content is damaged.
+    pub fn damaged(file: impl Into<String>, why: impl Into<String>) -> Self {
+        Self { file: file.into(), why: why.into(), next: DAMAGED.into() }
+    }
+
+    /// Whether the [data is damaged](Self::damaged), in contrast to a failing disk.
+    pub fn is_damage(&self) -> bool {
+        self.next == DAMAGED
+    }
+
+    /// Whether `text` is the message of an error about damaged data.
+    pub fn is_damage_message(text: &str) -> bool {
+        text.ends_with(DAMAGED)
+    }
+}
+
+/// What to do about damaged data.
+const DAMAGED: &str = "the data of this member is damaged: restart it, and it gets its data from the \
+    other members; if they reject it, remove it from the cluster (`raft-kv member rm`), empty its data \
+    directory and let it join again";

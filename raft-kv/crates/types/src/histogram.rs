@@ -1,0 +1,77 @@
+//! Durations, counted in buckets. Recording one takes two atomic additions and no lock, so it can be
+//! done for every request.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+/// The number of buckets with an upper bound. One more has all longer durations.
+const BOUNDS: usize = 17;
+/// The upper bound of the first bucket in nanoseconds. Each of the following ones is twice as high,
+/// up to 8.192 seconds. These include the bounds of etcd's histograms for the disk.
+const FIRST_BOUND: u64 = 125_000;
+
+/// A histogram of durations. Clones record into the same one.
+#[derive(Clone, Debug, Default)]
+pub struct Histogram(Arc<Counts>);
+
+#[derive(Debug, Default)]
+struct Counts {
+    buckets: [AtomicU64; BOUNDS + 1],
+    /// The sum of all durations in nanoseconds.
+    sum: AtomicU64,
+}
+
+impl Histogram {
+    /// Counts a duration.
+    pub fn record(&self, duration: Duration) {
+        let nanos = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
+        // How often the first bound must be doubled to reach this duration.
+        let doublings = u64::BITS - (nanos.saturating_sub(1) / FIRST_BOUND).leading_zeros();
+        self.0.buckets[BOUNDS.min(doublings as usize)].fetch_add(1, Relaxed);
+        self.0.sum.fetch_add(nanos, Relaxed);
+    }
+
+    /// The upper bound of each bucket in seconds, and how many durations are in it but in none
+    /// before it. The last bound is infinite.
+    pub fn buckets(&self) -> [(f64, u64); BOUNDS + 1] {
+        std::array::from_fn(|at| {
+            let bound = if at == BOUNDS { f64::INFINITY } else { (FIRST_BOUND << at) as f64 / 1e9 };
+            (bound, self.0.buckets[at].load(Relaxed))
+        })
+    }
+
+    /// The sum of all durations.
+    pub fn sum(&self) -> Duration {
+        Duration::from_nanos(self.0.sum.load(Relaxed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn durations_are_counted_up_to_the_bound_of_their_bucket() {
+        let bounds = Histogram::default().buckets().map(|(bound, _)| bound);
+        assert_eq!((bounds[0], bounds[3], bounds[16]), (0.000_125, 0.001, 8.192));
+        for (nanos, bound) in [
+            (0, 0.000_125),
+            (125_000, 0.000_125),
+            (125_001, 0.000_25),
+            (250_000, 0.000_25),
+            (250_001, 0.000_5),
+            (1_000_000, 0.001),
+            (1_000_001, 0.002),
+            (8_192_000_000, 8.192),
+            (8_192_000_001, f64::INFINITY),
+            (u64::MAX, f64::INFINITY),
+        ] {
+            let histogram = Histogram::default();
+            histogram.clone().record(Duration::from_nanos(nanos));
+            let filled: Vec<_> = histogram.buckets().into_iter().filter(|(_, count)| *count > 0).collect();
+            assert_eq!((filled, histogram.sum()), (vec![(bound, 1)], Duration::from_nanos(nanos)));
+        }
+    }
+}

@@ -1,0 +1,281 @@
+//! The history of keys: authors, changes, differences between two moments, and undoing a change.
+
+use std::fmt;
+use std::time::SystemTime;
+
+use bytes::Bytes;
+
+use crate::{KeyRange, KeyValue, NodeId, Revision, setters, wire_enum, wire_struct};
+
+/// How the author of a change was identified.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum AuthorKind {
+    /// The program that runs a member, such as an orchestrator's manager, or a command that used the
+    /// member's certificate.
+    #[default]
+    Member,
+    /// A client with a certificate of the cluster.
+    Client,
+    /// A client with a certificate of the client CA.
+    ExternalClient,
+    /// The leader deleted the keys of a lease that had expired.
+    LeaseExpiry,
+}
+wire_enum!(AuthorKind { 1 => Member, 2 => Client, 3 => ExternalClient, 4 => LeaseExpiry });
+
+/// The author of a revision. Names are those at the time of the change.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Author {
+    /// How the author was identified.
+    pub kind: AuthorKind,
+    /// The user whose permissions applied; empty if there was none.
+    pub user: String,
+    /// The name in the certificate; empty for an expired lease. Names are not unique.
+    pub name: String,
+    /// The node that the certificate belongs to; `None` unless the cluster has issued it.
+    pub node: Option<NodeId>,
+    /// The member that received the request.
+    pub member: NodeId,
+    /// The reason that the client gave; empty if it gave none.
+    pub reason: String,
+}
+wire_struct!(Author { kind, user, name, node, member, reason });
+
+impl Author {
+    /// Whether `who` is the name of the user or of the certificate, or the ID of the node.
+    pub fn is(&self, who: &str) -> bool {
+        self.user == who || self.name == who || self.node.is_some_and(|node| node.to_string() == who)
+    }
+}
+
+impl fmt::Display for Author {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if !self.user.is_empty() {
+            write!(f, "user {} on ", self.user)?;
+        }
+        match (self.kind, self.node) {
+            (AuthorKind::LeaseExpiry, _) => f.write_str("an expired lease"),
+            (AuthorKind::Member, _) => write!(f, "member {}", self.name),
+            // Clients can choose their names.
+            (AuthorKind::Client, Some(node)) => write!(f, "client {} ({node})", self.name),
+            (AuthorKind::Client | AuthorKind::ExternalClient, _) => write!(f, "client {}", self.name),
+        }
+    }
+}
+
+/// The author and the time of a revision.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Attribution {
+    /// The author.
+    pub author: Author,
+    /// The leader's time when it added the request to the log, in whole milliseconds.
+    pub time: SystemTime,
+}
+wire_struct!(Attribution { author, time as millis });
+
+/// What a command's author is recorded with, besides the node and the user that send it. Empty fields
+/// add nothing.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Annotation {
+    /// The reason that the client gave.
+    pub reason: String,
+    /// The common name in a certificate of the client CA.
+    pub common_name: String,
+    /// The user that has sent the request, if a member writes with its own permissions.
+    pub user: String,
+    /// The node that has sent it in this case.
+    pub node: Option<NodeId>,
+}
+wire_struct!(Annotation { reason, common_name, user, node });
+
+/// A change of one key.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct KeyChange {
+    /// The key.
+    pub key: Bytes,
+    /// The revision of the change. In a difference, that of the key's last change; 0 if it is no longer
+    /// known.
+    pub revision: Revision,
+    /// The author and time of that revision. `None` if they were compacted, or if the revision was made
+    /// while a member had an older version of raft-kv.
+    pub by: Option<Attribution>,
+    /// The key before the change; `None` if it did not exist, or if the change is `compacted`.
+    pub old: Option<KeyValue>,
+    /// The key after the change; `None` if it was deleted.
+    pub new: Option<KeyValue>,
+    /// Whether the change is known only because a rollback point keeps it. The previous value and some
+    /// earlier changes are missing then.
+    pub compacted: bool,
+}
+wire_struct!(KeyChange { key, revision, by, old, new, compacted });
+
+/// Requests a page of the changes of some keys, the newest first.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct HistoryRequest {
+    /// The keys.
+    pub range: KeyRange,
+    /// The newest revision to include; 0 for the current one.
+    pub revision: Revision,
+    /// Only changes after this time.
+    pub since: Option<SystemTime>,
+    /// Only changes of this author, see [`Author::is`]; empty for all authors.
+    pub by: String,
+    /// The maximum number of changes in the page; 0 for as many as fit.
+    pub limit: u64,
+    /// [`HistoryPage::next`] of the previous page; `None` for the first page.
+    pub page: Option<Bytes>,
+}
+wire_struct!(HistoryRequest { range, revision, since as optional_millis, by, limit, page });
+
+setters!(HistoryRequest {
+    revision: Revision,
+    since: impl Into<Option<SystemTime>>,
+    by: impl Into<String>,
+    limit: u64,
+    page: impl Into<Option<Bytes>>,
+});
+
+impl HistoryRequest {
+    /// Requests the first page of the changes of the keys in `range`.
+    pub fn new(range: KeyRange) -> Self {
+        Self { range, ..Self::default() }
+    }
+}
+
+/// One page of changes.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct HistoryPage {
+    /// The changes, the newest revision first. The list may be empty although more pages follow.
+    pub changes: Vec<KeyChange>,
+    /// Changes up to this revision were compacted; 0 if none were.
+    pub compacted: Revision,
+    /// Where the next page continues; `None` on the last page.
+    pub next: Option<Bytes>,
+}
+wire_struct!(HistoryPage { changes, compacted, next });
+
+/// A state of the keys.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub enum Moment {
+    /// The current state.
+    #[default]
+    Now,
+    /// The state after a revision.
+    Revision(Revision),
+    /// The state at the rollback point with this name.
+    Point(String),
+    /// The state at a time, by the clock of the leader at that time.
+    Time {
+        /// The time.
+        at: SystemTime,
+    },
+}
+wire_enum!(Moment { 1 => Now, 2 => Revision(revision), 3 => Point(name), 4 => Time { at as millis } });
+
+/// Requests a page of the differences between two states.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct DiffRequest {
+    /// The keys.
+    pub range: KeyRange,
+    /// The state with the old values. It may be the later one.
+    pub from: Moment,
+    /// The state with the new values.
+    pub to: Moment,
+    /// The maximum number of differences in the page; 0 for as many as fit.
+    pub limit: u64,
+    /// [`DiffPage::next`] of the previous page; `None` for the first page. All pages compare the same two
+    /// revisions.
+    pub page: Option<Bytes>,
+}
+wire_struct!(DiffRequest { range, from, to, limit, page });
+
+setters!(DiffRequest { range: KeyRange, limit: u64, page: impl Into<Option<Bytes>> });
+
+impl DiffRequest {
+    /// Requests the first page of the differences of all keys.
+    pub fn new(from: Moment, to: Moment) -> Self {
+        Self { range: KeyRange::all(), from, to, ..Self::default() }
+    }
+}
+
+/// One page of the differences between two states.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct DiffPage {
+    /// The revision with the old values.
+    pub from: Revision,
+    /// The revision with the new values.
+    pub to: Revision,
+    /// Keys with another value or lease, each once and in no particular order. The list may be empty
+    /// although more pages follow.
+    pub changes: Vec<KeyChange>,
+    /// Where the next page continues; `None` on the last page.
+    pub next: Option<Bytes>,
+}
+wire_struct!(DiffPage { from, to, changes, next });
+
+/// Reverts the changes of one revision.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct UndoRequest {
+    /// The revision.
+    pub revision: Revision,
+    /// Only its changes of these keys.
+    pub range: KeyRange,
+    /// Later changes up to this revision are overwritten; any other later change is a conflict. Use
+    /// [`UndoPreview::revision`] to overwrite exactly the conflicts of that preview.
+    pub overwrite_until: Revision,
+}
+wire_struct!(UndoRequest { revision, range, overwrite_until });
+
+setters!(UndoRequest { range: KeyRange, overwrite_until: Revision });
+
+impl UndoRequest {
+    /// Reverts all changes of `revision`, unless one of their keys has changed since.
+    pub fn new(revision: Revision) -> Self {
+        Self { revision, range: KeyRange::all(), overwrite_until: 0 }
+    }
+}
+
+/// What an undo would do. Each list ends after about
+/// [`MAX_DIFF_PAGE_BYTES`](crate::limits::MAX_DIFF_PAGE_BYTES); the counts are complete.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct UndoPreview {
+    /// The current revision, which the preview is based on.
+    pub revision: Revision,
+    /// The author and time of the revision to undo, if they are known.
+    pub by: Option<Attribution>,
+    /// The number of keys that the undo would change.
+    pub keys: u64,
+    /// These changes, from the current values to the restored ones. They have no revision yet.
+    pub changes: Vec<KeyChange>,
+    /// The number of these keys that had a lease and would get none, so that they never expire.
+    pub keys_without_lease: u64,
+    /// The number of keys with later changes that the undo would overwrite.
+    pub conflicting_keys: u64,
+    /// These later changes, from the values of the revision to the current ones.
+    pub conflicts: Vec<KeyChange>,
+}
+wire_struct!(UndoPreview { revision, by, keys, changes, keys_without_lease, conflicting_keys, conflicts });
+
+/// A query about the history of keys.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum HistoryQuery {
+    /// Returns a page of changes.
+    Changes(HistoryRequest),
+    /// Returns a page of differences.
+    Diff(DiffRequest),
+    /// Returns what an undo would do.
+    Undo(UndoRequest),
+}
+wire_enum!(HistoryQuery { 1 => Changes(request), 2 => Diff(request), 3 => Undo(request) });
+
+/// The response to the [`HistoryQuery`] of the same kind.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum HistoryQueryResponse {
+    /// A page of changes.
+    Changes(HistoryPage),
+    /// A page of differences.
+    Diff(DiffPage),
+    /// What an undo would do.
+    Undo(Box<UndoPreview>),
+}
+wire_enum!(HistoryQueryResponse { 1 => Changes(page), 2 => Diff(page), 3 => Undo(preview) });

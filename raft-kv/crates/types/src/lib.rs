@@ -1,0 +1,153 @@
+//! The types shared by all modules: IDs, revisions, keys, log entries, requests and responses. They
+//! contain no logic.
+
+use std::fmt;
+use std::str::FromStr;
+
+use bytes::Bytes;
+
+mod alert;
+mod auth;
+pub mod codec;
+pub mod crash;
+pub mod error;
+mod feed;
+pub mod histogram;
+mod history;
+mod kv;
+mod leadership;
+pub mod limits;
+mod log;
+pub mod log_limit;
+mod member;
+pub mod mutation;
+mod placement;
+mod points;
+mod quota;
+mod requests;
+mod sealing;
+mod setters;
+mod tenant;
+pub mod time;
+mod transfer;
+mod tree;
+mod trust;
+pub mod validate;
+
+pub use alert::*;
+pub use auth::*;
+pub use feed::*;
+pub use history::*;
+pub use kv::*;
+pub use leadership::*;
+pub use log::*;
+pub use member::*;
+pub use placement::*;
+pub use points::*;
+pub use quota::*;
+pub use requests::CompareField;
+pub use sealing::*;
+pub use tenant::*;
+pub use transfer::*;
+pub use tree::*;
+pub use trust::*;
+
+/// A revision of the store. It is 1 for an empty store and increases by one with every request that
+/// changes anything.
+pub type Revision = i64;
+/// The ID of a lease.
+pub type LeaseId = i64;
+/// A Raft term.
+pub type Term = u64;
+/// A Raft log index.
+pub type Index = u64;
+/// The cluster version: what the builds of all members support. See
+/// `state_machine::cluster_version`.
+pub type ClusterVersion = u32;
+
+macro_rules! hex_id {
+    ($(#[$doc:meta])* $name:ident) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+        pub struct $name(pub u64);
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write!(f, "{:016x}", self.0)
+            }
+        }
+        impl fmt::Debug for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                fmt::Display::fmt(self, f)
+            }
+        }
+        impl FromStr for $name {
+            type Err = std::num::ParseIntError;
+            fn from_str(text: &str) -> Result<Self, Self::Err> {
+                u64::from_str_radix(text, 16).map(Self)
+            }
+        }
+        impl $crate::codec::Wire for $name {
+            fn encode(&self, out: &mut bytes::BytesMut) {
+                self.0.encode(out);
+            }
+            fn decode(input: &mut $crate::codec::Reader) -> Result<Self, $crate::codec::Malformed> {
+                u64::decode(input).map(Self)
+            }
+        }
+    };
+}
+
+hex_id! {
+    /// The ID of a node, which is also a member's Raft ID. It is random, never 0 and never reused.
+    /// Displayed as 16 hexadecimal digits.
+    NodeId
+}
+hex_id! {
+    /// The ID of a cluster. It is chosen at random by `init` and is never 0. Displayed as 16
+    /// hexadecimal digits.
+    ClusterId
+}
+
+/// Identifies one attempt of one request. It is unique across processes and restarts; a retry gets
+/// a new one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+pub struct RequestId {
+    /// The node whose client waits for the response.
+    pub origin: NodeId,
+    /// A random number that the node chooses at each start.
+    pub boot: u64,
+    /// Increases with each request since that start.
+    pub seq: u64,
+}
+crate::wire_struct!(RequestId { origin, boot, seq });
+
+/// Identifies a request chosen by the client. A retry with the same ID returns the first response
+/// instead of executing the request again.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub struct IdempotencyKey {
+    /// A random number that identifies the client.
+    pub client: u64,
+    /// Starts at 1 and increases with each new request. A client sends one such request at a time.
+    pub seq: u64,
+}
+crate::wire_struct!(IdempotencyKey { client, seq });
+
+/// Describes the state that a response was created from.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Header {
+    /// The cluster that sent the response.
+    pub cluster: ClusterId,
+    /// The member that sent the response.
+    pub member: NodeId,
+    /// The current revision of the store when the response was created.
+    pub revision: Revision,
+    /// The Raft term when the response was created.
+    pub term: Term,
+}
+crate::wire_struct!(Header { cluster, member, revision, term });
+
+/// Escapes bytes for display: printable ASCII is unchanged, other bytes become `\xNN`.
+pub fn readable(bytes: &Bytes) -> String {
+    bytes.escape_ascii().to_string()
+}

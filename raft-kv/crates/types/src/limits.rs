@@ -1,0 +1,69 @@
+//! The limits that several crates enforce. A limit of a single crate is in its own `limits.rs`.
+
+use std::time::Duration;
+
+// Keys, values and requests
+
+/// Maximum length of a key, in bytes.
+pub const MAX_KEY_BYTES: usize = 32 * 1024;
+/// Maximum size of a value, in bytes.
+pub const MAX_VALUE_BYTES: usize = 1024 * 1024 + 512 * 1024 - MAX_KEY_BYTES;
+/// Maximum size of an encoded request, in bytes.
+pub const MAX_REQUEST_BYTES: usize = 1024 * 1024 + 512 * 1024;
+/// Maximum number of operations in each of a transaction's three lists.
+pub const MAX_TXN_OPS: usize = 128;
+
+// Ranges and watches
+
+/// Maximum size of the response to a range request, in bytes. Larger ranges must be read in pages.
+pub const MAX_RANGE_BYTES: usize = 64 * 1024 * 1024;
+
+// Members, nodes and certificates
+
+/// Maximum length of a member's name, in bytes.
+pub const MAX_NAME_BYTES: usize = 128;
+/// Maximum length of an address, in bytes.
+pub const MAX_ADDR_BYTES: usize = 256;
+/// How far the clocks of two machines may differ. Certificates are valid from this long before they
+/// are issued.
+pub const MAX_CLOCK_DIFFERENCE: Duration = Duration::from_secs(48 * 3600);
+/// How long a node may still use its previous certificate after its new one was first seen. Open
+/// connections with the previous one are closed after that.
+pub const REPLACED_CERTIFICATE_GRACE: Duration = Duration::from_secs(2 * 60);
+/// Maximum number of CA rotations that a node can miss and still reach the members. They send as
+/// many cross-signed certificates with their own; many TLS clients follow no longer chains.
+pub const MAX_MISSED_ROTATIONS: usize = 6;
+/// Maximum number of intermediate certificates between a node's certificate and its root.
+pub const MAX_INTERMEDIATES: usize = 3;
+/// Maximum size of a root or intermediate certificate, in bytes.
+pub const MAX_CERTIFICATE_BYTES: usize = 16 * 1024;
+/// Maximum number of members, including learners and spares, but not read replicas.
+pub const MAX_MEMBERS: usize = 15;
+/// Maximum number of read replicas.
+pub const MAX_REPLICAS: usize = 32;
+
+// Users and roles
+
+/// Maximum length of a user or role name, in bytes.
+pub const MAX_AUTH_NAME_BYTES: usize = 256;
+
+// Rollback points and compaction
+
+/// Number of revisions by which a change feed may lag before compaction ignores it, unless the feed has
+/// another limit.
+pub const DEFAULT_FEED_MAX_LAG: i64 = 1_000_000;
+
+// Tasks and state
+
+/// The key prefix of tasks and state. External clients cannot write raw keys below it.
+pub const ORCHESTRATION_PREFIX: &str = "_rk/";
+
+// The Raft log and its clock
+
+/// Maximum size of a frame between members, in bytes.
+pub const MAX_FRAME_BYTES: usize = 8 * 1024 * 1024;
+
+const _: () = {
+    assert!(MAX_KEY_BYTES + MAX_VALUE_BYTES <= MAX_REQUEST_BYTES);
+    assert!(MAX_INTERMEDIATES < MAX_MISSED_ROTATIONS);
+};

@@ -1,0 +1,147 @@
+//! Members, their addresses, and the roles of certificates.
+
+use crate::{NodeId, wire_enum, wire_struct};
+
+/// What the cluster stores about a member besides its Raft role.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct MemberRecord {
+    /// The member's node ID, which is also its Raft ID.
+    pub id: NodeId,
+    /// A human-readable name, unique among members.
+    pub name: String,
+    /// The address for members, joining nodes and clients, as `host:port`.
+    pub addr: String,
+    /// The URL of the etcd API, `https://host:port`, or empty if the member does not serve it.
+    pub client_url: String,
+}
+wire_struct!(MemberRecord { id, name, addr, client_url });
+
+/// One run of a member, from opening its log until the process ends.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+pub struct MemberRun {
+    /// The run number, which is stored in the log and increases with each run. 0 if the log does
+    /// not count runs.
+    pub number: u64,
+    /// A random number chosen at each start. Two runs with the same number but a different `boot`
+    /// began from copies of the same directory.
+    pub boot: u64,
+}
+wire_struct!(MemberRun { number, boot });
+
+impl std::fmt::Display for StaleDirectory {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "this directory is an outdated copy: ")?;
+        match self {
+            Self::Run { newest } => {
+                write!(f, "other members have seen a later run of this member, number {newest}")
+            }
+            Self::Promised { term, index: 0 } => {
+                write!(f, "other members have its vote in term {term}, which the directory does not contain")
+            }
+            Self::Promised { term, index } => write!(
+                f,
+                "other members have its acknowledgement of entry {index} in term {term}, which the \
+                directory does not contain"
+            ),
+        }
+    }
+}
+
+/// Evidence that a member's data directory is an outdated copy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum StaleDirectory {
+    /// A later run of this member has been seen.
+    Run {
+        /// The number of the newest known run.
+        newest: u64,
+    },
+    /// Other members have a vote or an acknowledgement of this member that its directory does not
+    /// contain.
+    Promised {
+        /// The term of the last vote or acknowledgement.
+        term: u64,
+        /// The last entry acknowledged in that term; 0 if the member only voted.
+        index: u64,
+    },
+}
+wire_enum!(StaleDirectory { 1 => Run { newest }, 2 => Promised { term, index } });
+
+/// The Raft role of a member.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum MemberRole {
+    /// Votes and counts towards the quorum.
+    Voter,
+    /// Replicates the log and becomes a voter once it has caught up.
+    Learner,
+    /// Replicates the log and never votes: see [`MemberKind::Replica`](crate::MemberKind::Replica).
+    Replica,
+    /// Replicates the log and may replace a voter: see [`MemberKind::Spare`](crate::MemberKind::Spare).
+    Spare,
+    /// Votes, but has no keys: see [`MemberKind::Witness`](crate::MemberKind::Witness). It is a learner until it
+    /// has caught up.
+    Witness,
+}
+wire_enum!(MemberRole { 1 => Voter, 2 => Learner, 3 => Replica, 4 => Spare, 5 => Witness });
+
+impl MemberRole {
+    /// Whether a member with this role counts towards the quorum.
+    pub fn votes(self) -> bool {
+        matches!(self, Self::Voter | Self::Witness)
+    }
+}
+
+/// A member as shown by `member ls`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Member {
+    /// Name and addresses.
+    pub record: MemberRecord,
+    /// The Raft role.
+    pub role: MemberRole,
+}
+wire_struct!(Member { record, role });
+
+/// The role of a certificate, which determines what its holder may do.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum Role {
+    /// A member of the cluster; may do everything.
+    Manager,
+    /// A client, such as an orchestrator process or a tool. It may access keys within its
+    /// permissions.
+    Client,
+    /// A worker; may access only its own tasks.
+    Worker,
+}
+wire_enum!(Role { 1 => Manager, 2 => Client, 3 => Worker });
+
+impl Role {
+    /// The name of the role in certificates (OU) and on the command line.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Manager => "manager",
+            Self::Client => "client",
+            Self::Worker => "worker",
+        }
+    }
+
+    /// Whether a node with this role may present a certificate with the role `shown`, which must
+    /// have the same or fewer rights.
+    pub fn covers(self, shown: Self) -> bool {
+        let power = |role| match role {
+            Self::Manager => 2,
+            Self::Client => 1,
+            Self::Worker => 0,
+        };
+        power(self) >= power(shown)
+    }
+
+    /// Parses the name of a role.
+    pub fn parse(word: &str) -> Option<Self> {
+        [Self::Manager, Self::Client, Self::Worker].into_iter().find(|role| role.as_str() == word)
+    }
+}
+
+impl std::fmt::Display for Role {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(self.as_str())
+    }
+}

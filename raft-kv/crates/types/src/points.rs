@@ -1,0 +1,327 @@
+//! Rollback points, the difference between a point and the current state, and rollbacks.
+//!
+//! A rollback point names a revision and keeps it readable. Times come from the member that proposes
+//! a command, because the state machine has no clock.
+
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+
+use crate::{KeyRange, KeyValue, Revision, setters, wire_enum, wire_struct};
+
+/// The prefix of rollback points that are created by rollbacks. Clients cannot use it.
+pub const UNDO_PREFIX: &str = "before-rollback-";
+
+/// The name of the point that undoes the rollback which created `revision`.
+pub fn undo_point_name(revision: Revision) -> String {
+    format!("{UNDO_PREFIX}{revision}")
+}
+
+/// A change of rollback points, or a rollback. The tags are stored on disk and never change their
+/// meaning.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum PointChange {
+    /// Creates a point. This takes constant time for the current revision; for an older one it
+    /// takes time proportional to the changes since then.
+    Create {
+        /// The name; unique among points.
+        name: String,
+        /// The revision to name; `None` for the current one. An older revision must still be
+        /// readable.
+        at: Option<Revision>,
+        /// When the point is removed automatically, in milliseconds since 1970; `None` for never.
+        expires: Option<i64>,
+        /// Who created it. For display only.
+        author: String,
+        /// A comment. For display only.
+        comment: String,
+        /// The time at the proposer, in milliseconds since 1970.
+        now: i64,
+    },
+    /// Removes a point. Versions that only this point kept are removed by a later compaction step.
+    Remove {
+        /// The point's name.
+        name: String,
+    },
+    /// Creates points on a schedule, the first one immediately. Replaces a schedule of the same
+    /// name.
+    SetSchedule(PointSchedule),
+    /// Removes a schedule. Its points remain and are no longer limited by it.
+    RemoveSchedule {
+        /// The schedule's name.
+        name: String,
+    },
+    /// Removes expired points and creates the points that are due. The leader proposes it.
+    /// Repeating it with the same time changes nothing.
+    Tidy {
+        /// The time at the leader, in milliseconds since 1970.
+        now: i64,
+    },
+    /// Restores the keys as they were at a point. This creates one revision, whose events are
+    /// exactly the differences. Users, members, certificates and tokens are not changed.
+    Rollback {
+        /// The point's name.
+        point: String,
+        /// Restores only keys that start with this prefix; `None` for all keys.
+        prefix: Option<Bytes>,
+        /// Who requested it; also the author of the point that undoes the rollback.
+        author: String,
+        /// The time at the proposer, in milliseconds since 1970.
+        now: i64,
+    },
+}
+wire_enum!(PointChange {
+    1 => Create { name, at, expires, author, comment, now }, 2 => Remove { name },
+    3 => SetSchedule(schedule), 4 => RemoveSchedule { name }, 5 => Tidy { now },
+    6 => Rollback { point, prefix, author, now },
+});
+
+impl PointChange {
+    /// Sets the author and the time. The member that receives the request sets them, not the
+    /// client.
+    pub fn stamp(&mut self, who: &str, millis: i64) {
+        match self {
+            Self::Create { author, now, .. } | Self::Rollback { author, now, .. } => {
+                (*author, *now) = (who.to_owned(), millis);
+            }
+            Self::Tidy { now } => *now = millis,
+            Self::Remove { .. } | Self::SetSchedule(_) | Self::RemoveSchedule { .. } => {}
+        }
+    }
+}
+
+/// The keys that a rollback or a difference covers.
+pub fn point_range(prefix: Option<&Bytes>) -> KeyRange {
+    prefix.map_or_else(KeyRange::all, |prefix| KeyRange::prefix(prefix.clone()))
+}
+
+/// A named revision. As long as the point exists, its revision can be read, even if later revisions
+/// were compacted.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RollbackPoint {
+    /// The name; unique among points.
+    pub name: String,
+    /// The named revision.
+    pub revision: Revision,
+    /// When the point was created, by the clock of its proposer.
+    pub created: SystemTime,
+    /// When the point is removed automatically; `None` for never.
+    pub expires: Option<SystemTime>,
+    /// Who created it. Undo points are limited for each author.
+    pub author: String,
+    /// A comment. For display only.
+    pub comment: String,
+    /// How the point was created.
+    pub origin: PointOrigin,
+}
+wire_struct!(RollbackPoint {
+    name,
+    revision,
+    created as millis,
+    expires as optional_millis,
+    author,
+    comment,
+    origin
+});
+
+/// How a rollback point was created.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum PointOrigin {
+    /// On request. It remains until it is removed or expires.
+    Request,
+    /// By a schedule, which removes it once there are enough newer ones.
+    Schedule {
+        /// The schedule's name.
+        name: String,
+    },
+    /// By a rollback, just before it started. Rolling back to this point undoes it. The newest
+    /// [`MAX_UNDO_POINTS`](crate::limits::MAX_UNDO_POINTS) of these points of each author are kept.
+    Rollback {
+        /// The name of the point that the rollback restored.
+        to: String,
+        /// The revision that the rollback created.
+        revision: Revision,
+    },
+}
+wire_enum!(PointOrigin { 1 => Request, 2 => Schedule { name }, 3 => Rollback { to, revision } });
+
+/// Creates rollback points at regular intervals and keeps the newest ones.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct PointSchedule {
+    /// The name. The names of its points consist of it and the time, as in
+    /// `hourly-20261122T100000Z`.
+    pub name: String,
+    /// The interval between two points, in whole seconds.
+    pub every: Duration,
+    /// The number of points to keep.
+    pub keep: u32,
+}
+wire_struct!(PointSchedule { name, every as whole_seconds, keep });
+
+/// A schedule and the time of its last point.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ScheduleStatus {
+    /// The schedule.
+    pub schedule: PointSchedule,
+    /// When it last created a point; `None` before the first.
+    pub last: Option<SystemTime>,
+}
+wire_struct!(ScheduleStatus { schedule, last as optional_millis });
+
+/// The response to a [`PointChange`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum PointChangeResponse {
+    /// The created point.
+    Created(RollbackPoint),
+    /// The removed point.
+    Removed(RollbackPoint),
+    /// The result of a rollback.
+    RolledBack(RollbackResult),
+    /// The response to any other change.
+    Done,
+}
+wire_enum!(PointChangeResponse { 1 => Created(point), 2 => Removed(point), 3 => RolledBack(done), 4 => Done });
+
+/// The result of a rollback.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct RollbackResult {
+    /// The revision whose keys were restored.
+    pub to: Revision,
+    /// The revision that the rollback created, or the current one if nothing differed.
+    pub revision: Revision,
+    /// The number of keys compared: all that changed since the point.
+    pub compared: u64,
+    /// The number of events, one for each key that differed. If it is 0, the rollback created
+    /// neither a revision nor a point.
+    pub events: u64,
+    /// The name of the point that undoes the rollback, if anything differed.
+    pub undo: Option<String>,
+}
+wire_struct!(RollbackResult { to, revision, compared, events, undo });
+
+/// Requests one page of the difference between a point and a later revision, ordered by key.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct PointDiffRequest {
+    /// The point's name.
+    pub point: String,
+    /// Compares only keys that start with this prefix; `None` for all keys.
+    pub prefix: Option<Bytes>,
+    /// The revision to compare with; 0 for the current one. Later pages should use the revision of
+    /// the first page, so that all pages describe the same state.
+    pub revision: Revision,
+    /// Continue after this key, which is [`PointDiffPage::next`] of the previous page. `None` for
+    /// the first page.
+    pub after: Option<Bytes>,
+    /// The maximum number of differences in the page; 0 for as many as fit.
+    pub limit: u64,
+    /// Return only the counts, without keys and values.
+    pub count_only: bool,
+}
+wire_struct!(PointDiffRequest { point, prefix, revision, after, limit, count_only });
+
+setters!(PointDiffRequest {
+    prefix: impl Into<Option<Bytes>>,
+    revision: Revision,
+    after: impl Into<Option<Bytes>>,
+    limit: u64,
+    count_only: bool,
+});
+
+impl PointDiffRequest {
+    /// Requests the first page of the differences between the point and the current revision.
+    pub fn new(point: impl Into<String>) -> Self {
+        Self { point: point.into(), ..Self::default() }
+    }
+}
+
+/// One page of the difference between a point and a later revision.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct PointDiffPage {
+    /// The revision that the point names.
+    pub from: Revision,
+    /// The later revision.
+    pub to: Revision,
+    /// The keys that differ, in ascending order. The list may be empty although more pages follow.
+    pub differences: Vec<KeyDifference>,
+    /// The counts for this page. The sum over all pages is the total.
+    pub counts: DiffCounts,
+    /// Where the next page continues; `None` on the last page.
+    pub next: Option<Bytes>,
+}
+wire_struct!(PointDiffPage { from, to, differences, counts, next });
+
+/// A key that differs from its state at a point. A rollback to the point creates exactly one event
+/// for it.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct KeyDifference {
+    /// The key.
+    pub key: Bytes,
+    /// The key at the point; `None` if it did not exist.
+    pub then: Option<KeyValue>,
+    /// The key at the later revision; `None` if it does not exist.
+    pub now: Option<KeyValue>,
+}
+wire_struct!(KeyDifference { key, then, now });
+
+/// A query about rollback points.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum PointQuery {
+    /// Lists all points and schedules.
+    List,
+    /// Returns one page of the difference between a point and a later revision.
+    Diff(PointDiffRequest),
+}
+wire_enum!(PointQuery { 1 => List, 2 => Diff(request) });
+
+/// The response to a [`PointQuery`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum PointQueryResponse {
+    /// The response to `List`.
+    List(PointList),
+    /// The response to `Diff`.
+    Diff(PointDiffPage),
+}
+wire_enum!(PointQueryResponse { 1 => List(list), 2 => Diff(page) });
+
+/// All rollback points and schedules.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct PointList {
+    /// The points, ordered by name.
+    pub points: Vec<RollbackPoint>,
+    /// The schedules, ordered by name.
+    pub schedules: Vec<ScheduleStatus>,
+}
+wire_struct!(PointList { points, schedules });
+
+/// How many keys changed since a point, by kind of change.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct DiffCounts {
+    /// Keys created since the point. A rollback deletes them.
+    pub created: u64,
+    /// Keys with another value or lease. A rollback restores the old one.
+    pub changed: u64,
+    /// Keys deleted since the point. A rollback creates them again.
+    pub deleted: u64,
+    /// Keys that were compared. This can exceed the number of differences, because a key may have
+    /// been changed back.
+    pub compared: u64,
+}
+wire_struct!(DiffCounts { created, changed, deleted, compared });
+
+impl DiffCounts {
+    /// The sum of both counts.
+    #[must_use]
+    pub fn plus(self, other: Self) -> Self {
+        Self {
+            created: self.created + other.created,
+            changed: self.changed + other.changed,
+            deleted: self.deleted + other.deleted,
+            compared: self.compared + other.compared,
+        }
+    }
+
+    /// The number of keys that differ.
+    pub fn differing(self) -> u64 {
+        self.created + self.changed + self.deleted
+    }
+}

@@ -1,0 +1,36 @@
+//! The quota on live bytes, which are the current versions of all keys and their values.
+
+use crate::{wire_enum, wire_struct};
+
+/// The size of the live keys and the quota. Only the current version of each key counts. All
+/// members have the same values at the same revision.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Usage {
+    /// The size of all live keys and values, in bytes.
+    pub bytes: u64,
+    /// The number of live keys.
+    pub keys: u64,
+    /// The quota for `bytes`; `None` for no quota.
+    pub quota: Option<u64>,
+}
+wire_struct!(Usage { bytes, keys, quota });
+
+/// Returns or sets the quota.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum QuotaRequest {
+    /// Returns the usage and the quota.
+    Show,
+    /// Sets the quota, in bytes; `None` for no quota.
+    Set(Option<u64>),
+}
+wire_enum!(QuotaRequest { 1 => Show, 2 => Set(quota) });
+
+/// Whether writes that need space are accepted, according to the last applied entry.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct SpaceStatus {
+    /// The usage and the quota.
+    pub usage: Usage,
+    /// Whether an alarm rejects writes that need space: one activated by an operator, or one for
+    /// low disk space on a voter.
+    pub space_low: bool,
+}

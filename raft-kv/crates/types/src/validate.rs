@@ -1,0 +1,73 @@
+//! The limits of requests for keys. They determine the result of an entry, so changing one changes
+//! the meaning of the log.
+
+use crate::error::Rejection;
+use crate::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
+use crate::{Compare, CompareTarget, DeleteRequest, KeyRange, PutRequest, RangeRequest};
+
+impl RangeRequest {
+    /// Rejects a request that exceeds a limit. A member does the same before it serves the request.
+    pub fn validate(&self) -> Result<(), Rejection> {
+        key_range(&self.range)
+    }
+}
+
+impl PutRequest {
+    /// Rejects an invalid put. A member does the same before it proposes the request.
+    pub fn validate(&self) -> Result<(), Rejection> {
+        key(&self.key)?;
+        if self.ignore_value && !self.value.is_empty() {
+            return Err(Rejection::ValueProvided);
+        }
+        if self.ignore_lease && self.lease != 0 {
+            return Err(Rejection::LeaseProvided);
+        }
+        value(&self.value)
+    }
+}
+
+impl DeleteRequest {
+    /// Rejects an invalid delete. A member does the same before it proposes the request.
+    pub fn validate(&self) -> Result<(), Rejection> {
+        key_range(&self.range)
+    }
+}
+
+impl Compare {
+    /// Rejects a comparison that exceeds a limit.
+    pub fn validate(&self) -> Result<(), Rejection> {
+        key_range(&self.range)?;
+        match &self.target {
+            CompareTarget::Value(given) => value(given),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn key_range(range: &KeyRange) -> Result<(), Rejection> {
+    key(&range.key)?;
+    // As in etcd, an end that is not greater than the key selects nothing and is not an error.
+    key_len(&range.end)
+}
+
+fn key(key: &[u8]) -> Result<(), Rejection> {
+    if key.is_empty() {
+        return Err(Rejection::EmptyKey);
+    }
+    key_len(key)
+}
+
+/// Rejects a key or a prefix that is too long.
+pub fn key_len(key: &[u8]) -> Result<(), Rejection> {
+    if key.len() > MAX_KEY_BYTES {
+        return Err(Rejection::KeyTooLarge { len: key.len() as u64, max: MAX_KEY_BYTES as u64 });
+    }
+    Ok(())
+}
+
+fn value(value: &[u8]) -> Result<(), Rejection> {
+    if value.len() > MAX_VALUE_BYTES {
+        return Err(Rejection::ValueTooLarge { len: value.len() as u64, max: MAX_VALUE_BYTES as u64 });
+    }
+    Ok(())
+}

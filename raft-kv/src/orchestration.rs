@@ -1,0 +1,148 @@
+//! Tasks and state of a container orchestrator: a typed layer on top of key-value transactions.
+//!
+//! The orchestrator's managers store the desired state here as [`Object`]s (services, networks,
+//! secrets or other kinds) and the resulting work as [`Task`]s. Workers receive their own tasks and
+//! report their status. Each call is one transaction with one revision, so that an object changes
+//! together with its indexes or not at all. The state machine below knows nothing of these types.
+//!
+//! Everything is generic over a [`KeyValueStore`] and a [`Clock`]. In a manager's process these are a
+//! [`Client`](crate::Client) and the system clock; in the simulator they are a simulated
+//! client and simulated time. The code must never read a clock, generate a random number or wait in
+//! any other way.
+//!
+//! docs/src/orchestrate/tasks.md describes the keys, the rules, the costs, and how to roll back a
+//! bad deployment.
+//!
+//! ```no_run
+//! # async fn example(
+//! #     node: raft_kv::Node, leader: raft_kv::orchestration::LeaderContext,
+//! # ) -> Result<(), raft_kv::Error> {
+//! use raft_kv::orchestration::{Object, ObjectKey, Orchestrator, Page, SystemClock, Task};
+//!
+//! // `run_while_leader` provides `leader`. Once there is a later one, these writes are rejected.
+//! let orchestrator = Orchestrator::new(node.client(), SystemClock).fenced(leader.fence);
+//!
+//! let web = Object::new(ObjectKey::new("service", "1"), "web", "image: web:1");
+//! let mut web = orchestrator.create(web.labels(vec![("tier".into(), "front".into())])).await?;
+//! // Rejected with `VersionConflict` if the object was changed in the meantime.
+//! web.spec = "image: web:2".into();
+//! let web = orchestrator.update(web).await?;
+//!
+//! let task = orchestrator.create_task(Task::new(web.key.id, 1, web.spec)).await?;
+//! if let Some(worker) = orchestrator.nodes(Page::all()).await?.items.first() {
+//!     orchestrator.assign(&task.id, worker.id).await?;
+//! }
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # Control loops on the leader
+//!
+//! ```no_run
+//! # async fn example(node: raft_kv::Node) {
+//! use raft_kv::orchestration::{Orchestrator, SystemClock, run_while_leader};
+//!
+//! let client = node.client();
+//! run_while_leader(node.leadership(), client.clone(), SystemClock, |leader| {
+//!     let orchestrator = Orchestrator::new(client.clone(), SystemClock).fenced(leader.fence);
+//!     async move {
+//!         // Read, decide, and write with `orchestrator`.
+//!         std::future::pending::<()>().await;
+//!         drop(orchestrator);
+//!     }
+//! })
+//! .await;
+//! # }
+//! ```
+//!
+//! # A work queue
+//!
+//! ```no_run
+//! # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
+//! use raft_kv::orchestration::{Queue, QueueItem};
+//!
+//! let mut queue = Queue::new(client.clone(), "scheduler", "services/");
+//! loop {
+//!     match queue.next().await? {
+//!         QueueItem::Restart => {} // All existing keys follow. Discard what you know.
+//!         QueueItem::Key(key) => println!("{:?}", client.get(key).await?),
+//!     }
+//! }
+//! # }
+//! ```
+//!
+//! # Alerts
+//!
+//! ```no_run
+//! # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
+//! use raft_kv::orchestration::{AlertKind, Alerts, SystemClock};
+//!
+//! let alerts = Alerts::new(client, SystemClock);
+//! alerts.raise(AlertKind::NoCapacity, "web", "no node has enough memory").await?;
+//! alerts.end(AlertKind::NoCapacity, "web").await?;
+//! # Ok(())
+//! # }
+//! ```
+
+use std::time::{Duration, SystemTime};
+
+pub use raft_kv_orchestration::*;
+use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::{
+    Header, LeaseId, RangeRequest, RangeResponse, Txn, TxnResponse, WatchBatch, WatchRequest,
+};
+
+use crate::client::{Client, Watch};
+
+impl KeyValueStore for Client {
+    type Watch = Watch;
+
+    async fn range(&self, request: RangeRequest) -> Result<(Header, RangeResponse), Error> {
+        Client::range(self, request).await
+    }
+
+    async fn txn(&self, request: Txn) -> Result<(Header, TxnResponse), Error> {
+        Client::txn(self, request).await
+    }
+
+    async fn watch(&self, request: WatchRequest) -> Result<Watch, Error> {
+        Client::watch(self, request).await
+    }
+
+    async fn lease_grant(&self, ttl: Duration) -> Result<LeaseId, Error> {
+        Client::lease_grant(self, ttl).await
+    }
+
+    async fn lease_keep_alive(&self, id: LeaseId) -> Result<(), Error> {
+        let (_, status) = Client::lease_keep_alive(self, id).await?;
+        status.remaining.map(drop).ok_or(Rejection::LeaseNotFound { id }.into())
+    }
+
+    async fn lease_revoke(&self, id: LeaseId) -> Result<(), Error> {
+        Client::lease_revoke(self, id).await.map(drop)
+    }
+}
+
+impl WatchStream for Watch {
+    async fn next(&mut self) -> Result<Option<WatchBatch>, Error> {
+        Watch::next(self).await
+    }
+}
+
+/// The system clock and random number generator.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SystemClock;
+
+impl Clock for SystemClock {
+    fn now(&self) -> SystemTime {
+        SystemTime::now()
+    }
+
+    async fn sleep(&self, time: Duration) {
+        tokio::time::sleep(time).await;
+    }
+
+    fn random(&self) -> u64 {
+        rand::random()
+    }
+}

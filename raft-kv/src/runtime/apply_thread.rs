@@ -1,0 +1,391 @@
+//! Applies committed entries in order, all that wait in one batch, then notifies watchers, then the
+//! Raft thread. Between batches it removes versions that compaction made obsolete, and makes
+//! checkpoints.
+//!
+//! The apply thread does this, because it can take long. A few short entries take less time than
+//! waking it, so the Raft thread applies them itself.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{Receiver, Sender};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use arc_swap::ArcSwap;
+use parking_lot::Mutex;
+use raft_kv_replica::apply::{Applier, ApplyReport, ApplyWork};
+use raft_kv_replica::replica::ReplicaInput;
+use raft_kv_rocks::state::StateDb;
+use raft_kv_store::{Command, EntryData, Proposal, StateStore, Table, Tenants};
+use raft_kv_types::codec::{Reader, Wire};
+use raft_kv_types::error::{Error, NotDone, StorageFailure};
+use raft_kv_types::histogram::Histogram;
+use raft_kv_types::{
+    CommittedEntry, CommittedPayload, Index, Revision, RevisionEvents, SnapshotMeta, SpaceStatus, Txn, TxnOp,
+};
+use tokio::sync::watch;
+
+use super::own_kind::OwnKind;
+use super::snapshots::{CheckpointStore, IncomingSnapshot};
+use super::threads::{ApplyThreadMessage, RaftThreadMessage, RaftThreadSender, drain, spawn, stopped};
+use super::watch_registry::WatchRegistry;
+
+/// The most messages taken at once.
+const MAX_MESSAGES: usize = 256;
+/// The most entries in one batch of the store.
+const MAX_ENTRIES: usize = 1024;
+/// How long the thread sleeps when nothing arrives. Only an entry can make more versions obsolete.
+const IDLE: Duration = Duration::from_secs(3600);
+/// The most entries that the Raft thread applies itself at once, the most proposals and keys in each of
+/// them, and their size in bytes. The values of the keys may have to be read from the disk.
+const MAX_DIRECT_ENTRIES: usize = 4;
+const MAX_DIRECT_PROPOSALS: u32 = 4;
+const MAX_DIRECT_KEYS: usize = 12;
+const MAX_DIRECT_BYTES: usize = 16 * 1024;
+/// The Raft thread applies nothing itself after entries that took longer, until some take less.
+const MAX_DIRECT_TIME: Duration = Duration::from_millis(2);
+
+/// Where the Raft thread passes work for the apply stage, in order.
+pub(super) struct ApplyQueue {
+    stage: Arc<Mutex<ApplyStage>>,
+    /// See [`ApplyStage::slow`].
+    slow: Arc<AtomicBool>,
+    to_thread: Sender<ApplyThreadMessage>,
+    /// The last entry that the apply thread got.
+    sent: Index,
+    /// The entries that the Raft thread applies itself.
+    direct: Vec<CommittedEntry>,
+}
+
+impl ApplyQueue {
+    pub(super) fn new(stage: Arc<Mutex<ApplyStage>>, to_thread: Sender<ApplyThreadMessage>) -> Self {
+        let slow = stage.lock().slow.clone();
+        Self { stage, slow, to_thread, sent: 0, direct: Vec::new() }
+    }
+
+    /// Adds work. `applied` is the last entry that was reported as applied. Short entries wait for
+    /// [`apply`](Self::apply) unless the thread is still busy with earlier ones.
+    pub(super) fn push(&mut self, work: ApplyWork, applied: Index) {
+        let is_free = self.sent <= applied && !self.slow.load(Ordering::Relaxed);
+        let room = if is_free { MAX_DIRECT_ENTRIES.saturating_sub(self.direct.len()) } else { 0 };
+        match work {
+            ApplyWork::Entries(entries) if entries.len() <= room && entries.iter().all(is_short) => {
+                self.direct.extend(entries);
+            }
+            work => self.send(ApplyThreadMessage::Work(work)),
+        }
+    }
+
+    /// Passes a message to the apply thread, after all earlier work.
+    pub(super) fn send(&mut self, message: ApplyThreadMessage) {
+        let direct = std::mem::take(&mut self.direct);
+        if !direct.is_empty() {
+            self.send(ApplyThreadMessage::Work(ApplyWork::Entries(direct)));
+        }
+        match &message {
+            ApplyThreadMessage::Work(ApplyWork::Entries(entries)) => {
+                self.sent = entries.last().map_or(self.sent, |last| last.index);
+            }
+            ApplyThreadMessage::Work(ApplyWork::Install(meta)) => self.sent = meta.index,
+            _ => {}
+        }
+        // The thread runs until it is told to end, or until it has reported a failure.
+        let _ = self.to_thread.send(message);
+    }
+
+    /// Whether short entries wait for [`apply`](Self::apply).
+    pub(super) fn has_direct(&self) -> bool {
+        !self.direct.is_empty()
+    }
+
+    /// Applies the short entries. If the apply thread is removing old versions or makes a
+    /// checkpoint, it applies them afterwards. It also does so if they might wait for a flush, because
+    /// too much is in memory.
+    pub(super) fn apply(&mut self) -> Result<(), StorageFailure> {
+        if self.direct.is_empty() {
+            return Ok(());
+        }
+        let entries = std::mem::take(&mut self.direct);
+        if let Some(mut stage) = self.stage.try_lock()
+            && !stage.state.is_flush_due()
+        {
+            return stage.apply(entries);
+        }
+        self.send(ApplyThreadMessage::Work(ApplyWork::Entries(entries)));
+        Ok(())
+    }
+}
+
+/// Whether applying an entry takes less time than waking another thread.
+fn is_short(entry: &CommittedEntry) -> bool {
+    let CommittedPayload::Proposals(data) = &entry.payload else { return false };
+    // A list begins with its length. The first entry of a leader is empty.
+    let count = u32::decode(&mut Reader::new(data.clone())).unwrap_or(0);
+    let is_short = |proposal: &Proposal| {
+        let (_, command) = proposal.command.caller_and_command();
+        matches!(command, Command::Put(_) | Command::Txn(_) | Command::Delete(_) | Command::LeaseGrant { .. })
+            && !raft_kv_store::read::depends_on_keys(&proposal.command)
+    };
+    if count > MAX_DIRECT_PROPOSALS || data.len() > MAX_DIRECT_BYTES {
+        return false;
+    }
+    let proposals = EntryData::from_bytes(data.clone()).unwrap_or_default().proposals;
+    let keys = proposals.iter().map(|proposal| keys_in(&proposal.command)).sum::<usize>();
+    keys <= MAX_DIRECT_KEYS && proposals.iter().all(is_short)
+}
+
+/// The number of keys that a command without ranges reads or changes.
+fn keys_in(command: &Command) -> usize {
+    fn in_txn(request: &Txn) -> usize {
+        let of = |op: &TxnOp| if let TxnOp::Txn(nested) = op { in_txn(nested) } else { 1 };
+        request.compares.len() + request.success.iter().chain(&request.failure).map(of).sum::<usize>()
+    }
+    if let Command::Txn(request) = command.caller_and_command().1 { in_txn(request) } else { 1 }
+}
+
+/// What applies entries. Locked while something is applied or removed.
+pub(super) struct ApplyStage {
+    pub(super) applier: Applier<StateDb>,
+    pub(super) state: StateDb,
+    pub(super) watches: Arc<WatchRegistry>,
+    pub(super) checkpoints: CheckpointStore,
+    pub(super) incoming: Arc<IncomingSnapshot>,
+    pub(super) back: RaftThreadSender,
+    pub(super) collected: watch::Sender<Revision>,
+    pub(super) revision: watch::Sender<Revision>,
+    pub(super) auth: watch::Sender<u64>,
+    pub(super) auth_enabled: Arc<AtomicBool>,
+    pub(super) trust: watch::Sender<u64>,
+    pub(super) space: Arc<Mutex<SpaceStatus>>,
+    pub(super) tenants: Arc<ArcSwap<Tenants>>,
+    pub(super) own_kind: Arc<OwnKind>,
+    /// Why the loop ended, once it has.
+    pub(super) ended: watch::Sender<Option<Error>>,
+    /// The last flush in the background.
+    pub(super) flush: Option<JoinHandle<()>>,
+    /// Whether the last entries took longer than [`MAX_DIRECT_TIME`].
+    pub(super) slow: Arc<AtomicBool>,
+    pub(super) durations: Histogram,
+}
+
+impl ApplyStage {
+    /// The apply thread.
+    pub(super) fn run(stage: &Mutex<Self>, inbox: &Receiver<ApplyThreadMessage>) {
+        let mut more_to_collect = true;
+        let ended = loop {
+            let until = Instant::now() + if more_to_collect { Duration::ZERO } else { IDLE };
+            let Some(arrived) = drain(inbox, until, MAX_MESSAGES) else { break Ok(()) };
+            match stage.lock().handle(arrived) {
+                Ok(Some(more)) => more_to_collect = more,
+                Ok(None) => break Ok(()),
+                Err(failed) => break Err(failed),
+            }
+        };
+        let mut stage = stage.lock();
+        if let Err(failed) = ended {
+            let failed = stopped(&failed);
+            // A shutdown is not clean if the last flush fails.
+            stage.ended.send_if_modified(|ended| {
+                let clean = *ended == Some(Error::NotDone(NotDone::ShuttingDown));
+                if clean {
+                    *ended = Some(failed.clone());
+                }
+                clean
+            });
+            // The Raft thread may have ended in the meantime.
+            let _ = stage.back.send(RaftThreadMessage::Failed(failed));
+        }
+        if let Some(flush) = stage.flush.take() {
+            let _ = flush.join();
+        }
+    }
+
+    /// Handles what has arrived, or removes old versions if nothing has. Returns whether there are
+    /// more of them; `None` if the thread is to end.
+    fn handle(&mut self, arrived: Vec<ApplyThreadMessage>) -> Result<Option<bool>, StorageFailure> {
+        if arrived.is_empty() {
+            return self.collect().map(Some);
+        }
+        let mut entries: Vec<CommittedEntry> = Vec::new();
+        for item in arrived {
+            match item {
+                ApplyThreadMessage::Work(ApplyWork::Entries(more)) => {
+                    entries.extend(more);
+                    if entries.len() >= MAX_ENTRIES {
+                        self.apply(std::mem::take(&mut entries))?;
+                    }
+                }
+                other => {
+                    self.apply(std::mem::take(&mut entries))?;
+                    if self.special(other)? {
+                        return Ok(None);
+                    }
+                }
+            }
+        }
+        self.apply(entries)?;
+        Ok(Some(true))
+    }
+
+    /// Handles everything except entries. Returns whether the thread is to end.
+    fn special(&mut self, item: ApplyThreadMessage) -> Result<bool, StorageFailure> {
+        match item {
+            ApplyThreadMessage::Work(ApplyWork::Entries(_)) => {
+                unreachable!("entries are gathered by the caller")
+            }
+            ApplyThreadMessage::Work(ApplyWork::Install(meta)) => self.install(&meta)?,
+            ApplyThreadMessage::Checkpoint => {
+                let meta = self.applier.applied();
+                self.checkpoints.make(&self.state, &meta)?;
+                let _ = self.back.send(RaftThreadMessage::Input(ReplicaInput::CheckpointMade(meta)));
+            }
+            ApplyThreadMessage::Flush { rewrite } => self.flush_in_background(rewrite),
+            ApplyThreadMessage::FlushAndEnd => {
+                self.state.flush()?;
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    fn apply(&mut self, entries: Vec<CommittedEntry>) -> Result<(), StorageFailure> {
+        if entries.is_empty() {
+            return Ok(());
+        }
+        let begun = Instant::now();
+        let mut in_progress = self.applier.begin(entries);
+        while self.applier.advance(&mut in_progress)? {
+            if let Some((report, changes)) = self.applier.report_written(&mut in_progress)? {
+                self.report(report, changes)?;
+            }
+        }
+        let (report, changes) = self.applier.finish(in_progress)?;
+        let took = begun.elapsed();
+        self.durations.record(took);
+        self.slow.store(took > MAX_DIRECT_TIME, Ordering::Relaxed);
+        self.report(report, changes)
+    }
+
+    /// Reports what is in the store to watchers, then to the Raft thread.
+    fn report(&self, mut report: ApplyReport, changes: Vec<RevisionEvents>) -> Result<(), StorageFailure> {
+        if report.raised {
+            // Watchers read their events from the store, or learn that these are compacted.
+            self.watches.replaced(report.revision);
+        } else {
+            self.publish(changes, &report.large)?;
+            if !report.large.is_empty() {
+                raft_kv_types::crash_point!(RollbackPublished);
+            }
+        }
+        self.announce(&report);
+        report.flush_due = self.state.is_flush_due();
+        // A Raft thread that has ended needs no report.
+        let _ = self.back.send(RaftThreadMessage::Input(ReplicaInput::Applied(Box::new(report))));
+        Ok(())
+    }
+
+    /// Publishes revisions in order, including large ones whose events are not in memory.
+    fn publish(&self, changes: Vec<RevisionEvents>, large: &[Revision]) -> Result<(), StorageFailure> {
+        let mut changes = changes.into_iter().peekable();
+        for revision in large {
+            let before = std::iter::from_fn(|| changes.next_if(|change| change.revision < *revision));
+            self.watches.publish(before.collect());
+            self.watches.publish_large(&self.state, *revision)?;
+        }
+        self.watches.publish(changes.collect());
+        Ok(())
+    }
+
+    fn install(&mut self, meta: &SnapshotMeta) -> Result<(), StorageFailure> {
+        let folder = self.incoming.take(meta)?;
+        tracing::info!(index = meta.index, "installing a snapshot");
+        self.state.replace(&folder)?;
+        let report = self.applier.installed(meta)?;
+        tracing::info!(index = meta.index, revision = report.revision, "installed a snapshot");
+        self.watches.replaced(report.revision);
+        self.announce(&report);
+        let _ = self.back.send(RaftThreadMessage::Input(ReplicaInput::Applied(Box::new(report))));
+        self.incoming.installed();
+        Ok(())
+    }
+
+    /// Passes on what changed: the revision, free space to admission, users and roles to watches,
+    /// trust data and members to the certificate renewer.
+    fn announce(&self, report: &ApplyReport) {
+        *self.space.lock() = report.space;
+        self.own_kind.update(report);
+        if !Arc::ptr_eq(&self.tenants.load(), &report.tenants) {
+            self.tenants.store(report.tenants.clone());
+        }
+        let revision = report.revision;
+        self.revision.send_if_modified(|known| std::mem::replace(known, revision) != revision);
+        if let Some((revision, enabled)) = report.auth {
+            self.auth_enabled.store(enabled, Ordering::Release);
+            self.auth.send_replace(revision);
+        }
+        if report.trust || report.members.is_some() {
+            self.trust.send_modify(|count| *count += 1);
+        }
+    }
+
+    /// Flushes on a thread of its own, because a flush may take seconds and applying continues.
+    fn flush_in_background(&mut self, rewrite: bool) {
+        let (state, back, meta) = (self.state.clone(), self.back.clone(), self.applier.applied());
+        let thread = spawn("raft-kv flush", move || {
+            let flushed = if rewrite { state.rewrite(Table::Trust) } else { state.flush() };
+            let told = match flushed {
+                Ok(()) => RaftThreadMessage::Input(ReplicaInput::Flushed(meta)),
+                Err(failed) => RaftThreadMessage::Failed(stopped(&failed)),
+            };
+            let _ = back.send(told);
+        });
+        // Nothing waits for a rewrite, because it may wait for a reader.
+        self.flush = (!rewrite).then_some(thread);
+    }
+
+    fn collect(&mut self) -> Result<bool, StorageFailure> {
+        let more = self.applier.collect()?;
+        if let Some(compacted) = self.applier.compacted().filter(|_| !more) {
+            self.collected.send_if_modified(|known| std::mem::replace(known, compacted) != compacted);
+        }
+        Ok(more)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv_types::{DeleteRequest, KeyRange, PutRequest, RequestId};
+
+    use super::*;
+
+    #[test]
+    fn only_short_entries_are_applied_by_the_raft_thread() {
+        let check = |commands: Vec<Command>, expect: bool| {
+            let text = format!("{commands:?}");
+            let proposal = |command| Proposal { request: RequestId::default(), once: None, command };
+            let data = commands.into_iter().map(proposal).collect::<Vec<_>>().to_bytes();
+            let entry = CommittedEntry { index: 2, term: 1, payload: CommittedPayload::Proposals(data) };
+            assert_eq!(is_short(&entry), expect, "{text:.200}");
+        };
+        let put = |bytes: usize| PutRequest::new("k", vec![0_u8; bytes]);
+        let delete = |range| DeleteRequest { range, ..DeleteRequest::default() };
+        let txn = |op| Command::Txn(Txn { success: vec![op], ..Txn::default() });
+        check(vec![Command::Put(put(1000)); 4], true);
+        check(vec![Command::Put(put(1)); 5], false);
+        check(vec![Command::Put(put(MAX_DIRECT_BYTES))], false);
+        check(vec![txn(TxnOp::Put(put(1)))], true);
+        check(vec![txn(TxnOp::Delete(delete(KeyRange::prefix("k"))))], false);
+        let deletes =
+            |count| Txn { success: vec![TxnOp::Delete(delete(KeyRange::key("k"))); count], ..Txn::default() };
+        check(vec![Command::Txn(deletes(MAX_DIRECT_KEYS))], true);
+        // Each value may be long, and is read.
+        check(vec![Command::Txn(deletes(MAX_DIRECT_KEYS + 1))], false);
+        check(vec![Command::Delete(delete(KeyRange::key("k")))], true);
+        check(vec![Command::Delete(delete(KeyRange::prefix("k")))], false);
+        // Old versions are removed afterwards.
+        check(vec![Command::Compact { revision: 1 }], false);
+        let first_of_leader =
+            CommittedEntry { index: 2, term: 1, payload: CommittedPayload::Proposals(Default::default()) };
+        assert!(is_short(&first_of_leader));
+    }
+}

@@ -1,0 +1,194 @@
+//! Writes and syncs the Raft log. All waiting writes become one group commit.
+//!
+//! The log thread does this, because a disk can take long. If little is to be written and the disk
+//! is fast, handing it over costs more than the write. A Raft thread whose messages nobody waits for
+//! then writes the log itself.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::mpsc::{Receiver, Sender};
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
+use raft_kv_consensus::files::FolderFiles;
+use raft_kv_consensus::log::{Durable, LogStats, LogWrite, LogWriter};
+use raft_kv_replica::replica::ReplicaInput;
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::histogram::Histogram;
+
+use super::threads::{RaftThreadMessage, RaftThreadSender, drain, stopped};
+
+/// The most groups in one commit.
+const MAX_GROUPS: usize = 1024;
+/// How often the next segment is made ready, and the marker updated to what was acknowledged.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// The most bytes that the Raft thread writes itself.
+const MAX_DIRECT_BYTES: usize = 16 * 1024;
+/// The Raft thread writes nothing itself after a sync that took longer, until one is faster again.
+const MAX_DIRECT_SYNC: Duration = Duration::from_millis(2);
+
+/// The log's writer, for the log thread and the Raft thread.
+pub(super) struct SharedLog {
+    writer: Mutex<LogWriter<FolderFiles>>,
+    /// The groups that the log thread has not written yet.
+    queued: AtomicUsize,
+    /// Whether the last sync took longer than [`MAX_DIRECT_SYNC`].
+    slow: AtomicBool,
+    stats: Arc<Mutex<LogStats>>,
+    durations: Histogram,
+}
+
+impl SharedLog {
+    pub(super) fn new(
+        writer: LogWriter<FolderFiles>,
+        stats: Arc<Mutex<LogStats>>,
+        durations: Histogram,
+    ) -> Arc<Self> {
+        let (queued, slow) = (AtomicUsize::new(0), AtomicBool::new(false));
+        Arc::new(Self { writer: Mutex::new(writer), queued, slow, stats, durations })
+    }
+
+    fn write(
+        &self,
+        writer: &mut LogWriter<FolderFiles>,
+        writes: Vec<LogWrite>,
+    ) -> Result<Durable, StorageFailure> {
+        let (syncs, begun) = (writes.iter().any(|write| write.bytes() > 0), Instant::now());
+        let proof = writer.write_all(writes)?;
+        if syncs {
+            let took = begun.elapsed();
+            self.durations.record(took);
+            self.slow.store(took > MAX_DIRECT_SYNC, Ordering::Relaxed);
+        }
+        *self.stats.lock() = writer.stats();
+        Ok(proof)
+    }
+
+    /// Makes the next segment ready, and updates the marker.
+    fn maintain(&self) -> Result<(), StorageFailure> {
+        let mut writer = self.writer.lock();
+        writer.prepare()?;
+        writer.mark()?;
+        *self.stats.lock() = writer.stats();
+        Ok(())
+    }
+}
+
+/// Where the Raft thread passes its writes, in order.
+pub(super) struct LogQueue {
+    pub(super) log: Arc<SharedLog>,
+    pub(super) to_thread: Sender<Vec<LogWrite>>,
+}
+
+impl LogQueue {
+    /// Whether handing these writes over would cost more than writing them.
+    pub(super) fn is_quick(&self, writes: &[LogWrite]) -> bool {
+        self.log.queued.load(Ordering::Acquire) == 0
+            && !self.log.slow.load(Ordering::Relaxed)
+            && writes.iter().all(LogWrite::only_appends)
+            && writes.iter().map(LogWrite::bytes).sum::<usize>() <= MAX_DIRECT_BYTES
+    }
+
+    /// Waits until the writes are on disk. Returns `None` if the log thread was busy: then it writes
+    /// them, as after [`send`](Self::send).
+    pub(super) fn write(&self, writes: Vec<LogWrite>) -> Result<Option<Durable>, StorageFailure> {
+        if let Some(mut writer) = self.log.writer.try_lock() {
+            return self.log.write(&mut writer, writes).map(Some);
+        }
+        self.send(writes);
+        Ok(None)
+    }
+
+    /// Passes writes to the log thread, which sends the proof when they are on disk.
+    pub(super) fn send(&self, writes: Vec<LogWrite>) {
+        self.log.queued.fetch_add(1, Ordering::Relaxed);
+        // The log thread runs until this queue is dropped, or until it has reported a failure.
+        let _ = self.to_thread.send(writes);
+    }
+}
+
+pub(super) struct LogThread {
+    pub(super) log: Arc<SharedLog>,
+    pub(super) back: RaftThreadSender,
+}
+
+impl LogThread {
+    pub(super) fn run(self, inbox: &Receiver<Vec<LogWrite>>) {
+        let mut due = Instant::now() + UPKEEP_INTERVAL;
+        while let Some(groups) = drain(inbox, due, MAX_GROUPS) {
+            let mut result = Ok(());
+            if !groups.is_empty() {
+                let count = groups.len();
+                let writes = groups.into_iter().flatten().collect();
+                let written = self.log.write(&mut self.log.writer.lock(), writes);
+                self.log.queued.fetch_sub(count, Ordering::Release);
+                result = written.map(|proof| {
+                    // The Raft thread may have ended in the meantime. Then no promise is made any more.
+                    drop(self.back.send(RaftThreadMessage::Input(ReplicaInput::Durable(proof))))
+                });
+            }
+            if Instant::now() >= due {
+                result = result.and_then(|()| self.log.maintain());
+                due = Instant::now() + UPKEEP_INTERVAL;
+            }
+            if let Err(failed) = result {
+                let _ = self.back.send(RaftThreadMessage::Failed(stopped(&failed)));
+                return;
+            }
+        }
+        // A failure can't be reported any more. The log detects it when it is opened.
+        let _ = self.log.writer.lock().mark();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc::channel;
+
+    use bytes::Bytes;
+    use raft_kv_consensus::log::{LogIdentity, LogOptions, RaftLog};
+    use raft_kv_consensus::raft::{DurabilityProof, LogView};
+    use raft_kv_types::{ClusterId, Entry, EntryKind, HardState, NodeId, SnapshotMeta};
+    use tokio::sync::mpsc::unbounded_channel;
+
+    use super::*;
+
+    #[test]
+    fn the_raft_thread_writes_only_little_and_never_before_earlier_writes() {
+        let dir = tempfile::tempdir().unwrap();
+        let files = FolderFiles::open(dir.path()).unwrap();
+        let identity = LogIdentity { cluster: ClusterId(1), node: NodeId(1) };
+        let boundary = SnapshotMeta { index: 1, term: 1, ..SnapshotMeta::default() };
+        let hard = HardState { term: 1, commit: 1, ..HardState::default() };
+        let (mut log, writer) =
+            RaftLog::create(files, LogOptions::default(), identity, boundary, hard).unwrap();
+        let mut stage = |number: u64, bytes: usize| {
+            let (index, data) = (number + 1, Bytes::from(vec![0; bytes]));
+            let entry = Entry { index, term: 1, kind: EntryKind::Normal, data, context: Bytes::new() };
+            vec![log.stage(number, None, &[entry])]
+        };
+        let shared = SharedLog::new(writer, Arc::default(), Histogram::default());
+        let ((to_thread, inbox), (back, mut raft_inbox)) = (channel(), unbounded_channel());
+        let queue = LogQueue { log: shared.clone(), to_thread };
+
+        let short = stage(1, 100);
+        assert!(queue.is_quick(&short));
+        assert_eq!(queue.write(short).unwrap().map(|proof| proof.number()), Some(1));
+        // This disk may be slow.
+        shared.slow.store(false, Ordering::Relaxed);
+        let (long, short) = (stage(2, MAX_DIRECT_BYTES), stage(3, 100));
+        assert!(!queue.is_quick(&long) && queue.is_quick(&short));
+        queue.send(long);
+        assert!(!queue.is_quick(&short), "the log thread has to write first");
+        queue.send(short);
+
+        drop(queue);
+        LogThread { log: shared.clone(), back }.run(&inbox);
+        let told = std::iter::from_fn(|| raft_inbox.blocking_recv()).filter_map(|message| match message {
+            RaftThreadMessage::Input(ReplicaInput::Durable(proof)) => Some(proof.number()),
+            _ => None,
+        });
+        assert_eq!(told.last(), Some(3));
+        assert_eq!(shared.queued.load(Ordering::Relaxed), 0);
+    }
+}

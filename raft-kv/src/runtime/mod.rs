@@ -1,0 +1,479 @@
+//! The threads around a replica. They carry values between the pure loop and the disk, the network
+//! and the clients. `raft_thread` makes the decisions, on the thread of `peer_runtime`, which also
+//! serves the connections with other members. `log_thread` writes and syncs the log. `apply_thread`
+//! feeds the state machine and notifies watchers.
+//!
+//! A failed disk or a bug in one of the three stops the node. No request is answered after that.
+
+mod apply_thread;
+mod durations;
+mod log_thread;
+mod own_kind;
+mod peer_runtime;
+mod raft_thread;
+mod snapshots;
+pub mod stages;
+mod threads;
+mod waiting_reads;
+mod watch_registry;
+
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::mpsc::{Receiver, channel};
+use std::sync::{Arc, OnceLock};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use arc_swap::{ArcSwap, Guard};
+pub use durations::StageDurations;
+use own_kind::OwnKind;
+use parking_lot::Mutex;
+pub use peer_runtime::PeerRuntime;
+use raft_kv_consensus::files::FolderFiles;
+use raft_kv_consensus::log::{LogStats, LogWriter, RaftLog};
+use raft_kv_consensus::raft::{PeerMessage, RaftStatus};
+use raft_kv_replica::apply::Applier;
+use raft_kv_replica::pending_requests::ProposalCounts;
+use raft_kv_replica::replica::{LogRetention, Replica, ReplicaIdentity, ReplicaInput};
+use raft_kv_replica::request::{NodeRequest, NodeResponse};
+use raft_kv_replica::wire::PeerFrame;
+use raft_kv_rocks::state::StateDb;
+use raft_kv_store::{StateStore, StateView, Tenants};
+use raft_kv_types::error::{Error, NotDone, StorageFailure};
+use raft_kv_types::{Leadership, LeaseId, NodeId, Revision, SpaceStatus, StaleDirectory};
+pub use raft_thread::PeerTransport;
+pub use snapshots::IncomingSnapshot;
+use stages::{StageRecorder, TracedRequest};
+use threads::{AbortOnPanic, RaftThreadMessage, RaftThreadSender, spawn};
+use tokio::sync::mpsc::unbounded_channel;
+use tokio::sync::{oneshot, watch};
+use waiting_reads::WaitingReads;
+pub(crate) use watch_registry::WatchNotifier;
+pub use watch_registry::WatchRegistry;
+
+use crate::limits;
+
+/// What a node's runtime is made of.
+pub struct RuntimeParts {
+    /// The identity and the seed of the replica.
+    pub identity: ReplicaIdentity,
+    /// The opened log.
+    pub log: RaftLog<FolderFiles>,
+    /// The log's writer.
+    pub writer: LogWriter<FolderFiles>,
+    /// The opened state.
+    pub state: StateDb,
+    /// The member's data directory. Checkpoints and incoming snapshots are below it.
+    pub folder: PathBuf,
+    /// When the state is flushed and how much of the log is kept.
+    pub log_retention: LogRetention,
+}
+
+/// The running loop of a node: its threads, and access to its state.
+pub struct NodeRuntime {
+    to_raft: RaftThreadSender,
+    waiting_reads: WaitingReads,
+    inbox_bytes: Arc<AtomicUsize>,
+    state: StateDb,
+    watches: Arc<WatchRegistry>,
+    leadership: watch::Receiver<Leadership>,
+    ended: watch::Receiver<Option<Error>>,
+    log_stats: Arc<Mutex<LogStats>>,
+    durations: StageDurations,
+    collected: watch::Receiver<Revision>,
+    revision: watch::Receiver<Revision>,
+    auth: watch::Receiver<u64>,
+    auth_enabled: Arc<AtomicBool>,
+    trust: watch::Receiver<u64>,
+    space: Arc<Mutex<SpaceStatus>>,
+    tenants: Arc<ArcSwap<Tenants>>,
+    own_kind: Arc<OwnKind>,
+    stale: Arc<OnceLock<StaleDirectory>>,
+    folder: PathBuf,
+    incoming: Arc<IncomingSnapshot>,
+    checkpoints: snapshots::CheckpointStore,
+    /// `None` once their end was awaited.
+    threads: Mutex<Option<RunningThreads>>,
+    /// The thread of the Raft loop. It serves connections for as long as this value exists.
+    peers: PeerRuntime,
+}
+
+/// What a node's loop runs on.
+struct RunningThreads {
+    /// Closed when the Raft loop has ended.
+    raft: Receiver<()>,
+    others: [JoinHandle<()>; 2],
+}
+
+impl RunningThreads {
+    fn join(self) {
+        let _ = self.raft.recv();
+        for thread in self.others {
+            thread.join().expect("a panic in the loop aborts the process");
+        }
+    }
+}
+
+impl NodeRuntime {
+    /// Starts the threads. The Raft loop runs on `peers`.
+    pub fn start(
+        parts: RuntimeParts,
+        transport: Arc<dyn PeerTransport>,
+        peers: PeerRuntime,
+    ) -> Result<Self, StorageFailure> {
+        let RuntimeParts { identity, log, writer, state, folder, log_retention } = parts;
+        let incoming = Arc::new(IncomingSnapshot::new(&folder)?);
+        let checkpoints = snapshots::CheckpointStore::new(&folder)?;
+        let applier = Applier::open(state.clone(), identity.me, identity.boot)?;
+        let start = applier.start()?;
+        if let Some(members) = &start.members {
+            transport.members(members);
+        }
+        let watches = Arc::new(WatchRegistry::new(start.revision));
+        let (revision_sender, revision) = watch::channel(start.revision);
+        let (auth_revision, auth_enabled) = start.auth.unwrap_or_default();
+        let (auth_sender, auth) = watch::channel(auth_revision);
+        let auth_enabled = Arc::new(AtomicBool::new(auth_enabled));
+        let (trust_sender, trust) = watch::channel(0);
+        let space = Arc::new(Mutex::new(start.space));
+        let own_kind = Arc::new(OwnKind::new(identity.me));
+        own_kind.update(&start);
+        let tenants = Arc::new(ArcSwap::new(start.tenants.clone()));
+        let replica = Replica::new(&identity, log, start)?.with_log_retention(log_retention);
+        let (to_raft, raft_inbox) = unbounded_channel();
+        let (to_log, log_inbox) = channel();
+        let (to_apply, apply_inbox) = channel();
+        let (leadership_sender, leadership) = watch::channel(*replica.leadership());
+        let (ended_sender, ended) = watch::channel(None);
+        let (collected_sender, collected) = watch::channel(0);
+        let stale = Arc::new(OnceLock::new());
+        let log_stats = Arc::new(Mutex::new(LogStats::default()));
+        let inbox_bytes = Arc::new(AtomicUsize::new(0));
+        let durations = StageDurations::default();
+
+        let shared_log = log_thread::SharedLog::new(writer, log_stats.clone(), durations.log_sync.clone());
+        let log_thread = log_thread::LogThread { log: shared_log.clone(), back: to_raft.clone() };
+        let apply_stage = Arc::new(Mutex::new(apply_thread::ApplyStage {
+            applier,
+            state: state.clone(),
+            watches: watches.clone(),
+            checkpoints: checkpoints.clone(),
+            incoming: incoming.clone(),
+            back: to_raft.clone(),
+            collected: collected_sender,
+            revision: revision_sender,
+            auth: auth_sender,
+            auth_enabled: auth_enabled.clone(),
+            trust: trust_sender,
+            space: space.clone(),
+            tenants: tenants.clone(),
+            own_kind: own_kind.clone(),
+            ended: ended_sender.clone(),
+            flush: None,
+            slow: Arc::default(),
+            durations: durations.apply.clone(),
+        }));
+        let raft_thread = raft_thread::RaftThread {
+            replica,
+            clock: Instant::now(),
+            inbox: raft_inbox,
+            inbox_bytes: inbox_bytes.clone(),
+            log: log_thread::LogQueue { log: shared_log, to_thread: to_log },
+            apply: apply_thread::ApplyQueue::new(apply_stage.clone(), to_apply),
+            transport,
+            checkpoints: checkpoints.clone(),
+            incoming: incoming.clone(),
+            leadership: leadership_sender,
+            ended: ended_sender,
+            stale: stale.clone(),
+            callers: Default::default(),
+            traced: Default::default(),
+            next_ticket: 1,
+            durations: durations.clone(),
+            commit_timer: Default::default(),
+            wake: None,
+        };
+        let others = [
+            spawn("raft-kv log", move || log_thread.run(&log_inbox)),
+            spawn("raft-kv apply", move || apply_thread::ApplyStage::run(&apply_stage, &apply_inbox)),
+        ];
+        let (running, raft) = channel();
+        peers.handle().spawn(async move {
+            let _guards = (AbortOnPanic, running);
+            raft_thread.run().await;
+        });
+        Ok(Self {
+            to_raft,
+            waiting_reads: WaitingReads::default(),
+            inbox_bytes,
+            state,
+            watches,
+            leadership,
+            ended,
+            log_stats,
+            durations,
+            collected,
+            revision,
+            auth,
+            auth_enabled,
+            trust,
+            space,
+            tenants,
+            own_kind,
+            stale,
+            folder,
+            incoming,
+            checkpoints,
+            threads: Mutex::new(Some(RunningThreads { raft, others })),
+            peers,
+        })
+    }
+
+    /// Passes a request to the loop and waits for the response.
+    pub async fn request(&self, request: NodeRequest, timeout: Duration) -> Result<NodeResponse, Error> {
+        let (answer, told) = oneshot::channel();
+        let traced = TracedRequest::of(&request);
+        let arrived = Instant::now();
+        let message = RaftThreadMessage::Request { request, arrived, timeout, answer, traced };
+        let sent = self.to_raft.send(message);
+        if sent.is_err() {
+            return Err(self.why_ended());
+        }
+        told.await.unwrap_or_else(|_| Err(self.why_ended()))
+    }
+
+    /// Waits until a linearizable read may be served from this member's own state.
+    pub async fn barrier(&self, timeout: Duration) -> Result<(), Error> {
+        // Reads with another deadline, or whose stages are recorded, can't share a request.
+        if timeout != limits::DEFAULT_REQUEST_TIMEOUT || StageRecorder::is_active() {
+            return Box::pin(self.request(NodeRequest::Barrier, timeout)).await.map(drop);
+        }
+        let (answer, told) = oneshot::channel();
+        if let Some(message) = self.waiting_reads.add(answer) {
+            // A loop that has ended drops the message, and the callers are notified.
+            let _ = self.to_raft.send(RaftThreadMessage::Reads(message));
+        }
+        told.await.unwrap_or_else(|_| Err(self.why_ended())).map(drop)
+    }
+
+    fn why_ended(&self) -> Error {
+        self.ended.borrow().clone().unwrap_or(Error::NotDone(NotDone::ShuttingDown))
+    }
+
+    /// Reads this member's own state, as it is now.
+    pub fn read<R>(
+        &self,
+        read: impl FnOnce(&dyn StateView) -> Result<R, StorageFailure>,
+    ) -> Result<R, Error> {
+        self.state
+            .view(
+                |view| if raft_kv_store::read::holds_state(view)? { read(view).map(Some) } else { Ok(None) },
+            )
+            .map_err(|failed| Error::Stopped(failed.to_string()))?
+            .ok_or(Error::NotDone(NotDone::NoState))
+    }
+
+    /// Like [`read`](Self::read), but returns `None` if `read` takes longer: if it needs more than `keys`
+    /// records, or if it can't be done [briefly](StateDb::view_briefly).
+    pub fn read_briefly<R>(
+        &self,
+        mut keys: u64,
+        read: impl FnOnce(&dyn StateView) -> Result<R, StorageFailure>,
+    ) -> Result<Option<R>, Error> {
+        let result = self.state.view_briefly(|view| {
+            if !raft_kv_store::read::holds_state(view)? {
+                return Ok(None);
+            }
+            raft_kv_store::read::read_limited(view, &mut keys, read).map(Some)
+        });
+        match result {
+            Some(Ok(result)) => result.ok_or(Error::NotDone(NotDone::NoState)),
+            Some(Err(failed)) => Err(Error::Stopped(failed.to_string())),
+            None => Ok(None),
+        }
+    }
+
+    /// The store of the state machine.
+    pub fn state(&self) -> &StateDb {
+        &self.state
+    }
+
+    /// The watchers of this node.
+    pub fn watches(&self) -> &Arc<WatchRegistry> {
+        &self.watches
+    }
+
+    /// Role, term and leader, updated when they change.
+    pub fn leadership(&self) -> watch::Receiver<Leadership> {
+        self.leadership.clone()
+    }
+
+    /// Role, term and leader now.
+    pub fn current_leadership(&self) -> Leadership {
+        *self.leadership.borrow()
+    }
+
+    /// Why the loop has ended; `None` while it runs.
+    pub fn ended(&self) -> watch::Receiver<Option<Error>> {
+        self.ended.clone()
+    }
+
+    /// The revision up to which old versions were physically removed.
+    pub fn collected(&self) -> watch::Receiver<Revision> {
+        self.collected.clone()
+    }
+
+    /// The current revision, as far as this member has applied.
+    pub fn revisions(&self) -> watch::Receiver<Revision> {
+        self.revision.clone()
+    }
+
+    /// The revision of users and roles, updated when they change.
+    pub fn auth_changes(&self) -> watch::Receiver<u64> {
+        self.auth.clone()
+    }
+
+    /// A counter that rises when members or trust data change: roots, nodes, tokens.
+    pub fn trust_changes(&self) -> watch::Receiver<u64> {
+        self.trust.clone()
+    }
+
+    /// Whether authentication is enabled, as far as this member has applied. It saves a read of the
+    /// state while it is disabled.
+    pub fn auth_enabled(&self) -> bool {
+        self.auth_enabled.load(Ordering::Acquire)
+    }
+
+    /// The space in use and whether it is low, as far as this member has applied. It saves a read
+    /// of the state while there is plenty.
+    pub fn space(&self) -> SpaceStatus {
+        *self.space.lock()
+    }
+
+    /// Whether this member is a witness; `None` until it has a state.
+    pub fn is_witness(&self) -> Option<bool> {
+        self.own_kind.is_witness()
+    }
+
+    /// Whether this member is a read replica or a spare.
+    pub fn is_standby(&self) -> bool {
+        self.own_kind.is_standby()
+    }
+
+    /// The tenants with their limits, as far as this member has applied.
+    pub fn tenants(&self) -> Guard<Arc<Tenants>> {
+        self.tenants.load()
+    }
+
+    /// The evidence that this member's data directory is an old copy, once the other members have
+    /// reported it. The loop has ended then.
+    pub fn stale_directory(&self) -> Option<StorageFailure> {
+        let stale = self.stale.get()?;
+        Some(StorageFailure::damaged(self.folder.display().to_string(), stale.to_string()))
+    }
+
+    /// The syncs and bytes written by the log so far.
+    pub fn log_stats(&self) -> LogStats {
+        *self.log_stats.lock()
+    }
+
+    /// How long the stages of requests take.
+    pub fn durations(&self) -> &StageDurations {
+        &self.durations
+    }
+
+    /// The snapshot that is being received.
+    pub fn incoming(&self) -> &Arc<IncomingSnapshot> {
+        &self.incoming
+    }
+
+    /// The number of checkpoints made for other members since the start.
+    pub fn checkpoints_made(&self) -> u64 {
+        self.checkpoints.count()
+    }
+
+    /// The status of Raft, and the numbers of this member's proposals.
+    pub async fn status(&self) -> Result<(RaftStatus, ProposalCounts), Error> {
+        let (answer, status) = oneshot::channel();
+        if self.to_raft.send(RaftThreadMessage::RaftStatus(answer)).is_err() {
+            return Err(self.why_ended());
+        }
+        status.await.map_err(|_| self.why_ended())
+    }
+
+    /// The leases in the order in which they expire; empty if this member does not lead.
+    pub async fn leases_by_expiry(&self) -> Result<Vec<LeaseId>, Error> {
+        let (answer, leases) = oneshot::channel();
+        if self.to_raft.send(RaftThreadMessage::LeasesByExpiry(answer)).is_err() {
+            return Err(self.why_ended());
+        }
+        leases.await.map_err(|_| self.why_ended())
+    }
+
+    /// Takes a frame from a verified member. Waits while too many bytes are queued.
+    pub async fn frame(&self, from: NodeId, frame: PeerFrame, bytes: usize) {
+        while self.inbox_bytes.load(Ordering::Relaxed) > limits::MAX_INBOX_BYTES {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        self.inbox_bytes.fetch_add(bytes, Ordering::Relaxed);
+        // A loop that has ended drops the frame.
+        let _ = self.to_raft.send(RaftThreadMessage::Frame(from, frame, bytes));
+    }
+
+    /// A snapshot has arrived completely in `folder`, which came from [`IncomingSnapshot::start`].
+    pub fn snapshot_arrived(&self, from: NodeId, message: PeerMessage, folder: PathBuf) {
+        let Some(meta) = message.snapshot_meta() else {
+            self.incoming.broken(false);
+            return;
+        };
+        self.incoming.complete(meta, folder);
+        let _ = self.to_raft.send(RaftThreadMessage::Frame(from, PeerFrame::Raft(message), 0));
+    }
+
+    /// The connection to a member broke.
+    pub fn unreachable(&self, id: NodeId) {
+        let _ = self.to_raft.send(RaftThreadMessage::Input(ReplicaInput::Unreachable(id)));
+    }
+
+    /// The process of a member has exited, as its host reports.
+    pub fn process_exited(&self, id: NodeId) {
+        let _ = self.to_raft.send(RaftThreadMessage::Input(ReplicaInput::ProcessExited(id)));
+    }
+
+    /// The transfer of a snapshot ended.
+    pub fn snapshot_sent(&self, to: NodeId, ok: bool) {
+        let _ = self.to_raft.send(RaftThreadMessage::Input(ReplicaInput::SnapshotSent { to, ok }));
+    }
+
+    /// Stops the node, because it was removed or something outside of the loop failed.
+    pub fn fail(&self, error: Error) {
+        let _ = self.to_raft.send(RaftThreadMessage::Failed(error));
+    }
+
+    /// Transfers leadership, answers pending requests, flushes the state and ends the threads.
+    pub async fn stop(&self) -> Result<(), Error> {
+        let _ = self.to_raft.send(RaftThreadMessage::Input(ReplicaInput::Stop));
+        let threads = self.threads.lock().take();
+        if let Some(threads) = threads {
+            let joined = tokio::task::spawn_blocking(move || threads.join());
+            joined.await.expect("joining threads does not panic");
+        }
+        match &*self.ended.borrow() {
+            Some(error @ Error::Stopped(_)) => Err(error.clone()),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl Drop for NodeRuntime {
+    /// Waits for the threads: if the process exited while they use RocksDB, it would be aborted.
+    fn drop(&mut self) {
+        self.fail(Error::NotDone(NotDone::ShuttingDown));
+        // A task of the Raft thread may hold the last reference for a moment.
+        if let Some(threads) = self.threads.get_mut().take()
+            && !self.peers.is_current()
+        {
+            threads.join();
+        }
+    }
+}

@@ -1,0 +1,335 @@
+//! The Raft loop. It drains its inbox, calls the replica and carries out what comes back. Frames
+//! go first, so that the network works while the disk does.
+
+use std::collections::HashMap;
+use std::path::PathBuf;
+use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::time::{Instant, SystemTime};
+
+use raft_kv_consensus::files::FolderFiles;
+use raft_kv_consensus::log::{Durable, LogWrite, RaftLog};
+use raft_kv_consensus::raft::PeerMessage;
+use raft_kv_replica::apply::ApplyWork;
+use raft_kv_replica::replica::{Replica, ReplicaInput, ReplicaOutput};
+use raft_kv_replica::request::{LocalRequest, NodeRequest, NodeResponse, Ticket};
+use raft_kv_replica::wire::PeerFrame;
+use raft_kv_types::error::{Error, NotDone, Unknown};
+use raft_kv_types::{Leadership, Member, NodeId, StaleDirectory};
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::sync::watch;
+use tokio::time::{Instant as TimerInstant, sleep_until};
+
+use super::apply_thread::ApplyQueue;
+use super::durations::{CommitTimer, StageDurations};
+use super::log_thread::LogQueue;
+use super::snapshots::{CheckpointStore, IncomingSnapshot};
+use super::stages::TracedRequests;
+use super::threads::{ApplyThreadMessage, RaftThreadMessage, stopped};
+use super::waiting_reads::Answer;
+use crate::limits;
+
+/// The most inputs for one call of the replica.
+const MAX_INPUTS: usize = 4096;
+/// The most ticks made up for after a pause. A process that was suspended must not start an
+/// election before it has handled the frames that arrived in the meantime.
+const MAX_TICKS: u32 = 2;
+
+/// The network, as the Raft thread uses it. The methods are called from that thread and must not
+/// block.
+pub trait PeerTransport: Send + Sync + 'static {
+    /// Sends frames. Those that can't be queued are dropped, and the member is reported as
+    /// unreachable.
+    fn send(&self, frames: Vec<(NodeId, PeerFrame)>);
+    /// Sends the checkpoint in `folder` with Raft's message. Calls
+    /// [`NodeRuntime::snapshot_sent`](super::NodeRuntime::snapshot_sent) afterwards.
+    fn send_snapshot(&self, to: NodeId, message: PeerMessage, folder: PathBuf);
+    /// Checks whether the process of a silent member has exited, and calls
+    /// [`NodeRuntime::process_exited`](super::NodeRuntime::process_exited) if so.
+    fn check_process(&self, id: NodeId);
+    /// The members changed.
+    fn members(&self, members: &[Member]);
+}
+
+/// The callers that get the response to a request.
+pub(super) enum Callers {
+    One(Answer),
+    /// Linearizable reads that were taken together.
+    Reads(Vec<Answer>),
+}
+
+impl Callers {
+    fn send(self, result: Result<NodeResponse, Error>) {
+        // The clients may have given up.
+        match self {
+            Self::One(caller) => drop(caller.send(result)),
+            Self::Reads(callers) => callers.into_iter().for_each(|caller| drop(caller.send(result.clone()))),
+        }
+    }
+}
+
+pub(super) struct RaftThread {
+    pub(super) replica: Replica<RaftLog<FolderFiles>>,
+    pub(super) clock: Instant,
+    pub(super) inbox: UnboundedReceiver<RaftThreadMessage>,
+    pub(super) inbox_bytes: Arc<AtomicUsize>,
+    pub(super) log: LogQueue,
+    pub(super) apply: ApplyQueue,
+    pub(super) transport: Arc<dyn PeerTransport>,
+    pub(super) checkpoints: CheckpointStore,
+    pub(super) incoming: Arc<IncomingSnapshot>,
+    pub(super) leadership: watch::Sender<Leadership>,
+    pub(super) ended: watch::Sender<Option<Error>>,
+    pub(super) stale: Arc<OnceLock<StaleDirectory>>,
+    pub(super) callers: HashMap<Ticket, Callers>,
+    pub(super) traced: TracedRequests,
+    pub(super) next_ticket: Ticket,
+    pub(super) durations: StageDurations,
+    pub(super) commit_timer: CommitTimer,
+    /// When to call the replica again, even without input.
+    pub(super) wake: Option<Instant>,
+}
+
+impl RaftThread {
+    pub(super) async fn run(mut self) {
+        let mut next_tick = Instant::now() + limits::TICK;
+        let mut timer = pin!(sleep_until(TimerInstant::from_std(next_tick)));
+        let mut arrived = Vec::new();
+        loop {
+            let delayed_ticks = self.replica.ticks_together() - 1;
+            let last_tick = next_tick + limits::TICK * delayed_ticks;
+            let until = TimerInstant::from_std(self.wake.map_or(last_tick, |wake| last_tick.min(wake)));
+            if timer.deadline() != until {
+                timer.as_mut().reset(until);
+            }
+            tokio::select! {
+                biased;
+                count = self.inbox.recv_many(&mut arrived, MAX_INPUTS) => if count == 0 { return },
+                () = &mut timer => {}
+            }
+            let now = Instant::now();
+            let mut inputs = Vec::with_capacity(arrived.len() + 1);
+            // The ticks that an idle replica leaves for the last one were due before anything arrived.
+            // What has arrived comes before all others: a queued heartbeat of the leader counts
+            // before an election timeout.
+            add_ticks(&mut inputs, &mut next_tick, now, delayed_ticks);
+            if let Err(error) = self.sort(std::mem::take(&mut arrived), now, &mut inputs) {
+                return self.end(error).await;
+            }
+            add_ticks(&mut inputs, &mut next_tick, now, MAX_TICKS);
+            if now >= next_tick {
+                next_tick = now + limits::TICK;
+            }
+            if let Err(error) = self.handle(inputs).await {
+                return self.end(error).await;
+            }
+        }
+    }
+
+    /// Handles inputs, and does what other threads need not do. Returns an error if the loop must
+    /// end.
+    async fn handle(&mut self, mut inputs: Vec<ReplicaInput<Durable>>) -> Result<(), Error> {
+        loop {
+            let (writes, sends) = self.step(inputs)?;
+            if sends && (!writes.is_empty() || self.apply.has_direct()) {
+                // The frames leave first. Their connections have tasks on this thread.
+                tokio::task::yield_now().await;
+            }
+            let written = if writes.is_empty() { Ok(None) } else { self.log.write(writes) };
+            match written.map_err(|failed| stopped(&failed))? {
+                Some(proof) => inputs = vec![ReplicaInput::Durable(proof)],
+                None => return self.apply.apply().map_err(|failed| stopped(&failed)),
+            }
+        }
+    }
+
+    /// Calls the replica and carries out what comes back. Returns the writes for the log that are
+    /// left to this thread, and whether frames are to be sent.
+    fn step(&mut self, inputs: Vec<ReplicaInput<Durable>>) -> Result<(Vec<LogWrite>, bool), Error> {
+        let received = inputs.iter().any(has_snapshot);
+        let now = Instant::now();
+        self.replica.set_wall_clock(SystemTime::now());
+        let effects = self.replica.process(now - self.clock, inputs).map_err(|failed| stopped(&failed))?;
+        self.measure_commits(&effects, now);
+        self.wake = effects.wake.map(|wake| self.clock + wake);
+        self.traced.observe(&self.replica, &effects);
+        if received {
+            self.incoming.settle(effects.apply.iter().any(|work| matches!(work, ApplyWork::Install(_))));
+        }
+        if let Some(stale) = effects.stale_directory {
+            // Nothing that this call returned is sent.
+            self.stale.get_or_init(|| stale);
+            return Err(Error::Stopped(stale.to_string()));
+        }
+        self.carry_out(effects)
+    }
+
+    fn sort(
+        &mut self,
+        arrived: Vec<RaftThreadMessage>,
+        now: Instant,
+        inputs: &mut Vec<ReplicaInput<Durable>>,
+    ) -> Result<(), Error> {
+        let (mut frames, mut requests, mut bytes) = (Vec::new(), Vec::new(), 0);
+        for item in arrived {
+            match item {
+                RaftThreadMessage::Frame(from, frame, size) => {
+                    bytes += size;
+                    frames.push((from, frame));
+                }
+                RaftThreadMessage::Request { request, arrived, timeout, answer, traced } => {
+                    self.durations.queue.record(now.saturating_duration_since(arrived));
+                    let ticket = self.ticket(Callers::One(answer));
+                    if let Some(traced) = traced {
+                        self.traced.insert(ticket, traced);
+                    }
+                    requests.push(LocalRequest {
+                        ticket,
+                        deadline: arrived.saturating_duration_since(self.clock) + timeout,
+                        request,
+                    });
+                }
+                RaftThreadMessage::Reads(reads) => {
+                    let reads = reads.take();
+                    for (arrived, _) in &reads {
+                        self.durations.queue.record(now.saturating_duration_since(*arrived));
+                    }
+                    let callers = reads.into_iter().map(|(_, answer)| answer).collect();
+                    let deadline = now - self.clock + limits::DEFAULT_REQUEST_TIMEOUT;
+                    let ticket = self.ticket(Callers::Reads(callers));
+                    requests.push(LocalRequest { ticket, deadline, request: NodeRequest::Barrier });
+                }
+                RaftThreadMessage::Input(input) => {
+                    if matches!(input, ReplicaInput::SnapshotSent { .. }) {
+                        self.checkpoints.release();
+                    }
+                    inputs.push(input);
+                }
+                // The client may be gone.
+                RaftThreadMessage::RaftStatus(answer) => {
+                    drop(answer.send((self.replica.status(), self.replica.proposal_counts())))
+                }
+                RaftThreadMessage::LeasesByExpiry(answer) => {
+                    drop(answer.send(self.replica.leases_by_expiry()))
+                }
+                RaftThreadMessage::Failed(error) => return Err(error),
+            }
+        }
+        self.inbox_bytes.fetch_sub(bytes, Ordering::Relaxed);
+        if !frames.is_empty() {
+            inputs.push(ReplicaInput::Frames(frames));
+        }
+        if !requests.is_empty() {
+            inputs.push(ReplicaInput::Requests(requests));
+        }
+        Ok(())
+    }
+
+    fn ticket(&mut self, callers: Callers) -> Ticket {
+        let ticket = self.next_ticket;
+        self.next_ticket += 1;
+        self.callers.insert(ticket, callers);
+        ticket
+    }
+
+    /// Records how long the entries took that this step has committed.
+    fn measure_commits(&mut self, effects: &ReplicaOutput<LogWrite>, now: Instant) {
+        self.commit_timer.appended(self.replica.last_index(), self.replica.leads(), now);
+        for work in &effects.apply {
+            if let ApplyWork::Entries(entries) = work
+                && let Some(last) = entries.last()
+            {
+                self.commit_timer.committed(last.index, now, &self.durations.commit);
+            }
+        }
+    }
+
+    /// Whether this thread may wait for the disk. A leader's heartbeats must not.
+    fn may_wait(&self) -> bool {
+        !self.replica.leads() || self.replica.members().len() == 1
+    }
+
+    /// Carries out everything in order: see [`step`](Self::step).
+    fn carry_out(&mut self, effects: ReplicaOutput<LogWrite>) -> Result<(Vec<LogWrite>, bool), Error> {
+        if let Some(members) = &effects.members {
+            self.transport.members(members);
+        }
+        let sends = !effects.frames.is_empty();
+        if sends {
+            self.transport.send(effects.frames);
+        }
+        if let Some(id) = effects.silent_leader {
+            self.transport.check_process(id);
+        }
+        let mut writes = effects.writes;
+        let is_direct = self.may_wait() && !effects.stopped && self.log.is_quick(&writes);
+        if !writes.is_empty() && !is_direct {
+            self.log.send(std::mem::take(&mut writes));
+        }
+        for work in effects.apply {
+            self.apply.push(work, self.replica.applied.index);
+        }
+        for (ticket, result) in effects.answers {
+            if let Some(callers) = self.callers.remove(&ticket) {
+                callers.send(result);
+            }
+        }
+        if let Some(leadership) = effects.leadership {
+            self.leadership.send_replace(leadership);
+        }
+        if effects.make_checkpoint {
+            self.apply.send(ApplyThreadMessage::Checkpoint);
+        }
+        if effects.rewrite {
+            self.incoming.forget_broken();
+        }
+        if effects.flush {
+            self.apply.send(ApplyThreadMessage::Flush { rewrite: effects.rewrite });
+        }
+        for (to, message) in effects.snapshots {
+            let index = message.snapshot_meta().map_or(0, |meta| meta.index);
+            let folder = self.checkpoints.take(index);
+            self.transport.send_snapshot(to, message, folder);
+        }
+        if let Some(index) = effects.cut {
+            self.checkpoints.forget_before(index);
+        }
+        if effects.stopped { Err(Error::NotDone(NotDone::ShuttingDown)) } else { Ok((writes, sends)) }
+    }
+
+    async fn end(&mut self, error: Error) {
+        let clean = matches!(error, Error::NotDone(NotDone::ShuttingDown));
+        if !clean {
+            tracing::error!(%error, "the node has stopped");
+        }
+        self.ended.send_replace(Some(error));
+        for (_, callers) in self.callers.drain() {
+            // The other requests may have been done, or may still be done.
+            callers.send(Err(Error::Unknown(Unknown::ShuttingDown)));
+        }
+        if clean {
+            self.apply.send(ApplyThreadMessage::FlushAndEnd);
+        }
+        // A message that is being sent at this moment would stay in the channel if that were only dropped,
+        // and its caller would wait forever.
+        self.inbox.close();
+        while self.inbox.recv().await.is_some() {}
+    }
+}
+
+/// Adds the ticks that are due at `now`, at most `most`.
+fn add_ticks(inputs: &mut Vec<ReplicaInput<Durable>>, next: &mut Instant, now: Instant, most: u32) {
+    for _ in 0..most {
+        if now >= *next {
+            inputs.push(ReplicaInput::Tick);
+            *next += limits::TICK;
+        }
+    }
+}
+
+/// Whether the input holds a received snapshot.
+fn has_snapshot(input: &ReplicaInput<Durable>) -> bool {
+    let is_snapshot = |frame: &PeerFrame| matches!(frame, PeerFrame::Raft(message) if message.is_snapshot());
+    matches!(input, ReplicaInput::Frames(frames) if frames.iter().any(|(_, frame)| is_snapshot(frame)))
+}

@@ -1,0 +1,386 @@
+//! The directories of snapshots: checkpoints to send, and the one being received.
+//!
+//! A checkpoint is shared by all transfers and stays until they end. Other checkpoints are removed
+//! as soon as the log no longer reaches back to them. The files of an incoming transfer that broke
+//! stay for a retry, also across a restart, and are removed after a while. A received directory is
+//! installed only if Raft accepted exactly that snapshot.
+
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use parking_lot::Mutex;
+use raft_kv_rocks::state::StateDb;
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{Index, SnapshotMeta};
+
+#[derive(Default)]
+struct CheckpointDirs {
+    newest: Option<(Index, PathBuf)>,
+    older: Vec<(Index, PathBuf)>,
+    sending: usize,
+    count: u64,
+}
+
+/// The checkpoints of this member's state.
+#[derive(Clone)]
+pub(super) struct CheckpointStore {
+    folder: PathBuf,
+    made: Arc<Mutex<CheckpointDirs>>,
+}
+
+/// Creates a directory, and removes everything in it except `keep`.
+fn clean_directory(folder: &Path, keep: &str) -> Result<(), StorageFailure> {
+    let fail =
+        |action: &'static str| move |error| StorageFailure::io(folder.display().to_string(), action, &error);
+    let made = std::fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
+    made.map_err(fail("creating the directory"))?;
+    for entry in std::fs::read_dir(folder).map_err(fail("listing the directory"))? {
+        let entry = entry.map_err(fail("listing the directory"))?;
+        if entry.file_name() != keep {
+            std::fs::remove_dir_all(entry.path()).map_err(fail("removing left-over files"))?;
+        }
+    }
+    Ok(())
+}
+
+impl CheckpointStore {
+    pub(super) fn new(member: &Path) -> Result<Self, StorageFailure> {
+        let folder = member.join("checkpoints");
+        clean_directory(&folder, "")?;
+        Ok(Self { folder, made: Arc::default() })
+    }
+
+    /// The number of checkpoints made since the start.
+    pub(super) fn count(&self) -> u64 {
+        self.made.lock().count
+    }
+
+    /// Makes a checkpoint of the state as it is at `meta`. Called by one thread only. Other calls
+    /// do not wait for it.
+    pub(super) fn make(&self, state: &StateDb, meta: &SnapshotMeta) -> Result<(), StorageFailure> {
+        self.add(meta.index, |path| state.checkpoint(path))
+    }
+
+    fn add(
+        &self,
+        index: Index,
+        write: impl FnOnce(&Path) -> Result<(), StorageFailure>,
+    ) -> Result<(), StorageFailure> {
+        if self.made.lock().newest.as_ref().is_some_and(|(newest, _)| *newest == index) {
+            return Ok(());
+        }
+        let path = self.folder.join(format!("{index:020}"));
+        // A checkpoint of that index may still exist that is to be removed.
+        let existing = |made: &mut CheckpointDirs| {
+            let at = made.older.iter().position(|(older, _)| *older == index)?;
+            Some(made.older.remove(at))
+        };
+        let again = existing(&mut self.made.lock());
+        if again.is_none() {
+            write(&path)?;
+            self.made.lock().count += 1;
+        }
+        let mut made = self.made.lock();
+        let before = made.newest.replace((index, path));
+        made.older.extend(before);
+        self.clean(&mut made);
+        Ok(())
+    }
+
+    /// The checkpoint that was announced with `index`. It stays until [`release`](Self::release); a
+    /// newer one may have been made since. If it is gone, this returns a directory that does not
+    /// exist: sending it fails, and Raft asks for another.
+    pub(super) fn take(&self, index: Index) -> PathBuf {
+        let mut made = self.made.lock();
+        made.sending += 1;
+        let mut all = made.newest.iter().chain(&made.older);
+        all.find(|(at, _)| *at == index).map_or_else(|| self.folder.join("none"), |(_, path)| path.clone())
+    }
+
+    pub(super) fn release(&self) {
+        let mut made = self.made.lock();
+        made.sending = made.sending.saturating_sub(1);
+        self.clean(&mut made);
+    }
+
+    pub(super) fn forget_before(&self, index: Index) {
+        let mut made = self.made.lock();
+        if let Some(newest) = made.newest.take_if(|(at, _)| *at < index) {
+            made.older.push(newest);
+        }
+        self.clean(&mut made);
+    }
+
+    fn clean(&self, made: &mut CheckpointDirs) {
+        if made.sending == 0 {
+            for (_, path) in made.older.drain(..) {
+                remove_in_background(path);
+            }
+        }
+    }
+}
+
+#[derive(Default)]
+struct ReceiveState {
+    /// True from the start of a transfer until Raft has ignored the snapshot or it is installed.
+    busy: bool,
+    complete: Option<(SnapshotMeta, PathBuf)>,
+    accepted: Option<(SnapshotMeta, PathBuf)>,
+    counter: u64,
+}
+
+/// The snapshot being received. There is at most one, always in the same directory.
+pub struct IncomingSnapshot {
+    folder: PathBuf,
+    receiving: Mutex<ReceiveState>,
+}
+
+/// The directory of the snapshot being received. Its files are not used before they are complete
+/// and verified.
+const PARTIAL: &str = "partial";
+
+impl IncomingSnapshot {
+    pub(super) fn new(member: &Path) -> Result<Self, StorageFailure> {
+        let folder = member.join("incoming");
+        clean_directory(&folder, PARTIAL)?;
+        Ok(Self { folder, receiving: Mutex::default() })
+    }
+
+    /// The directory to receive into, with the files of a transfer that broke. `None` while another
+    /// snapshot is being received.
+    pub fn start(&self) -> Option<PathBuf> {
+        let mut receiving = self.receiving.lock();
+        if receiving.busy {
+            return None;
+        }
+        receiving.busy = true;
+        receiving.counter += 1;
+        Some(self.folder.join(PARTIAL))
+    }
+
+    /// The transfer broke. With `keep`, its files stay for a retry until [`forget`](Self::forget)
+    /// is called with the number that this returns.
+    pub fn broken(&self, keep: bool) -> u64 {
+        if !keep {
+            remove_in_background(self.folder.join(PARTIAL));
+        }
+        let mut receiving = self.receiving.lock();
+        receiving.busy = false;
+        receiving.counter
+    }
+
+    /// Removes the files of the broken transfer with this number, unless another transfer has begun
+    /// since. The number 0 stands for files found at the start.
+    pub fn forget(&self, counter: u64) {
+        let receiving = self.receiving.lock();
+        if !receiving.busy && receiving.counter == counter {
+            remove_in_background(self.folder.join(PARTIAL));
+        }
+    }
+
+    /// Removes the files of a broken transfer now, because they may hold data sealed with a retired
+    /// key.
+    pub(super) fn forget_broken(&self) {
+        let counter = self.receiving.lock().counter;
+        self.forget(counter);
+    }
+
+    /// All files are there. Raft decides next.
+    pub(super) fn complete(&self, meta: SnapshotMeta, folder: PathBuf) {
+        self.receiving.lock().complete = Some((meta, folder));
+    }
+
+    /// Raft has accepted or ignored the received snapshot.
+    pub(super) fn settle(&self, accepted: bool) {
+        let mut receiving = self.receiving.lock();
+        let Some((meta, folder)) = receiving.complete.take() else {
+            return;
+        };
+        if accepted {
+            receiving.accepted = Some((meta, folder));
+        } else {
+            receiving.busy = false;
+            remove_in_background(folder);
+        }
+    }
+
+    /// The accepted snapshot is installed, and the Raft thread knows it.
+    pub(super) fn installed(&self) {
+        self.receiving.lock().busy = false;
+    }
+
+    pub(super) fn take(&self, meta: &SnapshotMeta) -> Result<PathBuf, StorageFailure> {
+        match self.receiving.lock().accepted.take() {
+            Some((at, path)) if at.index == meta.index && at.term == meta.term => Ok(path),
+            _ => Err(StorageFailure::damaged(
+                self.folder.display().to_string(),
+                format!("the snapshot up to entry {} that raft accepted is missing", meta.index),
+            )),
+        }
+    }
+}
+
+/// Removes a directory on a thread of its own: the files may be many and large, and callers must
+/// not wait. The name is free at once. What can't be removed now is removed at the next start.
+fn remove_in_background(folder: PathBuf) {
+    // A directory of that name may still be in the process of being removed.
+    static COUNTER: AtomicU64 = AtomicU64::new(0);
+    let aside = folder.with_extension(format!("gone{}", COUNTER.fetch_add(1, Ordering::Relaxed)));
+    if let Err(error) = std::fs::rename(&folder, &aside) {
+        if error.kind() != std::io::ErrorKind::NotFound {
+            tracing::warn!(%error, folder = %folder.display(), "failed to rename a directory before removing it");
+        }
+        return;
+    }
+    super::threads::spawn("raft-kv remove", move || {
+        if let Err(error) = std::fs::remove_dir_all(&aside) {
+            tracing::warn!(%error, folder = %aside.display(), "failed to remove a directory");
+        }
+    });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn meta(index: Index) -> SnapshotMeta {
+        SnapshotMeta { index, term: 1, ..SnapshotMeta::default() }
+    }
+
+    fn write(path: &Path) -> Result<(), StorageFailure> {
+        std::fs::create_dir(path).map_err(|error| StorageFailure::io("test", "making", &error))
+    }
+
+    #[test]
+    fn the_announced_checkpoint_is_sent_even_if_there_is_a_newer_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let all = CheckpointStore::new(dir.path()).unwrap();
+        all.add(5, write).unwrap();
+        let first = all.take(5);
+        all.add(9, write).unwrap();
+        all.add(9, |_| panic!("it exists already")).unwrap();
+        assert_eq!(all.count(), 2);
+        assert!(first.ends_with(format!("{:020}", 5)) && first.exists(), "kept while it is sent");
+        assert_eq!(all.take(5), first);
+        assert!(all.take(9).exists());
+        assert!(!all.take(7).exists(), "never made");
+        (0..3).for_each(|_| all.release());
+        assert!(first.exists());
+        all.release();
+        assert!(!first.exists() && all.take(9).exists());
+        all.release();
+        all.forget_before(9);
+        assert!(all.take(9).exists());
+        all.release();
+        all.forget_before(10);
+        assert!(!all.take(9).exists());
+    }
+
+    #[test]
+    fn a_replaced_checkpoint_is_reused_while_it_is_sent() {
+        let dir = tempfile::tempdir().unwrap();
+        let all = CheckpointStore::new(dir.path()).unwrap();
+        all.add(5, write).unwrap();
+        all.take(5);
+        all.forget_before(6);
+        all.add(5, |_| panic!("it exists already")).unwrap();
+        all.release();
+        assert!(all.take(5).exists());
+    }
+
+    #[test]
+    fn making_a_checkpoint_blocks_no_other_call() {
+        let dir = tempfile::tempdir().unwrap();
+        let all = CheckpointStore::new(dir.path()).unwrap();
+        let other = all.clone();
+        all.add(5, |path| {
+            other.take(4);
+            other.release();
+            other.forget_before(2);
+            write(path)
+        })
+        .unwrap();
+    }
+
+    #[test]
+    fn a_start_removes_old_files_except_a_partial_snapshot() {
+        let dir = tempfile::tempdir().unwrap();
+        let partial = IncomingSnapshot::new(dir.path()).unwrap().start().unwrap();
+        let old = partial.with_extension("gone7");
+        std::fs::create_dir(&partial).unwrap();
+        std::fs::create_dir(&old).unwrap();
+        let incoming = IncomingSnapshot::new(dir.path()).unwrap();
+        assert!(partial.exists() && !old.exists());
+        incoming.forget(0);
+        assert!(!partial.exists());
+    }
+
+    #[test]
+    fn a_partial_snapshot_is_removed_unless_another_transfer_uses_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let incoming = IncomingSnapshot::new(dir.path()).unwrap();
+        let folder = incoming.start().unwrap();
+        std::fs::create_dir(&folder).unwrap();
+        let first = incoming.broken(true);
+        assert_eq!(incoming.start().as_ref(), Some(&folder), "the same directory as for the first transfer");
+        incoming.forget(first);
+        assert!(folder.exists(), "it is being received");
+        let second = incoming.broken(true);
+        incoming.forget(first);
+        assert!(folder.exists(), "there was another transfer since");
+        incoming.forget(second);
+        assert!(!folder.exists());
+        std::fs::create_dir(incoming.start().unwrap()).unwrap();
+        incoming.forget_broken();
+        assert!(folder.exists(), "it is being received");
+        incoming.broken(true);
+        incoming.forget_broken();
+        assert!(!folder.exists());
+    }
+
+    #[test]
+    fn one_snapshot_is_received_at_a_time_until_it_is_installed() {
+        let dir = tempfile::tempdir().unwrap();
+        let incoming = IncomingSnapshot::new(dir.path()).unwrap();
+        let begin = || {
+            let folder = incoming.start().unwrap();
+            std::fs::create_dir(&folder).unwrap();
+            folder
+        };
+        let busy = || assert_eq!(incoming.start(), None);
+        // The transfer breaks.
+        let folder = begin();
+        busy();
+        incoming.broken(false);
+        assert!(!folder.exists());
+        // Complete, and ignored by raft.
+        let folder = begin();
+        incoming.complete(meta(3), folder.clone());
+        busy();
+        incoming.settle(false);
+        assert!(!folder.exists());
+        // Complete and accepted: the directory stays until the snapshot is installed.
+        let folder = begin();
+        incoming.complete(meta(4), folder.clone());
+        incoming.settle(true);
+        busy();
+        assert_eq!(incoming.take(&meta(4)).unwrap(), folder);
+        busy();
+        // The installation moves the directory.
+        std::fs::remove_dir(&folder).unwrap();
+        incoming.installed();
+        begin();
+    }
+
+    #[test]
+    fn only_the_accepted_snapshot_is_installed() {
+        let dir = tempfile::tempdir().unwrap();
+        let incoming = IncomingSnapshot::new(dir.path()).unwrap();
+        assert!(incoming.take(&meta(1)).is_err());
+        incoming.complete(meta(4), incoming.start().unwrap());
+        incoming.settle(true);
+        assert!(incoming.take(&meta(5)).is_err());
+    }
+}

@@ -1,0 +1,224 @@
+//! The stages of traced requests: what each request waited for, and how long.
+//!
+//! A [`StageRecorder`] belongs to the task that serves a request. Without one, a request costs a
+//! single check. The replica has no clock and knows nothing of traces: while a traced request is
+//! pending, the Raft thread looks after each step how far it has come, and notes the time.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+use raft_kv_consensus::raft::LogView;
+use raft_kv_replica::apply::ApplyWork;
+use raft_kv_replica::replica::{Replica, ReplicaOutput};
+use raft_kv_replica::request::{NodeRequest, Ticket};
+use raft_kv_store::EntryData;
+use raft_kv_types::{CommittedEntry, CommittedPayload, Index, RequestId};
+use tokio::task::JoinHandle;
+
+/// The most stages of one request. Only calls that wait for others for a long time, such as
+/// elections, have more; the rest is omitted.
+const MAX_STAGES: usize = 64;
+
+tokio::task_local! {
+    static RECORDER: StageRecorder;
+}
+
+/// A stage of a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Stage {
+    /// What the request waited for.
+    pub name: &'static str,
+    /// When the stage began.
+    pub begin: Instant,
+    /// When it ended.
+    pub end: Instant,
+}
+
+/// Collects the stages of one traced request. Clones belong to the same request.
+#[derive(Clone, Default, Debug)]
+pub struct StageRecorder(Arc<Mutex<Vec<Stage>>>);
+
+impl StageRecorder {
+    /// Runs `work`, and records the stages of what it requests from the member in this process.
+    pub async fn record<W: Future>(&self, work: W) -> W::Output {
+        RECORDER.scope(self.clone(), work).await
+    }
+
+    /// Starts a task for a part of the current request, whose stages are recorded as well.
+    pub fn spawn<W>(work: W) -> JoinHandle<W::Output>
+    where
+        W: Future + Send + 'static,
+        W::Output: Send + 'static,
+    {
+        match Self::current() {
+            Some(recorder) => tokio::spawn(async move { recorder.record(work).await }),
+            None => tokio::spawn(work),
+        }
+    }
+
+    /// The recorder of the current task; `None` if its request is not traced.
+    fn current() -> Option<Self> {
+        RECORDER.try_with(Self::clone).ok()
+    }
+
+    /// Whether the current task's request is traced.
+    pub(super) fn is_active() -> bool {
+        RECORDER.try_with(|_| ()).is_ok()
+    }
+
+    /// The stages that have ended.
+    pub fn stages(&self) -> Vec<Stage> {
+        self.0.lock().clone()
+    }
+
+    fn add(&self, name: &'static str, begin: Instant, end: Instant) {
+        let mut stages = self.0.lock();
+        if stages.len() < MAX_STAGES {
+            stages.push(Stage { name, begin, end });
+        }
+    }
+}
+
+/// A stage that lasts until this value is dropped. It is empty if the request is not traced.
+pub(crate) struct StageInProgress(Option<(StageRecorder, &'static str, Instant)>);
+
+impl StageInProgress {
+    /// Begins a stage of the current task's request.
+    pub(crate) fn begin(name: &'static str) -> Self {
+        Self(StageRecorder::current().map(|recorder| (recorder, name, Instant::now())))
+    }
+}
+
+impl Drop for StageInProgress {
+    fn drop(&mut self) {
+        if let Some((recorder, name, begin)) = self.0.take() {
+            recorder.add(name, begin, Instant::now());
+        }
+    }
+}
+
+/// A traced request to the node.
+pub(super) struct TracedRequest {
+    recorder: StageRecorder,
+    /// The stage of a request that was not proposed.
+    waits_for: &'static str,
+    begin: Instant,
+    attempt: Option<TracedAttempt>,
+}
+
+/// The last attempt of a request that goes through the log.
+struct TracedAttempt {
+    /// The number in its request ID.
+    seq: u64,
+    /// When it was proposed, or forwarded to the leader.
+    begin: Instant,
+    /// If this member leads: the last entry that was proposed together with it.
+    entry: Option<Index>,
+    /// When that entry was on this member's disk.
+    synced: Option<Instant>,
+    /// When this member knew that the request is committed.
+    committed: Option<Instant>,
+}
+
+impl TracedRequest {
+    /// The request, if that of the current task is traced.
+    pub(super) fn of(request: &NodeRequest) -> Option<Box<Self>> {
+        let recorder = StageRecorder::current()?;
+        let waits_for = match request {
+            NodeRequest::Command { .. } | NodeRequest::Conf(_) => "queue",
+            NodeRequest::Barrier => "read index",
+            NodeRequest::Lease { .. } => "lease",
+            NodeRequest::Transfer { .. } => "transfer leadership",
+        };
+        Some(Box::new(Self { recorder, waits_for, begin: Instant::now(), attempt: None }))
+    }
+
+    fn is_uncommitted(&self) -> bool {
+        self.attempt.as_ref().is_some_and(|attempt| attempt.committed.is_none())
+    }
+
+    /// Records the stages of a request that is answered now.
+    fn answered(&self, now: Instant) {
+        let Some(attempt) = &self.attempt else {
+            return self.recorder.add(self.waits_for, self.begin, now);
+        };
+        self.recorder.add("queue", self.begin, attempt.begin);
+        if let Some(synced) = attempt.synced {
+            self.recorder.add("sync", attempt.begin, synced);
+        }
+        let until_committed = if attempt.entry.is_some() { "commit" } else { "forward" };
+        self.recorder.add(until_committed, attempt.begin, attempt.committed.unwrap_or(now));
+        if let Some(committed) = attempt.committed {
+            self.recorder.add("apply", committed, now);
+        }
+    }
+}
+
+/// The traced requests that the node has not answered yet.
+#[derive(Default)]
+pub(super) struct TracedRequests(HashMap<Ticket, Box<TracedRequest>>);
+
+impl TracedRequests {
+    pub(super) fn insert(&mut self, ticket: Ticket, request: Box<TracedRequest>) {
+        self.0.insert(ticket, request);
+    }
+
+    /// Notes how far the requests have come, after a step of the replica and before its output is
+    /// carried out.
+    pub(super) fn observe<L: LogView>(&mut self, replica: &Replica<L>, output: &ReplicaOutput<L::Write>) {
+        if self.0.is_empty() {
+            return;
+        }
+        let (now, status) = (Instant::now(), replica.status());
+        for (ticket, request) in &mut self.0 {
+            // A request that was declined keeps its attempt until it has a new one.
+            if let Some(seq) = replica.pending.attempt_of(*ticket)
+                && request.attempt.as_ref().is_none_or(|attempt| attempt.seq != seq)
+            {
+                let entry = replica.leads().then_some(status.last_index);
+                request.attempt =
+                    Some(TracedAttempt { seq, begin: now, entry, synced: None, committed: None });
+            }
+            if let Some(attempt) = &mut request.attempt
+                && attempt.entry.is_some_and(|entry| entry <= status.persisted)
+            {
+                attempt.synced.get_or_insert(now);
+            }
+        }
+        if self.0.values().any(|request| request.is_uncommitted()) {
+            for id in output.apply.iter().flat_map(committed_requests) {
+                let ticket = replica.pending.ticket_of(&id);
+                let request = ticket.and_then(|ticket| self.0.get_mut(&ticket));
+                if let Some(attempt) = request.and_then(|request| request.attempt.as_mut()) {
+                    attempt.committed.get_or_insert(now);
+                }
+            }
+        }
+        for (ticket, _) in &output.answers {
+            if let Some(request) = self.0.remove(ticket) {
+                request.answered(now);
+            }
+        }
+    }
+}
+
+/// The requests in committed entries.
+fn committed_requests(work: &ApplyWork) -> Vec<RequestId> {
+    match work {
+        ApplyWork::Entries(entries) => entries.iter().flat_map(requests_of).collect(),
+        ApplyWork::Install(_) => Vec::new(),
+    }
+}
+
+fn requests_of(entry: &CommittedEntry) -> Vec<RequestId> {
+    match &entry.payload {
+        CommittedPayload::Proposals(bytes) => {
+            // The first entry of a leader is empty.
+            let proposals = EntryData::from_bytes(bytes.clone()).unwrap_or_default().proposals;
+            proposals.into_iter().map(|proposal| proposal.request).collect()
+        }
+        CommittedPayload::Config { request, .. } => request.iter().copied().collect(),
+    }
+}

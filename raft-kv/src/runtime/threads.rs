@@ -1,0 +1,98 @@
+//! What the threads of a node have in common: their messages, their start, and how they wait.
+
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use raft_kv_consensus::log::Durable;
+use raft_kv_consensus::raft::RaftStatus;
+use raft_kv_replica::apply::ApplyWork;
+use raft_kv_replica::pending_requests::ProposalCounts;
+use raft_kv_replica::replica::ReplicaInput;
+use raft_kv_replica::request::NodeRequest;
+use raft_kv_replica::wire::PeerFrame;
+use raft_kv_types::error::{Error, StorageFailure};
+use raft_kv_types::{LeaseId, NodeId};
+use tokio::sync::mpsc::UnboundedSender;
+use tokio::sync::oneshot;
+
+use super::stages::TracedRequest;
+use super::waiting_reads::{Answer, ReadsMessage};
+
+/// Sends messages to the Raft thread.
+pub(super) type RaftThreadSender = UnboundedSender<RaftThreadMessage>;
+
+/// A message to the Raft thread.
+pub(super) enum RaftThreadMessage {
+    Frame(NodeId, PeerFrame, usize),
+    Request {
+        request: NodeRequest,
+        arrived: Instant,
+        /// How long the request may take.
+        timeout: Duration,
+        answer: Answer,
+        traced: Option<Box<TracedRequest>>,
+    },
+    /// Linearizable reads wait.
+    Reads(ReadsMessage),
+    /// Anything else that the replica handles.
+    Input(ReplicaInput<Durable>),
+    RaftStatus(oneshot::Sender<(RaftStatus, ProposalCounts)>),
+    LeasesByExpiry(oneshot::Sender<Vec<LeaseId>>),
+    Failed(Error),
+}
+
+/// A message to the apply thread.
+pub(super) enum ApplyThreadMessage {
+    Work(ApplyWork),
+    Checkpoint,
+    Flush { rewrite: bool },
+    FlushAndEnd,
+}
+
+/// Aborts the process if it is dropped by a panic: a loop with a bug must not continue with a part of
+/// its threads.
+pub(super) struct AbortOnPanic;
+
+impl Drop for AbortOnPanic {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!(
+                "raft-kv: internal error in a thread of the node; aborting the process (see the panic above)"
+            );
+            std::process::abort();
+        }
+    }
+}
+
+/// Starts a thread whose panic aborts the process.
+pub(super) fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> JoinHandle<()> {
+    let body = move || {
+        let _guard = AbortOnPanic;
+        run();
+    };
+    std::thread::Builder::new().name(name.into()).spawn(body).expect("the system can start a thread")
+}
+
+/// Takes what has arrived: waits for the first item until `until`, then takes at most `most`
+/// without waiting. Returns `None` when every sender is gone.
+pub(super) fn drain<T>(inbox: &Receiver<T>, until: Instant, most: usize) -> Option<Vec<T>> {
+    let mut all = Vec::new();
+    match inbox.recv_timeout(until.saturating_duration_since(Instant::now())) {
+        Ok(first) => all.push(first),
+        Err(RecvTimeoutError::Timeout) => return Some(all),
+        Err(RecvTimeoutError::Disconnected) => return None,
+    }
+    while all.len() < most {
+        match inbox.try_recv() {
+            Ok(next) => all.push(next),
+            Err(_) => break,
+        }
+    }
+    Some(all)
+}
+
+/// A storage failure, as clients see it.
+pub(super) fn stopped(failed: &StorageFailure) -> Error {
+    Error::Stopped(failed.to_string())
+}

@@ -1,0 +1,150 @@
+//! Notifies watchers after a batch is in the store. Watchers then fetch their events themselves:
+//! from the ring of recent changes, or from the store if they are far behind. A watcher that does
+//! not fetch costs nothing but its entry.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
+use raft_kv_net::{FairBudget, FairQueue};
+use raft_kv_rocks::state::StateDb;
+use raft_kv_store::StateStore;
+use raft_kv_store::watch::{WatchHub, WatchHubOptions, WatcherId};
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::{NodeId, Revision, RevisionEvents, WatchRequest};
+use tokio::sync::Notify;
+
+use crate::limits;
+
+/// Tells the consumer of some watchers which of them may have events. The consumer sorts them into
+/// its queue itself, because no write is published in the meantime.
+#[derive(Default)]
+pub(crate) struct WatchNotifier {
+    /// The watchers since the consumer last looked, by the IDs that it chose.
+    pub(crate) woken: Mutex<Vec<i64>>,
+    pub(crate) notify: Notify,
+}
+
+impl WatchNotifier {
+    fn notify(&self, id: i64) {
+        self.woken.lock().push(id);
+        self.notify.notify_one();
+    }
+}
+
+pub(crate) struct RegistryState {
+    pub(crate) hub: WatchHub,
+    /// The consumer of each watcher, and its ID there.
+    notifiers: HashMap<WatcherId, (Arc<WatchNotifier>, i64)>,
+}
+
+impl RegistryState {
+    /// Adds a watcher, which its consumer knows as `id`.
+    pub(crate) fn add(
+        &mut self,
+        request: WatchRequest,
+        notifier: &Arc<WatchNotifier>,
+        id: i64,
+    ) -> Result<WatcherId, Rejection> {
+        let watcher = self.hub.add(request)?;
+        self.notifiers.insert(watcher, (notifier.clone(), id));
+        if !self.hub.is_idle(watcher) {
+            notifier.notify(id);
+        }
+        Ok(watcher)
+    }
+
+    pub(crate) fn remove(&mut self, id: WatcherId) {
+        self.hub.remove(id);
+        self.notifiers.remove(&id);
+    }
+
+    fn notify(&self, watchers: Vec<WatcherId>) {
+        for watcher in watchers {
+            let (notifier, id) = &self.notifiers[&watcher];
+            notifier.notify(*id);
+        }
+    }
+}
+
+/// All watchers of a node.
+pub struct WatchRegistry {
+    inner: Mutex<RegistryState>,
+    /// The watchers that each node has; `None` for those of this process.
+    pub(crate) shares: Arc<FairBudget<Option<NodeId>>>,
+    /// Limits concurrent reads of history.
+    pub(crate) reads: FairQueue<Option<NodeId>>,
+}
+
+impl WatchRegistry {
+    pub(super) fn new(head: Revision) -> Self {
+        let hub = WatchHub::new(WatchHubOptions { recent_bytes: limits::RECENT_CHANGES_BYTES }, head);
+        Self {
+            inner: Mutex::new(RegistryState { hub, notifiers: HashMap::new() }),
+            shares: FairBudget::new(limits::MAX_WATCHERS, limits::MAX_WATCHERS / 8),
+            reads: FairQueue::new(limits::MAX_WATCH_READS, limits::MAX_WATCH_READS),
+        }
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, RegistryState> {
+        self.inner.lock()
+    }
+
+    pub(super) fn publish(&self, changes: Vec<RevisionEvents>) {
+        if changes.is_empty() {
+            return;
+        }
+        let mut inner = self.lock();
+        let woken = inner.hub.publish(changes);
+        inner.notify(woken);
+    }
+
+    /// Publishes a revision with too many events to hold in memory: the watchers of its keys read
+    /// them from the store. The keys are processed in parts, so that the lock is free in between.
+    pub(super) fn publish_large(&self, state: &StateDb, revision: Revision) -> Result<(), StorageFailure> {
+        self.lock().hub.begin_large();
+        for part in 0.. {
+            let keys = state.view(|view| raft_kv_store::read::keys_changed(view, revision, part))?;
+            let Some(keys) = keys else { break };
+            self.lock().hub.note_large(revision, &keys);
+        }
+        let mut inner = self.lock();
+        let woken = inner.hub.publish_large(revision);
+        inner.notify(woken);
+        Ok(())
+    }
+
+    /// The whole state was replaced: every watcher checks for events again.
+    pub(super) fn replaced(&self, head: Revision) {
+        let mut inner = self.lock();
+        let woken = inner.hub.advance(head);
+        inner.notify(woken);
+    }
+
+    /// The number of watchers.
+    pub(crate) fn len(&self) -> usize {
+        self.lock().hub.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv_types::{Event, EventKind, KeyRange, KeyValue};
+
+    use super::*;
+
+    #[test]
+    fn a_consumer_that_does_not_look_is_told_once() {
+        let (registry, notifier) = (WatchRegistry::new(1), Arc::new(WatchNotifier::default()));
+        for (id, key) in [(7, "a"), (8, "b")] {
+            let request = WatchRequest { range: KeyRange::key(key), ..WatchRequest::default() };
+            registry.lock().add(request, &notifier, id).unwrap();
+        }
+        for revision in 2..5 {
+            let kv = KeyValue { key: "a".into(), mod_revision: revision, ..KeyValue::default() };
+            let events = vec![Event { kind: EventKind::Put, kv, prev: None }];
+            registry.publish(vec![RevisionEvents { revision, events }]);
+        }
+        assert_eq!(*notifier.woken.lock(), [7]);
+    }
+}

@@ -1,0 +1,377 @@
+//! An archive can restore every revision and time that it covers, however the archiver stopped.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, SystemTime};
+
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+use super::backup::{all, open, replayed, writer};
+use super::support::{cluster, config, put};
+use crate::{
+    ArchiveEvent, ArchivePlan, BackupKey, Client, FullReason, RestorePlan, RestoreTo, RestoredCluster,
+    Revision, StartError, restore_backup, verify_archive,
+};
+
+/// Timeout for each step.
+const DEADLINE: Duration = Duration::from_secs(60);
+/// The resolution of the times in an archive.
+const MILLISECOND: Duration = Duration::from_millis(1);
+
+fn plan(key: Option<&BackupKey>) -> ArchivePlan {
+    ArchivePlan::default().key(key.cloned()).every(Duration::from_millis(100))
+}
+
+/// An archiver that runs in its own task.
+struct Archiver {
+    stop: oneshot::Sender<()>,
+    events: mpsc::UnboundedReceiver<ArchiveEvent>,
+    task: JoinHandle<Result<(), StartError>>,
+}
+
+impl Archiver {
+    fn start(client: &Client, folder: &Path, plan: ArchivePlan) -> Self {
+        let (client, folder) = (client.clone(), folder.to_owned());
+        let (stop, stopped) = oneshot::channel::<()>();
+        let (say, events) = mpsc::unbounded_channel();
+        let task = tokio::spawn(async move {
+            let stopped = async {
+                let _ = stopped.await;
+            };
+            let told = |event: &ArchiveEvent| drop(say.send(event.clone()));
+            client.archive(&folder, &plan, stopped, told).await
+        });
+        Self { stop, events, task }
+    }
+
+    async fn until<T>(&mut self, what: &str, mut look: impl FnMut(&ArchiveEvent) -> Option<T>) -> T {
+        let mut seen = Vec::new();
+        let found = timeout(DEADLINE, async {
+            loop {
+                let event =
+                    self.events.recv().await.unwrap_or_else(|| panic!("the archiver ended: {seen:?}"));
+                if let Some(found) = look(&event) {
+                    return found;
+                }
+                seen.push(event);
+            }
+        });
+        found.await.unwrap_or_else(|_| panic!("{what}: not within {DEADLINE:?}"))
+    }
+
+    async fn full(&mut self, why: FullReason) {
+        self.until("a full backup", |event| {
+            matches!(event, ArchiveEvent::Full { reason, .. } if *reason == why).then_some(())
+        })
+        .await;
+    }
+
+    /// Returns the error of an archiver that can't continue.
+    async fn refused(mut self) -> String {
+        match timeout(DEADLINE, &mut self.task).await.expect("the archiver ends").unwrap() {
+            Err(StartError::Rejected(rejection)) => rejection.to_string(),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    async fn archived(&mut self, revision: Revision) {
+        self.until("the revision is archived", |event| match event {
+            ArchiveEvent::Changes { backup, .. } | ArchiveEvent::Full { backup, .. } => {
+                (backup.info.revision >= revision).then_some(())
+            }
+            ArchiveEvent::Status(status) => (status.archived >= revision).then_some(()),
+            _ => None,
+        })
+        .await;
+    }
+
+    async fn stop(self) {
+        let _ = self.stop.send(());
+        timeout(DEADLINE, self.task).await.expect("the member stops").unwrap().unwrap();
+    }
+
+    /// Stops the archiver at an arbitrary point, like a crash.
+    async fn abort(self) {
+        self.task.abort();
+        let _ = self.task.await;
+    }
+}
+
+async fn restored(
+    dir: &Path,
+    name: &str,
+    folder: &Path,
+    to: RestoreTo,
+    key: Option<&BackupKey>,
+) -> Result<(RestoredCluster, PathBuf), StartError> {
+    let place = config(dir, name);
+    let plan = RestorePlan::default().key(key.cloned()).to(to);
+    Ok((restore_backup(place.clone(), folder, &plan).await?, place.data_dir))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn every_revision_of_an_archive_can_be_restored() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
+    let (folder, key) = (dir.path().join("archive"), BackupKey::generate());
+    let plan = plan(Some(&key)).every_bytes(4096).full_every(Duration::from_secs(1));
+    let stop = Arc::new(AtomicBool::new(false));
+    let writers: Vec<_> =
+        (0..3u64).map(|number| writer(nodes[number as usize].client(), number, stop.clone())).collect();
+    // The members archive one after the other. Each continues where the previous one was
+    // interrupted.
+    for node in [&nodes[0], &nodes[1], &nodes[2], &nodes[0]] {
+        let mut archiver = Archiver::start(&node.client(), &folder, plan.clone());
+        let mut changes = 0;
+        archiver
+            .until("the archiver writes", |event| {
+                changes += i32::from(matches!(event, ArchiveEvent::Changes { .. }));
+                (changes == 5).then_some(())
+            })
+            .await;
+        archiver.abort().await;
+    }
+    let mut archiver = Archiver::start(&nodes[1].client(), &folder, plan.clone());
+    archiver.full(FullReason::Due).await;
+    stop.store(true, Ordering::Relaxed);
+    for writer in writers {
+        writer.await.unwrap();
+    }
+    let client = nodes[0].client();
+    let last = client.put_with(put("last", "1")).await.unwrap().0.revision;
+    archiver.archived(last).await;
+    archiver.stop().await;
+    let found = verify_archive(&folder, Some(&key)).unwrap();
+    assert_eq!((found.to, found.cluster), (last, nodes[0].cluster()));
+    assert!(found.gaps.is_empty() && found.fulls >= 2 && found.changes >= 20, "{found:?}");
+    let span = last - found.from;
+    for at in [found.from, found.from + 1, found.from + span / 3, found.from + span / 2, last - 1, last] {
+        let name = format!("at-{at}");
+        let to = RestoreTo::Revision(at);
+        let (made, data_dir) = restored(dir.path(), &name, &folder, to, Some(&key)).await.unwrap();
+        assert_eq!((made.from, made.revision), (at, at + 1_000_000_000));
+        let node = open(&data_dir).await;
+        assert_eq!(all(&node.client()).await, replayed(&client, at).await, "revision {at}");
+        node.shutdown().await.unwrap();
+    }
+    let out = restored(dir.path(), "out", &folder, RestoreTo::Revision(last + 1), Some(&key)).await;
+    assert!(out.unwrap_err().to_string().contains(&format!("ends at revision {last}")));
+    let old = restored(dir.path(), "old", &folder, RestoreTo::Revision(found.from - 1), Some(&key)).await;
+    assert!(old.unwrap_err().to_string().contains("older"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restoring_to_a_time_selects_the_right_revision() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let (client, folder) = (nodes[0].client(), dir.path().join("archive"));
+    // All changes are in one file, so that only the times in it can distinguish them.
+    let plan = plan(None).every(Duration::from_secs(1));
+    let mut archiver = Archiver::start(&client, &folder, plan.clone());
+    let first = archiver
+        .until("the archiver starts", |event| match event {
+            ArchiveEvent::Full { backup, .. } => Some(backup.info.clone()),
+            _ => None,
+        })
+        .await;
+    let mut moments = Vec::new();
+    for number in 0..4 {
+        let revision = client.put_with(put("k", &number.to_string())).await.unwrap().0.revision;
+        archiver.archived(revision).await;
+        moments.push((SystemTime::now(), revision));
+        // Wait until the clock has advanced.
+        super::support::eventually("a millisecond has passed", || async {
+            (moments.last().unwrap().0.elapsed().unwrap() >= MILLISECOND).then_some(())
+        })
+        .await;
+    }
+    archiver.stop().await;
+    // Without an archiver, the member itself records the time of each revision.
+    for number in 4..7 {
+        let revision = client.put_with(put("k", &number.to_string())).await.unwrap().0.revision;
+        super::support::eventually("the member has recorded the time", || async {
+            (!client.revision_times(revision - 1).await.unwrap().is_empty()).then_some(())
+        })
+        .await;
+        moments.push((SystemTime::now(), revision));
+        super::support::eventually("a millisecond has passed", || async {
+            (moments.last().unwrap().0.elapsed().unwrap() >= MILLISECOND).then_some(())
+        })
+        .await;
+    }
+    let mut archiver = Archiver::start(&client, &folder, plan);
+    archiver.archived(moments.last().unwrap().1).await;
+    archiver.stop().await;
+    for (at, revision) in moments.into_iter().filter(|(at, _)| *at >= first.made) {
+        let name = format!("at-{revision}");
+        let (made, _) = restored(dir.path(), &name, &folder, RestoreTo::Time(at), None).await.unwrap();
+        assert_eq!(made.from, revision);
+    }
+    let early = RestoreTo::Time(first.made - MILLISECOND);
+    let refused = restored(dir.path(), "early", &folder, early, None).await.unwrap_err().to_string();
+    assert!(refused.contains("older"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn history_compacted_before_archiving_is_reported_as_a_gap() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let (client, folder) = (nodes[0].client(), dir.path().join("archive"));
+    let write = |value: &'static str| async { client.put_with(put("k", value)).await.unwrap().0.revision };
+    let mut archiver = Archiver::start(&client, &folder, plan(None));
+    let before = write("1").await;
+    archiver.archived(before).await;
+    archiver.stop().await;
+    for value in ["2", "3"] {
+        write(value).await;
+    }
+    let compacted = write("4").await;
+    client.compact(compacted, true).await.unwrap();
+    let mut archiver = Archiver::start(&client, &folder, plan(None));
+    let after = archiver
+        .until("the gap is reported", |event| match event {
+            ArchiveEvent::Gap { after, .. } => Some(*after),
+            _ => None,
+        })
+        .await;
+    assert_eq!(after, before);
+    archiver.full(FullReason::Gap).await;
+    let last = write("5").await;
+    archiver.archived(last).await;
+    archiver.stop().await;
+    let found = verify_archive(&folder, None).unwrap();
+    assert_eq!((found.gaps.len(), found.gaps[0].after, found.gaps[0].before), (1, before, compacted));
+    for at in [before, compacted, last] {
+        let name = format!("at-{at}");
+        let (made, _) = restored(dir.path(), &name, &folder, RestoreTo::Revision(at), None).await.unwrap();
+        assert_eq!(made.from, at);
+    }
+    let within = restored(dir.path(), "within", &folder, RestoreTo::Revision(before + 1), None).await;
+    assert!(within.unwrap_err().to_string().contains("continues with revision"));
+    // A new archiver continues after the gap without another full backup.
+    let mut archiver = Archiver::start(&client, &folder, plan(None));
+    let next = write("6").await;
+    archiver.archived(next).await;
+    archiver.stop().await;
+    assert_eq!(verify_archive(&folder, None).unwrap().fulls, 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damaged_archives_are_detected_and_not_continued() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a", "b"]).await;
+    let (client, folder) = (nodes[0].client(), dir.path().join("archive"));
+    let mut archiver = Archiver::start(&client, &folder, plan(None));
+    archiver.full(FullReason::First).await;
+    // Two archivers in one directory would overwrite each other's files.
+    let second = Archiver::start(&nodes[1].client(), &folder, plan(None)).refused().await;
+    assert!(second.contains("another archiver"), "{second}");
+    let mut files = Vec::new();
+    for number in 0..4 {
+        let revision = client.put_with(put("k", &number.to_string())).await.unwrap().0.revision;
+        let file = archiver.until("a file is complete", |event| match event {
+            ArchiveEvent::Changes { backup, file } => {
+                (backup.info.revision >= revision).then(|| (file.to_string(), revision))
+            }
+            _ => None,
+        });
+        files.push(file.await);
+    }
+    archiver.stop().await;
+    let found = verify_archive(&folder, None).unwrap();
+    assert!(found.begins <= found.ends, "a new archive ends before it begins: {found:?}");
+    let whole = fs::read(&files[1].0).unwrap();
+    let check = |part: &str| {
+        let found = verify_archive(&folder, None).unwrap_err();
+        assert!(
+            matches!(found, StartError::Storage(_)) && found.to_string().contains(part),
+            "{part}: {found}"
+        );
+    };
+    let mut bent = whole.clone();
+    let middle = bent.len() / 2;
+    bent[middle] ^= 1;
+    fs::write(&files[1].0, &bent).unwrap();
+    check("at byte");
+    let to = RestoreTo::Revision(files[1].1);
+    let refused = restored(dir.path(), "bent", &folder, to, None).await.unwrap_err().to_string();
+    assert!(refused.contains("damaged"), "{refused}");
+    // Earlier files can still be used.
+    let to = RestoreTo::Revision(files[0].1);
+    assert_eq!(restored(dir.path(), "before", &folder, to, None).await.unwrap().0.from, files[0].1);
+    fs::remove_file(&files[1].0).unwrap();
+    check("are missing before it");
+    // A copy of another file under this name.
+    fs::write(&files[1].0, fs::read(&files[2].0).unwrap()).unwrap();
+    check("does not match its name");
+    fs::write(&files[1].0, &whole).unwrap();
+    verify_archive(&folder, None).unwrap();
+    // If the last file is damaged, a new chain starts after it.
+    let last = fs::read(&files[3].0).unwrap();
+    fs::write(&files[3].0, &last[..last.len() - 1]).unwrap();
+    let mut archiver = Archiver::start(&client, &folder, plan(None));
+    archiver.full(FullReason::Gap).await;
+    archiver.stop().await;
+    check("at byte");
+    fs::write(&files[3].0, &last).unwrap();
+    verify_archive(&folder, None).unwrap();
+    // An archive of another cluster, and an archive with another key.
+    let other = tempfile::tempdir().unwrap();
+    let foreign = cluster(other.path(), &["x"]).await;
+    let refused = Archiver::start(&foreign[0].client(), &folder, plan(None)).refused().await;
+    assert!(refused.contains("to cluster"), "{refused}");
+    let secret = other.path().join("secret");
+    let key = BackupKey::generate();
+    let mut archiver = Archiver::start(&foreign[0].client(), &secret, plan(Some(&key)));
+    let revision = foreign[0].client().put_with(put("k", "v")).await.unwrap().0.revision;
+    archiver.archived(revision).await;
+    archiver.stop().await;
+    for wrong in [None, Some(BackupKey::generate())] {
+        let refused = verify_archive(&secret, wrong.as_ref()).unwrap_err();
+        assert!(matches!(refused, StartError::Rejected(_)), "{refused}");
+        let refused = Archiver::start(&foreign[0].client(), &secret, plan(wrong.as_ref())).refused().await;
+        assert!(refused.contains("key"), "{refused}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn expired_backups_are_removed_in_complete_chains() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let (client, folder) = (nodes[0].client(), dir.path().join("archive"));
+    let plan = plan(None).full_every(Duration::from_secs(1)).keep(Duration::from_secs(1));
+    let mut archiver = Archiver::start(&client, &folder, plan);
+    let stop = Arc::new(AtomicBool::new(false));
+    let writing = writer(client.clone(), 0, stop.clone());
+    let mut removed = 0;
+    let from = archiver
+        .until("chains are removed", |event| match event {
+            ArchiveEvent::Removed { files, from } => {
+                assert!(*files > 0);
+                removed += 1;
+                (removed == 2).then_some(*from)
+            }
+            _ => None,
+        })
+        .await;
+    stop.store(true, Ordering::Relaxed);
+    writing.await.unwrap();
+    let last = client.put_with(put("last", "1")).await.unwrap().0.revision;
+    archiver.archived(last).await;
+    archiver.stop().await;
+    let found = verify_archive(&folder, None).unwrap();
+    assert!(found.from >= from && found.to == last && found.gaps.is_empty(), "{found:?}");
+    for at in [found.from, (found.from + last) / 2, last] {
+        let name = format!("at-{at}");
+        let (made, data_dir) =
+            restored(dir.path(), &name, &folder, RestoreTo::Revision(at), None).await.unwrap();
+        assert_eq!(made.from, at);
+        let node = open(&data_dir).await;
+        assert_eq!(all(&node.client()).await, replayed(&client, at).await, "revision {at}");
+        node.shutdown().await.unwrap();
+    }
+}

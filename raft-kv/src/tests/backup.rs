@@ -1,0 +1,389 @@
+//! Backups of a running cluster and the clusters restored from them: their content, and which
+//! clients and members they admit.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+
+use super::permissions::issued;
+use super::support::{cluster, config, eventually, put, tuning, value};
+use crate::{
+    BackupKey, Client, Credentials, DeleteRequest, Error, EventKind, IssuedFor, KeyRange, KeyValue, Node,
+    Overrides, RangeRequest, RestorePlan, RestoreTo, Revision, Role, StartError, WatchBatch, WatchRequest,
+    restore_backup, verify_backup,
+};
+
+pub async fn open(dir: &Path) -> Node {
+    Node::open(dir, Overrides::default(), tuning()).await.unwrap()
+}
+
+fn plan(key: Option<&BackupKey>) -> RestorePlan {
+    RestorePlan::default().key(key.cloned())
+}
+
+async fn connect(node: &Node, credentials: &Credentials) -> Result<Client, Error> {
+    Client::connect(&[node.addr().to_owned()], credentials.clone()).await
+}
+
+/// All keys with their metadata.
+pub async fn all(client: &Client) -> BTreeMap<Bytes, KeyValue> {
+    let request = RangeRequest { range: KeyRange::all(), ..RangeRequest::default() };
+    let mut stream = client.range_stream(request).await.unwrap();
+    let mut found = BTreeMap::new();
+    while let Some(chunk) = stream.next().await.unwrap() {
+        found.extend(chunk.response.kvs.into_iter().map(|kv| (kv.key.clone(), kv)));
+    }
+    found
+}
+
+/// The keys at revision `to`, computed from the events of all revisions.
+pub async fn replayed(client: &Client, to: Revision) -> BTreeMap<Bytes, KeyValue> {
+    let request = WatchRequest { range: KeyRange::all(), start_revision: 1, ..WatchRequest::default() };
+    let mut watch = client.watch(request).await.unwrap();
+    let (mut keys, mut at) = (BTreeMap::new(), 1);
+    while at < to {
+        let changes = match watch.next().await.unwrap().unwrap() {
+            WatchBatch::Changes(changes) => changes,
+            WatchBatch::Part(change) => vec![change],
+            other => panic!("{other:?}"),
+        };
+        for change in changes.into_iter().filter(|change| change.revision <= to) {
+            at = change.revision;
+            for event in change.events {
+                match event.kind {
+                    EventKind::Put => keys.insert(event.kv.key.clone(), event.kv),
+                    EventKind::Delete => keys.remove(&event.kv.key),
+                };
+            }
+        }
+    }
+    keys
+}
+
+/// Writes and deletes keys until `stop` is set.
+pub fn writer(client: Client, number: u64, stop: Arc<AtomicBool>) -> tokio::task::JoinHandle<u64> {
+    tokio::spawn(async move {
+        let mut done = 0u64;
+        while !stop.load(Ordering::Relaxed) {
+            let key = format!("{number}/{}", done * 7919 % 61);
+            if done % 5 == 4 {
+                let range = KeyRange::key(key);
+                client.delete_with(DeleteRequest { range, prev_kv: false }).await.unwrap();
+            } else {
+                let text = format!("{done} ").repeat(usize::try_from(done % 40).unwrap());
+                client.put_with(put(&key, &text)).await.unwrap();
+            }
+            done += 1;
+        }
+        done
+    })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_backup_under_load_is_consistent() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
+    let stop = Arc::new(AtomicBool::new(false));
+    let writers: Vec<_> =
+        (0..3u64).map(|number| writer(nodes[number as usize].client(), number, stop.clone())).collect();
+    let asking = issued(&nodes[1], "backup", IssuedFor::Administrator).await;
+    let mut made = Vec::new();
+    // Backups through members in this process, and one over QUIC.
+    for (at, node) in nodes.iter().enumerate() {
+        let before = nodes[0].client().put_with(put("mark", &at.to_string())).await.unwrap().0.revision;
+        let file = dir.path().join(format!("{at}.backup"));
+        let near = if at == 1 { connect(node, &asking).await.unwrap() } else { node.client() };
+        let summary = near.backup(&file, None, false).await.unwrap();
+        assert!(summary.info.revision >= before, "it contains all acknowledged writes");
+        assert_eq!(verify_backup(&file, None).unwrap(), summary);
+        made.push((file, summary));
+    }
+    stop.store(true, Ordering::Relaxed);
+    for writer in writers {
+        assert!(writer.await.unwrap() > 0);
+    }
+    for (at, (file, summary)) in made.into_iter().enumerate() {
+        let expect = replayed(&nodes[0].client(), summary.info.revision).await;
+        let place = config(dir.path(), &format!("new-{at}"));
+        let restored = restore_backup(place.clone(), &file, &plan(None)).await.unwrap();
+        assert_eq!(restored.revision, summary.info.revision + 1_000_000_000);
+        assert!(restored.cluster != nodes[0].cluster() && !restored.kept_root);
+        let node = open(&place.data_dir).await;
+        assert_eq!((node.id(), node.cluster()), (restored.node, restored.cluster));
+        let found = all(&node.client()).await;
+        assert_eq!(found, expect);
+        let (header, _) = node.client().put_with(put("after", "it")).await.unwrap();
+        assert_eq!(header.revision, restored.revision + 1, "higher than all revisions of the old cluster");
+        assert!(header.term > 1 << 20, "the term is a fencing token too");
+        // Watches that start at an earlier revision are told that it was compacted.
+        for start_revision in [1, summary.info.revision, restored.revision - 1] {
+            let request = WatchRequest { range: KeyRange::all(), start_revision, ..WatchRequest::default() };
+            let mut watch = node.client().watch(request).await.unwrap();
+            let batch = watch.next().await.unwrap().unwrap();
+            assert_eq!(batch, WatchBatch::Compacted(restored.revision), "from {start_revision}");
+        }
+        node.shutdown().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_encrypted_backup_keeps_the_root_and_known_clients() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = cluster(dir.path(), &["a", "b"]).await;
+    let (kept, removed, late) = (
+        issued(&nodes[0], "kept", IssuedFor::Anyone).await,
+        issued(&nodes[0], "removed", IssuedFor::Anyone).await,
+        issued(&nodes[0], "late", IssuedFor::Anyone).await,
+    );
+    let own = nodes[0].client();
+    let token = own.join_token(Role::Manager).await.unwrap();
+    let id = |credentials: &Credentials| credentials.identity().unwrap().node;
+    own.node_remove(id(&removed)).await.unwrap();
+    own.put_with(put("k", "v")).await.unwrap();
+    let (file, key) = (dir.path().join("backup"), BackupKey::generate());
+    // A client needs an administrator's certificate for a backup, with or without the keys.
+    let asking = connect(&nodes[0], &kept).await.unwrap();
+    for key in [Some(&key), None] {
+        let refused = asking.backup(&file, key, false).await.unwrap_err();
+        assert!(matches!(refused, StartError::Rejected(_)), "{refused}");
+    }
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 2, "no partial file is left");
+    let summary = own.backup(&file, Some(&key), false).await.unwrap();
+    assert!(summary.encrypted && summary.info.keys);
+    let unknown = issued(&nodes[0], "unknown", IssuedFor::Anyone).await;
+    let old_member = crate::credentials_of(nodes[1].data_dir()).unwrap().0;
+
+    let place = config(dir.path(), "new");
+    let wrong = restore_backup(place.clone(), &file, &plan(Some(&BackupKey::generate()))).await.unwrap_err();
+    assert!(wrong.to_string().contains("another key"), "{wrong}");
+    let without = plan(Some(&key)).without(vec![id(&late)]);
+    let restored = restore_backup(place.clone(), &file, &without).await.unwrap();
+    assert!(restored.kept_root && !restored.locked);
+    // The old cluster is still running. Neither cluster admits members of the other.
+    let node = open(&place.data_dir).await;
+    let again = connect(&node, &kept).await.unwrap();
+    assert_eq!(value(&again, "k").await.as_deref(), Some("v"));
+    again.put_with(put("k", "w")).await.unwrap();
+    for (who, credentials) in
+        [("removed", &removed), ("late", &late), ("unknown", &unknown), ("member", &old_member)]
+    {
+        let found = match connect(&node, credentials).await {
+            Ok(own) => own.get("k").await.map(drop),
+            Err(error) => Err(error),
+        };
+        assert!(matches!(found, Err(Error::Rejected(_))), "{who}: {found:?}");
+    }
+    assert_eq!(value(&nodes[0].client(), "k").await.as_deref(), Some("v"), "the old cluster is unchanged");
+    // Tokens of the old cluster are not valid.
+    let endpoints = [node.addr().to_owned()];
+    let joiner = config(dir.path(), "joiner");
+    assert!(Node::join(joiner.clone(), &token, &endpoints).await.is_err());
+    let token = node.client().join_token(Role::Manager).await.unwrap();
+    let second = Node::join(joiner, &token, &endpoints).await.unwrap();
+    eventually("the new member has the state", || async {
+        (second.client().get("k").await.ok().flatten()?.value == "w").then_some(())
+    })
+    .await;
+    // A client of the old cluster also accepts the new member.
+    assert_eq!(value(&connect(&second, &kept).await.unwrap(), "k").await.as_deref(), Some("w"));
+    // A certificate of the old cluster can be renewed. The new one belongs to the new cluster.
+    let files = dir.path().join("files");
+    fs::create_dir(&files).unwrap();
+    crate::write_credentials(&files, &kept).unwrap();
+    crate::renew_once(&endpoints, &files).await.unwrap();
+    let renewed = crate::read_credentials_in(&files).unwrap();
+    let (old, new) = (kept.identity().unwrap(), renewed.identity().unwrap());
+    assert_eq!((new.cluster, new.node), (restored.cluster, old.node));
+    connect(&second, &renewed).await.unwrap();
+    for node in nodes.drain(..).chain([second, node]) {
+        let _ = node.shutdown().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn damaged_backups_are_rejected_and_existing_data_is_kept() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    for number in 0..40 {
+        nodes[0].client().put_with(put(&format!("k{number}"), &"x".repeat(2000))).await.unwrap();
+    }
+    let file = dir.path().join("backup");
+    let client = nodes[0].client();
+    client.backup(&file, None, false).await.unwrap();
+    let mode = std::os::unix::fs::PermissionsExt::mode(&fs::metadata(&file).unwrap().permissions());
+    assert_eq!(mode & 0o777, 0o600);
+    let there = client.backup(&file, None, false).await.unwrap_err().to_string();
+    assert!(there.contains("--force"), "{there}");
+    client.backup(&file, None, true).await.unwrap();
+    let whole = fs::read(&file).unwrap();
+    let bent = dir.path().join("bent");
+    for at in [40, whole.len() / 3, whole.len() - 1] {
+        let mut bytes = whole.clone();
+        bytes[at] ^= 16;
+        for bytes in [&bytes[..], &whole[..at]] {
+            fs::write(&bent, bytes).unwrap();
+            let found = verify_backup(&bent, None).unwrap_err();
+            assert!(
+                matches!(&found, StartError::Storage(failed) if failed.why.contains("at byte")),
+                "{found}"
+            );
+            let place = config(dir.path(), "new");
+            let refused = restore_backup(place.clone(), &bent, &plan(None)).await.unwrap_err();
+            assert_eq!(refused.to_string(), found.to_string());
+            let left: Vec<_> =
+                fs::read_dir(&place.data_dir).unwrap().map(|it| it.unwrap().file_name()).collect();
+            assert_eq!(left, ["lock"]);
+        }
+    }
+    // A directory that contains a member is never overwritten.
+    let taken = restore_backup(config(dir.path(), "a"), &file, &plan(None)).await.unwrap_err().to_string();
+    assert!(taken.contains("another process uses it"), "{taken}");
+    let place = config(dir.path(), "new");
+    restore_backup(place.clone(), &file, &plan(None)).await.unwrap();
+    let taken = restore_backup(place, &file, &plan(None)).await.unwrap_err().to_string();
+    assert!(taken.contains("holds member"), "{taken}");
+    let raise = plan(None).raise(0);
+    let refused = restore_backup(config(dir.path(), "other"), &file, &raise).await.unwrap_err().to_string();
+    assert!(refused.contains("revision increase"), "{refused}");
+}
+
+/// Users and passwords are restored only if the secrets can be decrypted. A locked cluster stays
+/// locked.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_locked_cluster_stays_locked_and_users_keep_their_passwords() {
+    use crate::{AuthChange, UnlockMode, hash_password};
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let client = nodes[0].client();
+    let hash = hash_password("secret").unwrap();
+    for (name, role) in [("root", "root")] {
+        let add = AuthChange::UserAdd { name: name.into(), password: Some(hash.clone().into()) };
+        client.auth_change(add).await.unwrap();
+        let _ = client.auth_change(AuthChange::RoleAdd { role: role.into() }).await;
+        client.auth_change(AuthChange::UserGrant { name: name.into(), role: role.into() }).await.unwrap();
+    }
+    client.auth_change(AuthChange::enable()).await.unwrap();
+    let (_, old_token) = client.authenticate("root", "secret").await.unwrap();
+    let unlock = client.autolock(true).await.unwrap().key.unwrap();
+    let unlock: crate::UnlockKey = unlock.0.parse().unwrap();
+    eventually("the keys are replaced", || async {
+        let status = client.lock_status().await.ok()?;
+        (status.settled && status.locked).then_some(())
+    })
+    .await;
+    let key = BackupKey::generate();
+    let files = [dir.path().join("encrypted"), dir.path().join("plain")];
+    client.backup(&files[0], Some(&key), false).await.unwrap();
+    client.backup(&files[1], None, false).await.unwrap();
+    for (file, key) in [(&files[0], Some(&key)), (&files[1], None)] {
+        let place = config(dir.path(), if key.is_some() { "locked" } else { "open" });
+        let restored = restore_backup(place.clone(), file, &plan(key)).await.unwrap();
+        assert_eq!((restored.locked, restored.kept_root), (key.is_some(), key.is_some()));
+        if key.is_some() {
+            let locked = Node::open(&place.data_dir, Overrides::default(), tuning()).await;
+            assert!(matches!(locked, Err(StartError::Locked { .. })));
+        }
+        let overrides = Overrides::default().unlocking(UnlockMode::Key(unlock.clone()));
+        let node = Node::open(&place.data_dir, overrides, tuning()).await.unwrap();
+        let client = node.client();
+        eventually("the member leads", || async { client.put_with(put("k", "v")).await.ok() }).await;
+        assert_eq!(client.authenticate("root", "secret").await.is_ok(), key.is_some());
+        let local = node.local();
+        let asked = local.caller(Some(&old_token), None);
+        let acting = asked.map(|caller| local.clone().acting_as(caller));
+        let found = match acting {
+            Ok(acting) => acting.get("k").await.map(drop),
+            Err(error) => Err(error),
+        };
+        assert!(matches!(found, Err(Error::Rejected(_))), "a token of the old cluster: {found:?}");
+        node.shutdown().await.unwrap();
+    }
+    tokio::time::timeout(Duration::from_secs(30), nodes.into_iter().next().unwrap().shutdown())
+        .await
+        .unwrap()
+        .unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn incremental_backups_restore_every_revision() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let client = nodes[0].client();
+    let at = |name: &str| dir.path().join(name);
+    let stop = Arc::new(AtomicBool::new(false));
+    let writers: Vec<_> = (0..2).map(|number| writer(client.clone(), number, stop.clone())).collect();
+    let key = BackupKey::generate();
+    // The first backup must not be empty.
+    client.put_with(put("mark", "0")).await.unwrap();
+    let full = client.backup(&at("full"), Some(&key), false).await.unwrap();
+    let mut files = vec![at("full")];
+    for number in 1..4 {
+        client.put_with(put("mark", &number.to_string())).await.unwrap();
+        let file = at(&format!("part-{number}"));
+        let made = client.backup_since(files.last().unwrap(), &file, Some(&key), false).await.unwrap();
+        let before = verify_backup(files.last().unwrap(), Some(&key)).unwrap();
+        assert_eq!(
+            (made.info.since, verify_backup(&file, Some(&key)).unwrap()),
+            (before.info.revision, made)
+        );
+        files.push(file);
+    }
+    stop.store(true, Ordering::Relaxed);
+    for writer in writers {
+        writer.await.unwrap();
+    }
+    let last = verify_backup(&files[3], Some(&key)).unwrap().info.revision;
+    let middle = (full.info.revision + last) / 2;
+    let changes = files[1..].to_vec();
+    for (name, to, expect) in [
+        ("end", RestoreTo::End, last),
+        ("middle", RestoreTo::Revision(middle), middle),
+        ("base", RestoreTo::Revision(full.info.revision), full.info.revision),
+        ("late", RestoreTo::Time(SystemTime::now() + Duration::from_secs(3600)), last),
+    ] {
+        let place = config(dir.path(), name);
+        let plan = plan(Some(&key)).changes(changes.iter().map(Into::into).collect()).to(to);
+        let restored = restore_backup(place.clone(), &files[0], &plan).await.unwrap();
+        assert_eq!((restored.from, restored.revision), (expect, expect + 1_000_000_000), "{name}");
+        let node = open(&place.data_dir).await;
+        assert_eq!(all(&node.client()).await, replayed(&client, expect).await, "{name}");
+        node.shutdown().await.unwrap();
+    }
+    // Gaps, wrong order, foreign files, and revisions outside the backup.
+    let other = config(dir.path(), "other");
+    for (changes, to, part) in [
+        (vec![files[2].clone()], RestoreTo::End, "is missing"),
+        (vec![files[0].clone()], RestoreTo::End, "full backup"),
+        (changes.clone(), RestoreTo::Revision(last + 1), "end at revision"),
+        (changes.clone(), RestoreTo::Revision(1), "newer than"),
+        (changes.clone(), RestoreTo::Time(SystemTime::UNIX_EPOCH), "newer than"),
+    ] {
+        let plan = plan(Some(&key)).changes(changes.iter().map(Into::into).collect()).to(to);
+        let refused = restore_backup(other.clone(), &files[0], &plan).await.unwrap_err().to_string();
+        assert!(refused.contains(part), "{refused}");
+    }
+    let refused = restore_backup(other.clone(), &files[1], &plan(Some(&key))).await.unwrap_err().to_string();
+    assert!(refused.contains("start with a full backup"), "{refused}");
+    let mut bent = fs::read(&files[2]).unwrap();
+    let middle = bent.len() / 2;
+    bent[middle] ^= 4;
+    fs::write(at("bent"), bent).unwrap();
+    let changes = [files[1].clone(), at("bent")];
+    let refused =
+        restore_backup(other, &files[0], &plan(Some(&key)).changes(changes.iter().map(Into::into).collect()))
+            .await
+            .unwrap_err();
+    assert!(refused.to_string().contains("damaged"), "{refused}");
+    // Changes that have been compacted are no longer available.
+    client.compact(last, true).await.unwrap();
+    let refused =
+        client.backup_since(&files[0], &at("compacted"), Some(&key), false).await.unwrap_err().to_string();
+    assert!(refused.contains("full backup"), "{refused}");
+    assert!(!at("compacted").exists() && !at("compacted.part").exists());
+    nodes.into_iter().next().unwrap().shutdown().await.unwrap();
+}

@@ -1,0 +1,286 @@
+//! A client with automatic renewal survives root rotations, restarts and the expiry of its
+//! certificate. No call fails, and no event is lost or duplicated.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use raft_kv_types::CaRequest;
+use tokio::task::JoinHandle;
+
+use super::permissions::issued;
+use super::support::{cluster, config, eventually, put, tuning};
+use crate::{
+    Client, Credentials, Error, IssuedFor, KeyRange, Node, NodeKey, WatchBatch, WatchRequest,
+    read_credentials_in, renew_once, write_credentials,
+};
+
+/// Creates a client certificate in its own directory.
+async fn client(node: &Node, dir: &Path, name: &str) -> PathBuf {
+    let dir = dir.join(name);
+    std::fs::create_dir(&dir).unwrap();
+    write_credentials(&dir, &issued(node, name, IssuedFor::Anyone).await).unwrap();
+    dir
+}
+
+fn addresses(nodes: &[Node]) -> Vec<String> {
+    nodes.iter().map(|node| node.addr().to_owned()).collect()
+}
+
+async fn rotated(client: &Client, deadline: u64, stolen: bool) {
+    let old = client.ca_status().await.unwrap();
+    client.trust(CaRequest::Rotate { new: None, deadline, stolen }).await.unwrap();
+    eventually("the rotation completes", || async {
+        let now = client.ca_status().await.ok()?;
+        (now.rotation.is_none() && now.digests != old.digests).then_some(())
+    })
+    .await;
+}
+
+/// Writers and watchers that use one client. Each write has a unique number.
+struct Load {
+    end: Arc<AtomicBool>,
+    written: Arc<AtomicU64>,
+    writers: Vec<JoinHandle<Result<u64, Error>>>,
+    watchers: Vec<JoinHandle<Result<Vec<String>, Error>>>,
+}
+
+impl Load {
+    async fn start(client: &Client, writers: usize, watchers: usize) -> Self {
+        let (end, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+        let mut watching = Vec::new();
+        for _ in 0..watchers {
+            let range = KeyRange::prefix("load/");
+            let mut watch = client.watch(WatchRequest { range, ..WatchRequest::default() }).await.unwrap();
+            watching.push(tokio::spawn(async move {
+                let mut seen = Vec::new();
+                while let Some(batch) = watch.next().await? {
+                    let WatchBatch::Changes(changes) = batch else { continue };
+                    for event in changes.iter().flat_map(|change| &change.events) {
+                        if event.kv.key == "load/end" {
+                            return Ok(seen);
+                        }
+                        seen.push(String::from_utf8(event.kv.value.to_vec()).unwrap());
+                    }
+                }
+                Ok(seen)
+            }));
+        }
+        let write = |number: usize| {
+            let (client, end, written) = (client.clone(), end.clone(), written.clone());
+            tokio::spawn(async move {
+                let mut done = 0;
+                while !end.load(Ordering::Relaxed) {
+                    client.put_with(put("load/n", &format!("{number} {done}"))).await?;
+                    done += 1;
+                    written.fetch_add(1, Ordering::Relaxed);
+                    tokio::time::sleep(Duration::from_millis(5)).await;
+                }
+                Ok(done)
+            })
+        };
+        let writers = (0..writers).map(write).collect();
+        Self { end: end.clone(), written: written.clone(), writers, watchers: watching }
+    }
+
+    /// Waits for `writes` more writes, or until one fails.
+    async fn go_on(&self, writes: u64) {
+        let until = self.written.load(Ordering::Relaxed) + writes;
+        eventually("writes continue", || async {
+            let failed = self.writers.iter().any(JoinHandle::is_finished);
+            (failed || self.written.load(Ordering::Relaxed) >= until).then_some(())
+        })
+        .await;
+    }
+
+    /// Stops the load and returns the first problem.
+    async fn stop(self, own: &Client) -> Result<(), String> {
+        self.end.store(true, Ordering::Relaxed);
+        let mut written = Vec::new();
+        for (number, writer) in self.writers.into_iter().enumerate() {
+            let done = writer.await.unwrap().map_err(|error| format!("a write: {error}"))?;
+            written.extend((0..done).map(|at| format!("{number} {at}")));
+        }
+        written.sort();
+        own.put_with(put("load/end", "")).await.map_err(|error| error.to_string())?;
+        for watcher in self.watchers {
+            let mut seen = watcher.await.unwrap().map_err(|error| format!("a watch: {error}"))?;
+            seen.sort();
+            if seen != written {
+                return Err(format!("{} events of {} writes", seen.len(), written.len()));
+            }
+        }
+        if written.is_empty() { Err("nothing was written".into()) } else { Ok(()) }
+    }
+}
+
+async fn through_rotations(
+    names: &[&str],
+    rotations: u64,
+    deadline: u64,
+    stolen: bool,
+) -> Result<(), String> {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), names).await;
+    let files = client(&nodes[0], dir.path(), "kept").await;
+    let client = Client::connect_renewing(&addresses(&nodes), &files).await.unwrap();
+    let load = Load::start(&client, 3, 5).await;
+    for _ in 0..rotations {
+        rotated(&nodes[0].client(), deadline, stolen).await;
+    }
+    // Connections that use the old root are closed a moment later.
+    load.go_on(400).await;
+    let own = nodes[0].client();
+    let result = load.stop(&own).await;
+    let renewals = client.renewals().unwrap().borrow().clone();
+    if result.is_ok() {
+        assert!(renewals.renewed >= rotations, "{renewals:?}");
+        // The files contain valid credentials.
+        let again = Client::connect(&addresses(&nodes), read_credentials_in(&files).unwrap()).await.unwrap();
+        again.put_with(put("k", "v")).await.unwrap();
+    }
+    drop(client);
+    for node in nodes {
+        node.shutdown().await.unwrap();
+    }
+    result
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_renewing_client_survives_root_rotations() {
+    through_rotations(&["a", "b", "c"], 3, 60, false).await.unwrap();
+}
+
+/// Regression test. Processes that shared a certificate replaced the newest one with an old one, or
+/// got several for the same key, of which the cluster had not seen the last. The rotation then
+/// waited for its deadline and excluded them. Found by the `trust` suite of jepsen.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn clients_that_share_a_certificate_all_get_the_new_root() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
+    let files = client(&nodes[0], dir.path(), "kept").await;
+    let mut programs = Vec::new();
+    for _ in 0..12 {
+        programs.push(Client::connect_renewing(&addresses(&nodes), &files).await.unwrap());
+    }
+    for _ in 0..3 {
+        rotated(&nodes[0].client(), 60, false).await;
+    }
+    // The cluster has seen one of the clients with the newest root. The connections of the others
+    // may be closed during their first call.
+    for program in &programs {
+        eventually("the client is admitted", || async { program.put_with(put("k", "v")).await.ok() }).await;
+    }
+    drop(programs);
+    for node in nodes {
+        node.shutdown().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_watch_continues_on_another_member() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
+    let files = client(&nodes[0], dir.path(), "kept").await;
+    // The client is connected to the first endpoint.
+    let client = Client::connect_renewing(&addresses(&nodes), &files).await.unwrap();
+    let watching = Load::start(&client, 0, 5).await;
+    let load = Load::start(&nodes[1].client(), 2, 0).await;
+    tokio::time::timeout(Duration::from_secs(30), nodes.remove(0).shutdown()).await.unwrap().unwrap();
+    eventually("writes continue", || async { nodes[0].client().put_with(put("other", "v")).await.ok() })
+        .await;
+    let both =
+        Load { end: load.end, written: load.written, writers: load.writers, watchers: watching.watchers };
+    both.stop(&nodes[0].client()).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_certificate_is_renewed_in_time() {
+    let dir = tempfile::tempdir().unwrap();
+    let tuning = tuning().leaf_validity(Duration::from_secs(6));
+    let node = Node::create(config(dir.path(), "a").tuning(tuning)).await.unwrap();
+    let files = client(&node, dir.path(), "kept").await;
+    let client = Client::connect_renewing(&[node.addr().to_owned()], &files).await.unwrap();
+    let load = Load::start(&client, 1, 1).await;
+    let mut renewals = client.renewals().unwrap();
+    let done = tokio::time::timeout(Duration::from_secs(30), renewals.wait_for(|now| now.renewed >= 2));
+    done.await.expect("the certificate is renewed in time").unwrap();
+    load.stop(&node.client()).await.unwrap();
+    node.shutdown().await.unwrap();
+}
+
+/// Whether a certificate that is not the node's newest can be renewed. A certificate issued with a
+/// stolen root key would be in the same situation.
+async fn an_older_certificate_is_renewed() -> bool {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let files = client(&nodes[0], dir.path(), "kept").await;
+    let old = read_credentials_in(&files).unwrap();
+    renew_once(&addresses(&nodes), &files).await.unwrap();
+    let thief = dir.path().join("thief");
+    std::fs::create_dir(&thief).unwrap();
+    write_credentials(&thief, &old).unwrap();
+    let renewed = renew_once(&addresses(&nodes), &thief).await;
+    // The owner of the newest certificate can still renew it.
+    if renewed.is_err() {
+        renew_once(&addresses(&nodes), &files).await.unwrap();
+        let status = nodes[0].client().ca_status().await.unwrap();
+        let record = status.nodes.iter().find(|node| node.name == "kept").unwrap();
+        assert_eq!(record.error, "", "the last renewal succeeded");
+    }
+    renewed.is_ok()
+}
+
+#[tokio::test]
+async fn a_certificate_that_is_not_the_newest_is_not_renewed() {
+    assert!(!an_older_certificate_is_renewed().await);
+}
+
+/// If the response of a renewal is lost, the request is repeated with the same key and the old
+/// certificate.
+#[tokio::test]
+async fn a_renewal_can_be_repeated_after_a_lost_response() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let files = client(&nodes[0], dir.path(), "kept").await;
+    let old = read_credentials_in(&files).unwrap();
+    let key = NodeKey::generate();
+    let pem = Credentials { key: key.der().to_vec(), ..Default::default() }.to_pem().key;
+    std::fs::write(files.join("next-key.pem"), pem).unwrap();
+    let client = Client::connect(&addresses(&nodes), old).await.unwrap();
+    let lost = client.trust(CaRequest::Renew { request: key.request().into() }).await;
+    lost.unwrap();
+    renew_once(&addresses(&nodes), &files).await.unwrap();
+    assert_eq!(read_credentials_in(&files).unwrap().key, key.der());
+    assert!(!files.join("next-key.pem").exists());
+}
+
+mod mutations {
+    use super::*;
+    use crate::mutation::{self, Mutation, with};
+
+    /// Runs the test on a single thread, so that the mutation affects the client and the server.
+    fn run<R>(bug: Mutation, test: impl Future<Output = R>) -> R {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        with(Some(bug), || runtime.block_on(test))
+    }
+
+    #[test]
+    fn keeping_the_old_certificate_is_detected() {
+        // Only after a theft, old certificates are rejected at once.
+        let result = run(mutation::KeepOldCredentials, through_rotations(&["a"], 1, 3, true));
+        assert!(result.is_err(), "the test above would not detect it");
+    }
+
+    #[test]
+    fn a_watch_that_repeats_its_last_event_is_detected() {
+        let result = run(mutation::RepeatLastEvent, through_rotations(&["a"], 1, 60, false));
+        assert!(result.is_err(), "the test above would not detect it");
+    }
+
+    #[test]
+    fn renewing_any_certificate_is_detected() {
+        assert!(run(mutation::RenewAnyKey, an_older_certificate_is_renewed()));
+    }
+}

@@ -1,0 +1,461 @@
+//! Members that are started with a cluster token and the same list of addresses, and members that
+//! replace others.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use raft_kv_formats::messages::{JoinRequest, Request, Response, ServiceResult, WaitingMember};
+use raft_kv_net::MemberConnection;
+use raft_kv_net::pki::TokenClaim;
+use raft_kv_types::codec::Wire;
+use test_kit::free_addr;
+
+use super::support::{cluster, config, eventually, logs, put, retried, tuning, value, voters};
+use crate::{
+    Client, ClusterToken, Config, Credentials, Error, FreeSpace, Node, NodeId, NodeKey, Rejection,
+    RestorePlan, Role, StartError, credentials_of, enroll, holds_member, readmit, restore_backup,
+};
+
+/// The configurations of members that form a cluster.
+fn configs(dir: &Path, names: &[&str]) -> Vec<Config> {
+    logs();
+    let token = ClusterToken::generate().to_string();
+    let configs: Vec<Config> = names.iter().map(|name| config(dir, name)).collect();
+    let endpoints: Vec<String> = configs.iter().map(|config| config.listen_addr.to_string()).collect();
+    configs.into_iter().map(|config| config.join(token.clone(), endpoints.clone())).collect()
+}
+
+/// Starts a member as soon as its address is free.
+async fn started(config: &Config) -> Node {
+    retried(|| async {
+        let started = Node::start(config.clone()).await;
+        assert!(
+            started.as_ref().err().is_none_or(|error| error.to_string().contains("in use")),
+            "{started:?}"
+        );
+        started
+    })
+    .await
+}
+
+async fn have_joined(nodes: &[&Node]) {
+    let client = nodes[0].client();
+    eventually("all members vote", || async { (voters(&client).await == nodes.len()).then_some(()) }).await;
+    let ids: BTreeSet<NodeId> = nodes.iter().map(|node| node.id()).collect();
+    let (_, members) = client.members().await.unwrap();
+    assert_eq!(members.iter().map(|member| member.record.id).collect::<BTreeSet<_>>(), ids);
+    assert!(nodes.iter().all(|node| node.cluster() == nodes[0].cluster()));
+}
+
+async fn end<const N: usize>(nodes: [Node; N]) {
+    for node in nodes {
+        node.shutdown().await.unwrap();
+    }
+}
+
+/// Waits until a member listens at the address of `config`.
+async fn listens(config: &Config) {
+    let addr = config.listen_addr.to_string();
+    eventually("the member listens", || async { MemberConnection::unverified(&addr).await.ok() }).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_form_one_cluster_in_any_start_order() {
+    for order in [[0, 1, 2], [2, 1, 0]] {
+        let dir = tempfile::tempdir().unwrap();
+        let configs = configs(dir.path(), &["a", "b", "c"]);
+        let start = |number: usize| {
+            let (earlier, own) = (&order[..number], &configs[order[number]]);
+            let configs = &configs;
+            async move {
+                for member in earlier {
+                    listens(&configs[*member]).await;
+                }
+                started(own).await
+            }
+        };
+        let (one, two, three) = tokio::join!(start(0), start(1), start(2));
+        have_joined(&[&one, &two, &three]).await;
+        let tokens = one.client().tokens().await.unwrap();
+        assert_eq!((tokens.len(), tokens[0].0.as_str(), tokens[0].1.expires), (1, "cluster", None));
+        end([one, two, three]).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_member_returns_with_an_empty_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let configs = configs(dir.path(), &["a", "b", "c"]);
+    let (a, b, c) = tokio::join!(started(&configs[0]), started(&configs[1]), started(&configs[2]));
+    have_joined(&[&a, &b, &c]).await;
+    a.client().put_with(put("k", "v")).await.unwrap();
+    let old = a.id();
+    a.shutdown().await.unwrap();
+    fs::remove_dir_all(&configs[0].data_dir).unwrap();
+
+    let a = started(&configs[0]).await;
+    assert_ne!(a.id(), old);
+    have_joined(&[&a, &b, &c]).await;
+    assert_eq!(value(&a.client(), "k").await.as_deref(), Some("v"));
+    end([a, b, c]).await;
+}
+
+/// Tells the first member of the list that the one at `position` has no data.
+async fn announce(config: &Config, position: u64, endpoints: &[String]) -> Result<Response, Error> {
+    let first = config.listen_addr.to_string();
+    announce_on(&MemberConnection::unverified(&first).await?, config, position, endpoints).await
+}
+
+async fn announce_on(
+    connection: &MemberConnection,
+    config: &Config,
+    position: u64,
+    endpoints: &[String],
+) -> Result<Response, Error> {
+    let secret = config.join.as_ref().unwrap().0.0.parse::<ClusterToken>().unwrap().secret();
+    let session = connection.session_id();
+    let endpoints = secret.prove(TokenClaim::Endpoints(endpoints), &session);
+    let proof = secret.prove(TokenClaim::Node, &session);
+    let request = Request::FindCluster { proof, new_member: Some(WaitingMember { endpoints, position }) };
+    let answered = connection.call(request.to_bytes()).await?;
+    Ok(ServiceResult::from_bytes(answered).unwrap()?.1)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_member_creates_no_cluster_without_the_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let configs = configs(dir.path(), &["a", "b", "c"]);
+    let (first, list) = (&configs[0], configs[0].join.clone().unwrap().1);
+    let other_list: Vec<String> = list.iter().rev().cloned().collect();
+    let mut starting = pin!(Node::start(first.clone()));
+    let announced = async {
+        listens(first).await;
+        for _ in 0..3 {
+            let same = announce(first, 1, &list).await;
+            assert_eq!(same, Ok(Response::NoCluster { same_endpoints: true }));
+            let other = announce(first, 2, &other_list).await;
+            assert_eq!(other, Ok(Response::NoCluster { same_endpoints: false }));
+        }
+        assert!(!holds_member(&first.data_dir), "the third member may have data");
+        // That was the only obstacle. The member may close the connection before its response arrives.
+        let _ = announce(first, 2, &list).await;
+        eventually("the cluster is created", || async { holds_member(&first.data_dir).then_some(()) }).await;
+    };
+    tokio::select! {
+        started = &mut starting => panic!("it must not serve clients alone: {started:?}"),
+        () = announced => {}
+    }
+
+    // If the first member lost its disk now, or another process had its address, the others could form
+    // another cluster. So this one accepts no changes yet, not even with its own certificate.
+    let write = async {
+        let (credentials, addr) = credentials_of(&first.data_dir).unwrap();
+        let connect =
+            || async { Client::connect(std::slice::from_ref(&addr), credentials.clone()).await.ok() };
+        let client = eventually("the first member listens", connect).await;
+        while client.put("k", "v").await.is_err() {}
+    };
+    let mut write = pin!(write);
+    let second = async {
+        let b = started(&configs[1]).await;
+        eventually("it votes", || async { (voters(&b.client()).await == 2).then_some(()) }).await;
+        b
+    };
+    let b = tokio::select! {
+        started = &mut starting => panic!("two of three members are not enough: {started:?}"),
+        () = &mut write => panic!("a write was acknowledged before all members vote"),
+        b = second => b,
+    };
+    let (a, (), c) = tokio::join!(starting, write, started(&configs[2]));
+    let a = a.unwrap();
+    have_joined(&[&a, &b, &c]).await;
+    assert_eq!(value(&c.client(), "k").await.as_deref(), Some("v"));
+    end([a, b, c]).await;
+}
+
+/// Regression test: it took the members that wait for it for ones that reject its certificate.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_first_member_stops_just_after_it_created_the_cluster() {
+    let dir = tempfile::tempdir().unwrap();
+    let configs = configs(dir.path(), &["a", "b", "c"]);
+    let (first, list) = (&configs[0], configs[0].join.clone().unwrap().1);
+    let created = async {
+        listens(first).await;
+        for position in [1, 2] {
+            // The member may close the connection before its response arrives.
+            let _ = announce(first, position, &list).await;
+        }
+        eventually("the cluster is created", || async { holds_member(&first.data_dir).then_some(()) }).await;
+    };
+    tokio::select! {
+        started = Node::start(first.clone()) => panic!("it must not serve clients alone: {started:?}"),
+        () = created => {}
+    }
+    let again = retried(|| Node::start(first.clone()));
+    let (a, b, c) = tokio::join!(again, started(&configs[1]), started(&configs[2]));
+    have_joined(&[&a, &b, &c]).await;
+    end([a, b, c]).await;
+}
+
+/// Regression test: such members waited forever for the data of the old cluster.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_without_data_leave_a_cluster_that_no_longer_exists() {
+    let dir = tempfile::tempdir().unwrap();
+    let configs = configs(dir.path(), &["a", "b", "c"]);
+    let (first, list) = (&configs[0], configs[0].join.clone().unwrap().1);
+    let joined = async {
+        listens(first).await;
+        for position in [1, 2] {
+            // The member may close the connection before its response arrives.
+            let _ = announce(first, position, &list).await;
+        }
+        // Its disk has no space for the data.
+        let full = tuning().free_space(FreeSpace::Custom(Arc::new(|| 0u64)));
+        started(&configs[1].clone().tuning(full)).await
+    };
+    let b = tokio::select! {
+        started = Node::start(first.clone()) => panic!("it must not serve clients alone: {started:?}"),
+        b = joined => b,
+    };
+    let mut empty = first.clone();
+    empty.data_dir = dir.path().join("empty");
+    let again = async {
+        b.stopped().await;
+        assert!(b.leave_lost_cluster().await.unwrap());
+        started(&configs[1]).await
+    };
+    let (a, b, c) = tokio::join!(started(&empty), again, started(&configs[2]));
+    have_joined(&[&a, &b, &c]).await;
+    end([a, b, c]).await;
+}
+
+/// Regression test: members whose first certificates were not valid, because a clock was wrong, could not
+/// get others until they voted.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_of_a_new_cluster_get_other_certificates() {
+    let dir = tempfile::tempdir().unwrap();
+    let configs = configs(dir.path(), &["a", "b", "c"]);
+    let (first, (token, list)) = (&configs[0], configs[0].join.clone().unwrap());
+    let (key, secret) = (NodeKey::generate(), token.0.parse::<ClusterToken>().unwrap().secret());
+    let join = || async {
+        let connection = MemberConnection::unverified(&list[0]).await.ok()?;
+        announce_on(&connection, first, 1, &list).await.ok()?;
+        let request = Request::Join(JoinRequest {
+            secret: secret.to_text().into(),
+            request: key.request().into(),
+            name: "b".into(),
+            addr: list[1].clone(),
+            client_url: String::new(),
+        });
+        let answered = connection.call(request.to_bytes()).await.ok()?;
+        match ServiceResult::from_bytes(answered).unwrap() {
+            Ok((_, Response::Joined(joined))) => Some(joined),
+            _ => None,
+        }
+    };
+    let readmitted = async {
+        listens(first).await;
+        for position in [1, 2] {
+            // The member may close the connection before its response arrives.
+            let _ = announce(first, position, &list).await;
+        }
+        let joined = eventually("a member joins the new cluster", join).await;
+        let credentials = Credentials::new(&key, &joined.chain, &joined.roots);
+        readmit(&credentials, &token.0, &list[..1]).await.unwrap();
+    };
+    tokio::select! {
+        started = Node::start(first.clone()) => panic!("it must not serve clients alone: {started:?}"),
+        () = readmitted => {}
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_with_a_wrong_cluster_token_are_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    // A list with one entry: the member is the whole cluster.
+    let one = configs(dir.path(), &["a"]).remove(0);
+    let (token, list) = one.join.clone().unwrap();
+    let a = started(&one).await;
+    eventually("the member leads", || async { a.client().get("k").await.ok() }).await;
+    let two = config(dir.path(), "b");
+    let wrong = ClusterToken::generate().to_string();
+    for started in [
+        Node::start(two.clone().join(wrong.clone(), list.clone())).await,
+        Node::join(two.clone(), &wrong, &list).await,
+    ] {
+        let Err(StartError::Rejected(Rejection::InvalidJoinToken { why })) = started else {
+            panic!("{started:?}");
+        };
+        assert!(why.contains("unknown"), "{why}");
+    }
+    let b = Node::join(two, &token.0, &list).await.unwrap();
+    have_joined(&[&a, &b]).await;
+    end([b, a]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_cluster_token_enrolls_administrators() {
+    let dir = tempfile::tempdir().unwrap();
+    let one = configs(dir.path(), &["a"]).remove(0);
+    let (token, endpoints) = one.join.clone().unwrap();
+    let a = started(&one).await;
+    eventually("the member leads", || async { a.client().get("k").await.ok() }).await;
+    let client = Client::connect(&endpoints, enroll(&token.0, &endpoints, "x").await.unwrap()).await.unwrap();
+    // Only administrators can list the tokens.
+    assert_eq!(client.tokens().await.unwrap().len(), 1);
+    // Other tokens for members are not for clients.
+    let other = client.join_token(Role::Manager).await.unwrap();
+    let refused = enroll(&other, &endpoints, "x").await;
+    assert!(matches!(refused, Err(Error::Rejected(Rejection::InvalidJoinToken { .. }))), "{refused:?}");
+    end([a]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_was_started_again_while_it_joined_can_join() {
+    let dir = tempfile::tempdir().unwrap();
+    let one = configs(dir.path(), &["a"]).remove(0);
+    let a = started(&one).await;
+    eventually("the member leads", || async { a.client().get("k").await.ok() }).await;
+    let secret = one.join.unwrap().0.0.parse::<ClusterToken>().unwrap().secret();
+    let addr = free_addr().unwrap().to_string();
+    let join = || async {
+        let request = Request::Join(JoinRequest {
+            secret: secret.to_text().into(),
+            request: NodeKey::generate().request().into(),
+            name: "b".into(),
+            addr: addr.clone(),
+            client_url: String::new(),
+        });
+        let connection = MemberConnection::unverified(a.addr()).await.unwrap();
+        ServiceResult::from_bytes(connection.call(request.to_bytes()).await.unwrap()).unwrap()
+    };
+    // The first process has stopped, but its request is still in progress.
+    let (first, second) = tokio::join!(join(), join());
+    for answered in [first, second] {
+        let may_retry = matches!(answered, Ok((_, Response::Joined(_))) | Err(Error::NotDone(_)));
+        assert!(may_retry, "{answered:?}");
+    }
+    let third = join().await;
+    assert!(matches!(third, Ok((_, Response::Joined(_)))), "{third:?}");
+    end([a]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_waits_for_the_cluster_that_it_joins() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = config(dir.path(), "a");
+    let a = started(&first).await;
+    let token = a.client().join_token(Role::Manager).await.unwrap();
+    a.shutdown().await.unwrap();
+    let bind = || async { tokio::net::UdpSocket::bind(first.listen_addr).await.ok() };
+    let socket = eventually("the address is free", bind).await;
+    let second = config(dir.path(), "b").join(token, [first.listen_addr.to_string()]);
+    let opened = async {
+        // Each attempt has its own port. After the second one, the first has failed.
+        let mut attempts = BTreeSet::<SocketAddr>::new();
+        while attempts.len() < 2 {
+            attempts.insert(socket.recv_from(&mut [0; 2048]).await.unwrap().1);
+        }
+        drop(socket);
+        started(&first).await
+    };
+    let (b, a) = tokio::join!(started(&second), opened);
+    have_joined(&[&a, &b]).await;
+    end([b, a]).await;
+}
+
+/// Regression test: a member without data could not respond to a leader that had joined after it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_member_gets_its_data_from_a_later_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let a = Node::create(config(dir.path(), "a")).await.unwrap();
+    let (token, endpoints) = (a.client().join_token(Role::Manager).await.unwrap(), [a.addr().to_owned()]);
+    // It accepts no data yet.
+    let free = Arc::new(AtomicU64::new(0));
+    let measured = free.clone();
+    let free_space = FreeSpace::Custom(Arc::new(move || measured.load(Ordering::Relaxed)));
+    let full = config(dir.path(), "b").tuning(tuning().free_space(free_space));
+    let b = Node::join(full, &token, &endpoints).await.unwrap();
+    let c = Node::join(config(dir.path(), "c"), &token, &endpoints).await.unwrap();
+    let client = a.client();
+    eventually("the last member leads", || async {
+        let _ = client.move_leader(Some(c.id())).await;
+        (c.leadership().borrow().leader == Some(c.id())).then_some(())
+    })
+    .await;
+    free.store(1 << 40, Ordering::Relaxed);
+    have_joined(&[&a, &b, &c]).await;
+    end([a, b, c]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lost_voter_is_replaced_by_its_name_and_address() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
+    let Ok([a, b, c]) = <[Node; 3]>::try_from(nodes) else { panic!("three members") };
+    let token = a.client().join_token(Role::Manager).await.unwrap();
+    let (addr, endpoints) = (c.addr().to_owned(), [a.addr().to_owned()]);
+    let same_name = |dir_name: &str, listen: &str| {
+        Config::new(dir.path().join(dir_name), "c", listen.parse().unwrap()).tuning(tuning())
+    };
+
+    // The member is running, and may be another one than the operator meant.
+    let other_addr = free_addr().unwrap().to_string();
+    for twin in [same_name("d", &other_addr).advertise_addr(addr.clone()), same_name("d", &other_addr)] {
+        let refused = Node::join(twin, &token, &endpoints).await;
+        let Err(StartError::Rejected(Rejection::MemberConflict { owner, .. })) = refused else {
+            panic!("{refused:?}");
+        };
+        assert_eq!(owner, c.id());
+    }
+    have_joined(&[&a, &b, &c]).await;
+
+    let old = c.id();
+    c.shutdown().await.unwrap();
+    eventually("the address is free", || async { std::net::UdpSocket::bind(&addr).ok() }).await;
+    // With another address, it is another member.
+    let refused = Node::join(same_name("d", &other_addr), &token, &endpoints).await;
+    assert!(matches!(refused, Err(StartError::Rejected(Rejection::MemberConflict { .. }))), "{refused:?}");
+    let c = Node::join(same_name("d", &addr), &token, &endpoints).await.unwrap();
+    assert_ne!(c.id(), old);
+    have_joined(&[&a, &b, &c]).await;
+
+    // Without a quorum, nothing is changed.
+    let old = c.id();
+    for node in [b, c] {
+        let _ = node.shutdown().await;
+    }
+    eventually("the address is free", || async { std::net::UdpSocket::bind(&addr).ok() }).await;
+    let refused = Node::join(same_name("e", &addr), &token, &endpoints).await;
+    assert!(
+        matches!(refused, Err(StartError::Cluster(Error::NotDone(_) | Error::Unknown(_)))),
+        "{refused:?}"
+    );
+    let (_, members) = a.client().local_members().await.unwrap();
+    assert!(members.len() == 3 && members.iter().any(|member| member.record.id == old));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_join_a_restored_cluster_with_the_cluster_token() {
+    let dir = tempfile::tempdir().unwrap();
+    let old = started(&config(dir.path(), "old")).await;
+    eventually("a write succeeds", || async { old.client().put("k", "v").await.ok() }).await;
+    let file = dir.path().join("backup");
+    old.client().backup(&file, None, false).await.unwrap();
+    end([old]).await;
+
+    let configs = configs(dir.path(), &["a", "b", "c"]);
+    let token: ClusterToken = configs[1].join.as_ref().unwrap().0.0.parse().unwrap();
+    // Not the first member of the list, which would create a cluster if the others had no data.
+    let plan = RestorePlan::default().cluster_token(token);
+    restore_backup(configs[1].clone(), &file, &plan).await.unwrap();
+    let (a, b, c) = tokio::join!(started(&configs[0]), started(&configs[1]), started(&configs[2]));
+    have_joined(&[&a, &b, &c]).await;
+    assert_eq!(value(&a.client(), "k").await.as_deref(), Some("v"));
+    end([a, b, c]).await;
+}

@@ -1,0 +1,136 @@
+//! Members that have lost data, were removed, or are behind.
+
+use std::fs;
+
+use test_kit::copy;
+
+use super::support::{cluster, config, eventually, put, tuning, value, voters};
+use crate::{Error, MemberRole, Node, Overrides, Role};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removed_member_stops_with_a_reason() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
+    let gone = nodes.pop().unwrap();
+    // Without force, only a voter that does not respond is removed.
+    for node in &nodes {
+        let refused = node.client().member_remove(gone.id(), false).await.unwrap_err().to_string();
+        assert!(refused.contains("--force"), "{refused}");
+    }
+    let (_, members) = nodes[1].client().member_remove(gone.id(), true).await.unwrap();
+    assert_eq!(members.len(), 2);
+    let Error::Stopped(why) = gone.stopped().await else { panic!("the member stops") };
+    assert!(why.contains("removed"), "{why}");
+    assert!(gone.shutdown().await.is_err());
+    nodes[0].client().put_with(put("k", "v")).await.unwrap();
+    // The certificate is rejected, also after a restart.
+    match Node::open(&dir.path().join("c"), Overrides::default(), tuning()).await {
+        Err(_) => {}
+        Ok(back) => {
+            let Error::Stopped(why) = back.stopped().await else { panic!("the member stops again") };
+            assert!(why.contains("removed"), "{why}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leader_can_be_removed_and_the_last_voter_cannot() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a", "b"]).await;
+    let leader = nodes[0].leadership().borrow().leader.unwrap();
+    let other = nodes.iter().find(|node| node.id() != leader).unwrap();
+    let (_, members) = other.client().member_remove(leader, true).await.unwrap();
+    assert_eq!(members.len(), 1);
+    other.client().put_with(put("k", "v")).await.unwrap();
+    let refused = other.client().member_remove(other.id(), false).await.unwrap_err().to_string();
+    assert!(refused.contains("only voter"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_does_not_respond_is_removed_without_force() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
+    let gone = nodes.pop().unwrap();
+    let id = gone.id();
+    gone.shutdown().await.unwrap();
+    let removed = eventually("the member is removed", || async {
+        nodes[0].client().member_remove(id, false).await.ok()
+    });
+    assert_eq!(removed.await.1.len(), 2);
+}
+
+/// The member can learn about its new leader only from that leader, which it does not know yet. The
+/// other members vouch for it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restarted_member_accepts_a_leader_that_joined_in_the_meantime() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
+    nodes.pop().unwrap().shutdown().await.unwrap();
+    let token = nodes[0].client().join_token(Role::Manager).await.unwrap();
+    let endpoints = [nodes[0].addr().to_owned()];
+    let new = Node::join(config(dir.path(), "d"), &token, &endpoints).await.unwrap();
+    eventually("the member leads", || async {
+        let _ = nodes[0].client().move_leader(Some(new.id())).await;
+        (new.leadership().borrow().leader == Some(new.id())).then_some(())
+    })
+    .await;
+    new.client().put_with(put("k", "v")).await.unwrap();
+    let back = Node::open(&dir.path().join("c"), Overrides::default(), tuning()).await.unwrap();
+    // If the member kept rejecting the unknown leader, it would never catch up.
+    eventually("the member has caught up", || async {
+        let found = back.client().get("k").await.ok().flatten();
+        found.map(|kv| assert_eq!(kv.value, "v"))
+    })
+    .await;
+    assert_eq!(back.leadership().borrow().leader, Some(new.id()), "the leader has not changed");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_with_a_truncated_log_rejoins_with_a_new_id() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
+    let old = nodes.pop().unwrap();
+    let (old_id, folder, image) = (old.id(), dir.path().join("c"), dir.path().join("image"));
+    old.shutdown().await.unwrap();
+    copy(&folder, &image);
+    let back = Node::open(&folder, Overrides::default(), tuning()).await.unwrap();
+    for number in 0..50 {
+        back.client().put_with(put(&format!("k{number}"), "v")).await.unwrap();
+    }
+    back.shutdown().await.unwrap();
+    // Restore everything except the marker to an earlier state, so that acknowledged log entries
+    // are missing.
+    fs::copy(folder.join("log/marker"), image.join("log/marker")).unwrap();
+    fs::remove_dir_all(&folder).unwrap();
+    fs::rename(&image, &folder).unwrap();
+    let new = Node::open(&folder, Overrides::default(), tuning()).await.unwrap();
+    assert_ne!(new.id(), old_id, "it must not vote or acknowledge under its old id");
+    eventually("the member is a voter again", || async {
+        (voters(&nodes[0].client()).await == 3).then_some(())
+    })
+    .await;
+    assert_eq!(value(&new.client(), "k49").await.as_deref(), Some("v"));
+    let (_, members) = nodes[0].client().members().await.unwrap();
+    assert!(members.iter().all(|member| member.record.id != old_id && member.role == MemberRole::Voter));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_interrupted_join_can_be_repeated() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let token = nodes[0].client().join_token(Role::Manager).await.unwrap();
+    let endpoints = [nodes[0].addr().to_owned()];
+    let first = config(dir.path(), "b");
+    let joined = Node::join(first.clone(), &token, &endpoints).await.unwrap();
+    let id = joined.id();
+    // The directory is lost before or after the member became a voter. In both cases, the name can
+    // be used again.
+    drop(joined);
+    eventually("the address is free", || async { std::net::UdpSocket::bind(first.listen_addr).ok() }).await;
+    let (_, members) = nodes[0].client().members().await.unwrap_or_default();
+    if members.iter().any(|member| member.record.id == id && member.role == MemberRole::Learner) {
+        fs::remove_dir_all(&first.data_dir).unwrap();
+        let again = Node::join(first, &token, &endpoints).await.unwrap();
+        assert_ne!(again.id(), id);
+    }
+}

@@ -1,0 +1,26 @@
+//! Tests with several members in one process, using real QUIC connections and RocksDB. Set
+//! `RUST_LOG=info` to see their logs.
+
+mod archive;
+mod backup;
+mod certificate_renewal;
+mod costly_requests;
+mod formation;
+mod member_failures;
+mod metrics;
+mod moved_members;
+mod nodes;
+mod orchestration;
+mod permissions;
+mod points;
+mod quorum_loss;
+mod quota;
+mod ranges;
+mod repair;
+mod rollback;
+mod rotation;
+mod serving;
+mod snapshots;
+mod standbys;
+pub(crate) mod support;
+mod tenants;

@@ -1,0 +1,219 @@
+//! Members with new addresses: moved one by one, all at once, or changed by `member update`.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+
+use raft_kv_net::pki::has_alternative_name;
+use raft_kv_types::CaRequest;
+use test_kit::free_addr;
+
+use super::support::{cluster, eventually, put, retried, tuning, value};
+use crate::{Client, MemberRecord, Node, NodeId, Overrides};
+
+/// The host of members that have moved. The others are at 127.0.0.1, which is in every certificate.
+const NEW_HOST: [u8; 4] = [127, 0, 0, 2];
+
+fn new_addr() -> SocketAddr {
+    SocketAddr::new(IpAddr::from(NEW_HOST), free_addr().unwrap().port())
+}
+
+/// Starts a member as soon as its directory and address are free.
+async fn opened(dir: &Path, overrides: &Overrides) -> Node {
+    retried(|| Node::open(dir, overrides.clone(), tuning())).await
+}
+
+async fn record(client: &Client, id: NodeId) -> Option<MemberRecord> {
+    let (_, members) = client.members().await.ok()?;
+    members.into_iter().map(|member| member.record).find(|record| record.id == id)
+}
+
+/// Waits until the cluster has recorded this address, and one of the member's certificates names
+/// the host.
+async fn recorded(client: &Client, node: &Node, addr: &str) {
+    let host = addr.rsplit_once(':').unwrap().0;
+    eventually("the address is recorded", || async {
+        let known = record(client, node.id()).await?;
+        let chain = node.trust().credentials().chain;
+        let is_named = chain.iter().any(|cert| has_alternative_name(cert, host));
+        (known.addr == addr && is_named).then_some(())
+    })
+    .await;
+    assert_eq!(node.client().info().await.unwrap().1.addr, addr);
+}
+
+async fn writable(client: &Client) {
+    eventually("the cluster accepts writes", || async { client.put_with(put("k", "v")).await.ok() }).await;
+}
+
+/// If the first member did not return, the cluster would lose its quorum with the second one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_can_be_moved_one_by_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
+    for _ in 0..2 {
+        let (old, addr) = (nodes.remove(0), new_addr());
+        let (id, place) = (old.id(), old.data_dir().to_owned());
+        old.shutdown().await.unwrap();
+        let moved = opened(&place, &Overrides::default().listen_addr(addr)).await;
+        assert_eq!(moved.id(), id);
+        recorded(&nodes[0].client(), &moved, &addr.to_string()).await;
+        nodes.push(moved);
+    }
+    writable(&nodes[0].client()).await;
+    for node in nodes {
+        node.shutdown().await.unwrap();
+    }
+}
+
+/// Each member gets the new address of one other at most. They tell each other the rest.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn all_members_can_be_moved_at_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
+    nodes[0].client().put_with(put("before", "v")).await.unwrap();
+    let places: Vec<PathBuf> = nodes.iter().map(|node| node.data_dir().to_owned()).collect();
+    for node in nodes {
+        node.shutdown().await.unwrap();
+    }
+    let (mut nodes, mut previous) = (Vec::new(), Vec::new());
+    for place in &places {
+        let addr = new_addr();
+        let overrides = Overrides::default().listen_addr(addr).endpoints(previous);
+        nodes.push(opened(place, &overrides).await);
+        previous = vec![addr.to_string()];
+    }
+    writable(&nodes[0].client()).await;
+    for node in &nodes {
+        recorded(&nodes[0].client(), node, node.addr()).await;
+        assert_eq!(value(&node.client(), "before").await.as_deref(), Some("v"));
+    }
+
+    // The members remember the new addresses, even if a crash resets their state to an older one.
+    for place in &places {
+        eventually("the addresses are stored", || async {
+            let file = std::fs::read_to_string(place.join("node")).unwrap();
+            nodes
+                .iter()
+                .all(|node| file.contains(&format!("member = {} {}\n", node.id(), node.addr())))
+                .then_some(())
+        })
+        .await;
+    }
+    drop(nodes);
+    let mut nodes = Vec::new();
+    for place in &places {
+        nodes.push(opened(place, &Overrides::default()).await);
+    }
+    writable(&nodes[0].client()).await;
+    for node in nodes {
+        node.shutdown().await.unwrap();
+    }
+}
+
+/// Moves two members while the third one is off. Returns them and the directory of the third.
+async fn moved_without_one(dir: &Path) -> (Node, Node, PathBuf) {
+    let nodes = cluster(dir, &["a", "b", "c"]).await;
+    let places: Vec<PathBuf> = nodes.iter().map(|node| node.data_dir().to_owned()).collect();
+    for node in nodes {
+        node.shutdown().await.unwrap();
+    }
+    let a = opened(&places[0], &Overrides::default().listen_addr(new_addr())).await;
+    let overrides = Overrides::default().listen_addr(new_addr()).endpoints(vec![a.addr().to_owned()]);
+    let b = opened(&places[1], &overrides).await;
+    for node in [&a, &b] {
+        recorded(&a.client(), node, node.addr()).await;
+    }
+    (a, b, places[2].clone())
+}
+
+/// The certificates with the new host names must have the keys that the third member knows.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_that_was_off_while_the_others_moved_returns() {
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b, place) = moved_without_one(dir.path()).await;
+    let c = opened(&place, &Overrides::default()).await;
+    writable(&c.client()).await;
+    for node in [a, b, c] {
+        node.shutdown().await.unwrap();
+    }
+}
+
+/// The third member knows neither the addresses nor the keys of the others.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_that_was_off_returns_with_one_address_after_a_rotation() {
+    let dir = tempfile::tempdir().unwrap();
+    let (a, b, place) = moved_without_one(dir.path()).await;
+    let client = a.client();
+    client.trust(CaRequest::Rotate { new: None, deadline: 1, stolen: false }).await.unwrap();
+    eventually("the rotation completes", || async {
+        client.ca_status().await.ok()?.rotation.is_none().then_some(())
+    })
+    .await;
+    let c = opened(&place, &Overrides::default().endpoints(vec![b.addr().to_owned()])).await;
+    writable(&c.client()).await;
+    drop(client);
+    for node in [a, b, c] {
+        node.shutdown().await.unwrap();
+    }
+}
+
+/// The recorded addresses of the others are wrong. They send the key over connections to the right
+/// ones.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_that_was_off_gets_the_new_data_key() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
+    let Ok([a, b, c]) = <[Node; 3]>::try_from(nodes) else { panic!("three members") };
+    let place = c.data_dir().to_owned();
+    c.shutdown().await.unwrap();
+    let client = a.client();
+    for (node, wrong) in [(&a, "127.0.0.3:8"), (&b, "127.0.0.3:9")] {
+        let known = record(&client, node.id()).await.unwrap();
+        client.member_update(MemberRecord { addr: wrong.into(), ..known }).await.unwrap();
+    }
+    client.autolock(true).await.unwrap();
+    eventually("the data key is replaced", || async {
+        client.lock_status().await.ok()?.settled.then_some(())
+    })
+    .await;
+    let (token, _) = client.tokens().await.unwrap().remove(0);
+    let c = opened(&place, &Overrides::default()).await;
+    eventually("the member can decrypt a token", || async { c.client().token_text(&token).await.ok() }).await;
+    drop(client);
+    for node in [a, b, c] {
+        node.shutdown().await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wrong_address_does_not_cut_a_member_off() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
+    let Ok([a, b, c]) = <[Node; 3]>::try_from(nodes) else { panic!("three members") };
+    let (right, wrong) = (b.addr().to_owned(), "127.0.0.3:9");
+    let known = record(&a.client(), b.id()).await.unwrap();
+    let taken = MemberRecord { addr: a.addr().to_owned(), ..known.clone() };
+    a.client().member_update(taken).await.unwrap_err();
+    a.client().member_update(MemberRecord { addr: wrong.into(), ..known }).await.unwrap();
+    recorded(&a.client(), &b, wrong).await;
+    let refused = a.client().member_remove(b.id(), false).await.unwrap_err().to_string();
+    assert!(refused.contains("responds and votes"), "{refused}");
+
+    // This member has to connect to the other one again, and then depends on it for a quorum.
+    let place = c.data_dir().to_owned();
+    c.shutdown().await.unwrap();
+    let c = opened(&place, &Overrides::default()).await;
+    writable(&c.client()).await;
+    a.shutdown().await.unwrap();
+    writable(&c.client()).await;
+    assert_eq!(record(&c.client(), b.id()).await.unwrap().addr, wrong);
+
+    // An address given at the start replaces the recorded one.
+    let place = b.data_dir().to_owned();
+    b.shutdown().await.unwrap();
+    let b = opened(&place, &Overrides::default().advertise_addr(right.clone())).await;
+    recorded(&c.client(), &b, &right).await;
+    for node in [b, c] {
+        let _ = node.shutdown().await;
+    }
+}

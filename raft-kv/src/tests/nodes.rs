@@ -1,0 +1,667 @@
+//! Removed nodes, unknown nodes and workers with real members: which connections are rejected, how
+//! fast, and what a worker can learn.
+
+use std::path::Path;
+use std::time::{Duration, Instant, SystemTime};
+
+use raft_kv_formats::messages::sample_requests::sample_requests;
+use raft_kv_formats::messages::{Joined, Request, ServiceResult};
+use raft_kv_net::pki::{ConnectionPurpose, Credentials, Identity, MemberToken, NodeKey, Subject};
+use raft_kv_net::{ClientCertificate, MemberConnection, pki};
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::*;
+
+use crate::ca::issue::{CertificateSpec, root_key};
+use crate::client::Client;
+use crate::limits::MAX_WAITING_BYTES;
+use crate::member::clock::now_seconds;
+use crate::member::config::{Overrides, Readmission};
+use crate::member::data_dir::DataDir;
+use crate::member::find_cluster::connect_with_token;
+use crate::member::keystore::Keystore;
+use crate::member::metadata_copies::COPIES_FILE;
+use crate::service::create_member::{MemberSettings, NewMember, store_joined_member};
+use crate::service::node::Node;
+use crate::tests::support;
+use crate::tests::support::{config, eventually, put, retried, tuning, voters};
+
+/// The documented limit is one second. Loaded machines get more time.
+const SHORT_TIME: Duration = Duration::from_secs(5);
+
+async fn cluster(dir: &Path) -> Vec<Node> {
+    support::cluster(dir, &["manager-alpha", "manager-bravo", "manager-charlie"]).await
+}
+
+async fn end(nodes: Vec<Node>) {
+    for node in nodes {
+        let _ = node.shutdown().await;
+    }
+}
+
+/// Credentials of a node that is recorded in the cluster.
+async fn recorded_credentials(by: &Node, role: Role, name: &str) -> Credentials {
+    let (key, id) = (NodeKey::generate(), NodeId(rand::random()));
+    let (name, hosts, token) = (name.to_owned(), Vec::new(), String::new());
+    let issued_for = IssuedFor::Anyone;
+    let wanted = CertificateSpec { node: id, role, name, issued_for, hosts, token, replaces: None };
+    let issued = by.service().ca.issue_request(&wanted, &key.request()).await.unwrap();
+    Credentials::new(&key, &issued.chain, &issued.roots)
+}
+
+/// Credentials that an attacker with the root key can make.
+async fn forged_credentials(by: &Node, role: Role, node: NodeId) -> Credentials {
+    let key = NodeKey::generate();
+    let trusted = by.service().member.read(raft_kv_store::read::trusted).unwrap();
+    let (cluster, name) = (by.cluster(), if role == Role::Client { "thief".into() } else { String::new() });
+    let subject = Subject { cluster, node, role, name, hosts: Vec::new() };
+    let chain = by
+        .service()
+        .ca
+        .leaf_signer()
+        .sign(trusted.active_root(), &subject, &key.public(), &key.request())
+        .await
+        .unwrap();
+    Credentials::new(&key, &chain, &[&trusted.active_root().root])
+}
+
+/// Changes nothing, but wakes the tasks that wait for a change of the certificate authority.
+async fn wake_renewers(node: &Node) {
+    let _ = node.service().ca.propose_trust(TrustChange::Tidy { now: now_seconds() }).await;
+}
+
+fn record(node: &Node, id: NodeId) -> CertifiedNode {
+    node.service().member.read(|view| raft_kv_store::read::node(view, id)).unwrap().unwrap()
+}
+
+/// Makes a member renew its certificate, and returns the previous one.
+async fn renew_member(node: &Node) -> Credentials {
+    let trust = &node.service().member.trust;
+    let (old, before) = (trust.credentials(), record(node, node.id()).key);
+    // A certificate that is not the one in its record.
+    trust.swap(credentials_from(node, SystemTime::now())).unwrap();
+    eventually("the member has renewed its certificate", || async {
+        wake_renewers(node).await;
+        let record = record(node, node.id());
+        (record.key != before && record.replaced.is_some()).then_some(())
+    })
+    .await;
+    old
+}
+
+/// Another certificate for a member's key, issued when a clock showed `now`.
+fn credentials_from(node: &Node, now: SystemTime) -> Credentials {
+    let member = &node.service().member;
+    let trusted = member.read(raft_kv_store::read::trusted).unwrap();
+    let root = root_key(trusted.active_root(), &member.keyring).unwrap().unwrap();
+    let old = member.trust.credentials();
+    let (own, Identity { cluster, node, role }) =
+        (NodeKey::from_der(&old.key).unwrap(), old.identity().unwrap());
+    let subject = Subject { cluster, node, role, name: String::new(), hosts: Vec::new() };
+    let leaf = pki::issue(&root, &subject, &own.public(), now, pki::LEAF_VALIDITY, &mut rand::rng());
+    Credentials { chain: vec![leaf.unwrap()], ..old }
+}
+
+/// Requests whose results remain useful after the previous certificate is rejected.
+fn lasting_requests() -> Vec<Request> {
+    let request = NodeKey::generate().request().into();
+    vec![
+        Request::IssueCertificate {
+            name: "thief".into(),
+            role: Role::Client,
+            issued_for: IssuedFor::Administrator,
+            request,
+        },
+        Request::Trust(CaRequest::Keys),
+        Request::Trust(CaRequest::UnlockKey),
+        Request::Trust(CaRequest::Token("manager-1".into())),
+        Request::Trust(CaRequest::TokenCreate {
+            role: Role::Manager,
+            issued_for: IssuedFor::Anyone,
+            label: String::new(),
+            ttl: 0,
+            uses: 0,
+        }),
+        Request::Trust(CaRequest::NodeReadmit(NodeId(1))),
+    ]
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn previous_certificate_gets_nothing_that_lasts() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
+    let old = renew_member(&node).await;
+    let client = Client::connect(&[node.addr().to_owned()], old).await.unwrap();
+    client.get("k").await.unwrap();
+    for request in lasting_requests() {
+        let answered = client.call(request.clone()).await;
+        // Shortly after a renewal, the request is to be repeated with the newest certificate.
+        let refused = matches!(
+            answered,
+            Err(Error::NotDone(NotDone::Busy) | Error::Rejected(Rejection::CertificateRejected { .. }))
+        );
+        assert!(refused, "{request:?}: {answered:?}");
+    }
+    end(vec![node]).await;
+}
+
+/// A member's previous certificate is still accepted, but must not get a token.
+#[test]
+fn mutation_give_to_any_key_is_detected() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let given = || {
+        runtime.block_on(async {
+            let dir = tempfile::tempdir().unwrap();
+            let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
+            let old = renew_member(&node).await;
+            let client = Client::connect(&[node.addr().to_owned()], old).await.unwrap();
+            let client = client.with_timeout(Duration::from_millis(300));
+            let given = client.unlock_key().await.map(drop);
+            end(vec![node]).await;
+            given
+        })
+    };
+    // The member's newest certificate is new, so a request with another one is asked to retry.
+    assert!(matches!(given(), Err(Error::NotDone(_))));
+    crate::mutation::with(Some(crate::mutation::SkipRequesterKeyCheck), given).unwrap();
+}
+
+/// Renews the certificate of a client.
+async fn renew_client(node: &Node, old: &Credentials) -> Credentials {
+    let (client, key) =
+        (Client::connect(&[node.addr().to_owned()], old.clone()).await.unwrap(), NodeKey::generate());
+    let (_, reply) = client.trust(CaRequest::Renew { request: key.request().into() }).await.unwrap();
+    let CaResponse::Certificate { chain, .. } = reply else { panic!("{reply:?}") };
+    Credentials::new(&key, &chain, &old.roots)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replaced_certificate_is_rejected_after_a_while() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
+    let old = recorded_credentials(&node, Role::Client, "tool").await;
+    let new = renew_client(&node, &old).await;
+    // The response may have been lost: the old certificate is valid until the new one was used.
+    assert_eq!(record(&node, id_of(&old)).replaced, None);
+    let open = dial(&node, &old, ConnectionPurpose::Client).await.unwrap();
+    // Its first use was ten minutes ago.
+    let nodes = vec![(id_of(&new), pki::key_digest_of(&new.chain[0]).unwrap())];
+    let used = TrustChange::Confirmed { nodes, now: now_seconds() - 600 };
+    node.service().ca.propose_trust(used).await.unwrap();
+    assert_closes(&open).await;
+    assert_rejected(dial(&node, &old, ConnectionPurpose::Client).await, "newer certificate");
+    dial(&node, &new, ConnectionPurpose::Client).await.unwrap();
+
+    // Members notice the first use by themselves.
+    let newest = renew_client(&node, &new).await;
+    dial(&node, &newest, ConnectionPurpose::Client).await.unwrap();
+    eventually("the first use is recorded", || async {
+        wake_renewers(&node).await;
+        record(&node, id_of(&new)).replaced
+    })
+    .await;
+    end(vec![node]).await;
+}
+
+/// Regression test: the returning member knows none of the keys that the others use now.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn member_accepts_certificates_that_were_renewed_while_it_was_off() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = cluster(dir.path()).await;
+    nodes.pop().unwrap().shutdown().await.unwrap();
+    for _ in 0..2 {
+        for node in &nodes {
+            renew_member(node).await;
+        }
+    }
+    nodes[0].client().put_with(put("k", "v")).await.unwrap();
+    let back = Node::open(&dir.path().join("manager-charlie"), Overrides::default(), tuning()).await.unwrap();
+    eventually("the member has caught up", || async { back.client().get("k").await.ok().flatten() }).await;
+    nodes.push(back);
+    end(nodes).await;
+}
+
+/// Starts members whose certificates were issued while all clocks were 100 days ahead. Returns
+/// whether they get valid ones.
+async fn future_certificates_are_replaced(names: &[&str]) -> bool {
+    let dir = tempfile::tempdir().unwrap();
+    let ahead = SystemTime::now() + Duration::from_secs(100 * 86_400);
+    let nodes = support::cluster(dir.path(), names).await;
+    let issued: Vec<Credentials> = nodes.iter().map(|node| credentials_from(node, ahead)).collect();
+    end(nodes).await;
+    let mut nodes = Vec::new();
+    for (name, credentials) in names.iter().zip(&issued) {
+        let dir = dir.path().join(name);
+        Keystore::open(&dir, None).unwrap().save(credentials).unwrap();
+        // They contain the previous certificate, which would be restored.
+        std::fs::remove_file(dir.join(COPIES_FILE)).unwrap();
+        let Ok(node) = Node::open(&dir, Overrides::default(), tuning()).await else { return false };
+        nodes.push(node);
+    }
+    let own = nodes[0].client();
+    eventually("the cluster accepts writes", || async { own.put_with(put("k", "v")).await.ok() }).await;
+    let is_valid = |node: &Node| node.trust().credentials().check_date(SystemTime::now(), "").is_ok();
+    let all_valid = nodes.iter().all(is_valid);
+    // The same while a member runs.
+    nodes[0].trust().swap(credentials_from(&nodes[0], ahead)).unwrap();
+    eventually("the certificate is replaced", || async { is_valid(&nodes[0]).then_some(()) }).await;
+    end(nodes).await;
+    all_valid
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn members_replace_certificates_that_are_not_valid_yet() {
+    assert!(future_certificates_are_replaced(&["manager-alpha", "manager-bravo", "manager-charlie"]).await);
+}
+
+#[test]
+fn keeping_future_certificates_is_detected() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let kept = crate::mutation::KeepFutureCertificate;
+    let replaced = crate::mutation::with(Some(kept), || {
+        runtime.block_on(future_certificates_are_replaced(&["manager-alpha"]))
+    });
+    assert!(!replaced);
+}
+
+/// The clocks were wrong while it joined. Without data, it can't replace its certificate itself.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_member_with_a_future_certificate_gets_another_one_with_its_token() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = config(dir.path(), "manager-alpha");
+    let alpha = Node::create(first.clone()).await.unwrap();
+    alpha.client().put_with(put("k", "v")).await.unwrap();
+    let text = alpha.client().join_token(Role::Manager).await.unwrap();
+    let (token, endpoints) = (text.parse::<MemberToken>().unwrap(), [alpha.addr().to_owned()]);
+    let new = NewMember::prepare(config(dir.path(), "manager-bravo")).unwrap();
+    let connecting = connect_with_token(&token, &endpoints);
+    let (key, joined) = new.ask_to_join(&token.secret(), connecting).await.unwrap();
+    let issuer = &alpha.service().member;
+    let trusted = issuer.read(raft_kv_store::read::trusted).unwrap();
+    let root = root_key(trusted.active_root(), &issuer.keyring).unwrap().unwrap();
+    let subject = Subject {
+        cluster: joined.cluster,
+        node: joined.node,
+        role: Role::Manager,
+        name: String::new(),
+        hosts: Vec::new(),
+    };
+    let ahead = SystemTime::now() + Duration::from_secs(100 * 86_400);
+    let leaf = pki::issue(&root, &subject, &key.public(), ahead, pki::LEAF_VALIDITY, &mut rand::rng());
+    let joined = Joined { chain: vec![leaf.unwrap().into()], ..joined };
+    let settings = MemberSettings {
+        name: new.config.name.clone(),
+        listen_addr: new.config.listen_addr,
+        advertise_addr: new.addr.clone(),
+        is_addr_set: false,
+        client: None,
+    };
+    store_joined_member(&new.dir, &tuning(), &key, joined, settings).unwrap();
+    drop(new);
+    end(vec![alpha]).await;
+
+    // It waits until another member responds.
+    let overrides = Overrides::default().readmission(Readmission::new(text));
+    let bravo = Node::open(&dir.path().join("manager-bravo"), overrides, tuning()).await.unwrap();
+    let alpha = retried(|| Node::open(&first.data_dir, Overrides::default(), tuning())).await;
+    eventually("the member has its data", || async { bravo.client().get("k").await.ok().flatten() }).await;
+    end(vec![bravo, alpha]).await;
+}
+
+fn id_of(credentials: &Credentials) -> NodeId {
+    Identity::from_cert(&credentials.chain[0]).unwrap().node
+}
+
+async fn dial(to: &Node, own: &Credentials, purpose: ConnectionPurpose) -> Result<MemberConnection, Error> {
+    MemberConnection::connect(&[to.addr().to_owned()], own, purpose).await
+}
+
+async fn assert_closes(connection: &MemberConnection) {
+    let closed = async {
+        while !connection.is_closed() {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(SHORT_TIME, closed).await.expect("the member closes the connection");
+}
+
+#[track_caller]
+fn assert_rejected<T>(result: Result<T, Error>, part: &str) {
+    match result.map(drop) {
+        Err(Error::Rejected(rejection)) => assert!(rejection.to_string().contains(part), "{rejection}"),
+        other => panic!("{other:?} instead of a rejection with {part:?}"),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_member_serves_watches() {
+    let dir = tempfile::tempdir().unwrap();
+    let first = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
+    let (header, _) = first.client().put_with(put("k", "v")).await.unwrap();
+    let token = first.client().join_token(Role::Manager).await.unwrap();
+    let endpoints = vec![first.addr().to_owned()];
+    let second = Node::join(config(dir.path(), "manager-bravo"), &token, &endpoints).await.unwrap();
+    // The second member has no state yet. The watch waits for it.
+    let request = WatchRequest::key("k").from_revision(header.revision);
+    let mut watch = second.client().with_timeout(Duration::from_secs(30)).watch(request).await.unwrap();
+    let batch = tokio::time::timeout(Duration::from_secs(30), watch.next()).await.expect("it comes").unwrap();
+    assert!(matches!(batch, Some(WatchBatch::Changes(changes)) if changes[0].events[0].kv.value == "v"));
+    end(vec![second, first]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removed_client_is_rejected_by_all_members() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = cluster(dir.path()).await;
+    let gone = recorded_credentials(&nodes[0], Role::Client, "gone").await;
+    let stays = recorded_credentials(&nodes[0], Role::Client, "stays").await;
+    let mut open = Vec::new();
+    for node in &nodes {
+        let client = Client::connect(&[node.addr().to_owned()], gone.clone()).await.unwrap();
+        let watch = client.watch(WatchRequest::prefix("k")).await.unwrap();
+        let idle = dial(node, &gone, ConnectionPurpose::Client).await.unwrap();
+        client.put_with(put("k", "v")).await.unwrap();
+        let other = dial(node, &stays, ConnectionPurpose::Client).await.unwrap();
+        open.push((watch, idle, other));
+    }
+    let began = Instant::now();
+    nodes[1].client().node_remove(id_of(&gone)).await.unwrap();
+    for (watch, idle, other) in &mut open {
+        let ended = async { while watch.next().await.is_ok_and(|batch| batch.is_some()) {} };
+        tokio::time::timeout(SHORT_TIME, ended).await.expect("its streams end");
+        assert_closes(idle).await;
+        assert!(!other.is_closed(), "other clients keep their connections");
+    }
+    eprintln!("a removed client's streams ended on all members after {:?}", began.elapsed());
+    for node in &nodes {
+        assert_rejected(dial(node, &gone, ConnectionPurpose::Client).await, "was removed");
+        assert_rejected(dial(node, &gone, ConnectionPurpose::Peer).await, "does not allow");
+    }
+    assert_rejected(nodes[2].client().node_remove(id_of(&gone)).await, "was removed");
+    // The certificate is also rejected after a restart.
+    let (node, data) = (nodes.remove(0), dir.path().join("manager-alpha"));
+    node.shutdown().await.unwrap();
+    let again = Node::open(&data, Overrides::default(), tuning()).await.unwrap();
+    assert_rejected(dial(&again, &gone, ConnectionPurpose::Client).await, "was removed");
+    eventually("the other client can connect", || async {
+        dial(&again, &stays, ConnectionPurpose::Client).await.ok()
+    })
+    .await;
+    nodes.insert(0, again);
+    end(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removed_member_is_rejected_by_all_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = cluster(dir.path()).await;
+    let (out, id) = (nodes[2].service().member.trust.credentials(), nodes[2].id());
+    let client = recorded_credentials(&nodes[0], Role::Client, "tool").await;
+    let own = nodes[0].client();
+    assert_rejected(own.node_readmit(NodeId(77)).await, "there is no node");
+    own.node_readmit(id_of(&client)).await.unwrap();
+    let status = own.ca_status().await.unwrap();
+    let record = status.nodes.iter().find(|node| node.id == id_of(&client)).unwrap();
+    let left = record.readmit.unwrap().duration_since(status.now).unwrap().as_secs();
+    assert!((86_000..87_000).contains(&left), "{record:?}");
+    let streams = [
+        dial(&nodes[0], &out, ConnectionPurpose::Client).await.unwrap(),
+        dial(&nodes[1], &out, ConnectionPurpose::Client).await.unwrap(),
+    ];
+    assert_rejected(own.node_remove(id).await, "`raft-kv member rm`");
+    assert_rejected(own.member_remove(id, false).await, "--force");
+    own.member_remove(id, true).await.unwrap();
+    for stream in streams {
+        assert_closes(&stream).await;
+    }
+    let stopped = tokio::time::timeout(Duration::from_secs(30), nodes[2].stopped()).await.unwrap();
+    assert!(stopped.to_string().contains("removed"), "{stopped}");
+    for node in &nodes[..2] {
+        for purpose in [ConnectionPurpose::Peer, ConnectionPurpose::Bulk, ConnectionPurpose::Client] {
+            assert_rejected(dial(node, &out, purpose).await, "was removed");
+        }
+    }
+    assert_rejected(own.node_readmit(id).await, "must join again");
+    drop(nodes.pop());
+    end(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn forged_certificates_are_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path()).await;
+    let mut tries = tokio::task::JoinSet::new();
+    for (number, node) in nodes.iter().enumerate() {
+        for (role, purposes) in [
+            (
+                Role::Manager,
+                &[ConnectionPurpose::Peer, ConnectionPurpose::Bulk, ConnectionPurpose::Client][..],
+            ),
+            (Role::Client, &[ConnectionPurpose::Client]),
+            (Role::Worker, &[ConnectionPurpose::Client]),
+        ] {
+            for purpose in purposes {
+                let thief = forged_credentials(node, role, NodeId(0xbad + number as u64)).await;
+                let (to, purpose) = (vec![node.addr().to_owned()], *purpose);
+                tries.spawn(async move { MemberConnection::connect(&to, &thief, purpose).await.map(drop) });
+            }
+        }
+    }
+    while let Some(tried) = tries.join_next().await {
+        assert_rejected(tried.unwrap(), "does not know this node");
+    }
+    // The ID of a recorded node is useless without its key.
+    let client = recorded_credentials(&nodes[0], Role::Client, "climber").await;
+    for (role, id, purpose) in [
+        (Role::Manager, nodes[1].id(), ConnectionPurpose::Peer),
+        (Role::Manager, nodes[1].id(), ConnectionPurpose::Client),
+        (Role::Client, id_of(&client), ConnectionPurpose::Client),
+    ] {
+        let thief = forged_credentials(&nodes[0], role, id).await;
+        assert_rejected(dial(&nodes[0], &thief, purpose).await, "newer certificate");
+    }
+    // A recorded node can't use a role other than its own.
+    let climbed = forged_credentials(&nodes[0], Role::Manager, id_of(&client)).await;
+    for purpose in [ConnectionPurpose::Peer, ConnectionPurpose::Bulk, ConnectionPurpose::Client] {
+        assert_rejected(dial(&nodes[1], &climbed, purpose).await, "was not given that role");
+    }
+    end(nodes).await;
+}
+
+/// Appends everything that arrives on a stream, until it ends or pauses.
+async fn all_bytes(dialer: &MemberConnection, call: &Request, received: &mut Vec<u8>) {
+    let mut note = |error: &Error| {
+        received.extend_from_slice(format!("{error} {error:?}").as_bytes());
+        received.extend_from_slice(
+            &Err::<(Header, raft_kv_formats::messages::Response), _>(error.clone()).to_bytes(),
+        );
+    };
+    let mut stream = match dialer.open_stream(call.to_bytes()).await {
+        Ok(stream) => stream,
+        Err(error) => return note(&error),
+    };
+    stream.finish();
+    let mut frames = Vec::new();
+    // Streams that never end are read for a limited time.
+    while let Ok(next) = tokio::time::timeout(Duration::from_millis(1500), stream.next()).await {
+        match next {
+            Ok(Some(frame)) => frames.push(frame),
+            Ok(None) => break,
+            Err(error) => {
+                note(&error);
+                break;
+            }
+        }
+    }
+    for frame in frames {
+        received.extend_from_slice(format!("{:?}", ServiceResult::from_bytes(frame.clone())).as_bytes());
+        received.extend_from_slice(&frame);
+    }
+}
+
+/// Byte sequences that reveal the address, name or id of a manager.
+fn secrets(node: &Node) -> Vec<Vec<u8>> {
+    let (id, port) = (node.id(), node.addr().rsplit_once(':').unwrap().1.to_owned());
+    vec![
+        node.addr().as_bytes().to_vec(),
+        format!(":{port}").into_bytes(),
+        node.name().as_bytes().to_vec(),
+        id.to_string().into_bytes(),
+        id.0.to_string().into_bytes(),
+        id.0.to_be_bytes().to_vec(),
+        id.0.to_le_bytes().to_vec(),
+        id.to_bytes().to_vec(),
+    ]
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn workers_learn_nothing_about_managers() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = cluster(dir.path()).await;
+    let worker = recorded_credentials(&nodes[0], Role::Worker, "rack-7").await;
+    let token = nodes[0].client().join_token(Role::Worker).await.unwrap();
+    let token: pki::JoinToken = token.parse().unwrap();
+    // The worker does not connect to these managers.
+    let hidden: Vec<(String, Vec<u8>)> = nodes[1..]
+        .iter()
+        .flat_map(|node| secrets(node).into_iter().map(|secret| (node.name().to_owned(), secret)))
+        .collect();
+    let dialled = secrets(&nodes[0]);
+    let mut received = Vec::new();
+    // The certificates in the handshake, which joining nodes can see as well.
+    let credentials = nodes[0].service().member.trust.credentials();
+    let shown = credentials.split_chain().0.iter().chain(&credentials.roots);
+    let shown: Vec<u8> = shown.flatten().copied().collect();
+    let calls = sample_requests(nodes[1].id(), &token.secret.to_text());
+    for purpose in [ConnectionPurpose::Peer, ConnectionPurpose::Bulk] {
+        let refused = dial(&nodes[0], &worker, purpose).await.unwrap_err();
+        received.extend_from_slice(format!("{refused} {refused:?}").as_bytes());
+    }
+    let dialer = dial(&nodes[0], &worker, ConnectionPurpose::Client).await.unwrap();
+    let mut own = Vec::new();
+    all_bytes(&dialer, &Request::Trust(CaRequest::Status), &mut own).await;
+    let own = String::from_utf8_lossy(&own).into_owned();
+    assert!(own.contains("rack-7") && own.contains("nodes: ["), "a worker gets its own record: {own}");
+    for call in &calls {
+        all_bytes(&dialer, call, &mut received).await;
+        let joiner = MemberConnection::join(&[nodes[0].addr().to_owned()], &token).await.unwrap();
+        all_bytes(&joiner, call, &mut received).await;
+    }
+    all_bytes(&dialer, &Request::Members, &mut received).await;
+    assert!(voters(&nodes[0].client()).await == 3, "a worker has changed the membership");
+    // Also check the errors without a leader, and during a shutdown.
+    while nodes.len() > 1 {
+        nodes.pop().unwrap().shutdown().await.unwrap();
+    }
+    for call in [CaRequest::Status, CaRequest::Watch] {
+        all_bytes(&dialer, &Request::Trust(call), &mut received).await;
+    }
+    nodes.pop().unwrap().shutdown().await.unwrap();
+    all_bytes(&dialer, &Request::Info, &mut received).await;
+    assert!(received.len() > 5_000, "{} bytes", received.len());
+    // Of the manager that it connected to, it knows the address, and sees the ID in the
+    // certificate.
+    let is_in = |secret: &Vec<u8>, all: &Vec<u8>| all.windows(secret.len()).any(|part| part == secret);
+    assert!(dialled.iter().any(|secret| is_in(secret, &shown)), "the search finds the ID");
+    assert!(!dialled[..3].iter().any(|secret| is_in(secret, &shown)), "address or name in a certificate");
+    let learned = dialled[2..].iter().find(|secret| is_in(secret, &received));
+    assert_eq!(learned, None, "a response contains the name or the ID of the manager");
+    received.extend_from_slice(&shown);
+    for (name, secret) in &hidden {
+        let found = received.windows(secret.len()).position(|part| part == secret);
+        let around = found.map(|at| {
+            String::from_utf8_lossy(&received[at.saturating_sub(200)..][..400.min(received.len() - at)])
+                .into_owned()
+        });
+        assert_eq!(around, None, "{:?} of {name}", String::from_utf8_lossy(secret));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removed_worker_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
+    node.leadership().wait_for(|leadership| leadership.ready).await.unwrap();
+    let worker = recorded_credentials(&node, Role::Worker, "rack-7").await;
+    let dialer = dial(&node, &worker, ConnectionPurpose::Client).await.unwrap();
+    node.client().node_remove(id_of(&worker)).await.unwrap();
+    assert_closes(&dialer).await;
+    assert_rejected(dialer.call(Request::Info.to_bytes()).await, "was removed");
+    assert_rejected(dial(&node, &worker, ConnectionPurpose::Client).await, "was removed");
+    let now = SystemTime::now();
+    assert!(worker.check_date(now, "").is_ok(), "the certificate itself is still valid");
+    let rejection = Rejection::CertificateRejected { why: String::new() };
+    assert!(!rejection.to_string().contains(node.addr()));
+    node.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_of_one_node_leave_room_for_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
+    let (flooding, other) = (NodeId(1), node.id());
+    let from = |id| {
+        let identity = Identity { cluster: node.cluster(), node: id, role: Role::Manager };
+        node.local().with_certificate(&ClientCertificate::new(identity))
+    };
+    let requests = &node.service().requests;
+    let size = MAX_WAITING_BYTES / 64;
+    let waiting: Vec<_> = std::iter::from_fn(|| requests.try_take(Some(flooding), size, false)).collect();
+    assert!(waiting.len() <= 32, "more than half of what can wait");
+    let refused = from(flooding).put_with(put("key", "value")).await.unwrap_err();
+    assert_eq!(refused, Error::NotDone(NotDone::Busy));
+    from(other).put_with(put("key", "value")).await.unwrap();
+    drop(waiting);
+    node.shutdown().await.unwrap();
+}
+
+/// Regression test: the next process used to rename a RocksDB file that the previous one still had
+/// open.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn open_watch_keeps_the_data_directory_locked() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
+    let watch = node.client().watch(WatchRequest::new(KeyRange::all())).await.unwrap();
+    let place = dir.path().join("manager-alpha");
+    drop(node);
+    let busy = DataDir::open(&place, false).unwrap_err().to_string();
+    assert!(busy.contains("another process uses it"), "{busy}");
+    drop(watch);
+    eventually("the directory is free", || async { DataDir::open(&place, false).ok() }).await;
+    Node::open(&place, Overrides::default(), tuning()).await.unwrap().shutdown().await.unwrap();
+}
+
+/// RocksDB aborts a process that exits while a database is open.
+#[test]
+fn a_dropped_member_leaves_no_open_database() {
+    let dir = tempfile::tempdir().unwrap();
+    for name in ["a", "b", "c"] {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async {
+            let node = Node::create(config(dir.path(), name)).await.unwrap();
+            node.client().put_with(put("key", "value")).await.unwrap();
+        });
+        drop(runtime);
+        let taken = DataDir::open(&dir.path().join(name), false);
+        assert!(taken.is_ok(), "{taken:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn shutdown_releases_the_data_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
+    let place = dir.path().join("manager-alpha");
+    for _ in 0..3 {
+        let client = node.client();
+        client.put_with(put("key", "value")).await.unwrap();
+        node.shutdown().await.unwrap();
+        let asked = client.get("key").await;
+        assert!(matches!(asked, Err(Error::NotDone(NotDone::ShuttingDown))), "{asked:?}");
+        let taken = DataDir::open(&place, false);
+        assert!(taken.is_ok(), "{taken:?}");
+        drop(taken);
+        node = Node::open(&place, Overrides::default(), tuning()).await.unwrap();
+    }
+    node.shutdown().await.unwrap();
+}

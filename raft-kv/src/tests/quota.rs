@@ -1,0 +1,201 @@
+//! The storage quota and low disk space in a running cluster. Writes are rejected before they are
+//! proposed, and work again as soon as there is space.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use super::support::{cluster, config, eventually, logs, put, tuning, value, voters};
+use crate::{
+    AlarmKind, AlarmRequest, Client, Config, DeleteRequest, Error, FreeSpace, IdempotencyKey, KeyRange, Node,
+    Overrides, PutRequest, Rejection, Role, Txn, TxnOp, Usage,
+};
+
+async fn usage(client: &Client) -> Usage {
+    client.quota().await.unwrap().1
+}
+
+async fn committed(client: &Client) -> u64 {
+    client.info().await.unwrap().1.committed
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn writes_over_the_quota_are_rejected_before_they_are_proposed() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a", "b"]).await;
+    let (one, two) = (nodes[0].client(), nodes[1].client());
+    assert_eq!(usage(&one).await, Usage { bytes: 0, keys: 0, quota: Some(8 << 30) });
+    one.put_with(put("key", "12345")).await.unwrap();
+    let set = two.quota_set(Some(10)).await.unwrap().1;
+    assert_eq!(set, Usage { bytes: 8, keys: 1, quota: Some(10) });
+    // Wait until this member has applied the change, so that nothing else is in progress when
+    // entries are counted.
+    assert_eq!(usage(&one).await, set);
+    let before = (committed(&one).await, one.info().await.unwrap().0.revision);
+    let full = Error::from(Rejection::QuotaExceeded { live: 8, quota: 10 });
+    let larger = PutRequest { value: "12345678".into(), ..put("key", "") };
+    let txn = Txn { failure: vec![], success: vec![TxnOp::Put(larger.clone())], ..Default::default() };
+    for client in [&one, &two] {
+        for _ in 0..10 {
+            assert_eq!(client.put_with(put("k2", "12")).await.unwrap_err(), full);
+            assert_eq!(client.put_with(larger.clone()).await.unwrap_err(), full);
+            assert_eq!(client.txn(txn.clone()).await.unwrap_err(), full);
+        }
+    }
+    let after = (committed(&one).await, one.info().await.unwrap().0.revision);
+    // There were 60 rejections. The cluster itself may have added a few entries in the meantime.
+    assert!(after.0 - before.0 < 30 && after.1 == before.1, "{before:?} {after:?}");
+    one.put_with(put("key", "54321")).await.unwrap();
+    // Space of a deleted key is available immediately, whichever member deleted it.
+    for _ in 0..20 {
+        two.put_with(put("key", "1234567")).await.unwrap();
+        two.delete_with(DeleteRequest { range: KeyRange::key("key"), prev_kv: false }).await.unwrap();
+        one.put_with(put("key", "7654321")).await.unwrap();
+        one.delete_with(DeleteRequest { range: KeyRange::key("key"), prev_kv: false }).await.unwrap();
+    }
+    two.quota_set(None).await.unwrap();
+    one.put_with(put("key", &"x".repeat(100))).await.unwrap();
+    assert_eq!(usage(&two).await, Usage { bytes: 103, keys: 1, quota: None });
+    let (_, info) = two.info().await.unwrap();
+    assert_eq!((info.usage.bytes, info.usage.quota, info.disk_low), (103, None, vec![]));
+    let refused = one.quota_set(Some(0)).await.unwrap_err();
+    assert!(matches!(refused, Error::Rejected(Rejection::Invalid { .. })), "{refused}");
+    for node in nodes {
+        node.shutdown().await.unwrap();
+    }
+}
+
+/// Concurrent writes are accepted exactly until the quota is reached.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn concurrent_writes_never_exceed_the_quota() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a", "b"]).await;
+    nodes[0].client().quota_set(Some(500)).await.unwrap();
+    let ask = |n: usize| {
+        let client = nodes[n % 2].client().with_timeout(Duration::from_secs(60));
+        tokio::spawn(async move { client.put_with(put(&format!("k{n:02}"), "1234567")).await })
+    };
+    let mut taken = 0;
+    for asked in (0..100).map(ask).collect::<Vec<_>>() {
+        match asked.await.unwrap() {
+            Ok(_) => taken += 1,
+            Err(Error::Rejected(Rejection::QuotaExceeded { quota: 500, .. })) => {}
+            Err(other) => panic!("{other}"),
+        }
+    }
+    let used = usage(&nodes[1].client()).await;
+    assert_eq!((taken, used), (50, Usage { bytes: 500, keys: 50, quota: Some(500) }));
+    // A repeated request is not checked against the quota again.
+    nodes[1].client().quota_set(Some(510)).await.unwrap();
+    let once = IdempotencyKey { client: 7, seq: 1 };
+    let client = nodes[0].client();
+    let again = || client.txn_once(once, Txn::new().then([TxnOp::put("new", "7654321")]));
+    let done = again().await.unwrap();
+    nodes[1].client().quota_set(Some(1)).await.unwrap();
+    assert_eq!(again().await.unwrap().0.revision, done.0.revision);
+    for node in nodes {
+        node.shutdown().await.unwrap();
+    }
+}
+
+/// A configuration with the simulated free disk space `free`.
+fn told(config: Config, free: &Arc<AtomicU64>) -> Config {
+    let free = free.clone();
+    let free_space = FreeSpace::Custom(Arc::new(move || free.load(Ordering::Relaxed)));
+    config.tuning(tuning().free_space(free_space).disk_reserve_bytes(8 << 20))
+}
+
+async fn short(client: &Client, expect: usize) {
+    let look = || async { (client.info().await.ok()?.1.disk_low.len() == expect).then_some(()) };
+    eventually("the expected number of members has low disk space", look).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn low_disk_space_blocks_writes_until_space_is_free() {
+    logs();
+    let dir = tempfile::tempdir().unwrap();
+    let plenty = 1 << 40;
+    let free = [Arc::new(AtomicU64::new(plenty)), Arc::new(AtomicU64::new(plenty))];
+    let first = Node::create(told(config(dir.path(), "a"), &free[0])).await.unwrap();
+    let token = first.client().join_token(Role::Manager).await.unwrap();
+    let endpoints = vec![first.addr().to_owned()];
+    let second = Node::join(told(config(dir.path(), "b"), &free[1]), &token, &endpoints).await.unwrap();
+    let (one, two) = (first.client(), second.client());
+    eventually("both members are voters", || async { (voters(&one).await == 2).then_some(()) }).await;
+    one.put_with(put("k", "v")).await.unwrap();
+    let (ids, refused) =
+        ([first.id(), second.id()], Error::from(Rejection::AlarmActive { kind: AlarmKind::DiskLow }));
+
+    free[1].store(1 << 20, Ordering::Relaxed);
+    short(&one, 1).await;
+    short(&two, 1).await;
+    assert_eq!(two.info().await.unwrap().1.disk_free, 1 << 20);
+    for client in [&one, &two] {
+        assert_eq!(client.alarm(AlarmRequest::List(None)).await.unwrap().1, [(ids[1], AlarmKind::DiskLow)]);
+        assert_eq!(client.put_with(put("k", "w")).await.unwrap_err(), refused);
+        assert_eq!(client.lease_grant(Duration::from_secs(60)).await.unwrap_err(), refused);
+    }
+    // Reads work, and so do requests that free space.
+    assert_eq!(value(&two, "k").await.as_deref(), Some("v"));
+    let gone = two.delete_with(DeleteRequest { range: KeyRange::key("k"), prev_kv: false }).await.unwrap();
+    one.compact(gone.0.revision, true).await.unwrap();
+
+    // Each member has its own alarm, and an alarm raised manually is only cleared manually.
+    free[0].store(0, Ordering::Relaxed);
+    short(&one, 2).await;
+    one.alarm(AlarmRequest::Activate(ids[0], AlarmKind::NoSpace)).await.unwrap();
+    // This is enough space to avoid a new alarm, but not enough to clear an active one.
+    free[1].store(9 << 20, Ordering::Relaxed);
+    free[0].store(plenty, Ordering::Relaxed);
+    short(&one, 1).await;
+    assert_eq!(one.info().await.unwrap().1.disk_low, [ids[1]]);
+    free[1].store(plenty, Ordering::Relaxed);
+    short(&one, 0).await;
+    assert_eq!(one.alarm(AlarmRequest::List(None)).await.unwrap().1, [(ids[0], AlarmKind::NoSpace)]);
+    let by_hand = Error::from(Rejection::AlarmActive { kind: AlarmKind::NoSpace });
+    assert_eq!(two.put_with(put("k", "w")).await.unwrap_err(), by_hand);
+    one.alarm(AlarmRequest::Deactivate(ids[0], AlarmKind::NoSpace)).await.unwrap();
+    two.put_with(put("k", "w")).await.unwrap();
+    for node in [first, second] {
+        node.shutdown().await.unwrap();
+    }
+}
+
+/// A stopped member does not fill its disk, and must not block writes while it is off.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_leader_clears_the_alarm_of_a_stopped_member() {
+    logs();
+    let dir = tempfile::tempdir().unwrap();
+    let free = [Arc::new(AtomicU64::new(1 << 40)), Arc::new(AtomicU64::new(1 << 40))];
+    let first = Node::create(told(config(dir.path(), "a"), &free[0])).await.unwrap();
+    let token = first.client().join_token(Role::Manager).await.unwrap();
+    let endpoints = vec![first.addr().to_owned()];
+    let others = ["b", "c"].map(|name| told(config(dir.path(), name), &free[usize::from(name == "c")]));
+    let [second, third] = others;
+    let second = Node::join(second, &token, &endpoints).await.unwrap();
+    let place = third.data_dir.clone();
+    let third = Node::join(third, &token, &endpoints).await.unwrap();
+    let one = first.client().with_timeout(Duration::from_secs(60));
+    eventually("all members are voters", || async { (voters(&one).await == 3).then_some(()) }).await;
+    free[1].store(0, Ordering::Relaxed);
+    short(&one, 1).await;
+    third.shutdown().await.unwrap();
+    let refused = Error::from(Rejection::AlarmActive { kind: AlarmKind::DiskLow });
+    let goes_on = async {
+        while let Err(error) = one.put_with(put("k", "v")).await {
+            assert_eq!(error, refused);
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(90), goes_on)
+        .await
+        .expect("writes continue without the stopped member");
+    // After a restart with low disk space, the member raises the alarm again.
+    let full = tuning().disk_reserve_bytes(u64::MAX).free_space(FreeSpace::Custom(Arc::new(|| 0)));
+    let third = Node::open(&place, Overrides::default(), full).await.unwrap();
+    short(&one, 1).await;
+    assert_eq!(one.put_with(put("k", "w")).await.unwrap_err(), refused);
+    for node in [third, second, first] {
+        node.shutdown().await.unwrap();
+    }
+}

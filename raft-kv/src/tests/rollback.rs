@@ -1,0 +1,146 @@
+//! Rollback points on real members. One member creates a point, all members see it, and watchers
+//! receive the changes of a rollback.
+
+use std::time::{Duration, SystemTime};
+
+use bytes::Bytes;
+
+use super::support::{cluster, eventually, put, value};
+use crate::{
+    Client, DeleteRequest, Error, EventKind, KeyDifference, KeyRange, NewPoint, PointDiffRequest,
+    PointSchedule, RangeRequest, Rejection, RevisionEvents, WatchBatch, WatchRequest,
+};
+
+async fn delete(client: &Client, key: &str) {
+    let range = KeyRange::key(key.to_owned());
+    client.delete_with(DeleteRequest { range, prev_kv: false }).await.unwrap();
+}
+
+/// All differences, requested with one key per page.
+async fn difference(client: &Client, point: &str, prefix: Option<Bytes>) -> Vec<KeyDifference> {
+    let mut all = Vec::new();
+    let mut request = PointDiffRequest::new(point).prefix(prefix).limit(1);
+    loop {
+        let (_, page) = client.point_diff(request.clone()).await.unwrap();
+        all.extend(page.differences);
+        let Some(after) = page.next else { return all };
+        request = request.after(after).revision(page.to);
+    }
+}
+
+fn keys(differences: &[KeyDifference]) -> Vec<(&str, Option<&str>, Option<&str>)> {
+    let text = |bytes: &Bytes| std::str::from_utf8(bytes).unwrap().to_owned().leak() as &str;
+    differences
+        .iter()
+        .map(|it| {
+            (
+                text(&it.key),
+                it.then.as_ref().map(|kv| text(&kv.value)),
+                it.now.as_ref().map(|kv| text(&kv.value)),
+            )
+        })
+        .collect()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rollback_applies_on_all_members_and_can_be_undone() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
+    let [one, two, three] = [0, 1, 2].map(|at| nodes[at].client());
+    for (key, text) in [("k/changed", "old"), ("k/deleted", "old"), ("k/same", "same"), ("other", "old")] {
+        one.put_with(put(key, text)).await.unwrap();
+    }
+    let new = NewPoint::default().comment("before the mistake");
+    let (_, point) = two.point_create("good", new).await.unwrap();
+    assert_eq!((point.name.as_str(), point.author.as_str()), ("good", "b"));
+    let listed = three.points().await.unwrap().1;
+    assert_eq!(listed.points, std::slice::from_ref(&point));
+
+    one.put_with(put("k/changed", "new")).await.unwrap();
+    one.put_with(put("k/created", "new")).await.unwrap();
+    one.put_with(put("other", "new")).await.unwrap();
+    delete(&one, "k/deleted").await;
+    // Compaction keeps the revision of the rollback point, and no other revision of that time.
+    let current = one.put_with(put("k/same", "same")).await.unwrap().0.revision;
+    one.compact(current, true).await.unwrap();
+    let at =
+        |revision| RangeRequest { range: KeyRange::key("k/deleted"), revision, ..RangeRequest::default() };
+    for client in [&one, &two, &three] {
+        let read = client.range(at(point.revision)).await.unwrap().1;
+        assert_eq!(read.kvs[0].value, "old");
+        let refused = client.range(at(point.revision + 1)).await.unwrap_err();
+        assert!(matches!(refused, Error::Rejected(Rejection::Compacted { .. })), "{refused}");
+    }
+
+    let expected = [
+        ("k/changed", Some("old"), Some("new")),
+        ("k/created", None, Some("new")),
+        ("k/deleted", Some("old"), None),
+    ];
+    let prefix = Some(Bytes::from_static(b"k/"));
+    assert_eq!(keys(&difference(&three, "good", prefix.clone()).await), expected);
+    assert_eq!(difference(&three, "good", None).await.len(), 4);
+
+    let range = KeyRange::prefix("");
+    let mut watch = three.watch(WatchRequest { range, ..WatchRequest::default() }).await.unwrap();
+    let (header, done) = two.rollback("good", prefix).await.unwrap();
+    assert_eq!((done.events, done.revision), (3, current + 1));
+    assert_eq!(header.revision, done.revision);
+    let RevisionEvents { revision, events } = next(&mut watch).await;
+    let seen: Vec<_> = events.iter().map(|event| (event.kind, event.kv.key.clone())).collect();
+    let told =
+        [(EventKind::Put, "k/changed"), (EventKind::Delete, "k/created"), (EventKind::Put, "k/deleted")];
+    assert_eq!(revision, done.revision);
+    assert_eq!(seen, told.map(|(kind, key)| (kind, Bytes::from(key))));
+    for client in [&one, &two, &three] {
+        assert_eq!(value(client, "k/changed").await.as_deref(), Some("old"));
+        assert_eq!(value(client, "k/deleted").await.as_deref(), Some("old"));
+        assert_eq!(value(client, "k/created").await, None);
+        assert_eq!(value(client, "other").await.as_deref(), Some("new"), "another prefix");
+    }
+    // A rollback without differences changes nothing.
+    let again = one.rollback("good", Some(Bytes::from_static(b"k/"))).await.unwrap().1;
+    assert_eq!((again.events, again.revision, again.undo), (0, done.revision, None));
+
+    let undone = one.rollback(&done.undo.unwrap(), None).await.unwrap().1;
+    assert_eq!(undone.events, 3);
+    assert_eq!(value(&two, "k/created").await.as_deref(), Some("new"));
+    assert_eq!(next(&mut watch).await.events.len(), 3);
+
+    one.point_remove("good").await.unwrap();
+    let gone = two.rollback("good", None).await.unwrap_err().to_string();
+    assert!(gone.contains("good"), "{gone}");
+}
+
+async fn next(watch: &mut crate::Watch) -> RevisionEvents {
+    loop {
+        if let Some(WatchBatch::Changes(mut changes)) = watch.next().await.unwrap() {
+            assert_eq!(changes.len(), 1, "one revision");
+            return changes.remove(0);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn scheduled_points_are_created_and_expired_ones_removed() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a", "b"]).await;
+    let client = nodes[1].client();
+    client.put_with(put("k", "v")).await.unwrap();
+    let schedule = PointSchedule { name: "hourly".into(), every: Duration::from_secs(3600), keep: 2 };
+    client.point_schedule(schedule).await.unwrap();
+    let soon = SystemTime::now() + Duration::from_millis(1500);
+    client.point_create("short", NewPoint::default().expires(soon)).await.unwrap();
+    let names = || async {
+        let list = client.points().await.unwrap().1;
+        list.points.into_iter().map(|point| point.name).collect::<Vec<_>>()
+    };
+    eventually("the first scheduled point exists, and the other one has expired", || async {
+        let names = names().await;
+        (names.len() == 1 && names[0].starts_with("hourly-")).then_some(())
+    })
+    .await;
+    client.point_unschedule("hourly").await.unwrap();
+    assert_eq!(names().await.len(), 1, "the points of the schedule remain");
+    assert_eq!(client.points().await.unwrap().1.schedules, []);
+}

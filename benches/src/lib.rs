@@ -16,3 +16,8 @@ pub mod standbys;
 pub mod stats;
 pub mod worker;
 pub mod workers;
+
+/// The allocator of the program `raft-kv`.
+#[cfg(feature = "jemalloc")]
+#[global_allocator]
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

@@ -9,11 +9,10 @@ use std::fmt::Debug;
 
 use bytes::Bytes;
 use prost::Message;
+use raft_kv_grpc::json::{self, Bounds, JsonError, Splitter};
 use raft_kv_grpc::{codec, etcdserverpb as pb, v3electionpb as election, v3lockpb as lock};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-
-use crate::json::{self, Bounds, JsonError, Splitter};
 
 /// A target: its name, which is also the name of its corpus, and the function that runs an input.
 pub type Target = (&'static str, fn(&[u8]));

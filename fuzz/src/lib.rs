@@ -6,8 +6,6 @@
 pub mod history;
 #[path = "../../jepsen/src/interning.rs"]
 pub mod interning;
-#[path = "../../raft-kv-server/src/gateway/json.rs"]
-pub mod json;
 #[path = "../../jepsen/src/workload/registers.rs"]
 pub mod workload;
 

@@ -150,7 +150,7 @@ impl Cluster {
         resources: DedicatedResources,
     ) -> Result<Self, String> {
         if !binary.is_file() {
-            return Err(format!("no binary at {}; build raft-kv-server first", binary.display()));
+            return Err(format!("no binary at {}; build raft-kv-cli first", binary.display()));
         }
         fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
         let network = resources.network.then(Network::new).transpose()?;

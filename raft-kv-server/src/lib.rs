@@ -1,30 +1,37 @@
-//! The client-facing APIs of a raft-kv server on one TLS port: the etcd v3 API over gRPC, its JSON
-//! gateway, and HTTP pages for monitoring, which another port can serve without a client certificate.
-//! Each request is converted and passed to the client of the crate `raft-kv`, which contains all
-//! logic of the store.
+//! The client-facing APIs of a raft-kv member on one TLS port: the etcd v3 API over gRPC, its JSON
+//! gateway, the services for orchestrators, and HTTP pages for monitoring.
+//!
+//! Each module imports only from those below it in this table.
+//!
+//! | module | contains |
+//! |---|---|
+//! | [`listener`] | the ports: TLS, limits on connections, and the route of each request |
+//! | [`monitoring`] | the pages `/health`, `/livez`, `/readyz`, `/metrics` and `/version` |
+//! | [`gateway`] | the JSON form of all services, under `/v3` |
+//! | [`orchestrator`] | the services for state, tasks, alerts and worker sessions |
+//! | [`etcd`] | the services of etcd, and those for history, feeds and rollbacks |
+//! | [`api`] | what all services share: the caller, deadlines, memory budgets, errors as gRPC status |
+//! | [`telemetry`] | metrics and traces of requests |
+//!
+//! # Invariants
+//! * A client presents a trusted certificate before any HTTP is read. The only exception is
+//!   [`listener::monitoring`], which serves health and metrics and nothing else.
+//! * A request runs with the permissions of its caller. The member checks them.
+//! * The memory of requests and responses is limited, and each caller has a fair share.
+//! * Errors have the codes and texts of etcd, because clients match on them.
+//!
+//! # What it must not know
+//! The logic of the store: a service converts messages and calls the public API of `raft-kv`.
+//! Command lines, configuration files and exit codes belong to `raft-kv-cli`.
 
+pub mod api;
 pub mod auto_compaction;
-pub mod client_limits;
-pub mod client_tls;
-pub mod connection_task;
 pub mod etcd;
 pub mod etcd_client;
-pub mod failure;
-pub mod feed_parts;
 pub mod gateway;
-pub mod http;
 pub mod listener;
-pub mod metrics;
-pub mod monitoring_listener;
-pub mod open_files;
+pub mod monitoring;
 pub mod orchestrator;
-pub mod request_memory;
-pub mod traces;
+pub mod telemetry;
 pub mod worker_client;
 pub mod write_coalescing;
-
-/// The system's allocator fragments the memory of long-running members; jemalloc keeps its size
-/// stable.
-#[cfg(feature = "jemalloc")]
-#[global_allocator]
-static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

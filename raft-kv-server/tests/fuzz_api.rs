@@ -13,7 +13,6 @@ use std::path::Path;
 use prost::Message;
 use raft_kv_grpc::etcdserverpb as pb;
 use raft_kv_server::etcd::convert;
-use raft_kv_server::gateway::json;
 use raft_kv_store::{Command, validate};
 use tonic::{Code, Status};
 

@@ -17,8 +17,8 @@ use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
 use super::convert::header;
-use super::status::status;
-use super::{CallerIdentity, EtcdApi};
+use crate::api::status::status;
+use crate::api::{CallerIdentity, EtcdApi};
 
 /// Maximum number of passwords that are hashed at the same time; further ones wait.
 const MAX_HASHES: usize = 2;

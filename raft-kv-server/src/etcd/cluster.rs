@@ -2,7 +2,7 @@
 //! `MemberAdd` is rejected with an error that explains how to add one.
 
 use raft_kv::serving::AdminAction;
-use raft_kv::{Error, IssuedFor, LocalMember, Member, MemberRecord, MemberRole, NodeId, Rejection, Role};
+use raft_kv::{Error, LocalMember, Member, MemberRecord, MemberRole, NodeId, Rejection};
 use raft_kv_grpc::etcdserverpb::cluster_server::Cluster;
 use raft_kv_grpc::etcdserverpb::{
     self as pb, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,
@@ -11,8 +11,9 @@ use raft_kv_grpc::etcdserverpb::{
 };
 use tonic::{Request, Response, Status};
 
-use super::status::{status, text};
-use super::{EtcdApi, convert};
+use super::convert;
+use crate::api::EtcdApi;
+use crate::api::status::{status, text};
 
 const HOW_TO_ADD: &str = "new members join with a token: create it with `raft-kv join-token manager`, then \
     run `raft-kv start --join HOST:PORT --token-file FILE` on the new machine";

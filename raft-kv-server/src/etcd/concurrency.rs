@@ -13,7 +13,7 @@ use raft_kv::{
 use tokio::sync::watch;
 use tonic::{Request, Status};
 
-use super::{CallerIdentity, EtcdApi, status};
+use crate::api::{CallerIdentity, EtcdApi, status};
 
 /// TTL of a lease that is granted to a caller without one. It is not renewed.
 const LEASE_TTL: Duration = Duration::from_secs(60);

@@ -13,7 +13,7 @@ use raft_kv_grpc::etcdserverpb::{self as pb, ResponseHeader, request_op, respons
 use raft_kv_grpc::mvccpb;
 use tonic::Status;
 
-use super::status::{status, text};
+use crate::api::status::{status, text};
 
 type Converted<T> = Result<T, Status>;
 

@@ -17,7 +17,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::concurrency::{self, AuthorizedWait, QueueEntry, created_at, failed, with_current_auth};
-use super::{EtcdApi, convert};
+use super::convert;
+use crate::api::EtcdApi;
 
 /// The Election service of a member.
 #[derive(Clone, Debug)]

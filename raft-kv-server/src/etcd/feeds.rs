@@ -7,11 +7,12 @@ use raft_kv_grpc::raftkv as pb;
 use raft_kv_grpc::raftkv::feeds_server::Feeds;
 use tonic::{Request, Response, Status};
 
-use super::response_budget::{BudgetPermit, ResponseBudget};
-use super::status::status;
+use super::convert;
 use super::watch::leaderless;
-use super::{CallerIdentity, EtcdApi, convert};
-use crate::feed_parts::{FeedPart, divide};
+use crate::api::response_budget::{BudgetPermit, ResponseBudget};
+use crate::api::status::status;
+use crate::api::{CallerIdentity, EtcdApi};
+use crate::etcd::feed_parts::{FeedPart, divide};
 
 /// The Feeds service of a member.
 #[derive(Clone, Debug)]

@@ -10,8 +10,9 @@ use raft_kv_grpc::raftkv as pb;
 use raft_kv_grpc::raftkv::history_server::History;
 use tonic::{Request, Response, Status};
 
-use super::status::status;
-use super::{EtcdApi, convert};
+use super::convert;
+use crate::api::EtcdApi;
+use crate::api::status::status;
 
 /// The History service of a member.
 #[derive(Clone, Debug)]

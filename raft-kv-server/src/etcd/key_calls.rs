@@ -21,12 +21,12 @@ use raft_kv_grpc::codec;
 use tonic::Status;
 use tower::ServiceExt;
 
-use super::deadline::{TimedBody, deadline_exceeded, timeout};
 use super::kv::{KvService, RangeAnswer};
 use super::large_range::large_response;
-use super::response_budget::{self, BudgetPermit};
-use super::{EtcdApi, Sender};
-use crate::request_memory::ResponseBody;
+use crate::api::deadline::{TimedBody, deadline_exceeded, timeout};
+use crate::api::request_memory::ResponseBody;
+use crate::api::response_budget::{self, BudgetPermit};
+use crate::api::{EtcdApi, Sender};
 
 /// One of the frequent calls.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -221,7 +221,7 @@ mod tests {
     #[tokio::test]
     async fn responses_equal_those_of_tonic() {
         let one = TestCluster::start().await;
-        let tonic = crate::etcd::routes(one.etcd.clone()).prepare().into_axum_router();
+        let tonic = crate::listener::routes::grpc(one.etcd.clone()).prepare().into_axum_router();
         let calls = KeyCalls::new(one.etcd.clone(), tonic.clone());
         let identity = Identity { cluster: one.etcd.cluster(), node: one.etcd.member(), role: Role::Manager };
         let certificate = ClientCertificate::new(identity);

@@ -15,11 +15,12 @@ use raft_kv_grpc::etcdserverpb::{
 };
 use tonic::{Request, Response, Status};
 
+use super::convert;
 use super::encoded_keys::{self, EncodedKeys};
 use super::large_range::LargeRange;
-use super::response_budget::{BudgetPermit, ResponseBudget};
-use super::status::status;
-use super::{EtcdApi, Sender, convert};
+use crate::api::response_budget::{BudgetPermit, ResponseBudget};
+use crate::api::status::status;
+use crate::api::{EtcdApi, Sender};
 
 /// Encoded size of a key-value pair without its key and value, in bytes.
 const KEY_OVERHEAD: usize = 48;
@@ -286,4 +287,4 @@ fn part(chunk: RangeChunk) -> RangeStreamResponse {
 }
 
 #[cfg(test)]
-pub(in crate::etcd) mod tests;
+pub(crate) mod tests;

@@ -25,8 +25,9 @@ use tonic::Status;
 use tonic::body::Body;
 use tonic::server::NamedService;
 
-use super::response_budget::{BudgetPermit, ResponseBudget};
-use super::{convert, status};
+use super::convert;
+use crate::api::response_budget::{BudgetPermit, ResponseBudget};
+use crate::api::status;
 
 /// A range whose response is too large to hold in memory. The KV service puts it into the
 /// extensions of its response, and [`LargeRanges`] sends it.

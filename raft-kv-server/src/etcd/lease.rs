@@ -14,8 +14,9 @@ use raft_kv_grpc::etcdserverpb::{
 };
 use tonic::{Request, Response, Status, Streaming};
 
-use super::status::status;
-use super::{CallerIdentity, EtcdApi, convert};
+use super::convert;
+use crate::api::status::status;
+use crate::api::{CallerIdentity, EtcdApi};
 
 /// Maximum number of concurrent renewals of one stream. The responses keep the order of the
 /// requests.

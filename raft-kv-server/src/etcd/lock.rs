@@ -8,7 +8,8 @@ use raft_kv_grpc::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockRes
 use tonic::{Request, Response, Status};
 
 use super::concurrency::{self, AuthorizedWait, QueueEntry, failed};
-use super::{EtcdApi, convert};
+use super::convert;
+use crate::api::EtcdApi;
 
 /// The Lock service of a member.
 #[derive(Clone, Debug)]

@@ -16,9 +16,10 @@ use raft_kv_grpc::etcdserverpb::{
 };
 use tonic::{Request, Response, Status};
 
-use super::status::{status, text};
-use super::{EtcdApi, convert};
-use crate::http::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
+use super::convert;
+use crate::api::EtcdApi;
+use crate::api::status::{status, text};
+use crate::etcd::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 
 /// Size of a part of a snapshot, in bytes, as in etcd.
 const BLOB_BYTES: usize = 32 * 1024;

@@ -20,8 +20,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::status::status;
-use super::{EtcdApi, convert};
+use super::convert;
+use crate::api::EtcdApi;
+use crate::api::status::status;
 
 /// The Rollback service of a member.
 #[derive(Clone, Debug)]

@@ -16,6 +16,7 @@ use http_body::Frame;
 use http_body_util::StreamBody;
 use prost::Message;
 use raft_kv::limits::{MAX_JSON_REQUEST_BYTES, REQUEST_READ_TIMEOUT};
+use raft_kv_grpc::json;
 use serde::Serialize;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -23,10 +24,9 @@ use tonic::{Request, Status, Streaming};
 use tonic_prost::ProstDecoder;
 
 use super::failure;
-use super::json;
 use super::request::{FromJson, Messages, RequestHead, message};
-use crate::etcd::deadline::deadline_exceeded;
-use crate::etcd::response_budget::{self, Http1Connection, SendTracker};
+use crate::api::deadline::deadline_exceeded;
+use crate::api::response_budget::{self, Http1Connection, SendTracker};
 
 pub type CallResult<T> = Result<tonic::Response<T>, Status>;
 

@@ -4,7 +4,6 @@
 
 mod calls;
 pub(crate) mod failure;
-pub mod json;
 mod request;
 
 use std::sync::Arc;

@@ -11,14 +11,14 @@ use http::{HeaderMap, header};
 use http_body_util::{BodyExt, Limited};
 use prost::Message;
 use raft_kv::limits::{MAX_JSON_REQUEST_BYTES, MAX_JSON_VALUES};
+use raft_kv_grpc::json::{self, Bounds, JsonError, Splitter};
 use serde::de::DeserializeOwned;
 use tokio::time::{Instant, timeout_at};
 use tonic::metadata::{Ascii, MetadataKey, MetadataMap, MetadataValue};
 use tonic::{Extensions, Request, Status};
 
-use super::json::{self, Bounds, JsonError, Splitter};
-use crate::etcd::deadline::{self, TimedBody};
-use crate::request_memory::RequestMemory;
+use crate::api::deadline::{self, TimedBody};
+use crate::api::request_memory::RequestMemory;
 
 const BOUNDS: Bounds = Bounds { bytes: MAX_JSON_REQUEST_BYTES, values: MAX_JSON_VALUES };
 /// The prefix that grpc-gateway removes from the names of headers with metadata.

@@ -9,8 +9,8 @@ use raft_kv_grpc::raftkv::{
 use tonic::{Request, Response, Status};
 
 use super::{messages, service};
-use crate::etcd::EtcdApi;
-use crate::etcd::status::status;
+use crate::api::EtcdApi;
+use crate::api::status::status;
 
 /// The Alerts service of a member.
 #[derive(Clone, Debug)]

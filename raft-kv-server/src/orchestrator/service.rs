@@ -11,8 +11,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use crate::etcd::EtcdApi;
-use crate::etcd::status::status;
+use crate::api::EtcdApi;
+use crate::api::status::status;
 
 /// The tasks and the state of an orchestrator, as the caller may read or change them.
 pub type ClusterOrchestrator = Orchestrator<Client, SystemClock>;

@@ -13,8 +13,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::{messages, service};
-use crate::etcd::EtcdApi;
-use crate::etcd::status::status;
+use crate::api::EtcdApi;
+use crate::api::status::status;
 
 /// The State service of a member.
 #[derive(Clone, Debug)]

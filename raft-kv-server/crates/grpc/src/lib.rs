@@ -1,8 +1,9 @@
 //! The etcd v3 API: messages, server traits and clients generated from this crate's proto files,
-//! and the JSON form that etcd's gateway uses. Only [`codec`] is written by hand.
+//! and the JSON form that etcd's gateway uses. Only [`codec`] and [`json`] are written by hand.
 #![allow(missing_docs, clippy::all)]
 
 pub mod codec;
+pub mod json;
 
 /// Keys and events.
 pub mod mvccpb {

@@ -15,18 +15,18 @@ use tonic::Code;
 use super::*;
 
 /// A cluster with one member.
-pub(in crate::etcd) struct TestCluster {
-    pub(in crate::etcd) etcd: EtcdApi,
-    pub(in crate::etcd) node: Node,
-    pub(in crate::etcd) dir: TempDir,
+pub(crate) struct TestCluster {
+    pub(crate) etcd: EtcdApi,
+    pub(crate) node: Node,
+    pub(crate) dir: TempDir,
 }
 
 impl TestCluster {
-    pub(in crate::etcd) async fn start() -> Self {
+    pub(crate) async fn start() -> Self {
         Self::start_with(Tuning::default()).await
     }
 
-    pub(in crate::etcd) async fn start_with(tuning: Tuning) -> Self {
+    pub(crate) async fn start_with(tuning: Tuning) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let config = Config::new(dir.path().join("data"), "one", test_kit::free_addr().unwrap());
         let node = Node::create(config.tuning(tuning)).await.unwrap();
@@ -36,7 +36,7 @@ impl TestCluster {
     }
 
     /// The same member, as if its role and the leader were these.
-    pub(in crate::etcd) fn seen_as(&self, leader: bool, role: RaftRole) -> EtcdApi {
+    pub(crate) fn seen_as(&self, leader: bool, role: RaftRole) -> EtcdApi {
         let leader = leader.then(|| self.node.id());
         let (_, receiver) = tokio::sync::watch::channel(Leadership { term: 1, role, leader, ready: false });
         self.etcd.clone().with_leadership(receiver)
@@ -46,7 +46,7 @@ impl TestCluster {
 impl TestCluster {
     /// Enables authentication with the users `root` and `bob`. `bob` may read and write the keys
     /// from `b` to `c`. Returns a certificate of `bob`.
-    pub(in crate::etcd) async fn enable_auth(&self) -> ClientCertificate {
+    pub(crate) async fn enable_auth(&self) -> ClientCertificate {
         let (kind, range) = (PermissionKind::ReadWrite, KeyRange::span("b", "c"));
         let user = |name: &str| AuthChange::UserAdd { name: name.into(), password: None };
         let role = |name: &str| AuthChange::RoleAdd { role: name.into() };
@@ -66,41 +66,39 @@ impl TestCluster {
         certificate_of(&self.node.client(), "bob").await
     }
 
-    pub(in crate::etcd) async fn auth(&self, change: AuthChange) {
+    pub(crate) async fn auth(&self, change: AuthChange) {
         self.node.local().auth_change(change).await.unwrap();
     }
 }
 
 /// A new certificate that was issued for `user`.
-pub(in crate::etcd) async fn certificate_of(client: &Client, user: &str) -> ClientCertificate {
+pub(crate) async fn certificate_of(client: &Client, user: &str) -> ClientCertificate {
     let (request, issued_for) = (NodeKey::generate().request().into(), IssuedFor::user(user));
     let (chain, _) = client.issue_certificate("tool", Role::Client, issued_for, request).await.unwrap();
     ClientCertificate::new(Identity::from_cert(&chain[0]).unwrap())
 }
 
 /// A request that arrived with this certificate.
-pub(in crate::etcd) fn by<T>(certificate: &ClientCertificate, message: T) -> Request<T> {
+pub(crate) fn by<T>(certificate: &ClientCertificate, message: T) -> Request<T> {
     let mut request = Request::new(message);
     request.extensions_mut().insert(certificate.clone());
     request
 }
 
 /// A request that arrived with the member's own certificate, which allows everything.
-pub(in crate::etcd) fn by_member<T>(etcd: &EtcdApi, message: T) -> Request<T> {
+pub(crate) fn by_member<T>(etcd: &EtcdApi, message: T) -> Request<T> {
     let identity = Identity { cluster: etcd.cluster(), node: etcd.member(), role: Role::Manager };
     by(&ClientCertificate::new(identity), message)
 }
 
 /// The code and the text of a rejected call.
-pub(in crate::etcd) fn rejection<T: std::fmt::Debug>(
-    response: Result<Response<T>, Status>,
-) -> (Code, String) {
+pub(crate) fn rejection<T: std::fmt::Debug>(response: Result<Response<T>, Status>) -> (Code, String) {
     let status = response.expect_err("the call is rejected");
     (status.code(), status.message().to_owned())
 }
 
 /// The error that etcd returns in the same case.
-pub(in crate::etcd) fn etcd_error(code: Code, text: &str) -> (Code, String) {
+pub(crate) fn etcd_error(code: Code, text: &str) -> (Code, String) {
     (code, format!("etcdserver: {text}"))
 }
 

@@ -11,7 +11,8 @@ use raft_kv_grpc::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use raft_kv_grpc::mvccpb;
 use tonic::Status;
 
-use crate::etcd::{convert, status};
+use crate::api::status;
+use crate::etcd::convert;
 
 /// The watch ID of responses that concern no watcher, or all of them.
 pub(super) const NO_WATCHER: i64 = -1;

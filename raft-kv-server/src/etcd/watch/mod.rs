@@ -20,11 +20,9 @@ use tokio::sync::{mpsc, watch};
 use tokio_stream::Stream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::response_budget::BudgetedStream;
-use super::{CallerIdentity, EtcdApi, status};
+use crate::api::response_budget::BudgetedStream;
+use crate::api::{CallerIdentity, EtcdApi, status};
 
-/// Default interval of progress notifications for idle watchers that request them.
-pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 /// Streams that require a leader end after this time without one: three election timeouts.
 const LEADER_TIMEOUT: Duration = limits::TICK.saturating_mul(3 * limits::ELECTION_TICKS as u32);
 /// Number of responses that a stream buffers before it waits for the client.

@@ -17,8 +17,8 @@ use tonic::{Code, Status};
 
 use super::fragment;
 use super::messages::{self, NO_WATCHER};
-use crate::etcd::response_budget::{BudgetPermit, ResponseBudget};
-use crate::etcd::status;
+use crate::api::response_budget::{BudgetPermit, ResponseBudget};
+use crate::api::status;
 
 /// A response in the queue, with its budget.
 pub type Queued = (Result<WatchResponse, Status>, BudgetPermit);

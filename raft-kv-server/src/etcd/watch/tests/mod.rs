@@ -24,8 +24,8 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
 
 use super::{WatchResponses, WatchService};
-use crate::etcd::CallerIdentity;
-use crate::etcd::EtcdApi;
+use crate::api::CallerIdentity;
+use crate::api::EtcdApi;
 
 /// Timeout of every wait.
 const TIMEOUT: Duration = Duration::from_secs(20);

@@ -11,8 +11,8 @@ use raft_kv_grpc::etcdserverpb::watch_server::WatchServer;
 use tower::Service;
 
 use super::*;
+use crate::api::response_budget::{BudgetedService, ResponseBudget};
 use crate::etcd::kv::tests::by;
-use crate::etcd::response_budget::{BudgetedService, ResponseBudget};
 
 async fn info_watchers(member: &TestMember) -> u64 {
     member.kv.info().await.unwrap().1.watchers

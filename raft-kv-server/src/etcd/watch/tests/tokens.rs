@@ -7,7 +7,7 @@ use raft_kv::{AuthChange, hash_password};
 use tonic::{Code, Request};
 
 use super::*;
-use crate::etcd::response_budget::ResponseBudget;
+use crate::api::response_budget::ResponseBudget;
 use crate::etcd::watch::{ResponseQueue, stream};
 
 const BAD_TOKEN: &str = "rpc error: code = Unauthenticated desc = etcdserver: invalid auth token";

@@ -223,7 +223,7 @@ fn a_transaction_with_a_retry_id_reads_single_keys_on_every_member() {
     assert_eq!(other.apply(once(1), command).0, response, "the stored response");
     let ranges = Txn { success: vec![put_a(), count(first(2))], ..Default::default() };
     let nested = Command::Txn(Txn { failure: vec![TxnOp::Txn(ranges)], ..Default::default() });
-    assert!(validate::validate_repeatable(&nested).is_err());
+    assert!(crate::state_machine::validate::validate_repeatable(&nested).is_err());
     for member in [&mut asked, &mut other] {
         let rejected = member.apply(once(2), nested.clone()).0;
         assert!(matches!(&rejected, Err(Rejection::Invalid { field, .. }) if field == "retry ID"));

@@ -1,0 +1,265 @@
+//! The command line as types: every command and option, without its behavior, which is in `serve`
+//! and `commands`. Only the syntax is checked here. The cluster checks the limits, so that every API
+//! rejects the same values.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Parser, Subcommand};
+use raft_kv::Revision;
+
+mod autolock;
+mod backup;
+mod ca;
+mod cert;
+mod check;
+mod command_line;
+mod completion;
+mod console;
+mod endpoint;
+mod endpoint_list;
+pub mod etcd_options;
+mod feed;
+mod history;
+mod kv;
+mod lease;
+mod limit;
+mod member;
+mod migration;
+mod monitoring;
+mod node;
+mod orchestration;
+mod quota;
+mod recover;
+mod rollback;
+mod start;
+#[cfg(test)]
+mod tests;
+mod token;
+mod units;
+
+pub use autolock::*;
+pub use backup::*;
+pub use ca::*;
+pub use cert::*;
+pub use check::*;
+use command_line::connection_options;
+pub use completion::*;
+pub use console::*;
+pub use endpoint::*;
+pub use endpoint_list::*;
+pub use feed::*;
+pub use history::*;
+pub use kv::*;
+pub use lease::*;
+pub use limit::*;
+pub use member::*;
+pub use migration::*;
+pub use monitoring::*;
+pub use node::*;
+pub use orchestration::*;
+pub use quota::*;
+pub use recover::*;
+pub use rollback::*;
+pub use start::*;
+pub use token::*;
+pub use units::*;
+
+/// The data directory of the member on this machine, if no other one is given.
+pub const DEFAULT_DATA_DIR: &str = "/var/lib/raft-kv";
+/// The environment variable with another one.
+pub const DATA_DIR_VARIABLE: &str = "RAFT_KV_DATA_DIR";
+
+/// Run and manage a raft-kv cluster, a replicated key-value store compatible with etcd
+#[derive(Parser, Debug)]
+#[command(name = "raft-kv", version, after_help = EXIT_CODES, args = connection_options())]
+pub struct Cli {
+    /// Print output and errors as JSON
+    #[arg(long, global = true, display_order = 998)]
+    pub json: bool,
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+const EXIT_CODES: &str = "\
+Exit codes:
+  0  success
+  1  request rejected; nothing was changed
+  2  invalid command line
+  3  not done; safe to retry after a pause
+  4  outcome unknown; check the result before you retry
+  5  member stopped, or its disk failed or is damaged
+  6  key, lease, member or other object not found
+  7  done, but not for everything; the error names the rest";
+
+#[derive(Subcommand, Debug)]
+pub enum Command {
+    /// Run a member: open the one in the data directory, or create a cluster or join one
+    Start(Box<StartArgs>),
+    /// Check or show the settings of a member
+    Config(ConfigArgs),
+    /// Run a member in place of etcd, with etcd's options
+    Etcd(EtcdArgs),
+    /// Recover from permanent quorum loss using one surviving member
+    Recover(RecoverArgs),
+    /// Check the data directory of a stopped member for damage; exits with 5 if any is found
+    Check(CheckArgs),
+    /// Check whether the member on this machine is ready, for probes; exits with 3 if it is not
+    Ready(ReadyArgs),
+    /// Show the status of a member and of the cluster
+    Info(InfoArgs),
+    /// Show the cluster, its keys and their history in a browser
+    Console(ConsoleArgs),
+    /// Check whether the members respond and serve requests; exits with 1 if one does not
+    Endpoint(EndpointArgs),
+    /// List, add, update, promote and remove members
+    Member(MemberArgs),
+    /// List, inspect, remove and readmit the nodes that have a certificate
+    Node(NodeArgs),
+    /// List, create, rotate and revoke join tokens
+    Token(TokenArgs),
+    /// Create a join token that is valid for a day, and print it; short for `token create`
+    JoinToken(JoinTokenArgs),
+    /// Get the first certificate of a client or worker with a join token
+    #[command(alias = "enrol")]
+    Enroll(EnrollArgs),
+    /// Write a key
+    Put(PutCommand),
+    /// Read a key or a range of keys
+    Get(GetCommand),
+    /// Delete a key or a range of keys
+    Del(DeleteCommand),
+    /// Watch a key or a range of keys, and print a line for each change
+    Watch(WatchCommand),
+    /// Run a transaction: compare keys, then run one of two lists of operations atomically
+    Txn(TxnCommand),
+    /// List the changes of keys with their time and author, the newest first
+    History(HistoryArgs),
+    /// Compare the keys at two revisions, times or rollback points
+    Diff(DiffArgs),
+    /// Revert the changes of one revision, as a new revision
+    Undo(UndoArgs),
+    /// Deliver every change of some keys at least once, to standard output or a webhook
+    Feed(FeedArgs),
+    /// Grant, revoke, renew and list leases
+    Lease(LeaseArgs),
+    /// Compact the history of keys up to a revision
+    Compact(CompactArgs),
+    /// Issue and renew certificates of clients and workers
+    Cert(CertArgs),
+    /// Show the cluster's trusted root certificates, or replace the root without downtime
+    Ca(CaArgs),
+    /// Create, list and remove rollback points: named revisions that stay readable
+    RollbackPoint(RollbackPointArgs),
+    /// Roll keys back to a rollback point, without downtime and as one new revision
+    Rollback(RollbackArgs),
+    /// Manage the desired state of an orchestrator: versioned objects of any kind
+    State(StateArgs),
+    /// Manage the tasks of an orchestrator
+    Task(TaskArgs),
+    /// Manage the workers of an orchestrator
+    Worker(WorkerArgs),
+    /// List and end alerts
+    Alert(AlertArgs),
+    /// Show or set the quota for keys and values
+    Quota(QuotaArgs),
+    /// Set and remove the limits of a prefix, user or certificate
+    Limit(LimitArgs),
+    /// Show the limits of prefixes, users and certificates, and what these use
+    Usage(UsageArgs),
+    /// Create, verify and restore backups of the cluster
+    Backup(BackupArgs),
+    /// Transfer leadership to another member
+    #[command(alias = "transfer")]
+    MoveLeader(MoveLeaderArgs),
+    /// Turn autolock on or off, or show its status
+    Autolock(AutolockArgs),
+    /// Unlock a member on this machine that waits for its unlock key
+    Unlock(UnlockArgs),
+    /// Show or rotate the unlock key
+    UnlockKey(UnlockKeyArgs),
+    /// Import the keys and leases of a running etcd cluster
+    Import(ImportArgs),
+    /// Mirror a running etcd cluster until the cut-over
+    Mirror(MirrorArgs),
+    /// Show the version of this program and, if the cluster responds, those of the member and the
+    /// cluster
+    Version(VersionArgs),
+    /// Print a script that completes commands and options in a shell
+    Completion(CompletionArgs),
+    /// Write the man pages of all commands
+    #[command(hide = true)]
+    Man(ManArgs),
+}
+
+/// How to reach the cluster: endpoints with a client certificate, or the data directory of a member
+/// on this machine. These options can also precede the command.
+#[derive(Args, Debug, Default, Clone)]
+#[command(next_help_heading = "Connection")]
+pub struct ConnectArgs {
+    /// Comma-separated list of members to connect to, as HOST:PORT or https://HOST:PORT [env:
+    /// RAFT_KV_ENDPOINTS]
+    #[arg(long, global = true, value_name = "LIST")]
+    pub endpoints: Option<String>,
+    /// Directory with the client's cacert.pem, cert.pem and key.pem [env: RAFT_KV_CERT_DIR]
+    #[arg(long, global = true, value_name = "DIR")]
+    pub cert_dir: Option<PathBuf>,
+    /// File with the cluster's trusted root certificates (PEM) [env: RAFT_KV_CACERT]
+    #[arg(long, global = true, value_name = "FILE")]
+    pub cacert: Option<PathBuf>,
+    /// File with the client certificate (PEM) [env: RAFT_KV_CERT]
+    #[arg(long, global = true, value_name = "FILE")]
+    pub cert: Option<PathBuf>,
+    /// File with the private key of the client certificate (PEM) [env: RAFT_KV_KEY]
+    #[arg(long = "key", global = true, value_name = "FILE")]
+    pub client_key: Option<PathBuf>,
+    /// Data directory of a member on this machine, used instead of the client's files [env:
+    /// RAFT_KV_DATA_DIR] [default: /var/lib/raft-kv, if it exists]
+    #[arg(long, global = true, value_name = "DIR")]
+    pub data_dir: Option<PathBuf>,
+    /// Time to wait for a member, a leader and the response together [default: 2s for a leader, or 7s to
+    /// write, and 8s for the response]
+    #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
+    pub timeout: Option<Duration>,
+}
+
+#[derive(Args, Debug)]
+#[command(after_help = etcd_options::help())]
+pub struct EtcdArgs {
+    /// Options of etcd, such as `--data-dir DIR`
+    #[arg(value_name = "OPTION", trailing_var_arg = true, allow_hyphen_values = true)]
+    pub options: Vec<OsString>,
+}
+
+#[derive(Args, Debug)]
+pub struct InfoArgs {
+    #[command(flatten)]
+    pub connect: ConnectArgs,
+}
+
+#[derive(Args, Debug)]
+pub struct VersionArgs {
+    #[command(flatten)]
+    pub connect: ConnectArgs,
+}
+
+#[derive(Args, Debug)]
+pub struct CompactArgs {
+    /// Oldest revision to keep readable
+    #[arg(allow_negative_numbers = true)]
+    pub revision: Revision,
+    /// Wait until the old versions are removed from the member's disk
+    #[arg(long)]
+    pub physical: bool,
+    #[command(flatten)]
+    pub connect: ConnectArgs,
+}
+
+#[derive(Args, Debug)]
+pub struct MoveLeaderArgs {
+    /// ID or name of the new leader [default: the most caught-up member]
+    pub member: Option<String>,
+    #[command(flatten)]
+    pub connect: ConnectArgs,
+}

@@ -1,0 +1,293 @@
+//! The options of `start` and `config`: the settings of a member.
+//!
+//! Each field of [`Settings`] is one setting: an option, an environment variable and a key of the
+//! configuration file, for example `--listen-addr`, `RAFT_KV_LISTEN_ADDR` and `listen-addr`. To add a
+//! setting, add a field here and use it in `serve.rs`. `UPDATE_EXPECTED=1 cargo xtask test --only
+//! workspace` then adds it to the documents and to the file in the package.
+//!
+//! * A setting that is on or off has the type `bool` and `#[arg(long, action = ArgAction::Set,
+//!   num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value =
+//!   "true")]`, so that an option can also turn it off.
+//! * No setting may require or exclude another one here, because that one can come from another
+//!   place. `settings/check.rs` checks what has to fit together.
+//! * No setting is a secret; it names a file that contains one.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{ArgAction, Args, Subcommand};
+use raft_kv::limits::{
+    MIN_MAX_LAG, MIN_REPLACE_AFTER, MIN_SNAPSHOT_RATE, WORKER_HEARTBEAT_INTERVALS, WORKER_ORPHAN_TIMEOUTS,
+};
+use raft_kv::{Rejection, check_name, validate_labels};
+use raft_kv_server::auto_compaction::HistoryRetention;
+use tracing_subscriber::EnvFilter;
+
+use super::{
+    DEFAULT_DATA_DIR, MonitoringArgs, TraceArgs, parse_duration, parse_endpoint, parse_period,
+    parse_retention, parse_size,
+};
+
+#[derive(Args, Debug)]
+#[command(after_help = SETTINGS_HELP)]
+pub struct StartArgs {
+    /// Configuration file (TOML) [env: RAFT_KV_CONFIG]
+    #[arg(long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
+    #[command(flatten)]
+    pub settings: Settings,
+}
+
+/// The default of `--replace-after`.
+pub const DEFAULT_REPLACE_AFTER: &str = "10m";
+
+const SETTINGS_HELP: &str = "\
+Each option is also an environment variable and a key of the configuration file: --listen-addr,
+RAFT_KV_LISTEN_ADDR and listen-addr. Options take precedence over the environment, and both over the
+file. Without a file, a member uses the addresses of its last start.";
+
+#[derive(Args, Debug)]
+pub struct ConfigArgs {
+    #[command(subcommand)]
+    pub command: ConfigCommand,
+}
+
+#[derive(Subcommand, Debug)]
+pub enum ConfigCommand {
+    /// Check the settings of a member without starting it, and print all errors
+    Check(Box<StartArgs>),
+    /// Show every setting of a member with its value, and where the value comes from
+    Show(Box<StartArgs>),
+}
+
+/// The settings of a member.
+#[derive(Args, Debug)]
+pub struct Settings {
+    /// Data directory of the member. If it is empty, a new member is created
+    #[arg(long, value_name = "DIR", default_value = DEFAULT_DATA_DIR)]
+    pub data_dir: PathBuf,
+    #[command(flatten)]
+    pub listen: ListenArgs,
+    /// File with CAs whose client certificates the etcd API accepts, too (PEM). The common name in such
+    /// a certificate is the user. Read again when it changes
+    #[arg(long, value_name = "FILE")]
+    pub client_ca: Option<PathBuf>,
+    /// File with the server certificate for etcd clients that trust another CA than the cluster's, and
+    /// its chain (PEM). Read again when it changes
+    #[arg(long, value_name = "FILE")]
+    pub etcd_cert: Option<PathBuf>,
+    /// File with the private key of --etcd-cert (PEM). Read again when it changes
+    #[arg(long, value_name = "FILE")]
+    pub etcd_key: Option<PathBuf>,
+    #[command(flatten)]
+    pub monitoring: MonitoringArgs,
+    #[command(flatten)]
+    pub traces: TraceArgs,
+    /// Members of the cluster to join. With a cluster token: the members that form the cluster, in
+    /// the same order on each of them
+    #[arg(long, value_name = "HOST:PORT,…", value_delimiter = ',', value_parser = parse_member)]
+    pub join: Vec<String>,
+    /// File with the join token or cluster token of a new member, or `-` for standard input. It also
+    /// readmits a member whose certificate is no longer trusted [env: RAFT_KV_TOKEN, the token
+    /// itself]
+    #[arg(long, value_name = "FILE")]
+    pub token_file: Option<PathBuf>,
+    /// Let a new member join as a read replica, which serves clients but never votes
+    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
+    pub replica: bool,
+    /// Let a new member join as a spare, which serves clients and takes the place of a voter that is gone
+    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
+    pub spare: bool,
+    /// Let a new member join as a witness, which votes but stores no keys and serves no clients
+    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
+    pub witness: bool,
+    /// Time for which a voter must be gone before this new spare replaces it, at least 3s
+    #[arg(long, value_name = "TIME", value_parser = parse_replace_after, default_value = DEFAULT_REPLACE_AFTER)]
+    pub replace_after: Duration,
+    /// Labels of the member. `zone` names the machines that may fail together, as in `zone=eu-1a`
+    /// [default: those of its last start]
+    #[arg(long, value_name = "NAME=VALUE,…", value_delimiter = ',', value_parser = parse_label)]
+    pub label: Vec<(String, String)>,
+    /// Reject serializable reads while this member may be further behind the cluster, at least 100ms
+    /// [default: serve them at any lag]
+    #[arg(long, value_name = "TIME", value_parser = parse_max_lag)]
+    pub max_lag: Option<Duration>,
+    /// File with the unlock key, or `-` for standard input [env: RAFT_KV_UNLOCK_KEY, the key itself]
+    #[arg(long, value_name = "FILE")]
+    pub unlock_key_file: Option<PathBuf>,
+    /// File with the certificate chain of a custom CA for a new cluster (PEM): signing certificate
+    /// first, root last [default: generate a root]
+    #[arg(long, value_name = "FILE")]
+    pub ca_cert: Option<PathBuf>,
+    /// File with the private key of the signing certificate (PEM, PKCS #8); not needed with
+    /// --external-signer
+    #[arg(long, value_name = "FILE")]
+    pub ca_key: Option<PathBuf>,
+    #[command(flatten)]
+    pub signer: SignerArgs,
+    /// Maximum rate for sending snapshots to other members, in bytes per second for all transfers
+    /// together; 0 for no limit
+    #[arg(long, value_name = "SIZE", value_parser = parse_snapshot_rate, default_value = "0")]
+    pub snapshot_rate: u64,
+    /// Rate at which data on disk is checked for corruption, in bytes per second; 0 disables the
+    /// check
+    #[arg(long, value_name = "SIZE", value_parser = parse_size, default_value = "16MiB")]
+    pub scrub_rate: u64,
+    /// Interval between two checks of all data on disk
+    #[arg(long, value_name = "TIME", value_parser = parse_period, default_value = "24h")]
+    pub scrub_interval: Duration,
+    /// Interval between worker heartbeats, from 1s to 5m; a worker is down after three missed
+    /// heartbeats. Must be the same on all members
+    #[arg(long, value_name = "TIME", value_parser = parse_heartbeat, default_value = "5s")]
+    pub worker_heartbeat: Duration,
+    /// Time after which the tasks of a node that is down become orphaned, from 1s to 365d. Must be
+    /// the same on all members
+    #[arg(long, value_name = "TIME", value_parser = parse_orphan_after, default_value = "24h")]
+    pub worker_orphan_after: Duration,
+    /// Interval of progress notifications to idle watches of etcd clients, at least 100ms
+    #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "10m")]
+    pub watch_progress_notify_interval: Duration,
+    /// Compact the history of keys regularly and keep this much of it, such as `1h` or `1000
+    /// revisions`. Should be the same on all members [default: keep everything]
+    #[arg(long, value_name = "TIME", value_parser = parse_retention)]
+    pub auto_compaction_retention: Option<HistoryRetention>,
+    /// Filter for log messages, such as `debug` or `warn,raft_kv=debug` [env: RUST_LOG] [default:
+    /// information about this member, and errors of its libraries]
+    #[arg(long, value_name = "FILTER", value_parser = parse_log_filter)]
+    pub log: Option<String>,
+    /// Validity of the certificates that this member issues
+    #[arg(long, value_name = "TIME", value_parser = parse_period, hide = true)]
+    pub cert_validity: Option<Duration>,
+}
+
+/// The name and the addresses of a member. Its data directory remembers them.
+#[derive(Args, Debug)]
+pub struct ListenArgs {
+    /// Name of the member, unique in the cluster [default: the hostname]
+    #[arg(long, value_parser = parse_name)]
+    pub name: Option<String>,
+    /// Address to listen on for other members and raft-kv clients (UDP) [default: 0.0.0.0:2380]
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_socket_addr)]
+    pub listen_addr: Option<SocketAddr>,
+    /// Address at which other members and clients reach this member; required if the machine has
+    /// several addresses
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_member)]
+    pub advertise_addr: Option<String>,
+    /// Address to listen on for the etcd API (TCP), or `off` [default: 0.0.0.0:2379]
+    #[arg(long, value_name = "IP:PORT")]
+    pub etcd_addr: Option<EtcdAddr>,
+    /// Address at which etcd clients reach this member [default: the host of --advertise-addr]
+    #[arg(long, value_name = "HOST:PORT", value_parser = parse_member)]
+    pub advertise_etcd_addr: Option<String>,
+}
+
+impl ListenArgs {
+    pub fn listen_addr(&self) -> SocketAddr {
+        self.listen_addr.unwrap_or(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 2380))
+    }
+
+    /// The address of the etcd API; `None` if it is off.
+    pub fn etcd_addr(&self) -> Option<SocketAddr> {
+        let usual = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 2379);
+        self.etcd_addr.map_or(Some(usual), |given| given.0)
+    }
+
+    /// Sets the addresses that are not given to their defaults, which then replace those that an
+    /// existing member remembers.
+    pub fn forget_last_start(&mut self) {
+        self.listen_addr = Some(self.listen_addr());
+        self.etcd_addr = Some(EtcdAddr(self.etcd_addr()));
+    }
+}
+
+/// The external signer of a cluster whose signing key is kept outside it.
+#[derive(Args, Debug)]
+pub struct SignerArgs {
+    /// Program that signs certificates if the cluster's signing key is kept outside it; required at
+    /// every start
+    #[arg(long, value_name = "PROGRAM")]
+    pub external_signer: Option<String>,
+    /// Argument for the external signer; can be repeated
+    #[arg(long, value_name = "ARG", allow_hyphen_values = true)]
+    pub external_signer_arg: Vec<String>,
+}
+
+/// The listen address of the etcd API, or `None` if it is off.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct EtcdAddr(pub Option<SocketAddr>);
+
+impl std::str::FromStr for EtcdAddr {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "off" => Ok(Self(None)),
+            _ => {
+                parse_socket_addr(text).map(|addr| Self(Some(addr))).map_err(|why| format!("{why} or `off`"))
+            }
+        }
+    }
+}
+
+pub(super) fn parse_socket_addr(text: &str) -> Result<SocketAddr, String> {
+    text.parse().map_err(|_| "expected IP:PORT".into())
+}
+
+fn parse_name(text: &str) -> Result<String, String> {
+    match check_name(text) {
+        Ok(()) => Ok(text.to_owned()),
+        Err(Rejection::Invalid { why, .. }) => Err(why),
+        Err(other) => Err(other.to_string()),
+    }
+}
+
+fn parse_member(text: &str) -> Result<String, String> {
+    parse_endpoint(text.trim()).map_err(|failure| failure.message)
+}
+
+fn parse_snapshot_rate(text: &str) -> Result<u64, String> {
+    let rate = parse_size(text)?;
+    let is_valid = rate == 0 || rate >= MIN_SNAPSHOT_RATE;
+    is_valid.then_some(rate).ok_or_else(|| "expected 0 for no limit, or at least 64KiB".to_owned())
+}
+
+fn parse_heartbeat(text: &str) -> Result<Duration, String> {
+    within(text, WORKER_HEARTBEAT_INTERVALS, "1s to 5m")
+}
+
+fn parse_orphan_after(text: &str) -> Result<Duration, String> {
+    within(text, WORKER_ORPHAN_TIMEOUTS, "1s to 365d")
+}
+
+fn parse_replace_after(text: &str) -> Result<Duration, String> {
+    at_least(text, MIN_REPLACE_AFTER)
+}
+
+fn parse_max_lag(text: &str) -> Result<Duration, String> {
+    at_least(text, MIN_MAX_LAG)
+}
+
+fn at_least(text: &str, least: Duration) -> Result<Duration, String> {
+    Some(parse_duration(text)?).filter(|time| *time >= least).ok_or(format!("expected at least {least:?}"))
+}
+
+fn parse_label(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text.trim().split_once('=').ok_or("expected NAME=VALUE, such as zone=eu-1a")?;
+    let label = (name.to_owned(), value.to_owned());
+    validate_labels(&[label.clone()].into()).map_err(|rejection| rejection.to_string())?;
+    Ok(label)
+}
+
+fn within(text: &str, (least, most): (Duration, Duration), bounds: &str) -> Result<Duration, String> {
+    let duration = parse_duration(text)?;
+    let fits = (least..=most).contains(&duration);
+    if fits { Ok(duration) } else { Err(format!("expected a duration from {bounds}")) }
+}
+
+fn parse_log_filter(text: &str) -> Result<String, String> {
+    match EnvFilter::try_new(text) {
+        Ok(_) => Ok(text.to_owned()),
+        Err(error) => Err(format!("{error}; expected a filter such as debug or warn,raft_kv=debug")),
+    }
+}

@@ -1,0 +1,155 @@
+//! `autolock`, `unlock` and `unlock-key`.
+
+use std::io::IsTerminal;
+use std::path::Path;
+
+use raft_kv::{AutolockStatus, UnlockKey};
+use serde_json::{Value, json};
+
+use crate::args::{AutolockAction, AutolockArgs, UnlockArgs, UnlockKeyArgs, UnlockKeyCommand};
+use crate::connect::connect;
+use crate::failure::{Failure, Kind};
+use crate::output::Output;
+use crate::output::secret_output::SecretOutput;
+use crate::secret::{UNLOCK_KEY, read_unlock_key};
+
+pub async fn autolock(args: &AutolockArgs, output: &mut Output) -> Result<(), Failure> {
+    let out = args.to.out.as_deref();
+    let secret_output = match args.action {
+        AutolockAction::On => SecretOutput::open(out)?,
+        _ if out.is_some() => {
+            return Err(Failure::usage("--out is only for `autolock on`, which prints the unlock key"));
+        }
+        AutolockAction::Off | AutolockAction::Status => SecretOutput::default(),
+    };
+    let client = connect(&args.connect).await?;
+    let status = match args.action {
+        AutolockAction::Status => client.lock_status().await?,
+        AutolockAction::On => client.autolock(true).await?,
+        AutolockAction::Off => client.autolock(false).await?,
+    };
+    print(status, secret_output, output)
+}
+
+/// Prints the status, which contains the unlock key if the command is there to show it. The key
+/// goes to a file instead if the caller has named one.
+fn print(
+    mut status: AutolockStatus,
+    secret_output: SecretOutput,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let is_in_file = key_of(&status).map_or(Ok(false), |key| secret_output.write(key))?;
+    if is_in_file {
+        status.key = None;
+    }
+    output.print(|| as_json(&status), || as_text(&status))?;
+    if is_in_file {
+        output.advise(
+            "Store the file with the unlock key outside the cluster: without it, a member that stops cannot \
+             start again.",
+        );
+    }
+    Ok(())
+}
+
+pub async fn unlock(args: &UnlockArgs, output: &mut Output) -> Result<(), Failure> {
+    let key = match read_unlock_key(args.unlock_key_file.as_deref())? {
+        Some(key) => key,
+        None => {
+            if std::io::stdin().is_terminal() {
+                eprintln!("Enter the unlock key:");
+            }
+            UNLOCK_KEY.read_file(Path::new("-"))?.parse::<UnlockKey>()?
+        }
+    };
+    raft_kv::unlock(&args.data_dir, &key).await?;
+    output.print(|| json!({ "unlocked": true }), || "unlocked; the member is starting".to_owned())
+}
+
+pub async fn unlock_key(args: &UnlockKeyArgs, output: &mut Output) -> Result<(), Failure> {
+    let (UnlockKeyCommand::Show { to } | UnlockKeyCommand::Rotate { to }) = &args.command;
+    let secret_output = SecretOutput::open(to.out.as_deref())?;
+    let client = connect(&args.connect).await?;
+    let status = match args.command {
+        UnlockKeyCommand::Show { .. } => client.unlock_key().await?,
+        UnlockKeyCommand::Rotate { .. } => client.rotate_unlock_key().await?,
+    };
+    if status.key.is_none() && to.out.is_some() {
+        let why = "rejected: autolock is off, so there is no unlock key; `raft-kv autolock on` creates one";
+        return Err(Failure::new(Kind::Rejected, why));
+    }
+    print(status, secret_output, output)
+}
+
+fn key_of(status: &AutolockStatus) -> Option<&str> {
+    status.key.as_ref().map(|key| key.0.as_str())
+}
+
+fn as_json(status: &AutolockStatus) -> Value {
+    json!({
+        "autolock": status.locked,
+        "version": status.version,
+        "data_key": status.active,
+        "settled": status.settled,
+        "pending": status.pending.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        "unlock_key": key_of(status),
+    })
+}
+
+fn as_text(status: &AutolockStatus) -> String {
+    let mut text = match status.locked {
+        true => "autolock is on: members require the unlock key to start\n".to_owned(),
+        false => "autolock is off: members start without an unlock key\n".to_owned(),
+    };
+    if let Some(key) = key_of(status) {
+        text.push_str(&format!(
+            "\
+            \n    {key}\n\n\
+            Store this unlock key outside the cluster: without it, a member that stops cannot start \
+            again.\n"
+        ));
+    }
+    if !status.settled {
+        text.push_str("The data key is being replaced");
+        if !status.pending.is_empty() {
+            let pending: Vec<String> = status.pending.iter().map(ToString::to_string).collect();
+            text.push_str(&format!("; waiting for {}", pending.join(", ")));
+        }
+        text.push_str(".\n");
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn autolock_status_in_text_and_json() {
+        let off = AutolockStatus { active: 1, settled: true, ..AutolockStatus::default() };
+        assert_eq!(as_text(&off), "autolock is off: members start without an unlock key\n");
+        let expect =
+            r#"{"autolock":false,"version":0,"data_key":1,"settled":true,"pending":[],"unlock_key":null}"#;
+        assert_eq!(as_json(&off), serde_json::from_str::<Value>(expect).unwrap());
+        let key = Some("RAFTKV-UNLOCK-1-x".into());
+        let on = AutolockStatus {
+            locked: true,
+            version: 2,
+            active: 3,
+            settled: false,
+            pending: vec![NodeId(10)],
+            key,
+        };
+        assert_eq!(
+            as_text(&on),
+            "\
+             autolock is on: members require the unlock key to start\n\n    RAFTKV-UNLOCK-1-x\n\n\
+             Store this unlock key outside the cluster: without it, a member that stops cannot start \
+             again.\n\
+             The data key is being replaced; waiting for 000000000000000a.\n"
+        );
+        assert_eq!(as_json(&on)["pending"], json!(["000000000000000a"]));
+    }
+}

@@ -1,0 +1,267 @@
+//! `backup archive`, and `backup verify` of an archive: options, output and the metrics file. The
+//! crate `raft-kv` decides what is archived and when.
+
+use std::path::Path;
+
+use raft_kv::unix_time::to_seconds;
+use raft_kv::{
+    ArchiveEvent, ArchivePlan, ArchiveStatus, ArchiveSummary, BackupKey, FullReason, Location, verify_archive,
+};
+use serde_json::{Value, json};
+use tokio::task::spawn_blocking;
+
+use super::object_storage::location;
+use super::summary::summary_json;
+use crate::args::{ArchiveScheduleArgs, BackupArchiveArgs};
+use crate::connect::connect_for_long;
+use crate::failure::Failure;
+use crate::output::Output;
+use crate::output::progress::{Measure, Progress};
+use crate::output::text::{Text, count, fields, size, timestamp};
+use crate::secret::read_backup_key;
+use crate::signals::Signals;
+
+/// A warning is logged when the archive lags by more than this multiple of `--every`.
+const LAG_WARNING_FACTOR: u32 = 6;
+
+pub async fn run(args: &BackupArchiveArgs, output: &mut Output) -> Result<(), Failure> {
+    let plan = plan(&args.schedule, read_backup_key(args.key_file.as_deref())?);
+    let folder = location(&args.dir)?;
+    let mut signals = Signals::new()?;
+    let mut metrics = ArchiveMetrics::default();
+    let client = connect_for_long(&args.connect).await?;
+    let report = |event: &ArchiveEvent| {
+        log(event, &plan);
+        metrics.note(event);
+        if let Some(file) = &args.metrics_file
+            && let Err(error) = write_metrics_file(file, &metrics.page())
+        {
+            tracing::warn!(file = %file.display(), %error, "failed to write the metrics file");
+        }
+        if let Err(failure) = output.print(|| event_json(event), || event_text(event)) {
+            tracing::warn!(%failure, "failed to print an event");
+        }
+    };
+    Ok(client.archive(folder, &plan, signals.next(), report).await?)
+}
+
+fn plan(args: &ArchiveScheduleArgs, key: Option<BackupKey>) -> ArchivePlan {
+    ArchivePlan::default()
+        .key(key)
+        .every(args.every)
+        .every_bytes(args.every_bytes)
+        .full_every(args.full_every)
+        .keep(args.keep)
+}
+
+/// Logs the events that need attention.
+fn log(event: &ArchiveEvent, plan: &ArchivePlan) {
+    match event {
+        ArchiveEvent::Gap { after, why } => {
+            tracing::warn!(after, why, "the archive has a gap; continuing with a full backup");
+        }
+        ArchiveEvent::Failed { why } => tracing::warn!(why, "archiving failed; retrying"),
+        ArchiveEvent::Status(status) if status.lag > plan.every * LAG_WARNING_FACTOR => {
+            let revisions = status.revision - status.archived;
+            tracing::warn!(revisions, seconds = status.lag.as_secs(), "the archive is lagging behind");
+        }
+        _ => {}
+    }
+}
+
+/// The values in the metrics file.
+#[derive(Default)]
+struct ArchiveMetrics {
+    status: Option<ArchiveStatus>,
+    changes: u64,
+    fulls: u64,
+    gaps: u64,
+    failures: u64,
+    bytes: u64,
+    closed: i64,
+}
+
+impl ArchiveMetrics {
+    fn note(&mut self, event: &ArchiveEvent) {
+        match event {
+            ArchiveEvent::Full { backup, .. } | ArchiveEvent::Changes { backup, .. } => {
+                let full = matches!(event, ArchiveEvent::Full { .. });
+                self.fulls += u64::from(full);
+                self.changes += u64::from(!full);
+                self.bytes += backup.file_bytes;
+                self.closed = to_seconds(backup.info.made);
+            }
+            ArchiveEvent::Gap { .. } => self.gaps += 1,
+            ArchiveEvent::Failed { .. } => self.failures += 1,
+            ArchiveEvent::Status(status) => self.status = Some(*status),
+            ArchiveEvent::Removed { .. } => {}
+        }
+    }
+
+    fn page(&self) -> String {
+        let (archived, revision, behind) = self
+            .status
+            .map_or((0, 0, 0.0), |status| (status.archived, status.revision, status.lag.as_secs_f64()));
+        let mut page = String::new();
+        for (name, kind, help, value) in [
+            ("archived_revision", "gauge", "Last archived revision.", archived.to_string()),
+            ("cluster_revision", "gauge", "Current revision of the cluster.", revision.to_string()),
+            (
+                "behind_seconds",
+                "gauge",
+                "Age of the oldest change that is not archived yet, in seconds.",
+                behind.to_string(),
+            ),
+            (
+                "last_file_seconds",
+                "gauge",
+                "Time at which the last file was closed, in seconds since 1970.",
+                self.closed.to_string(),
+            ),
+            (
+                "changes_files_total",
+                "counter",
+                "Number of files with changes written.",
+                self.changes.to_string(),
+            ),
+            ("full_backups_total", "counter", "Number of full backups written.", self.fulls.to_string()),
+            (
+                "written_bytes_total",
+                "counter",
+                "Size of all files written, in bytes.",
+                self.bytes.to_string(),
+            ),
+            (
+                "gaps_total",
+                "counter",
+                "Number of gaps: changes that were compacted before they were archived.",
+                self.gaps.to_string(),
+            ),
+            (
+                "failures_total",
+                "counter",
+                "Number of failures that were followed by a retry.",
+                self.failures.to_string(),
+            ),
+        ] {
+            let name = format!("raft_kv_archive_{name}");
+            page.push_str(&format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n"));
+        }
+        page
+    }
+}
+
+/// Replaces the file atomically, so that nothing reads half a page.
+fn write_metrics_file(file: &Path, page: &str) -> std::io::Result<()> {
+    let mut part = file.as_os_str().to_owned();
+    part.push(".part");
+    std::fs::write(&part, page)?;
+    std::fs::rename(&part, file)
+}
+
+fn reason(reason: FullReason) -> &'static str {
+    match reason {
+        FullReason::First => "first",
+        FullReason::Due => "due",
+        FullReason::Gap => "gap",
+    }
+}
+
+fn event_json(event: &ArchiveEvent) -> Value {
+    match event {
+        ArchiveEvent::Full { file, backup, reason: why } => json!({
+            "event": "full",
+            "file": file.to_string(),
+            "reason": reason(*why),
+            "backup": summary_json(backup),
+        }),
+        ArchiveEvent::Changes { file, backup } => json!({
+            "event": "changes",
+            "file": file.to_string(),
+            "backup": summary_json(backup),
+        }),
+        ArchiveEvent::Gap { after, why } => json!({ "event": "gap", "after": after, "reason": why }),
+        ArchiveEvent::Removed { files, from } => json!({ "event": "removed", "files": files, "from": from }),
+        ArchiveEvent::Status(status) => json!({
+            "event": "status",
+            "archived": status.archived,
+            "revision": status.revision,
+            "behind_seconds": status.lag.as_secs_f64(),
+        }),
+        ArchiveEvent::Failed { why } => json!({ "event": "failed", "reason": why }),
+    }
+}
+
+/// Only completed work is printed: the progress and the failures are logged.
+fn event_text(event: &ArchiveEvent) -> String {
+    match event {
+        ArchiveEvent::Full { file, backup, reason: why } => format!(
+            "full backup ({}) at revision {}: {file}, {}",
+            reason(*why),
+            backup.info.revision,
+            size(backup.file_bytes)
+        ),
+        ArchiveEvent::Changes { file, backup } => format!(
+            "revisions {} to {}: {file}, {}",
+            backup.info.since + 1,
+            backup.info.revision,
+            size(backup.file_bytes)
+        ),
+        ArchiveEvent::Removed { files, from } => {
+            format!("{files} files removed; the archive now starts at revision {from}")
+        }
+        ArchiveEvent::Gap { .. } | ArchiveEvent::Status(_) | ArchiveEvent::Failed { .. } => String::new(),
+    }
+}
+
+/// `raft-kv backup verify` of an archive.
+pub async fn verify(
+    folder: Location,
+    measure: Measure,
+    key: Option<BackupKey>,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let (progress, shown) = (Progress::new(output.json()), folder.clone());
+    let verify = spawn_blocking(move || verify_archive(folder, key.as_ref()));
+    let verified = progress.during("verify", measure, verify).await;
+    let found = verified.expect("verifying an archive does not panic")?;
+    output.print(|| archive_json(&found), || archive_text(&shown, &found))
+}
+
+fn archive_json(found: &ArchiveSummary) -> Value {
+    let gap = |gap: &raft_kv::ArchiveGap| {
+        json!({
+            "after": gap.after,
+            "after_made": to_seconds(gap.after_made),
+            "before": gap.before,
+            "before_made": to_seconds(gap.before_made),
+        })
+    };
+    json!({
+        "cluster": found.cluster.to_string(),
+        "from_revision": found.from,
+        "revision": found.to,
+        "begins": to_seconds(found.begins),
+        "ends": to_seconds(found.ends),
+        "full_backups": found.fulls,
+        "changes": found.changes,
+        "file_bytes": found.file_bytes,
+        "gaps": found.gaps.iter().map(gap).collect::<Vec<_>>(),
+    })
+}
+
+fn archive_text(folder: &Location, found: &ArchiveSummary) -> Text {
+    let (begins, ends) = (timestamp(found.begins), timestamp(found.ends));
+    let (fulls, changes, bytes) = (found.fulls, found.changes, size(found.file_bytes));
+    let gaps = found.gaps.iter().map(|gap| {
+        let (from, to) = (timestamp(gap.after_made), timestamp(gap.before_made));
+        ("gap", format!("revisions {} to {}, from {from} to {to}", gap.after + 1, gap.before - 1))
+    });
+    let rows = [
+        ("cluster", found.cluster.to_string()),
+        ("revisions", format!("{} to {}", found.from, found.to)),
+        ("times", format!("{begins} to {ends}")),
+        ("files", format!("{}, {changes} with changes, {bytes}", count(fulls, "full backup"))),
+    ];
+    Text::from(format!("{folder}: valid\n")) + fields(rows.into_iter().chain(gaps))
+}

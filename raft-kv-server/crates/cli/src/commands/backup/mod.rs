@@ -1,0 +1,146 @@
+//! `backup`: creates, verifies and restores backups. The crate `raft-kv` defines their content;
+//! this file reads options and keys, and prints the results.
+
+mod archive;
+mod object_storage;
+mod summary;
+
+use std::path::Path;
+
+use raft_kv::tls::write_private;
+use raft_kv::{
+    BackupKey, ClusterToken, RestorePlan, RestoreTo, read_custom_root, restore_backup, verify_backup,
+};
+use serde_json::json;
+use tokio::task::spawn_blocking;
+use zeroize::Zeroizing;
+
+use self::object_storage::location;
+use self::summary::{summary_json, summary_text};
+use crate::args::{BackupArgs, BackupCommand, BackupCreateArgs, BackupRestoreArgs, BackupVerifyArgs};
+use crate::connect::connect;
+use crate::failure::{Failure, Kind};
+use crate::output::Output;
+use crate::output::printed_commands::data_dir_option;
+use crate::output::progress::{Measure, Progress};
+use crate::secret::{JOIN_TOKEN, read_backup_key};
+use crate::serve;
+
+pub async fn run(args: BackupArgs, output: &mut Output) -> Result<(), Failure> {
+    match args.command {
+        BackupCommand::Create(args) => create(&args, output).await,
+        BackupCommand::Archive(args) => archive::run(&args, output).await,
+        BackupCommand::Verify(args) => verify(args, output).await,
+        BackupCommand::Restore(args) => run_restore(*args, output).await,
+        BackupCommand::Key { file } => key(&file, output),
+    }
+}
+
+fn file_error(file: &Path, why: impl std::fmt::Display) -> Failure {
+    Failure::new(Kind::Rejected, format!("rejected: file {}: {why}", file.display()))
+}
+
+fn key(file: &Path, output: &mut Output) -> Result<(), Failure> {
+    if std::fs::symlink_metadata(file).is_ok() {
+        return Err(file_error(
+            file,
+            "already exists; keep a backup key as long as the backups that were made with it",
+        ));
+    }
+    let text = Zeroizing::new(format!("{}\n", BackupKey::generate().to_text()));
+    write_private(file, text.as_bytes())?;
+    output.print(
+        || json!({ "file": file.display().to_string() }),
+        || {
+            format!(
+                "created the backup key {}; store it separately from the backups. Without it they cannot \
+                 be restored, and with it they give full control over the cluster",
+                file.display()
+            )
+        },
+    )
+}
+
+async fn create(args: &BackupCreateArgs, output: &mut Output) -> Result<(), Failure> {
+    let key = read_backup_key(args.key_file.as_deref())?;
+    let (file, since) = (location(&args.file)?, args.since.as_deref().map(location).transpose()?);
+    let client = connect(&args.connect).await?;
+    let create = async {
+        match since {
+            Some(base) => client.backup_since(base, &file, key.as_ref(), args.force).await,
+            None => client.backup(&file, key.as_ref(), args.force).await,
+        }
+    };
+    let summary = Progress::new(output.json()).during("backup", Measure::Written, create).await?;
+    output.print(|| summary_json(&summary), || summary_text(&file, &summary))
+}
+
+async fn verify(args: BackupVerifyArgs, output: &mut Output) -> Result<(), Failure> {
+    let key = read_backup_key(args.key_file.as_deref())?;
+    let (file, measure) = (location(&args.file)?, Measure::reading(&args.file));
+    if file.is_folder().await? {
+        return archive::verify(file, measure, key, output).await;
+    }
+    let (progress, read) = (Progress::new(output.json()), file.clone());
+    let verify = spawn_blocking(move || verify_backup(read, key.as_ref()));
+    let verified = progress.during("verify", measure, verify).await;
+    let summary = verified.expect("verifying a backup does not panic")?;
+    output.print(|| summary_json(&summary), || summary_text(&file, &summary))
+}
+
+async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(), Failure> {
+    let plan = RestorePlan::default().key(read_backup_key(args.key_file.as_deref())?);
+    let raise = args.raise_revision.unwrap_or(plan.raise);
+    let to = match (args.to, args.to_revision) {
+        (Some(time), _) => RestoreTo::Time(time),
+        (None, Some(revision)) => RestoreTo::Revision(revision),
+        (None, None) => RestoreTo::End,
+    };
+    let token = JOIN_TOKEN.read(args.token_file.as_deref())?;
+    let token = token.map(|token| token.parse::<ClusterToken>()).transpose()?;
+    let changes = args.then.iter().map(|file| location(file)).collect::<Result<_, _>>()?;
+    let plan = plan.raise(raise).without(args.without).changes(changes).to(to).cluster_token(token);
+    let custom_root = args.ca_cert.as_deref();
+    let custom_root =
+        custom_root.map(|cert| read_custom_root(cert, args.ca_key.as_deref(), None)).transpose()?;
+    let config = serve::config(&args.data_dir, &args.listen, &args.signer)?.custom_root(custom_root);
+    let restore = restore_backup(config, location(&args.file)?, &plan);
+    let made = Progress::new(output.json()).during("restore", Measure::Written, restore).await?;
+    let data_dir = args.data_dir.display().to_string();
+    output.print(
+        || {
+            json!({
+                "backup": summary_json(&made.backup),
+                "cluster": made.cluster.to_string(),
+                "member": made.node.to_string(),
+                "addr": made.addr,
+                "from_revision": made.from,
+                "revision": made.revision,
+                "kept_root": made.kept_root,
+                "locked": made.locked,
+                "data_dir": data_dir,
+            })
+        },
+        || {
+            let trust = if made.kept_root {
+                "the cluster keeps its root: the certificates of clients and workers stay valid, but \
+                 not the join tokens"
+            } else {
+                "the backup does not include the key to the cluster's secrets: the root is new, every node \
+                 needs a new certificate, and users have no password until one is set"
+            };
+            let unlock = if made.locked { "; it requires the cluster's unlock key" } else { "" };
+            format!(
+                "\
+                 created member {} of the new cluster {} from revision {}; its revision is {}\n\
+                 {trust}\n\
+                 start it with `raft-kv start{}`{unlock}\n",
+                made.node,
+                made.cluster,
+                made.from,
+                made.revision,
+                data_dir_option(&args.data_dir)
+            )
+        },
+    )
+}

@@ -1,0 +1,42 @@
+//! The description of a backup, as JSON and as text.
+
+use raft_kv::unix_time::to_seconds;
+use raft_kv::{BackupSummary, Location};
+use serde_json::{Value, json};
+
+use crate::output::text::{Text, fields, size, timestamp};
+
+pub(super) fn summary_json(summary: &BackupSummary) -> Value {
+    let info = &summary.info;
+    json!({
+        "cluster": info.cluster.to_string(),
+        "member": info.member.to_string(),
+        "revision": info.revision,
+        "index": info.index,
+        "term": info.term,
+        "made": to_seconds(info.made),
+        "version": info.version,
+        "since": info.since,
+        "encrypted": summary.encrypted,
+        "keys": info.keys,
+        "files": info.files,
+        "content_bytes": info.bytes,
+        "file_bytes": summary.file_bytes,
+    })
+}
+
+pub(super) fn summary_text(file: &Location, summary: &BackupSummary) -> Text {
+    let (info, bytes) = (&summary.info, size(summary.file_bytes));
+    let cluster = ("cluster", info.cluster.to_string());
+    let created = ("created", format!("{}, by version {}", timestamp(info.made), info.version));
+    let rows = if info.since > 0 {
+        let changes = format!("revisions {} to {}", info.since + 1, info.revision);
+        vec![cluster, ("changes", changes), created, ("size", bytes)]
+    } else {
+        let size = format!("{bytes}, {} of content in {} files", size(info.bytes), info.files);
+        let (member, revision) = (info.member.to_string(), info.revision.to_string());
+        vec![cluster, ("member", member), ("revision", revision), created, ("size", size)]
+    };
+    let secret = if summary.encrypted { ", encrypted" } else { "" };
+    Text::from(format!("{file}: valid{secret}\n")) + fields(rows)
+}

@@ -1,0 +1,216 @@
+//! `cert issue` creates a private key on this machine, has the cluster issue a certificate for it,
+//! and writes three PEM files that only their owner can read. It can also print them as a tar archive,
+//! for machines from which files can't be copied. `cert renew` replaces these files, once or
+//! continuously.
+
+use std::fs;
+use std::io::{self, IsTerminal};
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use raft_kv::tls::CERT_FILES;
+use raft_kv::unix_time::to_seconds;
+use raft_kv::{
+    Client, Credentials, Error, IssuedFor, NodeKey, PemFiles, RenewalStatus, Role, readmit_in, renew_once,
+    write_credentials,
+};
+use serde_json::json;
+
+use crate::args::{CertArgs, CertCommand, CertRole, ConnectArgs, IssuedForArgs};
+use crate::commands::member::join_endpoints;
+use crate::connect::{connect, renewal_target};
+use crate::failure::{Failure, Kind};
+use crate::output::Output;
+use crate::output::printed_commands::shell_word;
+use crate::output::secret_output::SecretOutput;
+use crate::output::text::date;
+use crate::secret::JOIN_TOKEN;
+
+/// Number of consecutive rejections after which renewal gives up. A single one can come from a
+/// member that has not yet applied a change.
+const MAX_REJECTIONS: u32 = 6;
+
+pub async fn run(args: &CertArgs, output: &mut Output) -> Result<(), Failure> {
+    match &args.command {
+        CertCommand::Issue { name, role, issued_for, out } => {
+            issue(&args.connect, name, *role, to_issued_for(issued_for), out, output).await
+        }
+        CertCommand::Renew { watch, token_file } => {
+            renew(&args.connect, *watch, token_file.as_deref(), output).await
+        }
+    }
+}
+
+async fn issue(
+    connection: &ConnectArgs,
+    name: &str,
+    role: CertRole,
+    issued_for: IssuedFor,
+    out: &Path,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let role = match role {
+        CertRole::Client => Role::Client,
+        CertRole::Worker => Role::Worker,
+    };
+    let client = connect(connection).await?;
+    let endpoints = join_endpoints(&client.members().await?.1);
+    // Check the destination before the certificate is issued: without its files a certificate is
+    // useless.
+    let folder = match out == Path::new("-") {
+        true if io::stdout().is_terminal() => {
+            return Err(Failure::usage("`--out -` prints a tar archive; add `| tar -x -C DIR`"));
+        }
+        true => SecretOutput::open(None).map(|_| None)?,
+        false => Some(create_directory(out)?),
+    };
+    let key = NodeKey::generate();
+    let (chain, roots) = client.issue_certificate(name, role, issued_for, key.request().into()).await?;
+    let credentials = Credentials::new(&key, &chain, &roots);
+    credentials.check()?;
+    let Some(folder) = folder else { return output.write_bytes(&archive(&credentials)) };
+    write_credentials(&folder, &credentials)?;
+    output.print(|| files_json(&folder), || environment(&folder, &endpoints))
+}
+
+/// The three files as a tar archive.
+fn archive(credentials: &Credentials) -> Vec<u8> {
+    let PemFiles { cacert, cert, key } = credentials.to_pem();
+    let mut tar = tar::Builder::new(Vec::new());
+    for (name, content) in CERT_FILES.iter().zip([cacert, cert, key]) {
+        let mut header = tar::Header::new_gnu();
+        header.set_size(content.len() as u64);
+        header.set_mode(0o600);
+        header.set_mtime(to_seconds(SystemTime::now()).unsigned_abs());
+        tar.append_data(&mut header, name, content.as_bytes()).expect("memory can be written");
+    }
+    tar.into_inner().expect("memory can be written")
+}
+
+/// The rights that a certificate is requested with.
+pub(super) fn to_issued_for(args: &IssuedForArgs) -> IssuedFor {
+    match args {
+        IssuedForArgs { admin: true, .. } => IssuedFor::Administrator,
+        IssuedForArgs { user: Some(user), .. } => IssuedFor::user(user),
+        IssuedForArgs { .. } => IssuedFor::Anyone,
+    }
+}
+
+async fn renew(
+    connection: &ConnectArgs,
+    watch: bool,
+    token_file: Option<&Path>,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let (endpoints, dir) = renewal_target(connection)?;
+    let token = JOIN_TOKEN.read(token_file)?;
+    if !watch || token.is_some() {
+        let renewed = match (renew_once(&endpoints, &dir).await, &token) {
+            // The token is needed only if the certificate is no longer trusted.
+            (Err(Error::Rejected(_)), Some(token)) => readmit_in(&dir, token, &endpoints).await?,
+            (renewed, _) => renewed?,
+        };
+        if !watch {
+            return output.print(|| renewals_json(&renewed), || renewals_text(&renewed));
+        }
+    }
+    let client = Client::connect_renewing(&endpoints, &dir).await?;
+    let mut renewals = client.renewals().expect("a renewing client reports its renewals");
+    loop {
+        let now = renewals.borrow_and_update().clone();
+        match &now.failed {
+            None => output.print(|| renewals_json(&now), || renewals_text(&now))?,
+            // The member that rejected the renewal may not have applied a recent change yet.
+            Some((error @ Error::Rejected(_), times)) if *times >= MAX_REJECTIONS => {
+                return Err(error.clone().into());
+            }
+            Some((error @ Error::Stopped(_), _)) => return Err(error.clone().into()),
+            // The library has logged the failure and retries.
+            Some(_) => {}
+        }
+        if renewals.changed().await.is_err() {
+            return Err(Failure::new(Kind::Stopped, "the renewal of the certificate has stopped"));
+        }
+    }
+}
+
+fn renewals_json(renewals: &RenewalStatus) -> serde_json::Value {
+    json!({
+        "renewed": renewals.renewed, "certificate_expires": to_seconds(renewals.expires), "roots": renewals.roots,
+        "root": renewals.root.map(|root| root.to_string()),
+    })
+}
+
+fn renewals_text(renewals: &RenewalStatus) -> String {
+    let root = renewals.root.map_or("unknown".into(), |root| root.to_string());
+    let until = date(renewals.expires);
+    let trusted =
+        if renewals.roots > 1 { format!(", {} trusted roots", renewals.roots) } else { String::new() };
+    format!("certificate valid until {until}, root {root}{trusted}\n")
+}
+
+/// Creates the directory if necessary. The result is absolute, so that the printed paths are valid
+/// everywhere.
+pub(super) fn create_directory(out: &Path) -> Result<PathBuf, Failure> {
+    let unusable = |error| {
+        let out = out.display();
+        Failure::new(
+            Kind::Rejected,
+            format!("cannot use the directory {out}: {error}; choose another one with --out"),
+        )
+    };
+    fs::create_dir_all(out).map_err(unusable)?;
+    fs::canonicalize(out).map_err(unusable)
+}
+
+/// The paths of the three files in a directory.
+pub(super) fn files_json(folder: &Path) -> serde_json::Value {
+    let [cacert, cert, key] = CERT_FILES.map(|name| folder.join(name));
+    json!({ "cacert": cacert, "cert": cert, "key": key })
+}
+
+/// Lines that a shell can evaluate, so that the following commands find the files and the cluster.
+pub(super) fn environment(folder: &Path, endpoints: &[String]) -> String {
+    let mut single_files = ["RAFT_KV_CACERT", "RAFT_KV_CERT", "RAFT_KV_KEY"].to_vec();
+    single_files.retain(|name| std::env::var_os(name).is_some());
+    // They would take precedence over the directory.
+    let unset =
+        if single_files.is_empty() { String::new() } else { format!("unset {}\n", single_files.join(" ")) };
+    format!(
+        "{unset}export RAFT_KV_CERT_DIR={}\nexport RAFT_KV_ENDPOINTS={}\n",
+        shell_word(&folder.to_string_lossy()),
+        shell_word(&endpoints.join(","))
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn output_contains_the_file_names() {
+        let folder = Path::new("/a b");
+        assert_eq!(
+            files_json(folder).to_string(),
+            r#"{"cacert":"/a b/cacert.pem","cert":"/a b/cert.pem","key":"/a b/key.pem"}"#
+        );
+        assert_eq!(
+            environment(folder, &["a:1".into(), "b:1".into()]),
+            "export RAFT_KV_CERT_DIR='/a b'\nexport RAFT_KV_ENDPOINTS=a:1,b:1\n"
+        );
+    }
+
+    #[test]
+    fn file_instead_of_directory_is_reported() {
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("file");
+        fs::write(&file, "").unwrap();
+        let failure = create_directory(&file).unwrap_err();
+        assert_eq!(failure.kind, Kind::Rejected);
+        assert!(
+            failure.message.contains("cannot use the directory") && failure.message.contains("--out"),
+            "{failure}"
+        );
+        assert!(create_directory(&folder.path().join("a/b")).unwrap().ends_with("a/b"));
+    }
+}

@@ -1,0 +1,278 @@
+//! Commands for the cluster as a whole: `info`, `version`, `move-leader`, `compact`.
+
+use raft_kv::unix_time::to_seconds;
+use raft_kv::{Error, Info, NodeId, Rejection, Role, TransferCounts, TransferStatus, Usage};
+use serde_json::{Value, json};
+
+use crate::args::{CompactArgs, ConnectArgs, InfoArgs, MoveLeaderArgs, VersionArgs};
+use crate::commands::member::resolve;
+use crate::commands::overview::{self, Overview};
+use crate::connect::{LEADER_TIMEOUT, connect, connect_without_leader, info_after_election};
+use crate::failure::{Failure, Kind};
+use crate::output::progress::{Measure, Progress};
+use crate::output::text::{date, fields, size, timestamp};
+use crate::output::{Output, transfer_json};
+
+pub async fn info(args: &InfoArgs, output: &mut Output) -> Result<(), Failure> {
+    let client = connect_without_leader(&args.connect).await?;
+    let ask = async || client.info().await.map(|(_, info)| info);
+    let info = match info_after_election(args.connect.timeout, ask).await {
+        Ok(info) => info,
+        Err(Error::Rejected(Rejection::NotAllowed { role })) if role == Role::Worker.to_string() => {
+            return overview::worker_info(&client, output).await;
+        }
+        Err(error) => return Err(error.into()),
+    };
+    let overview = Overview::load(&args.connect, &client, &info).await;
+    output.print(
+        || {
+            let mut all = info_json(&info);
+            overview.add_to(&mut all);
+            all
+        },
+        || {
+            fields([info_rows(&info, overview.role(&info)), overview.rows(&info.version)].concat())
+                + overview.members_text()
+        },
+    )
+}
+
+pub(super) fn info_json(info: &Info) -> Value {
+    json!({
+        "cluster": info.cluster.to_string(),
+        "member": info.member.to_string(),
+        "name": info.name,
+        "addr": info.addr,
+        "leader": info.leader.map(|leader| leader.to_string()),
+        "term": info.term,
+        "learner": info.learner,
+        "committed": info.committed,
+        "applied": info.applied,
+        "revision": info.revision,
+        "compacted": info.compacted,
+        "state_bytes": info.state_bytes,
+        "version": info.version,
+        "root_digest": info.root_digest,
+        "certificate_expires": to_seconds(info.certificate_expires),
+        "certificate_expires_soon": info.certificate_expires_soon,
+        "watchers": info.watchers,
+        "log_syncs": info.syncs.0,
+        "proposals": info.syncs.1,
+        "live_bytes": info.usage.bytes,
+        "live_keys": info.usage.keys,
+        "quota": info.usage.quota,
+        "disk_free": info.disk_free,
+        "disk_low": info.disk_low.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        "log_first": info.log_first,
+        "epoch": info.epoch,
+        "snapshots": snapshots_json(&info.snapshots),
+        "scrub": {
+            "rounds": info.scrub.rounds,
+            "ended": info.scrub.ended.map(to_seconds),
+            "bytes": info.scrub.bytes,
+            "problems": info.scrub.problems,
+        },
+    })
+}
+
+fn snapshots_json(counts: &TransferCounts) -> Value {
+    let list = |all: &[TransferStatus]| -> Value {
+        all.iter()
+            .map(|one| {
+                let mut value = transfer_json(one);
+                value["member"] = one.member.to_string().into();
+                value
+            })
+            .collect()
+    };
+    json!({
+        "made": counts.made,
+        "sent_bytes": counts.sent,
+        "received_bytes": counts.received,
+        "reused_bytes": counts.reused,
+        "sending": list(&counts.sending),
+        "receiving": list(&counts.receiving),
+    })
+}
+
+/// The member's part of the text.
+fn info_rows(info: &Info, role: &str) -> Vec<(&'static str, String)> {
+    let leader = match info.leader {
+        None => "none known: without a majority of the members, writes fail".to_owned(),
+        Some(leader) if leader == info.member => format!("{leader} (this member)"),
+        Some(leader) => leader.to_string(),
+    };
+    let epoch = if info.epoch > 1 { format!(", epoch {}", info.epoch) } else { String::new() };
+    let scrubbed = match info.scrub.ended {
+        None => "not completed since the start".to_owned(),
+        ended => format!("{}, {}, no errors", timestamp(ended), size(info.scrub.bytes)),
+    };
+    let compacted =
+        if info.compacted > 0 { format!(", oldest readable {}", info.compacted) } else { String::new() };
+    let renewal = if info.certificate_expires_soon {
+        ", EXPIRES SOON: not renewed yet; check that the cluster has a quorum"
+    } else {
+        ""
+    };
+    vec![
+        ("cluster", format!("{}{epoch}", info.cluster)),
+        ("member", format!("{} ({}), {role}, at {}", info.member, info.name, info.addr)),
+        ("leader", format!("{leader}, term {}", info.term)),
+        ("log", format!("committed {}, applied {}", info.committed, info.applied)),
+        ("revision", format!("{}{compacted}", info.revision)),
+        ("state", format!("{} on disk, {} watchers", size(info.state_bytes), info.watchers)),
+        ("live data", usage_text(&info.usage)),
+        ("disk", format!("{} free{}", size(info.disk_free), low_disk_text(info))),
+        ("root digest", info.root_digest.clone()),
+        ("certificate", format!("valid until {}{renewal}", date(info.certificate_expires))),
+        ("last scrub", scrubbed),
+    ]
+}
+
+/// The size of all live keys and values, and the quota.
+pub(super) fn usage_text(usage: &Usage) -> String {
+    let quota = usage.quota.map_or_else(|| "no quota".to_owned(), |quota| format!("quota {}", size(quota)));
+    format!("{} in {} keys, {quota}", size(usage.bytes), usage.keys)
+}
+
+/// The members whose disk space is low, if any.
+fn low_disk_text(info: &Info) -> String {
+    if info.disk_low.is_empty() {
+        return String::new();
+    }
+    let label = |id: &NodeId| if *id == info.member { format!("{id} (this member)") } else { id.to_string() };
+    let members: Vec<String> = info.disk_low.iter().map(label).collect();
+    format!(", LOW at {}: writes that need space are rejected until space is freed", members.join(", "))
+}
+
+/// Shows the version of this program. Those of the member and the cluster are only shown if a member
+/// responds soon.
+pub async fn version(args: &VersionArgs, output: &mut Output) -> Result<(), Failure> {
+    let limit = args.connect.timeout.unwrap_or(LEADER_TIMEOUT);
+    let connection = ConnectArgs { timeout: None, ..args.connect.clone() };
+    let request = async {
+        let client = connect(&connection).await?;
+        let (_, info) = client.info().await?;
+        Ok::<_, Failure>((info.version, client.cluster_versions().await?.cluster))
+    };
+    let silent = |_| Err(Failure::new(Kind::NotDone, "no member has responded in time"));
+    let response = tokio::time::timeout(limit, request).await.unwrap_or_else(silent);
+    if let Err(failure) = &response
+        && failure.kind != Kind::Usage
+    {
+        output.advise(&format!("The versions of the member and the cluster are unknown: {failure}"));
+    }
+    let (client, (member, cluster)) = (env!("CARGO_PKG_VERSION"), response.ok().unzip());
+    output.print(
+        || json!({ "client": client, "member": member, "cluster_version": cluster }),
+        || {
+            let cluster = cluster.map(|version| ("cluster", format!("version {version}")));
+            let member = member.clone().map(|version| ("member", version));
+            fields([Some(("client", client.to_owned())), member, cluster].into_iter().flatten())
+        },
+    )
+}
+
+pub async fn move_leader(args: &MoveLeaderArgs, output: &mut Output) -> Result<(), Failure> {
+    let client = connect(&args.connect).await?;
+    let to = match &args.member {
+        Some(given) => Some(resolve(&client, given).await?),
+        None => None,
+    };
+    let header = client.move_leader(to).await?;
+    output.print(
+        || json!({ "to": to.map(|id| id.to_string()), "term": header.term, "revision": header.revision }),
+        || match to {
+            Some(id) => format!("member {id} is the new leader"),
+            None => "leadership transferred".to_owned(),
+        },
+    )
+}
+
+pub async fn compact(args: &CompactArgs, output: &mut Output) -> Result<(), Failure> {
+    let client = connect(&args.connect).await?;
+    let compact = client.compact(args.revision, args.physical);
+    let header = Progress::new(output.json()).during("compact", Measure::Time, compact).await?;
+    // Members of an older version have no feeds, and reject the request.
+    let compacted = client.feeds().await.map_or(args.revision, |(_, list)| list.compacted.min(args.revision));
+    output.print(
+        || json!({ "revision": header.revision, "compacted": compacted }),
+        || format!("compacted; the oldest readable revision is {compacted}"),
+    )?;
+    if compacted < args.revision {
+        output.advise("A feed still needs the later revisions; see `raft-kv feed ls`.");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv::unix_time::from_seconds;
+    use raft_kv::{ClusterId, ScrubStatus};
+
+    use super::*;
+
+    #[test]
+    fn info_in_text_and_json() {
+        let info = Info {
+            cluster: ClusterId(0xc),
+            member: NodeId(0xa),
+            name: "one".into(),
+            addr: "h:1".into(),
+            leader: Some(NodeId(0xa)),
+            term: 2,
+            committed: 10,
+            applied: 9,
+            revision: 7,
+            compacted: 3,
+            state_bytes: 4096,
+            version: "0.1.0".into(),
+            root_digest: "ab".into(),
+            certificate_expires: from_seconds(1_767_225_600),
+            watchers: 1,
+            syncs: (5, 6),
+            usage: Usage { bytes: 30, keys: 2, quota: Some(100) },
+            disk_free: 5000,
+            log_first: 4,
+            epoch: 2,
+            snapshots: TransferCounts {
+                made: 1,
+                sent: 9,
+                sending: vec![TransferStatus { member: NodeId(0xb), bytes: 8, done: 2, rate: 1 }],
+                ..TransferCounts::default()
+            },
+            scrub: ScrubStatus { rounds: 1, ended: Some(from_seconds(1_767_225_600)), bytes: 9, problems: 0 },
+            ..Info::default()
+        };
+        let text = |info: &Info| fields(info_rows(info, "voter")).render(false);
+        assert_eq!(
+            text(&info),
+            "\
+             cluster      000000000000000c, epoch 2\n\
+             member       000000000000000a (one), voter, at h:1\n\
+             leader       000000000000000a (this member), term 2\n\
+             log          committed 10, applied 9\n\
+             revision     7, oldest readable 3\n\
+             state        4 KiB on disk, 1 watchers\n\
+             live data    30 B in 2 keys, quota 100 B\n\
+             disk         4.9 KiB free\n\
+             root digest  ab\n\
+             certificate  valid until 2026-01-01\n\
+             last scrub   2026-01-01T00:00:00Z, 9 B, no errors\n"
+        );
+        let expect = r#"{"cluster":"000000000000000c","member":"000000000000000a","name":"one","addr":"h:1",
+            "leader":"000000000000000a","term":2,"learner":false,"committed":10,"applied":9,"revision":7,"compacted":3,
+            "state_bytes":4096,"version":"0.1.0","root_digest":"ab","certificate_expires":1767225600,"watchers":1,
+             "log_syncs":5,"proposals":6,"live_bytes":30,"live_keys":2,"quota":100,"disk_free":5000,"disk_low":[],
+             "certificate_expires_soon":false,"log_first":4,"epoch":2,
+             "scrub":{"rounds":1,"ended":1767225600,"bytes":9,"problems":0},
+             "snapshots":{"made":1,"sent_bytes":9,"received_bytes":0,"reused_bytes":0,"receiving":[],
+             "sending":[{"member":"000000000000000b","bytes":8,"done":2,"percent":25,"rate":1}]}}"#;
+        assert_eq!(info_json(&info), serde_json::from_str::<Value>(expect).unwrap());
+        assert_eq!(info_json(&Info::default())["leader"], Value::Null);
+        let short = Info { disk_low: vec![NodeId(0xa), NodeId(0xb)], ..info };
+        let expect = "000000000000000a (this member), 000000000000000b: writes that need space";
+        assert!(text(&short).contains(expect), "{}", text(&short));
+        assert_eq!(info_json(&short)["disk_low"], json!(["000000000000000a", "000000000000000b"]));
+    }
+}

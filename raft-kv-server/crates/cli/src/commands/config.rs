@@ -1,0 +1,70 @@
+//! `config`: checks and shows the settings of a member.
+
+use serde_json::{Value, json};
+
+use crate::args::{ConfigArgs, ConfigCommand, ListenArgs, Settings};
+use crate::failure::Failure;
+use crate::output::Output;
+use crate::output::text::{Text, table};
+use crate::settings::{self, SettingValue, Source, invalid_settings};
+
+pub fn run(args: &ConfigArgs, output: &mut Output) -> Result<(), Failure> {
+    let (ConfigCommand::Check(given) | ConfigCommand::Show(given)) = &args.command;
+    settings::variables::log_unknown();
+    let loaded = settings::load(given.config.as_deref())?;
+    match args.command {
+        ConfigCommand::Check(_) => {
+            let problems = loaded.check();
+            if !problems.is_empty() {
+                return Err(invalid_settings(&problems));
+            }
+            output.print(|| json!({ "valid": true }), || "valid".to_owned())
+        }
+        ConfigCommand::Show(_) => {
+            let mut values = loaded.values.clone();
+            add_remembered(&mut values, &loaded.valid()?);
+            output.print(|| values_json(&values), || values_text(&values))
+        }
+    }
+}
+
+/// Replaces default values by those that the member remembers and would use.
+fn add_remembered(values: &mut [SettingValue], settings: &Settings) {
+    let Ok(stored) = raft_kv::stored_config(&settings.data_dir) else { return };
+    let ListenArgs { listen_addr, etcd_addr, .. } = settings.listen;
+    let has_default_addr = stored.has_default_addr(listen_addr);
+    let (stored_etcd_addr, advertised) = match stored.client {
+        Some((listen, advertised)) => (listen.to_string(), Some(advertised)),
+        None => ("off".to_owned(), None),
+    };
+    let remembered = [
+        ("name", Some(stored.name)),
+        ("listen-addr", Some(stored.listen_addr.to_string()).filter(|_| listen_addr.is_none())),
+        ("advertise-addr", Some(stored.advertise_addr).filter(|_| !has_default_addr)),
+        ("etcd-addr", Some(stored_etcd_addr).filter(|_| etcd_addr.is_none())),
+        ("advertise-etcd-addr", advertised.filter(|_| etcd_addr.is_none())),
+    ];
+    for (name, value) in remembered {
+        let unset = |setting: &&mut SettingValue| setting.name == name && setting.source == Source::Default;
+        if value.is_some()
+            && let Some(setting) = values.iter_mut().find(unset)
+        {
+            (setting.value, setting.source) = (value, Source::Remembered);
+        }
+    }
+}
+
+fn values_json(values: &[SettingValue]) -> Value {
+    let settings = values.iter().map(
+        |setting| json!({ "name": setting.name, "value": setting.value, "source": setting.source.as_str() }),
+    );
+    json!({ "settings": settings.collect::<Vec<_>>() })
+}
+
+fn values_text(values: &[SettingValue]) -> Text {
+    let row = |setting: &SettingValue| {
+        let value = setting.value.clone().unwrap_or_else(|| "-".to_owned());
+        [setting.name.clone(), value, setting.source.as_str().to_owned()]
+    };
+    table(["SETTING", "VALUE", "SOURCE"], values.iter().map(row))
+}

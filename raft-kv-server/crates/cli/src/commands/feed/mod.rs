@@ -1,0 +1,190 @@
+//! `feed`: creates, lists and removes change feeds, and delivers their changes to standard output or to a
+//! webhook. A change is acknowledged only after it was delivered.
+
+mod webhook;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_kv::{Client, Error, Event, Feed, Rejection, Revision};
+use raft_kv_server::etcd::feed_parts::{FeedPart, divide};
+use serde_json::{Value, json};
+
+use self::webhook::Webhook;
+use crate::args::{FeedArgs, FeedCommand, FeedCreateArgs};
+use crate::bytes_arg::escape;
+use crate::connect::{connect, connect_for_long};
+use crate::failure::{Failure, Kind};
+use crate::output::text::{count, table};
+use crate::output::{Output, event_json, event_text, put_bytes};
+use crate::secret::WEBHOOK_SECRET;
+use crate::signals::Signals;
+
+/// First pause after a failure. It doubles up to [`LONGEST_PAUSE`].
+const PAUSE: Duration = Duration::from_millis(250);
+const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+
+pub async fn run(args: &FeedArgs, output: &mut Output) -> Result<(), Failure> {
+    match &args.command {
+        FeedCommand::Create(feed) => create(&connect(&args.connect).await?, feed, output).await,
+        FeedCommand::Ls => list(&connect(&args.connect).await?, output).await,
+        FeedCommand::Read { name, no_ack } => {
+            let print = async |part: &FeedPart| {
+                part.events.iter().try_for_each(|event| {
+                    let revision = event.kv.mod_revision;
+                    output.print(|| event_json(revision, event), || event_text(revision, event))
+                })
+            };
+            follow(args, name, !no_ack, print).await
+        }
+        FeedCommand::Send { name, url, secret_file } => {
+            let secret = WEBHOOK_SECRET.read(secret_file.as_deref())?;
+            let webhook = Webhook::new(url, secret.as_deref().map(String::as_str))?;
+            follow(args, name, true, async |part: &FeedPart| send(&webhook, name, part, output).await).await
+        }
+        FeedCommand::Ack { name, revision } => {
+            let client = connect(&args.connect).await?;
+            // An acknowledgement would hide that the feed has expired.
+            let feed = client.feed(name).await.map_err(|error| explain(name, error))?;
+            client.acknowledge(&feed, *revision).await?;
+            let position = feed.position.max(*revision);
+            output.print(
+                || json!({ "name": name, "position": position }),
+                || format!("the feed {name} continues after revision {position}"),
+            )
+        }
+        FeedCommand::Rm { name } => {
+            connect(&args.connect).await?.remove_feed(name).await?;
+            output.print(|| json!({ "removed": name }), || format!("removed the feed {name}"))
+        }
+    }
+}
+
+async fn create(client: &Client, args: &FeedCreateArgs, output: &mut Output) -> Result<(), Failure> {
+    let prefix = args.prefix.as_ref().map(|prefix| args.encoding.parse("PREFIX", prefix));
+    let prefix = prefix.transpose().map_err(Failure::usage)?;
+    let feed = Feed::new(&args.name)
+        .prefix(prefix.unwrap_or_default())
+        .user(args.user.clone().unwrap_or_default())
+        .position(args.after.unwrap_or(0))
+        .max_lag(args.max_lag);
+    let (header, feed) = client.create_feed(feed).await?;
+    output.print(
+        || feed_json(&feed, header.revision, feed.position),
+        || format!("created the feed {}; it begins after revision {}", feed.name, feed.position),
+    )
+}
+
+async fn list(client: &Client, output: &mut Output) -> Result<(), Failure> {
+    let (header, list) = client.feeds().await?;
+    let (revision, compacted) = (header.revision, list.compacted);
+    let or = |text: String, empty: &str| if text.is_empty() { empty.to_owned() } else { text };
+    let row = |feed: &Feed| {
+        [
+            feed.name.clone(),
+            or(escape(&feed.prefix).to_string(), "(all keys)"),
+            or(feed.user.clone(), "-"),
+            feed.position.to_string(),
+            (revision - feed.position).to_string(),
+            feed.max_lag.to_string(),
+            feed.state(revision, compacted).as_str().to_owned(),
+        ]
+    };
+    output.print(
+        || {
+            let feeds: Vec<_> = list.feeds.iter().map(|feed| feed_json(feed, revision, compacted)).collect();
+            json!({ "revision": revision, "feeds": feeds })
+        },
+        || {
+            table(
+                ["NAME", "PREFIX", "USER", "POSITION", "LAG", "MAX LAG", "STATUS"],
+                list.feeds.iter().map(row),
+            )
+        },
+    )
+}
+
+fn feed_json(feed: &Feed, revision: Revision, compacted: Revision) -> Value {
+    let mut value = json!({
+        "name": feed.name,
+        "user": Some(&feed.user).filter(|user| !user.is_empty()),
+        "position": feed.position,
+        "lag": revision - feed.position,
+        "max_lag": feed.max_lag,
+        "status": feed.state(revision, compacted).as_str(),
+    });
+    put_bytes(value.as_object_mut().expect("it is an object"), "prefix", &feed.prefix);
+    value
+}
+
+/// Delivers the changes of a feed until a signal arrives, or the cluster rejects a request.
+async fn follow(
+    args: &FeedArgs,
+    name: &str,
+    acknowledges: bool,
+    mut deliver: impl AsyncFnMut(&FeedPart) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let mut signals = Signals::new()?;
+    let follow = async {
+        let client = connect_for_long(&args.connect).await?;
+        let mut reader = client.read_feed(name).await.map_err(|error| explain(name, error))?;
+        let feed = reader.feed().clone();
+        loop {
+            let batch = persist(async || reader.next().await).await.map_err(|error| explain(name, error))?;
+            for part in divide(batch) {
+                deliver(&part).await?;
+                if acknowledges {
+                    persist(async || client.acknowledge(&feed, part.position).await).await?;
+                }
+            }
+        }
+    };
+    signals.until_signal(follow).await.unwrap_or(Ok(()))
+}
+
+fn explain(name: &str, error: Error) -> Failure {
+    let Error::Rejected(Rejection::Compacted { requested, compacted }) = error else { return error.into() };
+    let why = format!(
+        "rejected: the feed {name} has expired: it needs revision {requested}, but the history begins at \
+         revision {compacted}; remove the feed, create it again, and copy the keys at its new position"
+    );
+    Failure::new(Kind::Rejected, why)
+}
+
+/// Repeats a request until it succeeds or is rejected.
+async fn persist<T>(mut request: impl AsyncFnMut() -> Result<T, Error>) -> Result<T, Error> {
+    let mut pause = PAUSE;
+    loop {
+        match request().await {
+            Err(error) if !matches!(error, Error::Rejected(_)) => {
+                tracing::warn!(%error, "the cluster is not available; retrying");
+                back_off(&mut pause).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+async fn back_off(pause: &mut Duration) {
+    tokio::time::sleep(*pause).await;
+    *pause = LONGEST_PAUSE.min(*pause * 2);
+}
+
+/// Posts the events of a part until the webhook accepts them.
+async fn send(webhook: &Webhook, name: &str, part: &FeedPart, output: &mut Output) -> Result<(), Failure> {
+    let revision = |event: &Event| event.kv.mod_revision;
+    let Some((from, to)) = part.events.first().map(revision).zip(part.events.last().map(revision)) else {
+        return Ok(());
+    };
+    let events: Vec<_> = part.events.iter().map(|event| event_json(revision(event), event)).collect();
+    let body = Bytes::from(json!({ "feed": name, "position": part.position, "events": events }).to_string());
+    let mut pause = PAUSE;
+    while let Err(why) = webhook.post(body.clone()).await {
+        tracing::warn!(why, "the webhook has not accepted the changes; retrying");
+        back_off(&mut pause).await;
+    }
+    output.print(
+        || json!({ "from_revision": from, "revision": to, "events": events.len() }),
+        || format!("revisions {from} to {to}: sent {}", count(events.len() as u64, "change")),
+    )
+}

@@ -1,0 +1,330 @@
+//! `history`, `diff` and `undo`: list changes with their authors, compare states, revert a change.
+
+use std::ffi::{OsStr, OsString};
+use std::io::{self, IsTerminal, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::time::SystemTime;
+
+use raft_kv::unix_time::to_seconds;
+use raft_kv::{
+    Attribution, AuthorKind, DiffRequest, HistoryRequest, KeyChange, KeyRange, KeyValue, Revision,
+    UndoPreview, UndoRequest,
+};
+use serde_json::{Map, Value, json};
+
+use crate::args::{DiffArgs, HistoryArgs, UndoArgs};
+use crate::bytes_arg::{BytesEncoding, escape, escape_hidden};
+use crate::connect::connect;
+use crate::failure::{Failure, Kind};
+use crate::output::text::{count, relative_time, timestamp};
+use crate::output::value_diff::{ChangeKind, MAX_PARTS, Part, parts_of};
+use crate::output::{Output, lease_json, put_bytes};
+
+/// Differences are sorted by key in groups of this size, in bytes.
+const SORT_BYTES: usize = 64 << 20;
+
+fn prefix_range(prefix: Option<&OsString>, encoding: BytesEncoding) -> Result<KeyRange, Failure> {
+    let Some(prefix) = prefix else { return Ok(KeyRange::all()) };
+    Ok(KeyRange::prefix(encoding.parse("PREFIX", prefix).map_err(Failure::usage)?))
+}
+
+pub async fn history(args: &HistoryArgs, output: &mut Output) -> Result<(), Failure> {
+    let range = match &args.key {
+        Some(key) if !args.prefix => KeyRange::key(args.encoding.parse("KEY", key).map_err(Failure::usage)?),
+        prefix => prefix_range(prefix.as_ref(), args.encoding)?,
+    };
+    let page = args
+        .page
+        .as_ref()
+        .map(|page| BytesEncoding::HEX.parse("--page", page))
+        .transpose()
+        .map_err(Failure::usage)?;
+    let mut request = HistoryRequest::new(range)
+        .revision(args.rev.unwrap_or(0))
+        .since(args.since)
+        .by(args.by.clone().unwrap_or_default())
+        .page(page);
+    let client = connect(&args.connect).await?;
+    let (mut listed, mut last) = (0, 0);
+    let compacted = loop {
+        request.limit = args.limit.saturating_sub(listed);
+        let (_, page) = client.history(request.clone()).await?;
+        for change in &page.changes {
+            let is_first = std::mem::replace(&mut last, change.revision) != change.revision;
+            let heading =
+                || if is_first { heading(change.revision, change.by.as_ref()) } else { String::new() };
+            output.print(|| change_json(change), || heading() + &change_text(change, "  "))?;
+            listed += 1;
+        }
+        request.page = page.next;
+        if request.page.is_none() || (args.limit > 0 && listed >= args.limit) {
+            break page.compacted;
+        }
+    };
+    let next = request.page.map(|page| page.iter().map(|byte| format!("{byte:02x}")).collect::<String>());
+    output.print(|| json!({ "changes": listed, "compacted": compacted, "next_page": next }), String::new)?;
+    if let Some(next) = next {
+        output.advise(&format!("# for older changes, add --page {next}, or --limit 0 for all"));
+        return Ok(());
+    }
+    if listed == 0 {
+        output.advise(match (&args.by, &args.key) {
+            (Some(_), _) => "# no changes; --by takes a name such as `deploy`, or a complete node ID",
+            (None, Some(_)) if !args.prefix => {
+                "# no changes of this key; add --prefix for keys that start with it"
+            }
+            _ => "# no changes",
+        });
+    }
+    if compacted > 0 {
+        output.advise(&format!(
+            "# the history up to revision {compacted} was compacted; `raft-kv diff POINT` still shows the \
+             changes since a rollback point"
+        ));
+    }
+    Ok(())
+}
+
+pub async fn diff(args: &DiffArgs, output: &mut Output) -> Result<(), Failure> {
+    let range = prefix_range(args.prefix.as_ref(), args.encoding)?;
+    let mut request = DiffRequest::new(args.from.clone(), args.to.clone()).range(range);
+    let client = connect(&args.connect).await?;
+    let (mut unsorted, mut bytes, mut counts) = (Vec::new(), 0, Counts::default());
+    let (from, to) = loop {
+        let (_, page) = client.diff(request.clone()).await?;
+        let size = |kv: &Option<KeyValue>| kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len());
+        bytes += page.changes.iter().map(|it| size_of_val(it) + size(&it.old) + size(&it.new)).sum::<usize>();
+        unsorted.extend(page.changes);
+        request.page = page.next;
+        if request.page.is_none() || bytes > SORT_BYTES {
+            unsorted.sort_by(|one, other| one.key.cmp(&other.key));
+            for change in unsorted.drain(..) {
+                counts.add(&change);
+                output.print(|| change_json(&change), || change_text(&change, "") + &last_change(&change))?;
+            }
+            bytes = 0;
+        }
+        if request.page.is_none() {
+            break (page.from, page.to);
+        }
+    };
+    let Counts { created, changed, deleted } = counts;
+    output.print(
+        || json!({ "created": created, "changed": changed, "deleted": deleted, "from": from, "to": to }),
+        || format!("{created} created, {changed} changed, {deleted} deleted from revision {from} to {to}\n"),
+    )
+}
+
+#[derive(Default)]
+struct Counts {
+    created: u64,
+    changed: u64,
+    deleted: u64,
+}
+
+impl Counts {
+    fn add(&mut self, change: &KeyChange) {
+        *match ChangeKind::of(change) {
+            ChangeKind::Created => &mut self.created,
+            ChangeKind::Changed => &mut self.changed,
+            ChangeKind::Deleted => &mut self.deleted,
+        } += 1;
+    }
+}
+
+fn undo_request(args: &UndoArgs) -> Result<UndoRequest, Failure> {
+    let word = args.change.as_bytes();
+    let at = word.iter().rposition(|byte| *byte == b'@');
+    let number = &word[at.map_or(0, |at| at + 1)..];
+    let revision = str::from_utf8(number).ok().and_then(|number| number.parse().ok()).ok_or_else(|| {
+        Failure::usage(
+            "expected a revision such as 1207, or KEY@1207; `raft-kv history KEY` lists the revisions",
+        )
+    })?;
+    let range = match (at, &args.prefix) {
+        (Some(_), Some(_)) => return Err(Failure::usage("use either KEY@REVISION or --prefix")),
+        (Some(at), None) => {
+            KeyRange::key(args.encoding.parse("KEY", OsStr::from_bytes(&word[..at])).map_err(Failure::usage)?)
+        }
+        (None, prefix) => prefix_range(prefix.as_ref(), args.encoding)?,
+    };
+    Ok(UndoRequest::new(revision).range(range))
+}
+
+pub async fn undo(args: &UndoArgs, output: &mut Output) -> Result<(), Failure> {
+    let mut request = undo_request(args)?;
+    let revision = request.revision;
+    let given = args.reason.text.as_ref().map_or(String::new(), |text| format!(": {text}"));
+    let reason = format!("undo of revision {revision}{given}");
+    let client = connect(&args.connect).await?.with_reason(reason);
+    let (_, preview) = client.undo_preview(request.clone()).await?;
+    if args.dry_run {
+        let force =
+            if preview.conflicting_keys > 0 && !args.force { " if you confirm or add --force" } else { "" };
+        let end = format!("would change {}{force}; nothing was changed\n", count(preview.keys, "key"));
+        return output.print(|| preview_json(revision, &preview), || preview_text(revision, &preview) + &end);
+    }
+    if preview.conflicting_keys > 0 {
+        output.advise(escape_hidden(&preview_text(revision, &preview)).trim_end());
+        if !args.force && (output.json() || !confirm("overwrite the later changes?")) {
+            let keys = count(preview.conflicting_keys, "key");
+            let why = format!(
+                "{keys} of revision {revision} changed again, so nothing was changed; undo the later changes \
+                 first, or overwrite them with --force"
+            );
+            return Err(Failure::new(Kind::Rejected, why));
+        }
+        // Changes that nobody has seen yet are still conflicts.
+        request.overwrite_until = preview.revision;
+    } else if preview.keys_without_lease > 0 {
+        output.advise(lease_warning(&preview).trim_end());
+    }
+    let (header, keys) = client.undo(request).await?;
+    let made = header.revision;
+    output.print(
+        || json!({ "undone": revision, "keys": keys, "revision": made }),
+        || match keys {
+            0 => format!("the keys are already as before revision {revision}; nothing was changed\n"),
+            _ => format!(
+                "revision {made} has restored {}; undo with `raft-kv undo {made}`\n",
+                count(keys, "key")
+            ),
+        },
+    )
+}
+
+/// Asks the person at the terminal. Without one, the answer is no.
+fn confirm(question: &str) -> bool {
+    let mut answer = String::new();
+    io::stdin().is_terminal()
+        && write!(io::stderr(), "{question} [y/N] ").is_ok()
+        && io::stdin().read_line(&mut answer).is_ok()
+        && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
+}
+
+fn preview_json(revision: Revision, preview: &UndoPreview) -> Value {
+    let list = |changes: &[KeyChange]| changes.iter().map(change_json).collect::<Vec<_>>();
+    json!({
+        "undone": revision, "author": preview.by.as_ref().map(author_json), "keys": preview.keys,
+        "changes": list(&preview.changes), "conflicting_keys": preview.conflicting_keys,
+        "conflicts": list(&preview.conflicts), "keys_without_lease": preview.keys_without_lease,
+    })
+}
+
+fn preview_text(revision: Revision, preview: &UndoPreview) -> String {
+    let mut text = format!("undo of {}", heading(revision, preview.by.as_ref()));
+    text.extend(preview.changes.iter().map(|change| change_text(change, "  ")));
+    text += &rest(preview.keys, &preview.changes);
+    text + &lease_warning(preview) + &conflicts_text(preview)
+}
+
+fn lease_warning(preview: &UndoPreview) -> String {
+    match preview.keys_without_lease {
+        0 => String::new(),
+        keys => format!(
+            "warning: {} had a lease that can't be used any more, and will not expire\n",
+            count(keys, "key")
+        ),
+    }
+}
+
+fn conflicts_text(preview: &UndoPreview) -> String {
+    if preview.conflicting_keys == 0 {
+        return String::new();
+    }
+    let mut text = "conflicts with later changes:\n".to_owned();
+    text.extend(
+        preview.conflicts.iter().map(|change| change_text(change, "  ") + "  " + &last_change(change)),
+    );
+    text + &rest(preview.conflicting_keys, &preview.conflicts)
+}
+
+/// The line for the keys that a list lacks.
+fn rest(all: u64, listed: &[KeyChange]) -> String {
+    match all - listed.len() as u64 {
+        0 => String::new(),
+        rest => format!("  and {rest} more\n"),
+    }
+}
+
+fn heading(revision: Revision, by: Option<&Attribution>) -> String {
+    let Some(Attribution { author, time }) = by else {
+        return format!("revision {revision}, author unknown\n");
+    };
+    let reason = if author.reason.is_empty() { String::new() } else { format!(": {}", author.reason) };
+    let (at, ago) = (timestamp(*time), relative_time(*time, SystemTime::now()));
+    format!("revision {revision}, {at} ({ago}), by {}{reason}\n", escape(author.to_string().as_bytes()))
+}
+
+fn last_change(change: &KeyChange) -> String {
+    if change.revision == 0 {
+        String::new()
+    } else {
+        format!("    # {}", heading(change.revision, change.by.as_ref()))
+    }
+}
+
+fn change_text(change: &KeyChange, indent: &str) -> String {
+    let sign = match ChangeKind::of(change) {
+        ChangeKind::Created => '+',
+        ChangeKind::Changed => '~',
+        ChangeKind::Deleted => '-',
+    };
+    let mut text = format!("{indent}{sign} {}", escape(&change.key));
+    let parts = parts_of(change);
+    for Part { place, old, new } in parts.iter().take(MAX_PARTS) {
+        text += &match (place.as_str(), old, new) {
+            ("", Some(old), Some(new)) => format!("\t{old} -> {new}"),
+            ("", Some(only), None) | ("", None, Some(only)) => format!("\t{only}"),
+            _ if place.starts_with("line ") => {
+                let line = |(sign, line): (char, &Option<String>)| {
+                    Some(format!("\n{indent}    {place:9} {sign} {}", line.as_ref()?))
+                };
+                [('-', old), ('+', new)].into_iter().filter_map(line).collect()
+            }
+            (_, old, new) => {
+                let [old, new] = [old, new].map(|side| side.as_deref().unwrap_or("(none)"));
+                format!("\n{indent}    {place}: {old} -> {new}")
+            }
+        };
+    }
+    if parts.len() > MAX_PARTS {
+        text += &format!("\n{indent}    and more");
+    } else if change.compacted {
+        text += "\t(earlier changes were compacted)";
+    } else if parts.is_empty() {
+        text += "\t(same value)";
+    }
+    text + "\n"
+}
+
+fn author_json(Attribution { author, time }: &Attribution) -> Value {
+    let kind = match author.kind {
+        AuthorKind::Member => "member",
+        AuthorKind::Client => "client",
+        AuthorKind::ExternalClient => "external_client",
+        AuthorKind::LeaseExpiry => "lease_expiry",
+    };
+    let given = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
+    json!({
+        "kind": kind, "user": given(&author.user), "name": given(&author.name),
+        "node": author.node.map(|node| node.to_string()), "member": author.member.to_string(),
+        "time": to_seconds(*time), "reason": given(&author.reason),
+    })
+}
+
+fn change_json(change: &KeyChange) -> Value {
+    let mut object = Map::new();
+    object.insert("change".into(), ChangeKind::of(change).name().into());
+    put_bytes(&mut object, "key", &change.key);
+    for (name, kv) in [("old", &change.old), ("new", &change.new)] {
+        if let Some(kv) = kv {
+            put_bytes(&mut object, name, &kv.value);
+            object.insert(format!("{name}_lease"), lease_json(kv.lease));
+        }
+    }
+    object.insert("revision".into(), Some(change.revision).filter(|revision| *revision > 0).into());
+    object.insert("author".into(), change.by.as_ref().map(author_json).into());
+    object.insert("compacted".into(), change.compacted.into());
+    object.into()
+}

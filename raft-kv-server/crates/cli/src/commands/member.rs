@@ -1,0 +1,245 @@
+//! `member`: lists, adds, updates, promotes and removes the members of the cluster. Members join
+//! with a token: `add` only checks the name and address of the new member and prints the command to
+//! run on its machine, without a token.
+
+use raft_kv::{
+    Client, Info, Member, MemberRecord, MemberRole, NodeId, Placements, Rejection, check_addr, check_name,
+    check_room,
+};
+use serde_json::json;
+
+use crate::args::parse_endpoint;
+use crate::args::{ConnectArgs, MemberArgs, MemberCommand};
+use crate::connect::{LEADER_TIMEOUT, ask_members, connect, connect_without_leader, info_after_election};
+use crate::failure::{Failure, Kind};
+use crate::output::printed_commands::{connection_options, join_command, steps_to_add};
+use crate::output::{MembersStatus, Output, members_json, members_text};
+
+/// Number of endpoints in a printed join command. With several of them, one is probably up.
+const JOIN_ENDPOINTS: usize = 3;
+
+pub async fn run(args: &MemberArgs, output: &mut Output) -> Result<(), Failure> {
+    let client = match args.command {
+        MemberCommand::Ls => connect_without_leader(&args.connect).await?,
+        _ => connect(&args.connect).await?,
+    };
+    match &args.command {
+        MemberCommand::Ls => {
+            let ask = async || client.info().await.map(|(_, info)| info);
+            let info = info_after_election(args.connect.timeout, ask).await?;
+            let (members, status) = survey(&args.connect, &client, &info).await?;
+            output.print(|| members_json(&members, &status), || members_text(&members, &status))
+        }
+        MemberCommand::Add { name, addr } => add(&args.connect, &client, name, addr, output).await,
+        MemberCommand::Update { member, addr } => {
+            let (_, members) = client.members().await?;
+            let (id, addr) = (find(&members, member)?, parse_endpoint(addr)?);
+            let known = members.into_iter().map(|member| member.record).find(|record| record.id == id);
+            let record = known.ok_or(Rejection::MemberNotFound { id })?;
+            let what = format!("now has the address {addr}");
+            let (_, members) = client.member_update(MemberRecord { addr, ..record }).await?;
+            print_change(&client, id, &what, &members, output).await
+        }
+        MemberCommand::Promote { member } => {
+            let id = resolve(&client, member).await?;
+            let (_, members) = client.member_promote(id).await?;
+            print_change(&client, id, "is now a voter", &members, output).await
+        }
+        MemberCommand::Rm { members, force, if_exists } => {
+            for member in members {
+                let id = match resolve(&client, member).await {
+                    Err(failure) if *if_exists && failure.kind == Kind::NotFound => {
+                        output.advise(&failure.message);
+                        continue;
+                    }
+                    found => found?,
+                };
+                let (_, remaining) = client.member_remove(id, *force).await?;
+                let what = "is permanently removed; its data directory can be deleted";
+                print_change(&client, id, what, &remaining, output).await?;
+            }
+            Ok(())
+        }
+    }
+}
+
+/// The members, with what the contacted one, whose status is `info`, and the others report.
+pub async fn survey(
+    connection: &ConnectArgs,
+    client: &Client,
+    info: &Info,
+) -> Result<(Vec<Member>, MembersStatus), Failure> {
+    let (members, stale) = list(client, info.leader).await?;
+    let responses = Some(ask_members(connection, info, &members).await?);
+    // Older members do not know labels.
+    let placements = client.placements().await.unwrap_or_default();
+    Ok((members, MembersStatus { leader: info.leader, responses, stale, placements }))
+}
+
+/// The members, and whether the list may be outdated. If no leader responds, it comes from the
+/// state of the contacted member.
+pub async fn list(client: &Client, leader: Option<NodeId>) -> Result<(Vec<Member>, bool), Failure> {
+    if leader.is_some()
+        && let Ok(Ok((_, members))) = tokio::time::timeout(LEADER_TIMEOUT, client.members()).await
+    {
+        return Ok((members, false));
+    }
+    Ok((client.local_members().await?.1, true))
+}
+
+async fn leader(client: &Client) -> Result<Option<NodeId>, Failure> {
+    Ok(client.info().await?.1.leader)
+}
+
+/// Prints the result of a change. If the leader is unknown, the output is still valid.
+async fn print_change(
+    client: &Client,
+    id: NodeId,
+    what: &str,
+    members: &[Member],
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let leader = if output.json() { leader(client).await.unwrap_or(None) } else { None };
+    let placements =
+        if output.json() { client.placements().await.unwrap_or_default() } else { Placements::new() };
+    let status = MembersStatus { leader, placements, ..MembersStatus::default() };
+    output.print(|| members_json(members, &status), || format!("member {id} {what}"))
+}
+
+async fn add(
+    connection: &ConnectArgs,
+    client: &Client,
+    name: &str,
+    addr: &str,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let addr = parse_endpoint(addr)?;
+    let (_, members) = client.members().await?;
+    check_available(&members, name, &addr)?;
+    let command = join_command(Some((name, &addr)), &join_endpoints(&members));
+    output.print(
+        || json!({ "name": name, "addr": addr, "command": command }),
+        || steps_to_add(name, &connection_options(connection), &command),
+    )
+}
+
+/// Checks whether a member with this name and address could join now.
+fn check_available(members: &[Member], name: &str, addr: &str) -> Result<(), Rejection> {
+    check_name(name)?;
+    check_addr(addr)?;
+    for Member { record, .. } in members {
+        let taken = |field: &str, value: &str| Rejection::MemberConflict {
+            field: field.into(),
+            value: value.into(),
+            owner: record.id,
+        };
+        if record.name == name {
+            return Err(taken("name", name));
+        }
+        if record.addr == addr {
+            return Err(taken("address", addr));
+        }
+    }
+    check_room(members, false)
+}
+
+/// The addresses of some voters, for the command that joins a new member.
+pub fn join_endpoints(members: &[Member]) -> Vec<String> {
+    let voters = members.iter().filter(|member| member.role == MemberRole::Voter);
+    voters.take(JOIN_ENDPOINTS).map(|member| member.record.addr.clone()).collect()
+}
+
+/// The ID of the member with this ID or name.
+pub async fn resolve(client: &Client, given: &str) -> Result<NodeId, Failure> {
+    let (_, members) = client.members().await?;
+    find(&members, given)
+}
+
+fn find(members: &[Member], given: &str) -> Result<NodeId, Failure> {
+    let id = given.parse::<NodeId>().ok();
+    let mut found =
+        members.iter().map(|member| &member.record).filter(|it| it.name == given || Some(it.id) == id);
+    match (found.next(), found.next()) {
+        (Some(one), None) => Ok(one.id),
+        (Some(one), Some(other)) => Err(Failure::usage(format!(
+            "{given:?} is ambiguous: it matches member {} ({}) and member {} ({}); use the full id",
+            one.id, one.name, other.id, other.name
+        ))),
+        (None, _) => Err(Failure::new(
+            Kind::NotFound,
+            format!("no member has the ID or name {given:?}; `raft-kv member ls` lists all members"),
+        )),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv::limits::MAX_MEMBERS;
+
+    use super::*;
+
+    fn member(id: u64, name: &str, addr: &str, role: MemberRole) -> Member {
+        Member {
+            record: MemberRecord {
+                id: NodeId(id),
+                name: name.into(),
+                addr: addr.into(),
+                ..Default::default()
+            },
+            role,
+        }
+    }
+
+    fn members() -> Vec<Member> {
+        vec![
+            member(0xa1, "one", "h1:1", MemberRole::Voter),
+            member(0xb2, "two", "h2:1", MemberRole::Learner),
+            member(0xc3, "a1", "h3:1", MemberRole::Voter),
+        ]
+    }
+
+    #[test]
+    fn member_is_found_by_id_or_name() {
+        let check = |given, expect: Result<u64, Kind>| {
+            assert_eq!(
+                find(&members(), given).map(|id| id.0).map_err(|failure| failure.kind),
+                expect,
+                "{given}"
+            );
+        };
+        check("one", Ok(0xa1));
+        check("00000000000000b2", Ok(0xb2));
+        check("b2", Ok(0xb2));
+        check("a1", Err(Kind::Usage));
+        check("00000000000000a1", Ok(0xa1));
+        check("four", Err(Kind::NotFound));
+        check("d4", Err(Kind::NotFound));
+        check("", Err(Kind::NotFound));
+    }
+
+    #[test]
+    fn duplicates_and_full_clusters_are_rejected() {
+        let check = |name: &str, addr: &str, part: &str| {
+            let got = check_available(&members(), name, addr).map_err(|rejection| rejection.to_string());
+            match part {
+                "" => assert_eq!(got, Ok(())),
+                part => assert!(got.clone().unwrap_err().contains(part), "{got:?} lacks {part:?}"),
+            }
+        };
+        check("four", "h4:1", "");
+        check("one", "h4:1", "name \"one\" is used by member 00000000000000a1");
+        check("four", "h2:1", "address \"h2:1\" is used by member 00000000000000b2");
+        check("", "h4:1", "invalid name");
+        check("a\nb", "h4:1", "invalid name");
+        check("four", "h4", "invalid advertise address");
+        let full: Vec<Member> = (1..=MAX_MEMBERS as u64)
+            .map(|id| member(id, &format!("n{id}"), &format!("h{id}:1"), MemberRole::Voter))
+            .collect();
+        assert!(matches!(check_available(&full, "more", "more:1"), Err(Rejection::TooManyMembers { .. })));
+    }
+
+    #[test]
+    fn join_command_contains_voters() {
+        assert_eq!(join_endpoints(&members()), ["h1:1", "h3:1"]);
+    }
+}

@@ -1,0 +1,30 @@
+//! Each family of commands has its own file. A command sends requests to the cluster, prints the
+//! responses, and returns its result.
+
+pub mod autolock;
+pub mod backup;
+pub mod ca;
+pub mod cert;
+pub mod check;
+pub mod cluster;
+pub mod completion;
+pub mod config;
+pub mod endpoint;
+pub mod feed;
+pub mod history;
+pub mod import;
+pub mod kv;
+pub mod lease;
+pub mod limit;
+pub mod member;
+pub mod mirror;
+pub mod node;
+pub mod orchestration;
+mod overview;
+pub mod quota;
+pub mod ready;
+pub mod recover;
+pub mod rollback;
+pub mod token;
+pub mod txn;
+pub mod watch;

@@ -1,0 +1,329 @@
+//! `node`: lists, shows, removes and readmits the nodes that have a certificate of this cluster.
+
+use std::time::SystemTime;
+
+use raft_kv::unix_time::to_seconds;
+use raft_kv::{CaStatus, CertifiedNode, Client, IssuedFor, Member, MemberRole, NodeId, Role};
+use serde_json::{Value, json};
+
+use crate::args::{NodeArgs, NodeCommand};
+use crate::connect::connect;
+use crate::failure::{Failure, Kind};
+use crate::output::text::{Text, fields, relative_time, table, timestamp};
+use crate::output::{Output, role_word};
+
+/// Number of digits shown of a root's digest: enough to distinguish roots.
+const DIGEST_DIGITS: usize = 12;
+
+pub async fn run(args: &NodeArgs, output: &mut Output) -> Result<(), Failure> {
+    let client = connect(&args.connect).await?;
+    let nodes = NodeList::load(&client).await?;
+    match &args.command {
+        NodeCommand::Ls => output.print(|| nodes.json(), || nodes.text()),
+        NodeCommand::Inspect { node } => {
+            let node = nodes.find(node)?;
+            output.print(|| nodes.node_json(node), || nodes.node_text(node))
+        }
+        NodeCommand::Rm { node } => {
+            let node = nodes.find(node)?;
+            client.node_remove(node.id()).await?;
+            print_change(output, node, "removed", "is removed and its certificate is revoked")
+        }
+        NodeCommand::Readmit { node } => {
+            let node = nodes.find(node)?;
+            client.node_readmit(node.id()).await?;
+            let role = node.record.role;
+            print_change(
+                output,
+                node,
+                "readmitted",
+                &format!("can rejoin within one day, with its data and a join token for the role {role}"),
+            )
+        }
+    }
+}
+
+/// Prints the result of a change.
+fn print_change(output: &mut Output, node: &NodeView, word: &str, what: &str) -> Result<(), Failure> {
+    let (id, name) = (node.id(), node.name());
+    output.print(
+        || json!({ "id": id.to_string(), "name": name, word: true }),
+        || format!("node {id} ({name}) {what}"),
+    )
+}
+
+/// A node, and its role as a voter or learner if it is a member.
+pub struct NodeView {
+    pub record: CertifiedNode,
+    member: Option<MemberRole>,
+    /// The member's current name.
+    name: Option<String>,
+}
+
+impl NodeView {
+    pub fn id(&self) -> NodeId {
+        self.record.id
+    }
+
+    pub fn name(&self) -> &str {
+        self.name.as_deref().unwrap_or(&self.record.name)
+    }
+
+    pub fn role(&self) -> Role {
+        if self.member.is_some() { Role::Manager } else { self.record.role }
+    }
+}
+
+/// All nodes, with what is needed to show their state.
+pub struct NodeList {
+    pub nodes: Vec<NodeView>,
+    pub status: CaStatus,
+    leader: Option<NodeId>,
+}
+
+impl NodeList {
+    pub async fn load(client: &Client) -> Result<Self, Failure> {
+        let status = client.ca_status().await?;
+        let (_, members) = client.members().await?;
+        let leader = client.info().await?.1.leader;
+        Ok(Self::of(status, &members, leader))
+    }
+
+    fn of(status: CaStatus, members: &[Member], leader: Option<NodeId>) -> Self {
+        let member = |id| members.iter().find(|member| member.record.id == id);
+        let shown = |record: &CertifiedNode| {
+            let member = member(record.id);
+            let name = member.map(|member| member.record.name.clone());
+            NodeView { record: record.clone(), member: member.map(|member| member.role), name }
+        };
+        let mut nodes: Vec<NodeView> = status.nodes.iter().map(shown).collect();
+        nodes.sort_by_key(|node| {
+            (std::cmp::Reverse(node.member.is_some()), node.role().to_string(), node.id())
+        });
+        Self { nodes, status, leader }
+    }
+
+    /// The node with this ID, name or unique prefix of an ID.
+    fn find(&self, given: &str) -> Result<&NodeView, Failure> {
+        let lower = given.to_ascii_lowercase();
+        let begins = |node: &&NodeView| !given.is_empty() && node.id().to_string().starts_with(&lower);
+        let whole = |node: &&NodeView| node.id().to_string() == lower;
+        if let Some(node) = self.nodes.iter().find(whole) {
+            return Ok(node);
+        }
+        let named = |node: &&NodeView| !given.is_empty() && node.name() == given;
+        let found: Vec<_> = self.nodes.iter().filter(|node| named(node) || begins(node)).collect();
+        match found[..] {
+            [one] => Ok(one),
+            [one, other, ..] => Err(Failure::usage(format!(
+                "{given:?} is ambiguous: it matches {} nodes, including {} ({}) and {} ({}); use the full \
+                 id",
+                found.len(),
+                one.id(),
+                one.name(),
+                other.id(),
+                other.name()
+            ))),
+            [] => Err(Failure::new(
+                Kind::NotFound,
+                format!("no node has the ID or name {given:?}; `raft-kv node ls` lists all nodes"),
+            )),
+        }
+    }
+
+    /// The state of a node in a few words.
+    pub fn state(&self, node: &NodeView) -> String {
+        let mut words = Vec::new();
+        if let Some(member) = node.member {
+            words.push(if self.leader == Some(node.id()) { "leader" } else { role_word(member) });
+        }
+        if self.status.pending.contains(&node.id()) {
+            words.push("pending");
+        }
+        if self.status.is_excluded(&node.record) {
+            words.push("excluded");
+        }
+        if node.record.expires.is_some_and(|at| at <= self.status.now) {
+            words.push("expired");
+        }
+        if node.record.readmit > Some(self.status.now) {
+            words.push("may rejoin");
+        }
+        if words.is_empty() {
+            words.push("valid");
+        }
+        words.join(", ")
+    }
+
+    fn node_json(&self, node: &NodeView) -> Value {
+        let record = &node.record;
+        let (member, leads) = (node.member.map(role_word), self.leader == Some(node.id()));
+        json!({
+            "id": node.id().to_string(),
+            "name": node.name(),
+            "role": node.role().to_string(),
+            "admin": record.issued_for == IssuedFor::Administrator,
+            "user": user_json(&record.issued_for),
+            "member": member,
+            "leader": leads,
+            "issuer": record.issuer.to_string(),
+            "verified": record.verified.map(|root| root.to_string()),
+            "serial": hex(&record.serial),
+            "issued": to_seconds(record.issued),
+            "expires": record.expires.map(to_seconds),
+            "pending": self.status.pending.contains(&node.id()),
+            "excluded": self.status.is_excluded(record),
+            "token": record.token,
+            "error": record.error,
+            "readmit": record.readmit.map(to_seconds),
+        })
+    }
+
+    fn json(&self) -> Value {
+        let nodes: Value = self.nodes.iter().map(|node| self.node_json(node)).collect();
+        json!({ "nodes": nodes })
+    }
+
+    fn text(&self) -> Text {
+        let row = |node: &NodeView| {
+            [
+                node.id().to_string(),
+                node.name().to_owned(),
+                role_text(node.role(), &node.record.issued_for),
+                self.state(node),
+                relative_time(node.record.expires, self.status.now),
+                short(&node.record.issuer.to_string()),
+                node.record.verified.map_or("-".to_owned(), |root| short(&root.to_string())),
+            ]
+        };
+        let header = ["ID", "NAME", "ROLE", "STATUS", "EXPIRES", "ROOT", "VERIFIED"];
+        table(header, self.nodes.iter().map(row))
+    }
+
+    fn node_text(&self, node: &NodeView) -> Text {
+        let (record, now) = (&node.record, self.status.now);
+        let seen = record.verified.map_or("never during a rotation".to_owned(), |root| root.to_string());
+        let or = |text: &str, none: &str| if text.is_empty() { none.to_owned() } else { text.to_owned() };
+        let both = |at: SystemTime| format!("{} ({})", timestamp(at), relative_time(at, now));
+        let expires = record.expires.map_or("never".to_owned(), both);
+        let mut rows = vec![
+            ("id", node.id().to_string()),
+            ("name", node.name().to_owned()),
+            ("role", role_text(node.role(), &record.issued_for)),
+            ("status", self.state(node)),
+            ("root", record.issuer.to_string()),
+            ("verified", seen),
+            ("serial", hex(&record.serial)),
+            ("issued", both(record.issued)),
+            ("expires", expires),
+            ("token", or(&record.token, "none")),
+            ("last error", or(&record.error, "none")),
+        ];
+        if record.readmit > Some(now) {
+            rows.push(("may rejoin", format!("until {}", timestamp(record.readmit))));
+        }
+        fields(rows)
+    }
+}
+
+/// The role of a node, and the rights of a client.
+pub fn role_text(role: Role, issued_for: &IssuedFor) -> String {
+    match issued_for {
+        IssuedFor::Anyone => role.to_string(),
+        IssuedFor::Administrator => format!("{role} (administrator)"),
+        IssuedFor::User { name, .. } => format!("{role} (user {name})"),
+    }
+}
+
+/// The user that a client acts as, if any.
+pub(super) fn user_json(issued_for: &IssuedFor) -> Option<&str> {
+    Some(issued_for.user_name()).filter(|name| !name.is_empty())
+}
+
+pub fn short(digest: &str) -> String {
+    digest.chars().take(DIGEST_DIGITS).collect()
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv::unix_time::from_seconds;
+    use raft_kv::{MemberRecord, RootDigest};
+
+    use super::*;
+
+    fn nodes() -> NodeList {
+        let record = |id, role, name: &str| CertifiedNode {
+            expires: Some(from_seconds(1000 + 3 * 24 * 3600)),
+            ..CertifiedNode::new(NodeId(id), role, name, RootDigest([0xab; 32]))
+        };
+        let pending =
+            CertifiedNode { expires: Some(from_seconds(400)), ..record(0xb200, Role::Worker, "rack7") };
+        let issued_for = IssuedFor::User { name: "alice".into(), created: 2 };
+        let status = CaStatus {
+            nodes: vec![
+                record(0xa100_0000_0000_0000, Role::Manager, "old name"),
+                CertifiedNode { issued_for, ..record(0xa200_0000_0000_0000, Role::Client, "deploy") },
+                pending,
+            ],
+            pending: vec![NodeId(0xb200)],
+            digests: vec![RootDigest([0xab; 32])],
+            now: from_seconds(1000),
+            ..CaStatus::default()
+        };
+        let record = MemberRecord {
+            id: NodeId(0xa100_0000_0000_0000),
+            name: "one".into(),
+            addr: "h:1".into(),
+            ..Default::default()
+        };
+        let members = [Member { record, role: MemberRole::Voter }];
+        NodeList::of(status, &members, Some(NodeId(0xa100_0000_0000_0000)))
+    }
+
+    #[test]
+    fn node_is_found_by_id_prefix_or_name() {
+        let nodes = nodes();
+        let check = |given: &str, expect: Result<&str, Kind>| {
+            let found = nodes.find(given);
+            assert_eq!(found.map(NodeView::name).map_err(|failure| failure.kind), expect, "{given:?}");
+        };
+        check("a1", Ok("one"));
+        check("A1000000", Ok("one"));
+        check("one", Ok("one"));
+        check("old name", Err(Kind::NotFound));
+        check("deploy", Ok("deploy"));
+        check("000000000000b200", Ok("rack7"));
+        check("0", Ok("rack7"));
+        check("a", Err(Kind::Usage));
+        check("b200", Err(Kind::NotFound));
+        check("", Err(Kind::NotFound));
+    }
+
+    #[test]
+    fn list_contains_role_and_status() {
+        assert_eq!(
+            nodes().text().render(false),
+            "\
+             ID                NAME    ROLE                 STATUS            EXPIRES         ROOT          VERIFIED\n\
+             a100000000000000  one     manager              leader            in 3 days       abababababab  -\n\
+             a200000000000000  deploy  client (user alice)  valid             in 3 days       abababababab  -\n\
+             000000000000b200  rack7   worker               pending, expired  10 minutes ago  abababababab  -\n"
+        );
+        let json = nodes().json();
+        assert_eq!(json["nodes"][0]["member"], "voter");
+        assert_eq!(json["nodes"][0]["leader"], true);
+        assert_eq!(json["nodes"][1]["member"], Value::Null);
+        assert_eq!((&json["nodes"][1]["admin"], &json["nodes"][1]["user"]), (&json!(false), &json!("alice")));
+        assert_eq!(json["nodes"][2]["pending"], true);
+        for none in ["verified", "readmit", "user"] {
+            assert_eq!(json["nodes"][2][none], Value::Null, "{none}");
+        }
+        let all = nodes();
+        let text = all.node_text(&all.nodes[2]).render(false);
+        assert!(text.contains("expires     1970-01-01T00:06:40Z (10 minutes ago)"), "{text}");
+    }
+}

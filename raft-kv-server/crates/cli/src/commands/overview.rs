@@ -1,0 +1,246 @@
+//! The part of `info` about the whole cluster: the members and their lag, a rotation of the root,
+//! rollback points, and the number of objects, tasks and nodes. A worker gets only information
+//! about itself.
+//!
+//! A part is omitted if the caller may not read it or if no response arrives in time.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use raft_kv::orchestration::{ObjectCounts, Orchestrator, SystemClock};
+use raft_kv::unix_time::to_seconds;
+use raft_kv::{CaStatus, CertifiedNode, Client, ClusterVersions, Error, Follower, Info, Member, NodeId};
+use serde_json::{Value, json};
+
+use crate::args::ConnectArgs;
+use crate::commands::member;
+use crate::commands::orchestration::all_alerts;
+use crate::connect::ask_members;
+use crate::failure::{Failure, Kind};
+use crate::output::text::{Text, date, fields, table};
+use crate::output::{MembersStatus, Output, STALE_LIST, role_word};
+
+/// Timeout of each part.
+const PART_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Information about the whole cluster; a part that is not available is `None` or empty.
+pub struct Overview {
+    members: Vec<Member>,
+    status: MembersStatus,
+    followers: BTreeMap<NodeId, Follower>,
+    trust: Option<CaStatus>,
+    points: Option<usize>,
+    counts: Option<ObjectCounts>,
+    alerts: Option<usize>,
+    versions: Option<ClusterVersions>,
+}
+
+/// The response to a request, if one is possible and arrives in time.
+async fn optional<T>(possible: bool, request: impl Future<Output = Result<T, Error>>) -> Option<T> {
+    if !possible {
+        return None;
+    }
+    tokio::time::timeout(PART_TIMEOUT, request).await.ok()?.ok()
+}
+
+impl Overview {
+    /// The role of the contacted member.
+    pub fn role(&self, info: &Info) -> &'static str {
+        let listed = self.members.iter().find(|member| member.record.id == info.member);
+        listed.map_or(if info.learner { "learner" } else { "voter" }, |member| role_word(member.role))
+    }
+
+    /// Requests all parts at the same time. Without a leader, only some of them are possible.
+    pub async fn load(args: &ConnectArgs, client: &Client, info: &Info) -> Self {
+        let orchestrator = Orchestrator::new(client.clone(), SystemClock);
+        let has_leader = info.leader.is_some();
+        let load_members = async {
+            let (members, stale) = member::list(client, info.leader).await.unwrap_or_default();
+            let infos = ask_members(args, info, &members).await.unwrap_or_default();
+            (members, stale, infos)
+        };
+        let ((members, stale, infos), trust, points, counts, alerts, versions) = tokio::join!(
+            load_members,
+            optional(has_leader, client.ca_status()),
+            optional(has_leader, client.points()),
+            optional(has_leader, orchestrator.counts()),
+            optional(has_leader, all_alerts(args, client)),
+            optional(true, client.cluster_versions()),
+        );
+        // Only the leader knows the progress of the others.
+        let leads = infos.iter().find(|info| info.leader == Some(info.member));
+        let followers = leads.map(|info| info.followers.clone()).unwrap_or_default();
+        Self {
+            status: MembersStatus {
+                leader: info.leader,
+                responses: Some(infos),
+                stale,
+                ..MembersStatus::default()
+            },
+            followers: followers.into_iter().map(|follower| (follower.member, follower)).collect(),
+            trust,
+            points: points.map(|(_, list)| list.points.len()),
+            counts,
+            alerts: alerts.map(|all| all.iter().filter(|alert| alert.ended.is_none()).count()),
+            versions,
+            members,
+        }
+    }
+
+    fn node(&self, member: NodeId) -> Option<&CertifiedNode> {
+        self.trust.as_ref()?.nodes.iter().find(|node| node.id == member)
+    }
+
+    /// Adds the fields to the JSON object of the member.
+    pub fn add_to(&self, all: &mut Value) {
+        let member = |member: &Member| {
+            let follower = self.followers.get(&member.record.id);
+            let expires = self.node(member.record.id).and_then(|node| node.expires);
+            json!({
+                "id": member.record.id.to_string(),
+                "name": member.record.name,
+                "role": role_word(member.role),
+                "lag": follower.map(|follower| follower.lag),
+                "active": follower.map(|follower| follower.active),
+                "responds": self.status.responds(member),
+                "certificate_expires": expires.map(to_seconds),
+            })
+        };
+        all["members"] = self.members.iter().map(member).collect();
+        all["stale"] = json!(self.status.stale);
+        let rotation = self.trust.as_ref().and_then(|trust| trust.rotation.as_ref().map(|it| (it, trust)));
+        all["rotation"] = rotation.map_or(
+            Value::Null,
+            |(it, trust)| json!({ "phase": it.phase.as_str(), "pending": trust.pending.len() }),
+        );
+        all["points"] = json!(self.points);
+        all["alerts"] = json!(self.alerts);
+        all["cluster_version"] = json!(self.versions.map(|versions| versions.cluster));
+        all["supported_version"] = json!(self.versions.map(|versions| versions.member));
+        let Some(counts) = &self.counts else { return };
+        let by_state = counts.tasks.iter().map(|(state, count)| (state.as_str().to_owned(), *count));
+        let [ready, down, unknown] = counts.nodes;
+        all["objects"] = json!(counts.objects);
+        all["tasks"] = json!(by_state.collect::<BTreeMap<_, _>>());
+        all["nodes"] = json!({ "ready": ready, "down": down, "unknown": unknown });
+    }
+
+    /// The same as text, beginning with the version of the member.
+    pub fn rows(&self, version: &str) -> Vec<(&'static str, String)> {
+        let cluster = self.versions.map(|versions| format!(", cluster version {}", version_text(versions)));
+        let mut rows = vec![("version", format!("{version}{}", cluster.unwrap_or_default()))];
+        if let Some(trust) = &self.trust {
+            let rotation = match &trust.rotation {
+                None => "none".to_owned(),
+                Some(it) => format!("{}, {} nodes pending", it.phase.as_str(), trust.pending.len()),
+            };
+            rows.push(("rotation", rotation));
+        }
+        rows.extend(self.points.map(|points| ("points", points.to_string())));
+        if let Some(alerts) = self.alerts.filter(|alerts| *alerts > 0) {
+            rows.push(("alerts", format!("{alerts} ACTIVE; `raft-kv alert ls` lists them")));
+        }
+        rows.extend(self.counts.iter().flat_map(count_rows));
+        rows
+    }
+
+    /// The table of the members; empty if they are not known.
+    pub fn members_text(&self) -> Text {
+        if self.members.is_empty() {
+            return Text::default();
+        }
+        let row = |member: &Member| {
+            let id = member.record.id;
+            let follower = self.followers.get(&id).filter(|_| Some(id) != self.status.leader);
+            let lag = follower.map_or_else(|| "-".to_owned(), |follower| format!("{} entries", follower.lag));
+            let expires = self.node(id).and_then(|node| node.expires);
+            let certificate = expires.map_or_else(|| "-".to_owned(), date);
+            [id.to_string(), member.record.name.clone(), self.status.text(member), lag, certificate]
+        };
+        let members =
+            table(["ID", "NAME", "STATUS", "LAG", "CERTIFICATE UNTIL"], self.members.iter().map(row));
+        let stale = if self.status.stale { STALE_LIST } else { "" };
+        Text::from("\n".to_owned()) + members + stale.to_owned()
+    }
+}
+
+fn version_text(versions: ClusterVersions) -> String {
+    if versions.cluster < versions.member {
+        format!("{}, and {} once every member supports it", versions.cluster, versions.member)
+    } else {
+        versions.cluster.to_string()
+    }
+}
+
+/// The numbers of objects, tasks and workers, without those that are zero.
+fn count_rows(counts: &ObjectCounts) -> Vec<(&'static str, String)> {
+    fn list<'a>(all: impl Iterator<Item = (&'a str, u64)>) -> String {
+        let known = all.filter(|(_, count)| *count > 0).map(|(what, count)| format!("{count} {what}"));
+        known.collect::<Vec<_>>().join(", ")
+    }
+    let [ready, down, unknown] = counts.nodes;
+    let nodes = [("ready", ready), ("down", down), ("never seen", unknown)];
+    let mut rows = vec![
+        ("objects", list(counts.objects.iter().map(|(kind, count)| (kind.as_str(), *count)))),
+        ("tasks", list(counts.tasks.iter().map(|(state, count)| (state.as_str(), *count)))),
+        ("workers", list(nodes.into_iter())),
+    ];
+    rows.retain(|(_, list)| !list.is_empty());
+    rows
+}
+
+/// `info` with the certificate of a worker, which may only read information about itself.
+pub async fn worker_info(client: &Client, output: &mut Output) -> Result<(), Failure> {
+    let status = client.ca_status().await?;
+    let Some(own) = status.nodes.first() else {
+        return Err(Failure::new(
+            Kind::NotFound,
+            "the cluster has no record of this node; it must join again",
+        ));
+    };
+    let soon = own.expires.is_some_and(|expires| {
+        let valid = expires.duration_since(own.issued).unwrap_or_default();
+        expires.duration_since(status.now).unwrap_or_default() < valid / 5
+    });
+    let excluded = status.is_excluded(own);
+    output.print(
+        || {
+            json!({
+                "node": own.id.to_string(),
+                "name": own.name,
+                "role": own.role.to_string(),
+                "certificate_expires": own.expires.map(to_seconds),
+                "certificate_expires_soon": soon,
+                "excluded": excluded,
+            })
+        },
+        || {
+            let note = if excluded {
+                ", NO LONGER TRUSTED: join again"
+            } else if soon {
+                ", EXPIRES SOON: run `raft-kv cert renew`"
+            } else {
+                ""
+            };
+            let until = own.expires.map_or_else(|| "unknown".to_owned(), date);
+            fields([
+                ("node", format!("{} ({}), {}", own.id, own.name, own.role)),
+                ("certificate", format!("valid until {until}{note}")),
+            ])
+        },
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pending_cluster_version_is_shown() {
+        let check = |cluster, member, expect| {
+            assert_eq!(version_text(ClusterVersions { cluster, member }), expect);
+        };
+        check(6, 6, "6");
+        check(6, 7, "6, and 7 once every member supports it");
+    }
+}

@@ -1,0 +1,251 @@
+//! `recover`: turns one surviving member of a cluster without quorum into a cluster of one, in a
+//! new epoch. It works on a data directory and contacts no other member. Without `--yes` it changes
+//! nothing and shows what it would do. Possible losses are shown before and after.
+
+use std::path::Path;
+
+use raft_kv::{
+    Member, MemberRole, RecoverOptions, RecoverStatus, Recovery, recover_from_quorum_loss, survey_recovery,
+};
+use serde_json::{Value, json};
+
+use crate::args::RecoverArgs;
+use crate::failure::{Failure, Kind};
+use crate::output::printed_commands::data_dir_option;
+use crate::output::{Output, role_word};
+use crate::secret::read_unlock_key;
+use crate::settings::check::signer;
+
+pub async fn run(args: RecoverArgs, output: &mut Output) -> Result<(), Failure> {
+    let options = RecoverOptions::default()
+        .unlock(read_unlock_key(args.unlock_key_file.as_deref())?)
+        .external_signer(signer(&args.signer)?)
+        .revisions(args.margin)
+        .without_log(args.without_log);
+    let (data_dir, margin) = (args.data_dir.as_path(), args.margin);
+    let status = match args.yes {
+        true => recover_from_quorum_loss(data_dir, &options).await?,
+        false => survey_recovery(data_dir, &options)?,
+    };
+    output.print(|| as_json(&status, data_dir), || as_text(&status, data_dir, margin))?;
+    match status {
+        RecoverStatus::Possible(_) | RecoverStatus::Unfinished(_) if !args.dry_run => {
+            Err(Failure::new(Kind::Rejected, "nothing was changed; add --yes to perform the recovery"))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn parts(status: &RecoverStatus) -> (&'static str, &Recovery) {
+    match status {
+        RecoverStatus::Possible(recovery) => ("possible", recovery),
+        RecoverStatus::Alone(recovery) => ("alone", recovery),
+        RecoverStatus::Unfinished(recovery) => ("unfinished", recovery),
+        RecoverStatus::Done(recovery) => ("done", recovery),
+    }
+}
+
+fn as_json(status: &RecoverStatus, data_dir: &Path) -> Value {
+    let (word, recovery) = parts(status);
+    let other = |member: &Member| {
+        let record = &member.record;
+        json!({
+            "id": record.id.to_string(), "name": record.name, "addr": record.addr, "role": role_word(member.role),
+        })
+    };
+    let new = |value: Value| if recovery.new_id.0 == 0 { Value::Null } else { value };
+    json!({
+        "status": word,
+        "cluster": recovery.cluster.to_string(),
+        "name": recovery.name,
+        "addr": recovery.addr,
+        "role": recovery.role.map(role_word),
+        "old": {
+            "epoch": recovery.epoch,
+            "id": recovery.old_id.to_string(),
+            "others": recovery.others.iter().map(other).collect::<Vec<_>>(),
+            "without_log": recovery.without_log,
+            "term": recovery.last.0,
+            "last_durable": recovery.last.1,
+            "last_committed": recovery.committed,
+            "applied": recovery.applied,
+            "uncertain": recovery.uncertain(),
+            "revision": recovery.revision,
+        },
+        "new": new(json!({
+            "epoch": recovery.epoch + 1,
+            "id": recovery.new_id.to_string(),
+            "kept_revision": recovery.kept_revision,
+            "revision": recovery.new_revision,
+            "set_aside": data_dir.join(&recovery.set_aside).to_string_lossy(),
+        })),
+    })
+}
+
+fn as_text(status: &RecoverStatus, data_dir: &Path, margin: i64) -> String {
+    let (_, recovery) = parts(status);
+    let Recovery { name, old_id, new_id, epoch, cluster, .. } = recovery;
+    let option = data_dir_option(data_dir);
+    let next = epoch + 1;
+    let mut text = match status {
+        RecoverStatus::Alone(_) => {
+            return format!(
+                "member {old_id} ({name}) of cluster {cluster} has a quorum by itself in epoch {epoch}: \
+                 there is nothing to recover; run `raft-kv start{option}`"
+            );
+        }
+        RecoverStatus::Possible(_) => {
+            format!(
+                "would start epoch {next} of cluster {cluster} with {name} ({old_id}) as its only member\n"
+            )
+        }
+        RecoverStatus::Unfinished(_) => {
+            format!(
+                "an earlier recovery to epoch {next} of cluster {cluster} with {name} as its only \
+                 member was interrupted\n"
+            )
+        }
+        RecoverStatus::Done(_) => {
+            format!(
+                "started epoch {next} of cluster {cluster} with {name} as its only member, now with \
+                 the id {new_id}\n"
+            )
+        }
+    };
+    text.push_str(&known_state(recovery));
+    let others: Vec<String> = recovery
+        .others
+        .iter()
+        .map(|member| format!("{} ({}, {})", member.record.name, member.record.id, member.record.addr))
+        .collect();
+    let verb = if matches!(status, RecoverStatus::Done(_)) { "are" } else { "would be" };
+    if !others.is_empty() {
+        text.push_str(&format!("  {verb} permanently excluded: {}\n", others.join(", ")));
+    }
+    match status {
+        RecoverStatus::Done(_) => text.push_str(&format!(
+            "\
+               last revision kept: {}, first new revision: {}\n  previous data: {}\n\
+             Run `raft-kv start{option}`, then join new members, each with an empty data \
+             directory.\n",
+            recovery.kept_revision,
+            recovery.new_revision + 1,
+            data_dir.join(&recovery.set_aside).display(),
+        )),
+        RecoverStatus::Possible(_) => text.push_str(&format!(
+            "\
+               the revision would increase by {margin}; set --margin if the other members can have \
+             created more revisions\n\
+             Make sure that the other members are stopped and never start again: writes that only they \
+             have are lost, and if a majority of them runs, two diverging clusters serve clients.\n",
+        )),
+        _ => {}
+    }
+    text
+}
+
+/// What is known about the state of this member, and which losses cannot be determined from it.
+fn known_state(recovery: &Recovery) -> String {
+    let mut text = format!(
+        "  last durable entry: {} (term {})\n  last known committed: {}\n  last applied: {} (revision {})\n",
+        recovery.last.1, recovery.last.0, recovery.committed, recovery.applied, recovery.revision,
+    );
+    match recovery.uncertain() {
+        0 if recovery.without_log => text.push_str(
+            "  the log cannot be read: entries that only the log contains are LOST, including acknowledged \
+             writes\n",
+        ),
+        0 => text.push_str("  every entry here is known to be committed\n"),
+        entries => text.push_str(&format!(
+            "  {entries} entries are not known to be committed; they are kept, because they may have been \
+             acknowledged\n",
+        )),
+    }
+    match recovery.role {
+        Some(MemberRole::Voter | MemberRole::Witness) => text.push_str(
+            "  lost: writes that the other members acknowledged while this member was behind, if there are \
+             any\n",
+        ),
+        Some(MemberRole::Learner | MemberRole::Replica | MemberRole::Spare) => text.push_str(
+            "  lost: everything that this learner had not received; writes are acknowledged without \
+             waiting for learners. Recover another member instead if it has a later entry\n",
+        ),
+        None => text.push_str(
+            "  this member had been REMOVED from the cluster: everything since then is lost. Recover \
+             another member instead if one survives\n",
+        ),
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv::{ClusterId, MemberRecord, NodeId};
+
+    use super::*;
+
+    fn sample() -> Recovery {
+        let record =
+            MemberRecord { id: NodeId(2), name: "b".into(), addr: "b:1".into(), ..MemberRecord::default() };
+        Recovery {
+            cluster: ClusterId(7),
+            name: "a".into(),
+            addr: "a:1".into(),
+            old_id: NodeId(1),
+            new_id: NodeId(0),
+            role: Some(MemberRole::Voter),
+            epoch: 1,
+            others: vec![Member { record, role: MemberRole::Voter }],
+            without_log: false,
+            last: (3, 20),
+            committed: 18,
+            applied: 15,
+            revision: 9,
+            kept_revision: 0,
+            new_revision: 0,
+            set_aside: String::new(),
+        }
+    }
+
+    #[test]
+    fn report_in_text_and_json() {
+        let status = RecoverStatus::Possible(sample());
+        let text = as_text(&status, Path::new("/d"), 5);
+        for part in [
+            "would start epoch 2",
+            "last durable entry: 20 (term 3)",
+            "last known committed: 18",
+            "last applied: 15 (revision 9)",
+            "2 entries are not known",
+            "b (0000000000000002, b:1)",
+            "increase by 5",
+        ] {
+            assert!(text.contains(part), "no {part:?} in {text}");
+        }
+        let json = as_json(&status, Path::new("/d"));
+        assert_eq!(json["new"], Value::Null);
+        assert_eq!((&json["old"]["uncertain"], &json["status"]), (&json!(2), &json!("possible")));
+        let done = Recovery {
+            new_id: NodeId(3),
+            kept_revision: 12,
+            new_revision: 112,
+            set_aside: "epoch-1".into(),
+            ..sample()
+        };
+        let status = RecoverStatus::Done(done);
+        let text = as_text(&status, Path::new("/d"), 100);
+        for part in ["started epoch 2", "last revision kept: 12, first new revision: 113", "/d/epoch-1"] {
+            assert!(text.contains(part), "no {part:?} in {text}");
+        }
+        let new = &as_json(&status, Path::new("/d"))["new"];
+        assert_eq!((&new["epoch"], &new["revision"]), (&json!(2), &json!(112)));
+        let learner = RecoverStatus::Possible(Recovery { role: Some(MemberRole::Learner), ..sample() });
+        assert!(as_text(&learner, Path::new("/d"), 5).contains("this learner"));
+        let damaged = Recovery { without_log: true, committed: 20, applied: 20, ..sample() };
+        assert!(
+            as_text(&RecoverStatus::Possible(damaged), Path::new("/d"), 5).contains("log cannot be read")
+        );
+        let gone = RecoverStatus::Possible(Recovery { role: None, ..sample() });
+        assert!(as_text(&gone, Path::new("/d"), 5).contains("REMOVED"));
+    }
+}

@@ -1,0 +1,240 @@
+//! `token`, `join-token` and `enroll`: manages join tokens, and enrolls clients and workers. Only
+//! commands that create a secret print it, alone on standard output, or write it to a file.
+
+use std::time::{Duration, SystemTime};
+
+use raft_kv::limits::JOIN_TOKEN_VALIDITY;
+use raft_kv::unix_time::to_seconds;
+use raft_kv::{
+    CLUSTER_TOKEN_ID, Client, ClusterToken, IssuedFor, Role, TokenRecord, enroll as request_certificate,
+    replace_credentials, write_credentials,
+};
+use serde_json::{Value, json};
+
+use crate::args::{EnrollArgs, JoinTokenArgs, TokenArgs, TokenCommand, TokenRole};
+use crate::commands::cert::{create_directory, environment, files_json, to_issued_for};
+use crate::commands::member::join_endpoints;
+use crate::commands::node::{role_text, user_json};
+use crate::connect::{connect, given_endpoints};
+use crate::failure::{Failure, Kind};
+use crate::output::Output;
+use crate::output::printed_commands::{enroll_command, join_command};
+use crate::output::secret_output::SecretOutput;
+use crate::output::text::{Text, relative_time, table};
+use crate::secret::{JOIN_TOKEN, read_join_token};
+
+pub async fn run(args: &TokenArgs, output: &mut Output) -> Result<(), Failure> {
+    match &args.command {
+        TokenCommand::Generate { to } => generate(SecretOutput::open(to.out.as_deref())?, output),
+        TokenCommand::Ls { connection } => {
+            let tokens = connect(connection).await?.tokens().await?;
+            output.print(|| tokens_json(&tokens), || tokens_text(&tokens, SystemTime::now()))
+        }
+        TokenCommand::Create { role, issued_for, label, expires, uses, to, connection } => {
+            let secret_output = SecretOutput::open(to.out.as_deref())?;
+            let (role, issued_for) = (role_of(*role), to_issued_for(issued_for));
+            let client = connect(connection).await?;
+            create(&client, role, issued_for, label, (expires.0, *uses), secret_output, output).await
+        }
+        TokenCommand::Add { token_file, connection } => {
+            let token = JOIN_TOKEN.read(token_file.as_deref())?.ok_or_else(|| {
+                Failure::usage("--token-file is missing; `raft-kv token generate --out FILE` creates a token")
+            })?;
+            let token = token.parse::<ClusterToken>()?;
+            connect(connection).await?.token_add(&token).await?;
+            output.print(
+                || json!({ "id": CLUSTER_TOKEN_ID, "added": true }),
+                || "members can join with the cluster token; an earlier one no longer works".to_owned(),
+            )
+        }
+        TokenCommand::Rotate { token, to, connection } => {
+            let secret_output = SecretOutput::open(to.out.as_deref())?;
+            let client = connect(connection).await?;
+            let role = role_of_token(&client, token).await?;
+            let (id, text) = client.token_rotate(token).await?;
+            print_token(&client, &id, role, &text, secret_output, output).await
+        }
+        TokenCommand::Revoke { token, connection } => {
+            let client = connect(connection).await?;
+            role_of_token(&client, token).await?;
+            client.token_revoke(token).await?;
+            output.print(
+                || json!({ "id": token, "revoked": true }),
+                || format!("token {token} revoked: nodes can no longer join with it"),
+            )
+        }
+    }
+}
+
+/// Creates a cluster token and prints it. Its cluster need not exist yet.
+fn generate(secret_output: SecretOutput, output: &mut Output) -> Result<(), Failure> {
+    let text = ClusterToken::generate().to_string();
+    let printed = (!secret_output.write(&text)?).then_some(text);
+    output.print(|| json!({ "token": printed }), || printed.clone().unwrap_or_default())?;
+    output.advise(
+        "created a cluster token; copy it to each machine as the file `token`, and start every member with \
+         the same list of addresses:\n  \
+         raft-kv start --token-file token --join HOST:PORT,HOST:PORT,HOST:PORT",
+    );
+    Ok(())
+}
+
+pub async fn join_token(args: &JoinTokenArgs, output: &mut Output) -> Result<(), Failure> {
+    let secret_output = SecretOutput::open(args.to.out.as_deref())?;
+    let client = connect(&args.connect).await?;
+    let limits = (Some(JOIN_TOKEN_VALIDITY), None);
+    create(&client, role_of(args.role), IssuedFor::Anyone, "", limits, secret_output, output).await
+}
+
+/// Creates a token that is valid for a time and a number of nodes, both optional, and prints it.
+async fn create(
+    client: &Client,
+    role: Role,
+    issued_for: IssuedFor,
+    label: &str,
+    (expires, uses): (Option<Duration>, Option<u64>),
+    secret_output: SecretOutput,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let (id, text) = client.token_create(role, issued_for, label, expires, uses).await?;
+    print_token(client, &id, role, &text, secret_output, output).await
+}
+
+pub async fn enroll(args: &EnrollArgs, output: &mut Output) -> Result<(), Failure> {
+    let endpoints = given_endpoints(args.endpoints.as_deref(), |name| std::env::var_os(name))?;
+    let endpoints = endpoints.ok_or_else(|| {
+        Failure::usage("--endpoints (or RAFT_KV_ENDPOINTS) is missing: it lists the members to contact")
+    })?;
+    let token = read_join_token(args.token_file.as_deref())?;
+    // Check the directory before the token is used: without its files a certificate is useless.
+    let folder = create_directory(&args.out)?;
+    let credentials = request_certificate(&token, &endpoints, &args.name).await?;
+    if folder.join("key.pem").exists() {
+        replace_credentials(&folder, &credentials)?;
+    } else {
+        write_credentials(&folder, &credentials)?;
+    }
+    output.print(|| files_json(&folder), || environment(&folder, &endpoints))
+}
+
+fn role_of(role: TokenRole) -> Role {
+    match role {
+        TokenRole::Manager => Role::Manager,
+        TokenRole::Client => Role::Client,
+        TokenRole::Worker => Role::Worker,
+    }
+}
+
+/// The role of the token with this ID.
+async fn role_of_token(client: &Client, given: &str) -> Result<Role, Failure> {
+    let tokens = client.tokens().await?;
+    let found = tokens.iter().find(|(id, _)| id == given);
+    found.map(|(_, record)| record.role).ok_or_else(|| {
+        let why = format!("no token has the ID {given:?}; `raft-kv token ls` lists all tokens");
+        Failure::new(Kind::NotFound, why)
+    })
+}
+
+/// The command that uses a token, to be run on the new node.
+async fn command(client: &Client, role: Role) -> Result<String, Failure> {
+    let members = client.members().await?.1;
+    let mut endpoints = join_endpoints(&members);
+    if role == Role::Worker {
+        // A worker learns of no other member than the one it connects to.
+        let connected = client.info().await?.0.member;
+        let addr = members
+            .iter()
+            .find(|member| member.record.id == connected)
+            .map(|member| member.record.addr.clone());
+        endpoints = addr.into_iter().chain(endpoints).take(1).collect();
+    }
+    Ok(match role {
+        Role::Manager => join_command(None, &endpoints),
+        Role::Client | Role::Worker => enroll_command(role, &endpoints),
+    })
+}
+
+async fn print_token(
+    client: &Client,
+    id: &str,
+    role: Role,
+    text: &str,
+    secret_output: SecretOutput,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    let command = command(client, role).await?;
+    let printed = (!secret_output.write(text)?).then_some(text);
+    output.print(
+        || json!({ "id": id, "role": role.to_string(), "token": printed, "command": command }),
+        || printed.unwrap_or_default().to_owned(),
+    )?;
+    output.advise(&format!(
+        "created the join token {id}; copy it to the new machine as the file `token`, and run:\n  {command}"
+    ));
+    Ok(())
+}
+
+fn tokens_json(tokens: &[(String, TokenRecord)]) -> Value {
+    let list = tokens.iter().map(|(id, record)| {
+        json!({
+            "id": id, "role": record.role.to_string(), "label": record.label, "created": to_seconds(record.created),
+            "expires": record.expires.map(to_seconds), "uses_left": record.uses,
+            "admin": record.issued_for == IssuedFor::Administrator, "user": user_json(&record.issued_for),
+        })
+    });
+    json!({ "tokens": list.collect::<Vec<_>>() })
+}
+
+fn tokens_text(tokens: &[(String, TokenRecord)], now: SystemTime) -> Text {
+    let row = |(id, record): &(String, TokenRecord)| {
+        let uses = record.uses.map_or("any".to_owned(), |uses| uses.to_string());
+        let (created, expires) = (relative_time(record.created, now), relative_time(record.expires, now));
+        let role = role_text(record.role, &record.issued_for);
+        [id.clone(), role, created, expires, uses, record.label.clone()]
+    };
+    table(["ID", "ROLE", "CREATED", "EXPIRES", "USES LEFT", "LABEL"], tokens.iter().map(row))
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv::unix_time::from_seconds;
+    use raft_kv_types::SealedSecret;
+
+    use super::*;
+
+    fn record(role: Role, label: &str, expires: Option<i64>, uses: Option<u64>) -> TokenRecord {
+        let secret = SealedSecret(b"never-shown".as_slice().into());
+        let (created, expires) = (from_seconds(1_767_225_600), expires.map(from_seconds));
+        let issued_for = if role == Role::Client { IssuedFor::Administrator } else { IssuedFor::Anyone };
+        TokenRecord { role, issued_for, secret, label: label.into(), created, expires, uses }
+    }
+
+    #[test]
+    fn token_list_contains_no_secrets() {
+        let tokens = [
+            ("worker-0b".to_owned(), record(Role::Worker, "autoscaler", None, None)),
+            ("client-0a".to_owned(), record(Role::Client, "ci", Some(1_767_225_660), Some(2))),
+        ];
+        let json = tokens_json(&tokens);
+        assert_eq!(
+            json,
+            serde_json::from_str::<Value>(
+                r#"{"tokens":[
+                {"id":"worker-0b","role":"worker","label":"autoscaler","created":1767225600,
+                 "expires":null,"uses_left":null,"admin":false,"user":null},
+                {"id":"client-0a","role":"client","label":"ci","created":1767225600,
+                 "expires":1767225660,"uses_left":2,"admin":true,"user":null}]}"#
+            )
+            .unwrap()
+        );
+        let text = tokens_text(&tokens, from_seconds(1_767_225_630)).render(false);
+        assert_eq!(
+            text,
+            "\
+             ID         ROLE                    CREATED         EXPIRES        USES LEFT  LABEL\n\
+             worker-0b  worker                  30 seconds ago  never          any        autoscaler\n\
+             client-0a  client (administrator)  30 seconds ago  in 30 seconds  2          ci\n"
+        );
+        assert!(!format!("{json}{text}").contains("shown"));
+    }
+}

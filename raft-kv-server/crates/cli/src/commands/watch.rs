@@ -1,0 +1,114 @@
+//! `watch`: prints each event on its own line as soon as it arrives. No event is skipped or printed
+//! twice: after a broken connection the watch resumes after the last printed revision, on any
+//! member.
+
+use std::time::{Duration, Instant};
+
+use raft_kv::{
+    Client, Error, KeyRange, NotDone, RangeRequest, Rejection, Revision, Watch, WatchBatch, WatchRequest,
+};
+use serde_json::json;
+
+use crate::args::WatchCommand;
+use crate::commands::kv::key_range;
+use crate::connect::connect_for_long;
+use crate::failure::{Failure, Kind};
+use crate::output::{Output, event_json, event_text};
+
+/// How long an interrupted watch looks for a member that can continue it.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
+pub async fn run(args: &WatchCommand, output: &mut Output) -> Result<(), Failure> {
+    let range = key_range(&args.range, args.encoding)?;
+    let client = connect_for_long(&args.connect).await?;
+    let start_revision = match args.from_revision {
+        0 => current_revision(&client, &range).await? + 1,
+        given => given,
+    };
+    let mut request =
+        WatchRequest { range, start_revision, prev_kv: args.prev_kv, ..WatchRequest::default() };
+    let mut left = args.events.unwrap_or(u64::MAX);
+    let mut watch = client.watch(request.clone()).await?;
+    loop {
+        match print_events(&mut watch, &mut request.start_revision, &mut left, output).await {
+            Ok(()) => return Ok(()),
+            Err(failure) => watch = resume(&client, &request, failure).await?,
+        }
+    }
+}
+
+/// The current revision of the store. A watch for new changes starts at a known revision, so that
+/// it can resume on another member. Without a leader, this is the revision of one member.
+async fn current_revision(client: &Client, range: &KeyRange) -> Result<Revision, Failure> {
+    let request =
+        RangeRequest { range: range.clone(), limit: 1, count_only: true, ..RangeRequest::default() };
+    match client.range(request.clone()).await {
+        Err(Error::NotDone(NotDone::NoLeader)) => {
+            let (header, _) = client.range(RangeRequest { serializable: true, ..request }).await?;
+            tracing::warn!(
+                "the cluster has no leader; watching changes after revision {}, the last one of this member",
+                header.revision
+            );
+            Ok(header.revision)
+        }
+        read => Ok(read?.0.revision),
+    }
+}
+
+/// Prints events until `left` reaches zero. Keeps the revision to resume from in `next`.
+async fn print_events(
+    watch: &mut Watch,
+    next: &mut Revision,
+    left: &mut u64,
+    output: &mut Output,
+) -> Result<(), Failure> {
+    loop {
+        let batch = watch.next().await?;
+        // The rest of a revision that arrives in several parts is still missing.
+        let part = matches!(batch, Some(WatchBatch::Part(_)));
+        let batch = match batch {
+            Some(WatchBatch::Part(change)) => Some(WatchBatch::Changes(vec![change])),
+            batch => batch,
+        };
+        match batch {
+            Some(WatchBatch::Part(_)) => unreachable!("converted to changes above"),
+            Some(WatchBatch::Changes(changes)) => {
+                for change in changes {
+                    for event in &change.events {
+                        output.print(
+                            || event_json(change.revision, event),
+                            || event_text(change.revision, event),
+                        )?;
+                        *left -= 1;
+                        if *left == 0 {
+                            return Ok(());
+                        }
+                    }
+                    *next = if part { change.revision } else { change.revision + 1 };
+                }
+            }
+            Some(WatchBatch::Progress(revision)) => *next = (revision + 1).max(*next),
+            Some(WatchBatch::Compacted(revision)) => {
+                output.print(|| json!({ "type": "compacted", "revision": revision }), String::new)?;
+                return Err(Rejection::Compacted { requested: *next, compacted: revision }.into());
+            }
+            None => return Err(Failure::new(Kind::NotDone, "the member closed the watch")),
+        }
+    }
+}
+
+/// Opens the watch again. If that fails, returns `failure` extended by the revision to resume from.
+async fn resume(client: &Client, request: &WatchRequest, mut failure: Failure) -> Result<Watch, Failure> {
+    let deadline = Instant::now() + RECONNECT_TIMEOUT;
+    tracing::warn!("the watch was interrupted, resuming at revision {}: {failure}", request.start_revision);
+    while matches!(failure.kind, Kind::NotDone | Kind::Unknown | Kind::Stopped) && Instant::now() < deadline {
+        tokio::time::sleep(RETRY_PAUSE).await;
+        match client.watch(request.clone()).await {
+            Ok(watch) => return Ok(watch),
+            Err(error) => failure = error.into(),
+        }
+    }
+    failure.message.push_str(&format!("; resume with --from-revision {}", request.start_revision));
+    Err(failure)
+}

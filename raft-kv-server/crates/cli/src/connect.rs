@@ -1,0 +1,507 @@
+//! Connects to the cluster according to the options and the environment. Without any of them, the
+//! member on this machine is used. An error names exactly the missing options. Every connection is
+//! authenticated; there is no fallback without TLS.
+
+use std::ffi::OsString;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use futures_util::future::join_all;
+use raft_kv::limits::MAX_TIMEOUT;
+use raft_kv::tls::{CERT_FILES, certificate_validity, is_renewal_due};
+use raft_kv::{
+    Client, Credentials, Error, Info, Member, NodeId, NotDone, Rejection, credentials_unlocked,
+    read_credentials,
+};
+use raft_kv_server::etcd_client::{EtcdEndpoint, channel};
+use raft_kv_server::worker_client;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tonic::transport::Channel;
+
+use crate::args::{ConnectArgs, DATA_DIR_VARIABLE, DEFAULT_DATA_DIR, parse_endpoints};
+use crate::failure::{Failure, Kind};
+use crate::output::text::relative_time;
+
+/// How long a command that changes nothing waits for a leader. This is longer than most elections.
+pub const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
+/// A member that needs longer to respond is shown as not responding.
+const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The pause before another attempt. A member replaces its certificate and the files faster.
+const PAUSE: Duration = Duration::from_millis(200);
+
+/// The members to connect to, and the certificate to present.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ConnectionPlan {
+    /// Members, as `HOST:PORT`. If empty, the member on this machine.
+    endpoints: Vec<String>,
+    identity: ClientIdentity,
+}
+
+/// The location of the client's certificate.
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum ClientIdentity {
+    /// In three files.
+    Files { cacert: PathBuf, cert: PathBuf, key: PathBuf },
+    /// In the data directory of a member.
+    Member(PathBuf),
+}
+
+/// Connects to the cluster according to the options and the environment.
+pub async fn connect(args: &ConnectArgs) -> Result<Client, Failure> {
+    let plan = plan(args)?;
+    wait_for_cluster(args.timeout, async || connect_with(&plan).await).await
+}
+
+/// Like [`connect`], for requests that a member also serves without a leader. If there is still none at
+/// the end of the timeout, they are sent anyway.
+pub async fn connect_without_leader(args: &ConnectArgs) -> Result<Client, Failure> {
+    match connect(args).await {
+        Err(failure) if failure == Failure::from(Error::NotDone(NotDone::NoLeader)) => {
+            connect(&ConnectArgs { timeout: None, ..args.clone() }).await
+        }
+        connected => connected,
+    }
+}
+
+/// The status of a member. If it knows no leader, asks again for a moment, because an election may be in
+/// progress. With a `timeout`, the command has waited for a leader before.
+pub async fn info_after_election(
+    timeout: Option<Duration>,
+    ask: impl AsyncFn() -> Result<Info, Error>,
+) -> Result<Info, Error> {
+    let deadline = Instant::now() + if timeout.is_some() { Duration::ZERO } else { LEADER_TIMEOUT };
+    loop {
+        let info = ask().await?;
+        if info.leader.is_some() || Instant::now() + PAUSE >= deadline {
+            return Ok(info);
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+/// The status of a member and a connection to it, or why it does not respond.
+pub type MemberResponse = Result<(Info, Client), Error>;
+
+/// Connects to each of `endpoints` at the same time. Returns their responses in the same order. A member
+/// that needs too long has not responded.
+pub async fn connect_each(args: &ConnectArgs, endpoints: &[String]) -> Result<Vec<MemberResponse>, Failure> {
+    let ConnectionPlan { identity, .. } = plan(args)?;
+    let (credentials, _) = load_credentials(&identity)?;
+    let limit = args.timeout.unwrap_or(MEMBER_TIMEOUT);
+    let connect = |endpoint: String| {
+        let credentials = credentials.clone();
+        async move {
+            let connect = async {
+                let client = Client::connect(&[endpoint], credentials).await?;
+                let (_, info) = client.info().await?;
+                Ok::<_, Error>((info, client))
+            };
+            let silent = |_| Error::NotDone(NotDone::Unreachable(format!("no response within {limit:?}")));
+            timeout(limit, connect).await.map_err(silent)?
+        }
+    };
+    Ok(join_all(endpoints.iter().cloned().map(connect)).await)
+}
+
+/// Connects to some members at the same time. Returns the status of those that respond soon, and the
+/// connections to them.
+pub async fn connect_members(
+    args: &ConnectArgs,
+    members: impl Iterator<Item = &Member>,
+) -> Result<Vec<(Info, Client)>, Failure> {
+    let (ids, endpoints): (Vec<_>, Vec<_>) =
+        members.map(|member| (member.record.id, member.record.addr.clone())).unzip();
+    let responses = connect_each(args, &endpoints).await?.into_iter().zip(ids);
+    // Another member may have this address now.
+    let expected =
+        |(response, id): (MemberResponse, NodeId)| response.ok().filter(|(info, _)| info.member == id);
+    Ok(responses.filter_map(expected).collect())
+}
+
+/// Asks all members for their status. Returns the responses of those that respond soon, and first
+/// that of the contacted member.
+pub async fn ask_members(
+    args: &ConnectArgs,
+    contacted: &Info,
+    members: &[Member],
+) -> Result<Vec<Info>, Failure> {
+    let others = members.iter().filter(|member| member.record.id != contacted.member);
+    let responses = connect_members(args, others).await?.into_iter().map(|(info, _)| info);
+    Ok(std::iter::once(contacted.clone()).chain(responses).collect())
+}
+
+/// Like [`connect`], for commands that can run longer than a certificate is valid. If the client's
+/// three files are in one directory under their usual names, their certificate is renewed
+/// automatically. Members renew their own.
+pub async fn connect_for_long(args: &ConnectArgs) -> Result<Client, Failure> {
+    let plan = plan(args)?;
+    let connect = async || match plan.identity.folder() {
+        Some(folder) => Ok(Client::connect_renewing(&plan.endpoints, &folder).await?),
+        None => connect_with(&plan).await,
+    };
+    let client = wait_for_cluster(args.timeout, connect).await?;
+    // Later requests have as much time as the first one.
+    Ok(match args.timeout {
+        Some(timeout) => client.with_timeout(timeout).with_leader_timeout(timeout),
+        None => client,
+    })
+}
+
+/// The endpoints, and the directory with the client certificate to renew.
+pub fn renewal_target(args: &ConnectArgs) -> Result<(Vec<String>, PathBuf), Failure> {
+    let plan = plan(args)?;
+    match plan.identity.folder() {
+        Some(folder) => Ok((plan.endpoints, folder)),
+        None => Err(Failure::usage(
+            "only the client files cacert.pem, cert.pem and key.pem in one directory can be renewed; \
+             specify the directory with --cert-dir (a member renews its own certificate)",
+        )),
+    }
+}
+
+impl ClientIdentity {
+    /// The directory that contains the three files under their usual names.
+    fn folder(&self) -> Option<PathBuf> {
+        let Self::Files { cacert, cert, key } = self else { return None };
+        let folder = cert.parent()?;
+        let usual = |(path, name): (&&PathBuf, &&str)| ***path == folder.join(name);
+        let all = [cacert, cert, key];
+        let folder = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
+        all.iter().zip(&CERT_FILES).all(usual).then(|| folder.to_owned())
+    }
+}
+
+/// Logs a warning if the client's certificate expires soon: nothing else renews it.
+fn warn_before_expiry(credentials: &Credentials) {
+    let Some(leaf) = credentials.chain.first() else { return };
+    let Ok((from, until)) = certificate_validity(leaf) else { return };
+    if is_renewal_due(from, until, SystemTime::now()) {
+        tracing::warn!(
+            "this client's certificate expires {}; `raft-kv cert renew` renews it, `raft-kv cert renew \
+             --watch` keeps it current",
+            relative_time(until, SystemTime::now())
+        );
+    }
+}
+
+/// A gRPC channel to the members of the cluster, with the same certificate.
+pub async fn grpc_channel(args: &ConnectArgs, client: &Client) -> Result<Channel, Failure> {
+    let members = client.members().await?.1;
+    channel_to(args, members.iter().map(|member| member.record.client_url.as_str()))
+}
+
+/// An HTTP/2 channel to one of these URLs of members. Empty ones are ignored.
+pub fn channel_to<'a>(
+    args: &ConnectArgs,
+    urls: impl IntoIterator<Item = &'a str>,
+) -> Result<Channel, Failure> {
+    let ConnectionPlan { identity, .. } = plan(args)?;
+    let (credentials, _) = load_credentials(&identity)?;
+    let urls = urls.into_iter().filter(|url| !url.is_empty());
+    let places = urls.map(|url| EtcdEndpoint::parse(url, true)).collect::<Result<Vec<_>, _>>();
+    let places = places.map_err(|why| Failure::new(Kind::Rejected, why))?;
+    if places.is_empty() {
+        let why = "no member serves gRPC: all of them run with --etcd-addr off";
+        return Err(Failure::new(Kind::Rejected, why));
+    }
+    let tls = worker_client::config(&credentials).map_err(|error| Failure::usage(error.to_string()))?;
+    Ok(channel(&places, 0, Some(tls)))
+}
+
+/// Connects once and uses the default timeouts if no timeout is given. Otherwise repeats `connect` until a
+/// member responds, and waits until it knows a leader. The rest of the timeout is for the request.
+async fn wait_for_cluster(
+    timeout: Option<Duration>,
+    connect: impl AsyncFn() -> Result<Client, Failure>,
+) -> Result<Client, Failure> {
+    let Some(timeout) = timeout else { return Ok(connect().await?.with_leader_timeout(LEADER_TIMEOUT)) };
+    let deadline = Instant::now() + timeout.min(MAX_TIMEOUT);
+    let client = loop {
+        match timeout_at(deadline, connect()).await {
+            Ok(Err(failure)) if failure.kind == Kind::NotDone && Instant::now() + PAUSE < deadline => {
+                sleep(PAUSE).await;
+            }
+            Ok(connected) => break connected?,
+            Err(_) => {
+                let why = format!("not done: no member has responded within {timeout:?}");
+                return Err(Failure::new(Kind::NotDone, why));
+            }
+        }
+    };
+    // Without a leader, a member keeps each write until there is one. If this command gave up before, the
+    // outcome would be unknown.
+    let mut has_no_leader = false;
+    loop {
+        match timeout_at(deadline, client.info()).await {
+            Ok(Ok((_, Info { leader: None, .. }))) => has_no_leader = true,
+            Err(_) if has_no_leader => {}
+            _ => break,
+        }
+        if Instant::now() + PAUSE >= deadline {
+            return Err(Error::NotDone(NotDone::NoLeader).into());
+        }
+        sleep(PAUSE).await;
+    }
+    // The same is true for a request without enough time, so it has some even at the end of the timeout.
+    let left = deadline.saturating_duration_since(Instant::now()).max(timeout.min(MEMBER_TIMEOUT));
+    Ok(client.with_timeout(left).with_leader_timeout(left))
+}
+
+async fn connect_with(plan: &ConnectionPlan) -> Result<Client, Failure> {
+    let ConnectionPlan { endpoints, identity } = plan;
+    let (credentials, address) = load_credentials(identity)?;
+    let mut endpoints = endpoints.clone();
+    if endpoints.is_empty() {
+        endpoints.extend(address);
+    }
+    let connect = async |credentials: Credentials| {
+        let identity = identity.clone();
+        let load = move || Some(read_identity(&identity).ok()?.0);
+        Client::connect_reloading(&endpoints, credentials, load).await
+    };
+    let client = match connect(credentials).await {
+        // During a CA rotation, the files can be newer or older than what the member uses.
+        Err(Error::Rejected(Rejection::CertificateRejected { .. })) => {
+            sleep(PAUSE).await;
+            connect(load_credentials(identity)?.0).await
+        }
+        connected => connected,
+    };
+    Ok(client?)
+}
+
+/// The certificate and key to present, and the address of the member on this machine. Warns if the
+/// certificate expires soon.
+fn load_credentials(identity: &ClientIdentity) -> Result<(Credentials, Option<String>), Failure> {
+    let (credentials, address) = read_identity(identity)?;
+    if matches!(identity, ClientIdentity::Files { .. }) {
+        warn_before_expiry(&credentials);
+    }
+    Ok((credentials, address))
+}
+
+fn read_identity(identity: &ClientIdentity) -> Result<(Credentials, Option<String>), Failure> {
+    match identity {
+        ClientIdentity::Files { cacert, cert, key } => Ok((read_credentials(cacert, cert, key)?, None)),
+        ClientIdentity::Member(data_dir) => {
+            let is_denied = |error: io::Error| error.kind() == io::ErrorKind::PermissionDenied;
+            if std::fs::read_dir(data_dir).is_err_and(is_denied) {
+                let dir = data_dir.display();
+                let why = format!(
+                    "rejected: this user can't read the certificate of the member in {dir}; use `sudo`, or a \
+                     client certificate (--cert-dir and --endpoints)"
+                );
+                return Err(Failure::new(Kind::Rejected, why));
+            }
+            let unlock = crate::secret::read_unlock_key(None)?;
+            let (credentials, address) = credentials_unlocked(data_dir, unlock.as_ref())?;
+            Ok((credentials, Some(address)))
+        }
+    }
+}
+
+fn plan(args: &ConnectArgs) -> Result<ConnectionPlan, Failure> {
+    // An empty directory is that of a package, in which no member was started.
+    let is_used = std::fs::read_dir(DEFAULT_DATA_DIR).map(|mut entries| entries.next().is_some());
+    let has_member = is_used.unwrap_or_else(|error| error.kind() != io::ErrorKind::NotFound);
+    let default = has_member.then(|| PathBuf::from(DEFAULT_DATA_DIR));
+    plan_from(args, |name| std::env::var_os(name), default)
+}
+
+/// What the options and the environment specify. Options take precedence over the environment, a
+/// single file over the directory with all three, and `--data-dir` over the whole environment. If
+/// none of them specifies a client certificate, that of the member on this machine is used.
+fn plan_from(
+    args: &ConnectArgs,
+    environment: impl Fn(&str) -> Option<OsString>,
+    default_data_dir: Option<PathBuf>,
+) -> Result<ConnectionPlan, Failure> {
+    let ConnectArgs { endpoints, cert_dir, cacert, cert, client_key, data_dir, .. } = args;
+    if let Some(data_dir) = data_dir {
+        if [cert_dir, cacert, cert, client_key].into_iter().any(Option::is_some) {
+            return Err(Failure::usage(
+                "--data-dir cannot be used with --cert-dir, --cacert, --cert or --key: the command uses the \
+                 certificate of the member",
+            ));
+        }
+        let endpoints = endpoints.as_deref().map(parse_endpoints).transpose()?.unwrap_or_default();
+        return Ok(ConnectionPlan { endpoints, identity: ClientIdentity::Member(data_dir.clone()) });
+    }
+    let set = |name: &str| environment(name).filter(|value| !value.is_empty());
+    let folder = set("RAFT_KV_CERT_DIR").map(PathBuf::from);
+    let within = |dir: &Option<PathBuf>, at: usize| dir.as_ref().map(|dir| dir.join(CERT_FILES[at]));
+    let file = |given: &Option<PathBuf>, at: usize, name: &str| {
+        let given = given.clone().or_else(|| within(cert_dir, at));
+        given.or_else(|| set(name).map(PathBuf::from)).or_else(|| within(&folder, at))
+    };
+    let endpoints = given_endpoints(endpoints.as_deref(), &environment)?;
+    let cacert = file(cacert, 0, "RAFT_KV_CACERT");
+    let cert = file(cert, 1, "RAFT_KV_CERT");
+    let key = file(client_key, 2, "RAFT_KV_KEY");
+    let none = cacert.is_none() && cert.is_none() && key.is_none();
+    let data_dir = set(DATA_DIR_VARIABLE).map(PathBuf::from).or(default_data_dir);
+    if let Some(data_dir) = data_dir.filter(|_| none) {
+        let endpoints = endpoints.unwrap_or_default();
+        return Ok(ConnectionPlan { endpoints, identity: ClientIdentity::Member(data_dir) });
+    }
+    let missing: Vec<&str> = [
+        (endpoints.is_none(), "--endpoints (or RAFT_KV_ENDPOINTS)"),
+        (none, "--cert-dir (or RAFT_KV_CERT_DIR; or one file each with --cacert, --cert and --key)"),
+        (!none && cacert.is_none(), "--cacert (or RAFT_KV_CACERT)"),
+        (!none && cert.is_none(), "--cert (or RAFT_KV_CERT)"),
+        (!none && key.is_none(), "--key (or RAFT_KV_KEY)"),
+    ]
+    .into_iter()
+    .filter_map(|(is_missing, name)| is_missing.then_some(name))
+    .collect();
+    match (endpoints, cacert, cert, key) {
+        (Some(endpoints), Some(cacert), Some(cert), Some(key)) => {
+            Ok(ConnectionPlan { endpoints, identity: ClientIdentity::Files { cacert, cert, key } })
+        }
+        _ => Err(Failure::usage(format!(
+            "missing connection options: {} not given; on a member's machine, use `--data-dir DIR` alone (none \
+             is needed for {DEFAULT_DATA_DIR}); for other machines, `raft-kv cert issue NAME --out DIR` creates \
+             the client files",
+            missing.join(", ")
+        ))),
+    }
+}
+
+/// The endpoints in the option, or in the environment if it is not given.
+pub fn given_endpoints(
+    option: Option<&str>,
+    environment: impl Fn(&str) -> Option<OsString>,
+) -> Result<Option<Vec<String>>, Failure> {
+    let list = match option {
+        Some(list) => Some(list.to_owned()),
+        None => environment("RAFT_KV_ENDPOINTS")
+            .filter(|list| !list.is_empty())
+            .map(|list| {
+                list.into_string()
+                    .map_err(|_| Failure::usage("RAFT_KV_ENDPOINTS is not valid UTF-8; expected HOST:PORT,…"))
+            })
+            .transpose()?,
+    };
+    list.as_deref().map(parse_endpoints).transpose()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn status_is_requested_again_during_an_election() {
+        let asked = Cell::new(0);
+        let ask = async || {
+            asked.set(asked.get() + 1);
+            Ok::<_, Error>(Info { leader: (asked.get() > 3).then_some(NodeId(1)), ..Info::default() })
+        };
+        let timeout = Some(Duration::from_secs(1));
+        assert_eq!(info_after_election(timeout, &ask).await.unwrap().leader, None);
+        assert_eq!(info_after_election(None, &ask).await.unwrap().leader, Some(NodeId(1)));
+        let without_leader = async || Ok::<_, Error>(Info::default());
+        assert_eq!(info_after_election(None, without_leader).await.unwrap().leader, None);
+    }
+
+    fn check_plan(args: &[(&str, &str)], environment: &[(&str, &str)], expect: Result<ConnectionPlan, &str>) {
+        let find = |list: &[(&str, &str)], name: &str| {
+            list.iter().find(|(key, _)| *key == name).map(|(_, value)| (*value).to_owned())
+        };
+        let path = |name: &str| find(args, name).map(PathBuf::from);
+        let args = ConnectArgs {
+            endpoints: find(args, "endpoints"),
+            cert_dir: path("cert_dir"),
+            cacert: path("cacert"),
+            cert: path("cert"),
+            client_key: path("key"),
+            data_dir: path("data_dir"),
+            timeout: None,
+        };
+        let plan = plan_from(&args, |name| find(environment, name).map(OsString::from), None);
+        match (plan, expect) {
+            (Ok(got), Ok(expected)) => assert_eq!(got, expected),
+            (Err(failure), Err(part)) => assert!(failure.message.contains(part), "{failure} lacks {part:?}"),
+            (got, expected) => panic!("got {got:?}, expected {expected:?}"),
+        }
+    }
+
+    fn files(
+        endpoints: &[&str],
+        cacert: &str,
+        cert: &str,
+        key: &str,
+    ) -> Result<ConnectionPlan, &'static str> {
+        let identity = ClientIdentity::Files { cacert: cacert.into(), cert: cert.into(), key: key.into() };
+        Ok(ConnectionPlan {
+            endpoints: endpoints.iter().map(|&endpoint| endpoint.to_owned()).collect(),
+            identity,
+        })
+    }
+
+    #[test]
+    fn options_override_the_environment() {
+        let environment = [
+            ("RAFT_KV_ENDPOINTS", "https://e:1"),
+            ("RAFT_KV_CACERT", "ea"),
+            ("RAFT_KV_CERT", "eb"),
+            ("RAFT_KV_KEY", "ec"),
+        ];
+        check_plan(&[], &environment, files(&["e:1"], "ea", "eb", "ec"));
+        check_plan(
+            &[("endpoints", "a:1, b:2,"), ("cert", "b")],
+            &environment,
+            files(&["a:1", "b:2"], "ea", "b", "ec"),
+        );
+        check_plan(&[("endpoints", " , ")], &environment, Err("is empty"));
+        let folder = ("RAFT_KV_CERT_DIR", "f");
+        check_plan(
+            &[],
+            &[environment[0], folder],
+            files(&["e:1"], "f/cacert.pem", "f/cert.pem", "f/key.pem"),
+        );
+        check_plan(
+            &[("cert_dir", "g")],
+            &environment,
+            files(&["e:1"], "g/cacert.pem", "g/cert.pem", "g/key.pem"),
+        );
+        check_plan(
+            &[("cert_dir", "g"), ("key", "k")],
+            &[environment[0], folder],
+            files(&["e:1"], "g/cacert.pem", "g/cert.pem", "k"),
+        );
+        check_plan(&[], &[&environment[..], &[folder]].concat(), files(&["e:1"], "ea", "eb", "ec"));
+        check_plan(&[], &[], Err("--endpoints (or RAFT_KV_ENDPOINTS), --cert-dir (or RAFT_KV_CERT_DIR;"));
+        check_plan(&[], &environment[..3], Err(": --key (or RAFT_KV_KEY) not given"));
+        check_plan(&[], &[("RAFT_KV_ENDPOINTS", "")], Err("--endpoints"));
+        let member = |endpoints: &[&str]| {
+            let endpoints = endpoints.iter().map(|&endpoint| endpoint.to_owned()).collect();
+            Ok(ConnectionPlan { endpoints, identity: ClientIdentity::Member("d".into()) })
+        };
+        check_plan(&[("data_dir", "d")], &environment, member(&[]));
+        check_plan(&[("data_dir", "d"), ("endpoints", "a:1")], &environment, member(&["a:1"]));
+        check_plan(&[("data_dir", "d"), ("cert", "b")], &[], Err("cannot be used with"));
+        // The container's variable for the member's directory does not replace a client certificate.
+        let data_dir = ("RAFT_KV_DATA_DIR", "d");
+        check_plan(&[], &[data_dir], member(&[]));
+        check_plan(&[], &[data_dir, environment[0]], member(&["e:1"]));
+        check_plan(&[], &[&environment[..], &[data_dir]].concat(), files(&["e:1"], "ea", "eb", "ec"));
+    }
+
+    #[test]
+    fn member_on_this_machine_is_used_without_other_options() {
+        let plan = |args: &ConnectArgs, environment: &[(&str, &str)]| {
+            let find = |name: &str| environment.iter().find(|(known, _)| *known == name);
+            let variable = |name: &str| find(name).map(|(_, value)| OsString::from(value));
+            plan_from(args, variable, Some("usual".into())).map(|plan| plan.identity)
+        };
+        let args = ConnectArgs::default();
+        assert_eq!(plan(&args, &[]), Ok(ClientIdentity::Member("usual".into())));
+        assert_eq!(plan(&args, &[("RAFT_KV_DATA_DIR", "d")]), Ok(ClientIdentity::Member("d".into())));
+        let failure = plan(&args, &[("RAFT_KV_CERT_DIR", "f")]).unwrap_err();
+        assert!(failure.message.contains(": --endpoints (or RAFT_KV_ENDPOINTS) not given"), "{failure}");
+    }
+}

@@ -1,0 +1,65 @@
+//! Changes of keys as HTML: their authors and the differences of their values.
+
+use maud::{Markup, html};
+use raft_kv::{Attribution, KeyChange, Revision};
+
+use super::html::{key_link, link, text, time};
+use crate::bytes_arg::escape;
+use crate::output::value_diff::{ChangeKind, MAX_PARTS, Part, parts_of};
+
+/// The most changes on a page.
+pub const MAX_CHANGES: usize = 100;
+
+pub fn author(by: Option<&Attribution>) -> Markup {
+    html! {
+        @if let Some(Attribution { author, time: at }) = by {
+            (time(*at)) " by " strong { (text(author)) }
+            @if !author.reason.is_empty() { ": " q { (text(&author.reason)) } }
+        } @else {
+            span.dim { "author unknown" }
+        }
+    }
+}
+
+/// A revision with its author. The link shows its change of `key`, or all its changes if that is empty.
+pub fn revision_link(revision: Revision, by: Option<&Attribution>, key: &[u8]) -> Markup {
+    let address = link("change", &[("revision", &revision.to_string()), ("key", &escape(key))]);
+    html! { a href=(address) { "Revision " (revision) } ", " (author(by)) }
+}
+
+/// What happened to the key, and its name.
+pub fn summary(change: &KeyChange) -> Markup {
+    let kind = ChangeKind::of(change).name();
+    html! { span class={ "status " (kind) } { (kind) } " " (key_link(&change.key)) }
+}
+
+/// The differences of the first changes. `all` is the number of changes, including those not in the list.
+pub fn differences(changes: &[KeyChange], all: u64, with_authors: bool) -> Markup {
+    let shown = &changes[..changes.len().min(MAX_CHANGES)];
+    html! {
+        @for change in shown {
+            section.change {
+                p { (summary(change)) }
+                @if with_authors && change.revision > 0 { p { span.dim { "Last change: " } (revision_link(change.revision, change.by.as_ref(), &change.key)) } }
+                (parts(change))
+            }
+        }
+        @if all > shown.len() as u64 { p.dim { "and " (all - shown.len() as u64) " more" } }
+    }
+}
+
+fn parts(change: &KeyChange) -> Markup {
+    let parts = parts_of(change);
+    html! {
+        @for Part { place, old, new } in parts.iter().take(MAX_PARTS) {
+            .part {
+                @if !place.is_empty() { code { (text(place)) } }
+                @if let Some(old) = old { del { (text(old)) } }
+                @if let Some(new) = new { ins { (text(new)) } }
+            }
+        }
+        @if parts.len() > MAX_PARTS { p.dim { "and more" } }
+        @if parts.is_empty() { p.dim { "The value is the same." } }
+        @if change.compacted { p.dim { "Earlier changes were compacted." } }
+    }
+}

@@ -1,0 +1,120 @@
+//! The page *Cluster*: members, their lag, disks and certificates, the usage of tenants, and the active alerts.
+
+use std::time::Duration;
+
+use axum::response::Response;
+use maud::{Markup, html};
+use raft_kv::orchestration::Alert;
+use raft_kv::{Error, Info, Member};
+
+use super::html::{CLUSTER, error, facts, status, table, text, time};
+use super::{Console, Shared};
+use crate::commands::orchestration::all_alerts;
+use crate::commands::{limit, member};
+use crate::failure::Failure;
+use crate::output::MembersStatus;
+use crate::output::text::size;
+
+/// How long the page waits for the limits and the alerts.
+const PART_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub async fn page(console: Shared) -> Response {
+    console.page(CLUSTER, content(&console).await)
+}
+
+async fn content(console: &Console) -> Result<Markup, Failure> {
+    let Console { client, connect, .. } = console;
+    let (_, info) = client.info().await?;
+    let members = member::survey(connect, client, &info);
+    let tenants = async {
+        info.leader?;
+        // Only administrators may list them.
+        Some(tokio::time::timeout(PART_TIMEOUT, client.tenants()).await.ok()?.ok()?.1)
+    };
+    let alerts = async {
+        info.leader?;
+        tokio::time::timeout(PART_TIMEOUT, all_alerts(connect, client)).await.ok()
+    };
+    let (members, tenants, alerts) = tokio::join!(members, tenants, alerts);
+    let (mut members, states) = members?;
+    members.sort_by(|one, other| one.record.name.cmp(&other.record.name));
+    let leader = members.iter().find(|member| Some(member.record.id) == info.leader);
+    let responding = members.iter().filter(|member| states.responds(member) == Some(true)).count();
+    let quota = info.usage.quota.map_or(String::new(), |quota| format!(" of {}", size(quota)));
+    Ok(html! {
+        h1 { "Cluster " span.dim { (info.cluster.to_string()) } }
+        #cluster data-live="2" {
+            @if leader.is_none() {
+                p.notice.bad { "There is no leader, so writes fail. The list of members may be outdated." }
+            }
+            (facts([
+                ("Leader", leader.map_or("none".into(), |leader| leader.record.name.clone())),
+                ("Responding", format!("{responding} of {}", members.len())),
+                ("Revision", info.revision.to_string()),
+                ("Keys", info.usage.keys.to_string()),
+                ("Live data", format!("{}{quota}", size(info.usage.bytes))),
+            ]))
+            h2 { "Members" }
+            (members_table(&members, &states))
+            @if let Some(note) = states.witness_note(&members) { p.dim { (note) } }
+            @if let Some(tenants) = tenants.filter(|tenants| !tenants.is_empty()) {
+                h2 { "Usage and limits" }
+                (table(
+                    ["ID", "Kind", "Name", "Bytes", "Keys", "Leases", "Reads", "Writes"],
+                    tenants.iter().map(|tenant| limit::row(tenant).map(text)),
+                    "",
+                ))
+            }
+            h2 { "Alerts" }
+            (alerts_table(alerts))
+        }
+    })
+}
+
+fn members_table(members: &[Member], states: &MembersStatus) -> Markup {
+    let responses = || states.responses.iter().flatten();
+    // Only the leader knows the progress of the others.
+    let followers =
+        responses().find(|info| info.leader == Some(info.member)).map_or(&[][..], |info| &info.followers);
+    let row = |member: &Member| {
+        let (id, labels) = (member.record.id, states.labels_text(member));
+        let reported =
+            |show: fn(&Info) -> Markup| responses().find(|info| info.member == id).map_or(text("-"), show);
+        let lag = followers.iter().find(|follower| follower.member == id);
+        [
+            html! { (member.record.name) @if !labels.is_empty() { " " span.dim { (labels) } } },
+            status(&states.text(member)),
+            lag.map_or(text("-"), |follower| text(format!("{} entries", follower.lag))),
+            reported(|info| text(size(info.state_bytes))),
+            reported(|info| {
+                html! {
+                    (size(info.disk_free)) @if info.disk_low.contains(&info.member) { " " span.status.bad { "low" } }
+                }
+            }),
+            reported(|info| time(info.certificate_expires)),
+            reported(|info| text(&info.version)),
+            text(&member.record.addr),
+        ]
+    };
+    let header = ["Name", "Status", "Lag", "On disk", "Disk free", "Certificate ends", "Version", "Address"];
+    table(header, members.iter().map(row), "")
+}
+
+fn alerts_table(alerts: Option<Result<Vec<Alert>, Error>>) -> Markup {
+    let row = |alert: &Alert| {
+        [
+            html! { span.status.bad { (alert.kind.as_str()) } },
+            text(&alert.subject),
+            time(alert.first),
+            text(&alert.text),
+        ]
+    };
+    match alerts {
+        None => html! { p.dim { "The alerts can't be read at the moment." } },
+        Some(Err(failed)) => error(&failed.into()),
+        Some(Ok(alerts)) => {
+            let active = alerts.iter().filter(|alert| alert.ended.is_none());
+            table(["Cause", "Subject", "Since", "Details"], active.map(row), "No active alerts.")
+        }
+    }
+}

@@ -1,0 +1,297 @@
+//! The page *History*: the timeline of changes, one revision, and reverting it or everything since. Both
+//! show a preview first.
+
+use std::time::{Duration, SystemTime};
+
+use axum::response::Response;
+use base64::Engine;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD as PAGE_ENCODING;
+use bytes::Bytes;
+use maud::{Markup, html};
+use raft_kv::{DiffRequest, HistoryPage, HistoryRequest, KeyRange, Moment, NewPoint, Revision, UndoRequest};
+
+use super::changes::{MAX_CHANGES, author, differences, summary};
+use super::html::{HISTORY, hidden, input, link};
+use super::{Console, Fields, Shared};
+use crate::args::parse_past;
+use crate::failure::{Failure, Kind};
+use crate::output::text::count;
+
+/// The most requests for one page. Each examines 10,000 changes.
+const MAX_REQUESTS: usize = 30;
+/// The most keys that the timeline names for one revision.
+const KEYS_PER_REVISION: usize = 5;
+/// The lifetime of the rollback point that a rollback needs, if the console may not remove it.
+const POINT_LIFETIME: Duration = Duration::from_secs(600);
+
+/// The keys that a page is about: one key, those with a prefix, or all.
+struct Scope<'a> {
+    key: &'a str,
+    prefix: &'a str,
+    range: KeyRange,
+}
+
+impl<'a> Scope<'a> {
+    fn of(fields: &'a Fields) -> Result<Self, Failure> {
+        let range = match fields.bytes("key")? {
+            key if key.is_empty() => KeyRange::prefix(fields.bytes("prefix")?),
+            key => KeyRange::key(key),
+        };
+        Ok(Self { key: fields.text("key"), prefix: fields.text("prefix"), range })
+    }
+
+    /// The address of a page about a revision and the same keys.
+    fn link(&self, page: &str, revision: Revision) -> String {
+        link(page, &[("revision", &revision.to_string()), ("key", self.key), ("prefix", self.prefix)])
+    }
+
+    fn name(&self) -> Markup {
+        html! {
+            @if !self.key.is_empty() { "the key " span.key { (self.key) } }
+            @else if !self.prefix.is_empty() { "keys that start with " span.key { (self.prefix) } }
+            @else { "all keys" }
+        }
+    }
+}
+
+/// Reads pages until there are enough changes, or `is_complete` says so.
+async fn read(
+    console: &Console,
+    request: HistoryRequest,
+    is_complete: impl Fn(&HistoryPage) -> bool,
+) -> Result<HistoryPage, Failure> {
+    let mut all = console.client.history(request.clone().limit(MAX_CHANGES as u64)).await?.1;
+    for _ in 1..MAX_REQUESTS {
+        let Some(next) = all.next.clone().filter(|_| all.changes.len() < MAX_CHANGES && !is_complete(&all))
+        else {
+            break;
+        };
+        let limit = (MAX_CHANGES - all.changes.len()) as u64;
+        let (_, page) = console.client.history(request.clone().limit(limit).page(next)).await?;
+        all.changes.extend(page.changes);
+        all.next = page.next;
+    }
+    Ok(all)
+}
+
+pub async fn timeline(console: Shared, fields: Fields) -> Response {
+    console.page_with_form(HISTORY, filter_form(&fields), timeline_content(&console, &fields).await)
+}
+
+fn filter_form(fields: &Fields) -> Markup {
+    let field = |label, name, placeholder| input(label, name, fields.text(name), placeholder);
+    html! {
+        form.bar {
+            @if fields.text("key").is_empty() { (field("Prefix", "prefix", "all keys")) } @else { (field("Key", "key", "")) }
+            (field("Author", "by", "anyone"))
+            (field("Since", "since", "2h, 2026-11-22T10:00Z"))
+            button { "Filter" }
+        }
+    }
+}
+
+async fn timeline_content(console: &Console, fields: &Fields) -> Result<Markup, Failure> {
+    let scope = Scope::of(fields)?;
+    let (by, since) = (fields.text("by"), fields.text("since"));
+    let after =
+        Some(since).filter(|since| !since.is_empty()).map(parse_past).transpose().map_err(Failure::usage)?;
+    let start = PAGE_ENCODING.decode(fields.text("page")).map_err(|_| Failure::usage("invalid page"))?;
+    let start = Some(Bytes::from(start)).filter(|start| !start.is_empty());
+    let request = HistoryRequest::new(scope.range.clone()).by(by).since(after).page(start);
+    let page = read(console, request, |page| page.changes.len() >= MAX_CHANGES / 5).await?;
+    let older = page.next.map(|next| {
+        let next = PAGE_ENCODING.encode(next);
+        link(
+            "history",
+            &[("key", scope.key), ("prefix", scope.prefix), ("by", by), ("since", since), ("page", &next)],
+        )
+    });
+    Ok(html! {
+        h1 { "History of " (scope.name()) }
+        (filter_form(fields))
+        ol.timeline {
+            @for changes in page.changes.chunk_by(|one, next| one.revision == next.revision) {
+                li {
+                    p { a href=(scope.link("change", changes[0].revision)) { "Revision " (changes[0].revision) } ", " (author(changes[0].by.as_ref())) }
+                    @for change in changes.iter().take(KEYS_PER_REVISION) { p { (summary(change)) } }
+                    @if changes.len() > KEYS_PER_REVISION { p.dim { "and more keys" } }
+                }
+            }
+        }
+        @if let Some(older) = older {
+            p { a href=(older) { "Older changes" } }
+        } @else if page.compacted > 0 {
+            p.dim { "The history up to revision " (page.compacted) " was compacted." }
+        } @else if page.changes.is_empty() {
+            p.dim { "No changes." }
+        }
+    })
+}
+
+pub async fn change(console: Shared, fields: Fields) -> Response {
+    console.page(HISTORY, change_content(&console, &fields).await)
+}
+
+async fn change_content(console: &Console, fields: &Fields) -> Result<Markup, Failure> {
+    let (scope, revision) = (Scope::of(fields)?, fields.revision("revision")?);
+    let has_ended = |page: &HistoryPage| page.changes.last().is_some_and(|last| last.revision != revision);
+    let mut page =
+        read(console, HistoryRequest::new(scope.range.clone()).revision(revision), has_ended).await?;
+    page.changes.retain(|change| change.revision == revision);
+    let Some(first) = page.changes.first() else {
+        let why = if revision <= page.compacted { "was compacted" } else { "did not change these keys" };
+        return Err(Failure::new(Kind::NotFound, format!("revision {revision} {why}")));
+    };
+    Ok(html! {
+        h1 { "Revision " (revision) }
+        p { (author(first.by.as_ref())) }
+        @if !console.read_only && !first.compacted {
+            p.bar {
+                a.button href=(scope.link("undo", revision)) { "Undo this change" }
+                a.button href=(scope.link("rollback", revision)) { "Roll back from here" }
+            }
+        }
+        h2 { "Changes of " (scope.name()) }
+        (differences(&page.changes, 0, false))
+        @if page.changes.len() == MAX_CHANGES && page.next.is_some() { p.dim { "Only the first " (MAX_CHANGES) " keys are shown." } }
+    })
+}
+
+pub async fn undo_preview(console: Shared, fields: Fields) -> Response {
+    console.page(HISTORY, undo_content(&console, &fields).await)
+}
+
+async fn undo_content(console: &Console, fields: &Fields) -> Result<Markup, Failure> {
+    let (scope, revision) = (Scope::of(fields)?, fields.revision("revision")?);
+    let (_, preview) =
+        console.client.undo_preview(UndoRequest::new(revision).range(scope.range.clone())).await?;
+    let has_conflicts = preview.conflicting_keys > 0;
+    Ok(html! {
+        h1 { "Undo revision " (revision) }
+        @if has_conflicts {
+            p.notice.unsettled { (count(preview.conflicting_keys, "key")) " changed again. The undo overwrites these changes:" }
+            (differences(&preview.conflicts, preview.conflicting_keys, true))
+        }
+        @if preview.keys_without_lease > 0 {
+            p.notice.unsettled { (count(preview.keys_without_lease, "key")) " had a lease that can't be used any more, and will not expire." }
+        }
+        @if preview.keys == 0 {
+            p { "The keys are already as before this revision." }
+        } @else {
+            h2 { "This changes " (count(preview.keys, "key")) }
+            form.bar method="post" action="undo" {
+                (hidden("revision", revision)) (hidden("key", scope.key)) (hidden("prefix", scope.prefix))
+                (hidden("seen", preview.revision))
+                (input("Reason", "reason", &format!("undo of revision {revision}"), ""))
+                button.danger[has_conflicts].primary[!has_conflicts] { @if has_conflicts { "Overwrite and undo" } @else { "Undo" } }
+            }
+            (differences(&preview.changes, preview.keys, false))
+        }
+    })
+}
+
+pub async fn undo(console: Shared, body: Bytes) -> Response {
+    let form = Fields::parse(&body);
+    let undone = async {
+        let scope = Scope::of(&form)?;
+        let request = UndoRequest::new(form.revision("revision")?).range(scope.range.clone());
+        let client = console.client.clone().with_reason(form.text("reason"));
+        let (header, keys) = client.undo(request.clone().overwrite_until(form.revision("seen")?)).await?;
+        Ok(if keys > 0 {
+            scope.link("change", header.revision)
+        } else {
+            scope.link("undo", request.revision)
+        })
+    };
+    console.next_page(HISTORY, undone.await)
+}
+
+pub async fn rollback_preview(console: Shared, fields: Fields) -> Response {
+    console.page(HISTORY, rollback_content(&console, &fields).await)
+}
+
+async fn rollback_content(console: &Console, fields: &Fields) -> Result<Markup, Failure> {
+    // A rollback is for a prefix, so a key stands for all that start with it.
+    let prefix = if fields.text("key").is_empty() { "prefix" } else { "key" };
+    let scope =
+        Scope { key: "", prefix: fields.text(prefix), range: KeyRange::prefix(fields.bytes(prefix)?) };
+    let revision = fields.revision("revision")?;
+    let request = DiffRequest::new(Moment::Now, Moment::Revision(revision.saturating_sub(1)))
+        .range(scope.range.clone());
+    let (mut changes, mut keys, mut next, mut seen) = (Vec::new(), 0, None, 0);
+    for _ in 0..MAX_REQUESTS {
+        let (_, page) = console.client.diff(request.clone().page(next)).await?;
+        keys += page.changes.len() as u64;
+        changes.extend(page.changes.into_iter().take(MAX_CHANGES - changes.len()));
+        (next, seen) = (page.next, page.from);
+        if next.is_none() {
+            break;
+        }
+    }
+    changes.sort_by(|one, other| one.key.cmp(&other.key));
+    let is_changing = !fields.text("changing").is_empty();
+    Ok(html! {
+        h1 { "Roll back " (scope.name()) }
+        p { "This reverts revision " (revision) " and all later changes of these keys." }
+        @if is_changing {
+            p.notice.unsettled {
+                "These keys changed after the last preview, so nothing was rolled back. If you confirm again, \
+                 changes after this preview are reverted, too."
+            }
+        }
+        // One form, so that the confirmation sees a prefix that was edited but not previewed.
+        form action="rollback" {
+            (hidden("revision", revision)) (hidden("previewed", scope.prefix))
+            @if !is_changing { (hidden("seen", seen)) }
+            .bar { (input("Prefix", "prefix", scope.prefix, "all keys")) button { "Preview" } }
+            @if keys == 0 && next.is_none() {
+                p { "The keys are already as before this revision." }
+            } @else {
+                h2 { "This changes " @if next.is_some() { "at least " } (count(keys, "key")) }
+                .bar {
+                    (input("Reason", "reason", &format!("rollback from revision {revision}"), ""))
+                    button.danger formmethod="post" { "Roll back " (scope.name()) }
+                }
+            }
+        }
+        (differences(&changes, keys, true))
+    })
+}
+
+/// Whether the keys may differ from those at the revision `seen`; never for 0.
+async fn has_changed(console: &Console, scope: &Scope<'_>, seen: Revision) -> Result<bool, Failure> {
+    if seen == 0 {
+        return Ok(false);
+    }
+    let request = DiffRequest::new(Moment::Revision(seen), Moment::Now).range(scope.range.clone()).limit(1);
+    let (_, page) = console.client.diff(request).await?;
+    Ok(!page.changes.is_empty() || page.next.is_some())
+}
+
+pub async fn rollback(console: Shared, body: Bytes) -> Response {
+    let form = Fields::parse(&body);
+    let rolled_back = async {
+        let (scope, revision) = (Scope::of(&form)?, form.revision("revision")?);
+        if scope.prefix != form.text("previewed") {
+            return Ok(scope.link("rollback", revision));
+        }
+        if has_changed(&console, &scope, form.revision("seen")?).await? {
+            return Ok(scope.link("rollback", revision) + "&changing=1");
+        }
+        let prefix = Some(form.bytes("prefix")?).filter(|prefix| !prefix.is_empty());
+        let (client, point) = (&console.client, format!("console-{:08x}", rand::random::<u32>()));
+        let new =
+            NewPoint::default().at(revision.saturating_sub(1)).expires(SystemTime::now() + POINT_LIFETIME);
+        client.point_create(&point, new).await?;
+        let done = client.clone().with_reason(form.text("reason")).rollback(&point, prefix).await;
+        // Only administrators can remove it.
+        let _ = client.point_remove(&point).await;
+        let (_, done) = done?;
+        Ok(if done.events > 0 {
+            scope.link("change", done.revision)
+        } else {
+            scope.link("rollback", revision)
+        })
+    };
+    console.next_page(HISTORY, rolled_back.await)
+}

@@ -1,0 +1,130 @@
+//! `etcd`: starts a member like etcd, so that it can take the place of etcd in a manifest, a chart or
+//! a service. The options are translated to those of `raft-kv start`, with which the process then
+//! replaces itself.
+
+mod translate;
+
+use std::ffi::{OsStr, OsString};
+use std::os::unix::process::CommandExt;
+use std::path::Path;
+use std::process::{Command, ExitCode};
+
+use clap::Parser;
+use raft_kv_server::etcd::ETCD_VERSION;
+
+use self::translate::{EtcdOptions, Machine, translate, without_effect};
+use crate::args::Cli;
+use crate::failure::{Failure, Kind};
+use crate::output::printed_commands::shell_word;
+use crate::run::{log_to_stderr, report_failure, report_usage_error};
+use crate::secret::{JOIN_TOKEN, reject_in};
+
+/// The options of etcd, if this process was started as `etcd` or as `raft-kv etcd`.
+pub fn options_in(words: impl IntoIterator<Item = OsString>) -> Option<Vec<OsString>> {
+    let mut words = words.into_iter();
+    let program = words.next()?;
+    if Path::new(&program).file_name() == Some(OsStr::new("etcd")) {
+        return Some(words.collect());
+    }
+    (words.next()? == "etcd").then(|| words.collect())
+}
+
+/// Runs the command.
+pub fn main(words: &[OsString]) -> ExitCode {
+    let words: Vec<String> = words.iter().map(|word| word.to_string_lossy().into_owned()).collect();
+    let has = |options: &[&str]| words.iter().any(|word| options.contains(&word.as_str()));
+    if has(&["-h", "-help", "--help"]) {
+        return match Cli::try_parse_from(["raft-kv", "etcd", "--help"]) {
+            Err(help) => report_usage_error(&help),
+            Ok(_) => ExitCode::SUCCESS,
+        };
+    }
+    if has(&["-version", "--version"]) {
+        println!("etcd Version: {ETCD_VERSION}\nraft-kv Version: {}", env!("CARGO_PKG_VERSION"));
+        return ExitCode::SUCCESS;
+    }
+    ExitCode::from(report_failure(&run(&words), false))
+}
+
+/// Replaces this process by the member. Returns only if that fails.
+fn run(words: &[String]) -> Failure {
+    log_to_stderr(None, "info", false);
+    let words = match start_words(words) {
+        Ok(words) => words,
+        Err(failure) => return failure,
+    };
+    let command = words.iter().map(|word| shell_word(word)).collect::<Vec<_>>().join(" ");
+    tracing::info!("the options of etcd mean: raft-kv start {command}");
+    let error = match std::env::current_exe() {
+        // In an image, the program can have the name of etcd, too.
+        Ok(program) => Command::new(program).arg0("raft-kv").arg("start").args(words).exec(),
+        Err(error) => error,
+    };
+    Failure::new(Kind::Stopped, format!("failed to start the member: {error}"))
+}
+
+/// The options of `raft-kv start`.
+fn start_words(words: &[String]) -> Result<Vec<String>, Failure> {
+    reject_in(words.iter().map(OsString::from))?;
+    let options = read_options(words)?;
+    let data_dir = translate::data_dir(&options);
+    let has_member = raft_kv::holds_member(Path::new(&data_dir));
+    if !has_member && Path::new(&data_dir).join("member").exists() {
+        return Err(Failure::usage(format!(
+            "{data_dir} contains the data of etcd, which raft-kv can't read. Start with an empty directory, \
+             and copy the data from the running etcd with `raft-kv import` or `raft-kv mirror`"
+        )));
+    }
+    let machine = Machine { has_member, has_token: JOIN_TOKEN.is_in_environment() };
+    let translated = translate(&options, machine).map_err(|problems| {
+        let problems = problems.join("\n  ");
+        Failure::usage(format!("can't take the place of etcd with these options:\n  {problems}"))
+    })?;
+    let ignored = without_effect(&options);
+    if !ignored.is_empty() {
+        let ignored = ignored.join(", ");
+        tracing::info!("these options of etcd have no effect; `raft-kv etcd --help` says why: {ignored}");
+    }
+    Ok(translated)
+}
+
+/// The options from the configuration file or, if there is none, from the command line and the
+/// environment.
+fn read_options(words: &[String]) -> Result<EtcdOptions, Failure> {
+    let given = translate::parse_words(words).map_err(Failure::usage)?;
+    let variables = std::env::vars_os().filter_map(|(name, value)| {
+        let name = name.into_string().ok()?;
+        Some((name, value.to_string_lossy().into_owned()))
+    });
+    let (mut options, unknown) = translate::parse_environment(variables);
+    if !unknown.is_empty() {
+        tracing::warn!("unknown environment variables of etcd: {}", unknown.join(", "));
+    }
+    options.extend(given);
+    let Some(file) = options.remove("config-file").filter(|file| !file.is_empty()) else {
+        return Ok(options);
+    };
+    let failed = |why: String| Failure::usage(format!("--config-file={file}: {why}"));
+    let text = std::fs::read_to_string(&file).map_err(|error| failed(error.to_string()))?;
+    translate::parse_file(&text).map_err(failed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn name_of_the_program_or_first_word_selects_the_command() {
+        let options = |line: &str| {
+            let options = options_in(line.split(' ').map(OsString::from))?;
+            Some(options.iter().map(|word| word.to_string_lossy().into_owned()).collect::<Vec<_>>())
+        };
+        for line in ["etcd --name n", "/usr/local/bin/etcd --name n", "raft-kv etcd --name n"] {
+            assert_eq!(options(line).unwrap(), ["--name", "n"], "{line}");
+        }
+        assert_eq!(options("etcd").unwrap(), [""; 0]);
+        for line in ["raft-kv", "raft-kv start etcd", "raft-kv put etcd"] {
+            assert_eq!(options(line), None, "{line}");
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! The program `raft-kv`: it runs a member of a cluster (`start`), and manages a cluster from the
+//! command line.
+//!
+//! | module | contains |
+//! |---|---|
+//! | `args` | every command and option as a type, without behavior |
+//! | `run` | from the parsed command line to its command, and from the result to the exit code |
+//! | `commands` | one file for each family of commands |
+//! | `serve`, `self_restart`, `signals` | `start`: the process of a member |
+//! | `settings` | the settings of a member from options, the environment and a file |
+//! | `etcd_command` | `raft-kv etcd`, which takes the options of etcd |
+//! | `console` | the web console |
+//! | `migration` | `import` and `mirror` from an etcd cluster |
+//! | `connect`, `secret`, `bytes_arg` | input: the connection, tokens and keys, and bytes in arguments |
+//! | `output` | text, tables, JSON and progress |
+//! | [`failure`] | errors and their exit codes |
+//!
+//! # Invariants
+//! * Results go to standard output, everything else to standard error. Scripts rely on the exit
+//!   codes and on the JSON in `docs/src/reference/json.md`.
+//! * No option takes a secret as its value, and no connection is made to a member without TLS.
+//! * Control characters in data from the cluster never reach a terminal as text.
+//!
+//! # What it must not know
+//! The logic and the limits of the store. It converts options and prints results. The cluster checks
+//! each request, so that every API rejects the same values.
+
+mod args;
+mod bytes_arg;
+mod commands;
+mod connect;
+mod console;
+mod etcd_command;
+pub mod failure;
+mod migration;
+mod output;
+mod run;
+mod secret;
+mod self_restart;
+mod serve;
+mod settings;
+mod signals;
+
+use std::process::ExitCode;
+
+/// Runs the command line of this process.
+pub fn main() -> ExitCode {
+    match etcd_command::options_in(std::env::args_os()) {
+        Some(options) => etcd_command::main(&options),
+        None => run::main(),
+    }
+}

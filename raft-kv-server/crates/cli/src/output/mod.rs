@@ -1,0 +1,454 @@
+//! The output of commands on standard output: text or JSON. Each result is written completely,
+//! exactly once, and flushed. Bytes that are not UTF-8 are marked as such.
+
+pub mod printed_commands;
+pub mod progress;
+pub mod secret_output;
+pub mod text;
+pub mod value_diff;
+
+use std::io::{self, Write};
+
+use anstream::{AutoStream, ColorChoice};
+use raft_kv::{
+    Event, EventKind, Info, KeyValue, Labels, LeaseId, LeaseStatus, Member, MemberRole, NodeId, Placements,
+    Revision, TransferStatus,
+};
+use serde_json::{Map, Value, json};
+
+use self::text::{Text, table, wrap};
+use crate::bytes_arg::{escape, to_base64};
+use crate::failure::{Failure, Kind};
+
+/// The line below a list of members that may be outdated.
+pub const STALE_LIST: &str =
+    "# There is no leader, so this list comes from one member and may be outdated.\n";
+
+/// Standard output in the format that the caller selected.
+pub struct Output {
+    json: bool,
+    /// Whether it is a terminal with colors, and `NO_COLOR` is not set.
+    has_colors: bool,
+    out: io::StdoutLock<'static>,
+}
+
+impl Output {
+    pub fn new(json: bool) -> Self {
+        let out = io::stdout().lock();
+        Self { json, has_colors: AutoStream::choice(&out) != ColorChoice::Never, out }
+    }
+
+    /// Whether the format is JSON.
+    pub fn json(&self) -> bool {
+        self.json
+    }
+
+    /// Prints one result, either `value` as JSON or `text`. Control characters in the text, which may
+    /// come from another node, never reach the terminal.
+    pub fn print<T: Into<Text>>(
+        &mut self,
+        value: impl FnOnce() -> Value,
+        text: impl FnOnce() -> T,
+    ) -> Result<(), Failure> {
+        let mut line = if self.json { value().to_string() } else { text().into().render(self.has_colors) };
+        if !line.is_empty() && !line.ends_with('\n') {
+            line.push('\n');
+        }
+        self.write_bytes(line.as_bytes())
+    }
+
+    /// Prints what to do next, for a person. It goes to standard error, so that standard output
+    /// contains only the result. Programs get the same information in JSON.
+    pub fn advise(&self, text: &str) {
+        if !self.json {
+            // Standard error may be closed; the command has succeeded.
+            let _ = writeln!(io::stderr(), "{text}");
+        }
+    }
+
+    /// Writes bytes as they are, and flushes them.
+    pub fn write_bytes(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+        self.out.write_all(bytes).and_then(|()| self.out.flush()).or_else(|error| match error.kind() {
+            // The reader has closed the pipe, as in `… | head -1`. This is not an error, and there
+            // is nothing left to do.
+            io::ErrorKind::BrokenPipe => std::process::exit(0),
+            _ => Err(Failure::new(
+                Kind::Unknown,
+                format!(
+                    "the cluster has responded, but the result cannot be written to standard output: \
+                     {error}"
+                ),
+            )),
+        })
+    }
+}
+
+/// Adds bytes to a JSON object: as `name` if they are text, otherwise as `name_base64`.
+pub fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
+    match std::str::from_utf8(bytes) {
+        Ok(text) => object.insert(name.to_owned(), text.into()),
+        Err(_) => object.insert(format!("{name}_base64"), to_base64(bytes).into()),
+    };
+}
+
+/// A lease ID in JSON: hexadecimal, or `null` for none.
+pub fn lease_json(id: LeaseId) -> Value {
+    if id == 0 { Value::Null } else { lease_text(id).into() }
+}
+
+/// A lease ID as text, in the form that options accept.
+pub fn lease_text(id: LeaseId) -> String {
+    format!("{id:x}")
+}
+
+/// A key-value pair in JSON.
+pub fn kv_json(kv: &KeyValue, with_value: bool) -> Value {
+    let mut object = Map::new();
+    put_bytes(&mut object, "key", &kv.key);
+    if with_value {
+        put_bytes(&mut object, "value", &kv.value);
+    }
+    object.insert("create_revision".into(), kv.create_revision.into());
+    object.insert("mod_revision".into(), kv.mod_revision.into());
+    object.insert("version".into(), kv.version.into());
+    object.insert("lease".into(), lease_json(kv.lease));
+    object.into()
+}
+
+/// Key-value pairs in JSON.
+pub fn kvs_json(kvs: &[KeyValue], with_value: bool) -> Value {
+    kvs.iter().map(|kv| kv_json(kv, with_value)).collect()
+}
+
+/// A key-value pair as a line of text. A tab separates the key and the value; both are escaped and
+/// contain none.
+pub fn kv_text(kv: &KeyValue, with_value: bool) -> String {
+    if with_value {
+        format!("{}\t{}\n", escape(&kv.key), escape(&kv.value))
+    } else {
+        format!("{}\n", escape(&kv.key))
+    }
+}
+
+/// Key-value pairs as lines of text.
+pub fn kvs_text(kvs: &[KeyValue], with_value: bool) -> String {
+    kvs.iter().map(|kv| kv_text(kv, with_value)).collect()
+}
+
+/// An event in JSON.
+pub fn event_json(revision: Revision, event: &Event) -> Value {
+    let mut object = Map::new();
+    match event.kind {
+        EventKind::Put => {
+            object.insert("type".into(), "put".into());
+            if let Value::Object(kv) = kv_json(&event.kv, true) {
+                object.extend(kv);
+            }
+        }
+        EventKind::Delete => {
+            object.insert("type".into(), "delete".into());
+            put_bytes(&mut object, "key", &event.kv.key);
+            object.insert("mod_revision".into(), event.kv.mod_revision.into());
+        }
+    }
+    if let Some(prev) = &event.prev {
+        object.insert("prev".into(), kv_json(prev, true));
+    }
+    object.insert("revision".into(), revision.into());
+    object.into()
+}
+
+/// An event as a line of text: revision, type, key and value.
+pub fn event_text(revision: Revision, event: &Event) -> String {
+    let prev = event.prev.as_ref().map_or(String::new(), |prev| format!("\t(was {})", escape(&prev.value)));
+    match event.kind {
+        EventKind::Put => {
+            format!("{revision}\tPUT\t{}\t{}{prev}\n", escape(&event.kv.key), escape(&event.kv.value))
+        }
+        EventKind::Delete => format!("{revision}\tDELETE\t{}{prev}\n", escape(&event.kv.key)),
+    }
+}
+
+/// The remaining time of a lease in JSON.
+pub fn lease_status_json(status: &LeaseStatus, keys: bool) -> Value {
+    let mut object = Map::new();
+    object.insert("id".into(), lease_json(status.id));
+    object.insert("ttl".into(), status.remaining.map_or(-1, |ttl| ttl.as_secs().cast_signed()).into());
+    object.insert("granted_ttl".into(), status.granted.as_secs().into());
+    if keys {
+        let list = status.keys.iter().map(|key| {
+            let mut entry = Map::new();
+            put_bytes(&mut entry, "key", key);
+            Value::from(entry)
+        });
+        object.insert("keys".into(), list.collect());
+    }
+    object.into()
+}
+
+pub fn role_word(role: MemberRole) -> &'static str {
+    match role {
+        MemberRole::Voter => "voter",
+        MemberRole::Learner => "learner",
+        MemberRole::Replica => "replica",
+        MemberRole::Spare => "spare",
+        MemberRole::Witness => "witness",
+    }
+}
+
+/// What is known about the members besides their records.
+#[derive(Default)]
+pub struct MembersStatus {
+    pub leader: Option<NodeId>,
+    /// The status of the members that respond, if they were asked.
+    pub responses: Option<Vec<Info>>,
+    /// Whether the list comes from the state of a single member.
+    pub stale: bool,
+    pub placements: Placements,
+}
+
+impl MembersStatus {
+    fn labels(&self, member: &Member) -> Labels {
+        self.placements.get(&member.record.id).map(|placement| placement.labels.clone()).unwrap_or_default()
+    }
+
+    /// The labels of a member as `NAME=VALUE,…`.
+    pub fn labels_text(&self, member: &Member) -> String {
+        self.labels(member)
+            .iter()
+            .map(|(name, value)| format!("{name}={value}"))
+            .collect::<Vec<_>>()
+            .join(",")
+    }
+
+    pub fn responds(&self, member: &Member) -> Option<bool> {
+        Some(self.responses.as_ref()?.iter().any(|info| info.member == member.record.id))
+    }
+
+    /// The version of a member that responds.
+    fn version(&self, member: &Member) -> Option<&str> {
+        let mut responses = self.responses.iter().flatten();
+        responses.find(|info| info.member == member.record.id).map(|info| info.version.as_str())
+    }
+
+    /// The progress of the snapshot for a member, which only the leader knows.
+    fn snapshot_for(&self, member: &Member) -> Option<&TransferStatus> {
+        let leader = self.responses.iter().flatten().find(|info| info.leader == Some(info.member))?;
+        leader.snapshots.sending.iter().find(|transfer| transfer.member == member.record.id)
+    }
+
+    /// What a cluster with a witness can lose.
+    pub fn witness_note(&self, members: &[Member]) -> Option<String> {
+        members.iter().find(|member| member.role == MemberRole::Witness)?;
+        let mut copies =
+            members.iter().filter(|it| it.role == MemberRole::Voter && self.responds(it) != Some(false));
+        Some(match (copies.next(), copies.next()) {
+            (Some(only), None) if self.leader.is_some() => format!(
+                "Only {} stores new writes now, because the witness has no keys. If its disk is lost before \
+                 another voter has caught up, these writes are lost.",
+                only.record.name
+            ),
+            _ if self.leader.is_none() => "The witness votes only for a member that has the newest writes. Start the \
+                voters that do not respond. If they are gone for good, `raft-kv recover` continues without their writes."
+                .to_owned(),
+            _ => "The witness has no keys. While a voter is down or behind, new writes may be on a single disk."
+                .to_owned(),
+        })
+    }
+
+    /// The role of a member, and what is unusual about it.
+    pub fn text(&self, member: &Member) -> String {
+        let is_leader = Some(member.record.id) == self.leader;
+        let mut text = if is_leader { "leader" } else { role_word(member.role) }.to_owned();
+        if self.responds(member) == Some(false) {
+            text.push_str(", not responding");
+        }
+        if let Some(transfer) = self.snapshot_for(member) {
+            text.push_str(&format!(", {} % of a snapshot", transfer.percent()));
+        }
+        text
+    }
+}
+
+/// Members in JSON.
+pub fn members_json(members: &[Member], status: &MembersStatus) -> Value {
+    let list: Value = members
+        .iter()
+        .map(|member| {
+            json!({
+                "id": member.record.id.to_string(),
+                "name": member.record.name,
+                "addr": member.record.addr,
+                "etcd_url": member.record.client_url,
+                "role": role_word(member.role),
+                "labels": status.labels(member),
+                "leader": Some(member.record.id) == status.leader,
+                "responds": status.responds(member),
+                "snapshot": status.snapshot_for(member).map(transfer_json),
+                "version": status.version(member),
+            })
+        })
+        .collect();
+    json!({ "members": list, "stale": status.stale })
+}
+
+/// Members as a table.
+pub fn members_text(members: &[Member], status: &MembersStatus) -> Text {
+    let row = |member: &Member| {
+        let version = status.version(member).unwrap_or("-").to_owned();
+        let record = &member.record;
+        [
+            record.id.to_string(),
+            record.name.clone(),
+            record.addr.clone(),
+            status.text(member),
+            version,
+            status.labels_text(member),
+        ]
+    };
+    let labels = if members.iter().all(|member| status.labels(member).is_empty()) { "" } else { "LABELS" };
+    let text = table(["ID", "NAME", "ADDRESS", "STATUS", "VERSION", labels], members.iter().map(row));
+    let text = text
+        + status.witness_note(members).map(|note| format!("\n{}\n", wrap(&note, ""))).unwrap_or_default();
+    if status.stale { text + STALE_LIST.to_owned() } else { text }
+}
+
+/// The progress of a snapshot in JSON.
+pub fn transfer_json(transfer: &TransferStatus) -> Value {
+    json!({
+        "bytes": transfer.bytes,
+        "done": transfer.done,
+        "percent": transfer.percent(),
+        "rate": transfer.rate,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use bytes::Bytes;
+    use raft_kv::{MemberRecord, TransferCounts};
+
+    use super::*;
+
+    fn kv(key: &'static [u8], value: &'static [u8], lease: LeaseId) -> KeyValue {
+        let (key, value) = (Bytes::from_static(key), Bytes::from_static(value));
+        KeyValue { key, value, create_revision: 2, mod_revision: 3, version: 2, lease }
+    }
+
+    fn check(value: Value, text: String, expect_json: &str, expect_text: &str) {
+        assert_eq!(value, serde_json::from_str::<Value>(expect_json).unwrap());
+        assert_eq!(text, expect_text);
+    }
+
+    #[test]
+    fn binary_keys_are_base64() {
+        let text = kv(b"a", "\u{e4}".as_bytes(), 0);
+        check(
+            kv_json(&text, true),
+            kv_text(&text, true),
+            r#"{"key":"a","value":"ä","create_revision":2,"mod_revision":3,"version":2,"lease":null}"#,
+            "a\tä\n",
+        );
+        let binary = kv(b"\xff", b"\x00\xfe", 31);
+        check(
+            kv_json(&binary, true),
+            kv_text(&binary, true),
+            r#"{"key_base64":"/w==","value_base64":"AP4=","create_revision":2,"mod_revision":3,"version":2,"lease":"1f"}"#,
+            "\\xff\t\\x00\\xfe\n",
+        );
+        check(
+            kv_json(&binary, false),
+            kv_text(&binary, false),
+            r#"{"key_base64":"/w==","create_revision":2,"mod_revision":3,"version":2,"lease":"1f"}"#,
+            "\\xff\n",
+        );
+    }
+
+    #[test]
+    fn events_contain_type_key_and_revision() {
+        let put = Event { kind: EventKind::Put, kv: kv(b"k", b"v", 0), prev: None };
+        check(
+            event_json(3, &put),
+            event_text(3, &put),
+            r#"{"type":"put","key":"k","value":"v","create_revision":2,"mod_revision":3,"version":2,"lease":null,"revision":3}"#,
+            "3\tPUT\tk\tv\n",
+        );
+        let gone = KeyValue { key: Bytes::from_static(b"k"), mod_revision: 4, ..KeyValue::default() };
+        let delete = Event { kind: EventKind::Delete, kv: gone, prev: Some(kv(b"k", b"v", 0)) };
+        check(
+            event_json(4, &delete),
+            event_text(4, &delete),
+            r#"{"type":"delete","key":"k","mod_revision":4,"revision":4,
+                "prev":{"key":"k","value":"v","create_revision":2,"mod_revision":3,"version":2,"lease":null}}"#,
+            "4\tDELETE\tk\t(was v)\n",
+        );
+    }
+
+    #[test]
+    fn member_list_shows_the_leader_and_missing_members() {
+        let member = |id, name: &str, role| {
+            let record =
+                MemberRecord { id: NodeId(id), name: name.into(), addr: "h:1".into(), ..Default::default() };
+            Member { record, role }
+        };
+        let members = [member(1, "one", MemberRole::Voter), member(2, "second", MemberRole::Learner)];
+        let sending = vec![TransferStatus { member: NodeId(2), bytes: 1000, done: 250, rate: 50 }];
+        let info = |id| Info {
+            member: NodeId(id),
+            leader: Some(NodeId(1)),
+            version: "0.1.0".into(),
+            snapshots: TransferCounts { sending: sending.clone(), ..TransferCounts::default() },
+            ..Info::default()
+        };
+        let responses = Some(vec![info(1), info(2)]);
+        let status = MembersStatus { leader: Some(NodeId(1)), responses, ..MembersStatus::default() };
+        check(
+            members_json(&members, &status),
+            members_text(&members, &status).render(false),
+            r#"{"members":[
+                {"id":"0000000000000001","name":"one","addr":"h:1","etcd_url":"","role":"voter","leader":true,
+                    "labels":{},"responds":true,"snapshot":null,"version":"0.1.0"},
+                {"id":"0000000000000002","name":"second","addr":"h:1","etcd_url":"","role":"learner","leader":false,
+                    "labels":{},"responds":true,"snapshot":{"bytes":1000,"done":250,"percent":25,"rate":50},"version":"0.1.0"}],
+                "stale":false}"#,
+            "ID                NAME    ADDRESS  STATUS                       VERSION\n\
+             0000000000000001  one     h:1      leader                       0.1.0\n\
+             0000000000000002  second  h:1      learner, 25 % of a snapshot  0.1.0\n",
+        );
+        let responses = Some(vec![Info { member: NodeId(2), ..Info::default() }]);
+        let status = MembersStatus { responses, stale: true, ..MembersStatus::default() };
+        let list = members_json(&members, &status);
+        assert_eq!((&list["stale"], &list["members"][0]["responds"]), (&json!(true), &json!(false)));
+        assert_eq!(
+            members_text(&members, &status).render(false),
+            "ID                NAME    ADDRESS  STATUS                 VERSION\n\
+             0000000000000001  one     h:1      voter, not responding  -\n\
+             0000000000000002  second  h:1      learner\n\
+             # There is no leader, so this list comes from one member and may be outdated.\n",
+        );
+        // After a change, the members are not asked.
+        let list = members_json(&members, &MembersStatus::default());
+        assert_eq!(
+            (&list["members"][0]["responds"], &list["members"][0]["version"]),
+            (&json!(null), &json!(null))
+        );
+    }
+
+    #[test]
+    fn lease_keys_are_optional() {
+        let status = LeaseStatus {
+            id: 31,
+            remaining: Some(Duration::from_secs(5)),
+            granted: Duration::from_secs(10),
+            keys: vec![Bytes::from_static(b"\xff")],
+        };
+        let expect = r#"{"id":"1f","ttl":5,"granted_ttl":10,"keys":[{"key_base64":"/w=="}]}"#;
+        assert_eq!(lease_status_json(&status, true), serde_json::from_str::<Value>(expect).unwrap());
+        assert_eq!(
+            lease_status_json(&status, false),
+            serde_json::from_str::<Value>(r#"{"id":"1f","ttl":5,"granted_ttl":10}"#).unwrap()
+        );
+    }
+}

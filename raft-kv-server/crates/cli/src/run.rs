@@ -1,0 +1,259 @@
+//! Runs the command of the command line and converts its result to an exit code.
+
+use std::ffi::OsString;
+use std::fmt;
+use std::io::Write;
+use std::process::ExitCode;
+use std::sync::LazyLock;
+
+use clap::error::ErrorKind;
+use tracing::{Event, Level};
+use tracing_subscriber::fmt::format::{DefaultFields, Format, Writer};
+use tracing_subscriber::fmt::{FmtContext, FormatEvent};
+use tracing_subscriber::{EnvFilter, Registry};
+
+use crate::args::{Cli, Command};
+use crate::bytes_arg::escape_hidden;
+use crate::commands::{
+    autolock, backup, ca, cert, check, cluster, completion, config, endpoint, feed, history, import, kv,
+    lease, limit, member, mirror, node, orchestration, quota, ready, recover, rollback, token, txn, watch,
+};
+use crate::failure::{Failure, Kind};
+use crate::output::Output;
+use crate::secret::reject_in;
+use crate::{console, serve, settings};
+
+pub fn main() -> ExitCode {
+    let words: Vec<OsString> = std::env::args_os().collect();
+    let parsed = Cli::read(&words);
+    // Keys and values may contain anything.
+    if !parsed.as_ref().is_ok_and(|cli| takes_keys(&cli.command))
+        && let Err(failure) = reject_in(words)
+    {
+        return ExitCode::from(report_failure(&failure, wants_json()));
+    }
+    let cli = match parsed {
+        Ok(cli) => cli,
+        Err(error) => return report_usage_error(&error),
+    };
+    let (json, runs_member) = (cli.json, runs_member(&cli.command));
+    let code = match start(cli) {
+        Ok(()) => 0,
+        Err(failure) => report_failure(&failure, json),
+    };
+    if runs_member {
+        serve::exit_immediately(code.into());
+    }
+    ExitCode::from(code)
+}
+
+/// Whether the command runs a member of a cluster, and not a client.
+fn runs_member(command: &Command) -> bool {
+    matches!(command, Command::Start(_))
+}
+
+/// Whether the arguments contain keys and values of the store.
+fn takes_keys(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Put(_)
+            | Command::Get(_)
+            | Command::Del(_)
+            | Command::Watch(_)
+            | Command::Txn(_)
+            | Command::History(_)
+            | Command::Undo(_)
+    )
+}
+
+/// Whether the caller asked for JSON, for errors in the command line.
+fn wants_json() -> bool {
+    std::env::args_os().take_while(|word| word != "--").any(|word| word == "--json")
+}
+
+/// Help and version go to standard output. Everything else is an error, printed as JSON if the
+/// caller asked for it.
+pub fn report_usage_error(error: &clap::Error) -> ExitCode {
+    match error.kind() {
+        ErrorKind::DisplayHelp | ErrorKind::DisplayVersion => {
+            let _ = error.print();
+            ExitCode::SUCCESS
+        }
+        _ if wants_json() => {
+            let text = error.to_string();
+            let text = text.trim_start_matches("error: ").split_whitespace().collect::<Vec<_>>().join(" ");
+            ExitCode::from(report_failure(&Failure::usage(text), true))
+        }
+        _ => {
+            let _ = error.print();
+            ExitCode::from(Kind::Usage.exit_code())
+        }
+    }
+}
+
+/// Prints the error at the end of standard error.
+pub fn report_failure(failure: &Failure, json: bool) -> u8 {
+    let text = failure.render(json);
+    let (text, priority) = if json { (text, "") } else { (escape_hidden(&text), priority(Level::ERROR)) };
+    for line in text.lines() {
+        // Standard error may be closed; the exit code is still correct.
+        let _ = writeln!(std::io::stderr(), "{priority}{line}");
+    }
+    failure.kind.exit_code()
+}
+
+fn start(mut cli: Cli) -> Result<(), Failure> {
+    let runs_member = runs_member(&cli.command);
+    let mut log_filter = std::env::var("RUST_LOG").ok();
+    if let Command::Start(args) = &mut cli.command {
+        args.settings = settings::load(args.config.as_deref())?.valid()?;
+        log_filter = args.settings.log.clone();
+    }
+    log_to_stderr(log_filter.as_deref(), if runs_member { "info" } else { "warn" }, cli.json);
+    // A client sends only a few requests.
+    let mut builder = if runs_member {
+        let mut builder = tokio::runtime::Builder::new_multi_thread();
+        builder.worker_threads(worker_threads());
+        builder
+    } else {
+        tokio::runtime::Builder::new_current_thread()
+    };
+    let runtime = builder.enable_all().build().map_err(|error| {
+        Failure::new(Kind::Stopped, format!("failed to start: {error}; free some threads or memory"))
+    })?;
+    let mut output = Output::new(cli.json);
+    runtime.block_on(dispatch(cli.command, &mut output))
+}
+
+/// The number of threads that serve the clients of a member. Together with the Raft thread, they can
+/// use all cores. Where this leaves a single one, no response wakes a second one in vain.
+fn worker_threads() -> usize {
+    std::thread::available_parallelism().map_or(1, |cores| (cores.get() - 1).max(1))
+}
+
+/// The log filter if none is given. Other libraries log only errors, because any
+/// connection can cause some of their warnings.
+fn default_filter(level: &str) -> EnvFilter {
+    // The names of this repository's crates begin with `raft`. The audit log has its own target.
+    EnvFilter::new(format!("error,raft={level},audit={level}"))
+}
+
+pub fn log_to_stderr(filter: Option<&str>, level: &str, json: bool) {
+    let filter = filter.and_then(|filter| EnvFilter::try_new(filter).ok());
+    let filter = filter.unwrap_or_else(|| default_filter(level));
+    let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
+    if json { log.json().init() } else { log.with_ansi(false).map_event_format(WithPriority).init() }
+}
+
+/// Log lines that begin with their priority, if they go to the journal.
+struct WithPriority(Format);
+
+impl FormatEvent<Registry, DefaultFields> for WithPriority {
+    fn format_event(
+        &self,
+        context: &FmtContext<'_, Registry, DefaultFields>,
+        mut writer: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
+        writer.write_str(priority(*event.metadata().level()))?;
+        self.0.format_event(context, writer, event)
+    }
+}
+
+/// How a line begins from which systemd's journal reads the priority. Empty if standard error does not
+/// go to the journal.
+fn priority(level: Level) -> &'static str {
+    static IS_JOURNAL: LazyLock<bool> = LazyLock::new(|| {
+        let journal = std::env::var("JOURNAL_STREAM").unwrap_or_default();
+        rustix::fs::fstat(std::io::stderr())
+            .is_ok_and(|stderr| journal == format!("{}:{}", stderr.st_dev, stderr.st_ino))
+    });
+    match level {
+        _ if !*IS_JOURNAL => "",
+        Level::ERROR => "<3>",
+        Level::WARN => "<4>",
+        Level::INFO => "<6>",
+        _ => "<7>",
+    }
+}
+
+async fn dispatch(command: Command, output: &mut Output) -> Result<(), Failure> {
+    match command {
+        Command::Start(args) => serve::start(args.settings, output).await,
+        Command::Config(args) => config::run(&args, output),
+        // It usually runs without this parser, which could mistake options of etcd for those of raft-kv.
+        Command::Etcd(args) => {
+            let options = args.options.iter().map(|option| option.to_string_lossy()).collect::<Vec<_>>();
+            let options = options.join(" ");
+            Err(Failure::usage(format!("`etcd` must be the first word: `raft-kv etcd {options}`")))
+        }
+        Command::Recover(args) => recover::run(args, output).await,
+        Command::Check(args) => check::run(&args, output).await,
+        Command::Info(args) => cluster::info(&args, output).await,
+        Command::Console(args) => console::run(&args, output).await,
+        Command::Endpoint(args) => endpoint::run(&args, output).await,
+        Command::Token(args) => token::run(&args, output).await,
+        Command::JoinToken(args) => token::join_token(&args, output).await,
+        Command::Enroll(args) => token::enroll(&args, output).await,
+        Command::MoveLeader(args) => cluster::move_leader(&args, output).await,
+        Command::Compact(args) => cluster::compact(&args, output).await,
+        Command::Member(args) => member::run(&args, output).await,
+        Command::Node(args) => node::run(&args, output).await,
+        Command::RollbackPoint(args) => rollback::points(&args, output).await,
+        Command::Rollback(args) => rollback::run(&args, output).await,
+        Command::State(args) => orchestration::state(&args, output).await,
+        Command::Task(args) => orchestration::task(&args, output).await,
+        Command::Worker(args) => orchestration::worker(&args, output).await,
+        Command::Alert(args) => orchestration::alert(&args, output).await,
+        Command::Quota(args) => quota::run(&args, output).await,
+        Command::Limit(args) => limit::run(&args, output).await,
+        Command::Usage(args) => limit::usage(&args, output).await,
+        Command::Put(args) => kv::put(&args, output).await,
+        Command::Get(args) => kv::get(&args, output).await,
+        Command::Del(args) => kv::delete(&args, output).await,
+        Command::Watch(args) => watch::run(&args, output).await,
+        Command::Txn(args) => txn::run(&args, output).await,
+        Command::Feed(args) => feed::run(&args, output).await,
+        Command::History(args) => history::history(&args, output).await,
+        Command::Diff(args) => history::diff(&args, output).await,
+        Command::Undo(args) => history::undo(&args, output).await,
+        Command::Lease(args) => lease::run(&args, output).await,
+        Command::Autolock(args) => autolock::autolock(&args, output).await,
+        Command::Ready(args) => ready::run(&args, output).await,
+        Command::Unlock(args) => autolock::unlock(&args, output).await,
+        Command::UnlockKey(args) => autolock::unlock_key(&args, output).await,
+        Command::Import(args) => import::run(&args, output).await,
+        Command::Mirror(args) => mirror::run(&args, output).await,
+        Command::Backup(args) => backup::run(args, output).await,
+        Command::Cert(args) => cert::run(&args, output).await,
+        Command::Ca(args) => ca::run(&args, output).await,
+        Command::Version(args) => cluster::version(&args, output).await,
+        Command::Completion(args) => completion::print_script(&args, output),
+        Command::Man(args) => completion::write_man_pages(&args),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing::enabled;
+
+    use super::*;
+
+    #[test]
+    fn own_messages_are_logged_and_warnings_of_other_libraries_are_not() {
+        let log = tracing_subscriber::fmt().with_env_filter(default_filter("info")).finish();
+        tracing::subscriber::with_default(log, || {
+            assert!(enabled!(target: "raft_kv::net", Level::INFO));
+            assert!(enabled!(target: "raft", Level::WARN));
+            assert!(enabled!(target: "audit", Level::INFO));
+            assert!(enabled!(target: "quinn::endpoint", Level::ERROR));
+            for is_logged in [
+                enabled!(target: "rustls::msgs::handshake", Level::WARN),
+                enabled!(target: "h2::proto::ping_pong", Level::WARN),
+                enabled!(target: "quinn_proto::connection", Level::WARN),
+            ] {
+                assert!(!is_logged);
+            }
+        });
+    }
+}

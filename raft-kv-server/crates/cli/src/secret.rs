@@ -1,0 +1,161 @@
+//! The secrets that commands need: join tokens, unlock keys, backup keys and passwords. They are
+//! read from a file, standard input or the environment. No option takes a secret as its value,
+//! because every user of a machine can see the command lines of running processes.
+//!
+//! `RAFT_KV_TOKEN` contains a join token, and `RAFT_KV_TOKEN_FILE` names a file with one. The other
+//! secrets have such a pair of variables, too.
+
+use std::ffi::{OsStr, OsString};
+use std::fs::File;
+use std::io::{BufRead, BufReader};
+use std::path::{Path, PathBuf};
+
+use raft_kv::{BackupKey, UnlockKey};
+use zeroize::Zeroizing;
+
+use crate::failure::Failure;
+
+/// Maximum number of bytes to read; every secret is shorter.
+const MAX_BYTES: u64 = 1024;
+/// How the secrets begin that raft-kv creates.
+const PREFIXES: [&str; 4] = ["RAFTKV-1-", "RAFTKV-CLUSTER-", "RAFTKV-UNLOCK-1-", "RAFTKV-BACKUP-1-"];
+
+/// A kind of secret.
+pub struct Secret {
+    /// Its name in messages.
+    name: &'static str,
+    /// The environment variable that contains it.
+    pub variable: &'static str,
+}
+
+pub const JOIN_TOKEN: Secret = Secret { name: "join token", variable: "RAFT_KV_TOKEN" };
+pub const UNLOCK_KEY: Secret = Secret { name: "unlock key", variable: "RAFT_KV_UNLOCK_KEY" };
+pub const BACKUP_KEY: Secret = Secret { name: "backup key", variable: "RAFT_KV_BACKUP_KEY" };
+pub const SOURCE_PASSWORD: Secret = Secret { name: "password", variable: "RAFT_KV_FROM_PASSWORD" };
+pub const WEBHOOK_SECRET: Secret = Secret { name: "webhook secret", variable: "RAFT_KV_WEBHOOK_SECRET" };
+pub const SECRETS: [&Secret; 5] = [&JOIN_TOKEN, &UNLOCK_KEY, &BACKUP_KEY, &SOURCE_PASSWORD, &WEBHOOK_SECRET];
+
+impl Secret {
+    /// The environment variable with the name of a file that contains it.
+    pub fn file_variable(&self) -> String {
+        format!("{}_FILE", self.variable)
+    }
+
+    /// Whether the environment contains it, or names its file.
+    pub fn is_in_environment(&self) -> bool {
+        variable(self.variable).or_else(|| variable(&self.file_variable())).is_some()
+    }
+
+    /// The secret in `file`, or as the environment says if no file is given.
+    pub fn read(&self, file: Option<&Path>) -> Result<Option<Zeroizing<String>>, Failure> {
+        let from_environment = || variable(&self.file_variable()).map(PathBuf::from);
+        if let Some(file) = file.map(Path::to_owned).or_else(from_environment) {
+            return self.read_file(&file).map(Some);
+        }
+        let Some(text) = variable(self.variable) else { return Ok(None) };
+        let text = text.into_string();
+        let text = text.map_err(|_| Failure::usage(format!("{} is not valid UTF-8", self.variable)))?;
+        Ok(Some(Zeroizing::new(text)))
+    }
+
+    /// The first line of `file`, or of standard input for `-`.
+    pub fn read_file(&self, file: &Path) -> Result<Zeroizing<String>, Failure> {
+        let source = if file == Path::new("-") { "standard input".into() } else { file.to_string_lossy() };
+        let read = match file == Path::new("-") {
+            true => first_line(std::io::stdin().lock()),
+            false => File::open(file).and_then(|file| first_line(BufReader::new(file))),
+        };
+        read.map_err(|error| {
+            Failure::usage(format!("failed to read the {} from {source}: {error}", self.name))
+        })
+    }
+}
+
+fn variable(name: &str) -> Option<OsString> {
+    std::env::var_os(name).filter(|value| !value.is_empty())
+}
+
+/// Reads the join token of a new node, which must be given.
+pub fn read_join_token(file: Option<&Path>) -> Result<Zeroizing<String>, Failure> {
+    JOIN_TOKEN.read(file)?.ok_or_else(missing_join_token)
+}
+
+pub fn missing_join_token() -> Failure {
+    Failure::usage(format!(
+        "the join token is missing: `raft-kv join-token` on a member creates one; give it with --token-file \
+         FILE, or in the environment variable {}",
+        JOIN_TOKEN.variable
+    ))
+}
+
+fn first_line(from: impl BufRead) -> std::io::Result<Zeroizing<String>> {
+    let mut text = Zeroizing::new(String::new());
+    from.take(MAX_BYTES).read_line(&mut text)?;
+    Ok(Zeroizing::new(text.lines().next().unwrap_or_default().to_owned()))
+}
+
+/// Whether the text contains a token or key.
+pub fn contains_secret(text: &OsStr) -> bool {
+    let text = text.to_string_lossy();
+    PREFIXES.iter().any(|prefix| text.contains(prefix))
+}
+
+/// Rejects a command line that contains a token or key. The error does not repeat it.
+pub fn reject_in(arguments: impl IntoIterator<Item = OsString>) -> Result<(), Failure> {
+    if !arguments.into_iter().any(|argument| contains_secret(&argument)) {
+        return Ok(());
+    }
+    Err(Failure::usage(format!(
+        "the command line contains a join token or a key, which other users of this machine can see; give a \
+         join token with --token-file FILE, where `-` is standard input, or in the environment variable {}. \
+         Replace the one that was exposed",
+        JOIN_TOKEN.variable
+    )))
+}
+
+/// The unlock key in `file`, or in the environment if no file is given.
+pub fn read_unlock_key(file: Option<&Path>) -> Result<Option<UnlockKey>, Failure> {
+    Ok(UNLOCK_KEY.read(file)?.map(|text| text.parse::<UnlockKey>()).transpose()?)
+}
+
+/// The backup key in `file`, or in the environment if no file is given.
+pub fn read_backup_key(file: Option<&Path>) -> Result<Option<BackupKey>, Failure> {
+    Ok(BACKUP_KEY.read(file)?.map(|text| text.parse::<BackupKey>()).transpose()?)
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv::{BackupKey, ClusterToken, UnlockKey};
+
+    use super::*;
+
+    #[test]
+    fn first_line_is_the_secret() {
+        for (text, expect) in [("a b \n", "a b "), ("a\r\nb", "a"), ("a", "a"), ("\nb", ""), ("", "")] {
+            assert_eq!(*first_line(text.as_bytes()).unwrap(), expect, "{text:?}");
+        }
+        let long = "a".repeat(5000);
+        assert_eq!(first_line(long.as_bytes()).unwrap().len() as u64, MAX_BYTES);
+    }
+
+    #[test]
+    fn missing_file_is_reported() {
+        let failure = BACKUP_KEY.read(Some(Path::new("no/such/file"))).unwrap_err();
+        assert!(failure.message.contains("backup key from no/such/file"), "{failure}");
+    }
+
+    #[test]
+    fn secrets_in_arguments_are_rejected_and_not_repeated() {
+        let check = |words: &[&str]| reject_in(words.iter().map(OsString::from));
+        check(&["start", "--token-file", "RAFTKV-1"]).unwrap();
+        let token = format!("RAFTKV-1-{}-{}", "a".repeat(52), "b".repeat(40));
+        let (cluster, unlock) = (ClusterToken::generate().to_string(), UnlockKey::generate().to_text());
+        for secret in [token, cluster, unlock, BackupKey::generate().to_text()] {
+            for argument in [secret.clone(), format!("--token={secret}")] {
+                let failure = check(&["start", &argument]).unwrap_err();
+                assert!(failure.message.contains("--token-file"), "{failure}");
+                assert!(!failure.message.contains(&secret[20..]), "{failure}");
+            }
+        }
+    }
+}

@@ -1,0 +1,420 @@
+//! `start`: runs a member in the foreground until a signal arrives or the member stops itself. The
+//! first signal stops it cleanly, a second one immediately. Standard output contains a single line,
+//! printed when the member is ready. Everything else goes to standard error.
+
+use std::path::Path;
+use std::pin::pin;
+use std::time::Duration;
+
+use raft_kv::limits::{MAX_NAME_BYTES, WATCH_PROGRESS_INTERVALS};
+use raft_kv::orchestration::session::SessionSettings;
+use raft_kv::{
+    Config, Labels, MemberKind, Node, Overrides, Readmission, Tuning, UnlockKey, UnlockMode, is_locked,
+};
+use raft_kv_server::api::EtcdApi;
+use raft_kv_server::auto_compaction;
+use raft_kv_server::listener::monitoring::MonitoringListener;
+use raft_kv_server::listener::open_files;
+use raft_kv_server::listener::{ClientListener, start_leader_tasks};
+use raft_kv_server::telemetry::traces::Tracer;
+use sd_notify::NotifyState;
+use serde_json::json;
+
+use crate::args::{
+    DEFAULT_REPLACE_AFTER, ListenArgs, MonitoringArgs, Settings, SignerArgs, TraceArgs, parse_duration,
+};
+use crate::failure::{Failure, Kind};
+use crate::output::Output;
+use crate::output::printed_commands::{data_dir_option, join_command, steps_to_add};
+use crate::secret::{JOIN_TOKEN, read_join_token, read_unlock_key};
+use crate::self_restart;
+use crate::settings::{check, variables};
+use crate::signals::{Signals, ignore_hangups};
+
+/// The exit code after a second signal. As after a crash, nothing is flushed.
+const EXIT_IMMEDIATELY: i32 = 130;
+/// How often to check whether a new member has its data.
+const DATA_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Opens the member in the data directory. If there is none, a new member creates a cluster or joins
+/// one. Then runs the member.
+pub async fn start(settings: Settings, output: &mut Output) -> Result<(), Failure> {
+    variables::log_unknown();
+    // Reading files can block. Until signals are watched, they end the process.
+    let client_tls = check::client_tls(&settings)?;
+    let mut signals = Signals::new()?;
+    ignore_hangups()?;
+    let data_dir = &settings.data_dir;
+    let is_new = !raft_kv::holds_member(data_dir);
+    // An existing member remembers its address.
+    if is_new || settings.listen.etcd_addr.is_some() {
+        check::listeners(&settings).map_err(Failure::usage)?;
+    }
+    let mut monitoring = open_monitoring(&settings.monitoring).await?;
+    let mut key_from_input = None;
+    let started = if is_new {
+        if !settings.join.is_empty() {
+            monitoring.set_reason("the member is joining a cluster, or waits for one to join");
+        }
+        signals.until_signal(Node::start(new_member(&settings)?)).await
+    } else {
+        check::member_name(&settings)?;
+        let unlock_key = unlock_key(&settings)?;
+        let is_from_input = settings.unlock_key_file.as_deref() == Some(Path::new("-"));
+        key_from_input = unlock_key.clone().filter(|_| is_from_input);
+        let unlocking = unlocking(data_dir, unlock_key, &monitoring, output)?;
+        let overrides = overrides(&settings)?.unlocking(unlocking);
+        signals.until_signal(Node::open(data_dir, overrides, tuning(&settings))).await
+    };
+    let Some(started) = started else { return Ok(()) };
+    let node = started?;
+    client_tls.keep_current(node.trust());
+    warn_of_ignored_settings(&node, &settings).await;
+    if let Some(keep) = settings.auto_compaction_retention {
+        tokio::spawn(auto_compaction::run(node.local(), keep));
+    }
+    let etcd = etcd_api(&node, &settings);
+    let listener = open_listener(&node, etcd.clone(), &settings)?;
+    monitoring.serve(&node, etcd);
+    let report_ready = |node: &Node| -> Result<(), Failure> {
+        print_addresses(node, output)?;
+        if is_new && settings.join.is_empty() && !output.json() {
+            print_join_command(node, output)?;
+        }
+        notify_systemd(NotifyState::Ready);
+        Ok(())
+    };
+    serve(node, listener, key_from_input.as_ref(), signals, report_ready).await
+}
+
+/// Warns of settings for another kind of member than this one.
+async fn warn_of_ignored_settings(node: &Node, settings: &Settings) {
+    if !settings.spare && Ok(settings.replace_after) != parse_duration(DEFAULT_REPLACE_AFTER) {
+        tracing::warn!("--replace-after has no effect without --spare");
+    }
+    if !(settings.replica || settings.witness || settings.spare) {
+        return;
+    }
+    // A member without data does not know its kind yet.
+    let Ok(placements) = node.client().placements().await else { return };
+    let kind = placements.get(&node.id()).and_then(|placement| placement.kind);
+    // It is normal that a spare has become a voter.
+    if let Some(MemberKind::Spare { replace_after }) = kind
+        && settings.spare
+        && replace_after != settings.replace_after
+    {
+        tracing::warn!(
+            "--replace-after stays {replace_after:?}; to change it, remove this spare from the cluster, and let \
+             it join again with an empty data directory"
+        );
+    }
+    for (option, is_set, wanted) in [
+        ("replica", settings.replica, MemberKind::Replica),
+        ("witness", settings.witness, MemberKind::Witness),
+    ] {
+        if is_set && kind != Some(wanted) {
+            tracing::warn!(
+                "--{option} has no effect on an existing member; remove it from the cluster, and let it join \
+                 again with an empty data directory"
+            );
+        }
+    }
+}
+
+/// Tells systemd whether the member serves requests (`Type=notify`). Does nothing if the process was
+/// started in another way.
+fn notify_systemd(state: NotifyState<'_>) {
+    if let Err(error) = sd_notify::notify(&[state]) {
+        tracing::warn!(%error, "failed to notify systemd");
+    }
+}
+
+/// The configuration of a new member.
+fn new_member(settings: &Settings) -> Result<Config, Failure> {
+    let config = config(&settings.data_dir, &settings.listen, &settings.signer)?
+        .custom_root(check::custom_root(settings)?)
+        .kind(check::kind(settings).map_err(Failure::usage)?)
+        .labels(Labels::from_iter(settings.label.clone()))
+        .tuning(tuning(settings));
+    let token_file = settings.token_file.as_deref();
+    if !settings.join.is_empty() {
+        return Ok(config.join(read_join_token(token_file)?.as_str(), &settings.join));
+    }
+    match JOIN_TOKEN.read(token_file)? {
+        Some(_) => Err(Failure::usage(check::MISSING_JOIN)),
+        None => Ok(config),
+    }
+}
+
+/// The configuration of a new member from the options that `backup restore` has, too.
+pub fn config(data_dir: &Path, listen: &ListenArgs, signer_args: &SignerArgs) -> Result<Config, Failure> {
+    let name = listen.name.clone().unwrap_or_else(default_member_name);
+    Ok(Config::new(data_dir, name, listen.listen_addr())
+        .advertise_addr(listen.advertise_addr.clone())
+        .client_addr(listen.etcd_addr())
+        .advertise_client_addr(listen.advertise_etcd_addr.clone())
+        .external_signer(check::signer(signer_args)?))
+}
+
+fn tuning(settings: &Settings) -> Tuning {
+    let usual = Tuning::default();
+    let leaf_validity = settings.cert_validity.unwrap_or(usual.leaf_validity);
+    usual
+        .leaf_validity(leaf_validity)
+        .snapshot_rate(settings.snapshot_rate)
+        .scrub_bytes_per_second(settings.scrub_rate)
+        .scrub_every(settings.scrub_interval)
+        .max_lag(settings.max_lag)
+}
+
+/// The settings that replace what an existing member remembers.
+fn overrides(settings: &Settings) -> Result<Overrides, Failure> {
+    let listen = &settings.listen;
+    let mut overrides = Overrides::default()
+        .listen_addr(listen.listen_addr)
+        .advertise_addr(listen.advertise_addr.clone())
+        .advertise_client_addr(listen.advertise_etcd_addr.clone())
+        .endpoints(settings.join.clone())
+        .readmission(readmission(settings))
+        .labels(Labels::from_iter(settings.label.clone()))
+        .external_signer(check::signer(&settings.signer)?);
+    overrides.client_addr = listen.etcd_addr.map(|given| given.0);
+    Ok(overrides)
+}
+
+/// The token that an existing member uses if the cluster no longer trusts its certificate.
+fn readmission(settings: &Settings) -> Option<Readmission> {
+    // Standard input is empty after a restart. Before it, the cluster has accepted the certificate.
+    if self_restart::restarts() > 0 {
+        return None;
+    }
+    match JOIN_TOKEN.read(settings.token_file.as_deref()) {
+        Ok(token) => token.map(|token| Readmission::new(token.as_str())),
+        // The file may have been deleted after the member has joined.
+        Err(failure) => {
+            tracing::info!("{failure}; a member needs it only while its certificate is not trusted");
+            None
+        }
+    }
+}
+
+/// The unlock key, if the member may need it.
+fn unlock_key(settings: &Settings) -> Result<Option<UnlockKey>, Failure> {
+    match is_locked(&settings.data_dir) {
+        Ok(false) => Ok(None),
+        _ => read_unlock_key(settings.unlock_key_file.as_deref()),
+    }
+}
+
+/// How the member is unlocked: with the given key, or else by `raft-kv unlock`. In the second case,
+/// a message says that the member waits.
+fn unlocking(
+    data_dir: &Path,
+    key: Option<UnlockKey>,
+    monitoring: &MonitoringListener,
+    output: &mut Output,
+) -> Result<UnlockMode, Failure> {
+    if let Some(key) = key {
+        return Ok(UnlockMode::Key(key));
+    }
+    // Other errors of the data directory are reported when it is opened.
+    if is_locked(data_dir).unwrap_or(false) {
+        monitoring.set_reason("the member is locked and waits for its unlock key");
+        let option = data_dir_option(data_dir);
+        output.print(
+            || json!({ "event": "locked", "data_dir": data_dir.to_string_lossy() }),
+            || format!("locked: waiting for the unlock key; run `raft-kv unlock{option}`"),
+        )?;
+    }
+    Ok(UnlockMode::Wait)
+}
+
+/// Opens the listener for probes and metrics. The member does not serve requests yet.
+async fn open_monitoring(args: &MonitoringArgs) -> Result<MonitoringListener, Failure> {
+    MonitoringListener::open(args.metrics_addr, args.metrics_tls).await.map_err(|error| {
+        let addr = args.metrics_addr.map(|addr| addr.to_string()).unwrap_or_default();
+        let why = format!("--metrics-addr {addr} can't be used: {error}; choose another address");
+        Failure::new(Kind::Rejected, why)
+    })
+}
+
+/// What the listeners share.
+fn etcd_api(node: &Node, settings: &Settings) -> EtcdApi {
+    let TraceArgs { trace_endpoint, trace_ratio } = settings.traces.clone();
+    let etcd = EtcdApi::new(node.local(), node.cluster(), node.id())
+        .with_tracer(trace_endpoint.map(|endpoint| Tracer::start(endpoint, trace_ratio, node)));
+    // As in etcd, 0 means the default, and a short interval is no error.
+    let (interval, shortest) = (settings.watch_progress_notify_interval, WATCH_PROGRESS_INTERVALS.0);
+    if interval.is_zero() {
+        return etcd;
+    }
+    if interval < shortest {
+        tracing::warn!("--watch-progress-notify-interval is too short; using {shortest:?}");
+    }
+    etcd.with_watch_progress_interval(interval)
+}
+
+/// Opens the client listener, unless the etcd API is off.
+fn open_listener(node: &Node, etcd: EtcdApi, settings: &Settings) -> Result<Option<ClientListener>, Failure> {
+    open_files::raise_limit();
+    let workers = SessionSettings::default()
+        .heartbeat(settings.worker_heartbeat)
+        .orphan_after(settings.worker_orphan_after);
+    let Some(socket) = node.client_listener() else {
+        start_leader_tasks(&etcd, workers);
+        return Ok(None);
+    };
+    let opened = ClientListener::open_for(socket, etcd, node.trust(), workers);
+    opened
+        .map(Some)
+        .map_err(|error| Failure::new(Kind::Stopped, format!("failed to open the client listener: {error}")))
+}
+
+/// Waits until the member has its data. One that has just joined gets it from the others.
+async fn wait_for_data(node: &Node) {
+    while node.local().local_header().is_err() {
+        tokio::time::sleep(DATA_CHECK_INTERVAL).await;
+    }
+}
+
+/// Waits until the member stops, or stops it when a signal arrives. Calls `report_ready` when it has its
+/// data.
+async fn serve(
+    node: Node,
+    listener: Option<ClientListener>,
+    key_from_input: Option<&UnlockKey>,
+    mut signals: Signals,
+    report_ready: impl FnOnce(&Node) -> Result<(), Failure>,
+) -> Result<(), Failure> {
+    let stopped = {
+        let mut ended = pin!(async {
+            tokio::select! {
+                error = node.stopped() => Some(error),
+                () = signals.next() => None,
+            }
+        });
+        tokio::select! {
+            stopped = &mut ended => stopped,
+            () = wait_for_data(&node) => {
+                report_ready(&node)?;
+                ended.await
+            }
+        }
+    };
+    if let Some(error) = stopped {
+        if node.is_damaged() {
+            return Err(self_restart::restart(&error.to_string(), key_from_input));
+        }
+        // If the member was removed through itself, the client still receives the response.
+        if let Some(listener) = listener {
+            listener.close().await;
+        }
+        // If the directory can't be emptied, the next process tries it again.
+        if node.leave_lost_cluster().await.unwrap_or(true) {
+            return Err(self_restart::restart(&error.to_string(), key_from_input));
+        }
+        // For this process, every such error means that the member has stopped.
+        return Err(Failure::new(Kind::Stopped, error.to_string()));
+    }
+    notify_systemd(NotifyState::Stopping);
+    tracing::info!("stopping: transferring leadership and flushing; a second signal stops immediately");
+    tokio::select! {
+        ended = stop(listener, node) => ended,
+        () = signals.next() => {
+            tracing::warn!("stopped immediately; the data is safe, the next start replays the log");
+            exit_immediately(EXIT_IMMEDIATELY);
+        }
+    }
+}
+
+/// Exits the process of a member without running exit functions. They would destroy the locks of
+/// RocksDB's threads, which might still run and then abort the process with another exit code.
+/// Acknowledged data is already on disk, and all output is already flushed.
+pub fn exit_immediately(code: i32) -> ! {
+    // The first build of a profile-guided optimization writes its counts in an exit function.
+    if option_env!("PGO_COUNTERS").is_some() {
+        std::process::exit(code);
+    }
+    signal_hook::low_level::exit(code)
+}
+
+/// Closes the client listener after its pending responses, then stops the member.
+async fn stop(listener: Option<ClientListener>, node: Node) -> Result<(), Failure> {
+    if let Some(listener) = listener {
+        listener.close().await;
+    }
+    Ok(node.shutdown().await?)
+}
+
+fn absolute_data_dir(node: &Node) -> String {
+    let data_dir = node.data_dir();
+    let data_dir = std::path::absolute(data_dir).unwrap_or_else(|_| data_dir.to_owned());
+    data_dir.to_string_lossy().into_owned()
+}
+
+/// Prints the addresses at which the member can be reached.
+fn print_addresses(node: &Node, output: &mut Output) -> Result<(), Failure> {
+    let data_dir = absolute_data_dir(node);
+    output.print(
+        || {
+            json!({
+                "event": "serving",
+                "id": node.id().to_string(),
+                "name": node.name(),
+                "addr": node.addr(),
+                "client_url": format!("https://{}", node.addr()),
+                "etcd_url": node.client_url(),
+                "cluster": node.cluster().to_string(),
+                "data_dir": data_dir,
+            })
+        },
+        || {
+            let etcd = match node.client_url() {
+                "" => String::new(),
+                url => format!(", etcd API at {url}"),
+            };
+            format!(
+                "serving: member {} ({}) of cluster {} at {}{etcd}, data in {data_dir}",
+                node.name(),
+                node.id(),
+                node.cluster(),
+                node.addr(),
+            )
+        },
+    )
+}
+
+/// Prints the commands that add further members. The output of a service is logged, so it must not
+/// contain a token.
+fn print_join_command(node: &Node, output: &mut Output) -> Result<(), Failure> {
+    let options = data_dir_option(Path::new(&absolute_data_dir(node)));
+    let command = join_command(None, &[node.addr().to_owned()]);
+    output.write_bytes(steps_to_add("a member", &options, &command).as_bytes())
+}
+
+/// The hostname as the name of a member, or `member` if there is none.
+fn default_member_name() -> String {
+    member_name(&std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default())
+}
+
+/// Replaces the characters of `hostname` that a member's name must not contain.
+fn member_name(hostname: &str) -> String {
+    let fit = |c: char| if c.is_ascii_alphanumeric() || "-_.".contains(c) { c } else { '-' };
+    let name: String = hostname.trim().chars().take(MAX_NAME_BYTES).map(fit).collect();
+    if name.is_empty() { "member".to_owned() } else { name }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn hostname_is_converted_to_a_member_name() {
+        for (hostname, expect) in
+            [("node-1.example\n", "node-1.example"), ("", "member"), ("n\u{e4}me 1", "n-me-1")]
+        {
+            assert_eq!(member_name(hostname), expect);
+        }
+        assert_eq!(member_name(&"h".repeat(1000)).len(), MAX_NAME_BYTES);
+    }
+}

@@ -1,0 +1,161 @@
+//! Finds what would keep a member from starting, although each setting is valid.
+
+use std::fs::File;
+use std::net::SocketAddr;
+use std::path::Path;
+
+use raft_kv::{
+    CustomRoot, ExternalSigner, MemberKind, MemberToken, StartError, is_locked, read_custom_root,
+    stored_config,
+};
+use raft_kv_server::listener::client_tls::ClientTlsFiles;
+
+use crate::args::{Settings, SignerArgs};
+use crate::failure::Failure;
+use crate::secret::{JOIN_TOKEN, missing_join_token};
+
+/// The problem of a new member with a token, but without a list of members.
+pub const MISSING_JOIN: &str = "a token is given, but no member to join: add `--join HOST:PORT,…` to join a \
+    cluster, or start without the token to create one";
+
+/// Checks the files, and what has to fit together.
+pub fn problems(settings: &Settings) -> Vec<String> {
+    let mut problems: Vec<String> = listeners(settings).err().into_iter().collect();
+    if settings.data_dir.exists() && !settings.data_dir.is_dir() {
+        problems.push(format!("data-dir: {} is not a directory", settings.data_dir.display()));
+    }
+    if settings.listen.etcd_addr().is_none() && settings.listen.advertise_etcd_addr.is_some() {
+        problems.push("advertise-etcd-addr is set, but etcd-addr is off".to_owned());
+    }
+    problems.extend(client_tls(settings).err().map(|failure| failure.message));
+    problems.extend(signer(&settings.signer).err().map(|failure| failure.message));
+    if raft_kv::holds_member(&settings.data_dir) {
+        problems.extend(member_name(settings).err().map(|error| error.to_string()));
+        if is_locked(&settings.data_dir).unwrap_or(false) {
+            problems.extend(unreadable("unlock-key-file", settings.unlock_key_file.as_deref()));
+        }
+        return problems;
+    }
+    problems.extend(kind(settings).err());
+    problems.extend(unreadable("token-file", settings.token_file.as_deref()));
+    let has_token = settings.token_file.is_some() || JOIN_TOKEN.is_in_environment();
+    match (has_token, settings.join.is_empty()) {
+        (true, true) => problems.push(MISSING_JOIN.to_owned()),
+        (false, false) => problems.push(missing_join_token().message),
+        (true, false) => problems.extend(unusable_token(settings)),
+        (false, true) => {}
+    }
+    problems.extend(custom_root(settings).err().map(|failure| format!("ca-cert: {failure}")));
+    problems
+}
+
+/// Whether a new member joins as a read replica, a spare or a witness.
+pub fn kind(settings: &Settings) -> Result<Option<MemberKind>, String> {
+    let kind = match (settings.replica, settings.spare, settings.witness) {
+        (false, false, false) => return Ok(None),
+        (true, false, false) => MemberKind::Replica,
+        (false, true, false) => MemberKind::Spare { replace_after: settings.replace_after },
+        (false, false, true) => MemberKind::Witness,
+        _ => return Err("a member is either a replica, a spare or a witness; set only one of them".into()),
+    };
+    if settings.join.is_empty() {
+        return Err("a replica, a spare or a witness can't create a cluster; add `--join HOST:PORT,…`".into());
+    }
+    Ok(Some(kind))
+}
+
+/// Rejects the same address for both listeners for TCP.
+pub fn listeners(settings: &Settings) -> Result<(), String> {
+    match (settings.listen.etcd_addr(), settings.monitoring.metrics_addr) {
+        (Some(etcd), Some(metrics)) if is_same(etcd, metrics) => {
+            Err(format!("metrics-addr and etcd-addr have the same address, {metrics}"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Why the members in the settings can't be joined with the token. A file that can't be read is another
+/// problem.
+fn unusable_token(settings: &Settings) -> Option<String> {
+    let (file, members) = (settings.token_file.as_deref(), &settings.join);
+    // Standard input can only be read once.
+    let token = if file == Some(Path::new("-")) { None } else { JOIN_TOKEN.read(file).ok()? };
+    match token?.parse::<MemberToken>() {
+        Ok(MemberToken::Join(_)) => None,
+        Ok(MemberToken::Cluster(_)) => {
+            let twice = (1..members.len()).find(|at| members[..*at].contains(&members[*at]))?;
+            Some(format!("join: {} is in the list twice", members[twice]))
+        }
+        Err(rejection) => Some(rejection.to_string()),
+    }
+}
+
+/// Rejects the data directory of a member with another name than the given one: one of both is
+/// misspelled.
+pub fn member_name(settings: &Settings) -> Result<(), StartError> {
+    // A file that can't be read is reported, or repaired, when the directory is opened.
+    match (&settings.listen.name, stored_config(&settings.data_dir)) {
+        (Some(name), Ok(stored)) if stored.name != *name => {
+            let why =
+                format!("it holds the member {}, not {name}; correct the name or the directory", stored.name);
+            Err(StartError::DataDir { dir: settings.data_dir.display().to_string(), why })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// The certificates for etcd clients that do not use those of the cluster.
+pub fn client_tls(settings: &Settings) -> Result<ClientTlsFiles, Failure> {
+    let Settings { client_ca, etcd_cert, etcd_key, .. } = settings;
+    ClientTlsFiles::read(client_ca.clone(), etcd_cert.clone(), etcd_key.clone()).map_err(Failure::usage)
+}
+
+/// The custom CA of a new cluster.
+pub fn custom_root(settings: &Settings) -> Result<Option<CustomRoot>, Failure> {
+    match (&settings.ca_cert, &settings.ca_key) {
+        (Some(cert), key) => Ok(Some(read_custom_root(cert, key.as_deref(), None)?)),
+        (None, None) => Ok(None),
+        (None, Some(_)) => Err(Failure::usage("--ca-key requires --ca-cert")),
+    }
+}
+
+fn unreadable(name: &str, file: Option<&Path>) -> Option<String> {
+    // `-` is standard input.
+    let file = file.filter(|file| *file != Path::new("-"))?;
+    let error = File::open(file).err()?;
+    Some(format!("{name}: {}: {error}", file.display()))
+}
+
+/// Whether only one of two listeners can be opened.
+fn is_same(one: SocketAddr, other: SocketAddr) -> bool {
+    let is_any = one.ip().is_unspecified() || other.ip().is_unspecified();
+    one.port() != 0 && one.port() == other.port() && (is_any || one.ip() == other.ip())
+}
+
+/// The external signer, if the options specify one.
+pub fn signer(args: &SignerArgs) -> Result<Option<ExternalSigner>, Failure> {
+    match &args.external_signer {
+        Some(program) => {
+            Ok(Some(ExternalSigner::new([program].into_iter().chain(&args.external_signer_arg))))
+        }
+        None if args.external_signer_arg.is_empty() => Ok(None),
+        None => Err(Failure::usage("--external-signer-arg requires --external-signer")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn listeners_need_different_addresses() {
+        let check = |one: &str, other: &str, expect: bool| {
+            assert_eq!(is_same(one.parse().unwrap(), other.parse().unwrap()), expect, "{one} {other}");
+        };
+        check("127.0.0.1:1", "127.0.0.1:1", true);
+        check("0.0.0.0:1", "127.0.0.1:1", true);
+        check("127.0.0.1:1", "127.0.0.2:1", false);
+        check("127.0.0.1:1", "127.0.0.1:2", false);
+        check("127.0.0.1:0", "127.0.0.1:0", false);
+    }
+}

@@ -1,0 +1,105 @@
+//! Unary ranges that exceed the memory limit of one response. A client must receive a normal
+//! message or an error, and never a wrong result.
+
+use http_body_util::{BodyExt, Full};
+use prost::Message;
+use raft_kv::{Config, Node, PutRequest};
+use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
+use raft_kv_grpc::etcdserverpb::range_request::{SortOrder, SortTarget};
+use raft_kv_grpc::etcdserverpb::{DeleteRangeRequest, RangeRequest};
+use raft_kv_server::api::EtcdApi;
+use raft_kv_server::listener::routes;
+use test_kit::free_addr;
+use tonic::Code;
+use tower::ServiceExt;
+
+const VALUE_BYTES: usize = 900 * 1024;
+const KEYS: usize = 90;
+
+/// A member with more data under `large/` than one response may hold in memory.
+async fn member(folder: &std::path::Path) -> Node {
+    let config = Config::new(folder.join("a"), "a", free_addr().unwrap());
+    let node = Node::create(config).await.unwrap();
+    node.leadership().wait_for(|leadership| leadership.ready).await.unwrap();
+    for at in 0..KEYS {
+        let (key, value) = (key(at).into(), value(at).into());
+        node.client().put_with(PutRequest { key, value, ..PutRequest::default() }).await.unwrap();
+    }
+    node
+}
+
+fn key(at: usize) -> String {
+    format!("large/{at:03}")
+}
+
+fn value(at: usize) -> Vec<u8> {
+    (0..VALUE_BYTES).map(|byte| (byte * (at + 1)) as u8).collect()
+}
+
+fn all() -> RangeRequest {
+    RangeRequest { key: "large/".into(), range_end: "large0".into(), ..RangeRequest::default() }
+}
+
+#[tokio::test]
+async fn large_responses_are_one_message() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = member(folder.path()).await;
+    let routes = routes::grpc(EtcdApi::new(node.local(), node.cluster(), node.id()));
+    let mut client = KvClient::new(routes.prepare().into_axum_router()).max_decoding_message_size(usize::MAX);
+    let mut check = async |request: RangeRequest, keys: usize, more: bool| {
+        let found = client.range(request).await.unwrap().into_inner();
+        assert_eq!((found.kvs.len(), found.more, found.count), (keys, more, KEYS as i64));
+        for (at, kv) in found.kvs.iter().enumerate() {
+            assert!(kv.key == key(at) && kv.value == value(at), "{:?} has its original value", kv.key);
+            assert_eq!((kv.create_revision, kv.version), (at as i64 + 2, 1));
+        }
+        found.header.unwrap()
+    };
+    let header = check(all(), KEYS, false).await;
+    assert_eq!((header.revision, header.member_id), (KEYS as i64 + 1, node.id().0));
+    check(RangeRequest { limit: 80, ..all() }, 80, true).await;
+    check(RangeRequest { serializable: true, ..all() }, KEYS, false).await;
+    // Reads an older revision after one key has changed.
+    let overwrite = PutRequest { key: key(3).into(), value: "x".into(), ..PutRequest::default() };
+    node.client().put_with(overwrite).await.unwrap();
+    let header = check(RangeRequest { revision: KEYS as i64 + 1, ..all() }, KEYS, false).await;
+    assert_eq!(header.revision, KEYS as i64 + 2);
+    let sorted =
+        RangeRequest { sort_order: SortOrder::Descend as i32, sort_target: SortTarget::Mod as i32, ..all() };
+    assert_eq!(client.range(sorted).await.unwrap_err().code(), Code::ResourceExhausted);
+    node.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn compaction_ends_a_response_in_progress() {
+    let folder = tempfile::tempdir().unwrap();
+    let node = member(folder.path()).await;
+    let routes = routes::grpc(EtcdApi::new(node.local(), node.cluster(), node.id()));
+    let message = all().encode_to_vec();
+    let framed = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
+    let request = http::Request::post("/etcdserverpb.KV/Range")
+        .header("content-type", "application/grpc")
+        .header("te", "trailers")
+        .body(Full::new(bytes::Bytes::from(framed)))
+        .unwrap();
+    let router = routes.prepare().into_axum_router();
+    let mut body = router.oneshot(request).await.unwrap().into_body();
+    let first = body.frame().await.unwrap().unwrap().into_data().unwrap();
+    assert!(u32::from_be_bytes(first[1..5].try_into().unwrap()) as usize > KEYS * VALUE_BYTES);
+    let mut client = KvClient::new(
+        routes::grpc(EtcdApi::new(node.local(), node.cluster(), node.id())).prepare().into_axum_router(),
+    );
+    let delete = DeleteRangeRequest { key: "large/".into(), range_end: "large0".into(), prev_kv: false };
+    let revision = client.delete_range(delete).await.unwrap().into_inner().header.unwrap().revision;
+    node.client().compact(revision, true).await.unwrap();
+    let mut sent = 0;
+    let ended = loop {
+        match body.frame().await {
+            Some(Ok(frame)) => sent += frame.into_data().expect("no successful trailers").len(),
+            other => break other,
+        }
+    };
+    assert!(matches!(ended, Some(Err(_))), "expected an error at the end, received {ended:?}");
+    assert!(sent < KEYS * VALUE_BYTES);
+    node.shutdown().await.unwrap();
+}

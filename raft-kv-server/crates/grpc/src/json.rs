@@ -1,0 +1,183 @@
+//! Decodes and encodes the JSON form of etcd's messages. The input is untrusted: it must never
+//! cause a panic, nor let a few bytes allocate a lot of memory. The caller sets both limits.
+
+use bytes::{Buf, Bytes, BytesMut};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+
+/// Limits for one request.
+#[derive(Clone, Copy, Debug)]
+pub struct Bounds {
+    /// Maximum size in bytes.
+    pub bytes: usize,
+    /// Maximum number of values: objects, lists and their elements.
+    pub values: usize,
+}
+
+/// Why the input was rejected.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum JsonError {
+    /// The input exceeds a limit.
+    TooLarge,
+    /// The input is not JSON or does not match the message. The text says what is wrong and where.
+    Invalid(String),
+}
+
+/// Decodes the message at the beginning of `bytes`. As in etcd's gateway, everything after the
+/// message is ignored, and an empty input is an empty message. Fields that are `null` count as
+/// missing.
+///
+/// # Errors
+/// [`JsonError`] if the input is invalid or too large.
+pub fn decode<T: DeserializeOwned + Default>(bytes: &[u8], bounds: Bounds) -> Result<T, JsonError> {
+    let values = bytes.iter().filter(|byte| matches!(byte, b'{' | b'[' | b',')).count();
+    if bytes.len() > bounds.bytes || values > bounds.values {
+        return Err(JsonError::TooLarge);
+    }
+    let wrong = |error: serde_json::Error| JsonError::Invalid(error.to_string());
+    let error = match first::<T>(bytes) {
+        Ok(message) => return Ok(message.unwrap_or_default()),
+        Err(error) => error,
+    };
+    // `null` is rare. The input is parsed to a tree only if it cannot be decoded without one.
+    if !bytes.windows(4).any(|four| four == b"null") {
+        return Err(wrong(error));
+    }
+    let mut value = first::<Value>(bytes).map_err(wrong)?.unwrap_or_default();
+    forget_nulls(&mut value);
+    match value {
+        Value::Null => Ok(T::default()),
+        value => serde_json::from_value(value).map_err(wrong),
+    }
+}
+
+fn first<T: DeserializeOwned>(bytes: &[u8]) -> Result<Option<T>, serde_json::Error> {
+    serde_json::Deserializer::from_slice(bytes).into_iter().next().transpose()
+}
+
+/// The recursion is as deep as `serde_json` parses, which is limited.
+fn forget_nulls(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|_, field| !field.is_null());
+            fields.values_mut().for_each(forget_nulls);
+        }
+        Value::Array(items) => items.iter_mut().for_each(forget_nulls),
+        _ => {}
+    }
+}
+
+/// Encodes a message as JSON.
+///
+/// # Errors
+/// An error if an enum field has a number without a name.
+pub fn encode<T: Serialize>(message: &T) -> Result<Bytes, serde_json::Error> {
+    serde_json::to_vec(message).map(Bytes::from)
+}
+
+/// Splits a stream of bytes into consecutive JSON objects. It holds no more than one object and the
+/// part of the stream in which the object ends.
+#[derive(Debug)]
+pub struct Splitter {
+    waiting: BytesMut,
+    /// The number of bytes of `waiting` that were scanned.
+    seen: usize,
+    depth: usize,
+    quoted: bool,
+    escaped: bool,
+    bounds: Bounds,
+}
+
+impl Splitter {
+    /// Creates a splitter at the beginning of a stream.
+    pub fn new(bounds: Bounds) -> Self {
+        let waiting = BytesMut::new();
+        Self { waiting, seen: 0, depth: 0, quoted: false, escaped: false, bounds }
+    }
+
+    /// Adds the next part of the stream.
+    pub fn push(&mut self, piece: &[u8]) {
+        self.waiting.extend_from_slice(piece);
+    }
+
+    /// The next complete object.
+    ///
+    /// # Errors
+    /// [`JsonError`] if the stream contains anything but an object, or an object that is too large.
+    /// The stream cannot be used after that.
+    pub fn next_object(&mut self) -> Result<Option<Bytes>, JsonError> {
+        if self.depth == 0 {
+            let blank = self.waiting.iter().take_while(|byte| byte.is_ascii_whitespace()).count();
+            self.waiting.advance(blank);
+            match self.waiting.first() {
+                None => return Ok(None),
+                Some(b'{') => {}
+                Some(other) => {
+                    let what = char::from(*other).escape_default();
+                    return Err(JsonError::Invalid(format!(
+                        "invalid character '{what}' looking for beginning of value"
+                    )));
+                }
+            }
+        }
+        while let Some(byte) = self.waiting.get(self.seen) {
+            self.seen += 1;
+            if self.closed_by(*byte) {
+                let object = self.waiting.split_to(self.seen).freeze();
+                self.seen = 0;
+                // Release the buffer of a long object, which no longer counts toward any limit.
+                if object.len() >= self.waiting.len() {
+                    self.waiting = BytesMut::from(&self.waiting[..]);
+                }
+                return if object.len() > self.bounds.bytes {
+                    Err(JsonError::TooLarge)
+                } else {
+                    Ok(Some(object))
+                };
+            }
+        }
+        if self.waiting.len() > self.bounds.bytes { Err(JsonError::TooLarge) } else { Ok(None) }
+    }
+
+    /// Number of bytes that belong to no complete object yet.
+    pub fn waiting(&self) -> usize {
+        self.waiting.len()
+    }
+
+    /// Whether the stream is at the boundary between two objects.
+    pub fn is_between(&self) -> bool {
+        self.depth == 0 && self.waiting.is_empty()
+    }
+
+    /// Whether `byte` ends the object. Mismatched kinds of brackets are detected later by the
+    /// parser.
+    fn closed_by(&mut self, byte: u8) -> bool {
+        match byte {
+            _ if self.escaped => self.escaped = false,
+            b'\\' if self.quoted => self.escaped = true,
+            b'"' => self.quoted = !self.quoted,
+            _ if self.quoted => {}
+            b'{' | b'[' => self.depth += 1,
+            b'}' | b']' => {
+                self.depth -= 1;
+                return self.depth == 0;
+            }
+            _ => {}
+        }
+        false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stream_does_not_keep_the_buffer_of_a_long_object() {
+        let mut splitter = Splitter::new(Bounds { bytes: 1 << 20, values: 10 });
+        splitter.push(format!("{{{}}}{{", " ".repeat(100_000)).as_bytes());
+        drop(splitter.next_object().unwrap().unwrap());
+        assert!(!splitter.waiting.try_reclaim(50_000));
+    }
+}

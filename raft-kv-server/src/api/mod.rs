@@ -1,0 +1,236 @@
+//! What all services share: the member and its caller, time limits, memory budgets, and the gRPC
+//! status of each error.
+
+pub mod deadline;
+pub mod request_memory;
+pub mod response_budget;
+pub mod status;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use http::HeaderMap;
+use raft_kv::limits::{MAX_PENDING_RESPONSE_BYTES, WATCH_PROGRESS_INTERVALS};
+use raft_kv::tls::ClientCertificate;
+use raft_kv::{Caller, ClusterId, Leadership, LocalMember, NodeId, RaftRole};
+use tokio::sync::watch::Receiver;
+use tonic::{Request, Status};
+
+use self::response_budget::ResponseBudget;
+use crate::telemetry::metrics::Metrics;
+use crate::telemetry::traces::Tracer;
+
+/// The metadata with the reason for a change.
+const REASON: http::HeaderName = http::HeaderName::from_static("raft-kv-reason");
+/// Default interval of progress notifications for idle watchers that request them.
+const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
+
+/// What all services share: the member's client, its IDs, the budget for responses, metrics, and
+/// settings.
+#[derive(Clone, Debug)]
+pub struct EtcdApi {
+    client: LocalMember,
+    cluster: ClusterId,
+    member: NodeId,
+    pub(crate) leadership: Receiver<Leadership>,
+    budget: ResponseBudget,
+    pub(crate) watch_progress_interval: Duration,
+    tracer: Option<Tracer>,
+    metrics: Arc<Metrics>,
+}
+
+/// The identity of the sender of a request. The listener adds the [`ClientCertificate`] of the
+/// connection to the extensions of each request. After its node is removed, its requests change
+/// nothing.
+#[derive(Clone, Debug, Default)]
+pub struct CallerIdentity {
+    token: Option<String>,
+    pub(crate) certificate: Option<ClientCertificate>,
+}
+
+impl CallerIdentity {
+    /// Reads the identity from `request`.
+    pub fn of<T>(request: &Request<T>) -> Self {
+        let sender = Sender::of(request);
+        Self { token: sender.token().map(str::to_owned), certificate: sender.certificate.cloned() }
+    }
+
+    /// The same sender, identified only by its certificate.
+    pub(crate) fn without_token(self) -> Self {
+        Self { token: None, ..self }
+    }
+}
+
+/// The sender of a request, as the request itself shows it: by its headers, and by the certificate of
+/// its connection.
+#[derive(Clone, Copy, Debug)]
+pub struct Sender<'a> {
+    /// The metadata of the request.
+    pub headers: &'a HeaderMap,
+    /// See [`CallerIdentity`].
+    pub certificate: Option<&'a ClientCertificate>,
+}
+
+impl<'a> Sender<'a> {
+    /// The sender of `request`.
+    pub fn of<T>(request: &'a Request<T>) -> Self {
+        Self { headers: request.metadata().as_ref(), certificate: request.extensions().get() }
+    }
+
+    fn token(self) -> Option<&'a str> {
+        let text = |name: &str| self.headers.get(name)?.to_str().ok().filter(|text| !text.is_empty());
+        text("token").or_else(|| text("authorization"))
+    }
+}
+
+impl EtcdApi {
+    /// The context for the services of the member that `client` belongs to.
+    pub fn new(client: LocalMember, cluster: ClusterId, member: NodeId) -> Self {
+        let leadership = client.leadership();
+        let budget = ResponseBudget::shared(MAX_PENDING_RESPONSE_BYTES, MAX_PENDING_RESPONSE_BYTES / 2);
+        let watch_progress_interval = WATCH_PROGRESS_INTERVAL;
+        let (metrics, tracer) = (Arc::new(Metrics::new()), None);
+        Self { client, cluster, member, leadership, budget, watch_progress_interval, tracer, metrics }
+    }
+
+    /// Replaces the budget for responses that are being sent.
+    #[must_use]
+    pub fn with_budget(mut self, budget: ResponseBudget) -> Self {
+        self.budget = budget;
+        self
+    }
+
+    /// The budget for responses that are being sent. All services and all clones of this context
+    /// share it.
+    pub fn budget(&self) -> &ResponseBudget {
+        &self.budget
+    }
+
+    /// The share of the budget that the caller of `client` has.
+    pub fn budget_for(&self, client: &LocalMember) -> ResponseBudget {
+        self.budget.for_caller(client.node())
+    }
+
+    /// Sets the interval of progress notifications to idle watches, within
+    /// [`WATCH_PROGRESS_INTERVALS`]. The actual interval is up to a tenth longer.
+    #[must_use]
+    pub fn with_watch_progress_interval(mut self, interval: Duration) -> Self {
+        let (shortest, longest) = WATCH_PROGRESS_INTERVALS;
+        self.watch_progress_interval = interval.clamp(shortest, longest);
+        self
+    }
+
+    /// Lets the listener trace requests.
+    #[must_use]
+    pub fn with_tracer(self, tracer: Option<Tracer>) -> Self {
+        Self { tracer, ..self }
+    }
+
+    /// Selects the requests that are traced; `None` if traces are off.
+    pub fn tracer(&self) -> Option<&Tracer> {
+        self.tracer.as_ref()
+    }
+
+    /// The metrics of the listener, and of the requests of its clients.
+    pub fn metrics(&self) -> &Arc<Metrics> {
+        &self.metrics
+    }
+
+    /// Replaces the member's view of the leadership, for tests.
+    #[cfg(test)]
+    pub(crate) fn with_leadership(self, leadership: Receiver<Leadership>) -> Self {
+        Self { leadership, ..self }
+    }
+
+    /// The ID of the cluster.
+    pub fn cluster(&self) -> ClusterId {
+        self.cluster
+    }
+
+    /// The ID of this member.
+    pub fn member(&self) -> NodeId {
+        self.member
+    }
+
+    /// The client with the member's own permissions, for work that no caller requested.
+    pub fn own_client(&self) -> &LocalMember {
+        &self.client
+    }
+
+    /// The client that acts for the sender of `request`. The sender is identified by the token in
+    /// the metadata (`token`, or `authorization` from the JSON gateway), or else by its
+    /// certificate.
+    ///
+    /// # Errors
+    /// `Unauthenticated` for an invalid token. `Unavailable` if the caller requires a leader
+    /// (`hasleader`) and there is none.
+    #[allow(clippy::result_large_err)]
+    pub fn client_of<T>(&self, request: &Request<T>) -> Result<LocalMember, Status> {
+        self.client_of_sender(Sender::of(request))
+    }
+
+    /// Like [`client_of`](Self::client_of), for a request that tonic has not read.
+    ///
+    /// # Errors
+    /// As [`client_of`](Self::client_of).
+    #[allow(clippy::result_large_err)]
+    pub fn client_of_sender(&self, sender: Sender<'_>) -> Result<LocalMember, Status> {
+        let wants_leader = sender.headers.get("hasleader").is_some_and(|value| value == "true");
+        if wants_leader && !self.has_leader() {
+            return Err(Status::unavailable(status::text::NO_LEADER));
+        }
+        let client = self.client_with(sender.token(), sender.certificate)?;
+        Ok(match sender.headers.get(REASON) {
+            Some(reason) => client.with_reason(String::from_utf8_lossy(reason.as_bytes())),
+            None => client,
+        })
+    }
+
+    /// The client that acts for `identity`, with the current users and roles.
+    ///
+    /// # Errors
+    /// `Unauthenticated` for an invalid token.
+    #[allow(clippy::result_large_err)]
+    pub fn client_for(&self, identity: &CallerIdentity) -> Result<LocalMember, Status> {
+        self.client_with(identity.token.as_deref(), identity.certificate.as_ref())
+    }
+
+    #[allow(clippy::result_large_err)]
+    fn client_with(
+        &self,
+        token: Option<&str>,
+        certificate: Option<&ClientCertificate>,
+    ) -> Result<LocalMember, Status> {
+        let caller = self.client.caller(token, certificate).map_err(status::status)?;
+        Ok(self.client_as(caller, certificate))
+    }
+
+    /// The client with the permissions of `caller`, for requests received with `certificate`.
+    pub(crate) fn client_as(&self, caller: Caller, certificate: Option<&ClientCertificate>) -> LocalMember {
+        let client = self.client.clone().acting_as(caller);
+        match certificate {
+            Some(certificate) => client.with_certificate(certificate),
+            None => client,
+        }
+    }
+
+    /// Whether this member knows a leader.
+    pub fn has_leader(&self) -> bool {
+        self.leadership.borrow().leader.is_some()
+    }
+
+    /// Whether this member is still catching up to become a voter.
+    pub fn is_learner(&self) -> bool {
+        let role = self.leadership.borrow().role;
+        role == RaftRole::Learner && !self.client.is_standby()
+    }
+
+    /// Rejects requests that a learner does not serve: all except serializable reads.
+    #[allow(clippy::result_large_err)]
+    pub fn check_learner(&self, serializable: bool) -> Result<(), Status> {
+        if !serializable && self.is_learner() {
+            return Err(Status::failed_precondition(status::text::LEARNER));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,785 @@
+//! The client listener: TCP connections with TLS 1.3, each of which can carry gRPC, JSON and plain
+//! HTTP.
+//!
+//! Clients must present a certificate before any HTTP is read. When thousands of them connect at
+//! once, their handshakes are served in order of arrival, and one that has started is completed.
+//! The number of connections is limited, for each address and in total, so that the store always
+//! has enough file descriptors. When a client's certificate is no longer trusted, its open
+//! connections are closed too. Permissions on keys are checked elsewhere.
+
+mod client_limits;
+pub mod client_tls;
+mod connection_task;
+pub mod monitoring;
+pub mod open_files;
+pub mod routes;
+
+use std::convert::Infallible;
+use std::future::ready;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant, SystemTime};
+
+use futures_util::FutureExt;
+use futures_util::future::Either;
+use http::{HeaderValue, Request, Response, StatusCode, Version, header};
+use hyper::body::Incoming;
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use parking_lot::Mutex;
+use raft_kv::orchestration::session::SessionSettings;
+use raft_kv::serving::{BudgetShare, FairBudget, KnownSources, LogLimit};
+use raft_kv::tls::{HandshakeError, HttpsPeer, REPLACED, UNKNOWN_ROOT};
+use raft_kv::{Leadership, LiveTrust, Node, NodeId, Role, limits};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Notify, watch};
+use tokio::task::{AbortHandle, JoinHandle};
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::server::TlsStream;
+use tonic::Status;
+use tonic::service::Routes;
+use tower::ServiceExt;
+
+use self::client_limits::{ConnectionSlot, ConnectionSlots, HandshakeQueue, TOO_MANY};
+use self::connection_task::{ConnectionTask, RequestStarter};
+use crate::api::EtcdApi;
+use crate::api::deadline::Deadlines;
+use crate::api::request_memory::{RequestMemory, until_sent};
+use crate::api::response_budget::Http1Connection;
+use crate::etcd::key_calls::{KeyCall, KeyCalls};
+use crate::gateway;
+use crate::monitoring as pages;
+use crate::orchestrator::node_status_reconciler;
+use crate::orchestrator::worker::{WorkerService, permission_denied};
+use crate::telemetry::metrics::{Metrics, Rpc};
+use crate::telemetry::traces::Tracer;
+use crate::write_coalescing::{CoalescingStream, InFlight};
+
+/// How long responses in progress may take after the listener closes, or after the root of the
+/// client's certificate was revoked.
+const DRAIN: Duration = Duration::from_millis(500);
+/// Interval at which the certificate of an open connection is checked again, even without a change
+/// of trust: the system clock can jump.
+const RECHECK: Duration = Duration::from_secs(3600);
+/// How often to check whether all connections have ended while the listener closes.
+const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(5);
+/// Pause after a failed `accept`, which is most likely caused by a lack of file descriptors.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+/// Interval of HTTP/2 keep-alive pings on a quiet connection.
+const KEEP_ALIVE: Duration = Duration::from_secs(60);
+/// Maximum unread data of one stream, in bytes.
+const STREAM_WINDOW: u32 = 1024 * 1024;
+/// Maximum unread data of one connection, in bytes. It is lower if all connections together have
+/// too much.
+const CONNECTION_WINDOW: u32 = 2 * 1024 * 1024;
+/// Maximum unsent data of one stream, in bytes.
+const SEND_BUFFER: usize = 128 * 1024;
+
+/// The running client listener. Dropping it without [`close`](Self::close) closes every connection
+/// immediately.
+#[derive(Debug)]
+pub struct ClientListener {
+    addr: SocketAddr,
+    stage: watch::Sender<ListenerState>,
+    connections: ConnectionSlots,
+    listening: JoinHandle<()>,
+    background_tasks: BackgroundTasks,
+}
+
+/// Background tasks that run as long as the listener is open.
+#[derive(Debug)]
+struct BackgroundTasks(Vec<AbortHandle>);
+
+impl Drop for BackgroundTasks {
+    fn drop(&mut self) {
+        self.0.iter().for_each(AbortHandle::abort);
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum ListenerState {
+    Open,
+    Draining,
+    Closed,
+}
+
+impl ClientListener {
+    /// Serves the clients of `node` on `listener`. Call it within a tokio runtime.
+    ///
+    /// # Errors
+    /// The system's error if the socket cannot be used.
+    pub fn open(listener: std::net::TcpListener, node: &Node) -> io::Result<Self> {
+        Self::open_with(listener, node, SessionSettings::default())
+    }
+
+    /// Like [`open`](Self::open), with other settings for worker sessions.
+    ///
+    /// # Errors
+    /// As [`open`](Self::open).
+    pub fn open_with(
+        listener: std::net::TcpListener,
+        node: &Node,
+        workers: SessionSettings,
+    ) -> io::Result<Self> {
+        let etcd = EtcdApi::new(node.local(), node.cluster(), node.id());
+        Self::open_for(listener, etcd, node.trust(), workers)
+    }
+
+    /// Like [`open_with`](Self::open_with), for clients that `trust` admits.
+    ///
+    /// # Errors
+    /// As [`open`](Self::open).
+    pub fn open_for(
+        listener: std::net::TcpListener,
+        etcd: EtcdApi,
+        trust: LiveTrust,
+        workers: SessionSettings,
+    ) -> io::Result<Self> {
+        listener.set_nonblocking(true)?;
+        // The standard library lets only 128 clients wait. The others would try again a second
+        // later, or more.
+        rustix::net::listen(&listener, limits::MAX_UNACCEPTED_CLIENTS)?;
+        let listener = TcpListener::from_std(listener)?;
+        let addr = listener.local_addr()?;
+        let json_api = routes::json(&etcd);
+        let (stage, _) = watch::channel(ListenerState::Open);
+        let max_connections = open_files::max_client_connections(open_files::raise_limit());
+        let connections = ConnectionSlots::new(max_connections);
+        let mut background_tasks = vec![start_leader_tasks(&etcd, workers.clone())];
+        let worker = WorkerService::new(etcd.own_client().client(), workers);
+        background_tasks.push(tokio::spawn(worker.clone().run()).abort_handle());
+        let recent = pages::RecentMetrics::default();
+        background_tasks.push(tokio::spawn(recent.clone().collect(etcd.clone())).abort_handle());
+        let grpc = routes::grpc(etcd.clone()).prepare().into_axum_router();
+        let shared = Arc::new(ListenerContext {
+            workers: Routes::new(Deadlines::new(worker.server())).prepare().into_axum_router(),
+            acceptor: TlsAcceptor::from(trust.https_config(&[b"h2", b"http/1.1"])),
+            trust,
+            keys: Arc::new(KeyCalls::new(etcd.clone(), grpc.clone())),
+            grpc,
+            tracer: etcd.tracer().cloned(),
+            metrics: etcd.metrics().clone(),
+            pages: pages::router(etcd, recent, json_api),
+            stage: stage.subscribe(),
+            connections: connections.clone(),
+            worker_connections: FairBudget::new(max_connections / 2, 0),
+            requests: FairBudget::new(limits::MAX_OPEN_REQUEST_BYTES, limits::MAX_OPEN_REQUEST_BYTES / 8),
+            worker_requests: FairBudget::new(limits::MAX_WORKER_REQUEST_BYTES, 0),
+            windows: FairBudget::new(limits::MAX_UNREAD_BYTES, 0),
+            known: KnownSources::default(),
+            handshakes: HandshakeQueue::new(max_connections),
+            exhausted: Notify::new(),
+            notified: Mutex::new(None),
+        });
+        let listening = tokio::spawn(accept(shared, listener));
+        Ok(Self { addr, stage, connections, listening, background_tasks: BackgroundTasks(background_tasks) })
+    }
+
+    /// The address of the listener.
+    pub fn addr(&self) -> SocketAddr {
+        self.addr
+    }
+
+    /// Stops accepting connections, asks connected clients to reconnect elsewhere, gives responses
+    /// in progress a moment to finish, and then closes all connections.
+    pub async fn close(self) {
+        self.listening.abort();
+        self.background_tasks.0.iter().for_each(AbortHandle::abort);
+        self.stage.send_replace(ListenerState::Draining);
+        let drained = async {
+            while self.connections.used() > 0 {
+                tokio::time::sleep(DRAIN_CHECK_INTERVAL).await;
+            }
+        };
+        let _ = tokio::time::timeout(DRAIN, drained).await;
+        self.stage.send_replace(ListenerState::Closed);
+    }
+}
+
+impl Drop for ClientListener {
+    fn drop(&mut self) {
+        self.listening.abort();
+        self.stage.send_replace(ListenerState::Closed);
+    }
+}
+
+struct ListenerContext {
+    trust: LiveTrust,
+    acceptor: TlsAcceptor,
+    /// Serves the frequent calls, and `grpc` all others.
+    keys: Arc<KeyCalls>,
+    grpc: axum::Router,
+    workers: axum::Router,
+    pages: axum::Router,
+    metrics: Arc<Metrics>,
+    tracer: Option<Tracer>,
+    stage: watch::Receiver<ListenerState>,
+    connections: ConnectionSlots,
+    /// The part of them that workers can use.
+    worker_connections: Arc<FairBudget<NodeId>>,
+    /// The memory for requests in progress, except those of workers.
+    requests: Arc<FairBudget<NodeId>>,
+    worker_requests: Arc<FairBudget<NodeId>>,
+    /// The data that clients may send before it is read.
+    windows: Arc<FairBudget<NodeId>>,
+    known: KnownSources,
+    handshakes: HandshakeQueue,
+    /// Notifies connections that a client was refused because there are too many.
+    exhausted: Notify,
+    /// When they were last notified.
+    notified: Mutex<Option<Instant>>,
+}
+
+/// What a connection has taken of the limits on their number: its place, and its part of the
+/// connections for workers if it belongs to one.
+type ClientSlots = (ConnectionSlot, Option<BudgetShare<NodeId>>);
+
+impl ListenerContext {
+    /// Completes when connections run out and one that exists since `begun` must be closed, if it
+    /// is unused.
+    async fn needs_connection(&self, begun: Instant) {
+        loop {
+            self.exhausted.notified().await;
+            if begun.elapsed() >= limits::UNUSED_CLIENT_TIMEOUT {
+                return;
+            }
+        }
+    }
+
+    /// Lets unused connections close, because a client was refused.
+    fn close_unused(&self) {
+        let mut notified = self.notified.lock();
+        // Not for each client, because this wakes the tasks of all connections.
+        if notified.is_none_or(|at| at.elapsed() >= limits::UNUSED_CLIENT_TIMEOUT) {
+            *notified = Some(Instant::now());
+            self.exhausted.notify_waiters();
+        }
+    }
+
+    /// Exchanges the place of a completed handshake for that of the connection.
+    fn admit(
+        &self,
+        handshake: ConnectionSlot,
+        from: IpAddr,
+        peer: &HttpsPeer,
+    ) -> Result<ClientSlots, HandshakeError> {
+        let refused = |why: &str| HandshakeError { reason: TOO_MANY, why: why.to_owned() };
+        let peer = peer.identity();
+        let Some(slot) = self.connections.admit(handshake, from, peer.role) else {
+            self.close_unused();
+            return Err(refused("there are too many connections, or too many from this address"));
+        };
+        if peer.role != Role::Worker {
+            return Ok((slot, None));
+        }
+        let of_worker = self.worker_connections.try_take(peer.node, 1, false);
+        let of_worker = of_worker
+            .ok_or_else(|| refused("there are too many connections of workers, or too many of this one"))?;
+        Ok((slot, Some(of_worker)))
+    }
+}
+
+/// Starts what a member does besides serving clients, which a [`ClientListener`] includes: it counts
+/// its leaders, and does the leader's work while it leads. Both end with the member. The returned
+/// handle ends the second one earlier. Call this within a tokio runtime.
+pub fn start_leader_tasks(etcd: &EtcdApi, workers: SessionSettings) -> AbortHandle {
+    tokio::spawn(count_leaders(etcd.metrics().clone(), etcd.own_client().leadership()));
+    tokio::spawn(node_status_reconciler::run_while_leader(etcd.own_client().clone(), workers)).abort_handle()
+}
+
+/// Counts the leaders until the member stops. One that is elected again counts again.
+async fn count_leaders(metrics: Arc<Metrics>, mut leadership: watch::Receiver<Leadership>) {
+    let mut last = None;
+    loop {
+        let current = *leadership.borrow_and_update();
+        let leader = current.leader.map(|leader| (leader, current.term));
+        if leader.is_some() && leader != last {
+            metrics.leader_seen();
+            last = leader;
+        }
+        if leadership.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+/// The HTTP server of the client listener, with its limits. `executor` runs the requests of HTTP/2.
+pub fn http_builder<E>(executor: E) -> auto::Builder<E> {
+    let mut http = auto::Builder::new(executor);
+    http.http1()
+        .timer(TokioTimer::new())
+        .header_read_timeout(limits::CLIENT_HEADER_TIMEOUT)
+        .max_buf_size(limits::MAX_CLIENT_HEADER_BYTES as usize)
+        // Otherwise each connection would copy its responses into a buffer that never shrinks.
+        .writev(true)
+        .keep_alive(true);
+    http.http2()
+        .timer(TokioTimer::new())
+        .max_concurrent_streams(limits::MAX_CLIENT_STREAMS)
+        // Requests that the client cancelled before they were read. By default, more than 20 at once close the
+        // connection, and with it all its other requests.
+        .max_pending_accept_reset_streams(limits::MAX_CLIENT_STREAMS as usize)
+        .max_header_list_size(limits::MAX_CLIENT_HEADER_BYTES)
+        .initial_stream_window_size(STREAM_WINDOW)
+        .initial_connection_window_size(CONNECTION_WINDOW)
+        .adaptive_window(false)
+        .max_send_buf_size(SEND_BUFFER)
+        .keep_alive_interval(KEEP_ALIVE)
+        .keep_alive_timeout(limits::CLIENT_HEADER_TIMEOUT);
+    http
+}
+
+/// Accepts connections until it is aborted.
+async fn accept(shared: Arc<ListenerContext>, listener: TcpListener) {
+    static FAILED: LogLimit = LogLimit::new();
+    static REFUSED: LogLimit = LogLimit::new();
+    loop {
+        let (stream, from) = match listener.accept().await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                if let Some(omitted) = FAILED.admit() {
+                    tracing::warn!(%error, omitted, "failed to accept a connection on the etcd API port");
+                }
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+                continue;
+            }
+        };
+        let to = stream.local_addr().ok().map(|to| to.ip());
+        let is_known = shared.known.contains(from.ip(), to);
+        if let Some(slot) = shared.connections.accept(from.ip(), is_known) {
+            tokio::spawn(accept_tls(shared.clone(), stream, from, is_known, slot));
+            continue;
+        }
+        shared.metrics.handshake_rejected(TOO_MANY);
+        if let Some(omitted) = REFUSED.admit() {
+            let open = shared.connections.used();
+            tracing::warn!(
+                %from,
+                open,
+                omitted,
+                "refused a client: there are too many connections, or too many from its address; close idle \
+                 ones, or raise the limit on open files"
+            );
+        }
+        shared.close_unused();
+    }
+}
+
+/// Performs one TLS handshake, and starts a task for the connection if it succeeds.
+async fn accept_tls(
+    shared: Arc<ListenerContext>,
+    stream: TcpStream,
+    from: SocketAddr,
+    is_known: bool,
+    slot: ConnectionSlot,
+) {
+    static REJECTED: LogLimit = LogLimit::new();
+    // A failure only costs latency.
+    let _ = stream.set_nodelay(true);
+    // Subscribe before the handshake, so that no change of trust during the handshake is missed.
+    let changed = shared.trust.changed();
+    let result = match handshake(&shared, stream, from.ip(), is_known).await {
+        Ok(stream) => match shared.trust.https_peer(stream.get_ref().1) {
+            // The certificate chain is valid. The node must also be admitted before anything is
+            // served.
+            Ok(peer) => shared.trust.https_admitted(&peer).await.map(|()| (stream, peer)),
+            Err(fault) => Err(fault),
+        },
+        Err(fault) => Err(fault),
+    };
+    let result = result.and_then(|(stream, peer)| Ok((stream, shared.admit(slot, from.ip(), &peer)?, peer)));
+    match result {
+        Ok((stream, slots, peer)) => {
+            shared.known.insert(from.ip());
+            tokio::spawn(serve(shared, stream, from, peer, changed, slots));
+        }
+        Err(fault) => {
+            shared.metrics.handshake_rejected(fault.reason);
+            if let Some(omitted) = REJECTED.admit() {
+                let reason = fault.reason;
+                tracing::warn!(%from, reason, why = %fault, omitted, "rejected a client's TLS handshake");
+            }
+        }
+    }
+}
+
+/// Performs a TLS handshake when it is its turn.
+async fn handshake(
+    shared: &ListenerContext,
+    stream: TcpStream,
+    from: IpAddr,
+    is_known: bool,
+) -> Result<TlsStream<TcpStream>, HandshakeError> {
+    let failed = |error: io::Error| HandshakeError::from_io_error(&error);
+    let begun = tokio::select! {
+        begun = shared.handshakes.first_data(stream.readable()) => begun,
+        () = shared.needs_connection(Instant::now()) => {
+            let why = "the client sent nothing, and there are too many connections".to_owned();
+            return Err(HandshakeError { reason: TOO_MANY, why });
+        }
+    };
+    begun?.map_err(failed)?;
+    shared.handshakes.run(from, is_known, shared.acceptor.accept(stream)).await?.map_err(failed)
+}
+
+/// Serves one connection until it ends. `changed` was subscribed before the handshake.
+async fn serve(
+    shared: Arc<ListenerContext>,
+    stream: TlsStream<TcpStream>,
+    from: SocketAddr,
+    peer: HttpsPeer,
+    changed: watch::Receiver<u64>,
+    _slots: ClientSlots,
+) {
+    let _counted = shared.metrics.connected();
+    let caller = peer.identity();
+    let certificate = peer.certificate().clone().received_from(from);
+    let role = caller.role;
+    let started = RequestStarter::default();
+    let mut task = ConnectionTask::new(started.clone());
+    let (http, _window) = http_with_window(&shared, caller.node, role, started.clone());
+    let requests = match role {
+        Role::Worker => shared.worker_requests.clone(),
+        Role::Manager | Role::Client => shared.requests.clone(),
+    };
+    let (grpc, pages, metrics) = (shared.grpc.clone(), shared.pages.clone(), shared.metrics.clone());
+    let (keys, workers, tracer) = (shared.keys.clone(), shared.workers.clone(), shared.tracer.clone());
+    let in_flight = InFlight::default();
+    let stream = CoalescingStream::new(stream, in_flight.clone());
+    let http1 = Arc::new(Http1Connection::new(stream.last_write()));
+    let used = Arc::new(AtomicBool::new(false));
+    let mut watch = ConnectionWatch {
+        shared: &shared,
+        peer: &peer,
+        changed,
+        stage: shared.stage.clone(),
+        http1: http1.clone(),
+        connected: Instant::now(),
+        used: used.clone(),
+        close_at: None,
+    };
+    let respond = move |mut request: Request<Incoming>| {
+        used.store(true, Ordering::Relaxed);
+        let is_grpc = is_grpc(request.headers().get(header::CONTENT_TYPE));
+        let target = request_target(role, is_grpc, request.uri().path());
+        let counted = is_grpc && target != RequestTarget::Rejected;
+        let rpc = if counted { metrics.rpcs.begin(request.uri().path()) } else { None };
+        let trace = tracer.as_ref().and_then(|tracer| tracer.sample(&request, is_grpc));
+        let (memory, in_flight) = (RequestMemory::take(&requests, caller), in_flight.clone());
+        if let (RequestTarget::Key(call), Ok(memory)) = (target, &memory) {
+            let request = memory.count_body(request, rpc.as_ref().map(Rpc::received));
+            let (keys, certificate, memory) = (keys.clone(), certificate.clone(), memory.clone());
+            return Either::Left(async move {
+                let _under_way = in_flight;
+                // Boxed, because the future of a request is moved several times before it runs.
+                let response = Box::pin(keys.respond(call, request, &certificate));
+                let response = match trace {
+                    Some(trace) => {
+                        let Ok(response) = Box::pin(trace.follow(response.map(Ok))).await;
+                        response
+                    }
+                    None => response.await,
+                };
+                Ok::<_, Infallible>(until_sent(response, rpc, Some(memory)))
+            });
+        }
+        started.start_next_apart();
+        request.extensions_mut().insert(certificate.clone());
+        if request.version() < Version::HTTP_2 {
+            request.extensions_mut().insert(http1.clone());
+        }
+        let at_once = |response| Either::Right(ready(Ok(response)));
+        let (response, memory) = match memory {
+            Err(status) => (at_once(error_response(&status, is_grpc)), None),
+            Ok(memory) => {
+                let request = memory.count(request, rpc.as_ref().map(Rpc::received));
+                let response = match target {
+                    RequestTarget::Key(_) | RequestTarget::Grpc => {
+                        Either::Left(grpc.clone().oneshot(request))
+                    }
+                    RequestTarget::Workers => Either::Left(workers.clone().oneshot(request)),
+                    RequestTarget::Pages => Either::Left(pages.clone().oneshot(request)),
+                    RequestTarget::Rejected => at_once(rejection(is_grpc)),
+                };
+                (response, Some(memory))
+            }
+        };
+        Either::Right(async move {
+            let _under_way = in_flight;
+            let response: Result<Response<axum::body::Body>, Infallible> = match trace {
+                Some(trace) => Box::pin(trace.follow(response)).await,
+                None => response.await,
+            };
+            response.map(|response| until_sent(response, rpc, memory))
+        })
+    };
+    let service = hyper::service::service_fn(respond);
+    let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
+    loop {
+        let change = task.run(connection.as_mut(), pin!(watch.next())).await;
+        match change {
+            Either::Left(ended) => {
+                if let Err(error) = ended {
+                    tracing::debug!(%error, "a client connection failed");
+                }
+                return;
+            }
+            Either::Right(ConnectionChange::End) => connection.as_mut().graceful_shutdown(),
+            Either::Right(ConnectionChange::Close) => return,
+        }
+    }
+}
+
+/// What happens to an open connection.
+enum ConnectionChange {
+    /// It ends after the requests in progress. [`ConnectionWatch::next`] says later when it must be
+    /// closed.
+    End,
+    /// It is closed now.
+    Close,
+}
+
+/// Decides how long an open connection may stay.
+struct ConnectionWatch<'a> {
+    shared: &'a ListenerContext,
+    peer: &'a HttpsPeer,
+    /// Changes of the trusted certificates.
+    changed: watch::Receiver<u64>,
+    stage: watch::Receiver<ListenerState>,
+    http1: Arc<Http1Connection>,
+    connected: Instant,
+    /// Whether the client has sent a request.
+    used: Arc<AtomicBool>,
+    /// When the connection is closed, once it has to end.
+    close_at: Option<tokio::time::Instant>,
+}
+
+impl ConnectionWatch<'_> {
+    /// Waits until the connection must end or be closed.
+    async fn next(&mut self) -> ConnectionChange {
+        static CLOSED: LogLimit = LogLimit::new();
+        loop {
+            let check_at = self.shared.trust.check_again_at(self.peer);
+            let until_end = check_at.duration_since(SystemTime::now()).unwrap_or(Duration::ZERO);
+            let recheck = tokio::time::sleep(until_end.clamp(Duration::from_secs(1), RECHECK));
+            tokio::select! {
+                _ = self.stage.changed() => match *self.stage.borrow_and_update() {
+                    ListenerState::Open => {}
+                    ListenerState::Draining => return ConnectionChange::End,
+                    ListenerState::Closed => return ConnectionChange::Close,
+                },
+                _ = self.changed.changed() => {}
+                () = recheck => {}
+                () = self.http1.aborted() => return ConnectionChange::Close,
+                () = sleep_until_some(self.close_at) => return ConnectionChange::Close,
+                () = self.shared.needs_connection(self.connected), if self.close_at.is_none() => {
+                    // The client can connect again when it has a request.
+                    if self.used.load(Ordering::Relaxed) {
+                        continue;
+                    }
+                    self.close_at = Some(tokio::time::Instant::now() + DRAIN);
+                    return ConnectionChange::End;
+                }
+            }
+            let Err(fault) = self.shared.trust.still_admits(self.peer, SystemTime::now()) else { continue };
+            // The client can reconnect with a renewed certificate, so requests in progress may finish.
+            let may_finish = [UNKNOWN_ROOT, REPLACED].contains(&fault.reason);
+            let is_new = self.close_at.is_none();
+            if is_new {
+                self.shared.metrics.connection_closed(fault.reason);
+                if let Some(omitted) = CLOSED.admit() {
+                    tracing::warn!(reason = fault.reason, why = %fault, omitted, "closed a client connection");
+                }
+            }
+            if !may_finish {
+                return ConnectionChange::Close;
+            }
+            if is_new {
+                self.close_at = Some(tokio::time::Instant::now() + DRAIN);
+                return ConnectionChange::End;
+            }
+        }
+    }
+}
+
+/// The service that a request is routed to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum RequestTarget {
+    Key(KeyCall),
+    Grpc,
+    Workers,
+    Pages,
+    Rejected,
+}
+
+/// Workers can only open sessions, and only workers can. All other requests of a worker are
+/// rejected in the same way, whether the path exists or not.
+fn request_target(role: Role, is_grpc: bool, path: &str) -> RequestTarget {
+    let for_workers = path.starts_with("/raftkv.Worker/");
+    match role {
+        Role::Worker if is_grpc && path == "/raftkv.Worker/Session" => RequestTarget::Workers,
+        Role::Worker => RequestTarget::Rejected,
+        Role::Manager | Role::Client if for_workers => RequestTarget::Rejected,
+        Role::Manager | Role::Client if is_grpc => {
+            KeyCall::of(path).map_or(RequestTarget::Grpc, RequestTarget::Key)
+        }
+        Role::Manager | Role::Client => RequestTarget::Pages,
+    }
+}
+
+/// The HTTP server for a connection, with the window for unread data that it gets, and the part of
+/// the budget for that. A client can fill the window without completing a request.
+fn http_with_window(
+    shared: &ListenerContext,
+    node: NodeId,
+    role: Role,
+    requests: RequestStarter,
+) -> (auto::Builder<RequestStarter>, Option<BudgetShare<NodeId>>) {
+    let smallest = limits::UNVERIFIED_WINDOW_BYTES;
+    let share = match role {
+        Role::Worker => None,
+        Role::Manager | Role::Client => {
+            shared.windows.take_up_to(node, CONNECTION_WINDOW as usize, smallest as usize)
+        }
+    };
+    let window = share.as_ref().and_then(|share| u32::try_from(share.amount()).ok()).unwrap_or(smallest);
+    let mut http = http_builder(requests);
+    http.http2().initial_connection_window_size(window);
+    (http, share)
+}
+
+/// The response to a request that can't be served now.
+fn error_response(status: &Status, is_grpc: bool) -> Response<axum::body::Body> {
+    if is_grpc { status.clone().into_http() } else { gateway::failure::plain(status) }
+}
+
+fn rejection(is_grpc: bool) -> Response<axum::body::Body> {
+    if is_grpc {
+        return permission_denied().into_http();
+    }
+    let mut response = Response::new(axum::body::Body::empty());
+    *response.status_mut() = StatusCode::FORBIDDEN;
+    response
+}
+
+/// Waits until `time`, or forever if there is none.
+async fn sleep_until_some(time: Option<tokio::time::Instant>) {
+    match time {
+        Some(time) => tokio::time::sleep_until(time).await,
+        None => std::future::pending().await,
+    }
+}
+
+fn is_grpc(content_type: Option<&HeaderValue>) -> bool {
+    content_type.is_some_and(|found| found.as_bytes().starts_with(b"application/grpc"))
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use http_body_util::Full;
+    use hyper::service::service_fn;
+    use hyper_util::rt::TokioExecutor;
+    use raft_kv::RaftRole;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    use super::*;
+
+    #[test]
+    fn content_type_selects_the_router() {
+        for (given, expect) in [
+            (Some("application/grpc"), true),
+            (Some("application/grpc+proto"), true),
+            (Some("application/json"), false),
+            (Some(""), false),
+            (None, false),
+        ] {
+            let value = given.map(HeaderValue::from_static);
+            assert_eq!(is_grpc(value.as_ref()), expect, "{given:?}");
+        }
+    }
+
+    #[test]
+    fn only_workers_can_open_sessions() {
+        let session = "/raftkv.Worker/Session";
+        for (role, is_grpc, path, expect) in [
+            (Role::Worker, true, session, RequestTarget::Workers),
+            (Role::Worker, false, session, RequestTarget::Rejected),
+            (Role::Worker, true, "/raftkv.Worker/Other", RequestTarget::Rejected),
+            (Role::Worker, true, "/etcdserverpb.KV/Range", RequestTarget::Rejected),
+            (Role::Worker, true, "/grpc.health.v1.Health/Check", RequestTarget::Rejected),
+            (Role::Worker, false, "/v3/kv/range", RequestTarget::Rejected),
+            (Role::Worker, false, "/metrics", RequestTarget::Rejected),
+            (Role::Client, true, session, RequestTarget::Rejected),
+            (Role::Manager, true, session, RequestTarget::Rejected),
+            (Role::Manager, false, session, RequestTarget::Rejected),
+            (Role::Client, true, "/etcdserverpb.KV/Range", RequestTarget::Key(KeyCall::Range)),
+            (Role::Client, true, "/etcdserverpb.KV/RangeStream", RequestTarget::Grpc),
+            (Role::Client, true, "/etcdserverpb.Lease/LeaseGrant", RequestTarget::Grpc),
+            (Role::Client, false, "/v3/kv/range", RequestTarget::Pages),
+        ] {
+            assert_eq!(request_target(role, is_grpc, path), expect, "{role} {path}");
+        }
+    }
+
+    #[tokio::test]
+    async fn many_cancelled_requests_do_not_close_a_connection() {
+        const CANCELLED: u32 = 1000;
+        const HEADERS: u8 = 1;
+        const RST_STREAM: u8 = 3;
+        const SETTINGS: u8 = 4;
+        const GOAWAY: u8 = 7;
+        let frame = |kind: u8, flags: u8, stream: u32, content: &[u8]| {
+            let len = (content.len() as u32).to_be_bytes();
+            [&len[1..], &[kind, flags], &stream.to_be_bytes(), content].concat()
+        };
+        // A complete request: GET, http, /.
+        let request = |number: u32| frame(HEADERS, 5, 2 * number + 1, &[0x82, 0x86, 0x84]);
+        let mut sent = [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(SETTINGS, 0, 0, &[])].concat();
+        for number in 0..CANCELLED {
+            sent.extend(request(number));
+            sent.extend(frame(RST_STREAM, 0, 2 * number + 1, &8_u32.to_be_bytes()));
+        }
+        sent.extend(request(CANCELLED));
+        // The server finds everything at once.
+        let (mut client, server) = tokio::io::duplex(sent.len());
+        client.write_all(&sent).await.unwrap();
+        tokio::spawn(async move {
+            let respond =
+                |_: Request<Incoming>| async { Ok::<_, Infallible>(Response::new(Full::<Bytes>::default())) };
+            let http = http_builder(TokioExecutor::new());
+            http.serve_connection(TokioIo::new(server), service_fn(respond)).await
+        });
+        loop {
+            let mut head = [0; 9];
+            client.read_exact(&mut head).await.expect("the connection stays open");
+            let [high, middle, low, kind, _, stream @ ..] = head;
+            let mut content = vec![0; u32::from_be_bytes([0, high, middle, low]) as usize];
+            client.read_exact(&mut content).await.unwrap();
+            assert_ne!(kind, GOAWAY, "{}", content.escape_ascii());
+            if kind == HEADERS && u32::from_be_bytes(stream) == 2 * CANCELLED + 1 {
+                return;
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_leader_counts_once_for_each_election() {
+        let leadership = |term, leader| Leadership { term, role: RaftRole::Follower, leader, ready: false };
+        let (current, receiver) = watch::channel(leadership(1, None));
+        let metrics = Arc::new(Metrics::new());
+        let counting = tokio::spawn(count_leaders(metrics.clone(), receiver));
+        let (one, two) = (Some(NodeId(1)), Some(NodeId(2)));
+        for (term, leader) in [(2, one), (2, None), (2, one), (3, None), (3, one), (4, two)] {
+            current.send_replace(leadership(term, leader));
+            tokio::task::yield_now().await;
+        }
+        drop(current);
+        counting.await.unwrap();
+        let page = metrics.render();
+        assert!(page.contains("etcd_server_leader_changes_seen_total 3\n"), "{page}");
+    }
+}

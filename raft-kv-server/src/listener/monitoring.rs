@@ -1,0 +1,144 @@
+//! The listeners for probes and metrics, whose clients have no certificate: `--metrics-addr` for
+//! Kubernetes and Prometheus, and a Unix socket in the data directory for `raft-kv ready`.
+//!
+//! The first one is open before the member serves requests, so that a member that waits for something
+//! is live, but not ready. They serve only pages that anyone may read. Each connection serves one
+//! request within a limited time. If there are too many connections, the oldest is closed, so clients
+//! that do nothing can't lock out a probe.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::Router;
+use axum::serve::Listener;
+use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper_util::server::conn::auto;
+use hyper_util::service::TowerToHyperService;
+use parking_lot::Mutex;
+use raft_kv::limits::{MAX_PROBE_CONNECTIONS, PROBE_CONNECTION_TIMEOUT};
+use raft_kv::serving::local_socket::{self, MONITORING_SOCKET};
+use raft_kv::{LiveTrust, Node};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tokio_rustls::TlsAcceptor;
+
+use crate::api::EtcdApi;
+use crate::listener::client_limits::ConnectionStage;
+use crate::listener::http_builder;
+use crate::monitoring::{public_router, starting_router};
+
+/// The open listeners. Dropping this value closes them.
+#[derive(Debug)]
+pub struct MonitoringListener {
+    pages: Arc<Pages>,
+    listening: JoinSet<()>,
+}
+
+/// What the listeners serve now.
+struct Pages {
+    router: Mutex<Router>,
+    /// `None` without TLS.
+    tls: Option<Mutex<TlsAcceptor>>,
+    http: auto::Builder<TokioExecutor>,
+}
+
+impl std::fmt::Debug for Pages {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Pages(..)")
+    }
+}
+
+fn acceptor(trust: &LiveTrust) -> TlsAcceptor {
+    TlsAcceptor::from(trust.public_https_config(&[b"http/1.1"]))
+}
+
+impl MonitoringListener {
+    /// Listens on `addr`, if there is one, for a member that does not serve requests yet. With TLS, the
+    /// certificate is one that nobody trusts until the member has its own.
+    ///
+    /// # Errors
+    /// The system's error if the address can't be used.
+    pub async fn open(addr: Option<SocketAddr>, with_tls: bool) -> io::Result<Self> {
+        let trust = with_tls.then(LiveTrust::untrusted).transpose().map_err(io::Error::other)?;
+        let mut http = http_builder(TokioExecutor::new()).http1_only();
+        http.http1().keep_alive(false);
+        let pages = Arc::new(Pages {
+            router: Mutex::new(starting_router("the member is starting")),
+            tls: trust.as_ref().map(|trust| Mutex::new(acceptor(trust))),
+            http,
+        });
+        let mut listening = JoinSet::new();
+        if let Some(addr) = addr {
+            let listener = TcpListener::bind(addr).await?;
+            listening.spawn(accept(pages.clone(), listener, with_tls));
+        }
+        Ok(Self { pages, listening })
+    }
+
+    /// Says why the member does not serve requests yet.
+    pub fn set_reason(&self, why: &'static str) {
+        *self.pages.router.lock() = starting_router(why);
+    }
+
+    /// Serves the pages of the running member from now on. Call this within a tokio runtime.
+    pub fn serve(&mut self, node: &Node, etcd: EtcdApi) {
+        if let Some(tls) = &self.pages.tls {
+            *tls.lock() = acceptor(&node.trust());
+        }
+        *self.pages.router.lock() = public_router(etcd);
+        match local_socket::listen(node.data_dir(), MONITORING_SOCKET) {
+            Ok(socket) => {
+                self.listening.spawn(accept(self.pages.clone(), socket, false));
+            }
+            Err(error) => {
+                tracing::warn!(%error, "can't listen on a socket in the data directory; `raft-kv ready` fails");
+            }
+        }
+    }
+}
+
+/// Accepts connections until it is aborted.
+async fn accept(pages: Arc<Pages>, mut listener: impl Listener, with_tls: bool) {
+    let connections = Arc::new(ConnectionStage::new(MAX_PROBE_CONNECTIONS));
+    loop {
+        let (stream, _) = listener.accept().await;
+        let (pages, connections) = (pages.clone(), connections.clone());
+        tokio::spawn(async move {
+            let tls = pages.tls.as_ref().filter(|_| with_tls).map(|tls| tls.lock().clone());
+            let served = tokio::time::timeout(PROBE_CONNECTION_TIMEOUT, serve(&pages, stream, tls));
+            let failed = match connections.run(served).await {
+                Ok(Ok(Ok(()))) => return,
+                Ok(Ok(Err(error))) => error.to_string(),
+                Ok(Err(_)) => "timeout".to_owned(),
+                Err(displaced) => displaced.to_string(),
+            };
+            // Port scans and clients without TLS are no problem of the member.
+            tracing::debug!(why = failed, "a connection for monitoring failed");
+        });
+    }
+}
+
+type ConnectionError = Box<dyn std::error::Error + Send + Sync>;
+
+/// Serves one connection.
+async fn serve(
+    pages: &Pages,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    tls: Option<TlsAcceptor>,
+) -> Result<(), ConnectionError> {
+    match tls {
+        Some(tls) => respond(pages, tls.accept(stream).await?).await,
+        None => respond(pages, stream).await,
+    }
+}
+
+/// Responds to the request on a connection.
+async fn respond(
+    pages: &Pages,
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+) -> Result<(), ConnectionError> {
+    let router = pages.router.lock().clone();
+    pages.http.serve_connection(TokioIo::new(stream), TowerToHyperService::new(router)).await
+}

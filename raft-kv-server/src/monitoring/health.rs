@@ -1,0 +1,253 @@
+//! `/health`, `/livez` and `/readyz` with the texts of etcd, which existing probes expect.
+//!
+//! `/livez` fails if a restart can help, `/readyz` if requests should go to another member.
+//! `/health` comes from etcd 3.4 and checks the whole cluster, unless the query contains
+//! `serializable=true`. No check takes longer than [`CHECK_TIMEOUT`]. The texts contain nothing that
+//! only clients with a certificate may know.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Router;
+use axum::extract::RawQuery;
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use http::{StatusCode, header};
+use raft_kv::serving::LogLimit;
+use raft_kv::{AlarmKind, Error, KeyRange, NotDone, RangeRequest};
+
+use super::shared_result::SharedResult;
+use crate::api::EtcdApi;
+
+/// Any client can request the checks.
+static UNHEALTHY: LogLimit = LogLimit::new();
+
+/// Timeout of a check.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The member that is checked.
+#[derive(Clone, Debug)]
+pub(super) enum CheckedMember {
+    /// It does not serve requests yet, for this reason. It is live, but not ready.
+    Starting(&'static str),
+    Running(Arc<RunningMember>),
+}
+
+#[derive(Debug)]
+pub(super) struct RunningMember {
+    etcd: EtcdApi,
+    /// The last linearizable read, which needs a quorum.
+    linearizable_read: SharedResult<Result<(), Error>>,
+}
+
+/// A single check of a probe.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Check {
+    DataCorruption,
+    SerializableRead,
+    LinearizableRead,
+    NonLearner,
+    /// Like `SerializableRead`, but a member without data passes it: a restart does not help.
+    OwnData,
+}
+
+/// The checks of `/livez`.
+const LIVE: &[Check] = &[Check::OwnData];
+/// The checks of `/readyz`.
+const READY: &[Check] =
+    &[Check::DataCorruption, Check::SerializableRead, Check::LinearizableRead, Check::NonLearner];
+
+impl CheckedMember {
+    pub(super) fn running(etcd: EtcdApi) -> Self {
+        Self::Running(Arc::new(RunningMember { etcd, linearizable_read: SharedResult::default() }))
+    }
+}
+
+pub(super) fn router(member: &CheckedMember) -> Router {
+    let old = member.clone();
+    let mut router = Router::new()
+        .route("/health", get(async move |RawQuery(query): RawQuery| health(&old, &Query::new(query)).await));
+    for (path, checks) in [("/livez", LIVE), ("/readyz", READY)] {
+        router = probe(router, path.to_owned(), checks, member);
+        for (place, check) in checks.iter().enumerate() {
+            router = probe(router, format!("{path}/{}", check.name()), &checks[place..=place], member);
+        }
+    }
+    router
+}
+
+fn probe(router: Router, path: String, checks: &'static [Check], member: &CheckedMember) -> Router {
+    let member = member.clone();
+    let response = async move |RawQuery(query): RawQuery| run(&member, checks, &Query::new(query)).await;
+    router.route(&path, get(response))
+}
+
+/// The query string. The supported parameters need no decoding.
+struct Query(String);
+
+impl Query {
+    fn new(query: Option<String>) -> Self {
+        Self(query.unwrap_or_default())
+    }
+
+    fn values<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+        let pairs = self.0.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+        pairs.filter(move |(found, _)| *found == name).map(|(_, value)| value)
+    }
+
+    fn has(&self, name: &str) -> bool {
+        self.values(name).next().is_some()
+    }
+}
+
+async fn health(member: &CheckedMember, query: &Query) -> Response {
+    let serializable = query.values("serializable").next() == Some("true");
+    let reason = why_unhealthy(member, query, serializable).await;
+    let body = serde_json::json!({
+        "health": if reason.is_none() { "true" } else { "false" },
+        "reason": reason.as_deref().unwrap_or_default(),
+    });
+    if let (Some(reason), CheckedMember::Running(_)) = (&reason, member)
+        && let Some(omitted) = UNHEALTHY.admit()
+    {
+        tracing::warn!(%reason, omitted, "/health reported an unhealthy member");
+    }
+    let code = if reason.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    (code, [(header::CONTENT_TYPE, "application/json")], body.to_string()).into_response()
+}
+
+async fn why_unhealthy(member: &CheckedMember, query: &Query, serializable: bool) -> Option<String> {
+    let RunningMember { etcd, linearizable_read } = match member {
+        CheckedMember::Starting(why) => return Some((*why).to_owned()),
+        CheckedMember::Running(member) => &**member,
+    };
+    let excluded = |kind: AlarmKind| query.values("exclude").any(|name| name == alarm_name(kind));
+    let raised = alarms(etcd).into_iter().find(|kind| !excluded(*kind));
+    if let Some(kind) = raised {
+        return Some(format!("ALARM {}", alarm_name(kind)));
+    }
+    if !serializable && !etcd.has_leader() {
+        return Some("RAFT NO LEADER".into());
+    }
+    let result = match serializable {
+        true => read(etcd, true).await,
+        false => linearizable_read.get(read(etcd, false)).await,
+    };
+    result.err().map(|error| format!("RANGE ERROR:{}", public_text(error)))
+}
+
+async fn run(member: &CheckedMember, checks: &[Check], query: &Query) -> Response {
+    let mut text = String::new();
+    let mut passed = true;
+    for check in checks {
+        if query.values("exclude").any(|name| name == check.name()) {
+            continue;
+        }
+        match check.run(member).await {
+            Ok(()) => text.push_str(&format!("[+]{} ok\n", check.name())),
+            Err(why) => {
+                passed = false;
+                text.push_str(&format!("[-]{} failed: {why}\n", check.name()));
+            }
+        }
+    }
+    let code = if passed { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    match (passed, query.has("verbose")) {
+        (true, false) => text = "ok\n".into(),
+        (true, true) => text.push_str("ok\n"),
+        (false, _) => {
+            if let CheckedMember::Running(_) = member
+                && let Some(omitted) = UNHEALTHY.admit()
+            {
+                tracing::warn!(checks = text.trim_end(), omitted, "a probe failed");
+            }
+        }
+    }
+    (code, [(header::CONTENT_TYPE, "text/plain; charset=utf-8")], text).into_response()
+}
+
+impl Check {
+    fn name(self) -> &'static str {
+        match self {
+            Self::DataCorruption => "data_corruption",
+            Self::SerializableRead | Self::OwnData => "serializable_read",
+            Self::LinearizableRead => "linearizable_read",
+            Self::NonLearner => "non_learner",
+        }
+    }
+
+    async fn run(self, member: &CheckedMember) -> Result<(), String> {
+        let RunningMember { etcd, linearizable_read } = match member {
+            CheckedMember::Starting(_) if self == Self::OwnData => return Ok(()),
+            CheckedMember::Starting(why) => return Err((*why).to_owned()),
+            CheckedMember::Running(member) => &**member,
+        };
+        let checked = match self {
+            Self::DataCorruption if alarms(etcd).contains(&AlarmKind::Corrupt) => {
+                return Err("alarm activated: CORRUPT".into());
+            }
+            Self::DataCorruption => Ok(()),
+            Self::SerializableRead => read(etcd, true).await,
+            Self::OwnData => match read(etcd, true).await {
+                Err(Error::NotDone(NotDone::NoState | NotDone::ShuttingDown | NotDone::Lagging { .. })) => {
+                    Ok(())
+                }
+                result => result,
+            },
+            Self::LinearizableRead if !etcd.has_leader() => return Err("RAFT NO LEADER".into()),
+            Self::LinearizableRead => linearizable_read.get(read(etcd, false)).await,
+            Self::NonLearner if etcd.is_learner() => {
+                return Err("not ready: the member is a learner".into());
+            }
+            Self::NonLearner => etcd.own_client().local_header().map(drop),
+        };
+        checked.map_err(public_text)
+    }
+}
+
+/// The text of an error without names and addresses.
+fn public_text(error: Error) -> String {
+    match error {
+        Error::NotDone(NotDone::Lagging { .. }) => error.to_string(),
+        error => error.for_worker().to_string(),
+    }
+}
+
+/// The smallest possible read.
+async fn read(etcd: &EtcdApi, serializable: bool) -> Result<(), Error> {
+    let range = KeyRange::prefix("");
+    let request = RangeRequest { range, limit: 1, keys_only: true, serializable, ..RangeRequest::default() };
+    match etcd.own_client().client().with_timeout(CHECK_TIMEOUT).range(request).await {
+        // A witness says so only after it has reached a quorum, if the read needs one.
+        Ok(_) | Err(Error::NotDone(NotDone::Witness)) => Ok(()),
+        Err(error) => Err(error),
+    }
+}
+
+/// The alarms that this member knows. They are read locally, so that probes that do not need a
+/// quorum work without one. If they cannot be read, the read checks fail.
+fn alarms(etcd: &EtcdApi) -> Vec<AlarmKind> {
+    let listed = etcd.own_client().local_alarms();
+    listed.map(|alarms| alarms.into_iter().map(|(_, kind)| kind).collect()).unwrap_or_default()
+}
+
+fn alarm_name(kind: AlarmKind) -> &'static str {
+    match kind {
+        AlarmKind::NoSpace | AlarmKind::DiskLow => "NOSPACE",
+        AlarmKind::Corrupt => "CORRUPT",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn query_parameters_are_found_by_name() {
+        let query = Query::new(Some("verbose&exclude=NOSPACE&exclude=a&serializable=true".into()));
+        assert!(query.has("verbose") && !query.has("verb") && !query.has(""));
+        assert_eq!(query.values("exclude").collect::<Vec<_>>(), ["NOSPACE", "a"]);
+        assert_eq!(query.values("serializable").next(), Some("true"));
+        assert!(!Query::new(None).has("verbose"));
+    }
+}

@@ -1,0 +1,97 @@
+//! What the member has measured, as metrics: durations, proposals, the traffic with the others, its CA
+//! and rollback points.
+
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
+use raft_kv::unix_time::to_seconds;
+use raft_kv::{MemberMetrics, NodeId, PeerTraffic};
+
+use crate::telemetry::metrics::{Durations, Labeled, counter, gauge};
+
+/// Batches that take longer to apply are counted as slow, in seconds. This is a bound of the
+/// histograms; etcd's default is 0.1.
+const SLOW_APPLY: f64 = 0.128;
+
+/// The metrics of the member `own`.
+pub(super) fn measured(registry: &mut Registry, own: NodeId, metrics: &MemberMetrics) {
+    let help = "Write requests of this member's clients that wait for their result";
+    gauge(registry, "etcd_server_proposals_pending", help, metrics.proposals.pending);
+    let help = "Write requests of this member's clients that timed out, or whose outcome is unknown";
+    counter(registry, "etcd_server_proposals_failed", help, metrics.proposals.failed);
+    let slow = metrics.stages.apply.buckets().into_iter().filter(|(bound, _)| *bound > SLOW_APPLY);
+    let help = "Number of batches of log entries that took longer than 128 ms to apply";
+    counter(registry, "etcd_server_slow_apply", help, slow.map(|(_, count)| count).sum());
+    for (name, help, histogram) in [
+        (
+            "raft_kv_request_queue_duration_seconds",
+            "Time from the arrival of a request at this member until it is handled",
+            &metrics.stages.queue,
+        ),
+        (
+            "etcd_disk_wal_fsync_duration_seconds",
+            "Time to write a group of entries to the Raft log and sync it",
+            &metrics.stages.log_sync,
+        ),
+        (
+            "raft_kv_commit_duration_seconds",
+            "Time from proposing log entries until a quorum has stored them; only measured by the leader",
+            &metrics.stages.commit,
+        ),
+        (
+            "raft_kv_apply_duration_seconds",
+            "Time to apply a batch of committed log entries",
+            &metrics.stages.apply,
+        ),
+        (
+            "etcd_disk_backend_commit_duration_seconds",
+            "Time to write a batch of changes to the state; long if the disk can't keep up",
+            &metrics.state.write,
+        ),
+        (
+            "raft_kv_state_flush_duration_seconds",
+            "Time to flush the state to disk, in the background",
+            &metrics.state.flush,
+        ),
+    ] {
+        registry.register(name, help, Durations(histogram.clone()));
+    }
+    let help = "Whether the data directory still contains damaged data that the member has replaced";
+    gauge(registry, "raft_kv_damaged_data", help, i64::from(metrics.damaged_data));
+    peers(registry, own, &metrics.peers);
+    if let Some(expires) = metrics.ca_expires {
+        let help = "Time when the first certificate of the cluster's CA expires, in seconds since 1970";
+        gauge(registry, "raft_kv_ca_expiry_timestamp_seconds", help, to_seconds(expires));
+        gauge(registry, "raft_kv_rollback_points", "Number of rollback points", metrics.points.len());
+        let newest = metrics.points.iter().max().map_or(0, |created| to_seconds(*created));
+        let help = "Time when the newest rollback point was created, in seconds since 1970; 0 for none";
+        gauge(registry, "raft_kv_rollback_point_created_timestamp_seconds", help, newest);
+    }
+}
+
+/// The traffic with each of the other members. The labels have the names that etcd uses.
+fn peers(registry: &mut Registry, own: NodeId, peers: &[PeerTraffic]) {
+    fn each<M>(
+        peers: &[PeerTraffic],
+        label: &'static str,
+        metric: impl Fn(&PeerTraffic) -> M,
+    ) -> Labeled<[(&'static str, String); 1], M> {
+        Labeled(peers.iter().map(|peer| ([(label, peer.member.to_string())], metric(peer))).collect())
+    }
+    let sent = each(peers, "To", |peer| ConstCounter::new(peer.sent_bytes));
+    registry.register("etcd_network_peer_sent_bytes", "Bytes sent to another member", sent);
+    let received = each(peers, "From", |peer| ConstCounter::new(peer.received_bytes));
+    registry.register("etcd_network_peer_received_bytes", "Bytes received from another member", received);
+    let failures = each(peers, "To", |peer| ConstCounter::new(peer.send_failures));
+    let help = "How often messages to another member were dropped, most likely because it can't be reached";
+    registry.register("etcd_network_peer_sent_failures", help, failures);
+    let round_trips = each(peers, "To", |peer| Durations(peer.round_trip.clone()));
+    let help = "Round-trip time to another member, measured once a second";
+    registry.register("etcd_network_peer_round_trip_time_seconds", help, round_trips);
+    let active = peers.iter().map(|peer| {
+        let labels = [("Local", own.to_string()), ("Remote", peer.member.to_string())];
+        (labels, ConstGauge::new(u32::from(peer.connected)))
+    });
+    let help = "Whether this member is connected to another one";
+    registry.register("etcd_network_active_peers", help, Labeled(active.collect()));
+}

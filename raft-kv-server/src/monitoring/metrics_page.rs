@@ -1,0 +1,302 @@
+//! `/metrics`: the metrics of the member, the client listener and the process, in the format of
+//! Prometheus.
+//!
+//! Anyone may read them. No label contains a name, an address or a key. The IDs of members are no
+//! secret, because each connection to a member shows its certificate.
+
+use std::collections::BTreeMap;
+
+use axum::response::{IntoResponse, Response};
+use http::header;
+use prometheus_client::metrics::counter::ConstCounter;
+use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::registry::Registry;
+use raft_kv::orchestration::{AlertKind, Alerts, SystemClock};
+use raft_kv::unix_time::to_seconds;
+use raft_kv::{Info, RotationPhase, TenantLimits, TenantStatus, TransferCounts};
+use rustix::process::{Resource, getrlimit};
+
+use super::measured_metrics::measured;
+use crate::api::EtcdApi;
+use crate::etcd::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
+use crate::telemetry::metrics::{Labeled, counter, encode, gauge};
+
+/// Clock ticks per second in the processor times in /proc; constant on Linux.
+const TICKS_PER_SECOND: f64 = 100.0;
+
+/// The page with all metrics of a member.
+pub(super) async fn render(etcd: &EtcdApi) -> String {
+    let mut registry = Registry::default();
+    if let Ok((_, info)) = etcd.own_client().info().await {
+        member(&mut registry, &info);
+        let help = "Whether this member is a learner that will become a voter";
+        gauge(&mut registry, "etcd_server_is_learner", help, i64::from(etcd.is_learner()));
+    }
+    if let Ok(versions) = etcd.own_client().cluster_versions().await {
+        let help = "The cluster version, which every member supports";
+        gauge(&mut registry, "raft_kv_cluster_version", help, versions.cluster);
+        let help = "The highest cluster version that this member supports";
+        gauge(&mut registry, "raft_kv_supported_cluster_version", help, versions.member);
+    }
+    if let Ok(metrics) = etcd.own_client().metrics().await {
+        measured(&mut registry, etcd.member(), &metrics);
+    }
+    if let Some(counts) = etcd.own_client().local_snapshots() {
+        snapshots(&mut registry, &counts);
+    }
+    let rotation = etcd.own_client().local_rotation().unwrap_or_default();
+    rotation_metrics(&mut registry, rotation.as_ref().map(|(rotation, pending)| (rotation.phase, *pending)));
+    tenants(&mut registry, &etcd.own_client().local_tenants().unwrap_or_default());
+    join_failures(&mut registry, &etcd.own_client().join_failures());
+    if let Ok(mut open) = Alerts::new(etcd.own_client().client(), SystemClock).active_locally().await {
+        let unstored = etcd.own_client().unstored_alerts().await.unwrap_or_default();
+        for alert in unstored.iter().filter(|alert| alert.ended.is_none()) {
+            *open.entry(alert.kind).or_default() += 1;
+        }
+        alerts(&mut registry, &open);
+    }
+    process(&mut registry, etcd.has_leader());
+    etcd.metrics().render() + &encode(&registry)
+}
+
+/// The page of a member that does not serve requests yet.
+pub(super) fn render_starting() -> String {
+    let mut registry = Registry::default();
+    process(&mut registry, false);
+    encode(&registry)
+}
+
+pub(super) fn response(page: String) -> Response {
+    let kind = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+    ([(header::CONTENT_TYPE, kind)], page).into_response()
+}
+
+/// The number of active alerts by cause.
+fn alerts(registry: &mut Registry, open: &BTreeMap<AlertKind, u64>) {
+    let counts = open.iter().map(|(kind, count)| ([("cause", kind.as_str())], ConstGauge::new(*count)));
+    let help = "Active alerts by cause; `raft-kv alert ls` lists them";
+    registry.register("raft_kv_alerts", help, Labeled(counts.collect()));
+}
+
+/// The usage and the limits of prefixes, users and certificates. They are labeled with their IDs, because
+/// names are not public.
+fn tenants(registry: &mut Registry, tenants: &[TenantStatus]) {
+    let (mut used, mut limits) = (Vec::new(), Vec::new());
+    for status in tenants {
+        let sample = |resource: &str, value: u64| {
+            ([("tenant", status.id.to_string()), ("resource", resource.to_owned())], ConstGauge::new(value))
+        };
+        let usage = &status.usage;
+        used.extend([
+            sample("bytes", usage.bytes),
+            sample("keys", usage.keys),
+            sample("leases", usage.leases),
+        ]);
+        let TenantLimits { bytes, keys, leases, reads, writes } = status.limits;
+        let all =
+            [("bytes", bytes), ("keys", keys), ("leases", leases), ("reads", reads), ("writes", writes)];
+        limits.extend(all.into_iter().filter_map(|(resource, limit)| Some(sample(resource, limit?))));
+    }
+    let help =
+        "Bytes, keys and leases of each prefix, user and certificate, by the ID that `raft-kv usage` shows";
+    registry.register("raft_kv_tenant_usage", help, Labeled(used));
+    let help = "Limits of each prefix, user and certificate, with reads and writes per second";
+    registry.register("raft_kv_tenant_limit", help, Labeled(limits));
+}
+
+/// Failed attempts to join with a token.
+fn join_failures(registry: &mut Registry, failures: &[(&'static str, u64)]) {
+    let counts = failures.iter().map(|(reason, count)| ([("reason", *reason)], ConstCounter::new(*count)));
+    let help = "Failed attempts to join, enroll or rejoin with a token at this member since its start, by \
+        reason";
+    registry.register("raft_kv_join_failures", help, Labeled(counts.collect()));
+}
+
+/// The phase of a rotation of the root, and the number of pending nodes.
+fn rotation_metrics(registry: &mut Registry, rotation: Option<(RotationPhase, usize)>) {
+    let phase = match rotation {
+        None => 0,
+        Some((RotationPhase::Introduce, _)) => 1,
+        Some((RotationPhase::Reissue, _)) => 2,
+    };
+    let help =
+        "The phase of the root rotation: 0 none, 1 the new root is introduced, 2 certificates are reissued";
+    gauge(registry, "raft_kv_ca_rotation_phase", help, phase);
+    let pending = rotation.map_or(0, |(_, pending)| pending);
+    gauge(registry, "raft_kv_ca_pending_nodes", "Nodes that the root rotation waits for", pending);
+}
+
+/// The size of the data, the quota, and the disk space.
+fn storage(registry: &mut Registry, info: &Info) {
+    // Both have the size to which the quota applies, because etcd's alerts compare them with the
+    // quota, and advise to defragment if they differ.
+    let live = info.usage.bytes;
+    let help = "Size of all live keys and values in bytes, to which the quota applies";
+    gauge(registry, "etcd_mvcc_db_total_size_in_bytes", help, live);
+    let help = "The same size, because there is nothing to defragment";
+    gauge(registry, "etcd_mvcc_db_total_size_in_use_in_bytes", help, live);
+    let help = "Size of the state on disk in bytes, including old versions";
+    gauge(registry, "raft_kv_state_bytes", help, info.state_bytes);
+    // With any value, etcd's alerts would report that a member without a quota exceeds it.
+    if let Some(quota) = info.usage.quota {
+        let help = "Quota for live keys and values in bytes; missing if there is none";
+        gauge(registry, "etcd_server_quota_backend_bytes", help, quota);
+    }
+    gauge(registry, "etcd_debugging_mvcc_keys_total", "Number of live keys", info.usage.keys);
+    let help = "Free disk space for the data directory in bytes";
+    gauge(registry, "raft_kv_disk_free_bytes", help, info.disk_free);
+    let short = i64::from(info.disk_low.contains(&info.member));
+    gauge(
+        registry,
+        "raft_kv_disk_low",
+        "Whether the alarm for low disk space is raised for this member",
+        short,
+    );
+    let help = "Number of members with an alarm for low disk space";
+    gauge(registry, "raft_kv_disk_low_members", help, info.disk_low.len());
+}
+
+fn member(registry: &mut Registry, info: &Info) {
+    let leads = i64::from(info.leader == Some(info.member));
+    gauge(registry, "etcd_server_is_leader", "Whether this member is the leader", leads);
+    let help = "Number of log entries known to be committed";
+    gauge(registry, "etcd_server_proposals_committed_total", help, info.committed);
+    let help = "Number of log entries applied";
+    gauge(registry, "etcd_server_proposals_applied_total", help, info.applied);
+    storage(registry, info);
+    let help = "The current revision";
+    gauge(registry, "etcd_debugging_mvcc_current_revision", help, info.revision);
+    let help = "The oldest readable revision";
+    gauge(registry, "etcd_debugging_mvcc_compact_revision", help, info.compacted);
+    let help = "Number of watchers, including a few of the member itself";
+    gauge(registry, "etcd_debugging_mvcc_watcher_total", help, info.watchers);
+    let id = info.member.to_string();
+    for (name, help, label, value) in [
+        (
+            "etcd_server_version",
+            "The etcd release that this server is compatible with",
+            "server_version",
+            ETCD_VERSION,
+        ),
+        (
+            "etcd_cluster_version",
+            "The etcd cluster version that this server reports",
+            "cluster_version",
+            ETCD_CLUSTER_VERSION,
+        ),
+        ("etcd_server_id", "The ID of this member", "server_id", &id),
+    ] {
+        registry.register(name, help, Labeled(vec![([(label, value.to_owned())], ConstGauge::new(1))]));
+    }
+    gauge(registry, "raft_kv_raft_term", "The current Raft term", info.term);
+    let help = "The epoch of the cluster: 1, plus one for each recovery from quorum loss";
+    gauge(registry, "raft_kv_epoch", help, info.epoch);
+    let help = "Expiry time of this member's certificate, in seconds since 1970";
+    gauge(
+        registry,
+        "raft_kv_certificate_expiry_timestamp_seconds",
+        help,
+        to_seconds(info.certificate_expires),
+    );
+    let help = "Time of the last complete scrub without damage, in seconds since 1970; 0 for none";
+    gauge(
+        registry,
+        "raft_kv_scrub_completed_timestamp_seconds",
+        help,
+        info.scrub.ended.map_or(0, to_seconds),
+    );
+    gauge(
+        registry,
+        "raft_kv_scrub_bytes",
+        "Number of bytes read by the last complete scrub",
+        info.scrub.bytes,
+    );
+    counter(registry, "raft_kv_scrub_rounds", "Number of complete scrubs since the start", info.scrub.rounds);
+    counter(
+        registry,
+        "raft_kv_scrub_problems",
+        "Number of damaged places found since the start",
+        info.scrub.problems,
+    );
+}
+
+/// Snapshots between members. These metrics exist even while this member has no state yet.
+fn snapshots(registry: &mut Registry, counts: &TransferCounts) {
+    let help = "Number of checkpoints created for sending snapshots since the start";
+    counter(registry, "raft_kv_snapshot_checkpoints", help, counts.made);
+    let help = "Bytes of snapshots sent since the start";
+    counter(registry, "raft_kv_snapshot_sent_bytes", help, counts.sent);
+    let help = "Bytes of snapshots received since the start";
+    counter(registry, "raft_kv_snapshot_received_bytes", help, counts.received);
+    let help = "Bytes of snapshots that were reused from an interrupted transfer";
+    counter(registry, "raft_kv_snapshot_reused_bytes", help, counts.reused);
+    for (name, help, all) in [
+        ("raft_kv_snapshot_sending", "Snapshots that this member is sending", &counts.sending),
+        ("raft_kv_snapshot_receiving", "Snapshots that this member is receiving", &counts.receiving),
+    ] {
+        gauge(registry, name, help, all.len());
+        let (done, bytes) =
+            all.iter().fold((0, 0), |(done, bytes), one| (done + one.done, bytes + one.bytes));
+        gauge(registry, format!("{name}_bytes"), "Total size of these snapshots in bytes", bytes);
+        gauge(
+            registry,
+            format!("{name}_done_bytes"),
+            "Bytes of these snapshots that have been transferred",
+            done,
+        );
+    }
+}
+
+/// The resident memory of this process.
+pub(super) fn resident_bytes() -> Option<u64> {
+    let status = std::fs::read_to_string("/proc/self/status").ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+    Some(line.trim().trim_end_matches(" kB").parse::<u64>().ok()? * 1024)
+}
+
+/// The metrics that exist from the beginning: whether there is a leader, and the standard process
+/// metrics of Prometheus client libraries, as far as /proc provides them.
+fn process(registry: &mut Registry, has_leader: bool) {
+    gauge(registry, "etcd_server_has_leader", "Whether a leader is known", i64::from(has_leader));
+    if let Some(resident) = resident_bytes() {
+        let help = "Resident memory size in bytes";
+        gauge(registry, "process_resident_memory_bytes", help, resident.cast_signed());
+    }
+    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    if let (Some(user), Some(system)) = (stat_field(&stat, 14), stat_field(&stat, 15)) {
+        let used = ConstCounter::new((user + system) as f64 / TICKS_PER_SECOND);
+        registry.register("process_cpu_seconds", "Processor time used in seconds", used);
+    }
+    let system = std::fs::read_to_string("/proc/stat").unwrap_or_default();
+    let boot = system.lines().find_map(|line| line.strip_prefix("btime ")?.parse::<i64>().ok());
+    if let (Some(boot), Some(started)) = (boot, stat_field(&stat, 22)) {
+        let help = "Start time of the process in seconds since 1970";
+        let started = boot + (started as f64 / TICKS_PER_SECOND) as i64;
+        gauge(registry, "process_start_time_seconds", help, started);
+    }
+    if let Ok(files) = std::fs::read_dir("/proc/self/fd") {
+        gauge(registry, "process_open_fds", "Number of open file descriptors", files.count());
+    }
+    if let Some(limit) = getrlimit(Resource::Nofile).current {
+        gauge(registry, "process_max_fds", "Highest number of open file descriptors", limit);
+    }
+}
+
+/// A field of the line in /proc/self/stat, by its number in `man proc`. The second one, the program
+/// name, can contain any characters, so the fields are counted from its last bracket.
+fn stat_field(stat: &str, number: usize) -> Option<u64> {
+    let (_, rest) = stat.rsplit_once(')')?;
+    rest.split_whitespace().nth(number - 3)?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn process_times_are_parsed_with_any_process_name() {
+        let stat = "12 (a) b) c) S 1 2 3 4 5 6 7 8 9 10 70 30 0 0 20 0 1 0 500 6";
+        assert_eq!([14, 15, 22].map(|number| stat_field(stat, number)), [Some(70), Some(30), Some(500)]);
+        assert_eq!((stat_field("", 14), stat_field("1 (x) S 1", 14)), (None, None));
+    }
+}

@@ -1,0 +1,4 @@
+//! What the server records about its clients and their requests. `monitoring` shows the metrics.
+
+pub mod metrics;
+pub mod traces;

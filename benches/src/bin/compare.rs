@@ -14,7 +14,7 @@ use raft_kv_benches::compare::clusters::{Cluster, MEMBERS, RaftKv, leader};
 use raft_kv_benches::compare::etcd::Etcd;
 use raft_kv_benches::compare::html::page;
 use raft_kv_benches::compare::keys::{LoadMode, fill, ready};
-use raft_kv_benches::compare::report::{CALLERS, ComparedWorkload, Report};
+use raft_kv_benches::compare::results::{CALLERS, ComparedWorkload, Report};
 use raft_kv_benches::compare::targets::workloads_with_targets;
 use raft_kv_benches::compare::workload::{KEYS, WORKLOADS, Workload, cell};
 use raft_kv_benches::compare::{idle, many_keys};

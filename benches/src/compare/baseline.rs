@@ -29,7 +29,8 @@ use tonic::{Request, Response, Status};
 
 use super::clusters::Server;
 use super::etcd::{CERTIFICATE, KEY, ROOT, certificates, client_tls};
-use super::workload::{CellResult, Workload};
+use super::window::CellResult;
+use super::workload::Workload;
 use crate::data;
 
 /// The baseline measurements.

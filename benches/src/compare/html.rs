@@ -4,8 +4,8 @@ use std::fmt::Write as _;
 
 use raft_kv_jepsen::html::{END, begin, escape};
 
-use super::report::Report;
-use super::workload::CellResult;
+use super::results::Report;
+use super::window::CellResult;
 
 /// Width of the plots in pixels, and of the names on their left.
 const WIDTH: f64 = 1000.0;

@@ -7,8 +7,9 @@ use raft_kv::limits::MAX_PENDING_RESPONSE_BYTES;
 use super::idle::{IDLE_CPU, IDLE_WRITES};
 use super::many_keys::{CATCH_UP, FAILOVER, RESIDENT, RESTART, WRITTEN};
 use super::metric::Metric;
-use super::report::{Comparison, Report};
-use super::workload::{CellResult, KEYS, RANGE_CLIENTS, WATCHERS, Workload};
+use super::results::{Comparison, Report};
+use super::window::CellResult;
+use super::workload::{KEYS, RANGE_CLIENTS, WATCHERS, Workload};
 use crate::stats::Spread;
 
 /// The limit of a target.

@@ -18,7 +18,7 @@ use tonic::transport::Channel;
 
 use super::clusters::Server;
 use super::keys::connections;
-use super::workload::{CellResult, LAST_ANSWERS, Window};
+use super::window::{CellResult, LAST_ANSWERS, Window};
 use crate::data;
 
 /// Clients that write during the measurement.

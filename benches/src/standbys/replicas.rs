@@ -25,7 +25,8 @@ use tonic::{Status, Streaming};
 use super::{Comparison, Rounds};
 use crate::compare::clusters::{MEMBERS, RaftKv, Server, leader};
 use crate::compare::keys::{key, ready};
-use crate::compare::workload::{KEYS, LAST_ANSWERS};
+use crate::compare::window::LAST_ANSWERS;
+use crate::compare::workload::KEYS;
 use crate::stats::{micros, quantile};
 use crate::{data, host};
 

@@ -63,7 +63,8 @@ pub struct Generator {
     future: bool,
     /// The range ends of all requested permissions, by role and key.
     granted: BTreeMap<(String, Vec<u8>), BTreeSet<Vec<u8>>>,
-    auth: Option<auth::Stage>,
+    /// The number of steps so far, in a sequence about authentication.
+    auth: Option<usize>,
 }
 
 impl Generator {
@@ -77,7 +78,7 @@ impl Generator {
             streams: 0,
             future: true,
             granted: BTreeMap::new(),
-            auth: auth.then(auth::Stage::default),
+            auth: auth.then_some(0),
         }
     }
 

@@ -2,60 +2,21 @@
 //! narrow as possible. `docs/src/reference/etcd-differences.md` contains the same table; a test
 //! compares the two.
 
+mod comparison;
 mod responses;
 mod streams;
 
-use raft_kv_grpc::etcdserverpb::WatchRequest;
+pub use comparison::{Alarms, Comparison, EMPTY_RANGE};
+use comparison::{DOUBLE_CANCEL, PERMISSION_REVOKED, PREVIOUS_VALUE};
 
-use crate::differential::{ETCD_CRASH, HIDDEN_DUPLICATE, LARGEST_VALUE, LOST_EVENT};
-use crate::request::{ApiRequest, ApiResponse};
-use crate::watches::WatchItems;
-
-/// Known difference: ranges that contain no key.
-pub const EMPTY_RANGE: &str = "empty-range";
-const PERMISSION_REVOKED: &str = "watch-permission-revoked";
-const PREVIOUS_VALUE: &str = "previous-at-compaction";
-const DOUBLE_CANCEL: &str = "cancel-after-compaction";
-
-/// The alarms that are raised.
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub struct Alarms {
-    /// The alarm `NOSPACE`.
-    pub no_space: bool,
-    /// The alarm `CORRUPT`.
-    pub corrupt: bool,
-}
-
-/// Everything that a matcher may look at to recognize a difference.
-#[derive(Clone, Debug)]
-pub struct Comparison<'a> {
-    /// The request, unless a watch stream is compared.
-    pub request: Option<&'a ApiRequest>,
-    /// The user who sent the request.
-    pub user: Option<&'a str>,
-    /// Whether authentication is enabled.
-    pub auth: bool,
-    /// The current revision; for a stream, the revision when it was opened.
-    pub revision: i64,
-    /// The compacted revision; for a stream, the one when it was opened.
-    pub compacted: i64,
-    /// The alarms that are raised.
-    pub alarms: Alarms,
-    /// The requests sent on a stream.
-    pub requests: &'a [WatchRequest],
-    /// The responses to a request: etcd's and that of the server under test.
-    pub answers: Option<(&'a ApiResponse, &'a ApiResponse)>,
-    /// The received items of a stream: etcd's and those of the server under test.
-    pub lines: Option<(&'a WatchItems, &'a WatchItems)>,
-}
-
-impl Comparison<'_> {
-    /// Whether permissions restrict this user. Without a user the certificate's name applies, which
-    /// is `root`.
-    fn may_be_denied(&self) -> bool {
-        self.auth && self.user.is_some_and(|user| user != "root")
-    }
-}
+/// Known difference: requests that crash etcd.
+pub const ETCD_CRASH: &str = "etcd-crash";
+/// Known difference: an event that etcd did not send to a watch.
+pub const LOST_EVENT: &str = "etcd-lost-event";
+/// Known difference: a transaction that changes a key twice, which etcd does not detect.
+pub const HIDDEN_DUPLICATE: &str = "hidden-duplicate";
+/// Known difference: values that etcd accepts and raft-kv rejects as too large.
+pub const LARGEST_VALUE: &str = "largest-value";
 
 /// A known difference.
 #[derive(Debug)]

@@ -13,6 +13,7 @@ pub mod generate;
 pub mod known_differences;
 pub mod pair;
 pub mod raft_kv_only;
+pub mod report;
 pub mod request;
 pub mod server;
 pub mod shrink;

@@ -10,15 +10,15 @@ use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
 use raft_kv_grpc::etcdserverpb::{TxnRequest, WatchRequest};
 
 use crate::compare::difference;
-use crate::differential::{
-    Difference, DifferentialConfig, ETCD_CRASH, HIDDEN_DUPLICATE, LARGEST_VALUE, LOST_EVENT, SequenceReport,
-    ServerUnderTest,
-};
 use crate::endpoint::{EndpointClient, header_of};
 use crate::format::{abbreviate, difference_kind, error_text, watch_difference, without_values};
 use crate::generate::KnownRevisions;
-use crate::known_differences::{Alarms, Comparison, EMPTY_RANGE, find_known_difference};
+use crate::known_differences::{
+    Alarms, Comparison, EMPTY_RANGE, ETCD_CRASH, HIDDEN_DUPLICATE, LARGEST_VALUE, LOST_EVENT,
+    find_known_difference,
+};
 use crate::raft_kv_only::{self, NO_ACTION};
+use crate::report::{Difference, DifferentialConfig, SequenceReport, ServerUnderTest};
 use crate::request::{ApiRequest, ApiResponse, SequenceStep};
 use crate::server::{Etcd, RaftKv, Server};
 use crate::txn_checks::{contains_empty_range, has_duplicate_key, has_obvious_duplicate_key};

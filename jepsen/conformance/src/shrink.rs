@@ -6,7 +6,8 @@
 
 use std::time::{Duration, Instant};
 
-use crate::differential::{Difference, ServerUnderTest, replay};
+use crate::differential::replay;
+use crate::report::{Difference, ServerUnderTest};
 use crate::request::SequenceStep;
 
 /// Returns the shortest sequence found within `limit`, and the difference that it shows.

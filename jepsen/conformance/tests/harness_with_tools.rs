@@ -1,7 +1,8 @@
 //! Tests the comparison itself: two etcds must not differ, and one falsified response must be
 //! detected.
 
-use raft_kv_conformance::differential::{DifferentialConfig, ServerUnderTest, sequence};
+use raft_kv_conformance::differential::sequence;
+use raft_kv_conformance::report::{DifferentialConfig, ServerUnderTest};
 
 async fn check(falsify: Option<usize>, auth: bool, expect: usize) {
     let config =

@@ -18,23 +18,15 @@ pub mod revision_order;
 pub mod rollback;
 pub mod tasks;
 pub mod trust;
+mod verdict;
 pub mod watches;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use crate::history::{Event, Function, History, Kind};
+pub use verdict::Verdict;
 
-/// The result of one checker.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Verdict {
-    /// The property that was checked.
-    pub property: &'static str,
-    /// A summary of what was examined.
-    pub checked: String,
-    /// Descriptions of the violations; empty if the check passed.
-    pub violations: Vec<String>,
-}
+use crate::history::{Event, Function, History, Kind};
 
 /// A checker and the operations that it examines. It is skipped if the history has none of them.
 type Check = (&'static [Function], fn(&History) -> Verdict);

@@ -6,7 +6,6 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use super::watch::Watcher;
 use super::{RunState, Runner, Workload};
 
 /// Number of watchers.
@@ -34,7 +33,7 @@ impl RunningClients {
         for workload in workloads {
             if let Runner::Watchers(run) = workload.runner {
                 for home in 0..WATCHERS {
-                    running.watchers.spawn(run(Watcher::new(state, home)));
+                    running.watchers.spawn(run(state, home));
                 }
             }
         }

@@ -5,6 +5,7 @@ pub mod append;
 pub mod bank;
 mod client;
 mod clients;
+mod definition;
 pub mod lease;
 pub mod lock;
 pub mod membership;
@@ -19,13 +20,9 @@ pub mod tasks;
 mod typed_layer;
 pub mod watch;
 
-use std::pin::Pin;
-use std::time::Duration;
-
-use crate::history::Function;
-
 pub use client::{RecordingClient, RunState};
 pub use clients::RunningClients;
+pub use definition::{BoxFuture, FinalCheck, RunSize, Runner, Workload};
 pub use registers::is_register;
 
 /// Every workload, in the order of `--help`.
@@ -57,51 +54,6 @@ pub fn complete(mut workloads: Vec<&'static Workload>) -> Vec<&'static Workload>
     let mut known = std::collections::BTreeSet::new();
     workloads.retain(|workload| known.insert(workload.name));
     workloads
-}
-
-/// A boxed future.
-pub type BoxFuture<T = ()> = Pin<Box<dyn Future<Output = T> + Send>>;
-
-/// A final check that runs after all faults have ended, with its time limit.
-pub type FinalCheck = fn(RunState, Duration) -> BoxFuture<Result<(), String>>;
-
-/// A workload.
-#[derive(Debug)]
-pub struct Workload {
-    /// The name for `--workload`.
-    pub name: &'static str,
-    /// The description in `--help`.
-    pub about: &'static str,
-    /// The prefix of every key that it writes; empty if it writes none.
-    pub prefix: &'static str,
-    /// How it runs.
-    pub runner: Runner,
-    /// Operations that must be done in a run of this size, or the run fails. The numbers are far
-    /// below what a slow machine achieves and far above zero.
-    pub minimum: fn(&RunSize) -> Vec<(Function, usize)>,
-    /// The final check, if there is one. It runs after all clients have stopped; an error means
-    /// that the cluster has not recovered.
-    pub final_check: Option<FinalCheck>,
-}
-
-/// How a workload runs.
-#[derive(Debug)]
-pub enum Runner {
-    /// By several clients, until the run is over.
-    Clients(fn(RecordingClient) -> BoxFuture),
-    /// By one task that creates its own clients.
-    Single(fn(RunState) -> BoxFuture),
-    /// By watchers of all keys, which stop once they have received the run's last revision.
-    Watchers(fn(watch::Watcher) -> BoxFuture),
-}
-
-/// The size of a run, which determines how much activity is required.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct RunSize {
-    /// Minimum duration of the faults.
-    pub seconds: usize,
-    /// Number of members.
-    pub nodes: usize,
 }
 
 /// The workload with this name.

@@ -15,7 +15,7 @@ pub static WORKLOAD: Workload = Workload {
     name: "watch",
     about: "Watchers, which must receive every revision once (always included)",
     prefix: "",
-    runner: Runner::Watchers(|watcher| Box::pin(run(watcher))),
+    runner: Runner::Watchers(|state, home| Box::pin(run(Watcher::new(state, home)))),
     minimum: |run| vec![(Function::Watch, run.seconds * 3)],
     final_check: None,
 };
@@ -27,7 +27,7 @@ const SILENCE: Duration = Duration::from_secs(2);
 const FIRST: i64 = 1;
 
 /// A watcher of all keys.
-pub struct Watcher {
+struct Watcher {
     state: RunState,
     process: i64,
     /// The number of the member to use next.
@@ -38,7 +38,7 @@ pub struct Watcher {
 
 impl Watcher {
     /// Creates a watcher that starts with the member `home`.
-    pub fn new(state: &RunState, home: usize) -> Self {
+    fn new(state: &RunState, home: usize) -> Self {
         let process = state.process();
         state.record_received(process, FIRST);
         Self { state: state.clone(), process, turn: home, next: FIRST }

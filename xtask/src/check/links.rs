@@ -53,7 +53,7 @@ impl Page {
     /// The pages in alerts are relative to the repository.
     fn parse_alerts(text: &str) -> Self {
         let link = |(number, line): (usize, &str)| {
-            Some((number + 1, format!("../{}", line.trim().strip_prefix("runbook: ")?)))
+            Some((number + 1, format!("../../../{}", line.trim().strip_prefix("runbook: ")?)))
         };
         Self { links: text.lines().enumerate().filter_map(link).collect(), ..Self::default() }
     }
@@ -161,7 +161,7 @@ mod tests {
         let found = broken(top.path(), &files);
         let found: Vec<(usize, &str)> =
             found.iter().map(|one| (one.line, one.text.split(' ').nth(2).unwrap())).collect();
-        let expect = [(2, "../../x.rs"), (6, "gone.md"), (8, "b.md#one"), (2, "../docs/src/b.md#one")];
+        let expect = [(2, "../../x.rs"), (6, "gone.md"), (8, "b.md#one"), (2, "../../../docs/src/b.md#one")];
         assert_eq!(found, expect);
     }
 }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::components::{Component, licenses};
-use super::{Release, copy, create, publish, write};
+use super::release::{Release, copy, create, publish, write};
 use crate::workspace::run;
 
 /// The files of the archive, and where packages install them.

@@ -10,7 +10,8 @@ use std::process::Command;
 use serde_json::Value;
 use test_kit::{LIMIT, Process, Signal, free_addr, send_signal, wait_for};
 
-use super::{CHECKSUMS, build, create};
+use super::release::create;
+use super::{CHECKSUMS, build};
 use crate::builds;
 use crate::workspace::{Workspace, run};
 

@@ -8,7 +8,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use super::{Release, write};
+use super::release::{Release, write};
 use crate::builds::CLI;
 use crate::setup::names_in;
 use crate::workspace::{Workspace, run};

@@ -9,7 +9,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use super::{Release, copy, create, publish, write};
+use super::release::{Release, copy, create, publish, write};
 use crate::workspace::run;
 
 /// The data directory of the member, below `/`.

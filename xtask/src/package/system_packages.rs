@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use super::{Release, copy, create, publish, write};
+use super::release::{Release, copy, create, publish, write};
 use crate::workspace::run;
 
 /// Libraries that every distribution has, because they are parts of glibc.

@@ -3,14 +3,16 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use test_kit::{Process, Signal, await_voters, free_addr, run, string_field};
 
-use super::STOP_TIMEOUT;
 use super::identity::Identity;
 use super::record::{MemberRecord, Record};
 
+/// A member that has not stopped after this time is killed.
+pub const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Heartbeat interval of workers. A worker counts as down after three missed heartbeats. The value
 /// is short enough for a tour and long enough for a busy machine.
 const HEARTBEAT_MS: &str = "3000";

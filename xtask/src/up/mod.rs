@@ -8,20 +8,18 @@ mod tour;
 mod workers;
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use test_kit::catch_interrupts;
 
 use crate::arguments::Arguments;
 use crate::builds;
 use crate::workspace::Workspace;
-use cluster::Cluster;
+use cluster::{Cluster, STOP_TIMEOUT};
 use record::Record;
 
 /// Numbers of members that `--nodes` accepts.
 const NODES: std::ops::RangeInclusive<u64> = 1..=9;
-/// A member that has not stopped after this time is killed.
-const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs `up`, in one of its three forms.
 pub fn up(workspace: &Workspace, words: &[String]) -> Result<(), String> {

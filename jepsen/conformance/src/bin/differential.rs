@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use parking_lot::Mutex;
-use raft_kv_conformance::differential::{DifferentialConfig, SequenceReport, ServerUnderTest, sequence};
+use raft_kv_conformance::differential::sequence;
+use raft_kv_conformance::report::{DifferentialConfig, SequenceReport, ServerUnderTest};
 use raft_kv_conformance::shrink::shrink;
 
 /// Send the same random requests to etcd and to raft-kv, and compare the responses.

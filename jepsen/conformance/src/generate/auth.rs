@@ -12,12 +12,6 @@ const USERS: &[&str] = &["u0", "u1", "u2", "u3"];
 const ROLES: &[&str] = &["r0", "r1", "r2"];
 const ROOT: &str = "root";
 
-/// The progress of the sequence.
-#[derive(Debug, Default)]
-pub(super) struct Stage {
-    step: usize,
-}
-
 fn step(user: Option<&str>, request: ApiRequest) -> SequenceStep {
     SequenceStep::Request { user: user.map(str::to_owned), request }
 }
@@ -33,11 +27,9 @@ fn add(name: &str) -> ApiRequest {
 
 impl Generator {
     pub(super) fn auth_step(&mut self) -> SequenceStep {
-        let at = {
-            let stage = self.auth.as_mut().expect("the sequence is about users");
-            stage.step += 1;
-            stage.step
-        };
+        let steps = self.auth.as_mut().expect("the sequence is about users");
+        *steps += 1;
+        let at = *steps;
         match at {
             1..=50 => return self.setup_step(),
             51 => return step(None, ApiRequest::AuthEnable(AuthEnableRequest {})),

@@ -6,7 +6,7 @@ use raft_kv_grpc::etcdserverpb::WatchCreateRequest;
 use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
 use raft_kv_grpc::mvccpb::Event;
 
-use super::{Comparison, DOUBLE_CANCEL, EMPTY_RANGE, PERMISSION_REVOKED, PREVIOUS_VALUE};
+use super::comparison::{Comparison, DOUBLE_CANCEL, EMPTY_RANGE, PERMISSION_REVOKED, PREVIOUS_VALUE};
 use crate::txn_checks::is_empty;
 use crate::watches::{WatchItem, WatchItems};
 

@@ -11,8 +11,8 @@ use std::{mem, thread};
 
 use serde::Deserialize;
 
-use crate::BoxError;
 use crate::control::{self, ManagerCommand};
+use crate::program::BoxError;
 
 /// The interval at which `--follow` looks for new output and new tasks.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);

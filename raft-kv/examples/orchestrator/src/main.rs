@@ -10,22 +10,21 @@ mod logs;
 mod manager;
 mod output;
 mod process;
+mod program;
 mod schedule;
 mod state;
 mod variables;
 mod worker;
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use tokio::runtime::Builder;
-use tokio::signal::unix::{SignalKind, signal};
 
 use crate::control::ManagerCommand;
-
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
+use crate::program::BoxError;
 
 /// A small orchestrator of processes on raft-kv.
 #[derive(Parser, Debug)]
@@ -83,19 +82,4 @@ fn run(Args { action, data_dir, json }: Args) -> Result<(), BoxError> {
             Ok(output::print(&response, columns, io::stdout())?)
         }
     }
-}
-
-/// Waits for SIGTERM or SIGINT.
-fn shutdown_signal() -> io::Result<impl Future<Output = ()>> {
-    let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
-    Ok(async move {
-        tokio::select! {
-            _ = terminate.recv() => {}
-            _ = interrupt.recv() => {}
-        }
-    })
-}
-
-fn name_of(data_dir: &Path) -> String {
-    data_dir.file_name().map_or_else(|| "node".into(), |name| name.to_string_lossy().into_owned())
 }

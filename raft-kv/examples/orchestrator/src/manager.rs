@@ -18,9 +18,10 @@ use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use crate::control;
+use crate::program::{BoxError, name_of, shutdown_signal};
 use crate::schedule::ClusterState;
 use crate::state::Layer;
-use crate::{BoxError, control, name_of, shutdown_signal};
 
 /// The interval at which delays of restarts and updates are checked.
 const TICK: Duration = Duration::from_millis(250);

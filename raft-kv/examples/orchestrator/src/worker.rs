@@ -11,7 +11,7 @@ use raft_kv_server::worker_client::{Changes, WorkerClient};
 use tokio::sync::mpsc::unbounded_channel;
 
 use crate::process::TaskProcesses;
-use crate::{BoxError, name_of, shutdown_signal};
+use crate::program::{BoxError, name_of, shutdown_signal};
 
 /// The pause before the managers are contacted again.
 const RETRY_DELAY: Duration = Duration::from_millis(500);

@@ -1,0 +1,52 @@
+//! What a matcher sees of a difference, and the names of the differences that matchers share.
+
+use raft_kv_grpc::etcdserverpb::WatchRequest;
+
+use crate::request::{ApiRequest, ApiResponse};
+use crate::watches::WatchItems;
+
+/// Known difference: ranges that contain no key.
+pub const EMPTY_RANGE: &str = "empty-range";
+pub(super) const PERMISSION_REVOKED: &str = "watch-permission-revoked";
+pub(super) const PREVIOUS_VALUE: &str = "previous-at-compaction";
+pub(super) const DOUBLE_CANCEL: &str = "cancel-after-compaction";
+
+/// The alarms that are raised.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+pub struct Alarms {
+    /// The alarm `NOSPACE`.
+    pub no_space: bool,
+    /// The alarm `CORRUPT`.
+    pub corrupt: bool,
+}
+
+/// Everything that a matcher may look at to recognize a difference.
+#[derive(Clone, Debug)]
+pub struct Comparison<'a> {
+    /// The request, unless a watch stream is compared.
+    pub request: Option<&'a ApiRequest>,
+    /// The user who sent the request.
+    pub user: Option<&'a str>,
+    /// Whether authentication is enabled.
+    pub auth: bool,
+    /// The current revision; for a stream, the revision when it was opened.
+    pub revision: i64,
+    /// The compacted revision; for a stream, the one when it was opened.
+    pub compacted: i64,
+    /// The alarms that are raised.
+    pub alarms: Alarms,
+    /// The requests sent on a stream.
+    pub requests: &'a [WatchRequest],
+    /// The responses to a request: etcd's and that of the server under test.
+    pub answers: Option<(&'a ApiResponse, &'a ApiResponse)>,
+    /// The received items of a stream: etcd's and those of the server under test.
+    pub lines: Option<(&'a WatchItems, &'a WatchItems)>,
+}
+
+impl Comparison<'_> {
+    /// Whether permissions restrict this user. Without a user the certificate's name applies, which
+    /// is `root`.
+    pub(super) fn may_be_denied(&self) -> bool {
+        self.auth && self.user.is_some_and(|user| user != "root")
+    }
+}

@@ -1,0 +1,76 @@
+//! What the writers of all packages share: the facts of a release, and operations on files.
+
+use std::env::consts::ARCH;
+use std::fs;
+use std::path::Path;
+use std::process::Command;
+
+use crate::workspace::{Workspace, run};
+
+/// What all packages of a release have in common.
+pub struct Release<'a> {
+    pub workspace: &'a Workspace,
+    /// The version of the server.
+    pub version: String,
+    /// The architecture, as Debian and container images name it.
+    pub arch: &'static str,
+    /// The commit.
+    pub commit: String,
+    /// The time of the commit, in seconds since 1970. All packed files have this time.
+    pub time: String,
+    /// The compression level, from 1 to 9.
+    pub level: u8,
+}
+
+impl<'a> Release<'a> {
+    pub fn new(workspace: &'a Workspace, binary: &Path, level: u8) -> Result<Self, String> {
+        let version = run(workspace.program(binary).arg("--version"))?;
+        let mut git = Command::new("git");
+        let commit = run(git.current_dir(&workspace.root).args(["log", "-1", "--format=%H %ct"]))?;
+        let (commit, time) = commit.split_once(' ').ok_or("git log prints no commit")?;
+        let arch = match ARCH {
+            "x86_64" => "amd64",
+            "aarch64" => "arm64",
+            other => return Err(format!("packages for {other} are not supported")),
+        };
+        Ok(Self {
+            workspace,
+            version: version.trim_start_matches("raft-kv ").to_owned(),
+            arch,
+            commit: commit.to_owned(),
+            time: time.to_owned(),
+            level,
+        })
+    }
+
+    /// A `tar` command whose result depends only on the names and contents of the files.
+    pub fn tar(&self, action: &str, archive: &Path, directory: &Path) -> Command {
+        let mut tar = Command::new("tar");
+        tar.args([action, "--format=gnu", "--sort=name", "--numeric-owner"]);
+        tar.arg(format!("--mtime=@{}", self.time))
+            .arg("--file")
+            .arg(archive)
+            .arg("--directory")
+            .arg(directory);
+        tar
+    }
+}
+
+pub fn create(directory: &Path) -> Result<(), String> {
+    fs::create_dir_all(directory).map_err(|error| format!("{}: {error}", directory.display()))
+}
+
+pub fn write(path: &Path, text: &str) -> Result<(), String> {
+    fs::write(path, text).map_err(|error| format!("{}: {error}", path.display()))
+}
+
+/// Copies a file or a directory, and creates the directories above the copy.
+pub fn copy(from: &Path, to: &Path) -> Result<(), String> {
+    create(to.parent().unwrap_or(to))?;
+    run(Command::new("cp").args(["--recursive", "--dereference"]).arg(from).arg(to)).map(drop)
+}
+
+/// Makes everything in a directory readable for all users, whatever the umask is.
+pub fn publish(directory: &Path) -> Result<(), String> {
+    run(Command::new("chmod").args(["--recursive", "u=rwX,go=rX"]).arg(directory)).map(drop)
+}

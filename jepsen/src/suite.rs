@@ -1,6 +1,6 @@
-//! Named test suites: combinations of faults and workloads with a duration. `cargo xtask ci` runs
-//! every suite once; `cargo xtask soak` repeats them with new seeds. To add a fault or workload to
-//! both, add its name here.
+//! Named test suites: combinations of faults and workloads with a duration.
+//! `cargo xtask test --all` runs every suite once; `cargo xtask soak` repeats them with new seeds. To
+//! add a fault or workload to both, add its name here.
 
 /// A named test suite. Its fields are values of command line options.
 #[derive(Clone, Copy, Debug)]

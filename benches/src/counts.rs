@@ -1,4 +1,4 @@
-//! `counts`: counts the instructions of the hot paths with callgrind and compares them with the
+//! `bench counts`: counts the instructions of the hot paths with callgrind and compares them with the
 //! numbers saved in a file. Unlike times, these counts do not depend on other load on the machine,
 //! so a regression shows immediately.
 
@@ -8,8 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use clap::Parser;
-use raft_kv_benches::hot_paths::{ALL, HotPath, Rounds};
+use crate::hot_paths::{ALL, HotPath, Rounds};
 
 /// Maximum ratio of a count to the saved one.
 const MAX_RATIO: f64 = 1.1;
@@ -19,8 +18,8 @@ const MAX_RATIO_OTHER_COMPILER: f64 = 1.5;
 const COMPILER: &str = "# by ";
 
 /// Counts the instructions of the hot paths
-#[derive(Parser)]
-struct Args {
+#[derive(clap::Args)]
+pub struct Args {
     /// The file with the saved counts
     #[arg(long)]
     file: Option<PathBuf>,
@@ -37,8 +36,11 @@ struct Args {
     run: usize,
 }
 
-fn main() -> Result<(), String> {
-    let args = Args::parse();
+/// Counts, and compares or saves the counts.
+///
+/// # Errors
+/// A path has grown, or valgrind has failed.
+pub fn run(args: Args) -> Result<(), String> {
     if let Some(name) = &args.path {
         let path = ALL.iter().find(|path| path.name == name).ok_or("unknown path")?;
         let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
@@ -81,7 +83,7 @@ fn collected(name: &str, run: usize) -> Result<u64, String> {
     let program = std::env::current_exe().map_err(|error| error.to_string())?;
     let mut command = Command::new("valgrind");
     command.args(["--tool=callgrind", "--callgrind-out-file=/dev/null"]).arg(program);
-    let ended = command.args(["--path", name, "--run", &run.to_string()]).output();
+    let ended = command.args(["counts", "--path", name, "--run", &run.to_string()]).output();
     let ended = ended.map_err(|error| format!("valgrind: {error}"))?;
     let output = String::from_utf8_lossy(&ended.stderr);
     let found = output.lines().find_map(|line| line.split_once("Collected :")?.1.trim().parse().ok());

@@ -137,16 +137,6 @@ pub fn disk_written_bytes(path: &Path) -> Result<u64, String> {
     Ok(sectors.ok_or_else(|| format!("{}: {stat:?} has no sectors written", path.display()))? * 512)
 }
 
-/// Creates a temporary directory below `dir`, which is created if necessary. It is removed when it
-/// is dropped.
-///
-/// # Errors
-/// The directory can't be created.
-pub fn folder(dir: &Path, prefix: &str) -> Result<TempDir, String> {
-    fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
-    tempfile::Builder::new().prefix(prefix).tempdir_in(dir).map_err(|error| error.to_string())
-}
-
 /// A temporary directory for a criterion benchmark, below `$BENCH_DIR` or the system's temporary
 /// directory. It is removed when it is dropped.
 ///

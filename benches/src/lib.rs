@@ -1,20 +1,33 @@
-//! Benchmarks of raft-kv: code shared by the programs in `bin/` and the criterion benchmarks.
+//! Benchmarks of raft-kv: the code of the program `bench`, and what it shares with
+//! the criterion benchmarks.
 //!
 //! Every result is printed with its conditions: the speed of the disk, the load of the machine, and
 //! its kernel. The measuring code never judges whether a number is good.
 
+#[cfg(feature = "measurements")]
+pub mod commands;
+#[cfg(feature = "measurements")]
 pub mod compare;
+pub mod counts;
 pub mod data;
+#[cfg(feature = "measurements")]
 pub mod host;
 pub mod hot_paths;
+#[cfg(feature = "measurements")]
 pub mod load;
+#[cfg(feature = "measurements")]
 pub mod members;
 pub mod memory_log;
 pub mod pair;
+#[cfg(feature = "measurements")]
 pub mod program;
+#[cfg(feature = "measurements")]
 pub mod standbys;
+#[cfg(feature = "measurements")]
 pub mod stats;
+#[cfg(feature = "measurements")]
 pub mod worker;
+#[cfg(feature = "measurements")]
 pub mod workers;
 
 /// The allocator of the program `raft-kv`.

@@ -1,4 +1,4 @@
-//! Runs the program `compare` briefly, with etcd compared with itself, and checks that everything
+//! Runs `bench compare` briefly, with etcd compared with itself, and checks that everything
 //! was measured.
 
 use std::process::Command;
@@ -8,7 +8,8 @@ use serde_json::Value;
 #[test]
 fn the_program_measures_etcd_twice_and_the_baseline() {
     let dir = tempfile::tempdir().unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_compare"));
+    let mut command = Command::new(env!("CARGO_BIN_EXE_bench"));
+    command.arg("compare");
     command.args(["--only", "put,watch,failover,baseline", "--kills", "1", "--clients", "2"]);
     let ended = command.args(["--seconds", "1", "--rounds", "1", "--dir"]).arg(dir.path()).output().unwrap();
     assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));

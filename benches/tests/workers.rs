@@ -1,4 +1,4 @@
-//! Runs the program `workers` briefly and checks that everything was measured.
+//! Runs `bench workers` briefly and checks that everything was measured.
 
 use std::process::Command;
 
@@ -7,7 +7,8 @@ use serde_json::Value;
 #[test]
 fn sessions_resume_after_a_leader_change() {
     let dir = tempfile::tempdir().unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_workers"));
+    let mut command = Command::new(env!("CARGO_BIN_EXE_bench"));
+    command.arg("workers");
     command.args(["--tasks", "1000", "--nodes", "50", "--rate", "100", "--seconds", "2", "--found", "10,50"]);
     let ended = command.arg("--dir").arg(dir.path()).output().unwrap();
     assert!(ended.status.success(), "{}", String::from_utf8_lossy(&ended.stderr));

@@ -1,97 +1,55 @@
-//! `cargo xtask bench`: builds and runs the benchmark programs. `compare` compares the deployed
-//! build of the server with etcd, and `scale` loads very many keys. Their data is in the build cache,
-//! on a real disk. `counts` counts the instructions of the hot paths with callgrind and compares them
-//! with the saved numbers.
+//! `cargo xtask bench`: builds the program `bench` and runs one of its subcommands. It also builds
+//! the server for those that measure it, and puts their data into the build cache, on a real disk.
 
-use std::path::PathBuf;
 use std::process::Command;
 
-use crate::arguments::Arguments;
-use crate::workspace::{Workspace, run_attached};
-use crate::{builds, server, setup};
+use crate::builds::{self, BENCHES};
+use crate::workspace::{Workspace, run};
+use crate::{server, setup};
 
-/// Options that are passed on to `compare`; its `--help` explains them.
-const COMPARE: [&str; 7] = ["--only", "--server", "--clients", "--seconds", "--rounds", "--keys", "--kills"];
-/// Options that are passed on to `scale`.
-const SCALE: [&str; 4] = ["--keys", "--value-bytes", "--members", "--max-memory"];
-/// Options of both: the directory for the data, and the build profile of the server.
-const COMMON: [&str; 2] = ["--dir", "--profile"];
+/// The subcommands that start processes of the server.
+const WITH_SERVER: [&str; 6] = ["compare", "scale", "catchup", "handover", "standbys", "steady"];
+/// The subcommands that start etcd.
+const WITH_ETCD: [&str; 2] = ["compare", "catchup"];
 
-/// Runs a benchmark.
-pub fn bench(workspace: &Workspace, words: &[String]) -> Result<(), String> {
-    const AVAILABLE: &str = "use `cargo xtask bench` with compare, scale or counts";
-    let Some((what, rest)) = words.split_first() else {
-        return Err(format!("no benchmark given; {AVAILABLE}"));
+/// Builds what a benchmark needs, and returns its command. The program gets all of `words` except
+/// `--profile P` and `--noise`.
+pub fn command(workspace: &Workspace, words: &[impl AsRef<str>]) -> Result<Command, String> {
+    let mut words: Vec<&str> = words.iter().flat_map(|word| word.as_ref().splitn(2, '=')).collect();
+    let mut take = |name: &str, count: usize| {
+        let at = words.windows(count).position(|option| option[0] == name)?;
+        words.drain(at..at + count).next_back()
     };
-    match what.as_str() {
-        "compare" => compare(workspace, rest),
-        "scale" => run_attached(&mut scale(workspace, rest)?),
-        "counts" => {
-            let arguments = Arguments::parse(rest, &["--keep"], &[])?;
-            run_attached(&mut counts(workspace, arguments.flag("--keep"))?)
-        }
-        _ => Err(format!("unknown benchmark {what:?}; {AVAILABLE}")),
+    let (profile, noise) = (take("--profile", 2).unwrap_or("dist"), take("--noise", 1).is_some());
+    let Some(&name) = words.first() else {
+        return Err("no benchmark given; see `cargo xtask help`".to_owned());
+    };
+    if name == "counts" {
+        return counts(workspace, &words);
     }
+    let is_help = name.starts_with('-') || words.contains(&"--help");
+    if WITH_ETCD.contains(&name) && !is_help {
+        setup::install(&[&setup::GO])?;
+    }
+    let mut command = Command::new(builds::optimized(workspace, "release", BENCHES, "bench")?);
+    command.args(&words);
+    if WITH_SERVER.contains(&name) && !(is_help || noise || words.contains(&"--bin")) {
+        command.arg("--bin").arg(server::build(workspace, profile)?);
+    }
+    if !(is_help || words.contains(&"--dir")) {
+        command.arg("--dir").arg(workspace.cache.join("bench"));
+    }
+    Ok(command)
 }
 
-/// Builds the program that counts instructions. Returns the command that compares the counts with
-/// the saved ones, or saves them.
-pub fn counts(workspace: &Workspace, keep: bool) -> Result<Command, String> {
+/// The instruction counts need neither the server nor a network. They include the instructions of
+/// RocksDB and of the allocator, so both are those of a release.
+fn counts(workspace: &Workspace, words: &[&str]) -> Result<Command, String> {
     setup::install(&[&setup::VALGRIND])?;
-    let program = builds::optimized(workspace, "release", "raft-kv-benches", "counts")?;
-    let compiler =
-        Command::new("rustc").arg("--version").output().map_err(|error| format!("rustc: {error}"))?;
-    let mut command = Command::new(program);
-    command.arg("--file").arg(workspace.root.join("benches/counts.txt"));
-    command.arg("--compiler").arg(String::from_utf8_lossy(&compiler.stdout).trim());
-    if keep {
-        command.arg("--keep");
-    }
-    Ok(command)
-}
-
-fn compare(workspace: &Workspace, words: &[String]) -> Result<(), String> {
-    let arguments = Arguments::parse(words, &["--quick", "--noise"], &[&COMPARE[..], &COMMON].concat())?;
-    setup::install(&[&setup::GO])?;
-    let mut command = program(workspace, "compare", &arguments, &COMPARE)?;
-    if !arguments.flag("--noise") {
-        command.arg("--bin").arg(built_server(workspace, &arguments)?);
-    }
-    if arguments.flag("--quick") {
-        command.arg("--quick");
-    }
-    run_attached(&mut command)
-}
-
-/// Builds the program that loads many keys, and the server. Returns the program's command.
-pub fn scale(workspace: &Workspace, words: &[String]) -> Result<Command, String> {
-    let arguments = Arguments::parse(words, &["--scattered"], &[&SCALE[..], &COMMON].concat())?;
-    let mut command = program(workspace, "scale", &arguments, &SCALE)?;
-    command.arg("--bin").arg(built_server(workspace, &arguments)?);
-    if arguments.flag("--scattered") {
-        command.arg("--scattered");
-    }
-    Ok(command)
-}
-
-/// Builds the server in the requested profile.
-fn built_server(workspace: &Workspace, arguments: &Arguments) -> Result<PathBuf, String> {
-    server::build(workspace, arguments.value("--profile").unwrap_or("dist"))
-}
-
-/// Builds a benchmark program. Returns its command with the directory for its data and the `options`
-/// that were given.
-fn program(
-    workspace: &Workspace,
-    name: &str,
-    arguments: &Arguments,
-    options: &[&str],
-) -> Result<Command, String> {
-    let mut command = Command::new(builds::optimized(workspace, "release", "raft-kv-benches", name)?);
-    let folder = arguments.value("--dir").map_or_else(|| workspace.cache.join("bench"), Into::into);
-    command.arg("--dir").arg(folder);
-    for (name, value) in options.iter().filter_map(|name| Some((name, arguments.value(name)?))) {
-        command.args([name, value]);
-    }
+    let mut cargo = builds::optimizing(workspace, "release", BENCHES, "bench")?;
+    builds::build(cargo.args(["--no-default-features", "--features", "jemalloc"]))?;
+    let mut command = Command::new(workspace.target.join("release/bench"));
+    command.args(words).arg("--file").arg(workspace.root.join("benches/counts.txt"));
+    command.arg("--compiler").arg(run(Command::new("rustc").arg("--version"))?);
     Ok(command)
 }

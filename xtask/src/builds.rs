@@ -34,7 +34,7 @@ pub struct Program {
 pub struct TestBuild {
     /// Programs that contain tests.
     pub tests: Vec<Program>,
-    /// Examples that are not tests themselves.
+    /// Examples and benchmarks. Each runs as a whole, and passes if it exits with 0.
     pub examples: Vec<Program>,
     /// The warnings of the compiler and of clippy.
     pub warnings: Vec<String>,
@@ -72,12 +72,10 @@ impl TestBuild {
             }
         }
         let Some(path) = message["executable"].as_str() else { return };
-        let list = if message["profile"]["test"] == true {
-            &mut self.tests
-        } else if message["target"]["kind"][0] == "example" {
-            &mut self.examples
-        } else {
-            &mut self.programs
+        let list = match (message["target"]["kind"][0].as_str(), message["profile"]["test"] == true) {
+            (Some("bench"), _) | (Some("example"), false) => &mut self.examples,
+            (_, true) => &mut self.tests,
+            (_, false) => &mut self.programs,
         };
         let mut package = PathBuf::from(text(&message["manifest_path"]));
         package.pop();

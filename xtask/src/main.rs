@@ -64,14 +64,13 @@ Checks and tests
 
 Benchmarks
   bench compare [--quick]  compare etcd with raft-kv under the same load, for 40 minutes or for 5
-     [--only WORD,…] [--server etcd|raft-kv] [--clients N,…] [--seconds N] [--rounds N] [--keys N] [--kills N]
-     [--dir DIR]           directory for the data and the report
-     [--profile P]         the build of raft-kv: dist (default), pgo, release or dev
-     [--noise]             compare etcd with itself
+     --noise               compare etcd with itself
   bench scale [--keys N]   load 100 million keys, and measure memory, compaction, a restart and a new member
-     [--scattered] [--value-bytes N] [--members N] [--max-memory MB] [--dir DIR] [--profile P]
   bench counts [--keep]    compare the instruction counts of the hot paths with benches/counts.txt, or
                            save them there
+  bench NAME               any other benchmark; `bench --help` lists them, `bench NAME --help` their options
+     --dir DIR             directory for the data and the report
+     --profile P           the build of raft-kv: dist (default), pgo, release or dev
 
 Other
   package [--out DIR]      build the archive, the packages for Debian and Red Hat, the container image and the
@@ -132,7 +131,7 @@ fn run(words: Vec<String>) -> Result<(), String> {
         "sim" => run_attached(&mut sim::command(&workspace, rest)?),
         "fuzz" => fuzz::fuzz(&workspace, rest),
         "soak" => soak::soak(&workspace, rest),
-        "bench" => bench::bench(&workspace, rest),
+        "bench" => run_attached(&mut bench::command(&workspace, rest)?),
         "setup" => {
             Arguments::parse(rest, &[], &[])?;
             builds::prepare(&workspace, Optimize::Little)

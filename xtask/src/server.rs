@@ -61,9 +61,9 @@ fn cargo_with(workspace: &Workspace, host: &str, options: &[&str]) -> Result<Com
 
 /// Runs the workloads that have targets.
 fn run_workloads(workspace: &Workspace, server: &Path, directory: &Path) -> Result<(), String> {
-    let program = builds::optimized(workspace, "release", "raft-kv-benches", "compare")?;
+    let program = builds::optimized(workspace, "release", builds::BENCHES, "bench")?;
     let mut command = Command::new(program);
-    command.arg("--bin").arg(server).arg("--dir").arg(directory);
+    command.args(["compare", "--bin"]).arg(server).arg("--dir").arg(directory);
     run(command.args(["--quick", "--server", "raft-kv", "--rounds", "1"])).map(drop)
 }
 

@@ -120,7 +120,7 @@ const ALL: &[Step] = &[
     }),
     Step("simulated managers and workers, 200 seeds", &[], |run| {
         let mut command = run.workspace.cargo();
-        counted(command.args(["test", "--release", "-p", sim::PACKAGE, "--test", "simulated_managers"]))
+        counted(command.args(["test", "--release", "-p", sim::PACKAGE, "--test", "managers"]))
     }),
     Step("every fuzz target, 20 s", &[], |run| {
         let targets = fuzz::targets(&run.workspace.root)?;
@@ -128,11 +128,11 @@ const ALL: &[Step] = &[
     }),
     Step("licenses, bans, sources and advisories of dependencies", &[], |run| deny::check(run.workspace)),
     Step("instruction counts of the hot paths", &[&VALGRIND], |run| {
-        counted(&mut bench::counts(run.workspace, false)?)
+        counted(&mut bench::command(run.workspace, &["counts"])?)
     }),
     Step("memory with four million keys", &[], |run| {
-        let words = ["--profile=release", "--keys=4000000", "--scattered", "--max-memory=512"];
-        counted(&mut bench::scale(run.workspace, &words.map(str::to_owned))?)
+        let words = ["scale", "--profile=release", "--keys=4000000", "--scattered", "--max-memory=512"];
+        counted(&mut bench::command(run.workspace, &words)?)
     }),
     // This is the last step, because the tour catches Ctrl-C.
     Step("local cluster with managers and workers", &[], |run| {

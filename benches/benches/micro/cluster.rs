@@ -4,7 +4,7 @@
 use std::hint::black_box;
 use std::time::{Duration, Instant};
 
-use criterion::{Criterion, criterion_group, criterion_main};
+use criterion::{Criterion, criterion_group};
 use raft_kv::{Client, NewPoint, NewRotation, Node, PutRequest};
 use raft_kv_benches::host::bench_folder;
 use raft_kv_benches::members;
@@ -105,4 +105,3 @@ fn settings() -> Criterion {
 }
 
 criterion_group! { name = cluster; config = settings(); targets = both }
-criterion_main!(cluster);

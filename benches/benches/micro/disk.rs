@@ -1,9 +1,7 @@
 //! Components that use the disk: the Raft log with its syncs, and the state machine on RocksDB.
 //! Data is in `$BENCH_DIR` or a temporary directory, which must be on the disk to be measured.
 
-use std::time::Duration;
-
-use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
+use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group};
 use raft_kv::{ClusterId, KeyRange, NodeId, RangeRequest};
 use raft_kv_benches::data;
 use raft_kv_benches::host::bench_folder;
@@ -109,13 +107,4 @@ fn range(criterion: &mut Criterion) {
     });
 }
 
-fn settings() -> Criterion {
-    Criterion::default()
-        .sample_size(20)
-        .warm_up_time(Duration::from_millis(500))
-        .measurement_time(Duration::from_secs(2))
-        .without_plots()
-}
-
-criterion_group! { name = disk; config = settings(); targets = log, apply, range }
-criterion_main!(disk);
+criterion_group! { name = disk; config = crate::short(); targets = log, apply, range }

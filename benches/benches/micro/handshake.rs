@@ -6,7 +6,7 @@ use std::hint::black_box;
 use std::sync::Arc;
 use std::time::SystemTime;
 
-use criterion::{Criterion, criterion_group, criterion_main};
+use criterion::{Criterion, criterion_group};
 use raft_kv::{ClusterId, Credentials, LiveTrust, NodeId, Role};
 use raft_kv_net::pki::{LEAF_VALIDITY, RootKey, Subject};
 use rustls::client::Resumption;
@@ -108,4 +108,3 @@ fn handshake(criterion: &mut Criterion) {
 }
 
 criterion_group! { name = handshakes; config = Criterion::default().without_plots(); targets = handshake }
-criterion_main!(handshakes);

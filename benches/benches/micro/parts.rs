@@ -2,9 +2,8 @@
 //! machine on the simulator's store.
 
 use std::hint::black_box;
-use std::time::Duration;
 
-use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group, criterion_main};
+use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group};
 use raft_kv::{KeyRange, WatchRequest};
 use raft_kv_benches::data;
 use raft_kv_benches::pair::Pair;
@@ -99,13 +98,4 @@ fn machine(_: &mut Criterion) {
     let _ = BatchSize::PerIteration;
 }
 
-fn settings() -> Criterion {
-    Criterion::default()
-        .sample_size(20)
-        .warm_up_time(Duration::from_millis(500))
-        .measurement_time(Duration::from_secs(2))
-        .without_plots()
-}
-
-criterion_group! { name = parts; config = settings(); targets = codec, consensus, watch, machine }
-criterion_main!(parts);
+criterion_group! { name = parts; config = crate::short(); targets = codec, consensus, watch, machine }

@@ -1,19 +1,20 @@
-//! `backup_speed`: the speed of creating, verifying and restoring a backup, compared with writing
+//! `bench backup-speed`: the speed of creating, verifying and restoring a backup, compared with writing
 //! and reading a plain file of the same size in the same run. One member in this process; values do
 //! not compress.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-use clap::Parser;
 use raft_kv::{BackupKey, BackupSummary, Config, RestorePlan, restore_backup, verify_backup};
-use raft_kv_benches::load::put_keys;
-use raft_kv_benches::members::{leader, start};
-use raft_kv_benches::{data, host};
 use rand::RngCore;
 use serde_json::{Value, json};
+
+use crate::load::put_keys;
+use crate::members::{leader, start};
+use crate::program::DataArgs;
+use crate::{data, host};
 
 /// Concurrent requests while loading the keys.
 const CALLERS: u64 = 256;
@@ -21,12 +22,10 @@ const CALLERS: u64 = 256;
 const BLOCK: usize = 256 * 1024;
 
 /// Measures the speed of backups compared with the disk
-#[derive(Parser)]
-struct Args {
-    /// Directory for the member's data and the backups, on the disk to be measured [default: a
-    /// temporary directory]
-    #[arg(long)]
-    dir: Option<PathBuf>,
+#[derive(clap::Args)]
+pub struct Args {
+    #[command(flatten)]
+    data: DataArgs,
     /// Number of keys, with values of 256 bytes
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
@@ -35,12 +34,9 @@ struct Args {
     rounds: u64,
 }
 
-fn main() -> Result<(), String> {
-    let args = Args::parse();
-    let root = args.dir.clone().unwrap_or_else(std::env::temp_dir);
-    let dir = host::folder(&root, "backup-speed-")?;
-    let runtime = tokio::runtime::Runtime::new().map_err(|error| error.to_string())?;
-    println!("{:#}", runtime.block_on(measure(&args, dir.path()))?);
+pub async fn run(args: Args) -> Result<(), String> {
+    let dir = args.data.folder("backup-speed-")?;
+    println!("{:#}", measure(&args, dir.path()).await?);
     Ok(())
 }
 

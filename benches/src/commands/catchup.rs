@@ -1,4 +1,4 @@
-//! `catchup`: an empty fourth member joins three that hold many keys, while clients keep writing.
+//! `bench catchup`: an empty fourth member joins three that hold many keys, while clients keep writing.
 //! Measures the time until it has caught up, and the effect on the writers. etcd and raft-kv are
 //! measured one after the other in one run, with the same client program, load, disk and kind of
 //! certificates.
@@ -7,17 +7,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use clap::Parser;
-use raft_kv_benches::compare::clusters::{Cluster, RaftKv};
-use raft_kv_benches::compare::etcd::Etcd;
-use raft_kv_benches::compare::keys::{LoadMode, caught_up, connections, fill, key, put_request, ready};
-use raft_kv_benches::program::{ClusterArgs, run_measurement};
-use raft_kv_benches::{data, host};
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use raft_kv_server::etcd_client::channel;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
+
+use crate::compare::clusters::{Cluster, RaftKv};
+use crate::compare::etcd::Etcd;
+use crate::compare::keys::{LoadMode, caught_up, connections, fill, key, put_request, ready};
+use crate::program::ClusterArgs;
+use crate::{data, host};
 
 /// Concurrent transactions while loading the keys.
 const LOADERS: u64 = 16;
@@ -25,8 +25,8 @@ const LOADERS: u64 = 16;
 const SETTLED: Duration = Duration::from_secs(8);
 
 /// Measures how fast an empty member of etcd and of raft-kv catches up while clients write
-#[derive(Parser)]
-struct Args {
+#[derive(clap::Args)]
+pub struct Args {
     #[command(flatten)]
     cluster: ClusterArgs,
     /// Number of keys, with values of 256 bytes
@@ -45,12 +45,8 @@ struct Args {
     without_etcd: bool,
 }
 
-fn main() -> Result<(), String> {
-    run_measurement(run(Args::parse()))
-}
-
-async fn run(args: Args) -> Result<(), String> {
-    let dir = host::folder(&args.cluster.dir, "catchup-")?;
+pub async fn run(args: Args) -> Result<(), String> {
+    let dir = args.cluster.data.folder("catchup-")?;
     let before = host::describe();
     let syncs = host::syncs_per_second(dir.path(), Duration::from_secs(1)).map_err(|e| e.to_string())?;
     let etcd = if args.without_etcd {

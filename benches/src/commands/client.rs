@@ -1,26 +1,26 @@
-//! `client`: three members in one process on loopback, with concurrent puts of 256-byte values
+//! `bench client`: three members in one process on loopback, with concurrent puts of 256-byte values
 //! through the leader's in-process client. Every acknowledged put is synced by a quorum.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
-use clap::Parser;
 use raft_kv::Node;
-use raft_kv_benches::load::{LoadResult, put_for};
-use raft_kv_benches::members::{leader, start};
-use raft_kv_benches::{data, host};
 use serde_json::{Value, json};
+
+use crate::load::{LoadResult, put_for};
+use crate::members::{leader, start};
+use crate::program::DataArgs;
+use crate::{data, host};
 
 /// Time before each measurement.
 const WARM_UP: Duration = Duration::from_secs(1);
 const PROBE: Duration = Duration::from_secs(2);
 
 /// Measures puts through the in-process client of a three-member cluster
-#[derive(Parser)]
-struct Args {
-    /// Directory for the members' data, on the disk to be measured [default: a temporary directory]
-    #[arg(long)]
-    dir: Option<PathBuf>,
+#[derive(clap::Args)]
+pub struct Args {
+    #[command(flatten)]
+    data: DataArgs,
     /// Seconds for each measurement
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     seconds: u64,
@@ -35,12 +35,9 @@ struct Args {
     json: bool,
 }
 
-fn main() -> Result<(), String> {
-    let args = Args::parse();
-    let root = args.dir.clone().unwrap_or_else(std::env::temp_dir);
-    let dir = host::folder(&root, "client-")?;
-    let runtime = tokio::runtime::Runtime::new().map_err(|error| error.to_string())?;
-    let report = runtime.block_on(measure(&args, dir.path()))?;
+pub async fn run(args: Args) -> Result<(), String> {
+    let dir = args.data.folder("client-")?;
+    let report = measure(&args, dir.path()).await?;
     if args.json {
         println!("{report:#}");
     } else {

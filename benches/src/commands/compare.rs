@@ -1,4 +1,4 @@
-//! `compare`: compares etcd with raft-kv, three members each, in one run: the same
+//! `bench compare`: compares etcd with raft-kv, three members each, in one run: the same
 //! machine, client program, disk and kind of certificates, with fsync enabled. While one server is
 //! measured the other is suspended (SIGSTOP). They alternate, so that drift of the machine affects
 //! both.
@@ -6,23 +6,23 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use clap::Parser;
 use clap::builder::PossibleValuesParser;
 use futures_util::future::try_join_all;
-use raft_kv_benches::compare::baseline::{Baseline, NoopServer, round_trips_per_second, serve_noop};
-use raft_kv_benches::compare::clusters::{Cluster, MEMBERS, RaftKv, leader};
-use raft_kv_benches::compare::etcd::Etcd;
-use raft_kv_benches::compare::html::page;
-use raft_kv_benches::compare::keys::{LoadMode, fill, ready};
-use raft_kv_benches::compare::results::{CALLERS, ComparedWorkload, Report};
-use raft_kv_benches::compare::targets::workloads_with_targets;
-use raft_kv_benches::compare::workload::{KEYS, WORKLOADS, Workload, cell};
-use raft_kv_benches::compare::{idle, many_keys};
-use raft_kv_benches::load::put_for;
-use raft_kv_benches::program::run_measurement;
-use raft_kv_benches::{data, host, members};
 use serde_json::json;
 use test_kit::etcd_release;
+
+use crate::compare::baseline::{Baseline, NoopServer, round_trips_per_second, serve_noop};
+use crate::compare::clusters::{Cluster, MEMBERS, RaftKv, leader};
+use crate::compare::etcd::Etcd;
+use crate::compare::html::page;
+use crate::compare::keys::{LoadMode, fill, ready};
+use crate::compare::results::{CALLERS, ComparedWorkload, Report};
+use crate::compare::targets::workloads_with_targets;
+use crate::compare::workload::{KEYS, WORKLOADS, Workload, cell};
+use crate::compare::{idle, many_keys};
+use crate::load::put_for;
+use crate::program::DataArgs;
+use crate::{data, host, members};
 
 /// Duration of the baseline measurements of the disk and of TLS.
 const ALONE: Duration = Duration::from_secs(2);
@@ -36,15 +36,13 @@ fn words() -> PossibleValuesParser {
 }
 
 /// Compares etcd with raft-kv under the same load
-#[derive(Parser)]
-struct Args {
+#[derive(clap::Args)]
+pub struct Args {
     /// The raft-kv binary; without it etcd is compared with itself, which shows the noise
     #[arg(long)]
     bin: Option<PathBuf>,
-    /// Directory for the members' data, on the disk to be measured; the data is removed at the end,
-    /// the report stays
-    #[arg(long)]
-    dir: PathBuf,
+    #[command(flatten)]
+    data: DataArgs,
     /// Measure only the workloads with targets, in about 5 minutes instead of 40
     #[arg(long)]
     quick: bool,
@@ -111,15 +109,11 @@ impl Args {
     }
 }
 
-fn main() -> Result<(), String> {
-    run_measurement(run(Args::parse()))
-}
-
-async fn run(args: Args) -> Result<(), String> {
+pub async fn run(args: Args) -> Result<(), String> {
     if args.serve_noop {
-        return serve_noop(&args.dir).await;
+        return serve_noop(&args.data.dir).await;
     }
-    let dir = host::folder(&args.dir, "compare-")?;
+    let dir = args.data.folder("compare-")?;
     let mut report = Report {
         about: json!({
             "host": host::describe(),
@@ -144,10 +138,10 @@ async fn run(args: Args) -> Result<(), String> {
     print!("{markdown}");
     let json = format!("{:#}\n", report.json());
     for (ending, text) in [("md", markdown), ("json", json), ("html", page(&report))] {
-        let path = args.dir.join("compare").with_extension(ending);
+        let path = args.data.dir.join("compare").with_extension(ending);
         std::fs::write(&path, text).map_err(|error| format!("{}: {error}", path.display()))?;
     }
-    eprintln!("compare: saved the report in {}/compare.md, .json and .html", args.dir.display());
+    eprintln!("compare: saved the report in {}/compare.md, .json and .html", args.data.dir.display());
     match report.excluded().len() {
         0 => Ok(()),
         excluded => Err(format!("{excluded} measurements failed and are excluded from the report")),

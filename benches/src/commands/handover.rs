@@ -1,18 +1,17 @@
-//! `handover`: the effect of a clean stop of the leader on writers.
+//! `bench handover`: the effect of a clean stop of the leader on writers.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use clap::Parser;
 use raft_kv::Client;
-use raft_kv_benches::stats::Spread;
-use raft_kv_benches::{data, host};
 use raft_kv_jepsen::cluster::Cluster;
-use raft_kv_jepsen::run::until_signal;
 use serde_json::json;
 use tokio::task::JoinSet;
+
+use crate::program::ClusterArgs;
+use crate::stats::Spread;
+use crate::{data, host};
 
 /// Number of writers, spread over all members.
 const WRITERS: usize = 12;
@@ -21,30 +20,19 @@ const AROUND: Duration = Duration::from_secs(2);
 const LIMIT: Duration = Duration::from_secs(30);
 
 /// Measures the effect of a clean stop of the leader on writers
-#[derive(Parser)]
-struct Args {
-    /// The raft-kv binary
-    #[arg(long)]
-    bin: PathBuf,
+#[derive(clap::Args)]
+pub struct Args {
+    #[command(flatten)]
+    cluster: ClusterArgs,
     /// How often the leader is stopped
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     rounds: u64,
-    /// Directory for the members' data, which is removed at the end [default: a temporary
-    /// directory]
-    #[arg(long)]
-    dir: Option<PathBuf>,
 }
 
-#[tokio::main]
-async fn main() -> Result<(), String> {
-    until_signal(run(Args::parse())).await
-}
-
-async fn run(args: Args) -> Result<(), String> {
-    let root = args.dir.clone().unwrap_or_else(std::env::temp_dir);
-    let dir = host::folder(&root, "handover-")?;
+pub async fn run(args: Args) -> Result<(), String> {
+    let dir = args.cluster.data.folder("handover-")?;
     let before = host::describe();
-    let mut cluster = Cluster::start(&args.bin, dir.path(), 3)?;
+    let mut cluster = Cluster::start(&args.cluster.bin, dir.path(), 3)?;
     let (mut gaps, mut failed, mut done) = (Vec::new(), Vec::new(), 0);
     for round in 1..=args.rounds {
         let stop = stop_leader(&mut cluster).await?;

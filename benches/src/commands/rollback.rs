@@ -1,11 +1,10 @@
-//! `rollback`: the time that a rollback point, its difference and a rollback take in one member's
+//! `bench rollback`: the time that a rollback point, its difference and a rollback take in one member's
 //! state on disk, by the number of stored and changed keys. There is no network and no log, so only
 //! the state machine and its store are measured.
 
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use clap::Parser;
 use raft_kv::{PointDiffRequest, PutRequest, RollbackResult};
 use raft_kv_rocks::state::{StateDb, StateOptions};
 use raft_kv_store::{Command, CommandResponse, Proposal, StateMachine, StateStore, read};
@@ -15,12 +14,17 @@ use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use serde_json::json;
 
+use crate::program::DataArgs;
+use crate::{data, host};
+
 /// Puts in one entry, as a busy leader batches them.
 const BATCH: usize = 256;
 
 /// Measures rollbacks of different sizes in a large store
-#[derive(Parser)]
-struct Args {
+#[derive(clap::Args)]
+pub struct Args {
+    #[command(flatten)]
+    data: DataArgs,
     /// Number of keys
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
@@ -39,11 +43,10 @@ struct Member {
     value: Vec<u8>,
 }
 
-fn main() -> Result<(), String> {
-    let args = Args::parse();
-    let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
+pub fn run(args: Args) -> Result<(), String> {
+    let dir = args.data.folder("rollback-")?;
     let state = StateDb::open(dir.path(), StateOptions::default()).map_err(|error| error.to_string())?;
-    StateMachine::create(&state, &raft_kv_benches::data::genesis()).map_err(|error| error.to_string())?;
+    StateMachine::create(&state, &data::genesis()).map_err(|error| error.to_string())?;
     let machine =
         StateMachine::open(state).map_err(|error| error.to_string())?.ok_or("the state is missing")?;
     let mut member = Member { machine, chance: StdRng::seed_from_u64(1), value: vec![0; args.value_bytes] };
@@ -83,7 +86,7 @@ fn main() -> Result<(), String> {
             "diff_counts_ms": millis(diff),
             "rollback_ms": millis(rolled_back),
             "undo_ms": millis(undoing),
-            "resident_bytes": raft_kv_benches::host::resident_bytes(std::process::id()),
+            "resident_bytes": host::resident_bytes(std::process::id()),
         }));
     }
     println!(

@@ -1,18 +1,18 @@
-//! `scale`: loads very many keys, and measures what might depend on their number: writes, memory, disk
+//! `bench scale`: loads very many keys, and measures what might depend on their number: writes, memory, disk
 //! space, the compaction of the history, a restart, and an empty member that joins.
 
 use std::ops::Range;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use clap::Parser;
-use raft_kv_benches::compare::clusters::{RaftKv, Server};
-use raft_kv_benches::compare::keys::{LoadMode, connections, fill_with, key, put_request, ready};
-use raft_kv_benches::compare::many_keys::{catch_up, restart};
-use raft_kv_benches::program::{ClusterArgs, run_measurement};
-use raft_kv_benches::{data, host};
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use raft_kv_grpc::etcdserverpb::{CompactionRequest, PutRequest};
+
+use crate::compare::clusters::{RaftKv, Server};
+use crate::compare::keys::{LoadMode, connections, fill_with, key, put_request, ready};
+use crate::compare::many_keys::{catch_up, restart};
+use crate::program::ClusterArgs;
+use crate::{data, host};
 
 /// The most clients that load the keys.
 const LOADERS: u64 = 64;
@@ -29,8 +29,8 @@ const STRIDE: u64 = 1_618_033_999;
 const COMPACT_LIMIT: Duration = Duration::from_secs(3600);
 
 /// Measures a cluster with very many keys
-#[derive(Parser)]
-struct Args {
+#[derive(clap::Args)]
+pub struct Args {
     #[command(flatten)]
     cluster: ClusterArgs,
     /// Number of keys
@@ -91,12 +91,8 @@ fn key_at(number: u64, stride: u64, keys: u64) -> u64 {
     number * stride % keys
 }
 
-fn main() -> Result<(), String> {
-    run_measurement(run(Args::parse()))
-}
-
-async fn run(args: Args) -> Result<(), String> {
-    let folder = host::folder(&args.cluster.dir, "scale-")?;
+pub async fn run(args: Args) -> Result<(), String> {
+    let folder = args.cluster.data.folder("scale-")?;
     let dir = folder.path();
     let mut cluster = RaftKv::start_members(&args.cluster.bin, dir, args.members as usize)?;
     ready(&cluster).await?;

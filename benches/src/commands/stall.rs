@@ -1,20 +1,21 @@
-//! `stall`: how long other requests wait during a rollback, in a cluster of three members in one
+//! `bench stall`: how long other requests wait during a rollback, in a cluster of three members in one
 //! process. Clients put their own keys and read them linearizably, before and during the rollback.
 //! Also measures peak memory, elections and timer delays of the process.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use clap::Parser;
 use futures_util::{StreamExt, stream};
 use raft_kv::{Client, KeyRange, NewPoint, Node, RangeRequest};
-use raft_kv_benches::load::put_keys;
-use raft_kv_benches::members::{leader, start};
-use raft_kv_benches::{data, host};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
+
+use crate::load::put_keys;
+use crate::members::{leader, start};
+use crate::program::DataArgs;
+use crate::{data, host};
 
 /// Number of clients that write, and of clients that read.
 const CALLERS: usize = 4;
@@ -22,11 +23,10 @@ const CALLERS: usize = 4;
 const CALM: Duration = Duration::from_secs(3);
 
 /// Measures how long other requests wait during a rollback
-#[derive(Parser)]
-struct Args {
-    /// Directory for the members' data, on the disk to be measured [default: a temporary directory]
-    #[arg(long)]
-    dir: Option<PathBuf>,
+#[derive(clap::Args)]
+pub struct Args {
+    #[command(flatten)]
+    data: DataArgs,
     /// Number of keys, with values of 256 bytes
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..))]
     keys: u64,
@@ -39,12 +39,9 @@ struct Args {
     all: bool,
 }
 
-fn main() -> Result<(), String> {
-    let args = Args::parse();
-    let root = args.dir.clone().unwrap_or_else(std::env::temp_dir);
-    let dir = host::folder(&root, "stall-")?;
-    let runtime = tokio::runtime::Runtime::new().map_err(|error| error.to_string())?;
-    println!("{:#}", runtime.block_on(measure(&args, dir.path()))?);
+pub async fn run(args: Args) -> Result<(), String> {
+    let dir = args.data.folder("stall-")?;
+    println!("{:#}", measure(&args, dir.path()).await?);
     Ok(())
 }
 

@@ -1,12 +1,13 @@
-//! `standbys`: measures a cluster with a witness, watchers on read replicas, and the cost of the limits of
+//! `bench standbys`: measures a cluster with a witness, watchers on read replicas, and the cost of the limits of
 //! tenants. Each is compared with its absence, in alternating rounds.
 
 use std::time::Duration;
 
-use clap::{Parser, ValueEnum};
-use raft_kv_benches::host;
-use raft_kv_benches::program::{ClusterArgs, run_measurement};
-use raft_kv_benches::standbys::{Rounds, limits, replicas, witness};
+use clap::ValueEnum;
+
+use crate::host;
+use crate::program::ClusterArgs;
+use crate::standbys::{Rounds, limits, replicas, witness};
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Part {
@@ -16,8 +17,8 @@ enum Part {
 }
 
 /// Measures a witness, read replicas and the limits of tenants
-#[derive(Parser)]
-struct Args {
+#[derive(clap::Args)]
+pub struct Args {
     #[command(flatten)]
     cluster: ClusterArgs,
     /// The parts to measure, separated by commas
@@ -40,16 +41,12 @@ struct Args {
     rate: u32,
 }
 
-fn main() -> Result<(), String> {
-    run_measurement(run(Args::parse()))
-}
-
-async fn run(args: Args) -> Result<(), String> {
+pub async fn run(args: Args) -> Result<(), String> {
     println!("{}", host::describe());
     let rounds = Rounds { count: args.rounds, during: Duration::from_secs(args.seconds) };
     let load = replicas::Load { replicas: args.replicas, watchers: args.watchers, rate: args.rate };
     for part in args.only {
-        let (binary, dir) = (&args.cluster.bin, host::folder(&args.cluster.dir, "standbys-")?);
+        let (binary, dir) = (&args.cluster.bin, args.cluster.data.folder("standbys-")?);
         let comparison = match part {
             Part::Witness => witness::measure(binary, dir.path(), rounds).await?,
             Part::Replicas => replicas::measure(binary, dir.path(), rounds, load).await?,

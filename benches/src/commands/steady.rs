@@ -1,21 +1,21 @@
-//! `steady`: runs three members at full load for a configurable time and checks whether memory,
+//! `bench steady`: runs three members at full load for a configurable time and checks whether memory,
 //! disk usage and latency stay constant. Old revisions are compacted regularly, as operators
 //! configure it.
 
 use std::time::Duration;
 
-use clap::Parser;
-use raft_kv_benches::compare::clusters::{RaftKv, Server, leader};
-use raft_kv_benches::compare::keys::{LoadMode, connections, fill, ready};
-use raft_kv_benches::compare::workload::{KEYS, Workload, cell};
-use raft_kv_benches::host;
-use raft_kv_benches::program::{ClusterArgs, run_measurement};
 use raft_kv_grpc::etcdserverpb::CompactionRequest;
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 
+use crate::compare::clusters::{RaftKv, Server, leader};
+use crate::compare::keys::{LoadMode, connections, fill, ready};
+use crate::compare::workload::{KEYS, Workload, cell};
+use crate::host;
+use crate::program::ClusterArgs;
+
 /// Measures whether a cluster at full load stays stable
-#[derive(Parser)]
-struct Args {
+#[derive(clap::Args)]
+pub struct Args {
     #[command(flatten)]
     cluster: ClusterArgs,
     /// Number of intervals, each of which is a line of the table
@@ -38,12 +38,8 @@ struct Slice {
     disk: f64,
 }
 
-fn main() -> Result<(), String> {
-    run_measurement(run(Args::parse()))
-}
-
-async fn run(args: Args) -> Result<(), String> {
-    let dir = host::folder(&args.cluster.dir, "steady-")?;
+pub async fn run(args: Args) -> Result<(), String> {
+    let dir = args.cluster.data.folder("steady-")?;
     let server = RaftKv::start(&args.cluster.bin, dir.path())?;
     ready(&server).await?;
     fill(&server, KEYS, 1, LoadMode::Hundreds).await?;

@@ -1,22 +1,23 @@
-//! `workers`: three members with their client listeners in one process, and many workers in
+//! `bench workers`: three members with their client listeners in one process, and many workers in
 //! another, each with its own certificate and session. Measures the latency of reports, the memory
 //! of sessions, the listing of a node's tasks, and what is sent again after a leader change.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 use std::time::{Duration, Instant, SystemTime};
 
-use clap::Parser;
 use raft_kv::orchestration::session::{Dispatcher, SessionSettings};
 use raft_kv::orchestration::{Change, Orchestrator, Page, SystemClock, Task, TaskBy, TaskState, TaskStatus};
 use raft_kv::{Client, Node, NodeId, Role};
-use raft_kv_benches::members::{leader, start};
-use raft_kv_benches::{host, workers};
 use raft_kv_server::listener::ClientListener;
 use serde_json::{Value, json};
 use tokio::task::{JoinSet, block_in_place};
+
+use crate::members::{leader, start};
+use crate::program::DataArgs;
+use crate::{host, workers};
 
 /// Tasks created in one transaction.
 const BATCH: u64 = 48;
@@ -35,8 +36,8 @@ const SPEC_BYTES: usize = 200;
 type Orch = Orchestrator<Client, SystemClock>;
 
 /// Measures tasks and worker sessions: reports, lists, memory, a leader change
-#[derive(Parser)]
-struct Args {
+#[derive(clap::Args)]
+pub struct Args {
     /// Number of tasks, spread evenly over the nodes
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..))]
     tasks: u64,
@@ -52,26 +53,22 @@ struct Args {
     /// Additional nodes with these numbers of tasks, whose lists are timed
     #[arg(long, value_delimiter = ',', default_values_t = [10, 100, 1000])]
     found: Vec<u64>,
-    /// Directory for the members' data, on the disk to be measured [default: a temporary directory]
-    #[arg(long)]
-    dir: Option<PathBuf>,
+    #[command(flatten)]
+    data: DataArgs,
     /// Run the workers; used by the program itself
     #[arg(long, hide = true)]
     worker_process: bool,
 }
 
-fn main() -> Result<(), String> {
-    let args = Args::parse();
-    let runtime = tokio::runtime::Runtime::new().map_err(|error| error.to_string())?;
+pub async fn run(args: Args) -> Result<(), String> {
     if args.worker_process {
-        return runtime.block_on(workers::run());
+        return workers::run().await;
     }
     if args.nodes == 0 || args.tasks < args.nodes {
         return Err("there must be at least one node, and at least as many tasks as nodes".to_owned());
     }
-    let root = args.dir.clone().unwrap_or_else(std::env::temp_dir);
-    let dir = host::folder(&root, "workers-")?;
-    let report = runtime.block_on(measure(&args, dir.path()))?;
+    let dir = args.data.folder("workers-")?;
+    let report = measure(&args, dir.path()).await?;
     println!("{report:#}");
     Ok(())
 }
@@ -94,7 +91,7 @@ impl WorkerProcess {
     fn start() -> Result<Self, String> {
         let program = std::env::current_exe().map_err(|error| error.to_string())?;
         let mut command = Command::new(program);
-        command.arg("--worker-process").stdin(Stdio::piped()).stdout(Stdio::piped());
+        command.args(["workers", "--worker-process"]).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = command.spawn().map_err(|error| error.to_string())?;
         let (input, output) = (process.stdin.take(), process.stdout.take());
         let (Some(input), Some(output)) = (input, output) else { unreachable!("both are pipes") };

@@ -118,15 +118,16 @@ pub struct NoopServer {
 }
 
 impl NoopServer {
-    /// Starts `program` with the arguments that make it call [`serve_noop`]: `--serve-noop
-    /// --dir DIR`.
+    /// Starts `program` with the arguments that make it call [`serve_noop`]: `compare
+    /// --serve-noop --dir DIR`.
     ///
     /// # Errors
     /// The process can't be started.
     pub fn start(program: &Path, dir: &Path) -> Result<Self, String> {
         std::fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
         certificates(dir)?;
-        let mut process = Process::start(Command::new(program).arg("--serve-noop").arg("--dir").arg(dir))?;
+        let mut process =
+            Process::start(Command::new(program).args(["compare", "--serve-noop", "--dir"]).arg(dir))?;
         let endpoint = EtcdEndpoint::parse(&string_field(&process.next_json()?, "url")?, true)?;
         Ok(Self { process, endpoints: vec![endpoint], tls: client_tls(dir)? })
     }

@@ -1,4 +1,4 @@
-//! Compares two servers of the etcd v3 API under the same load; used by `bin/compare`.
+//! Compares two servers of the etcd v3 API under the same load; used by `bench compare` and others.
 
 pub mod baseline;
 pub mod clusters;

@@ -126,11 +126,14 @@ fn shortest<'a>(imports: &Imports<'a>, start: &'a str) -> Option<Vec<&'a str>> {
 fn imports<'a>(sources: &'a [(&'a str, Path<'a>, String)]) -> Imports<'a> {
     let modules: BTreeMap<Path, Module> =
         sources.iter().map(|(file, path, code)| (path.clone(), read(file, path, code))).collect();
+    // An exported macro has a path in the root of the crate, wherever it is defined.
+    let is_macro =
+        |name: &str| sources.iter().any(|(.., code)| code.contains(&format!("macro_rules! {name} ")));
     let mut imports = Imports::new();
     for module in modules.values() {
         for (line, path) in &module.used {
             let Some(file) = defining_file(&modules, path, MAX_REEXPORTS) else { continue };
-            if file != module.file {
+            if file != module.file && !(path.len() == 1 && is_macro(path[0])) {
                 let item = path[path.len() - 1];
                 imports.entry(module.file).or_default().entry(file).or_insert((*line, item));
             }
@@ -315,6 +318,7 @@ mod tests {
         };
         let (main, child) = (("a/src/main.rs", "use b::X;"), ("a/src/b.rs", "use crate::Y;"));
         assert_eq!(found(&[main, child]), 1);
+        assert_eq!(found(&[main, (child.0, "macro_rules! m {}\nuse crate::m;")]), 0);
         assert_eq!(found(&[main, child, ("a/src/lib.rs", "")]), 0);
         assert_eq!(found(&[main, ("c/src/b.rs", child.1)]), 0);
     }

@@ -45,12 +45,10 @@ const TEST: &[Step] = &[
     Step("build with test hooks", &[], |run| passed(run.build())),
     Step("lints", &[], |run| run.lints()),
     Step(TESTS, &[], |run| run.pool(false)),
+    // Only these tests have a file in their name. `--doc` would also compile `raft-kv-features`.
     Step("examples in doc comments", &[], |run| {
-        counted(builds::cargo_test(run.workspace, run.excluded()).args([
-            "--doc",
-            "--no-fail-fast",
-            "--quiet",
-        ]))
+        let mut command = builds::cargo_test(run.workspace, &[BENCHES, CONFORMANCE]);
+        counted(command.args(["--no-fail-fast", "--quiet", "--", ".rs"]))
     }),
     // The tests of the simulator have run the seeds below 12.
     Step("simulator, 24 seeds", &[], |run| counted(run.program("sim")?.args(["--start=12", "--seeds=24"]))),

@@ -13,7 +13,7 @@ const INTERVAL: Duration = Duration::from_secs(60);
 /// The limit for one kind of log line. Keep it in a `static` beside the line, or in the member that
 /// the lines are about.
 ///
-/// ```ignore
+/// ```text
 /// static REFUSED: LogLimit = LogLimit::new();
 /// if let Some(omitted) = REFUSED.admit() {
 ///     tracing::warn!(%from, omitted, "rejected a connection");

@@ -26,11 +26,29 @@
 //!   [`recover_from_quorum_loss`] protect the data.
 //! * [`orchestration`]: tasks and desired state of a container orchestrator, on top of the store.
 //! * [`serving`]: parts for a program that serves its own API on a member, as `raft-kv start` does.
-//! * `sim`, with the feature of this name: runs your own programs on a simulated cluster, in one
-//!   thread and from one seed. Crashes, partitions and wrong clocks become unit tests.
 //!
-//! Without the default feature `node` the crate contains only its pure core: no RocksDB, no
-//! sockets. `docs/src/get-started/link.md` in the repository shows how to set up a project.
+//! The crate `raft-kv-sim` runs your programs on a simulated cluster, where crashes, partitions and
+//! wrong clocks become unit tests. `docs/src/get-started/link.md` in the repository shows how to set up
+//! a project.
+
+// This crate connects the inner crates in `crates/` to threads, disk and network. Each module imports
+// only from those above it:
+//
+//   runtime        the threads around the replica: Raft, log, apply, snapshots
+//   member         the running member: configuration, data directory, keys, proposals and reads
+//   ca             issues and renews certificates, checks tokens, rotates the root
+//   backup         backups, archives and restores
+//   recovery       repair after disk damage, and new epochs after the loss of a quorum
+//   service        permissions and handlers of all requests; `Node`, which runs a member
+//   client         `Client` and `LocalMember`
+//   orchestration  the typed layer of that crate, on a `Client`
+//   tests          several members in one process
+//
+// Invariants: a request takes the same path and passes the same checks, whether it comes from this
+// process or over QUIC. An error says whether the request was rejected, not done, or has an unknown
+// outcome. A failing disk stops the member.
+//
+// It must not know gRPC, HTTP, etcd's messages or the command line.
 
 mod backup;
 mod ca;

@@ -1,9 +1,8 @@
 //! The deliberate bugs of this crate and of those below it. A test must detect each of them.
 
+#[cfg(test)]
 pub use raft_kv_net::mutation::*;
-pub use raft_kv_orchestration::mutation::*;
 pub use raft_kv_replica::mutation::*;
-pub use raft_kv_rocks::mutation::*;
 
 raft_kv_types::mutations! {
     /// A client continues to use its previous certificate.

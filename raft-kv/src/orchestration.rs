@@ -86,7 +86,12 @@
 
 use std::time::{Duration, SystemTime};
 
-pub use raft_kv_orchestration::*;
+pub use raft_kv_orchestration::{
+    Alert, AlertKind, Alerts, Availability, Change, ChangeStep, ChangeStream, Changed, Clock, Fence,
+    FollowTarget, KeyValueStore, Labels, LeaderContext, ListPage, NodeRecord, NodeState, Object, ObjectBy,
+    ObjectCounts, ObjectKey, Orchestrator, Page, Queue, QueueItem, Reported, Task, TaskBy, TaskState,
+    TaskStatus, WatchStream, run_while_leader, session,
+};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
     Header, LeaseId, RangeRequest, RangeResponse, Txn, TxnResponse, WatchBatch, WatchRequest,

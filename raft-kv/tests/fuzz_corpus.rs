@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use raft_kv_net::mutation;
 use raft_kv_net::mutation::Mutation;
 use raft_kv_replica::wire::PeerFrame;
+use raft_kv_sim::mutation;
 use raft_kv_store::EntryData;
 use raft_kv_types::codec::Wire;
 
@@ -81,7 +81,7 @@ const SHOWN: &[(&str, Mutation)] = &[
     ("log_files", mutation::IgnoreMarker),
     ("log_files", mutation::SkipSeals),
     ("keys", mutation::IgnoreVersionEnd),
-    ("certificate_chain", mutation::AcceptAnyRoot),
+    ("certificate_chain", raft_kv_net::mutation::AcceptAnyRoot),
 ];
 
 #[test]

@@ -202,7 +202,7 @@ mod tests {
 
     #[test]
     fn mutation_install_damaged_is_detected() {
-        use crate::mutation::{self, Mutation, with};
+        use crate::mutation::{self, with};
         let folder = tempfile::tempdir().unwrap();
         let table = folder.path().join("000007.sst");
         std::fs::write(&table, [7; 4096]).unwrap();

@@ -1,17 +1,29 @@
-//! Tasks and state of a container orchestrator: a typed layer on top of key-value transactions.
+//! Tasks and state of a container orchestrator: a typed layer on top of key-value transactions. Users
+//! get it as `raft_kv::orchestration`, which has the examples.
 //!
-//! The orchestrator's managers store the desired state here as [`Object`]s (services, networks,
-//! secrets or other kinds) and the resulting work as [`Task`]s. Workers receive their own tasks and
-//! report their status. Each call is one transaction with one revision, so that an object changes
-//! together with its indexes or not at all. The state machine below knows nothing of these types.
+//! | module | content |
+//! |---|---|
+//! | `types`, `stored`, `layout` | objects, tasks and nodes; their encoding; their keys |
+//! | `rules` | which changes are valid, as pure functions |
+//! | `txn_builder`, `*_records` | a transaction in preparation, and the records and indexes in it |
+//! | `orchestrator`, `objects`, `tasks`, `nodes`, `alerts`, `counts` | the calls of a manager |
+//! | `change_stream`, `queue`, `page` | watches, work queues and listings |
+//! | `fence`, `leadership` | control loops that run on the leader only |
+//! | [`session`] | the connection of a worker: its tasks, and its reports |
+//! | `store` | the traits [`KeyValueStore`] and [`Clock`] |
 //!
-//! Everything is generic over a [`KeyValueStore`] and a [`Clock`]. In a manager's process these are a
-//! `Client` and the system clock; in the simulator they are a simulated
-//! client and simulated time. The code must never read a clock, generate a random number or wait in
-//! any other way.
+//! # Invariants
 //!
-//! docs/src/orchestrate/tasks.md describes the keys, the rules, the costs, and how to roll back a
-//! bad deployment.
+//! - Each call is one transaction. An object changes together with its indexes or not at all, and only
+//!   if the data that the change is based on is unchanged.
+//! - The observed state of a task never moves backwards, and an assigned task stays on its node.
+//! - A leader that was replaced changes nothing.
+//! - A worker receives every change of its own tasks, and no tasks of others.
+//!
+//! # What it must not know
+//!
+//! Members, Raft and the network. It reads the time, draws random numbers and waits only through a
+//! [`Clock`], so that the simulator can run it.
 
 mod alerts;
 mod change_stream;

@@ -33,10 +33,25 @@
 //! simulation.run_for(Duration::from_secs(20));
 //! assert!(terms.load(Ordering::Relaxed) >= 2, "another member took over");
 //! ```
-
-// The hidden items are for the simulator's own command, tests and fuzz targets. `run` adds clients,
-// faults and checks to a cluster; `cargo xtask sim` calls it. `docs/src/internals/simulation.md`
-// describes what is simulated and what is checked.
+//!
+//! # For contributors
+//!
+//! [`run()`] adds clients, faults and checks to a cluster; `cargo xtask sim` calls it.
+//! `docs/src/internals/simulation.md` describes what is simulated and what is checked.
+//!
+//! | module | content |
+//! |---|---|
+//! | `program` | [`Simulation`]: your own managers and workers in the cluster |
+//! | `run` | one seed: formation, faults, recovery, final checks |
+//! | `cluster`, `scheduler`, `network` | the hosts, the virtual clock and the links |
+//! | `member`, `process`, `apply`, `join`, `trust` | a member: the production replica, log and store |
+//! | `workload`, `requests`, `*_clients`, `operator` | what clients and operators do |
+//! | `faults`, `fault_kinds`, `*_faults`, `bitrot` | what goes wrong |
+//! | [`checks`], `invariants` | one property in each file, and what passes events to them |
+//! | `mutations` | the deliberate bugs that a run must detect |
+//!
+//! A seed always gives the same trace, byte for byte. The crate must not know real time, threads,
+//! sockets or RocksDB. It turns on the feature `test-hooks`, so it is only for tests.
 
 mod apply;
 mod bitrot;

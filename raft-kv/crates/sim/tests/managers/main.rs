@@ -288,7 +288,6 @@ fn managers_and_workers_survive_faults() {
 }
 
 #[test]
-#[cfg_attr(debug_assertions, ignore = "slow without optimization, with which `cargo xtask test` runs it")]
 fn a_seed_gives_one_run() {
     assert_eq!(check(5), check(5));
     assert_ne!(check(5), check(6));
@@ -296,7 +295,6 @@ fn a_seed_gives_one_run() {
 
 /// Each mutation must be detected within a number of seeds.
 #[test]
-#[cfg_attr(debug_assertions, ignore = "slow without optimization, with which `cargo xtask test` runs it")]
 fn mutations_are_detected() {
     for (bug, from, within) in [
         (mutation::IgnoreFence, 27, 20),

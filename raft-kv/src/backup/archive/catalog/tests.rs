@@ -259,7 +259,7 @@ proptest! {
 fn mutations_are_detected_by_the_model() {
     use ModelStep::{Close, Commit, Full, Prune};
 
-    use crate::mutation::{self, Mutation, with};
+    use crate::mutation::{self, with};
     let steps = [Full, Commit(3), Close, Commit(2), Close, Full, Commit(1), Close, Prune(30, 9), Close];
     assert_eq!(run(&steps), Ok(()));
     for bug in [mutation::ArchiveSkipsRevision, mutation::ArchiveForgetsChain] {

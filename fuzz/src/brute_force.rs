@@ -7,10 +7,9 @@
 use std::collections::BTreeMap;
 
 use arbitrary::{Result, Unstructured};
-
-use crate::checker::{cycles, linear, revision_order};
-use crate::history::{Event, Function, History, Kind, ListStep};
-use crate::interning::SharedStr;
+use raft_kv_checker::history::{Event, Function, History, Kind, ListStep};
+use raft_kv_checker::interning::SharedStr;
+use raft_kv_checker::{cycles, linear, revision_order};
 
 /// A target: its name, which is also the name of its corpus, and the function that runs an input.
 pub type Target = (&'static str, fn(&[u8]));

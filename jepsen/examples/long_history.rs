@@ -10,10 +10,10 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::ExitCode;
 
-use raft_kv_jepsen::checker::{self, Verdict, coverage};
+use raft_kv_jepsen::checker::{self, Verdict};
 use raft_kv_jepsen::history::{Event, Function, Kind, ListStep, NEMESIS, Recorder, read};
 use raft_kv_jepsen::interning::SharedStr;
-use raft_kv_jepsen::report;
+use raft_kv_jepsen::{coverage, report};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 

@@ -133,11 +133,11 @@ fn logs(history: &[Event]) -> BTreeMap<SharedStr, String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checker::history;
+    use crate::checker::events_of;
 
     #[test]
     fn lists_have_elles_format() {
-        let history = history(&[
+        let history = events_of(&[
             r#""process":1,"type":"invoke","f":"txn","txn":[{"f":"append","k":"a","v":"1"},{"f":"r","k":"b","v":null}]"#,
             r#""process":1,"type":"ok","f":"txn","txn":[{"f":"append","k":"a","v":"1"},{"f":"r","k":"b","v":["2","3"]}]"#,
             r#""process":2,"type":"ok","f":"read","key":"x""#,
@@ -151,7 +151,7 @@ mod tests {
 
     #[test]
     fn registers_have_the_formats_of_knossos_and_porcupine() {
-        let history = history(&[
+        let history = events_of(&[
             r#""process":1,"type":"invoke","f":"write","key":"x","value":"v7""#,
             r#""process":1,"type":"ok","f":"write","key":"x","value":"v7""#,
             r#""process":2,"type":"invoke","f":"cas","key":"x","expected":"v7","value":"v8""#,
@@ -173,7 +173,7 @@ mod tests {
     #[test]
     fn files_are_named_after_keys() {
         let dir = tempfile::tempdir().unwrap();
-        let history = history(&[r#""process":1,"type":"invoke","f":"read","key":"r/1""#]);
+        let history = events_of(&[r#""process":1,"type":"invoke","f":"read","key":"r/1""#]);
         let wrote = write(&history, &dir.path().join("out")).unwrap();
         assert_eq!(wrote, ["lists.edn", "register-r-1.log", "registers.edn"]);
     }

@@ -6,15 +6,13 @@
 //! of the whole history. [`run`] executes these steps in order. Checkers take a history and need no
 //! cluster, so they are tested with histories that contain errors on purpose.
 
-pub mod checker;
 pub mod clock;
 pub mod cluster;
+pub mod coverage;
 pub mod disk;
 pub mod export;
 pub mod fault_proxy;
-pub mod history;
 pub mod html;
-pub mod interning;
 pub mod kubernetes;
 pub mod limits;
 pub mod link_conditions;
@@ -25,3 +23,5 @@ pub mod report;
 pub mod run;
 pub mod suite;
 pub mod workload;
+
+pub use raft_kv_checker::{self as checker, history, interning};

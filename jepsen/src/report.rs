@@ -255,10 +255,10 @@ fn plot(title: &str, length: f64, bands: &[(String, f64, f64)], lines: &[PlotLin
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::checker::history;
+    use crate::checker::events_of;
 
     fn some() -> Vec<Event> {
-        history(&[
+        events_of(&[
             r#""process":1,"type":"invoke","f":"read","key":"x","time":100000000"#,
             r#""process":-1,"type":"info","f":"break","value":"kill","elements":["n1"],"time":200000000"#,
             r#""process":1,"type":"ok","f":"read","key":"x","value":"<b>","time":1300000000"#,
@@ -293,7 +293,7 @@ mod tests {
                 format!(r#""process":{process},"type":"{kind}","f":"read","key":"{key}""#)
             })
             .collect();
-        let history = history(&lines.iter().map(String::as_str).collect::<Vec<_>>());
+        let history = events_of(&lines.iter().map(String::as_str).collect::<Vec<_>>());
         let shown = surrounding_events(&history, "event 20: outdated");
         let concerns = |line: &&str| line.contains("\"process\":2") || line.contains("\"key\":\"y\"");
         assert!(

@@ -8,8 +8,9 @@ use rand_chacha::ChaCha8Rng;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
-use crate::checker::{self, Verdict, coverage};
+use crate::checker::{self, Verdict};
 use crate::cluster::{Cluster, DedicatedResources, MemberDirectory};
+use crate::coverage;
 use crate::history::Recorder;
 use crate::nemesis::{Fault, FaultContext, Impact, Schedule, ScheduledFault};
 use crate::progress;

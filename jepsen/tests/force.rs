@@ -8,7 +8,6 @@ mod force;
 use std::fs;
 use std::path::Path;
 
-use raft_kv_jepsen::{checker, history, interning};
 use rand::{RngCore, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 

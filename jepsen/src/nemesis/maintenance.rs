@@ -9,6 +9,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
 use super::{Fault, FaultContext, Impact, Targets, kill};
+use crate::checker::workloads::RestoredKey;
 use crate::cluster::DedicatedResources;
 use crate::history::{Detail, Event, Function};
 
@@ -101,9 +102,6 @@ fn back_up(context: &mut FaultContext) -> Result<(), String> {
         Ok(())
     })
 }
-
-/// A key of the restored cluster: key, value, create revision, modification revision and version.
-pub type RestoredKey = (String, String, i64, i64, i64);
 
 /// Restores the backup into a new cluster and reads all of its keys.
 fn restore(context: &mut FaultContext) -> Result<(), String> {

@@ -1,5 +1,5 @@
 //! Changes the membership while the cluster serves: leadership moves, members are removed and
-//! replaced, and a temporary member joins and leaves. `checker/membership` checks the result.
+//! replaced, and a temporary member joins and leaves. `checker::membership` checks the result.
 
 use test_kit::CommandOutput;
 

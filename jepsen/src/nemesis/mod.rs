@@ -25,7 +25,6 @@ mod upgrade;
 
 pub use context::FaultContext;
 pub use fault::{Fault, Impact, Targets};
-pub use maintenance::RestoredKey;
 pub use schedule::{Schedule, ScheduledFault};
 
 /// Every fault, in the order of the files.

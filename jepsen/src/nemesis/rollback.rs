@@ -1,15 +1,15 @@
 //! A rollback that is too large for one step, while clients keep working. Many keys are written
 //! after a rollback point, rolled back, restored by the undo, and rolled back again. Each time this
-//! is one revision that watchers receive in parts. `checker/rollback` checks the result. The
+//! is one revision that watchers receive in parts. `checker::rollback` checks the result. The
 //! workload `workload/rollback` covers small rollbacks.
 
 use raft_kv::{PutRequest, Txn, TxnOp};
 use test_kit::string_field;
 
 use super::{Fault, FaultContext, Impact, Targets};
+use crate::checker::workloads::RollbackDetail;
 use crate::cluster::DedicatedResources;
 use crate::history::{Detail, Event, Function};
-use crate::workload::rollback::RollbackDetail;
 
 pub(super) const FAULTS: &[Fault] = &[Fault {
     name: "rollback",

@@ -1,5 +1,5 @@
 //! Changes which certificates are trusted while the cluster serves: the root is replaced, join
-//! tokens are rotated, a client is evicted. `checker/trust` checks the result.
+//! tokens are rotated, a client is evicted. `checker::trust` checks the result.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -13,24 +13,18 @@ use raft_kv::{
 use rand::Rng;
 
 use super::{RecordingClient, Runner, Workload};
+use crate::checker::workloads::{ACCOUNTS, BANK, TOTAL};
 use crate::history::{Detail, Event, Function, Kind};
 
 /// See the module documentation.
 pub static WORKLOAD: Workload = Workload {
     name: "bank",
     about: "Transfers between accounts, whose total must not change",
-    prefix: PREFIX,
+    prefix: BANK,
     runner: Runner::Clients(|client| Box::pin(run(client))),
     minimum: |run| vec![(Function::Balances, run.seconds * 2), (Function::Transfer, run.seconds / 2)],
     final_check: None,
 };
-
-/// The prefix of the accounts.
-pub const PREFIX: &str = "b/";
-/// Number of accounts.
-pub const ACCOUNTS: u32 = 8;
-/// The sum of all balances.
-pub const TOTAL: i64 = 800;
 
 /// Works until the run is over.
 async fn run(mut client: RecordingClient) {
@@ -51,7 +45,7 @@ async fn run(mut client: RecordingClient) {
 }
 
 fn account(number: u32) -> String {
-    format!("{PREFIX}{number}")
+    format!("{BANK}{number}")
 }
 
 fn put(account: &str, amount: i64) -> TxnOp {
@@ -134,7 +128,7 @@ fn amount(kv: &KeyValue) -> i64 {
 }
 
 async fn read(client: &mut RecordingClient, revision: i64) -> Option<Event> {
-    let request = RangeRequest { range: KeyRange::prefix(PREFIX), revision, ..RangeRequest::default() };
+    let request = RangeRequest { range: KeyRange::prefix(BANK), revision, ..RangeRequest::default() };
     let invoke = Event { f: Function::Balances, ..Event::default() };
     let operation = async |connection: Client| match connection.range(request).await {
         Ok((header, response)) => Ok((header, Some(response))),

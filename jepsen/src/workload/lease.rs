@@ -12,20 +12,19 @@ use rand::Rng;
 use tokio::time::{Instant, sleep};
 
 use super::{RecordingClient, RunState, Runner, Workload};
+use crate::checker::workloads::LEASED;
 use crate::history::{Detail, Event, Function};
 
 /// See the module documentation.
 pub static WORKLOAD: Workload = Workload {
     name: "lease",
     about: "Keys on leases that are renewed for a while and then expire",
-    prefix: PREFIX,
+    prefix: LEASED,
     runner: Runner::Clients(|client| Box::pin(run(client))),
     minimum: |run| vec![(Function::Grant, run.seconds / 6), (Function::KeepAlive, run.seconds / 4)],
     final_check: Some(|state, limit| Box::pin(await_expiry(state, limit))),
 };
 
-/// The prefix of the keys, followed by the lease ID.
-pub const PREFIX: &str = "e/";
 /// TTL of the leases in seconds. The store's minimum is 2.
 const TTL: std::ops::RangeInclusive<i64> = 2..=4;
 /// Number of keys on one lease.
@@ -69,7 +68,7 @@ async fn live(client: &mut RecordingClient, lease: i64, ttl: i64) {
 }
 
 fn prefix(lease: i64) -> String {
-    format!("{PREFIX}{lease:016x}/")
+    format!("{LEASED}{lease:016x}/")
 }
 
 fn event(f: Function, lease: i64) -> Event {
@@ -129,7 +128,7 @@ async fn held(client: &mut RecordingClient, prefix: &str, lease: Option<i64>) ->
 async fn await_expiry(state: RunState, limit: Duration) -> Result<(), String> {
     let mut client = state.client(0, false);
     let began = Instant::now();
-    while held(&mut client, PREFIX, None).await != Some(0) {
+    while held(&mut client, LEASED, None).await != Some(0) {
         if began.elapsed() > limit {
             return Err(format!(
                 "keys of expired leases still exist {} s after the last fault",

@@ -16,13 +16,14 @@ use rand::Rng;
 use tokio::time::sleep;
 
 use super::{RecordingClient, Runner, Workload};
+use crate::checker::workloads::{FENCED_LOCK, UNFENCED_LOCK, guarded_key, lock_key};
 use crate::history::{Detail, Event, Function};
 
 /// The lock with fencing.
 pub static WORKLOAD: Workload = Workload {
     name: "lock",
     about: "A lock with fencing tokens",
-    prefix: "k/",
+    prefix: FENCED_LOCK,
     runner: Runner::Clients(|client| Box::pin(run(client, &WORKLOAD, true))),
     minimum: |run| vec![(Function::Acquire, run.seconds / 5), (Function::Guarded, run.seconds / 2)],
     final_check: None,
@@ -32,7 +33,7 @@ pub static WORKLOAD: Workload = Workload {
 pub static UNFENCED: Workload = Workload {
     name: "unfenced-lock",
     about: "A lock without fencing tokens, which must be found to fail (see --canary)",
-    prefix: "u/",
+    prefix: UNFENCED_LOCK,
     runner: Runner::Clients(|client| Box::pin(run(client, &UNFENCED, false))),
     minimum: |run| vec![(Function::Acquire, run.seconds / 5), (Function::Unfenced, run.seconds / 2)],
     final_check: None,
@@ -44,18 +45,6 @@ const TTL: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of writes by each holder.
 const WRITES: u32 = 3;
-
-impl Workload {
-    /// The key that represents the lock.
-    pub fn lock(&self) -> String {
-        format!("{}lock", self.prefix)
-    }
-
-    /// The register that the lock protects.
-    pub fn guarded(&self) -> String {
-        format!("{}guarded", self.prefix)
-    }
-}
 
 /// Works until the run is over.
 async fn run(mut client: RecordingClient, of: &'static Workload, fenced: bool) {
@@ -84,7 +73,7 @@ async fn run(mut client: RecordingClient, of: &'static Workload, fenced: bool) {
 /// The token of the current holder; `None` if the lock is free.
 async fn holder(client: &mut RecordingClient, of: &Workload) -> Result<Option<i64>, ()> {
     let connection = client.connection().await.ok_or(())?;
-    let lock = connection.get(of.lock()).await.map_err(drop)?;
+    let lock = connection.get(lock_key(of.prefix)).await.map_err(drop)?;
     Ok(lock.map(|kv| kv.create_revision))
 }
 
@@ -102,7 +91,7 @@ async fn acquire(client: &mut RecordingClient, of: &Workload) -> Option<(i64, i6
         return None;
     }
     let lease = client.connection().await?.lease_grant(TTL).await.ok()?;
-    let lock = of.lock();
+    let lock = lock_key(of.prefix);
     let value = format!("{}", client.process());
     let put =
         PutRequest { key: lock.clone().into(), value: value.clone().into(), lease, ..Default::default() };
@@ -118,9 +107,9 @@ async fn acquire(client: &mut RecordingClient, of: &Workload) -> Option<(i64, i6
 
 /// Writes to the register as the lock's holder.
 async fn write(client: &mut RecordingClient, of: &Workload, token: i64, count: u32, fenced: bool) {
-    let (key, value) = (of.guarded(), format!("{token} {}-{count}", client.process()));
+    let (key, value) = (guarded_key(of.prefix), format!("{token} {}-{count}", client.process()));
     let put = PutRequest { key: key.clone().into(), value: value.clone().into(), ..PutRequest::default() };
-    let mut request = txn(created(&of.lock(), token), put);
+    let mut request = txn(created(&lock_key(of.prefix), token), put);
     if !fenced {
         request.compares.clear();
     }

@@ -10,6 +10,7 @@ use raft_kv::{Client, Member};
 use tokio::time::sleep;
 
 use super::{RunState, Runner, Workload};
+use crate::checker::workloads::END;
 use crate::history::{Event, Function};
 use crate::interning::SharedStr;
 
@@ -23,8 +24,6 @@ pub static WORKLOAD: Workload = Workload {
     final_check: Some(|state, limit| Box::pin(final_requests(state, limit))),
 };
 
-/// The `key` of the final requests.
-pub const END: &str = "end";
 const PAUSE: Duration = Duration::from_millis(500);
 
 async fn run(state: RunState) {

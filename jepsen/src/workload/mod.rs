@@ -1,5 +1,5 @@
 //! What the clients do. Each workload has its own file and one line in [`ALL`]; what it records is
-//! checked by a file in `checker/`.
+//! checked by a file in `jepsen/checker`.
 
 pub mod append;
 pub mod bank;
@@ -12,7 +12,6 @@ pub mod membership;
 pub mod probe;
 pub mod ranges;
 pub mod register;
-mod registers;
 pub mod replicas;
 pub mod rollback;
 pub mod set;
@@ -23,7 +22,6 @@ pub mod watch;
 pub use client::{RecordingClient, RunState};
 pub use clients::RunningClients;
 pub use definition::{BoxFuture, FinalCheck, RunSize, Runner, Workload};
-pub use registers::is_register;
 
 /// Every workload, in the order of `--help`.
 pub static ALL: [&Workload; 14] = [

@@ -10,116 +10,25 @@ use raft_kv::{
     SortOrder, SortTarget, Txn, TxnOp, TxnOpResponse, TxnResponse,
 };
 use rand::Rng;
-use serde::{Deserialize, Serialize};
 
 use super::{RecordingClient, Runner, Workload};
+use crate::checker::workloads::{ChangeStep, FoundKey, RANGES, RangeQuery, RangeResult, SortKey};
 use crate::history::{Detail, Event, Function};
 
 /// See the module documentation.
 pub static WORKLOAD: Workload = Workload {
     name: "ranges",
     about: "Range requests at current and old revisions, during writes and compactions",
-    prefix: PREFIX,
+    prefix: RANGES,
     runner: Runner::Clients(|client| Box::pin(run(client))),
     minimum: |run| vec![(Function::Range, run.seconds * 2), (Function::Change, run.seconds)],
     final_check: None,
 };
 
-/// The prefix of the keys.
-pub const PREFIX: &str = "g/";
 /// Number of keys.
 const KEYS: u32 = 24;
 /// Number of revisions that a compaction keeps.
 const KEPT: i64 = 200;
-
-/// One step of a change.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum ChangeStep {
-    /// Writes a value to a key.
-    Put(String, String),
-    /// Deletes the keys from the first up to, but not including, the second.
-    Delete(String, String),
-}
-
-/// What the keys are sorted by.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum SortKey {
-    /// The key.
-    #[default]
-    Key,
-    /// Number of writes since the key was created.
-    Version,
-    /// The revision that created the key.
-    Create,
-    /// The revision that last wrote the key.
-    Mod,
-    /// The value.
-    Value,
-}
-
-/// A range request.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct RangeQuery {
-    /// The first key.
-    pub from: String,
-    /// The end of the range (exclusive); empty for a single key.
-    pub to: String,
-    /// Maximum number of keys; 0 for all.
-    pub limit: i64,
-    /// The revision to read; 0 for the current one.
-    pub revision: i64,
-    /// Only keys that were written at this revision or later.
-    pub since: i64,
-    /// The sort order.
-    pub by: SortKey,
-    /// Whether to sort in descending order.
-    pub descend: bool,
-    /// Whether to return keys without values.
-    pub keys: bool,
-    /// Whether to return only the number of keys.
-    pub count: bool,
-    /// Whether the member may answer from its own, possibly outdated, state.
-    pub local: bool,
-}
-
-/// A key in a response.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct FoundKey {
-    /// The key.
-    pub key: String,
-    /// The value.
-    pub value: String,
-    /// The revision that created the key.
-    pub create: i64,
-    /// The revision that last wrote the key.
-    pub modified: i64,
-    /// Number of writes since the key was created.
-    pub version: i64,
-}
-
-/// The result of a range request.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum RangeResult {
-    /// The request succeeded.
-    Found {
-        /// The store's revision.
-        at: i64,
-        /// The keys in the requested order.
-        rows: Vec<FoundKey>,
-        /// Whether the limit omitted keys.
-        more: bool,
-        /// Number of keys in the range, regardless of the limit.
-        count: i64,
-    },
-    /// The revision was compacted; the oldest one that can be read.
-    Compacted(i64),
-    /// The revision does not exist yet; the newest one.
-    Future(i64),
-}
 
 /// Works until the run is over.
 async fn run(mut client: RecordingClient) {
@@ -146,7 +55,7 @@ async fn run(mut client: RecordingClient) {
 }
 
 fn key(number: u32) -> String {
-    format!("{PREFIX}{number:02}")
+    format!("{RANGES}{number:02}")
 }
 
 /// Writes or deletes a few keys, each at most once.

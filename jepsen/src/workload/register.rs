@@ -7,8 +7,8 @@ use raft_kv::{
 };
 use rand::Rng;
 
-use super::registers::REGISTER;
 use super::{RecordingClient, Runner, Workload};
+use crate::checker::workloads::REGISTER;
 use crate::history::{Event, Function};
 
 /// See the module documentation.

@@ -10,6 +10,7 @@ use raft_kv::{Client, Header, StateHash};
 use tokio::time::{Instant, sleep};
 
 use super::{RunState, Runner, Workload};
+use crate::checker::workloads::END;
 use crate::history::{Detail, Event, Function};
 use crate::interning::SharedStr;
 
@@ -28,8 +29,6 @@ const PAUSE: Duration = Duration::from_secs(3);
 /// The pause after a round is at least this many times as long as the round, which reads all
 /// data.
 const PART: u32 = 10;
-/// The `key` of the final requests.
-pub const END: &str = "end";
 /// Time limit of a final request.
 const LONGEST: Duration = Duration::from_secs(30);
 /// How often a member that has not reached the revision is asked again.

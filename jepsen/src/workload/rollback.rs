@@ -7,10 +7,10 @@ use std::time::{Duration, SystemTime};
 
 use raft_kv::{Client, DeleteRequest, Error, KeyRange, NewPoint, PutRequest, Unknown};
 use rand::Rng;
-use serde::{Deserialize, Serialize};
 use tokio::time::timeout;
 
 use super::{RecordingClient, Runner, Workload};
+use crate::checker::workloads::RollbackDetail;
 use crate::history::{Detail, Event, Function};
 
 /// See the module documentation.
@@ -35,15 +35,6 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Rollback points expire after this time, in case their client did not get a
 /// response.
 const LIFE: Duration = Duration::from_secs(60);
-
-/// The result of a rollback.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct RollbackDetail {
-    /// The revision that was restored.
-    pub to: i64,
-    /// Number of changed keys.
-    pub events: i64,
-}
 
 async fn run(mut client: RecordingClient) {
     let mut count = 0;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use raft_kv::{Client, Error, Header, KeyRange, PutRequest, RangeRequest};
 
-use super::registers::ELEMENT;
 use super::{RecordingClient, RunState, Runner, Workload};
+use crate::checker::workloads::ELEMENT;
 use crate::history::{Event, Function};
 use crate::interning::SharedStr;
 

@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use super::Verdict;
-use super::log::ChangeLog;
+use crate::Verdict;
 use crate::history::{Event, Function, History, Kind};
-use crate::workload::rollback::RollbackDetail;
+use crate::log::ChangeLog;
+use crate::workloads::RollbackDetail;
 
 /// Sorts after every key that begins with a prefix.
 const BEHIND: char = '~';
@@ -68,7 +68,7 @@ fn check_rollback(log: &ChangeLog, event: &Event) -> Result<usize, String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{expect, observed};
+    use crate::{expect, observed};
 
     fn check(changes: &[(&str, Option<&str>)], events: i64, violation: Option<&str>) {
         let before =

@@ -4,9 +4,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Verdict;
+use crate::Verdict;
 use crate::history::{Event, Function, History};
-use crate::workload::membership::END;
+use crate::workloads::END;
 
 /// Runs the check.
 pub fn check(history: &History) -> Verdict {
@@ -70,7 +70,7 @@ fn needs_others(f: Function) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::super::expect;
+    use crate::expect;
 
     const REMOVE: [&str; 2] = [
         r#""process":1,"type":"invoke","f":"remove","value":"0b""#,

@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 
-use super::Verdict;
-use super::log::ChangeLog;
+use crate::Verdict;
 use crate::history::{Event, Function, History, Kind};
-use crate::nemesis::RestoredKey;
+use crate::log::ChangeLog;
+use crate::workloads::RestoredKey;
 
 /// Runs the check.
 pub fn check(history: &History) -> Verdict {
@@ -63,7 +63,7 @@ fn check_restore(log: &ChangeLog, event: &Event) -> Result<usize, String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{expect, observed};
+    use crate::{expect, observed};
 
     fn check(rows: &str, violation: Option<&str>) {
         let restore = format!(r#""process":1,"type":"ok","f":"restore","found_at":4,"detail":[{rows}]"#);

@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Verdict;
+use crate::Verdict;
 use crate::history::{Event, Function, History, Kind};
 
 /// The bound in seconds, for a machine that is also busy with other work.
@@ -70,8 +70,8 @@ fn probes(events: &[Event]) -> impl Iterator<Item = &Event> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{expect, history};
     use super::*;
+    use crate::{events_of, expect};
 
     fn fault(f: &str, name: &str, second: u64) -> String {
         format!(
@@ -108,7 +108,7 @@ mod tests {
             fault("heal", "pause", 41),
             probe("n1", 44),
         ];
-        let verdict = check(&History::of(&history(&lines.each_ref().map(String::as_str))));
+        let verdict = check(&History::of(&events_of(&lines.each_ref().map(String::as_str))));
         assert!(verdict.violations.is_empty(), "{verdict:?}");
         assert!(verdict.checked.contains("pause 3.0 s (n1)"), "{verdict:?}");
         assert!(!verdict.checked.contains("kill"), "{verdict:?}");

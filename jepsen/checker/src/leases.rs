@@ -9,10 +9,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Verdict;
-use super::log::ChangeLog;
+use crate::Verdict;
 use crate::history::{Event, Function, History, Kind, Operation};
-use crate::workload::lease::PREFIX;
+use crate::log::ChangeLog;
+use crate::workloads::LEASED;
 
 const SECOND: u64 = 1_000_000_000;
 /// Maximum time for which keys may outlive the TTL. A lost expiry is proposed again after 5 s.
@@ -37,7 +37,7 @@ pub fn check(history: &History) -> Verdict {
         let of = looks.entry(operation.invoke.key.as_deref()).or_default();
         of.extend(operation.done().map(|end| (operation.invoke, end)));
     }
-    let log = ChangeLog::of(history.events, PREFIX);
+    let log = ChangeLog::of(history.events, LEASED);
     for (id, lease) in &mut leases {
         for (invoke, end) in [Some(*id), None].iter().filter_map(|of| looks.get(of)).flatten() {
             lease.look(id, invoke, end);
@@ -101,7 +101,7 @@ impl<'a> LeaseHistory<'a> {
 
     /// Evaluates a read of the lease's keys.
     fn look(&mut self, id: &str, invoke: &Event, end: &Event) {
-        let prefix = format!("{PREFIX}{id}/");
+        let prefix = format!("{LEASED}{id}/");
         if end.elements.iter().any(|key| key.starts_with(&prefix)) {
             self.last_found = self.last_found.max(Some((end.index, invoke.time)));
         }
@@ -194,8 +194,8 @@ impl LeaderPeriods {
 
 #[cfg(test)]
 mod tests {
-    use super::super::expect;
     use super::*;
+    use crate::expect;
 
     /// One event: (time in tenths of a second, process, type, f, other fields).
     type Line<'a> = (u64, i64, &'a str, &'a str, &'a str);

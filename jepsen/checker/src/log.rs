@@ -107,8 +107,8 @@ impl<'a> ChangeLog<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{history, observed};
     use super::*;
+    use crate::{events_of, observed};
 
     #[test]
     fn a_key_can_be_deleted_and_recreated() {
@@ -122,7 +122,7 @@ mod tests {
             // A second watcher.
             observed("x/a", Some("1"), 2),
         ];
-        let history = history(&lines.each_ref().map(String::as_str));
+        let history = events_of(&lines.each_ref().map(String::as_str));
         let log = ChangeLog::of(&history, "x/");
         let at = |revision| {
             let version = log.at("x/a", revision)?;

@@ -4,15 +4,15 @@
 
 use std::collections::BTreeMap;
 
-use super::Verdict;
-use super::log::{ChangeLog, Version};
+use crate::Verdict;
 use crate::history::{Event, Function, History, Operation};
-use crate::workload::ranges::{ChangeStep, FoundKey, PREFIX, RangeQuery, RangeResult, SortKey};
+use crate::log::{ChangeLog, Version};
+use crate::workloads::{ChangeStep, FoundKey, RANGES, RangeQuery, RangeResult, SortKey};
 
 /// Runs the check.
 pub fn check(history: &History) -> Verdict {
     let property = "ranges return the keys of their revision";
-    let log = ChangeLog::of(history.events, PREFIX);
+    let log = ChangeLog::of(history.events, RANGES);
     let (mut violations, mut counts) = (Vec::new(), RangeCounts::default());
     let compactions = Compactions::of(&history.operations);
     for operation in &history.operations {
@@ -228,9 +228,9 @@ fn compare(
 
 #[cfg(test)]
 mod tests {
-    use super::super::{expect, observed};
     use super::*;
     use crate::history::Detail;
+    use crate::{expect, observed};
 
     fn line(process: i64, kind: &str, f: &str, revision: i64, detail: &impl serde::Serialize) -> String {
         let detail = serde_json::to_string(&Detail::new(detail)).unwrap();

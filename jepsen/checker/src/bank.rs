@@ -4,15 +4,15 @@
 
 use std::collections::BTreeMap;
 
-use super::Verdict;
-use super::log::ChangeLog;
+use crate::Verdict;
 use crate::history::{Event, Function, History};
-use crate::workload::bank::{ACCOUNTS, PREFIX, TOTAL};
+use crate::log::ChangeLog;
+use crate::workloads::{ACCOUNTS, BANK, TOTAL};
 
 /// Runs the check.
 pub fn check(history: &History) -> Verdict {
     let property = "money is neither created nor lost";
-    let log = ChangeLog::of(history.events, PREFIX);
+    let log = ChangeLog::of(history.events, BANK);
     let (mut reads, mut transfers, mut violations) = (0, 0, Vec::new());
     for end in history.operations.iter().filter_map(|operation| operation.done()) {
         let held = match end.f {
@@ -73,8 +73,8 @@ fn check_transfer(log: &ChangeLog, end: &Event) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{expect, observed};
     use super::*;
+    use crate::{expect, observed};
 
     fn opened() -> Vec<String> {
         (0..ACCOUNTS).map(|number| observed(&format!("b/{number}"), Some("100"), 2)).collect()

@@ -8,9 +8,9 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use super::Verdict;
+use crate::Verdict;
 use crate::history::{Event, Function, History, Kind, Operation};
-use crate::workload::is_register;
+use crate::workloads::is_register;
 
 /// Runs the check.
 pub fn check(history: &History) -> Verdict {
@@ -205,7 +205,7 @@ impl<'a> RevisionOrder<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::expect;
+    use crate::expect;
 
     fn check(lines: &[&str], violation: Option<&str>) {
         expect(super::check, lines, violation);

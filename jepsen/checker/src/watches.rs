@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use super::Verdict;
+use crate::Verdict;
 use crate::history::{Event, Function, History, Kind};
 
 /// The first revision that a write can have: an empty store has revision 1.
@@ -126,7 +126,7 @@ fn compare(
 
 #[cfg(test)]
 mod tests {
-    use super::super::expect;
+    use crate::expect;
 
     fn observed(process: i64, key: &str, revision: i64) -> String {
         format!(

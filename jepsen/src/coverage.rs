@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Verdict;
+use crate::checker::Verdict;
 use crate::history::{Event, Function, Kind};
 use crate::nemesis;
 
@@ -112,12 +112,12 @@ impl<'a> ObservedActivity<'a> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::history;
     use super::*;
+    use crate::checker::events_of;
 
     fn check(lines: &[&str], violation: Option<&str>) {
         let plan = Plan { done: vec![(Function::Read, 2)], during: 1, after: 1, faults: vec!["kill"] };
-        let violations = super::check(&history(lines), &plan).violations;
+        let violations = super::check(&events_of(lines), &plan).violations;
         match violation {
             None => assert!(violations.is_empty(), "{violations:?}"),
             Some(part) => assert!(violations.iter().any(|b| b.contains(part)), "{part}: {violations:?}"),

@@ -3,9 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Verdict;
+use crate::Verdict;
 use crate::history::{Function, History, Kind};
-use crate::workload::replicas::END;
+use crate::workloads::END;
 
 /// Runs the check.
 pub fn check(history: &History) -> Verdict {
@@ -46,8 +46,8 @@ pub fn check(history: &History) -> Verdict {
 
 #[cfg(test)]
 mod tests {
-    use super::super::expect;
     use super::*;
+    use crate::expect;
 
     fn check_hashes(answers: &[(&str, &str, i64, i64, &str)], violation: Option<&str>) {
         let line = |(node, hash, revision, compacted, key): &(&str, &str, i64, i64, &str)| {

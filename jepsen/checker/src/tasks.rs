@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Verdict;
+use crate::Verdict;
 use crate::history::{Event, Function, History, Kind};
 use crate::interning::SharedStr;
 
@@ -121,8 +121,8 @@ fn listed(event: &Event, tasks: &mut BTreeMap<SharedStr, TaskHistory>) -> Result
 
 #[cfg(test)]
 mod tests {
-    use super::super::expect;
     use super::*;
+    use crate::expect;
 
     const MADE: [&str; 2] = [
         r#""process":1,"type":"invoke","f":"make","key":"t""#,

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Verdict;
+use crate::Verdict;
 use crate::history::{Event, Function, History, Kind, Operation};
 
 /// Maximum seconds between two writes through a member, for a machine that is also busy with other
@@ -124,7 +124,7 @@ fn pauses(history: &[Event], violations: &mut Vec<String>) -> f64 {
 
 #[cfg(test)]
 mod tests {
-    use super::super::expect;
+    use crate::expect;
 
     fn line(process: i64, kind: &str, f: &str, seconds: f64, rest: &str) -> String {
         let time = (seconds * 1e9) as u64;

@@ -1,11 +1,14 @@
 //! The properties that a history must have. Each has its own file and one line in `ALL`. A checker
 //! takes the whole history and returns every violation as a sentence that names the events.
+//!
+//! This crate knows nothing of raft-kv: it shares no bug with it, and the fuzz targets can use it.
 
 pub mod backup;
 pub mod bank;
-pub mod coverage;
 pub mod cycles;
 pub mod durability;
+pub mod history;
+pub mod interning;
 pub mod leases;
 pub mod linear;
 pub mod locks;
@@ -20,6 +23,7 @@ pub mod tasks;
 pub mod trust;
 mod verdict;
 pub mod watches;
+pub mod workloads;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -101,8 +105,10 @@ fn processes(history: &History) -> Verdict {
 }
 
 /// Parses a history from lines without their braces, for tests.
-#[cfg(test)]
-pub(crate) fn history(lines: &[&str]) -> Vec<Event> {
+///
+/// # Panics
+/// If a line is no event.
+pub fn events_of(lines: &[&str]) -> Vec<Event> {
     crate::history::parse(&lines.iter().map(|line| format!("{{{line}}}\n")).collect::<String>()).unwrap()
 }
 
@@ -116,7 +122,7 @@ pub(crate) fn observed(key: &str, value: Option<&str>, revision: i64) -> String 
 /// Runs `check` and expects a violation that contains `expect`, or none.
 #[cfg(test)]
 pub(crate) fn expect(check: fn(&History) -> Verdict, lines: &[&str], expect: Option<&str>) {
-    let violations = check(&History::of(&history(lines))).violations;
+    let violations = check(&History::of(&events_of(lines))).violations;
     match expect {
         None => assert!(violations.is_empty(), "{violations:?}"),
         Some(part) => {
@@ -132,7 +138,7 @@ mod tests {
     #[test]
     fn only_applicable_checks_run() {
         let claims = |lines: &[&str], canary| -> Vec<&str> {
-            all(&history(lines), canary).iter().map(|verdict| verdict.property).collect()
+            all(&events_of(lines), canary).iter().map(|verdict| verdict.property).collect()
         };
         let balances = r#""process":1,"type":"invoke","f":"balances""#;
         let unfenced = r#""process":2,"type":"invoke","f":"unfenced""#;
@@ -146,7 +152,7 @@ mod tests {
         let (begin, end) =
             (r#""process":1,"type":"invoke","f":"probe""#, r#""process":1,"type":"ok","f":"probe""#);
         let check = |lines: &[&str], violation: &str| {
-            let verdicts = all(&history(lines), false);
+            let verdicts = all(&events_of(lines), false);
             assert!(verdicts.iter().any(|verdict| verdict.violations == [violation]), "{verdicts:?}");
         };
         check(&[end], "event 0: process 1 ended an operation that it had not begun");

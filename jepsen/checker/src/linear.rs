@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::Verdict;
+use crate::Verdict;
 use crate::history::{Function, History, Kind, Operation};
 
 /// States of one key that are visited before the search gives up.
@@ -429,8 +429,8 @@ mod tests {
             r#""process":2,"type":"invoke","f":"read","key":"a""#,
             r#""process":2,"type":"ok","f":"read","key":"a","revision":2"#,
         ];
-        super::super::expect(check, &lines, Some("a: no order of its 2 operations"));
-        super::super::expect(check, &lines[..3], None);
+        crate::expect(check, &lines, Some("a: no order of its 2 operations"));
+        crate::expect(check, &lines[..3], None);
     }
 
     #[test]

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::Verdict;
+use crate::Verdict;
 use crate::history::{Function, History, Kind, ListStep, Operation};
 use crate::interning::SharedStr;
 
@@ -345,7 +345,7 @@ impl DependencyGraph {
 
 #[cfg(test)]
 mod tests {
-    use super::super::expect;
+    use crate::expect;
 
     /// Runs the checker on (process, type, steps). `a+1` appends 1 to list a; `a=1,2` reads list a
     /// as 1,2.

@@ -7,19 +7,19 @@
 
 use std::collections::HashMap;
 
-use super::Verdict;
-use super::log::ChangeLog;
+use crate::Verdict;
 use crate::history::{Event, Function, History, Operation};
-use crate::workload::{Workload, lock};
+use crate::log::ChangeLog;
+use crate::workloads::{FENCED_LOCK, UNFENCED_LOCK, guarded_key, lock_key};
 
 /// Checks the fenced lock.
 pub fn check(history: &History) -> Verdict {
-    check_lock(history, &lock::WORKLOAD, "only the holder of a fenced lock writes")
+    check_lock(history, FENCED_LOCK, "only the holder of a fenced lock writes")
 }
 
 /// Checks the unfenced lock for the same property.
 pub fn unfenced(history: &History) -> Verdict {
-    check_lock(history, &lock::UNFENCED, "only the holder of an unfenced lock writes")
+    check_lock(history, UNFENCED_LOCK, "only the holder of an unfenced lock writes")
 }
 
 /// Requires the unfenced lock to fail. A test that misses this violation would miss others as well.
@@ -32,9 +32,9 @@ pub fn canary(history: &History) -> Verdict {
     Verdict { property, checked, violations }
 }
 
-fn check_lock(history: &History, of: &Workload, property: &'static str) -> Verdict {
-    let (name, guarded) = (of.lock(), of.guarded());
-    let log = ChangeLog::of(history.events, of.prefix);
+fn check_lock(history: &History, prefix: &str, property: &'static str) -> Verdict {
+    let (name, guarded) = (lock_key(prefix), guarded_key(prefix));
+    let log = ChangeLog::of(history.events, prefix);
     let observed =
         log.versions(&guarded).iter().filter_map(|version| Some((version.value?, version.revision)));
     let observed: HashMap<&str, i64> = observed.collect();
@@ -88,8 +88,8 @@ fn check_response(observed: &HashMap<&str, i64>, operation: &Operation, end: &Ev
 
 #[cfg(test)]
 mod tests {
-    use super::super::{expect, history, observed};
     use super::*;
+    use crate::{events_of, expect, observed};
 
     /// Holder 2 has the lock until revision 4, holder 5 from then on. `writes` are (token,
     /// revision).
@@ -136,7 +136,7 @@ mod tests {
     fn the_canary_must_fail() {
         let hear = |writes: &[(i64, i64)]| {
             let lines = lines("u/", writes);
-            let events = history(&lines.iter().map(String::as_str).collect::<Vec<_>>());
+            let events = events_of(&lines.iter().map(String::as_str).collect::<Vec<_>>());
             canary(&History::of(&events)).violations
         };
         assert!(hear(&[(2, 3), (5, 6), (2, 7)]).is_empty());

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Verdict;
+use crate::Verdict;
 use crate::history::{Function, History, Kind};
 use crate::interning::SharedStr;
 
@@ -50,7 +50,7 @@ pub fn check(history: &History) -> Verdict {
 
 #[cfg(test)]
 mod tests {
-    use super::super::expect;
+    use crate::expect;
 
     #[test]
     fn a_final_read_has_all_acknowledged_elements_and_no_others() {

@@ -1,9 +1,8 @@
 //! The fuzz targets of the etcd API: any bytes as messages of each service, and any JSON for the
-//! gateway. Used by the binaries in `fuzz_targets/` and by the test
-//! `raft-kv-server/tests/fuzz_api.rs`, which replays the corpora with the server's conversions.
+//! gateway.
 //!
-//! A target panics only if a property is violated. A message must keep its meaning in protobuf and
-//! in JSON. A stream must be split into the same objects, wherever its chunks end.
+//! A message must keep its meaning in protobuf and in JSON. A stream must be split into the same
+//! objects, wherever its chunks end.
 
 use std::fmt::Debug;
 
@@ -14,8 +13,7 @@ use raft_kv_grpc::{codec, etcdserverpb as pb, v3electionpb as election, v3lockpb
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// A target: its name, which is also the name of its corpus, and the function that runs an input.
-pub type Target = (&'static str, fn(&[u8]));
+use crate::Target;
 
 /// All targets.
 pub const TARGETS: &[Target] = &[

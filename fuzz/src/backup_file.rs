@@ -14,6 +14,8 @@ use raft_kv_formats::messages::BackupInfo;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::{ClusterId, NodeId};
 
+use crate::noise::noise;
+
 /// `docs/src/internals/disk-format.md` describes the format.
 const MAGIC: &[u8] = b"RKVBACKU";
 const UNIT: usize = 512;
@@ -124,5 +126,5 @@ pub fn seeds() -> Vec<Vec<u8>> {
         BackupWriter::new(Vec::new(), &info(7), BackupEncoding::Compressed).expect("memory does not fail");
     sealer.write_all(b"content").expect("memory does not fail");
     let (file, _) = sealer.finish().expect("memory does not fail");
-    (1..=6).map(|seed| super::noise(seed, 120)).chain([file]).collect()
+    (1..=6).map(|seed| noise(seed, 120)).chain([file]).collect()
 }

@@ -1,8 +1,7 @@
 //! Compares the checkers of histories with brute force. A store that may return wrong results
 //! creates short histories. Brute force tries every order that their operations can have had.
 //!
-//! Used by the fuzz targets and by `jepsen/tests/force.rs`. A target panics if a checker and brute
-//! force disagree.
+//! A target panics if a checker and brute force disagree.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +10,7 @@ use raft_kv_checker::history::{Event, Function, History, Kind, ListStep};
 use raft_kv_checker::interning::SharedStr;
 use raft_kv_checker::{cycles, linear, revision_order};
 
-/// A target: its name, which is also the name of its corpus, and the function that runs an input.
-pub type Target = (&'static str, fn(&[u8]));
+use crate::Target;
 
 /// All targets.
 pub const TARGETS: &[Target] =

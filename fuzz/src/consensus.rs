@@ -22,6 +22,8 @@ use raft_kv_types::{
     MemberRecord, NodeId, SnapshotMeta, Term,
 };
 
+use crate::noise::noise;
+
 /// The ID of the member. Its peers have other IDs.
 const SELF: NodeId = NodeId(1);
 const IDENTITY: LogIdentity = LogIdentity { cluster: ClusterId(7), node: SELF };
@@ -369,5 +371,5 @@ pub fn consensus(bytes: &[u8]) {
 
 /// Random choices. The mutations of the fuzzer turn them into useful histories.
 pub fn seeds() -> Vec<Vec<u8>> {
-    (1..=6).map(|seed| super::noise(seed, 600)).collect()
+    (1..=6).map(|seed| noise(seed, 600)).collect()
 }

@@ -11,7 +11,8 @@ use raft_kv_types::{
     Txn, TxnOp,
 };
 
-use super::test_state_machine::TestStateMachine;
+use crate::noise::noise;
+use crate::test_state_machine::TestStateMachine;
 
 /// Keys with common prefixes. One of them is another one followed by the lowest byte.
 const KEYS: [&[u8]; 6] = [b"a", b"a\0", b"ab", b"b", b"\xff", b"\xff\xff"];
@@ -169,5 +170,5 @@ pub fn keys(bytes: &[u8]) {
 
 /// Random choices.
 pub fn seeds() -> Vec<Vec<u8>> {
-    (1..=6).map(|seed| super::noise(seed, 300)).collect()
+    (1..=6).map(|seed| noise(seed, 300)).collect()
 }

@@ -1,6 +1,35 @@
-//! The code of the fuzz targets as a library.
-
+//! The fuzz targets. A target takes any bytes, and panics only if a property is violated.
+//!
+//! [`targets`] has those of the library, [`api`] those of the etcd API, and [`brute_force`] those of
+//! jepsen's checkers. To add one, list it in the `TARGETS` of its module, give it seeds, and run
+//! `cargo run -p raft-kv-fuzz --example seeds`, which creates its directory in `corpus/`.
 
 pub mod api;
 pub mod brute_force;
 pub mod targets;
+
+mod backup_file;
+mod certificate_chain;
+mod consensus;
+mod keys;
+mod log_files;
+mod log_records;
+mod node_file;
+mod noise;
+mod orchestration;
+mod permissions;
+mod snapshot_stream;
+mod test_state_machine;
+
+/// A target: its name, which is also the name of its corpus, and the function that runs an input.
+pub type Target = (&'static str, fn(&[u8]));
+
+/// All targets.
+pub fn all_targets() -> Vec<Target> {
+    [targets::TARGETS, api::TARGETS, brute_force::TARGETS].concat()
+}
+
+/// The function of the target with this name.
+pub fn target(name: &str) -> Option<fn(&[u8])> {
+    all_targets().into_iter().find(|(known, _)| *known == name).map(|(_, run)| run)
+}

@@ -11,6 +11,8 @@ use raft_kv_consensus::raft::LogView;
 use raft_kv_sim::stream;
 use raft_kv_types::{ClusterId, ConfState, Entry, EntryKind, HardState, Index, NodeId, SnapshotMeta, Term};
 
+use crate::noise::noise;
+
 const IDENTITY: LogIdentity = LogIdentity { cluster: ClusterId(7), node: NodeId(1) };
 const SIZES: LogOptions = LogOptions { segment_bytes: 4096, spare_segments: 1, cache_bytes: 600 };
 /// Maximum number of writes.
@@ -211,5 +213,5 @@ pub fn log_files(bytes: &[u8]) {
 
 /// Random choices.
 pub fn seeds() -> Vec<Vec<u8>> {
-    (1..=6).map(|seed| super::noise(seed, 250)).collect()
+    (1..=6).map(|seed| noise(seed, 250)).collect()
 }

@@ -11,6 +11,8 @@ use raft_kv_sim::stream;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::{ClusterId, ConfState, HardState, NodeId, SnapshotMeta};
 
+use crate::noise::noise;
+
 const IDENTITY: LogIdentity = LogIdentity { cluster: ClusterId(7), node: NodeId(1) };
 const SIZES: LogOptions = LogOptions { segment_bytes: 4096, spare_segments: 0, cache_bytes: 200 };
 
@@ -158,5 +160,5 @@ pub fn log_records(bytes: &[u8]) {
 
 /// Random choices.
 pub fn seeds() -> Vec<Vec<u8>> {
-    (1..=6).map(|seed| super::noise(seed, 400)).collect()
+    (1..=6).map(|seed| noise(seed, 400)).collect()
 }

@@ -1,20 +1,11 @@
-//! Writes the seeds into the corpora, as a start for the fuzzer. Run `cargo run` in this directory.
+//! Runs libFuzzer on the target in the variable `RAFT_KV_FUZZ_TARGET`.
+#![no_main]
 
-use std::fs;
-use std::path::Path;
+use std::sync::LazyLock;
 
-fn main() -> std::io::Result<()> {
-    write(raft_kv_fuzz::targets::seeds())?;
-    write(raft_kv_fuzz::api::seeds())?;
-    write(raft_kv_fuzz::brute_force::seeds())
-}
+static TARGET: LazyLock<fn(&[u8])> = LazyLock::new(|| {
+    let name = std::env::var("RAFT_KV_FUZZ_TARGET").unwrap_or_default();
+    raft_kv_fuzz::target(&name).expect("RAFT_KV_FUZZ_TARGET names a directory in fuzz/corpus")
+});
 
-fn write(seeds: Vec<(&'static str, Vec<u8>)>) -> std::io::Result<()> {
-    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("corpus");
-    for (number, (target, bytes)) in seeds.into_iter().enumerate() {
-        let folder = corpus.join(target);
-        fs::create_dir_all(&folder)?;
-        fs::write(folder.join(format!("seed-{number:02}")), bytes)?;
-    }
-    Ok(())
-}
+libfuzzer_sys::fuzz_target!(|bytes: &[u8]| TARGET(bytes));

@@ -13,7 +13,8 @@ use raft_kv_types::{
     AuthChange, Caller, DeleteRequest, KeyRange, Permission, PermissionKind, PutRequest, SealedSecret,
 };
 
-use super::test_state_machine::TestStateMachine;
+use crate::noise::noise;
+use crate::test_state_machine::TestStateMachine;
 
 /// The bytes of keys: the lowest, the highest, and two consecutive ones.
 const BYTES: [u8; 4] = [0, b'a', b'b', 0xff];
@@ -167,5 +168,5 @@ pub fn permissions(bytes: &[u8]) {
 
 /// Random choices.
 pub fn seeds() -> Vec<Vec<u8>> {
-    (1..=6).map(|seed| super::noise(seed, 200)).collect()
+    (1..=6).map(|seed| noise(seed, 200)).collect()
 }

@@ -10,6 +10,8 @@ use bytes::{Bytes, BytesMut};
 use raft_kv_net::{FileOperation, TransferDecoder};
 use raft_kv_types::codec::Wire;
 
+use crate::noise::noise;
+
 const NAMES: [&str; 3] = ["000001.sst", "CURRENT", "MANIFEST-1"];
 const ODD_NAMES: [&str; 5] = ["..", "a/b", ".hidden", "", "CURRENT"];
 /// The remains of an interrupted transfer.
@@ -132,5 +134,5 @@ pub fn snapshot_stream(bytes: &[u8]) {
 
 /// Random choices.
 pub fn seeds() -> Vec<Vec<u8>> {
-    (1..=6).map(|seed| super::noise(seed, 200)).collect()
+    (1..=6).map(|seed| noise(seed, 200)).collect()
 }

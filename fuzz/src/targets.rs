@@ -1,30 +1,4 @@
-//! The fuzz targets and their seeds. Used by the binaries in `fuzz_targets/` and by the test
-//! `raft-kv/tests/fuzz_corpus.rs`, which replays the corpora.
-//!
-//! A target panics only if a property is violated.
-
-#[path = "backup_file.rs"]
-pub mod backup_file;
-#[path = "certificate_chain.rs"]
-pub mod certificate_chain;
-#[path = "consensus.rs"]
-pub mod consensus;
-#[path = "keys.rs"]
-pub mod keys;
-#[path = "log_files.rs"]
-pub mod log_files;
-#[path = "log_records.rs"]
-pub mod log_records;
-#[path = "node_file.rs"]
-pub mod node_file;
-#[path = "orchestration.rs"]
-pub mod orchestration;
-#[path = "permissions.rs"]
-pub mod permissions;
-#[path = "snapshot_stream.rs"]
-pub mod snapshot_stream;
-#[path = "test_state_machine.rs"]
-pub mod test_state_machine;
+//! The fuzz targets of the library and their seeds. Larger targets have a file of their own.
 
 use std::fmt::Debug;
 
@@ -33,20 +7,21 @@ use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_net::pki::{ClusterToken, JoinToken};
 use raft_kv_replica::wire::PeerFrame;
 use raft_kv_store::{
-    Command, CommandResponse, EntryData, Genesis, MemoryStore, Proposal, StateMachine, StateStore, read,
-    validate,
+    Command, CommandResponse, EntryData, MemoryStore, Proposal, StateMachine, StateStore, read, validate,
 };
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{
-    Annotation, CertificateAuthority, CertifiedNode, ClusterId, CommittedEntry, CommittedPayload, Compare,
-    CompareOp, CompareTarget, ConfState, DeleteRequest, Entry, EntryKind, Feed, FeedChange, HardState,
-    Header, IdempotencyKey, KeyRange, MemberRecord, NodeId, PutRequest, RangeRequest, RequestId, Role,
-    RootDigest, SnapshotMeta, Txn, TxnOp, UndoRequest,
+    Annotation, CommittedEntry, CommittedPayload, Compare, CompareOp, CompareTarget, ConfState,
+    DeleteRequest, Entry, EntryKind, Feed, FeedChange, HardState, Header, IdempotencyKey, KeyRange,
+    MemberRecord, NodeId, PutRequest, RangeRequest, RequestId, SnapshotMeta, Txn, TxnOp, UndoRequest,
 };
 
-/// A target: its name, which is also the name of its corpus, and the function that runs an input.
-pub type Target = (&'static str, fn(&[u8]));
+use crate::test_state_machine::genesis;
+use crate::{
+    Target, backup_file, certificate_chain, consensus, keys, log_files, log_records, node_file,
+    orchestration, permissions, snapshot_stream,
+};
 
 /// All targets.
 pub const TARGETS: &[Target] = &[
@@ -81,11 +56,6 @@ pub const BY_CHOICE: &[&str] = &[
     "permissions",
     "keys",
 ];
-
-/// Pseudorandom bytes that are always the same, for targets that read choices from their input.
-fn noise(seed: u32, len: u32) -> Vec<u8> {
-    (0..len).map(|at| ((at + 1).wrapping_mul(seed * 2 + 1).wrapping_mul(2_654_435_761) >> 21) as u8).collect()
-}
 
 /// Checks that the encoding is unique: a value that was decoded must encode to the same bytes.
 fn decode_unique<T: Wire + Debug>(bytes: &[u8]) -> Option<T> {
@@ -212,22 +182,6 @@ fn revisions(proposal: &Proposal) -> i64 {
     match proposal.command.caller_and_command().1 {
         Command::LeaseExpire { ids, .. } => ids.len() as i64,
         _ => 1,
-    }
-}
-
-fn genesis() -> Genesis {
-    Genesis {
-        cluster: ClusterId(7),
-        member: MemberRecord {
-            id: NodeId(1),
-            name: "n1".to_owned(),
-            addr: "127.0.0.1:1".to_owned(),
-            ..Default::default()
-        },
-        authority: CertificateAuthority::default(),
-        node: CertifiedNode::new(NodeId(1), Role::Manager, "one", RootDigest::default()),
-        tokens: vec![],
-        voters: 1,
     }
 }
 

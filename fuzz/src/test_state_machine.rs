@@ -1,9 +1,12 @@
 //! A state machine in memory that applies one command at a time.
 
 use bytes::Bytes;
-use raft_kv_store::{Command, MemoryStore, Proposal, ProposalResult, StateMachine};
+use raft_kv_store::{Command, Genesis, MemoryStore, Proposal, ProposalResult, StateMachine};
 use raft_kv_types::codec::Wire;
-use raft_kv_types::{CommittedEntry, CommittedPayload, NodeId, RequestId, RevisionEvents};
+use raft_kv_types::{
+    CertificateAuthority, CertifiedNode, ClusterId, CommittedEntry, CommittedPayload, MemberRecord, NodeId,
+    RequestId, RevisionEvents, Role, RootDigest,
+};
 
 /// The member and its run that send the requests.
 const MEMBER: NodeId = NodeId(1);
@@ -20,7 +23,7 @@ impl TestStateMachine {
     /// Creates the state machine of a new cluster.
     pub fn new() -> Self {
         let store = MemoryStore::new();
-        StateMachine::create(&store, &super::genesis()).expect("the in-memory store does not fail");
+        StateMachine::create(&store, &genesis()).expect("the in-memory store does not fail");
         let machine = StateMachine::open(store)
             .expect("the in-memory store does not fail")
             .expect("the state was just created");
@@ -37,5 +40,22 @@ impl TestStateMachine {
         let mut applied = self.machine.apply(vec![entry]).expect("the in-memory store does not fail");
         assert_eq!(applied.outcomes.len(), 1, "one outcome for each proposal");
         (applied.outcomes.remove(0), applied.changes)
+    }
+}
+
+/// The first state of a cluster with one member.
+pub fn genesis() -> Genesis {
+    Genesis {
+        cluster: ClusterId(7),
+        member: MemberRecord {
+            id: NodeId(1),
+            name: "n1".to_owned(),
+            addr: "127.0.0.1:1".to_owned(),
+            ..Default::default()
+        },
+        authority: CertificateAuthority::default(),
+        node: CertifiedNode::new(NodeId(1), Role::Manager, "one", RootDigest::default()),
+        tokens: vec![],
+        voters: 1,
     }
 }

@@ -74,7 +74,7 @@ pub fn fuzz(workspace: &Workspace, words: &[String]) -> Result<(), String> {
         None => all,
         Some(list) => choose(&all, list)?,
     };
-    let fuzzer = Fuzzer::build(workspace, &chosen)?;
+    let fuzzer = Fuzzer::build(workspace)?;
     if let Some(input) = arguments.value("--replay") {
         let [target] = &chosen[..] else { return Err("--replay requires exactly one --target".to_owned()) };
         return fuzzer.replay(target, Path::new(input));
@@ -102,11 +102,11 @@ pub fn cores() -> u64 {
     thread::available_parallelism().map_or(1, |cores| cores.get() as u64)
 }
 
-/// The names of all targets.
+/// The names of all targets. Each has a directory with its corpus.
 pub fn targets(root: &Path) -> Result<Vec<String>, String> {
-    let folder = root.join("fuzz/fuzz_targets");
+    let folder = root.join("fuzz/corpus");
     let entries = fs::read_dir(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
-    let name = |entry: fs::DirEntry| Some(entry.file_name().to_str()?.strip_suffix(".rs")?.to_owned());
+    let name = |entry: fs::DirEntry| entry.file_name().into_string().ok();
     let mut names: Vec<String> = entries.flatten().filter_map(name).collect();
     names.sort();
     if names.is_empty() { Err(format!("{} contains no targets", folder.display())) } else { Ok(names) }
@@ -120,37 +120,33 @@ fn choose(all: &[String], list: &str) -> Result<Vec<String>, String> {
     list.split(',').map(known).collect()
 }
 
-/// The built targets and the directories of their inputs.
+/// The program that runs any target, and the directories of the inputs.
 pub struct Fuzzer {
-    binaries: PathBuf,
+    program: PathBuf,
     committed: PathBuf,
     /// The directory in the build cache for new corpora, failing inputs and logs.
     cache: PathBuf,
 }
 
 impl Fuzzer {
-    /// Builds `targets`.
-    pub fn build(workspace: &Workspace, targets: &[String]) -> Result<Self, String> {
+    /// Builds the program.
+    pub fn build(workspace: &Workspace) -> Result<Self, String> {
         setup::install(&[&setup::COMPILER])?;
         let host = host(workspace)?;
         // With an explicit target, cargo does not apply the flags to build scripts and macros.
         let flags = FLAGS.iter().map(|flag| format!("{flag:?}")).collect::<Vec<_>>().join(",");
         let mut command = workspace.cargo();
-        command
-            .current_dir(workspace.root.join("fuzz"))
-            .env("CARGO_TARGET_DIR", workspace.target.join("fuzz"));
-        command.args(["build", "--release", "--target", &host, "--config"]);
+        command.env("CARGO_TARGET_DIR", workspace.target.join("fuzz"));
+        command.args(["build", "-p", "raft-kv-fuzz", "--features", "libfuzzer-sys", "--bin", "fuzzer"]);
+        command.args(["--profile", "fuzz", "--target", &host, "--config"]);
         command.arg(format!("target.'cfg(all())'.rustflags=[{flags}]"));
-        for target in targets {
-            command.args(["--bin", target]);
-        }
         match command.status() {
             Ok(status) if status.success() => {}
             Ok(_) => return Err("building the fuzz targets failed; cargo's output is above".to_owned()),
             Err(error) => return Err(format!("cargo: {error}")),
         }
         Ok(Self {
-            binaries: workspace.target.join("fuzz").join(host).join("release"),
+            program: workspace.target.join("fuzz").join(host).join("fuzz/fuzzer"),
             committed: workspace.root.join("fuzz/corpus"),
             cache: workspace.cache.join("fuzz"),
         })
@@ -189,7 +185,8 @@ impl Fuzzer {
     }
 
     fn command(&self, target: &str) -> Command {
-        let mut command = Command::new(self.binaries.join(target));
+        let mut command = Command::new(&self.program);
+        command.env("RAFT_KV_FUZZ_TARGET", target);
         command.arg(format!("-rss_limit_mb={MEMORY}")).arg(format!("-timeout={TIMEOUT}"));
         command.arg(format!("-max_len={LONGEST}"));
         command
@@ -313,16 +310,11 @@ mod tests {
     }
 
     #[test]
-    fn every_target_has_a_corpus_and_is_built() {
+    fn every_target_has_a_corpus() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-        let manifest = fs::read_to_string(root.join("fuzz/Cargo.toml")).unwrap();
         let names = targets(root).unwrap();
         assert!(names.len() >= 24, "{names:?}");
         for name in names {
-            assert!(
-                manifest.contains(&format!("fuzz_targets/{name}.rs")),
-                "{name} is not in fuzz/Cargo.toml"
-            );
             let inputs = fs::read_dir(root.join("fuzz/corpus").join(&name)).map_or(0, Iterator::count);
             assert!(inputs > 0, "{name} has no corpus");
         }

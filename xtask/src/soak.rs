@@ -52,7 +52,7 @@ pub fn soak(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     fs::create_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
     let suites = Suites::build(workspace)?;
     let targets = fuzz::targets(&workspace.root)?;
-    let fuzzer = Fuzzer::build(workspace, &targets)?;
+    let fuzzer = Fuzzer::build(workspace)?;
     let mut soak = Soak { workspace, dir, began: Instant::now(), totals: BTreeMap::new(), round: 0 };
     println!("soak: {:.2} h, results in {}", hours.as_secs_f64() / 3600.0, soak.dir.display());
     let is_over = |soak: &Soak| soak.began.elapsed() >= hours;

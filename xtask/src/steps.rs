@@ -122,7 +122,7 @@ const ALL: &[Step] = &[
     }),
     Step("every fuzz target, 20 s", &[], |run| {
         let targets = fuzz::targets(&run.workspace.root)?;
-        Ok(fuzz::report(&Fuzzer::build(run.workspace, &targets)?.run_all(&targets, 20, fuzz::cores())))
+        Ok(fuzz::report(&Fuzzer::build(run.workspace)?.run_all(&targets, 20, fuzz::cores())))
     }),
     Step("licenses, bans, sources and advisories of dependencies", &[], |run| deny::check(run.workspace)),
     Step("instruction counts of the hot paths", &[&VALGRIND], |run| {

@@ -1,4 +1,0 @@
-//! The fuzz target `api_election`; see `api::TARGETS`.
-#![no_main]
-
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| raft_kv_fuzz::api::TARGETS[7].1(bytes));

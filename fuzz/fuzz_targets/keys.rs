@@ -1,4 +1,0 @@
-//! The fuzz target `keys`; see `targets::keys`.
-#![no_main]
-
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| raft_kv_fuzz::targets::keys::keys(bytes));

@@ -1,4 +1,0 @@
-//! The fuzz target `orchestration`; see `targets::orchestration`.
-#![no_main]
-
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| raft_kv_fuzz::targets::orchestration::orchestration(bytes));

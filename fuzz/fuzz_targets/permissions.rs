@@ -1,4 +1,0 @@
-//! The fuzz target `permissions`; see `targets::permissions`.
-#![no_main]
-
-libfuzzer_sys::fuzz_target!(|bytes: &[u8]| raft_kv_fuzz::targets::permissions::permissions(bytes));

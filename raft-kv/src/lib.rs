@@ -67,6 +67,7 @@ pub(crate) use raft_kv_types::is_mutated as mutation;
 
 // Members and clients.
 pub use client::{Client, LocalMember, RangeStream, Watch};
+pub use member::addresses::check_advertised;
 pub use member::config::{Config, ExternalSigner, FreeSpace, Overrides, Readmission, Tuning, UnlockMode};
 pub use member::data_dir::holds_member;
 pub use member::start_error::StartError;

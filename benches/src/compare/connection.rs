@@ -12,7 +12,7 @@ use h2::client::SendRequest;
 use http::uri::{Parts, PathAndQuery};
 use http::{HeaderMap, HeaderValue, Request, Uri, header};
 use prost::Message;
-use raft_kv_grpc::codec::{PREFIX_BYTES, encode, single_message};
+use raft_kv_grpc::codec::{PREFIX_BYTES, encode, message_len, single_message};
 use raft_kv_server::etcd_client::{CONNECTION_WINDOW, EtcdEndpoint, STREAM_WINDOW};
 use rustls::ClientConfig;
 use tonic::{Code, Status};
@@ -61,8 +61,8 @@ impl Connection {
         while let Some(data) = body.data().await {
             let data = data.map_err(failed)?;
             body.flow_control().release_capacity(data.len()).map_err(failed)?;
-            if let (true, Some([_, len @ ..])) = (message.is_empty(), data.first_chunk::<PREFIX_BYTES>()) {
-                message.reserve(PREFIX_BYTES + u32::from_be_bytes(*len) as usize);
+            if let (true, Some(prefix)) = (message.is_empty(), data.first_chunk()) {
+                message.reserve(PREFIX_BYTES + message_len(*prefix));
             }
             message.put(data);
         }

@@ -9,17 +9,16 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::Either;
 use http::{HeaderMap, Request, Response};
-use http_body::{Frame, SizeHint};
 use raft_kv::limits::REQUEST_READ_TIMEOUT;
-use raft_kv_grpc::codec::PREFIX_BYTES;
+use raft_kv_grpc::codec::{PREFIX_BYTES, message_len};
 use tokio::time::{Sleep, sleep};
 use tonic::Status;
 use tonic::body::Body;
 use tonic::server::NamedService;
 
+use crate::api::guarded_body::{Guard, GuardedBody, NextFrame};
 use crate::api::request_memory::RequestMemory;
 
 /// The session of a worker.
@@ -118,53 +117,41 @@ where
 
 /// A request body that must arrive completely within a timeout. The time starts when the body is
 /// first waited for.
+pub type TimedBody<B> = GuardedBody<B, ReadTimer>;
+
+impl<B> TimedBody<B> {
+    /// Limits the time for reading `inner`.
+    pub fn new(inner: B, within: Duration) -> Self {
+        Self(inner, ReadTimer { within, over: None })
+    }
+}
+
+/// The timeout of a body or a message.
 #[derive(Debug)]
-pub struct TimedBody<B> {
-    inner: B,
+pub struct ReadTimer {
     within: Duration,
     /// Most bodies are available immediately and need no timer.
     over: Option<Pin<Box<Sleep>>>,
 }
 
-impl<B> TimedBody<B> {
-    /// Limits the time for reading `inner`.
-    pub fn new(inner: B, within: Duration) -> Self {
-        Self { inner, within, over: None }
+impl ReadTimer {
+    /// Starts the timer unless it runs, and fails when it ends.
+    fn wait(&mut self, context: &mut Context) -> NextFrame {
+        ready!(self.over.get_or_insert_with(|| Box::pin(sleep(self.within))).as_mut().poll(context));
+        Poll::Ready(Some(Err(deadline_exceeded().into())))
     }
 }
 
-impl<B> http_body::Body for TimedBody<B>
-where
-    B: http_body::Body<Data = Bytes> + Unpin,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
-    type Data = Bytes;
-    type Error = Box<dyn std::error::Error + Send + Sync>;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        if let Poll::Ready(frame) = Pin::new(&mut self.inner).poll_frame(context) {
-            let late = self.over.as_ref().is_some_and(|over| over.is_elapsed());
-            return Poll::Ready(match frame {
-                // A body that arrives byte by byte also fails after the timeout.
-                Some(Ok(_)) if late => Some(Err(deadline_exceeded().into())),
-                frame => frame.map(|frame| frame.map_err(Into::into)),
-            });
+impl Guard for ReadTimer {
+    fn poll(&mut self, context: &mut Context, read: impl FnOnce(&mut Context) -> NextFrame) -> NextFrame {
+        match read(context) {
+            Poll::Pending => self.wait(context),
+            // A body that arrives byte by byte also fails after the timeout.
+            Poll::Ready(Some(Ok(_))) if self.over.as_ref().is_some_and(|over| over.is_elapsed()) => {
+                Poll::Ready(Some(Err(deadline_exceeded().into())))
+            }
+            next => next,
         }
-        let within = self.within;
-        let over = self.over.get_or_insert_with(|| Box::pin(sleep(within)));
-        ready!(over.as_mut().poll(context));
-        Poll::Ready(Some(Err(deadline_exceeded().into())))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.inner.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.inner.size_hint()
     }
 }
 
@@ -189,8 +176,7 @@ impl UnfinishedMessage {
                 let taken = bytes.len().min(PREFIX_BYTES - self.arrived);
                 self.prefix[self.arrived..][..taken].copy_from_slice(&bytes[..taken]);
                 if self.arrived + taken == PREFIX_BYTES {
-                    let [_, length @ ..] = self.prefix;
-                    self.missing = u32::from_be_bytes(length) as usize;
+                    self.missing = message_len(self.prefix);
                 }
                 taken
             } else {
@@ -209,13 +195,11 @@ impl UnfinishedMessage {
     }
 }
 
-/// The body of a request stream. Each message must arrive completely within a timeout. There is no
+/// The guard of a request stream. Each message must arrive completely within a timeout. There is no
 /// time limit between two messages.
 #[derive(Debug)]
-struct TimedMessages<B> {
-    inner: B,
-    within: Duration,
-    over: Option<Pin<Box<Sleep>>>,
+struct MessageTimer {
+    timer: ReadTimer,
     unfinished: UnfinishedMessage,
     memory: Option<RequestMemory>,
     /// Whether the longest message still counts after it was processed. tonic keeps a buffer of this size
@@ -223,60 +207,37 @@ struct TimedMessages<B> {
     counts_buffer: bool,
 }
 
+type TimedMessages<B> = GuardedBody<B, MessageTimer>;
+
 impl<B> TimedMessages<B> {
     fn new(inner: B, within: Duration, memory: Option<RequestMemory>, counts_buffer: bool) -> Self {
-        Self { inner, within, over: None, unfinished: UnfinishedMessage::default(), memory, counts_buffer }
+        let (timer, unfinished) = (ReadTimer { within, over: None }, UnfinishedMessage::default());
+        Self(inner, MessageTimer { timer, unfinished, memory, counts_buffer })
     }
 }
 
-impl<B> http_body::Body for TimedMessages<B>
-where
-    B: http_body::Body<Data = Bytes> + Unpin,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>>,
-{
-    type Data = Bytes;
-    type Error = Box<dyn std::error::Error + Send + Sync>;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
-        let this = &mut *self;
+impl Guard for MessageTimer {
+    fn poll(&mut self, context: &mut Context, read: impl FnOnce(&mut Context) -> NextFrame) -> NextFrame {
         // The service requests more data after it has processed all complete messages.
-        if let Some(memory) = &this.memory {
-            let buffer = if this.counts_buffer { this.unfinished.longest } else { 0 };
-            memory.keep(buffer.max(this.unfinished.arrived));
+        if let Some(memory) = &self.memory {
+            let buffer = if self.counts_buffer { self.unfinished.longest } else { 0 };
+            memory.keep(buffer.max(self.unfinished.arrived));
         }
-        match Pin::new(&mut this.inner).poll_frame(context) {
-            Poll::Ready(Some(Ok(frame))) => {
-                if frame.data_ref().is_some_and(|data| this.unfinished.advance(data)) {
-                    this.over = None;
-                }
-                Poll::Ready(Some(Ok(frame)))
-            }
-            Poll::Ready(ended) => Poll::Ready(ended.map(|ended| ended.map_err(Into::into))),
-            Poll::Pending if this.unfinished.arrived == 0 => Poll::Pending,
-            Poll::Pending => {
-                let within = this.within;
-                let over = this.over.get_or_insert_with(|| Box::pin(sleep(within)));
-                ready!(over.as_mut().poll(context));
-                Poll::Ready(Some(Err(deadline_exceeded().into())))
-            }
+        let next = read(context);
+        if let Poll::Ready(Some(Ok(frame))) = &next
+            && frame.data_ref().is_some_and(|data| self.unfinished.advance(data))
+        {
+            self.timer.over = None;
         }
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.inner.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.inner.size_hint()
+        if next.is_pending() && self.unfinished.arrived > 0 { self.timer.wait(context) } else { next }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use bytes::Bytes;
     use futures_util::{StreamExt, stream};
+    use http_body::Frame;
     use http_body_util::{BodyExt, StreamBody};
     use prost::Message;
     use raft_kv::limits::OPEN_REQUEST_BYTES;

@@ -2,6 +2,7 @@
 //! status of each error.
 
 pub mod deadline;
+pub mod guarded_body;
 pub mod request_memory;
 pub mod response_budget;
 pub mod status;

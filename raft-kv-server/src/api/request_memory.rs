@@ -6,7 +6,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use axum::BoxError;
 use axum::body::Body;
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
@@ -18,6 +17,7 @@ use raft_kv::serving::{BudgetShare, FairBudget};
 use raft_kv::{Error, Identity, NodeId, NotDone, Role};
 use tonic::Status;
 
+use crate::api::guarded_body::{Guard, GuardedBody, NextFrame};
 use crate::api::status::status;
 use crate::telemetry::metrics::Rpc;
 
@@ -58,7 +58,7 @@ impl RequestMemory {
 
     /// Like [`count`](Self::count), but the service can't [release](Self::keep) a part of the memory.
     pub fn count_body<B>(&self, request: Request<B>, received: Option<Counter>) -> Request<CountedBody<B>> {
-        request.map(|inner| CountedBody { inner, memory: self.clone(), received })
+        request.map(|inner| GuardedBody(inner, BodyCounter { memory: self.clone(), received }))
     }
 
     fn arrived(&self, bytes: usize) -> Result<(), Status> {
@@ -79,46 +79,26 @@ impl RequestMemory {
 }
 
 /// A request body whose data is counted. It fails if the caller has used up its share.
+pub type CountedBody<B> = GuardedBody<B, BodyCounter>;
+
+/// The guard of a [`CountedBody`].
 #[derive(Debug)]
-pub struct CountedBody<B> {
-    inner: B,
+pub struct BodyCounter {
     memory: RequestMemory,
     received: Option<Counter>,
 }
 
-impl<B> http_body::Body for CountedBody<B>
-where
-    B: http_body::Body<Data = Bytes> + Unpin,
-    B::Error: Into<BoxError>,
-{
-    type Data = Bytes;
-    type Error = BoxError;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let frame = match ready!(Pin::new(&mut self.inner).poll_frame(context)) {
-            None => return Poll::Ready(None),
-            Some(Err(error)) => return Poll::Ready(Some(Err(error.into()))),
-            Some(Ok(frame)) => frame,
-        };
-        let bytes = frame.data_ref().map_or(0, Bytes::len);
-        if let Some(received) = &self.received {
-            received.inc_by(bytes as u64);
+impl Guard for BodyCounter {
+    fn poll(&mut self, context: &mut Context, read: impl FnOnce(&mut Context) -> NextFrame) -> NextFrame {
+        let next = read(context);
+        if let Poll::Ready(Some(Ok(frame))) = &next {
+            let bytes = frame.data_ref().map_or(0, Bytes::len);
+            if let Some(received) = &self.received {
+                received.inc_by(bytes as u64);
+            }
+            self.memory.arrived(bytes)?;
         }
-        Poll::Ready(Some(match self.memory.arrived(bytes) {
-            Ok(()) => Ok(frame),
-            Err(status) => Err(status.into()),
-        }))
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.inner.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.inner.size_hint()
+        next
     }
 }
 

@@ -7,7 +7,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
 use prost::encoding::{encode_varint, encoded_len_varint};
 use raft_kv::{Header, KeyCollector, KeyValueRef, RangeResponse};
-use raft_kv_grpc::codec::PREFIX_BYTES;
+use raft_kv_grpc::codec::{PREFIX_BYTES, prefix};
 use raft_kv_grpc::etcdserverpb as pb;
 
 use super::convert;
@@ -103,8 +103,8 @@ pub fn finish(header: Header, response: RangeResponse<EncodedKeys>) -> Bytes {
     let begin = HEAD_BYTES - head.encoded_len();
     head.encode(&mut &mut buffer[begin..HEAD_BYTES]).expect("there is space for it");
     let len = u32::try_from(buffer.len() - begin).expect("the size of ranges is limited");
-    buffer[begin - 4..begin].copy_from_slice(&len.to_be_bytes());
     buffer.advance(begin - PREFIX_BYTES);
+    buffer[..PREFIX_BYTES].copy_from_slice(&prefix(len));
     buffer.freeze()
 }
 

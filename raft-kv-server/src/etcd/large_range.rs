@@ -11,7 +11,7 @@ use std::convert::Infallible;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use futures_util::{Stream, StreamExt, stream};
 use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Frame;
@@ -19,7 +19,7 @@ use http_body_util::StreamBody;
 use prost::Message;
 use raft_kv::limits::RANGE_CHUNK_BYTES;
 use raft_kv::{Header, KeyValue, LocalMember, RangeMeasure, RangeRequest, RangeStream};
-use raft_kv_grpc::codec::PREFIX_BYTES;
+use raft_kv_grpc::codec::prefix;
 use raft_kv_grpc::etcdserverpb as pb;
 use tonic::Status;
 use tonic::body::Body;
@@ -125,13 +125,9 @@ pub(super) async fn large_response(
     let whole = head(header, &measured);
     let len = u32::try_from(whole.len() as u64 + measured.sum)
         .map_err(|_| Status::resource_exhausted("the response exceeds 4 GiB; request the range in pages"))?;
-    let mut first = BytesMut::with_capacity(PREFIX_BYTES + whole.len());
-    first.put_u8(0);
-    first.put_u32(len);
-    first.put_slice(&whole);
+    let first = Bytes::from([&prefix(len)[..], &whole].concat());
     let rest = open(&client, request, header).await?;
-    let frames =
-        stream::iter([Ok(Frame::data(first.freeze()))]).chain(message_parts(rest, measured.sum, budget));
+    let frames = stream::iter([Ok(Frame::data(first))]).chain(message_parts(rest, measured.sum, budget));
     let mut response = Response::new(Body::new(StreamBody::new(frames)));
     response.headers_mut().insert("content-type", HeaderValue::from_static("application/grpc"));
     Ok(response)

@@ -10,7 +10,7 @@ use raft_kv_types::error::{Error, NotDone, Rejection};
 /// the machine.
 pub(crate) fn advertised(listen: SocketAddr, advertise: Option<&str>) -> Result<String, Rejection> {
     if let Some(addr) = advertise {
-        return configured(addr);
+        return check_advertised(addr);
     }
     if !listen.ip().is_unspecified() {
         return Ok(listen.to_string());
@@ -41,7 +41,7 @@ pub(crate) fn advertised_client(
     addr: &str,
 ) -> Result<String, Rejection> {
     if let Some(given) = advertise {
-        return configured(given);
+        return check_advertised(given);
     }
     if !listen.ip().is_unspecified() {
         return Ok(listen.to_string());
@@ -50,8 +50,11 @@ pub(crate) fn advertised_client(
     Ok(format!("{host}:{}", listen.port()))
 }
 
-/// Checks an advertised address that was configured.
-fn configured(addr: &str) -> Result<String, Rejection> {
+/// Checks an address that a member is configured to advertise, and returns it.
+///
+/// # Errors
+/// If it is not `HOST:PORT`, or if other machines can't connect to it.
+pub fn check_advertised(addr: &str) -> Result<String, Rejection> {
     check_addr(addr)?;
     if addr.parse().is_ok_and(|addr: SocketAddr| addr.ip().is_unspecified()) {
         let why = format!("other machines can't connect to {addr}; use an address or a name of this machine");

@@ -76,8 +76,11 @@ pub async fn start(settings: Settings, output: &mut Output) -> Result<(), Failur
     let etcd = etcd_api(&node, &settings);
     let listener = open_listener(&node, etcd.clone(), &settings)?;
     monitoring.serve(&node, etcd);
+    // A member without data does not know its kind yet.
+    let kind = node.client().placements().await.ok().and_then(|all| all.get(&node.id())?.kind);
+    let is_witness = kind == Some(MemberKind::Witness) || (is_new && settings.witness);
     let report_ready = |node: &Node| -> Result<(), Failure> {
-        print_addresses(node, output)?;
+        print_addresses(node, is_witness, output)?;
         if is_new && settings.join.is_empty() && !output.json() {
             print_join_command(node, output)?;
         }
@@ -353,7 +356,7 @@ fn absolute_data_dir(node: &Node) -> String {
 }
 
 /// Prints the addresses at which the member can be reached.
-fn print_addresses(node: &Node, output: &mut Output) -> Result<(), Failure> {
+fn print_addresses(node: &Node, is_witness: bool, output: &mut Output) -> Result<(), Failure> {
     let data_dir = absolute_data_dir(node);
     output.print(
         || {
@@ -370,7 +373,8 @@ fn print_addresses(node: &Node, output: &mut Output) -> Result<(), Failure> {
         },
         || {
             let etcd = match node.client_url() {
-                "" => String::new(),
+                // The port of a witness serves only the pages for monitoring.
+                url if url.is_empty() || is_witness => String::new(),
                 url => format!(", etcd API at {url}"),
             };
             format!(

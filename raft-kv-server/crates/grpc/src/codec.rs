@@ -16,6 +16,18 @@ const FIRST: usize = 1024;
 /// Number of encoded bytes after which they are passed to the transport.
 const YIELD: usize = 32 * 1024;
 
+/// The prefix of an uncompressed gRPC message with `len` bytes.
+pub fn prefix(len: u32) -> [u8; PREFIX_BYTES] {
+    let mut prefix = [0; PREFIX_BYTES];
+    prefix[1..].copy_from_slice(&len.to_be_bytes());
+    prefix
+}
+
+/// The size in bytes of the message that follows a prefix.
+pub fn message_len([_, len @ ..]: [u8; PREFIX_BYTES]) -> usize {
+    u32::from_be_bytes(len) as usize
+}
+
 /// Encodes a gRPC message with its prefix, for calls that bypass tonic.
 ///
 /// # Panics
@@ -23,8 +35,7 @@ const YIELD: usize = 32 * 1024;
 pub fn encode(message: &impl Message) -> Bytes {
     let len = message.encoded_len();
     let mut encoded = BytesMut::with_capacity(PREFIX_BYTES + len);
-    encoded.put_u8(0);
-    encoded.put_u32(u32::try_from(len).expect("the size of messages is limited"));
+    encoded.put_slice(&prefix(u32::try_from(len).expect("the size of messages is limited")));
     message.encode(&mut encoded).expect("the buffer is large enough");
     encoded.freeze()
 }
@@ -32,8 +43,8 @@ pub fn encode(message: &impl Message) -> Bytes {
 /// Removes the prefix from the body of a request or response. `None` unless the body is exactly one
 /// uncompressed gRPC message.
 pub fn single_message(body: &Bytes) -> Option<Bytes> {
-    let ([0, len @ ..], message) = body.split_first_chunk::<PREFIX_BYTES>()? else { return None };
-    (u32::from_be_bytes(*len) as usize == message.len()).then(|| body.slice(PREFIX_BYTES..))
+    let (first, message) = body.split_first_chunk()?;
+    (*first == prefix(message.len().try_into().ok()?)).then(|| body.slice(PREFIX_BYTES..))
 }
 
 /// The codec of the generated services and clients.

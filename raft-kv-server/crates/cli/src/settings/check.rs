@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 use raft_kv::{
-    CustomRoot, ExternalSigner, MemberKind, MemberToken, StartError, is_locked, read_custom_root,
-    stored_config,
+    CustomRoot, ExternalSigner, MemberKind, MemberToken, StartError, check_advertised, is_locked,
+    read_custom_root, stored_config,
 };
 use raft_kv_server::listener::client_tls::ClientTlsFiles;
 
-use crate::args::{Settings, SignerArgs};
+use crate::args::{ListenArgs, Settings, SignerArgs};
 use crate::failure::Failure;
 use crate::secret::{JOIN_TOKEN, missing_join_token};
 
@@ -27,6 +27,9 @@ pub fn problems(settings: &Settings) -> Vec<String> {
     if settings.listen.etcd_addr().is_none() && settings.listen.advertise_etcd_addr.is_some() {
         problems.push("advertise-etcd-addr is set, but etcd-addr is off".to_owned());
     }
+    let ListenArgs { advertise_addr, advertise_etcd_addr, .. } = &settings.listen;
+    problems.extend(unreachable("advertise-addr", advertise_addr.as_deref()));
+    problems.extend(unreachable("advertise-etcd-addr", advertise_etcd_addr.as_deref()));
     problems.extend(client_tls(settings).err().map(|failure| failure.message));
     problems.extend(signer(&settings.signer).err().map(|failure| failure.message));
     if raft_kv::holds_member(&settings.data_dir) {
@@ -119,6 +122,10 @@ pub fn custom_root(settings: &Settings) -> Result<Option<CustomRoot>, Failure> {
     }
 }
 
+fn unreachable(name: &str, advertised: Option<&str>) -> Option<String> {
+    Some(format!("{name}: {}", check_advertised(advertised?).err()?))
+}
+
 fn unreadable(name: &str, file: Option<&Path>) -> Option<String> {
     // `-` is standard input.
     let file = file.filter(|file| *file != Path::new("-"))?;
@@ -146,6 +153,13 @@ pub fn signer(args: &SignerArgs) -> Result<Option<ExternalSigner>, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unspecified_addresses_cannot_be_advertised() {
+        for (addr, is_rejected) in [("0.0.0.0:2380", true), ("[::]:2380", true), ("kv.example:2380", false)] {
+            assert_eq!(unreachable("advertise-addr", Some(addr)).is_some(), is_rejected, "{addr}");
+        }
+    }
 
     #[test]
     fn listeners_need_different_addresses() {

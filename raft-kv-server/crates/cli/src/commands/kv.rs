@@ -45,7 +45,7 @@ pub fn key_range(args: &RangeArgs, encoding: BytesEncoding) -> Result<KeyRange, 
 
 /// All keys greater than or equal to `key`. An empty `key`, which is not a valid key, matches all
 /// keys.
-pub fn from_key(key: Bytes) -> KeyRange {
+fn from_key(key: Bytes) -> KeyRange {
     let key = if key.is_empty() { Bytes::from_static(b"\0") } else { key };
     KeyRange::span(key, &b"\0"[..])
 }

@@ -127,7 +127,7 @@ fn compare(line: &[u8]) -> Result<Compare, String> {
 }
 
 /// Parses a comparison operator.
-pub fn compare_op(sign: &[u8]) -> Result<CompareOp, String> {
+fn compare_op(sign: &[u8]) -> Result<CompareOp, String> {
     match sign {
         b"=" | b"==" => Ok(CompareOp::Equal),
         b"!=" => Ok(CompareOp::NotEqual),

@@ -15,6 +15,7 @@ use axum::routing::get;
 use http::{StatusCode, header};
 use raft_kv::serving::LogLimit;
 use raft_kv::{AlarmKind, Error, KeyRange, NotDone, RangeRequest};
+use serde::Serialize;
 
 use super::shared_result::SharedResult;
 use crate::api::EtcdApi;
@@ -100,20 +101,31 @@ impl Query {
     }
 }
 
+#[derive(Serialize)]
+struct HealthPage<'a> {
+    health: &'a str,
+    reason: &'a str,
+}
+
 async fn health(member: &CheckedMember, query: &Query) -> Response {
     let serializable = query.values("serializable").next() == Some("true");
     let reason = why_unhealthy(member, query, serializable).await;
-    let body = serde_json::json!({
-        "health": if reason.is_none() { "true" } else { "false" },
-        "reason": reason.as_deref().unwrap_or_default(),
-    });
+    let body = HealthPage {
+        health: if reason.is_none() { "true" } else { "false" },
+        reason: reason.as_deref().unwrap_or_default(),
+    };
     if let (Some(reason), CheckedMember::Running(_)) = (&reason, member)
         && let Some(omitted) = UNHEALTHY.admit()
     {
         tracing::warn!(%reason, omitted, "/health reported an unhealthy member");
     }
     let code = if reason.is_none() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-    (code, [(header::CONTENT_TYPE, "application/json")], body.to_string()).into_response()
+    (
+        code,
+        [(header::CONTENT_TYPE, "application/json")],
+        serde_json::to_string(&body).expect("it has only texts"),
+    )
+        .into_response()
 }
 
 async fn why_unhealthy(member: &CheckedMember, query: &Query, serializable: bool) -> Option<String> {

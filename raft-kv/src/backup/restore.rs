@@ -32,6 +32,7 @@ use raft_kv_types::{
     Revision, Role, SealingKeys, SealingState, TrustState, setters,
 };
 use rand::RngCore;
+use serde::Serialize;
 use zeroize::Zeroizing;
 
 use super::archive::read::{SelectedFiles, select_files};
@@ -96,7 +97,7 @@ impl Default for RestorePlan {
 }
 
 /// The result of a restore.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[non_exhaustive]
 pub struct RestoredCluster {
     /// The backup it was made from.
@@ -104,10 +105,12 @@ pub struct RestoredCluster {
     /// The new cluster's ID.
     pub cluster: ClusterId,
     /// Its first member's ID.
+    #[serde(rename = "member")]
     pub node: NodeId,
     /// The address of that member.
     pub addr: String,
     /// The revision of the old cluster that was restored.
+    #[serde(rename = "from_revision")]
     pub from: Revision,
     /// Its current revision. Older ones can't be read.
     pub revision: Revision,

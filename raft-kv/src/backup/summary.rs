@@ -4,15 +4,17 @@ use bytes::Bytes;
 use raft_kv_formats::backup::BackupError;
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
+use serde::Serialize;
 
 use super::location::Location;
 use crate::member::start_error::StartError;
 
 /// Summary of an undamaged backup.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[non_exhaustive]
 pub struct BackupSummary {
     /// Its description.
+    #[serde(flatten)]
     pub info: BackupInfo,
     /// Whether it is encrypted.
     pub encrypted: bool,
@@ -20,6 +22,7 @@ pub struct BackupSummary {
     pub file_bytes: u64,
     /// SHA-256 of the file, without the checksum that etcd's clients append. The next file of an
     /// archive contains it.
+    #[serde(skip)]
     pub digest: Bytes,
 }
 

@@ -6,6 +6,8 @@ use raft_kv_net::direct_root_of;
 use raft_kv_net::pki::{Credentials, certificate_validity};
 use raft_kv_types::RootDigest;
 use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::time::serialize_seconds;
+use serde::Serialize;
 
 /// Advice for an expired certificate.
 pub(crate) const RENEWAL_ADVICE: &str = "get a new one with `raft-kv enroll` and a token, or with `raft-kv cert \
@@ -13,18 +15,20 @@ pub(crate) const RENEWAL_ADVICE: &str = "get a new one with `raft-kv enroll` and
                                 cert renew --watch` then renews it automatically";
 
 /// The status of a certificate that is renewed automatically.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[non_exhaustive]
 pub struct RenewalStatus {
     /// Number of renewals since the client was created.
     pub renewed: u64,
     /// When the current certificate expires.
+    #[serde(rename = "certificate_expires", serialize_with = "serialize_seconds")]
     pub expires: SystemTime,
     /// The root that issued it, if it can be determined.
     pub root: Option<RootDigest>,
     /// Number of trusted roots.
     pub roots: usize,
     /// The last error and the number of consecutive failures; `None` after a success.
+    #[serde(skip)]
     pub failed: Option<(Error, u32)>,
 }
 

@@ -1,9 +1,11 @@
 //! The error of a command: its message, and the exit code that tells the caller what to do next.
 //! Scripts rely on the exit codes, which `docs/src/reference/json.md` documents.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use raft_kv::{AuthRejection, Error, NotDone, Rejection, StartError, StorageFailure, Unknown};
+use serde::Serialize;
 
 /// What a failure means for the caller. It determines the exit code and the `kind` in JSON.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -76,13 +78,17 @@ impl Failure {
         if !json {
             return format!("raft-kv: {}", self.message);
         }
-        serde_json::json!({ "error": {
-            "kind": self.kind.name(),
-            "message": self.message,
-            "retry": self.kind == Kind::NotDone,
-        }})
-        .to_string()
+        let error =
+            FailureJson { kind: self.kind.name(), message: &self.message, retry: self.kind == Kind::NotDone };
+        serde_json::to_string(&BTreeMap::from([("error", error)])).expect("it has only texts")
     }
+}
+
+#[derive(Serialize)]
+struct FailureJson<'a> {
+    kind: &'a str,
+    message: &'a str,
+    retry: bool,
 }
 
 impl fmt::Display for Failure {

@@ -9,7 +9,8 @@ use std::time::Duration;
 use raft_kv::limits::{MAX_NAME_BYTES, WATCH_PROGRESS_INTERVALS};
 use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::{
-    Config, Labels, MemberKind, Node, Overrides, Readmission, Tuning, UnlockKey, UnlockMode, is_locked,
+    ClusterId, Config, Labels, MemberKind, Node, NodeId, Overrides, Readmission, Tuning, UnlockKey,
+    UnlockMode, is_locked,
 };
 use raft_kv_server::api::EtcdApi;
 use raft_kv_server::auto_compaction;
@@ -18,13 +19,14 @@ use raft_kv_server::listener::open_files;
 use raft_kv_server::listener::{ClientListener, start_leader_tasks};
 use raft_kv_server::telemetry::traces::Tracer;
 use sd_notify::NotifyState;
-use serde_json::json;
+use serde::Serialize;
 
 use crate::args::{
     DEFAULT_REPLACE_AFTER, ListenArgs, MonitoringArgs, Settings, SignerArgs, TraceArgs, parse_duration,
 };
 use crate::failure::{Failure, Kind};
 use crate::output::Output;
+use crate::output::json::Summary;
 use crate::output::printed_commands::{data_dir_option, join_command, steps_to_add};
 use crate::secret::{JOIN_TOKEN, read_join_token, read_unlock_key};
 use crate::self_restart;
@@ -225,7 +227,7 @@ fn unlocking(
         monitoring.set_reason("the member is locked and waits for its unlock key");
         let option = data_dir_option(data_dir);
         output.print(
-            || json!({ "event": "locked", "data_dir": data_dir.to_string_lossy() }),
+            || Summary::Locked { event: "locked", data_dir: data_dir.display().to_string() },
             || format!("locked: waiting for the unlock key; run `raft-kv unlock{option}`"),
         )?;
     }
@@ -355,21 +357,30 @@ fn absolute_data_dir(node: &Node) -> String {
     data_dir.to_string_lossy().into_owned()
 }
 
+#[derive(Serialize)]
+#[serde(tag = "event", rename = "serving")]
+struct Serving<'a> {
+    id: NodeId,
+    name: &'a str,
+    addr: &'a str,
+    client_url: String,
+    etcd_url: &'a str,
+    cluster: ClusterId,
+    data_dir: &'a str,
+}
+
 /// Prints the addresses at which the member can be reached.
 fn print_addresses(node: &Node, is_witness: bool, output: &mut Output) -> Result<(), Failure> {
     let data_dir = absolute_data_dir(node);
     output.print(
-        || {
-            json!({
-                "event": "serving",
-                "id": node.id().to_string(),
-                "name": node.name(),
-                "addr": node.addr(),
-                "client_url": format!("https://{}", node.addr()),
-                "etcd_url": node.client_url(),
-                "cluster": node.cluster().to_string(),
-                "data_dir": data_dir,
-            })
+        || Serving {
+            id: node.id(),
+            name: node.name(),
+            addr: node.addr(),
+            client_url: format!("https://{}", node.addr()),
+            etcd_url: node.client_url(),
+            cluster: node.cluster(),
+            data_dir: &data_dir,
         },
         || {
             let etcd = match node.client_url() {

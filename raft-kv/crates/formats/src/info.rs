@@ -2,9 +2,11 @@
 
 use std::time::SystemTime;
 
+use raft_kv_types::time::serialize_seconds;
 use raft_kv_types::{
     ClusterId, ClusterVersion, Index, NodeId, Revision, Term, TransferCounts, Usage, wire_struct,
 };
+use serde::Serialize;
 
 /// The cluster version and the supported version: see docs/src/operate/members.md, "Upgrade".
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -18,7 +20,7 @@ wire_struct!(ClusterVersions { cluster, member });
 
 /// A member and its view of the cluster. Other builds decode this type, so new information gets a
 /// request of its own instead of a new field.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Info {
     /// The cluster.
     pub cluster: ClusterId,
@@ -49,20 +51,25 @@ pub struct Info {
     /// SHA-256 of the active root certificate, in hexadecimal.
     pub root_digest: String,
     /// When its own certificate expires.
+    #[serde(serialize_with = "serialize_seconds")]
     pub certificate_expires: SystemTime,
     /// Number of open watches.
     pub watchers: u64,
-    /// Syncs of the Raft log, and requests proposed, since the member started: (syncs, requests).
-    pub syncs: (u64, u64),
+    /// Number of syncs of the Raft log since the member started.
+    pub log_syncs: u64,
+    /// Number of requests that were proposed since then.
+    pub proposals: u64,
     /// Whether renewal of its certificate is overdue: less than a fifth of its lifetime is left.
     pub certificate_expires_soon: bool,
     /// Size of the live keys and values, and the quota.
+    #[serde(flatten)]
     pub usage: Usage,
     /// Free bytes on the disk with its data directory; 0 if unknown.
     pub disk_free: u64,
     /// Members with low disk space, as this member knows them.
     pub disk_low: Vec<NodeId>,
     /// Snapshots sent, received and in progress.
+    #[serde(skip)]
     pub snapshots: TransferCounts,
     /// Progress of the scrub.
     pub scrub: ScrubStatus,
@@ -71,6 +78,7 @@ pub struct Info {
     /// The cluster's epoch: it starts at 1 and each recovery increases it by one.
     pub epoch: u64,
     /// The progress of the other members if this member leads; empty otherwise.
+    #[serde(skip)]
     pub followers: Vec<Follower>,
 }
 wire_struct!(Info + Default {
@@ -90,7 +98,8 @@ wire_struct!(Info + Default {
     root_digest,
     certificate_expires as seconds,
     watchers,
-    syncs,
+    log_syncs,
+    proposals,
     certificate_expires_soon,
     usage,
     disk_free,
@@ -115,11 +124,12 @@ pub struct Follower {
 wire_struct!(Follower { member, lag, active });
 
 /// The progress of a member's scrub, which reads the disk again to detect corruption.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct ScrubStatus {
     /// Completed rounds since the member started.
     pub rounds: u64,
     /// When the last round was completed; `None` before the first.
+    #[serde(serialize_with = "serialize_seconds")]
     pub ended: Option<SystemTime>,
     /// Bytes read in the last round.
     pub bytes: u64,

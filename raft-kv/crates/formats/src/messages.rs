@@ -10,6 +10,7 @@ use bytes::Bytes;
 use raft_kv_store::CommandResponse;
 use raft_kv_store::command::Command;
 use raft_kv_types::error::Error;
+use raft_kv_types::time::serialize_seconds;
 use raft_kv_types::{
     AlarmKind, AlarmRequest, Alert, AuthChange, AuthQuery, AuthQueryResponse, CaRequest, CaResponse,
     ClusterId, EnrollRequest, FeedList, Header, HistoryQuery, HistoryQueryResponse, IdempotencyKey, Index,
@@ -18,6 +19,7 @@ use raft_kv_types::{
     SealingKeys, SecretString, StateHash, TenantChange, TenantStatus, Term, TreePage, TreeRequest, Txn,
     TxnResponse, Usage, WatchBatch, WatchRequest, wire_enum, wire_struct,
 };
+use serde::Serialize;
 
 use crate::info::{ClusterVersions, Info};
 
@@ -285,7 +287,7 @@ pub enum BackupPart {
 wire_enum!(BackupPart { 1 => Begin(info), 2 => Data(bytes) });
 
 /// Description of a backup.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct BackupInfo {
     /// The cluster it was made from.
     pub cluster: ClusterId,
@@ -298,10 +300,12 @@ pub struct BackupInfo {
     /// The term of that entry.
     pub term: Term,
     /// The time at which it was made.
+    #[serde(serialize_with = "serialize_seconds")]
     pub made: SystemTime,
     /// The version of `raft-kv` that made it.
     pub version: String,
     /// Size of its content in bytes. The content is a tar archive of a checkpoint's files.
+    #[serde(rename = "content_bytes")]
     pub bytes: u64,
     /// Number of state files in it.
     pub files: u64,
@@ -310,6 +314,7 @@ pub struct BackupInfo {
     /// Whether it includes the data encryption keys of the cluster's secrets.
     pub keys: bool,
     /// In an archive: the SHA-256 of the previous file; empty elsewhere.
+    #[serde(skip)]
     pub follows: Bytes,
 }
 wire_struct!(BackupInfo + Default {
@@ -407,7 +412,12 @@ mod tests {
             Response::Lease(LeaseStatus { id: 1, keys: vec!["k".into()], ..LeaseStatus::default() }),
             Response::Leases(vec![(1, 2)]),
             Response::Members(members),
-            Response::Info(Box::new(Info { name: "n".into(), syncs: (1, 2), ..Info::default() })),
+            Response::Info(Box::new(Info {
+                name: "n".into(),
+                log_syncs: 1,
+                proposals: 2,
+                ..Info::default()
+            })),
             Response::Token("t".into()),
             Response::Certificate { chain, roots },
             Response::Watch(WatchBatch::Compacted(7)),

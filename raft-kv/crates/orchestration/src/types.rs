@@ -5,12 +5,13 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use raft_kv_types::{NodeId, Revision, setters, wire_enum, wire_struct};
+use serde::Serialize;
 
 /// User-defined names and values, sorted by name. Names are unique.
 pub type Labels = Vec<(String, String)>;
 
 /// Identifies an object by its kind (`service`, `network`, `secret`, …) and ID.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize)]
 pub struct ObjectKey {
     /// A kind defined by the orchestrator.
     pub kind: String,

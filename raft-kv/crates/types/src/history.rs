@@ -4,11 +4,13 @@ use std::fmt;
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use serde::Serialize;
 
 use crate::{KeyRange, KeyValue, NodeId, Revision, setters, wire_enum, wire_struct};
 
 /// How the author of a change was identified.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
+#[serde(rename_all = "snake_case")]
 pub enum AuthorKind {
     /// The program that runs a member, such as an orchestrator's manager, or a command that used the
     /// member's certificate.

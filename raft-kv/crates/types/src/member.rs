@@ -1,5 +1,7 @@
 //! Members, their addresses, and the roles of certificates.
 
+use serde::Serialize;
+
 use crate::{NodeId, wire_enum, wire_struct};
 
 /// What the cluster stores about a member besides its Raft role.
@@ -101,7 +103,8 @@ pub struct Member {
 wire_struct!(Member { record, role });
 
 /// The role of a certificate, which determines what its holder may do.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize)]
+#[serde(rename_all = "lowercase")]
 pub enum Role {
     /// A member of the cluster; may do everything.
     Manager,

@@ -6,6 +6,7 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use serde::Serialize;
 
 use crate::{KeyRange, KeyValue, Revision, setters, wire_enum, wire_struct};
 
@@ -183,7 +184,7 @@ pub enum PointChangeResponse {
 wire_enum!(PointChangeResponse { 1 => Created(point), 2 => Removed(point), 3 => RolledBack(done), 4 => Done });
 
 /// The result of a rollback.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct RollbackResult {
     /// The revision whose keys were restored.
     pub to: Revision,
@@ -294,7 +295,7 @@ pub struct PointList {
 wire_struct!(PointList { points, schedules });
 
 /// How many keys changed since a point, by kind of change.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct DiffCounts {
     /// Keys created since the point. A rollback deletes them.
     pub created: u64,

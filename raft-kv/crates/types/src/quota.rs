@@ -1,14 +1,18 @@
 //! The quota on live bytes, which are the current versions of all keys and their values.
 
+use serde::Serialize;
+
 use crate::{wire_enum, wire_struct};
 
 /// The size of the live keys and the quota. Only the current version of each key counts. All
 /// members have the same values at the same revision.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct Usage {
     /// The size of all live keys and values, in bytes.
+    #[serde(rename = "live_bytes")]
     pub bytes: u64,
     /// The number of live keys.
+    #[serde(rename = "live_keys")]
     pub keys: u64,
     /// The quota for `bytes`; `None` for no quota.
     pub quota: Option<u64>,

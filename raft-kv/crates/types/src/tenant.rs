@@ -3,6 +3,7 @@
 use std::fmt;
 
 use bytes::Bytes;
+use serde::Serialize;
 
 use crate::{readable, setters, wire_enum, wire_struct};
 
@@ -44,7 +45,7 @@ impl fmt::Display for Tenant {
 }
 
 /// The limits of a tenant. `None` means no limit.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
 pub struct TenantLimits {
     /// The size of the live keys and values, in bytes. Only for prefixes.
     pub bytes: Option<u64>,

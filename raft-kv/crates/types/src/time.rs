@@ -4,6 +4,7 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::BytesMut;
+use serde::{Serialize, Serializer};
 
 use crate::codec::{Malformed, Reader, Wire};
 
@@ -22,6 +23,17 @@ fn after_1970(count: i64, time: fn(u64) -> Duration) -> SystemTime {
 /// A time in whole seconds since 1970.
 pub fn to_seconds(at: SystemTime) -> i64 {
     since_1970(at, |time| time.as_secs().into())
+}
+
+/// Lets serde write a time, which may be optional, in whole seconds since 1970.
+///
+/// # Errors
+/// Those of the serializer.
+pub fn serialize_seconds<S: Serializer>(
+    at: &(impl Into<Option<SystemTime>> + Copy),
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    (*at).into().map(to_seconds).serialize(serializer)
 }
 
 /// The time that is `seconds` after 1970.

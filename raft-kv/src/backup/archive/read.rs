@@ -8,7 +8,9 @@ use bytes::Bytes;
 use raft_kv_net::pki::BackupKey;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::from_seconds;
+use raft_kv_types::time::serialize_seconds;
 use raft_kv_types::{ClusterId, Revision};
+use serde::Serialize;
 
 use super::catalog::{ArchiveFile, Catalog, RestoreFiles};
 use crate::backup::incremental::RestoreTo;
@@ -17,40 +19,47 @@ use crate::backup::verify::verify_backup;
 use crate::member::start_error::StartError;
 
 /// Summary of an undamaged archive.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[non_exhaustive]
 pub struct ArchiveSummary {
     /// The cluster it belongs to.
     pub cluster: ClusterId,
     /// Number of full backups.
+    #[serde(rename = "full_backups")]
     pub fulls: u64,
     /// Number of incremental backups.
     pub changes: u64,
     /// Size of all files in bytes.
     pub file_bytes: u64,
     /// The first revision that can be restored.
+    #[serde(rename = "from_revision")]
     pub from: Revision,
     /// The last revision that can be restored.
+    #[serde(rename = "revision")]
     pub to: Revision,
     /// The time of the first revision.
+    #[serde(serialize_with = "serialize_seconds")]
     pub begins: SystemTime,
     /// The time of the last revision.
+    #[serde(serialize_with = "serialize_seconds")]
     pub ends: SystemTime,
     /// Ranges in which no revision can be restored.
     pub gaps: Vec<ArchiveGap>,
 }
 
 /// Revisions that are missing in an archive, because they were compacted before they were archived.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
 #[non_exhaustive]
 pub struct ArchiveGap {
     /// The last revision before the gap.
     pub after: Revision,
     /// Its time.
+    #[serde(serialize_with = "serialize_seconds")]
     pub after_made: SystemTime,
     /// The first revision after the gap.
     pub before: Revision,
     /// Its time.
+    #[serde(serialize_with = "serialize_seconds")]
     pub before_made: SystemTime,
 }
 

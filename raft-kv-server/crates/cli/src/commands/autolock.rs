@@ -3,14 +3,14 @@
 use std::io::IsTerminal;
 use std::path::Path;
 
-use raft_kv::{AutolockStatus, UnlockKey};
-use serde_json::{Value, json};
+use raft_kv::{AutolockStatus, DataKeyId, NodeId, UnlockKey};
+use serde::Serialize;
 
 use crate::args::{AutolockAction, AutolockArgs, UnlockArgs, UnlockKeyArgs, UnlockKeyCommand};
 use crate::connect::connect;
 use crate::failure::{Failure, Kind};
-use crate::output::Output;
 use crate::output::secret_output::SecretOutput;
+use crate::output::{Output, json};
 use crate::secret::{UNLOCK_KEY, read_unlock_key};
 
 pub async fn autolock(args: &AutolockArgs, output: &mut Output) -> Result<(), Failure> {
@@ -63,7 +63,7 @@ pub async fn unlock(args: &UnlockArgs, output: &mut Output) -> Result<(), Failur
         }
     };
     raft_kv::unlock(&args.data_dir, &key).await?;
-    output.print(|| json!({ "unlocked": true }), || "unlocked; the member is starting".to_owned())
+    output.print(|| json::field("unlocked", true), || "unlocked; the member is starting".to_owned())
 }
 
 pub async fn unlock_key(args: &UnlockKeyArgs, output: &mut Output) -> Result<(), Failure> {
@@ -85,15 +85,19 @@ fn key_of(status: &AutolockStatus) -> Option<&str> {
     status.key.as_ref().map(|key| key.0.as_str())
 }
 
-fn as_json(status: &AutolockStatus) -> Value {
-    json!({
-        "autolock": status.locked,
-        "version": status.version,
-        "data_key": status.active,
-        "settled": status.settled,
-        "pending": status.pending.iter().map(ToString::to_string).collect::<Vec<_>>(),
-        "unlock_key": key_of(status),
-    })
+#[derive(Serialize)]
+struct AutolockJson<'a> {
+    autolock: bool,
+    version: u64,
+    data_key: DataKeyId,
+    settled: bool,
+    pending: &'a [NodeId],
+    unlock_key: Option<&'a str>,
+}
+
+fn as_json(status: &AutolockStatus) -> AutolockJson<'_> {
+    let AutolockStatus { locked: autolock, version, active: data_key, settled, ref pending, .. } = *status;
+    AutolockJson { autolock, version, data_key, settled, pending, unlock_key: key_of(status) }
 }
 
 fn as_text(status: &AutolockStatus) -> String {
@@ -123,8 +127,10 @@ fn as_text(status: &AutolockStatus) -> String {
 #[cfg(test)]
 mod tests {
     use raft_kv::NodeId;
+    use serde_json::{Value, json};
 
     use super::*;
+    use crate::output::json::value as to_json;
 
     #[test]
     fn autolock_status_in_text_and_json() {
@@ -132,7 +138,7 @@ mod tests {
         assert_eq!(as_text(&off), "autolock is off: members start without an unlock key\n");
         let expect =
             r#"{"autolock":false,"version":0,"data_key":1,"settled":true,"pending":[],"unlock_key":null}"#;
-        assert_eq!(as_json(&off), serde_json::from_str::<Value>(expect).unwrap());
+        assert_eq!(to_json(as_json(&off)), serde_json::from_str::<Value>(expect).unwrap());
         let key = Some("RAFTKV-UNLOCK-1-x".into());
         let on = AutolockStatus {
             locked: true,
@@ -150,6 +156,6 @@ mod tests {
              again.\n\
              The data key is being replaced; waiting for 000000000000000a.\n"
         );
-        assert_eq!(as_json(&on)["pending"], json!(["000000000000000a"]));
+        assert_eq!(to_json(as_json(&on))["pending"], json!(["000000000000000a"]));
     }
 }

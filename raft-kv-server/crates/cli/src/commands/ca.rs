@@ -8,11 +8,12 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{
-    CaStatus, CertifiedNode, Client, Credentials, Error, NewRotation, NodeId, Rejection, RootDigest,
-    read_custom_root,
+    CaRotation, CaStatus, CertifiedNode, Client, Credentials, Error, NewRotation, NodeId, Rejection, Role,
+    RootDigest, read_custom_root,
 };
-use serde_json::{Value, json};
+use serde::Serialize;
 
+use super::node::{CertificateJson, certificate_json};
 use crate::args::{CaArgs, CaCommand, ConnectArgs, RotateArgs};
 use crate::connect::{connect_for_long, connect_members};
 use crate::failure::{Failure, Kind};
@@ -91,14 +92,20 @@ fn unattended_nodes<'a>(status: &'a CaStatus, renewing: &BTreeSet<NodeId>) -> Ve
     status.nodes.iter().filter(|node| is_valid(node) && !renewing.contains(&node.id)).collect()
 }
 
-fn unattended_json(nodes: &[&CertifiedNode], stolen: bool) -> Value {
-    let one = |node: &&CertifiedNode| {
-        json!({
-            "id": node.id.to_string(), "name": node.name, "role": node.role.to_string(),
-            "expires": node.expires.map(to_seconds),
-        })
-    };
-    json!({ "phase": "planned", "stolen": stolen, "unattended": nodes.iter().map(one).collect::<Vec<_>>() })
+#[derive(Serialize)]
+#[serde(untagged)]
+enum CaJson<'a> {
+    Plan { phase: &'a str, stolen: bool, unattended: Vec<Self> },
+    Unattended { id: NodeId, name: &'a str, role: Role, expires: Option<i64> },
+    Roots { trust_revision: u64, external: bool, roots: Vec<Self> },
+    Root { digest: RootDigest, pem: String },
+}
+
+fn unattended_json<'a>(nodes: &[&'a CertifiedNode], stolen: bool) -> CaJson<'a> {
+    let unattended = nodes.iter().map(|&&CertifiedNode { id, ref name, role, expires, .. }| {
+        CaJson::Unattended { id, name, role, expires: expires.map(to_seconds) }
+    });
+    CaJson::Plan { phase: "planned", stolen, unattended: unattended.collect() }
 }
 
 fn unattended_text(nodes: &[&CertifiedNode], stolen: bool) -> String {
@@ -126,7 +133,7 @@ struct RotationFollower<'a> {
 }
 
 /// The state of a rotation. A line is printed whenever it changes.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 struct RotationProgress {
     phase: &'static str,
     target: RootDigest,
@@ -170,11 +177,6 @@ impl RotationProgress {
     /// The number of nodes with a new certificate.
     fn ready(&self) -> usize {
         self.nodes.saturating_sub(self.pending.len())
-    }
-
-    fn json(&self) -> Value {
-        json!({ "phase": self.phase, "target": self.target.to_string(), "nodes": self.nodes, "pending": self.pending,
-                "excluded": self.excluded, "blocked": self.blocked })
     }
 
     fn text(&self) -> String {
@@ -226,7 +228,7 @@ impl<'a> RotationFollower<'a> {
             let excluded: Vec<_> = excluded.cloned().collect();
             if self.shown.as_ref() != Some(&progress) {
                 bar.clear();
-                output.print(|| progress.json(), || progress.text())?;
+                output.print(|| &progress, || progress.text())?;
             }
             if progress.blocked && wait {
                 return Err(Failure::new(Kind::NotDone, blocked_error(&progress)));
@@ -311,37 +313,48 @@ fn pem(roots: &[Bytes]) -> String {
     Credentials { roots, ..Credentials::default() }.to_pem().cacert
 }
 
-fn roots_json(status: &CaStatus) -> Value {
-    let roots = status.roots.iter().zip(&status.digests);
-    let one = |(root, digest): (&Bytes, &RootDigest)| json!({ "digest": digest.to_string(), "pem": pem(std::slice::from_ref(root)) });
-    json!({ "trust_revision": status.trust_revision, "external": status.external, "roots": roots.map(one).collect::<Vec<_>>() })
+fn roots_json(status: &CaStatus) -> CaJson<'_> {
+    let roots = status.roots.chunks(1).zip(&status.digests);
+    let roots = roots.map(|(root, &digest)| CaJson::Root { digest, pem: pem(root) }).collect();
+    CaJson::Roots { trust_revision: status.trust_revision, external: status.external, roots }
 }
 
-fn status_json(status: &CaStatus) -> Value {
-    let progress = RotationProgress::of(status, None);
+#[derive(Serialize)]
+struct StatusJson<'a> {
+    trust_revision: u64,
+    phase: &'a str,
+    external: bool,
+    expires: i64,
+    roots: &'a [RootDigest],
+    replaced: &'a [RootDigest],
+    rotation: Option<RotationJson>,
+    pending: Vec<String>,
+    nodes: Vec<CertificateJson<'a>>,
+}
+
+#[derive(Serialize)]
+struct RotationJson {
+    id: u64,
+    phase: &'static str,
+    target: RootDigest,
+    started: i64,
+    deadline: i64,
+    stolen: bool,
+    aborting: bool,
+    blocked: bool,
+}
+
+fn status_json(status: &CaStatus) -> StatusJson<'_> {
+    let RotationProgress { phase, pending, blocked, .. } = RotationProgress::of(status, None);
     let rotation = status.rotation.as_ref().map(|rotation| {
-        json!({
-            "id": rotation.id, "phase": rotation.phase.as_str(), "target": rotation.target.to_string(),
-            "started": to_seconds(rotation.started), "deadline": to_seconds(rotation.deadline), "stolen": rotation.stolen,
-            "aborting": rotation.aborting, "blocked": progress.blocked,
-        })
+        let CaRotation { id, phase, target, stolen, aborting, .. } = *rotation;
+        let (started, deadline) = (to_seconds(rotation.started), to_seconds(rotation.deadline));
+        RotationJson { id, phase: phase.as_str(), target, started, deadline, stolen, aborting, blocked }
     });
-    let node = |node: &CertifiedNode| {
-        json!({
-            "id": node.id.to_string(), "name": node.name, "role": node.role.to_string(),
-            "issuer": node.issuer.to_string(), "verified": node.verified.map(|root| root.to_string()),
-            "issued": to_seconds(node.issued), "expires": node.expires.map(to_seconds), "error": node.error,
-            "pending": status.pending.contains(&node.id), "excluded": status.is_excluded(node),
-        })
-    };
-    json!({
-        "trust_revision": status.trust_revision, "phase": progress.phase, "external": status.external,
-        "expires": to_seconds(status.expires),
-        "roots": status.digests.iter().map(ToString::to_string).collect::<Vec<_>>(),
-        "replaced": status.replaced.iter().map(ToString::to_string).collect::<Vec<_>>(),
-        "rotation": rotation, "pending": progress.pending,
-        "nodes": status.nodes.iter().map(node).collect::<Vec<_>>(),
-    })
+    let CaStatus { trust_revision, external, digests: ref roots, ref replaced, .. } = *status;
+    let nodes = status.nodes.iter().map(|node| certificate_json(status, node)).collect();
+    let expires = to_seconds(status.expires);
+    StatusJson { trust_revision, phase, external, expires, roots, replaced, rotation, pending, nodes }
 }
 
 fn status_text(status: &CaStatus) -> String {
@@ -383,8 +396,10 @@ fn status_text(status: &CaStatus) -> String {
 mod tests {
     use raft_kv::unix_time::from_seconds;
     use raft_kv::{CaRotation, Role, RotationPhase};
+    use serde_json::{Value, json};
 
     use super::*;
+    use crate::output::json::value as to_json;
 
     fn status() -> CaStatus {
         let [old, new] = [1, 2].map(|byte| RootDigest([byte; 32]));
@@ -433,7 +448,7 @@ mod tests {
             "node       build (client 0000000000000002)  issuer 010101010101, not verified yet, until \
              2026-01-01  PENDING  no key"
         );
-        let json = status_json(&status());
+        let json = to_json(status_json(&status()));
         assert_eq!(json["nodes"][1]["pending"], true);
         assert_eq!(json["nodes"][0]["expires"], Value::Null);
         assert_eq!((&json["phase"], &json["rotation"]["blocked"]), (&json!("reissue"), &json!(false)));
@@ -462,7 +477,7 @@ mod tests {
         assert!(text(false).contains("until their certificates expire"), "{}", text(false));
         assert!(text(true).contains("readmitted"), "{}", text(true));
         assert!(text(true).ends_with("  build (client 0000000000000002), valid until 2026-01-01\n"));
-        let json = unattended_json(&unattended, true);
+        let json = to_json(unattended_json(&unattended, true));
         assert_eq!(
             (&json["stolen"], &json["unattended"][0]["expires"]),
             (&json!(true), &json!(1_767_225_600))

@@ -14,13 +14,13 @@ use raft_kv::{
     Client, Credentials, Error, IssuedFor, NodeKey, PemFiles, RenewalStatus, Role, readmit_in, renew_once,
     write_credentials,
 };
-use serde_json::json;
 
 use crate::args::{CertArgs, CertCommand, CertRole, ConnectArgs, IssuedForArgs};
 use crate::commands::member::join_endpoints;
 use crate::connect::{connect, renewal_target};
 use crate::failure::{Failure, Kind};
 use crate::output::Output;
+use crate::output::json::Summary;
 use crate::output::printed_commands::shell_word;
 use crate::output::secret_output::SecretOutput;
 use crate::output::text::date;
@@ -111,7 +111,7 @@ async fn renew(
             (renewed, _) => renewed?,
         };
         if !watch {
-            return output.print(|| renewals_json(&renewed), || renewals_text(&renewed));
+            return output.print(|| &renewed, || renewals_text(&renewed));
         }
     }
     let client = Client::connect_renewing(&endpoints, &dir).await?;
@@ -119,7 +119,7 @@ async fn renew(
     loop {
         let now = renewals.borrow_and_update().clone();
         match &now.failed {
-            None => output.print(|| renewals_json(&now), || renewals_text(&now))?,
+            None => output.print(|| &now, || renewals_text(&now))?,
             // The member that rejected the renewal may not have applied a recent change yet.
             Some((error @ Error::Rejected(_), times)) if *times >= MAX_REJECTIONS => {
                 return Err(error.clone().into());
@@ -132,13 +132,6 @@ async fn renew(
             return Err(Failure::new(Kind::Stopped, "the renewal of the certificate has stopped"));
         }
     }
-}
-
-fn renewals_json(renewals: &RenewalStatus) -> serde_json::Value {
-    json!({
-        "renewed": renewals.renewed, "certificate_expires": to_seconds(renewals.expires), "roots": renewals.roots,
-        "root": renewals.root.map(|root| root.to_string()),
-    })
 }
 
 fn renewals_text(renewals: &RenewalStatus) -> String {
@@ -164,9 +157,9 @@ pub(super) fn create_directory(out: &Path) -> Result<PathBuf, Failure> {
 }
 
 /// The paths of the three files in a directory.
-pub(super) fn files_json(folder: &Path) -> serde_json::Value {
+pub(super) fn files_json(folder: &Path) -> Summary<'static> {
     let [cacert, cert, key] = CERT_FILES.map(|name| folder.join(name));
-    json!({ "cacert": cacert, "cert": cert, "key": key })
+    Summary::Files { cacert, cert, key }
 }
 
 /// Lines that a shell can evaluate, so that the following commands find the files and the cluster.
@@ -186,12 +179,13 @@ pub(super) fn environment(folder: &Path, endpoints: &[String]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::output::json::value as to_json;
 
     #[test]
     fn output_contains_the_file_names() {
         let folder = Path::new("/a b");
         assert_eq!(
-            files_json(folder).to_string(),
+            to_json(files_json(folder)).to_string(),
             r#"{"cacert":"/a b/cacert.pem","cert":"/a b/cert.pem","key":"/a b/key.pem"}"#
         );
         assert_eq!(

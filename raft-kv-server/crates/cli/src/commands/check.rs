@@ -1,7 +1,9 @@
 //! `check`: shows the damage in the data directory of a stopped member, and what to do about it.
 
-use raft_kv::{CheckReport, Problem, Severity, check_data_dir};
-use serde_json::{Value, json};
+use raft_kv::{
+    CheckReport, ClusterId, Index, LogSummary, NodeId, Problem, Revision, Severity, Term, check_data_dir,
+};
+use serde::Serialize;
 use tokio::task::spawn_blocking;
 
 use crate::args::CheckArgs;
@@ -43,14 +45,18 @@ fn severity(harm: Severity) -> &'static str {
     }
 }
 
-fn problem_json(problem: &Problem) -> Value {
-    json!({
-        "file": problem.file,
-        "offset": problem.offset,
-        "problem": problem.description,
-        "severity": severity(problem.severity),
-        "action": action(problem.severity),
-    })
+#[derive(Serialize)]
+struct ProblemJson<'a> {
+    file: &'a str,
+    offset: Option<u64>,
+    problem: &'a str,
+    severity: &'a str,
+    action: &'a str,
+}
+
+fn problem_json(problem: &Problem) -> ProblemJson<'_> {
+    let Problem { ref file, offset, ref description, severity: harm } = *problem;
+    ProblemJson { file, offset, problem: description, severity: severity(harm), action: action(harm) }
 }
 
 /// The recommended action.
@@ -63,35 +69,51 @@ fn action(harm: Severity) -> &'static str {
     }
 }
 
-fn as_json(report: &CheckReport) -> Value {
-    let log = report.log.map(|log| {
-        json!({
-            "cluster": log.identity.cluster.to_string(),
-            "member": log.identity.node.to_string(),
-            "boundary": log.boundary,
-            "last_term": log.end.term,
-            "last_index": log.end.index,
-            "term": log.term,
-            "whole": log.whole,
-        })
+#[derive(Serialize)]
+struct ReportJson<'a> {
+    damaged: bool,
+    problems: Vec<ProblemJson<'a>>,
+    unseen: &'a [String],
+    log: Option<LogJson>,
+    state: Option<StateJson>,
+}
+
+#[derive(Serialize)]
+struct LogJson {
+    cluster: ClusterId,
+    member: NodeId,
+    boundary: Index,
+    last_term: Term,
+    last_index: Index,
+    term: Term,
+    whole: bool,
+}
+
+#[derive(Serialize)]
+struct StateJson {
+    cluster: ClusterId,
+    applied: Index,
+    applied_term: Term,
+    revision: Revision,
+    checksum: String,
+    members: usize,
+}
+
+fn as_json(report: &CheckReport) -> ReportJson<'_> {
+    let log = report.log.map(|LogSummary { identity, boundary, end, term, whole, .. }| {
+        let (cluster, member) = (identity.cluster, identity.node);
+        LogJson { cluster, member, boundary, last_term: end.term, last_index: end.index, term, whole }
     });
-    let state = report.state.as_ref().map(|state| {
-        json!({
-            "cluster": state.cluster.to_string(),
-            "applied": state.applied.index,
-            "applied_term": state.applied.term,
-            "revision": state.revision,
-            "checksum": format!("{:016x}", state.hash),
-            "members": state.members.len(),
-        })
+    let state = report.state.as_ref().map(|state| StateJson {
+        cluster: state.cluster,
+        applied: state.applied.index,
+        applied_term: state.applied.term,
+        revision: state.revision,
+        checksum: format!("{:016x}", state.hash),
+        members: state.members.len(),
     });
-    json!({
-        "damaged": report.is_damaged(),
-        "problems": report.problems.iter().map(problem_json).collect::<Vec<_>>(),
-        "unseen": report.unseen,
-        "log": log,
-        "state": state,
-    })
+    let problems = report.problems.iter().map(problem_json).collect();
+    ReportJson { damaged: report.is_damaged(), problems, unseen: &report.unseen, log, state }
 }
 
 fn as_text(report: &CheckReport) -> String {
@@ -124,9 +146,11 @@ fn as_text(report: &CheckReport) -> String {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
     use std::path::Path;
 
     use super::*;
+    use crate::output::json::value as to_json;
 
     #[test]
     fn report_in_text_and_json() {
@@ -147,7 +171,7 @@ mod tests {
              note    x: left over; no action needed\n\
              unseen  keyring: it is locked\n"
         );
-        let json = as_json(&report);
+        let json = to_json(as_json(&report));
         assert_eq!((&json["damaged"], &json["problems"][0]["offset"]), (&json!(true), &json!(64)));
         assert_eq!(json["problems"][1]["severity"], "note");
         assert_eq!(json["problems"][1]["offset"], Value::Null);

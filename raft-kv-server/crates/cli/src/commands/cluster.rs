@@ -1,17 +1,17 @@
 //! Commands for the cluster as a whole: `info`, `version`, `move-leader`, `compact`.
 
-use raft_kv::unix_time::to_seconds;
 use raft_kv::{Error, Info, NodeId, Rejection, Role, TransferCounts, TransferStatus, Usage};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::args::{CompactArgs, ConnectArgs, InfoArgs, MoveLeaderArgs, VersionArgs};
 use crate::commands::member::resolve;
 use crate::commands::overview::{self, Overview};
 use crate::connect::{LEADER_TIMEOUT, connect, connect_without_leader, info_after_election};
 use crate::failure::{Failure, Kind};
+use crate::output::json::Summary;
 use crate::output::progress::{Measure, Progress};
 use crate::output::text::{date, fields, size, timestamp};
-use crate::output::{Output, transfer_json};
+use crate::output::{Output, TransferJson, transfer_json};
 
 pub async fn info(args: &InfoArgs, output: &mut Output) -> Result<(), Failure> {
     let client = connect_without_leader(&args.connect).await?;
@@ -25,11 +25,7 @@ pub async fn info(args: &InfoArgs, output: &mut Output) -> Result<(), Failure> {
     };
     let overview = Overview::load(&args.connect, &client, &info).await;
     output.print(
-        || {
-            let mut all = info_json(&info);
-            overview.add_to(&mut all);
-            all
-        },
+        || overview.json(info_json(&info)),
         || {
             fields([info_rows(&info, overview.role(&info)), overview.rows(&info.version)].concat())
                 + overview.members_text()
@@ -37,62 +33,32 @@ pub async fn info(args: &InfoArgs, output: &mut Output) -> Result<(), Failure> {
     )
 }
 
-pub(super) fn info_json(info: &Info) -> Value {
-    json!({
-        "cluster": info.cluster.to_string(),
-        "member": info.member.to_string(),
-        "name": info.name,
-        "addr": info.addr,
-        "leader": info.leader.map(|leader| leader.to_string()),
-        "term": info.term,
-        "learner": info.learner,
-        "committed": info.committed,
-        "applied": info.applied,
-        "revision": info.revision,
-        "compacted": info.compacted,
-        "state_bytes": info.state_bytes,
-        "version": info.version,
-        "root_digest": info.root_digest,
-        "certificate_expires": to_seconds(info.certificate_expires),
-        "certificate_expires_soon": info.certificate_expires_soon,
-        "watchers": info.watchers,
-        "log_syncs": info.syncs.0,
-        "proposals": info.syncs.1,
-        "live_bytes": info.usage.bytes,
-        "live_keys": info.usage.keys,
-        "quota": info.usage.quota,
-        "disk_free": info.disk_free,
-        "disk_low": info.disk_low.iter().map(ToString::to_string).collect::<Vec<_>>(),
-        "log_first": info.log_first,
-        "epoch": info.epoch,
-        "snapshots": snapshots_json(&info.snapshots),
-        "scrub": {
-            "rounds": info.scrub.rounds,
-            "ended": info.scrub.ended.map(to_seconds),
-            "bytes": info.scrub.bytes,
-            "problems": info.scrub.problems,
-        },
-    })
+#[derive(Serialize)]
+pub(super) struct InfoJson<'a> {
+    #[serde(flatten)]
+    info: &'a Info,
+    snapshots: SnapshotsJson,
 }
 
-fn snapshots_json(counts: &TransferCounts) -> Value {
-    let list = |all: &[TransferStatus]| -> Value {
-        all.iter()
-            .map(|one| {
-                let mut value = transfer_json(one);
-                value["member"] = one.member.to_string().into();
-                value
-            })
-            .collect()
-    };
-    json!({
-        "made": counts.made,
-        "sent_bytes": counts.sent,
-        "received_bytes": counts.received,
-        "reused_bytes": counts.reused,
-        "sending": list(&counts.sending),
-        "receiving": list(&counts.receiving),
-    })
+#[derive(Serialize)]
+struct SnapshotsJson {
+    made: u64,
+    sent_bytes: u64,
+    received_bytes: u64,
+    reused_bytes: u64,
+    sending: Vec<TransferJson>,
+    receiving: Vec<TransferJson>,
+}
+
+pub(super) fn info_json(info: &Info) -> InfoJson<'_> {
+    let list = |all: &[TransferStatus]| all.iter().map(|one| transfer_json(one, true)).collect();
+    let TransferCounts { made, sent: sent_bytes, received: received_bytes, reused: reused_bytes, .. } =
+        info.snapshots;
+    let (sending, receiving) = (list(&info.snapshots.sending), list(&info.snapshots.receiving));
+    InfoJson {
+        info,
+        snapshots: SnapshotsJson { made, sent_bytes, received_bytes, reused_bytes, sending, receiving },
+    }
 }
 
 /// The member's part of the text.
@@ -164,7 +130,7 @@ pub async fn version(args: &VersionArgs, output: &mut Output) -> Result<(), Fail
     }
     let (client, (member, cluster)) = (env!("CARGO_PKG_VERSION"), response.ok().unzip());
     output.print(
-        || json!({ "client": client, "member": member, "cluster_version": cluster }),
+        || Summary::Version { client, member: member.as_deref(), cluster_version: cluster },
         || {
             let cluster = cluster.map(|version| ("cluster", format!("version {version}")));
             let member = member.clone().map(|version| ("member", version));
@@ -181,7 +147,7 @@ pub async fn move_leader(args: &MoveLeaderArgs, output: &mut Output) -> Result<(
     };
     let header = client.move_leader(to).await?;
     output.print(
-        || json!({ "to": to.map(|id| id.to_string()), "term": header.term, "revision": header.revision }),
+        || Summary::LeaderMoved { to, term: header.term, revision: header.revision },
         || match to {
             Some(id) => format!("member {id} is the new leader"),
             None => "leadership transferred".to_owned(),
@@ -196,7 +162,7 @@ pub async fn compact(args: &CompactArgs, output: &mut Output) -> Result<(), Fail
     // Members of an older version have no feeds, and reject the request.
     let compacted = client.feeds().await.map_or(args.revision, |(_, list)| list.compacted.min(args.revision));
     output.print(
-        || json!({ "revision": header.revision, "compacted": compacted }),
+        || Summary::Compacted { revision: header.revision, compacted },
         || format!("compacted; the oldest readable revision is {compacted}"),
     )?;
     if compacted < args.revision {
@@ -209,8 +175,10 @@ pub async fn compact(args: &CompactArgs, output: &mut Output) -> Result<(), Fail
 mod tests {
     use raft_kv::unix_time::from_seconds;
     use raft_kv::{ClusterId, ScrubStatus};
+    use serde_json::{Value, json};
 
     use super::*;
+    use crate::output::json::value as to_json;
 
     #[test]
     fn info_in_text_and_json() {
@@ -230,7 +198,8 @@ mod tests {
             root_digest: "ab".into(),
             certificate_expires: from_seconds(1_767_225_600),
             watchers: 1,
-            syncs: (5, 6),
+            log_syncs: 5,
+            proposals: 6,
             usage: Usage { bytes: 30, keys: 2, quota: Some(100) },
             disk_free: 5000,
             log_first: 4,
@@ -268,11 +237,11 @@ mod tests {
              "scrub":{"rounds":1,"ended":1767225600,"bytes":9,"problems":0},
              "snapshots":{"made":1,"sent_bytes":9,"received_bytes":0,"reused_bytes":0,"receiving":[],
              "sending":[{"member":"000000000000000b","bytes":8,"done":2,"percent":25,"rate":1}]}}"#;
-        assert_eq!(info_json(&info), serde_json::from_str::<Value>(expect).unwrap());
-        assert_eq!(info_json(&Info::default())["leader"], Value::Null);
+        assert_eq!(to_json(info_json(&info)), serde_json::from_str::<Value>(expect).unwrap());
+        assert_eq!(to_json(info_json(&Info::default()))["leader"], Value::Null);
         let short = Info { disk_low: vec![NodeId(0xa), NodeId(0xb)], ..info };
         let expect = "000000000000000a (this member), 000000000000000b: writes that need space";
         assert!(text(&short).contains(expect), "{}", text(&short));
-        assert_eq!(info_json(&short)["disk_low"], json!(["000000000000000a", "000000000000000b"]));
+        assert_eq!(to_json(info_json(&short))["disk_low"], json!(["000000000000000a", "000000000000000b"]));
     }
 }

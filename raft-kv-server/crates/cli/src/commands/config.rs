@@ -1,10 +1,11 @@
 //! `config`: checks and shows the settings of a member.
 
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::args::{ConfigArgs, ConfigCommand, ListenArgs, Settings};
 use crate::failure::Failure;
 use crate::output::Output;
+use crate::output::json::{self, Summary};
 use crate::output::text::{Text, table};
 use crate::settings::{self, SettingValue, Source, invalid_settings};
 
@@ -18,7 +19,7 @@ pub fn run(args: &ConfigArgs, output: &mut Output) -> Result<(), Failure> {
             if !problems.is_empty() {
                 return Err(invalid_settings(&problems));
             }
-            output.print(|| json!({ "valid": true }), || "valid".to_owned())
+            output.print(|| json::field("valid", true), || "valid".to_owned())
         }
         ConfigCommand::Show(_) => {
             let mut values = loaded.values.clone();
@@ -54,11 +55,13 @@ fn add_remembered(values: &mut [SettingValue], settings: &Settings) {
     }
 }
 
-fn values_json(values: &[SettingValue]) -> Value {
-    let settings = values.iter().map(
-        |setting| json!({ "name": setting.name, "value": setting.value, "source": setting.source.as_str() }),
-    );
-    json!({ "settings": settings.collect::<Vec<_>>() })
+fn values_json(values: &[SettingValue]) -> impl Serialize {
+    let settings = values.iter().map(|SettingValue { name, value, source }| Summary::Setting {
+        name,
+        value: value.as_deref(),
+        source: source.as_str(),
+    });
+    json::list("settings", settings)
 }
 
 fn values_text(values: &[SettingValue]) -> Text {

@@ -4,16 +4,16 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use raft_kv::{Error, Info, Member, NotDone, RangeRequest};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::args::parse_endpoints;
 use crate::args::{ConnectArgs, EndpointArgs, EndpointCommand};
-use crate::commands::cluster::info_json;
+use crate::commands::cluster::{InfoJson, info_json};
 use crate::commands::member;
 use crate::connect::{LEADER_TIMEOUT, MemberResponse, connect_each, connect_without_leader};
 use crate::failure::{Failure, Kind};
 use crate::output::text::{Text, size, table};
-use crate::output::{Output, role_word};
+use crate::output::{Output, json, role_word};
 
 pub async fn run(args: &EndpointArgs, output: &mut Output) -> Result<(), Failure> {
     let endpoints = endpoints(&args.connect).await?;
@@ -78,16 +78,19 @@ fn error_text(error: Error) -> String {
     }
 }
 
-fn health_json(all: &[(String, HealthCheck)]) -> Value {
-    let one = |(endpoint, check): &(String, HealthCheck)| {
-        json!({
-            "endpoint": endpoint,
-            "healthy": check.is_ok(),
-            "took_seconds": check.as_ref().ok().map(Duration::as_secs_f64),
-            "error": check.as_ref().err(),
-        })
-    };
-    json!({ "endpoints": all.iter().map(one).collect::<Value>() })
+#[derive(Serialize)]
+#[serde(untagged)]
+enum EndpointJson<'a> {
+    Health { endpoint: &'a str, healthy: bool, took_seconds: Option<f64>, error: Option<&'a String> },
+    Status { endpoint: &'a str, error: Option<&'a str>, info: Option<InfoJson<'a>> },
+}
+
+fn health_json(all: &[(String, HealthCheck)]) -> impl Serialize {
+    let endpoints = all.iter().map(|(endpoint, check)| {
+        let took_seconds = check.as_ref().ok().map(Duration::as_secs_f64);
+        EndpointJson::Health { endpoint, healthy: check.is_ok(), took_seconds, error: check.as_ref().err() }
+    });
+    json::list("endpoints", endpoints)
 }
 
 fn health_text(all: &[(String, HealthCheck)]) -> Text {
@@ -112,12 +115,13 @@ fn problem(status: &MemberStatus) -> Option<&str> {
     }
 }
 
-fn status_json(all: &[(String, MemberStatus)]) -> Value {
-    let one = |(endpoint, status): &(String, MemberStatus)| {
-        let info = status.as_ref().ok().map(info_json);
-        json!({ "endpoint": endpoint, "error": problem(status), "info": info })
-    };
-    json!({ "endpoints": all.iter().map(one).collect::<Value>() })
+fn status_json(all: &[(String, MemberStatus)]) -> impl Serialize {
+    let endpoints = all.iter().map(|(endpoint, status)| EndpointJson::Status {
+        endpoint,
+        error: problem(status),
+        info: status.as_ref().ok().map(info_json),
+    });
+    json::list("endpoints", endpoints)
 }
 
 fn status_text(all: &[(String, MemberStatus)], members: &[Member]) -> Text {
@@ -153,8 +157,10 @@ fn status_text(all: &[(String, MemberStatus)], members: &[Member]) -> Text {
 #[cfg(test)]
 mod tests {
     use raft_kv::NodeId;
+    use serde_json::json;
 
     use super::*;
+    use crate::output::json::value as to_json;
 
     #[test]
     fn members_without_leader_or_response_are_unhealthy() {
@@ -179,7 +185,7 @@ mod tests {
              b:1       0000000000000002  0.1.0    2 KiB  learner         2     9          8        the member knows no leader\n\
              c:1       -                 -        -      not responding  -     -          -        gone\n"
         );
-        let json = status_json(&all);
+        let json = to_json(status_json(&all));
         assert_eq!(
             (&json["endpoints"][0]["error"], &json["endpoints"][0]["info"]["applied"]),
             (&json!(null), &json!(8))
@@ -201,7 +207,7 @@ mod tests {
              a:1       healthy    2.1 ms\n\
              b:1       unhealthy  -       no response within 1s\n"
         );
-        let json = health_json(&all);
+        let json = to_json(health_json(&all));
         assert_eq!(
             (&json["endpoints"][0]["healthy"], &json["endpoints"][1]["healthy"]),
             (&json!(true), &json!(false))

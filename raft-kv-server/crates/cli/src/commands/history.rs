@@ -7,18 +7,19 @@ use std::time::SystemTime;
 
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{
-    Attribution, AuthorKind, DiffRequest, HistoryRequest, KeyChange, KeyRange, KeyValue, Revision,
-    UndoPreview, UndoRequest,
+    Attribution, Author, AuthorKind, DiffRequest, HistoryRequest, KeyChange, KeyRange, KeyValue, NodeId,
+    Revision, UndoPreview, UndoRequest,
 };
-use serde_json::{Map, Value, json};
+use serde::Serialize;
 
 use crate::args::{DiffArgs, HistoryArgs, UndoArgs};
 use crate::bytes_arg::{BytesEncoding, escape, escape_hidden};
 use crate::connect::connect;
 use crate::failure::{Failure, Kind};
+use crate::output::json::{self, BytesField, Summary};
 use crate::output::text::{count, relative_time, timestamp};
 use crate::output::value_diff::{ChangeKind, MAX_PARTS, Part, parts_of};
-use crate::output::{Output, lease_json, put_bytes};
+use crate::output::{Output, lease_json};
 
 /// Differences are sorted by key in groups of this size, in bytes.
 const SORT_BYTES: usize = 64 << 20;
@@ -62,7 +63,8 @@ pub async fn history(args: &HistoryArgs, output: &mut Output) -> Result<(), Fail
         }
     };
     let next = request.page.map(|page| page.iter().map(|byte| format!("{byte:02x}")).collect::<String>());
-    output.print(|| json!({ "changes": listed, "compacted": compacted, "next_page": next }), String::new)?;
+    output
+        .print(|| Summary::History { changes: listed, compacted, next_page: next.as_deref() }, String::new)?;
     if let Some(next) = next {
         output.advise(&format!("# for older changes, add --page {next}, or --limit 0 for all"));
         return Ok(());
@@ -110,7 +112,7 @@ pub async fn diff(args: &DiffArgs, output: &mut Output) -> Result<(), Failure> {
     };
     let Counts { created, changed, deleted } = counts;
     output.print(
-        || json!({ "created": created, "changed": changed, "deleted": deleted, "from": from, "to": to }),
+        || Summary::Diff { created, changed, deleted, from, to },
         || format!("{created} created, {changed} changed, {deleted} deleted from revision {from} to {to}\n"),
     )
 }
@@ -182,7 +184,7 @@ pub async fn undo(args: &UndoArgs, output: &mut Output) -> Result<(), Failure> {
     let (header, keys) = client.undo(request).await?;
     let made = header.revision;
     output.print(
-        || json!({ "undone": revision, "keys": keys, "revision": made }),
+        || Summary::Undone { undone: revision, keys, revision: made },
         || match keys {
             0 => format!("the keys are already as before revision {revision}; nothing was changed\n"),
             _ => format!(
@@ -202,13 +204,23 @@ fn confirm(question: &str) -> bool {
         && matches!(answer.trim().to_lowercase().as_str(), "y" | "yes")
 }
 
-fn preview_json(revision: Revision, preview: &UndoPreview) -> Value {
-    let list = |changes: &[KeyChange]| changes.iter().map(change_json).collect::<Vec<_>>();
-    json!({
-        "undone": revision, "author": preview.by.as_ref().map(author_json), "keys": preview.keys,
-        "changes": list(&preview.changes), "conflicting_keys": preview.conflicting_keys,
-        "conflicts": list(&preview.conflicts), "keys_without_lease": preview.keys_without_lease,
-    })
+#[derive(Serialize)]
+struct PreviewJson<'a> {
+    undone: Revision,
+    author: Option<AuthorJson<'a>>,
+    keys: u64,
+    changes: Vec<ChangeJson<'a>>,
+    conflicting_keys: u64,
+    conflicts: Vec<ChangeJson<'a>>,
+    keys_without_lease: u64,
+}
+
+fn preview_json(undone: Revision, preview: &UndoPreview) -> PreviewJson<'_> {
+    let UndoPreview { keys, conflicting_keys, keys_without_lease, .. } = *preview;
+    let [changes, conflicts] =
+        [&preview.changes, &preview.conflicts].map(|list| list.iter().map(change_json).collect());
+    let author = preview.by.as_ref().map(author_json);
+    PreviewJson { undone, author, keys, changes, conflicting_keys, conflicts, keys_without_lease }
 }
 
 fn preview_text(revision: Revision, preview: &UndoPreview) -> String {
@@ -298,33 +310,49 @@ fn change_text(change: &KeyChange, indent: &str) -> String {
     text + "\n"
 }
 
-fn author_json(Attribution { author, time }: &Attribution) -> Value {
-    let kind = match author.kind {
-        AuthorKind::Member => "member",
-        AuthorKind::Client => "client",
-        AuthorKind::ExternalClient => "external_client",
-        AuthorKind::LeaseExpiry => "lease_expiry",
-    };
-    let given = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
-    json!({
-        "kind": kind, "user": given(&author.user), "name": given(&author.name),
-        "node": author.node.map(|node| node.to_string()), "member": author.member.to_string(),
-        "time": to_seconds(*time), "reason": given(&author.reason),
-    })
+#[derive(Serialize)]
+struct AuthorJson<'a> {
+    kind: AuthorKind,
+    user: Option<&'a str>,
+    name: Option<&'a str>,
+    node: Option<NodeId>,
+    member: NodeId,
+    time: i64,
+    reason: Option<&'a str>,
 }
 
-fn change_json(change: &KeyChange) -> Value {
-    let mut object = Map::new();
-    object.insert("change".into(), ChangeKind::of(change).name().into());
-    put_bytes(&mut object, "key", &change.key);
-    for (name, kv) in [("old", &change.old), ("new", &change.new)] {
-        if let Some(kv) = kv {
-            put_bytes(&mut object, name, &kv.value);
-            object.insert(format!("{name}_lease"), lease_json(kv.lease));
-        }
-    }
-    object.insert("revision".into(), Some(change.revision).filter(|revision| *revision > 0).into());
-    object.insert("author".into(), change.by.as_ref().map(author_json).into());
-    object.insert("compacted".into(), change.compacted.into());
-    object.into()
+fn author_json(Attribution { author, time }: &Attribution) -> AuthorJson<'_> {
+    let [user, name, reason] =
+        [&author.user, &author.name, &author.reason].map(|text| json::unless_empty(text));
+    let Author { kind, node, member, .. } = *author;
+    AuthorJson { kind, user, name, node, member, time: to_seconds(*time), reason }
+}
+
+#[derive(Serialize)]
+struct ChangeJson<'a> {
+    change: &'a str,
+    #[serde(flatten)]
+    key: BytesField,
+    #[serde(flatten)]
+    old: Option<BytesField>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    old_lease: Option<Option<String>>,
+    #[serde(flatten)]
+    new: Option<BytesField>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    new_lease: Option<Option<String>>,
+    revision: Option<Revision>,
+    author: Option<AuthorJson<'a>>,
+    compacted: bool,
+}
+
+fn change_json(change: &KeyChange) -> ChangeJson<'_> {
+    let side = |name, kv: &Option<KeyValue>| {
+        kv.as_ref().map(|kv| (json::bytes(name, &kv.value), lease_json(kv.lease))).unzip()
+    };
+    let ((old, old_lease), (new, new_lease)) = (side("old", &change.old), side("new", &change.new));
+    let (key, author) = (json::bytes("key", &change.key), change.by.as_ref().map(author_json));
+    let (revision, compacted) = (Some(change.revision).filter(|revision| *revision > 0), change.compacted);
+    let change = ChangeKind::of(change).name();
+    ChangeJson { change, key, old, old_lease, new, new_lease, revision, author, compacted }
 }

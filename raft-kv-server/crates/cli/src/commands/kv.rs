@@ -6,16 +6,17 @@ use std::io::Read;
 use bytes::Bytes;
 use raft_kv::limits::MAX_VALUE_BYTES;
 use raft_kv::{
-    DeleteRequest, Error, KeyRange, NotDone, PutRequest, RangeRequest, RangeResponse, Rejection, SortOrder,
+    DeleteRequest, Error, KeyRange, NotDone, PutRequest, RangeRequest, RangeResponse, Rejection, Revision,
+    SortOrder,
 };
-use serde_json::json;
+use serde::Serialize;
 
 use crate::args::{DeleteArgs, DeleteCommand, GetArgs, GetCommand, PutArgs, PutCommand, RangeArgs};
 use crate::bytes_arg::{BytesEncoding, escape};
 use crate::commands::rollback;
 use crate::connect::{connect, connect_without_leader};
 use crate::failure::{Failure, Kind};
-use crate::output::{Output, kv_json, kvs_json, kvs_text};
+use crate::output::{KvJson, Output, kv_json, kvs_json, kvs_text};
 
 /// The longest text for the largest value: four characters for each byte, as in `\x00`.
 const MAX_VALUE_TEXT: usize = 4 * MAX_VALUE_BYTES + 64;
@@ -85,6 +86,13 @@ pub fn put_request(args: &PutArgs, encoding: BytesEncoding, value: Bytes) -> Res
     })
 }
 
+#[derive(Serialize)]
+struct PutJson {
+    revision: Revision,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    prev: Option<Option<KvJson>>,
+}
+
 pub async fn put(args: &PutCommand, output: &mut Output) -> Result<(), Failure> {
     let value = match &args.put.value {
         None => Bytes::new(),
@@ -94,12 +102,9 @@ pub async fn put(args: &PutCommand, output: &mut Output) -> Result<(), Failure> 
     let request = put_request(&args.put, args.encoding, value)?;
     let (header, response) = args.reason.of(connect(&args.connect).await?).put_with(request).await?;
     output.print(
-        || {
-            let mut object = json!({ "revision": header.revision });
-            if args.put.prev_kv {
-                object["prev"] = response.prev.as_ref().map_or(json!(null), |prev| kv_json(prev, true));
-            }
-            object
+        || PutJson {
+            revision: header.revision,
+            prev: args.put.prev_kv.then(|| response.prev.as_ref().map(|prev| kv_json(prev, true))),
         },
         || {
             let prev = response
@@ -124,6 +129,14 @@ fn read_value(mut source: impl Read, encoding: BytesEncoding) -> Result<Bytes, F
     encoding.parse_bytes(&text).map_err(|why| Failure::usage(format!("VALUE: {why}")))
 }
 
+#[derive(Serialize)]
+struct GetJson {
+    revision: Revision,
+    count: i64,
+    more: bool,
+    kvs: Vec<KvJson>,
+}
+
 /// `raft-kv get`. If a single key does not exist, the empty result is printed and the command fails
 /// with `NotFound`.
 pub async fn get(args: &GetCommand, output: &mut Output) -> Result<(), Failure> {
@@ -143,13 +156,11 @@ pub async fn get(args: &GetCommand, output: &mut Output) -> Result<(), Failure> 
         }
     } else {
         output.print(
-            || {
-                json!({
-                    "revision": header.revision,
-                    "count": response.count,
-                    "more": response.more,
-                    "kvs": kvs_json(&response.kvs, !request.keys_only),
-                })
+            || GetJson {
+                revision: header.revision,
+                count: response.count,
+                more: response.more,
+                kvs: kvs_json(&response.kvs, !request.keys_only),
             },
             || get_text(&request, &response),
         )?;
@@ -182,17 +193,23 @@ fn get_text(request: &RangeRequest, response: &RangeResponse) -> String {
     text
 }
 
+#[derive(Serialize)]
+struct DeleteJson {
+    revision: Revision,
+    deleted: i64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    prevs: Option<Vec<KvJson>>,
+}
+
 /// `raft-kv del`. Deleting nothing is not an error.
 pub async fn delete(args: &DeleteCommand, output: &mut Output) -> Result<(), Failure> {
     let request = delete_request(&args.delete, args.encoding)?;
     let (header, response) = args.reason.of(connect(&args.connect).await?).delete_with(request).await?;
     output.print(
-        || {
-            let mut object = json!({ "revision": header.revision, "deleted": response.deleted });
-            if args.delete.prev_kv {
-                object["prevs"] = kvs_json(&response.prevs, true);
-            }
-            object
+        || DeleteJson {
+            revision: header.revision,
+            deleted: response.deleted,
+            prevs: args.delete.prev_kv.then(|| kvs_json(&response.prevs, true)),
         },
         || format!("deleted {}\n{}", response.deleted, kvs_text(&response.prevs, true)),
     )

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use raft_kv::{Client, LeaseId, LeaseStatus, Rejection};
-use serde_json::{Value, json};
 
 use crate::args::{LeaseArgs, LeaseCommand};
 use crate::bytes_arg::escape;
 use crate::connect::{connect, connect_for_long};
 use crate::failure::{Failure, Kind};
+use crate::output::json::Summary;
 use crate::output::text::{exact, table};
 use crate::output::{Output, lease_json, lease_status_json, lease_text};
 
@@ -22,14 +22,18 @@ pub async fn run(args: &LeaseArgs, output: &mut Output) -> Result<(), Failure> {
             let ttl = Duration::from_secs(ttl.max(0).unsigned_abs());
             let (header, id, ttl) = client.lease_grant_with(id, ttl).await?;
             output.print(
-                || json!({ "id": lease_json(id), "ttl": ttl.as_secs(), "revision": header.revision }),
+                || Summary::LeaseGranted {
+                    id: lease_json(id),
+                    ttl: ttl.as_secs(),
+                    revision: header.revision,
+                },
                 || format!("lease {} granted for {}", lease_text(id), exact(ttl)),
             )
         }
         LeaseCommand::Revoke { id } => {
             let header = client.lease_revoke(id).await?;
             output.print(
-                || json!({ "id": lease_json(id), "revision": header.revision }),
+                || Summary::LeaseRevoked { id: lease_json(id), revision: header.revision },
                 || format!("lease {} revoked", lease_text(id)),
             )
         }
@@ -41,14 +45,12 @@ pub async fn run(args: &LeaseArgs, output: &mut Output) -> Result<(), Failure> {
         }
         LeaseCommand::Ls => {
             let (header, leases) = client.leases().await?;
+            let one = |&(id, ttl): &(LeaseId, Duration)| Summary::Lease {
+                id: lease_json(id),
+                granted_ttl: ttl.as_secs(),
+            };
             output.print(
-                || {
-                    let list: Value = leases
-                        .iter()
-                        .map(|(id, ttl)| json!({ "id": lease_json(*id), "granted_ttl": ttl.as_secs() }))
-                        .collect();
-                    json!({ "leases": list, "revision": header.revision })
-                },
+                || Summary::Leases { leases: leases.iter().map(one).collect(), revision: header.revision },
                 || table(["ID", "GRANTED"], leases.iter().map(|(id, ttl)| [lease_text(*id), exact(*ttl)])),
             )
         }

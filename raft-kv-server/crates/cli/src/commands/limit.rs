@@ -1,14 +1,15 @@
 //! `limit` and `usage`: set the limits of prefixes, users and certificates, and show what these use.
 
 use raft_kv::{AuthQuery, AuthQueryResponse, Client, Tenant, TenantLimits, TenantStatus};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::args::{Limit, LimitArgs, LimitCommand, LimitSetArgs, TenantArgs, UsageArgs};
 use crate::bytes_arg::escape;
 use crate::connect::connect;
 use crate::failure::Failure;
+use crate::output::Output;
+use crate::output::json::{self, BytesField};
 use crate::output::text::{size, table};
-use crate::output::{Output, put_bytes};
 
 pub async fn run(args: &LimitArgs, output: &mut Output) -> Result<(), Failure> {
     let client = connect(&args.connect).await?;
@@ -79,7 +80,7 @@ async fn why_without_effect(client: &Client, user: &str) -> Option<String> {
 fn print(tenants: &[TenantStatus], output: &mut Output) -> Result<(), Failure> {
     let header = ["ID", "KIND", "NAME", "BYTES", "KEYS", "LEASES", "READS", "WRITES"];
     output.print(
-        || json!({ "tenants": tenants.iter().map(status_json).collect::<Value>() }),
+        || json::list("tenants", tenants.iter().map(status_json)),
         || table(header, tenants.iter().map(row)),
     )
 }
@@ -112,25 +113,32 @@ pub fn row(TenantStatus { id, tenant, limits, usage }: &TenantStatus) -> [String
     ]
 }
 
-fn tenant_json(tenant: &Tenant) -> Value {
-    let mut object = serde_json::Map::new();
+fn tenant_json(tenant: &Tenant) -> BytesField {
     match tenant {
-        Tenant::Prefix(prefix) => put_bytes(&mut object, tenant.kind(), prefix),
-        Tenant::User(name) | Tenant::Certificate(name) => {
-            drop(object.insert(tenant.kind().into(), json!(name)))
-        }
+        Tenant::Prefix(prefix) => json::bytes(tenant.kind(), prefix),
+        Tenant::User(name) | Tenant::Certificate(name) => json::bytes(tenant.kind(), name.as_bytes()),
     }
-    object.into()
 }
 
-fn status_json(TenantStatus { id, tenant, limits, usage }: &TenantStatus) -> Value {
-    let TenantLimits { bytes, keys, leases, reads, writes } = limits;
-    let mut value = tenant_json(tenant);
-    value["id"] = json!(id);
-    value["limits"] =
-        json!({ "bytes": bytes, "keys": keys, "leases": leases, "reads": reads, "writes": writes });
-    value["usage"] = json!({
-        "bytes": usage.bytes, "keys": usage.keys, "leases": usage.leases, "complete": usage.uncounted.is_none(),
-    });
-    value
+#[derive(Serialize)]
+struct TenantJson {
+    id: u64,
+    #[serde(flatten)]
+    tenant: BytesField,
+    limits: TenantLimits,
+    usage: UsageJson,
+}
+
+#[derive(Serialize)]
+struct UsageJson {
+    bytes: u64,
+    keys: u64,
+    leases: u64,
+    complete: bool,
+}
+
+fn status_json(TenantStatus { id, tenant, limits, usage }: &TenantStatus) -> TenantJson {
+    let complete = usage.uncounted.is_none();
+    let usage = UsageJson { bytes: usage.bytes, keys: usage.keys, leases: usage.leases, complete };
+    TenantJson { id: *id, tenant: tenant_json(tenant), limits: *limits, usage }
 }

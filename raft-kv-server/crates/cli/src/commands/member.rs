@@ -6,12 +6,12 @@ use raft_kv::{
     Client, Info, Member, MemberRecord, MemberRole, NodeId, Placements, Rejection, check_addr, check_name,
     check_room,
 };
-use serde_json::json;
 
 use crate::args::parse_endpoint;
 use crate::args::{ConnectArgs, MemberArgs, MemberCommand};
 use crate::connect::{LEADER_TIMEOUT, ask_members, connect, connect_without_leader, info_after_election};
 use crate::failure::{Failure, Kind};
+use crate::output::json::Summary;
 use crate::output::printed_commands::{connection_options, join_command, steps_to_add};
 use crate::output::{MembersStatus, Output, members_json, members_text};
 
@@ -118,7 +118,7 @@ async fn add(
     check_available(&members, name, &addr)?;
     let command = join_command(Some((name, &addr)), &join_endpoints(&members));
     output.print(
-        || json!({ "name": name, "addr": addr, "command": command }),
+        || Summary::MemberToAdd { name, addr: &addr, command: &command },
         || steps_to_add(name, &connection_options(connection), &command),
     )
 }

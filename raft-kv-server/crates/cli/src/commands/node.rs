@@ -3,12 +3,13 @@
 use std::time::SystemTime;
 
 use raft_kv::unix_time::to_seconds;
-use raft_kv::{CaStatus, CertifiedNode, Client, IssuedFor, Member, MemberRole, NodeId, Role};
-use serde_json::{Value, json};
+use raft_kv::{CaStatus, CertifiedNode, Client, IssuedFor, Member, MemberRole, NodeId, Role, RootDigest};
+use serde::Serialize;
 
 use crate::args::{NodeArgs, NodeCommand};
 use crate::connect::connect;
 use crate::failure::{Failure, Kind};
+use crate::output::json::{self, Summary};
 use crate::output::text::{Text, fields, relative_time, table, timestamp};
 use crate::output::{Output, role_word};
 
@@ -27,29 +28,59 @@ pub async fn run(args: &NodeArgs, output: &mut Output) -> Result<(), Failure> {
         NodeCommand::Rm { node } => {
             let node = nodes.find(node)?;
             client.node_remove(node.id()).await?;
-            print_change(output, node, "removed", "is removed and its certificate is revoked")
+            let (id, name) = (node.id(), node.name());
+            output.print(
+                || Summary::NodeRemoved { id, name, removed: true },
+                || format!("node {id} ({name}) is removed and its certificate is revoked"),
+            )
         }
         NodeCommand::Readmit { node } => {
             let node = nodes.find(node)?;
             client.node_readmit(node.id()).await?;
-            let role = node.record.role;
-            print_change(
-                output,
-                node,
-                "readmitted",
-                &format!("can rejoin within one day, with its data and a join token for the role {role}"),
+            let (id, name, role) = (node.id(), node.name(), node.record.role);
+            let what =
+                format!("can rejoin within one day, with its data and a join token for the role {role}");
+            output.print(
+                || Summary::NodeReadmitted { id, name, readmitted: true },
+                || format!("node {id} ({name}) {what}"),
             )
         }
     }
 }
 
-/// Prints the result of a change.
-fn print_change(output: &mut Output, node: &NodeView, word: &str, what: &str) -> Result<(), Failure> {
-    let (id, name) = (node.id(), node.name());
-    output.print(
-        || json!({ "id": id.to_string(), "name": name, word: true }),
-        || format!("node {id} ({name}) {what}"),
-    )
+/// The certificate of a node in JSON.
+#[derive(Serialize)]
+pub(super) struct CertificateJson<'a> {
+    id: NodeId,
+    name: &'a str,
+    role: Role,
+    issuer: RootDigest,
+    verified: Option<RootDigest>,
+    issued: i64,
+    expires: Option<i64>,
+    error: &'a str,
+    pending: bool,
+    excluded: bool,
+}
+
+pub(super) fn certificate_json<'a>(status: &CaStatus, node: &'a CertifiedNode) -> CertificateJson<'a> {
+    let CertifiedNode { id, ref name, role, issuer, verified, ref error, .. } = *node;
+    let (issued, expires) = (to_seconds(node.issued), node.expires.map(to_seconds));
+    let (pending, excluded) = (status.pending.contains(&id), status.is_excluded(node));
+    CertificateJson { id, name, role, issuer, verified, issued, expires, error, pending, excluded }
+}
+
+#[derive(Serialize)]
+struct NodeJson<'a> {
+    #[serde(flatten)]
+    certificate: CertificateJson<'a>,
+    admin: bool,
+    user: Option<&'a str>,
+    member: Option<&'a str>,
+    leader: bool,
+    serial: String,
+    token: &'a str,
+    readmit: Option<i64>,
 }
 
 /// A node, and its role as a voter or learner if it is a member.
@@ -155,33 +186,23 @@ impl NodeList {
         words.join(", ")
     }
 
-    fn node_json(&self, node: &NodeView) -> Value {
+    fn node_json<'a>(&self, node: &'a NodeView) -> NodeJson<'a> {
         let record = &node.record;
-        let (member, leads) = (node.member.map(role_word), self.leader == Some(node.id()));
-        json!({
-            "id": node.id().to_string(),
-            "name": node.name(),
-            "role": node.role().to_string(),
-            "admin": record.issued_for == IssuedFor::Administrator,
-            "user": user_json(&record.issued_for),
-            "member": member,
-            "leader": leads,
-            "issuer": record.issuer.to_string(),
-            "verified": record.verified.map(|root| root.to_string()),
-            "serial": hex(&record.serial),
-            "issued": to_seconds(record.issued),
-            "expires": record.expires.map(to_seconds),
-            "pending": self.status.pending.contains(&node.id()),
-            "excluded": self.status.is_excluded(record),
-            "token": record.token,
-            "error": record.error,
-            "readmit": record.readmit.map(to_seconds),
-        })
+        let certificate = certificate_json(&self.status, record);
+        NodeJson {
+            certificate: CertificateJson { name: node.name(), role: node.role(), ..certificate },
+            admin: record.issued_for == IssuedFor::Administrator,
+            user: json::unless_empty(record.issued_for.user_name()),
+            member: node.member.map(role_word),
+            leader: self.leader == Some(node.id()),
+            serial: hex(&record.serial),
+            token: &record.token,
+            readmit: record.readmit.map(to_seconds),
+        }
     }
 
-    fn json(&self) -> Value {
-        let nodes: Value = self.nodes.iter().map(|node| self.node_json(node)).collect();
-        json!({ "nodes": nodes })
+    fn json(&self) -> impl Serialize {
+        json::list("nodes", self.nodes.iter().map(|node| self.node_json(node)))
     }
 
     fn text(&self) -> Text {
@@ -235,11 +256,6 @@ pub fn role_text(role: Role, issued_for: &IssuedFor) -> String {
     }
 }
 
-/// The user that a client acts as, if any.
-pub(super) fn user_json(issued_for: &IssuedFor) -> Option<&str> {
-    Some(issued_for.user_name()).filter(|name| !name.is_empty())
-}
-
 pub fn short(digest: &str) -> String {
     digest.chars().take(DIGEST_DIGITS).collect()
 }
@@ -252,8 +268,10 @@ fn hex(bytes: &[u8]) -> String {
 mod tests {
     use raft_kv::unix_time::from_seconds;
     use raft_kv::{MemberRecord, RootDigest};
+    use serde_json::{Value, json};
 
     use super::*;
+    use crate::output::json::value as to_json;
 
     fn nodes() -> NodeList {
         let record = |id, role, name: &str| CertifiedNode {
@@ -313,7 +331,7 @@ mod tests {
              a200000000000000  deploy  client (user alice)  valid             in 3 days       abababababab  -\n\
              000000000000b200  rack7   worker               pending, expired  10 minutes ago  abababababab  -\n"
         );
-        let json = nodes().json();
+        let json = to_json(nodes().json());
         assert_eq!(json["nodes"][0]["member"], "voter");
         assert_eq!(json["nodes"][0]["leader"], true);
         assert_eq!(json["nodes"][1]["member"], Value::Null);

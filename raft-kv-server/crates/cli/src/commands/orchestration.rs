@@ -1,6 +1,7 @@
 //! `state`, `task`, `worker` and `alert`: the data of an orchestrator. Reads use the caller's own
 //! permissions. Changes go through the gRPC services of a member, which enforce the rules.
 
+use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -11,7 +12,8 @@ use raft_kv::orchestration::{
     Alert, AlertKind, Alerts, Availability, Clock as _, NodeRecord, NodeState, Object, ObjectBy, ObjectKey,
     Orchestrator, Page, SystemClock, Task, TaskBy,
 };
-use raft_kv::{Client, Error};
+use raft_kv::unix_time::to_millis;
+use raft_kv::{Client, Error, NodeId, Revision};
 use raft_kv_grpc::raftkv::alerts_client::AlertsClient;
 use raft_kv_grpc::raftkv::state_client::StateClient;
 use raft_kv_grpc::raftkv::tasks_client::TasksClient;
@@ -20,7 +22,7 @@ use raft_kv_grpc::raftkv::{
     EndAlertRequest, SetDesiredRequest, UpdateNodeRequest, UpdateObjectRequest,
 };
 use raft_kv_server::orchestrator::messages;
-use serde_json::{Map, Value, json};
+use serde::Serialize;
 use tonic::transport::Channel;
 
 use crate::args::{
@@ -29,8 +31,9 @@ use crate::args::{
 };
 use crate::connect::{connect, connect_members, grpc_channel};
 use crate::failure::{Failure, Kind};
+use crate::output::Output;
+use crate::output::json::{self, BytesField, Summary};
 use crate::output::text::{Text, relative_time, table};
-use crate::output::{Output, put_bytes};
 
 type ClusterOrchestrator = Orchestrator<Client, SystemClock>;
 
@@ -48,10 +51,7 @@ pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure>
                 None => ObjectBy::All,
             };
             let objects = orchestrator.objects(kind, by, Page::all()).await?.items;
-            output.print(
-                || json!({ "objects": objects.iter().map(object_json).collect::<Value>() }),
-                || objects_text(&objects),
-            )
+            output.print(|| json::list("objects", objects.iter().map(object_json)), || objects_text(&objects))
         }
         StateCommand::Get { kind, name } => {
             let object = find(&orchestrator, kind, name).await?;
@@ -85,7 +85,7 @@ pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure>
             let request = DeleteObjectRequest { key, version, fence: 0 };
             services().await?.delete(request).await.map_err(service_error)?;
             output.print(
-                || json!({ "kind": object.key.kind, "id": object.key.id, "removed": true }),
+                || Summary::ObjectRemoved { kind: &object.key.kind, id: &object.key.id, removed: true },
                 || format!("{} {} removed\n", object.key.kind, object.name),
             )
         }
@@ -142,32 +142,35 @@ fn print_object(
     )
 }
 
-fn labels_json(labels: &[(String, String)]) -> Value {
-    labels
-        .iter()
-        .map(|(name, value)| (name.clone(), Value::from(value.clone())))
-        .collect::<Map<_, _>>()
-        .into()
+fn labels_json(labels: &[(String, String)]) -> BTreeMap<&str, &str> {
+    labels.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
 }
 
 fn labels_text(labels: &[(String, String)]) -> String {
     labels.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(",")
 }
 
-fn object_json(object: &Object) -> Value {
-    let mut value = Map::new();
-    value.insert("kind".into(), object.key.kind.clone().into());
-    value.insert("id".into(), object.key.id.clone().into());
-    value.insert("name".into(), object.name.clone().into());
-    value.insert("version".into(), object.version.into());
-    value.insert("labels".into(), labels_json(&object.labels));
-    let refs = object.refs.iter().map(|to| json!({ "kind": to.kind, "id": to.id }));
-    value.insert("refs".into(), refs.collect());
-    put_bytes(&mut value, "spec", &object.spec);
-    put_bytes(&mut value, "status", &object.status);
-    value.insert("created".into(), messages::time(object.created).into());
-    value.insert("updated".into(), messages::time(object.updated).into());
-    value.into()
+#[derive(Serialize)]
+struct ObjectJson<'a> {
+    #[serde(flatten)]
+    key: &'a ObjectKey,
+    name: &'a str,
+    version: Revision,
+    labels: BTreeMap<&'a str, &'a str>,
+    refs: &'a [ObjectKey],
+    #[serde(flatten)]
+    spec: BytesField,
+    #[serde(flatten)]
+    status: BytesField,
+    created: i64,
+    updated: i64,
+}
+
+fn object_json(object: &Object) -> ObjectJson<'_> {
+    let Object { ref key, ref name, version, ref labels, ref refs, .. } = *object;
+    let (spec, status) = (json::bytes("spec", &object.spec), json::bytes("status", &object.status));
+    let (created, updated) = (to_millis(object.created), to_millis(object.updated));
+    ObjectJson { key, name, version, labels: labels_json(labels), refs, spec, status, created, updated }
 }
 
 fn objects_text(objects: &[Object]) -> Text {
@@ -197,10 +200,7 @@ pub async fn task(args: &TaskArgs, output: &mut Output) -> Result<(), Failure> {
     match &args.command {
         TaskCommand::Ls { filter } => {
             let tasks = orchestrator.tasks(task_filter(filter), Page::all()).await?.items;
-            output.print(
-                || json!({ "tasks": tasks.iter().map(task_json).collect::<Value>() }),
-                || tasks_text(&tasks),
-            )
+            output.print(|| json::list("tasks", tasks.iter().map(task_json)), || tasks_text(&tasks))
         }
         TaskCommand::Get { id } => {
             let found = orchestrator.task(id).await?;
@@ -228,7 +228,7 @@ pub async fn task(args: &TaskArgs, output: &mut Output) -> Result<(), Failure> {
         TaskCommand::Rm { id } => {
             let request = DeleteTaskRequest { id: id.clone(), fence: 0 };
             services().await?.delete(request).await.map_err(service_error)?;
-            output.print(|| json!({ "id": id, "removed": true }), || format!("task {id} removed\n"))
+            output.print(|| Summary::Removed { id, removed: true }, || format!("task {id} removed\n"))
         }
     }
 }
@@ -243,23 +243,42 @@ fn task_filter(filter: &TaskFilterArgs) -> TaskBy {
     }
 }
 
-fn task_json(task: &Task) -> Value {
-    let mut value = Map::new();
-    value.insert("id".into(), task.id.clone().into());
-    value.insert("service".into(), task.service.clone().into());
-    value.insert("slot".into(), task.slot.into());
-    value.insert("node".into(), task.node.map_or(Value::Null, |node| node.to_string().into()));
-    value.insert("desired".into(), task.desired.as_str().into());
-    value.insert("state".into(), task.status.state.as_str().into());
-    value.insert("message".into(), task.status.message.clone().into());
-    value.insert("error".into(), task.status.error.clone().into());
-    value.insert("exit_code".into(), task.status.exit_code.into());
-    value.insert("version".into(), task.version.into());
-    value.insert("labels".into(), labels_json(&task.labels));
-    put_bytes(&mut value, "spec", &task.spec);
-    value.insert("created".into(), messages::time(task.created).into());
-    value.insert("updated".into(), messages::time(task.updated).into());
-    value.into()
+#[derive(Serialize)]
+struct TaskJson<'a> {
+    id: &'a str,
+    service: &'a str,
+    slot: u64,
+    node: Option<NodeId>,
+    desired: &'a str,
+    state: &'a str,
+    message: &'a str,
+    error: &'a str,
+    exit_code: Option<u32>,
+    version: Revision,
+    labels: BTreeMap<&'a str, &'a str>,
+    #[serde(flatten)]
+    spec: BytesField,
+    created: i64,
+    updated: i64,
+}
+
+fn task_json(task: &Task) -> TaskJson<'_> {
+    TaskJson {
+        id: &task.id,
+        service: &task.service,
+        slot: task.slot,
+        node: task.node,
+        desired: task.desired.as_str(),
+        state: task.status.state.as_str(),
+        message: &task.status.message,
+        error: &task.status.error,
+        exit_code: task.status.exit_code,
+        version: task.version,
+        labels: labels_json(&task.labels),
+        spec: json::bytes("spec", &task.spec),
+        created: to_millis(task.created),
+        updated: to_millis(task.updated),
+    }
 }
 
 fn tasks_text(tasks: &[Task]) -> Text {
@@ -284,10 +303,7 @@ pub async fn worker(args: &WorkerArgs, output: &mut Output) -> Result<(), Failur
     match &args.command {
         WorkerCommand::Ls => {
             let nodes = orchestrator.nodes(Page::all()).await?.items;
-            output.print(
-                || json!({ "workers": nodes.iter().map(node_json).collect::<Value>() }),
-                || nodes_text(&nodes),
-            )
+            output.print(|| json::list("workers", nodes.iter().map(node_json)), || nodes_text(&nodes))
         }
         WorkerCommand::Get { node } => {
             let record = find_worker(&orchestrator, *node).await?;
@@ -306,13 +322,13 @@ pub async fn worker(args: &WorkerArgs, output: &mut Output) -> Result<(), Failur
         WorkerCommand::Rm { node } => {
             let request = DeleteNodeRequest { id: node.to_string(), fence: 0 };
             services().await?.delete_node(request).await.map_err(service_error)?;
-            let id = node.to_string();
-            output.print(|| json!({ "id": id, "removed": true }), || format!("worker {id} removed\n"))
+            let id = &node.to_string();
+            output.print(|| Summary::Removed { id, removed: true }, || format!("worker {id} removed\n"))
         }
     }
 }
 
-async fn find_worker(orchestrator: &ClusterOrchestrator, id: raft_kv::NodeId) -> Result<NodeRecord, Failure> {
+async fn find_worker(orchestrator: &ClusterOrchestrator, id: NodeId) -> Result<NodeRecord, Failure> {
     orchestrator.node(id).await?.ok_or_else(|| {
         Failure::new(Kind::NotFound, format!("no worker has the ID {id}; `raft-kv worker ls` lists them"))
     })
@@ -334,17 +350,24 @@ pub fn presence_word(state: NodeState) -> &'static str {
     }
 }
 
-fn node_json(node: &NodeRecord) -> Value {
-    let mut value = Map::new();
-    value.insert("id".into(), node.id.to_string().into());
-    value.insert("name".into(), node.name.clone().into());
-    value.insert("state".into(), presence_word(node.state).into());
-    value.insert("since".into(), messages::time(node.since).into());
-    value.insert("availability".into(), availability_word(node.availability).into());
-    value.insert("labels".into(), labels_json(&node.labels));
-    put_bytes(&mut value, "description", &node.description);
-    value.insert("version".into(), node.version.into());
-    value.into()
+#[derive(Serialize)]
+struct WorkerJson<'a> {
+    id: NodeId,
+    name: &'a str,
+    state: &'a str,
+    since: i64,
+    availability: &'a str,
+    labels: BTreeMap<&'a str, &'a str>,
+    #[serde(flatten)]
+    description: BytesField,
+    version: Revision,
+}
+
+fn node_json(node: &NodeRecord) -> WorkerJson<'_> {
+    let NodeRecord { id, ref name, since, version, .. } = *node;
+    let (state, availability) = (presence_word(node.state), availability_word(node.availability));
+    let (labels, description) = (labels_json(&node.labels), json::bytes("description", &node.description));
+    WorkerJson { id, name, state, since: to_millis(since), availability, labels, description, version }
 }
 
 fn nodes_text(nodes: &[NodeRecord]) -> Text {
@@ -382,7 +405,7 @@ pub async fn alert(args: &AlertArgs, output: &mut Output) -> Result<(), Failure>
             let mut alerts = all_alerts(&args.connect, &client).await?;
             alerts.retain(|alert| *all || alert.ended.is_none());
             output.print(
-                || json!({ "alerts": alerts.iter().map(alert_json).collect::<Value>() }),
+                || json::list("alerts", alerts.iter().map(alert_json)),
                 || alerts_text(&alerts, SystemClock.now()),
             )
         }
@@ -401,23 +424,28 @@ pub async fn alert(args: &AlertArgs, output: &mut Output) -> Result<(), Failure>
                 EndAlertRequest { cause: messages::cause(*cause).into(), subject: subject.clone(), fence: 0 };
             AlertsClient::new(channel).end(request).await.map_err(service_error)?;
             output.print(
-                || json!({ "cause": word, "subject": subject, "ended": true }),
+                || Summary::AlertEnded { cause: word, subject, ended: true },
                 || format!("alert {word} of {subject} ended\n"),
             )
         }
     }
 }
 
-fn alert_json(alert: &Alert) -> Value {
-    json!({
-        "cause": alert.kind.as_str(),
-        "subject": alert.subject,
-        "text": alert.text,
-        "first": messages::time(alert.first),
-        "last": messages::time(alert.last),
-        "count": alert.count,
-        "ended": alert.ended.map(messages::time),
-    })
+#[derive(Serialize)]
+struct AlertJson<'a> {
+    cause: &'a str,
+    subject: &'a str,
+    text: &'a str,
+    first: i64,
+    last: i64,
+    count: u64,
+    ended: Option<i64>,
+}
+
+fn alert_json(alert: &Alert) -> AlertJson<'_> {
+    let Alert { kind, ref subject, ref text, count, .. } = *alert;
+    let (first, last, ended) = (to_millis(alert.first), to_millis(alert.last), alert.ended.map(to_millis));
+    AlertJson { cause: kind.as_str(), subject, text, first, last, count, ended }
 }
 
 fn alerts_text(alerts: &[Alert], now: SystemTime) -> Text {

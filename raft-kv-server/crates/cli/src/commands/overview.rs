@@ -9,8 +9,11 @@ use std::time::Duration;
 
 use raft_kv::orchestration::{ObjectCounts, Orchestrator, SystemClock};
 use raft_kv::unix_time::to_seconds;
-use raft_kv::{CaStatus, CertifiedNode, Client, ClusterVersions, Error, Follower, Info, Member, NodeId};
-use serde_json::{Value, json};
+use raft_kv::{
+    CaStatus, CertifiedNode, Client, ClusterVersion, ClusterVersions, Error, Follower, Info, Member, NodeId,
+    Role,
+};
+use serde::Serialize;
 
 use crate::args::ConnectArgs;
 use crate::commands::member;
@@ -33,6 +36,45 @@ pub struct Overview {
     counts: Option<ObjectCounts>,
     alerts: Option<usize>,
     versions: Option<ClusterVersions>,
+}
+
+#[derive(Serialize)]
+struct OverviewJson<'a, I> {
+    #[serde(flatten)]
+    info: I,
+    members: Vec<MemberLagJson<'a>>,
+    stale: bool,
+    rotation: Option<RotationJson>,
+    points: Option<usize>,
+    alerts: Option<usize>,
+    cluster_version: Option<ClusterVersion>,
+    supported_version: Option<ClusterVersion>,
+    #[serde(flatten)]
+    counts: Option<CountsJson<'a>>,
+}
+
+#[derive(Serialize)]
+struct MemberLagJson<'a> {
+    id: NodeId,
+    name: &'a str,
+    role: &'a str,
+    lag: Option<u64>,
+    active: Option<bool>,
+    responds: Option<bool>,
+    certificate_expires: Option<i64>,
+}
+
+#[derive(Serialize)]
+struct RotationJson {
+    phase: &'static str,
+    pending: usize,
+}
+
+#[derive(Serialize)]
+struct CountsJson<'a> {
+    objects: &'a BTreeMap<String, u64>,
+    tasks: BTreeMap<&'a str, u64>,
+    nodes: BTreeMap<&'a str, u64>,
 }
 
 /// The response to a request, if one is possible and arrives in time.
@@ -91,38 +133,43 @@ impl Overview {
         self.trust.as_ref()?.nodes.iter().find(|node| node.id == member)
     }
 
-    /// Adds the fields to the JSON object of the member.
-    pub fn add_to(&self, all: &mut Value) {
-        let member = |member: &Member| {
+    /// The JSON of the cluster, together with that of the contacted member.
+    pub fn json<'a>(&'a self, info: impl Serialize) -> impl Serialize {
+        let member = |member: &'a Member| {
             let follower = self.followers.get(&member.record.id);
-            let expires = self.node(member.record.id).and_then(|node| node.expires);
-            json!({
-                "id": member.record.id.to_string(),
-                "name": member.record.name,
-                "role": role_word(member.role),
-                "lag": follower.map(|follower| follower.lag),
-                "active": follower.map(|follower| follower.active),
-                "responds": self.status.responds(member),
-                "certificate_expires": expires.map(to_seconds),
-            })
+            MemberLagJson {
+                id: member.record.id,
+                name: &member.record.name,
+                role: role_word(member.role),
+                lag: follower.map(|follower| follower.lag),
+                active: follower.map(|follower| follower.active),
+                responds: self.status.responds(member),
+                certificate_expires: self
+                    .node(member.record.id)
+                    .and_then(|node| node.expires)
+                    .map(to_seconds),
+            }
         };
-        all["members"] = self.members.iter().map(member).collect();
-        all["stale"] = json!(self.status.stale);
-        let rotation = self.trust.as_ref().and_then(|trust| trust.rotation.as_ref().map(|it| (it, trust)));
-        all["rotation"] = rotation.map_or(
-            Value::Null,
-            |(it, trust)| json!({ "phase": it.phase.as_str(), "pending": trust.pending.len() }),
-        );
-        all["points"] = json!(self.points);
-        all["alerts"] = json!(self.alerts);
-        all["cluster_version"] = json!(self.versions.map(|versions| versions.cluster));
-        all["supported_version"] = json!(self.versions.map(|versions| versions.member));
-        let Some(counts) = &self.counts else { return };
-        let by_state = counts.tasks.iter().map(|(state, count)| (state.as_str().to_owned(), *count));
-        let [ready, down, unknown] = counts.nodes;
-        all["objects"] = json!(counts.objects);
-        all["tasks"] = json!(by_state.collect::<BTreeMap<_, _>>());
-        all["nodes"] = json!({ "ready": ready, "down": down, "unknown": unknown });
+        OverviewJson {
+            info,
+            members: self.members.iter().map(member).collect(),
+            stale: self.status.stale,
+            rotation: self.trust.as_ref().and_then(|trust| {
+                Some(RotationJson {
+                    phase: trust.rotation.as_ref()?.phase.as_str(),
+                    pending: trust.pending.len(),
+                })
+            }),
+            points: self.points,
+            alerts: self.alerts,
+            cluster_version: self.versions.map(|versions| versions.cluster),
+            supported_version: self.versions.map(|versions| versions.member),
+            counts: self.counts.as_ref().map(|counts| CountsJson {
+                objects: &counts.objects,
+                tasks: counts.tasks.iter().map(|(state, count)| (state.as_str(), *count)).collect(),
+                nodes: ["ready", "down", "unknown"].into_iter().zip(counts.nodes).collect(),
+            }),
+        }
     }
 
     /// The same as text, beginning with the version of the member.
@@ -189,6 +236,16 @@ fn count_rows(counts: &ObjectCounts) -> Vec<(&'static str, String)> {
     rows
 }
 
+#[derive(Serialize)]
+struct WorkerInfoJson<'a> {
+    node: NodeId,
+    name: &'a str,
+    role: Role,
+    certificate_expires: Option<i64>,
+    certificate_expires_soon: bool,
+    excluded: bool,
+}
+
 /// `info` with the certificate of a worker, which may only read information about itself.
 pub async fn worker_info(client: &Client, output: &mut Output) -> Result<(), Failure> {
     let status = client.ca_status().await?;
@@ -204,15 +261,13 @@ pub async fn worker_info(client: &Client, output: &mut Output) -> Result<(), Fai
     });
     let excluded = status.is_excluded(own);
     output.print(
-        || {
-            json!({
-                "node": own.id.to_string(),
-                "name": own.name,
-                "role": own.role.to_string(),
-                "certificate_expires": own.expires.map(to_seconds),
-                "certificate_expires_soon": soon,
-                "excluded": excluded,
-            })
+        || WorkerInfoJson {
+            node: own.id,
+            name: &own.name,
+            role: own.role,
+            certificate_expires: own.expires.map(to_seconds),
+            certificate_expires_soon: soon,
+            excluded,
         },
         || {
             let note = if excluded {

@@ -1,7 +1,7 @@
 //! `quota`: shows the size of all live keys and values, and shows or sets the quota for them.
 
 use raft_kv::Usage;
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::args::{QuotaArgs, QuotaCommand};
 use crate::commands::cluster::usage_text;
@@ -15,14 +15,12 @@ pub async fn run(args: &QuotaArgs, output: &mut Output) -> Result<(), Failure> {
         QuotaCommand::Show => client.quota().await?,
         QuotaCommand::Set { quota } => client.quota_set(quota.0).await?,
     };
-    output.print(|| usage_json(&usage, header.revision), || usage_text(&usage))
+    output.print(|| QuotaJson { usage, revision: header.revision }, || usage_text(&usage))
 }
 
-fn usage_json(usage: &Usage, revision: i64) -> Value {
-    json!({
-        "live_bytes": usage.bytes,
-        "live_keys": usage.keys,
-        "quota": usage.quota,
-        "revision": revision,
-    })
+#[derive(Serialize)]
+struct QuotaJson {
+    #[serde(flatten)]
+    usage: Usage,
+    revision: i64,
 }

@@ -7,12 +7,11 @@ use std::time::Duration;
 
 use raft_kv::is_locked;
 use raft_kv::serving::local_socket::{self, MONITORING_SOCKET};
-use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use crate::args::ReadyArgs;
 use crate::failure::{Failure, Kind};
-use crate::output::Output;
+use crate::output::{Output, json};
 
 /// Kubernetes ends a probe after a second.
 const TIMEOUT: Duration = Duration::from_millis(800);
@@ -26,7 +25,7 @@ pub async fn run(args: &ReadyArgs, output: &mut Output) -> Result<(), Failure> {
         Err(_) => return Err(not_ready(&format!("it did not respond within {TIMEOUT:?}"))),
     };
     if response.starts_with("HTTP/1.1 200 ") {
-        return output.print(|| json!({ "ready": true }), || "ready".to_owned());
+        return output.print(|| json::field("ready", true), || "ready".to_owned());
     }
     let failed: Vec<&str> = response.lines().filter_map(|line| line.strip_prefix("[-]")).collect();
     Err(not_ready(&format!("{}; `raft-kv member ls` shows which members respond", failed.join("; "))))

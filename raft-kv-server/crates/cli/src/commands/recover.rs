@@ -5,9 +5,10 @@
 use std::path::Path;
 
 use raft_kv::{
-    Member, MemberRole, RecoverOptions, RecoverStatus, Recovery, recover_from_quorum_loss, survey_recovery,
+    ClusterId, Index, Member, MemberRole, NodeId, RecoverOptions, RecoverStatus, Recovery, Revision, Term,
+    recover_from_quorum_loss, survey_recovery,
 };
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::args::RecoverArgs;
 use crate::failure::{Failure, Kind};
@@ -45,41 +46,74 @@ fn parts(status: &RecoverStatus) -> (&'static str, &Recovery) {
     }
 }
 
-fn as_json(status: &RecoverStatus, data_dir: &Path) -> Value {
-    let (word, recovery) = parts(status);
-    let other = |member: &Member| {
-        let record = &member.record;
-        json!({
-            "id": record.id.to_string(), "name": record.name, "addr": record.addr, "role": role_word(member.role),
-        })
+#[derive(Serialize)]
+struct RecoveryJson<'a> {
+    status: &'a str,
+    cluster: ClusterId,
+    name: &'a str,
+    addr: &'a str,
+    role: Option<&'a str>,
+    old: OldEpochJson<'a>,
+    new: Option<NewEpochJson>,
+}
+
+#[derive(Serialize)]
+struct OldEpochJson<'a> {
+    epoch: u64,
+    id: NodeId,
+    others: Vec<OtherMemberJson<'a>>,
+    without_log: bool,
+    term: Term,
+    last_durable: Index,
+    last_committed: Index,
+    applied: Index,
+    uncertain: u64,
+    revision: Revision,
+}
+
+#[derive(Serialize)]
+struct OtherMemberJson<'a> {
+    id: NodeId,
+    name: &'a str,
+    addr: &'a str,
+    role: &'a str,
+}
+
+#[derive(Serialize)]
+struct NewEpochJson {
+    epoch: u64,
+    id: NodeId,
+    kept_revision: Revision,
+    revision: Revision,
+    set_aside: String,
+}
+
+fn as_json<'a>(status: &'a RecoverStatus, data_dir: &Path) -> RecoveryJson<'a> {
+    let (status, recovery) = parts(status);
+    let Recovery { cluster, ref name, ref addr, role, epoch, kept_revision, .. } = *recovery;
+    let other = |Member { record, role }: &'a Member| OtherMemberJson {
+        id: record.id,
+        name: &record.name,
+        addr: &record.addr,
+        role: role_word(*role),
     };
-    let new = |value: Value| if recovery.new_id.0 == 0 { Value::Null } else { value };
-    json!({
-        "status": word,
-        "cluster": recovery.cluster.to_string(),
-        "name": recovery.name,
-        "addr": recovery.addr,
-        "role": recovery.role.map(role_word),
-        "old": {
-            "epoch": recovery.epoch,
-            "id": recovery.old_id.to_string(),
-            "others": recovery.others.iter().map(other).collect::<Vec<_>>(),
-            "without_log": recovery.without_log,
-            "term": recovery.last.0,
-            "last_durable": recovery.last.1,
-            "last_committed": recovery.committed,
-            "applied": recovery.applied,
-            "uncertain": recovery.uncertain(),
-            "revision": recovery.revision,
-        },
-        "new": new(json!({
-            "epoch": recovery.epoch + 1,
-            "id": recovery.new_id.to_string(),
-            "kept_revision": recovery.kept_revision,
-            "revision": recovery.new_revision,
-            "set_aside": data_dir.join(&recovery.set_aside).to_string_lossy(),
-        })),
-    })
+    let old = OldEpochJson {
+        epoch,
+        id: recovery.old_id,
+        others: recovery.others.iter().map(other).collect(),
+        without_log: recovery.without_log,
+        term: recovery.last.0,
+        last_durable: recovery.last.1,
+        last_committed: recovery.committed,
+        applied: recovery.applied,
+        uncertain: recovery.uncertain(),
+        revision: recovery.revision,
+    };
+    let (id, revision) = (recovery.new_id, recovery.new_revision);
+    let set_aside = data_dir.join(&recovery.set_aside).display().to_string();
+    let new =
+        (id.0 != 0).then_some(NewEpochJson { epoch: epoch + 1, id, kept_revision, revision, set_aside });
+    RecoveryJson { status, cluster, name, addr, role: role.map(role_word), old, new }
 }
 
 fn as_text(status: &RecoverStatus, data_dir: &Path, margin: i64) -> String {
@@ -181,8 +215,10 @@ fn known_state(recovery: &Recovery) -> String {
 #[cfg(test)]
 mod tests {
     use raft_kv::{ClusterId, MemberRecord, NodeId};
+    use serde_json::{Value, json};
 
     use super::*;
+    use crate::output::json::value as to_json;
 
     fn sample() -> Recovery {
         let record =
@@ -222,7 +258,7 @@ mod tests {
         ] {
             assert!(text.contains(part), "no {part:?} in {text}");
         }
-        let json = as_json(&status, Path::new("/d"));
+        let json = to_json(as_json(&status, Path::new("/d")));
         assert_eq!(json["new"], Value::Null);
         assert_eq!((&json["old"]["uncertain"], &json["status"]), (&json!(2), &json!("possible")));
         let done = Recovery {
@@ -237,7 +273,7 @@ mod tests {
         for part in ["started epoch 2", "last revision kept: 12, first new revision: 113", "/d/epoch-1"] {
             assert!(text.contains(part), "no {part:?} in {text}");
         }
-        let new = &as_json(&status, Path::new("/d"))["new"];
+        let new = &to_json(as_json(&status, Path::new("/d")))["new"];
         assert_eq!((&new["epoch"], &new["revision"]), (&json!(2), &json!(112)));
         let learner = RecoverStatus::Possible(Recovery { role: Some(MemberRole::Learner), ..sample() });
         assert!(as_text(&learner, Path::new("/d"), 5).contains("this learner"));

@@ -8,18 +8,19 @@ use bytes::Bytes;
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{
     Client, DiffCounts, KeyDifference, KeyValue, NewPoint, PointDiffRequest, PointOrigin, PointSchedule,
-    RollbackPoint, ScheduleStatus,
+    RollbackPoint, RollbackResult, ScheduleStatus,
 };
-use serde_json::{Map, Value, json};
+use serde::Serialize;
 
 use crate::args::{RollbackArgs, RollbackPointArgs, RollbackPointCommand};
 use crate::bytes_arg::escape;
 use crate::connect::connect;
 use crate::failure::{Failure, Kind};
+use crate::output::Output;
+use crate::output::json::{self, BytesField, Summary};
 use crate::output::printed_commands::shell_word;
 use crate::output::progress::{Measure, Progress};
 use crate::output::text::{Text, exact, fields, relative_time, table, timestamp};
-use crate::output::{Output, put_bytes};
 
 /// Schedules whose names imply their interval.
 const NAMED_INTERVALS: [(&str, Duration); 3] = [
@@ -44,10 +45,9 @@ pub async fn points(args: &RollbackPointArgs, output: &mut Output) -> Result<(),
         RollbackPointCommand::Ls => {
             let list = client.points().await?.1;
             output.print(
-                || {
-                    let points: Vec<Value> = list.points.iter().map(point_json).collect();
-                    let schedules: Vec<Value> = list.schedules.iter().map(schedule_json).collect();
-                    json!({ "points": points, "schedules": schedules })
+                || PointListJson {
+                    points: list.points.iter().map(point_json).collect(),
+                    schedules: list.schedules.iter().map(schedule_json).collect(),
                 },
                 || points_text(&list.points, now) + schedules_text(&list.schedules, now),
             )
@@ -56,14 +56,13 @@ pub async fn points(args: &RollbackPointArgs, output: &mut Output) -> Result<(),
             let point = find(&client, name).await?;
             let mut pages = DiffPages::new(&client, name, None, true);
             while pages.next().await?.is_some() {}
-            let mut value = point_json(&point);
-            value["changed_since"] = counts_json(&pages.counts);
+            let value = PointJson { changed_since: Some(pages.counts), ..point_json(&point) };
             output.print(|| value, || point_text(&point, &pages.counts, now))
         }
         RollbackPointCommand::Rm { name } => {
             let (_, point) = client.point_remove(name).await?;
             output.print(
-                || json!({ "name": point.name, "removed": true }),
+                || Summary::PointRemoved { name: &point.name, removed: true },
                 || format!("rollback point {} removed\n", point.name),
             )
         }
@@ -77,7 +76,7 @@ pub async fn points(args: &RollbackPointArgs, output: &mut Output) -> Result<(),
             };
             client.point_schedule(PointSchedule { name: name.clone(), every, keep: *keep }).await?;
             output.print(
-                || json!({ "name": name, "every": every.as_secs(), "keep": keep }),
+                || Summary::Scheduled { name, every: every.as_secs(), keep: *keep },
                 || {
                     let every = exact(every);
                     format!("schedule {name} creates a rollback point every {every} and keeps {keep}\n")
@@ -87,7 +86,7 @@ pub async fn points(args: &RollbackPointArgs, output: &mut Output) -> Result<(),
         RollbackPointCommand::Unschedule { name } => {
             client.point_unschedule(name).await?;
             output.print(
-                || json!({ "name": name, "ended": true }),
+                || Summary::Unscheduled { name, ended: true },
                 || format!("schedule {name} removed; its rollback points stay\n"),
             )
         }
@@ -96,6 +95,13 @@ pub async fn points(args: &RollbackPointArgs, output: &mut Output) -> Result<(),
 
 fn time_from_now(time: Duration) -> SystemTime {
     SystemTime::now() + time.min(Duration::from_secs(i64::MAX as u64 / 10_000))
+}
+
+#[derive(Serialize)]
+struct RollbackJson<'a> {
+    point: &'a str,
+    #[serde(flatten)]
+    done: &'a RollbackResult,
 }
 
 pub async fn run(args: &RollbackArgs, output: &mut Output) -> Result<(), Failure> {
@@ -109,10 +115,7 @@ pub async fn run(args: &RollbackArgs, output: &mut Output) -> Result<(), Failure
     let rollback = client.rollback(&args.point, prefix);
     let (_, done) = Progress::new(output.json()).during("rollback", Measure::Time, rollback).await?;
     output.print(
-        || {
-            json!({ "point": args.point, "to": done.to, "revision": done.revision, "compared": done.compared,
-                    "events": done.events, "undo": done.undo })
-        },
+        || RollbackJson { point: &args.point, done: &done },
         || match &done.undo {
             Some(undo) => format!(
                 "rolled back {} keys to revision {}, as revision {}; undo with `raft-kv rollback {}`\n",
@@ -168,9 +171,10 @@ async fn preview(
     let (to, from) = pages.revisions;
     let DiffCounts { created, changed, deleted, compared } = pages.counts;
     output.print(
-        || {
-            json!({ "created": deleted, "changed": changed, "deleted": created, "compared": compared,
-                    "from": from, "to": to })
+        || PreviewJson {
+            counts: DiffCounts { created: deleted, changed, deleted: created, compared },
+            from,
+            to,
         },
         || {
             format!(
@@ -181,9 +185,12 @@ async fn preview(
     )
 }
 
-fn counts_json(counts: &DiffCounts) -> Value {
-    json!({ "created": counts.created, "changed": counts.changed, "deleted": counts.deleted,
-            "compared": counts.compared })
+#[derive(Serialize)]
+struct PreviewJson {
+    #[serde(flatten)]
+    counts: DiffCounts,
+    from: i64,
+    to: i64,
 }
 
 /// What a rollback would do with the key.
@@ -195,17 +202,29 @@ fn change(difference: &KeyDifference) -> &'static str {
     }
 }
 
-fn difference_json(difference: &KeyDifference) -> Value {
-    let mut object = Map::new();
-    object.insert("change".into(), change(difference).into());
-    put_bytes(&mut object, "key", &difference.key);
-    for (name, kv) in [("old", &difference.now), ("new", &difference.then)] {
-        if let Some(kv) = kv {
-            put_bytes(&mut object, name, &kv.value);
-            object.insert(format!("{name}_revision"), kv.mod_revision.into());
-        }
-    }
-    object.into()
+#[derive(Serialize)]
+struct DifferenceJson {
+    change: &'static str,
+    #[serde(flatten)]
+    key: BytesField,
+    #[serde(flatten)]
+    old: Option<BytesField>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    old_revision: Option<i64>,
+    #[serde(flatten)]
+    new: Option<BytesField>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    new_revision: Option<i64>,
+}
+
+fn difference_json(difference: &KeyDifference) -> DifferenceJson {
+    let side = |name, kv: &Option<KeyValue>| {
+        kv.as_ref().map(|kv| (json::bytes(name, &kv.value), kv.mod_revision)).unzip()
+    };
+    let (old, old_revision) = side("old", &difference.now);
+    let (new, new_revision) = side("new", &difference.then);
+    let key = json::bytes("key", &difference.key);
+    DifferenceJson { change: change(difference), key, old, old_revision, new, new_revision }
 }
 
 fn difference_text(difference: &KeyDifference) -> String {
@@ -236,24 +255,58 @@ fn origin(point: &RollbackPoint) -> String {
     }
 }
 
-fn point_json(point: &RollbackPoint) -> Value {
+#[derive(Serialize)]
+struct PointListJson<'a> {
+    points: Vec<PointJson<'a>>,
+    schedules: Vec<ScheduleJson<'a>>,
+}
+
+#[derive(Serialize)]
+struct PointJson<'a> {
+    name: &'a str,
+    revision: i64,
+    created: i64,
+    expires: Option<i64>,
+    author: &'a str,
+    comment: &'a str,
+    schedule: Option<&'a String>,
+    rollback_to: Option<&'a String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    changed_since: Option<DiffCounts>,
+}
+
+fn point_json(point: &RollbackPoint) -> PointJson<'_> {
     let (schedule, rollback_to) = match &point.origin {
         PointOrigin::Request => (None, None),
         PointOrigin::Schedule { name } => (Some(name), None),
         PointOrigin::Rollback { to, .. } => (None, Some(to)),
     };
-    json!({
-        "name": point.name, "revision": point.revision, "created": to_seconds(point.created),
-        "expires": point.expires.map(to_seconds), "author": point.author, "comment": point.comment,
-        "schedule": schedule, "rollback_to": rollback_to,
-    })
+    let RollbackPoint { ref name, revision, ref author, ref comment, .. } = *point;
+    let (created, expires) = (to_seconds(point.created), point.expires.map(to_seconds));
+    PointJson {
+        name,
+        revision,
+        created,
+        expires,
+        author,
+        comment,
+        schedule,
+        rollback_to,
+        changed_since: None,
+    }
 }
 
-fn schedule_json(status: &ScheduleStatus) -> Value {
-    json!({
-        "name": status.schedule.name, "every": status.schedule.every.as_secs(), "keep": status.schedule.keep,
-        "last": status.last.map(to_seconds),
-    })
+#[derive(Serialize)]
+struct ScheduleJson<'a> {
+    name: &'a str,
+    every: u64,
+    keep: u32,
+    last: Option<i64>,
+}
+
+fn schedule_json(status: &ScheduleStatus) -> ScheduleJson<'_> {
+    let PointSchedule { ref name, every, keep } = status.schedule;
+    ScheduleJson { name, every: every.as_secs(), keep, last: status.last.map(to_seconds) }
 }
 
 fn points_text(points: &[RollbackPoint], now: SystemTime) -> Text {
@@ -304,7 +357,10 @@ fn point_text(point: &RollbackPoint, counts: &DiffCounts, now: SystemTime) -> Te
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
+    use crate::output::json::value as to_json;
 
     #[test]
     fn preview_has_the_direction_of_the_rollback() {
@@ -329,7 +385,10 @@ mod tests {
                 json!({ "change": "deleted", "key": "k", "old": "new", "old_revision": 5 }),
             ),
         ] {
-            assert_eq!((difference_text(&difference).as_str(), difference_json(&difference)), (text, json));
+            assert_eq!(
+                (difference_text(&difference).as_str(), to_json(difference_json(&difference))),
+                (text, json)
+            );
         }
     }
 

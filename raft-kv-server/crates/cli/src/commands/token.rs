@@ -9,15 +9,16 @@ use raft_kv::{
     CLUSTER_TOKEN_ID, Client, ClusterToken, IssuedFor, Role, TokenRecord, enroll as request_certificate,
     replace_credentials, write_credentials,
 };
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use crate::args::{EnrollArgs, JoinTokenArgs, TokenArgs, TokenCommand, TokenRole};
 use crate::commands::cert::{create_directory, environment, files_json, to_issued_for};
 use crate::commands::member::join_endpoints;
-use crate::commands::node::{role_text, user_json};
+use crate::commands::node::role_text;
 use crate::connect::{connect, given_endpoints};
 use crate::failure::{Failure, Kind};
 use crate::output::Output;
+use crate::output::json::{self, Summary};
 use crate::output::printed_commands::{enroll_command, join_command};
 use crate::output::secret_output::SecretOutput;
 use crate::output::text::{Text, relative_time, table};
@@ -43,7 +44,7 @@ pub async fn run(args: &TokenArgs, output: &mut Output) -> Result<(), Failure> {
             let token = token.parse::<ClusterToken>()?;
             connect(connection).await?.token_add(&token).await?;
             output.print(
-                || json!({ "id": CLUSTER_TOKEN_ID, "added": true }),
+                || Summary::Added { id: CLUSTER_TOKEN_ID, added: true },
                 || "members can join with the cluster token; an earlier one no longer works".to_owned(),
             )
         }
@@ -59,7 +60,7 @@ pub async fn run(args: &TokenArgs, output: &mut Output) -> Result<(), Failure> {
             role_of_token(&client, token).await?;
             client.token_revoke(token).await?;
             output.print(
-                || json!({ "id": token, "revoked": true }),
+                || Summary::Revoked { id: token, revoked: true },
                 || format!("token {token} revoked: nodes can no longer join with it"),
             )
         }
@@ -70,7 +71,7 @@ pub async fn run(args: &TokenArgs, output: &mut Output) -> Result<(), Failure> {
 fn generate(secret_output: SecretOutput, output: &mut Output) -> Result<(), Failure> {
     let text = ClusterToken::generate().to_string();
     let printed = (!secret_output.write(&text)?).then_some(text);
-    output.print(|| json!({ "token": printed }), || printed.clone().unwrap_or_default())?;
+    output.print(|| json::field("token", &printed), || printed.clone().unwrap_or_default())?;
     output.advise(
         "created a cluster token; copy it to each machine as the file `token`, and start every member with \
          the same list of addresses:\n  \
@@ -165,7 +166,7 @@ async fn print_token(
     let command = command(client, role).await?;
     let printed = (!secret_output.write(text)?).then_some(text);
     output.print(
-        || json!({ "id": id, "role": role.to_string(), "token": printed, "command": command }),
+        || Summary::Token { id, role, token: printed, command: &command },
         || printed.unwrap_or_default().to_owned(),
     )?;
     output.advise(&format!(
@@ -174,15 +175,27 @@ async fn print_token(
     Ok(())
 }
 
-fn tokens_json(tokens: &[(String, TokenRecord)]) -> Value {
-    let list = tokens.iter().map(|(id, record)| {
-        json!({
-            "id": id, "role": record.role.to_string(), "label": record.label, "created": to_seconds(record.created),
-            "expires": record.expires.map(to_seconds), "uses_left": record.uses,
-            "admin": record.issued_for == IssuedFor::Administrator, "user": user_json(&record.issued_for),
-        })
-    });
-    json!({ "tokens": list.collect::<Vec<_>>() })
+#[derive(Serialize)]
+struct TokenJson<'a> {
+    id: &'a str,
+    role: Role,
+    label: &'a str,
+    created: i64,
+    expires: Option<i64>,
+    uses_left: Option<u64>,
+    admin: bool,
+    user: Option<&'a str>,
+}
+
+fn tokens_json(tokens: &[(String, TokenRecord)]) -> impl Serialize {
+    let tokens =
+        tokens.iter().map(|(id, TokenRecord { role, issued_for, label, created, expires, uses, .. })| {
+            let (created, expires) = (to_seconds(*created), expires.map(to_seconds));
+            let (admin, user) =
+                (*issued_for == IssuedFor::Administrator, json::unless_empty(issued_for.user_name()));
+            TokenJson { id, role: *role, label, created, expires, uses_left: *uses, admin, user }
+        });
+    json::list("tokens", tokens)
 }
 
 fn tokens_text(tokens: &[(String, TokenRecord)], now: SystemTime) -> Text {
@@ -199,8 +212,10 @@ fn tokens_text(tokens: &[(String, TokenRecord)], now: SystemTime) -> Text {
 mod tests {
     use raft_kv::unix_time::from_seconds;
     use raft_kv_types::SealedSecret;
+    use serde_json::Value;
 
     use super::*;
+    use crate::output::json::value as to_json;
 
     fn record(role: Role, label: &str, expires: Option<i64>, uses: Option<u64>) -> TokenRecord {
         let secret = SealedSecret(b"never-shown".as_slice().into());
@@ -215,7 +230,7 @@ mod tests {
             ("worker-0b".to_owned(), record(Role::Worker, "autoscaler", None, None)),
             ("client-0a".to_owned(), record(Role::Client, "ci", Some(1_767_225_660), Some(2))),
         ];
-        let json = tokens_json(&tokens);
+        let json = to_json(tokens_json(&tokens));
         assert_eq!(
             json,
             serde_json::from_str::<Value>(

@@ -7,12 +7,12 @@ use std::time::{Duration, Instant};
 use raft_kv::{
     Client, Error, KeyRange, NotDone, RangeRequest, Rejection, Revision, Watch, WatchBatch, WatchRequest,
 };
-use serde_json::json;
 
 use crate::args::WatchCommand;
 use crate::commands::kv::key_range;
 use crate::connect::connect_for_long;
 use crate::failure::{Failure, Kind};
+use crate::output::json::Summary;
 use crate::output::{Output, event_json, event_text};
 
 /// How long an interrupted watch looks for a member that can continue it.
@@ -90,7 +90,7 @@ async fn print_events(
             }
             Some(WatchBatch::Progress(revision)) => *next = (revision + 1).max(*next),
             Some(WatchBatch::Compacted(revision)) => {
-                output.print(|| json!({ "type": "compacted", "revision": revision }), String::new)?;
+                output.print(|| Summary::WatchCompacted { r#type: "compacted", revision }, String::new)?;
                 return Err(Rejection::Compacted { requested: *next, compacted: revision }.into());
             }
             None => return Err(Failure::new(Kind::NotDone, "the member closed the watch")),

@@ -30,7 +30,6 @@ use http::header::CONTENT_TYPE;
 use http::request::Parts;
 use raft_kv::limits::MAX_VALUE_BYTES;
 use raft_kv::{Client, Revision};
-use serde_json::json;
 use tokio::net::TcpListener;
 
 use self::access::Access;
@@ -38,7 +37,7 @@ use crate::args::{ConnectArgs, ConsoleArgs};
 use crate::bytes_arg::unescape;
 use crate::connect::connect_for_long;
 use crate::failure::{Failure, Kind};
-use crate::output::Output;
+use crate::output::{Output, json};
 use crate::signals::Signals;
 
 /// The largest form, in bytes. A line break in a value takes six.
@@ -127,14 +126,14 @@ pub async fn run(args: &ConsoleArgs, output: &mut Output) -> Result<(), Failure>
     let mut server = std::pin::pin!(axum::serve(listener, access.protect(pages(console))).into_future());
     let url_with = |secret: &str| format!("http://{address}/?secret={secret}");
     let url = url_with(&secrets.borrow_and_update());
-    output.print(|| json!({ "url": url }), || format!("open {url}\n"))?;
+    output.print(|| json::field("url", &url), || format!("open {url}\n"))?;
     output.advise("The address works once. Press Ctrl-C to end the console.");
     let _login = (!args.no_browser).then(|| LoginFile::open_in_browser(&url));
     loop {
         tokio::select! {
             _ = secrets.changed() => {
                 let url = url_with(&secrets.borrow_and_update());
-                output.print(|| json!({ "url": url }), || format!("a browser has logged in; for another one, open {url}\n"))?;
+                output.print(|| json::field("url", &url), || format!("a browser has logged in; for another one, open {url}\n"))?;
             }
             () = signals.next() => return Ok(()),
             ended = &mut server => return ended.map_err(|error| Failure::new(Kind::Stopped, error.to_string())),

@@ -22,7 +22,7 @@ use raft_kv::{Error, Revision};
 use raft_kv_grpc::etcdserverpb::RangeRequest;
 use raft_kv_server::etcd_client::{EtcdClient, EtcdEndpoint, tls_config};
 use reader::{ReadError, Reader, Store, source_failure};
-use serde_json::json;
+use serde::Serialize;
 use target::Target;
 use verify::{Verified, verify};
 
@@ -114,6 +114,17 @@ pub async fn head(source: &EtcdClient) -> Result<(Revision, u64), Failure> {
     Ok((header.revision, header.cluster_id))
 }
 
+#[derive(Serialize)]
+struct MigrationJson<'a> {
+    verified: bool,
+    keys: u64,
+    leases: usize,
+    sha256: &'a str,
+    source_cluster: String,
+    source_revision: i64,
+    revision: i64,
+}
+
 impl Migration {
     /// Connects to both clusters, and starts the migration or takes it over.
     pub async fn begin(args: &ImportArgs, output: &Output) -> Result<Self, Failure> {
@@ -202,16 +213,14 @@ impl Migration {
         let leases = self.leases.stop();
         self.progress.clear();
         output.print(
-            || {
-                json!({
-                    "verified": true,
-                    "keys": verified.target_keys,
-                    "leases": leases,
-                    "sha256": verified.target_hash,
-                    "source_cluster": format!("{:x}", self.source_cluster),
-                    "source_revision": revision,
-                    "revision": raised,
-                })
+            || MigrationJson {
+                verified: true,
+                keys: verified.target_keys,
+                leases,
+                sha256: &verified.target_hash,
+                source_cluster: format!("{:x}", self.source_cluster),
+                source_revision: revision,
+                revision: raised,
             },
             || {
                 format!(

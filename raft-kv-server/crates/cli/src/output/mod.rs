@@ -1,6 +1,7 @@
 //! The output of commands on standard output: text or JSON. Each result is written completely,
 //! exactly once, and flushed. Bytes that are not UTF-8 are marked as such.
 
+pub mod json;
 pub mod printed_commands;
 pub mod progress;
 pub mod secret_output;
@@ -14,11 +15,12 @@ use raft_kv::{
     Event, EventKind, Info, KeyValue, Labels, LeaseId, LeaseStatus, Member, MemberRole, NodeId, Placements,
     Revision, TransferStatus,
 };
-use serde_json::{Map, Value, json};
+use serde::Serialize;
 
 use self::text::{Text, table, wrap};
-use crate::bytes_arg::{escape, to_base64};
+use crate::bytes_arg::escape;
 use crate::failure::{Failure, Kind};
+use crate::output::json::BytesField;
 
 /// The line below a list of members that may be outdated.
 pub const STALE_LIST: &str =
@@ -45,12 +47,13 @@ impl Output {
 
     /// Prints one result, either `value` as JSON or `text`. Control characters in the text, which may
     /// come from another node, never reach the terminal.
-    pub fn print<T: Into<Text>>(
+    pub fn print<J: Serialize, T: Into<Text>>(
         &mut self,
-        value: impl FnOnce() -> Value,
+        value: impl FnOnce() -> J,
         text: impl FnOnce() -> T,
     ) -> Result<(), Failure> {
-        let mut line = if self.json { value().to_string() } else { text().into().render(self.has_colors) };
+        let mut line =
+            if self.json { json::value(value()).to_string() } else { text().into().render(self.has_colors) };
         if !line.is_empty() && !line.ends_with('\n') {
             line.push('\n');
         }
@@ -83,17 +86,9 @@ impl Output {
     }
 }
 
-/// Adds bytes to a JSON object: as `name` if they are text, otherwise as `name_base64`.
-pub fn put_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
-    match std::str::from_utf8(bytes) {
-        Ok(text) => object.insert(name.to_owned(), text.into()),
-        Err(_) => object.insert(format!("{name}_base64"), to_base64(bytes).into()),
-    };
-}
-
 /// A lease ID in JSON: hexadecimal, or `null` for none.
-pub fn lease_json(id: LeaseId) -> Value {
-    if id == 0 { Value::Null } else { lease_text(id).into() }
+pub fn lease_json(id: LeaseId) -> Option<String> {
+    (id != 0).then(|| lease_text(id))
 }
 
 /// A lease ID as text, in the form that options accept.
@@ -101,22 +96,27 @@ pub fn lease_text(id: LeaseId) -> String {
     format!("{id:x}")
 }
 
+#[derive(Serialize)]
+pub struct KvJson {
+    #[serde(flatten)]
+    key: BytesField,
+    #[serde(flatten)]
+    value: Option<BytesField>,
+    create_revision: Revision,
+    mod_revision: Revision,
+    version: i64,
+    lease: Option<String>,
+}
+
 /// A key-value pair in JSON.
-pub fn kv_json(kv: &KeyValue, with_value: bool) -> Value {
-    let mut object = Map::new();
-    put_bytes(&mut object, "key", &kv.key);
-    if with_value {
-        put_bytes(&mut object, "value", &kv.value);
-    }
-    object.insert("create_revision".into(), kv.create_revision.into());
-    object.insert("mod_revision".into(), kv.mod_revision.into());
-    object.insert("version".into(), kv.version.into());
-    object.insert("lease".into(), lease_json(kv.lease));
-    object.into()
+pub fn kv_json(kv: &KeyValue, with_value: bool) -> KvJson {
+    let KeyValue { create_revision, mod_revision, version, .. } = *kv;
+    let (key, value) = (json::bytes("key", &kv.key), with_value.then(|| json::bytes("value", &kv.value)));
+    KvJson { key, value, create_revision, mod_revision, version, lease: lease_json(kv.lease) }
 }
 
 /// Key-value pairs in JSON.
-pub fn kvs_json(kvs: &[KeyValue], with_value: bool) -> Value {
+pub fn kvs_json(kvs: &[KeyValue], with_value: bool) -> Vec<KvJson> {
     kvs.iter().map(|kv| kv_json(kv, with_value)).collect()
 }
 
@@ -135,27 +135,35 @@ pub fn kvs_text(kvs: &[KeyValue], with_value: bool) -> String {
     kvs.iter().map(|kv| kv_text(kv, with_value)).collect()
 }
 
+#[derive(Serialize)]
+pub struct EventJson {
+    #[serde(flatten)]
+    change: EventChangeJson,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    prev: Option<KvJson>,
+    revision: Revision,
+}
+
+#[derive(Serialize)]
+#[serde(tag = "type", rename_all = "lowercase")]
+enum EventChangeJson {
+    Put(KvJson),
+    Delete {
+        #[serde(flatten)]
+        key: BytesField,
+        mod_revision: Revision,
+    },
+}
+
 /// An event in JSON.
-pub fn event_json(revision: Revision, event: &Event) -> Value {
-    let mut object = Map::new();
-    match event.kind {
-        EventKind::Put => {
-            object.insert("type".into(), "put".into());
-            if let Value::Object(kv) = kv_json(&event.kv, true) {
-                object.extend(kv);
-            }
-        }
+pub fn event_json(revision: Revision, Event { kind, kv, prev }: &Event) -> EventJson {
+    let change = match kind {
+        EventKind::Put => EventChangeJson::Put(kv_json(kv, true)),
         EventKind::Delete => {
-            object.insert("type".into(), "delete".into());
-            put_bytes(&mut object, "key", &event.kv.key);
-            object.insert("mod_revision".into(), event.kv.mod_revision.into());
+            EventChangeJson::Delete { key: json::bytes("key", &kv.key), mod_revision: kv.mod_revision }
         }
-    }
-    if let Some(prev) = &event.prev {
-        object.insert("prev".into(), kv_json(prev, true));
-    }
-    object.insert("revision".into(), revision.into());
-    object.into()
+    };
+    EventJson { change, prev: prev.as_ref().map(|prev| kv_json(prev, true)), revision }
 }
 
 /// An event as a line of text: revision, type, key and value.
@@ -169,21 +177,23 @@ pub fn event_text(revision: Revision, event: &Event) -> String {
     }
 }
 
+#[derive(Serialize)]
+struct LeaseStatusJson {
+    id: Option<String>,
+    ttl: i64,
+    granted_ttl: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    keys: Option<Vec<BytesField>>,
+}
+
 /// The remaining time of a lease in JSON.
-pub fn lease_status_json(status: &LeaseStatus, keys: bool) -> Value {
-    let mut object = Map::new();
-    object.insert("id".into(), lease_json(status.id));
-    object.insert("ttl".into(), status.remaining.map_or(-1, |ttl| ttl.as_secs().cast_signed()).into());
-    object.insert("granted_ttl".into(), status.granted.as_secs().into());
-    if keys {
-        let list = status.keys.iter().map(|key| {
-            let mut entry = Map::new();
-            put_bytes(&mut entry, "key", key);
-            Value::from(entry)
-        });
-        object.insert("keys".into(), list.collect());
+pub fn lease_status_json(status: &LeaseStatus, keys: bool) -> impl Serialize {
+    LeaseStatusJson {
+        id: lease_json(status.id),
+        ttl: status.remaining.map_or(-1, |ttl| ttl.as_secs().cast_signed()),
+        granted_ttl: status.granted.as_secs(),
+        keys: keys.then(|| status.keys.iter().map(|key| json::bytes("key", key)).collect()),
     }
-    object.into()
 }
 
 pub fn role_word(role: MemberRole) -> &'static str {
@@ -270,26 +280,41 @@ impl MembersStatus {
     }
 }
 
+#[derive(Serialize)]
+struct MemberJson<'a> {
+    id: NodeId,
+    name: &'a str,
+    addr: &'a str,
+    etcd_url: &'a str,
+    role: &'a str,
+    labels: Labels,
+    leader: bool,
+    responds: Option<bool>,
+    snapshot: Option<TransferJson>,
+    version: Option<&'a str>,
+}
+
+#[derive(Serialize)]
+struct MembersJson<'a> {
+    members: Vec<MemberJson<'a>>,
+    stale: bool,
+}
+
 /// Members in JSON.
-pub fn members_json(members: &[Member], status: &MembersStatus) -> Value {
-    let list: Value = members
-        .iter()
-        .map(|member| {
-            json!({
-                "id": member.record.id.to_string(),
-                "name": member.record.name,
-                "addr": member.record.addr,
-                "etcd_url": member.record.client_url,
-                "role": role_word(member.role),
-                "labels": status.labels(member),
-                "leader": Some(member.record.id) == status.leader,
-                "responds": status.responds(member),
-                "snapshot": status.snapshot_for(member).map(transfer_json),
-                "version": status.version(member),
-            })
-        })
-        .collect();
-    json!({ "members": list, "stale": status.stale })
+pub fn members_json<'a>(members: &'a [Member], status: &'a MembersStatus) -> impl Serialize {
+    let one = |member: &'a Member| MemberJson {
+        id: member.record.id,
+        name: &member.record.name,
+        addr: &member.record.addr,
+        etcd_url: &member.record.client_url,
+        role: role_word(member.role),
+        labels: status.labels(member),
+        leader: Some(member.record.id) == status.leader,
+        responds: status.responds(member),
+        snapshot: status.snapshot_for(member).map(|transfer| transfer_json(transfer, false)),
+        version: status.version(member),
+    };
+    MembersJson { members: members.iter().map(one).collect(), stale: status.stale }
 }
 
 /// Members as a table.
@@ -313,14 +338,20 @@ pub fn members_text(members: &[Member], status: &MembersStatus) -> Text {
     if status.stale { text + STALE_LIST.to_owned() } else { text }
 }
 
+#[derive(Serialize)]
+pub struct TransferJson {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    member: Option<NodeId>,
+    bytes: u64,
+    done: u64,
+    percent: u64,
+    rate: u64,
+}
+
 /// The progress of a snapshot in JSON.
-pub fn transfer_json(transfer: &TransferStatus) -> Value {
-    json!({
-        "bytes": transfer.bytes,
-        "done": transfer.done,
-        "percent": transfer.percent(),
-        "rate": transfer.rate,
-    })
+pub fn transfer_json(transfer: &TransferStatus, with_member: bool) -> TransferJson {
+    let TransferStatus { member, bytes, done, rate } = *transfer;
+    TransferJson { member: with_member.then_some(member), bytes, done, percent: transfer.percent(), rate }
 }
 
 #[cfg(test)]
@@ -329,16 +360,18 @@ mod tests {
 
     use bytes::Bytes;
     use raft_kv::{MemberRecord, TransferCounts};
+    use serde_json::{Value, json};
 
     use super::*;
+    use crate::output::json::value as to_json;
 
     fn kv(key: &'static [u8], value: &'static [u8], lease: LeaseId) -> KeyValue {
         let (key, value) = (Bytes::from_static(key), Bytes::from_static(value));
         KeyValue { key, value, create_revision: 2, mod_revision: 3, version: 2, lease }
     }
 
-    fn check(value: Value, text: String, expect_json: &str, expect_text: &str) {
-        assert_eq!(value, serde_json::from_str::<Value>(expect_json).unwrap());
+    fn check(value: impl Serialize, text: String, expect_json: &str, expect_text: &str) {
+        assert_eq!(to_json(value), serde_json::from_str::<Value>(expect_json).unwrap());
         assert_eq!(text, expect_text);
     }
 
@@ -419,7 +452,7 @@ mod tests {
         );
         let responses = Some(vec![Info { member: NodeId(2), ..Info::default() }]);
         let status = MembersStatus { responses, stale: true, ..MembersStatus::default() };
-        let list = members_json(&members, &status);
+        let list = to_json(members_json(&members, &status));
         assert_eq!((&list["stale"], &list["members"][0]["responds"]), (&json!(true), &json!(false)));
         assert_eq!(
             members_text(&members, &status).render(false),
@@ -429,7 +462,7 @@ mod tests {
              # There is no leader, so this list comes from one member and may be outdated.\n",
         );
         // After a change, the members are not asked.
-        let list = members_json(&members, &MembersStatus::default());
+        let list = to_json(members_json(&members, &MembersStatus::default()));
         assert_eq!(
             (&list["members"][0]["responds"], &list["members"][0]["version"]),
             (&json!(null), &json!(null))
@@ -445,9 +478,9 @@ mod tests {
             keys: vec![Bytes::from_static(b"\xff")],
         };
         let expect = r#"{"id":"1f","ttl":5,"granted_ttl":10,"keys":[{"key_base64":"/w=="}]}"#;
-        assert_eq!(lease_status_json(&status, true), serde_json::from_str::<Value>(expect).unwrap());
+        assert_eq!(to_json(lease_status_json(&status, true)), serde_json::from_str::<Value>(expect).unwrap());
         assert_eq!(
-            lease_status_json(&status, false),
+            to_json(lease_status_json(&status, false)),
             serde_json::from_str::<Value>(r#"{"id":"1f","ttl":5,"granted_ttl":10}"#).unwrap()
         );
     }

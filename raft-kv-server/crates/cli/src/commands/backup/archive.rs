@@ -5,13 +5,13 @@ use std::path::Path;
 
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{
-    ArchiveEvent, ArchivePlan, ArchiveStatus, ArchiveSummary, BackupKey, FullReason, Location, verify_archive,
+    ArchiveEvent, ArchivePlan, ArchiveStatus, ArchiveSummary, BackupKey, BackupSummary, FullReason, Location,
+    Revision, verify_archive,
 };
-use serde_json::{Value, json};
+use serde::Serialize;
 use tokio::task::spawn_blocking;
 
 use super::object_storage::location;
-use super::summary::summary_json;
 use crate::args::{ArchiveScheduleArgs, BackupArchiveArgs};
 use crate::connect::connect_for_long;
 use crate::failure::Failure;
@@ -167,28 +167,31 @@ fn reason(reason: FullReason) -> &'static str {
     }
 }
 
-fn event_json(event: &ArchiveEvent) -> Value {
-    match event {
-        ArchiveEvent::Full { file, backup, reason: why } => json!({
-            "event": "full",
-            "file": file.to_string(),
-            "reason": reason(*why),
-            "backup": summary_json(backup),
-        }),
-        ArchiveEvent::Changes { file, backup } => json!({
-            "event": "changes",
-            "file": file.to_string(),
-            "backup": summary_json(backup),
-        }),
-        ArchiveEvent::Gap { after, why } => json!({ "event": "gap", "after": after, "reason": why }),
-        ArchiveEvent::Removed { files, from } => json!({ "event": "removed", "files": files, "from": from }),
-        ArchiveEvent::Status(status) => json!({
-            "event": "status",
-            "archived": status.archived,
-            "revision": status.revision,
-            "behind_seconds": status.lag.as_secs_f64(),
-        }),
-        ArchiveEvent::Failed { why } => json!({ "event": "failed", "reason": why }),
+#[derive(Serialize)]
+#[serde(tag = "event", rename_all = "lowercase")]
+enum EventJson<'a> {
+    Full { file: String, reason: &'a str, backup: &'a BackupSummary },
+    Changes { file: String, backup: &'a BackupSummary },
+    Gap { after: Revision, reason: &'a str },
+    Removed { files: usize, from: Revision },
+    Status { archived: Revision, revision: Revision, behind_seconds: f64 },
+    Failed { reason: &'a str },
+}
+
+fn event_json(event: &ArchiveEvent) -> EventJson<'_> {
+    match *event {
+        ArchiveEvent::Full { ref file, ref backup, reason: why } => {
+            EventJson::Full { file: file.to_string(), reason: reason(why), backup }
+        }
+        ArchiveEvent::Changes { ref file, ref backup } => {
+            EventJson::Changes { file: file.to_string(), backup }
+        }
+        ArchiveEvent::Gap { after, ref why } => EventJson::Gap { after, reason: why },
+        ArchiveEvent::Removed { files, from } => EventJson::Removed { files, from },
+        ArchiveEvent::Status(ArchiveStatus { archived, revision, lag, .. }) => {
+            EventJson::Status { archived, revision, behind_seconds: lag.as_secs_f64() }
+        }
+        ArchiveEvent::Failed { ref why } => EventJson::Failed { reason: why },
     }
 }
 
@@ -225,29 +228,7 @@ pub async fn verify(
     let verify = spawn_blocking(move || verify_archive(folder, key.as_ref()));
     let verified = progress.during("verify", measure, verify).await;
     let found = verified.expect("verifying an archive does not panic")?;
-    output.print(|| archive_json(&found), || archive_text(&shown, &found))
-}
-
-fn archive_json(found: &ArchiveSummary) -> Value {
-    let gap = |gap: &raft_kv::ArchiveGap| {
-        json!({
-            "after": gap.after,
-            "after_made": to_seconds(gap.after_made),
-            "before": gap.before,
-            "before_made": to_seconds(gap.before_made),
-        })
-    };
-    json!({
-        "cluster": found.cluster.to_string(),
-        "from_revision": found.from,
-        "revision": found.to,
-        "begins": to_seconds(found.begins),
-        "ends": to_seconds(found.ends),
-        "full_backups": found.fulls,
-        "changes": found.changes,
-        "file_bytes": found.file_bytes,
-        "gaps": found.gaps.iter().map(gap).collect::<Vec<_>>(),
-    })
+    output.print(|| &found, || archive_text(&shown, &found))
 }
 
 fn archive_text(folder: &Location, found: &ArchiveSummary) -> Text {

@@ -9,20 +9,21 @@ use std::path::Path;
 
 use raft_kv::tls::write_private;
 use raft_kv::{
-    BackupKey, ClusterToken, RestorePlan, RestoreTo, read_custom_root, restore_backup, verify_backup,
+    BackupKey, ClusterToken, RestorePlan, RestoreTo, RestoredCluster, read_custom_root, restore_backup,
+    verify_backup,
 };
-use serde_json::json;
+use serde::Serialize;
 use tokio::task::spawn_blocking;
 use zeroize::Zeroizing;
 
 use self::object_storage::location;
-use self::summary::{summary_json, summary_text};
+use self::summary::summary_text;
 use crate::args::{BackupArgs, BackupCommand, BackupCreateArgs, BackupRestoreArgs, BackupVerifyArgs};
 use crate::connect::connect;
 use crate::failure::{Failure, Kind};
-use crate::output::Output;
 use crate::output::printed_commands::data_dir_option;
 use crate::output::progress::{Measure, Progress};
+use crate::output::{Output, json};
 use crate::secret::{JOIN_TOKEN, read_backup_key};
 use crate::serve;
 
@@ -50,7 +51,7 @@ fn key(file: &Path, output: &mut Output) -> Result<(), Failure> {
     let text = Zeroizing::new(format!("{}\n", BackupKey::generate().to_text()));
     write_private(file, text.as_bytes())?;
     output.print(
-        || json!({ "file": file.display().to_string() }),
+        || json::field("file", file.display().to_string()),
         || {
             format!(
                 "created the backup key {}; store it separately from the backups. Without it they cannot \
@@ -72,7 +73,7 @@ async fn create(args: &BackupCreateArgs, output: &mut Output) -> Result<(), Fail
         }
     };
     let summary = Progress::new(output.json()).during("backup", Measure::Written, create).await?;
-    output.print(|| summary_json(&summary), || summary_text(&file, &summary))
+    output.print(|| &summary, || summary_text(&file, &summary))
 }
 
 async fn verify(args: BackupVerifyArgs, output: &mut Output) -> Result<(), Failure> {
@@ -85,7 +86,14 @@ async fn verify(args: BackupVerifyArgs, output: &mut Output) -> Result<(), Failu
     let verify = spawn_blocking(move || verify_backup(read, key.as_ref()));
     let verified = progress.during("verify", measure, verify).await;
     let summary = verified.expect("verifying a backup does not panic")?;
-    output.print(|| summary_json(&summary), || summary_text(&file, &summary))
+    output.print(|| &summary, || summary_text(&file, &summary))
+}
+
+#[derive(Serialize)]
+struct RestoredJson<'a> {
+    #[serde(flatten)]
+    made: &'a RestoredCluster,
+    data_dir: String,
 }
 
 async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(), Failure> {
@@ -106,21 +114,8 @@ async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(),
     let config = serve::config(&args.data_dir, &args.listen, &args.signer)?.custom_root(custom_root);
     let restore = restore_backup(config, location(&args.file)?, &plan);
     let made = Progress::new(output.json()).during("restore", Measure::Written, restore).await?;
-    let data_dir = args.data_dir.display().to_string();
     output.print(
-        || {
-            json!({
-                "backup": summary_json(&made.backup),
-                "cluster": made.cluster.to_string(),
-                "member": made.node.to_string(),
-                "addr": made.addr,
-                "from_revision": made.from,
-                "revision": made.revision,
-                "kept_root": made.kept_root,
-                "locked": made.locked,
-                "data_dir": data_dir,
-            })
-        },
+        || RestoredJson { made: &made, data_dir: args.data_dir.display().to_string() },
         || {
             let trust = if made.kept_root {
                 "the cluster keeps its root: the certificates of clients and workers stay valid, but \

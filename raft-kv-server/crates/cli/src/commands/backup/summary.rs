@@ -1,29 +1,8 @@
 //! The description of a backup, as JSON and as text.
 
-use raft_kv::unix_time::to_seconds;
 use raft_kv::{BackupSummary, Location};
-use serde_json::{Value, json};
 
 use crate::output::text::{Text, fields, size, timestamp};
-
-pub(super) fn summary_json(summary: &BackupSummary) -> Value {
-    let info = &summary.info;
-    json!({
-        "cluster": info.cluster.to_string(),
-        "member": info.member.to_string(),
-        "revision": info.revision,
-        "index": info.index,
-        "term": info.term,
-        "made": to_seconds(info.made),
-        "version": info.version,
-        "since": info.since,
-        "encrypted": summary.encrypted,
-        "keys": info.keys,
-        "files": info.files,
-        "content_bytes": info.bytes,
-        "file_bytes": summary.file_bytes,
-    })
-}
 
 pub(super) fn summary_text(file: &Location, summary: &BackupSummary) -> Text {
     let (info, bytes) = (&summary.info, size(summary.file_bytes));

@@ -8,15 +8,16 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_kv::{Client, Error, Event, Feed, Rejection, Revision};
 use raft_kv_server::etcd::feed_parts::{FeedPart, divide};
-use serde_json::{Value, json};
+use serde::Serialize;
 
 use self::webhook::Webhook;
 use crate::args::{FeedArgs, FeedCommand, FeedCreateArgs};
 use crate::bytes_arg::escape;
 use crate::connect::{connect, connect_for_long};
 use crate::failure::{Failure, Kind};
+use crate::output::json::{self, BytesField, Summary};
 use crate::output::text::{count, table};
-use crate::output::{Output, event_json, event_text, put_bytes};
+use crate::output::{EventJson, Output, event_json, event_text};
 use crate::secret::WEBHOOK_SECRET;
 use crate::signals::Signals;
 
@@ -49,13 +50,13 @@ pub async fn run(args: &FeedArgs, output: &mut Output) -> Result<(), Failure> {
             client.acknowledge(&feed, *revision).await?;
             let position = feed.position.max(*revision);
             output.print(
-                || json!({ "name": name, "position": position }),
+                || Summary::FeedAcknowledged { name, position },
                 || format!("the feed {name} continues after revision {position}"),
             )
         }
         FeedCommand::Rm { name } => {
             connect(&args.connect).await?.remove_feed(name).await?;
-            output.print(|| json!({ "removed": name }), || format!("removed the feed {name}"))
+            output.print(|| json::field("removed", name), || format!("removed the feed {name}"))
         }
     }
 }
@@ -91,9 +92,9 @@ async fn list(client: &Client, output: &mut Output) -> Result<(), Failure> {
         ]
     };
     output.print(
-        || {
-            let feeds: Vec<_> = list.feeds.iter().map(|feed| feed_json(feed, revision, compacted)).collect();
-            json!({ "revision": revision, "feeds": feeds })
+        || FeedListJson {
+            revision,
+            feeds: list.feeds.iter().map(|feed| feed_json(feed, revision, compacted)).collect(),
         },
         || {
             table(
@@ -104,17 +105,29 @@ async fn list(client: &Client, output: &mut Output) -> Result<(), Failure> {
     )
 }
 
-fn feed_json(feed: &Feed, revision: Revision, compacted: Revision) -> Value {
-    let mut value = json!({
-        "name": feed.name,
-        "user": Some(&feed.user).filter(|user| !user.is_empty()),
-        "position": feed.position,
-        "lag": revision - feed.position,
-        "max_lag": feed.max_lag,
-        "status": feed.state(revision, compacted).as_str(),
-    });
-    put_bytes(value.as_object_mut().expect("it is an object"), "prefix", &feed.prefix);
-    value
+#[derive(Serialize)]
+struct FeedListJson<'a> {
+    revision: Revision,
+    feeds: Vec<FeedJson<'a>>,
+}
+
+#[derive(Serialize)]
+struct FeedJson<'a> {
+    name: &'a str,
+    #[serde(flatten)]
+    prefix: BytesField,
+    user: Option<&'a str>,
+    position: Revision,
+    lag: Revision,
+    max_lag: Revision,
+    status: &'a str,
+}
+
+fn feed_json(feed: &Feed, revision: Revision, compacted: Revision) -> FeedJson<'_> {
+    let Feed { ref name, position, max_lag, .. } = *feed;
+    let (prefix, user) = (json::bytes("prefix", &feed.prefix), json::unless_empty(&feed.user));
+    let status = feed.state(revision, compacted).as_str();
+    FeedJson { name, prefix, user, position, lag: revision - position, max_lag, status }
 }
 
 /// Delivers the changes of a feed until a signal arrives, or the cluster rejects a request.
@@ -170,6 +183,13 @@ async fn back_off(pause: &mut Duration) {
     *pause = LONGEST_PAUSE.min(*pause * 2);
 }
 
+#[derive(Serialize)]
+struct WebhookBody<'a> {
+    feed: &'a str,
+    position: Revision,
+    events: &'a [EventJson],
+}
+
 /// Posts the events of a part until the webhook accepts them.
 async fn send(webhook: &Webhook, name: &str, part: &FeedPart, output: &mut Output) -> Result<(), Failure> {
     let revision = |event: &Event| event.kv.mod_revision;
@@ -177,14 +197,16 @@ async fn send(webhook: &Webhook, name: &str, part: &FeedPart, output: &mut Outpu
         return Ok(());
     };
     let events: Vec<_> = part.events.iter().map(|event| event_json(revision(event), event)).collect();
-    let body = Bytes::from(json!({ "feed": name, "position": part.position, "events": events }).to_string());
+    let body = Bytes::from(
+        json::value(WebhookBody { feed: name, position: part.position, events: &events }).to_string(),
+    );
     let mut pause = PAUSE;
     while let Err(why) = webhook.post(body.clone()).await {
         tracing::warn!(why, "the webhook has not accepted the changes; retrying");
         back_off(&mut pause).await;
     }
     output.print(
-        || json!({ "from_revision": from, "revision": to, "events": events.len() }),
+        || Summary::FeedSent { from_revision: from, revision: to, events: events.len() },
         || format!("revisions {from} to {to}: sent {}", count(events.len() as u64, "change")),
     )
 }

@@ -7,14 +7,14 @@ use std::fs::File;
 use std::io::{self, BufRead, IsTerminal, Read, Write};
 
 use raft_kv::limits::MAX_REQUEST_BYTES;
-use raft_kv::{Txn, TxnOpResponse, TxnResponse};
-use serde_json::{Value, json};
+use raft_kv::{Revision, Txn, TxnOpResponse, TxnResponse};
+use serde::Serialize;
 
 use crate::args::TxnCommand;
 use crate::bytes_arg::escape;
 use crate::connect::connect;
 use crate::failure::Failure;
-use crate::output::{Output, kv_json, kvs_json, kvs_text};
+use crate::output::{KvJson, Output, kv_json, kvs_json, kvs_text};
 
 /// The longest text of a transaction: the largest request with every byte escaped, plus options.
 const MAX_TEXT: usize = 8 * MAX_REQUEST_BYTES;
@@ -34,11 +34,7 @@ pub async fn run(args: &TxnCommand, output: &mut Output) -> Result<(), Failure> 
     let request = parse(&text)?;
     let (header, response) = args.reason.of(connect(&args.connect).await?).txn(request).await?;
     output.print(
-        || {
-            let mut object = response_json(&response);
-            object["revision"] = header.revision.into();
-            object
-        },
+        || TxnJson { revision: Some(header.revision), ..response_json(&response) },
         || response_text(&response),
     )
 }
@@ -81,24 +77,37 @@ fn parse(text: &[u8]) -> Result<Txn, Failure> {
     parsed.map_err(|why| Failure::usage(format!("invalid transaction: {why}")))
 }
 
-fn response_json(response: &TxnResponse) -> Value {
-    let list: Value = response
-        .responses
-        .iter()
-        .map(|response| match response {
-            TxnOpResponse::Range(range) => json!({ "get": {
-                "count": range.count, "more": range.more, "kvs": kvs_json(&range.kvs, true),
-            }}),
-            TxnOpResponse::Put(put) => {
-                json!({ "put": { "prev": put.prev.as_ref().map(|prev| kv_json(prev, true)) } })
-            }
-            TxnOpResponse::Delete(delete) => {
-                json!({ "delete": { "deleted": delete.deleted, "prevs": kvs_json(&delete.prevs, true) } })
-            }
-            TxnOpResponse::Txn(inner) => json!({ "txn": response_json(inner) }),
-        })
-        .collect();
-    json!({ "succeeded": response.succeeded, "responses": list })
+#[derive(Serialize)]
+struct TxnJson {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    revision: Option<Revision>,
+    succeeded: bool,
+    responses: Vec<OperationJson>,
+}
+
+#[derive(Serialize)]
+#[serde(rename_all = "lowercase")]
+enum OperationJson {
+    Get { count: i64, more: bool, kvs: Vec<KvJson> },
+    Put { prev: Option<KvJson> },
+    Delete { deleted: i64, prevs: Vec<KvJson> },
+    Txn(TxnJson),
+}
+
+fn response_json(response: &TxnResponse) -> TxnJson {
+    let responses = response.responses.iter().map(|response| match response {
+        TxnOpResponse::Range(get) => {
+            OperationJson::Get { count: get.count, more: get.more, kvs: kvs_json(&get.kvs, true) }
+        }
+        TxnOpResponse::Put(put) => {
+            OperationJson::Put { prev: put.prev.as_ref().map(|prev| kv_json(prev, true)) }
+        }
+        TxnOpResponse::Delete(delete) => {
+            OperationJson::Delete { deleted: delete.deleted, prevs: kvs_json(&delete.prevs, true) }
+        }
+        TxnOpResponse::Txn(inner) => OperationJson::Txn(response_json(inner)),
+    });
+    TxnJson { revision: None, succeeded: response.succeeded, responses: responses.collect() }
 }
 
 fn response_text(response: &TxnResponse) -> String {
@@ -128,8 +137,10 @@ fn response_text(response: &TxnResponse) -> String {
 mod tests {
     use bytes::Bytes;
     use raft_kv::{DeleteResponse, KeyValue, PutResponse, RangeResponse};
+    use serde_json::Value;
 
     use super::*;
+    use crate::output::json::value as to_json;
 
     #[test]
     fn responses_in_text_and_json() {
@@ -162,7 +173,7 @@ mod tests {
                {{"get":{{"count":1,"more":false,"kvs":[{kv}]}}}},
                {{"txn":{{"succeeded":false,"responses":[{{"delete":{{"deleted":1,"prevs":[]}}}}]}}}}]}}"#
         );
-        assert_eq!(response_json(&response), serde_json::from_str::<Value>(&expect).unwrap());
+        assert_eq!(to_json(response_json(&response)), serde_json::from_str::<Value>(&expect).unwrap());
     }
 
     #[test]

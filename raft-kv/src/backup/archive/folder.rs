@@ -375,7 +375,7 @@ mod tests {
 
     #[test]
     fn mutation_archive_renames_early_is_detected() {
-        use crate::mutation::{Mutation, with};
+        use crate::mutation::with;
         assert!(!with(Some(mutation::ArchiveRenamesEarly), interrupted_write_leaves_no_file));
     }
 
@@ -410,7 +410,7 @@ mod tests {
 
     #[test]
     fn mutation_archive_writes_after_stop_is_detected() {
-        use crate::mutation::{Mutation, with};
+        use crate::mutation::with;
         assert!(!with(Some(mutation::ArchiveWritesAfterStop), dropped_archiver_writes_no_file));
     }
 
@@ -447,7 +447,7 @@ mod tests {
 
     #[test]
     fn mutations_of_objects_are_detected() {
-        use crate::mutation::{Mutation, with};
+        use crate::mutation::with;
         assert!(!with(Some(mutation::ArchiversShareNames), equal_files_do_not_replace_each_other));
         assert!(!with(Some(mutation::UploadUnencrypted), nothing_is_uploaded_without_a_key));
     }

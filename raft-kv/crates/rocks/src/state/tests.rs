@@ -133,7 +133,7 @@ fn process_that_crashes() {
 fn crash(flushed: u32, batches: u32) -> u32 {
     let dir = TempDir::new().unwrap();
     let status = Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "storage::state::tests::process_that_crashes", "--nocapture"])
+        .args(["--exact", "state::tests::process_that_crashes", "--nocapture"])
         .env("RAFT_KV_TEST_CRASH", format!("{},{flushed},{batches}", dir.path().display()))
         .stdout(std::process::Stdio::null())
         .stderr(std::process::Stdio::null())

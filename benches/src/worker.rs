@@ -15,7 +15,7 @@ use raft_kv_grpc::raftkv::worker_says::Says;
 use raft_kv_grpc::raftkv::{
     WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerReported, WorkerSays, WorkerTaskStatus, WorkerUpdate,
 };
-use raft_kv_server::worker_client::channel;
+use raft_kv_grpc::worker_client::channel;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 

@@ -27,11 +27,8 @@
 pub mod api;
 pub mod auto_compaction;
 pub mod etcd;
-pub mod etcd_client;
 pub mod gateway;
 pub mod listener;
 pub mod monitoring;
 pub mod orchestrator;
 pub mod telemetry;
-pub mod worker_client;
-pub mod write_coalescing;

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use raft_kv_grpc::etcd_client::channel;
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
-use raft_kv_server::etcd_client::channel;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;

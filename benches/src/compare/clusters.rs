@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
+use raft_kv_grpc::etcd_client::{EtcdEndpoint, channel, tls_config};
 use raft_kv_grpc::etcdserverpb::StatusRequest;
 use raft_kv_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use raft_kv_jepsen::cluster::{Cluster as Members, Member};
-use raft_kv_server::etcd_client::{EtcdEndpoint, channel, tls_config};
 use rustls::ClientConfig;
 use test_kit::{Signal, send_signal};
 

@@ -13,7 +13,7 @@ use http::uri::{Parts, PathAndQuery};
 use http::{HeaderMap, HeaderValue, Request, Uri, header};
 use prost::Message;
 use raft_kv_grpc::codec::{PREFIX_BYTES, encode, message_len, single_message};
-use raft_kv_server::etcd_client::{CONNECTION_WINDOW, EtcdEndpoint, STREAM_WINDOW};
+use raft_kv_grpc::etcd_client::{CONNECTION_WINDOW, EtcdEndpoint, STREAM_WINDOW};
 use rustls::ClientConfig;
 use tonic::{Code, Status};
 

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
+use raft_kv_grpc::etcd_client::{EtcdEndpoint, channel, tls_config};
 use raft_kv_grpc::etcdserverpb::MemberAddRequest;
 use raft_kv_grpc::etcdserverpb::cluster_client::ClusterClient;
-use raft_kv_server::etcd_client::{EtcdEndpoint, channel, tls_config};
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustls::ClientConfig;
 use test_kit::{Process, free_addr};

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use raft_kv_grpc::etcd_client::channel;
 use raft_kv_grpc::etcdserverpb::RangeRequest;
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
-use raft_kv_server::etcd_client::channel;
 use tonic::Status;
 use tonic::transport::Channel;
 

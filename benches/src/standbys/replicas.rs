@@ -10,11 +10,11 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut};
 use futures_util::{StreamExt, stream};
+use raft_kv_grpc::etcd_client::{EtcdEndpoint, channel};
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use raft_kv_grpc::etcdserverpb::watch_client::WatchClient;
 use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
 use raft_kv_grpc::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, WatchResponse};
-use raft_kv_server::etcd_client::{EtcdEndpoint, channel};
 use rustix::thread::{CpuSet, sched_setaffinity};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;

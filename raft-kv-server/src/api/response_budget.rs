@@ -25,12 +25,12 @@ use raft_kv::limits::{
 };
 use raft_kv::serving::{FairQueue, Turn};
 use raft_kv::{Error, NodeId, NotDone};
+use raft_kv_grpc::write_coalescing::LastWrite;
 use tokio::sync::Notify;
 use tonic::body::Body;
 use tonic::server::NamedService;
 
 use super::status::status;
-use crate::write_coalescing::LastWrite;
 
 /// The unit of the budget, in bytes.
 const UNIT: usize = 1024;

@@ -34,6 +34,7 @@ use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::serving::{BudgetShare, FairBudget, KnownSources, LogLimit};
 use raft_kv::tls::{HandshakeError, HttpsPeer, REPLACED, UNKNOWN_ROOT};
 use raft_kv::{Leadership, LiveTrust, Node, NodeId, Role, limits};
+use raft_kv_grpc::write_coalescing::{CoalescingStream, InFlight};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinHandle};
@@ -56,7 +57,6 @@ use crate::orchestrator::node_status_reconciler;
 use crate::orchestrator::worker::{WorkerService, permission_denied};
 use crate::telemetry::metrics::{Metrics, Rpc};
 use crate::telemetry::traces::Tracer;
-use crate::write_coalescing::{CoalescingStream, InFlight};
 
 /// How long responses in progress may take after the listener closes, or after the root of the
 /// client's certificate was revoked.

@@ -2,13 +2,14 @@
 
 use raft_kv::Error;
 use raft_kv::orchestration::SystemClock;
+use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::alerts_server::Alerts;
 use raft_kv_grpc::raftkv::{
     EndAlertRequest, ListAlertsRequest, ListAlertsResponse, RaiseAlertRequest, StateResponse,
 };
 use tonic::{Request, Response, Status};
 
-use super::{messages, service};
+use super::service;
 use crate::api::EtcdApi;
 use crate::api::status::status;
 

@@ -4,10 +4,8 @@
 
 pub mod alert_reconciler;
 pub mod alerts;
-pub mod messages;
 pub mod node_status_reconciler;
 mod service;
 pub mod state;
 pub mod tasks;
 pub mod worker;
-pub mod worker_messages;

@@ -3,6 +3,7 @@
 
 use raft_kv::orchestration::{FollowTarget, ObjectBy, ObjectKey};
 use raft_kv::{Error, Rejection};
+use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::state_server::State;
 use raft_kv_grpc::raftkv::{
     ApplyRequest, ApplyResponse, CreateObjectRequest, DeleteObjectRequest, GetObjectRequest,
@@ -12,7 +13,7 @@ use raft_kv_grpc::raftkv::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::{messages, service};
+use super::service;
 use crate::api::EtcdApi;
 use crate::api::status::status;
 

@@ -3,6 +3,7 @@
 
 use raft_kv::orchestration::{Change, Changed, FollowTarget, NodeRecord, Task, TaskBy};
 use raft_kv::{Error, Rejection};
+use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::list_tasks_request::By;
 use raft_kv_grpc::raftkv::tasks_server::Tasks;
 use raft_kv_grpc::raftkv::{
@@ -14,7 +15,7 @@ use raft_kv_grpc::raftkv::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::{messages, service};
+use super::service;
 use crate::api::EtcdApi;
 use crate::api::status::status;
 

@@ -14,12 +14,11 @@ use raft_kv_grpc::raftkv::{
     ManagerSays, WorkerAcknowledged, WorkerBeat, WorkerDescription, WorkerEnded, WorkerEndedWhy, WorkerOpen,
     WorkerReport, WorkerSays,
 };
+use raft_kv_grpc::worker_messages;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
-
-use super::worker_messages;
 
 /// Maximum size of a message from a worker, in bytes.
 pub const MAX_WORKER_MESSAGE: usize = 1024 * 1024;

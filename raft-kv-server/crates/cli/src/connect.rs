@@ -14,8 +14,8 @@ use raft_kv::{
     Client, Credentials, Error, Info, Member, NodeId, NotDone, Rejection, credentials_unlocked,
     read_credentials,
 };
-use raft_kv_server::etcd_client::{EtcdEndpoint, channel};
-use raft_kv_server::worker_client;
+use raft_kv_grpc::etcd_client::{EtcdEndpoint, channel};
+use raft_kv_grpc::worker_client;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::transport::Channel;
 

@@ -1,23 +1,47 @@
-//! The etcd v3 API: messages, server traits and clients generated from this crate's proto files,
-//! and the JSON form that etcd's gateway uses. Only [`codec`] and [`json`] are written by hand.
-#![allow(missing_docs, clippy::all)]
+//! The gRPC side of raft-kv without a member: the messages and stubs of all services, generated from
+//! this crate's proto files, and the clients that are built on them.
+//!
+//! | module | contains |
+//! |---|---|
+//! | [`worker_client`] | the client of a worker: its session, its tasks and its reports |
+//! | [`etcd_client`] | connections to etcd endpoints, and the reads of a migration |
+//! | [`orchestration_messages`], [`worker_messages`] | conversions between messages and the types of `raft-kv` |
+//! | [`codec`], [`json`] | messages as gRPC frames, and in the JSON form of etcd's gateway |
+//! | [`write_coalescing`] | one write for several messages |
+//! | [`etcdserverpb`], [`raftkv`] and the others | generated code, one module for each proto package |
+//!
+//! # Invariants
+//! * etcd's messages have etcd's field numbers and JSON names.
+//! * Input is untrusted: decoding and converting it returns an error, and never panics.
+//! * The debug output of a message contains no password and no login token.
+//!
+//! # What it must not know
+//! The crate `raft-kv`, the store and RocksDB. Workers and fuzz targets link this crate without them.
 
 pub mod codec;
+pub mod etcd_client;
 pub mod json;
+pub mod orchestration_messages;
+pub mod worker_client;
+pub mod worker_messages;
+pub mod write_coalescing;
 
 /// Keys and events.
+#[allow(missing_docs, clippy::all)]
 pub mod mvccpb {
     tonic::include_proto!("mvccpb");
     include!(concat!(env!("OUT_DIR"), "/mvccpb.serde.rs"));
 }
 
 /// Users and permissions.
+#[allow(missing_docs, clippy::all)]
 pub mod authpb {
     tonic::include_proto!("authpb");
     include!(concat!(env!("OUT_DIR"), "/authpb.serde.rs"));
 }
 
 /// KV, Watch, Lease, Cluster, Maintenance, Auth.
+#[allow(missing_docs, clippy::all)]
 pub mod etcdserverpb {
     tonic::include_proto!("etcdserverpb");
     include!(concat!(env!("OUT_DIR"), "/etcdserverpb.serde.rs"));
@@ -42,18 +66,21 @@ pub mod etcdserverpb {
 }
 
 /// Locks.
+#[allow(missing_docs, clippy::all)]
 pub mod v3lockpb {
     tonic::include_proto!("v3lockpb");
     include!(concat!(env!("OUT_DIR"), "/v3lockpb.serde.rs"));
 }
 
 /// Elections.
+#[allow(missing_docs, clippy::all)]
 pub mod v3electionpb {
     tonic::include_proto!("v3electionpb");
     include!(concat!(env!("OUT_DIR"), "/v3electionpb.serde.rs"));
 }
 
 /// raft-kv's own services: rollback points, history, feeds, state, tasks, alerts and worker sessions.
+#[allow(missing_docs, clippy::all)]
 pub mod raftkv {
     tonic::include_proto!("raftkv");
     include!(concat!(env!("OUT_DIR"), "/raftkv.serde.rs"));

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv::{Client, Error, enroll, read_credentials_in, write_credentials};
-use raft_kv_server::worker_client::{Changes, WorkerClient};
+use raft_kv_grpc::worker_client::{Changes, WorkerClient};
 use tokio::sync::mpsc::unbounded_channel;
 
 use crate::process::TaskProcesses;

@@ -6,11 +6,11 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use raft_kv::Revision;
+use raft_kv_grpc::etcd_client::{WatchSession, is_temporary};
 use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
 use raft_kv_grpc::etcdserverpb::{WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse};
 use raft_kv_grpc::mvccpb::Event;
 use raft_kv_grpc::mvccpb::event::EventType;
-use raft_kv_server::etcd_client::{WatchSession, is_temporary};
 use tokio::time::MissedTickBehavior;
 
 use crate::args::MirrorArgs;

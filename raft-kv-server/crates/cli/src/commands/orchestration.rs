@@ -14,6 +14,7 @@ use raft_kv::orchestration::{
 };
 use raft_kv::unix_time::to_millis;
 use raft_kv::{Client, Error, NodeId, Revision};
+use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::alerts_client::AlertsClient;
 use raft_kv_grpc::raftkv::state_client::StateClient;
 use raft_kv_grpc::raftkv::tasks_client::TasksClient;
@@ -21,7 +22,6 @@ use raft_kv_grpc::raftkv::{
     AssignTaskRequest, CreateObjectRequest, DeleteNodeRequest, DeleteObjectRequest, DeleteTaskRequest,
     EndAlertRequest, SetDesiredRequest, UpdateNodeRequest, UpdateObjectRequest,
 };
-use raft_kv_server::orchestrator::messages;
 use serde::Serialize;
 use tonic::transport::Channel;
 

@@ -11,7 +11,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use raft_kv::limits::MIN_LEASE_TTL;
 use raft_kv::{Client, Error, Rejection};
-use raft_kv_server::etcd_client::EtcdClient;
+use raft_kv_grpc::etcd_client::EtcdClient;
 use tokio::task::JoinHandle;
 
 use super::reader::source_failure;

@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 
 use leases::Leases;
 use raft_kv::{Error, Revision};
+use raft_kv_grpc::etcd_client::{EtcdClient, EtcdEndpoint, tls_config};
 use raft_kv_grpc::etcdserverpb::RangeRequest;
-use raft_kv_server::etcd_client::{EtcdClient, EtcdEndpoint, tls_config};
 use reader::{ReadError, Reader, Store, source_failure};
 use serde::Serialize;
 use target::Target;

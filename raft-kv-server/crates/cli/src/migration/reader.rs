@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use raft_kv::{Client, Error, KeyRange, RangeRequest, Rejection, Revision};
+use raft_kv_grpc::etcd_client::EtcdClient;
 use raft_kv_grpc::etcdserverpb;
-use raft_kv_server::etcd_client::EtcdClient;
 use tonic::{Code, Status};
 
 use super::MARKER;
@@ -66,7 +66,7 @@ impl From<Error> for ReadError {
 
 /// Converts an error of the source to a failure of the command.
 pub fn source_failure(status: &Status) -> Failure {
-    let kind = if raft_kv_server::etcd_client::is_temporary(status) { Kind::NotDone } else { Kind::Rejected };
+    let kind = if raft_kv_grpc::etcd_client::is_temporary(status) { Kind::NotDone } else { Kind::Rejected };
     let code = format!("{:?}", status.code());
     Failure::new(kind, format!("error from the source: {} ({code})", status.message()))
 }

@@ -5,11 +5,11 @@ use std::path::Path;
 
 use bytes::Bytes;
 use raft_kv::{Identity, enroll};
+use raft_kv_grpc::etcd_client::{EtcdEndpoint, channel, tls_config};
 use raft_kv_grpc::raftkv::alerts_client::AlertsClient;
 use raft_kv_grpc::raftkv::tasks_client::TasksClient;
 use raft_kv_grpc::raftkv::{AlertCause, CreateTaskRequest, RaiseAlertRequest, TaskRecord};
-use raft_kv_server::etcd_client::{EtcdEndpoint, channel, tls_config};
-use raft_kv_server::worker_client::WorkerClient;
+use raft_kv_grpc::worker_client::WorkerClient;
 use serde_json::{Value, json};
 use tonic::transport::Channel;
 

@@ -28,9 +28,9 @@ use raft_kv_grpc::raftkv::worker_says::Says;
 use raft_kv_grpc::raftkv::{
     ManagerSays, WorkerDescription, WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerSays, WorkerTaskStatus,
 };
+use raft_kv_grpc::worker_client::channel;
 use raft_kv_net::pki::ConnectionPurpose;
 use raft_kv_server::listener::ClientListener;
-use raft_kv_server::worker_client::channel;
 use raft_kv_types::CaRequest;
 use tokio::sync::mpsc;
 use tokio_stream::StreamExt as _;

@@ -10,6 +10,7 @@ use std::path::Path;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
+use raft_kv_grpc::etcd_client::{EtcdEndpoint, channel, tls_config};
 use raft_kv_grpc::etcdserverpb::auth_client::AuthClient;
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use raft_kv_grpc::etcdserverpb::lease_client::LeaseClient;
@@ -19,7 +20,6 @@ use raft_kv_grpc::etcdserverpb::{
     DeleteRangeRequest, LeaseGrantRequest, LeaseRevokeRequest, PutRequest, RangeRequest, RequestOp,
     TxnRequest,
 };
-use raft_kv_server::etcd_client::{EtcdEndpoint, channel, tls_config};
 use serde_json::Value;
 use tokio::runtime::Runtime;
 use tonic::transport::Channel;

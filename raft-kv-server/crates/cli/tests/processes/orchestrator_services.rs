@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_kv_grpc::etcd_client::{EtcdEndpoint, channel, tls_config};
 use raft_kv_grpc::raftkv::alerts_client::AlertsClient;
 use raft_kv_grpc::raftkv::list_tasks_request::By;
 use raft_kv_grpc::raftkv::state_client::StateClient;
@@ -17,7 +18,6 @@ use raft_kv_grpc::raftkv::{
     SetObjectStatusRequest, SetTaskStatusRequest, StateLabel, StateObject, StateRef, TaskRecord, TaskState,
     TrimTasksRequest, UpdateObjectRequest, WatchObjectsRequest, WatchTasksRequest, change,
 };
-use raft_kv_server::etcd_client::{EtcdEndpoint, channel, tls_config};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 

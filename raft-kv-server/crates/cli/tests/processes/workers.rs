@@ -17,8 +17,8 @@ use raft_kv_grpc::raftkv::{
     ManagerSays, WorkerEndedWhy, WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerReported, WorkerSays,
     WorkerTaskStatus, WorkerUpdate,
 };
+use raft_kv_grpc::worker_client::{WorkerClient, channel};
 use raft_kv_server::listener::ClientListener;
-use raft_kv_server::worker_client::{WorkerClient, channel};
 use raft_kv_types::time::from_millis;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

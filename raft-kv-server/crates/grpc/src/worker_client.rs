@@ -12,17 +12,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use raft_kv::Credentials;
-use raft_kv::limits::NEXT_ENDPOINT_DELAY;
-use raft_kv::orchestration::session::{AssignedTask, RequiredObject, SessionUpdate};
-use raft_kv::orchestration::{ObjectKey, TaskStatus};
-use raft_kv::tls::{TLS_NAME, connect_first};
-use raft_kv_grpc::raftkv::manager_says::Says as ManagerMessage;
-use raft_kv_grpc::raftkv::worker_client::WorkerClient as Stub;
-use raft_kv_grpc::raftkv::worker_says::Says;
-use raft_kv_grpc::raftkv::{
-    ManagerSays, WorkerDescription, WorkerEndedWhy, WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerSays,
-};
+use raft_kv_net::connect_first;
+use raft_kv_net::limits::NEXT_ENDPOINT_DELAY;
+use raft_kv_net::pki::{Credentials, TLS_NAME};
+use raft_kv_orchestration::session::{AssignedTask, RequiredObject, SessionUpdate};
+use raft_kv_orchestration::{ObjectKey, TaskStatus};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
 use tokio::sync::{Notify, mpsc};
@@ -33,7 +27,13 @@ use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::etcd_client::connect_tcp;
-use crate::orchestrator::worker_messages;
+use crate::raftkv::manager_says::Says as ManagerMessage;
+use crate::raftkv::worker_client::WorkerClient as Stub;
+use crate::raftkv::worker_says::Says;
+use crate::raftkv::{
+    ManagerSays, WorkerDescription, WorkerEndedWhy, WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerSays,
+};
+use crate::worker_messages;
 
 /// Timeout for the connection and for the first response.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);

@@ -10,16 +10,8 @@ use std::time::{Duration, Instant};
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use raft_kv::limits::NEXT_ENDPOINT_DELAY;
-use raft_kv::tls::connect_first;
-use raft_kv_grpc::etcdserverpb::auth_client::AuthClient;
-use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
-use raft_kv_grpc::etcdserverpb::lease_client::LeaseClient;
-use raft_kv_grpc::etcdserverpb::watch_client::WatchClient;
-use raft_kv_grpc::etcdserverpb::{
-    AuthenticateRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest,
-    RangeResponse, WatchRequest, WatchResponse,
-};
+use raft_kv_net::connect_first;
+use raft_kv_net::limits::NEXT_ENDPOINT_DELAY;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{ClientConfig, RootCertStore};
@@ -33,6 +25,14 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status, Streaming};
 
+use crate::etcdserverpb::auth_client::AuthClient;
+use crate::etcdserverpb::kv_client::KvClient;
+use crate::etcdserverpb::lease_client::LeaseClient;
+use crate::etcdserverpb::watch_client::WatchClient;
+use crate::etcdserverpb::{
+    AuthenticateRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest,
+    RangeResponse, WatchRequest, WatchResponse,
+};
 use crate::write_coalescing::{CoalescingStream, InFlight};
 
 /// How long a request is retried before its error is returned.

@@ -1,13 +1,13 @@
 //! Converts between the messages of `worker.proto` and the types of the crate `raft-kv`.
 
-use raft_kv::orchestration::session::{AssignedTask, RequiredObject, SessionUpdate};
-use raft_kv::orchestration::{ObjectKey, Reported, TaskState, TaskStatus};
-use raft_kv::{Error, Rejection};
-use raft_kv_grpc::raftkv::{
+use raft_kv_orchestration::session::{AssignedTask, RequiredObject, SessionUpdate};
+use raft_kv_orchestration::{ObjectKey, Reported, TaskState, TaskStatus};
+use raft_kv_types::error::{Error, Rejection};
+
+use crate::orchestration_messages::{time, to_time};
+use crate::raftkv::{
     WorkerEndedWhy, WorkerObject, WorkerRef, WorkerReported, WorkerTask, WorkerTaskStatus, WorkerUpdate,
 };
-
-use super::messages::{time, to_time};
 
 /// An update as a message.
 pub fn update(update: SessionUpdate) -> WorkerUpdate {

@@ -3,13 +3,15 @@
 use std::collections::HashMap;
 use std::time::SystemTime;
 
-use raft_kv::orchestration::{
+use raft_kv_orchestration::{
     Alert, AlertKind, Availability, Change, ChangeStep, Changed, Labels, NodeRecord, NodeState, Object,
     ObjectKey, Task, TaskState, TaskStatus,
 };
-use raft_kv::unix_time::{from_millis, to_millis};
-use raft_kv::{NodeId, Rejection};
-use raft_kv_grpc::raftkv::{
+use raft_kv_types::NodeId;
+use raft_kv_types::error::Rejection;
+use raft_kv_types::time::{from_millis, to_millis};
+
+use crate::raftkv::{
     AlertCause, AlertRecord, NodeAvailability, NodeInfo, NodePresence, ObjectsChanged, StateLabel,
     StateObject, StateRef, TaskRecord, TaskState as TaskStateMessage, TasksChanged, change, changed,
 };
@@ -212,7 +214,7 @@ pub fn to_node_record(node: Option<NodeInfo>) -> Read<NodeRecord> {
 ///
 /// # Errors
 /// [`Rejection::Invalid`] if a part is missing or invalid.
-pub fn to_change(change: raft_kv_grpc::raftkv::Change) -> Read<Change> {
+pub fn to_change(change: crate::raftkv::Change) -> Read<Change> {
     Ok(match needed(change.change, "change")? {
         change::Change::Create(object) => Change::Create(to_object(Some(object))?),
         change::Change::Update(object) => Change::Update(to_object(Some(object))?),
@@ -230,13 +232,13 @@ pub fn to_change(change: raft_kv_grpc::raftkv::Change) -> Read<Change> {
 }
 
 /// The result of a change as a message.
-pub fn changed(changed: Changed) -> raft_kv_grpc::raftkv::Changed {
+pub fn changed(changed: Changed) -> crate::raftkv::Changed {
     let changed = match changed {
         Changed::Object(made) => Some(changed::Changed::Object(object(made))),
         Changed::Task(made) => Some(changed::Changed::Task(task(made))),
         Changed::Gone => None,
     };
-    raft_kv_grpc::raftkv::Changed { changed }
+    crate::raftkv::Changed { changed }
 }
 
 /// A change of objects as a message.

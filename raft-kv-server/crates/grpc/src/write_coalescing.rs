@@ -2,7 +2,7 @@
 //! of its connection. Without this module, the task would write that response immediately and be
 //! woken again for the next one, with a system call and a packet for each. Instead, the task first
 //! yields to other tasks that are ready to run, and to the requests that it serves itself (see
-//! [`connection_task`](crate::listener::connection_task)). It does so only while other requests are in progress
+//! `connection_task` in the server). It does so only while other requests are in progress
 //! on its connection, and only as long as this brings more responses.
 //!
 //! The HTTP/2 library h2 copies small frames into one buffer, which becomes one write. A larger

@@ -21,6 +21,7 @@ use raft_kv_grpc::codec;
 use tonic::Status;
 use tower::ServiceExt;
 
+use super::encoded_keys::{self, EncodedKeys};
 use super::kv::{KvService, RangeAnswer};
 use super::large_range::large_response;
 use crate::api::deadline::{TimedBody, deadline_exceeded, timeout};
@@ -69,7 +70,7 @@ type FirstParts = Box<(Bytes, Option<Result<Frame<Bytes>, BoxError>>)>;
 impl KeyCalls {
     /// Serves the calls with `etcd`, and leaves unusual requests to `tonic`.
     pub fn new(etcd: EtcdApi, tonic: axum::Router) -> Self {
-        Self { kv: KvService::new(etcd.clone()), etcd, tonic }
+        Self { kv: KvService::new(etcd.clone()).with_large_ranges(), etcd, tonic }
     }
 
     /// Serves a call from a client with this certificate.
@@ -115,8 +116,10 @@ impl KeyCalls {
     ) -> Result<Response<ResponseBody>, Status> {
         // The calls that are not boxed determine the size of this future, which is moved.
         let (message, permit) = match call {
-            KeyCall::Range => match self.kv.range_for(sender, decode(message)?).await? {
-                RangeAnswer::Encoded(message, permit) => (message, permit),
+            KeyCall::Range => match self.kv.range_for(sender, decode(message)?, EncodedKeys::size).await? {
+                RangeAnswer::Whole(header, response, permit) => {
+                    (encoded_keys::finish(header, response), permit)
+                }
                 RangeAnswer::TooLarge(large) => {
                     let response = Box::pin(large_response(*large, self.etcd.budget().clone())).await?;
                     return Ok(response.map(|body| Body::new(body).into()));

@@ -2,11 +2,11 @@
 
 use std::pin::Pin;
 
-use bytes::Bytes;
 use futures_util::{Stream, stream};
 use raft_kv::limits::{RANGE_CHUNK_BYTES, SMALL_RESPONSE_BYTES};
 use raft_kv::{
-    Error, KeyValue, LocalMember, RangeChunk, RangeResponse, RangeStream, Rejection, TxnOpResponse, Unknown,
+    Error, Header, KeyCollector, KeyValue, LocalMember, RangeChunk, RangeResponse, RangeStream, Rejection,
+    TxnOpResponse, Unknown,
 };
 use raft_kv_grpc::etcdserverpb::kv_server::Kv;
 use raft_kv_grpc::etcdserverpb::{
@@ -16,7 +16,6 @@ use raft_kv_grpc::etcdserverpb::{
 use tonic::{Request, Response, Status};
 
 use super::convert;
-use super::encoded_keys::{self, EncodedKeys};
 use super::large_range::LargeRange;
 use crate::api::response_budget::{BudgetPermit, ResponseBudget};
 use crate::api::status::status;
@@ -67,17 +66,18 @@ impl KvService {
         response
     }
 
-    /// Reads keys for `sender`.
-    pub(super) async fn range_for(
+    /// Reads keys for `sender`, in the form `K`. `bytes` returns their size in the response.
+    pub(super) async fn range_for<K: KeyCollector>(
         &self,
         sender: Sender<'_>,
         request: RangeRequest,
-    ) -> Result<RangeAnswer, Status> {
+        bytes: fn(&K) -> usize,
+    ) -> Result<RangeAnswer<K>, Status> {
         let request = convert::range_request(request)?;
         self.etcd.check_learner(request.serializable)?;
         let client = self.etcd.client_of_sender(sender)?;
-        let read = || client.range_as::<EncodedKeys>(request.clone());
-        let size = |(_, response): &(_, RangeResponse<EncodedKeys>)| response.kvs.size();
+        let read = || client.range_as::<K>(request.clone());
+        let size = |(_, response): &(_, RangeResponse<K>)| bytes(&response.kvs);
         let result = match read().await {
             Ok(found) if size(&found) > SMALL_RESPONSE_BYTES => {
                 let budget = self.etcd.budget_for(&client);
@@ -86,11 +86,11 @@ impl KvService {
             result => result.map(|found| (found, BudgetPermit::default())),
         };
         match result {
-            Ok(((header, response), permit)) => {
-                Ok(RangeAnswer::Encoded(encoded_keys::finish(header, response), permit))
-            }
+            Ok(((header, response), permit)) => Ok(RangeAnswer::Whole(header, response, permit)),
             // Results that have to be sorted or filtered cannot be sent while they are being read.
-            Err(Error::Rejected(Rejection::ResponseTooLarge { .. })) if request.comes_in_order() => {
+            Err(Error::Rejected(Rejection::ResponseTooLarge { .. }))
+                if self.sends_large_ranges && request.comes_in_order() =>
+            {
                 Ok(RangeAnswer::TooLarge(Box::new(LargeRange { client, request })))
             }
             Err(error) => Err(status(error)),
@@ -147,9 +147,9 @@ impl KvService {
 }
 
 /// The response to a range request.
-pub(super) enum RangeAnswer {
-    /// The gRPC message with its prefix, and its part of the budget.
-    Encoded(Bytes, BudgetPermit),
+pub(super) enum RangeAnswer<K> {
+    /// The whole response, and its part of the budget.
+    Whole(Header, RangeResponse<K>, BudgetPermit),
     /// The response is too large to hold in memory.
     TooLarge(Box<LargeRange>),
 }
@@ -173,24 +173,15 @@ fn txn_bytes(response: &raft_kv::TxnResponse) -> usize {
 impl Kv for KvService {
     async fn range(&self, request: Request<RangeRequest>) -> Result<Response<PbRangeResponse>, Status> {
         let (identity, request) = split(request);
-        let request = convert::range_request(request)?;
-        self.etcd.check_learner(request.serializable)?;
-        let client = self.etcd.client_of(&identity)?;
-        // Results that have to be sorted or filtered cannot be sent while they are being read.
-        let in_order = request.comes_in_order();
-        let size = |(_, response): &(_, RangeResponse)| kvs_bytes(&response.kvs);
-        match self.etcd.budget_for(&client).fetch(size, || client.range(request.clone())).await {
-            Ok(((header, response), permit)) => {
+        match self.range_for::<Vec<KeyValue>>(Sender::of(&identity), request, |kvs| kvs_bytes(kvs)).await? {
+            RangeAnswer::Whole(header, response, permit) => {
                 Ok(self.with_permit((convert::range_response(header, response), permit)))
             }
-            Err(Error::Rejected(Rejection::ResponseTooLarge { .. }))
-                if in_order && self.sends_large_ranges =>
-            {
+            RangeAnswer::TooLarge(large) => {
                 let mut response = Response::new(PbRangeResponse::default());
-                response.extensions_mut().insert(LargeRange { client, request });
+                response.extensions_mut().insert(*large);
                 Ok(response)
             }
-            Err(error) => Err(status(error)),
         }
     }
 

@@ -1,5 +1,6 @@
 //! Calls the service of a real member in this process, without a socket.
 
+use bytes::Bytes;
 use futures_util::StreamExt;
 use raft_kv::tls::ClientCertificate;
 use raft_kv::{

@@ -33,10 +33,9 @@ use crate::member::outgoing::expect_response;
 use crate::member::start_error::StartError;
 
 impl Client {
-    /// The times at which revisions after `since` existed, as the responding member has observed
-    /// them since it started. Returns ascending pairs of a revision and a time. All
-    /// revisions up to that one existed at that time. One response has a few thousand pairs; continue
-    /// after the last one.
+    /// The times of the revisions after `since`, as the history shows them. Returns pairs of a
+    /// revision and a time, in the order of the revisions. A revision that is left out has the time of
+    /// the next pair. One response has up to a thousand pairs; continue after the last one.
     ///
     /// # Errors
     /// See [`Error`].
@@ -74,16 +73,24 @@ impl PendingChanges {
 }
 
 /// Times of revisions that were committed before the archiver saw them.
-struct KnownTimes(VecDeque<(Revision, SystemTime)>);
+struct KnownTimes<'a> {
+    client: &'a Client,
+    /// The last such revision.
+    until: Revision,
+    page: VecDeque<(Revision, SystemTime)>,
+}
 
-impl KnownTimes {
-    /// A time at which the revision existed: as the member observed it, or else the current time.
-    fn at(&mut self, revision: Revision) -> i64 {
-        while self.0.front().is_some_and(|(known, _)| *known < revision) {
-            self.0.pop_front();
+impl KnownTimes<'_> {
+    /// The time of a revision: as the history shows it, or else the current time.
+    async fn at(&mut self, revision: Revision) -> Result<i64, Error> {
+        while self.page.front().is_some_and(|(known, _)| *known < revision) {
+            self.page.pop_front();
+        }
+        if self.page.is_empty() && revision <= self.until {
+            self.page = self.client.revision_times(revision - 1).await?.into();
         }
         let now = now_millis();
-        self.0.front().map_or(now, |(_, at)| now.min(to_millis(*at)))
+        Ok(self.page.front().map_or(now, |(_, at)| now.min(to_millis(*at))))
     }
 }
 
@@ -220,18 +227,6 @@ impl Client {
         }
     }
 
-    /// The times of the revisions in a range, as a member has observed them.
-    async fn known(&self, from: Revision, to: Revision) -> Result<KnownTimes, StartError> {
-        let (mut known, mut reached) = (VecDeque::new(), from);
-        while reached < to {
-            let dates = self.revision_times(reached).await?;
-            let Some((last, _)) = dates.last() else { break };
-            reached = *last;
-            known.extend(dates);
-        }
-        Ok(KnownTimes(known))
-    }
-
     /// Makes a full backup, which the next incremental one may continue.
     async fn full(
         &self,
@@ -271,7 +266,7 @@ impl Client {
         archive.prune(plan, on_event).await;
         // A full backup may have taken a while, so get the current revision.
         let (header, _) = self.range(current_revision_request()).await?;
-        let known = self.known(tail.entry.to, header.revision).await?;
+        let known = KnownTimes { client: self, until: header.revision, page: VecDeque::new() };
         let start_revision = tail.entry.next();
         let request = WatchRequest { range: KeyRange::all(), start_revision, ..WatchRequest::default() };
         let mut watch = self.watch(request).await?;
@@ -334,7 +329,7 @@ struct ArchiveSession<'a, F> {
     header: Header,
     assembler: RevisionAssembler,
     waiting: PendingChanges,
-    known: KnownTimes,
+    known: KnownTimes<'a>,
     on_event: &'a mut F,
 }
 
@@ -364,7 +359,7 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
             }
         };
         for change in changes {
-            let at = self.archive.date(self.known.at(change.revision));
+            let at = self.archive.date(self.known.at(change.revision).await?);
             self.waiting.add(change, at);
             if self.waiting.bytes >= self.plan.every_bytes {
                 self.close().await?;

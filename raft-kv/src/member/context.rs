@@ -20,7 +20,6 @@ use super::disk_monitor::DiskMonitor;
 use super::freshness::Freshness;
 use super::keystore::Keystore;
 use super::other_members::OtherMembers;
-use super::revision_times::RevisionTimes;
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 use crate::runtime::NodeRuntime;
 
@@ -58,8 +57,6 @@ pub(crate) struct MemberContext {
     pub(crate) disk: Arc<DiskMonitor>,
     /// How far its state may be behind.
     pub(crate) freshness: Arc<Freshness>,
-    /// The times of its revisions.
-    pub(crate) revision_times: Mutex<RevisionTimes>,
     /// Snapshots sent and received.
     pub(crate) transfers: Arc<SnapshotTransfers>,
     /// The alerts of a cluster that stores none, if this member leads it.

@@ -23,7 +23,6 @@ pub(crate) mod other_members;
 pub(crate) mod outgoing;
 pub(crate) mod read_limiter;
 pub(crate) mod receive_snapshot;
-pub(crate) mod revision_times;
 pub(crate) mod start_error;
 pub(crate) mod transport;
 pub(crate) mod unlock;

@@ -152,7 +152,6 @@ pub(super) struct ApplyStage {
     pub(super) incoming: Arc<IncomingSnapshot>,
     pub(super) back: RaftThreadSender,
     pub(super) collected: watch::Sender<Revision>,
-    pub(super) revision: watch::Sender<Revision>,
     pub(super) auth: watch::Sender<u64>,
     pub(super) auth_enabled: Arc<AtomicBool>,
     pub(super) trust: watch::Sender<u64>,
@@ -309,7 +308,7 @@ impl ApplyStage {
         Ok(())
     }
 
-    /// Passes on what changed: the revision, free space to admission, users and roles to watches,
+    /// Passes on what changed: free space to admission, users and roles to watches,
     /// trust data and members to the certificate renewer.
     fn announce(&self, report: &ApplyReport) {
         *self.space.lock() = report.space;
@@ -317,8 +316,6 @@ impl ApplyStage {
         if !Arc::ptr_eq(&self.tenants.load(), &report.tenants) {
             self.tenants.store(report.tenants.clone());
         }
-        let revision = report.revision;
-        self.revision.send_if_modified(|known| std::mem::replace(known, revision) != revision);
         if let Some((revision, enabled)) = report.auth {
             self.auth_enabled.store(enabled, Ordering::Release);
             self.auth.send_replace(revision);

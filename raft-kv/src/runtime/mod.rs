@@ -81,7 +81,6 @@ pub struct NodeRuntime {
     log_stats: Arc<Mutex<LogStats>>,
     durations: StageDurations,
     collected: watch::Receiver<Revision>,
-    revision: watch::Receiver<Revision>,
     auth: watch::Receiver<u64>,
     auth_enabled: Arc<AtomicBool>,
     trust: watch::Receiver<u64>,
@@ -130,7 +129,6 @@ impl NodeRuntime {
             transport.members(members);
         }
         let watches = Arc::new(WatchRegistry::new(start.revision));
-        let (revision_sender, revision) = watch::channel(start.revision);
         let (auth_revision, auth_enabled) = start.auth.unwrap_or_default();
         let (auth_sender, auth) = watch::channel(auth_revision);
         let auth_enabled = Arc::new(AtomicBool::new(auth_enabled));
@@ -161,7 +159,6 @@ impl NodeRuntime {
             incoming: incoming.clone(),
             back: to_raft.clone(),
             collected: collected_sender,
-            revision: revision_sender,
             auth: auth_sender,
             auth_enabled: auth_enabled.clone(),
             trust: trust_sender,
@@ -213,7 +210,6 @@ impl NodeRuntime {
             log_stats,
             durations,
             collected,
-            revision,
             auth,
             auth_enabled,
             trust,
@@ -321,11 +317,6 @@ impl NodeRuntime {
     /// The revision up to which old versions were physically removed.
     pub fn collected(&self) -> watch::Receiver<Revision> {
         self.collected.clone()
-    }
-
-    /// The current revision, as far as this member has applied.
-    pub fn revisions(&self) -> watch::Receiver<Revision> {
-        self.revision.clone()
     }
 
     /// The revision of users and roles, updated when they change.

@@ -139,7 +139,7 @@ impl Service {
                 Ok((header, Response::Members(members)))
             }
             Request::Info => Box::pin(self.info()).await,
-            Request::RevisionTimes { since } => self.revision_times_since(since),
+            Request::RevisionTimes { since } => Box::pin(self.revision_times(origin, since, timeout)).await,
             Request::ClusterVersions => self.cluster_versions(),
             Request::UnstoredAlerts => {
                 Ok((self.member.now()?, Response::Alerts(self.member.unstored_alerts.lock().clone())))

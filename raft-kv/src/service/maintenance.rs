@@ -1,43 +1,29 @@
 //! Maintenance requests on this member: alarms, checksums, member records and times of revisions.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use raft_kv_formats::messages::{Response, ServiceResult};
 use raft_kv_formats::node_config::{check_addr, check_client_url};
+use raft_kv_store::StateView;
 use raft_kv_store::command::Command;
 use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{AlarmRequest, MemberRecord, NodeId, Revision};
 
 use super::context::{RequestOrigin, Service};
-use crate::member::clock::now_millis;
-use crate::member::context::MemberContext;
-use crate::member::read_limiter::LARGE_READS;
-
-/// Minimum interval between two observations.
-const OBSERVATION_INTERVAL: Duration = Duration::from_millis(50);
-
-/// Records the times of this member's revisions until the node ends.
-pub(crate) async fn observe(member: Arc<MemberContext>) {
-    let mut revisions = member.runtime.revisions();
-    loop {
-        // Read the time after the revision, so that it is not too early.
-        let revision = *revisions.borrow_and_update();
-        member.revision_times.lock().note(revision, now_millis());
-        tokio::time::sleep(OBSERVATION_INTERVAL).await;
-        if revisions.changed().await.is_err() {
-            return;
-        }
-    }
-}
+use crate::member::read_limiter::{LARGE_READS, read_state};
 
 impl Service {
-    pub(crate) fn revision_times_since(&self, since: Revision) -> ServiceResult {
-        Ok((self.member.now()?, Response::RevisionTimes(self.member.revision_times.lock().since(since))))
+    pub(crate) async fn revision_times(
+        &self,
+        origin: &RequestOrigin,
+        since: Revision,
+        timeout: Duration,
+    ) -> ServiceResult {
+        let read = move |view: &dyn StateView| raft_kv_store::read::revision_times(view, since).map(Ok);
+        let times = read_state(&self.member.runtime, origin.node, timeout, read).await?;
+        Ok((self.member.now()?, Response::RevisionTimes(times)))
     }
-}
 
-impl Service {
     /// Raises, clears or lists alarms. Returns the alarms that are raised afterwards.
     pub(crate) async fn alarm(
         &self,

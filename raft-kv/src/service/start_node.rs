@@ -24,7 +24,7 @@ use super::form_cluster::{
 use super::login_limiter::LoginLimiter;
 use super::node::Node;
 use super::rate_limits::RateLimiter;
-use super::{maintenance, rollback_points, server};
+use super::{rollback_points, server};
 use crate::backup::state_copy::StateCopies;
 use crate::ca::data_keys::maintain_data_keys;
 use crate::ca::external_signer::Signer;
@@ -370,7 +370,6 @@ impl Node {
             rejoining: Mutex::default(),
             counts: Mutex::default(),
             freshness: Arc::new(Freshness::new(tuning.max_lag)),
-            revision_times: Mutex::default(),
             keyring: keystore.keyring(),
             keystore: Arc::new(keystore),
             disk: Arc::new(DiskMonitor::new(dir.path(), &tuning)),
@@ -431,7 +430,6 @@ impl Node {
             tokio::spawn(transport::evict(member.clone(), endpoint.clone())),
             tokio::spawn(maintain_data_keys(ca.clone())),
             tokio::spawn(rollback_points::run_schedules(member.clone())),
-            tokio::spawn(maintenance::observe(member.clone())),
             tokio::spawn(member.freshness.clone().monitor(member.runtime.clone())),
             tokio::spawn(log_leaders(member.clone())),
             tokio::spawn(disk_alarm::monitor(member.clone())),

@@ -190,7 +190,7 @@ async fn restoring_to_a_time_selects_the_right_revision() {
         .await;
     }
     archiver.stop().await;
-    // Without an archiver, the member itself records the time of each revision.
+    // Without an archiver, the time of each revision comes from the history.
     for number in 4..7 {
         let revision = client.put_with(put("k", &number.to_string())).await.unwrap().0.revision;
         super::support::eventually("the member has recorded the time", || async {

@@ -134,7 +134,7 @@ pub enum Request {
         /// Whether to include the data encryption keys.
         keys: bool,
     },
-    /// The times of revisions, as the responding member observed them.
+    /// The times of revisions, as their authors are recorded.
     RevisionTimes {
         /// Only revisions after this one.
         since: Revision,
@@ -231,7 +231,7 @@ pub enum Response {
     Usage(Usage),
     /// One part of a backup.
     Backup(BackupPart),
-    /// Revisions and the times at which they existed, in milliseconds since 1970. Both ascend.
+    /// Revisions and their times, in milliseconds since 1970. The revisions ascend.
     RevisionTimes(Vec<(Revision, i64)>),
     /// Response to a request about the cluster version.
     ClusterVersions(ClusterVersions),

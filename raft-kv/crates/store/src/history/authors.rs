@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::time::to_millis;
 use raft_kv_types::{Attribution, Author, AuthorKind, Caller, CertifiedNode, NodeId, Revision, Role};
 
 use crate::command::{Command, Proposal};
@@ -110,6 +111,20 @@ pub fn record_of(view: &dyn StateView, revision: Revision) -> Result<Option<LogR
     let first = view.scan(Table::Log, &log_key(revision, 0), None).next().transpose()?;
     let record = first.map(|(key, value)| LogRecord::decode(&key, value)).transpose()?;
     Ok(record.filter(|record| !record.changes_of(revision).is_empty()))
+}
+
+/// The next revisions after `since` that end a record, each with its time in milliseconds since 1970.
+/// All revisions in a record have the same time.
+pub fn revision_times(view: &dyn StateView, since: Revision) -> Result<Vec<(Revision, i64)>, StorageFailure> {
+    const PAGE_RECORDS: usize = 1024;
+    let mut times = Vec::new();
+    for pair in view.scan(Table::Log, &log_key(since.max(0).saturating_add(1), 0), None).take(PAGE_RECORDS) {
+        let (key, value) = pair?;
+        let record = LogRecord::decode(&key, value)?;
+        let Some((last, _)) = record.changes.last() else { continue };
+        times.extend(record.attribution(*last).map(|by| (*last, to_millis(by.time))));
+    }
+    Ok(times)
 }
 
 /// Reads the authors of revisions, each once, because one revision may have very many changes.

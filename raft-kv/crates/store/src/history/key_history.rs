@@ -186,7 +186,7 @@ fn invalid_page() -> Rejection {
 /// Returns one page of changes.
 pub fn changes(view: &dyn StateView, request: &HistoryRequest) -> Result<HistoryPage, ApplyError> {
     validate_keys(&request.range)?;
-    let revisions @ Revisions { compacted, current } = Revisions::load(view)?;
+    let Revisions { compacted, current } = Revisions::load(view)?;
     let start = match (&request.page, request.revision) {
         (Some(page), _) => decode_page(page)?,
         (None, 0) => Position::first_of(current),
@@ -198,7 +198,7 @@ pub fn changes(view: &dyn StateView, request: &HistoryRequest) -> Result<History
     if start.revision > current {
         return Err(Rejection::FutureRevision { requested: start.revision, current }.into());
     }
-    let after = request.since.map_or(Ok(compacted), |since| revision_at(view, revisions, since))?;
+    let after = request.since.map_or(Ok(compacted), |since| revision_at(view, since))?;
     let mut page = PageBuilder::new(request.limit);
     let next = if request.range.is_single() {
         changes_of_key(view, request, (after, start.revision), compacted, &mut page)?
@@ -296,12 +296,8 @@ fn changes_of_range(
 ///
 /// The search assumes that times ascend. If a new leader's clock is behind, it finds one of the revisions
 /// at which the times pass `time`.
-fn revision_at(
-    view: &dyn StateView,
-    revisions: Revisions,
-    time: SystemTime,
-) -> Result<Revision, StorageFailure> {
-    let (mut low, mut high) = (revisions.compacted, revisions.current);
+pub fn revision_at(view: &dyn StateView, time: SystemTime) -> Result<Revision, StorageFailure> {
+    let Revisions { compacted: mut low, current: mut high } = Revisions::load(view)?;
     while low < high {
         let middle = high - (high - low) / 2;
         if is_after(view, middle, time)? { high = middle - 1 } else { low = middle }
@@ -327,7 +323,7 @@ fn resolve(view: &dyn StateView, revisions: Revisions, moment: &Moment) -> Resul
             Err(Rejection::invalid("time", why).into())
         }
         Moment::Time { at } => {
-            let revision = revision_at(view, revisions, *at)?;
+            let revision = revision_at(view, *at)?;
             if revision > revisions.compacted && AuthorReader::new(view).of(revision)?.is_none() {
                 let why = format!(
                     "the revisions up to {revision} were made by an older version of raft-kv and have no time; \

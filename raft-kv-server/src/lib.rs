@@ -25,7 +25,6 @@
 //! Command lines, configuration files and exit codes belong to `raft-kv-cli`.
 
 pub mod api;
-pub mod auto_compaction;
 pub mod etcd;
 pub mod gateway;
 pub mod listener;

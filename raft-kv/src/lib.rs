@@ -81,6 +81,8 @@ pub use service::node::{Node, credentials_of, credentials_unlocked};
 pub use service::ranges::RangeChunk;
 pub use service::snapshot::Snapshot;
 pub use service::watch_set::WatchSet;
+// Locks and elections.
+pub use client::{Candidate, CandidateKey, Election};
 // What a member measures.
 pub use member::metrics::MemberMetrics;
 pub use raft_kv_net::PeerTraffic;
@@ -120,6 +122,7 @@ pub use raft_kv_types::{
     RootDigest, RotationPhase, SecretString, TokenRecord,
 };
 // History and undo.
+pub use client::{HistoryRetention, auto_compact};
 pub use raft_kv_types::{
     Attribution, Author, AuthorKind, DiffPage, DiffRequest, HistoryPage, HistoryRequest, KeyChange, Moment,
     UndoPreview, UndoRequest,

@@ -84,8 +84,13 @@
 //! # }
 //! ```
 
-use std::time::{Duration, SystemTime};
+mod alert_reconciler;
+mod leader_tasks;
+mod system_clock;
 
+use std::time::Duration;
+
+pub use leader_tasks::run_leader_tasks;
 pub use raft_kv_orchestration::{
     Alert, AlertKind, Alerts, Availability, Change, ChangeStep, ChangeStream, Changed, Clock, Fence,
     FollowTarget, KeyValueStore, Labels, LeaderContext, ListPage, NodeRecord, NodeState, Object, ObjectBy,
@@ -96,6 +101,7 @@ use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
     Header, LeaseId, RangeRequest, RangeResponse, Txn, TxnResponse, WatchBatch, WatchRequest,
 };
+pub use system_clock::SystemClock;
 
 use crate::client::{Client, Watch};
 
@@ -131,23 +137,5 @@ impl KeyValueStore for Client {
 impl WatchStream for Watch {
     async fn next(&mut self) -> Result<Option<WatchBatch>, Error> {
         Watch::next(self).await
-    }
-}
-
-/// The system clock and random number generator.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct SystemClock;
-
-impl Clock for SystemClock {
-    fn now(&self) -> SystemTime {
-        SystemTime::now()
-    }
-
-    async fn sleep(&self, time: Duration) {
-        tokio::time::sleep(time).await;
-    }
-
-    fn random(&self) -> u64 {
-        rand::random()
     }
 }

@@ -1,13 +1,12 @@
-//! The Lock service. The caller with the oldest key under the name of the lock holds it. A lock
-//! whose key was deleted with its lease must never be reported as held.
+//! The Lock service. A lock is an election without values.
 
 use bytes::Bytes;
-use raft_kv::{DeleteRequest, KeyRange};
+use raft_kv::{DeleteRequest, Election, KeyRange};
 use raft_kv_grpc::v3lockpb::lock_server::Lock;
 use raft_kv_grpc::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use tonic::{Request, Response, Status};
 
-use super::concurrency::{self, AuthorizedWait, QueueEntry, failed};
+use super::concurrency::{AuthorizedWait, failed};
 use super::convert;
 use crate::api::EtcdApi;
 
@@ -30,15 +29,11 @@ impl Lock for LockService {
         let wait = AuthorizedWait::of(&self.etcd, &request);
         let client = self.etcd.client_of(&request)?;
         let LockRequest { name, lease } = request.into_inner();
-        let lease = concurrency::lease(&client, lease).await?;
-        let prefix = concurrency::prefix(&name);
-        let entry = QueueEntry::take(&client, &prefix, lease, Bytes::new()).await?;
-        let (header, held) = wait.run(&prefix, Some(&entry.key), entry.wait_until_first(&prefix)).await?;
-        if !held {
-            return Err(Status::unknown("mutex: session is expired"));
-        }
-        let key = entry.key.clone();
-        entry.keep();
+        let lock = Election::new(client, &name);
+        let waiter = lock.join(lease, Bytes::new()).await.map_err(failed)?;
+        let held = wait.run(lock.keys(), Some(&waiter.key.key), waiter.wait_until_first()).await?;
+        let header = held.ok_or_else(|| Status::unknown("mutex: session is expired"))?;
+        let key = waiter.keep().key;
         Ok(Response::new(LockResponse { header: convert::header(header), key }))
     }
 

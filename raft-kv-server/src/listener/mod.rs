@@ -30,6 +30,7 @@ use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use parking_lot::Mutex;
+use raft_kv::orchestration::run_leader_tasks;
 use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::serving::{BudgetShare, FairBudget, KnownSources, LogLimit};
 use raft_kv::tls::{HandshakeError, HttpsPeer, REPLACED, UNKNOWN_ROOT};
@@ -53,7 +54,6 @@ use crate::api::response_budget::Http1Connection;
 use crate::etcd::key_calls::{KeyCall, KeyCalls};
 use crate::gateway;
 use crate::monitoring as pages;
-use crate::orchestrator::node_status_reconciler;
 use crate::orchestrator::worker::{WorkerService, permission_denied};
 use crate::telemetry::metrics::{Metrics, Rpc};
 use crate::telemetry::traces::Tracer;
@@ -287,7 +287,7 @@ impl ListenerContext {
 /// handle ends the second one earlier. Call this within a tokio runtime.
 pub fn start_leader_tasks(etcd: &EtcdApi, workers: SessionSettings) -> AbortHandle {
     tokio::spawn(count_leaders(etcd.metrics().clone(), etcd.own_client().leadership()));
-    tokio::spawn(node_status_reconciler::run_while_leader(etcd.own_client().clone(), workers)).abort_handle()
+    tokio::spawn(run_leader_tasks(etcd.own_client().clone(), workers)).abort_handle()
 }
 
 /// Counts the leaders until the member stops. One that is elected again counts again.

@@ -2,9 +2,7 @@
 //! caller. The module `orchestration` of the crate `raft-kv` decides what a caller may see and
 //! change.
 
-pub mod alert_reconciler;
 pub mod alerts;
-pub mod node_status_reconciler;
 mod service;
 pub mod state;
 pub mod tasks;

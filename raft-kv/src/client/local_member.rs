@@ -3,6 +3,7 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use raft_kv_formats::messages::Request;
 use raft_kv_net::ClientCertificate;
@@ -12,8 +13,8 @@ use raft_kv_store::read::RangeMeasure;
 use raft_kv_types::error::Error;
 use raft_kv_types::{
     AlarmKind, AlarmRequest, Alert, AuthChange, CaRequest, CaRotation, Caller, Header, IssuedFor,
-    KeyCollector, KeyRange, KeyValue, Leadership, MemberRecord, NodeId, RangeRequest, RangeResponse, Role,
-    TenantStatus, TransferCounts,
+    KeyCollector, KeyRange, KeyValue, Leadership, MemberRecord, NodeId, RangeRequest, RangeResponse,
+    Revision, Role, TenantStatus, TransferCounts,
 };
 use tokio::sync::watch;
 
@@ -290,6 +291,11 @@ impl LocalMember {
         self.here.service()?.member.now()
     }
 
+    /// The last revision in this member's history that was made at or before `time`.
+    pub(super) fn revision_at(&self, time: SystemTime) -> Result<Revision, Error> {
+        self.here.service()?.member.read(|view| read::revision_at(view, time))
+    }
+
     /// The alarms in this member's state, without contacting other members.
     ///
     /// # Errors
@@ -336,7 +342,7 @@ impl LocalMember {
 
     /// Changes the alerts that [`unstored_alerts`](Client::unstored_alerts) returns, unless the member has
     /// ended.
-    pub fn change_unstored_alerts(&self, change: impl FnOnce(&mut Vec<Alert>)) {
+    pub(crate) fn change_unstored_alerts(&self, change: impl FnOnce(&mut Vec<Alert>)) {
         if let Ok(service) = self.here.service() {
             change(&mut service.member.unstored_alerts.lock());
         }

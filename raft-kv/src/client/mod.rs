@@ -2,11 +2,13 @@
 
 mod archiver;
 mod auth;
+mod auto_compaction;
 mod backup;
 mod backup_content;
 mod certificates;
 #[allow(clippy::module_inception)]
 mod client;
+mod election;
 mod enroll;
 mod feeds;
 mod history;
@@ -23,8 +25,10 @@ mod tenants;
 mod watch;
 mod weak_service;
 
+pub use auto_compaction::{HistoryRetention, auto_compact};
 pub use certificates::NewRotation;
 pub use client::Client;
+pub use election::{Candidate, CandidateKey, Election};
 pub use enroll::{enroll, readmit, readmit_in};
 pub use feeds::{FeedBatch, FeedReader};
 pub use local_member::{AdminAction, LocalMember};

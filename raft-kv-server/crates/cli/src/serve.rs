@@ -13,7 +13,6 @@ use raft_kv::{
     UnlockMode, is_locked,
 };
 use raft_kv_server::api::EtcdApi;
-use raft_kv_server::auto_compaction;
 use raft_kv_server::listener::monitoring::MonitoringListener;
 use raft_kv_server::listener::open_files;
 use raft_kv_server::listener::{ClientListener, start_leader_tasks};
@@ -73,7 +72,7 @@ pub async fn start(settings: Settings, output: &mut Output) -> Result<(), Failur
     client_tls.keep_current(node.trust());
     warn_of_ignored_settings(&node, &settings).await;
     if let Some(keep) = settings.auto_compaction_retention {
-        tokio::spawn(auto_compaction::run(node.local(), keep));
+        tokio::spawn(raft_kv::auto_compact(node.local(), keep));
     }
     let etcd = etcd_api(&node, &settings);
     let listener = open_listener(&node, etcd.clone(), &settings)?;

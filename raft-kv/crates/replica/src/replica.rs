@@ -332,7 +332,7 @@ impl<L: LogView> Replica<L> {
     }
 
     /// Sets the time for the next entries that this member proposes as the leader. It only dates
-    /// revisions; no decision depends on it.
+    /// revisions; no decision of Raft depends on it.
     pub fn set_wall_clock(&mut self, now: SystemTime) {
         self.wall_clock = Some(to_millis(now));
     }

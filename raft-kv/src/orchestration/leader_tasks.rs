@@ -3,21 +3,22 @@
 
 use std::time::Duration;
 
-use raft_kv::limits::ORCHESTRATION_PREFIX;
-use raft_kv::orchestration::session::{SessionSettings, monitor_nodes};
-use raft_kv::orchestration::{Fence, Orchestrator, SystemClock};
-use raft_kv::{
+use raft_kv_orchestration::session::{SessionSettings, monitor_nodes};
+use raft_kv_orchestration::{Fence, Orchestrator};
+
+use super::SystemClock;
+use super::alert_reconciler::{keep_alerts, reconcile_alerts};
+use crate::limits::ORCHESTRATION_PREFIX;
+use crate::{
     Client, Error, KeyRange, LocalMember, NotDone, RaftRole, RangeRequest, WatchBatch, WatchRequest,
 };
-
-use super::alert_reconciler::{keep_alerts, reconcile_alerts};
 
 /// Pause before the tasks are started again after an error.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// Runs [`monitor_nodes`] and [`reconcile_alerts`] whenever this member is the leader, or only
-/// [`keep_alerts`] if there are no workers. Returns when the member stops.
-pub async fn run_while_leader(local: LocalMember, settings: SessionSettings) {
+/// Does the leader's work whenever this member leads: it marks workers without heartbeats as down, and
+/// raises and ends the alerts about the cluster. Returns when the member stops.
+pub async fn run_leader_tasks(local: LocalMember, settings: SessionSettings) {
     let mut leadership = local.leadership();
     loop {
         let now = *leadership.borrow_and_update();

@@ -10,11 +10,13 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
 
-use raft_kv::limits::{
+use raft_kv_orchestration::{Alert, AlertKind, Alerts, Fence, NodeState, Orchestrator, Page};
+
+use super::SystemClock;
+use crate::limits::{
     ALERT_CHECK_INTERVAL, MAX_ALERTS, MAX_KEYS_PER_LIST_STEP, MAX_SEPARATE_NODE_ALERTS, MEMBER_LAG_ENTRIES,
 };
-use raft_kv::orchestration::{Alert, AlertKind, Alerts, Fence, NodeState, Orchestrator, Page, SystemClock};
-use raft_kv::{CaStatus, Client, Error, Follower, LocalMember, NodeId, Role, Usage};
+use crate::{CaStatus, Client, Error, Follower, LocalMember, NodeId, Role, Usage};
 
 /// The kinds of alerts that are raised here. The orchestrator raises all others.
 const KINDS: [AlertKind; 7] = [
@@ -200,8 +202,8 @@ fn expiring_ca(status: &CaStatus) -> Option<((AlertKind, String), String)> {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv::unix_time::from_seconds;
-    use raft_kv::{CertifiedNode, RootDigest};
+    use crate::{CertifiedNode, RootDigest};
+    use raft_kv_types::time::from_seconds;
 
     use super::*;
 

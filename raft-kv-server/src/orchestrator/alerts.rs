@@ -9,9 +9,8 @@ use raft_kv_grpc::raftkv::{
 };
 use tonic::{Request, Response, Status};
 
-use super::service;
+use super::service::{self, status};
 use crate::api::EtcdApi;
-use crate::api::status::status;
 
 /// The Alerts service of a member.
 #[derive(Clone, Debug)]

@@ -7,3 +7,5 @@ mod service;
 pub mod state;
 pub mod tasks;
 pub mod worker;
+
+pub use service::status;

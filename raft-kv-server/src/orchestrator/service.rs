@@ -6,19 +6,27 @@ use raft_kv::limits::MAX_KEYS_PER_LIST_STEP;
 use raft_kv::orchestration::{
     Alerts, ChangeStep, ChangeStream, Fence, FollowTarget, Orchestrator, Page, SystemClock,
 };
-use raft_kv::{Client, Error};
+use raft_kv::{Client, Error, Unknown};
+use raft_kv_grpc::orchestration_messages::with_error;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::api::EtcdApi;
-use crate::api::status::status;
 
 /// The tasks and the state of an orchestrator, as the caller may read or change them.
 pub type ClusterOrchestrator = Orchestrator<Client, SystemClock>;
 
 /// Number of items in a page if the request does not specify it.
 const PAGE: u32 = 100;
+
+/// The status for `error`, with the error itself for the clients of `raft-kv-grpc`.
+pub fn status(error: Error) -> Status {
+    // The details of a disk failure are only logged.
+    let error =
+        if matches!(error, Error::Stopped(_)) { Error::Unknown(Unknown::ShuttingDown) } else { error };
+    with_error(crate::api::status::status(error.clone()), &error)
+}
 
 /// For reads, with the caller's own permissions.
 #[allow(clippy::result_large_err)]

@@ -13,9 +13,8 @@ use raft_kv_grpc::raftkv::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::service;
+use super::service::{self, status};
 use crate::api::EtcdApi;
-use crate::api::status::status;
 
 /// The State service of a member.
 #[derive(Clone, Debug)]

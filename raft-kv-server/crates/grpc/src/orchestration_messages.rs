@@ -8,8 +8,11 @@ use raft_kv_orchestration::{
     ObjectKey, Task, TaskState, TaskStatus,
 };
 use raft_kv_types::NodeId;
-use raft_kv_types::error::Rejection;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::time::{from_millis, to_millis};
+use tonic::Status;
+use tonic::metadata::MetadataValue;
 
 use crate::raftkv::{
     AlertCause, AlertRecord, NodeAvailability, NodeInfo, NodePresence, ObjectsChanged, StateLabel,
@@ -17,6 +20,20 @@ use crate::raftkv::{
 };
 
 type Read<T> = Result<T, Rejection>;
+
+/// The metadata of a status that contains the [`Error`] behind it.
+const ERROR: &str = "raft-kv-error-bin";
+
+/// Adds `error` to its status. The gRPC code alone does not say whether a change may have been made.
+pub fn with_error(mut status: Status, error: &Error) -> Status {
+    status.metadata_mut().insert_bin(ERROR, MetadataValue::from_bytes(&error.to_bytes()));
+    status
+}
+
+/// The error that [`with_error`] has added. `None` if the call failed outside the service.
+pub fn to_error(status: &Status) -> Option<Error> {
+    Error::from_bytes(status.metadata().get_bin(ERROR)?.to_bytes().ok()?).ok()
+}
 
 /// A required part of a message.
 ///

@@ -95,13 +95,12 @@ pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure>
 /// Converts the error of a service to the message and exit code that other commands use for it.
 fn service_error(status: tonic::Status) -> Failure {
     use tonic::Code;
-    let has = |part: &str| status.message().contains(part);
+    if let Some(error) = messages::to_error(&status) {
+        return error.into();
+    }
+    // The connection or a limit of the listener has ended the call.
     let kind = match status.code() {
-        Code::NotFound => Kind::NotFound,
-        // These texts of etcd leave open whether the request was carried out.
-        Code::Unavailable if has("etcdserver: request timed out") || has("server stopped") => Kind::Unknown,
-        Code::Unavailable => Kind::NotDone,
-        Code::ResourceExhausted if has("too many requests") || has("try again later") => Kind::NotDone,
+        Code::Unavailable | Code::ResourceExhausted => Kind::NotDone,
         Code::Unknown | Code::DeadlineExceeded | Code::Cancelled | Code::Internal => Kind::Unknown,
         _ => Kind::Rejected,
     };
@@ -465,7 +464,7 @@ fn alerts_text(alerts: &[Alert], now: SystemTime) -> Text {
 #[cfg(test)]
 mod tests {
     use raft_kv::{AlarmKind, NotDone, Rejection, Unknown};
-    use raft_kv_server::api::status::status;
+    use raft_kv_server::orchestrator::status;
 
     use super::*;
 
@@ -481,8 +480,8 @@ mod tests {
             Rejection::AlarmActive { kind: AlarmKind::NoSpace }.into(),
             Rejection::ObjectNotFound { what: "task".into() }.into(),
         ] {
-            let expect = Failure::from(error.clone()).kind;
-            assert_eq!(service_error(status(error.clone())).kind, expect, "{error}");
+            let expect = Failure::from(error.clone());
+            assert_eq!(service_error(status(error.clone())), expect, "{error}");
         }
     }
 }

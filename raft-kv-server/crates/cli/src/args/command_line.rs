@@ -5,9 +5,9 @@
 use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::{Arg, ArgMatches, Args, Command, CommandFactory, FromArgMatches};
+use clap::{Arg, ArgMatches, Command, CommandFactory, FromArgMatches};
 
-use super::{Cli, ConnectArgs};
+use super::{Cli, connection_options};
 
 /// Commands that users know from other tools, and what to use instead.
 const KNOWN_ELSEWHERE: [(&[&str], &str); 19] = [
@@ -44,14 +44,6 @@ const KNOWN_ELSEWHERE: [(&[&str], &str); 19] = [
     (&["swarm"], "`raft-kv start`, `join-token`, `ca`, `autolock` and `unlock` need no `swarm`"),
     (&["service", "stack", "secret"], "`raft-kv state` manages the objects of an orchestrator"),
 ];
-
-/// The connection options, for the place before the command. They are not global there, so that only
-/// commands that connect to a cluster have them: clap passes each value on to the global option with the
-/// same name.
-pub(super) fn connection_options() -> Vec<Arg> {
-    let options = ConnectArgs::augment_args(Command::default());
-    options.get_arguments().map(|option| option.clone().global(false)).collect()
-}
 
 impl Cli {
     /// Parses a command line, whose first word is the program.
@@ -121,6 +113,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+    use crate::args::ConnectArgs;
 
     fn read(line: &str) -> Result<Cli, String> {
         let words: Vec<OsString> = format!("raft-kv {line}").split(' ').map(OsString::from).collect();

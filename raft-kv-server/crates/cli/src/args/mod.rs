@@ -3,8 +3,6 @@
 //! rejects the same values.
 
 use std::ffi::OsString;
-use std::path::PathBuf;
-use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 use raft_kv::Revision;
@@ -16,6 +14,7 @@ mod cert;
 mod check;
 mod command_line;
 mod completion;
+mod connection;
 mod console;
 mod endpoint;
 mod endpoint_list;
@@ -44,8 +43,8 @@ pub use backup::*;
 pub use ca::*;
 pub use cert::*;
 pub use check::*;
-use command_line::connection_options;
 pub use completion::*;
+pub use connection::*;
 pub use console::*;
 pub use endpoint::*;
 pub use endpoint_list::*;
@@ -65,11 +64,6 @@ pub use rollback::*;
 pub use start::*;
 pub use token::*;
 pub use units::*;
-
-/// The data directory of the member on this machine, if no other one is given.
-pub const DEFAULT_DATA_DIR: &str = "/var/lib/raft-kv";
-/// The environment variable with another one.
-pub const DATA_DIR_VARIABLE: &str = "RAFT_KV_DATA_DIR";
 
 /// Run and manage a raft-kv cluster, a replicated key-value store compatible with etcd
 #[derive(Parser, Debug)]
@@ -191,37 +185,6 @@ pub enum Command {
     /// Write the man pages of all commands
     #[command(hide = true)]
     Man(ManArgs),
-}
-
-/// How to reach the cluster: endpoints with a client certificate, or the data directory of a member
-/// on this machine. These options can also precede the command.
-#[derive(Args, Debug, Default, Clone)]
-#[command(next_help_heading = "Connection")]
-pub struct ConnectArgs {
-    /// Comma-separated list of members to connect to, as HOST:PORT or https://HOST:PORT [env:
-    /// RAFT_KV_ENDPOINTS]
-    #[arg(long, global = true, value_name = "LIST")]
-    pub endpoints: Option<String>,
-    /// Directory with the client's cacert.pem, cert.pem and key.pem [env: RAFT_KV_CERT_DIR]
-    #[arg(long, global = true, value_name = "DIR")]
-    pub cert_dir: Option<PathBuf>,
-    /// File with the cluster's trusted root certificates (PEM) [env: RAFT_KV_CACERT]
-    #[arg(long, global = true, value_name = "FILE")]
-    pub cacert: Option<PathBuf>,
-    /// File with the client certificate (PEM) [env: RAFT_KV_CERT]
-    #[arg(long, global = true, value_name = "FILE")]
-    pub cert: Option<PathBuf>,
-    /// File with the private key of the client certificate (PEM) [env: RAFT_KV_KEY]
-    #[arg(long = "key", global = true, value_name = "FILE")]
-    pub client_key: Option<PathBuf>,
-    /// Data directory of a member on this machine, used instead of the client's files [env:
-    /// RAFT_KV_DATA_DIR] [default: /var/lib/raft-kv, if it exists]
-    #[arg(long, global = true, value_name = "DIR")]
-    pub data_dir: Option<PathBuf>,
-    /// Time to wait for a member, a leader and the response together [default: 2s for a leader, or 7s to
-    /// write, and 8s for the response]
-    #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
-    pub timeout: Option<Duration>,
 }
 
 #[derive(Args, Debug)]

@@ -15,9 +15,9 @@ use tokio::time::MissedTickBehavior;
 
 use crate::args::MirrorArgs;
 use crate::failure::{Failure, Kind};
-use crate::migration::reader::{KeyRecord, source_failure};
+use crate::migration::reader::{KeyRecord, MARKER, source_failure};
 use crate::migration::target::Write;
-use crate::migration::{MARKER, Migration, head};
+use crate::migration::{Migration, head};
 use crate::output::Output;
 use crate::signals::Signals;
 

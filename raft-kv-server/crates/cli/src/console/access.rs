@@ -17,7 +17,7 @@ use http::uri::Authority;
 use http::{HeaderMap, Method, StatusCode};
 use tokio::sync::watch;
 
-use super::Fields;
+use super::context::Fields;
 
 const COOKIE: &str = "raft-kv-console";
 const NOT_LOGGED_IN: &str =

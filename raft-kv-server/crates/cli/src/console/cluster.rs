@@ -7,8 +7,8 @@ use maud::{Markup, html};
 use raft_kv::orchestration::Alert;
 use raft_kv::{Error, Info, Member};
 
+use super::context::{Console, Shared};
 use super::html::{CLUSTER, error, facts, status, table, text, time};
-use super::{Console, Shared};
 use crate::commands::orchestration::all_alerts;
 use crate::commands::{limit, member};
 use crate::failure::Failure;

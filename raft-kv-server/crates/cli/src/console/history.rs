@@ -11,8 +11,8 @@ use maud::{Markup, html};
 use raft_kv::{DiffRequest, HistoryPage, HistoryRequest, KeyRange, Moment, NewPoint, Revision, UndoRequest};
 
 use super::changes::{MAX_CHANGES, author, differences, summary};
+use super::context::{Console, Fields, Shared};
 use super::html::{HISTORY, hidden, input, link};
-use super::{Console, Fields, Shared};
 use crate::args::parse_past;
 use crate::failure::{Failure, Kind};
 use crate::output::text::count;

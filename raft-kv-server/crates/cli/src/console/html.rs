@@ -6,7 +6,7 @@ use axum::response::{Html, IntoResponse, Redirect, Response};
 use http::StatusCode;
 use maud::{DOCTYPE, Markup, html};
 
-use super::Console;
+use super::context::Console;
 use crate::bytes_arg::{escape, escape_hidden};
 use crate::failure::{Failure, Kind};
 use crate::output::text::{Tone, relative_time, timestamp, tone};

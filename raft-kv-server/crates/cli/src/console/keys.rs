@@ -9,8 +9,8 @@ use raft_kv::limits::MAX_VALUE_BYTES;
 use raft_kv::{Compare, HistoryRequest, KeyRange, KeyValue, PutRequest, TreeEntry, TreeRequest, Txn, TxnOp};
 
 use super::changes::revision_link;
+use super::context::{Console, Fields, Shared};
 use super::html::{KEYS, hidden, input, key_link, link, table, text};
-use super::{Console, Fields, Shared};
 use crate::bytes_arg::{BytesEncoding, escape, escape_hidden};
 use crate::failure::{Failure, Kind};
 use crate::output::lease_text;

@@ -6,14 +6,15 @@
 mod access;
 mod changes;
 mod cluster;
+mod context;
 mod history;
 mod html;
 mod keys;
 mod performance;
+mod task_cache;
 mod tasks;
 mod trust;
 
-use std::collections::HashMap;
 use std::fs::File;
 use std::io::Write;
 use std::net::Ipv4Addr;
@@ -23,18 +24,15 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use axum::Router;
-use axum::extract::{DefaultBodyLimit, FromRequestParts};
+use axum::extract::DefaultBodyLimit;
 use axum::routing::{get, post};
-use bytes::Bytes;
 use http::header::CONTENT_TYPE;
-use http::request::Parts;
 use raft_kv::limits::MAX_VALUE_BYTES;
-use raft_kv::{Client, Revision};
 use tokio::net::TcpListener;
 
 use self::access::Access;
-use crate::args::{ConnectArgs, ConsoleArgs};
-use crate::bytes_arg::unescape;
+use self::context::Console;
+use crate::args::ConsoleArgs;
 use crate::connect::connect_for_long;
 use crate::failure::{Failure, Kind};
 use crate::output::{Output, json};
@@ -42,51 +40,6 @@ use crate::signals::Signals;
 
 /// The largest form, in bytes. A line break in a value takes six.
 const MAX_FORM_BYTES: usize = 7 * MAX_VALUE_BYTES;
-
-/// What all pages share.
-struct Console {
-    client: Client,
-    connect: ConnectArgs,
-    read_only: bool,
-    tasks: tasks::TaskCache,
-}
-
-type Shared = axum::extract::State<Arc<Console>>;
-
-/// The parameters of a URL, or the fields of a form. A missing one is empty.
-#[derive(Clone, Default)]
-struct Fields(HashMap<String, String>);
-
-impl Fields {
-    fn parse(encoded: &[u8]) -> Self {
-        Self(form_urlencoded::parse(encoded).into_owned().collect())
-    }
-
-    fn text(&self, name: &str) -> &str {
-        self.0.get(name).map_or("", String::as_str)
-    }
-
-    /// Bytes in the form of [`escape`](crate::bytes_arg::escape).
-    fn bytes(&self, name: &str) -> Result<Bytes, Failure> {
-        unescape(self.text(name).as_bytes()).map_err(|why| Failure::usage(format!("invalid {name}: {why}")))
-    }
-
-    /// A revision; 0 if it is missing.
-    fn revision(&self, name: &str) -> Result<Revision, Failure> {
-        match self.text(name) {
-            "" => Ok(0),
-            text => text.parse().map_err(|_| Failure::usage(format!("invalid {name}: expected a number"))),
-        }
-    }
-}
-
-impl<S: Sync> FromRequestParts<S> for Fields {
-    type Rejection = std::convert::Infallible;
-
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Self::Rejection> {
-        Ok(Self::parse(parts.uri.query().unwrap_or_default().as_bytes()))
-    }
-}
 
 fn pages(console: Console) -> Router {
     let file = |kind: &'static str, text: &'static str| get(async move || ([(CONTENT_TYPE, kind)], text));

@@ -12,8 +12,8 @@ use raft_kv::unix_time::{from_seconds, to_seconds};
 use raft_kv_server::monitoring::{RECENT_METRICS_PATH, SAMPLE_INTERVAL, Sample};
 use tower::ServiceExt;
 
+use super::context::{Console, Fields, Shared};
 use super::html::{PERFORMANCE, link, text};
-use super::{Console, Fields, Shared};
 use crate::connect::channel_to;
 use crate::failure::Failure;
 use crate::output::text::timestamp;

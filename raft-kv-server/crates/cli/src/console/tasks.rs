@@ -2,73 +2,20 @@
 //! task is not running.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use axum::response::Response;
 use maud::{Markup, html};
-use raft_kv::limits::ORCHESTRATION_PREFIX;
-use raft_kv::orchestration::{
-    Availability, NodeRecord, NodeState, Object, ObjectBy, Orchestrator, Page, SystemClock, Task, TaskBy,
-    TaskState,
-};
-use raft_kv::{Attribution, HistoryRequest, KeyRange, NodeId};
-use tokio::sync::Mutex;
+use raft_kv::Attribution;
+use raft_kv::orchestration::{Availability, NodeRecord, NodeState, Object, Task, TaskState};
 
 use super::changes::revision_link;
+use super::context::{Fields, Shared};
 use super::html::{TASKS, facts, link, status, table, text, time};
-use super::{Console, Fields, Shared};
+use super::task_cache::Orchestration;
 use crate::commands::orchestration::{availability_word, presence_word};
-use crate::failure::Failure;
 
-/// How long the tasks are shown before they are read again.
-const MAX_AGE: Duration = Duration::from_secs(4);
 /// The most rows of a table.
 const MAX_ROWS: usize = 100;
-/// The number of changed objects that are shown.
-const DEPLOYMENTS: usize = 10;
-
-/// The tasks and state that were read last. Reading 10,000 tasks takes long enough to share the result.
-#[derive(Default)]
-pub struct TaskCache(Mutex<Option<(Instant, Arc<Orchestration>)>>);
-
-struct Orchestration {
-    tasks: Vec<Task>,
-    workers: BTreeMap<NodeId, NodeRecord>,
-    /// The objects that changed last, with the author of that change.
-    deployments: Vec<(Object, Option<Attribution>)>,
-}
-
-impl Orchestration {
-    async fn load(console: &Console) -> Result<Arc<Self>, Failure> {
-        let mut cached = console.tasks.0.lock().await;
-        if let Some((_, state)) = cached.as_ref().filter(|(at, _)| at.elapsed() < MAX_AGE) {
-            return Ok(state.clone());
-        }
-        let orchestrator = Orchestrator::new(console.client.clone(), SystemClock);
-        let (tasks, workers, counts) = tokio::try_join!(
-            orchestrator.tasks(TaskBy::All, Page::all()),
-            orchestrator.nodes(Page::all()),
-            orchestrator.counts(),
-        )?;
-        let mut objects = Vec::new();
-        for kind in counts.objects.keys() {
-            objects.extend(orchestrator.objects(kind, ObjectBy::All, Page::all()).await?.items);
-        }
-        objects.sort_by_key(|object| -object.version);
-        let mut deployments = Vec::new();
-        for object in objects.into_iter().take(DEPLOYMENTS) {
-            let request =
-                HistoryRequest::new(KeyRange::prefix(ORCHESTRATION_PREFIX)).revision(object.version).limit(1);
-            let change = console.client.history(request).await?.1.changes.pop();
-            deployments.push((object, change.and_then(|change| change.by)));
-        }
-        let workers = workers.items.into_iter().map(|worker| (worker.id, worker)).collect();
-        let state = Arc::new(Self { tasks: tasks.items, workers, deployments });
-        *cached = Some((Instant::now(), state.clone()));
-        Ok(state)
-    }
-}
 
 /// Why a task is not running; `None` if it runs. `worker` is the record of its node.
 fn why_not_running(task: &Task, worker: Option<&NodeRecord>) -> Option<String> {
@@ -113,7 +60,7 @@ impl Replicas {
 }
 
 pub async fn page(console: Shared, fields: Fields) -> Response {
-    console.page(TASKS, Orchestration::load(&console).await.map(|state| content(&state, &fields)))
+    console.page(TASKS, console.tasks.get(&console.client).await.map(|state| content(&state, &fields)))
 }
 
 fn content(state: &Orchestration, fields: &Fields) -> Markup {
@@ -212,6 +159,8 @@ fn first_rows<'a, T, const COLUMNS: usize>(
 
 #[cfg(test)]
 mod tests {
+    use raft_kv::NodeId;
+
     use super::*;
 
     #[test]

@@ -5,8 +5,8 @@ use axum::response::Response;
 use maud::{Markup, html};
 use raft_kv::TokenRecord;
 
+use super::context::{Console, Shared};
 use super::html::{TRUST, facts, status, table, text, time};
-use super::{Console, Shared};
 use crate::commands::node::{NodeList, NodeView, role_text, short};
 use crate::failure::Failure;
 use crate::output::text::date;

@@ -7,27 +7,34 @@ use std::sync::Arc;
 
 use raft_kv::Revision;
 use raft_kv::limits::MAX_TXN_OPS;
+use raft_kv_grpc::etcd_client::EtcdClient;
 use raft_kv_grpc::etcdserverpb::RangeRequest;
 use tokio::task::JoinSet;
 
-use super::Migration;
 use super::leases::Leases;
 use super::reader::{ReadError, Reader, Store};
 use super::target::{BATCH_BYTES, Target, Write};
 use crate::failure::Failure;
+use crate::output::progress::Progress;
 
 /// Maximum number of concurrent transactions.
 const MAX_CONCURRENT: usize = 8;
 
 /// Makes the target match the source at `revision`.
-pub async fn copy(migration: &mut Migration, revision: Revision) -> Result<(), ReadError> {
+pub async fn copy(
+    from: &EtcdClient,
+    to: &Target,
+    leases: &Arc<Leases>,
+    progress: &mut Progress,
+    revision: Revision,
+) -> Result<(), ReadError> {
     let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..RangeRequest::default() };
-    let total = migration.source.range(RangeRequest { count_only: true, revision, ..all }).await?.count;
+    let total = from.range(RangeRequest { count_only: true, revision, ..all }).await?.count;
     let total = u64::try_from(total).unwrap_or(0);
-    let now = migration.target.revision().await.map_err(ReadError::Failed)?;
-    let mut source = Reader::new(Store::Source(migration.source.clone()), revision);
-    let mut target = Reader::new(Store::Target(migration.target.client().clone()), now);
-    let mut batches = Batches::new(&migration.target, &migration.leases);
+    let now = to.revision().await.map_err(ReadError::Failed)?;
+    let mut source = Reader::new(Store::Source(from.clone()), revision);
+    let mut target = Reader::new(Store::Target(to.client().clone()), now);
+    let mut batches = Batches::new(to, leases);
     let mut done = 0;
     loop {
         let write = {
@@ -50,13 +57,13 @@ pub async fn copy(migration: &mut Migration, revision: Revision) -> Result<(), R
         };
         // Keys that exist only in the target do not count towards the total.
         done += u64::from(!matches!(write, Some(Write::Delete(_))));
-        migration.progress.count("copy", done, Some(total));
+        progress.count("copy", done, Some(total));
         if let Some(write) = write {
             batches.add(write).await.map_err(ReadError::Failed)?;
         }
     }
     batches.finish().await.map_err(ReadError::Failed)?;
-    migration.progress.clear();
+    progress.clear();
     Ok(())
 }
 

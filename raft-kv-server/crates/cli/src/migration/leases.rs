@@ -15,7 +15,7 @@ use raft_kv_grpc::etcd_client::EtcdClient;
 use tokio::task::JoinHandle;
 
 use super::reader::source_failure;
-use super::retry;
+use super::retry::retry;
 use crate::failure::{Failure, Kind};
 use crate::output::progress::Progress;
 

@@ -1,7 +1,7 @@
 //! Migration from an etcd cluster: copies its keys and leases into a raft-kv cluster. `import` does
 //! this once, `mirror` continues with all later changes.
 //!
-//! The key [`MARKER`] in the target contains a record of the migration in progress: its source, the
+//! The key [`reader::MARKER`] in the target contains a record of the migration in progress: its source, the
 //! process that runs it, and the last copied revision of the source. Every write of the migration
 //! requires that the record is unchanged. If a second process takes over the migration, no delayed
 //! write of the first one can succeed. The record is deleted at the end of the migration.
@@ -11,17 +11,18 @@
 pub mod copy;
 pub mod leases;
 pub mod reader;
+mod retry;
 pub mod target;
 pub mod verify;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use leases::Leases;
-use raft_kv::{Error, Revision};
+use raft_kv::Revision;
 use raft_kv_grpc::etcd_client::{EtcdClient, EtcdEndpoint, tls_config};
 use raft_kv_grpc::etcdserverpb::RangeRequest;
 use reader::{ReadError, Reader, Store, source_failure};
+use retry::retry;
 use serde::Serialize;
 use target::Target;
 use verify::{Verified, verify};
@@ -32,30 +33,6 @@ use crate::failure::{Failure, Kind};
 use crate::output::Output;
 use crate::output::progress::Progress;
 use crate::secret::SOURCE_PASSWORD;
-
-/// The key of the record. It sorts before all ordinary keys.
-pub const MARKER: &[u8] = b"\0raft-kv/moving";
-/// How long requests to the target cluster are retried.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Pause between two attempts.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
-
-/// Repeats a request to the target cluster until it responds. Use it only for requests that are
-/// safe to repeat.
-pub async fn retry<T, Fut>(request: impl Fn() -> Fut) -> Result<T, Error>
-where
-    Fut: Future<Output = Result<T, Error>>,
-{
-    let until = Instant::now() + RETRY_TIMEOUT;
-    loop {
-        match request().await {
-            Err(Error::NotDone(_) | Error::Unknown(_)) if Instant::now() < until => {
-                tokio::time::sleep(RETRY_PAUSE).await;
-            }
-            result => return result,
-        }
-    }
-}
 
 /// A migration in progress.
 pub struct Migration {
@@ -151,7 +128,7 @@ impl Migration {
                 ));
             }
             self.leases.copy_all(&mut self.progress).await?;
-            match copy::copy(self, revision).await {
+            match copy::copy(&self.source, &self.target, &self.leases, &mut self.progress, revision).await {
                 Ok(()) => {
                     self.target.reach(revision).await?;
                     return Ok(revision);

@@ -9,9 +9,11 @@ use raft_kv_grpc::etcd_client::EtcdClient;
 use raft_kv_grpc::etcdserverpb;
 use tonic::{Code, Status};
 
-use super::MARKER;
+use super::retry::retry;
 use crate::failure::{Failure, Kind};
 
+/// The key of the record of a migration. It sorts before all ordinary keys.
+pub const MARKER: &[u8] = b"\0raft-kv/moving";
 /// Intended size of a page in bytes.
 const PAGE_BYTES: usize = 2 * 1024 * 1024;
 /// Number of keys in the first page. Even with the largest values, such a page is small enough.
@@ -154,7 +156,7 @@ async fn page(
         Store::Target(client) => {
             let range = KeyRange::span(from, end);
             let request = RangeRequest { range, limit, revision, ..RangeRequest::default() };
-            let response = match super::retry(|| client.range(request.clone())).await {
+            let response = match retry(|| client.range(request.clone())).await {
                 Err(Error::Rejected(Rejection::ResponseTooLarge { .. })) if limit > 1 => return Ok(None),
                 response => response?.1,
             };

@@ -11,7 +11,8 @@ use raft_kv::{
 };
 
 use super::leases::Leases;
-use super::{MARKER, RETRY_PAUSE, RETRY_TIMEOUT, retry};
+use super::reader::MARKER;
+use super::retry::{RETRY_PAUSE, RETRY_TIMEOUT, retry};
 use crate::failure::{Failure, Kind};
 
 /// Maximum size of the keys and values in a transaction, in bytes. A larger operation gets its own

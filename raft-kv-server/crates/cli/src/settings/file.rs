@@ -10,7 +10,7 @@ use std::time::Duration;
 use clap::{Arg, ArgAction, Command};
 use toml::de::{DeTable, DeValue};
 
-use super::{check_words, name_of};
+use super::options::{check_words, name_of};
 use crate::secret::contains_secret;
 
 /// Two names of at least this similarity are probably the same, one of them misspelled.

@@ -7,6 +7,7 @@ pub mod check;
 #[cfg(test)]
 mod documents;
 pub mod file;
+mod options;
 #[cfg(test)]
 mod tests;
 pub mod variables;
@@ -16,11 +17,12 @@ use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use clap::parser::ValueSource;
-use clap::{Arg, ArgMatches, Args, Command, CommandFactory, FromArgMatches};
+use clap::{Arg, ArgMatches, Command, CommandFactory, FromArgMatches};
 
+use self::options::{check_words, name_of, settings_command};
+use self::variables::Environment;
 use crate::args::{Cli, Settings};
 use crate::failure::Failure;
-use crate::secret::contains_secret;
 
 /// Where the value of a setting comes from.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -127,39 +129,6 @@ fn load_from(
     let visible = known.get_arguments().filter(|arg| !arg.is_hide_set());
     let values = visible.map(|arg| setting_value(arg, options, &given, &set)).collect();
     Ok(LoadedSettings { settings, values, problems })
-}
-
-/// Returns the value of an environment variable.
-type Environment<'a> = &'a dyn Fn(&str) -> Option<OsString>;
-
-/// A command that has nothing but the settings as options.
-fn settings_command() -> Command {
-    Settings::augment_args(Command::new("settings").no_binary_name(true))
-}
-
-fn name_of(arg: &Arg) -> &str {
-    arg.get_long().expect("every setting has a name")
-}
-
-/// Parses words like those of a command line. The error says what is expected.
-fn check_words(known: &Command, name: &str, words: &[OsString]) -> Result<(), String> {
-    if words.iter().any(|word| contains_secret(word)) {
-        return Err("expected the name of a file, not the secret itself".into());
-    }
-    let options = words.iter().map(|word| {
-        let mut option = OsString::from(format!("--{name}="));
-        option.push(word);
-        option
-    });
-    let parsed = known.clone().try_get_matches_from(options);
-    parsed.map(drop).map_err(|error| match std::error::Error::source(&error) {
-        Some(why) => why.to_string(),
-        None => {
-            let text = error.to_string();
-            let first = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
-            first.split_whitespace().collect::<Vec<_>>().join(" ")
-        }
-    })
 }
 
 /// Makes the given values the default values of the commands that have settings as options.

@@ -6,10 +6,13 @@ use std::ffi::OsString;
 use clap::{Command, CommandFactory};
 
 use super::file::similar_name;
-use super::{Environment, name_of, settings_command};
+use super::options::{name_of, settings_command};
 use crate::args::Cli;
 use crate::secret::SECRETS;
 use crate::self_restart::RESTART_COUNT;
+
+/// Returns the value of an environment variable.
+pub(super) type Environment<'a> = &'a dyn Fn(&str) -> Option<OsString>;
 
 const PREFIX: &str = "RAFT_KV_";
 /// Names the configuration file.

@@ -1,0 +1,59 @@
+//! An orchestrator's tasks, workers and latest deployments, as the console has read them last.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use raft_kv::limits::ORCHESTRATION_PREFIX;
+use raft_kv::orchestration::{NodeRecord, Object, ObjectBy, Orchestrator, Page, SystemClock, Task, TaskBy};
+use raft_kv::{Attribution, Client, HistoryRequest, KeyRange, NodeId};
+use tokio::sync::Mutex;
+
+use crate::failure::Failure;
+
+/// How long the tasks are shown before they are read again.
+const MAX_AGE: Duration = Duration::from_secs(4);
+/// The number of changed objects that are shown.
+const DEPLOYMENTS: usize = 10;
+
+/// The tasks and state that were read last. Reading 10,000 tasks takes long enough to share the result.
+#[derive(Default)]
+pub struct TaskCache(Mutex<Option<(Instant, Arc<Orchestration>)>>);
+
+pub struct Orchestration {
+    pub tasks: Vec<Task>,
+    pub workers: BTreeMap<NodeId, NodeRecord>,
+    /// The objects that changed last, with the author of that change.
+    pub deployments: Vec<(Object, Option<Attribution>)>,
+}
+
+impl TaskCache {
+    pub async fn get(&self, client: &Client) -> Result<Arc<Orchestration>, Failure> {
+        let mut cached = self.0.lock().await;
+        if let Some((_, state)) = cached.as_ref().filter(|(at, _)| at.elapsed() < MAX_AGE) {
+            return Ok(state.clone());
+        }
+        let orchestrator = Orchestrator::new(client.clone(), SystemClock);
+        let (tasks, workers, counts) = tokio::try_join!(
+            orchestrator.tasks(TaskBy::All, Page::all()),
+            orchestrator.nodes(Page::all()),
+            orchestrator.counts(),
+        )?;
+        let mut objects = Vec::new();
+        for kind in counts.objects.keys() {
+            objects.extend(orchestrator.objects(kind, ObjectBy::All, Page::all()).await?.items);
+        }
+        objects.sort_by_key(|object| -object.version);
+        let mut deployments = Vec::new();
+        for object in objects.into_iter().take(DEPLOYMENTS) {
+            let request =
+                HistoryRequest::new(KeyRange::prefix(ORCHESTRATION_PREFIX)).revision(object.version).limit(1);
+            let change = client.history(request).await?.1.changes.pop();
+            deployments.push((object, change.and_then(|change| change.by)));
+        }
+        let workers = workers.items.into_iter().map(|worker| (worker.id, worker)).collect();
+        let state = Arc::new(Orchestration { tasks: tasks.items, workers, deployments });
+        *cached = Some((Instant::now(), state.clone()));
+        Ok(state)
+    }
+}

@@ -1,0 +1,38 @@
+//! The settings as options of a command line, which is how every value is parsed.
+
+use std::ffi::OsString;
+
+use clap::{Arg, Args, Command};
+
+use crate::args::Settings;
+use crate::secret::contains_secret;
+
+/// A command that has nothing but the settings as options.
+pub(super) fn settings_command() -> Command {
+    Settings::augment_args(Command::new("settings").no_binary_name(true))
+}
+
+pub(super) fn name_of(arg: &Arg) -> &str {
+    arg.get_long().expect("every setting has a name")
+}
+
+/// Parses words like those of a command line. The error says what is expected.
+pub(super) fn check_words(known: &Command, name: &str, words: &[OsString]) -> Result<(), String> {
+    if words.iter().any(|word| contains_secret(word)) {
+        return Err("expected the name of a file, not the secret itself".into());
+    }
+    let options = words.iter().map(|word| {
+        let mut option = OsString::from(format!("--{name}="));
+        option.push(word);
+        option
+    });
+    let parsed = known.clone().try_get_matches_from(options);
+    parsed.map(drop).map_err(|error| match std::error::Error::source(&error) {
+        Some(why) => why.to_string(),
+        None => {
+            let text = error.to_string();
+            let first = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
+            first.split_whitespace().collect::<Vec<_>>().join(" ")
+        }
+    })
+}

@@ -1,12 +1,12 @@
 //! Keys, values and log entries for measurements.
 
 use bytes::Bytes;
-use raft_kv::{
-    CertifiedNode, ClusterId, Event, EventKind, Index, KeyValue, MemberRecord, NodeId, PutRequest, Revision,
-    RevisionEvents, Role, RootDigest,
-};
 use raft_kv_store::{Command, EntryData, Genesis, Proposal};
-use raft_kv_types::{CertificateAuthority, CommittedEntry, CommittedPayload, Entry, EntryKind, RequestId};
+use raft_kv_types::{
+    CertificateAuthority, CertifiedNode, ClusterId, CommittedEntry, CommittedPayload, Entry, EntryKind,
+    Event, EventKind, Index, KeyValue, MemberRecord, NodeId, PutRequest, RequestId, Revision, RevisionEvents,
+    Role, RootDigest,
+};
 use rand::RngCore;
 
 /// Size of a value in bytes, in all measurements.

@@ -4,14 +4,15 @@
 use std::hint::black_box;
 use std::path::Path;
 
-use raft_kv::{ClusterId, KeyRange, NodeId, RangeRequest, WatchRequest};
 use raft_kv_consensus::files::FolderFiles;
 use raft_kv_consensus::log::{LogIdentity, LogOptions, RaftLog};
 use raft_kv_consensus::raft::LogView;
 use raft_kv_rocks::state::{StateDb, StateOptions};
 use raft_kv_store::watch::{WatchHub, WatchHubOptions, WatchPoll};
 use raft_kv_store::{EntryData, StateMachine, StateStore, read};
-use raft_kv_types::{CommittedEntry, HardState, SnapshotMeta};
+use raft_kv_types::{
+    ClusterId, CommittedEntry, HardState, KeyRange, NodeId, RangeRequest, SnapshotMeta, WatchRequest,
+};
 
 use crate::data;
 use crate::pair::Pair;

@@ -1,9 +1,9 @@
 //! A Raft log in memory whose writes are durable immediately, for measuring consensus without a
 //! disk.
 
-use raft_kv::{Index, StorageFailure, Term};
 use raft_kv_consensus::raft::{DurabilityProof, LogView};
-use raft_kv_types::{Entry, HardState, SnapshotMeta};
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{Entry, HardState, Index, SnapshotMeta, Term};
 
 /// The number of a write, which counts as durable.
 #[derive(Clone, Copy, Debug)]

@@ -2,9 +2,8 @@
 //! disk and a network.
 
 use bytes::Bytes;
-use raft_kv::{Index, NodeId};
 use raft_kv_consensus::raft::{PeerMessage, RaftCore, RaftInput, RaftOptions};
-use raft_kv_types::{ConfState, SnapshotMeta};
+use raft_kv_types::{ConfState, Index, NodeId, SnapshotMeta};
 
 use crate::memory_log::{MemoryLog, Written};
 

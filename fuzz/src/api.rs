@@ -13,7 +13,7 @@ use raft_kv_grpc::{codec, etcdserverpb as pb, v3electionpb as election, v3lockpb
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::Target;
+use crate::targets::Target;
 
 /// All targets.
 pub const TARGETS: &[Target] = &[

@@ -10,7 +10,7 @@ use raft_kv_checker::history::{Event, Function, History, Kind, ListStep};
 use raft_kv_checker::interning::SharedStr;
 use raft_kv_checker::{cycles, linear, revision_order};
 
-use crate::Target;
+use crate::targets::Target;
 
 /// All targets.
 pub const TARGETS: &[Target] =

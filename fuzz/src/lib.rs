@@ -21,8 +21,7 @@ mod permissions;
 mod snapshot_stream;
 mod test_state_machine;
 
-/// A target: its name, which is also the name of its corpus, and the function that runs an input.
-pub type Target = (&'static str, fn(&[u8]));
+pub use targets::Target;
 
 /// All targets.
 pub fn all_targets() -> Vec<Target> {

@@ -19,9 +19,12 @@ use raft_kv_types::{
 
 use crate::test_state_machine::genesis;
 use crate::{
-    Target, backup_file, certificate_chain, consensus, keys, log_files, log_records, node_file,
-    orchestration, permissions, snapshot_stream,
+    backup_file, certificate_chain, consensus, keys, log_files, log_records, node_file, orchestration,
+    permissions, snapshot_stream,
 };
+
+/// A target: its name, which is also the name of its corpus, and the function that runs an input.
+pub type Target = (&'static str, fn(&[u8]));
 
 /// All targets.
 pub const TARGETS: &[Target] = &[

@@ -48,7 +48,9 @@ pub fn list(workspace: &Workspace, build: &TestBuild) -> Result<Vec<Test>, Strin
         command.env("RAFT_KV_CACHE", cache);
         Test { name: full, command, is_example: name.is_none() }
     };
-    let mut tests: Vec<Test> = build.examples.iter().map(|example| test(example, None)).collect();
+    // The example of the fuzz targets is a tool that writes their corpora.
+    let examples = build.examples.iter().filter(|example| !example.package.ends_with("fuzz"));
+    let mut tests: Vec<Test> = examples.map(|example| test(example, None)).collect();
     for program in &build.tests {
         let listed = run(workspace.program(&program.path).args(["--list", "--format", "terse"]))?;
         let names = listed.lines().filter_map(|line| line.strip_suffix(": test"));

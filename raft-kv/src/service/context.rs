@@ -15,7 +15,7 @@ use raft_kv_types::log_limit::LogLimit;
 use raft_kv_types::{Annotation, CaResponse, Caller, CertifiedNode, Header, MemberRecord, NodeId};
 
 use super::login_limiter::LoginLimiter;
-use super::rate_limits::RateLimiter;
+use super::rate_limits::TenantRates;
 use crate::backup::state_copy::StateCopies;
 use crate::ca::issue::Ca;
 use crate::limits::MAX_AUTH_NAME_BYTES;
@@ -28,7 +28,7 @@ pub(crate) struct Service {
     /// The size of the requests in progress.
     pub(crate) requests: Arc<FairBudget<Option<NodeId>>>,
     /// The request rates of tenants.
-    pub(crate) rates: RateLimiter,
+    pub(crate) rates: TenantRates,
     /// Checks passwords.
     pub(crate) logins: LoginLimiter,
     /// Limits what callers without permission can write to the audit log.

@@ -3,13 +3,14 @@
 //! A request counts only once it is authorized, so nobody can use up the rate of a prefix without a
 //! permission for it. A tenant that was idle can send the requests of one second at once.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use raft_kv_store::{TenantId, TenantRecord};
 use raft_kv_types::error::NotDone;
+use raft_kv_types::rate_limiter::RateLimiter;
 use raft_kv_types::{KeyAccess, NodeId, Tenant};
 
 use crate::limits::MAX_TENANTS;
@@ -17,13 +18,18 @@ use crate::limits::MAX_TENANTS;
 /// The time whose requests a tenant may send at once.
 pub(super) const BURST: Duration = Duration::from_secs(1);
 
-/// The state of all rates at this member (the generic cell rate algorithm).
-#[derive(Default)]
-pub(crate) struct RateLimiter {
-    /// For each rate, the time until which the requests so far have used it up.
-    used_until: Mutex<BTreeMap<(TenantId, KeyAccess), Instant>>,
+/// The state of all rates at this member.
+pub(crate) struct TenantRates {
+    used: RateLimiter<(TenantId, KeyAccess)>,
     /// The names in the certificates of nodes. They never change.
     pub(super) names: Mutex<HashMap<NodeId, Arc<str>>>,
+}
+
+impl Default for TenantRates {
+    fn default() -> Self {
+        // Each tenant has two rates. As many again may belong to tenants that were just removed.
+        Self { used: RateLimiter::new(BURST, 4 * MAX_TENANTS), names: Mutex::default() }
+    }
 }
 
 /// The rates that a request is within: their tenants, and the time that it uses of each.
@@ -38,7 +44,7 @@ impl Admission {
     }
 }
 
-impl RateLimiter {
+impl TenantRates {
     /// Adds a tenant to an admission, unless its rate is used up.
     pub(super) fn admit(
         &self,
@@ -53,8 +59,7 @@ impl RateLimiter {
             return Ok(());
         };
         let cost = BURST / u32::try_from(limit).unwrap_or(u32::MAX);
-        let used = self.used_until.lock().get(&key).map(|until| until.saturating_duration_since(now));
-        let wait = (used.unwrap_or_default() + cost).saturating_sub(BURST);
+        let wait = self.used.wait(&key, cost, now);
         if wait.is_zero() {
             admission.0.push((key, cost));
             return Ok(());
@@ -65,14 +70,8 @@ impl RateLimiter {
 
     /// Counts a request.
     pub(super) fn charge(&self, admission: Admission, now: Instant) {
-        let mut used_until = self.used_until.lock();
-        if used_until.len() > 2 * MAX_TENANTS {
-            // Some are those of removed tenants, which are idle.
-            used_until.retain(|_, until| *until > now);
-        }
         for (key, cost) in admission.0 {
-            let until = used_until.entry(key).or_insert(now);
-            *until = now.max(*until) + cost;
+            self.used.charge(key, cost, now);
         }
     }
 }
@@ -85,7 +84,7 @@ mod tests {
 
     #[test]
     fn a_tenant_has_its_rate_after_a_burst() {
-        let (limiter, start) = (RateLimiter::default(), Instant::now());
+        let (limiter, start) = (TenantRates::default(), Instant::now());
         let tenant = Tenant::User("alice".into());
         // The milliseconds to wait; 0 if the request is admitted.
         let request = |id, rate, millis| {

@@ -23,7 +23,7 @@ use super::form_cluster::{
 };
 use super::login_limiter::LoginLimiter;
 use super::node::Node;
-use super::rate_limits::RateLimiter;
+use super::rate_limits::TenantRates;
 use super::{rollback_points, server};
 use crate::backup::state_copy::StateCopies;
 use crate::ca::data_keys::maintain_data_keys;
@@ -386,7 +386,7 @@ impl Node {
             member: member.clone(),
             ca: ca.clone(),
             requests: FairBudget::new(limits::MAX_WAITING_BYTES, limits::MAX_WAITING_BYTES / 8),
-            rates: RateLimiter::default(),
+            rates: TenantRates::default(),
             logins: LoginLimiter::new(),
             audit_limits: AuditLimits::new(),
             costly_writes: FairQueue::new(

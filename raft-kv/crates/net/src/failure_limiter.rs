@@ -4,11 +4,9 @@
 //! The limit applies only to clients with recent failures, so an attacker can't lock out others.
 //! Memory is bounded for any number of clients.
 
-use std::collections::HashMap;
-use std::hash::Hash;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
+use raft_kv_types::rate_limiter::RateLimiter;
 
 use crate::limits::MAX_FAILING_CLIENTS;
 
@@ -21,67 +19,37 @@ pub struct FailureLimit {
     pub decay: Duration,
 }
 
-/// When all earlier failures are forgotten. Each failure postpones that time.
-#[derive(Clone, Copy, Debug)]
-struct FailureDebt(Instant);
-
-impl FailureDebt {
-    fn add(&mut self, now: Instant, limit: FailureLimit) {
-        // Bounded, so that the waiting time is bounded too.
-        self.0 = (self.0.max(now) + limit.decay).min(now + limit.decay * limit.max);
-    }
-
-    /// The time until the next attempt is allowed, if it is not allowed now.
-    fn wait(&self, now: Instant, limit: FailureLimit) -> Option<Duration> {
-        let owed = self.0.saturating_duration_since(now);
-        owed.checked_sub(limit.decay * (limit.max - 1)).filter(|wait| !wait.is_zero())
-    }
-}
-
-#[derive(Debug)]
-struct FailureDebts<K> {
-    clients: HashMap<K, FailureDebt>,
-    all: Option<FailureDebt>,
-}
-
 /// The recent failures of clients, which `K` tells apart.
 #[derive(Debug)]
 pub struct FailureLimiter<K> {
     per_client: FailureLimit,
     in_all: FailureLimit,
-    debts: Mutex<FailureDebts<K>>,
+    clients: RateLimiter<K>,
+    all: RateLimiter<()>,
 }
 
-impl<K: Clone + Eq + Hash> FailureLimiter<K> {
+impl<K: Clone + Ord> FailureLimiter<K> {
     /// Creates a limiter without failures.
     pub fn new(per_client: FailureLimit, in_all: FailureLimit) -> Self {
-        Self { per_client, in_all, debts: Mutex::new(FailureDebts { clients: HashMap::new(), all: None }) }
+        let clients = RateLimiter::new(per_client.decay * per_client.max, MAX_FAILING_CLIENTS);
+        Self { per_client, in_all, clients, all: RateLimiter::new(in_all.decay * in_all.max, 1) }
     }
 
     /// The time that a client must wait before its next attempt, in whole seconds; `None` if it may
     /// try now.
     pub fn wait(&self, client: &K, now: Instant) -> Option<Duration> {
-        let debts = self.debts.lock();
-        let own = debts.clients.get(client).filter(|debt| debt.0 > now)?;
-        let in_all = debts.all.and_then(|all| all.wait(now, self.in_all));
-        let wait = own.wait(now, self.per_client).max(in_all)?;
-        Some(Duration::from_secs(u64::try_from(wait.as_millis().div_ceil(1000)).unwrap_or(u64::MAX)))
+        let own = self.clients.wait(client, self.per_client.decay, now);
+        let wait = own.max(self.all.wait(&(), self.in_all.decay, now));
+        let seconds = u64::try_from(wait.as_millis().div_ceil(1000)).unwrap_or(u64::MAX);
+        (!wait.is_zero() && !self.clients.debt(client, now).is_zero()).then(|| Duration::from_secs(seconds))
     }
 
-    /// Counts a failure.
+    /// Counts a failure. Failures beyond the limit cost nothing, so that the waiting time is bounded.
     pub fn failed(&self, client: K, now: Instant) {
-        let mut debts = self.debts.lock();
-        let FailureDebts { clients, all } = &mut *debts;
-        all.get_or_insert(FailureDebt(now)).add(now, self.in_all);
-        if !clients.contains_key(&client) && clients.len() >= MAX_FAILING_CLIENTS {
-            clients.retain(|_, debt| debt.0 > now);
-            if clients.len() >= MAX_FAILING_CLIENTS {
-                // Drop the client whose failures are forgotten first.
-                let least = clients.iter().min_by_key(|(_, debt)| debt.0).map(|(client, _)| client.clone());
-                least.map(|least| clients.remove(&least));
-            }
-        }
-        clients.entry(client).or_insert(FailureDebt(now)).add(now, self.per_client);
+        let (own, shared) = (self.per_client.decay, self.in_all.decay);
+        self.all.charge((), shared.saturating_sub(self.all.wait(&(), shared, now)), now);
+        let cost = own.saturating_sub(self.clients.wait(&client, own, now));
+        self.clients.charge(client, cost, now);
     }
 }
 
@@ -130,10 +98,10 @@ mod tests {
         let (limiter, now) = (FailureLimiter::new(PER_CLIENT, IN_ALL), Instant::now());
         fail(&limiter, 0, 10, now);
         (1..3 * MAX_FAILING_CLIENTS as u32).for_each(|client| fail(&limiter, client, 1, now));
-        assert_eq!(limiter.debts.lock().clients.len(), MAX_FAILING_CLIENTS);
+        assert_eq!(limiter.clients.key_count(), MAX_FAILING_CLIENTS);
         assert!(limiter.wait(&0, now).is_some());
         // Clients whose failures are forgotten are dropped at once.
         fail(&limiter, u32::MAX, 1, now + Duration::from_secs(60));
-        assert_eq!(limiter.debts.lock().clients.len(), 1);
+        assert_eq!(limiter.clients.key_count(), 1);
     }
 }

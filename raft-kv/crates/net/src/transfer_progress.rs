@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use raft_kv_types::rate_limiter::RateLimiter;
 use raft_kv_types::{NodeId, TransferCounts, TransferStatus};
 use tokio::time::Instant;
 
@@ -22,13 +23,13 @@ const LOG_INTERVAL: Duration = Duration::from_secs(10);
 pub struct TransferRateLimit {
     /// Bytes per second; 0 means unlimited.
     rate: u64,
-    reserved_until: Mutex<Option<Instant>>,
+    reserved: RateLimiter<(), Instant>,
 }
 
 impl TransferRateLimit {
     /// Creates a limit of `rate` bytes per second; 0 means unlimited.
     pub fn new(rate: u64) -> Self {
-        Self { rate, reserved_until: Mutex::new(None) }
+        Self { rate, reserved: RateLimiter::new(Duration::ZERO, 1) }
     }
 
     /// Chunk size in bytes. Chunks are smaller at low rates, so that data flows steadily and the
@@ -43,14 +44,8 @@ impl TransferRateLimit {
         if self.rate == 0 {
             return;
         }
-        let until = {
-            let mut reserved_until = self.reserved_until.lock();
-            let begin = reserved_until.unwrap_or_else(Instant::now).max(Instant::now());
-            let until = begin + Duration::from_secs_f64(bytes as f64 / self.rate as f64);
-            *reserved_until = Some(until);
-            until
-        };
-        tokio::time::sleep_until(until).await;
+        let cost = Duration::from_secs_f64(bytes as f64 / self.rate as f64);
+        tokio::time::sleep_until(self.reserved.charge((), cost, Instant::now())).await;
     }
 }
 

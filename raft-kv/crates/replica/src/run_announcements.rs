@@ -39,8 +39,8 @@ impl<L: LogView> Replica<L> {
         self.directory_check.settle(now, self.me, &self.applied.conf);
         if self.directory_check.is_passive() {
             let conf = self.directory_check.voters(&self.applied.conf);
-            for id in conf.voters.iter().chain(&conf.voters_outgoing) {
-                self.send_run(*id, out);
+            for id in conf.all_voters() {
+                self.send_run(id, out);
             }
             return;
         }

@@ -142,13 +142,11 @@ impl StaleDirectoryCheck {
             return;
         }
         let conf = self.voters(own);
-        let has = |id: &NodeId| *id == me || self.confirmed_by.contains(id);
-        let most = |ids: &[NodeId]| ids.iter().filter(|id| has(id)).count() > ids.len() / 2;
-        let most = most(&conf.voters) && (!conf.is_joint() || most(&conf.voters_outgoing));
-        if !self.leader_confirmed && !most {
+        let has_confirmed = |id| id == me || self.confirmed_by.contains(&id);
+        if !self.leader_confirmed && !conf.is_quorum(has_confirmed) {
             return;
         }
-        let all = conf.voters.iter().chain(&conf.voters_outgoing).all(has);
+        let all = conf.all_voters().all(has_confirmed);
         let since = *self.quorum_since.get_or_insert(now);
         self.finished = all || now.saturating_sub(since) >= REMAINING_RESPONSES_TIMEOUT;
     }

@@ -18,9 +18,7 @@ impl<L: LogView> Replica<L> {
 
     /// The other voters that can lead, including one that is being replaced.
     pub(crate) fn other_leaders(&self) -> impl Iterator<Item = NodeId> {
-        let conf = &self.applied.conf;
-        let voters = conf.voters.iter().chain(&conf.learners_next).copied();
-        voters.filter(|id| *id != self.me && Some(*id) != self.core.witness())
+        self.applied.conf.all_voters().filter(|id| *id != self.me && Some(*id) != self.core.witness())
     }
 
     /// Returns a message if it can be sent as it is. Holds back an append for the witness.

@@ -24,6 +24,7 @@ pub mod mutation;
 mod placement;
 mod points;
 mod quota;
+pub mod rate_limiter;
 mod requests;
 mod sealing;
 mod setters;

@@ -75,6 +75,20 @@ impl ConfState {
     pub fn votes(&self, id: NodeId) -> bool {
         self.voters.contains(&id) || self.voters_outgoing.contains(&id)
     }
+
+    /// The members that vote in either set of voters, each once.
+    pub fn all_voters(&self) -> impl Iterator<Item = NodeId> {
+        let leaving = self.voters_outgoing.iter().filter(|id| !self.voters.contains(id));
+        self.voters.iter().chain(leaving).copied()
+    }
+
+    /// Whether the members for which `counts` is true are a majority of the voters, and in a joint
+    /// configuration also of the previous voters. Without voters there is no majority: a member that has
+    /// just joined knows none, and must not conclude that the others agree.
+    pub fn is_quorum(&self, counts: impl Fn(NodeId) -> bool) -> bool {
+        let is_majority = |ids: &[NodeId]| ids.iter().filter(|id| counts(**id)).count() > ids.len() / 2;
+        is_majority(&self.voters) && (!self.is_joint() || is_majority(&self.voters_outgoing))
+    }
 }
 
 /// The last entry that a snapshot covers, and the membership at that entry.
@@ -166,4 +180,33 @@ pub enum CommittedPayload {
         /// The membership after the change.
         after: ConfState,
     },
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quorum_is_a_majority_of_each_set_of_voters() {
+        let ids = |digits: &str| Vec::from_iter(digits.bytes().map(|digit| NodeId((digit - b'0').into())));
+        // Voters, outgoing voters, all voters, the members that count, and whether they are a quorum.
+        for (voters, outgoing, all, counted, expect) in [
+            ("1", "", "1", "1", true),
+            ("12", "", "12", "1", false),
+            ("123", "", "123", "13", true),
+            ("123", "", "123", "19", false),
+            ("1234", "", "1234", "12", false),
+            ("124", "123", "1243", "12", true),
+            ("124", "123", "1243", "134", true),
+            ("124", "123", "1243", "14", false),
+            ("124", "123", "1243", "13", false),
+            ("", "", "", "123", false),
+            ("", "123", "123", "123", false),
+        ] {
+            let (voters, voters_outgoing) = (ids(voters), ids(outgoing));
+            let conf = ConfState { voters, voters_outgoing, learners: ids("9"), ..ConfState::default() };
+            assert_eq!(conf.is_quorum(|id| ids(counted).contains(&id)), expect, "{counted} in {conf:?}");
+            assert_eq!(Vec::from_iter(conf.all_voters()), ids(all));
+        }
+    }
 }

@@ -157,8 +157,7 @@ impl<L: LogView> RaftCore<L> {
         if leading != self.leading_term() {
             self.announced_commit = 0;
             // A new leader has just received the votes of a quorum.
-            let voters = self.conf.voters.iter().chain(&self.conf.voters_outgoing);
-            self.silent_ticks = voters.map(|id| (*id, 0)).collect();
+            self.silent_ticks = self.conf.all_voters().map(|id| (id, 0)).collect();
             // Raft has forgotten these reads, and a late response must not confirm them.
             out.rejected_reads.extend(std::mem::take(&mut self.reads));
         }
@@ -199,14 +198,10 @@ impl<L: LogView> RaftCore<L> {
 
     /// As leader: whether a quorum has responded within `ticks`, not counting the member `without`.
     fn quorum_responds(&self, ticks: usize, without: Option<NodeId>) -> bool {
-        let responds = |id: &NodeId| {
-            let has_responded = self.silent_ticks.get(id).is_some_and(|silent| *silent < ticks);
-            id.0 == self.raw.raft.id || (has_responded && Some(*id) != without)
-        };
-        let majority_responds = |voters: &[NodeId]| {
-            voters.is_empty() || voters.iter().filter(|id| responds(id)).count() > voters.len() / 2
-        };
-        majority_responds(&self.conf.voters) && majority_responds(&self.conf.voters_outgoing)
+        self.conf.is_quorum(|id| {
+            let has_responded = self.silent_ticks.get(&id).is_some_and(|silent| *silent < ticks);
+            id.0 == self.raw.raft.id || (has_responded && Some(id) != without)
+        })
     }
 
     /// Sets the member that must never lead. For this member itself, that must be known before the state

@@ -1,36 +1,38 @@
 //! Limits how much each worker can write to the cluster through a member. Every change stays in the
 //! history until it is compacted, and the quota counts only current data.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use parking_lot::Mutex;
 use raft_kv_types::NodeId;
+use raft_kv_types::rate_limiter::RateLimiter;
 
 /// Number of bytes per second that a worker can write over a long time.
 const BYTES_PER_SECOND: u32 = 8 * 1024;
 /// A worker that has written nothing for this long can write 2 MiB at once.
 const MAX_CREDIT: Duration = Duration::from_secs(256);
 
-/// For each node the time at which its past writes are paid off. There are at most as many entries
-/// as nodes with certificates.
-#[derive(Debug, Default)]
-pub struct WriteLimiter(Mutex<BTreeMap<NodeId, SystemTime>>);
+/// The writes of each node, by the time since 1970. Only nodes with certificates can write.
+#[derive(Debug)]
+pub struct WriteLimiter(RateLimiter<NodeId, Duration>);
+
+impl Default for WriteLimiter {
+    fn default() -> Self {
+        Self(RateLimiter::new(MAX_CREDIT, usize::MAX))
+    }
+}
 
 impl WriteLimiter {
     /// Counts a write of the node. If the node has written too much, returns how long it has to
     /// wait and counts nothing.
     pub fn admit(&self, node: NodeId, bytes: usize, now: SystemTime) -> Result<(), Duration> {
         let cost = (Duration::from_secs(bytes as u64) / BYTES_PER_SECOND).min(MAX_CREDIT);
-        let latest = now + MAX_CREDIT;
-        let mut nodes = self.0.lock();
-        let paid = nodes.entry(node).or_insert(now);
-        // It is later than `latest` only if the clock was set back.
-        let next = (*paid).clamp(now, latest) + cost;
-        if next > latest {
-            return Err(next.duration_since(latest).unwrap_or_default());
+        let now = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        // The wait exceeds the cost only if the clock was set back.
+        let wait = self.0.wait(&node, cost, now).min(cost);
+        if !wait.is_zero() {
+            return Err(wait);
         }
-        *paid = next;
+        self.0.charge(node, cost, now);
         Ok(())
     }
 }

@@ -242,13 +242,8 @@ fn next_action(
     }
     let behind = nodes::pending_nodes(view, rotation.target, rotation.aborting, now)?;
     let pending: Vec<NodeId> = behind.iter().map(|record| record.id).collect();
-    let moved = |voters: &[NodeId]| {
-        let behind: BTreeSet<_> = pending.iter().collect();
-        let known = |id: &&NodeId| node(view, **id).is_ok_and(|node| node.is_some());
-        let moved = voters.iter().filter(|id| !behind.contains(id)).filter(known).count();
-        voters.is_empty() || moved > voters.len() / 2
-    };
-    let quorum = moved(&conf.voters) && moved(&conf.voters_outgoing);
+    let quorum =
+        conf.is_quorum(|id| !pending.contains(&id) && node(view, id).is_ok_and(|node| node.is_some()));
     let due = now >= to_seconds(rotation.deadline);
     if quorum && (pending.is_empty() || rotation.stolen || due) {
         return Ok(RotationAction::Settle { id: rotation.id, pending });

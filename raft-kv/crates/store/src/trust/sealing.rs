@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
-    ConfState, DataKeyId, NodeId, PendingDataKey, ResealedSecret, SealedSecret, SealingState, SecretLocation,
+    DataKeyId, NodeId, PendingDataKey, ResealedSecret, SealedSecret, SealingState, SecretLocation,
     SnapshotMeta, TrustChange,
 };
 
@@ -142,21 +142,12 @@ pub(super) fn stored(draft: &mut ApplyBatch, id: DataKeyId, node: NodeId) -> Res
     Ok(())
 }
 
-/// Whether `stored` contains a quorum of the voters, or of both voter sets in a joint
-/// configuration.
-fn is_quorum(conf: &ConfState, stored: &[NodeId]) -> bool {
-    let most = |voters: &[NodeId]| {
-        voters.is_empty() || voters.iter().filter(|id| stored.contains(id)).count() > voters.len() / 2
-    };
-    most(&conf.voters) && most(&conf.voters_outgoing)
-}
-
 pub(super) fn activate(draft: &mut ApplyBatch, id: DataKeyId) -> Result<(), ApplyError> {
     let mut sealing = sealing(draft.view())?;
     let Some(next) = sealing.next.take().filter(|next| next.id == id) else {
         return Err(reject("it is not the next one"));
     };
-    if !is_quorum(&draft.conf, &next.stored) && !mutation!(SealWithUnsavedKey) {
+    if !draft.conf.is_quorum(|id| next.stored.contains(&id)) && !mutation!(SealWithUnsavedKey) {
         return Err(reject("a quorum of the members has not stored it yet"));
     }
     sealing.old = Some(sealing.active);
@@ -301,7 +292,7 @@ pub fn seal_step(view: &dyn StateView, now: i64, most: usize) -> Result<DataKeyA
             members::list(view, &conf)?.iter().map(|member| member.record.id).collect();
         let pending: Vec<NodeId> = members.into_iter().filter(|id| !next.stored.contains(id)).collect();
         let waited = now.saturating_sub(next.made) >= DATA_KEY_STORE_TIMEOUT;
-        let may = is_quorum(&conf, &next.stored) && (pending.is_empty() || waited);
+        let may = conf.is_quorum(|id| next.stored.contains(&id)) && (pending.is_empty() || waited);
         return Ok(if may { DataKeyAction::Activate(next.id) } else { DataKeyAction::Wait { pending } });
     }
     if sealing.old.is_some() {

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_kv_formats::messages::{Request, Response};
+use raft_kv_formats::messages::call;
 use raft_kv_net::pki::{DataKeyCipher, UnlockKey};
 use raft_kv_store::DataKeyAction;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
@@ -150,8 +150,8 @@ impl Ca {
         let others = self.member.others.upgrade().ok_or(Error::NotDone(NotDone::ShuttingDown))?;
         // This compares the key of the member with its record.
         let connecting = others.dialer(&member.addr, member.id);
-        match send_request(connecting, Request::Trust(CaRequest::Keys), FETCH_TIMEOUT).await? {
-            Response::Trust(CaResponse::Keys(keys)) => Ok(keys),
+        match send_request(connecting, call::Trust(CaRequest::Keys), FETCH_TIMEOUT).await? {
+            CaResponse::Keys(keys) => Ok(keys),
             other => Err(unexpected(&other)),
         }
     }

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use raft_kv_formats::messages::{Request, Response};
+use raft_kv_formats::messages::call;
 use raft_kv_net::pki::{ConnectionPurpose, Credentials, MemberToken, NodeKey};
 use raft_kv_net::{MemberConnection, pki};
 use raft_kv_types::error::{Error, Rejection};
@@ -19,8 +19,8 @@ pub(crate) const LOST_CLUSTER: &str =
     "the cluster that this member had joined no longer exists; restart it, and it joins the others again";
 
 /// Converts a response with a certificate for `key` to credentials.
-pub(crate) fn credentials_from(reply: Response, key: &NodeKey) -> Result<Credentials, Error> {
-    let Response::Trust(CaResponse::Certificate { chain, roots, .. }) = reply else {
+pub(crate) fn credentials_from(reply: CaResponse, key: &NodeKey) -> Result<Credentials, Error> {
+    let CaResponse::Certificate { chain, roots, .. } = reply else {
         return Err(Rejection::Malformed { what: "the response is not a certificate".into() }.into());
     };
     let credentials = Credentials::new(key, &chain, &roots);
@@ -45,7 +45,7 @@ pub(crate) async fn request_readmission(
         request: request.into(),
     };
     let connecting = connect_with_token(&token, endpoints);
-    let requested = send_request(connecting, Request::Readmit(readmission), JOIN_TIMEOUT);
+    let requested = send_request(connecting, call::Readmit(readmission), JOIN_TIMEOUT);
     let new = credentials_from(requested.await?, key)?;
     let is = new.identity()?;
     if (was.cluster, was.node) != (is.cluster, is.node) {

@@ -13,7 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_kv_formats::messages::{Request, Response};
+use raft_kv_formats::messages::call;
 use raft_kv_types::error::Error;
 use raft_kv_types::{CaRequest, CaResponse, KeyDigest, MemberRecord, NodeId};
 use tokio::task::JoinSet;
@@ -111,9 +111,9 @@ async fn ask(
     member: &MemberRecord,
     id: NodeId,
 ) -> Result<Option<(MemberRecord, KeyDigest)>, Error> {
-    let request = Request::Trust(CaRequest::FindMember(id));
+    let request = call::Trust(CaRequest::FindMember(id));
     match send_request(transport.others.dialer(&member.addr, member.id), request, TIMEOUT).await? {
-        Response::Trust(CaResponse::Member(found)) => Ok(found),
+        CaResponse::Member(found) => Ok(found),
         other => Err(unexpected(&other)),
     }
 }

@@ -11,7 +11,7 @@ use std::pin::Pin;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use raft_kv_formats::messages::{Request, Response};
+use raft_kv_formats::messages::call;
 use raft_kv_net::pki::BackupKey;
 use raft_kv_types::error::Error;
 use raft_kv_types::time::{from_millis, from_seconds, to_millis};
@@ -29,7 +29,6 @@ use crate::backup::incremental::{
 use crate::backup::location::Location;
 use crate::backup::partial_file::check_encrypted;
 use crate::member::clock::{now_millis, now_seconds};
-use crate::member::outgoing::expect_response;
 use crate::member::start_error::StartError;
 
 impl Client {
@@ -40,8 +39,8 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn revision_times(&self, since: Revision) -> Result<Vec<(Revision, SystemTime)>, Error> {
-        let request = Request::RevisionTimes { since };
-        let (_, times) = expect_response!(self.call(request).await, Response::RevisionTimes(times) => times)?;
+        let request = call::RevisionTimes { since };
+        let (_, times) = self.send(request).await?;
         Ok(times.into_iter().map(|(revision, at)| (revision, from_millis(at))).collect())
     }
 }

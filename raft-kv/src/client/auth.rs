@@ -1,13 +1,12 @@
 //! The client's methods for users, roles and permissions.
 
-use raft_kv_formats::messages::{Request, Response};
+use raft_kv_formats::messages::call;
 use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{AuthChange, AuthQuery, AuthQueryResponse, Header};
 
 use super::client::Client;
-use crate::member::outgoing::expect_response;
 
 impl Client {
     /// Changes users, roles or permissions.
@@ -15,7 +14,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::Auth`], and see [`Error`].
     pub async fn auth_change(&self, change: AuthChange) -> Result<Header, Error> {
-        Ok(self.call(Request::Auth(change)).await?.0)
+        Ok(self.send(call::Auth(change)).await?.0)
     }
 
     /// Reads users, roles or permissions.
@@ -23,7 +22,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::Auth`], and see [`Error`].
     pub async fn auth_query(&self, query: AuthQuery) -> Result<(Header, AuthQueryResponse), Error> {
-        expect_response!(self.call(Request::AuthQuery(query)).await, Response::Auth(view) => view)
+        self.send(call::AuthQuery(query)).await
     }
 
     /// Creates a token for a user with a password. All members accept it at once.
@@ -31,7 +30,7 @@ impl Client {
     /// # Errors
     /// [`AuthRejection::Failed`](raft_kv_types::error::AuthRejection::Failed), and see [`Error`].
     pub async fn authenticate(&self, name: &str, password: &str) -> Result<(Header, String), Error> {
-        let call = Request::Authenticate { name: name.into(), password: password.into() };
-        expect_response!(self.call(call).await, Response::Token(token) => token.0)
+        let call = call::Authenticate { name: name.into(), password: password.into() };
+        self.send(call).await.map(|(header, token)| (header, token.0))
     }
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_formats::messages::{Request, Response};
+use raft_kv_formats::messages::{FromResponse, Request, call};
 use raft_kv_net::pki::ClusterToken;
 #[cfg(doc)]
 use raft_kv_types::CLUSTER_TOKEN_ID;
@@ -18,7 +18,7 @@ use raft_kv_types::{
 
 use super::client::Client;
 use crate::limits::JOIN_TOKEN_VALIDITY;
-use crate::member::outgoing::expect_response;
+use crate::member::outgoing::content_of;
 
 /// Options of a CA rotation.
 #[derive(Clone, Debug, Default)]
@@ -41,13 +41,13 @@ setters!(NewRotation {
 });
 
 impl Client {
-    /// Sends a request to the cluster's certificate authority. Hidden, because the other methods are
-    /// typed versions of it; tests send requests that these can't express.
+    /// Sends a request to the cluster's certificate authority. The other methods are typed versions of
+    /// this one; tests send requests that they can't express.
     ///
     /// # Errors
     /// See [`Error`].
     pub async fn trust(&self, call: CaRequest) -> Result<(Header, CaResponse), Error> {
-        expect_response!(self.call(Request::Trust(call)).await, Response::Trust(reply) => reply)
+        self.send(call::Trust(call)).await
     }
 
     /// The status of the cluster's certificate authority: its roots, its nodes, and the progress of
@@ -56,7 +56,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn ca_status(&self) -> Result<CaStatus, Error> {
-        Ok(expect_response!(self.trust(CaRequest::Status).await, CaResponse::Status(status) => status)?.1)
+        self.ca_request(CaRequest::Status).await
     }
 
     /// Starts to replace the cluster's root certificate. [`ca_status`](Self::ca_status) shows the
@@ -106,8 +106,12 @@ impl Client {
         self.change(CaRequest::NodeReadmit(id)).await
     }
 
-    async fn change(&self, call: CaRequest) -> Result<Header, Error> {
-        Ok(expect_response!(self.trust(call).await, CaResponse::Done => ())?.0)
+    async fn change(&self, request: CaRequest) -> Result<Header, Error> {
+        Ok(content_of::<()>(self.call(Request::Trust(request)).await)?.0)
+    }
+
+    async fn ca_request<T: FromResponse>(&self, request: CaRequest) -> Result<T, Error> {
+        Ok(content_of(self.call(Request::Trust(request)).await)?.1)
     }
 
     /// Creates a token with which any number of nodes of this role can join within
@@ -133,9 +137,8 @@ impl Client {
         issued_for: IssuedFor,
         request: Bytes,
     ) -> Result<(Vec<Bytes>, Vec<Bytes>), Error> {
-        let call = Request::IssueCertificate { name: name.into(), role, issued_for, request };
-        Ok(expect_response!(self.call(call).await, Response::Certificate { chain, roots } => (chain, roots))?
-            .1)
+        let call = call::IssueCertificate { name: name.into(), role, issued_for, request };
+        Ok(self.send(call).await?.1)
     }
 
     /// The join tokens by ID, without their secrets.
@@ -143,7 +146,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn tokens(&self) -> Result<Vec<(String, TokenRecord)>, Error> {
-        Ok(expect_response!(self.trust(CaRequest::Tokens).await, CaResponse::Tokens(tokens) => tokens)?.1)
+        self.ca_request(CaRequest::Tokens).await
     }
 
     /// Creates a join token for nodes of `role`, valid for `ttl` and `uses` nodes; `None` or zero
@@ -167,7 +170,7 @@ impl Client {
     ) -> Result<(String, String), Error> {
         let (label, ttl) = (label.to_owned(), ttl.map_or(0, seconds_rounded_up));
         let uses = uses.unwrap_or(0);
-        self.token_call(CaRequest::TokenCreate { role, issued_for, label, ttl, uses }).await
+        self.ca_request(CaRequest::TokenCreate { role, issued_for, label, ttl, uses }).await
     }
 
     /// Adds a cluster token, with which members can [join](crate::Config::join). Its ID is
@@ -185,7 +188,7 @@ impl Client {
     /// # Errors
     /// See [`Error`]; [`Rejection::Invalid`] for an unknown ID.
     pub async fn token_rotate(&self, id: &str) -> Result<(String, String), Error> {
-        self.token_call(CaRequest::TokenRotate(id.into())).await
+        self.ca_request(CaRequest::TokenRotate(id.into())).await
     }
 
     /// The text of a token. For the cluster token, this is a join token with the same secret.
@@ -193,7 +196,7 @@ impl Client {
     /// # Errors
     /// Those of [`token_rotate`](Self::token_rotate).
     pub async fn token_text(&self, id: &str) -> Result<String, Error> {
-        Ok(self.token_call(CaRequest::Token(id.into())).await?.1)
+        Ok(self.ca_request::<(String, String)>(CaRequest::Token(id.into())).await?.1)
     }
 
     /// Removes a token.
@@ -204,20 +207,12 @@ impl Client {
         self.change(CaRequest::TokenRevoke(id.into())).await
     }
 
-    async fn token_call(&self, call: CaRequest) -> Result<(String, String), Error> {
-        Ok(expect_response!(self.trust(call).await, CaResponse::Token { id, text } => (id, text.0))?.1)
-    }
-
-    async fn lock_call(&self, call: CaRequest) -> Result<AutolockStatus, Error> {
-        Ok(expect_response!(self.trust(call).await, CaResponse::Lock(status) => status)?.1)
-    }
-
     /// The status of autolock and of the replacement of keys.
     ///
     /// # Errors
     /// See [`Error`].
     pub async fn lock_status(&self) -> Result<AutolockStatus, Error> {
-        self.lock_call(CaRequest::AutolockStatus).await
+        self.ca_request(CaRequest::AutolockStatus).await
     }
 
     /// Turns autolock on or off. If it is on, the members' disks are locked and the response
@@ -226,7 +221,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn autolock(&self, on: bool) -> Result<AutolockStatus, Error> {
-        self.lock_call(CaRequest::Autolock(on)).await
+        self.ca_request(CaRequest::Autolock(on)).await
     }
 
     /// The status with the unlock key, which is `None` while autolock is off.
@@ -234,7 +229,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn unlock_key(&self) -> Result<AutolockStatus, Error> {
-        self.lock_call(CaRequest::UnlockKey).await
+        self.ca_request(CaRequest::UnlockKey).await
     }
 
     /// Replaces the unlock key. The response contains the new one.
@@ -242,6 +237,6 @@ impl Client {
     /// # Errors
     /// [`Rejection::Invalid`] while autolock is off, and see [`Error`].
     pub async fn rotate_unlock_key(&self) -> Result<AutolockStatus, Error> {
-        self.lock_call(CaRequest::UnlockKeyRotate).await
+        self.ca_request(CaRequest::UnlockKeyRotate).await
     }
 }

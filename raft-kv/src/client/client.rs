@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use raft_kv_formats::messages::{Request, Response, ServiceResult};
+use raft_kv_formats::messages::policy::Effect;
+use raft_kv_formats::messages::{Call, FromResponse, Request, ServiceResult, call};
 use raft_kv_net::pki::Credentials;
 use raft_kv_net::read_credentials_in;
-use raft_kv_store::CommandResponse;
 use raft_kv_store::command::Command;
 use raft_kv_types::error::Error;
 #[cfg(doc)]
@@ -25,9 +25,8 @@ use super::renewal_status::{RENEWAL_ADVICE, RenewalStatus};
 use super::watch::Watch;
 use super::weak_service::WeakService;
 use crate::limits;
-use crate::member::outgoing::expect_response;
+use crate::member::outgoing::content_of;
 use crate::service::context::RequestOrigin;
-use crate::service::requests::{Effect, describe};
 
 /// How much longer a client waits than the member that serves its request. Otherwise, the client's own
 /// timeout would hide the member's error, which says more.
@@ -204,8 +203,12 @@ impl Client {
         &self.origin.caller
     }
 
-    /// Sends a request and waits for its single response. Hidden for the same reason as
-    /// [`trust`](Self::trust).
+    /// Sends a request and returns the content of its response.
+    pub(crate) async fn send<C: Call>(&self, request: C) -> Result<(Header, C::Response), Error> {
+        content_of(self.call(request.into()).await)
+    }
+
+    /// Sends a request and waits for its single response. The other methods are typed versions of this one.
     ///
     /// # Errors
     /// See [`Error`].
@@ -217,7 +220,7 @@ impl Client {
                 Box::pin(service.call_as(&self.origin, call, self.timeout)).await
             }
             ClientBackend::Remote(remote) => match self.leader_timeout {
-                Some(limit) if describe(&call).effect == Effect::Read => {
+                Some(limit) if call.policy().effect == Effect::Read => {
                     Box::pin(remote.read_with_leader(call, self.timeout, limit)).await
                 }
                 _ => Box::pin(remote.call(self.with_annotation(call), self.timeout)).await,
@@ -304,7 +307,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], and see [`Error`].
     pub async fn range(&self, request: RangeRequest) -> Result<(Header, RangeResponse), Error> {
-        expect_response!(self.call(Request::Range(request)).await, Response::Range(response) => response)
+        self.send(call::Range(request)).await
     }
 
     /// Reads a range of any size in parts, all at one revision, in key order. Use
@@ -343,12 +346,17 @@ impl Client {
     /// # Errors
     /// [`Rejection::Auth`] without permission to read the prefix, and see [`Error`].
     pub async fn tree(&self, request: TreeRequest) -> Result<(Header, TreePage), Error> {
-        expect_response!(self.call(Request::Tree(request)).await, Response::Tree(page) => page)
+        self.send(call::Tree(request)).await
     }
 
-    pub(crate) async fn command(&self, command: Command) -> Result<(Header, CommandResponse), Error> {
-        let call = Request::Command { command, once: None };
-        expect_response!(self.call(call).await, Response::Command(answer) => answer)
+    /// Sends a command whose result has no content of interest.
+    pub(crate) async fn command(&self, command: Command) -> Result<Header, Error> {
+        Ok(self.send(call::Command { command, once: None }).await?.0)
+    }
+
+    /// Sends a command and returns the content of its result.
+    pub(crate) async fn command_for<T: FromResponse>(&self, command: Command) -> Result<(Header, T), Error> {
+        content_of(self.call(Request::Command { command, once: None }).await)
     }
 
     /// Runs a transaction at most once for each [`IdempotencyKey`]: a repeat gets the first response
@@ -358,8 +366,7 @@ impl Client {
     /// # Errors
     /// Those of [`txn`](Self::txn).
     pub async fn txn_once(&self, id: IdempotencyKey, request: Txn) -> Result<(Header, TxnResponse), Error> {
-        let call = Request::Command { command: Command::Txn(request), once: Some(id) };
-        expect_response!(self.call(call).await, Response::Command(CommandResponse::Txn(response)) => response)
+        content_of(self.call(Request::Command { command: Command::Txn(request), once: Some(id) }).await)
     }
 
     /// Writes a key, with options.
@@ -368,7 +375,7 @@ impl Client {
     /// [`Rejection::LeaseNotFound`], [`Rejection::KeyNotFound`] with `ignore_value` or `ignore_lease`,
     /// exceeded size limits, and see [`Error`].
     pub async fn put_with(&self, request: PutRequest) -> Result<(Header, PutResponse), Error> {
-        expect_response!(self.command(Command::Put(request)).await, CommandResponse::Put(response) => response)
+        self.command_for(Command::Put(request)).await
     }
 
     /// Deletes a range of keys.
@@ -376,7 +383,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn delete_with(&self, request: DeleteRequest) -> Result<(Header, DeleteResponse), Error> {
-        expect_response!(self.command(Command::Delete(request)).await, CommandResponse::Delete(response) => response)
+        self.command_for(Command::Delete(request)).await
     }
 
     /// Runs a transaction. A read-only transaction creates no log entry. The conditions and ranges
@@ -387,9 +394,9 @@ impl Client {
     /// [`Rejection::DuplicateKey`], exceeded limits, and see [`Error`].
     pub async fn txn(&self, request: Txn) -> Result<(Header, TxnResponse), Error> {
         if request.is_read_only() {
-            return expect_response!(self.call(Request::ReadTxn(request)).await, Response::Txn(response) => response);
+            return self.send(call::ReadTxn(request)).await;
         }
-        expect_response!(self.command(Command::Txn(request)).await, CommandResponse::Txn(response) => response)
+        self.command_for(Command::Txn(request)).await
     }
 
     /// Removes versions of keys that were replaced before `revision`. With `physical` it waits
@@ -398,7 +405,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], and see [`Error`].
     pub async fn compact(&self, revision: Revision, physical: bool) -> Result<Header, Error> {
-        Ok(self.call(Request::Compact { revision, physical }).await?.0)
+        Ok(self.send(call::Compact { revision, physical }).await?.0)
     }
 
     /// Raises the store's revision to at least `to`, without events, and removes all history.
@@ -408,7 +415,7 @@ impl Client {
     /// # Errors
     /// A revision out of bounds, and see [`Error`].
     pub async fn raise_revision(&self, to: Revision) -> Result<Header, Error> {
-        Ok(self.call(Request::RaiseRevision(to)).await?.0)
+        Ok(self.send(call::RaiseRevision(to)).await?.0)
     }
 
     /// Watches keys.

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use raft_kv_formats::messages::Request;
+use raft_kv_formats::messages::call;
 use raft_kv_net::pki::{Credentials, MemberToken, NodeKey};
 use raft_kv_net::{read_credentials_in, replace_credentials};
 use raft_kv_types::EnrollRequest;
@@ -43,7 +43,7 @@ pub async fn enroll(token: &str, endpoints: &[String], name: &str) -> Result<Cre
     let secret = token.secret().to_text().into();
     let request = EnrollRequest { secret, request: key.request().into(), name: name.into() };
     let connecting = connect_with_token(&token, endpoints);
-    credentials_from(send_request(connecting, Request::Enroll(request), JOIN_TIMEOUT).await?, &key)
+    credentials_from(send_request(connecting, call::Enroll(request), JOIN_TIMEOUT).await?, &key)
 }
 
 /// Requests a new certificate for a node whose certificate is no longer trusted, with a token of

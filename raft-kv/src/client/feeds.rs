@@ -1,6 +1,6 @@
 //! The client's methods for change feeds, and the reader of a feed.
 
-use raft_kv_formats::messages::{Request, Response};
+use raft_kv_formats::messages::call;
 use raft_kv_store::read::unknown_feed;
 use raft_kv_store::{Command, CommandResponse};
 use raft_kv_types::error::{Error, Rejection};
@@ -11,7 +11,6 @@ use raft_kv_types::{
 
 use super::client::Client;
 use super::watch::Watch;
-use crate::member::outgoing::expect_response;
 
 impl Client {
     /// Creates a feed, and returns it with its ID and position. Requires an administrator.
@@ -24,7 +23,7 @@ impl Client {
     /// already; see [`Error`].
     pub async fn create_feed(&self, feed: Feed) -> Result<(Header, Feed), Error> {
         let create = Command::Feed(FeedChange::Create(Feed { id: rand::random(), ..feed }));
-        expect_response!(self.command(create).await, CommandResponse::Feed(feed) => *feed)
+        self.command_for(create).await
     }
 
     /// Removes a feed. The next compaction removes the history that it has kept. Requires an administrator.
@@ -32,7 +31,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::ObjectNotFound`]; see [`Error`].
     pub async fn remove_feed(&self, name: &str) -> Result<Header, Error> {
-        Ok(self.command(Command::Feed(FeedChange::Remove { name: name.into() })).await?.0)
+        self.command(Command::Feed(FeedChange::Remove { name: name.into() })).await
     }
 
     /// The feeds that this client may read. The read is linearizable.
@@ -40,7 +39,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn feeds(&self) -> Result<(Header, FeedList), Error> {
-        expect_response!(self.call(Request::Feeds).await, Response::Feeds(list) => list)
+        self.send(call::Feeds).await
     }
 
     /// The feed with this name, if it can be read.
@@ -65,7 +64,7 @@ impl Client {
     /// is the user of the feed or an administrator; see [`Error`].
     pub async fn acknowledge(&self, feed: &Feed, position: Revision) -> Result<Header, Error> {
         let change = FeedChange::Acknowledge { name: feed.name.clone(), id: feed.id, position };
-        Ok(self.command(Command::Feed(change)).await?.0)
+        self.command(Command::Feed(change)).await
     }
 
     /// Reads the changes after the position of a feed, in order. Whatever was not

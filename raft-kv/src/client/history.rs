@@ -2,18 +2,14 @@
 
 use std::sync::Arc;
 
-use raft_kv_formats::messages::{Request, Response};
+use raft_kv_formats::messages::call;
 use raft_kv_store::{Command, CommandResponse};
 use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
-use raft_kv_types::{
-    DiffPage, DiffRequest, Header, HistoryPage, HistoryQuery, HistoryQueryResponse, HistoryRequest,
-    UndoPreview, UndoRequest,
-};
+use raft_kv_types::{DiffPage, DiffRequest, Header, HistoryPage, HistoryRequest, UndoPreview, UndoRequest};
 
 use super::client::Client;
-use crate::member::outgoing::expect_response;
 
 impl Client {
     /// The same client with a reason, which is recorded with the author of each of its changes. Every
@@ -57,8 +53,7 @@ impl Client {
     /// [`Rejection::Auth`] without permission to read the range, [`Rejection::FutureRevision`]; see
     /// [`Error`].
     pub async fn history(&self, request: HistoryRequest) -> Result<(Header, HistoryPage), Error> {
-        let query = Request::History(HistoryQuery::Changes(request));
-        expect_response!(self.call(query).await, Response::History(HistoryQueryResponse::Changes(page)) => page)
+        self.send(call::History(request)).await
     }
 
     /// One page of the differences between two revisions, rollback points or times, each with the author
@@ -69,8 +64,7 @@ impl Client {
     /// [`Rejection::FutureRevision`], [`Rejection::ObjectNotFound`] or [`Rejection::Invalid`] for a state
     /// that can't be read; see [`Error`].
     pub async fn diff(&self, request: DiffRequest) -> Result<(Header, DiffPage), Error> {
-        let query = Request::History(HistoryQuery::Diff(request));
-        expect_response!(self.call(query).await, Response::History(HistoryQueryResponse::Diff(page)) => page)
+        self.send(call::Diff(request)).await
     }
 
     /// What [`undo`](Self::undo) would do now, and which later changes conflict with it. Changes nothing.
@@ -78,8 +72,7 @@ impl Client {
     /// # Errors
     /// Those of [`undo`](Self::undo), except for conflicts and lack of space.
     pub async fn undo_preview(&self, request: UndoRequest) -> Result<(Header, UndoPreview), Error> {
-        let query = Request::History(HistoryQuery::Undo(request));
-        expect_response!(self.call(query).await, Response::History(HistoryQueryResponse::Undo(preview)) => *preview)
+        self.send(call::UndoPreview(request)).await.map(|(header, preview)| (header, *preview))
     }
 
     /// Writes the keys that a revision changed as they were before it. This is one new revision, which can
@@ -102,6 +95,6 @@ impl Client {
     /// [`Rejection::Invalid`] if it was compacted, changed tasks or state, or is larger than a delete may
     /// be; see [`Error`].
     pub async fn undo(&self, request: UndoRequest) -> Result<(Header, u64), Error> {
-        expect_response!(self.command(Command::Undo(request)).await, CommandResponse::Undone { keys } => keys)
+        self.command_for(Command::Undo(request)).await
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raft_kv_formats::messages::{Request, Response};
+use raft_kv_formats::messages::call;
 use raft_kv_store::CommandResponse;
 use raft_kv_store::command::Command;
 use raft_kv_types::error::Error;
@@ -12,11 +12,6 @@ use raft_kv_types::time::lease_seconds;
 use raft_kv_types::{Header, LeaseId, LeaseStatus};
 
 use super::client::Client;
-use crate::member::outgoing::{expect_response, unexpected};
-
-fn seconds_of(ttl: i64) -> Duration {
-    Duration::from_secs(ttl.max(0).unsigned_abs())
-}
 
 impl Client {
     /// Grants a lease, which ends `ttl` after its last renewal. Its keys are then deleted.
@@ -37,10 +32,9 @@ impl Client {
         id: LeaseId,
         ttl: Duration,
     ) -> Result<(Header, LeaseId, Duration), Error> {
-        match self.command(Command::LeaseGrant { id, ttl: lease_seconds(ttl) }).await? {
-            (header, CommandResponse::Lease { id, ttl }) => Ok((header, id, seconds_of(ttl))),
-            (_, other) => Err(unexpected(&Response::Command(other))),
-        }
+        let grant = Command::LeaseGrant { id, ttl: lease_seconds(ttl) };
+        let (header, (id, ttl)) = self.command_for::<(LeaseId, i64)>(grant).await?;
+        Ok((header, id, Duration::from_secs(ttl.unsigned_abs())))
     }
 
     /// Revokes a lease and deletes its keys in one revision.
@@ -48,7 +42,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::LeaseNotFound`], and see [`Error`].
     pub async fn lease_revoke(&self, id: LeaseId) -> Result<Header, Error> {
-        Ok(self.command(Command::LeaseRevoke { id }).await?.0)
+        self.command(Command::LeaseRevoke { id }).await
     }
 
     /// Renews a lease for its full time to live.
@@ -56,7 +50,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::LeaseNotFound`], and see [`Error`].
     pub async fn lease_keep_alive(&self, id: LeaseId) -> Result<(Header, LeaseStatus), Error> {
-        expect_response!(self.call(Request::LeaseKeepAlive(id)).await, Response::Lease(status) => status)
+        self.send(call::LeaseKeepAlive(id)).await
     }
 
     /// The remaining time of a lease, if it exists, and with `keys` also its keys.
@@ -64,7 +58,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn lease_time_to_live(&self, id: LeaseId, keys: bool) -> Result<(Header, LeaseStatus), Error> {
-        expect_response!(self.call(Request::LeaseTimeToLive { id, keys }).await, Response::Lease(status) => status)
+        self.send(call::LeaseTimeToLive { id, keys }).await
     }
 
     /// All leases, with their ids and granted times, in the order in which they expire. Only the
@@ -73,8 +67,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn leases(&self) -> Result<(Header, Vec<(LeaseId, Duration)>), Error> {
-        expect_response!(self.call(Request::Leases).await, Response::Leases(leases) => {
-            leases.into_iter().map(|(id, ttl)| (id, seconds_of(ttl))).collect()
-        })
+        let (header, leases) = self.send(call::Leases).await?;
+        Ok((header, leases.into_iter().map(|(id, ttl)| (id, Duration::from_secs(ttl))).collect()))
     }
 }

@@ -1,7 +1,7 @@
 //! The client's methods for the members: their list, status and alarms.
 
 use raft_kv_formats::info::{ClusterVersions, Info};
-use raft_kv_formats::messages::{Request, Response};
+use raft_kv_formats::messages::call;
 use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
@@ -10,7 +10,6 @@ use raft_kv_types::{
 };
 
 use super::client::Client;
-use crate::member::outgoing::expect_response;
 
 impl Client {
     /// The members.
@@ -18,7 +17,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn members(&self) -> Result<(Header, Vec<Member>), Error> {
-        expect_response!(self.call(Request::Members).await, Response::Members(members) => members)
+        self.send(call::Members).await
     }
 
     /// The members in the state of the member that responds. Works without a leader, but may be
@@ -27,7 +26,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn local_members(&self) -> Result<(Header, Vec<Member>), Error> {
-        expect_response!(self.call(Request::LocalMembers).await, Response::Members(members) => members)
+        self.send(call::LocalMembers).await
     }
 
     /// The labels of the members, and the settings of read replicas and spares. Like
@@ -36,7 +35,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::Malformed`] from a member of a build without labels, and see [`Error`].
     pub async fn placements(&self) -> Result<Placements, Error> {
-        Ok(expect_response!(self.call(Request::Placements).await, Response::Placements(all) => all)?.1)
+        Ok(self.send(call::Placements).await?.1)
     }
 
     /// Changes a member's name or address.
@@ -44,7 +43,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::MemberNotFound`], [`Rejection::MemberConflict`], and see [`Error`].
     pub async fn member_update(&self, record: MemberRecord) -> Result<(Header, Vec<Member>), Error> {
-        expect_response!(self.call(Request::MemberUpdate(record)).await, Response::Members(members) => members)
+        self.send(call::MemberUpdate(record)).await
     }
 
     /// Makes a learner or a spare a voter. Learners that have caught up become voters automatically.
@@ -52,7 +51,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::MemberNotFound`], [`Rejection::InvalidMemberChange`], and see [`Error`].
     pub async fn member_promote(&self, id: NodeId) -> Result<(Header, Vec<Member>), Error> {
-        expect_response!(self.call(Request::MemberPromote(id)).await, Response::Members(members) => members)
+        self.send(call::MemberPromote(id)).await
     }
 
     /// Removes a member permanently. A voter that responds is removed only with `force`.
@@ -61,8 +60,8 @@ impl Client {
     /// [`Rejection::MemberNotFound`], [`Rejection::MemberRequired`];
     /// [`Rejection::InvalidMemberChange`] without the necessary `force`; and see [`Error`].
     pub async fn member_remove(&self, id: NodeId, force: bool) -> Result<(Header, Vec<Member>), Error> {
-        let call = Request::MemberRemove { id, force };
-        expect_response!(self.call(call).await, Response::Members(members) => members)
+        let call = call::MemberRemove { id, force };
+        self.send(call).await
     }
 
     /// Moves leadership to a voter, or to the most up-to-date one.
@@ -70,7 +69,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::InvalidMemberChange`], and see [`Error`].
     pub async fn move_leader(&self, to: Option<NodeId>) -> Result<Header, Error> {
-        Ok(self.call(Request::MoveLeader(to)).await?.0)
+        Ok(self.send(call::MoveLeader(to)).await?.0)
     }
 
     /// The responding member and its view of the cluster.
@@ -78,7 +77,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn info(&self) -> Result<(Header, Info), Error> {
-        expect_response!(self.call(Request::Info).await, Response::Info(info) => *info)
+        self.send(call::Info).await.map(|(header, info)| (header, *info))
     }
 
     /// The cluster version, and the version that the responding member supports.
@@ -86,7 +85,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::Malformed`] from a member of a build without cluster versions, and see [`Error`].
     pub async fn cluster_versions(&self) -> Result<ClusterVersions, Error> {
-        Ok(expect_response!(self.call(Request::ClusterVersions).await, Response::ClusterVersions(versions) => versions)?.1)
+        Ok(self.send(call::ClusterVersions).await?.1)
     }
 
     /// The alerts that the responding member keeps in memory: those of a cluster without workers, if it
@@ -95,7 +94,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn unstored_alerts(&self) -> Result<Vec<Alert>, Error> {
-        Ok(expect_response!(self.call(Request::UnstoredAlerts).await, Response::Alerts(alerts) => alerts)?.1)
+        Ok(self.send(call::UnstoredAlerts).await?.1)
     }
 
     /// Raises, clears or lists alarms. Returns the alarms that are raised afterwards.
@@ -103,7 +102,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn alarm(&self, request: AlarmRequest) -> Result<(Header, Vec<(NodeId, AlarmKind)>), Error> {
-        expect_response!(self.call(Request::Alarm(request)).await, Response::Alarms(alarms) => alarms)
+        self.send(call::Alarm(request)).await
     }
 
     /// The responding member's checksum of its key space at a revision; 0 means the current one.
@@ -111,6 +110,6 @@ impl Client {
     /// # Errors
     /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], and see [`Error`].
     pub async fn hash_kv(&self, revision: Revision) -> Result<(Header, StateHash), Error> {
-        expect_response!(self.call(Request::HashKv(revision)).await, Response::Hash(hash) => hash)
+        self.send(call::HashKv(revision)).await
     }
 }

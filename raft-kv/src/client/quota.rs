@@ -1,13 +1,12 @@
 //! The client's methods for the quota.
 
-use raft_kv_formats::messages::{Request, Response};
+use raft_kv_formats::messages::call;
 use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{Header, QuotaRequest, Usage};
 
 use super::client::Client;
-use crate::member::outgoing::expect_response;
 
 impl Client {
     /// The size of the live keys and values, and the quota.
@@ -15,7 +14,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn quota(&self) -> Result<(Header, Usage), Error> {
-        self.quota_call(QuotaRequest::Show).await
+        self.send(call::Quota(QuotaRequest::Show)).await
     }
 
     /// Sets the quota on live keys and values in bytes; `None` removes it. A quota below the
@@ -33,10 +32,6 @@ impl Client {
     /// # Errors
     /// [`Rejection::Invalid`] for 0, and see [`Error`].
     pub async fn quota_set(&self, bytes: Option<u64>) -> Result<(Header, Usage), Error> {
-        self.quota_call(QuotaRequest::Set(bytes)).await
-    }
-
-    async fn quota_call(&self, call: QuotaRequest) -> Result<(Header, Usage), Error> {
-        expect_response!(self.call(Request::Quota(call)).await, Response::Usage(usage) => usage)
+        self.send(call::Quota(QuotaRequest::Set(bytes))).await
     }
 }

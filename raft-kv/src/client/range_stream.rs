@@ -9,7 +9,7 @@ use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{Header, KeyRange, KeyValue, RangeRequest, RangeResponse};
 
 use super::remote::RemoteConnection;
-use crate::member::outgoing::expect_response;
+use crate::member::outgoing::content_of;
 use crate::service::ranges::{LocalRange, RangeChunk, RangeCursor, check_streamed};
 
 enum RangeSource {
@@ -110,5 +110,5 @@ async fn range(
     request: RangeRequest,
     timeout: Duration,
 ) -> Result<(Header, RangeResponse), Error> {
-    expect_response!(remote.call(Request::Range(request), timeout).await, Response::Range(response) => response)
+    content_of(remote.call(Request::Range(request), timeout).await)
 }

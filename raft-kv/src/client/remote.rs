@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use parking_lot::Mutex;
+use raft_kv_formats::messages::policy::Effect;
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_net::pki::{ConnectionPurpose, Credentials};
 use raft_kv_net::{MemberConnection, ResponseStream};
+use raft_kv_types::Placements;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::{Header, Member, MemberRole, witness_in};
@@ -18,8 +20,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::renewal_status::RenewalStatus;
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
-use crate::member::outgoing::{decode_response, expect_response};
-use crate::service::requests::{Effect, describe};
+use crate::member::outgoing::{content_of, decode_response};
 
 /// Pause before the endpoints are tried again.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -157,7 +158,7 @@ impl RemoteConnection {
     pub(crate) async fn prefer_zone(&self, zone: String) -> Result<(), Error> {
         *self.zone.lock() = Some(zone);
         let listed = self.call(Request::LocalMembers, DEFAULT_REQUEST_TIMEOUT).await;
-        self.move_to_zone(&expect_response!(listed, Response::Members(members) => members)?.1).await
+        self.move_to_zone(&content_of::<Vec<Member>>(listed)?.1).await
     }
 
     /// Connects to a member in the preferred zone, if the current one is elsewhere and one there has a quorum.
@@ -165,7 +166,7 @@ impl RemoteConnection {
     async fn move_to_zone(&self, members: &[Member]) -> Result<(), Error> {
         let Some(zone) = self.zone.lock().clone() else { return Ok(()) };
         let listed = self.call(Request::Placements, DEFAULT_REQUEST_TIMEOUT).await;
-        let (header, placements) = expect_response!(listed, Response::Placements(all) => all)?;
+        let (header, placements) = content_of::<Placements>(listed)?;
         let is_near = |id| placements.get(id).is_some_and(|placement| placement.zone() == Some(&zone));
         let near =
             members.iter().filter(|member| is_near(&member.record.id) && member.role != MemberRole::Witness);
@@ -246,7 +247,7 @@ impl RemoteConnection {
 
     pub(crate) async fn call(&self, call: Request, timeout: Duration) -> ServiceResult {
         let deadline = Instant::now() + timeout;
-        let repeatable = describe(&call).effect != Effect::Write;
+        let repeatable = call.policy().effect != Effect::Write;
         let request = call.to_bytes();
         let mut first_rejection = None;
         // The number of members that were too far behind, or a witness. Each endpoint is asked once.

@@ -26,7 +26,7 @@ use super::renewal_status::{RENEWAL_ADVICE, RenewalStatus};
 use crate::ca::readmit::credentials_from;
 use crate::ca::renewer::due;
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
-use crate::member::outgoing::{decode_response, unexpected};
+use crate::member::outgoing::{content_of, decode_response, unexpected};
 
 /// The key of the next certificate.
 const NEXT_KEY: &str = "next-key.pem";
@@ -102,7 +102,8 @@ async fn renewed(remote: &RemoteConnection, old: &Credentials, dir: &Path) -> Re
     let (folder, asking) = (dir.to_path_buf(), old.clone());
     let key = on_disk(move || next_key(&folder, &asking)).await?;
     let call = Request::Trust(CaRequest::Renew { request: key.request().into() });
-    let credentials = credentials_from(remote.call(call, DEFAULT_REQUEST_TIMEOUT).await?.1, &key)?;
+    let credentials =
+        credentials_from(content_of(remote.call(call, DEFAULT_REQUEST_TIMEOUT).await)?.1, &key)?;
     if let Err(rejection) = credentials.check_date(SystemTime::now(), "ask another member") {
         // The member's clock is wrong. The current certificate stays in use.
         remote.leave_endpoint();

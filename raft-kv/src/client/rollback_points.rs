@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use bytes::Bytes;
-use raft_kv_formats::messages::{Request, Response};
+use raft_kv_formats::messages::call;
 use raft_kv_store::CommandResponse;
 use raft_kv_store::command::Command;
 use raft_kv_types::error::Error;
@@ -11,13 +11,12 @@ use raft_kv_types::error::Error;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
-    Header, PointChange, PointChangeResponse, PointDiffPage, PointDiffRequest, PointList, PointQuery,
-    PointQueryResponse, PointSchedule, Revision, RollbackPoint, RollbackResult, setters,
+    Header, PointChange, PointChangeResponse, PointDiffPage, PointDiffRequest, PointList, PointSchedule,
+    Revision, RollbackPoint, RollbackResult, setters,
 };
 
 use super::client::Client;
 use crate::limits::ROLLBACK_TIMEOUT;
-use crate::member::outgoing::expect_response;
 
 /// Options of a new rollback point.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -62,7 +61,7 @@ impl Client {
         // The member that handles the request fills in author and time.
         let (name, author, now) = (name.to_owned(), String::new(), 0);
         let change = PointChange::Create { name, at, expires, author, comment, now };
-        expect_response!(self.point_change(change).await, PointChangeResponse::Created(point) => point)
+        self.command_for(Command::Point(change)).await
     }
 
     /// Removes a rollback point. Later compactions remove the versions that only this point kept.
@@ -71,7 +70,7 @@ impl Client {
     /// [`Rejection::Invalid`] for an unknown name; see [`Error`].
     pub async fn point_remove(&self, name: &str) -> Result<(Header, RollbackPoint), Error> {
         let change = PointChange::Remove { name: name.to_owned() };
-        expect_response!(self.point_change(change).await, PointChangeResponse::Removed(point) => point)
+        self.command_for(Command::Point(change)).await
     }
 
     /// All rollback points and schedules, by name.
@@ -79,8 +78,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn points(&self) -> Result<(Header, PointList), Error> {
-        let query = Request::Points(PointQuery::List);
-        expect_response!(self.call(query).await, Response::Points(PointQueryResponse::List(list)) => list)
+        self.send(call::Points).await
     }
 
     /// Creates rollback points by a schedule. Replaces a schedule with the same name.
@@ -88,7 +86,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::Invalid`] for values out of bounds; see [`Error`].
     pub async fn point_schedule(&self, schedule: PointSchedule) -> Result<Header, Error> {
-        Ok(self.point_change(PointChange::SetSchedule(schedule)).await?.0)
+        self.command(Command::Point(PointChange::SetSchedule(schedule))).await
     }
 
     /// Removes a schedule. The points that it created are kept.
@@ -96,7 +94,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::Invalid`] for an unknown name; see [`Error`].
     pub async fn point_unschedule(&self, name: &str) -> Result<Header, Error> {
-        Ok(self.point_change(PointChange::RemoveSchedule { name: name.to_owned() }).await?.0)
+        self.command(Command::Point(PointChange::RemoveSchedule { name: name.to_owned() })).await
     }
 
     /// One page of the differences between a point and now, which are exactly the changes of a
@@ -107,8 +105,7 @@ impl Client {
     /// [`Rejection::Invalid`] for an unknown point, [`Rejection::Auth`] without permission to read
     /// the range; see [`Error`].
     pub async fn point_diff(&self, request: PointDiffRequest) -> Result<(Header, PointDiffPage), Error> {
-        let query = Request::Points(PointQuery::Diff(request));
-        expect_response!(self.call(query).await, Response::Points(PointQueryResponse::Diff(page)) => page)
+        self.send(call::PointDiff(request)).await
     }
 
     /// Restores all keys, or those that begin with `prefix`, to their values at a point. This
@@ -126,10 +123,6 @@ impl Client {
         let client = self.clone().with_timeout(ROLLBACK_TIMEOUT);
         let (point, author, now) = (point.to_owned(), String::new(), 0);
         let change = PointChange::Rollback { point, prefix, author, now };
-        expect_response!(client.point_change(change).await, PointChangeResponse::RolledBack(done) => done)
-    }
-
-    async fn point_change(&self, change: PointChange) -> Result<(Header, PointChangeResponse), Error> {
-        expect_response!(self.command(Command::Point(change)).await, CommandResponse::Point(reply) => reply)
+        client.command_for(Command::Point(change)).await
     }
 }

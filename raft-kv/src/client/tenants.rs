@@ -1,13 +1,12 @@
 //! The client's methods for the limits of tenants.
 
-use raft_kv_formats::messages::{Request, Response};
+use raft_kv_formats::messages::call;
 use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::{NotDone, Rejection};
 use raft_kv_types::{Header, Tenant, TenantChange, TenantLimits, TenantStatus};
 
 use super::client::Client;
-use crate::member::outgoing::expect_response;
 
 impl Client {
     /// The tenants with their limits and usage: prefixes, users and certificates, each in ascending order.
@@ -16,7 +15,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn tenants(&self) -> Result<(Header, Vec<TenantStatus>), Error> {
-        expect_response!(self.call(Request::Tenants).await, Response::Tenants(tenants) => tenants)
+        self.send(call::Tenants).await
     }
 
     /// Replaces all limits of a tenant. Without any limit, only its usage is counted. For a new prefix, this
@@ -40,8 +39,8 @@ impl Client {
     /// with another one, and for more than [`MAX_TENANTS`](crate::limits::MAX_TENANTS); and see [`Error`].
     pub async fn limit_set(&self, tenant: Tenant, limits: TenantLimits) -> Result<Header, Error> {
         loop {
-            let request = Request::ChangeTenant(TenantChange::Set(tenant.clone(), limits));
-            let (header, set) = expect_response!(self.call(request).await, Response::Tenants(set) => set)?;
+            let request = call::ChangeTenant(TenantChange::Set(tenant.clone(), limits));
+            let (header, set) = self.send(request).await?;
             if set.iter().all(|status| status.usage.uncounted.is_none()) {
                 return Ok(header);
             }
@@ -53,6 +52,6 @@ impl Client {
     /// # Errors
     /// [`Rejection::ObjectNotFound`], and see [`Error`].
     pub async fn limit_remove(&self, tenant: Tenant) -> Result<Header, Error> {
-        Ok(self.call(Request::ChangeTenant(TenantChange::Remove(tenant))).await?.0)
+        Ok(self.send(call::ChangeTenant(TenantChange::Remove(tenant))).await?.0)
     }
 }

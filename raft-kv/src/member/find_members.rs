@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_kv_formats::messages::{Request, Response};
+use raft_kv_formats::messages::call;
 use raft_kv_net::Endpoint;
 use tokio::task::JoinSet;
 
@@ -56,7 +56,7 @@ pub(crate) async fn find_members(
 async fn ask_for_addresses(others: &OtherMembers, endpoint: &Endpoint, endpoints: &[String]) {
     let given = endpoints.iter().map(|addr| (None, addr.clone()));
     let known = others.peer_addresses().into_iter().map(|(id, addr)| (Some(id), addr));
-    let request = Request::MemberAddresses(others.addresses_for_others());
+    let request = call::MemberAddresses(others.addresses_for_others());
     let mut asked = JoinSet::new();
     for (id, addr) in given.chain(known) {
         let (endpoint, request) = (endpoint.clone(), request.clone());
@@ -67,7 +67,7 @@ async fn ask_for_addresses(others: &OtherMembers, endpoint: &Endpoint, endpoints
     }
     while let Some(answered) = asked.join_next().await {
         match answered {
-            Ok((given, Ok(Response::MemberAddresses(mut addresses)))) => {
+            Ok((given, Ok(mut addresses))) => {
                 // A given address works from here. The advertised one may not.
                 if let (Some(responder), Some(addr)) = (addresses.first_mut(), given) {
                     responder.1 = addr;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raft_kv_formats::messages::Request;
+use raft_kv_formats::messages::call;
 use raft_kv_formats::node_config::NodeConfig;
 use raft_kv_net::Endpoint;
 use raft_kv_store::command::Command;
@@ -126,7 +126,7 @@ impl MemberContext {
         let Some(others) = self.others.upgrade() else { return false };
         // It may be connected at another address than the recorded one.
         let connecting = others.dialer(&record.addr, record.id);
-        send_request(connecting, Request::Info, RESPONSE_TIMEOUT).await.is_ok()
+        send_request(connecting, call::Info, RESPONSE_TIMEOUT).await.is_ok()
     }
 
     /// Records this member's addresses in the cluster if it was started with new ones.

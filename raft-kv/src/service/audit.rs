@@ -1,7 +1,7 @@
 //! The audit log: one line for each administrative request, each failed login, and each node that
 //! gets a certificate. `docs/src/operate/monitoring.md` describes it for operators.
 //!
-//! `requests.rs` decides which requests have a line. The member that receives a request writes it,
+//! The policy of a request decides whether it has a line. The member that receives a request writes it,
 //! when the outcome is known. A line never contains a password, a token or a key.
 
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
@@ -17,7 +17,6 @@ use raft_kv_types::{
 use tracing::Level;
 
 use super::context::{RequestOrigin, Service};
-use super::requests::describe;
 use crate::limits::MAX_AUDIT_FIELD_BYTES;
 
 /// The line of a request, if it has one. It is written when this value is dropped, so that a caller
@@ -154,7 +153,7 @@ fn limits_text(limits: &TenantLimits) -> String {
 impl Service {
     /// Begins the line of a request. The caller must be [resolved](Self::resolve_origin).
     pub(crate) fn audit(&self, origin: &RequestOrigin, request: &Request) -> AuditEntry<'_> {
-        let described = describe(request);
+        let described = request.policy();
         let Some(level) = described.audit else { return AuditEntry(None) };
         // The process itself reads all the time, for example to check for alerts.
         let is_internal = origin.from.is_none() && origin.caller == Caller::Internal;
@@ -164,11 +163,9 @@ impl Service {
         let (action, object) = self.action(request);
         let limit = match request {
             Request::Authenticate { .. } => &self.audit_limits.logins,
-            Request::Join(_)
-            | Request::JoinAs(..)
-            | Request::Enroll(_)
-            | Request::Readmit(_)
-            | Request::FindCluster { .. } => &self.audit_limits.joins,
+            Request::Join(_) | Request::Enroll(_) | Request::Readmit(_) | Request::FindCluster { .. } => {
+                &self.audit_limits.joins
+            }
             _ => &self.audit_limits.requests,
         };
         self.entry(origin, level, (action, object), limit)
@@ -272,12 +269,12 @@ impl Service {
             Request::IssueCertificate { name, role, issued_for, .. } => {
                 ("cert-issue", owner(issued_for, role.as_str(), name))
             }
-            Request::Join(request) => ("join", owner(&IssuedFor::Anyone, "member", &request.name)),
-            Request::JoinAs(request, kind) => {
-                let kind = match kind {
-                    MemberKind::Replica => "read replica",
-                    MemberKind::Spare { .. } => "spare",
-                    MemberKind::Witness => "witness",
+            Request::Join(request) => {
+                let kind = match request.kind {
+                    None => "member",
+                    Some(MemberKind::Replica) => "read replica",
+                    Some(MemberKind::Spare { .. }) => "spare",
+                    Some(MemberKind::Witness) => "witness",
                 };
                 ("join", owner(&IssuedFor::Anyone, kind, &request.name))
             }
@@ -313,24 +310,8 @@ impl Service {
             }
             Request::Backup { keys } => ("backup", if *keys { "with data keys".into() } else { none() }),
             Request::Trust(request) => self.ca_action(request),
-            // All clients may send these, so they have no line.
-            Request::Range(_)
-            | Request::ReadTxn(_)
-            | Request::Compact { .. }
-            | Request::LeaseKeepAlive(_)
-            | Request::LeaseTimeToLive { .. }
-            | Request::Leases
-            | Request::Members
-            | Request::Info
-            | Request::Watch(_)
-            | Request::Points(_)
-            | Request::History(_)
-            | Request::Tree(_)
-            | Request::Feeds
-            | Request::RevisionTimes { .. }
-            | Request::LocalMembers
-            | Request::Placements
-            | Request::ClusterVersions => ("request", none()),
+            // The other requests have no line. A test checks that.
+            _ => ("request", none()),
         }
     }
 

@@ -24,7 +24,6 @@ use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::{Context, SubscriberExt};
 
-use super::requests::describe;
 use crate::client::enroll;
 use crate::service::auth::hash_password;
 use crate::service::node::Node;
@@ -100,7 +99,7 @@ impl AuditLog {
     #[track_caller]
     fn check(&self, request: &Request, answered: &ServiceResult) -> Option<Line> {
         let lines = self.take();
-        let expect = usize::from(describe(request).audit.is_some());
+        let expect = usize::from(request.policy().audit.is_some());
         assert_eq!(lines.len(), expect, "{request:?}: {answered:?}, {lines:?}");
         let line = lines.into_iter().next()?;
         let result = match answered {
@@ -150,7 +149,7 @@ async fn every_administrative_request_has_one_line_without_secrets() {
             let answered = client.call(request.clone()).await;
             secrets.extend(secret_in(&answered));
             let Some(line) = log.check(&request, &answered) else { continue };
-            let is_denied = caller == Caller::Anonymous && describe(&request).permission.is_privileged();
+            let is_denied = caller == Caller::Anonymous && request.policy().permission.is_privileged();
             assert!(!is_denied || (line.level == Level::INFO && answered.is_err()), "{line:?}");
             lines.push(line);
         }

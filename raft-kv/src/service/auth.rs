@@ -6,6 +6,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use raft_kv_formats::messages::policy::{AuthorizeOn, RequestPolicy};
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_net::ClientCertificate;
 use raft_kv_store::auth::{
@@ -13,6 +14,7 @@ use raft_kv_store::auth::{
 };
 use raft_kv_store::command::Command;
 use raft_kv_store::{StateResult, StateView};
+use raft_kv_types::Header;
 use raft_kv_types::error::{AuthRejection, Error, NotDone, Rejection};
 use raft_kv_types::{
     AuthChange, AuthQuery, Caller, DeleteRequest, IssuedFor, KeyRange, PasswordHash, Role, SealedSecret,
@@ -22,10 +24,10 @@ use zeroize::Zeroizing;
 
 use super::auth_token::{Claims, Token, expiry_of_new_token, sign};
 use super::context::{RequestOrigin, Service};
-use super::requests::{AuthorizeOn, RequestInfo, describe};
 use super::reserved_keys;
 use crate::ca::data_keys::{TOKEN_KEY, password_of};
 use crate::limits::{MAX_BCRYPT_COST, MAX_PASSWORD_BYTES, TOKEN_KEY_BYTES};
+use crate::member::read_limiter::read_state;
 
 /// The bcrypt cost of new hashes; each step doubles the time of a check.
 const BCRYPT_COST: u32 = 10;
@@ -82,6 +84,24 @@ pub(crate) fn read_authorized<R>(
 }
 
 impl Service {
+    /// Reads for a caller, on a view that includes every write acknowledged before. `read` must check the
+    /// caller's permissions. The header has the revision of that view.
+    pub(super) async fn read_latest<R: Send + 'static>(
+        &self,
+        origin: &RequestOrigin,
+        timeout: Duration,
+        read: impl Fn(&dyn StateView, &Caller) -> StateResult<R> + Send + Sync + 'static,
+    ) -> Result<(Header, R), Error> {
+        self.member.barrier(timeout).await?;
+        let caller = origin.caller.clone();
+        let read = move |view: &dyn StateView| {
+            let revision = raft_kv_store::read::current_revision(view)?;
+            Ok(read(view, &caller)?.map(|value| (revision, value)))
+        };
+        let (revision, value) = read_state(&self.member.runtime, origin.node, timeout, read).await?;
+        Ok((self.member.header(revision), value))
+    }
+
     /// Resolves a token to its user. Waits until this member knows the users and roles that the
     /// token depends on.
     pub(crate) async fn resolve_origin(
@@ -109,7 +129,7 @@ impl Service {
         call: &Request,
         timeout: Duration,
     ) -> Result<(), Error> {
-        let RequestInfo { permission, authorize_on, .. } = describe(call);
+        let RequestPolicy { permission, authorize_on, .. } = call.policy();
         let caller = &origin.caller;
         if let (Some(_), Request::Command { command, .. }) = (origin.node, call)
             && let Err(rejection) = reserved_keys::check(command)

@@ -5,8 +5,9 @@ use std::time::SystemTime;
 
 use raft_kv_consensus::log;
 use raft_kv_consensus::log::{OpenedLog, RaftLog};
-use raft_kv_formats::messages::{JoinRequest, Joined, Request, Response};
+use raft_kv_formats::messages::{JoinRequest, Joined, call};
 use raft_kv_formats::node_config::NodeConfig;
+use raft_kv_net::pki::ConnectionPurpose;
 use raft_kv_net::pki::{Credentials, JoinSecret, NodeKey};
 use raft_kv_net::{MemberConnection, check_listen_addr};
 use raft_kv_replica::replica::ReplicaIdentity;
@@ -28,7 +29,7 @@ use crate::member::config::{Config, Tuning, log_options, state_options, validate
 use crate::member::context::random;
 use crate::member::data_dir::{DataDir, log_files, save_credentials};
 use crate::member::keystore::Keystore;
-use crate::member::outgoing::{JOIN_TIMEOUT, request_with_certificate, send_request, unexpected};
+use crate::member::outgoing::{JOIN_TIMEOUT, send_request};
 use crate::member::start_error::StartError;
 use crate::recovery::damage;
 use crate::runtime::RuntimeParts;
@@ -77,15 +78,9 @@ impl NewMember {
             name: self.config.name.clone(),
             addr: self.addr.clone(),
             client_url: self.client_endpoint.url(),
+            kind: self.config.kind,
         };
-        let request = match self.config.kind {
-            Some(kind) => Request::JoinAs(request, kind),
-            None => Request::Join(request),
-        };
-        match send_request(connecting, request, JOIN_TIMEOUT).await? {
-            Response::Joined(joined) => Ok((key, joined)),
-            other => Err(unexpected(&other).into()),
-        }
+        Ok((key, send_request(connecting, call::Join(request), JOIN_TIMEOUT).await?))
     }
 
     /// Without this member's own address: it can't join through itself.
@@ -237,19 +232,15 @@ async fn rejoin(
     let key = NodeKey::generate();
     credentials
         .check_date(SystemTime::now(), "readmit it with a token: `raft-kv start --token-file FILE`")?;
-    let request = Request::Rejoin {
+    let request = call::Rejoin {
         request: key.request().into(),
         name: node.name.clone(),
         addr: node.advertise_addr.clone(),
         client_url: client_url(node.client.as_ref()),
     };
-    let ask = || async {
-        let asked =
-            request_with_certificate(&endpoints, &credentials, request.clone(), damage::REJOIN_TIMEOUT);
-        match asked.await? {
-            Response::Joined(joined) => Ok(joined),
-            other => Err(unexpected(&other).into()),
-        }
+    let ask = || {
+        let connecting = MemberConnection::connect(&endpoints, &credentials, ConnectionPurpose::Client);
+        send_request(connecting, request.clone(), damage::REJOIN_TIMEOUT)
     };
     let joined = damage::retry(ask).await?;
     damage::keep_damaged_files(dir, &damage)?;

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use raft_kv_formats::info::{ClusterVersions, Follower, Info};
+use raft_kv_formats::messages::policy::{RequestPolicy, ServedBy};
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_formats::node_config::check_name;
 use raft_kv_net::{BudgetShare, pki};
 use raft_kv_replica::request::{NodeRequest, NodeResponse};
-use raft_kv_store::StateView;
 use raft_kv_store::auth::AccessRequest;
 use raft_kv_store::command::Command;
+use raft_kv_store::{CommandResponse, StateView};
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::{
     AlarmKind, Annotation, CaRequest, CaResponse, Caller, ConfChange, Header, KeyCollector, KeyRange,
@@ -22,7 +23,6 @@ use raft_kv_types::{
 
 use super::auth::read_authorized;
 use super::context::{RequestOrigin, Service, with_origin};
-use super::requests::{Effect, RequestInfo, ServedBy, describe, needs_keys};
 use crate::ca::issue::{CertificateSpec, IssuedCertificate};
 use crate::limits::{ROLLBACK_TIMEOUT, WAITING_REQUEST_BYTES};
 use crate::member::clock::now_millis;
@@ -57,16 +57,16 @@ impl Service {
         let origin = &origin;
         let mut audit = self.audit(origin, &call);
         let mut admitted = self.admit(origin, &call, timeout).await;
-        if admitted.is_ok() && !self.member.accepts_changes() && needs_voters(&call) {
+        if admitted.is_ok() && !self.member.accepts_changes() && call.policy().needs_voters {
             admitted = Box::pin(self.wait_for_voters(timeout)).await;
         }
-        if admitted.is_ok() && self.member.runtime.is_witness() != Some(false) && needs_keys(&call) {
+        if admitted.is_ok() && self.member.runtime.is_witness() != Some(false) && call.policy().needs_keys {
             // A member that has just joined learns its kind with its state.
             admitted = Box::pin(self.member.ready_to_read(true, timeout)).await;
         }
         let answered = match admitted.and_then(|()| check_dispatched(origin, &call)) {
             Ok(()) => {
-                if describe(&call).permission != AccessRequest::Open {
+                if call.policy().permission != AccessRequest::Open {
                     audit.authorized();
                 }
                 self.dispatch(origin, call, timeout).await
@@ -121,9 +121,9 @@ impl Service {
             Request::Compact { revision, physical } => {
                 Box::pin(self.compact(origin, revision, physical, timeout)).await
             }
-            Request::LeaseKeepAlive(id) => Box::pin(self.lease(origin, id, true, false, timeout)).await,
+            Request::LeaseKeepAlive(id) => Box::pin(self.lease_keep_alive(id, timeout)).await,
             Request::LeaseTimeToLive { id, keys } => {
-                Box::pin(self.lease(origin, id, false, keys, timeout)).await
+                Box::pin(self.lease_time_to_live(origin, id, keys, timeout)).await
             }
             Request::Leases => Box::pin(self.leases(origin, timeout)).await,
             Request::Members => {
@@ -184,8 +184,11 @@ impl Service {
             Request::Trust(CaRequest::FindMember(id)) => {
                 self.ca_response(CaResponse::Member(self.member.find_member(id)?))
             }
-            Request::Points(call) => Box::pin(self.points(origin, call, timeout)).await,
-            Request::History(query) => Box::pin(self.history(origin, query, timeout)).await,
+            Request::Points => Box::pin(self.points(timeout)).await,
+            Request::PointDiff(request) => Box::pin(self.point_diff(origin, request, timeout)).await,
+            Request::History(request) => Box::pin(self.history(origin, request, timeout)).await,
+            Request::Diff(request) => Box::pin(self.diff(origin, request, timeout)).await,
+            Request::UndoPreview(request) => Box::pin(self.undo_preview(origin, request, timeout)).await,
             Request::Tree(request) => Box::pin(self.tree(origin, request, timeout)).await,
             Request::Feeds => Box::pin(self.feeds(origin, timeout)).await,
             Request::Placements => Ok((
@@ -201,7 +204,6 @@ impl Service {
             Request::Backup { .. }
             | Request::Watch(_)
             | Request::Join(_)
-            | Request::JoinAs(..)
             | Request::Rejoin { .. }
             | Request::Enroll(_)
             | Request::Readmit(_)
@@ -226,35 +228,23 @@ impl Service {
             })
         };
         let (revision, response) = read_state(&self.member.runtime, origin.node, timeout, read).await?;
-        Ok((self.member.header(revision), Response::Txn(response)))
+        Ok((self.member.header(revision), Response::Command(CommandResponse::Txn(response))))
     }
 
     async fn tree(&self, origin: &RequestOrigin, request: TreeRequest, timeout: Duration) -> ServiceResult {
         let range = KeyRange::prefix(request.prefix.clone());
         self.limit_rates(origin, &AccessRequest::Range(&range), Duration::ZERO)?;
-        self.member.barrier(timeout).await?;
-        let caller = origin.caller.clone();
-        let read = move |view: &dyn StateView| {
-            read_authorized(view, &caller, &AccessRequest::Range(&range), true, || {
-                raft_kv_store::read::tree(view, &request)
-            })
-        };
-        let page = read_state(&self.member.runtime, origin.node, timeout, read).await?;
-        Ok((self.member.now()?, Response::Tree(page)))
+        let page = self.read_latest(origin, timeout, move |view, caller| {
+            let page = || raft_kv_store::read::tree(view, &request);
+            read_authorized(view, caller, &AccessRequest::Range(&range), true, page)
+        });
+        page.await.map(|(header, page)| (header, Response::Tree(page)))
     }
 
+    /// Feeds can be listed during an alarm, because they may be what keeps the disk full.
     async fn feeds(&self, origin: &RequestOrigin, timeout: Duration) -> ServiceResult {
-        self.member.barrier(timeout).await?;
-        let caller = origin.caller.clone();
-        // Feeds can be listed during an alarm, because they may be what keeps the disk full.
-        let read = move |view: &dyn StateView| {
-            let revision = raft_kv_store::read::current_revision(view)?;
-            let list = || raft_kv_store::read::feeds_of(view, &caller);
-            Ok(read_authorized(view, &caller, &AccessRequest::Named, false, list)?
-                .map(|list| (revision, list)))
-        };
-        let (revision, list) = read_state(&self.member.runtime, origin.node, timeout, read).await?;
-        Ok((self.member.header(revision), Response::Feeds(list)))
+        let (header, list) = self.read_latest(origin, timeout, raft_kv_store::read::feeds_of).await?;
+        Ok((header, Response::Feeds(list)))
     }
 
     async fn command(
@@ -318,54 +308,52 @@ impl Service {
         Ok((header, Response::Done))
     }
 
-    async fn lease(
+    async fn lease_keep_alive(&self, id: LeaseId, timeout: Duration) -> ServiceResult {
+        // Read the header before the renewal. Otherwise the client could see a successful renewal
+        // at a revision in which the lease had already ended.
+        let header = self.member.now()?;
+        let status = self.lease_status(NodeRequest::Lease { id, renew: true }, timeout).await?;
+        Ok((header, Response::Lease(status)))
+    }
+
+    async fn lease_time_to_live(
         &self,
         origin: &RequestOrigin,
         id: LeaseId,
-        renew: bool,
-        keys: bool,
+        with_keys: bool,
         timeout: Duration,
     ) -> ServiceResult {
-        // Read the header before the renewal. Otherwise the client could see a successful renewal
-        // at a revision in which the lease had already ended.
-        let before = renew.then(|| self.member.now()).transpose()?;
-        let status = match self.member.runtime.request(NodeRequest::Lease { id, renew }, timeout).await? {
-            NodeResponse::Lease(status) => status,
+        let mut status = self.lease_status(NodeRequest::Lease { id, renew: false }, timeout).await?;
+        if with_keys {
+            let keys = self.read_latest(origin, timeout, move |view, caller| {
+                let keys = || raft_kv_store::read::lease_keys(view, id).map(Ok);
+                read_authorized(view, caller, &AccessRequest::LeaseKeys(id), false, keys)
+            });
+            status.keys = keys.await?.1;
+        }
+        Ok((self.member.now()?, Response::Lease(status)))
+    }
+
+    async fn lease_status(&self, request: NodeRequest, timeout: Duration) -> Result<LeaseStatus, Error> {
+        match self.member.runtime.request(request, timeout).await? {
+            NodeResponse::Lease(status) => Ok(status),
             other => unreachable!("unexpected result of a lease request: {other:?}"),
-        };
-        let keys = if keys {
-            self.member.barrier(timeout).await?;
-            let caller = origin.caller.clone();
-            let read = move |view: &dyn StateView| {
-                read_authorized(view, &caller, &AccessRequest::LeaseKeys(id), false, || {
-                    raft_kv_store::read::lease_keys(view, id).map(Ok)
-                })
-            };
-            read_state(&self.member.runtime, origin.node, timeout, read).await?
-        } else {
-            Vec::new()
-        };
-        let header = before.map_or_else(|| self.member.now(), Ok)?;
-        Ok((header, Response::Lease(LeaseStatus { keys, ..status })))
+        }
     }
 
     /// Lists all leases in the order in which they expire. Only the leader knows of renewals. Other
     /// members order the leases by their time to live.
     async fn leases(&self, origin: &RequestOrigin, timeout: Duration) -> ServiceResult {
-        self.member.barrier(timeout).await?;
-        let caller = origin.caller.clone();
-        let read = move |view: &dyn StateView| {
-            read_authorized(view, &caller, &AccessRequest::Leases, false, || {
-                let revision = raft_kv_store::read::current_revision(view)?;
-                Ok(Ok((revision, raft_kv_store::read::leases(view)?)))
+        let leases = self.read_latest(origin, timeout, |view, caller| {
+            read_authorized(view, caller, &AccessRequest::Leases, false, || {
+                raft_kv_store::read::leases(view).map(Ok)
             })
-        };
-        let runtime = &self.member.runtime;
-        let (revision, mut leases) = read_state(runtime, origin.node, timeout, read).await?;
+        });
+        let (header, mut leases) = leases.await?;
         let places: HashMap<LeaseId, usize> =
-            runtime.leases_by_expiry().await?.into_iter().zip(0..).collect();
+            self.member.runtime.leases_by_expiry().await?.into_iter().zip(0..).collect();
         leases.sort_by_key(|(id, ttl)| (places.get(id).copied().unwrap_or(usize::MAX), *ttl, *id));
-        Ok((self.member.header(revision), Response::Leases(leases)))
+        Ok((header, Response::Leases(leases.into_iter().map(|(id, ttl)| (id, ttl.unsigned_abs())).collect())))
     }
 
     async fn change_members(&self, change: ConfChange, timeout: Duration) -> ServiceResult {
@@ -444,23 +432,9 @@ impl Service {
     }
 }
 
-/// Whether a new cluster serves the request only when enough members vote: it changes something, but not
-/// the members.
-fn needs_voters(call: &Request) -> bool {
-    let changes_members = matches!(
-        call,
-        Request::MemberPromote(_)
-            | Request::MemberRemove { .. }
-            | Request::MemberUpdate(_)
-            | Request::MemberAddresses(_)
-            | Request::MoveLeader(_)
-    );
-    describe(call).effect != Effect::Read && !changes_members
-}
-
 /// Rejects a request that is only for members, or that is not [served here](ServedBy::Dispatch).
 fn check_dispatched(origin: &RequestOrigin, call: &Request) -> Result<(), Error> {
-    let RequestInfo { role, served_by, .. } = describe(call);
+    let RequestPolicy { role, served_by, .. } = call.policy();
     if role == Role::Manager && origin.caller != Caller::Internal {
         return Err(Rejection::NotAllowed { role: Role::Client.to_string() }.into());
     }

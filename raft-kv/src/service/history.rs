@@ -7,13 +7,12 @@ use raft_kv_formats::messages::{Response, ServiceResult};
 use raft_kv_store::auth::AccessRequest;
 use raft_kv_store::command::validate::validate_annotation;
 use raft_kv_store::members::cluster_version::AUTHORS;
-use raft_kv_store::{Command, StateResult, StateView, read};
+use raft_kv_store::{Command, read};
 use raft_kv_types::error::Error;
-use raft_kv_types::{Caller, HistoryQuery, HistoryQueryResponse};
+use raft_kv_types::{DiffRequest, HistoryRequest, UndoRequest};
 
 use super::auth::read_authorized;
 use super::context::{RequestOrigin, Service};
-use crate::member::read_limiter::read_state;
 
 impl Service {
     /// Adds to a command what the log would not show about its author otherwise.
@@ -30,36 +29,40 @@ impl Service {
     pub(super) async fn history(
         &self,
         origin: &RequestOrigin,
-        query: HistoryQuery,
+        request: HistoryRequest,
         timeout: Duration,
     ) -> ServiceResult {
-        self.member.barrier(timeout).await?;
-        let caller = origin.caller.clone();
-        let read = move |view: &dyn StateView| {
-            let undo;
-            let permission = match &query {
-                HistoryQuery::Changes(request) => AccessRequest::Range(&request.range),
-                HistoryQuery::Diff(request) => AccessRequest::Range(&request.range),
-                HistoryQuery::Undo(request) => {
-                    undo = Command::Undo(request.clone());
-                    AccessRequest::Command(&undo)
-                }
-            };
-            let revision = read::current_revision(view)?;
-            let response =
-                read_authorized(view, &caller, &permission, true, || respond(view, &caller, &query))?;
-            Ok(response.map(|response| (revision, response)))
-        };
-        let (revision, response) = read_state(&self.member.runtime, origin.node, timeout, read).await?;
-        Ok((self.member.header(revision), Response::History(response)))
+        let page = self.read_latest(origin, timeout, move |view, caller| {
+            let page = || read::changes(view, &request);
+            read_authorized(view, caller, &AccessRequest::Range(&request.range), true, page)
+        });
+        page.await.map(|(header, page)| (header, Response::History(page)))
     }
-}
 
-fn respond(view: &dyn StateView, caller: &Caller, query: &HistoryQuery) -> StateResult<HistoryQueryResponse> {
-    Ok(match query {
-        HistoryQuery::Changes(request) => read::changes(view, request)?.map(HistoryQueryResponse::Changes),
-        HistoryQuery::Diff(request) => read::diff(view, request)?.map(HistoryQueryResponse::Diff),
-        HistoryQuery::Undo(request) => read::undo_preview(view, caller, request)?
-            .map(|preview| HistoryQueryResponse::Undo(Box::new(preview))),
-    })
+    pub(super) async fn diff(
+        &self,
+        origin: &RequestOrigin,
+        request: DiffRequest,
+        timeout: Duration,
+    ) -> ServiceResult {
+        let page = self.read_latest(origin, timeout, move |view, caller| {
+            let page = || read::diff(view, &request);
+            read_authorized(view, caller, &AccessRequest::Range(&request.range), true, page)
+        });
+        page.await.map(|(header, page)| (header, Response::Diff(page)))
+    }
+
+    pub(super) async fn undo_preview(
+        &self,
+        origin: &RequestOrigin,
+        request: UndoRequest,
+        timeout: Duration,
+    ) -> ServiceResult {
+        let undo = Command::Undo(request.clone());
+        let preview = self.read_latest(origin, timeout, move |view, caller| {
+            let preview = || read::undo_preview(view, caller, &request);
+            read_authorized(view, caller, &AccessRequest::Command(&undo), true, preview)
+        });
+        preview.await.map(|(header, preview)| (header, Response::UndoPreview(Box::new(preview))))
+    }
 }

@@ -27,12 +27,7 @@ use crate::member::context::{MemberContext, random};
 const REJOIN_TRIES: u32 = 20;
 const REJOIN_PAUSE: Duration = Duration::from_millis(500);
 
-pub(crate) async fn join(
-    service: &Arc<Service>,
-    from: IpAddr,
-    request: JoinRequest,
-    kind: Option<MemberKind>,
-) -> ServiceResult {
+pub(crate) async fn join(service: &Arc<Service>, from: IpAddr, request: JoinRequest) -> ServiceResult {
     let unfit = |_: &str, role| {
         let why = format!("it is for the role {role}; a member needs a token for the role manager");
         (role != Role::Manager).then_some(why)
@@ -40,7 +35,8 @@ pub(crate) async fn join(
     let token = service.ca.check_token(from, &request.secret, unfit).await?;
     let requested =
         RequestedMember { name: request.name, addr: request.addr, client_url: request.client_url };
-    let admitted = admit_member(service, &request.request, requested.clone(), kind, Some(token), None).await;
+    let admitted =
+        admit_member(service, &request.request, requested.clone(), request.kind, Some(token), None).await;
     if let Err(Error::Rejected(Rejection::MemberConflict { owner, .. })) = admitted
         && let (Some(owner), _) = service.node_records(owner)?
         && (&owner.name, &owner.addr) == (&requested.name, &requested.addr)

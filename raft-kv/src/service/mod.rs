@@ -24,7 +24,6 @@ pub(crate) mod quota;
 pub(crate) mod ranges;
 mod rate_limits;
 pub(crate) mod renewals;
-pub(crate) mod requests;
 pub(crate) mod reserved_keys;
 pub(crate) mod rollback_points;
 pub(crate) mod server;

@@ -9,16 +9,13 @@ use raft_kv_store::StateView;
 use raft_kv_store::auth::AccessRequest;
 use raft_kv_store::command::Command;
 use raft_kv_types::error::Error;
-use raft_kv_types::{
-    Caller, PointChange, PointDiffRequest, PointList, PointQuery, PointQueryResponse, point_range,
-};
+use raft_kv_types::{Caller, PointChange, PointDiffRequest, PointList, point_range};
 
 use super::auth::read_authorized;
 use super::context::{RequestOrigin, Service};
 use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_POINT_NAME_BYTES, MAX_POINTS};
 use crate::member::clock::now_millis;
 use crate::member::context::MemberContext;
-use crate::member::read_limiter::read_state;
 
 /// Interval between checks for scheduled and expired points.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -87,40 +84,27 @@ impl Service {
         Ok(name.chain(id.chars()).collect())
     }
 
-    pub(crate) async fn points(
-        &self,
-        origin: &RequestOrigin,
-        call: PointQuery,
-        timeout: Duration,
-    ) -> ServiceResult {
-        match call {
-            PointQuery::List => {
-                self.member.barrier(timeout).await?;
-                let list = self.member.read(|view| {
-                    let (points, schedules) =
-                        (raft_kv_store::read::points(view)?, raft_kv_store::read::schedules(view)?);
-                    Ok(PointList { points, schedules })
-                })?;
-                Ok((self.member.now()?, Response::Points(PointQueryResponse::List(list))))
-            }
-            PointQuery::Diff(request) => self.point_diff(origin, request, timeout).await,
-        }
+    pub(crate) async fn points(&self, timeout: Duration) -> ServiceResult {
+        self.member.barrier(timeout).await?;
+        let list = self.member.read(|view| {
+            let (points, schedules) =
+                (raft_kv_store::read::points(view)?, raft_kv_store::read::schedules(view)?);
+            Ok(PointList { points, schedules })
+        })?;
+        Ok((self.member.now()?, Response::Points(list)))
     }
 
-    async fn point_diff(
+    pub(crate) async fn point_diff(
         &self,
         origin: &RequestOrigin,
         request: PointDiffRequest,
         timeout: Duration,
     ) -> ServiceResult {
-        self.member.barrier(timeout).await?;
-        let caller = origin.caller.clone();
-        let read = move |view: &dyn StateView| {
+        let page = self.read_latest(origin, timeout, move |view, caller| {
             let range = point_range(request.prefix.as_ref());
             let page = || raft_kv_store::read::point_diff(view, &request);
-            read_authorized(view, &caller, &AccessRequest::Range(&range), true, page)
-        };
-        let page = read_state(&self.member.runtime, origin.node, timeout, read).await?;
-        Ok((self.member.header(page.to), Response::Points(PointQueryResponse::Diff(page))))
+            read_authorized(view, caller, &AccessRequest::Range(&range), true, page)
+        });
+        page.await.map(|(_, page)| (self.member.header(page.to), Response::PointDiff(page)))
     }
 }

@@ -17,7 +17,6 @@ use super::connection::{caller, origin, send_response, sender};
 use super::context::{RequestOrigin, Service};
 use super::join::{RequestedMember, join, rejoin};
 use super::renewals::{ConnectionLimits, follow};
-use super::requests::describe;
 use super::{backup, worker_access};
 use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_CONCURRENT_REQUESTS};
 use crate::member::receive_snapshot::receive_snapshot;
@@ -138,7 +137,7 @@ async fn serve_request(
 /// and some need the newest certificate of the node.
 async fn check_certificate(service: &Service, stream: &RequestStream, call: &Request) -> Result<(), Error> {
     let mut checked = worker_access::admit(stream.identity, call);
-    if checked.is_ok() && describe(call).current_certificate {
+    if checked.is_ok() && call.policy().current_certificate {
         checked = service.require_current_certificate(stream).await;
     }
     if checked.is_err() {
@@ -233,13 +232,12 @@ async fn serve_join_request(
     is_listed: &mut bool,
     call: Request,
 ) -> ServiceResult {
-    if matches!(call, Request::Join(_) | Request::JoinAs(..) | Request::Enroll(_)) && !*is_listed {
+    if matches!(call, Request::Join(_) | Request::Enroll(_)) && !*is_listed {
         // Only members of the list count as voters of a new cluster.
         service.wait_for_voters(DEFAULT_REQUEST_TIMEOUT).await?;
     }
     match call {
-        Request::Join(request) => join(service, from, request, None).await,
-        Request::JoinAs(request, kind) => join(service, from, request, Some(kind)).await,
+        Request::Join(request) => join(service, from, request).await,
         Request::Enroll(request) => service.ca_response(service.ca.enroll(from, request).await?),
         Request::Readmit(request) => service.ca_response(service.ca.readmit(from, request).await?),
         Request::FindCluster { proof, new_member } => {

@@ -13,7 +13,6 @@ use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{CaResponse, CaStatus, Header, NodeId, Role};
 
 use super::context::Service;
-use super::requests::describe;
 use crate::ca::issue::roots_of;
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 
@@ -28,7 +27,7 @@ fn not_allowed() -> Error {
 
 /// Rejects a request that a worker may not send.
 pub(crate) fn admit(identity: Option<Identity>, call: &Request) -> Result<(), Error> {
-    if is_worker(identity) && describe(call).role != Role::Worker { Err(not_allowed()) } else { Ok(()) }
+    if is_worker(identity) && call.policy().role != Role::Worker { Err(not_allowed()) } else { Ok(()) }
 }
 
 /// Filters a response for its receiver. Responses to workers and joining nodes say nothing about
@@ -52,47 +51,12 @@ pub(crate) fn filter_response(identity: Option<Identity>, answered: ServiceResul
 
 fn may_receive(worker: NodeId, reply: &Response) -> bool {
     match reply {
-        Response::Done => true,
-        Response::Trust(reply) => match reply {
-            CaResponse::Certificate { .. } | CaResponse::Done => true,
-            CaResponse::Status(status) => {
-                status.nodes.iter().all(|node| node.id == worker)
-                    && status.pending.iter().chain(&status.renewing).all(|node| *node == worker)
-            }
-            CaResponse::Tokens(_)
-            | CaResponse::Token { .. }
-            | CaResponse::Member(_)
-            | CaResponse::Lock(_)
-            | CaResponse::Keys(_) => false,
-        },
-        Response::Points(_)
-        | Response::History(_)
-        | Response::Tree(_)
-        | Response::Feeds(_)
-        | Response::Placements(_)
-        | Response::Tenants(_)
-        | Response::Usage(_)
-        | Response::Backup(_) => false,
-        Response::Range(_)
-        | Response::Command(_)
-        | Response::Txn(_)
-        | Response::Lease(_)
-        | Response::Leases(_)
-        | Response::Members(_)
-        | Response::MemberAddresses(_)
-        | Response::FoundCluster { .. }
-        | Response::NoCluster { .. }
-        | Response::Info(_)
-        | Response::Token(_)
-        | Response::Certificate { .. }
-        | Response::Watch(_)
-        | Response::Joined(_)
-        | Response::Auth(_)
-        | Response::Hash(_)
-        | Response::Alarms(_)
-        | Response::Alerts(_)
-        | Response::RevisionTimes(_)
-        | Response::ClusterVersions(_) => false,
+        Response::Done | Response::Trust(CaResponse::Certificate { .. } | CaResponse::Done) => true,
+        Response::Trust(CaResponse::Status(status)) => {
+            status.nodes.iter().all(|node| node.id == worker)
+                && status.pending.iter().chain(&status.renewing).all(|node| *node == worker)
+        }
+        _ => false,
     }
 }
 

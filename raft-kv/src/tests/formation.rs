@@ -251,6 +251,7 @@ async fn members_of_a_new_cluster_get_other_certificates() {
             name: "b".into(),
             addr: list[1].clone(),
             client_url: String::new(),
+            kind: None,
         });
         let answered = connection.call(request.to_bytes()).await.ok()?;
         match ServiceResult::from_bytes(answered).unwrap() {
@@ -330,6 +331,7 @@ async fn a_member_that_was_started_again_while_it_joined_can_join() {
             name: "b".into(),
             addr: addr.clone(),
             client_url: String::new(),
+            kind: None,
         });
         let connection = MemberConnection::unverified(a.addr()).await.unwrap();
         ServiceResult::from_bytes(connection.call(request.to_bytes()).await.unwrap()).unwrap()

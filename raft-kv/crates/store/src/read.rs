@@ -323,6 +323,7 @@ pub fn compacted(view: &dyn StateView) -> Result<Revision, StorageFailure> {
 pub fn feeds_of(view: &dyn StateView, caller: &Caller) -> StateResult<FeedList> {
     split_rejection((|| {
         let authorizer = crate::auth::Authorizer::of(view, caller)?;
+        authorizer.check(view, &crate::auth::AccessRequest::Named)?;
         let feeds = feeds(view)?.into_iter().filter(|feed| authorizer.owns(feed)).collect();
         Ok(FeedList { feeds, compacted: compacted(view)? })
     })())

@@ -257,27 +257,3 @@ pub struct UndoPreview {
     pub conflicts: Vec<KeyChange>,
 }
 wire_struct!(UndoPreview { revision, by, keys, changes, keys_without_lease, conflicting_keys, conflicts });
-
-/// A query about the history of keys.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum HistoryQuery {
-    /// Returns a page of changes.
-    Changes(HistoryRequest),
-    /// Returns a page of differences.
-    Diff(DiffRequest),
-    /// Returns what an undo would do.
-    Undo(UndoRequest),
-}
-wire_enum!(HistoryQuery { 1 => Changes(request), 2 => Diff(request), 3 => Undo(request) });
-
-/// The response to the [`HistoryQuery`] of the same kind.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum HistoryQueryResponse {
-    /// A page of changes.
-    Changes(HistoryPage),
-    /// A page of differences.
-    Diff(DiffPage),
-    /// What an undo would do.
-    Undo(Box<UndoPreview>),
-}
-wire_enum!(HistoryQueryResponse { 1 => Changes(page), 2 => Diff(page), 3 => Undo(preview) });

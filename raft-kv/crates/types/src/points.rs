@@ -264,26 +264,6 @@ pub struct KeyDifference {
 }
 wire_struct!(KeyDifference { key, then, now });
 
-/// A query about rollback points.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum PointQuery {
-    /// Lists all points and schedules.
-    List,
-    /// Returns one page of the difference between a point and a later revision.
-    Diff(PointDiffRequest),
-}
-wire_enum!(PointQuery { 1 => List, 2 => Diff(request) });
-
-/// The response to a [`PointQuery`].
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum PointQueryResponse {
-    /// The response to `List`.
-    List(PointList),
-    /// The response to `Diff`.
-    Diff(PointDiffPage),
-}
-wire_enum!(PointQueryResponse { 1 => List(list), 2 => Diff(page) });
-
 /// All rollback points and schedules.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PointList {

@@ -442,11 +442,7 @@ async fn quic_requests_for_other_data_are_rejected() {
         let as_expected = match request {
             Request::Trust(CaRequest::Status) => answered.is_ok(),
             Request::Trust(CaRequest::Renew { .. } | CaRequest::Watch) => true,
-            Request::Join(_)
-            | Request::JoinAs(..)
-            | Request::Enroll(_)
-            | Request::Readmit(_)
-            | Request::Rejoin { .. } => {
+            Request::Join(_) | Request::Enroll(_) | Request::Readmit(_) | Request::Rejoin { .. } => {
                 matches!(answered, Err(Error::Rejected(_)))
             }
             _ => matches!(answered, Err(Error::Rejected(Rejection::NotAllowed { .. }))),

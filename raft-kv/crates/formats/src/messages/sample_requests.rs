@@ -1,17 +1,17 @@
-//! One request of every kind, for tests that send them all. A test in `member/messages.rs` fails if
+//! One request of every kind, for tests that send them all. A test in `messages.rs` fails if
 //! a kind is missing here.
 
 use bytes::Bytes;
 use raft_kv_net::pki::NodeKey;
 use raft_kv_store::Command;
 use raft_kv_types::{
-    AlarmKind, AlarmRequest, AuthChange, AuthQuery, CaRequest, DiffRequest, EnrollRequest, HistoryQuery,
-    HistoryRequest, IdempotencyKey, IssuedFor, KeyRange, MemberKind, MemberRecord, Moment, NodeId,
-    PointDiffRequest, PointQuery, PutRequest, QuotaRequest, RangeRequest, ReadmitRequest, Role, Tenant,
-    TenantChange, TreeRequest, Txn, UndoRequest, WatchRequest,
+    AlarmKind, AlarmRequest, AuthChange, AuthQuery, CaRequest, DiffRequest, EnrollRequest, HistoryRequest,
+    IdempotencyKey, IssuedFor, KeyRange, MemberKind, MemberRecord, Moment, NodeId, PointDiffRequest,
+    PutRequest, QuotaRequest, RangeRequest, ReadmitRequest, Role, Tenant, TenantChange, TreeRequest, Txn,
+    UndoRequest, WatchRequest,
 };
 
-use super::{JoinRequest, Request, WaitingMember};
+use super::requests::{JoinRequest, Request, WaitingMember};
 
 /// Requests in the order of their wire tags, as a malicious client could send them. They change or
 /// remove the node `other`, and join with the secret part of a join token.
@@ -26,6 +26,7 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         name: name.clone(),
         addr: addr.clone(),
         client_url: client_url.clone(),
+        kind: None,
     };
     let enroll = EnrollRequest { secret: secret.into(), request: request.clone(), name: name.clone() };
     let (old, proof) = (Bytes::new(), Bytes::new());
@@ -80,6 +81,7 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         Request::MoveLeader(Some(other)),
         Request::Watch(WatchRequest::new(KeyRange::all()).from_revision(1)),
         Request::Join(join.clone()),
+        Request::Join(JoinRequest { kind: Some(MemberKind::Replica), ..join }),
         Request::Rejoin { request, name: name.clone(), addr, client_url },
         Request::Auth(AuthChange::Disable),
         Request::AuthQuery(AuthQuery::Status),
@@ -99,12 +101,12 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
     all.extend([
         Request::Enroll(enroll),
         Request::Readmit(readmit),
-        Request::Points(PointQuery::List),
-        Request::Points(PointQuery::Diff(PointDiffRequest::default())),
+        Request::Points,
         Request::Backup { keys: false },
         Request::Backup { keys: true },
         Request::Quota(QuotaRequest::Show),
         Request::Quota(QuotaRequest::Set(None)),
+        Request::PointDiff(PointDiffRequest::default()),
         Request::RevisionTimes { since: 0 },
         Request::ClusterVersions,
         Request::MemberAddresses(vec![(other, "127.0.0.1:9".into())]),
@@ -114,15 +116,14 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
             new_member: Some(WaitingMember { endpoints: Bytes::new(), position: 1 }),
         },
         Request::UnstoredAlerts,
-        Request::History(HistoryQuery::Changes(HistoryRequest::new(KeyRange::key("k")))),
-        Request::History(HistoryQuery::Diff(DiffRequest::new(Moment::Revision(1), Moment::Now))),
-        Request::History(HistoryQuery::Undo(UndoRequest::new(2))),
+        Request::History(HistoryRequest::new(KeyRange::key("k"))),
         Request::Tree(TreeRequest::default()),
         Request::Feeds,
-        Request::JoinAs(join, MemberKind::Replica),
+        Request::Diff(DiffRequest::new(Moment::Revision(1), Moment::Now)),
         Request::Placements,
         Request::Tenants,
         Request::ChangeTenant(TenantChange::Remove(Tenant::User("u".into()))),
+        Request::UndoPreview(UndoRequest::new(2)),
     ]);
     all
 }

@@ -356,6 +356,7 @@ fn join_request(token: &JoinToken, name: &str, addr: &str, request: Vec<u8>) -> 
         name: name.into(),
         addr: addr.into(),
         client_url: String::new(),
+        kind: None,
     })
     .to_bytes()
 }

@@ -1,0 +1,255 @@
+//! The policy of a request: what it does, who may send it, and where it is served.
+
+use raft_kv_store::auth::AccessRequest;
+use raft_kv_types::Role;
+use tracing::Level;
+
+/// What a request does to the cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Effect {
+    /// It changes nothing.
+    Read,
+    /// It changes something, but a repeat has no further effect.
+    RepeatableWrite,
+    /// It must not be sent twice. After a lost response its outcome is unknown.
+    Write,
+}
+
+/// The state that a request is authorized on.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum AuthorizeOn {
+    /// This member's current state. The request is authorized again when it is applied, or it
+    /// returns no data of keys.
+    Current,
+    /// A state that includes every write acknowledged before.
+    UpToDate,
+    /// The view that serves the request.
+    Served,
+}
+
+/// The code that serves a request.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ServedBy {
+    /// `dispatch`, for callers in this process and over QUIC.
+    Dispatch,
+    /// The connection, because the response is a stream or depends on the certificate.
+    Connection,
+    /// A connection without a certificate. The request contains a token instead.
+    JoinConnection,
+}
+
+/// The policy of a request.
+pub struct RequestPolicy<'a> {
+    /// Decides whether a client may send it again.
+    pub effect: Effect,
+    /// The permission that its caller needs, whatever API it uses. Here it is decided which
+    /// requests need an administrator.
+    pub permission: AccessRequest<'a>,
+    /// The state on which the permission is checked.
+    pub authorize_on: AuthorizeOn,
+    /// The role with the fewest rights that may send it.
+    pub role: Role,
+    /// Whether it needs the current certificate of its node, because it grants access or reveals a
+    /// secret.
+    pub current_certificate: bool,
+    /// The code that serves it.
+    pub served_by: ServedBy,
+    /// The level of its line in the audit log, if it has one. All requests that need an
+    /// administrator have one: at the level `info` if they change something, grant access or reveal
+    /// a secret.
+    pub audit: Option<Level>,
+    /// Whether it needs a part of the state that a witness does not have.
+    pub needs_keys: bool,
+    /// Whether a new cluster serves it only when enough members vote: it changes something, but not the
+    /// members.
+    pub needs_voters: bool,
+}
+
+/// The policy of a request that changes nothing.
+pub(super) fn read(permission: AccessRequest<'_>, authorize_on: AuthorizeOn) -> RequestPolicy<'_> {
+    let audit = permission.is_privileged().then_some(Level::DEBUG);
+    RequestPolicy { effect: Effect::Read, audit, needs_voters: false, ..write(permission, authorize_on) }
+}
+
+/// The policy of a request that changes something, but can be sent again.
+pub(super) fn repeatable_write(permission: AccessRequest<'_>, on: AuthorizeOn) -> RequestPolicy<'_> {
+    RequestPolicy { effect: Effect::RepeatableWrite, ..write(permission, on) }
+}
+
+/// The policy of a request that must not be sent twice.
+pub(super) fn write(permission: AccessRequest<'_>, authorize_on: AuthorizeOn) -> RequestPolicy<'_> {
+    RequestPolicy {
+        effect: Effect::Write,
+        audit: permission.is_privileged().then_some(Level::INFO),
+        permission,
+        authorize_on,
+        role: Role::Client,
+        current_certificate: false,
+        served_by: ServedBy::Dispatch,
+        needs_keys: true,
+        needs_voters: true,
+    }
+}
+
+impl RequestPolicy<'_> {
+    pub(super) fn on_witness(self) -> Self {
+        Self { needs_keys: false, ..self }
+    }
+
+    pub(super) fn changes_members(self) -> Self {
+        Self { needs_voters: false, ..self }.on_witness()
+    }
+
+    pub(super) fn role(self, role: Role) -> Self {
+        Self { role, ..self }
+    }
+
+    pub(super) fn current_certificate(self) -> Self {
+        Self { current_certificate: true, ..self }.audit(Level::INFO)
+    }
+
+    pub(super) fn audit(self, level: Level) -> Self {
+        Self { audit: Some(level), ..self }
+    }
+
+    pub(super) fn served_by(self, served_by: ServedBy) -> Self {
+        Self { served_by, ..self }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv_store::auth::authorize;
+    use raft_kv_store::bench::Bench;
+    use raft_kv_store::command::Command;
+    use raft_kv_types::{AuthChange, Caller, NodeId, SealedSecret};
+
+    use super::*;
+    use crate::messages::Request;
+    use crate::messages::sample_requests::sample_requests;
+
+    /// Who may send a request.
+    #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+    enum Allowed {
+        /// Everyone. Keys are checked when the request is served.
+        All,
+        /// Clients while authentication is disabled; otherwise users.
+        Users,
+        /// Clients while authentication is disabled; otherwise users with permission for the keys.
+        KeyUsers,
+        /// Administrators.
+        Admins,
+        /// Members.
+        Members,
+    }
+
+    /// The beginning of the debug output of each request. The longest one that fits counts.
+    const TABLE: &[(&str, Allowed)] = &[
+        ("Range", Allowed::KeyUsers),
+        ("Command", Allowed::KeyUsers),
+        // The sample reads no keys.
+        ("ReadTxn", Allowed::Users),
+        ("Compact", Allowed::KeyUsers),
+        ("LeaseKeepAlive", Allowed::Users),
+        ("LeaseTimeToLive", Allowed::Users),
+        ("Leases", Allowed::Users),
+        ("Members", Allowed::Users),
+        ("LocalMembers", Allowed::Users),
+        ("MemberPromote", Allowed::Admins),
+        ("MemberRemove", Allowed::Admins),
+        ("Info", Allowed::Users),
+        ("IssueCertificate", Allowed::Admins),
+        ("MoveLeader", Allowed::Admins),
+        ("Watch", Allowed::KeyUsers),
+        // The next four are served only on connections without a certificate.
+        ("Join", Allowed::Admins),
+        ("Enroll", Allowed::Admins),
+        ("Readmit", Allowed::Admins),
+        ("FindCluster", Allowed::Admins),
+        ("Rejoin", Allowed::Members),
+        ("Auth(", Allowed::Admins),
+        ("AuthQuery", Allowed::Admins),
+        ("AuthQuery(Status", Allowed::All),
+        ("Authenticate", Allowed::All),
+        ("Alarm", Allowed::Admins),
+        ("Alarm(List", Allowed::Users),
+        ("HashKv", Allowed::Admins),
+        ("MemberUpdate", Allowed::Admins),
+        ("RaiseRevision", Allowed::Admins),
+        ("Trust", Allowed::Admins),
+        ("Trust(Renew", Allowed::All),
+        ("Trust(Watch", Allowed::All),
+        ("Trust(Keys", Allowed::Members),
+        ("Trust(FindMember", Allowed::Members),
+        ("Points", Allowed::Users),
+        ("PointDiff", Allowed::All),
+        ("History", Allowed::All),
+        ("Diff", Allowed::All),
+        ("UndoPreview", Allowed::All),
+        ("Tree", Allowed::All),
+        ("Feeds", Allowed::Users),
+        ("Placements", Allowed::Users),
+        ("Tenants", Allowed::Admins),
+        ("ChangeTenant", Allowed::Admins),
+        ("Backup", Allowed::Admins),
+        ("Quota(Show", Allowed::Users),
+        ("Quota(Set", Allowed::Admins),
+        ("RevisionTimes", Allowed::Users),
+        ("ClusterVersions", Allowed::Users),
+        ("MemberAddresses", Allowed::Members),
+        ("UnstoredAlerts", Allowed::Admins),
+    ];
+
+    fn may(bench: &Bench, caller: &Caller, request: &Request) -> bool {
+        let RequestPolicy { permission, role, .. } = request.policy();
+        let authorized = bench.view(|view| authorize(view, caller, &permission)).unwrap().is_ok();
+        authorized && (role != Role::Manager || *caller == Caller::Internal)
+    }
+
+    #[test]
+    fn each_request_needs_the_right_certificate() {
+        let mut bench = Bench::new();
+        let user = |name: &str| AuthChange::UserAdd { name: name.into(), password: None };
+        let root = AuthChange::UserGrant { name: "root".into(), role: "root".into() };
+        for change in [user("root"), root, user("u")] {
+            bench.ask(Command::Auth(change)).unwrap();
+        }
+        check(&bench, false);
+        let token_key = SealedSecret([&SealedSecret::head(1)[..], b"key"].concat().into());
+        bench.ask(Command::Auth(AuthChange::Enable { token_key })).unwrap();
+        check(&bench, true);
+    }
+
+    /// Compares the table with the permissions of a plain client certificate, of users, of an
+    /// administrator's certificate and of a member's.
+    fn check(bench: &Bench, enabled: bool) {
+        let revision = bench.view(raft_kv_store::auth::status).unwrap().revision;
+        let user = |name: &str| Caller::User { name: name.into(), revision };
+        let mut used = vec![false; TABLE.len()];
+        for request in sample_requests(NodeId(2), "s") {
+            let text = format!("{request:?}");
+            let fits = (0..TABLE.len()).filter(|row| text.starts_with(TABLE[*row].0));
+            let row =
+                fits.max_by_key(|row| TABLE[*row].0.len()).unwrap_or_else(|| panic!("no row for {text}"));
+            used[row] = true;
+            let allowed = TABLE[row].1;
+            let expect = |caller: &Caller| match (allowed, caller) {
+                (Allowed::All, _) | (_, Caller::Internal) => true,
+                (Allowed::Members, _) => false,
+                (_, Caller::Administrator) => true,
+                (Allowed::Admins, Caller::User { name, .. }) => enabled && name == "root",
+                (Allowed::Admins, _) => false,
+                (Allowed::Users | Allowed::KeyUsers, _) if !enabled => true,
+                (_, Caller::User { name, .. }) => allowed == Allowed::Users || name == "root",
+                _ => false,
+            };
+            let callers =
+                [Caller::Anonymous, user("u"), user("root"), Caller::Administrator, Caller::Internal];
+            for caller in callers {
+                let actual = may(bench, &caller, &request);
+                assert_eq!(actual, expect(&caller), "{text} from {caller:?}, enabled: {enabled}");
+            }
+        }
+        assert_eq!(used.iter().position(|used| !used), None, "a row of the table is not used");
+    }
+}

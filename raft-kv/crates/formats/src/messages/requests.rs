@@ -1,0 +1,264 @@
+//! The table of all requests to a member: for each its tag, its fields, its response and its policy.
+//!
+//! A new request needs a row here, a handler in `service/dispatch.rs` of the crate `raft-kv`, and a method
+//! of the client. Tests fail until it also has a sample and, if it is audited, a name in the audit log.
+
+use bytes::Bytes;
+use raft_kv_store::CommandResponse;
+use raft_kv_store::auth::AccessRequest::{self, Admin, Everything, LeaseKeys, LeaseRenewal, Named, Open};
+use raft_kv_types::{
+    AlarmKind, AlarmRequest, Alert, AuthChange, AuthQuery, AuthQueryResponse, CaRequest, CaResponse,
+    DiffPage, DiffRequest, EnrollRequest, FeedList, HistoryPage, HistoryRequest, IdempotencyKey, IssuedFor,
+    LeaseId, LeaseStatus, Member, MemberKind, MemberRecord, NodeId, Placements, PointDiffPage,
+    PointDiffRequest, PointList, QuotaRequest, RangeRequest, RangeResponse, ReadmitRequest, Revision, Role,
+    SecretString, StateHash, TenantChange, TenantStatus, TreePage, TreeRequest, Txn, TxnResponse,
+    UndoPreview, UndoRequest, Usage, WatchBatch, WatchRequest, wire_enum, wire_struct,
+};
+use tracing::Level;
+
+use super::policy::AuthorizeOn::{Current, Served, UpToDate};
+use super::policy::ServedBy::{Connection, JoinConnection};
+use super::policy::{RequestPolicy, read, repeatable_write, write};
+use super::responses::{BackupPart, FromResponse, Joined, Response};
+use crate::info::{ClusterVersions, Info};
+
+/// A request whose type names its response. The types are in [`call`].
+pub trait Call: Into<Request> {
+    /// The content of its response, or of each response in a stream.
+    type Response: FromResponse;
+}
+
+/// Defines [`Request`], its encoding, its policy and the types in [`call`] from rows of the form
+/// `tag => Name(fields) -> response = policy;`.
+macro_rules! requests {
+    ($(
+        $(#[$doc:meta])*
+        $tag:literal => $name:ident $(($item:ident: $item_type:ty))? $({ $($field:ident: $field_type:ty),* })?
+            -> $response:ty = $policy:expr;
+    )*) => {
+        /// A request to a member.
+        #[derive(Clone, PartialEq, Eq, Debug)]
+        #[allow(missing_docs, reason = "the text of a request explains its fields")]
+        pub enum Request {
+            $($(#[$doc])* $name $(($item_type))? $({ $($field: $field_type),* })?,)*
+        }
+        wire_enum!(Request { $($tag => $name $(($item))? $({ $($field),* })?),* });
+
+        impl Request {
+            /// What the request does, who may send it, and where it is served.
+            #[allow(unused_variables, reason = "most policies do not depend on the fields")]
+            pub fn policy(&self) -> RequestPolicy<'_> {
+                match self {
+                    $(Self::$name $(($item))? $({ $($field),* })? => $policy,)*
+                }
+            }
+        }
+
+        /// A type for each kind of [`Request`], with the same fields.
+        #[allow(missing_docs, reason = "the variants of `Request` have the text")]
+        pub mod call {
+            use super::*;
+            $(requests!(@type $name $(($item_type))? $({ $($field: $field_type),* })?);)*
+        }
+
+        $(impl Call for call::$name {
+            type Response = $response;
+        }
+        impl From<call::$name> for Request {
+            fn from(call::$name $(($item))? $({ $($field),* })?: call::$name) -> Self {
+                Self::$name $(($item))? $({ $($field),* })?
+            }
+        })*
+    };
+    (@type $name:ident { $($field:ident: $type:ty),* }) => {
+        #[derive(Clone, Debug)]
+        pub struct $name { $(pub $field: $type),* }
+    };
+    (@type $name:ident $(($type:ty))?) => {
+        #[derive(Clone, Debug)]
+        pub struct $name $((pub $type))?;
+    };
+}
+
+requests! {
+    /// Reads keys. The handlers of this and of `ReadTxn` reject the request on a witness themselves.
+    1 => Range(request: RangeRequest) -> RangeResponse =
+        read(AccessRequest::Range(&request.range), Served).on_witness();
+    /// Changes the store. A repeat with the same `once` gets the first response and is not applied again.
+    2 => Command { command: raft_kv_store::Command, once: Option<IdempotencyKey> } -> CommandResponse =
+        write(AccessRequest::Command(command), Current);
+    /// A transaction that only reads.
+    3 => ReadTxn(txn: Txn) -> TxnResponse = read(AccessRequest::ReadTxn(txn), Served).on_witness();
+    /// Removes the versions of keys that were replaced before `revision`. With `physical`, the member
+    /// responds only after it has removed them from its store.
+    4 => Compact { revision: Revision, physical: bool } -> () = write(Everything, Current);
+    /// Renews a lease for its full time to live.
+    5 => LeaseKeepAlive(id: LeaseId) -> LeaseStatus = repeatable_write(LeaseRenewal(*id), Current);
+    /// The remaining time of a lease, and with `keys` also its keys.
+    6 => LeaseTimeToLive { id: LeaseId, keys: bool } -> LeaseStatus =
+        if *keys { read(LeaseKeys(*id), Served) } else { read(Named, Current) };
+    /// All leases.
+    7 => Leases -> Vec<(LeaseId, u64)> = read(AccessRequest::Leases, Served);
+    /// The members.
+    8 => Members -> Vec<Member> = read(Named, UpToDate).on_witness();
+    /// Makes a learner a voter.
+    9 => MemberPromote(id: NodeId) -> Vec<Member> = write(Admin, UpToDate).changes_members();
+    /// Removes a member permanently. A voter that responds is removed only with `force`.
+    10 => MemberRemove { id: NodeId, force: bool } -> Vec<Member> = write(Admin, UpToDate).changes_members();
+    /// The responding member and its view of the cluster. Works without a leader.
+    11 => Info -> Box<Info> = read(Named, Current).on_witness();
+    /// A certificate for a client, for the public key in the certificate signing `request` (DER).
+    13 => IssueCertificate { name: String, role: Role, issued_for: IssuedFor, request: Bytes }
+        -> (Vec<Bytes>, Vec<Bytes>) = write(Admin, UpToDate).current_certificate().on_witness();
+    /// Moves leadership to a member, or to the most up-to-date one.
+    14 => MoveLeader(to: Option<NodeId>) -> () = write(Admin, UpToDate).changes_members();
+    /// Watches keys. The response is a stream.
+    15 => Watch(request: WatchRequest) -> WatchBatch =
+        read(AccessRequest::Watch(&request.range), Current).served_by(Connection);
+    /// A new member joins the cluster with a token instead of a certificate.
+    16 => Join(request: JoinRequest) -> Joined = write(Admin, Current).served_by(JoinConnection).on_witness();
+    /// A member that has lost its log asks to be added again under a new ID. Its certificate proves its old
+    /// ID. The fields are those of [`JoinRequest`].
+    17 => Rejoin { request: Bytes, name: String, addr: String, client_url: String } -> Joined =
+        write(Admin, Current).role(Role::Manager).current_certificate().served_by(Connection).on_witness();
+    /// Changes users, roles or permissions.
+    18 => Auth(change: AuthChange) -> () = write(Admin, Current).current_certificate().on_witness();
+    /// Reads users, roles or permissions.
+    19 => AuthQuery(query: raft_kv_types::AuthQuery) -> AuthQueryResponse = auth_policy(query).on_witness();
+    /// Creates a token for a user with a password. It changes no state.
+    20 => Authenticate { name: String, password: SecretString } -> SecretString =
+        read(Open, Current).audit(Level::DEBUG).on_witness();
+    /// Raises, clears or lists alarms.
+    21 => Alarm(request: AlarmRequest) -> Vec<(NodeId, AlarmKind)> = match request {
+        AlarmRequest::List(_) => read(Named, UpToDate).on_witness(),
+        AlarmRequest::Activate(..) | AlarmRequest::Deactivate(..) => write(Admin, Current).on_witness(),
+    };
+    /// The responding member's checksum of its key space at a revision; 0 means the current one.
+    22 => HashKv(revision: Revision) -> StateHash = read(Admin, Current);
+    /// Changes a member's name or address.
+    23 => MemberUpdate(record: MemberRecord) -> Vec<Member> = write(Admin, Current).changes_members();
+    /// Raises the store's revision to at least this, and removes all history.
+    24 => RaiseRevision(to: Revision) -> () = write(Admin, UpToDate);
+    /// A request to the cluster's certificate authority.
+    25 => Trust(request: CaRequest) -> CaResponse = ca_policy(request).on_witness();
+    /// A client or worker requests its first certificate with a token instead of a certificate.
+    26 => Enroll(request: EnrollRequest) -> CaResponse =
+        write(Admin, Current).served_by(JoinConnection).on_witness();
+    /// A node whose certificate is no longer trusted requests a new one with a token.
+    27 => Readmit(request: ReadmitRequest) -> CaResponse =
+        write(Admin, Current).served_by(JoinConnection).on_witness();
+    /// Lists the rollback points and schedules: only names and times, no keys.
+    28 => Points -> PointList = read(Named, UpToDate);
+    /// A backup of all keys and values, as a stream. With the data encryption `keys`, it can decrypt all of
+    /// the cluster's secrets.
+    29 => Backup { keys: bool } -> BackupPart = {
+        let backup = read(Admin, UpToDate).audit(Level::INFO).served_by(Connection);
+        if *keys { backup.current_certificate() } else { backup }
+    };
+    /// Reads or sets the quota on live bytes. It returns only totals, no keys.
+    30 => Quota(request: QuotaRequest) -> Usage = match request {
+        QuotaRequest::Show => read(Named, UpToDate),
+        QuotaRequest::Set(_) => write(Admin, Current),
+    };
+    /// A page of the difference between a rollback point and a later revision. The handler checks its range.
+    31 => PointDiff(request: PointDiffRequest) -> PointDiffPage = read(Open, Served);
+    /// The times of the revisions after `since`, as the responding member observed them.
+    33 => RevisionTimes { since: Revision } -> Vec<(Revision, i64)> = read(Named, Current);
+    /// The cluster version, and the version that the responding member supports.
+    34 => ClusterVersions -> ClusterVersions = read(Named, Current).on_witness();
+    /// A member that can't find the others asks for their addresses and sends those that it knows: its own,
+    /// and those of connected members. Members without a leader repeat it.
+    35 => MemberAddresses(addresses: Vec<(NodeId, String)>) -> Vec<(NodeId, String)> =
+        repeatable_write(Admin, Current).role(Role::Manager).audit(Level::DEBUG).changes_members();
+    /// The members in the responding member's own state, which may be outdated. Works without a leader.
+    36 => LocalMembers -> Vec<Member> = read(Named, Current).on_witness();
+    /// A node with a cluster token asks whether the responding member's cluster knows the token. The node
+    /// can't verify the member yet, so it sends no secret, but the `proof` of
+    /// [`TokenClaim::Node`](raft_kv_net::pki::TokenClaim::Node). A member without data sets `new_member`.
+    37 => FindCluster { proof: Bytes, new_member: Option<WaitingMember> } -> Response =
+        read(Admin, Current).served_by(JoinConnection).on_witness();
+    /// The alerts that the responding member keeps in memory.
+    38 => UnstoredAlerts -> Vec<Alert> = read(Admin, Current).on_witness();
+    /// A page of the changes of keys. The handler checks their range.
+    39 => History(request: HistoryRequest) -> HistoryPage = read(Open, Served);
+    /// Lists keys as a tree. The handler checks their prefix.
+    40 => Tree(request: TreeRequest) -> TreePage = read(Open, Served);
+    /// Lists the change feeds that the caller may read.
+    41 => Feeds -> FeedList = read(Named, Served);
+    /// A page of the differences between two moments. The handler checks their range.
+    42 => Diff(request: DiffRequest) -> DiffPage = read(Open, Served);
+    /// The placements in the responding member's own state, which may be outdated. Works without a leader.
+    43 => Placements -> Placements = read(Named, Current).on_witness();
+    /// Lists the tenants.
+    44 => Tenants -> Vec<TenantStatus> = read(Admin, UpToDate);
+    /// Changes the limits of a tenant. The response lists that tenant.
+    45 => ChangeTenant(change: TenantChange) -> Vec<TenantStatus> = write(Admin, Current);
+    /// What an undo would do. The handler checks the permissions that the undo needs.
+    46 => UndoPreview(request: UndoRequest) -> Box<UndoPreview> = read(Open, Served);
+}
+
+fn auth_policy(query: &AuthQuery) -> RequestPolicy<'_> {
+    match query {
+        AuthQuery::Status => read(Open, Current),
+        AuthQuery::User(name) => read(AccessRequest::User(name), UpToDate),
+        AuthQuery::Role(role) => read(AccessRequest::Role(role), UpToDate),
+        AuthQuery::Users | AuthQuery::Roles => read(Admin, UpToDate),
+    }
+}
+
+fn ca_policy(request: &CaRequest) -> RequestPolicy<'_> {
+    match request {
+        CaRequest::Status => read(Admin, UpToDate).role(Role::Worker),
+        CaRequest::Tokens | CaRequest::AutolockStatus => read(Admin, UpToDate),
+        CaRequest::Token(_) | CaRequest::UnlockKey => read(Admin, UpToDate).current_certificate(),
+        CaRequest::Keys => read(Admin, UpToDate).role(Role::Manager).current_certificate(),
+        CaRequest::FindMember(_) => read(Admin, UpToDate).role(Role::Manager),
+        CaRequest::Rotate { .. }
+        | CaRequest::Abort
+        | CaRequest::TokenAdd(_)
+        | CaRequest::TokenRotate(_)
+        | CaRequest::TokenRevoke(_)
+        | CaRequest::NodeRemove(_)
+        | CaRequest::NodeReadmit(_)
+        | CaRequest::Autolock(_)
+        | CaRequest::UnlockKeyRotate => write(Admin, UpToDate).current_certificate(),
+        // If the response was lost, nobody has the secret of the first token.
+        CaRequest::TokenCreate { .. } => repeatable_write(Admin, UpToDate).current_certificate(),
+        // It checks the key of the certificate itself. A repeat with the same new key gets
+        // another certificate for that key.
+        CaRequest::Renew { .. } => {
+            let renewal = repeatable_write(Open, Current).audit(Level::DEBUG);
+            renewal.role(Role::Worker).served_by(Connection)
+        }
+        CaRequest::Watch => read(Open, Current).role(Role::Worker).served_by(Connection),
+    }
+}
+
+/// The request of a joining member.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct JoinRequest {
+    /// The secret part of the join token.
+    pub secret: SecretString,
+    /// The certificate signing request (DER).
+    pub request: Bytes,
+    /// The requested name.
+    pub name: String,
+    /// The address of the member for other members and clients.
+    pub addr: String,
+    /// The URL of its etcd API, `https://host:port`; empty if it has none.
+    pub client_url: String,
+    /// Set for a read replica, a spare or a witness.
+    pub kind: Option<MemberKind>,
+}
+wire_struct!(JoinRequest { secret, request, name, addr, client_url, kind });
+
+/// A new member that waits for its cluster.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct WaitingMember {
+    /// The proof of [`TokenClaim::Endpoints`](raft_kv_net::pki::TokenClaim::Endpoints), which does not
+    /// reveal them.
+    pub endpoints: Bytes,
+    /// The position of its own address among its endpoints.
+    pub position: u64,
+}
+wire_struct!(WaitingMember { endpoints, position });

@@ -1,0 +1,201 @@
+//! The responses of a member, and how a caller gets the content that it expects.
+
+use std::time::SystemTime;
+
+use bytes::Bytes;
+use raft_kv_store::CommandResponse;
+use raft_kv_types::error::Error;
+use raft_kv_types::time::serialize_seconds;
+use serde::Serialize;
+use raft_kv_types::time::serialize_seconds;
+use raft_kv_types::{
+    AlarmKind, Alert, AuthQueryResponse, AutolockStatus, CaResponse, CaStatus, ClusterId, DeleteResponse,
+    DiffPage, Feed, FeedList, Header, HistoryPage, Index, LeaseId, LeaseStatus, Member, NodeId, Placements,
+    PointChangeResponse, PointDiffPage, PointList, PutResponse, RangeResponse, Revision, RollbackPoint,
+    RollbackResult, SealingKeys, SecretString, StateHash, TenantStatus, Term, TokenRecord, TreePage,
+    TxnResponse, UndoPreview, Usage, WatchBatch, wire_enum, wire_struct,
+};
+use serde::Serialize;
+
+use crate::info::{ClusterVersions, Info};
+
+/// The content of one kind of response.
+pub trait FromResponse: Sized {
+    /// Takes the content, or returns a response of another kind.
+    fn from_response(response: Response) -> Result<Self, Box<Response>>;
+}
+
+/// Implements [`FromResponse`] from rows of the form `type: pattern => value;`.
+macro_rules! contents {
+    ($($type:ty: $pattern:pat => $value:expr;)*) => {$(
+        impl FromResponse for $type {
+            fn from_response(response: Response) -> Result<Self, Box<Response>> {
+                if let $pattern = response { Ok($value) } else { Err(Box::new(response)) }
+            }
+        }
+    )*};
+}
+
+/// Defines [`Response`], its encoding, and [`FromResponse`] for the variants with one unnamed field.
+macro_rules! responses {
+    ($(
+        $(#[$doc:meta])*
+        $tag:literal => $name:ident $(($item:ident: $item_type:ty))? $({ $($field:ident: $field_type:ty),* })?,
+    )*) => {
+        /// The response to a request. The table of requests says which one gets which.
+        #[derive(Clone, PartialEq, Eq, Debug)]
+        #[allow(missing_docs, reason = "most variants only wrap a type that has its own text")]
+        pub enum Response {
+            $($(#[$doc])* $name $(($item_type))? $({ $($field: $field_type),* })?,)*
+        }
+        wire_enum!(Response { $($tag => $name $(($item))? $({ $($field),* })?),* });
+        contents! { $($($item_type: Response::$name($item) => $item;)?)* }
+    };
+}
+
+responses! {
+    1 => Range(response: RangeResponse),
+    2 => Command(response: CommandResponse),
+    3 => Diff(page: DiffPage),
+    /// Response to requests that return no data.
+    4 => Done,
+    5 => Lease(status: LeaseStatus),
+    /// IDs and granted seconds of all leases, in the order in which they expire.
+    6 => Leases(leases: Vec<(LeaseId, u64)>),
+    7 => Members(members: Vec<Member>),
+    8 => Info(info: Box<Info>),
+    9 => Token(token: SecretString),
+    /// A certificate chain, leaf first, and the roots to trust (DER).
+    10 => Certificate { chain: Vec<Bytes>, roots: Vec<Bytes> },
+    11 => Watch(batch: WatchBatch),
+    12 => Joined(joined: Joined),
+    13 => Auth(response: AuthQueryResponse),
+    14 => Hash(hash: StateHash),
+    /// The alarms that are raised after the request.
+    15 => Alarms(alarms: Vec<(NodeId, AlarmKind)>),
+    16 => Trust(response: CaResponse),
+    17 => Points(list: PointList),
+    18 => Backup(part: BackupPart),
+    19 => Usage(usage: Usage),
+    20 => PointDiff(page: PointDiffPage),
+    /// Revisions and the times at which they existed, in milliseconds since 1970. Both ascend.
+    21 => RevisionTimes(times: Vec<(Revision, i64)>),
+    22 => ClusterVersions(versions: ClusterVersions),
+    /// The address of the responding member, which comes first, and those of connected members.
+    23 => MemberAddresses(addresses: Vec<(NodeId, String)>),
+    /// The responding member's cluster knows the token: the proof of
+    /// [`TokenClaim::Member`](raft_kv_net::pki::TokenClaim::Member).
+    24 => FoundCluster { proof: Bytes },
+    /// The responding member has no cluster either, but the same token.
+    25 => NoCluster { same_endpoints: bool },
+    26 => Alerts(alerts: Vec<Alert>),
+    27 => History(page: HistoryPage),
+    28 => Tree(page: TreePage),
+    29 => Feeds(list: FeedList),
+    30 => Placements(placements: Placements),
+    31 => Tenants(tenants: Vec<TenantStatus>),
+    32 => UndoPreview(preview: Box<UndoPreview>),
+}
+
+// The results of commands and of requests to the certificate authority are one level deeper.
+contents! {
+    (): Response::Done | Response::Trust(CaResponse::Done) => ();
+    (Vec<Bytes>, Vec<Bytes>): Response::Certificate { chain, roots } => (chain, roots);
+    PutResponse: Response::Command(CommandResponse::Put(response)) => response;
+    DeleteResponse: Response::Command(CommandResponse::Delete(response)) => response;
+    TxnResponse: Response::Command(CommandResponse::Txn(response)) => response;
+    (LeaseId, i64): Response::Command(CommandResponse::Lease { id, ttl }) => (id, ttl);
+    u64: Response::Command(CommandResponse::Undone { keys }) => keys;
+    Feed: Response::Command(CommandResponse::Feed(feed)) => *feed;
+    RollbackResult: Response::Command(CommandResponse::Point(PointChangeResponse::RolledBack(done))) => done;
+    RollbackPoint: Response::Command(CommandResponse::Point(
+        PointChangeResponse::Created(point) | PointChangeResponse::Removed(point),
+    )) => point;
+    CaStatus: Response::Trust(CaResponse::Status(status)) => status;
+    Vec<(String, TokenRecord)>: Response::Trust(CaResponse::Tokens(tokens)) => tokens;
+    (String, String): Response::Trust(CaResponse::Token { id, text }) => (id, text.0);
+    AutolockStatus: Response::Trust(CaResponse::Lock(status)) => status;
+}
+
+impl FromResponse for Response {
+    fn from_response(response: Response) -> Result<Self, Box<Response>> {
+        Ok(response)
+    }
+}
+
+/// A response as it is sent: its header and content, or the error.
+pub type ServiceResult = Result<(Header, Response), Error>;
+
+/// One message of a backup stream.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum BackupPart {
+    /// The description of the backup; always first.
+    Begin(BackupInfo),
+    /// The next bytes of its content.
+    Data(Bytes),
+}
+wire_enum!(BackupPart { 1 => Begin(info), 2 => Data(bytes) });
+
+/// Description of a backup.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct BackupInfo {
+    /// The cluster it was made from.
+    pub cluster: ClusterId,
+    /// The member that made it.
+    pub member: NodeId,
+    /// The revision at which it is consistent.
+    pub revision: Revision,
+    /// The index of the last log entry that it includes.
+    pub index: Index,
+    /// The term of that entry.
+    pub term: Term,
+    /// The time at which it was made.
+    #[serde(serialize_with = "serialize_seconds")]
+    pub made: SystemTime,
+    /// The version of `raft-kv` that made it.
+    pub version: String,
+    /// Size of its content in bytes. The content is a tar archive of a checkpoint's files.
+    #[serde(rename = "content_bytes")]
+    pub bytes: u64,
+    /// Number of state files in it.
+    pub files: u64,
+    /// The revision that an incremental backup starts after; 0 for a full backup.
+    pub since: Revision,
+    /// Whether it includes the data encryption keys of the cluster's secrets.
+    pub keys: bool,
+    /// In an archive: the SHA-256 of the previous file; empty elsewhere.
+    #[serde(skip)]
+    pub follows: Bytes,
+}
+wire_struct!(BackupInfo + Default {
+    cluster,
+    member,
+    revision,
+    index,
+    term,
+    made as seconds,
+    version,
+    bytes,
+    files,
+    since,
+    keys,
+    follows
+});
+
+/// The response to a joining member.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Joined {
+    /// The cluster joined.
+    pub cluster: ClusterId,
+    /// The permanent ID of the new member.
+    pub node: NodeId,
+    /// Its certificate chain (DER), leaf first.
+    pub chain: Vec<Bytes>,
+    /// The roots to trust (DER).
+    pub roots: Vec<Bytes>,
+    /// The members, including the new one.
+    pub members: Vec<Member>,
+    /// The data encryption keys of the cluster's secrets.
+    pub keys: SealingKeys,
+}
+wire_struct!(Joined { cluster, node, chain, roots, members, keys });

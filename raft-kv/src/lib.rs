@@ -73,7 +73,7 @@ pub use member::data_dir::holds_member;
 pub use member::start_error::StartError;
 pub use member::unlock::{is_locked, unlock};
 pub use raft_kv_formats::info::{ClusterVersions, Follower, Info, ScrubStatus};
-pub use raft_kv_replica::replica::LogRetention;
+pub use raft_kv_replica::flush_schedule::LogRetention;
 pub use raft_kv_store::read::RangeMeasure;
 pub use raft_kv_types::{Leadership, RaftRole};
 pub use service::auth::hash_password;

@@ -9,7 +9,7 @@ use std::time::Duration;
 use raft_kv_consensus::log;
 use raft_kv_formats::node_config::check_name;
 use raft_kv_net::pki::UnlockKey;
-use raft_kv_replica::replica::LogRetention;
+use raft_kv_replica::flush_schedule::LogRetention;
 use raft_kv_rocks::state::StateOptions;
 use raft_kv_store::{validate_kind, validate_labels};
 use raft_kv_types::error::Rejection;

@@ -268,7 +268,7 @@ impl RaftThread {
             self.log.send(std::mem::take(&mut writes));
         }
         for work in effects.apply {
-            self.apply.push(work, self.replica.applied.index);
+            self.apply.push(work, self.replica.applied_index());
         }
         for (ticket, result) in effects.answers {
             if let Some(callers) = self.callers.remove(&ticket) {

@@ -174,7 +174,7 @@ impl TracedRequests {
         let (now, status) = (Instant::now(), replica.status());
         for (ticket, request) in &mut self.0 {
             // A request that was declined keeps its attempt until it has a new one.
-            if let Some(seq) = replica.pending.attempt_of(*ticket)
+            if let Some(seq) = replica.pending_requests().attempt_of(*ticket)
                 && request.attempt.as_ref().is_none_or(|attempt| attempt.seq != seq)
             {
                 let entry = replica.leads().then_some(status.last_index);
@@ -189,7 +189,7 @@ impl TracedRequests {
         }
         if self.0.values().any(|request| request.is_uncommitted()) {
             for id in output.apply.iter().flat_map(committed_requests) {
-                let ticket = replica.pending.ticket_of(&id);
+                let ticket = replica.pending_requests().ticket_of(&id);
                 let request = ticket.and_then(|ticket| self.0.get_mut(&ticket));
                 if let Some(attempt) = request.and_then(|request| request.attempt.as_mut()) {
                     attempt.committed.get_or_insert(now);

@@ -5,10 +5,11 @@ use std::time::Duration;
 use raft_kv_consensus::raft::{LogView, RaftInput};
 use raft_kv_store::members::{upgrade, witness};
 use raft_kv_types::error::{Error, NotDone, Rejection};
-use raft_kv_types::{LeaseId, NodeId, RequestId};
+use raft_kv_types::{NodeId, RequestId};
 
+use crate::lease_calls::LeaseCall;
 use crate::reads::{IndexWaiter, LeaseCaller};
-use crate::replica::{Replica, ReplicaOutput};
+use crate::replica::{PendingTransfer, Replica, ReplicaOutput};
 use crate::request::{LocalRequest, NodeRequest, NodeResponse, Ticket};
 use crate::wire::PeerFrame;
 use crate::{limits, mutation, request};
@@ -63,7 +64,7 @@ impl<L: LogView> Replica<L> {
             }
             NodeRequest::Lease { id, renew } => {
                 self.pending_reads.insert(ticket, deadline);
-                self.send_lease_request(now, ticket, id, renew, out);
+                self.send_lease_request(now, LeaseCall { ticket, id, renew }, out);
             }
             NodeRequest::Transfer { to } => self.start_transfer(now, ticket, deadline, to, out),
         }
@@ -72,16 +73,13 @@ impl<L: LogView> Replica<L> {
     pub(crate) fn send_lease_request(
         &mut self,
         now: Duration,
-        ticket: Ticket,
-        id: LeaseId,
-        renew: bool,
+        call: LeaseCall,
         out: &mut ReplicaOutput<L::Write>,
     ) {
+        let LeaseCall { ticket, id, renew } = call;
         match self.leadership.leader {
             Some(leader) if leader != self.me => {
-                let seq = self.next_lease_call;
-                self.next_lease_call += 1;
-                self.lease_calls.insert(seq, ((ticket, id, renew), now));
+                let seq = self.lease_calls.send(now, call);
                 let request = RequestId { origin: self.me, boot: self.boot, seq };
                 out.frames.push((leader, PeerFrame::LeaseCall { request, id, renew }));
             }
@@ -111,10 +109,10 @@ impl<L: LogView> Replica<L> {
             Some(leader) if Some(leader) == to => out.answers.push((ticket, Ok(NodeResponse::Done))),
             Some(leader) if leader != self.me => {
                 out.frames.push((leader, PeerFrame::Transfer { to }));
-                self.transfers.push((ticket, deadline, to));
+                self.transfers.push(PendingTransfer { ticket, deadline, to });
             }
             Some(_) => {
-                self.transfers.push((ticket, deadline, to));
+                self.transfers.push(PendingTransfer { ticket, deadline, to });
                 // If the log has failed, the next step reports that too, so the error can be
                 // ignored here.
                 let _ = self.step(now, RaftInput::Transfer { to }, out);

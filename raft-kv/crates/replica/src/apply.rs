@@ -51,7 +51,7 @@ pub struct ApplyReport {
     pub placements: Placements,
     /// Members that no other member will accept soon, if the members or the trusted certificates
     /// changed: see [`raft_kv_store::read::stranded`].
-    pub stranded: Option<(Vec<NodeId>, bool)>,
+    pub stranded: Option<raft_kv_store::read::StrandedMembers>,
     /// The newest run seen of each member, if it changed or the whole state is new.
     pub runs: Option<Vec<(NodeId, MemberRun)>>,
     /// The revision of users and roles and whether authentication is enabled, if they changed or

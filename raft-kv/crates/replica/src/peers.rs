@@ -13,7 +13,7 @@ use raft_kv_types::{ConfProposal, LeaseId, LeaseStatus, NodeId, RequestId, Term}
 
 use crate::reads::{IndexWaiter, LeaseCaller};
 use crate::replica::{Replica, ReplicaOutput};
-use crate::request::{NodeRequest, NodeResponse};
+use crate::request::NodeRequest;
 use crate::wire::PeerFrame;
 use crate::{limits, request};
 
@@ -206,22 +206,10 @@ impl<L: LogView> Replica<L> {
         result: Result<LeaseStatus, Error>,
         out: &mut ReplicaOutput<L::Write>,
     ) {
-        if request.boot != self.boot || request.origin != self.me {
-            return;
-        }
-        let Some(((ticket, id, renew), _)) = self.lease_calls.remove(&request.seq) else {
-            return;
-        };
-        match result {
-            // The leader changed: the request is sent again at the next tick, until it times out.
-            Err(Error::NotDone(NotDone::NotLeader)) => {
-                self.lease_retries.push((ticket, id, renew));
-            }
-            result => {
-                if self.pending_reads.remove(&ticket).is_some() {
-                    out.answers.push((ticket, result.map(NodeResponse::Lease)));
-                }
-            }
+        if (request.origin, request.boot) == (self.me, self.boot)
+            && let Some(call) = self.lease_calls.answered(request.seq)
+        {
+            self.end_lease_call(call, result, out);
         }
     }
 }

@@ -87,13 +87,13 @@ impl<L: LogView> Replica<L> {
         now: Duration,
         out: &mut ReplicaOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
-        let Some(told) = self.core.unannounced_commit() else {
+        let Some(announced) = self.core.unannounced_commit() else {
             self.commit_announcer.deadline = None;
             return Ok(());
         };
         let deadline =
             *self.commit_announcer.deadline.get_or_insert(now + limits::MAX_COMMIT_NOTIFICATION_DELAY);
-        let awaited = self.commit_announcer.forwarded > told && !mutation!(DelayCommitNotification);
+        let awaited = self.commit_announcer.forwarded > announced && !mutation!(DelayCommitNotification);
         if awaited || now >= deadline {
             self.commit_announcer.deadline = None;
             return self.step(now, RaftInput::AnnounceCommit, out);
@@ -122,13 +122,12 @@ impl<L: LogView> Replica<L> {
         out: &mut ReplicaOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
         let status = self.status_with_recent_responses(now);
-        let lately = |at: &Duration| now.saturating_sub(*at) < membership::SILENCE;
         let checked = if self.leadership.ready {
             let checked = self.check_conf(&proposal.change, status);
             match checked {
                 // A new leader has not heard from every member yet.
                 Err(Error::Rejected(Rejection::MemberRequired { .. }))
-                    if self.led_since.as_ref().is_none_or(lately) =>
+                    if self.responders.time_as_leader(now) < membership::SILENCE =>
                 {
                     Err(Error::NotDone(NotDone::ChangeInProgress))
                 }
@@ -153,16 +152,15 @@ impl<L: LogView> Replica<L> {
     fn check_conf(&self, change: &ConfChange, mut status: RaftStatus) -> Result<(), Error> {
         membership::check(change, &self.members, &status, self.me)?;
         check_one_witness(change, &self.placements)?;
-        let (stranded, rotating) = &self.stranded;
-        if stranded.is_empty() || !matches!(change, ConfChange::Remove(_)) {
+        if self.stranded.ids.is_empty() || !matches!(change, ConfChange::Remove(_)) {
             return Ok(());
         }
-        for id in stranded {
+        for id in &self.stranded.ids {
             status.progress.entry(*id).and_modify(|progress| progress.recent_active = false);
         }
         match membership::check(change, &self.members, &status, self.me) {
             // These members get their certificates in the meantime, so the change is retried.
-            Err(_) if *rotating => Err(Error::NotDone(NotDone::ChangeInProgress)),
+            Err(_) if self.stranded.is_rotating => Err(Error::NotDone(NotDone::ChangeInProgress)),
             checked => checked,
         }
     }

@@ -1,7 +1,6 @@
 //! Distributes what Raft returns, and does what is due: deadlines, changes of leadership, reads,
 //! promotions and shutdown.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft_kv_consensus::raft::{LogView, RaftInput, RaftOutput, RaftStatus};
@@ -11,18 +10,16 @@ use raft_kv_types::{ConfChange, ConfProposal, Leadership, LeaseId, LeaseStatus, 
 
 use crate::apply::{ApplyReport, ApplyWork};
 use crate::feeders::Feeders;
+use crate::lease_calls::LeaseCall;
 use crate::leases::LeaseLookup;
 use crate::reads::{IndexWaiter, LeaseCaller};
-use crate::replica::{Replica, ReplicaOutput};
+use crate::replica::{PendingTransfer, Replica, ReplicaOutput};
 use crate::request::NodeResponse;
+use crate::responders::Responders;
 use crate::wire::PeerFrame;
 use crate::witness_gate::WitnessGate;
 use crate::{membership, mutation};
 
-/// A lease request that the leader has not answered within this time is sent again.
-const LEASE_REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
-/// A member that has received a whole snapshot and is silent for this long is probed.
-const INSTALL_PROBE_DELAY: Duration = Duration::from_secs(2);
 /// How long a clean shutdown waits for leadership to move and for requests to be answered.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -53,7 +50,7 @@ impl<L: LogView> Replica<L> {
         for (to, message) in output.messages {
             self.directory_check.note_own_promise(message.promise());
             if message.is_snapshot() {
-                self.sending.insert(to);
+                self.snapshots.start_transfer(to);
                 out.snapshots.push((to, message));
             } else if let Some(order) = self.relay_order(&message) {
                 orders.push(order);
@@ -89,10 +86,7 @@ impl<L: LogView> Replica<L> {
         if let Some(rejected) = output.rejected_conf_change {
             self.decline(rejected.proposal.request, rejected.reason, out);
         }
-        if !output.want_snapshot.is_empty() && !self.making_checkpoint {
-            self.making_checkpoint = true;
-            out.make_checkpoint = true;
-        }
+        out.make_checkpoint |= !output.want_snapshot.is_empty() && self.snapshots.start_checkpoint();
     }
 
     fn leadership_changed(
@@ -117,8 +111,7 @@ impl<L: LogView> Replica<L> {
             }
             self.forward_retry.leader_changed();
             (self.feeders, self.witness_gate) = (Feeders::default(), WitnessGate::default());
-            let calls = std::mem::take(&mut self.lease_calls);
-            self.lease_retries.extend(calls.into_values().map(|(call, _)| call));
+            self.lease_calls.leader_changed();
             for reader in std::mem::take(&mut self.deferred_renewals) {
                 self.reads.add(reader);
             }
@@ -135,58 +128,20 @@ impl<L: LogView> Replica<L> {
             self.pending.wake();
         }
         if self.leadership.leader.is_some() && self.leadership.leader != leader_before {
-            for (ticket, _, to) in std::mem::take(&mut self.transfers) {
-                let there = to.is_none() || to == self.leadership.leader;
-                let told =
-                    if there { Ok(NodeResponse::Done) } else { Err(Error::NotDone(NotDone::NotLeader)) };
-                out.answers.push((ticket, told));
+            for PendingTransfer { ticket, to, .. } in std::mem::take(&mut self.transfers) {
+                let is_done = to.is_none() || to == self.leadership.leader;
+                let result = is_done.then_some(NodeResponse::Done).ok_or(Error::NotDone(NotDone::NotLeader));
+                out.answers.push((ticket, result));
             }
         }
         out.leadership = Some(leadership);
     }
 
-    /// Probes members that received a snapshot but have not reported its installation. A member
-    /// that is probed too early gets a second snapshot for nothing. A member that is never probed
-    /// stays behind if it found the files damaged or if its response was lost.
-    fn probe_snapshot_receivers(
-        &mut self,
-        now: Duration,
-        out: &mut ReplicaOutput<L::Write>,
-    ) -> Result<(), StorageFailure> {
-        let late = |at: &Duration| now.saturating_sub(*at) >= INSTALL_PROBE_DELAY;
-        let due: Vec<NodeId> = self.installing.iter().filter(|(_, at)| late(at)).map(|(to, _)| *to).collect();
-        for to in due {
-            self.installing.remove(&to);
-            if !self.sending.contains(&to) {
-                self.step(now, RaftInput::SnapshotSent { to, ok: true }, out)?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Remembers which members respond. Raft itself resets this information every second.
-    fn note_responding_members(&mut self, now: Duration) {
-        if !self.leads() {
-            (self.led_since, self.last_heard, self.responding_since) =
-                (None, BTreeMap::new(), BTreeMap::new());
-            return;
-        }
-        self.led_since.get_or_insert(now);
-        let active = self.core.status().progress.into_iter().filter(|(_, progress)| progress.recent_active);
-        for (id, _) in active {
-            let before = self.last_heard.insert(id, now);
-            if before.is_none_or(|at| now.saturating_sub(at) >= membership::SILENCE) {
-                self.responding_since.insert(id, now);
-            }
-        }
-    }
-
     /// The status of Raft, in which a member is active if it has responded within [`membership::SILENCE`].
     pub(crate) fn status_with_recent_responses(&self, now: Duration) -> RaftStatus {
         let mut status = self.core.status();
-        for (id, _) in self.last_heard.iter().filter(|(_, at)| now.saturating_sub(**at) < membership::SILENCE)
-        {
-            status.progress.entry(*id).and_modify(|progress| progress.recent_active = true);
+        for (id, progress) in &mut status.progress {
+            progress.recent_active |= self.responders.heard_within(now, *id, membership::SILENCE);
         }
         status
     }
@@ -209,8 +164,14 @@ impl<L: LogView> Replica<L> {
         {
             self.step(now, RaftInput::Campaign, out)?;
         }
-        self.probe_snapshot_receivers(now, out)?;
-        self.note_responding_members(now);
+        for to in self.snapshots.take_due_probes(now) {
+            self.step(now, RaftInput::SnapshotSent { to, ok: true }, out)?;
+        }
+        if self.leads() {
+            self.responders.tick(now, &self.core.status());
+        } else {
+            self.responders = Responders::default();
+        }
         self.feed_witness(now, true, out);
         let no_leader = self.leadership.leader.is_none();
         for (ticket, error) in self.pending.tick(now, no_leader) {
@@ -219,19 +180,9 @@ impl<L: LogView> Replica<L> {
         self.request_close(now, out);
         self.expire_reads(now, no_leader, out);
         self.reads.tick(now, self.leadership.leader);
-        // A request or its response may be lost. Renewing twice has the same effect as renewing
-        // once.
-        let late = |asked: Duration| now.saturating_sub(asked) >= LEASE_REQUEST_TIMEOUT;
-        let retries = &mut self.lease_retries;
-        self.lease_calls.retain(|_, (call, asked)| {
-            if late(*asked) {
-                retries.push(*call);
-            }
-            !late(*asked)
-        });
-        for (ticket, id, renew) in std::mem::take(&mut self.lease_retries) {
-            if self.pending_reads.contains_key(&ticket) {
-                self.send_lease_request(now, ticket, id, renew, out);
+        for call in self.lease_calls.take_due(now) {
+            if self.pending_reads.contains_key(&call.ticket) {
+                self.send_lease_request(now, call, out);
             }
         }
         if self.leads() && self.leadership.ready && self.stopping.is_none() {
@@ -263,11 +214,8 @@ impl<L: LogView> Replica<L> {
         let pending_reads = &self.pending_reads;
         let gone = |ticket| !pending_reads.contains_key(&ticket);
         self.reads.forget(gone);
-        self.lease_calls.retain(|_, ((ticket, ..), _)| pending_reads.contains_key(ticket));
-        let (late, waiting): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut self.transfers).into_iter().partition(|(_, deadline, _)| *deadline <= now);
-        self.transfers = waiting;
-        for (ticket, ..) in late {
+        self.lease_calls.forget(gone);
+        for PendingTransfer { ticket, .. } in self.transfers.extract_if(.., |it| it.deadline <= now) {
             out.answers.push((ticket, Err(Error::Unknown(Unknown::Deadline))));
         }
     }
@@ -299,9 +247,7 @@ impl<L: LogView> Replica<L> {
         self.revision = report.revision;
         self.supported_versions.cluster = self.supported_versions.cluster.max(report.cluster_version);
         self.apply_lag = self.apply_lag.saturating_sub(report.bytes);
-        self.unflushed += report.bytes;
-        // The flush in progress, if any, may include these writes.
-        self.flush_soon |= report.flush_due && !self.flushing;
+        self.flushes.applied(report.bytes, report.flush_due);
         for outcome in report.outcomes {
             self.answer(outcome, out);
         }
@@ -327,7 +273,7 @@ impl<L: LogView> Replica<L> {
         if let Some(runs) = report.runs {
             // The run must be known as soon as this member restarts: see
             // docs/src/internals/disk-format.md.
-            self.flush_soon = true;
+            self.flushes.request();
             self.runs_recorded(runs, out);
         }
         if let Some(stranded) = report.stranded {
@@ -337,7 +283,7 @@ impl<L: LogView> Replica<L> {
             // A commit index alone is not synced. If all members crashed, they could forget that
             // the change was committed. They would then use the old configuration and wait for a
             // member that may be gone for good.
-            self.flush_soon = true;
+            self.flushes.request();
             self.members = members.clone();
             self.placements = report.placements;
             let witness = witness_in(&self.placements);
@@ -350,7 +296,9 @@ impl<L: LogView> Replica<L> {
         }
         if report.erase_to > self.erase_to {
             self.erase_to = report.erase_to;
-            self.flush_soon |= self.must_erase();
+            if self.must_erase() {
+                self.flushes.request();
+            }
         }
         self.step(now, RaftInput::Applied(self.applied.index), out)
     }
@@ -434,29 +382,25 @@ impl<L: LogView> Replica<L> {
         } else {
             Err(Error::NotDone(NotDone::NotLeader))
         };
-        self.reply_lease(to, id, renew, result, out);
-    }
-
-    fn reply_lease(
-        &mut self,
-        to: LeaseCaller,
-        id: LeaseId,
-        renew: bool,
-        result: Result<LeaseStatus, Error>,
-        out: &mut ReplicaOutput<L::Write>,
-    ) {
         match to {
             LeaseCaller::Remote(from, request) => {
                 out.frames.push((from, PeerFrame::LeaseReply { request, result }));
             }
-            LeaseCaller::Local(ticket) if result == Err(Error::NotDone(NotDone::NotLeader)) => {
-                self.lease_retries.push((ticket, id, renew));
-            }
-            LeaseCaller::Local(ticket) => {
-                if self.pending_reads.remove(&ticket).is_some() {
-                    out.answers.push((ticket, result.map(NodeResponse::Lease)));
-                }
-            }
+            LeaseCaller::Local(ticket) => self.end_lease_call(LeaseCall { ticket, id, renew }, result, out),
+        }
+    }
+
+    /// Answers a local client. After a change of the leader, its call is sent again until it times out.
+    pub(crate) fn end_lease_call(
+        &mut self,
+        call: LeaseCall,
+        result: Result<LeaseStatus, Error>,
+        out: &mut ReplicaOutput<L::Write>,
+    ) {
+        if result == Err(Error::NotDone(NotDone::NotLeader)) {
+            self.lease_calls.retry(call);
+        } else if self.pending_reads.remove(&call.ticket).is_some() {
+            out.answers.push((call.ticket, result.map(NodeResponse::Lease)));
         }
     }
 

@@ -5,27 +5,31 @@
 //! lease expiry proposed by a deposed leader has no effect. [`Replica::process`] calls the stages
 //! in the order of the data flow.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, SystemTime};
 
 use raft_kv_consensus::raft::{LogView, PeerMessage, RaftCore, RaftInput, RaftOptions, RaftStatus};
 use raft_kv_store::Proposal;
+use raft_kv_store::read::StrandedMembers;
 use raft_kv_types::error::{Error, StorageFailure};
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
     Index, Leadership, LeaseId, Member, MemberRun, NodeId, Placements, Revision, SnapshotMeta,
-    StaleDirectory, setters, witness_in,
+    StaleDirectory, witness_in,
 };
 
 use crate::apply::{ApplyReport, ApplyWork};
 use crate::cluster_version::SupportedVersions;
 use crate::feeders::Feeders;
+use crate::flush_schedule::{FlushSchedule, LogRetention};
 use crate::forward_retry::ForwardRetry;
+use crate::lease_calls::LeaseCalls;
 use crate::leases::LeaseTimers;
-use crate::limits;
+use crate::outgoing_snapshots::OutgoingSnapshots;
 use crate::pending_requests::{PendingRequests, ProposalCounts};
 use crate::reads::{IndexWaiter, ReadIndexQueue};
 use crate::request::{LocalRequest, NodeResponse, Ticket};
+use crate::responders::Responders;
 use crate::stale_directory_check::StaleDirectoryCheck;
 use crate::wire::PeerFrame;
 use crate::witness_gate::WitnessGate;
@@ -33,7 +37,7 @@ use crate::witness_gate::WitnessGate;
 /// An event that a replica handles.
 #[derive(Debug)]
 pub enum ReplicaInput<P> {
-    /// [`limits::TICK`] has passed.
+    /// [`TICK`](crate::limits::TICK) has passed.
     Tick,
     /// Frames from verified members. A Raft snapshot message arrives here only after all of its
     /// files are on this member's disk.
@@ -122,42 +126,6 @@ impl<W> Default for ReplicaOutput<W> {
     }
 }
 
-/// When the state is flushed, and how many log entries are kept after that. Tests and the simulator
-/// use small values; production uses the default.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct LogRetention {
-    /// Bytes of unflushed log entries that trigger a flush.
-    pub flush_bytes: usize,
-    /// The longest time before unflushed entries are flushed.
-    pub flush_after: Duration,
-    /// Log entries kept behind the flushed state, for followers that lag slightly.
-    pub keep_for_followers: Index,
-    /// The most entries kept for a follower that is far behind but responds.
-    pub keep_at_most: Index,
-    /// The most bytes of entries kept, regardless of followers.
-    pub keep_at_most_bytes: u64,
-}
-
-setters!(LogRetention {
-    flush_bytes: usize,
-    flush_after: Duration,
-    keep_for_followers: Index,
-    keep_at_most: Index,
-    keep_at_most_bytes: u64,
-});
-
-impl Default for LogRetention {
-    fn default() -> Self {
-        Self {
-            flush_bytes: 64 * 1024 * 1024,
-            flush_after: Duration::from_secs(60),
-            keep_for_followers: 5_000,
-            keep_at_most: 200_000,
-            keep_at_most_bytes: 2 * 1024 * 1024 * 1024,
-        }
-    }
-}
-
 /// The identity of a replica.
 #[derive(Clone, Debug)]
 pub struct ReplicaIdentity {
@@ -181,18 +149,22 @@ pub(crate) struct CommitAnnouncer {
     pub(crate) deadline: Option<Duration>,
 }
 
-/// A lease request to be sent again: its ticket, the lease, and whether to renew it.
-pub(crate) type LeaseRetry = (Ticket, LeaseId, bool);
+/// A client's request to move leadership, until another member leads.
+#[derive(Debug)]
+pub(crate) struct PendingTransfer {
+    pub(crate) ticket: Ticket,
+    pub(crate) deadline: Duration,
+    pub(crate) to: Option<NodeId>,
+}
 
 /// One member's decisions: see the module documentation.
 pub struct Replica<L: LogView> {
     pub(crate) core: RaftCore<L>,
-    pub(crate) log_retention: LogRetention,
     pub(crate) me: NodeId,
     pub(crate) boot: u64,
     pub(crate) leadership: Leadership,
     /// The requests of local clients that wait for their result.
-    pub pending: PendingRequests,
+    pub(crate) pending: PendingRequests,
     /// Requests forwarded by other members, to be proposed.
     pub(crate) forwarded: VecDeque<Proposal>,
     pub(crate) reads: ReadIndexQueue,
@@ -200,53 +172,29 @@ pub struct Replica<L: LogView> {
     pub(crate) pending_reads: BTreeMap<Ticket, Duration>,
     /// Lease renewals that wait until a pending expiry is applied.
     pub(crate) deferred_renewals: Vec<IndexWaiter>,
-    /// Lease requests forwarded to the leader, by number, with the time they were sent.
-    pub(crate) lease_calls: BTreeMap<u64, (LeaseRetry, Duration)>,
-    pub(crate) next_lease_call: u64,
-    /// Lease requests to be sent again at the next tick.
-    pub(crate) lease_retries: Vec<LeaseRetry>,
-    /// Pending transfers of leadership: deadline and new leader.
-    pub(crate) transfers: Vec<(Ticket, Duration, Option<NodeId>)>,
+    pub(crate) lease_calls: LeaseCalls,
+    pub(crate) transfers: Vec<PendingTransfer>,
     pub(crate) leases: LeaseTimers,
     pub(crate) members: Vec<Member>,
     pub(crate) placements: Placements,
     pub(crate) feeders: Feeders,
     pub(crate) witness_gate: WitnessGate,
-    /// Members that no other member will accept soon, and whether a running CA rotation can still
-    /// change that.
-    pub(crate) stranded: (Vec<NodeId>, bool),
+    pub(crate) stranded: StrandedMembers,
     /// The last entry that the state machine has reported as applied.
-    pub applied: SnapshotMeta,
+    pub(crate) applied: SnapshotMeta,
     pub(crate) revision: Revision,
     /// For each snapshot that is not installed yet, oldest first: its log write and all later ones.
     /// The log must not drop entries before the state that covers them is in place.
     pub(crate) held_writes: VecDeque<Vec<L::Write>>,
     /// Bytes of entries handed to the apply stage and not yet reported as applied.
     pub(crate) apply_lag: usize,
-    pub(crate) unflushed: usize,
-    pub(crate) flushed_at: Duration,
-    pub(crate) flushing: bool,
-    /// Since the last flush began, the configuration changed or the memory for writes became short.
-    pub(crate) flush_soon: bool,
-    /// Whether the running flush also erases data sealed with a retired key.
-    pub(crate) rewriting: bool,
+    pub(crate) flushes: FlushSchedule,
     /// Entries up to here may hold data sealed with a retired key. They are kept only for followers
     /// that respond.
     pub(crate) erase_to: Index,
-    /// When this member became leader, by its ticks; and when each other voter was last heard from
-    /// since then.
-    pub(crate) led_since: Option<Duration>,
-    pub(crate) last_heard: BTreeMap<NodeId, Duration>,
-    /// Since when each of them has responded without a long silence.
-    pub(crate) responding_since: BTreeMap<NodeId, Duration>,
-    pub(crate) checkpoint: Option<SnapshotMeta>,
-    pub(crate) making_checkpoint: bool,
-    pub(crate) sending: BTreeSet<NodeId>,
-    /// Members that received a whole snapshot, and when. They verify and install it before they
-    /// respond.
-    pub(crate) installing: BTreeMap<NodeId, Duration>,
-    /// The checkpoint is kept until then, for members whose transfer broke.
-    pub(crate) checkpoint_until: Duration,
+    pub(crate) responders: Responders,
+    pub(crate) snapshots: OutgoingSnapshots,
+    /// When the shutdown began.
     pub(crate) stopping: Option<Duration>,
     pub(crate) internal_seq: u64,
     pub(crate) directory_check: StaleDirectoryCheck,
@@ -278,7 +226,6 @@ impl<L: LogView> Replica<L> {
         Ok(Self {
             leadership: core.leadership(),
             core,
-            log_retention: LogRetention::default(),
             me: identity.me,
             boot: identity.boot,
             pending: PendingRequests::new(identity.me, identity.boot),
@@ -286,9 +233,7 @@ impl<L: LogView> Replica<L> {
             reads: ReadIndexQueue::new(identity.me, identity.boot),
             pending_reads: BTreeMap::new(),
             deferred_renewals: Vec::new(),
-            lease_calls: BTreeMap::new(),
-            next_lease_call: 1,
-            lease_retries: Vec::new(),
+            lease_calls: LeaseCalls::default(),
             transfers: Vec::new(),
             leases,
             members: start.members.unwrap_or_default(),
@@ -301,19 +246,9 @@ impl<L: LogView> Replica<L> {
             revision: start.revision,
             held_writes: VecDeque::new(),
             apply_lag: 0,
-            unflushed: 0,
-            flushed_at: Duration::ZERO,
-            flushing: false,
-            flush_soon: false,
-            rewriting: false,
-            led_since: None,
-            last_heard: BTreeMap::new(),
-            responding_since: BTreeMap::new(),
-            checkpoint: None,
-            making_checkpoint: false,
-            sending: BTreeSet::new(),
-            installing: BTreeMap::new(),
-            checkpoint_until: Duration::ZERO,
+            flushes: FlushSchedule::default(),
+            responders: Responders::default(),
+            snapshots: OutgoingSnapshots::default(),
             stopping: None,
             internal_seq: 0,
             directory_check,
@@ -327,7 +262,7 @@ impl<L: LogView> Replica<L> {
     /// Replaces the rules for flushing the state and keeping the log.
     #[must_use]
     pub fn with_log_retention(mut self, log_retention: LogRetention) -> Self {
-        self.log_retention = log_retention;
+        self.flushes.retention = log_retention;
         self
     }
 
@@ -340,6 +275,16 @@ impl<L: LogView> Replica<L> {
     /// Role, term and leader, as last reported.
     pub fn leadership(&self) -> &Leadership {
         &self.leadership
+    }
+
+    /// The last entry that the state machine has reported as applied.
+    pub fn applied_index(&self) -> Index {
+        self.applied.index
+    }
+
+    /// The requests of local clients that wait for their result.
+    pub fn pending_requests(&self) -> &PendingRequests {
+        &self.pending
     }
 
     /// The status of raft.
@@ -360,7 +305,7 @@ impl<L: LogView> Replica<L> {
             && self.reads.is_empty()
             && self.transfers.is_empty()
             && self.stopping.is_none()
-            && !self.flush_soon
+            && !self.flushes.is_requested()
             && !self.directory_check.is_passive();
         if is_idle { self.core.quiet_ticks() } else { 1 }
     }
@@ -430,19 +375,13 @@ impl<L: LogView> Replica<L> {
             ReplicaInput::Unreachable(id) => self.step(now, RaftInput::Unreachable(id), out),
             ReplicaInput::ProcessExited(id) => self.step(now, RaftInput::ProcessExited(id), out),
             ReplicaInput::CheckpointMade(meta) => {
-                self.making_checkpoint = false;
-                self.checkpoint = Some(meta.clone());
+                self.snapshots.checkpoint_made(meta.index);
                 self.step(now, RaftInput::SnapshotMade(meta), out)
             }
-            ReplicaInput::SnapshotSent { to, ok: true } => {
-                self.sending.remove(&to);
-                self.installing.insert(to, now);
-                Ok(())
-            }
-            ReplicaInput::SnapshotSent { to, ok: false } => {
-                self.sending.remove(&to);
-                self.checkpoint_until = now + limits::CHECKPOINT_RETENTION;
-                self.step(now, RaftInput::SnapshotSent { to, ok: false }, out)
+            ReplicaInput::SnapshotSent { to, ok } => {
+                self.snapshots.end_transfer(now, to, ok);
+                // Raft learns of a success when the receiver responds, or when it is probed.
+                if ok { Ok(()) } else { self.step(now, RaftInput::SnapshotSent { to, ok }, out) }
             }
             ReplicaInput::Flushed(meta) => self.flushed(now, &meta, out),
             ReplicaInput::Stop => self.stop(now, out),

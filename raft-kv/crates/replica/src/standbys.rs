@@ -10,7 +10,7 @@ use raft_kv_consensus::raft::{LogView, PeerMessage, RelayOrder};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{ConfChange, Member, MemberKind, NodeId, kind_in};
 
-use crate::membership::{SILENCE, caught_up};
+use crate::membership::caught_up;
 use crate::replica::{Replica, ReplicaOutput};
 use crate::spares::{MemberState, Presence, Replacement};
 use crate::wire::PeerFrame;
@@ -56,17 +56,11 @@ impl<L: LogView> Replica<L> {
     }
 
     fn presence(&self, now: Duration, id: NodeId) -> Presence {
-        let since = |at: Option<&Duration>| now.saturating_sub(at.copied().or(self.led_since).unwrap_or(now));
-        let heard = self.last_heard.get(&id);
-        if id == self.me {
-            Presence::Responding(since(None))
-        } else if heard.is_none() || since(heard) >= SILENCE {
-            Presence::Silent(since(heard))
-        } else if self.stranded.0.contains(&id) {
+        match self.responders.presence(now, id) {
+            _ if id == self.me => Presence::Responding(self.responders.time_as_leader(now)),
             // The others will reject its certificate in a moment.
-            Presence::Silent(Duration::ZERO)
-        } else {
-            Presence::Responding(since(self.responding_since.get(&id)))
+            Presence::Responding(_) if self.stranded.ids.contains(&id) => Presence::Silent(Duration::ZERO),
+            presence => presence,
         }
     }
 

@@ -20,8 +20,9 @@ use raft_kv_types::{
 };
 
 use crate::apply::{Applier, ApplyWork};
+use crate::flush_schedule::LogRetention;
 use crate::limits;
-use crate::replica::{LogRetention, Replica, ReplicaIdentity, ReplicaInput, ReplicaOutput};
+use crate::replica::{Replica, ReplicaIdentity, ReplicaInput, ReplicaOutput};
 use crate::request::{LocalRequest, NodeRequest, NodeResponse, Ticket};
 use crate::wire::PeerFrame;
 

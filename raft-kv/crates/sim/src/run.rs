@@ -9,7 +9,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
 use raft_kv_consensus::log;
-use raft_kv_replica::replica::LogRetention;
+use raft_kv_replica::flush_schedule::LogRetention;
 use raft_kv_replica::request::{NodeRequest, Ticket};
 use raft_kv_store::StateStore;
 use raft_kv_store::members::newer_build;

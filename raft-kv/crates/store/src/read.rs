@@ -209,7 +209,7 @@ pub fn members(view: &dyn StateView) -> Result<Vec<Member>, StorageFailure> {
 /// Returns the members whose newest certificate may not be accepted once the current CA rotation
 /// settles, and whether a rotation is in progress. The settling entry may already be in the log.
 /// Without a rotation, other members reject these members until they have a new certificate.
-pub fn stranded(view: &dyn StateView) -> Result<(Vec<NodeId>, bool), StorageFailure> {
+pub fn stranded(view: &dyn StateView) -> Result<StrandedMembers, StorageFailure> {
     let trusted = trusted(view)?;
     let target =
         trusted.rotation.as_ref().filter(|it| it.phase == RotationPhase::Reissue).map(|it| it.target);
@@ -222,7 +222,16 @@ pub fn stranded(view: &dyn StateView) -> Result<(Vec<NodeId>, bool), StorageFail
         let record = node(view, member.record.id)?;
         stranded.extend(record.filter(|record| !stays(record.issuer)).map(|record| record.id));
     }
-    Ok((stranded, target.is_some()))
+    Ok(StrandedMembers { ids: stranded, is_rotating: target.is_some() })
+}
+
+/// The result of [`stranded`].
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct StrandedMembers {
+    /// The members that no other member will accept soon.
+    pub ids: Vec<NodeId>,
+    /// Whether a running CA rotation can still change that.
+    pub is_rotating: bool,
 }
 
 /// Rejects a membership change that the records of the members do not allow. Must be called before

@@ -1,4 +1,21 @@
-//! x
+//! Raft and its durable log.
+//!
+//! | Module | Holds |
+//! |---|---|
+//! | [`raft`] | the step function around tikv's `RawNode`, and the validation of messages from peers |
+//! | [`log`] | the log on disk: its format, the writer, the view that Raft reads, and verification |
+//! | [`files`] | the files below the log: a real directory, or a simulated disk |
+//! | [`check`] | the problems that a check of the files reports |
+//! | [`limits`], [`mod@mutation`] | this crate's limits and deliberate bugs |
+//!
+//! # Invariants
+//! - `raft` has no I/O, no clock and no randomness of its own. The same inputs give the same outputs.
+//! - A vote or an acknowledgement is sent only after the log has proven that it is on disk.
+//! - A message from a peer is validated before Raft sees it.
+//! - A log that has lost a promise does not open. Damage is never mistaken for an interrupted write.
+//!
+//! # What it must not know
+//! The content of entries, the state machine, the network, and threads.
 
 pub mod check;
 pub mod files;

@@ -1,4 +1,20 @@
-//! x
+//! What a member reads from untrusted bytes, besides the log and the frames of its peers.
+//!
+//! | Module | Holds |
+//! |---|---|
+//! | [`messages`] | the table of requests, each with its response and its policy |
+//! | [`info`] | what a member reports about itself and its view of the cluster |
+//! | [`backup`] | the format of backup files, with its reader and writer |
+//! | [`node_config`] | the file `node`, and the checks of names and addresses |
+//! | [`limits`] | the limits of the crates below |
+//!
+//! # Invariants
+//! - Decoding never panics, and allocates no more than the input or a limit justifies.
+//! - Every request has a policy. No handler decides who may send it unless that policy says so.
+//! - A backup that was changed or cut short is rejected.
+//!
+//! # What it must not know
+//! How a request is served or sent, RocksDB, and where a backup is stored.
 
 #[allow(missing_docs)]
 pub mod backup;

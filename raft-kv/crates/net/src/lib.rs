@@ -1,11 +1,28 @@
-//! QUIC with TLS 1.3 between members, and from clients and joining nodes to members. This is the
-//! only module that uses sockets. One UDP port serves every purpose, and each purpose has its own
-//! ALPN protocol name. For the TCP listener that the server adds, this module provides only the TLS
-//! configuration.
+//! QUIC with TLS 1.3 between members, and from clients and joining nodes to members. One UDP port serves
+//! every purpose, each with its own ALPN protocol name. For the TCP listener that the server adds, this crate
+//! provides only the TLS configuration.
 //!
-//! Listening and connecting always use TLS. No stream of a connection is read before the peer's
-//! certificate, cluster, role and ID are verified and the node is known not to be removed.
-//! Everything that a peer sends is bounded before it is stored.
+//! | Module | Holds |
+//! |---|---|
+//! | [`pki`] | roots, certificates, join tokens, and the keys that encrypt secrets and backups |
+//! | `live_trust`, `credential_files` | a node's credentials and trusted roots, in memory and as files |
+//! | `tls`, `chain_verifier`, `client_certificate` | the verification of peers |
+//! | `https`, `etcd_client_tls`, `public_https` | TLS over TCP |
+//! | `endpoint`, `connections`, `handshakes`, `frame` | the socket, its connections, and frames on streams |
+//! | `dial`, `connect_first`, `request` | outgoing connections and incoming requests |
+//! | `peers`, `outbox`, `peer_addresses`, `peer_traffic`, `process_probe` | frames between members |
+//! | `bulk`, `transfer_progress` | the transfer of snapshots |
+//! | `fair_share`, `failure_limiter` | shares of resources, and limits on failed attempts |
+//! | [`limits`], [`mod@mutation`] | this crate's limits and deliberate bugs |
+//!
+//! # Invariants
+//! - Listening and connecting always use TLS.
+//! - No stream is read before the peer's certificate, cluster, role and ID are verified, and the node is
+//!   known not to be removed. Only a joining node has no certificate, and it has a purpose of its own.
+//! - Everything that a peer sends is bounded before it is stored.
+//!
+//! # What it must not know
+//! Raft, the state machine, and the meaning of frames. Callbacks of [`LiveTrust`] say which nodes are known.
 
 mod bulk;
 mod chain_verifier;

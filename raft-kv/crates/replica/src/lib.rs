@@ -1,9 +1,31 @@
-//! The loop that every member runs: admit → propose → persist and send in parallel → apply →
-//! publish.
+//! One member's decisions: admit → propose → persist and send in parallel → apply → publish.
 //!
-//! [`replica`] makes the decisions: it takes values and returns values, without I/O. The simulator
-//! drives the same code. [`apply`] feeds the state machine. `runtime` is the code around them:
-//! threads, disk and network.
+//! [`Replica::process`](replica::Replica::process) takes inputs and the time, and returns effects. The
+//! runtime of the crate `raft-kv` and the simulator both drive it.
+//!
+//! | Module | Holds |
+//! |---|---|
+//! | [`replica`], [`request`], [`wire`] | the state, its inputs and outputs, and the frames between members |
+//! | `admission`, `peers`, `propose`, `ready` | the stages: local requests, frames, proposals, Raft's output |
+//! | [`pending_requests`], `forward_retry`, `close_requests` | writes that wait for a result, and their retries |
+//! | [`reads`], [`leases`], `lease_calls` | linearizable reads; the timers and renewals of leases |
+//! | [`flush_schedule`], `log_retention`, `outgoing_snapshots` | flushes, truncation of the log, and snapshots |
+//! | [`membership`], `responders` | which changes of members are safe, and who responds to the leader |
+//! | `standbys`, `spares`, `feeders`, `witness`, `witness_gate` | spares, read replicas and the witness |
+//! | `stale_directory_check`, `run_announcements` | the detection of an old copy of a data directory |
+//! | `cluster_version`, `version_reports` | when the cluster version is raised |
+//! | [`apply`], [`replay`], [`watch_history`] | the apply stage, which feeds the state machine |
+//! | [`limits`], [`mod@mutation`] | this crate's limits and deliberate bugs |
+//!
+//! # Invariants
+//! - A write is answered only after its entry is applied. A read needs an index that a quorum confirmed.
+//! - A request is retried only if its earlier attempt can no longer succeed.
+//! - A lease expiry that a deposed leader proposed has no effect.
+//! - No entry leaves the log before the state that contains it is flushed.
+//! - A member makes no promise before it knows that its data directory is not an old copy.
+//!
+//! # What it must not know
+//! Sockets, threads, RocksDB, and the clock: the time is an argument.
 
 mod admission;
 pub mod apply;

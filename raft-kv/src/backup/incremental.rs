@@ -17,6 +17,7 @@ use raft_kv_types::time::to_millis;
 use raft_kv_types::{KeyRange, Revision, RevisionEvents, WatchBatch, wire_struct};
 
 use super::location::Location;
+use super::location::invalid_backup;
 use super::summary::{BackupSummary, backup_error};
 use crate::member::start_error::StartError;
 
@@ -33,11 +34,6 @@ pub(crate) struct StoredRevision {
     pub(crate) change: RevisionEvents,
 }
 wire_struct!(StoredRevision { at, change });
-
-/// The rejection of a backup file.
-pub(crate) fn invalid_backup(file: &Location, why: impl Into<String>) -> StartError {
-    Rejection::invalid(format!("backup {file}"), why).into()
-}
 
 /// Opens a backup of any kind.
 pub(crate) fn open_backup(

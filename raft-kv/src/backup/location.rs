@@ -69,10 +69,7 @@ impl Location {
         match self {
             Self::Path(path) => match File::open(path) {
                 Ok(file) => Ok(Box::new(BufReader::with_capacity(READ_BYTES, file))),
-                Err(error) => {
-                    let why = format!("it can't be opened: {error}");
-                    Err(Rejection::invalid(format!("backup {self}"), why).into())
-                }
+                Err(error) => Err(invalid_backup(self, format!("it can't be opened: {error}"))),
             },
             Self::Object(object) => Ok(Box::new(object.open()?)),
         }
@@ -103,6 +100,11 @@ impl Location {
             Self::Object(object) => object.remove(names),
         }
     }
+}
+
+/// The error for a backup that can't be used.
+pub(crate) fn invalid_backup(file: &Location, why: impl Into<String>) -> StartError {
+    Rejection::invalid(format!("backup {file}"), why).into()
 }
 
 /// Runs `work` on a thread that may block.

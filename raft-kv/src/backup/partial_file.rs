@@ -14,7 +14,7 @@ use raft_kv_net::pki::BackupKey;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 
 use super::location::{Location, sync_parent};
-use super::object::Upload;
+use super::object::{ObjectLocation, Upload};
 use super::summary::BackupSummary;
 use crate::member::start_error::StartError;
 use crate::mutation;
@@ -76,13 +76,16 @@ fn exists(file: &Location) -> Result<bool, StartError> {
 /// A backup that does not have its final name yet. It is removed on drop unless it was finished. All
 /// methods block, except [`named`](Self::named).
 pub(crate) struct PartialFile {
-    file: Location,
+    target: Target,
     /// Whether an existing file is replaced.
     force: bool,
-    /// If `file` is in the file system.
-    temporary: Option<TemporaryFile>,
-    /// If it is an object, once it was written.
-    upload: Option<Upload>,
+}
+
+/// The final name, and where the bytes are until then.
+enum Target {
+    File(PathBuf, TemporaryFile),
+    /// The upload begins when the name and the size are known.
+    Object(ObjectLocation, Option<Box<Upload>>),
 }
 
 impl PartialFile {
@@ -102,17 +105,29 @@ impl PartialFile {
             }
             _ => {}
         }
-        let temporary = match &file {
-            Location::Path(path) => Some(TemporaryFile::create(path)?),
-            Location::Object(_) => None,
+        let target = match file {
+            Location::Path(path) => Target::File(path.clone(), TemporaryFile::create(&path)?),
+            Location::Object(object) => Target::Object(object, None),
         };
-        Ok(Self { file, force, temporary, upload: None })
+        Ok(Self { target, force })
+    }
+
+    fn location(&self) -> Location {
+        match &self.target {
+            Target::File(path, _) => path.into(),
+            Target::Object(object, _) => Location::Object(object.clone()),
+        }
     }
 
     /// Changes the final name within its folder, for names that depend on the content. Must be called
     /// before [`write`](Self::write).
-    pub(crate) fn named(self, file: Location) -> Self {
-        Self { file, ..self }
+    pub(crate) fn named(mut self, file: Location) -> Self {
+        match (&mut self.target, file) {
+            (Target::File(path, _), Location::Path(new)) => *path = new,
+            (Target::Object(object, _), Location::Object(new)) => *object = new,
+            _ => unreachable!("the new name is in the same folder"),
+        }
+        self
     }
 
     /// Writes the blocks up to an empty one, which marks the end. Returns the file and its summary.
@@ -122,22 +137,21 @@ impl PartialFile {
         key: Option<&BackupKey>,
         blocks: impl IntoIterator<Item = Bytes>,
     ) -> Result<(Self, BackupSummary), StartError> {
-        check_encrypted(&self.file, key)?;
-        let summary = match (&self.file, &self.temporary) {
-            (Location::Object(object), _) => {
+        let file = self.location();
+        check_encrypted(&file, key)?;
+        let summary = match &mut self.target {
+            Target::Object(object, written) => {
                 let mut upload = object.upload(info.bytes);
-                match seal(&mut upload, &self.file, info, key, blocks) {
-                    Ok(summary) => {
-                        self.upload = Some(upload);
-                        summary
-                    }
+                let summary = match seal(&mut upload, &file, info, key, blocks) {
+                    Ok(summary) => summary,
                     Err(error) => return upload.abort().and(Err(error)),
-                }
+                };
+                *written = Some(Box::new(upload));
+                summary
             }
-            (Location::Path(_), temporary) => {
-                let TemporaryFile { open, path, .. } = temporary.as_ref().expect("it was created as a file");
-                let summary = seal(open, &path.into(), info, key, blocks)?;
-                open.sync_all().map_err(failed(path, "syncing it"))?;
+            Target::File(_, TemporaryFile { open, path, .. }) => {
+                let summary = seal(&*open, &path.as_path().into(), info, key, blocks)?;
+                open.sync_all().map_err(failed(path.as_path(), "syncing it"))?;
                 summary
             }
         };
@@ -146,13 +160,13 @@ impl PartialFile {
 
     /// Gives the file its final name.
     pub(crate) fn finish(self) -> Result<(), StartError> {
-        if !self.force && exists(&self.file)? {
+        if !self.force && exists(&self.location())? {
             let why = "another process has created it in the meantime; choose another name";
-            return Err(refused(self.file, why));
+            return Err(refused(self.location(), why));
         }
-        match (self.file, self.temporary) {
-            (Location::Path(file), Some(temporary)) => temporary.rename(&file),
-            _ => self.upload.expect("it was written").finish(),
+        match self.target {
+            Target::File(path, temporary) => temporary.rename(&path),
+            Target::Object(_, upload) => upload.expect("it was written").finish(),
         }
     }
 }

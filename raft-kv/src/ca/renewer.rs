@@ -450,13 +450,14 @@ async fn reissued(
 /// and there is no external signer. With a token, the member can start nevertheless, and gets a
 /// certificate from another one. Also the reason for which an external signer was rejected.
 pub(crate) async fn renew_invalid(
-    credentials: Credentials,
-    (keystore, external): (&Keystore, Option<&Signer>),
+    keystore: &Keystore,
+    external: Option<&Signer>,
     state: &StateDb,
     node: &NodeConfig,
     tuning: &Tuning,
     has_token: bool,
 ) -> Result<Credentials, StartError> {
+    let credentials = keystore.load()?;
     let held = |view: &dyn raft_kv_store::StateView| {
         if raft_kv_store::read::holds_state(view)? {
             raft_kv_store::read::trusted(view).map(Some)

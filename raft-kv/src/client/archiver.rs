@@ -24,9 +24,10 @@ use crate::backup::archive::catalog::{ArchiveFile, Catalog};
 use crate::backup::archive::folder::{ArchiveFolder, ArchiveTail, WrittenFull, create_partial_file};
 use crate::backup::archive::plan::{ArchiveEvent, ArchivePlan, ArchiveStatus, FullReason};
 use crate::backup::incremental::{
-    Assembled, RevisionAssembler, StoredRevision, current_revision_request, encode_revision, invalid_backup,
+    Assembled, RevisionAssembler, StoredRevision, current_revision_request, encode_revision,
 };
 use crate::backup::location::Location;
+use crate::backup::location::invalid_backup;
 use crate::backup::partial_file::check_encrypted;
 use crate::member::clock::{now_millis, now_seconds};
 use crate::member::start_error::StartError;

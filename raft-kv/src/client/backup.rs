@@ -12,9 +12,9 @@ use super::backup_content::BackupContent;
 use super::client::Client;
 use crate::backup::archive::catalog::Catalog;
 use crate::backup::incremental::{
-    Assembled, RevisionAssembler, StoredRevision, current_revision_request, encode_revision, invalid_backup,
-    open_backup,
+    Assembled, RevisionAssembler, StoredRevision, current_revision_request, encode_revision, open_backup,
 };
+use crate::backup::location::invalid_backup;
 use crate::backup::location::{Location, blocking};
 use crate::backup::partial_file::{PartialFile, check_encrypted};
 use crate::backup::summary::BackupSummary;

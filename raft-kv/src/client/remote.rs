@@ -545,21 +545,21 @@ mod tests {
     #[tokio::test]
     async fn reads_leave_a_member_that_hangs() {
         let credentials = issuer();
-        let (tell, told) = std::sync::mpsc::channel();
+        let (sender, receiver) = std::sync::mpsc::channel();
         let (end, ended) = std::sync::mpsc::channel::<()>();
         let own = credentials(1, Role::Manager);
         std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
                 let (endpoint, addr) = listen(own);
-                tell.send(addr).unwrap();
+                sender.send(addr).unwrap();
                 let Some(AcceptedConnection::Client(connection)) = endpoint.accept().await else { return };
                 let _request = connection.next_stream().await;
                 // Blocks the only thread of this member until the test ends.
                 let _ = ended.recv();
             });
         });
-        let hanging = told.recv().unwrap();
+        let hanging = receiver.recv().unwrap();
         let remote = RemoteConnection::connect(std::slice::from_ref(&hanging), credentials(2, Role::Client))
             .await
             .unwrap();

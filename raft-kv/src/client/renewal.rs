@@ -60,9 +60,9 @@ pub async fn renew_once(endpoints: &[String], dir: &Path) -> Result<RenewalStatu
 /// Renews the certificate of `remote` in the files in `dir` until `remote` is dropped.
 pub(crate) fn start(remote: &Arc<RemoteConnection>, dir: PathBuf) -> Result<(), Rejection> {
     let credentials = remote.credentials();
-    let (tell, renewals) = watch::channel(RenewalStatus::of(&credentials, 0)?);
+    let (status, renewals) = watch::channel(RenewalStatus::of(&credentials, 0)?);
     let (pause, due) = (FIRST_PAUSE, renewal_time(&credentials)?);
-    let mut renewer = ClientRenewer { remote: Arc::downgrade(remote), dir, tell, due, pause };
+    let mut renewer = ClientRenewer { remote: Arc::downgrade(remote), dir, status, due, pause };
     let task = tokio::spawn(async move { while renewer.round().await {} });
     remote.set_renewer(task.abort_handle(), renewals);
     Ok(())
@@ -73,7 +73,7 @@ pub(crate) fn reload(
     remote: &Arc<RemoteConnection>,
     load: impl Fn() -> Option<Credentials> + Send + 'static,
 ) -> Result<(), Rejection> {
-    let (tell, renewals) = watch::channel(RenewalStatus::of(&remote.credentials(), 0)?);
+    let (sender, renewals) = watch::channel(RenewalStatus::of(&remote.credentials(), 0)?);
     let weak = Arc::downgrade(remote);
     let task = tokio::spawn(async move {
         loop {
@@ -81,10 +81,10 @@ pub(crate) fn reload(
             let Some(remote) = weak.upgrade() else { return };
             let old = remote.credentials();
             let Some(new) = load().filter(|new| *new != old) else { continue };
-            let renewed = tell.borrow().renewed + u64::from(new.chain != old.chain);
+            let renewed = sender.borrow().renewed + u64::from(new.chain != old.chain);
             let Ok(status) = RenewalStatus::of(&new, renewed) else { continue };
             remote.switch_credentials(new).await;
-            tell.send_replace(status);
+            sender.send_replace(status);
         }
     });
     remote.set_renewer(task.abort_handle(), renewals);
@@ -175,7 +175,7 @@ fn random_part_of(time: Duration) -> Duration {
 struct ClientRenewer {
     remote: Weak<RemoteConnection>,
     dir: PathBuf,
-    tell: watch::Sender<RenewalStatus>,
+    status: watch::Sender<RenewalStatus>,
     due: SystemTime,
     pause: Duration,
 }
@@ -185,9 +185,9 @@ impl ClientRenewer {
     async fn round(&mut self) -> bool {
         let Err(error) = self.follow().await else { return self.remote.strong_count() > 0 };
         tracing::warn!(%error, "failed to keep the certificate up to date; retrying");
-        self.tell.send_modify(|told| {
-            let times = told.failed.as_ref().map_or(0, |(_, times)| *times);
-            told.failed = Some((error, times + 1));
+        self.status.send_modify(|status| {
+            let times = status.failed.as_ref().map_or(0, |(_, times)| *times);
+            status.failed = Some((error, times + 1));
         });
         tokio::time::sleep(random_part_of(self.pause)).await;
         self.pause = (self.pause * 2).min(MAX_PAUSE);
@@ -204,15 +204,15 @@ impl ClientRenewer {
         let opened = remote.open(&asked, Instant::now() + DEFAULT_REQUEST_TIMEOUT).await?;
         drop(remote);
         self.clear_failure();
-        let (mut told, mut stream) = (opened.first, opened.stream);
+        let (mut message, mut stream) = (opened.first, opened.stream);
         loop {
             let Some(remote) = self.remote.upgrade() else { return Ok(()) };
-            if self.handle_message(&remote, &told).await? || self.load_replaced_files(&remote).await? {
+            if self.handle_message(&remote, &message).await? || self.load_replaced_files(&remote).await? {
                 return Ok(());
             }
             drop(remote);
-            match self.next(&mut stream, told).await? {
-                Some(next) => told = next,
+            match self.next(&mut stream, message).await? {
+                Some(next) => message = next,
                 None => {
                     tokio::time::sleep(FIRST_PAUSE).await;
                     return Ok(());
@@ -223,10 +223,10 @@ impl ClientRenewer {
 
     /// The next message of the cluster, or `told` again when it is time for a check. `None` if the
     /// member shut down or the connection broke.
-    async fn next(&self, stream: &mut ResponseStream, told: Response) -> Result<Option<Response>, Error> {
+    async fn next(&self, stream: &mut ResponseStream, message: Response) -> Result<Option<Response>, Error> {
         let left = self.due.duration_since(SystemTime::now()).unwrap_or_default();
         match tokio::time::timeout(left.min(FILE_CHECK_INTERVAL), stream.next()).await {
-            Err(_) => Ok(Some(told)),
+            Err(_) => Ok(Some(message)),
             Ok(Ok(Some(frame))) => Ok(Some(decode_response(frame)?.1)),
             Ok(_) => Ok(None),
         }
@@ -236,10 +236,10 @@ impl ClientRenewer {
     async fn handle_message(
         &mut self,
         remote: &Arc<RemoteConnection>,
-        told: &Response,
+        message: &Response,
     ) -> Result<bool, Error> {
-        let Response::Trust(CaResponse::Certificate { roots, issuing, .. }) = told else {
-            return Err(unexpected(told));
+        let Response::Trust(CaResponse::Certificate { roots, issuing, .. }) = message else {
+            return Err(unexpected(message));
         };
         let credentials = remote.credentials();
         let roots: Vec<Vec<u8>> = roots.iter().map(|root| root.to_vec()).collect();
@@ -285,20 +285,20 @@ impl ClientRenewer {
         new: Credentials,
         more: u64,
     ) -> Result<(), Error> {
-        let renewed = self.tell.borrow().renewed + more;
-        let told = RenewalStatus::of(&new, renewed)?;
+        let renewed = self.status.borrow().renewed + more;
+        let status = RenewalStatus::of(&new, renewed)?;
         if more > 0 {
             // Prevents a busy loop if the new certificate is due for renewal already.
             self.due = renewal_time(&new)?.max(SystemTime::now() + MIN_RENEWAL_INTERVAL);
         }
         remote.switch_credentials(new).await;
-        self.tell.send_replace(told);
+        self.status.send_replace(status);
         Ok(())
     }
 
     fn clear_failure(&mut self) {
         self.pause = FIRST_PAUSE;
-        self.tell.send_if_modified(|told| told.failed.take().is_some());
+        self.status.send_if_modified(|status| status.failed.take().is_some());
     }
 }
 

@@ -110,7 +110,7 @@ fn is_own(listen: SocketAddr, machine: &[IpAddr], addr: SocketAddr) -> bool {
 
 /// The URL of the etcd API; empty if it is disabled.
 pub(crate) fn client_url(addresses: Option<&(SocketAddr, String)>) -> String {
-    addresses.map_or(String::new(), |(_, told)| format!("https://{told}"))
+    addresses.map_or(String::new(), |(_, advertised)| format!("https://{advertised}"))
 }
 
 /// The hosts in a member's certificate: those of its advertised addresses, and the names of the

@@ -57,9 +57,9 @@ impl ClientEndpoint {
         let listen = overrides.client_addr.unwrap_or(old.map(|(listen, _)| *listen));
         let given = overrides.advertise_client_addr.as_deref();
         let followed =
-            |told: &str| host_of(told) == host_of(addr_before) && addr_before != node.advertise_addr;
-        let is_kept = |told: &&str| overrides.client_addr.is_none() && !followed(told);
-        let kept = old.map(|(_, told)| told.as_str()).filter(is_kept);
+            |address: &str| host_of(address) == host_of(addr_before) && addr_before != node.advertise_addr;
+        let is_kept = |address: &&str| overrides.client_addr.is_none() && !followed(address);
+        let kept = old.map(|(_, address)| address.as_str()).filter(is_kept);
         Self::bind(listen, given.or(kept), &node.advertise_addr)
     }
 

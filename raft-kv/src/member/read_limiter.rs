@@ -15,7 +15,7 @@ use crate::runtime::NodeRuntime;
 
 /// Limits concurrent blocking reads. The limit is shared by all members of the process, as is the
 /// thread pool.
-pub(crate) struct ReadLimiter(LazyLock<FairQueue<Option<NodeId>>>);
+struct ReadLimiter(LazyLock<FairQueue<Option<NodeId>>>);
 
 /// For reads of at most [`limits::MAX_SHORT_READ_KEYS`] keys. One that has to skip very many deleted
 /// keys takes long nevertheless, so one caller can't have all turns.
@@ -24,7 +24,7 @@ static SHORT_READS: ReadLimiter =
 
 /// For all other reads, including those of the whole store. As above, one caller can't have all
 /// turns.
-pub(crate) static LARGE_READS: ReadLimiter =
+static LARGE_READS: ReadLimiter =
     ReadLimiter(LazyLock::new(|| FairQueue::new(limits::MAX_LARGE_READS, limits::MAX_LARGE_READS / 2)));
 
 /// Reads the state on another thread, for the node that the request came from. A read that turns
@@ -48,8 +48,18 @@ pub(crate) async fn read_state<R: Send + 'static>(
     if let Some(result) = SHORT_READS.run(caller, timeout, short).await?? {
         return Ok(result?);
     }
-    let (state, left) = (runtime.clone(), timeout.saturating_sub(since.elapsed()));
-    Ok(LARGE_READS.run(caller, left, move || state.read(&*read)).await???)
+    read_large(runtime, caller, timeout.saturating_sub(since.elapsed()), move |view| read(view)).await
+}
+
+/// Like [`read_state`], for a read that is known to be large. `timeout` limits only the wait for its turn.
+pub(crate) async fn read_large<R: Send + 'static>(
+    runtime: &Arc<NodeRuntime>,
+    caller: Option<NodeId>,
+    timeout: Duration,
+    read: impl FnOnce(&dyn StateView) -> StateResult<R> + Send + 'static,
+) -> Result<R, Error> {
+    let runtime = runtime.clone();
+    LARGE_READS.run(caller, timeout, move || Ok(runtime.read(read)??)).await?
 }
 
 impl ReadLimiter {
@@ -58,7 +68,7 @@ impl ReadLimiter {
     ///
     /// # Errors
     /// [`NotDone::Busy`] if it was not the caller's turn in time.
-    pub(crate) async fn run<R: Send + 'static>(
+    async fn run<R: Send + 'static>(
         &'static self,
         caller: Option<NodeId>,
         timeout: Duration,

@@ -152,13 +152,13 @@ fn check_names(dir: &Path, report: &mut CheckReport) {
                 report.problems.push(Problem::note(&path, "left-over files; the next start removes them"));
             }
         } else if name == DAMAGE_FILE {
-            let told = damage::recorded_damage(dir).map(|noted| format!("{}: {}", noted.file, noted.why));
+            let recorded = damage::recorded_damage(dir).map(|noted| format!("{}: {}", noted.file, noted.why));
             report.damage(
                 &path,
                 format!(
                     "found while the member was running: {}; the next start gets the data from the other \
                      members",
-                    told.unwrap_or_default()
+                    recorded.unwrap_or_default()
                 ),
             );
         } else if let Some(epoch) = replace_directory::epoch_of(name) {

@@ -330,11 +330,11 @@ impl ApplyStage {
         let (state, back, meta) = (self.state.clone(), self.back.clone(), self.applier.applied());
         let thread = spawn("raft-kv flush", move || {
             let flushed = if rewrite { state.rewrite(Table::Trust) } else { state.flush() };
-            let told = match flushed {
+            let message = match flushed {
                 Ok(()) => RaftThreadMessage::Input(ReplicaInput::Flushed(meta)),
                 Err(failed) => RaftThreadMessage::Failed(stopped(&failed)),
             };
-            let _ = back.send(told);
+            let _ = back.send(message);
         });
         // Nothing waits for a rewrite, because it may wait for a reader.
         self.flush = (!rewrite).then_some(thread);

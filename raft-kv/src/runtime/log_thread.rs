@@ -184,11 +184,11 @@ mod tests {
 
         drop(queue);
         LogThread { log: shared.clone(), back }.run(&inbox);
-        let told = std::iter::from_fn(|| raft_inbox.blocking_recv()).filter_map(|message| match message {
+        let durable = std::iter::from_fn(|| raft_inbox.blocking_recv()).filter_map(|message| match message {
             RaftThreadMessage::Input(ReplicaInput::Durable(proof)) => Some(proof.number()),
             _ => None,
         });
-        assert_eq!(told.last(), Some(3));
+        assert_eq!(durable.last(), Some(3));
         assert_eq!(shared.queued.load(Ordering::Relaxed), 0);
     }
 }

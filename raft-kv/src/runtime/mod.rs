@@ -228,7 +228,7 @@ impl NodeRuntime {
 
     /// Passes a request to the loop and waits for the response.
     pub async fn request(&self, request: NodeRequest, timeout: Duration) -> Result<NodeResponse, Error> {
-        let (answer, told) = oneshot::channel();
+        let (answer, response) = oneshot::channel();
         let traced = TracedRequest::of(&request);
         let arrived = Instant::now();
         let message = RaftThreadMessage::Request { request, arrived, timeout, answer, traced };
@@ -236,7 +236,7 @@ impl NodeRuntime {
         if sent.is_err() {
             return Err(self.why_ended());
         }
-        told.await.unwrap_or_else(|_| Err(self.why_ended()))
+        response.await.unwrap_or_else(|_| Err(self.why_ended()))
     }
 
     /// Waits until a linearizable read may be served from this member's own state.
@@ -245,12 +245,12 @@ impl NodeRuntime {
         if timeout != limits::DEFAULT_REQUEST_TIMEOUT || StageRecorder::is_active() {
             return Box::pin(self.request(NodeRequest::Barrier, timeout)).await.map(drop);
         }
-        let (answer, told) = oneshot::channel();
+        let (answer, response) = oneshot::channel();
         if let Some(message) = self.waiting_reads.add(answer) {
             // A loop that has ended drops the message, and the callers are notified.
             let _ = self.to_raft.send(RaftThreadMessage::Reads(message));
         }
-        told.await.unwrap_or_else(|_| Err(self.why_ended())).map(drop)
+        response.await.unwrap_or_else(|_| Err(self.why_ended())).map(drop)
     }
 
     fn why_ended(&self) -> Error {

@@ -59,8 +59,8 @@ mod tests {
     fn reads_share_a_message_until_it_is_taken() {
         let reads = WaitingReads::default();
         let add = || {
-            let (answer, told) = oneshot::channel();
-            (reads.add(answer), told)
+            let (answer, response) = oneshot::channel();
+            (reads.add(answer), response)
         };
         let (message, _first) = add();
         let (None, _second) = add() else { panic!("there is a message already") };
@@ -68,8 +68,8 @@ mod tests {
         let (message, mut third) = add();
         let (_, mut fourth) = add();
         drop(message);
-        for told in [&mut third, &mut fourth] {
-            assert_eq!(told.try_recv(), Err(oneshot::error::TryRecvError::Closed));
+        for response in [&mut third, &mut fourth] {
+            assert_eq!(response.try_recv(), Err(oneshot::error::TryRecvError::Closed));
         }
         assert!(add().0.is_some());
     }

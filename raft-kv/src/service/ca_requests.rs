@@ -1,13 +1,13 @@
 //! Requests to the certificate authority.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use raft_kv_formats::messages::ServiceResult;
 use raft_kv_net::pki;
 use raft_kv_store::RotationAction;
 use raft_kv_types::error::Error;
 use raft_kv_types::time::from_seconds;
-use raft_kv_types::{CaRequest, CaResponse, CaRotation, CaStatus};
+use raft_kv_types::{CaRequest, CaResponse, CaRotation, CaStatus, TrustState};
 
 use super::context::Service;
 use crate::ca::issue::roots_of;
@@ -80,18 +80,23 @@ impl Service {
         let mut renewing = self.renewing.lock().clone();
         renewing.sort_unstable();
         renewing.dedup();
-        Ok(CaStatus {
-            trust_revision: trusted.trust_revision,
-            roots: roots_of(&trusted),
-            digests: trusted.roots.iter().map(|root| root.digest).collect(),
-            replaced: trusted.replaced.iter().map(|root| root.digest).collect(),
-            expires: pki::latest_leaf_expiry(trusted.active_root())?,
-            external: trusted.issuing_root().key.is_none(),
-            rotation: trusted.rotation,
-            nodes,
-            pending,
-            renewing,
-            now: from_seconds(now),
-        })
+        Ok(CaStatus { nodes, pending, renewing, ..status_without_nodes(trusted, from_seconds(now))? })
     }
+}
+
+/// The part of the CA's status that every node may know.
+pub(super) fn status_without_nodes(trusted: TrustState, now: SystemTime) -> Result<CaStatus, Error> {
+    Ok(CaStatus {
+        trust_revision: trusted.trust_revision,
+        roots: roots_of(&trusted),
+        digests: trusted.roots.iter().map(|root| root.digest).collect(),
+        replaced: trusted.replaced.iter().map(|root| root.digest).collect(),
+        expires: pki::latest_leaf_expiry(trusted.active_root())?,
+        external: trusted.issuing_root().key.is_none(),
+        rotation: trusted.rotation,
+        nodes: Vec::new(),
+        pending: Vec::new(),
+        renewing: Vec::new(),
+        now,
+    })
 }

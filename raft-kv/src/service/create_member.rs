@@ -238,9 +238,9 @@ async fn rejoin(
         addr: node.advertise_addr.clone(),
         client_url: client_url(node.client.as_ref()),
     };
-    let ask = || {
+    let ask = || async {
         let connecting = MemberConnection::connect(&endpoints, &credentials, ConnectionPurpose::Client);
-        send_request(connecting, request.clone(), damage::REJOIN_TIMEOUT)
+        Ok(send_request(connecting, request.clone(), damage::REJOIN_TIMEOUT).await?)
     };
     let joined = damage::retry(ask).await?;
     damage::keep_damaged_files(dir, &damage)?;

@@ -10,7 +10,7 @@ use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{AlarmRequest, MemberRecord, NodeId, Revision};
 
 use super::context::{RequestOrigin, Service};
-use crate::member::read_limiter::{LARGE_READS, read_state};
+use crate::member::read_limiter::{read_large, read_state};
 
 impl Service {
     pub(crate) async fn revision_times(
@@ -53,16 +53,11 @@ impl Service {
         revision: Revision,
         timeout: Duration,
     ) -> ServiceResult {
-        let runtime = self.member.runtime.clone();
-        let read = move || {
-            runtime.read(|view| {
-                let current = raft_kv_store::read::current_revision(view)?;
-                Ok(raft_kv_store::read::hash_kv(view, revision)?.map(|hash| (current, hash)))
-            })
+        let read = move |view: &dyn StateView| {
+            let current = raft_kv_store::read::current_revision(view)?;
+            Ok(raft_kv_store::read::hash_kv(view, revision)?.map(|hash| (current, hash)))
         };
-        // Only the wait for a turn is limited by `timeout`. Reading the whole store takes as long
-        // as it takes.
-        let (current, hash) = LARGE_READS.run(origin.node, timeout, read).await???;
+        let (current, hash) = read_large(&self.member.runtime, origin.node, timeout, read).await?;
         Ok((self.member.header(current), Response::Hash(hash)))
     }
 

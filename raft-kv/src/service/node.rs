@@ -16,8 +16,8 @@ use raft_kv_store::StateStore;
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::{ClusterId, Leadership, NodeId, NodeStanding};
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
 
+use super::background_tasks::BackgroundTasks;
 use super::context::Service;
 use crate::ca::readmit::LOST_CLUSTER;
 use crate::limits;
@@ -35,11 +35,11 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A running member. Dropping it without [`shutdown`](Self::shutdown) has the effect of a crash: no
 /// data is lost, but the other members notice it only by a timeout.
 pub struct Node {
+    pub(super) tasks: BackgroundTasks,
     pub(super) service: Arc<Service>,
     pub(super) endpoint: Endpoint,
     /// The external requests that are being served.
     pub(super) served: Arc<FairQueue<Option<NodeId>>>,
-    pub(super) tasks: Vec<JoinHandle<()>>,
     pub(super) dir: DataDir,
     pub(super) client_listener: Mutex<Option<TcpListener>>,
 }
@@ -128,9 +128,9 @@ impl Node {
     /// gets the data from the other members.
     pub fn is_damaged(&self) -> bool {
         let ended = self.service.member.runtime.ended();
-        let told =
+        let is_reported =
             matches!(&*ended.borrow(), Some(Error::Stopped(why)) if StorageFailure::is_damage_message(why));
-        told || damage::recorded_damage(self.dir.path()).is_some()
+        is_reported || damage::recorded_damage(self.dir.path()).is_some()
     }
 
     /// Ends a member that has [stopped](Self::stopped) because its cluster no longer exists, before it got
@@ -171,11 +171,7 @@ impl Node {
         // Clients that have not received their response by then get a connection error.
         wait_for(DRAIN_TIMEOUT, || self.served.free() >= limits::MAX_CONCURRENT_REQUESTS).await;
         self.endpoint.close().await;
-        for task in std::mem::take(&mut self.tasks) {
-            task.abort();
-            // A task keeps the state open until it has ended.
-            let _ = task.await;
-        }
+        self.tasks.stop().await;
         // The socket stays open for a short time. Reject all connections on it and release the
         // state.
         self.service.member.trust.set_standing(|_| NodeStanding::Removed);
@@ -200,9 +196,8 @@ async fn wait_for(timeout: Duration, done: impl Fn() -> bool) {
 
 impl Drop for Node {
     fn drop(&mut self) {
-        for task in &self.tasks {
-            task.abort();
-        }
+        // Before the failure, so that no task reacts to it.
+        drop(std::mem::take(&mut self.tasks));
         // After a shutdown this has no effect.
         self.service.member.runtime.fail(Error::NotDone(NotDone::ShuttingDown));
     }

@@ -22,7 +22,7 @@ use super::rate_limits::BURST;
 use crate::limits::{
     DEFAULT_REQUEST_TIMEOUT, MAX_BRIEF_READ_KEYS, MAX_RANGE_CHUNK_KEYS, RANGE_CHUNK_BYTES, RANGE_FIRST_KEYS,
 };
-use crate::member::read_limiter::{LARGE_READS, read_state};
+use crate::member::read_limiter::{read_large, read_state};
 use crate::runtime::stages::StageInProgress;
 
 /// One part of a streamed range.
@@ -210,15 +210,17 @@ impl Service {
         check_streamed(&request)?;
         self.member.ready_to_read(!request.serializable, timeout).await?;
         let caller = self.resolve_origin(origin, timeout).await?.caller;
-        let runtime = self.member.runtime.clone();
-        let read = move || {
-            runtime.read(|view| {
-                let what = AccessRequest::Range(&request.range);
-                let measure = || raft_kv_store::read::measure(view, &request, weigh);
-                read_authorized(view, &caller, &what, !request.serializable, measure)
-            })
+        let read = move |view: &dyn StateView| {
+            let measure = || raft_kv_store::read::measure(view, &request, weigh);
+            read_authorized(
+                view,
+                &caller,
+                &AccessRequest::Range(&request.range),
+                !request.serializable,
+                measure,
+            )
         };
-        let (revision, measured) = LARGE_READS.run(origin.node, timeout, read).await???;
+        let (revision, measured) = read_large(&self.member.runtime, origin.node, timeout, read).await?;
         Ok((self.member.header(revision), measured))
     }
 

@@ -115,10 +115,10 @@ pub(crate) async fn follow(
     tokio::pin!(stopped);
     loop {
         changes.mark_unchanged();
-        let told = std::mem::replace(&mut begun, Ok(()))
+        let roots = std::mem::replace(&mut begun, Ok(()))
             .and_then(|()| Ok((service.member.now()?, service.ca.trusted_roots()?)));
-        let answered: ServiceResult = match told {
-            Ok((_, told)) if last.as_ref() == Some(&told) => {
+        let answered: ServiceResult = match roots {
+            Ok((_, roots)) if last.as_ref() == Some(&roots) => {
                 tokio::select! {
                     () = &mut stopped => return,
                     _ = ended.wait_for(Option::is_some) => return stream.finish(),
@@ -127,9 +127,9 @@ pub(crate) async fn follow(
                 tokio::time::sleep(BATCH_PERIOD).await;
                 continue;
             }
-            Ok((header, told)) => {
-                last = Some(told.clone());
-                Ok((header, Response::Trust(told)))
+            Ok((header, roots)) => {
+                last = Some(roots.clone());
+                Ok((header, Response::Trust(roots)))
             }
             Err(error) => Err(error),
         };

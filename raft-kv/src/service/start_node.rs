@@ -1,6 +1,6 @@
 //! Starts a member: creates a cluster, joins one, or opens an existing data directory.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -15,6 +15,7 @@ use raft_kv_types::error::Rejection;
 use raft_kv_types::{ClusterId, Labels, MemberRecord, NodeId, NodeStanding, Role};
 use tokio::sync::mpsc;
 
+use super::background_tasks::BackgroundTasks;
 use super::context::{AuditLimits, Service};
 use super::create_member::{MemberSettings, NewMember, create_first_member, open_parts, store_joined_member};
 use super::form_cluster::{
@@ -55,6 +56,21 @@ use crate::member::unlock::open_keystore;
 use crate::member::{disk_alarm, membership, metadata_copies, transport};
 use crate::recovery::{damage, scrub};
 use crate::runtime::{NodeRuntime, PeerRuntime};
+
+/// A member whose data directory is complete, and what it was started with.
+struct Startup {
+    dir: DataDir,
+    node_config: NodeConfig,
+    tuning: Tuning,
+    client_endpoint: ClientEndpoint,
+    keystore: Keystore,
+    signer: Option<Signer>,
+    /// Addresses of other members, besides those that it remembers.
+    endpoints: Vec<String>,
+    readmission: Option<Readmission>,
+    /// Replace the member's labels, unless there are none.
+    labels: Labels,
+}
 
 impl Node {
     /// Starts a member. If the data directory holds one, it is opened again with the addresses in
@@ -203,9 +219,19 @@ impl Node {
             members: vec![(node, addr)],
         };
         dir.write_config(&node_config)?;
-        let hands = (keystore, signer);
-        let node = Self::run(dir, node_config, config.tuning, client_endpoint, hands, Vec::new(), None);
-        wait_until_formed(node.await?.with_labels(config.labels)).await
+        let (tuning, labels, endpoints, readmission) = (config.tuning, config.labels, Vec::new(), None);
+        let startup = Startup {
+            dir,
+            node_config,
+            tuning,
+            client_endpoint,
+            keystore,
+            signer,
+            endpoints,
+            readmission,
+            labels,
+        };
+        wait_until_formed(Self::run(startup).await?).await
     }
 
     /// Joins the cluster that `token` belongs to, through any of `endpoints` (`host:port`), and
@@ -243,18 +269,20 @@ impl Node {
         };
         dir.begin_data()?;
         let (node_config, keystore) = store_joined_member(&dir, &config.tuning, key, joined, settings)?;
-        let (hands, readmission) = ((keystore, signer), Some(readmission));
-        let node =
-            Self::run(dir, node_config, config.tuning, client_endpoint, hands, Vec::new(), readmission);
-        Ok(node.await?.with_labels(config.labels))
-    }
-
-    /// Replaces the member's labels in the background, unless there are none.
-    fn with_labels(mut self, labels: Labels) -> Self {
-        if !labels.is_empty() {
-            self.tasks.push(tokio::spawn(membership::announce_labels(self.service.member.clone(), labels)));
-        }
-        self
+        let (tuning, labels, endpoints, readmission) =
+            (config.tuning, config.labels, Vec::new(), Some(readmission));
+        Self::run(Startup {
+            dir,
+            node_config,
+            tuning,
+            client_endpoint,
+            keystore,
+            signer,
+            endpoints,
+            readmission,
+            labels,
+        })
+        .await
     }
 
     /// Restarts a member from its data directory.
@@ -296,56 +324,43 @@ impl Node {
         let client_endpoint = ClientEndpoint::for_restart(&node_config, &before, &overrides)?;
         node_config.client = client_endpoint.addresses.clone();
         dir.write_config(&node_config)?;
-        let hands = (keystore, signer);
         let Overrides { endpoints, readmission, labels, .. } = overrides;
-        let node = Self::run(dir, node_config, tuning, client_endpoint, hands, endpoints, readmission);
-        wait_until_formed(node.await?.with_labels(labels)).await
+        let startup = Startup {
+            dir,
+            node_config,
+            tuning,
+            client_endpoint,
+            keystore,
+            signer,
+            endpoints,
+            readmission,
+            labels,
+        };
+        wait_until_formed(Self::run(startup).await?).await
     }
 
-    async fn run(
-        dir: DataDir,
-        node: NodeConfig,
-        tuning: Tuning,
-        client_endpoint: ClientEndpoint,
-        (keystore, external_signer): (Keystore, Option<Signer>),
-        endpoints: Vec<String>,
-        readmission: Option<Readmission>,
-    ) -> Result<Self, StartError> {
+    /// Opens the log and the state, binds the socket, and starts the threads and tasks.
+    async fn run(startup: Startup) -> Result<Self, StartError> {
+        let Startup { dir, node_config: node, tuning, client_endpoint, keystore, signer, endpoints, .. } =
+            startup;
         let credentials = keystore.load()?;
-        let identity = credentials.check()?;
-        if (identity.cluster, identity.node) != (node.cluster, node.node) {
-            let why = format!(
-                "its certificate belongs to member {} of cluster {}, but its file `node` to member {} of \
-                 cluster {}; one of them was copied from another member: restore the original",
-                identity.node, identity.cluster, node.node, node.cluster
-            );
-            return Err(StartError::DataDir { dir: dir.path().display().to_string(), why });
-        }
-        let token = readmission
+        check_identity(&dir, &node, &credentials)?;
+        let token = startup
+            .readmission
             .map(|Readmission { token: text }| ReadmissionToken { text, endpoints: node.others(&endpoints) });
         let (parts, node, keystore) =
             open_parts(&dir, node, &tuning, credentials, keystore, &endpoints, token.as_ref()).await?;
         check_own_cluster(dir.path(), &parts.state, &keystore.keyring(), &endpoints, token.as_ref())?;
         // Load them again: a rejoin under a new id has replaced them.
-        let hands = (&keystore, external_signer.as_ref());
         let credentials =
-            renew_invalid(keystore.load()?, hands, &parts.state, &node, &tuning, token.is_some()).await?;
+            renew_invalid(&keystore, signer.as_ref(), &parts.state, &node, &tuning, token.is_some()).await?;
         let known = parts.state.view(raft_kv_store::read::trusted).unwrap_or_default();
         let replaced_roots = replaced_roots(&known, &credentials);
         let trust = LiveTrust::new(Credentials { replaced_roots, ..credentials })?;
         let state = parts.state.clone();
         let peer_runtime = PeerRuntime::start()?;
         let endpoint = Endpoint::bind_with(node.listen_addr, trust.clone(), peer_runtime.handle())?;
-        let trust_state = state.clone();
-        trust.set_standing(move |identity| standing(&trust_state, identity));
-        let trust_state = state.clone();
-        trust.set_predecessors(move |cluster| {
-            trust_state.view(raft_kv_store::read::predecessors).is_ok_and(|before| before.contains(&cluster))
-        });
-        let trust_state = state.clone();
-        trust.set_records(move |id| {
-            trust_state.view(|view| raft_kv_store::read::node(view, id)).ok().flatten()
-        });
+        admit_by_state(&trust, &state);
         let (events, incoming) = mpsc::channel(1024);
         let peers = PeerNet::new(endpoint.clone(), events);
         peers.set_peers(node.members.clone());
@@ -376,27 +391,8 @@ impl Node {
             transfers: transport.transfers(),
             unstored_alerts: Mutex::default(),
         });
-        let ca = Arc::new(Ca {
-            member: member.clone(),
-            join_limiter: JoinRateLimiter::default(),
-            leaf_validity: tuning.leaf_validity,
-            external_signer,
-        });
-        let service = Arc::new(Service {
-            member: member.clone(),
-            ca: ca.clone(),
-            requests: FairBudget::new(limits::MAX_WAITING_BYTES, limits::MAX_WAITING_BYTES / 8),
-            rates: TenantRates::default(),
-            logins: LoginLimiter::new(),
-            audit_limits: AuditLimits::new(),
-            costly_writes: FairQueue::new(
-                limits::MAX_TXN_READ_KEYS as usize,
-                limits::MAX_TXN_READ_KEYS as usize,
-            ),
-            state_copies: StateCopies::new(dir.join("copies"))?,
-            scrub_status: Arc::default(),
-            renewing: Mutex::default(),
-        });
+        let service = Arc::new(new_service(&member, signer, &dir, &tuning)?);
+        let ca = &service.ca;
         transport.connect(&member);
         let has_external_key = |trusted: raft_kv_types::TrustState| trusted.issuing_root().key.is_none();
         if ca.external_signer.is_none()
@@ -410,48 +406,104 @@ impl Node {
         // Some requests are never completed, so one node can't have all turns.
         let served = FairQueue::new(limits::MAX_CONCURRENT_REQUESTS, limits::MAX_CONCURRENT_REQUESTS / 2);
         let served = Arc::new(served);
-        let tasks = vec![
-            endpoint.peer_runtime().spawn(forward_frames(Arc::downgrade(&member), incoming)),
-            tokio::spawn(server::accept(service.clone(), endpoint.clone(), peers, served.clone())),
-            tokio::spawn(remove_partial_snapshot_later(member.runtime.incoming(), 0)),
-            tokio::spawn(membership::detect_removal(
-                member.clone(),
-                transport.clone(),
-                endpoint.clone(),
-                endpoints.clone(),
-            )),
-            tokio::spawn(find_members(
-                member.clone(),
-                transport.others.clone(),
-                endpoint.clone(),
-                endpoints.clone(),
-            )),
-            tokio::spawn(renew_certificate(ca.clone(), endpoint.clone(), token)),
-            tokio::spawn(transport::evict(member.clone(), endpoint.clone())),
-            tokio::spawn(maintain_data_keys(ca.clone())),
-            tokio::spawn(rollback_points::run_schedules(member.clone())),
-            tokio::spawn(member.freshness.clone().monitor(member.runtime.clone())),
-            tokio::spawn(log_leaders(member.clone())),
-            tokio::spawn(disk_alarm::monitor(member.clone())),
-            tokio::spawn(vouch(member.clone(), transport.clone(), endpoints)),
-            tokio::spawn(membership::update_addresses(
-                member.clone(),
-                dir.path().to_path_buf(),
-                node,
-                transport.member_addresses(),
-            )),
-            tokio::spawn(damage::guard(member.clone(), dir.path().to_path_buf())),
-            tokio::spawn(scrub::run(member, service.scrub_status.clone(), dir.path().to_path_buf(), tuning)),
-        ];
-        Ok(Self {
-            service,
-            endpoint,
-            served,
-            tasks,
-            dir,
-            client_listener: Mutex::new(client_endpoint.listener),
-        })
+
+        let (mut tasks, path) = (BackgroundTasks::default(), dir.path().to_path_buf());
+        let frames = forward_frames(Arc::downgrade(&member), incoming);
+        tasks.spawn_on(endpoint.peer_runtime(), "frames of members", frames);
+        tasks.spawn("listener", server::accept(service.clone(), endpoint.clone(), peers, served.clone()));
+        tasks.spawn("certificate renewal", renew_certificate(ca.clone(), endpoint.clone(), token));
+        spawn_membership_tasks(&mut tasks, &member, &transport, &endpoint, endpoints);
+        let addresses = transport.member_addresses();
+        tasks.spawn("addresses", membership::update_addresses(member.clone(), path.clone(), node, addresses));
+        spawn_maintenance_tasks(&mut tasks, &service, path, tuning);
+        if !startup.labels.is_empty() {
+            tasks.spawn("labels", membership::announce_labels(member, startup.labels));
+        }
+        let client_listener = Mutex::new(client_endpoint.listener);
+        Ok(Self { service, endpoint, served, tasks, dir, client_listener })
     }
+}
+
+/// The tasks that keep track of the other members, and of whether this one still is a member.
+fn spawn_membership_tasks(
+    tasks: &mut BackgroundTasks,
+    member: &Arc<MemberContext>,
+    transport: &Arc<MemberTransport>,
+    endpoint: &Endpoint,
+    endpoints: Vec<String>,
+) {
+    let removal =
+        membership::detect_removal(member.clone(), transport.clone(), endpoint.clone(), endpoints.clone());
+    tasks.spawn("own removal", removal);
+    let search = find_members(member.clone(), transport.others.clone(), endpoint.clone(), endpoints.clone());
+    tasks.spawn("search for members", search);
+    tasks.spawn("unknown peers", vouch(member.clone(), transport.clone(), endpoints));
+    tasks.spawn("eviction", transport::evict(member.clone(), endpoint.clone()));
+    tasks.spawn("log of leaders", log_leaders(member.clone()));
+}
+
+/// The tasks that look after the state and the disk.
+fn spawn_maintenance_tasks(tasks: &mut BackgroundTasks, service: &Service, dir: PathBuf, tuning: Tuning) {
+    let member = &service.member;
+    tasks.spawn("partial snapshot", remove_partial_snapshot_later(member.runtime.incoming(), 0));
+    tasks.spawn("data keys", maintain_data_keys(service.ca.clone()));
+    tasks.spawn("rollback schedules", rollback_points::run_schedules(member.clone()));
+    tasks.spawn("freshness", member.freshness.clone().monitor(member.runtime.clone()));
+    tasks.spawn("disk alarm", disk_alarm::monitor(member.clone()));
+    tasks.spawn("damage", damage::guard(member.clone(), dir.clone()));
+    tasks.spawn("scrub", scrub::run(member.clone(), service.scrub_status.clone(), dir, tuning));
+}
+
+fn new_service(
+    member: &Arc<MemberContext>,
+    external_signer: Option<Signer>,
+    dir: &DataDir,
+    tuning: &Tuning,
+) -> Result<Service, StartError> {
+    let ca = Arc::new(Ca {
+        member: member.clone(),
+        join_limiter: JoinRateLimiter::default(),
+        leaf_validity: tuning.leaf_validity,
+        external_signer,
+    });
+    Ok(Service {
+        member: member.clone(),
+        ca,
+        requests: FairBudget::new(limits::MAX_WAITING_BYTES, limits::MAX_WAITING_BYTES / 8),
+        rates: TenantRates::default(),
+        logins: LoginLimiter::new(),
+        audit_limits: AuditLimits::new(),
+        costly_writes: FairQueue::new(limits::MAX_TXN_READ_KEYS as usize, limits::MAX_TXN_READ_KEYS as usize),
+        state_copies: StateCopies::new(dir.join("copies"))?,
+        scrub_status: Arc::default(),
+        renewing: Mutex::default(),
+    })
+}
+
+/// Rejects a data directory with the files of different members.
+fn check_identity(dir: &DataDir, node: &NodeConfig, credentials: &Credentials) -> Result<(), StartError> {
+    let identity = credentials.check()?;
+    if (identity.cluster, identity.node) != (node.cluster, node.node) {
+        let why = format!(
+            "its certificate belongs to member {} of cluster {}, but its file `node` to member {} of \
+                 cluster {}; one of them was copied from another member: restore the original",
+            identity.node, identity.cluster, node.node, node.cluster
+        );
+        return Err(StartError::DataDir { dir: dir.path().display().to_string(), why });
+    }
+    Ok(())
+}
+
+/// Lets the replicated state decide which nodes may connect.
+fn admit_by_state(trust: &LiveTrust, state: &StateDb) {
+    let trust_state = state.clone();
+    trust.set_standing(move |identity| standing(&trust_state, identity));
+    let trust_state = state.clone();
+    trust.set_predecessors(move |cluster| {
+        trust_state.view(raft_kv_store::read::predecessors).is_ok_and(|before| before.contains(&cluster))
+    });
+    let trust_state = state.clone();
+    trust.set_records(move |id| trust_state.view(|view| raft_kv_store::read::node(view, id)).ok().flatten());
 }
 
 /// Whether a node with a verified certificate may connect. A member without state relies on the

@@ -31,21 +31,21 @@ pub(crate) struct LocalWatch {
 impl LocalWatch {
     /// The next batch. None follows [`WatchBatch::Compacted`]. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<WatchBatch, Error> {
+        if !self.notify {
+            return Ok(self.set.next().await?.1);
+        }
         let due = Instant::now() + WATCH_PROGRESS;
-        while self.notify {
-            match tokio::time::timeout(PROGRESS_CHECK, self.set.next()).await {
-                Ok(next) => return Ok(next?.1),
-                Err(_) => {
-                    if let Some(revision) = self.set.progress()
-                        && (revision - self.notified >= PROGRESS_REVISIONS || Instant::now() >= due)
-                    {
-                        self.notified = revision;
-                        return Ok(WatchBatch::Progress(revision));
-                    }
-                }
+        loop {
+            if let Ok(next) = tokio::time::timeout(PROGRESS_CHECK, self.set.next()).await {
+                return Ok(next?.1);
+            }
+            if let Some(revision) = self.set.progress()
+                && (revision - self.notified >= PROGRESS_REVISIONS || Instant::now() >= due)
+            {
+                self.notified = revision;
+                return Ok(WatchBatch::Progress(revision));
             }
         }
-        Ok(self.set.next().await?.1)
     }
 }
 

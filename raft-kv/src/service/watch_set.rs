@@ -317,19 +317,19 @@ impl WatchSet {
         let Some(first) = self.history.queue.take() else { return };
         let wanted = self.history.wanted[&first];
         self.history.queue.wake(first);
-        let (told, reading) = oneshot::channel();
+        let (sender, reading) = oneshot::channel();
         self.history.reading = Some(reading);
         let (runtime, node) = (&self.service.member.runtime, self.node);
         let (watches, state) = (runtime.watches().clone(), runtime.state().clone());
         tokio::spawn(async move {
             let _turn = watches.reads.turn(node, 1).await;
-            if told.is_closed() {
+            if sender.is_closed() {
                 return;
             }
             let read = move || state.view(|view| read_history(view, wanted, limits::WATCH_BATCH_BYTES));
             let history = tokio::task::spawn_blocking(read).await.expect("reading does not panic");
             // The stream may be gone.
-            let _ = told.send(history.map_err(|failed| Error::Stopped(failed.to_string())));
+            let _ = sender.send(history.map_err(|failed| Error::Stopped(failed.to_string())));
         });
     }
 }

@@ -12,8 +12,8 @@ use raft_kv_net::{RequestStream, pki};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{CaResponse, CaStatus, Header, NodeId, Role};
 
+use super::ca_requests::status_without_nodes;
 use super::context::Service;
-use crate::ca::issue::roots_of;
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 
 /// Whether the request comes from a worker.
@@ -70,19 +70,8 @@ impl Service {
             .read(|view| Ok((raft_kv_store::read::trusted(view)?, raft_kv_store::read::node(view, node)?)))?;
         let moved = |target| record.as_ref().is_some_and(|record| record.issuer == target);
         let pending = trusted.rotation.as_ref().is_some_and(|rotation| !moved(rotation.target));
-        let status = CaStatus {
-            trust_revision: trusted.trust_revision,
-            roots: roots_of(&trusted),
-            digests: trusted.roots.iter().map(|root| root.digest).collect(),
-            replaced: trusted.replaced.iter().map(|root| root.digest).collect(),
-            expires: pki::latest_leaf_expiry(trusted.active_root())?,
-            external: trusted.issuing_root().key.is_none(),
-            rotation: trusted.rotation,
-            nodes: record.into_iter().collect(),
-            pending: pending.then_some(node).into_iter().collect(),
-            renewing: Vec::new(),
-            now: SystemTime::now(),
-        };
+        let (nodes, pending) = (Vec::from_iter(record), Vec::from_iter(pending.then_some(node)));
+        let status = CaStatus { nodes, pending, ..status_without_nodes(trusted, SystemTime::now())? };
         self.ca_response(CaResponse::Status(status))
     }
 }

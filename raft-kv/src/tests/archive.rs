@@ -42,8 +42,8 @@ impl Archiver {
             let stopped = async {
                 let _ = stopped.await;
             };
-            let told = |event: &ArchiveEvent| drop(say.send(event.clone()));
-            client.archive(&folder, &plan, stopped, told).await
+            let report = |event: &ArchiveEvent| drop(say.send(event.clone()));
+            client.archive(&folder, &plan, stopped, report).await
         });
         Self { stop, events, task }
     }

@@ -208,8 +208,8 @@ async fn a_certificate_acts_only_as_the_user_it_was_issued_for() {
     assert!(changes.has_changed().unwrap());
     // The watch was opened before access control was enabled. Now it must end.
     own.put_with(put("a/x", "1")).await.unwrap();
-    let told = tokio::time::timeout(Duration::from_secs(10), early.next()).await.unwrap();
-    refused(told, AuthRejection::NoUser);
+    let next = tokio::time::timeout(Duration::from_secs(10), early.next()).await.unwrap();
+    refused(next, AuthRejection::NoUser);
     let bob = by_certificate(&node, "tool", IssuedFor::user("bob")).await;
     let mut allowed = bob.watch(watch("b/")).await.unwrap();
     bob.put_with(put("b/x", "1")).await.unwrap();

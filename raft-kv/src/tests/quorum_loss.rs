@@ -66,15 +66,15 @@ async fn compacted(client: &Client, revision: Revision) {
     let read = client.range(request).await.unwrap_err();
     assert!(matches!(read, Error::Rejected(Rejection::Compacted { .. })), "{revision}: {read}");
     let request = WatchRequest { range, start_revision: revision, ..WatchRequest::default() };
-    let told = match client.watch(request).await {
+    let first = match client.watch(request).await {
         Ok(mut watch) => watch.next().await,
         Err(error) => Err(error),
     };
     let ended = matches!(
-        told,
+        first,
         Ok(Some(WatchBatch::Compacted(_))) | Err(Error::Rejected(Rejection::Compacted { .. }))
     );
-    assert!(ended, "{revision}: {told:?}");
+    assert!(ended, "{revision}: {first:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -99,7 +99,7 @@ async fn concurrent_writes_never_exceed_the_quota() {
 }
 
 /// A configuration with the simulated free disk space `free`.
-fn told(config: Config, free: &Arc<AtomicU64>) -> Config {
+fn with_free_space(config: Config, free: &Arc<AtomicU64>) -> Config {
     let free = free.clone();
     let free_space = FreeSpace::Custom(Arc::new(move || free.load(Ordering::Relaxed)));
     config.tuning(tuning().free_space(free_space).disk_reserve_bytes(8 << 20))
@@ -116,10 +116,11 @@ async fn low_disk_space_blocks_writes_until_space_is_free() {
     let dir = tempfile::tempdir().unwrap();
     let plenty = 1 << 40;
     let free = [Arc::new(AtomicU64::new(plenty)), Arc::new(AtomicU64::new(plenty))];
-    let first = Node::create(told(config(dir.path(), "a"), &free[0])).await.unwrap();
+    let first = Node::create(with_free_space(config(dir.path(), "a"), &free[0])).await.unwrap();
     let token = first.client().join_token(Role::Manager).await.unwrap();
     let endpoints = vec![first.addr().to_owned()];
-    let second = Node::join(told(config(dir.path(), "b"), &free[1]), &token, &endpoints).await.unwrap();
+    let second =
+        Node::join(with_free_space(config(dir.path(), "b"), &free[1]), &token, &endpoints).await.unwrap();
     let (one, two) = (first.client(), second.client());
     eventually("both members are voters", || async { (voters(&one).await == 2).then_some(()) }).await;
     one.put_with(put("k", "v")).await.unwrap();
@@ -167,10 +168,11 @@ async fn the_leader_clears_the_alarm_of_a_stopped_member() {
     logs();
     let dir = tempfile::tempdir().unwrap();
     let free = [Arc::new(AtomicU64::new(1 << 40)), Arc::new(AtomicU64::new(1 << 40))];
-    let first = Node::create(told(config(dir.path(), "a"), &free[0])).await.unwrap();
+    let first = Node::create(with_free_space(config(dir.path(), "a"), &free[0])).await.unwrap();
     let token = first.client().join_token(Role::Manager).await.unwrap();
     let endpoints = vec![first.addr().to_owned()];
-    let others = ["b", "c"].map(|name| told(config(dir.path(), name), &free[usize::from(name == "c")]));
+    let others =
+        ["b", "c"].map(|name| with_free_space(config(dir.path(), name), &free[usize::from(name == "c")]));
     let [second, third] = others;
     let second = Node::join(second, &token, &endpoints).await.unwrap();
     let place = third.data_dir.clone();

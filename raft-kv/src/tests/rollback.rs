@@ -88,10 +88,10 @@ async fn a_rollback_applies_on_all_members_and_can_be_undone() {
     assert_eq!(header.revision, done.revision);
     let RevisionEvents { revision, events } = next(&mut watch).await;
     let seen: Vec<_> = events.iter().map(|event| (event.kind, event.kv.key.clone())).collect();
-    let told =
+    let expected =
         [(EventKind::Put, "k/changed"), (EventKind::Delete, "k/created"), (EventKind::Put, "k/deleted")];
     assert_eq!(revision, done.revision);
-    assert_eq!(seen, told.map(|(kind, key)| (kind, Bytes::from(key))));
+    assert_eq!(seen, expected.map(|(kind, key)| (kind, Bytes::from(key))));
     for client in [&one, &two, &three] {
         assert_eq!(value(client, "k/changed").await.as_deref(), Some("old"));
         assert_eq!(value(client, "k/deleted").await.as_deref(), Some("old"));

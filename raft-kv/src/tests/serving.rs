@@ -97,10 +97,10 @@ async fn a_watch_in_the_process_ends_with_its_node() {
     assert!(matches!(watch.next().await, Ok(Some(WatchBatch::Changes(_)))));
     let follow = tokio::spawn(async move { watch.next().await });
     node.shutdown().await.unwrap();
-    let told = tokio::time::timeout(Duration::from_secs(5), follow)
+    let ended = tokio::time::timeout(Duration::from_secs(5), follow)
         .await
         .expect("the watch does not wait any longer")
         .unwrap();
-    assert_eq!(told.unwrap_err(), Error::NotDone(NotDone::ShuttingDown));
+    assert_eq!(ended.unwrap_err(), Error::NotDone(NotDone::ShuttingDown));
     assert_eq!(client.put_with(put("k", "w")).await.unwrap_err(), Error::NotDone(NotDone::ShuttingDown));
 }

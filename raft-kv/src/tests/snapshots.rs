@@ -175,8 +175,8 @@ async fn a_snapshot_waits_for_free_disk_space() {
     let token = nodes[0].client().join_token(Role::Manager).await.unwrap();
     let endpoints = [nodes[0].addr().to_owned()];
     let free = Arc::new(AtomicU64::new(3 << 20));
-    let told = free.clone();
-    let free_space = FreeSpace::Custom(Arc::new(move || told.load(Ordering::Relaxed)));
+    let shared_free = free.clone();
+    let free_space = FreeSpace::Custom(Arc::new(move || shared_free.load(Ordering::Relaxed)));
     let narrow = config(dir.path(), "b").tuning(tuning().free_space(free_space));
     let new = Node::join(narrow, &token, &endpoints).await.unwrap();
     // The state has 4 MiB.

@@ -53,7 +53,12 @@ mod tests {
             Response::Lease(LeaseStatus { id: 1, keys: vec!["k".into()], ..LeaseStatus::default() }),
             Response::Leases(vec![(1, 2)]),
             Response::Members(members),
-            Response::Info(Box::new(Info { name: "n".into(), syncs: (1, 2), ..Info::default() })),
+            Response::Info(Box::new(Info {
+                name: "n".into(),
+                log_syncs: 1,
+                proposals: 2,
+                ..Info::default()
+            })),
             Response::Token("t".into()),
             Response::Certificate { chain, roots },
             Response::Watch(WatchBatch::Compacted(7)),

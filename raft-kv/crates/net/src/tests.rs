@@ -15,7 +15,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use raft_kv_types::error::Error;
-use raft_kv_types::{ClusterId, NodeId, Role};
+use raft_kv_types::{ClusterId, NodeId, NodeStanding, Role};
 
 use super::*;
 use crate::limits;
@@ -23,6 +23,11 @@ use crate::pki::{Credentials, JoinSecret, JoinToken, LEAF_VALIDITY, NodeKey, Roo
 
 const CLUSTER: ClusterId = ClusterId(0xc1);
 const DAY: Duration = Duration::from_secs(86400);
+
+/// The standing of nodes in a cluster that has removed one of them.
+fn only_removed(node: u64) -> impl Fn(&pki::Identity) -> NodeStanding {
+    move |who| if who.node == NodeId(node) { NodeStanding::Removed } else { NodeStanding::Known(who.role) }
+}
 
 /// The CA of a test cluster, which issues certificates and tokens.
 struct TestCa {

@@ -289,12 +289,15 @@ impl PendingRequests {
 
     /// Removes all requests, because the node stops. Returns their errors.
     pub fn stop(&mut self) -> Vec<(Ticket, Error)> {
-        let told = |pending_request: &WaitingRequest| match pending_request.attempt {
+        let error_of = |pending_request: &WaitingRequest| match pending_request.attempt {
             Some(_) => Error::Unknown(Unknown::ShuttingDown),
             None => Error::NotDone(NotDone::ShuttingDown),
         };
-        let all: Vec<_> =
-            self.requests.iter().map(|(ticket, pending_request)| (*ticket, told(pending_request))).collect();
+        let all: Vec<_> = self
+            .requests
+            .iter()
+            .map(|(ticket, pending_request)| (*ticket, error_of(pending_request)))
+            .collect();
         for (ticket, _) in &all {
             self.remove(*ticket);
         }
@@ -405,22 +408,22 @@ mod tests {
                         open.retain(|seq, attempt| *attempt != term || *seq > up_to);
                     }
                     Event::Skipped(term) => {
-                        let told = pending.skipped(term);
+                        let ended = pending.skipped(term);
                         let before = open.len();
                         open.retain(|_, attempt| *attempt > term);
-                        assert_eq!(told.len(), before - open.len());
-                        told.into_iter().for_each(&mut answer);
+                        assert_eq!(ended.len(), before - open.len());
+                        ended.into_iter().for_each(&mut answer);
                     }
                     Event::Tick(now) => {
-                        let told = pending.tick(Duration::from_secs(now), false);
-                        check_told(&told, &mut open, &pending);
-                        told.into_iter().for_each(|(ticket, _)| answer(ticket));
+                        let ended = pending.tick(Duration::from_secs(now), false);
+                        check_ended(&ended, &mut open, &pending);
+                        ended.into_iter().for_each(|(ticket, _)| answer(ticket));
                         assert!(pending.queue.len() <= pending.len(), "the queue holds requests that were removed");
                     }
                     Event::Stop => {
-                        let told = pending.stop();
-                        check_told(&told, &mut open, &pending);
-                        told.into_iter().for_each(|(ticket, _)| answer(ticket));
+                        let ended = pending.stop();
+                        check_ended(&ended, &mut open, &pending);
+                        ended.into_iter().for_each(|(ticket, _)| answer(ticket));
                         assert!(pending.is_empty());
                     }
                 }
@@ -434,10 +437,10 @@ mod tests {
     }
 
     /// Requests with an active attempt get the error "unknown", the others "not done".
-    fn check_told(told: &[(Ticket, Error)], open: &mut BTreeMap<u64, Term>, pending: &PendingRequests) {
-        let unknown = told.iter().filter(|(_, error)| matches!(error, Error::Unknown(_))).count();
-        let not_done = told.iter().filter(|(_, error)| matches!(error, Error::NotDone(_))).count();
-        assert_eq!(unknown + not_done, told.len());
+    fn check_ended(ended: &[(Ticket, Error)], open: &mut BTreeMap<u64, Term>, pending: &PendingRequests) {
+        let unknown = ended.iter().filter(|(_, error)| matches!(error, Error::Unknown(_))).count();
+        let not_done = ended.iter().filter(|(_, error)| matches!(error, Error::NotDone(_))).count();
+        assert_eq!(unknown + not_done, ended.len());
         let before = open.len();
         open.retain(|seq, _| pending.attempts.contains_key(seq));
         assert_eq!(before - open.len(), unknown);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use raft_kv_consensus::raft::{LogView, RaftInput, RaftOutput, RaftStatus};
 use raft_kv_store::{CommandResponse, ProposalResult};
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure, Unknown};
-use raft_kv_types::{ConfChange, ConfProposal, Leadership, LeaseId, LeaseStatus, NodeId, witness_in};
+use raft_kv_types::{ConfChange, ConfProposal, Leadership, LeaseId, LeaseStatus, witness_in};
 
 use crate::apply::{ApplyReport, ApplyWork};
 use crate::feeders::Feeders;

@@ -173,21 +173,21 @@ mod tests {
 
     /// The verdict on a member that announces `told` and `end`. The judging member knows run 7 with
     /// boot 70, and saw that run acknowledge entry 10 in term 3.
-    fn judged(told: MemberRun, end: Option<(Term, Index)>) -> Option<StaleDirectory> {
+    fn judged(announced: MemberRun, end: Option<(Term, Index)>) -> Option<StaleDirectory> {
         let mut directory_check = directory_check(&[1, 2, 3]);
         directory_check.announced.insert(OTHER, run(4, 40));
         directory_check.recorded.insert(OTHER, run(7, 70));
         for promise in [(2, 90), (3, 0), (3, 10), (3, 9)] {
             directory_check.note_promise(OTHER, promise);
         }
-        directory_check.find_staleness(OTHER, told, end)
+        directory_check.find_staleness(OTHER, announced, end)
     }
 
     #[test]
     fn an_old_copy_is_distinguished_from_a_restart() {
         let later = Some(StaleDirectory::Run { newest: 7 });
         let promised = Some(StaleDirectory::Promised { term: 3, index: 10 });
-        for (told, end, expect) in [
+        for (announced, end, expect) in [
             (run(8, 1), Some((3, 10)), None),
             (run(8, 1), Some((4, 2)), None), // a later leader has replaced the last entries
             (run(7, 70), Some((3, 12)), None),
@@ -198,7 +198,7 @@ mod tests {
             (run(8, 1), Some((2, 99)), promised),
             (run(8, 1), None, None), // the check is over, and it makes promises in this run
         ] {
-            assert_eq!(judged(told, end), expect, "{told:?} {end:?}");
+            assert_eq!(judged(announced, end), expect, "{announced:?} {end:?}");
         }
     }
 
@@ -248,12 +248,12 @@ mod tests {
     #[test]
     fn mutations_are_detected() {
         use crate::mutation::with;
-        for (bug, told, end) in [
+        for (bug, announced, end) in [
             (mutation::IgnoreRun, run(6, 60), Some((9, 99))),
             (mutation::IgnoreMissingPromise, run(8, 1), Some((3, 9))),
         ] {
-            assert!(judged(told, end).is_some());
-            assert_eq!(with(Some(bug), || judged(told, end)), None, "{bug:?}");
+            assert!(judged(announced, end).is_some());
+            assert_eq!(with(Some(bug), || judged(announced, end)), None, "{bug:?}");
         }
     }
 }

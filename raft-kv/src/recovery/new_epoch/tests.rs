@@ -44,9 +44,9 @@ async fn serves_everything(dir: &Path, recovery: &Recovery) {
     node.shutdown().await.unwrap();
 }
 
-fn cut(at: usize, told: &mut usize) -> Result<(), StartError> {
-    *told += 1;
-    match *told > at {
+fn cut(at: usize, steps: &mut usize) -> Result<(), StartError> {
+    *steps += 1;
+    match *steps > at {
         true => Err(Rejection::invalid("test", "killed here").into()),
         false => Ok(()),
     }
@@ -62,14 +62,14 @@ async fn interrupted_recovery_can_be_completed() {
     loop {
         let dir = folder.path().join(format!("killed-{at}"));
         copy(&image, &dir);
-        let mut told = 0;
-        let ended = recover_in_steps(&dir, &options(), &mut |_| cut(at, &mut told)).await;
+        let mut steps = 0;
+        let ended = recover_in_steps(&dir, &options(), &mut |_| cut(at, &mut steps)).await;
         if let Ok(RecoverStatus::Done(recovery)) = ended {
             assert!(at > 12, "there are more steps than {at}");
             serves_everything(&dir, &recovery).await;
             break;
         }
-        assert_eq!(told, at + 1);
+        assert_eq!(steps, at + 1);
         match survey_recovery(&dir, &options()).unwrap() {
             RecoverStatus::Possible(same) => {
                 assert_eq!(same, before, "nothing was changed");

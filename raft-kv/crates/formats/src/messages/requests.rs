@@ -162,7 +162,7 @@ requests! {
     };
     /// A page of the difference between a rollback point and a later revision. The handler checks its range.
     31 => PointDiff(request: PointDiffRequest) -> PointDiffPage = read(Open, Served);
-    /// The times of the revisions after `since`, as the responding member observed them.
+    /// The times of the revisions after `since`, as their authors are recorded.
     33 => RevisionTimes { since: Revision } -> Vec<(Revision, i64)> = read(Named, Current);
     /// The cluster version, and the version that the responding member supports.
     34 => ClusterVersions -> ClusterVersions = read(Named, Current).on_witness();

@@ -6,8 +6,6 @@ use bytes::Bytes;
 use raft_kv_store::CommandResponse;
 use raft_kv_types::error::Error;
 use raft_kv_types::time::serialize_seconds;
-use serde::Serialize;
-use raft_kv_types::time::serialize_seconds;
 use raft_kv_types::{
     AlarmKind, Alert, AuthQueryResponse, AutolockStatus, CaResponse, CaStatus, ClusterId, DeleteResponse,
     DiffPage, Feed, FeedList, Header, HistoryPage, Index, LeaseId, LeaseStatus, Member, NodeId, Placements,
@@ -78,7 +76,7 @@ responses! {
     18 => Backup(part: BackupPart),
     19 => Usage(usage: Usage),
     20 => PointDiff(page: PointDiffPage),
-    /// Revisions and the times at which they existed, in milliseconds since 1970. Both ascend.
+    /// Revisions and their times, in milliseconds since 1970. The revisions ascend.
     21 => RevisionTimes(times: Vec<(Revision, i64)>),
     22 => ClusterVersions(versions: ClusterVersions),
     /// The address of the responding member, which comes first, and those of connected members.

@@ -110,7 +110,7 @@ impl BulkIncoming {
         if answer.is_err() {
             self.frames.stop();
         }
-        let told = async {
+        let replied = async {
             write_frames(&mut self.send, [ReceiverMessage::Finished(answer).to_bytes()]).await.ok()?;
             self.send.finish().ok()?;
             // Dropping this value closes the connection. Wait until the sender has read the
@@ -118,7 +118,7 @@ impl BulkIncoming {
             self.connection.quic.closed().await;
             Some(())
         };
-        let _ = tokio::time::timeout(REQUEST_READ_TIMEOUT, told).await;
+        let _ = tokio::time::timeout(REQUEST_READ_TIMEOUT, replied).await;
     }
 
     async fn receive(

@@ -1,7 +1,6 @@
 //! Clients of the etcd API with certificates of the operator's own CA, and the server certificate
 //! that they trust. All keys are RSA keys, as kubeadm creates them.
 
-use raft_kv_types::NodeStanding;
 use raft_kv_types::error::Rejection;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, DnValue, ExtendedKeyUsagePurpose, IsCa,
@@ -179,9 +178,7 @@ fn trusting_the_client_ca_for_nodes_is_detected() {
 fn nodes_stay_nodes_if_the_client_ca_is_that_of_the_cluster() {
     let ours = TestCa::new(CLUSTER);
     let live = listener(&ours);
-    live.set_standing(|who| {
-        if who.node == NodeId(66) { NodeStanding::Removed } else { NodeStanding::Known(who.role) }
-    });
+    live.set_standing(only_removed(66));
     let root = pem_of("CERTIFICATE", ours.root.cert_der());
     live.set_etcd_client_tls(EtcdClientTls::default().with_client_ca(root.as_bytes()).unwrap());
     let worker = handshake(&live, &ours.node(2, Role::Worker)).unwrap();

@@ -84,9 +84,7 @@ fn only_nodes_of_this_cluster_are_admitted() {
         cluster: ClusterId(0xc2),
     };
     let live = listener(&ours);
-    live.set_standing(|who| {
-        if who.node == NodeId(66) { NodeStanding::Removed } else { NodeStanding::Known(who.role) }
-    });
+    live.set_standing(only_removed(66));
     let check = |own: Credentials, expect: Result<Role, &str>| {
         let got = handshake(&live, &own);
         match (got, expect) {
@@ -124,9 +122,7 @@ fn new_credentials_and_removals_apply_immediately() {
     assert_eq!(live.still_admits(&peer, SystemTime::now()).unwrap_err().reason, "unknown_root");
     assert_eq!(handshake(&live, &old.node(2, Role::Client)).unwrap_err().reason, "unknown_root");
     let peer = handshake(&live, &new.node(2, Role::Client)).unwrap();
-    live.set_standing(|who| {
-        if who.node == NodeId(2) { NodeStanding::Removed } else { NodeStanding::Known(who.role) }
-    });
+    live.set_standing(only_removed(2));
     assert!(changed.has_changed().unwrap());
     assert_eq!(live.still_admits(&peer, SystemTime::now()).unwrap_err().reason, "removed");
 }

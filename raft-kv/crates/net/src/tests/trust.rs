@@ -159,9 +159,7 @@ fn a_removed_node_is_rejected_and_its_connections_can_be_closed() {
         );
         gone.call("x".into()).await.unwrap();
         assert_eq!(server.connections().len(), 2);
-        server.live().set_standing(|who| {
-            if who.node == NodeId(2) { NodeStanding::Removed } else { NodeStanding::Known(who.role) }
-        });
+        server.live().set_standing(only_removed(2));
         assert_eq!(server.recheck(|_| false), 1);
         refused(gone.call("x".into()).await, "removed");
         refused(dial(&server, &credentials, ConnectionPurpose::Client).await, "was removed");
@@ -305,9 +303,7 @@ async fn ask_removed() -> Result<MemberConnection, Error> {
     let ours = TestCa::new(CLUSTER);
     let (server, old) = (ours.manager(1), ours.manager(2));
     serve_echo(old.clone());
-    server.live().set_standing(|who| {
-        if who.node == NodeId(2) { NodeStanding::Removed } else { NodeStanding::Known(who.role) }
-    });
+    server.live().set_standing(only_removed(2));
     server.connect_to(&addr(&old), None).await
 }
 
@@ -352,9 +348,7 @@ fn a_recheck_closes_untrusted_connections_of_every_purpose() {
             for purpose in purposes {
                 let gone = dial(&server, &ours.node(2, role), *purpose).await.unwrap();
                 let stays = dial(&server, &ours.node(3, role), *purpose).await.unwrap();
-                server.live().set_standing(|who| {
-                    if who.node == NodeId(2) { NodeStanding::Removed } else { NodeStanding::Known(who.role) }
-                });
+                server.live().set_standing(only_removed(2));
                 assert!(server.recheck(|_| false) > 0, "{role} {purpose:?}");
                 let ended = async {
                     while !gone.is_closed() {

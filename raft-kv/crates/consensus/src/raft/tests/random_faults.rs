@@ -202,11 +202,11 @@ fn random_faults_break_no_property() {
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    let told = |seed| {
+    let trace = |seed| {
         let mut cluster = RaftCluster::new(seed, &voters(&[1, 2, 3]));
         cluster.ticks(200, &|envelope| envelope.message.term().is_multiple_of(3));
         cluster.transcript
     };
-    assert_eq!(told(7), told(7));
-    assert_ne!(told(7), told(8));
+    assert_eq!(trace(7), trace(7));
+    assert_ne!(trace(7), trace(8));
 }

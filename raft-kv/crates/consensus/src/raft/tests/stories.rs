@@ -99,7 +99,7 @@ impl Story {
             ["release"] => self.held.drain(..).for_each(|envelope| cluster.deliver(envelope)),
             // Tells a member that the process of another one has exited.
             ["exited", gone, member] => cluster.step(id(member), RaftInput::ProcessExited(id(gone))),
-            ["replace", gone, when, ..] => self.replace(id(gone), when, &ids(option(&words, "told"))),
+            ["replace", gone, when, ..] => self.replace(id(gone), when, &ids(option(&words, "informed"))),
             ["messages"] => {
                 let count = cluster.in_flight.len();
                 cluster.transcript.push(format!("{count} messages in flight"));
@@ -131,7 +131,7 @@ impl Story {
     /// Ticks until another member leads. The members in `told` learn that the process of `gone` has
     /// exited when they ask. The new leader must come `soon`, which is after the probe, or `late`,
     /// which is not before the election timeout.
-    fn replace(&mut self, gone: NodeId, when: &str, told: &[NodeId]) {
+    fn replace(&mut self, gone: NodeId, when: &str, informed: &[NodeId]) {
         let mut ticks = 0;
         loop {
             self.cluster.ticks(1, &|_| false);
@@ -139,7 +139,9 @@ impl Story {
             if self.cluster.leader().is_some() {
                 break;
             }
-            for id in std::mem::take(&mut self.cluster.leader_checks).iter().filter(|id| told.contains(id)) {
+            for id in
+                std::mem::take(&mut self.cluster.leader_checks).iter().filter(|id| informed.contains(id))
+            {
                 self.cluster.step(*id, RaftInput::ProcessExited(gone));
             }
         }

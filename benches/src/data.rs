@@ -33,10 +33,10 @@ pub fn put(key: impl Into<Bytes>) -> PutRequest {
 pub fn proposals(from: u64, count: u64) -> Bytes {
     let proposal = |number| Proposal {
         request: RequestId { origin: NodeId(1), boot: 1, seq: number },
-        once: None,
+        origin: Default::default(),
         command: Command::Put(put(format!("key/{number:012}"))),
     };
-    EntryData { proposals: (from..from + count).map(proposal).collect(), time: Some(1) }.to_bytes()
+    EntryData { proposals: (from..from + count).map(proposal).collect(), time: 1 }.to_bytes()
 }
 
 /// A committed entry with that payload.

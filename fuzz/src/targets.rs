@@ -7,12 +7,13 @@ use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_net::pki::{ClusterToken, JoinToken};
 use raft_kv_replica::wire::PeerFrame;
 use raft_kv_store::{
-    Command, CommandResponse, EntryData, MemoryStore, Proposal, StateMachine, StateStore, read, validate,
+    Command, CommandResponse, EntryData, MemoryStore, Origin, Proposal, StateMachine, StateStore, read,
+    validate,
 };
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{
-    Annotation, CommittedEntry, CommittedPayload, Compare, CompareOp, CompareTarget, ConfState,
+    Annotation, Caller, CommittedEntry, CommittedPayload, Compare, CompareOp, CompareTarget, ConfState,
     DeleteRequest, Entry, EntryKind, Feed, FeedChange, HardState, Header, IdempotencyKey, KeyRange,
     MemberRecord, NodeId, PutRequest, RangeRequest, RequestId, SnapshotMeta, Txn, TxnOp, UndoRequest,
 };
@@ -72,7 +73,7 @@ pub fn proposals(bytes: &[u8]) {
     let Ok(data) = EntryData::from_bytes(Bytes::copy_from_slice(bytes)) else { return };
     assert_eq!(data.to_bytes(), bytes, "an entry has only one encoding");
     for proposal in data.proposals {
-        let _ = validate(&proposal.command);
+        let _ = (proposal.origin.validate(), validate(&proposal.command));
     }
 }
 
@@ -182,7 +183,7 @@ pub fn state_machine(bytes: &[u8]) {
 
 /// Maximum number of revisions that a request makes.
 fn revisions(proposal: &Proposal) -> i64 {
-    match proposal.command.caller_and_command().1 {
+    match &proposal.command {
         Command::LeaseExpire { ids, .. } => ids.len() as i64,
         _ => 1,
     }
@@ -310,10 +311,7 @@ fn lists() -> Vec<Vec<u8>> {
             Command::LeaseRevoke { id: 5 },
         ],
         vec![
-            Command::Annotated {
-                annotation: Box::new(reason),
-                command: Box::new(Command::Put(put(b"a", b"1"))),
-            },
+            Command::Put(put(b"a", b"1")),
             Command::Undo(UndoRequest::new(2)),
             Command::Feed(FeedChange::Create(Feed::new("f").prefix("a").max_lag(2))),
             Command::Feed(FeedChange::Acknowledge { name: "f".into(), id: 0, position: 3 }),
@@ -321,10 +319,15 @@ fn lists() -> Vec<Vec<u8>> {
     ];
     let proposal = |(seq, command)| Proposal {
         request: RequestId { origin: NodeId(1), boot: 2, seq },
-        once: (seq % 2 == 1).then_some(IdempotencyKey { client: 3, seq }),
+        origin: Origin {
+            idempotency_key: (seq % 2 == 1).then_some(IdempotencyKey { client: 3, seq }),
+            node: (seq % 3 == 2).then_some(NodeId(1)),
+            caller: if seq == 3 { Caller::Anonymous } else { Caller::Internal },
+            annotation: (seq == 0).then(|| Box::new(reason.clone())),
+        },
         command,
     };
     let entry =
-        |list: Vec<Command>| EntryData { proposals: (0..).zip(list).map(proposal).collect(), time: Some(1) };
+        |list: Vec<Command>| EntryData { proposals: (0..).zip(list).map(proposal).collect(), time: 1 };
     lists.map(|list| entry(list).to_bytes().to_vec()).to_vec()
 }

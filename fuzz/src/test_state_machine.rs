@@ -1,8 +1,6 @@
 //! A state machine in memory that applies one command at a time.
 
-use bytes::Bytes;
-use raft_kv_store::{Command, Genesis, MemoryStore, Proposal, ProposalResult, StateMachine};
-use raft_kv_types::codec::Wire;
+use raft_kv_store::{Command, EntryData, Genesis, MemoryStore, Proposal, ProposalResult, StateMachine};
 use raft_kv_types::{
     CertificateAuthority, CertifiedNode, ClusterId, CommittedEntry, CommittedPayload, MemberRecord, NodeId,
     RequestId, RevisionEvents, Role, RootDigest,
@@ -34,7 +32,7 @@ impl TestStateMachine {
     pub fn apply(&mut self, command: Command) -> (ProposalResult, Vec<RevisionEvents>) {
         self.requests += 1;
         let request = RequestId { origin: MEMBER, boot: BOOT, seq: self.requests };
-        let data: Bytes = vec![Proposal { request, once: None, command }].to_bytes();
+        let data = EntryData { proposals: vec![Proposal { request, ..command.into() }], time: 1 }.to_bytes();
         let index = self.machine.applied().index + 1;
         let entry = CommittedEntry { index, term: 2, payload: CommittedPayload::Proposals(data) };
         let mut applied = self.machine.apply(vec![entry]).expect("the in-memory store does not fail");

@@ -133,8 +133,7 @@ pub use raft_kv_types::{Feed, FeedList, FeedState};
 // Rollback points.
 pub use client::NewPoint;
 pub use raft_kv_types::{
-    DiffCounts, KeyDifference, PointDiffPage, PointDiffRequest, PointList, PointOrigin, PointSchedule,
-    RollbackPoint, RollbackResult, ScheduleStatus,
+    DiffCounts, PointList, PointOrigin, PointSchedule, RollbackPoint, RollbackResult, ScheduleStatus,
 };
 // Backups, archives and recovery.
 pub use backup::archive::plan::{ArchiveEvent, ArchivePlan, ArchiveStatus, FullReason};

@@ -5,8 +5,9 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use raft_kv::{PointDiffRequest, PutRequest, RollbackResult};
+use raft_kv::{DiffRequest, PutRequest, RollbackResult};
 use raft_kv_rocks::state::{StateDb, StateOptions};
+use raft_kv_store::EntryData;
 use raft_kv_store::{Command, CommandResponse, Proposal, StateMachine, StateStore, read};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::{CommittedEntry, CommittedPayload, PointChange, PointChangeResponse, RequestId};
@@ -102,12 +103,9 @@ fn millis(took: Duration) -> f64 {
 
 impl Member {
     fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<CommandResponse>, String> {
-        let request = RequestId::default();
-        let proposals: Vec<Proposal> =
-            commands.into_iter().map(|command| Proposal { request, once: None, command }).collect();
+        let data = EntryData { proposals: commands.into_iter().map(Proposal::from).collect(), time: 1 };
         let index = self.machine.applied().index + 1;
-        let entry =
-            CommittedEntry { index, term: 1, payload: CommittedPayload::Proposals(proposals.to_bytes()) };
+        let entry = CommittedEntry { index, term: 1, payload: CommittedPayload::Proposals(data.to_bytes()) };
         let applied = self.machine.apply(vec![entry]).map_err(|error| error.to_string())?;
         applied
             .outcomes
@@ -154,14 +152,14 @@ impl Member {
 
     fn diff(&self, point: &str) -> Result<(u64, Duration), String> {
         let began = Instant::now();
-        let mut request = PointDiffRequest::new(point).count_only(true);
+        let mut request = DiffRequest::since_point(point, None).count_only(true);
         let mut differing = 0;
         loop {
-            let page = self.machine.store().view(|view| read::point_diff(view, &request));
+            let page = self.machine.store().view(|view| read::diff(view, &request));
             let page = page.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
             differing += page.counts.differing();
             let Some(next) = page.next else { return Ok((differing, began.elapsed())) };
-            (request.after, request.revision) = (Some(next), page.to);
+            request.page = Some(next);
         }
     }
 }

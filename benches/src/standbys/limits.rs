@@ -65,8 +65,7 @@ pub async fn measure(dir: &Path, rounds: Rounds) -> Result<Comparison, String> {
 
 /// The first entry after the genesis.
 fn entry(commands: impl IntoIterator<Item = Command>) -> CommittedEntry {
-    let proposal = |command| Proposal { request: RequestId::default(), once: None, command };
-    let data = EntryData { proposals: commands.into_iter().map(proposal).collect(), time: Some(1) };
+    let data = EntryData { proposals: commands.into_iter().map(Proposal::from).collect(), time: 1 };
     CommittedEntry { index: 2, term: 1, payload: CommittedPayload::Proposals(data.to_bytes()) }
 }
 
@@ -99,7 +98,9 @@ fn check(machine: &StateMachine<StateDb>) -> f64 {
     let tenants = machine.store().view(|view| Tenants::load(view)).expect("the disk works");
     let (command, began) = (Command::Put(data::put("key/1")), Instant::now());
     for _ in 0..REQUESTS {
-        let is_near = machine.store().view(|view| read::is_near_limit(view, &tenants, black_box(&command)));
+        let is_near = machine
+            .store()
+            .view(|view| read::is_near_limit(view, &tenants, &Default::default(), black_box(&command)));
         assert_eq!(is_near, Ok(false));
     }
     micros_per_request(began)

@@ -6,8 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_kv::unix_time::{from_millis, to_millis};
 use raft_kv::{
-    Header, LocalMember, NewPoint, PointDiffPage, PointDiffRequest, PointOrigin, PointSchedule,
-    RollbackPoint, ScheduleStatus,
+    DiffPage, Header, LocalMember, NewPoint, PointOrigin, PointSchedule, RollbackPoint, ScheduleStatus,
 };
 use raft_kv_grpc::raftkv::rollback_server::Rollback;
 use raft_kv_grpc::raftkv::{
@@ -60,14 +59,14 @@ fn schedule(status: ScheduleStatus) -> Schedule {
     Schedule { name, every: every.as_secs(), keep, last: status.last.map_or(0, to_millis) }
 }
 
-fn part(header: Header, page: PointDiffPage) -> DiffResponse {
-    let differences = page.differences.into_iter().map(|difference| Difference {
+fn part(header: Header, page: DiffPage) -> DiffResponse {
+    let differences = page.changes.into_iter().map(|difference| Difference {
         key: difference.key,
-        then: difference.then.map(convert::key_value),
-        now: difference.now.map(convert::key_value),
+        then: difference.old.map(convert::key_value),
+        now: difference.new.map(convert::key_value),
     });
     DiffResponse {
-        header: convert::header(header),
+        header: convert::header(Header { revision: page.to, ..header }),
         from: page.from,
         to: page.to,
         differences: differences.collect(),
@@ -86,20 +85,18 @@ fn given(prefix: Bytes) -> Option<Bytes> {
 /// Sends the differences in parts. The next part is read after the previous one was taken.
 async fn send_all(
     client: LocalMember,
-    mut request: PointDiffRequest,
+    mut request: raft_kv::DiffRequest,
     parts: mpsc::Sender<Result<DiffResponse, Status>>,
 ) {
     loop {
-        let page = match client.point_diff(request.clone()).await {
-            Ok((header, page)) => (header, page),
+        let (header, mut page) = match client.diff(request.clone()).await {
+            Ok(response) => response,
             Err(error) => return drop(parts.send(Err(status(error))).await),
         };
-        let (next, to) = (page.1.next.clone(), page.1.to);
-        if parts.send(Ok(part(page.0, page.1))).await.is_err() {
+        request.page = page.next.take();
+        if parts.send(Ok(part(header, page))).await.is_err() || request.page.is_none() {
             return;
         }
-        let Some(after) = next else { return };
-        (request.after, request.revision) = (Some(after), to);
     }
 }
 
@@ -162,7 +159,7 @@ impl Rollback for RollbackService {
     async fn diff(&self, request: Request<DiffRequest>) -> Result<Response<Self::DiffStream>, Status> {
         let client = self.etcd.client_of(&request)?;
         let DiffRequest { point, prefix, count_only } = request.into_inner();
-        let request = PointDiffRequest::new(point).prefix(given(prefix)).count_only(count_only);
+        let request = raft_kv::DiffRequest::since_point(point, given(prefix)).count_only(count_only);
         let (parts, taken) = mpsc::channel(1);
         tokio::spawn(send_all(client, request, parts));
         Ok(Response::new(ReceiverStream::new(taken)))

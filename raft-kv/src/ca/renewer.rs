@@ -379,7 +379,7 @@ impl MemberRenewer {
             }
         }
         let is_trusted = |root: &RootDigest| trusted.roots.iter().any(|known| known.digest == *root);
-        let (version, news) = self.ca.member.read(|view| {
+        let news = self.ca.member.read(|view| {
             let mut news = Vec::new();
             for seen in seen.iter().filter(|seen| is_trusted(&seen.root)) {
                 // Only the newest key counts: after a crash its owner may have lost it and still
@@ -392,10 +392,10 @@ impl MemberRenewer {
                 };
                 news.extend(raft_kv_store::read::node(view, seen.node)?.filter(newest));
             }
-            Ok((raft_kv_store::read::cluster_version(view)?, news))
+            Ok(news)
         })?;
         for nodes in news.chunks(MAX_VERIFIED_NODES_PER_CHANGE) {
-            self.ca.propose_trust(raft_kv_store::verified_change(version, nodes)).await?;
+            self.ca.propose_trust(TrustChange::verified(nodes)).await?;
         }
         Ok(())
     }

@@ -223,20 +223,17 @@ impl Client {
                 Some(limit) if call.policy().effect == Effect::Read => {
                     Box::pin(remote.read_with_leader(call, self.timeout, limit)).await
                 }
-                _ => Box::pin(remote.call(self.with_annotation(call), self.timeout)).await,
+                _ => Box::pin(remote.call(self.with_reason(call), self.timeout)).await,
             },
         }
     }
 
     /// Adds the client's reason to a command for a member elsewhere.
-    fn with_annotation(&self, call: Request) -> Request {
-        match (call, self.origin.annotation.as_deref()) {
-            (Request::Command { command, once }, Some(annotation)) => {
-                let (annotation, command) = (Box::new(annotation.clone()), Box::new(command));
-                Request::Command { command: Command::Annotated { annotation, command }, once }
-            }
-            (call, _) => call,
+    fn with_reason(&self, mut call: Request) -> Request {
+        if let (Request::Command { reason, .. }, Some(annotation)) = (&mut call, &self.origin.annotation) {
+            reason.clone_from(&annotation.reason);
         }
+        call
     }
 
     /// Writes a key. Returns the revision of the write.
@@ -351,12 +348,14 @@ impl Client {
 
     /// Sends a command whose result has no content of interest.
     pub(crate) async fn command(&self, command: Command) -> Result<Header, Error> {
-        Ok(self.send(call::Command { command, once: None }).await?.0)
+        Ok(self.send(call::Command { command, idempotency_key: None, reason: String::new() }).await?.0)
     }
 
     /// Sends a command and returns the content of its result.
     pub(crate) async fn command_for<T: FromResponse>(&self, command: Command) -> Result<(Header, T), Error> {
-        content_of(self.call(Request::Command { command, once: None }).await)
+        content_of(
+            self.call(Request::Command { command, idempotency_key: None, reason: String::new() }).await,
+        )
     }
 
     /// Runs a transaction at most once for each [`IdempotencyKey`]: a repeat gets the first response
@@ -366,7 +365,8 @@ impl Client {
     /// # Errors
     /// Those of [`txn`](Self::txn).
     pub async fn txn_once(&self, id: IdempotencyKey, request: Txn) -> Result<(Header, TxnResponse), Error> {
-        content_of(self.call(Request::Command { command: Command::Txn(request), once: Some(id) }).await)
+        let (command, reason) = (Command::Txn(request), String::new());
+        content_of(self.call(Request::Command { command, idempotency_key: Some(id), reason }).await)
     }
 
     /// Writes a key, with options.
@@ -400,12 +400,13 @@ impl Client {
     }
 
     /// Removes versions of keys that were replaced before `revision`. With `physical` it waits
-    /// until this member has removed them from its store.
+    /// until this member has removed them from its store. Returns the oldest readable revision, which is
+    /// lower than `revision` if a feed still needs the later changes.
     ///
     /// # Errors
     /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], and see [`Error`].
-    pub async fn compact(&self, revision: Revision, physical: bool) -> Result<Header, Error> {
-        Ok(self.send(call::Compact { revision, physical }).await?.0)
+    pub async fn compact(&self, revision: Revision, physical: bool) -> Result<(Header, Revision), Error> {
+        self.send(call::Compact { revision, physical }).await
     }
 
     /// Raises the store's revision to at least `to`, without events, and removes all history.

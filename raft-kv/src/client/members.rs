@@ -83,7 +83,7 @@ impl Client {
     /// The cluster version, and the version that the responding member supports.
     ///
     /// # Errors
-    /// [`Rejection::Malformed`] from a member of a build without cluster versions, and see [`Error`].
+    /// See [`Error`].
     pub async fn cluster_versions(&self) -> Result<ClusterVersions, Error> {
         Ok(self.send(call::ClusterVersions).await?.1)
     }

@@ -11,8 +11,8 @@ use raft_kv_types::error::Error;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
-    Header, PointChange, PointChangeResponse, PointDiffPage, PointDiffRequest, PointList, PointSchedule,
-    Revision, RollbackPoint, RollbackResult, setters,
+    Header, PointChange, PointChangeResponse, PointList, PointSchedule, Revision, RollbackPoint,
+    RollbackResult, setters,
 };
 
 use super::client::Client;
@@ -97,19 +97,9 @@ impl Client {
         self.command(Command::Point(PointChange::RemoveSchedule { name: name.to_owned() })).await
     }
 
-    /// One page of the differences between a point and now, which are exactly the changes of a
-    /// rollback. To get the next page, pass [`PointDiffPage::next`] and the revision of the first
-    /// page, until there is no next.
-    ///
-    /// # Errors
-    /// [`Rejection::Invalid`] for an unknown point, [`Rejection::Auth`] without permission to read
-    /// the range; see [`Error`].
-    pub async fn point_diff(&self, request: PointDiffRequest) -> Result<(Header, PointDiffPage), Error> {
-        self.send(call::PointDiff(request)).await
-    }
-
     /// Restores all keys, or those that begin with `prefix`, to their values at a point. This
-    /// creates one new revision whose events are exactly the differences. The duration depends on
+    /// creates one new revision whose events are exactly the
+    /// [differences](crate::DiffRequest::since_point). The duration depends on
     /// the amount of changes since the point.
     ///
     /// # Errors

@@ -10,7 +10,6 @@ use raft_kv_formats::messages::call;
 use raft_kv_formats::node_config::NodeConfig;
 use raft_kv_net::Endpoint;
 use raft_kv_store::command::Command;
-use raft_kv_store::members::cluster_version::PLACEMENTS;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{ConfChange, Header, Labels, Member, MemberRecord, NodeId};
 use rand::Rng;
@@ -186,21 +185,18 @@ pub(crate) async fn update_addresses(
     }
 }
 
-/// Records this member's labels in the cluster, as soon as all members support labels.
+/// Records this member's labels in the cluster.
 pub(crate) async fn announce_labels(member: Arc<MemberContext>, labels: Labels) {
     let announce = async || {
         member.caught_up().await?;
-        if member.read(raft_kv_store::read::cluster_version)? < PLACEMENTS {
-            return Ok(false);
-        }
         let recorded = member.read(raft_kv_store::read::placements)?.remove(&member.me).unwrap_or_default();
         if recorded.labels != labels {
             let command = Command::MemberLabels { id: member.me, labels: labels.clone() };
             member.apply(command, DEFAULT_REQUEST_TIMEOUT).await?;
         }
-        Ok(true)
+        Ok(())
     };
-    while matches!(announce().await, Ok(false) | Err(Error::NotDone(_) | Error::Unknown(_))) {
+    while matches!(announce().await, Err(Error::NotDone(_) | Error::Unknown(_))) {
         tokio::time::sleep(LABELS_PAUSE).await;
     }
 }

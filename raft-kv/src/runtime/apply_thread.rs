@@ -122,9 +122,9 @@ fn is_short(entry: &CommittedEntry) -> bool {
     // A list begins with its length. The first entry of a leader is empty.
     let count = u32::decode(&mut Reader::new(data.clone())).unwrap_or(0);
     let is_short = |proposal: &Proposal| {
-        let (_, command) = proposal.command.caller_and_command();
+        let command = &proposal.command;
         matches!(command, Command::Put(_) | Command::Txn(_) | Command::Delete(_) | Command::LeaseGrant { .. })
-            && !raft_kv_store::read::depends_on_keys(&proposal.command)
+            && !raft_kv_store::read::depends_on_keys(command)
     };
     if count > MAX_DIRECT_PROPOSALS || data.len() > MAX_DIRECT_BYTES {
         return false;
@@ -140,7 +140,7 @@ fn keys_in(command: &Command) -> usize {
         let of = |op: &TxnOp| if let TxnOp::Txn(nested) = op { in_txn(nested) } else { 1 };
         request.compares.len() + request.success.iter().chain(&request.failure).map(of).sum::<usize>()
     }
-    if let Command::Txn(request) = command.caller_and_command().1 { in_txn(request) } else { 1 }
+    if let Command::Txn(request) = command { in_txn(request) } else { 1 }
 }
 
 /// What applies entries. Locked while something is applied or removed.
@@ -359,8 +359,8 @@ mod tests {
     fn only_short_entries_are_applied_by_the_raft_thread() {
         let check = |commands: Vec<Command>, expect: bool| {
             let text = format!("{commands:?}");
-            let proposal = |command| Proposal { request: RequestId::default(), once: None, command };
-            let data = commands.into_iter().map(proposal).collect::<Vec<_>>().to_bytes();
+            let data = EntryData { proposals: commands.into_iter().map(Proposal::from).collect(), time: 1 }
+                .to_bytes();
             let entry = CommittedEntry { index: 2, term: 1, payload: CommittedPayload::Proposals(data) };
             assert_eq!(is_short(&entry), expect, "{text:.200}");
         };

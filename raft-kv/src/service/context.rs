@@ -8,8 +8,9 @@ use parking_lot::Mutex;
 use raft_kv_formats::info::ScrubStatus;
 use raft_kv_formats::messages::{Response, ServiceResult};
 use raft_kv_net::{ClientCertificate, FairBudget, FairQueue, source_of};
-use raft_kv_store::CommandResponse;
+use raft_kv_replica::request::NodeRequest;
 use raft_kv_store::command::Command;
+use raft_kv_store::{CommandResponse, Origin};
 use raft_kv_types::error::Error;
 use raft_kv_types::log_limit::LogLimit;
 use raft_kv_types::{Annotation, CaResponse, Caller, CertifiedNode, Header, MemberRecord, NodeId};
@@ -78,7 +79,9 @@ impl Service {
         command: Command,
         timeout: Duration,
     ) -> Result<(Header, CommandResponse), Error> {
-        self.member.apply(with_origin(origin, self.member.me, command), timeout).await
+        self.member
+            .apply(NodeRequest::Command { command, origin: origin.for_log(self.member.me) }, timeout)
+            .await
     }
 
     /// The records of a node that this member has: as a member, and of its certificate.
@@ -142,23 +145,16 @@ impl RequestOrigin {
         if self.common_name.is_some() { Some(me) } else { self.node }
     }
 
+    /// The origin of a command in the log: the caller, unless it has all permissions, and the node that
+    /// [answers](Self::cluster_node) for it.
+    pub(crate) fn for_log(&self, me: NodeId) -> Origin {
+        let caller = if self.caller.is_unrestricted() { Caller::Internal } else { self.caller.clone() };
+        Origin { caller, node: self.cluster_node(me), ..Origin::default() }
+    }
+
     /// The source of the connection, if known. Limits count all of its addresses together.
     pub(crate) fn source(&self) -> Option<IpAddr> {
         self.from.map(|from| source_of(from.ip()))
-    }
-}
-
-/// Wraps a command for the log with its caller, unless that one has all permissions, and with the
-/// node of the cluster that [answers](RequestOrigin::cluster_node) for it.
-pub(crate) fn with_origin(origin: &RequestOrigin, me: NodeId, command: Command) -> Command {
-    let command = if origin.caller.is_unrestricted() {
-        command
-    } else {
-        Command::As { caller: origin.caller.clone(), command: Box::new(command) }
-    };
-    match origin.cluster_node(me) {
-        Some(node) => Command::From { node, command: Box::new(command) },
-        None => command,
     }
 }
 
@@ -176,7 +172,7 @@ mod tests {
         let identity = Identity { cluster: ClusterId(1), node, role: Role::Client };
         let sender = |certificate: Option<ClientCertificate>| {
             let origin = RequestOrigin::new(Caller::Anonymous, certificate.as_ref());
-            with_origin(&origin, me, Command::Noop).node_and_command().0
+            origin.for_log(me).node
         };
         assert_eq!(sender(None), None);
         assert_eq!(sender(Some(ClientCertificate::new(identity))), Some(node));

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use raft_kv_replica::request::NodeRequest;
 use raft_kv_store::command::Command;
-use raft_kv_store::{CommandResponse, StateView};
+use raft_kv_store::{CommandResponse, Origin, StateView};
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
-use raft_kv_types::{Header, IdempotencyKey, NodeId};
+use raft_kv_types::{Header, NodeId};
 
 use super::context::Service;
 use crate::limits::MAX_TXN_READ_KEYS;
@@ -26,26 +26,26 @@ impl Service {
     pub(crate) async fn apply_costly(
         &self,
         node: Option<NodeId>,
+        origin: Origin,
         command: Command,
-        once: Option<IdempotencyKey>,
         timeout: Duration,
     ) -> Result<(Header, CommandResponse), Error> {
         // Invalid arguments are reported first, as when the command is applied.
         raft_kv_store::validate(&command)?;
-        let since = Instant::now();
+        let (since, has_key) = (Instant::now(), origin.idempotency_key.is_some());
         let left = || timeout.saturating_sub(since.elapsed());
-        let mut keys = self.cost(node, &command, once, left()).await;
+        let mut keys = self.cost(node, &origin, &command, left()).await;
         if matches!(keys, Err(Error::Rejected(_)) | Ok(None)) {
             // Others may have deleted the keys, which this member may not know yet.
             self.member.barrier(left()).await?;
-            keys = self.cost(node, &command, once, left()).await;
+            keys = self.cost(node, &origin, &command, left()).await;
         }
         let keys = match keys {
             // The members reject it too, and store the rejection for retries.
-            Err(Error::Rejected(_)) if once.is_some() => MAX_TXN_READ_KEYS,
+            Err(Error::Rejected(_)) if has_key => MAX_TXN_READ_KEYS,
             // Members can't reject it, because they differ in the deleted keys that they still have. A
             // rejection that is not stored would be wrong for a retry that arrives later.
-            Ok(None) if once.is_some() => return Err(Error::NotDone(NotDone::Busy)),
+            Ok(None) if has_key => return Err(Error::NotDone(NotDone::Busy)),
             keys => keys?.ok_or_else(too_many_skipped)?,
         };
         // A delete that has more keys than there are turns waits until it is the only one.
@@ -55,8 +55,8 @@ impl Service {
         if command.must_apply_alone() {
             // More keys may have changed while it waited for its turn.
             self.member.barrier(left()).await?;
-            let checked = self.cost(node, &command, once, left()).await;
-            if once.is_some() && matches!(checked, Err(Error::Rejected(_)) | Ok(None)) {
+            let checked = self.cost(node, &origin, &command, left()).await;
+            if has_key && matches!(checked, Err(Error::Rejected(_)) | Ok(None)) {
                 return Err(Error::NotDone(NotDone::Busy));
             }
             checked?.ok_or_else(too_many_skipped)?;
@@ -69,7 +69,7 @@ impl Service {
         // A task of its own, because the write goes on if its client disconnects.
         let applied = StageRecorder::spawn(async move {
             let _turn = turn;
-            member.apply(NodeRequest::Command { command, once }, left).await
+            member.apply(NodeRequest::Command { command, origin }, left).await
         });
         applied.await.unwrap_or(Err(Error::Unknown(Unknown::ShuttingDown)))
     }
@@ -78,15 +78,15 @@ impl Service {
     async fn cost(
         &self,
         node: Option<NodeId>,
+        origin: &Origin,
         command: &Command,
-        once: Option<IdempotencyKey>,
         timeout: Duration,
     ) -> Result<Option<u64>, Error> {
-        let command = command.clone();
-        let read = move |view: &dyn StateView| match once {
+        let (origin, command) = (origin.clone(), command.clone());
+        let read = move |view: &dyn StateView| match origin.idempotency_key {
             // It gets the stored response.
-            Some(once) if raft_kv_store::read::is_repeated(view, once)? => Ok(Ok(Some(1))),
-            _ => raft_kv_store::read::check_cost(view, &command),
+            Some(key) if raft_kv_store::read::is_repeated(view, key)? => Ok(Ok(Some(1))),
+            _ => raft_kv_store::read::check_cost(view, &origin.caller, &command),
         };
         read_state(&self.member.runtime, node, timeout, read).await
     }
@@ -100,7 +100,7 @@ fn too_many_skipped() -> Rejection {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv_types::{DeleteRequest, KeyRange, Txn, TxnOp};
+    use raft_kv_types::{DeleteRequest, IdempotencyKey, KeyRange, Txn, TxnOp};
 
     use super::*;
     use crate::limits::{MAX_TXN_OPS, MAX_TXN_SKIPPED_KEYS};
@@ -124,9 +124,10 @@ mod tests {
             matches!(&refused, Error::Rejected(Rejection::Invalid { field, .. }) if field == "ranges");
         assert!(field, "{refused}");
         // With a retry ID, too.
-        let once = Some(IdempotencyKey { client: 1, seq: 1 });
+        let origin =
+            Origin { idempotency_key: Some(IdempotencyKey { client: 1, seq: 1 }), ..Origin::default() };
         let command = Command::Txn(txn(MAX_TXN_OPS));
-        let refused = node.service().apply_costly(None, command, once, Duration::from_secs(20)).await;
+        let refused = node.service().apply_costly(None, origin, command, Duration::from_secs(20)).await;
         assert!(matches!(refused, Err(Error::NotDone(NotDone::Busy))), "{refused:?}");
         client.txn(txn(1)).await.unwrap();
         node.shutdown().await.unwrap();
@@ -138,7 +139,7 @@ mod tests {
         let node = cluster(dir.path(), &["a"]).await.remove(0);
         node.client().put("k", "v").await.unwrap();
         let delete = Command::Delete(DeleteRequest { range: KeyRange::all(), prev_kv: false });
-        let result = node.service().apply_costly(None, delete, None, Duration::ZERO).await;
+        let result = node.service().apply_costly(None, Origin::default(), delete, Duration::ZERO).await;
         assert!(matches!(result, Err(Error::NotDone(_))), "{result:?}");
         assert!(node.client().get("k").await.unwrap().is_some());
         node.shutdown().await.unwrap();

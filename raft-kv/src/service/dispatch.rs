@@ -11,6 +11,7 @@ use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_formats::node_config::check_name;
 use raft_kv_net::{BudgetShare, pki};
 use raft_kv_replica::request::{NodeRequest, NodeResponse};
+use raft_kv_store::Origin;
 use raft_kv_store::auth::AccessRequest;
 use raft_kv_store::command::Command;
 use raft_kv_store::{CommandResponse, StateView};
@@ -22,7 +23,7 @@ use raft_kv_types::{
 };
 
 use super::auth::read_authorized;
-use super::context::{RequestOrigin, Service, with_origin};
+use super::context::{RequestOrigin, Service};
 use crate::ca::issue::{CertificateSpec, IssuedCertificate};
 use crate::limits::{ROLLBACK_TIMEOUT, WAITING_REQUEST_BYTES};
 use crate::member::clock::now_millis;
@@ -38,12 +39,12 @@ impl Service {
         mut call: Request,
         timeout: Duration,
     ) -> ServiceResult {
-        // Only the reason is taken from a client's annotation; its other fields could be forged.
-        let mut reason = None;
-        if let Request::Command { command: Command::Annotated { annotation, command }, once } = call {
-            reason = Some(Arc::new(Annotation { reason: annotation.reason, ..Annotation::default() }));
-            call = Request::Command { command: *command, once };
-        }
+        let reason = match &mut call {
+            Request::Command { reason, .. } if !reason.is_empty() => {
+                Some(Arc::new(Annotation { reason: std::mem::take(reason), ..Annotation::default() }))
+            }
+            _ => None,
+        };
         // Choose the ID first: the checks of the request report a missing one as an error.
         if let Request::Command { command: Command::LeaseGrant { id, .. }, .. } = &mut call
             && *id == 0
@@ -117,7 +118,9 @@ impl Service {
                 Ok((header, Response::Range(response)))
             }
             Request::ReadTxn(request) => Box::pin(self.read_txn(origin, request, timeout)).await,
-            Request::Command { command, once } => self.command(origin, command, once, timeout).await,
+            Request::Command { command, idempotency_key, .. } => {
+                self.command(origin, command, idempotency_key, timeout).await
+            }
             Request::Compact { revision, physical } => {
                 Box::pin(self.compact(origin, revision, physical, timeout)).await
             }
@@ -185,7 +188,6 @@ impl Service {
                 self.ca_response(CaResponse::Member(self.member.find_member(id)?))
             }
             Request::Points => Box::pin(self.points(timeout)).await,
-            Request::PointDiff(request) => Box::pin(self.point_diff(origin, request, timeout)).await,
             Request::History(request) => Box::pin(self.history(origin, request, timeout)).await,
             Request::Diff(request) => Box::pin(self.diff(origin, request, timeout)).await,
             Request::UndoPreview(request) => Box::pin(self.undo_preview(origin, request, timeout)).await,
@@ -251,7 +253,7 @@ impl Service {
         &self,
         origin: &RequestOrigin,
         mut command: Command,
-        once: Option<raft_kv_types::IdempotencyKey>,
+        idempotency_key: Option<raft_kv_types::IdempotencyKey>,
         mut timeout: Duration,
     ) -> ServiceResult {
         match &mut command {
@@ -272,15 +274,17 @@ impl Service {
             _ => return Err(Rejection::invalid("command", "clients can't send this command").into()),
         }
         self.limit_rates(origin, &AccessRequest::Command(&command), Duration::ZERO)?;
-        let command = self.annotate(origin, with_origin(origin, self.member.me, command))?;
+        let annotation = origin.annotation().map(Box::new);
+        let logged = Origin { idempotency_key, annotation, ..origin.for_log(self.member.me) };
+        logged.validate()?;
         // A repeated command gets the stored response, so the quota and disk space are not checked.
-        if once.is_none() {
-            timeout = self.check_space(origin, &command, timeout).await?;
+        if idempotency_key.is_none() {
+            timeout = self.check_space(origin.node, &logged, &command, timeout).await?;
         }
         let (header, answer) = if raft_kv_store::read::depends_on_keys(&command) {
-            Box::pin(self.apply_costly(origin.node, command, once, timeout)).await?
+            Box::pin(self.apply_costly(origin.node, logged, command, timeout)).await?
         } else {
-            self.member.apply(NodeRequest::Command { command, once }, timeout).await?
+            self.member.apply(NodeRequest::Command { command, origin: logged }, timeout).await?
         };
         Ok((header, Response::Command(answer)))
     }
@@ -293,9 +297,9 @@ impl Service {
         timeout: Duration,
     ) -> ServiceResult {
         let (header, _) = self.apply(origin, Command::Compact { revision }, timeout).await?;
+        // A feed may have stopped the compaction early.
+        let revision = revision.min(self.member.read(raft_kv_store::read::compacted)?);
         if physical {
-            // A feed may have stopped the compaction early.
-            let revision = revision.min(self.member.read(raft_kv_store::read::compacted)?);
             let mut collected = self.member.runtime.collected();
             let done = collected.wait_for(|done| *done >= revision);
             match tokio::time::timeout(timeout, done).await {
@@ -305,7 +309,7 @@ impl Service {
                 Err(_) => return Err(Error::Unknown(Unknown::Deadline)),
             }
         }
-        Ok((header, Response::Done))
+        Ok((header, Response::Compacted(revision)))
     }
 
     async fn lease_keep_alive(&self, id: LeaseId, timeout: Duration) -> ServiceResult {

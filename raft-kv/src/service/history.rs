@@ -1,12 +1,9 @@
-//! The history of keys on this member, and the details of a command's author. `state_machine/key_history`
-//! and `state_machine/undo` define what is returned.
+//! Reads the history of keys on this member.
 
 use std::time::Duration;
 
 use raft_kv_formats::messages::{Response, ServiceResult};
 use raft_kv_store::auth::AccessRequest;
-use raft_kv_store::command::validate::validate_annotation;
-use raft_kv_store::members::cluster_version::AUTHORS;
 use raft_kv_store::{Command, read};
 use raft_kv_types::error::Error;
 use raft_kv_types::{DiffRequest, HistoryRequest, UndoRequest};
@@ -15,17 +12,6 @@ use super::auth::read_authorized;
 use super::context::{RequestOrigin, Service};
 
 impl Service {
-    /// Adds to a command what the log would not show about its author otherwise.
-    pub(super) fn annotate(&self, origin: &RequestOrigin, command: Command) -> Result<Command, Error> {
-        let Some(annotation) = origin.annotation() else { return Ok(command) };
-        validate_annotation(&annotation)?;
-        // No author is recorded until all members are upgraded.
-        if !self.member.read(read::cluster_version).is_ok_and(|version| version >= AUTHORS) {
-            return Ok(command);
-        }
-        Ok(Command::Annotated { annotation: Box::new(annotation), command: Box::new(command) })
-    }
-
     pub(super) async fn history(
         &self,
         origin: &RequestOrigin,

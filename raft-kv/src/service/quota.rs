@@ -4,10 +4,11 @@
 use std::time::{Duration, Instant};
 
 use raft_kv_formats::messages::{Response, ServiceResult};
+use raft_kv_store::Origin;
 use raft_kv_store::StateView;
 use raft_kv_store::command::Command;
 use raft_kv_types::error::Error;
-use raft_kv_types::{QuotaRequest, SpaceStatus};
+use raft_kv_types::{NodeId, QuotaRequest, SpaceStatus};
 
 use super::context::{RequestOrigin, Service};
 use crate::member::read_limiter::read_state;
@@ -20,7 +21,8 @@ impl Service {
     /// that space freed by earlier deletes counts.
     pub(crate) async fn check_space(
         &self,
-        origin: &RequestOrigin,
+        node: Option<NodeId>,
+        origin: &Origin,
         command: &Command,
         timeout: Duration,
     ) -> Result<Duration, Error> {
@@ -29,22 +31,21 @@ impl Service {
         let close = usage.quota.is_some_and(|quota| usage.bytes.saturating_add(size) > quota);
         let is_near_limit = || {
             let tenants = self.member.runtime.tenants();
-            let read = |view: &dyn StateView| raft_kv_store::read::is_near_limit(view, &tenants, command);
+            let read =
+                |view: &dyn StateView| raft_kv_store::read::is_near_limit(view, &tenants, origin, command);
             if tenants.all.is_empty() { Ok(false) } else { self.member.read(read) }
         };
-        if !raft_kv_store::read::needs_space(command.caller_and_command().1)
-            || !(space_low || close || is_near_limit()?)
-        {
+        if !raft_kv_store::read::needs_space(command) || !(space_low || close || is_near_limit()?) {
             return Ok(timeout);
         }
         // Invalid arguments are reported first, as when the command is applied.
         raft_kv_store::validate(command)?;
         let since = Instant::now();
         self.member.barrier(timeout).await?;
-        let command = command.clone();
-        let read = move |view: &dyn StateView| raft_kv_store::read::check_space(view, &command);
+        let (origin, command) = (origin.clone(), command.clone());
+        let read = move |view: &dyn StateView| raft_kv_store::read::check_space(view, &origin, &command);
         let left = timeout.saturating_sub(since.elapsed());
-        Box::pin(read_state(&self.member.runtime, origin.node, left, read)).await?;
+        Box::pin(read_state(&self.member.runtime, node, left, read)).await?;
         Ok(timeout.saturating_sub(since.elapsed()))
     }
 

@@ -19,7 +19,6 @@ pub fn check(command: &Command) -> Result<(), Rejection> {
         Command::Put(put) => is_reserved(&put.key),
         Command::Delete(delete) => covers_partially(&delete.range),
         Command::Txn(txn) => txn_writes(txn),
-        Command::As { command, .. } | Command::From { command, .. } => return check(command),
         _ => false,
     };
     if writes && !mutation!(OpenReservedPrefix) { Err(Rejection::ReservedPrefix) } else { Ok(()) }

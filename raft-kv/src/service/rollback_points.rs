@@ -8,8 +8,9 @@ use raft_kv_formats::messages::{Response, ServiceResult};
 use raft_kv_store::StateView;
 use raft_kv_store::auth::AccessRequest;
 use raft_kv_store::command::Command;
+use raft_kv_store::read::{PointsDue, points_due};
 use raft_kv_types::error::Error;
-use raft_kv_types::{Caller, PointChange, PointDiffRequest, PointList, point_range};
+use raft_kv_types::{Caller, PointChange, PointList, point_range};
 
 use super::auth::read_authorized;
 use super::context::{RequestOrigin, Service};
@@ -30,10 +31,7 @@ pub(crate) async fn run_schedules(member: Arc<MemberContext>) {
             continue;
         }
         let now = now_millis();
-        let read = member.read(|view| {
-            Ok((raft_kv_store::read::points_due(view, now)?, raft_kv_store::read::points_blocked(view, now)?))
-        });
-        let (due, blocked) = match read {
+        let PointsDue { needs_tidy, blocked } = match member.read(|view| points_due(view, now)) {
             Ok(read) => read,
             Err(Error::Stopped(_)) => return,
             Err(_) => continue,
@@ -48,7 +46,7 @@ pub(crate) async fn run_schedules(member: Arc<MemberContext>) {
             }
             warned = blocked;
         }
-        if due {
+        if needs_tidy {
             let tidy = Command::Point(PointChange::Tidy { now });
             if let Err(error) = member.apply(tidy, DEFAULT_REQUEST_TIMEOUT).await {
                 tracing::debug!(%error, "failed to create scheduled rollback points; retrying");
@@ -92,19 +90,5 @@ impl Service {
             Ok(PointList { points, schedules })
         })?;
         Ok((self.member.now()?, Response::Points(list)))
-    }
-
-    pub(crate) async fn point_diff(
-        &self,
-        origin: &RequestOrigin,
-        request: PointDiffRequest,
-        timeout: Duration,
-    ) -> ServiceResult {
-        let page = self.read_latest(origin, timeout, move |view, caller| {
-            let range = point_range(request.prefix.as_ref());
-            let page = || raft_kv_store::read::point_diff(view, &request);
-            read_authorized(view, caller, &AccessRequest::Range(&range), true, page)
-        });
-        page.await.map(|(_, page)| (self.member.header(page.to), Response::PointDiff(page)))
     }
 }

@@ -353,11 +353,9 @@ async fn the_history_shows_only_what_a_user_may_read() {
     assert_eq!(alice.diff(diff(KeyRange::prefix("a/"))).await.unwrap().1.changes.len(), 1);
     assert_eq!(alice.undo(UndoRequest::new(hers).range(KeyRange::prefix("a/"))).await.unwrap().1, 1);
 
-    // A client can give a reason, but not name another author.
-    let (reason, common_name, user) = ("why".into(), "app".into(), "root".into());
-    let annotation = Box::new(Annotation { reason, common_name, user, node: Some(NodeId(1)) });
-    let command = Command::Annotated { annotation, command: Box::new(Command::Put(put("a/x", "2"))) };
-    alice.call(Request::Command { command, once: None }).await.unwrap();
+    // A request has a field for the reason, but none for the author.
+    let command = Command::Put(put("a/x", "2"));
+    alice.call(Request::Command { command, idempotency_key: None, reason: "why".into() }).await.unwrap();
     // A write that a server makes for her is hers, too.
     alice.unrestricted().put("a/x", "3").await.unwrap();
     let (_, page) = alice.history(HistoryRequest::new(KeyRange::prefix("a/"))).await.unwrap();

@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 use super::support::{cluster, eventually, put, value};
 use crate::{
-    Client, DeleteRequest, Error, EventKind, KeyDifference, KeyRange, NewPoint, PointDiffRequest,
-    PointSchedule, RangeRequest, Rejection, RevisionEvents, WatchBatch, WatchRequest,
+    Client, DeleteRequest, DiffRequest, Error, EventKind, KeyChange, KeyRange, NewPoint, PointSchedule,
+    RangeRequest, Rejection, RevisionEvents, WatchBatch, WatchRequest,
 };
 
 async fn delete(client: &Client, key: &str) {
@@ -17,26 +17,26 @@ async fn delete(client: &Client, key: &str) {
 }
 
 /// All differences, requested with one key per page.
-async fn difference(client: &Client, point: &str, prefix: Option<Bytes>) -> Vec<KeyDifference> {
+async fn difference(client: &Client, point: &str, prefix: Option<Bytes>) -> Vec<KeyChange> {
     let mut all = Vec::new();
-    let mut request = PointDiffRequest::new(point).prefix(prefix).limit(1);
+    let mut request = DiffRequest::since_point(point, prefix).limit(1);
     loop {
-        let (_, page) = client.point_diff(request.clone()).await.unwrap();
-        all.extend(page.differences);
-        let Some(after) = page.next else { return all };
-        request = request.after(after).revision(page.to);
+        let (_, page) = client.diff(request.clone()).await.unwrap();
+        all.extend(page.changes);
+        let Some(next) = page.next else { return all };
+        request = request.page(next);
     }
 }
 
-fn keys(differences: &[KeyDifference]) -> Vec<(&str, Option<&str>, Option<&str>)> {
+fn keys(differences: &[KeyChange]) -> Vec<(&str, Option<&str>, Option<&str>)> {
     let text = |bytes: &Bytes| std::str::from_utf8(bytes).unwrap().to_owned().leak() as &str;
     differences
         .iter()
         .map(|it| {
             (
                 text(&it.key),
-                it.then.as_ref().map(|kv| text(&kv.value)),
-                it.now.as_ref().map(|kv| text(&kv.value)),
+                it.old.as_ref().map(|kv| text(&kv.value)),
+                it.new.as_ref().map(|kv| text(&kv.value)),
             )
         })
         .collect()

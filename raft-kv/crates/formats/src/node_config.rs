@@ -4,6 +4,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use raft_kv_types::error::Rejection;
+use raft_kv_types::validate::is_plain_name;
 use raft_kv_types::{ClusterId, NodeId};
 
 use crate::limits;
@@ -173,8 +174,7 @@ const DAMAGED: &str = "remove this member from the cluster, empty the directory 
 /// # Errors
 /// The name is empty, too long, or has characters other than letters, digits, `-`, `_` and `.`.
 pub fn check_name(name: &str) -> Result<(), Rejection> {
-    let fit = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-    if name.is_empty() || name.len() > limits::MAX_NAME_BYTES || !name.chars().all(fit) {
+    if name.is_empty() || name.len() > limits::MAX_NAME_BYTES || !is_plain_name(name) {
         let why = format!("{name:?}: give 1 to {} letters, digits, `-`, `_` or `.`", limits::MAX_NAME_BYTES);
         return Err(Rejection::invalid("name", why));
     }

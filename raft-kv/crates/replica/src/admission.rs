@@ -37,11 +37,13 @@ impl<L: LogView> Replica<L> {
             NodeRequest::Command { command, .. } if self.is_witness() && !witness::applies(command) => {
                 Err(Error::NotDone(NotDone::Witness))
             }
-            NodeRequest::Command { command, .. } => upgrade::check_command(command, version)
+            NodeRequest::Command { command, origin } => upgrade::check_command(command, version)
                 .map_err(Error::Rejected)
-                .and_then(|()| self.leases.admit(command)),
-            NodeRequest::Conf(change) => upgrade::check_change(change, version).map_err(Error::Rejected),
-            NodeRequest::Barrier | NodeRequest::Lease { .. } | NodeRequest::Transfer { .. } => Ok(()),
+                .and_then(|()| self.leases.admit(origin.node, command)),
+            NodeRequest::Conf(_)
+            | NodeRequest::Barrier
+            | NodeRequest::Lease { .. }
+            | NodeRequest::Transfer { .. } => Ok(()),
         };
         if let Err(error) = admitted {
             out.answers.push((ticket, Err(error)));

@@ -72,9 +72,8 @@ impl LeaseTimers {
     /// Rejects a command that grants a lease to a client that has its share of
     /// [`limits::MAX_LEASES`]: as many as are still free. Those that are being granted are not
     /// counted, so the client can have a few more.
-    pub fn admit(&self, command: &Command) -> Result<(), Error> {
-        let node = command.node_and_command().0;
-        if node.is_none() || !matches!(command.caller_and_command().1, Command::LeaseGrant { .. }) {
+    pub fn admit(&self, node: Option<NodeId>, command: &Command) -> Result<(), Error> {
+        if node.is_none() || !matches!(command, Command::LeaseGrant { .. }) {
             return Ok(());
         }
         let held = self.by_node.get(&node).copied().unwrap_or_default();
@@ -349,22 +348,22 @@ mod tests {
 
     #[test]
     fn a_client_leaves_leases_to_others() {
-        let grant = |node: u64| Command::From {
-            node: NodeId(node),
-            command: Box::new(Command::LeaseGrant { id: 1, ttl: 5 }),
-        };
+        let grant = Command::LeaseGrant { id: 1, ttl: 5 };
         let half = limits::MAX_LEASES as LeaseId / 2;
         let of_one = |id| LeaseChange::Granted { id, ttl: 5, node: Some(NodeId(1)) };
         let mut leases = LeaseTimers::default();
         leases.reset(&(1..half).map(of_one).collect::<Vec<_>>(), s(0));
-        assert_eq!(leases.admit(&grant(1)), Ok(()));
+        assert_eq!(leases.admit(Some(NodeId(1)), &grant), Ok(()));
         leases.applied(&[of_one(half)], s(0));
-        assert_eq!(leases.admit(&grant(1)), Err(Error::NotDone(NotDone::limit_reached("leases"))));
-        assert_eq!(leases.admit(&grant(2)), Ok(()));
-        assert_eq!(leases.admit(&Command::LeaseGrant { id: 1, ttl: 5 }), Ok(()), "of a member itself");
+        assert_eq!(
+            leases.admit(Some(NodeId(1)), &grant),
+            Err(Error::NotDone(NotDone::limit_reached("leases")))
+        );
+        assert_eq!(leases.admit(Some(NodeId(2)), &grant), Ok(()));
+        assert_eq!(leases.admit(None, &grant), Ok(()), "of a member itself");
         let ended: Vec<_> = (1..=half).map(|id| LeaseChange::Ended { id }).collect();
         leases.applied(&ended[..1], s(0));
-        assert_eq!(leases.admit(&grant(1)), Ok(()));
+        assert_eq!(leases.admit(Some(NodeId(1)), &grant), Ok(()));
         leases.applied(&ended, s(0));
         assert!(leases.by_node.is_empty());
     }

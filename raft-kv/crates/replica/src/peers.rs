@@ -137,7 +137,7 @@ impl<L: LogView> Replica<L> {
         for proposal in proposals {
             // A member forwards requests of its own clients only, within the same limits.
             let speaks_for_itself = proposal.request.origin == from;
-            match request::admit_command(&proposal.command) {
+            match request::admit_command(&proposal.origin, &proposal.command) {
                 // The request came too late. Its sender retries it under another number.
                 Ok(()) if self.forward_retry.is_closed(&proposal.request) => {}
                 Ok(()) if speaks_for_itself => self.forwarded.push_back(proposal),

@@ -112,7 +112,7 @@ impl PendingRequests {
     /// Adds a request, or rejects it if too many are pending.
     pub fn add(&mut self, local: LocalRequest) -> Result<(), Error> {
         let bytes = match &local.request {
-            NodeRequest::Command { command, .. } => command.size(),
+            NodeRequest::Command { command, origin } => origin.size() + command.size(),
             _ => 256,
         };
         if self.requests.len() >= limits::MAX_WAITING_REQUESTS
@@ -151,8 +151,8 @@ impl PendingRequests {
         self.attempts.insert(seq, ticket);
         let request = RequestId { origin: self.me, boot: self.boot, seq };
         let attempt = match &pending_request.request {
-            NodeRequest::Command { command, once } => {
-                Attempt::Proposal(Proposal { request, once: *once, command: command.clone() })
+            NodeRequest::Command { command, origin } => {
+                Attempt::Proposal(Proposal { request, origin: origin.clone(), command: command.clone() })
             }
             NodeRequest::Conf(change) => {
                 Attempt::Conf(ConfProposal { change: change.clone(), request: Some(request) })
@@ -318,7 +318,7 @@ mod tests {
     const BOOT: u64 = 7;
 
     fn local_request(ticket: Ticket, deadline: u64) -> LocalRequest {
-        let request = NodeRequest::Command { command: Command::Noop, once: None };
+        let request = NodeRequest::from(Command::Noop);
         LocalRequest { ticket, deadline: Duration::from_secs(deadline), request }
     }
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_kv_consensus::raft::{LogView, RaftInput, RaftStatus};
 use raft_kv_store::command::Command;
-use raft_kv_store::members::cluster_version::AUTHORS;
 use raft_kv_store::{CommandResponse, EntryData, Proposal, check_one_witness};
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 use raft_kv_types::{ConfChange, ConfProposal, NodeId, PutResponse, RequestId, Txn, TxnOp};
@@ -41,8 +40,7 @@ impl<L: LogView> Replica<L> {
         out: &mut ReplicaOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
         let term = self.leadership.term;
-        let time = self.wall_clock.filter(|_| self.supported_versions.cluster >= AUTHORS);
-        let mut batcher = EntryBatcher { time, ..EntryBatcher::default() };
+        let mut batcher = EntryBatcher { time: self.wall_clock, ..EntryBatcher::default() };
         let ids = self.leases.expire(now);
         if !ids.is_empty() {
             batcher.push(self.internal(Command::LeaseExpire { ids, term }), 0);
@@ -106,7 +104,7 @@ impl<L: LogView> Replica<L> {
     /// waited longer.
     fn next_proposal(&mut self, now: Duration, room: usize, is_cut_off: bool) -> Option<(Attempt, usize)> {
         if let Some(proposal) = self.forwarded.front() {
-            let size = proposal.command.size();
+            let size = proposal.origin.size() + proposal.command.size();
             if size > room {
                 return None;
             }
@@ -222,7 +220,7 @@ impl<L: LogView> Replica<L> {
         // collide.
         self.internal_seq += 1;
         let seq = u64::MAX - self.internal_seq;
-        Proposal { request: RequestId { origin: self.me, boot: self.boot, seq }, once: None, command }
+        Proposal { request: RequestId { origin: self.me, boot: self.boot, seq }, ..command.into() }
     }
 
     /// Takes back proposals that Raft did not accept, because leadership is moving or too much is
@@ -255,7 +253,7 @@ struct EntryBatcher {
     entries: Vec<Bytes>,
     batch: Vec<Proposal>,
     /// The time of the entries.
-    time: Option<i64>,
+    time: i64,
     used: usize,
     /// The number of operations in the current entry. Each can replace a large value, and members
     /// hold those of an entry in memory together.
@@ -268,7 +266,7 @@ fn operations(command: &Command) -> usize {
         let of = |op: &TxnOp| if let TxnOp::Txn(nested) = op { in_txn(nested) } else { 1 };
         request.success.iter().chain(&request.failure).map(of).sum()
     }
-    if let Command::Txn(request) = command.caller_and_command().1 { in_txn(request).max(1) } else { 1 }
+    if let Command::Txn(request) = command { in_txn(request).max(1) } else { 1 }
 }
 
 impl EntryBatcher {
@@ -314,7 +312,7 @@ mod tests {
         let mut batcher = EntryBatcher::default();
         let commands = [Command::Noop, Command::Noop, Command::Point(rollback), Command::Noop];
         for command in commands {
-            batcher.push(Proposal { request: RequestId::default(), once: None, command }, 64);
+            batcher.push(command.into(), 64);
         }
         batcher.close();
         let entries =
@@ -330,7 +328,7 @@ mod tests {
         let mut batcher = EntryBatcher::default();
         for _ in 0..6 {
             let command = command.clone();
-            batcher.push(Proposal { request: RequestId::default(), once: None, command }, 64);
+            batcher.push(command.into(), 64);
         }
         assert_eq!((batcher.entries.len(), batcher.batch.len()), (2, 0));
     }

@@ -202,7 +202,7 @@ pub struct Replica<L: LogView> {
     pub(crate) forward_retry: ForwardRetry,
     pub(crate) commit_announcer: CommitAnnouncer,
     /// See [`set_wall_clock`](Self::set_wall_clock).
-    pub(crate) wall_clock: Option<i64>,
+    pub(crate) wall_clock: i64,
 }
 
 impl<L: LogView> Replica<L> {
@@ -255,7 +255,7 @@ impl<L: LogView> Replica<L> {
             supported_versions: SupportedVersions::new(start.cluster_version),
             forward_retry: ForwardRetry::default(),
             commit_announcer: CommitAnnouncer::default(),
-            wall_clock: None,
+            wall_clock: 0,
         })
     }
 
@@ -269,7 +269,7 @@ impl<L: LogView> Replica<L> {
     /// Sets the time for the next entries that this member proposes as the leader. It only dates
     /// revisions; no decision of Raft depends on it.
     pub fn set_wall_clock(&mut self, now: SystemTime) {
-        self.wall_clock = Some(to_millis(now));
+        self.wall_clock = to_millis(now);
     }
 
     /// Role, term and leader, as last reported.

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raft_kv_store::command::{Command, validate};
-use raft_kv_store::{CommandResponse, validate_kind};
+use raft_kv_store::{CommandResponse, Origin, validate_kind};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{ConfChange, IdempotencyKey, LeaseId, LeaseStatus, NodeId, Revision, Term};
 
@@ -31,8 +31,8 @@ pub enum NodeRequest {
     Command {
         /// The command.
         command: Command,
-        /// The client's own ID for the request, so that a repeated request is not done twice.
-        once: Option<IdempotencyKey>,
+        /// Its sender.
+        origin: Origin,
     },
     /// Change the membership.
     Conf(ConfChange),
@@ -54,7 +54,7 @@ pub enum NodeRequest {
 
 impl From<Command> for NodeRequest {
     fn from(command: Command) -> Self {
-        Self::Command { command, once: None }
+        Self::Command { command, origin: Origin::default() }
     }
 }
 
@@ -80,9 +80,9 @@ pub enum NodeResponse {
 
 /// Checks a command against the limits, whether it comes from a local client or from another
 /// member.
-pub fn admit_command(command: &Command) -> Result<(), Rejection> {
+pub fn admit_command(origin: &Origin, command: &Command) -> Result<(), Rejection> {
     // Only the leader's own loop proposes these commands.
-    let rejected = match command.caller_and_command().1 {
+    let rejected = match command {
         Command::LeaseExpire { .. } => Some("only the leader expires leases; revoke the lease instead"),
         Command::RecordRun { .. } => Some("only the leader records which members run"),
         Command::RaiseClusterVersion { .. } => {
@@ -93,8 +93,9 @@ pub fn admit_command(command: &Command) -> Result<(), Rejection> {
     if let Some(why) = rejected {
         return Err(Rejection::invalid("command", why));
     }
+    origin.validate()?;
     validate::validate(command)?;
-    let len = command.size();
+    let len = origin.size() + command.size();
     if len > limits::MAX_REQUEST_BYTES {
         return Err(Rejection::RequestTooLarge { len: len as u64, max: limits::MAX_REQUEST_BYTES as u64 });
     }
@@ -104,11 +105,11 @@ pub fn admit_command(command: &Command) -> Result<(), Rejection> {
 /// Checks a request against the limits before anything is done for it.
 pub fn admit(request: &NodeRequest) -> Result<(), Error> {
     match request {
-        NodeRequest::Command { command, once } => {
-            if once.is_some() {
+        NodeRequest::Command { command, origin } => {
+            if origin.idempotency_key.is_some() {
                 validate::validate_repeatable(command)?;
             }
-            Ok(admit_command(command)?)
+            Ok(admit_command(origin, command)?)
         }
         NodeRequest::Conf(ConfChange::AddLearner(record)) => {
             validate::validate(&Command::MemberUpdate(record.clone())).map_err(Error::Rejected)

@@ -51,7 +51,7 @@ struct TestCluster {
 fn put(key: &str, len: usize) -> NodeRequest {
     let request =
         PutRequest { key: key.to_owned().into(), value: Bytes::from(vec![7; len]), ..PutRequest::default() };
-    NodeRequest::Command { command: Command::Put(request), once: None }
+    NodeRequest::from(Command::Put(request))
 }
 
 fn is_append(frame: &PeerFrame) -> bool {
@@ -292,7 +292,7 @@ fn a_transaction_is_executed_even_if_its_response_is_too_large() {
         let mut success = vec![TxnOp::Range(read); reads];
         success.push(TxnOp::Put(PutRequest { key: "a".into(), ..PutRequest::default() }));
         let command = Command::Txn(Txn { success, ..Txn::default() });
-        NodeRequest::Command { command, once: None }
+        NodeRequest::from(command)
     };
     let responses = [put("k", 1024 * 1024), txn(1), txn(100)].map(|request| {
         let ticket = cluster.request(follower, vec![request])[0];
@@ -349,7 +349,7 @@ fn a_forged_or_oversized_request_has_no_effect() {
         ..PutRequest::default()
     };
     let other = RequestId { origin: leader, ..request };
-    let proposal = |request, command| Proposal { request, once: None, command };
+    let proposal = |request, command| Proposal { request, ..command.into() };
     let leave = ConfProposal { change: ConfChange::LeaveJoint, request: Some(request) };
     let context = ReadContext { node: leader, boot: 70 + leader.0, counter: 1 };
     let frames = vec![
@@ -543,7 +543,7 @@ fn a_lost_lease_request_is_sent_again() {
     let mut cluster = TestCluster::new(3);
     let (leader, follower) = (cluster.leader().unwrap(), cluster.follower());
     let id: LeaseId = 9;
-    let grant = NodeRequest::Command { command: Command::LeaseGrant { id, ttl: 100 }, once: None };
+    let grant = NodeRequest::from(Command::LeaseGrant { id, ttl: 100 });
     let ticket = cluster.request(leader, vec![grant])[0];
     cluster.deliver();
     cluster.until(|cluster| cluster.response(leader, ticket).is_some());
@@ -632,7 +632,7 @@ fn replace_data_key(cluster: &mut TestCluster, pass: impl Fn(&mut TestCluster)) 
     for change in changes {
         let cut = |member: &TestReplica| member.replica.core.log().first_index() > 4;
         assert!(!cluster.members.values().any(cut), "earlier entries are kept for followers");
-        let request = NodeRequest::Command { command: Command::Trust(change), once: None };
+        let request = NodeRequest::from(Command::Trust(change));
         let ticket = cluster.request(leader, vec![request])[0];
         (0..20).for_each(|_| pass(cluster));
         assert!(matches!(cluster.response(leader, ticket), Some(Ok(NodeResponse::Applied { .. }))));

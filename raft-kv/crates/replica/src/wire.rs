@@ -182,7 +182,8 @@ mod tests {
         let request = RequestId { origin: one, boot: 2, seq: u64::MAX };
         let put =
             PutRequest { key: "k".into(), value: "v".into(), lease: 3, prev_kv: true, ..Default::default() };
-        let once = Some(IdempotencyKey { client: 4, seq: 5 });
+        let idempotency_key = Some(IdempotencyKey { client: 4, seq: 5 });
+        let origin = raft_kv_store::Origin { idempotency_key, node: Some(NodeId(6)), ..Default::default() };
         let record = MemberRecord { id: two, name: "m2".into(), addr: "h:1".into(), ..Default::default() };
         let context = ReadContext { node: one, boot: 2, counter: 3 };
         let conf = ConfState { voters: vec![one], learners: vec![two], ..ConfState::default() };
@@ -195,8 +196,8 @@ mod tests {
             PeerFrame::Forward {
                 term: 1,
                 proposals: vec![
-                    Proposal { request, once, command: Command::Put(put) },
-                    Proposal { request, once: None, command: Command::Noop },
+                    Proposal { request, origin, command: Command::Put(put) },
+                    Proposal { request, ..Command::Noop.into() },
                 ],
             },
             PeerFrame::ForwardConf { term: 1, proposal: conf_of(ConfChange::AddLearner(record)) },

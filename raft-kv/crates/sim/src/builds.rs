@@ -147,7 +147,7 @@ impl Upgrader {
         let command = if cluster.hosts()[host].next { mark } else { Command::Noop };
         let command = if self.random.random_bool(0.3) { Command::Noop } else { command };
         // The response is ignored.
-        cluster.ask(host, NodeRequest::Command { command, once: None }, TIMEOUT);
+        cluster.ask(host, NodeRequest::from(command), TIMEOUT);
     }
 }
 

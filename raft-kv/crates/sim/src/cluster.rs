@@ -383,8 +383,7 @@ impl Cluster {
             tokens: ["manager", "worker"].map(|name| (name.to_owned(), token(Role::Manager))).into(),
             voters: 1,
         };
-        let before_levels = self.seed % 2 == 1;
-        self.hosts[0].create(&genesis, before_levels, self.options.log);
+        self.hosts[0].create(&genesis, self.options.log);
         self.hosts[0].credentials =
             Some(SimCredentials { certificate, trust_settings: TrustSettings::of(&trusted, &[], 0) });
         self.host_by_id.insert(member.id, 0);
@@ -688,7 +687,7 @@ mod tests {
         assert_eq!(cluster.voters(), 3, "{:#?}", cluster.trace().lines());
         happened.clear();
         let put = PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() };
-        let what = NodeRequest::Command { command: Command::Put(put), once: None };
+        let what = NodeRequest::from(Command::Put(put));
         let ticket = cluster.ask(2, what, Duration::from_secs(5)).unwrap();
         cluster.run_for(Duration::from_secs(1), &mut happened);
         let answer = happened.iter().find_map(|event| match event {

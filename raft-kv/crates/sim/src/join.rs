@@ -48,7 +48,7 @@ impl Cluster {
                 let now = self.wall(contact);
                 let node = certificate.record(Role::Manager, &record.name, now);
                 let change = TrustChange::Issue { node: node.into(), renewal: false, now };
-                let what = NodeRequest::Command { command: Command::Trust(change), once: None };
+                let what = NodeRequest::from(Command::Trust(change));
                 (JoinStep::Issue(record, certificate), what)
             }
             (None, None) => return self.scheduler.after(PAUSE, ScheduledEvent::Join(host)),

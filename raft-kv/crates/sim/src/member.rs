@@ -18,7 +18,7 @@ use raft_kv_replica::replica::{Replica, ReplicaIdentity, ReplicaInput};
 use raft_kv_replica::request::{LocalRequest, Ticket};
 use raft_kv_replica::wire::PeerFrame;
 use raft_kv_store::watch::{WatchHub, WatchHubOptions};
-use raft_kv_store::{EntryData, Genesis, MemoryStore, StateMachine, set_first_cluster_version};
+use raft_kv_store::{EntryData, Genesis, MemoryStore, StateMachine};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{
     ClusterId, CommittedEntry, CommittedPayload, ConfState, HardState, Index, MemberRecord, NodeId,
@@ -310,14 +310,10 @@ impl Host {
         self.promise
     }
 
-    /// Creates the first member of a new cluster on this host. With `before_levels`, its state is
-    /// that of a build without cluster versions.
-    pub(crate) fn create(&mut self, genesis: &Genesis, before_levels: bool, options: log::LogOptions) {
+    /// Creates the first member of a new cluster on this host.
+    pub(crate) fn create(&mut self, genesis: &Genesis, options: log::LogOptions) {
         let id = genesis.member.id;
         StateMachine::create(&self.store, genesis).expect("a new store takes its first state");
-        if before_levels {
-            set_first_cluster_version(&self.store).expect("a new store takes a cluster version");
-        }
         let conf = ConfState { voters: vec![id], ..ConfState::default() };
         let boundary = SnapshotMeta { index: 1, term: 1, conf };
         let hard = HardState { term: 1, vote: NodeId(0), commit: 1 };

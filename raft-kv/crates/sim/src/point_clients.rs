@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_types::{
-    KeyRange, PointChange, PointChangeResponse, PointDiffPage, PointDiffRequest, PointList, PointSchedule,
+    DiffPage, DiffRequest, KeyRange, PointChange, PointChangeResponse, PointList, PointSchedule,
     RangeRequest, Revision, UNDO_PREFIX, UndoRequest,
 };
 use rand::Rng;
@@ -47,7 +47,7 @@ pub(crate) enum PointRequest {
     Change(PointChange),
     Undo(UndoRequest),
     List,
-    Diff(PointDiffRequest),
+    Diff(DiffRequest),
     Read(RangeRequest),
 }
 
@@ -59,7 +59,7 @@ pub(crate) struct PointClients {
     made: u64,
     known: BTreeMap<String, Revision>,
     schedules: BTreeSet<String>,
-    pages: Vec<PointDiffRequest>,
+    pages: Vec<DiffRequest>,
     pub(crate) counts: BTreeMap<&'static str, u64>,
 }
 
@@ -144,13 +144,9 @@ impl PointClients {
                 let (point, prefix) = (self.name()?, self.prefix());
                 let limit = if self.random.random_bool(0.6) { self.random.random_range(1..4) } else { 0 };
                 let count_only = self.random.random_bool(0.3);
-                PointRequest::Diff(PointDiffRequest {
-                    point,
-                    prefix,
-                    limit,
-                    count_only,
-                    ..PointDiffRequest::default()
-                })
+                PointRequest::Diff(
+                    DiffRequest::since_point(point, prefix).limit(limit).count_only(count_only),
+                )
             }
             56..68 => {
                 let (_, revision) = self.some_point(false)?;
@@ -232,17 +228,13 @@ impl PointClients {
     }
 
     /// Records a page of differences. If there are more, the next page is requested later.
-    pub(crate) fn record_page(&mut self, asked: &PointDiffRequest, page: &PointDiffPage) {
+    pub(crate) fn record_page(&mut self, asked: &DiffRequest, page: &DiffPage) {
         self.count("pages of differences");
-        if asked.after.is_some() {
+        if asked.page.is_some() {
             self.count("pages of differences after the first");
         }
         if let Some(next) = &page.next {
-            self.pages.push(PointDiffRequest {
-                revision: page.to,
-                after: Some(next.clone()),
-                ..asked.clone()
-            });
+            self.pages.push(asked.clone().page(next.clone()));
         }
     }
 }

@@ -77,7 +77,7 @@ impl RbacClients {
     /// Sends the administrator's next change. Returns the time until the following one.
     pub(crate) fn administer(&mut self, cluster: &mut Cluster, host: HostId) -> Duration {
         let command = Command::Auth(self.change(&status(cluster, host)));
-        if cluster.ask(host, NodeRequest::Command { command, once: None }, TIMEOUT).is_some() {
+        if cluster.ask(host, NodeRequest::from(command), TIMEOUT).is_some() {
             self.steps += 1;
         }
         let most = if self.steps < QUICK_CHANGES { 50 } else { 1500 };
@@ -129,8 +129,7 @@ fn status(cluster: &Cluster, host: HostId) -> AuthStatus {
     cluster.read(host, read).unwrap_or_default()
 }
 
-/// Makes the command a request of a user. The member that receives it provides the auth revision.
-pub(crate) fn in_name_of(cluster: &Cluster, host: HostId, name: &str, command: Command) -> Command {
-    let caller = Caller::User { name: name.to_owned(), revision: status(cluster, host).revision };
-    Command::As { caller, command: Box::new(command) }
+/// The caller of a user's request. The member that receives it provides the auth revision.
+pub(crate) fn caller(cluster: &Cluster, host: HostId, name: &str) -> Caller {
+    Caller::User { name: name.to_owned(), revision: status(cluster, host).revision }
 }

@@ -5,7 +5,9 @@
 use bytes::Bytes;
 use raft_kv_store::StateView;
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
-use raft_kv_types::{KeyRange, KeyValue, PointDiffRequest, PointList, RangeRequest, RangeResponse, Revision};
+use raft_kv_types::{
+    DiffRequest, KeyRange, KeyValue, Moment, PointList, RangeRequest, RangeResponse, Revision,
+};
 
 use crate::checks::history::{OperationInput, OperationOutcome};
 use crate::checks::{CheckResult, Violation, violation};
@@ -49,13 +51,12 @@ impl Workload {
         &mut self,
         cluster: &Cluster,
         host: HostId,
-        request: &PointDiffRequest,
+        request: &DiffRequest,
     ) -> Result<OperationOutcome, Violation> {
+        let Moment::Point(name) = &request.from else { unreachable!("clients compare with points") };
         let found = read_state(cluster, host, |view| {
-            let (page, named) = (
-                raft_kv_store::read::point_diff(view, request)?,
-                raft_kv_store::read::point(view, &request.point)?,
-            );
+            let (page, named) =
+                (raft_kv_store::read::diff(view, request)?, raft_kv_store::read::point(view, name)?);
             Ok((page, named, raft_kv_store::read::applied(view)?, raft_kv_store::read::leases(view)?))
         });
         Ok(match found {
@@ -64,7 +65,7 @@ impl Workload {
                 let living = leases.into_iter().map(|(id, _)| id).collect();
                 OperationOutcome::Page { index: applied.index, page, living }
             }
-            Some((Err(rejection), Some(point), ..)) if request.revision == 0 => {
+            Some((Err(rejection), Some(point), ..)) if request.page.is_none() => {
                 let detail = format!("the differences from {point:?} were rejected: {rejection}");
                 return Err(Violation::new("rollback points are readable", detail));
             }

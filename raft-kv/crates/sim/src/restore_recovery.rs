@@ -452,7 +452,7 @@ impl Successor {
         let key = Bytes::from(format!("k{}", random.random_range(0..8)));
         let value = Bytes::from(format!("after{number}"));
         let put = PutRequest { key, value: value.clone(), ..PutRequest::default() };
-        let what = NodeRequest::Command { command: Command::Put(put), once: None };
+        let what = NodeRequest::from(Command::Put(put));
         if let Some(ticket) = self.cluster.ask(host, what, Duration::from_secs(3)) {
             self.acknowledged.insert(ticket, value);
         }
@@ -544,7 +544,7 @@ impl Successor {
                 // The quota is part of the copied data, so this is correct. It is removed, so that
                 // writes succeed.
                 let command = Command::Quota { bytes: None };
-                self.cluster.ask(0, NodeRequest::Command { command, once: None }, Duration::from_secs(3));
+                self.cluster.ask(0, NodeRequest::from(command), Duration::from_secs(3));
                 Ok(())
             }
             Err(Error::Rejected(Rejection::LimitExceeded { tenant, .. })) => {

@@ -367,7 +367,7 @@ impl SeedRun {
             for host in 0..self.cluster.hosts().len() {
                 let request = PutRequest { ignore_value: true, key: "probe".into(), ..PutRequest::default() };
                 let command = raft_kv_store::command::Command::Put(request);
-                tries.extend(self.cluster.ask(host, NodeRequest::Command { command, once: None }, RECOVERY));
+                tries.extend(self.cluster.ask(host, NodeRequest::from(command), RECOVERY));
             }
             // The key does not exist, so the state machine rejects the write. The request passes
             // through the log but changes nothing.

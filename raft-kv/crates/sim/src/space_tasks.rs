@@ -80,7 +80,7 @@ impl SpaceTasks {
         };
         if let Some(change) = change {
             // The response is ignored. The next check repeats the request if necessary.
-            cluster.ask(host, NodeRequest::Command { command: Command::Alarm(change), once: None }, TIMEOUT);
+            cluster.ask(host, NodeRequest::from(Command::Alarm(change)), TIMEOUT);
         }
         if free < reserve.saturating_mul(4) { LOW_DISK_CHECK_INTERVAL } else { DISK_CHECK_INTERVAL }
     }
@@ -100,7 +100,7 @@ impl SpaceTasks {
                 *last = now;
             } else if now - *last >= DISK_ALARM_TIMEOUT {
                 let command = Command::Alarm(AlarmRequest::Deactivate(id, AlarmKind::DiskLow));
-                cluster.ask(host, NodeRequest::Command { command, once: None }, TIMEOUT);
+                cluster.ask(host, NodeRequest::from(command), TIMEOUT);
             }
         }
     }

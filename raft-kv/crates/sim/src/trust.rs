@@ -325,12 +325,7 @@ impl Cluster {
         let nodes: BTreeMap<_, _> = seen.into_iter().filter_map(news).collect();
         if !nodes.is_empty() && !self.has_proposed(host, |proposal| matches!(proposal, TrustProposal::Report))
         {
-            let version = self.hosts[host]
-                .store
-                .view(raft_kv_store::read::cluster_version)
-                .expect("the in-memory store does not fail");
-            let nodes: Vec<_> = nodes.into_values().collect();
-            self.propose(host, raft_kv_store::verified_change(version, &nodes), TrustProposal::Report);
+            self.propose(host, TrustChange::verified(nodes.values()), TrustProposal::Report);
         }
     }
 
@@ -374,7 +369,7 @@ impl Cluster {
 
     fn propose(&mut self, host: HostId, change: TrustChange, proposal: TrustProposal) {
         self.trace.line(self.scheduler.now(), || format!("m{host} proposes {change:?}"));
-        let what = NodeRequest::Command { command: Command::Trust(change), once: None };
+        let what = NodeRequest::from(Command::Trust(change));
         if let Some(ticket) = self.ask(host, what, TIMEOUT) {
             self.ca.proposals.insert(ticket, (host, self.hosts[host].incarnation, proposal));
         }
@@ -510,7 +505,7 @@ impl Cluster {
 
     pub(crate) fn request_trust_change(&mut self, host: HostId, change: TrustChange) {
         self.trace.line(self.scheduler.now(), || format!("m{host} is asked to propose {change:?}"));
-        let what = NodeRequest::Command { command: Command::Trust(change), once: None };
+        let what = NodeRequest::from(Command::Trust(change));
         // The response is ignored.
         let _ = self.ask(host, what, TIMEOUT);
     }

@@ -25,7 +25,7 @@ use crate::checks::leases::LeaseCheck;
 use crate::checks::watches::WatchCheck;
 use crate::cluster::{Cluster, WatchKey};
 use crate::point_clients::{PointClients, PointParams, PointRequest};
-use crate::rbac_clients::{RbacClients, in_name_of};
+use crate::rbac_clients::{RbacClients, caller};
 use crate::scheduler::{span, stream};
 use crate::space_tasks::SpaceTasks;
 
@@ -292,9 +292,9 @@ impl Workload {
         let due = |view: &dyn StateView| {
             raft_kv_store::read::points_due(view, now).map_err(|failed| Error::Stopped(failed.to_string()))
         };
-        if leads && cluster.read(host, due).unwrap_or(false) {
+        if leads && cluster.read(host, due).is_ok_and(|due| due.needs_tidy) {
             let command = Command::Point(PointChange::Tidy { now });
-            cluster.ask(host, NodeRequest::Command { command, once: None }, Duration::from_secs(5));
+            cluster.ask(host, NodeRequest::from(command), Duration::from_secs(5));
             self.point_clients.count("maintenance requests for rollback points");
         }
     }
@@ -316,15 +316,13 @@ impl Workload {
         self.history.len() - 1
     }
 
-    fn send(&mut self, cluster: &mut Cluster, host: HostId, what: NodeRequest, pending: PendingRequest) {
+    fn send(&mut self, cluster: &mut Cluster, host: HostId, mut what: NodeRequest, pending: PendingRequest) {
         let timeout = Duration::from_millis(self.random.random_range(1500..7000));
         let (client, position) = (pending.client, pending.position);
-        let what = match (what, &pending.name) {
-            (NodeRequest::Command { command, once }, Some(name)) => {
-                NodeRequest::Command { command: in_name_of(cluster, host, name, command), once }
-            }
-            (what, _) => what,
-        };
+        if let NodeRequest::Command { origin, .. } = &mut what {
+            origin.idempotency_key = pending.once;
+            origin.caller = pending.name.as_ref().map(|name| caller(cluster, host, name)).unwrap_or_default();
+        }
         match cluster.ask(host, what, timeout) {
             Some(ticket) => {
                 self.clients[client].busy = Some(position);
@@ -351,7 +349,7 @@ impl Workload {
             _ => None,
         };
         let pending = PendingRequest { client, position, once, retries: 0, lease, name };
-        self.send(cluster, host, NodeRequest::Command { command, once }, pending);
+        self.send(cluster, host, command.into(), pending);
     }
 
     fn renew(&mut self, cluster: &mut Cluster, client: usize, host: HostId) {
@@ -431,7 +429,7 @@ impl Workload {
                 }
                 let host = running[self.random.random_range(0..running.len())];
                 let pending = PendingRequest { client, position, once, retries: retries + 1, lease, name };
-                self.send(cluster, host, NodeRequest::Command { command, once }, pending);
+                self.send(cluster, host, command.into(), pending);
             }
         }
         Ok(())

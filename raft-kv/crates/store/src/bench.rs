@@ -8,8 +8,8 @@ use raft_kv_types::time::{from_seconds, from_seconds_or_max as until};
 use raft_kv_types::*;
 
 use crate::{
-    ApplyOutput, Command, CommandResponse, Genesis, MemoryStore, Proposal, StateMachine, StateStore,
-    StateView, read,
+    ApplyOutput, Command, CommandResponse, EntryData, Genesis, MemoryStore, Proposal, StateMachine,
+    StateStore, StateView, read,
 };
 
 pub const VOTER: NodeId = NodeId(7);
@@ -25,7 +25,7 @@ pub fn genesis() -> Genesis {
         authority: authority(1),
         node: CertifiedNode {
             expires: until(1000),
-            ..CertifiedNode::new(VOTER, Role::Manager, "one", RootDigest([1; 32]))
+            ..certified(VOTER, Role::Manager, "one", RootDigest([1; 32]))
         },
         tokens: vec![("t1".into(), token(Role::Manager))],
         voters: 1,
@@ -73,26 +73,18 @@ impl Bench {
         Self { machine: StateMachine::open(store).unwrap().unwrap(), term: 1 }
     }
 
-    pub fn proposals(&self, commands: &[(Option<IdempotencyKey>, Command)]) -> CommittedPayload {
-        let proposals: Vec<Proposal> = commands
-            .iter()
-            .enumerate()
-            .map(|(at, (once, command))| Proposal {
-                request: RequestId { origin: VOTER, boot: BOOT, seq: at as u64 },
-                once: *once,
-                command: command.clone(),
-            })
-            .collect();
-        CommittedPayload::Proposals(proposals.to_bytes())
+    /// The payload of the next entry.
+    pub fn proposals(&self, commands: &[impl Into<Proposal> + Clone]) -> CommittedPayload {
+        payload(commands, self.machine.applied().index + 1)
     }
 
     /// Applies several entries in one batch. Each entry has a list of commands.
-    pub fn entries(&mut self, entries: &[Vec<(Option<IdempotencyKey>, Command)>]) -> ApplyOutput {
+    pub fn entries(&mut self, entries: &[Vec<impl Into<Proposal> + Clone>]) -> ApplyOutput {
         let first = self.machine.applied().index + 1;
-        let entries = entries.iter().enumerate().map(|(at, commands)| CommittedEntry {
-            index: first + at as u64,
+        let entries = (first..).zip(entries).map(|(index, commands)| CommittedEntry {
+            index,
             term: self.term,
-            payload: self.proposals(commands),
+            payload: payload(commands, index),
         });
         self.machine.apply(entries.collect()).unwrap()
     }
@@ -102,16 +94,21 @@ impl Bench {
         self.machine.apply(vec![CommittedEntry { index, term: self.term, payload }]).unwrap()
     }
 
-    pub fn run(&mut self, command: Command) -> ApplyOutput {
-        self.entries(&[vec![(None, command)]])
+    pub fn run(&mut self, command: impl Into<Proposal>) -> ApplyOutput {
+        self.entries(&[vec![command.into()]])
     }
 
-    pub fn ask(&mut self, command: Command) -> Result<CommandResponse, Rejection> {
+    pub fn ask(&mut self, command: impl Into<Proposal>) -> Result<CommandResponse, Rejection> {
         self.run(command).outcomes.remove(0).result
     }
 
-    pub fn once(&mut self, client: u64, seq: u64, command: Command) -> Result<CommandResponse, Rejection> {
-        self.entries(&[vec![(Some(IdempotencyKey { client, seq }), command)]]).outcomes.remove(0).result
+    pub fn ask_with_key(
+        &mut self,
+        client: u64,
+        seq: u64,
+        command: impl Into<Proposal>,
+    ) -> Result<CommandResponse, Rejection> {
+        self.ask(with_key(IdempotencyKey { client, seq }, command))
     }
 
     pub fn put(&mut self, key: &str, value: &str) -> Result<CommandResponse, Rejection> {
@@ -148,6 +145,54 @@ impl Bench {
 
     pub fn collect_all(&mut self) {
         while self.machine.collect().unwrap() {}
+    }
+}
+
+/// The payload of the entry `index`, with requests of [`VOTER`]. Its time is ten times its index.
+pub fn payload(commands: &[impl Into<Proposal> + Clone], index: Index) -> CommittedPayload {
+    let request = |seq| RequestId { origin: VOTER, boot: BOOT, seq };
+    let proposals =
+        (0..).zip(commands).map(|(seq, it)| Proposal { request: request(seq), ..it.clone().into() });
+    CommittedPayload::Proposals(
+        EntryData { proposals: proposals.collect(), time: 10 * index as i64 }.to_bytes(),
+    )
+}
+
+fn with_origin(command: impl Into<Proposal>, change: impl FnOnce(&mut crate::Origin)) -> Proposal {
+    let mut proposal = command.into();
+    change(&mut proposal.origin);
+    proposal
+}
+
+pub fn with_key(key: IdempotencyKey, command: impl Into<Proposal>) -> Proposal {
+    with_origin(command, |origin| origin.idempotency_key = Some(key))
+}
+
+pub fn from_node(node: NodeId, command: impl Into<Proposal>) -> Proposal {
+    with_origin(command, |origin| origin.node = Some(node))
+}
+
+pub fn by_caller(caller: Caller, command: impl Into<Proposal>) -> Proposal {
+    with_origin(command, |origin| origin.caller = caller)
+}
+
+pub fn annotated(annotation: Annotation, command: impl Into<Proposal>) -> Proposal {
+    with_origin(command, |origin| origin.annotation = Some(Box::new(annotation)))
+}
+
+/// The record of a node whose certificate [`verified`] names by its root.
+pub fn certified(id: NodeId, role: Role, name: impl Into<String>, root: RootDigest) -> CertifiedNode {
+    CertifiedNode { serial: serial(root), ..CertifiedNode::new(id, role, name, root) }
+}
+
+fn serial(root: RootDigest) -> Bytes {
+    Bytes::copy_from_slice(&root.0[..1])
+}
+
+/// Records that listeners have verified certificates of these nodes and roots.
+pub fn verified(nodes: Vec<(NodeId, RootDigest)>) -> TrustChange {
+    TrustChange::VerifiedCertificates {
+        nodes: nodes.into_iter().map(|(id, root)| (id, serial(root))).collect(),
     }
 }
 

@@ -30,15 +30,14 @@ pub use apply::apply_error::StateResult;
 #[cfg(any(test, feature = "test-hooks"))]
 pub use command::FutureValue;
 pub use command::field_limits::{kind as validate_kind, labels as validate_labels};
+pub use command::proposal::{EntryData, Origin, Proposal, ProposalResult};
 pub use command::validate::validate;
-pub use command::{Command, CommandResponse, EntryData, Proposal, ProposalResult};
+pub use command::{Command, CommandResponse};
 pub use lease::LeaseChange;
 pub use machine::{ApplyProgress, StateMachine};
 pub use members::epoch::NewEpoch;
 pub use members::genesis::{Genesis, RestoreOptions};
 pub use members::restore::{RestoreResult, check_raise};
-#[cfg(any(test, feature = "test-hooks"))]
-pub use members::sim_future_version::set_first_cluster_version;
 pub use members::{check_one_witness, check_room};
 pub use quota::tenant_usage::{TenantId, TenantRecord, Tenants};
 pub(crate) use raft_kv_types::is_mutated as mutation;
@@ -46,4 +45,4 @@ pub use store::cow_map::CowMap;
 #[cfg(any(test, feature = "test-hooks"))]
 pub use store::memory_store::MemoryStore;
 pub use store::{StateBatch, StateStore, StateView, Table};
-pub use trust::{DataKeyAction, RotationAction, verified_change};
+pub use trust::{DataKeyAction, RotationAction};

@@ -6,9 +6,9 @@
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
     Caller, ClusterId, ClusterVersion, ConfChange, DiffPage, DiffRequest, FeedList, HistoryPage,
-    HistoryRequest, Index, KeyCollector, KeyValue, Member, MemberRecord, NodeId, PointDiffPage,
-    PointDiffRequest, RangeRequest, RangeResponse, Revision, RevisionEvents, RotationPhase, SnapshotMeta,
-    StateHash, TreePage, TreeRequest, Txn, TxnResponse, UndoPreview, UndoRequest,
+    HistoryRequest, Index, KeyCollector, KeyValue, Member, MemberRecord, NodeId, RangeRequest, RangeResponse,
+    Revision, RevisionEvents, RotationPhase, SnapshotMeta, StateHash, TreePage, TreeRequest, Txn,
+    TxnResponse, UndoPreview, UndoRequest,
 };
 
 use crate::apply::apply_error::{ApplyError, StateResult, split_rejection};
@@ -19,11 +19,9 @@ pub use crate::apply::space_check::check_space;
 use crate::command::validate::validate_txn;
 pub use crate::history::authors::revision_times;
 pub use crate::history::feed_list::{feeds, unknown_feed};
-pub use crate::history::key_history::revision_at;
+pub use crate::history::key_history::{DiffPosition, revision_at};
 pub use crate::history::keys_changed;
-pub use crate::history::points::{
-    blocked as points_blocked, due as points_due, list as points, point, schedules,
-};
+pub use crate::history::points::{PointsDue, due as points_due, list as points, point, schedules};
 use crate::history::{key_history, points, undo};
 use crate::kv::count_cache::CachedCount;
 pub use crate::kv::hash::hash;
@@ -256,25 +254,18 @@ pub fn check_node(view: &dyn StateView, id: NodeId) -> StateResult<()> {
     split_rejection(trust::check_node(view, id))
 }
 
-/// Returns one page of the difference between a rollback point and a later revision, ordered by
-/// key. A rollback to the point would revert exactly these differences.
-///
-/// A page has at most the requested number of differences and about
-/// [`MAX_DIFF_PAGE_BYTES`](crate::limits::MAX_DIFF_PAGE_BYTES) of keys and values. It compares at
-/// most [`MAX_DIFF_STEPS`](crate::limits::MAX_DIFF_STEPS) keys, so it may be empty without being
-/// the last one. Rejected if the point does not exist or the revision cannot be read.
-pub fn point_diff(view: &dyn StateView, request: &PointDiffRequest) -> StateResult<PointDiffPage> {
-    split_rejection(points::diff(view, request))
-}
-
 /// Returns one page of the changes of some keys, the newest first. It is limited like a page of
-/// [`point_diff`]. Rejected if the request or its position is invalid.
+/// [`diff`]. Rejected if the request or its position is invalid.
 pub fn changes(view: &dyn StateView, request: &HistoryRequest) -> StateResult<HistoryPage> {
     split_rejection(key_history::changes(view, request))
 }
 
-/// Returns one page of the differences between two states. It is limited like a page of [`point_diff`].
-/// Rejected if one of the states can't be read.
+/// Returns one page of the differences between two states. Rejected if one of them can't be read.
+///
+/// A page has at most the requested number of differences and about
+/// [`MAX_DIFF_PAGE_BYTES`](crate::limits::MAX_DIFF_PAGE_BYTES) of keys and values. It compares at
+/// most [`MAX_DIFF_STEPS`](crate::limits::MAX_DIFF_STEPS) keys, so it may be empty without being
+/// the last one.
 pub fn diff(view: &dyn StateView, request: &DiffRequest) -> StateResult<DiffPage> {
     split_rejection(key_history::diff(view, request))
 }

@@ -14,6 +14,8 @@ pub const MAX_DEPTH: u32 = 32;
 
 /// The initial buffer size, in bytes. Most frames and records fit without growing the buffer.
 const USUAL_BYTES: usize = 128;
+/// The number of items for which a list gets memory before they are decoded.
+const USUAL_ITEMS: usize = 16;
 
 /// The bytes do not match the format.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -49,16 +51,6 @@ pub trait Wire: Sized {
         input.end()?;
         Ok(value)
     }
-}
-
-/// Decodes a value, and a second one if there are more bytes. Later cluster versions add to a format in
-/// this way.
-pub fn with_optional_end<A: Wire, B: Wire>(bytes: Bytes) -> Result<(A, Option<B>), Malformed> {
-    let mut input = Reader::new(bytes);
-    let first = A::decode(&mut input)?;
-    let second = (input.remaining() > 0).then(|| B::decode(&mut input)).transpose()?;
-    input.end()?;
-    Ok((first, second))
 }
 
 /// Decodes values from the front of a buffer. Byte strings share the buffer instead of being
@@ -196,8 +188,8 @@ impl<T: Wire> Wire for Vec<T> {
             return malformed("a list is longer than its bytes");
         }
         input.nested(|input| {
-            // Grow the list while decoding: an item may be much larger in memory than in the input.
-            let mut items = Vec::new();
+            // A long list grows while it is decoded: an item may be much larger in memory than in the input.
+            let mut items = Vec::with_capacity(len.min(USUAL_ITEMS));
             for _ in 0..len {
                 items.push(T::decode(input)?);
             }

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use serde::Serialize;
 
-use crate::{KeyRange, KeyValue, NodeId, Revision, setters, wire_enum, wire_struct};
+use crate::{KeyRange, KeyValue, NodeId, Revision, point_range, setters, wire_enum, wire_struct};
 
 /// How the author of a change was identified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
@@ -98,8 +98,7 @@ pub struct KeyChange {
     /// The revision of the change. In a difference, that of the key's last change; 0 if it is no longer
     /// known.
     pub revision: Revision,
-    /// The author and time of that revision. `None` if they were compacted, or if the revision was made
-    /// while a member had an older version of raft-kv.
+    /// The author and time of that revision. `None` if they were compacted.
     pub by: Option<Attribution>,
     /// The key before the change; `None` if it did not exist, or if the change is `compacted`.
     pub old: Option<KeyValue>,
@@ -188,15 +187,26 @@ pub struct DiffRequest {
     /// [`DiffPage::next`] of the previous page; `None` for the first page. All pages compare the same two
     /// revisions.
     pub page: Option<Bytes>,
+    /// Return only the counts, without keys and values.
+    pub count_only: bool,
+    /// If the lease that a key had in the earlier state has ended, do not compare the key's leases.
+    pub ignore_ended_leases: bool,
 }
-wire_struct!(DiffRequest { range, from, to, limit, page });
+wire_struct!(DiffRequest { range, from, to, limit, page, count_only, ignore_ended_leases });
 
-setters!(DiffRequest { range: KeyRange, limit: u64, page: impl Into<Option<Bytes>> });
+setters!(DiffRequest { range: KeyRange, limit: u64, page: impl Into<Option<Bytes>>, count_only: bool });
 
 impl DiffRequest {
     /// Requests the first page of the differences of all keys.
     pub fn new(from: Moment, to: Moment) -> Self {
         Self { range: KeyRange::all(), from, to, ..Self::default() }
+    }
+
+    /// Requests the first page of the differences that a rollback to `point` would revert, of all keys or
+    /// of those with a prefix. The rollback creates exactly one event for each.
+    pub fn since_point(point: impl Into<String>, prefix: Option<Bytes>) -> Self {
+        let request = Self::new(Moment::Point(point.into()), Moment::Now);
+        Self { range: point_range(prefix.as_ref()), ignore_ended_leases: true, ..request }
     }
 }
 
@@ -207,13 +217,48 @@ pub struct DiffPage {
     pub from: Revision,
     /// The revision with the new values.
     pub to: Revision,
-    /// Keys with another value or lease, each once and in no particular order. The list may be empty
-    /// although more pages follow.
+    /// Keys with another value or lease, each once. They are in ascending order if a rollback point has the
+    /// earlier revision. The list may be empty although more pages follow.
     pub changes: Vec<KeyChange>,
+    /// The counts for this page. The sum over all pages is the total.
+    pub counts: DiffCounts,
     /// Where the next page continues; `None` on the last page.
     pub next: Option<Bytes>,
 }
-wire_struct!(DiffPage { from, to, changes, next });
+wire_struct!(DiffPage { from, to, changes, counts, next });
+
+/// How many keys differ between two states, by kind of change.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
+pub struct DiffCounts {
+    /// Keys that only the new state has.
+    pub created: u64,
+    /// Keys with another value or lease.
+    pub changed: u64,
+    /// Keys that only the old state has.
+    pub deleted: u64,
+    /// Keys that were compared. This can exceed the number of differences, because a key may have
+    /// been changed back.
+    pub compared: u64,
+}
+wire_struct!(DiffCounts { created, changed, deleted, compared });
+
+impl DiffCounts {
+    /// The sum of both counts.
+    #[must_use]
+    pub fn plus(self, other: Self) -> Self {
+        Self {
+            created: self.created + other.created,
+            changed: self.changed + other.changed,
+            deleted: self.deleted + other.deleted,
+            compared: self.compared + other.compared,
+        }
+    }
+
+    /// The number of keys that differ.
+    pub fn differing(self) -> u64 {
+        self.created + self.changed + self.deleted
+    }
+}
 
 /// Reverts the changes of one revision.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

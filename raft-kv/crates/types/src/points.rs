@@ -1,4 +1,4 @@
-//! Rollback points, the difference between a point and the current state, and rollbacks.
+//! Rollback points and rollbacks.
 //!
 //! A rollback point names a revision and keeps it readable. Times come from the member that proposes
 //! a command, because the state machine has no clock.
@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use serde::Serialize;
 
-use crate::{KeyRange, KeyValue, Revision, setters, wire_enum, wire_struct};
+use crate::{KeyRange, Revision, wire_enum, wire_struct};
 
 /// The prefix of rollback points that are created by rollbacks. Clients cannot use it.
 pub const UNDO_PREFIX: &str = "before-rollback-";
@@ -200,70 +200,6 @@ pub struct RollbackResult {
 }
 wire_struct!(RollbackResult { to, revision, compared, events, undo });
 
-/// Requests one page of the difference between a point and a later revision, ordered by key.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct PointDiffRequest {
-    /// The point's name.
-    pub point: String,
-    /// Compares only keys that start with this prefix; `None` for all keys.
-    pub prefix: Option<Bytes>,
-    /// The revision to compare with; 0 for the current one. Later pages should use the revision of
-    /// the first page, so that all pages describe the same state.
-    pub revision: Revision,
-    /// Continue after this key, which is [`PointDiffPage::next`] of the previous page. `None` for
-    /// the first page.
-    pub after: Option<Bytes>,
-    /// The maximum number of differences in the page; 0 for as many as fit.
-    pub limit: u64,
-    /// Return only the counts, without keys and values.
-    pub count_only: bool,
-}
-wire_struct!(PointDiffRequest { point, prefix, revision, after, limit, count_only });
-
-setters!(PointDiffRequest {
-    prefix: impl Into<Option<Bytes>>,
-    revision: Revision,
-    after: impl Into<Option<Bytes>>,
-    limit: u64,
-    count_only: bool,
-});
-
-impl PointDiffRequest {
-    /// Requests the first page of the differences between the point and the current revision.
-    pub fn new(point: impl Into<String>) -> Self {
-        Self { point: point.into(), ..Self::default() }
-    }
-}
-
-/// One page of the difference between a point and a later revision.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct PointDiffPage {
-    /// The revision that the point names.
-    pub from: Revision,
-    /// The later revision.
-    pub to: Revision,
-    /// The keys that differ, in ascending order. The list may be empty although more pages follow.
-    pub differences: Vec<KeyDifference>,
-    /// The counts for this page. The sum over all pages is the total.
-    pub counts: DiffCounts,
-    /// Where the next page continues; `None` on the last page.
-    pub next: Option<Bytes>,
-}
-wire_struct!(PointDiffPage { from, to, differences, counts, next });
-
-/// A key that differs from its state at a point. A rollback to the point creates exactly one event
-/// for it.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct KeyDifference {
-    /// The key.
-    pub key: Bytes,
-    /// The key at the point; `None` if it did not exist.
-    pub then: Option<KeyValue>,
-    /// The key at the later revision; `None` if it does not exist.
-    pub now: Option<KeyValue>,
-}
-wire_struct!(KeyDifference { key, then, now });
-
 /// All rollback points and schedules.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PointList {
@@ -273,36 +209,3 @@ pub struct PointList {
     pub schedules: Vec<ScheduleStatus>,
 }
 wire_struct!(PointList { points, schedules });
-
-/// How many keys changed since a point, by kind of change.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
-pub struct DiffCounts {
-    /// Keys created since the point. A rollback deletes them.
-    pub created: u64,
-    /// Keys with another value or lease. A rollback restores the old one.
-    pub changed: u64,
-    /// Keys deleted since the point. A rollback creates them again.
-    pub deleted: u64,
-    /// Keys that were compared. This can exceed the number of differences, because a key may have
-    /// been changed back.
-    pub compared: u64,
-}
-wire_struct!(DiffCounts { created, changed, deleted, compared });
-
-impl DiffCounts {
-    /// The sum of both counts.
-    #[must_use]
-    pub fn plus(self, other: Self) -> Self {
-        Self {
-            created: self.created + other.created,
-            changed: self.changed + other.changed,
-            deleted: self.deleted + other.deleted,
-            compared: self.compared + other.compared,
-        }
-    }
-
-    /// The number of keys that differ.
-    pub fn differing(self) -> u64 {
-        self.created + self.changed + self.deleted
-    }
-}

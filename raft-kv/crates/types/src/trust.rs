@@ -451,13 +451,6 @@ pub enum TrustChange {
         /// The time at the proposer.
         now: i64,
     },
-    /// Records that listeners verified certificates of these nodes, issued by these roots. Used at
-    /// the first cluster version; later versions use
-    /// [`VerifiedCertificates`](Self::VerifiedCertificates), which names the certificates.
-    VerifiedRoots {
-        /// The nodes and roots. Unknown nodes are ignored.
-        nodes: Vec<(NodeId, RootDigest)>,
-    },
     /// Records that listeners verified these certificates.
     VerifiedCertificates {
         /// The nodes and the serial numbers of their certificates. A certificate that is not the
@@ -573,13 +566,22 @@ pub enum TrustChange {
 wire_enum!(TrustChange {
     1 => Rotate { id, authority, deadline, stolen, now }, 2 => Reissue { id },
     3 => Abort { deadline, now }, 4 => Settle { id, tokens, now },
-    5 => Issue { node, renewal, now }, 6 => VerifiedRoots { nodes }, 7 => Failed { id, error },
+    5 => Issue { node, renewal, now },  7 => Failed { id, error },
     8 => TokenCreate { id, token, now }, 9 => TokenRotate { id, secret, now }, 10 => TokenRevoke { id },
     11 => NodeRemove { id, now }, 12 => NodeRole { id, role }, 13 => Readmit { id, until },
     14 => Tidy { now }, 15 => VerifiedCertificates { nodes }, 16 => Confirmed { nodes, now },
     30 => KeyNext { id, key, now }, 31 => KeyStored { id, node }, 32 => KeyActivate { id },
     33 => Reseal { items }, 34 => KeySettle { id }, 35 => Unlock { key, version },
 });
+
+impl TrustChange {
+    /// Records that listeners have verified the certificates in these records.
+    pub fn verified<'a>(nodes: impl IntoIterator<Item = &'a CertifiedNode>) -> Self {
+        Self::VerifiedCertificates {
+            nodes: nodes.into_iter().map(|node| (node.id, node.serial.clone())).collect(),
+        }
+    }
+}
 
 /// A custom root certificate, provided by the user instead of created by the cluster.
 #[derive(Clone, PartialEq, Eq, Default)]

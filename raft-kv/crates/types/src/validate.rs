@@ -65,6 +65,11 @@ pub fn key_len(key: &[u8]) -> Result<(), Rejection> {
     Ok(())
 }
 
+/// Whether a name consists of letters, digits, `-`, `_` and `.`, as those of nodes and feeds must.
+pub fn is_plain_name(name: &str) -> bool {
+    name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
+}
+
 fn value(value: &[u8]) -> Result<(), Rejection> {
     if value.len() > MAX_VALUE_BYTES {
         return Err(Rejection::ValueTooLarge { len: value.len() as u64, max: MAX_VALUE_BYTES as u64 });

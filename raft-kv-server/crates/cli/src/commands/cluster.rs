@@ -158,9 +158,7 @@ pub async fn move_leader(args: &MoveLeaderArgs, output: &mut Output) -> Result<(
 pub async fn compact(args: &CompactArgs, output: &mut Output) -> Result<(), Failure> {
     let client = connect(&args.connect).await?;
     let compact = client.compact(args.revision, args.physical);
-    let header = Progress::new(output.json()).during("compact", Measure::Time, compact).await?;
-    // Members of an older version have no feeds, and reject the request.
-    let compacted = client.feeds().await.map_or(args.revision, |(_, list)| list.compacted.min(args.revision));
+    let (header, compacted) = Progress::new(output.json()).during("compact", Measure::Time, compact).await?;
     output.print(
         || Summary::Compacted { revision: header.revision, compacted },
         || format!("compacted; the oldest readable revision is {compacted}"),

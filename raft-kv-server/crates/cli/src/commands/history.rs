@@ -7,8 +7,8 @@ use std::time::SystemTime;
 
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{
-    Attribution, Author, AuthorKind, DiffRequest, HistoryRequest, KeyChange, KeyRange, KeyValue, NodeId,
-    Revision, UndoPreview, UndoRequest,
+    Attribution, Author, AuthorKind, DiffCounts, DiffRequest, HistoryRequest, KeyChange, KeyRange, KeyValue,
+    NodeId, Revision, UndoPreview, UndoRequest,
 };
 use serde::Serialize;
 
@@ -91,17 +91,17 @@ pub async fn diff(args: &DiffArgs, output: &mut Output) -> Result<(), Failure> {
     let range = prefix_range(args.prefix.as_ref(), args.encoding)?;
     let mut request = DiffRequest::new(args.from.clone(), args.to.clone()).range(range);
     let client = connect(&args.connect).await?;
-    let (mut unsorted, mut bytes, mut counts) = (Vec::new(), 0, Counts::default());
+    let (mut unsorted, mut bytes, mut counts) = (Vec::new(), 0, DiffCounts::default());
     let (from, to) = loop {
         let (_, page) = client.diff(request.clone()).await?;
         let size = |kv: &Option<KeyValue>| kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len());
         bytes += page.changes.iter().map(|it| size_of_val(it) + size(&it.old) + size(&it.new)).sum::<usize>();
         unsorted.extend(page.changes);
+        counts = counts.plus(page.counts);
         request.page = page.next;
         if request.page.is_none() || bytes > SORT_BYTES {
             unsorted.sort_by(|one, other| one.key.cmp(&other.key));
             for change in unsorted.drain(..) {
-                counts.add(&change);
                 output.print(|| change_json(&change), || change_text(&change, "") + &last_change(&change))?;
             }
             bytes = 0;
@@ -110,28 +110,11 @@ pub async fn diff(args: &DiffArgs, output: &mut Output) -> Result<(), Failure> {
             break (page.from, page.to);
         }
     };
-    let Counts { created, changed, deleted } = counts;
+    let DiffCounts { created, changed, deleted, .. } = counts;
     output.print(
         || Summary::Diff { created, changed, deleted, from, to },
         || format!("{created} created, {changed} changed, {deleted} deleted from revision {from} to {to}\n"),
     )
-}
-
-#[derive(Default)]
-struct Counts {
-    created: u64,
-    changed: u64,
-    deleted: u64,
-}
-
-impl Counts {
-    fn add(&mut self, change: &KeyChange) {
-        *match ChangeKind::of(change) {
-            ChangeKind::Created => &mut self.created,
-            ChangeKind::Changed => &mut self.changed,
-            ChangeKind::Deleted => &mut self.deleted,
-        } += 1;
-    }
 }
 
 fn undo_request(args: &UndoArgs) -> Result<UndoRequest, Failure> {

@@ -71,8 +71,7 @@ pub async fn survey(
 ) -> Result<(Vec<Member>, MembersStatus), Failure> {
     let (members, stale) = list(client, info.leader).await?;
     let responses = Some(ask_members(connection, info, &members).await?);
-    // Older members do not know labels.
-    let placements = client.placements().await.unwrap_or_default();
+    let placements = client.placements().await?;
     Ok((members, MembersStatus { leader: info.leader, responses, stale, placements }))
 }
 

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{
-    Client, DiffCounts, KeyDifference, KeyValue, NewPoint, PointDiffRequest, PointOrigin, PointSchedule,
+    Client, DiffCounts, DiffRequest, KeyChange, KeyValue, NewPoint, PointOrigin, PointSchedule,
     RollbackPoint, RollbackResult, ScheduleStatus,
 };
 use serde::Serialize;
@@ -133,7 +133,7 @@ pub async fn run(args: &RollbackArgs, output: &mut Output) -> Result<(), Failure
 struct DiffPages<'a> {
     client: &'a Client,
     /// The request for the next page; `None` after the last one.
-    request: Option<PointDiffRequest>,
+    request: Option<DiffRequest>,
     counts: DiffCounts,
     /// The first and the last revision of the comparison.
     revisions: (i64, i64),
@@ -141,17 +141,17 @@ struct DiffPages<'a> {
 
 impl<'a> DiffPages<'a> {
     fn new(client: &'a Client, point: &str, prefix: Option<Bytes>, count_only: bool) -> Self {
-        let request = PointDiffRequest::new(point).prefix(prefix).count_only(count_only);
+        let request = DiffRequest::since_point(point, prefix).count_only(count_only);
         Self { client, request: Some(request), counts: DiffCounts::default(), revisions: (0, 0) }
     }
 
-    async fn next(&mut self) -> Result<Option<Vec<KeyDifference>>, Failure> {
+    async fn next(&mut self) -> Result<Option<Vec<KeyChange>>, Failure> {
         let Some(request) = self.request.take() else { return Ok(None) };
-        let (_, page) = self.client.point_diff(request.clone()).await?;
+        let (_, page) = self.client.diff(request.clone()).await?;
         self.counts = self.counts.plus(page.counts);
         self.revisions = (page.from, page.to);
-        self.request = page.next.map(|after| request.after(after).revision(page.to));
-        Ok(Some(page.differences))
+        self.request = page.next.map(|next| request.page(next));
+        Ok(Some(page.changes))
     }
 }
 
@@ -194,8 +194,8 @@ struct PreviewJson {
 }
 
 /// What a rollback would do with the key.
-fn change(difference: &KeyDifference) -> &'static str {
-    match (&difference.now, &difference.then) {
+fn change(difference: &KeyChange) -> &'static str {
+    match (&difference.new, &difference.old) {
         (None, _) => "created",
         (_, None) => "deleted",
         _ => "changed",
@@ -217,19 +217,19 @@ struct DifferenceJson {
     new_revision: Option<i64>,
 }
 
-fn difference_json(difference: &KeyDifference) -> DifferenceJson {
+fn difference_json(difference: &KeyChange) -> DifferenceJson {
     let side = |name, kv: &Option<KeyValue>| {
         kv.as_ref().map(|kv| (json::bytes(name, &kv.value), kv.mod_revision)).unzip()
     };
-    let (old, old_revision) = side("old", &difference.now);
-    let (new, new_revision) = side("new", &difference.then);
+    let (old, old_revision) = side("old", &difference.new);
+    let (new, new_revision) = side("new", &difference.old);
     let key = json::bytes("key", &difference.key);
     DifferenceJson { change: change(difference), key, old, old_revision, new, new_revision }
 }
 
-fn difference_text(difference: &KeyDifference) -> String {
+fn difference_text(difference: &KeyChange) -> String {
     let value = |kv: &Option<KeyValue>| kv.as_ref().map(|kv| escape(&kv.value)).unwrap_or_default();
-    let (old, new) = (value(&difference.now), value(&difference.then));
+    let (old, new) = (value(&difference.new), value(&difference.old));
     let key = escape(&difference.key);
     match change(difference) {
         "created" => format!("+ {key}\t{new}\n"),
@@ -367,7 +367,7 @@ mod tests {
         let kv = |value: &'static str, mod_revision| {
             Some(KeyValue { value: value.into(), mod_revision, ..KeyValue::default() })
         };
-        let difference = |then, now| KeyDifference { key: "k".into(), then, now };
+        let difference = |old, new| KeyChange { key: "k".into(), old, new, ..KeyChange::default() };
         for (difference, text, json) in [
             (
                 difference(kv("old", 2), kv("new", 5)),

@@ -182,7 +182,6 @@ mod tests {
         ("Trust(Keys", Allowed::Members),
         ("Trust(FindMember", Allowed::Members),
         ("Points", Allowed::Users),
-        ("PointDiff", Allowed::All),
         ("History", Allowed::All),
         ("Diff", Allowed::All),
         ("UndoPreview", Allowed::All),

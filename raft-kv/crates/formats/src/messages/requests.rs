@@ -9,10 +9,10 @@ use raft_kv_store::auth::AccessRequest::{self, Admin, Everything, LeaseKeys, Lea
 use raft_kv_types::{
     AlarmKind, AlarmRequest, Alert, AuthChange, AuthQuery, AuthQueryResponse, CaRequest, CaResponse,
     DiffPage, DiffRequest, EnrollRequest, FeedList, HistoryPage, HistoryRequest, IdempotencyKey, IssuedFor,
-    LeaseId, LeaseStatus, Member, MemberKind, MemberRecord, NodeId, Placements, PointDiffPage,
-    PointDiffRequest, PointList, QuotaRequest, RangeRequest, RangeResponse, ReadmitRequest, Revision, Role,
-    SecretString, StateHash, TenantChange, TenantStatus, TreePage, TreeRequest, Txn, TxnResponse,
-    UndoPreview, UndoRequest, Usage, WatchBatch, WatchRequest, wire_enum, wire_struct,
+    LeaseId, LeaseStatus, Member, MemberKind, MemberRecord, NodeId, Placements, PointList, QuotaRequest,
+    RangeRequest, RangeResponse, ReadmitRequest, Revision, Role, SecretString, StateHash, TenantChange,
+    TenantStatus, TreePage, TreeRequest, Txn, TxnResponse, UndoPreview, UndoRequest, Usage, WatchBatch,
+    WatchRequest, wire_enum, wire_struct,
 };
 use tracing::Level;
 
@@ -84,14 +84,15 @@ requests! {
     /// Reads keys. The handlers of this and of `ReadTxn` reject the request on a witness themselves.
     1 => Range(request: RangeRequest) -> RangeResponse =
         read(AccessRequest::Range(&request.range), Served).on_witness();
-    /// Changes the store. A repeat with the same `once` gets the first response and is not applied again.
-    2 => Command { command: raft_kv_store::Command, once: Option<IdempotencyKey> } -> CommandResponse =
-        write(AccessRequest::Command(command), Current);
+    /// Changes the store. A repeat with the same key gets the first response and is not applied again. The
+    /// reason is recorded with the author, whom only the member can name.
+    2 => Command { command: raft_kv_store::Command, idempotency_key: Option<IdempotencyKey>, reason: String }
+        -> CommandResponse = write(AccessRequest::Command(command), Current);
     /// A transaction that only reads.
     3 => ReadTxn(txn: Txn) -> TxnResponse = read(AccessRequest::ReadTxn(txn), Served).on_witness();
     /// Removes the versions of keys that were replaced before `revision`. With `physical`, the member
     /// responds only after it has removed them from its store.
-    4 => Compact { revision: Revision, physical: bool } -> () = write(Everything, Current);
+    4 => Compact { revision: Revision, physical: bool } -> Revision = write(Everything, Current);
     /// Renews a lease for its full time to live.
     5 => LeaseKeepAlive(id: LeaseId) -> LeaseStatus = repeatable_write(LeaseRenewal(*id), Current);
     /// The remaining time of a lease, and with `keys` also its keys.
@@ -160,8 +161,6 @@ requests! {
         QuotaRequest::Show => read(Named, UpToDate),
         QuotaRequest::Set(_) => write(Admin, Current),
     };
-    /// A page of the difference between a rollback point and a later revision. The handler checks its range.
-    31 => PointDiff(request: PointDiffRequest) -> PointDiffPage = read(Open, Served);
     /// The times of the revisions after `since`, as their authors are recorded.
     33 => RevisionTimes { since: Revision } -> Vec<(Revision, i64)> = read(Named, Current);
     /// The cluster version, and the version that the responding member supports.

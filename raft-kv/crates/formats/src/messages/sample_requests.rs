@@ -6,9 +6,8 @@ use raft_kv_net::pki::NodeKey;
 use raft_kv_store::Command;
 use raft_kv_types::{
     AlarmKind, AlarmRequest, AuthChange, AuthQuery, CaRequest, DiffRequest, EnrollRequest, HistoryRequest,
-    IdempotencyKey, IssuedFor, KeyRange, MemberKind, MemberRecord, Moment, NodeId, PointDiffRequest,
-    PutRequest, QuotaRequest, RangeRequest, ReadmitRequest, Role, Tenant, TenantChange, TreeRequest, Txn,
-    UndoRequest, WatchRequest,
+    IdempotencyKey, IssuedFor, KeyRange, MemberKind, MemberRecord, Moment, NodeId, PutRequest, QuotaRequest,
+    RangeRequest, ReadmitRequest, Role, Tenant, TenantChange, TreeRequest, Txn, UndoRequest, WatchRequest,
 };
 
 use super::requests::{JoinRequest, Request, WaitingMember};
@@ -60,7 +59,11 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
     ];
     let mut all = vec![
         Request::Range(RangeRequest::new(KeyRange::all())),
-        Request::Command { command, once: Some(IdempotencyKey { client: 1, seq: 1 }) },
+        Request::Command {
+            command,
+            idempotency_key: Some(IdempotencyKey { client: 1, seq: 1 }),
+            reason: "why".into(),
+        },
         Request::ReadTxn(Txn::default()),
         Request::Compact { revision: 1, physical: true },
         Request::LeaseKeepAlive(i64::MIN),
@@ -106,7 +109,6 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         Request::Backup { keys: true },
         Request::Quota(QuotaRequest::Show),
         Request::Quota(QuotaRequest::Set(None)),
-        Request::PointDiff(PointDiffRequest::default()),
         Request::RevisionTimes { since: 0 },
         Request::ClusterVersions,
         Request::MemberAddresses(vec![(other, "127.0.0.1:9".into())]),

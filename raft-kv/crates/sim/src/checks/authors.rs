@@ -12,8 +12,8 @@ use super::{CheckResult, violation};
 
 const CHECK: &str = "history of keys";
 
-/// The member, the user and the time of a revision; `None` if its entry had no time.
-type Origin = Option<(NodeId, String, i64)>;
+/// The member, the user and the time of a revision.
+type Origin = (NodeId, String, i64);
 
 /// The origins of the revisions that puts have made.
 #[derive(Debug, Default)]
@@ -26,12 +26,10 @@ impl AuthorCheck {
     /// An entry was committed for the first time.
     pub fn committed(&mut self, entry: &EntryData) {
         // A retry returns the revision of the first attempt.
-        for proposal in entry.proposals.iter().filter(|proposal| proposal.once.is_none()) {
-            let (caller, Command::Put(_)) = proposal.command.caller_and_command() else { continue };
-            let user =
-                if let Some(Caller::User { name, .. }) = caller { name.clone() } else { String::new() };
-            self.requests
-                .insert(proposal.request, entry.time.map(|time| (proposal.request.origin, user, time)));
+        for proposal in entry.proposals.iter().filter(|proposal| proposal.origin.idempotency_key.is_none()) {
+            let Command::Put(_) = proposal.command else { continue };
+            let user = proposal.origin.user().unwrap_or_default().to_owned();
+            self.requests.insert(proposal.request, (proposal.request.origin, user, entry.time));
         }
     }
 
@@ -64,7 +62,7 @@ impl AuthorCheck {
             let origin =
                 change.by.as_ref().map(|by| (by.author.member, by.author.user.clone(), to_millis(by.time)));
             if let Some(expected) =
-                self.revisions.get(&change.revision).filter(|expected| **expected != origin)
+                self.revisions.get(&change.revision).filter(|expected| Some(*expected) != origin.as_ref())
             {
                 return violation(
                     CHECK,
@@ -93,7 +91,7 @@ mod tests {
         authors.check(&listed, 0, &changes).unwrap();
         authors.check(&[], 2, &changes).unwrap();
         assert!(authors.check(&[], 0, &changes).is_err());
-        authors.revisions.insert(2, Some((NodeId(1), "alice".into(), 1)));
+        authors.revisions.insert(2, (NodeId(1), "alice".into(), 1));
         assert!(authors.check(&listed, 0, &changes).is_err());
     }
 }

@@ -6,7 +6,7 @@ use raft_kv_store::CommandResponse;
 use raft_kv_store::command::Command;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{
-    Index, LeaseId, PointDiffPage, PointDiffRequest, PointList, RangeRequest, RangeResponse, Revision,
+    DiffPage, DiffRequest, Index, LeaseId, PointList, RangeRequest, RangeResponse, Revision,
 };
 
 /// A request of a client.
@@ -21,7 +21,7 @@ pub enum OperationInput {
     /// A list of all rollback points.
     Points,
     /// A page of the differences from a rollback point.
-    Diff(PointDiffRequest),
+    Diff(DiffRequest),
 }
 
 /// What a client learned from the response.
@@ -47,7 +47,7 @@ pub enum OperationOutcome {
         /// The applied index of the state.
         index: Index,
         /// The page.
-        page: PointDiffPage,
+        page: DiffPage,
         /// The leases.
         living: Vec<LeaseId>,
     },

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use raft_kv_store::CommandResponse;
 use raft_kv_store::command::Command;
 use raft_kv_types::{
-    Compare, CompareOp, CompareTarget, DeleteRequest, DeleteResponse, Event, EventKind, KeyDifference,
-    KeyRange, KeyValue, LeaseId, PutRequest, PutResponse, RangeRequest, RangeResponse, Revision,
-    RevisionEvents, Txn, TxnOp, TxnOpResponse, TxnResponse,
+    Compare, CompareOp, CompareTarget, DeleteRequest, DeleteResponse, Event, EventKind, KeyChange, KeyRange,
+    KeyValue, LeaseId, PutRequest, PutResponse, RangeRequest, RangeResponse, Revision, RevisionEvents, Txn,
+    TxnOp, TxnOpResponse, TxnResponse,
 };
 
 /// The keys at one revision.
@@ -174,7 +174,7 @@ pub fn difference(
     now: &KeyValueModel,
     range: &KeyRange,
     living: &BTreeSet<LeaseId>,
-) -> Vec<KeyDifference> {
+) -> Vec<KeyChange> {
     let keys: BTreeSet<&Bytes> = then.within(range).chain(now.within(range)).map(|kv| &kv.key).collect();
     let differs = |key: &&Bytes| match (then.get(key), now.get(key)) {
         (Some(then), Some(now)) => {
@@ -184,10 +184,11 @@ pub fn difference(
         }
         _ => true,
     };
-    let pair = |key: &Bytes| KeyDifference {
+    let pair = |key: &Bytes| KeyChange {
         key: key.clone(),
-        then: then.get(key).cloned(),
-        now: now.get(key).cloned(),
+        old: then.get(key).cloned(),
+        new: now.get(key).cloned(),
+        ..KeyChange::default()
     };
     keys.into_iter().filter(differs).map(pair).collect()
 }
@@ -202,7 +203,7 @@ impl KeyValueModel {
         revision: Revision,
     ) -> Vec<Event> {
         let mut events = Vec::new();
-        for KeyDifference { key, then, .. } in difference(then, self, range, living) {
+        for KeyChange { key, old: then, .. } in difference(then, self, range, living) {
             match then {
                 Some(then) => {
                     let lease = if living.contains(&then.lease) { then.lease } else { 0 };

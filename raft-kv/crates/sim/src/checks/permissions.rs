@@ -31,7 +31,7 @@ struct RbacModel {
 /// Checks the requests of users.
 #[derive(Debug, Default)]
 pub struct PermissionCheck {
-    requests: BTreeMap<RequestId, Command>,
+    requests: BTreeMap<RequestId, Proposal>,
     model: RbacModel,
     /// Number of changes of users, roles and permissions.
     changes: u64,
@@ -47,7 +47,7 @@ pub struct PermissionCheck {
 impl PermissionCheck {
     /// A proposal was committed for the first time.
     pub fn committed(&mut self, proposal: &Proposal) {
-        self.requests.insert(proposal.request, proposal.command.clone());
+        self.requests.insert(proposal.request, proposal.clone());
     }
 
     /// A member has applied entries with these outcomes and changes.
@@ -55,8 +55,8 @@ impl PermissionCheck {
         let head = self.revision;
         let mut news = changes.iter().filter(|change| change.revision > head).peekable();
         for outcome in outcomes {
-            let Some(command) = self.requests.remove(&outcome.request) else { continue };
-            self.check_request(&command, &outcome.result.as_ref().map(drop).map_err(Clone::clone))?;
+            let Some(proposal) = self.requests.remove(&outcome.request) else { continue };
+            self.check_request(&proposal, &outcome.result.as_ref().map(drop).map_err(Clone::clone))?;
             while let Some(change) = news.next_if(|change| change.revision <= outcome.revision) {
                 self.follow(change);
             }
@@ -74,14 +74,14 @@ impl PermissionCheck {
         }
     }
 
-    fn check_request(&mut self, command: &Command, actual: &Result<(), Rejection>) -> CheckResult {
-        let (caller, command) = command.caller_and_command();
+    fn check_request(&mut self, proposal: &Proposal, actual: &Result<(), Rejection>) -> CheckResult {
+        let command = &proposal.command;
         if let (Command::Auth(change), Ok(())) = (command, actual) {
             let before = self.model.clone();
             self.model.take_on(change);
             self.changes += u64::from(before != self.model);
         }
-        let Some(Caller::User { name, revision }) = caller else { return Ok(()) };
+        let Caller::User { name, revision } = &proposal.origin.caller else { return Ok(()) };
         let expected = match self.model.users.get(name) {
             _ if !self.model.enabled => is_administrative(command).then_some(AuthRejection::NotAdministrator),
             // The first auth revision is 1.
@@ -239,7 +239,7 @@ mod tests {
 
     fn rights(kind: PermissionKind, ranges: &[KeyRange]) -> PermissionCheck {
         let mut rights = PermissionCheck::default();
-        let mut ask = |change| rights.check_request(&Command::Auth(change), &Ok(())).unwrap();
+        let mut ask = |change| rights.check_request(&Command::Auth(change).into(), &Ok(())).unwrap();
         ask(AuthChange::UserAdd { name: "u".into(), password: None });
         ask(AuthChange::RoleAdd { role: "r".into() });
         ask(AuthChange::UserGrant { name: "u".into(), role: "r".into() });
@@ -277,11 +277,11 @@ mod tests {
     fn outcome_must_match_the_roles() {
         let check = |revision: u64, key: &'static str, denied: Option<AuthRejection>, expect: bool| {
             let mut rights = rights(PermissionKind::Write, &[KeyRange::key("a")]);
-            let command = Box::new(Command::Put(PutRequest { key: key.into(), ..PutRequest::default() }));
+            let command = Command::Put(PutRequest { key: key.into(), ..PutRequest::default() });
             let caller = Caller::User { name: "u".into(), revision };
             let request = RequestId { origin: raft_kv_types::NodeId(1), boot: 1, seq: 1 };
-            let command = Command::As { caller, command };
-            rights.committed(&Proposal { request, once: None, command });
+            let origin = raft_kv_store::Origin { caller, ..Default::default() };
+            rights.committed(&Proposal { request, origin, command });
             let result = denied.map_or(Ok(CommandResponse::Done), |why| Err(Rejection::Auth(why)));
             let actual = rights.applied(&[ProposalResult { request, revision: 1, result }], &[]);
             assert_eq!(actual.is_ok(), expect, "{revision} {key}");

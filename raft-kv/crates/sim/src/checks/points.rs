@@ -70,9 +70,13 @@ pub struct PointCheck {
 impl PointCheck {
     /// An entry was committed for the first time. Records its change of points, if it has one.
     pub fn committed(&mut self, index: Index, proposal: &raft_kv_store::Proposal) {
-        if let Command::Point(change) = proposal.command.caller_and_command().1 {
-            let pending =
-                PendingPointChange { index, once: proposal.once, change: change.clone(), outcome: None };
+        if let Command::Point(change) = &proposal.command {
+            let pending = PendingPointChange {
+                index,
+                once: proposal.origin.idempotency_key,
+                change: change.clone(),
+                outcome: None,
+            };
             self.requests.insert(proposal.request, pending);
         }
     }
@@ -418,8 +422,7 @@ mod tests {
         for (position, (change, revision, result)) in changes.iter().enumerate() {
             let request = RequestId { origin: NodeId(1), boot: 1, seq: position as u64 };
             let command = Command::Point(change.clone());
-            points
-                .committed(10 + position as Index, &raft_kv_store::Proposal { request, once: None, command });
+            points.committed(10 + position as Index, &raft_kv_store::Proposal { request, ..command.into() });
             let outcome =
                 raft_kv_store::ProposalResult { request, revision: *revision, result: result.clone() };
             let seen = points.applied(10 + position as Index, std::slice::from_ref(&outcome), None);

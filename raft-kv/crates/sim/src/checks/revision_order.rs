@@ -11,9 +11,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_kv_store::CommandResponse;
 use raft_kv_store::command::Command;
+use raft_kv_store::read::DiffPosition;
+use raft_kv_types::codec::Wire;
 use raft_kv_types::{
-    DiffCounts, EventKind, KeyDifference, KeyRange, PointChange, PointChangeResponse, Revision,
-    RevisionEvents, TxnOpResponse, TxnResponse, point_range,
+    DiffCounts, EventKind, KeyChange, KeyRange, Moment, PointChange, PointChangeResponse, Revision,
+    RevisionEvents, RollbackPoint, TxnOpResponse, TxnResponse, point_range,
 };
 
 use super::changes::{ChangeHistory, FIRST};
@@ -83,7 +85,7 @@ fn revision(operation: &Operation) -> Option<Revision> {
         OperationOutcome::Done(revision, _)
         | OperationOutcome::Read(revision, _)
         | OperationOutcome::Listed { revision, .. } => Some(revision),
-        OperationOutcome::Page { ref page, .. } if matches!(&operation.input, OperationInput::Diff(input) if input.revision == 0) => {
+        OperationOutcome::Page { ref page, .. } if matches!(&operation.input, OperationInput::Diff(input) if input.page.is_none()) => {
             Some(page.to)
         }
         _ => None,
@@ -286,29 +288,34 @@ fn differences(history: &[Operation], points: &PointCheck, states: &[KeyValueMod
         else {
             continue;
         };
-        let list = points.at(*index);
-        let named = list.points.iter().find(|point| point.name == input.point);
-        let of = named.map(|point| point.revision);
-        if of != Some(page.from) || (input.revision > 0 && page.to != input.revision) {
-            return fail(format!("{operation:?} does not match its rollback point, which is at {of:?}"));
+        let position = |page: &Bytes| DiffPosition::from_bytes(page.clone()).expect("a member has made it");
+        let (start, end) = (input.page.as_ref().map(position), page.next.as_ref().map(position));
+        // Later pages compare the revisions of the first one, as long as any point has the earlier one.
+        let is_compared = |point: &RollbackPoint| match &start {
+            None => input.from == Moment::Point(point.name.clone()),
+            Some(start) => (start.from, start.to) == (page.from, page.to),
+        };
+        if !points.at(*index).points.iter().any(|point| point.revision == page.from && is_compared(point)) {
+            return fail(format!("{operation:?} does not match its rollback point"));
         }
         let living = living.iter().copied().collect();
         let (then, now) = (state(states, page.from)?, state(states, page.to)?);
-        let mut expected = difference(then, now, &point_range(input.prefix.as_ref()), &living);
-        expected.retain(|it| input.after.as_ref().is_none_or(|after| it.key > *after));
-        expected.retain(|it| page.next.as_ref().is_none_or(|next| it.key <= *next));
-        let many = |of: fn(&KeyDifference) -> bool| expected.iter().filter(|it| of(it)).count() as u64;
+        let mut expected = difference(then, now, &input.range, &living);
+        expected.retain(|it| start.as_ref().is_none_or(|start| Some(&it.key) > start.after.as_ref()));
+        expected.retain(|it| end.as_ref().is_none_or(|end| Some(&it.key) <= end.after.as_ref()));
+        let many = |of: fn(&KeyChange) -> bool| expected.iter().filter(|it| of(it)).count() as u64;
         let counts = DiffCounts {
-            created: many(|it| it.then.is_none()),
-            changed: many(|it| it.then.is_some() && it.now.is_some()),
-            deleted: many(|it| it.now.is_none()),
+            created: many(|it| it.old.is_none()),
+            changed: many(|it| it.old.is_some() && it.new.is_some()),
+            deleted: many(|it| it.new.is_none()),
             compared: page.counts.compared,
         };
         if input.count_only {
             expected.clear();
         }
         let fits = input.limit == 0 || counts.differing() <= input.limit;
-        if page.differences != expected
+        let without_author = |it: &KeyChange| KeyChange { revision: 0, by: None, ..it.clone() };
+        if !page.changes.iter().map(without_author).eq(expected.iter().cloned())
             || page.counts != counts
             || counts.compared < counts.differing()
             || !fits

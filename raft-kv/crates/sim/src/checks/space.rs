@@ -85,10 +85,10 @@ pub struct SpaceCheck {
 impl SpaceCheck {
     /// An entry was committed for the first time. Records its command.
     pub fn committed(&mut self, index: Index, proposal: &Proposal) {
-        let Proposal { request, once, command, .. } = proposal;
+        let Proposal { request, origin, command } = proposal;
         self.requests.insert(
             *request,
-            PendingCommand { index, once: *once, command: command.caller_and_command().1.clone() },
+            PendingCommand { index, once: origin.idempotency_key, command: command.clone() },
         );
     }
 

@@ -33,7 +33,7 @@ fn value(version: Option<&KeyValue>) -> Option<&Bytes> {
 impl UndoCheck {
     /// A proposal was committed for the first time.
     pub fn committed(&mut self, proposal: &Proposal) {
-        if let Command::Undo(request) = proposal.command.caller_and_command().1 {
+        if let Command::Undo(request) = &proposal.command {
             self.requests.insert(proposal.request, request.clone());
         }
     }

@@ -17,11 +17,10 @@ use raft_kv_types::{
 
 use super::overlay::Overlay;
 use crate::auth::Authorizer;
-use crate::command::ProposalResult;
+use crate::command::proposal::ProposalResult;
 use crate::history::authors::EntryAuthors;
 use crate::history::points;
 use crate::lease::LeaseChange;
-use crate::members::cluster_version::FIRST;
 use crate::quota::active_alarms::ActiveAlarms;
 use crate::quota::live_usage::LiveUsage;
 use crate::quota::tenant_usage::{PrefixUsage, TenantRecord, Tenants};
@@ -243,7 +242,7 @@ impl<'a> ApplyBatch<'a> {
             mod_revision: next,
             version: before.as_ref().map_or(1, |before| before.version + 1),
             lease,
-            value: StoredValue::place(&value, self.cluster_version),
+            value: StoredValue::place(&value),
         };
         self.note_changed(EventKind::Put, &key, before.as_ref());
         self.value_bytes += value.len();
@@ -335,8 +334,7 @@ impl<'a> ApplyBatch<'a> {
         self.revision += 1;
         self.logged_to = self.revision;
         self.output.changes.push(RevisionEvents { revision: self.revision, events });
-        // At the first cluster version, each revision has its own record.
-        if self.cluster_version == FIRST || self.logged.len() >= CHANGES_PER_RECORD {
+        if self.logged.len() >= CHANGES_PER_RECORD {
             self.write_log();
         }
     }
@@ -345,7 +343,7 @@ impl<'a> ApplyBatch<'a> {
     /// each entry, because all members must write the same records.
     pub fn write_log(&mut self) {
         if !self.logged.is_empty() {
-            let record = LogRecord::encode(&self.logged, self.authors.take().as_ref());
+            let record = LogRecord::encode(&self.logged, &self.authors.take());
             self.overlay.write(Table::Log, log_key(self.logged_to, 0), Some(record));
             self.logged.clear();
         }
@@ -372,7 +370,7 @@ impl<'a> ApplyBatch<'a> {
         }
         let revision = self.next();
         self.authors.note_revision();
-        let record = LogRecord::encode(&std::mem::take(&mut self.changes), self.authors.take().as_ref());
+        let record = LogRecord::encode(&std::mem::take(&mut self.changes), &self.authors.take());
         self.overlay.write(Table::Log, log_key(revision, part), Some(record));
         let many = events.len() as u64;
         if !of_many {
@@ -412,8 +410,7 @@ impl<'a> ApplyBatch<'a> {
             kind,
             key: key.clone(),
             superseded: before.map_or(0, |before| before.mod_revision),
-            inline: self.cluster_version > FIRST
-                && before.is_some_and(|before| matches!(before.value, StoredValue::Inline(_))),
+            inline: before.is_some_and(|before| matches!(before.value, StoredValue::Inline(_))),
             ends_revision: false,
         });
         let Some(&pin) = self.pins.last() else { return };

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{CompareTarget, KeyRange, PointChange, Txn, TxnOp};
+use raft_kv_types::{Caller, CompareTarget, KeyRange, PointChange, Txn, TxnOp};
 
 use super::apply_error::{ApplyError, StateResult, split_rejection};
 use super::request_budget::RequestBudget;
@@ -26,7 +26,7 @@ const FEW_VALUES: usize = 16;
 
 /// Whether the cost of a command depends on the stored keys.
 pub fn depends_on_keys(command: &Command) -> bool {
-    match command.caller_and_command().1 {
+    match command {
         Command::Delete(request) => !request.range.is_single(),
         Command::LeaseRevoke { .. } | Command::Undo(_) => true,
         Command::Txn(request) => values_read(request) > FEW_VALUES,
@@ -57,20 +57,20 @@ fn values_read(request: &Txn) -> usize {
 ///
 /// If the state includes all writes that were confirmed earlier, a rejection can be returned to the
 /// client instead of proposing the command.
-pub fn check_cost(view: &dyn StateView, command: &Command) -> StateResult<Option<u64>> {
+pub fn check_cost(view: &dyn StateView, caller: &Caller, command: &Command) -> StateResult<Option<u64>> {
     // While an entry is partially applied, the records are newer than the current revision. The
     // command has to wait for that entry in any case. Rollbacks are checked even then, because
     // clients could otherwise send several at once to avoid the limit.
-    let is_rollback = matches!(command.caller_and_command().1, Command::Point(PointChange::Rollback { .. }));
+    let is_rollback = matches!(command, Command::Point(PointChange::Rollback { .. }));
     if !is_rollback && (has_partial_entry(view)? || command.must_apply_alone()) {
         return Ok(Ok(Some(MAX_TXN_READ_KEYS)));
     }
-    let max = match command.caller_and_command().1 {
+    let max = match command {
         Command::Txn(_) | Command::Point(_) => MAX_TXN_SKIPPED_KEYS,
         _ => MAX_DELETE_SKIPPED_KEYS,
     };
     let view = SkipLimitedView { view, before: view.skipped(), max };
-    let keys = split_rejection(measure(&view, command));
+    let keys = split_rejection(measure(&view, caller, command));
     let skipped = view.skipped_here();
     if skipped > max {
         return Ok(Ok(None));
@@ -78,14 +78,11 @@ pub fn check_cost(view: &dyn StateView, command: &Command) -> StateResult<Option
     Ok(keys?.map(|keys| Some(keys + skipped / SKIPPED_KEYS_PER_READ)))
 }
 
-fn measure(view: &dyn StateView, command: &Command) -> Result<u64, ApplyError> {
+fn measure(view: &dyn StateView, caller: &Caller, command: &Command) -> Result<u64, ApplyError> {
     let mut budget = RequestBudget::new();
-    let (caller, command) = command.caller_and_command();
     match command {
         Command::Point(PointChange::Rollback { point, prefix, .. }) => {
-            if let Some(caller) = caller
-                && !Authorizer::of(view, caller)?.is_administrator()
-            {
+            if !Authorizer::of(view, caller)?.is_administrator() {
                 check_client_rollback(view, point, prefix.as_ref())?;
             }
             return Ok(MAX_TXN_READ_KEYS);

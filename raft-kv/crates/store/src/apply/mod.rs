@@ -16,8 +16,9 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{Caller, CommittedEntry, CommittedPayload, Index, Term};
 use request_budget::RequestBudget;
 
+use crate::command::proposal::{EntryData, Proposal, ProposalResult};
 use crate::command::validate::{validate, validate_repeatable};
-use crate::command::{Command, CommandResponse, EntryData, Proposal, ProposalResult};
+use crate::command::{Command, CommandResponse};
 use crate::history::{compact, points, raise_revision, undo};
 use crate::kv::txn;
 use crate::lease::lease_changes;
@@ -32,7 +33,7 @@ use crate::{auth, kv, quota, trust};
 pub struct MultiBatchEntry {
     pub index: Index,
     pub term: Term,
-    pub time: Option<i64>,
+    pub time: i64,
     pub proposal: Proposal,
 }
 
@@ -77,8 +78,9 @@ fn apply_proposal(
     proposal: &Proposal,
     term: Term,
 ) -> Result<ProposalResult, StorageFailure> {
-    if let (caller, Command::Undo(_)) = proposal.command.caller_and_command() {
-        draft.undo_caller = caller.cloned().unwrap_or(Caller::Internal);
+    let Proposal { request, origin, command } = proposal;
+    if let Command::Undo(_) = command {
+        draft.undo_caller = origin.caller.clone();
         // It reads the record of a revision, which may belong to the same entry.
         draft.write_log();
     }
@@ -87,16 +89,14 @@ fn apply_proposal(
     }
     draft.authors.identify(proposal, |node| trust::node(&draft.overlay, node))?;
     draft.overlay.begin();
-    let Proposal { request, once, command } = proposal;
-    draft.sender = command.node_and_command().0;
-    draft.lease_holders = tenants::lease_holders(draft.view(), &draft.tenants, command)?;
-    let (_, command) = command.caller_and_command();
-    draft.read_results = match once {
+    draft.sender = origin.node;
+    draft.lease_holders = tenants::lease_holders(draft.view(), &draft.tenants, origin, command)?;
+    draft.read_results = match origin.idempotency_key {
         Some(_) => ReadResults::Stored,
         None if draft.clients == Some((request.origin, request.boot)) => ReadResults::Returned,
         None => ReadResults::Ignored,
     };
-    let result = match once {
+    let result = match origin.idempotency_key {
         Some(_) => apply_repeatable(draft, command, term),
         None => apply_command(draft, command, term),
     };
@@ -130,7 +130,7 @@ pub fn apply_alone(
     draft.authors.begin(*time);
     draft.authors.identify(proposal, |node| trust::node(&draft.overlay, node))?;
     draft.overlay.begin();
-    let (caller, command) = proposal.command.caller_and_command();
+    let Proposal { origin, command, .. } = proposal;
     let Command::Point(change) = command else { unreachable!("no other command needs several batches") };
     let step = |draft: &mut ApplyBatch| {
         if first {
@@ -138,7 +138,7 @@ pub fn apply_alone(
             alarm::check(draft, command)?;
             quota::check_rollback(draft, change)?;
             // No tenant may keep an administrator from repairing the keys.
-            if caller.is_some() {
+            if !origin.caller.is_unrestricted() {
                 tenants::check_rollback(draft, change)?;
             }
         }
@@ -160,26 +160,25 @@ fn result_without_execution(
     draft: &mut ApplyBatch,
     proposal: &Proposal,
 ) -> Result<Option<ProposalResult>, StorageFailure> {
-    let Proposal { request, once, command } = proposal;
-    let (node, command) = command.node_and_command();
+    let Proposal { request, origin, command } = proposal;
     let rejected = |draft: &ApplyBatch, rejection| {
         Ok(Some(ProposalResult { request: *request, revision: draft.revision, result: Err(rejection) }))
     };
-    if let Some(node) = node
+    if let Some(node) = origin.node
         && let Err(rejection) = split_rejection(trust::admit(draft, node))?
     {
         return rejected(draft, rejection);
     }
-    let (caller, command) = command.inner_caller_and_command();
     // Check permissions before returning a stored response, because the caller may not be allowed
     // to see it. This rejection is not stored, since the request may already have been executed.
-    if let Some(caller) = caller
-        && let Err(rejection) = split_rejection(auth::admit(draft, caller, command))?
+    if !origin.caller.is_unrestricted()
+        && let Err(rejection) = split_rejection(auth::admit(draft, &origin.caller, command))?
     {
         return rejected(draft, rejection);
     }
-    if let Some(once) = *once
-        && let Some((revision, result)) = idempotency::repeated(draft, once, owner(caller))?
+    if let Some(key) = origin.idempotency_key
+        && let Some((revision, result)) =
+            idempotency::repeated(draft, key, origin.user().unwrap_or_default())?
     {
         return Ok(Some(ProposalResult { request: *request, revision, result }));
     }
@@ -197,9 +196,9 @@ fn finish_proposal(
         Err(_) => draft.revert()?,
     }
     draft.may_change_points = false;
-    let owner = owner(proposal.command.caller_and_command().0);
-    if let Some(once) = proposal.once {
-        idempotency::keep(draft, once, owner, draft.revision, &result)?;
+    if let Some(key) = proposal.origin.idempotency_key {
+        let owner = proposal.origin.user().unwrap_or_default();
+        idempotency::keep(draft, key, owner, draft.revision, &result)?;
     }
     Ok(ProposalResult { request: proposal.request, revision: draft.revision, result })
 }
@@ -210,7 +209,7 @@ pub fn apply_command(
     command: &Command,
     term: Term,
 ) -> Result<CommandResponse, ApplyError> {
-    validate(command).map_err(|rejection: Rejection| ApplyError::Rejected(rejection))?;
+    validate(command)?;
     alarm::check(draft, command)?;
     let answer = execute(draft, command, term)?;
     quota::check(draft, command)?;
@@ -256,21 +255,5 @@ fn execute(draft: &mut ApplyBatch, command: &Command, term: Term) -> Result<Comm
         Command::Quota { bytes } => Ok(quota::set(draft, *bytes)),
         Command::Undo(request) => undo::undo(draft, request),
         Command::Feed(change) => crate::history::feeds::change(draft, change),
-        Command::As { .. } | Command::From { .. } | Command::Annotated { .. } => Err(Rejection::invalid(
-            "command",
-            "a command of a caller can't contain a command of another \
-                caller",
-        )
-        .into()),
-    }
-}
-
-/// The user that stored responses belong to.
-fn owner(caller: Option<&Caller>) -> &str {
-    match caller {
-        Some(Caller::User { name, .. }) => name,
-        Some(Caller::Internal | Caller::Administrator | Caller::Anonymous | Caller::Bearer { .. }) | None => {
-            ""
-        }
     }
 }

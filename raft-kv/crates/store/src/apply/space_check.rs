@@ -1,5 +1,6 @@
 //! Checks before a command is proposed whether there is space for it.
 
+use crate::command::proposal::Origin;
 use raft_kv_types::error::Rejection;
 
 use super::apply_batch::{AppliedState, ApplyBatch};
@@ -18,15 +19,14 @@ use crate::store::StateView;
 ///
 /// If the state includes all writes that were confirmed earlier, the result can be returned to the
 /// client instead of proposing the command.
-pub fn check_space(view: &dyn StateView, command: &Command) -> StateResult<()> {
-    let (wrapped, (_, command)) = (command, command.caller_and_command());
+pub fn check_space(view: &dyn StateView, origin: &Origin, command: &Command) -> StateResult<()> {
     // During a partially applied entry, the records are newer than the stored usage.
     if !needs_space(command) || has_partial_entry(view)? {
         return Ok(Ok(()));
     }
     let state = AppliedState::load(view)?;
     let mut draft = ApplyBatch::new(view, &state);
-    draft.lease_holders = lease_holders(view, &state.tenants, wrapped)?;
+    draft.lease_holders = lease_holders(view, &state.tenants, origin, command)?;
     let done = match command {
         // The versions that a new point keeps do not count as live bytes.
         Command::Point(_) => {

@@ -63,7 +63,7 @@ impl AccessRequest<'_> {
     pub fn is_privileged(&self) -> bool {
         match self {
             Self::Admin | Self::Orchestration | Self::User(_) | Self::Role(_) => true,
-            Self::Command(command) => is_administrative(command),
+            Self::Command(command) => command.rules().is_administrative,
             Self::Open
             | Self::Named
             | Self::Everything
@@ -74,43 +74,6 @@ impl AccessRequest<'_> {
             | Self::LeaseRenewal(_)
             | Self::Leases => false,
         }
-    }
-}
-
-/// Whether only administrators and members may execute a command.
-fn is_administrative(command: &Command) -> bool {
-    match command {
-        Command::Put(_)
-        | Command::Delete(_)
-        | Command::Txn(_)
-        | Command::Compact { .. }
-        | Command::LeaseGrant { .. }
-        | Command::LeaseRevoke { .. }
-        | Command::Undo(_)
-        | Command::Noop => false,
-        // A feed makes the cluster keep history.
-        Command::Feed(change) => !matches!(change, FeedChange::Acknowledge { .. }),
-        // Rollback points protect the keys from faulty and malicious clients, which must not be
-        // able to remove them.
-        Command::Point(change) => {
-            !matches!(change, PointChange::Create { .. } | PointChange::Rollback { .. })
-        }
-        #[cfg(any(test, feature = "test-hooks"))]
-        Command::FutureCommand { .. } => true,
-        Command::LeaseExpire { .. }
-        | Command::MemberUpdate(_)
-        | Command::MemberLabels { .. }
-        | Command::Tenant(_)
-        | Command::Trust(_)
-        | Command::Auth(_)
-        | Command::Alarm(_)
-        | Command::Quota { .. }
-        | Command::RecordRun { .. }
-        | Command::RaiseClusterVersion { .. }
-        | Command::RaiseRevision { .. }
-        | Command::As { .. }
-        | Command::From { .. }
-        | Command::Annotated { .. } => true,
     }
 }
 
@@ -258,7 +221,7 @@ impl UserAccess<'_> {
             AccessRequest::Admin => false,
             AccessRequest::Orchestration => self.write.cover(&KeyRange::prefix(ORCHESTRATION_PREFIX)),
             AccessRequest::Everything => self.everything(),
-            AccessRequest::Command(command) => !is_administrative(command) && self.command(command)?,
+            AccessRequest::Command(command) => !command.rules().is_administrative && self.command(command)?,
             AccessRequest::Range(range) | AccessRequest::Watch(range) => self.read.cover(range),
             AccessRequest::ReadTxn(request) => self.txn(request)?,
             AccessRequest::LeaseKeys(id) => self.leased(*id, self.read)?,

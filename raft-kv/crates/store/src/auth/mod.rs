@@ -86,7 +86,7 @@ pub fn issued_for(view: &dyn StateView, requested: IssuedFor) -> StateResult<Iss
 
 /// Rejects a command if its caller may not execute it at this position in the log.
 pub fn admit(draft: &mut ApplyBatch, caller: &Caller, command: &Command) -> Result<(), ApplyError> {
-    if caller.is_unrestricted() || mutation!(SkipAuthOnApply) {
+    if mutation!(SkipAuthOnApply) {
         return Ok(());
     }
     let (name, checked) = match caller {

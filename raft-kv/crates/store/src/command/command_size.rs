@@ -7,7 +7,19 @@ use raft_kv_types::{
     PasswordHash, PointChange, PutRequest, TrustChange, Txn, TxnOp,
 };
 
-use crate::command::Command;
+use super::Command;
+use super::proposal::Origin;
+
+impl Origin {
+    /// An estimate of what the origin adds to the [size](Command::size) of its command, in bytes.
+    pub fn size(&self) -> usize {
+        const FIXED: usize = 32;
+        let annotation = |it: &Annotation| FIXED + it.reason.len() + it.common_name.len() + it.user.len();
+        self.node.map_or(0, |_| size_of::<NodeId>())
+            + self.user().map_or(0, |name| FIXED + name.len())
+            + self.annotation.as_deref().map_or(0, annotation)
+    }
+}
 
 impl Command {
     /// An estimate of the encoded size, in bytes, without encoding the command. It is never much
@@ -24,8 +36,6 @@ impl Command {
                 Self::Trust(change) => trust_change_size(change),
                 Self::Auth(change) => auth_change_size(change),
                 Self::Point(change) => point_change_size(change),
-                Self::As { caller, command } => command.size() + caller_size(caller),
-                Self::From { command, .. } => command.size() + 9,
                 Self::Feed(FeedChange::Create(feed)) => feed.name.len() + feed.prefix.len() + feed.user.len(),
                 Self::Feed(FeedChange::Remove { name } | FeedChange::Acknowledge { name, .. }) => name.len(),
                 Self::MemberLabels { labels, .. } => {
@@ -33,10 +43,6 @@ impl Command {
                 }
                 Self::Tenant(change) => change.tenant().name().len(),
                 Self::Undo(request) => range_size(&request.range),
-                Self::Annotated { annotation, command } => {
-                    let Annotation { reason, common_name, user, .. } = &**annotation;
-                    command.size() + reason.len() + common_name.len() + user.len()
-                }
                 Self::RaiseClusterVersion { counted, .. } => counted.len() * size_of::<(NodeId, MemberRun)>(),
                 #[cfg(any(test, feature = "test-hooks"))]
                 Self::FutureCommand { .. } => 0,
@@ -63,7 +69,6 @@ fn trust_change_size(change: &TrustChange) -> usize {
         TrustChange::Issue { node, .. } => {
             node.name.len() + node.issued_for.user_name().len() + node.token.len() + 256
         }
-        TrustChange::VerifiedRoots { nodes } => nodes.len() * 40,
         TrustChange::Confirmed { nodes, .. } => nodes.len() * 40 + 8,
         TrustChange::VerifiedCertificates { nodes } => {
             nodes.iter().map(|(_, serial)| serial.len() + 12).sum()
@@ -101,14 +106,6 @@ fn point_change_size(change: &PointChange) -> usize {
         PointChange::Rollback { point, prefix, author, .. } => {
             point.len() + prefix.as_ref().map_or(0, Bytes::len) + author.len()
         }
-    }
-}
-
-fn caller_size(caller: &Caller) -> usize {
-    match caller {
-        Caller::User { name, .. } => name.len(),
-        Caller::Bearer { token } => token.len(),
-        Caller::Internal | Caller::Administrator | Caller::Anonymous => 0,
     }
 }
 

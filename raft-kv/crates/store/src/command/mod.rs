@@ -2,10 +2,12 @@
 
 pub(crate) mod command_size;
 pub(crate) mod field_limits;
+pub(crate) mod proposal;
+mod rules;
 pub mod validate;
 
 use bytes::{Bytes, BytesMut};
-use raft_kv_types::codec::{Malformed, Wire, with_optional_end};
+use raft_kv_types::codec::{Malformed, Wire};
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{
     AlarmRequest, Annotation, AuthChange, Caller, ClusterVersion, DeleteRequest, DeleteResponse, Feed,
@@ -59,25 +61,6 @@ pub enum Command {
     Auth(AuthChange),
     /// Activates or deactivates an alarm.
     Alarm(AlarmRequest),
-    /// A command on behalf of a caller with limited permissions, which are checked when the command
-    /// is applied. Cannot be nested.
-    As {
-        /// The caller.
-        caller: Caller,
-        /// The command of the caller.
-        command: Box<Command>,
-    },
-    /// A command that was received over the network with a node's certificate.
-    ///
-    /// Whether the node is still accepted is checked when the command is applied. So a member that
-    /// does not know of a removal yet cannot execute commands of the removed node. Only
-    /// [`Annotated`](Self::Annotated) can contain this command.
-    From {
-        /// The node that the certificate belongs to.
-        node: NodeId,
-        /// The command of the node.
-        command: Box<Command>,
-    },
     /// Changes rollback points, or rolls back to one.
     Point(PointChange),
     /// Sets the quota on live bytes.
@@ -119,13 +102,6 @@ pub enum Command {
     },
     /// Changes the limits of a tenant.
     Tenant(TenantChange),
-    /// A command with more details about its author. This is always the outermost command.
-    Annotated {
-        /// The details.
-        annotation: Box<Annotation>,
-        /// The command.
-        command: Box<Command>,
-    },
     /// A command that only the simulated newer build supports; see `sim_future_version`.
     #[cfg(any(test, feature = "test-hooks"))]
     FutureCommand {
@@ -137,10 +113,10 @@ wire_enum!(Command {
     1 => Put(request), 2 => Delete(request), 3 => Txn(request), 4 => Compact { revision },
     5 => LeaseGrant { id, ttl }, 6 => LeaseRevoke { id }, 7 => LeaseExpire { ids, term },
     8 => MemberUpdate(record), 10 => Noop,
-    11 => Auth(change), 12 => Alarm(request), 13 => As { caller, command },
-    14 => Trust(change), 15 => From { node, command }, 16 => Point(change), 19 => Quota { bytes }, 20 => RaiseRevision { to },
+    11 => Auth(change), 12 => Alarm(request),
+    14 => Trust(change),  16 => Point(change), 19 => Quota { bytes }, 20 => RaiseRevision { to },
     21 => RecordRun { id, run }, 22 => RaiseClusterVersion { to, counted },
-    23 => Undo(request), 24 => Annotated { annotation, command }, 25 => Feed(change),
+    23 => Undo(request),  25 => Feed(change),
     26 => MemberLabels { id, labels }, 27 => Tenant(change),
     #[cfg(any(test, feature = "test-hooks"))]
     255 => FutureCommand { mark },
@@ -185,61 +161,11 @@ wire_enum!(CommandResponse {
     10 => Feed(feed),
 });
 
-/// A command in a log entry.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Proposal {
-    /// The request that waits for the response.
-    pub request: RequestId,
-    /// Set by the client if a retry must not execute the command again.
-    pub once: Option<IdempotencyKey>,
-    /// The command.
-    pub command: Command,
-}
-wire_struct!(Proposal { request, once, command });
-
-/// The data of a log entry.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct EntryData {
-    /// The proposals, in the order in which they are applied.
-    pub proposals: Vec<Proposal>,
-    /// The leader's time, in milliseconds since 1970. `None` before cluster version
-    /// [`AUTHORS`](crate::members::cluster_version::AUTHORS).
-    pub time: Option<i64>,
-}
-
-impl EntryData {
-    /// Encodes the proposals, followed by the time if there is one.
-    pub fn to_bytes(&self) -> Bytes {
-        let mut out = BytesMut::with_capacity(128);
-        self.proposals.encode(&mut out);
-        if let Some(time) = self.time {
-            time.encode(&mut out);
-        }
-        out.freeze()
-    }
-
-    /// Decodes the data of an entry. The first entry of a leader has none, which is an error here.
-    pub fn from_bytes(bytes: Bytes) -> Result<Self, Malformed> {
-        with_optional_end(bytes).map(|(proposals, time)| Self { proposals, time })
-    }
-}
-
-/// The result of a proposal.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ProposalResult {
-    /// The request that waits for it.
-    pub request: RequestId,
-    /// The revision of the store right after the proposal was applied.
-    pub revision: Revision,
-    /// The response, or why the command was rejected.
-    pub result: Result<CommandResponse, Rejection>,
-}
-
 impl Command {
     /// Whether the command must be the only one in its entry, because it may need several batches
     /// and no other command may be applied between them.
     pub fn must_apply_alone(&self) -> bool {
-        match self.caller_and_command().1 {
+        match self {
             Self::Point(PointChange::Rollback { .. }) => true,
             Self::Point(PointChange::Create { at, .. }) => at.is_some(),
             _ => false,
@@ -248,7 +174,7 @@ impl Command {
 
     /// Visits the first key of each range that the command names; the empty key if the range is empty.
     pub fn for_each_key(&self, visit: &mut dyn FnMut(KeyAccess, &Bytes)) {
-        match self.caller_and_command().1 {
+        match self {
             Self::Put(request) => visit(KeyAccess::Write, &request.key),
             Self::Delete(DeleteRequest { range, .. }) | Self::Undo(UndoRequest { range, .. }) => {
                 visit(KeyAccess::Write, range.tenant_key())
@@ -258,29 +184,6 @@ impl Command {
                 visit(KeyAccess::Write, &prefix.clone().unwrap_or_default())
             }
             _ => {}
-        }
-    }
-
-    /// The node that sent the command over the network, if any, and the command without it.
-    pub fn node_and_command(&self) -> (Option<NodeId>, &Self) {
-        let command = if let Self::Annotated { command, .. } = self { command } else { self };
-        match command {
-            Self::From { node, command } => (Some(*node), command),
-            command => (None, command),
-        }
-    }
-
-    /// The caller with limited permissions, if any, and the innermost command.
-    pub fn caller_and_command(&self) -> (Option<&Caller>, &Self) {
-        self.node_and_command().1.inner_caller_and_command()
-    }
-
-    /// Like [`caller_and_command`](Self::caller_and_command), for the command within a
-    /// [`Command::From`].
-    pub(crate) fn inner_caller_and_command(&self) -> (Option<&Caller>, &Self) {
-        match self {
-            Self::As { caller, command } => (Some(caller), command),
-            command => (None, command),
         }
     }
 }

@@ -4,6 +4,7 @@
 //! They never panic and never take long. The limits determine the result of an entry, so changing
 //! one changes the meaning of the log.
 
+use super::proposal::Origin;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{Annotation, Caller, CompareTarget, KeyRange, LeaseId, Txn, TxnOp};
 
@@ -51,14 +52,6 @@ pub fn validate(command: &Command) -> Result<(), Rejection> {
         Command::Point(change) => crate::history::points::validate(change),
         Command::Feed(change) => crate::history::feeds::validate(change),
         Command::Undo(request) => crate::history::undo::validate(request),
-        Command::Annotated { annotation, command } => {
-            validate_annotation(annotation).and_then(|()| validate(command))
-        }
-        Command::From { command, .. } if matches!(**command, Command::From { .. }) => {
-            Err(Rejection::invalid("command", "a command of a node can't contain a command of another node"))
-        }
-        Command::From { command, .. } => validate(command),
-        Command::As { caller, command } => caller_bounds(caller, command).and_then(|()| validate(command)),
         Command::Quota { bytes: Some(0) } => {
             Err(Rejection::invalid("quota", "it is 0; use at least 1 byte, or none for no quota"))
         }
@@ -77,8 +70,22 @@ pub fn validate(command: &Command) -> Result<(), Rejection> {
     }
 }
 
-/// Rejects an annotation that exceeds a limit.
-pub fn validate_annotation(annotation: &Annotation) -> Result<(), Rejection> {
+impl Origin {
+    /// Rejects an origin that exceeds a limit, or whose caller has not been authenticated.
+    pub fn validate(&self) -> Result<(), Rejection> {
+        self.annotation.as_deref().map_or(Ok(()), validate_annotation)?;
+        match &self.caller {
+            Caller::User { name, .. } if name.len() > MAX_AUTH_NAME_BYTES => Err(Rejection::invalid(
+                "caller",
+                format!("its name has more than {MAX_AUTH_NAME_BYTES} bytes"),
+            )),
+            Caller::Bearer { .. } => Err(Rejection::invalid("caller", "its token has not been checked")),
+            _ => Ok(()),
+        }
+    }
+}
+
+fn validate_annotation(annotation: &Annotation) -> Result<(), Rejection> {
     let Annotation { reason, common_name, user, .. } = annotation;
     if !reason.is_empty() {
         text("reason", reason, MAX_REASON_BYTES)?;
@@ -95,7 +102,7 @@ pub fn validate_annotation(annotation: &Annotation) -> Result<(), Rejection> {
 /// Rejects a command with a retry ID if it reads ranges. Every member stores the response, so every
 /// member would have to read them.
 pub fn validate_repeatable(command: &Command) -> Result<(), Rejection> {
-    match command.caller_and_command().1 {
+    match command {
         Command::Txn(request) if reads_ranges(request) => {
             let why = "a transaction with a retry ID can read only single keys; read ranges in a request of \
                        their own";
@@ -195,23 +202,6 @@ fn lease_id(id: LeaseId) -> Result<(), Rejection> {
         return Err(out_of_bounds("id", id, 1, LeaseId::MAX));
     }
     Ok(())
-}
-
-fn caller_bounds(caller: &Caller, command: &Command) -> Result<(), Rejection> {
-    if matches!(command, Command::As { .. } | Command::From { .. }) {
-        return Err(Rejection::invalid(
-            "command",
-            "a command of a caller can't contain a command of another \
-            caller",
-        ));
-    }
-    match caller {
-        Caller::User { name, .. } if name.len() > MAX_AUTH_NAME_BYTES => {
-            Err(Rejection::invalid("caller", format!("its name has more than {MAX_AUTH_NAME_BYTES} bytes")))
-        }
-        Caller::Bearer { .. } => Err(Rejection::invalid("caller", "its token has not been checked")),
-        _ => Ok(()),
-    }
 }
 
 fn out_of_bounds(field: &str, value: i64, min: i64, max: i64) -> Rejection {

@@ -1,7 +1,5 @@
 //! The authors of revisions: identified when a proposal is applied, and stored after the changes in the
 //! records of [`Table::Log`].
-//!
-//! Only entries with a time get authors. The leader adds it once every member can read it.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +7,8 @@ use raft_kv_types::error::StorageFailure;
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{Attribution, Author, AuthorKind, Caller, CertifiedNode, NodeId, Revision, Role};
 
-use crate::command::{Command, Proposal};
+use crate::command::Command;
+use crate::command::proposal::Proposal;
 use crate::mutation;
 use crate::store::format::{LogRecord, RecordAuthors, log_key};
 use crate::store::{StateView, Table};
@@ -17,7 +16,8 @@ use crate::store::{StateView, Table};
 /// The authors in the entry that is being applied.
 #[derive(Debug, Default)]
 pub struct EntryAuthors {
-    /// The time of the entry, in milliseconds since 1970.
+    /// The time of the entry, in milliseconds since 1970. `None` while revisions are replayed from an
+    /// archive, which has no authors.
     time: Option<i64>,
     /// Each author once, so that its name is read once.
     known: Vec<Author>,
@@ -29,8 +29,8 @@ pub struct EntryAuthors {
 
 impl EntryAuthors {
     /// Begins the next entry. Members group entries differently, so nothing may be kept between them.
-    pub fn begin(&mut self, time: Option<i64>) {
-        self.time = time;
+    pub fn begin(&mut self, time: i64) {
+        self.time = Some(time);
         self.known.clear();
     }
 
@@ -41,15 +41,11 @@ impl EntryAuthors {
         proposal: &Proposal,
         read_node: impl FnOnce(NodeId) -> Result<Option<CertifiedNode>, StorageFailure>,
     ) -> Result<(), StorageFailure> {
-        if self.time.is_none() {
-            return Ok(());
-        }
-        let member = proposal.request.origin;
-        let (caller, command) = proposal.command.caller_and_command();
-        let mut node = proposal.command.node_and_command().0.unwrap_or(member);
-        let mut user = if let Some(Caller::User { name, .. }) = caller { name.as_str() } else { "" };
+        let Proposal { request, origin, command } = proposal;
+        let member = request.origin;
+        let (mut node, mut user) = (origin.node.unwrap_or(member), origin.user().unwrap_or_default());
         let (mut common_name, mut reason) = ("", "");
-        if let Command::Annotated { annotation, .. } = &proposal.command {
+        if let Some(annotation) = &origin.annotation {
             (common_name, reason) = (&annotation.common_name, &annotation.reason);
             node = annotation.node.unwrap_or(node);
             if user.is_empty() {

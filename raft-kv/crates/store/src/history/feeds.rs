@@ -4,6 +4,7 @@
 //! The positions are not keys, because each acknowledgement would then be another change to deliver.
 
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::validate::is_plain_name;
 use raft_kv_types::{Feed, FeedChange, FeedState, Revision};
 
 use super::feed_list::{feeds, unknown_feed};
@@ -23,7 +24,7 @@ pub fn validate(change: &FeedChange) -> Result<(), Rejection> {
     | FeedChange::Acknowledge { name, .. }) = change;
     text("feed name", name, MAX_NAME_BYTES)?;
     let FeedChange::Create(feed) = change else { return Ok(()) };
-    if !name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c)) {
+    if !is_plain_name(name) {
         return Err(Rejection::invalid("feed name", "use only letters, digits, `-`, `_` and `.`"));
     }
     if !feed.user.is_empty() {

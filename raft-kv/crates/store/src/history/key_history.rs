@@ -10,12 +10,14 @@ use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
-    Attribution, DiffPage, DiffRequest, HistoryPage, HistoryRequest, KeyChange, KeyRange, KeyValue, Moment,
-    Revision, wire_struct,
+    Attribution, DiffCounts, DiffPage, DiffRequest, HistoryPage, HistoryRequest, KeyChange, KeyRange,
+    KeyValue, Moment, Revision, wire_struct,
 };
 
 use super::authors::{AuthorReader, record_of};
-use super::points::{ChangedSince, KeptChange, differing_exactly, kept_changes, known, pin_exists};
+use super::points::{
+    ChangedSince, KeptChange, differing, differing_exactly, kept_changes, known, pin_exists,
+};
 use crate::apply::apply_error::ApplyError;
 use crate::command::field_limits::key_len;
 use crate::kv::range::check_revision;
@@ -291,8 +293,7 @@ fn changes_of_range(
     }
 }
 
-/// The last revision that was made at or before `time`, or the compacted one if it is later. Revisions
-/// without a time count as older than all others.
+/// The last revision that was made at or before `time`, or the compacted one if it is later.
 ///
 /// The search assumes that times ascend. If a new leader's clock is behind, it finds one of the revisions
 /// at which the times pass `time`.
@@ -322,27 +323,19 @@ fn resolve(view: &dyn StateView, revisions: Revisions, moment: &Moment) -> Resul
             );
             Err(Rejection::invalid("time", why).into())
         }
-        Moment::Time { at } => {
-            let revision = revision_at(view, *at)?;
-            if revision > revisions.compacted && AuthorReader::new(view).of(revision)?.is_none() {
-                let why = format!(
-                    "the revisions up to {revision} were made by an older version of raft-kv and have no time; \
-                    use a later time, or a revision"
-                );
-                return Err(Rejection::invalid("time", why).into());
-            }
-            Ok(revision)
-        }
+        Moment::Time { at } => Ok(revision_at(view, *at)?),
     }
 }
 
-/// Where a page of differences continues.
+/// Where a page of differences continues: the content of [`DiffPage::next`].
 #[derive(Clone, Debug)]
-struct DiffPosition {
-    from: Revision,
-    to: Revision,
+pub struct DiffPosition {
+    /// The revision with the old values.
+    pub from: Revision,
+    /// The revision with the new values.
+    pub to: Revision,
     /// The last key, if the changed keys come from a rollback point; empty before the first one.
-    after: Option<Bytes>,
+    pub after: Option<Bytes>,
     /// Otherwise, the next change.
     next: Position,
 }
@@ -370,42 +363,59 @@ pub fn diff(view: &dyn StateView, request: &DiffRequest) -> Result<DiffPage, App
         check_revision(view, revision, current, compacted)?;
     }
     let (page, authors) = (PageBuilder::new(request.limit), AuthorReader::new(view));
-    let mut differences = Differences { view, earlier, later, compacted, authors, page };
+    let mut differences = Differences {
+        view,
+        request,
+        earlier,
+        later,
+        compacted,
+        authors,
+        page,
+        counts: DiffCounts::default(),
+    };
     let has_more = match &mut position.after {
         Some(_) if !pin_exists(view, earlier)? => {
             let what = format!("rollback point at revision {earlier} any more; compare again");
             return Err(Rejection::ObjectNotFound { what }.into());
         }
-        Some(after) => differences.add_since_point(&request.range, after)?,
+        Some(after) => differences.add_since_point(after)?,
         None if earlier < compacted => {
             return Err(Rejection::Compacted { requested: earlier, compacted }.into());
         }
-        None => differences.add_from_records(&request.range, &mut position.next)?,
+        None => differences.add_from_records(&mut position.next)?,
     };
-    let mut changes = differences.page.changes;
+    let (mut changes, mut counts) = (differences.page.changes, differences.counts);
     if from > to {
+        std::mem::swap(&mut counts.created, &mut counts.deleted);
         changes.iter_mut().for_each(|change| std::mem::swap(&mut change.old, &mut change.new));
     }
-    Ok(DiffPage { from, to, changes, next: has_more.then(|| position.to_bytes()) })
+    Ok(DiffPage { from, to, changes, counts, next: has_more.then(|| position.to_bytes()) })
 }
 
 /// A page of differences between two revisions.
 struct Differences<'a> {
     view: &'a dyn StateView,
+    request: &'a DiffRequest,
     earlier: Revision,
     later: Revision,
     compacted: Revision,
     authors: AuthorReader<'a>,
     page: PageBuilder,
+    counts: DiffCounts,
 }
 
 impl Differences<'_> {
+    /// Whether another key can be examined. The limit also applies to keys that are only counted.
+    fn take_step(&mut self) -> bool {
+        self.page.take_step() && self.counts.differing() < self.page.limit
+    }
+
     /// Adds keys after `after`, if a rollback point has the earlier revision. Returns whether there are
     /// more.
-    fn add_since_point(&mut self, range: &KeyRange, after: &mut Bytes) -> Result<bool, StorageFailure> {
+    fn add_since_point(&mut self, after: &mut Bytes) -> Result<bool, StorageFailure> {
         let start = Some(after.clone()).filter(|after| !after.is_empty());
-        for key in ChangedSince::new(self.view, self.earlier, range, start.as_deref())? {
-            if !self.page.take_step() {
+        for key in ChangedSince::new(self.view, self.earlier, &self.request.range, start.as_deref())? {
+            if !self.take_step() {
                 return Ok(true);
             }
             *after = key?;
@@ -415,16 +425,18 @@ impl Differences<'_> {
     }
 
     /// Adds the keys of the changes from `next` on. Returns whether there are more.
-    fn add_from_records(&mut self, range: &KeyRange, next: &mut Position) -> Result<bool, StorageFailure> {
+    fn add_from_records(&mut self, next: &mut Position) -> Result<bool, StorageFailure> {
         let mut keys = ChangedKeys { next: *next, ..ChangedKeys::new(self.view, self.earlier, self.later) };
         loop {
             *next = keys.next;
             let Some((revision, key)) = keys.next_key()? else { return Ok(false) };
-            if !self.page.take_step() {
+            if !self.take_step() {
                 return Ok(true);
             }
             // A key is added with its last change, and so only once.
-            if range.contains(&key) && last_change(self.view, &key, revision, self.later)?.is_none() {
+            if self.request.range.contains(&key)
+                && last_change(self.view, &key, revision, self.later)?.is_none()
+            {
                 self.add(key)?;
             }
         }
@@ -432,11 +444,24 @@ impl Differences<'_> {
 
     /// Adds `key` if it differs.
     fn add(&mut self, key: Bytes) -> Result<(), StorageFailure> {
-        let Some(found) = differing_exactly(self.view, &key, self.earlier, self.later)? else {
+        self.counts.compared += 1;
+        let found = match self.request.ignore_ended_leases {
+            true => differing(self.view, &key, self.earlier, Some(self.later))?,
+            false => differing_exactly(self.view, &key, self.earlier, self.later)?,
+        };
+        let Some(found) = found else {
             let version = version_at(self.view, &key, Some(self.later))?;
             self.page.count_read(version.map_or(0, |version| version.value_len()));
             return Ok(());
         };
+        match (&found.then, &found.now) {
+            (None, _) => self.counts.created += 1,
+            (_, None) => self.counts.deleted += 1,
+            _ => self.counts.changed += 1,
+        }
+        if self.request.count_only {
+            return Ok(());
+        }
         let made = found.now.as_ref().map(|now| now.mod_revision);
         let (revision, by) = match last_change(self.view, &key, self.compacted, self.later)? {
             Some(revision) => (revision, self.authors.of(revision)?),

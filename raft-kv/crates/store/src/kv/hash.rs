@@ -9,7 +9,6 @@ use raft_kv_types::{ClusterId, ClusterVersion, KeyRange, Revision, SnapshotMeta}
 
 use super::value_reader::ValueReader;
 use crate::history::points::{pinned, pins};
-use crate::members::cluster_version::FIRST;
 use crate::mutation;
 use crate::store::format::{
     StoredValue, SupersededVersion, VersionRecord, decode, load_meta, log_key, meta, past_key, split_past,
@@ -61,9 +60,7 @@ pub fn hash(view: &dyn StateView) -> Result<u64, StorageFailure> {
         rest.add(&pair?.1);
     }
     let cluster_version: ClusterVersion = load_meta(view, meta::LEVEL)?;
-    if cluster_version > FIRST {
-        rest.add(&cluster_version.to_le_bytes());
-    }
+    rest.add(&cluster_version.to_le_bytes());
     for one in [Table::Lease, Table::Attached, Table::Members, Table::Trust, Table::Once, Table::Points] {
         table(view, one, b"", &mut rest)?;
     }

@@ -55,7 +55,7 @@ mod tests {
 
     fn bench(keys: impl IntoIterator<Item = String>) -> Bench {
         let mut bench = Bench::new();
-        bench.entries(&[keys.into_iter().map(|key| (None, put(&key, "v"))).collect()]);
+        bench.entries(&[keys.into_iter().map(|key| put(&key, "v")).collect()]);
         bench
     }
 

@@ -8,10 +8,7 @@
 //!
 //! | version | changes |
 //! |---|---|
-//! | 5 | the first version; older builds do not know about cluster versions |
-//! | 6 | [`Command::RaiseClusterVersion`](crate::Command::RaiseClusterVersion), which is proposed once all members support it; [`TrustChange::VerifiedCertificates`](raft_kv_types::TrustChange::VerifiedCertificates); larger values in the records of their versions, and the records of changes say whether the replaced value was in such a record; the revisions of one log entry share records of changes |
-//! | 7 | entries have a time, and the records of changes have authors; [`Command::Undo`](crate::Command::Undo), [`Command::Feed`](crate::Command::Feed) and [`Command::Annotated`](crate::Command::Annotated) |
-//! | 8 | read replicas, spares and witnesses, with their membership changes and appends; [`Command::MemberLabels`](crate::Command::MemberLabels) and [`Command::Tenant`](crate::Command::Tenant); the records of leases can name tenants |
+//! | 1 | the first version |
 
 use raft_kv_types::ClusterVersion;
 use raft_kv_types::error::StorageFailure;
@@ -19,27 +16,11 @@ use raft_kv_types::error::StorageFailure;
 use crate::members::newer_build;
 use crate::store::STORE;
 
-/// The version of builds without support for cluster versions. It is not part of the state hash,
-/// because those builds do not include it either.
-pub const FIRST: ClusterVersion = 5;
-
-/// The first version in which revisions have authors.
-pub const AUTHORS: ClusterVersion = 7;
-
-/// The first version with change feeds.
-pub const FEEDS: ClusterVersion = 7;
-
-/// The first version with read replicas, spares, witnesses and labels.
-pub const PLACEMENTS: ClusterVersion = 8;
-
-/// The first version with limits of tenants.
-pub const TENANTS: ClusterVersion = 8;
-
 /// The oldest cluster version that this build supports.
-pub const OLDEST: ClusterVersion = FIRST;
+pub const OLDEST: ClusterVersion = 1;
 
 /// The newest cluster version that this source code supports.
-pub const NEWEST: ClusterVersion = 8;
+pub const NEWEST: ClusterVersion = 1;
 
 /// The newest cluster version that the running build supports. The simulator can run a newer build.
 pub fn supported() -> ClusterVersion {

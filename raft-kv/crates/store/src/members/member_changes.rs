@@ -8,7 +8,7 @@ use raft_kv_types::{
     ConfChange, ConfState, Labels, MemberKind, MemberRecord, NodeId, Placement, Placements, SnapshotMeta,
 };
 
-use super::{member_runs, placements, upgrade};
+use super::{member_runs, placements};
 use crate::apply::apply_batch::ApplyBatch;
 use crate::apply::apply_error::ApplyError;
 use crate::command::{CommandResponse, field_limits};
@@ -53,8 +53,7 @@ pub fn config(
     Ok(CommandResponse::Members(list(draft.view(), &draft.conf)?))
 }
 
-/// Changes the placements. There is no record while all members have the default one, as in older
-/// cluster versions.
+/// Changes the placements. There is no record while all members have the default one.
 pub fn change_placements(
     draft: &mut ApplyBatch,
     change: impl FnOnce(&mut Placements),
@@ -145,7 +144,6 @@ fn check_unique(
 /// Rejects a new member that could not be added even after the member `old` was removed.
 pub fn admit_replacement(view: &dyn StateView, change: &ConfChange, old: NodeId) -> Result<(), ApplyError> {
     let applied: SnapshotMeta = load_meta(view, meta::APPLIED)?;
-    upgrade::check_change(change, load_meta(view, meta::LEVEL)?)?;
     let (mut members, mut placements) = (list(view, &applied.conf)?, placements::placements(view)?);
     members.retain(|member| member.record.id != old);
     placements.remove(&old);
@@ -159,7 +157,6 @@ pub fn admit(view: &dyn StateView, change: &ConfChange) -> Result<(), ApplyError
     let applied: SnapshotMeta = load_meta(view, meta::APPLIED)?;
     let conf = applied.conf;
     let known = ids(&conf);
-    upgrade::check_change(change, load_meta(view, meta::LEVEL)?)?;
     match change {
         ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) => {
             field_limits::member(record)?;

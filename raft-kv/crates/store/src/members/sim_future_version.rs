@@ -1,6 +1,6 @@
-//! Simulates the next build for upgrade tests: a command that no older build can decode, and an
+//! Simulates the next build for upgrade tests: a command that this build cannot decode, and an
 //! existing command that it executes differently. Both write a value to the state, which members
-//! compare. Also creates the state that a build without cluster versions leaves.
+//! compare.
 //!
 //! Only compiled with the feature `test-hooks`.
 
@@ -8,7 +8,7 @@ use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::StorageFailure;
 
-use super::cluster_version::{FIRST, NEWEST, supported};
+use super::cluster_version::{NEWEST, supported};
 use crate::apply::apply_batch::ApplyBatch;
 use crate::apply::apply_error::ApplyError;
 use crate::command::{CommandResponse, FutureValue};
@@ -18,13 +18,6 @@ use crate::store::{StateBatch, StateStore, Table};
 /// The key of the value, after the members, alarms and runs.
 const KEY: &[u8] = &[9];
 
-/// Changes a new state to that of a build without cluster versions.
-pub fn set_first_cluster_version(store: &impl StateStore) -> Result<(), StorageFailure> {
-    let cluster_version = (Table::Meta, Bytes::from_static(meta::LEVEL), Some(FIRST.to_bytes()));
-    store.write(StateBatch { writes: vec![cluster_version] })?;
-    store.flush()
-}
-
 /// Executes the new command.
 pub fn mark(draft: &mut ApplyBatch, mark: FutureValue) -> Result<CommandResponse, ApplyError> {
     let before: u64 = load(draft.view(), Table::Members, KEY)?.unwrap_or_default();
@@ -32,7 +25,7 @@ pub fn mark(draft: &mut ApplyBatch, mark: FutureValue) -> Result<CommandResponse
     Ok(CommandResponse::Done)
 }
 
-/// Executes a command that has no effect in older builds.
+/// Executes a command that has no effect in this build.
 pub fn noop(draft: &mut ApplyBatch) -> Result<CommandResponse, ApplyError> {
     let cluster_version =
         if crate::mutation!(ApplyUnsupportedVersion) { supported() } else { draft.cluster_version };

@@ -10,7 +10,8 @@ use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{NodeId, witness_in};
 
 use super::placements::placements;
-use crate::command::{Command, EntryData};
+use crate::command::Command;
+use crate::command::proposal::EntryData;
 use crate::history::compact::{CompactionProgress, NEVER};
 use crate::mutation;
 use crate::quota::live_usage::LiveUsage;
@@ -19,34 +20,7 @@ use crate::store::{StateBatch, StateView, Table};
 
 /// Whether a witness applies this command.
 pub fn applies(command: &Command) -> bool {
-    match command {
-        Command::As { command, .. } | Command::From { command, .. } | Command::Annotated { command, .. } => {
-            applies(command)
-        }
-        Command::MemberUpdate(_)
-        | Command::MemberLabels { .. }
-        | Command::Trust(_)
-        | Command::Auth(_)
-        | Command::Alarm(_)
-        | Command::RecordRun { .. }
-        | Command::RaiseClusterVersion { .. }
-        | Command::Noop => true,
-        #[cfg(any(test, feature = "test-hooks"))]
-        Command::FutureCommand { .. } => true,
-        Command::Put(_) => mutation!(WitnessGetsValues),
-        Command::Delete(_)
-        | Command::Txn(_)
-        | Command::Compact { .. }
-        | Command::LeaseGrant { .. }
-        | Command::LeaseRevoke { .. }
-        | Command::LeaseExpire { .. }
-        | Command::Point(_)
-        | Command::Quota { .. }
-        | Command::RaiseRevision { .. }
-        | Command::Undo(_)
-        | Command::Feed(_)
-        | Command::Tenant(_) => false,
-    }
+    command.rules().is_for_witness || (mutation!(WitnessGetsValues) && matches!(command, Command::Put(_)))
 }
 
 /// The data of a log entry with only the proposals that a witness applies; empty if there are none.

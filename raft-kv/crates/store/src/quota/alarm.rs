@@ -61,7 +61,7 @@ pub fn check(draft: &mut ApplyBatch, command: &Command) -> Result<(), ApplyError
         Some(raised) => raised,
         None => *draft.alarms.insert(ActiveAlarms::of(draft.view(), &draft.conf)?),
     };
-    let forbidden = if raised.corrupt && touches_keys(command) {
+    let forbidden = if raised.corrupt && command.rules().needs_intact_state {
         Some(AlarmKind::Corrupt)
     } else {
         raised.space_alarm().filter(|_| needs_space(command))
@@ -83,31 +83,8 @@ pub fn check_growth(draft: &ApplyBatch) -> Result<(), ApplyError> {
 /// Whether the command may use space that later commands do not free automatically.
 pub fn needs_space(command: &Command) -> bool {
     match command {
-        Command::Put(_) | Command::Undo(_) | Command::LeaseGrant { .. } => true,
-        // Versions that a new point keeps cannot be removed, whereas a rollback may free space.
-        Command::Point(change) => matches!(change, PointChange::Create { .. }),
         Command::Txn(request) => puts(request),
-        #[cfg(any(test, feature = "test-hooks"))]
-        Command::FutureCommand { .. } => false,
-        Command::Delete(_)
-        | Command::Compact { .. }
-        | Command::RecordRun { .. }
-        | Command::RaiseClusterVersion { .. }
-        | Command::RaiseRevision { .. }
-        | Command::LeaseRevoke { .. }
-        | Command::LeaseExpire { .. }
-        | Command::MemberUpdate(_)
-        | Command::Trust(_)
-        | Command::Noop
-        | Command::Auth(_)
-        | Command::Alarm(_)
-        | Command::Quota { .. }
-        | Command::Feed(_)
-        | Command::MemberLabels { .. }
-        | Command::Tenant(_)
-        | Command::As { .. }
-        | Command::From { .. }
-        | Command::Annotated { .. } => false,
+        _ => command.rules().may_need_space,
     }
 }
 
@@ -118,35 +95,4 @@ fn puts(request: &Txn) -> bool {
         TxnOp::Txn(nested) => puts(nested),
         TxnOp::Range(_) | TxnOp::Delete(_) => false,
     })
-}
-
-fn touches_keys(command: &Command) -> bool {
-    match command {
-        Command::Put(_)
-        | Command::Delete(_)
-        | Command::Txn(_)
-        | Command::Compact { .. }
-        | Command::RecordRun { .. }
-        | Command::RaiseRevision { .. }
-        | Command::Point(_)
-        | Command::Undo(_)
-        | Command::LeaseGrant { .. }
-        | Command::LeaseRevoke { .. }
-        | Command::LeaseExpire { .. } => true,
-        #[cfg(any(test, feature = "test-hooks"))]
-        Command::FutureCommand { .. } => false,
-        Command::MemberUpdate(_)
-        | Command::RaiseClusterVersion { .. }
-        | Command::Trust(_)
-        | Command::Noop
-        | Command::Auth(_)
-        | Command::Alarm(_)
-        | Command::Quota { .. }
-        | Command::Feed(_)
-        | Command::MemberLabels { .. }
-        | Command::Tenant(_)
-        | Command::As { .. }
-        | Command::From { .. }
-        | Command::Annotated { .. } => false,
-    }
 }

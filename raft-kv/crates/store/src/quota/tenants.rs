@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use crate::command::proposal::Origin;
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{Caller, KeyRange, PointChange, Tenant, TenantChange, TenantLimits, TenantUsage};
@@ -187,21 +188,18 @@ fn check_growth(
 pub fn lease_holders(
     view: &dyn StateView,
     tenants: &Tenants,
+    origin: &Origin,
     command: &Command,
 ) -> Result<Vec<(Tenant, TenantRecord)>, StorageFailure> {
-    let (caller, inner) = command.caller_and_command();
-    if tenants.all.is_empty() || !matches!(inner, Command::LeaseGrant { .. }) {
+    if tenants.all.is_empty() || !matches!(command, Command::LeaseGrant { .. }) {
         return Ok(Vec::new());
     }
-    let user = if let Some(Caller::User { name, .. }) = caller { Some(name.as_str()) } else { None };
-    let certificate = match (command, command.node_and_command().0) {
-        (Command::Annotated { annotation, .. }, _) if !annotation.common_name.is_empty() => {
-            Some(annotation.common_name.clone())
-        }
+    let certificate = match (&origin.annotation, origin.node) {
+        (Some(annotation), _) if !annotation.common_name.is_empty() => Some(annotation.common_name.clone()),
         (_, Some(node)) => trust::node(view, node)?.map(|node| node.name),
         (_, None) => None,
     };
-    Ok(tenants.of_caller(user, certificate.as_deref()).into_iter().flatten().cloned().collect())
+    Ok(tenants.of_caller(origin.user(), certificate.as_deref()).into_iter().flatten().cloned().collect())
 }
 
 /// Counts a new lease for the tenants of the current command, unless it exceeds a limit. Returns their IDs.
@@ -221,13 +219,14 @@ pub fn hold_lease(draft: &mut ApplyBatch) -> Result<Vec<TenantId>, ApplyError> {
 pub fn is_near_limit(
     view: &dyn StateView,
     tenants: &Tenants,
+    origin: &Origin,
     command: &Command,
 ) -> Result<bool, StorageFailure> {
     let over =
         |used: u64, more: usize, limit: Option<u64>| limit.is_some_and(|limit| used + more as u64 > limit);
     // The state may be newer or older than `tenants`.
     let used = |id| load::<TenantUsage>(view, Table::Meta, &usage_key(id));
-    for (_, TenantRecord { id, limits }) in lease_holders(view, tenants, command)? {
+    for (_, TenantRecord { id, limits }) in lease_holders(view, tenants, origin, command)? {
         if used(id)?.is_some_and(|used| over(used.leases, 1, limits.leases)) {
             return Ok(true);
         }

@@ -6,7 +6,7 @@
 //! reported as damaged data.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use raft_kv_types::codec::{Malformed, Reader, Wire, malformed, with_optional_end};
+use raft_kv_types::codec::{Malformed, Reader, Wire, malformed};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::time::from_millis;
 use raft_kv_types::{
@@ -14,7 +14,6 @@ use raft_kv_types::{
     wire_enum, wire_struct,
 };
 
-use crate::members::cluster_version;
 use crate::store::{STORE, StateView, Table};
 
 /// The maximum size of a value that is stored in the record of its version, in bytes. Larger values
@@ -23,8 +22,6 @@ use crate::store::{STORE, StateView, Table};
 /// A value in the record is read together with its key and written again when the version is
 /// superseded. All members must use the same limit, because they must write the same records.
 pub const MAX_INLINE_BYTES: usize = 512;
-/// [`MAX_INLINE_BYTES`] at the [first cluster version](cluster_version::FIRST).
-const MAX_INLINE_BYTES_AT_FIRST: usize = 64;
 
 /// The keys of [`Table::Meta`].
 pub mod meta {
@@ -92,14 +89,13 @@ pub enum StoredValue {
 wire_enum!(StoredValue { 1 => Inline(value), 2 => Separate(bytes) });
 
 impl StoredValue {
-    /// Decides where a new value is stored at this cluster version.
-    pub fn place(value: &Bytes, cluster_version: ClusterVersion) -> Self {
-        let most = if cluster_version > cluster_version::FIRST {
-            MAX_INLINE_BYTES
+    /// Decides where a new value is stored.
+    pub fn place(value: &Bytes) -> Self {
+        if value.len() <= MAX_INLINE_BYTES {
+            Self::Inline(value.clone())
         } else {
-            MAX_INLINE_BYTES_AT_FIRST
-        };
-        if value.len() <= most { Self::Inline(value.clone()) } else { Self::Separate(value.len() as u64) }
+            Self::Separate(value.len() as u64)
+        }
     }
 }
 
@@ -208,7 +204,7 @@ pub struct ChangeRecord {
     pub key: Bytes,
     /// The mod revision of the version that it replaced; 0 if there was none.
     pub superseded: Revision,
-    /// Whether the record of that version is known to contain its value, so that compaction need not
+    /// Whether the record of that version contains its value, so that compaction need not
     /// read it. Stored as the sign of `superseded`.
     pub inline: bool,
     /// Whether the next change in the record belongs to the next revision. Stored with the kind.
@@ -251,29 +247,13 @@ pub struct LeaseRecord {
     pub held: u64,
     /// The node whose client requested the lease; `None` for a member itself.
     pub node: Option<NodeId>,
-    /// The IDs of the tenants that it counts for. Older cluster versions have none, so an empty list is not
-    /// stored.
+    /// The IDs of the tenants that it counts for.
     pub tenants: Vec<u64>,
 }
+wire_struct!(LeaseRecord { ttl, held, node, tenants });
 
-impl Wire for LeaseRecord {
-    fn encode(&self, out: &mut BytesMut) {
-        self.ttl.encode(out);
-        self.held.encode(out);
-        self.node.encode(out);
-        if !self.tenants.is_empty() {
-            self.tenants.encode(out);
-        }
-    }
-    fn decode(input: &mut Reader) -> Result<Self, Malformed> {
-        let (ttl, held, node) = (Wire::decode(input)?, Wire::decode(input)?, Wire::decode(input)?);
-        let tenants = if input.remaining() > 0 { Wire::decode(input)? } else { Vec::new() };
-        Ok(Self { ttl, held, node, tenants })
-    }
-}
-
-/// The authors of the revisions in a record of [`Table::Log`]. They follow its changes, if the entry had
-/// a time.
+/// The authors of the revisions in a record of [`Table::Log`]. Revisions that are replayed from an archive
+/// have none.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct RecordAuthors {
     /// The time of the entry, in milliseconds since 1970.
@@ -295,21 +275,19 @@ pub struct LogRecord {
 
 impl LogRecord {
     /// Encodes the value of a record.
-    pub fn encode(changes: &Vec<ChangeRecord>, authors: Option<&RecordAuthors>) -> Bytes {
+    pub fn encode(changes: &Vec<ChangeRecord>, authors: &Option<RecordAuthors>) -> Bytes {
         let len: usize = changes.iter().map(|change| change.key.len() + 14).sum();
-        let mut out = BytesMut::with_capacity(len + authors.map_or(4, |all| 64 * (all.authors.len() + 1)));
+        let mut out =
+            BytesMut::with_capacity(len + authors.as_ref().map_or(5, |all| 64 * (all.authors.len() + 1)));
         changes.encode(&mut out);
-        if let Some(authors) = authors {
-            authors.encode(&mut out);
-        }
+        authors.encode(&mut out);
         out.freeze()
     }
 
     /// Decodes the record with this key and value.
     pub fn decode(key: &[u8], value: Bytes) -> Result<Self, StorageFailure> {
         let (last, _) = split_log(key)?;
-        let (logged, authors) = with_optional_end::<Vec<ChangeRecord>, _>(value)
-            .map_err(|error| damaged(Table::Log, error.what))?;
+        let (logged, authors) = decode::<(Vec<ChangeRecord>, _)>(Table::Log, value)?;
         let mut revision = last - logged.iter().filter(|change| change.ends_revision).count() as Revision;
         let with_revision = |change: ChangeRecord| {
             let at = revision;

@@ -30,7 +30,7 @@ pub fn no_space() {
     // This also applies within the batch that activates it.
     bench.ask(end(AlarmKind::NoSpace)).unwrap();
     let batch = [raise(AlarmKind::NoSpace), put("k", "x"), end(AlarmKind::NoSpace), put("k", "y")];
-    let applied = bench.entries(&[batch.into_iter().map(|command| (None, command)).collect()]);
+    let applied = bench.entries(&[Vec::from(batch)]);
     let results: Vec<_> = applied.outcomes.iter().map(|outcome| outcome.result.is_ok()).collect();
     assert_eq!(results, [true, false, true, true]);
     bench.ask(raise(AlarmKind::NoSpace)).unwrap();
@@ -75,7 +75,10 @@ pub fn disk_low() {
     config(&mut bench, ConfChange::Promote(other), &[VOTER, other], &[]);
     assert_eq!(bench.put("k", ""), rejected);
     assert_eq!(bench.ask(nested_put()), rejected);
-    assert_eq!(bench.view(|view| read::check_space(view, &put("k", "v"))).unwrap(), rejected.map(drop));
+    assert_eq!(
+        bench.view(|view| read::check_space(view, &Origin::default(), &put("k", "v"))).unwrap(),
+        rejected.map(drop)
+    );
     bench.reopen();
     let rejected = Err(Rejection::AlarmActive { kind: AlarmKind::DiskLow });
     assert_eq!(bench.put("k", ""), rejected);

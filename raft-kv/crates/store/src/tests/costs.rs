@@ -80,7 +80,10 @@ impl Member {
         once: Option<IdempotencyKey>,
         command: Command,
     ) -> (Result<CommandResponse, Rejection>, u64) {
-        let entries = self.entries([(once, command)]);
+        let entries = self.entries([Proposal {
+            origin: Origin { idempotency_key: once, ..Origin::default() },
+            ..command.into()
+        }]);
         let read = self.machine.store().read.clone();
         let before = read.load(Ordering::Relaxed);
         let result = self.machine.apply(entries).unwrap().outcomes.remove(0).result;
@@ -88,17 +91,10 @@ impl Member {
     }
 
     /// The next entries, with one command each.
-    fn entries<const N: usize>(
-        &self,
-        commands: [(Option<IdempotencyKey>, Command); N],
-    ) -> Vec<CommittedEntry> {
-        let request = RequestId { origin: VOTER, boot: BOOT, seq: 1 };
-        let payload = |(once, command)| {
-            CommittedPayload::Proposals(vec![Proposal { request, once, command }].to_bytes())
-        };
+    fn entries<const N: usize>(&self, commands: [impl Into<Proposal> + Clone; N]) -> Vec<CommittedEntry> {
         let next = self.machine.applied().index + 1;
-        let entry = |(index, payload)| CommittedEntry { index, term: 1, payload };
-        (next..).zip(commands.map(payload)).map(entry).collect()
+        let entry = |(index, command)| CommittedEntry { index, term: 1, payload: payload(&[command], index) };
+        (next..).zip(commands).map(entry).collect()
     }
 
     fn state(&self) -> (Revision, u64) {
@@ -106,7 +102,11 @@ impl Member {
     }
 
     fn cost(&self, command: &Command) -> Result<u64, Rejection> {
-        self.machine.store().view(|view| read::check_cost(view, command)).unwrap().map(Option::unwrap)
+        self.machine
+            .store()
+            .view(|view| read::check_cost(view, &Caller::Internal, command))
+            .unwrap()
+            .map(Option::unwrap)
     }
 }
 
@@ -206,7 +206,7 @@ fn the_cost_of_a_delete_includes_values() {
     let mut bench = Bench::new();
     bench.put("k", &"v".repeat(10 * VALUE_READ_BYTES)).unwrap();
     let delete = Command::Delete(DeleteRequest { range: KeyRange::all(), prev_kv: false });
-    assert_eq!(bench.view(|view| read::check_cost(view, &delete)).unwrap(), Ok(Some(11)));
+    assert_eq!(bench.view(|view| read::check_cost(view, &Caller::Internal, &delete)).unwrap(), Ok(Some(11)));
 }
 
 /// Every member stores the response, so all of them read the keys.
@@ -223,7 +223,7 @@ fn a_transaction_with_a_retry_id_reads_single_keys_on_every_member() {
     assert_eq!(other.apply(once(1), command).0, response, "the stored response");
     let ranges = Txn { success: vec![put_a(), count(first(2))], ..Default::default() };
     let nested = Command::Txn(Txn { failure: vec![TxnOp::Txn(ranges)], ..Default::default() });
-    assert!(crate::state_machine::validate::validate_repeatable(&nested).is_err());
+    assert!(crate::command::validate::validate_repeatable(&nested).is_err());
     for member in [&mut asked, &mut other] {
         let rejected = member.apply(once(2), nested.clone()).0;
         assert!(matches!(&rejected, Err(Rejection::Invalid { field, .. }) if field == "retry ID"));
@@ -236,7 +236,7 @@ fn a_transaction_with_a_retry_id_reads_single_keys_on_every_member() {
 fn a_large_delete_is_written_before_the_next_entry() {
     let mut member = Member::new(false);
     let delete = Command::Delete(DeleteRequest { range: KeyRange::all(), prev_kv: false });
-    let entries = member.entries([(None, delete), (None, put("b", "")), (None, put("c", ""))]);
+    let entries = member.entries([delete, put("b", ""), put("c", "")]);
     let last = entries[2].index;
     let mut work = member.machine.begin(entries);
     assert!(member.machine.advance(&mut work).unwrap());

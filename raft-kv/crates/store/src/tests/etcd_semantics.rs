@@ -350,23 +350,25 @@ fn a_retried_request_is_not_executed_again() {
         Command::Put(request)
     };
     bench.put("k", "0").unwrap();
-    let first = bench.once(9, 1, with_prev("1"));
+    let first = bench.ask_with_key(9, 1, with_prev("1"));
     let revision = bench.machine.revision();
     bench.reopen();
-    assert_eq!(bench.once(9, 1, with_prev("1")), first);
+    assert_eq!(bench.ask_with_key(9, 1, with_prev("1")), first);
     assert_eq!(bench.machine.revision(), revision);
     // Rejections are stored too: a request that was reported as rejected must not be executed
     // later.
-    let rejected = bench.once(9, 2, put_leased("k", 5));
+    let rejected = bench.ask_with_key(9, 2, put_leased("k", 5));
     assert_eq!(rejected, Err(Rejection::LeaseNotFound { id: 5 }));
     bench.ask(Command::LeaseGrant { id: 5, ttl: 9 }).unwrap();
-    assert_eq!(bench.once(9, 2, put_leased("k", 5)), rejected);
-    assert_eq!(bench.once(9, 1, with_prev("1")), Err(Rejection::RequestSuperseded { seq: 1, newest: 2 }));
-    assert!(bench.once(8, 1, with_prev("1")).is_ok(), "another client's numbers are its own");
+    assert_eq!(bench.ask_with_key(9, 2, put_leased("k", 5)), rejected);
+    assert_eq!(
+        bench.ask_with_key(9, 1, with_prev("1")),
+        Err(Rejection::RequestSuperseded { seq: 1, newest: 2 })
+    );
+    assert!(bench.ask_with_key(8, 1, with_prev("1")).is_ok(), "another client's numbers are its own");
     // This also applies within one batch.
-    let once = Some(IdempotencyKey { client: 7, seq: 1 });
-    let command = with_prev("x");
-    let applied = bench.entries(&[vec![(once, command.clone())], vec![(once, command)]]);
+    let command = with_key(IdempotencyKey { client: 7, seq: 1 }, with_prev("x"));
+    let applied = bench.entries(&[vec![command.clone()], vec![command]]);
     assert_eq!(applied.outcomes[0], ProposalResult { ..applied.outcomes[1].clone() });
     assert_eq!(applied.changes.len(), 1);
 }
@@ -376,7 +378,7 @@ fn a_repeated_execution_is_detected() {
     let ask = || {
         let mut bench = Bench::new();
         let command = Command::Put(PutRequest { key: bytes("k"), prev_kv: true, ..Default::default() });
-        bench.once(9, 1, command.clone()) == bench.once(9, 1, command)
+        bench.ask_with_key(9, 1, command.clone()) == bench.ask_with_key(9, 1, command)
     };
     assert!(ask());
     assert!(!crate::mutation::with(Some(crate::mutation::ExecuteRetries), ask));
@@ -385,16 +387,19 @@ fn a_repeated_execution_is_detected() {
 #[test]
 fn the_least_recently_used_client_is_evicted() {
     let mut bench = Bench::new();
-    let named = |client| (Some(IdempotencyKey { client, seq: 1 }), put("k", ""));
+    let named = |client| with_key(IdempotencyKey { client, seq: 1 }, put("k", ""));
     let all: Vec<_> = (0..MAX_RETRY_CLIENTS).map(named).collect();
     bench.entries(&[all]);
-    bench.once(0, 2, Command::Noop).unwrap();
-    bench.once(MAX_RETRY_CLIENTS, 1, Command::Noop).unwrap();
+    bench.ask_with_key(0, 2, Command::Noop).unwrap();
+    bench.ask_with_key(MAX_RETRY_CLIENTS, 1, Command::Noop).unwrap();
     let revision = bench.machine.revision();
-    bench.once(2, 1, put("k", "")).unwrap();
+    bench.ask_with_key(2, 1, put("k", "")).unwrap();
     assert_eq!(bench.machine.revision(), revision, "still known");
-    assert_eq!(bench.once(0, 1, Command::Noop), Err(Rejection::RequestSuperseded { seq: 1, newest: 2 }));
-    bench.once(1, 1, put("k", "")).unwrap();
+    assert_eq!(
+        bench.ask_with_key(0, 1, Command::Noop),
+        Err(Rejection::RequestSuperseded { seq: 1, newest: 2 })
+    );
+    bench.ask_with_key(1, 1, put("k", "")).unwrap();
     assert_eq!(bench.machine.revision(), revision + 1, "forgotten, so done again");
 }
 
@@ -501,7 +506,7 @@ fn compaction_removes_versions_in_bounded_steps() {
     let mut bench = Bench::new();
     let keys = COMPACT_STEP_KEYS as u64 * 5 / 2;
     for _ in 0..2 {
-        let all: Vec<_> = (0..keys).map(|at| (None, put(&format!("{at:06}"), "v"))).collect();
+        let all: Vec<_> = (0..keys).map(|at| put(&format!("{at:06}"), "v")).collect();
         bench.entries(&[all]);
     }
     // Creates one revision with more changes than one step may remove.
@@ -592,8 +597,8 @@ fn opening_an_invalid_store_fails() {
     assert!(damaged.why.contains("\"revision\" is missing"), "{damaged}");
     set(format::meta::LEVEL, Some((cluster_version::NEWEST + 1).to_bytes()));
     let newer = StateMachine::open(store.clone()).unwrap_err();
-    let levels = format!("versions {} to {}", cluster_version::OLDEST, cluster_version::NEWEST);
-    assert!(newer.why.contains(&levels) && newer.next.contains("the newer raft-kv"), "{newer}");
+    let versions = format!("versions {} to {}", cluster_version::OLDEST, cluster_version::NEWEST);
+    assert!(newer.why.contains(&versions) && newer.next.contains("the newer raft-kv"), "{newer}");
     set(format::meta::LEVEL, Some((cluster_version::OLDEST - 1).to_bytes()));
     let older = StateMachine::open(store).unwrap_err();
     assert!(older.next.contains("an intermediate release"), "{older}");
@@ -633,7 +638,7 @@ fn a_raised_revision_has_no_events_and_nothing_is_readable_below_it() {
     assert_eq!(bench.machine.compacted(), 1001);
     // One entry may contain changes before and after the gap.
     let both = vec![put("b", "1"), Command::RaiseRevision { to: 2000 }, put("c", "1")];
-    let both = bench.entries(&[both.into_iter().map(|command| (None, command)).collect()]);
+    let both = bench.entries(&[Vec::from(both)]);
     let revisions: Vec<_> = both.changes.iter().map(|change| change.revision).collect();
     assert_eq!((both.raised, revisions), (true, vec![1002, 2001]));
     bench.collect_all();

@@ -10,27 +10,14 @@ use raft_kv_types::time::{from_millis, to_millis};
 use super::*;
 use crate::limits::MAX_REASON_BYTES;
 
-/// Applies one entry with a time. The time of an entry is ten times its index.
-fn apply(bench: &mut Bench, commands: impl IntoIterator<Item = Command>) -> ApplyOutput {
-    let commands: Vec<_> = commands.into_iter().map(|command| (None, command)).collect();
-    let CommittedPayload::Proposals(data) = bench.proposals(&commands) else { unreachable!() };
-    let time = Some(10 * (bench.machine.applied().index as i64 + 1));
-    bench.payload(CommittedPayload::Proposals(
-        EntryData { time, ..EntryData::from_bytes(data).unwrap() }.to_bytes(),
-    ))
+/// Applies one entry.
+fn apply(bench: &mut Bench, commands: impl IntoIterator<Item = impl Into<Proposal> + Clone>) -> ApplyOutput {
+    bench.entries(&[Vec::from_iter(commands)])
 }
 
-fn ask(bench: &mut Bench, command: Command) -> Result<CommandResponse, Rejection> {
-    apply(bench, [command]).outcomes.remove(0).result
-}
-
-pub(super) fn by(bench: &Bench, user: &str, command: Command) -> Command {
+pub(super) fn by(bench: &Bench, user: &str, command: Command) -> Proposal {
     let revision = bench.view(auth::status).unwrap().revision;
-    Command::As { caller: Caller::User { name: user.into(), revision }, command: Box::new(command) }
-}
-
-fn annotated(annotation: Annotation, command: Command) -> Command {
-    Command::Annotated { annotation: Box::new(annotation), command: Box::new(command) }
+    by_caller(Caller::User { name: user.into(), revision }, command)
 }
 
 fn create_point(name: &str) -> Command {
@@ -83,19 +70,19 @@ fn every_kind_of_author_is_recorded() {
     let client = CertifiedNode::new(NodeId(8), Role::Client, "deploy", RootDigest([1; 32]));
     let record = (Table::Trust, crate::trust::node_key(client.id), Some(client.to_bytes()));
     bench.machine.store().write(StateBatch { writes: vec![record] }).unwrap();
-    let from_client = |command| Command::From { node: client.id, command: Box::new(command) };
+    let from_client = |command: Proposal| from_node(client.id, command);
     let note = Annotation::default;
     let commands = [
-        Command::LeaseGrant { id: 1, ttl: 10 },
-        put_leased("a", 1),
-        from_client(put("b", "")),
+        Command::LeaseGrant { id: 1, ttl: 10 }.into(),
+        put_leased("a", 1).into(),
+        from_client(put("b", "").into()),
         annotated(
             Annotation { reason: "why".into(), ..note() },
             from_client(by(&bench, "alice", put("b", ""))),
         ),
         annotated(Annotation { common_name: "app".into(), ..note() }, put("b", "")),
         annotated(Annotation { user: "bob".into(), node: Some(client.id), ..note() }, put("b", "")),
-        Command::LeaseExpire { ids: vec![1], term: 1 },
+        Command::LeaseExpire { ids: vec![1], term: 1 }.into(),
     ];
     apply(&mut bench, commands);
     // The name stays after the node is gone.
@@ -115,36 +102,29 @@ fn every_kind_of_author_is_recorded() {
 }
 
 #[test]
-fn an_entry_without_a_time_has_no_authors() {
-    let mut bench = Bench::new();
-    bench.put("a", "1").unwrap();
-    assert_eq!(changes(&bench, HistoryRequest::new(KeyRange::key("a")))[0].by, None);
-    let by_time = diff(&bench, DiffRequest::new(Moment::Time { at: from_millis(1) }, Moment::Now));
-    assert!(by_time.unwrap_err().to_string().contains("have no time"));
-}
-
-#[test]
 fn invalid_reasons_are_rejected() {
     for reason in ["x".repeat(MAX_REASON_BYTES + 1), "two\nlines".into()] {
         let command = annotated(Annotation { reason, ..Annotation::default() }, put("a", "1"));
-        assert!(matches!(validate(&command), Err(Rejection::Invalid { field, .. }) if field == "reason"));
+        assert!(
+            matches!(command.origin.validate(), Err(Rejection::Invalid { field, .. }) if field == "reason")
+        );
     }
 }
 
 #[test]
 fn authors_need_few_bytes_under_load() {
-    let size = |has_time: bool| {
-        let mut bench = Bench::new();
-        let puts: Vec<_> =
-            (0..32).map(|key| by(&bench, &format!("user{}", key % 3), put("key", "v"))).collect();
-        if has_time {
-            apply(&mut bench, puts);
-        } else {
-            bench.entries(&[puts.into_iter().map(|put| (None, put)).collect()]);
-        }
-        bench.view(|view| view.scan(Table::Log, b"", None).map(|pair| pair.unwrap().1.len()).sum::<usize>())
+    let mut bench = Bench::new();
+    let puts: Vec<_> = (0..32).map(|key| by(&bench, &format!("user{}", key % 3), put("key", "v"))).collect();
+    apply(&mut bench, puts);
+    let size_of_authors = |(key, value): (Bytes, Bytes)| {
+        let changes =
+            format::logged_changes(&key, value.clone()).unwrap().into_iter().map(|(_, change)| change);
+        value.len() - format::LogRecord::encode(&changes.collect(), &None).len()
     };
-    assert!(size(true) - size(false) <= 32 * 6);
+    let size = bench.view(|view| {
+        view.scan(Table::Log, b"", None).map(|pair| size_of_authors(pair.unwrap())).sum::<usize>()
+    });
+    assert!(size <= 32 * 6);
 }
 
 #[test]
@@ -171,8 +151,8 @@ fn an_undo_restores_leases_that_still_exist() {
         .unwrap();
     assert_eq!(preview.keys_without_lease, 1);
     let leases: Vec<_> = preview.changes.iter().map(|change| change.new.as_ref().unwrap().lease).collect();
-    assert_eq!((leases, ask(&mut bench, undo(4))), (vec![1, 0], Ok(CommandResponse::Undone { keys: 2 })));
-    ask(&mut bench, Command::LeaseRevoke { id: 1 }).unwrap();
+    assert_eq!((leases, bench.ask(undo(4))), (vec![1, 0], Ok(CommandResponse::Undone { keys: 2 })));
+    bench.ask(Command::LeaseRevoke { id: 1 }).unwrap();
     assert_eq!((bench.get("a", 0), bench.get("b", 0).map(|kv| kv.lease)), (None, Some(0)));
 }
 
@@ -180,12 +160,12 @@ fn an_undo_restores_leases_that_still_exist() {
 fn an_undo_respects_the_quota_and_leaves_tasks_alone() {
     let mut bench = Bench::new();
     apply(&mut bench, [put("a", "long value"), put("_rk/t", "1"), delete(KeyRange::all())]);
-    assert!(ask(&mut bench, undo(4)).unwrap_err().to_string().contains("tasks or state"));
+    assert!(bench.ask(undo(4)).unwrap_err().to_string().contains("tasks or state"));
     let only_a = Command::Undo(UndoRequest::new(4).range(KeyRange::key("a")));
-    ask(&mut bench, Command::Quota { bytes: Some(5) }).unwrap();
-    assert!(matches!(ask(&mut bench, only_a.clone()), Err(Rejection::QuotaExceeded { .. })));
-    ask(&mut bench, Command::Quota { bytes: None }).unwrap();
-    assert_eq!(ask(&mut bench, only_a), Ok(CommandResponse::Undone { keys: 1 }));
+    bench.ask(Command::Quota { bytes: Some(5) }).unwrap();
+    assert!(matches!(bench.ask(only_a.clone()), Err(Rejection::QuotaExceeded { .. })));
+    bench.ask(Command::Quota { bytes: None }).unwrap();
+    assert_eq!(bench.ask(only_a), Ok(CommandResponse::Undone { keys: 1 }));
 }
 
 /// A state with the user `u`, who may read and write `a`, and read `b`.
@@ -222,7 +202,9 @@ fn undo_needs_write_permission() -> bool {
     let mut bench = with_user();
     let undos =
         [undo_key(2, "a"), undo_key(3, "b"), undo_key(2, "b"), undo(2)].map(|undo| by(&bench, "u", undo));
-    let outcomes = apply(&mut bench, [put("a", "1"), put("b", "1")].into_iter().chain(undos)).outcomes;
+    let outcomes =
+        apply(&mut bench, [put("a", "1"), put("b", "1")].map(Proposal::from).into_iter().chain(undos))
+            .outcomes;
     assert_eq!(outcomes[2].result, Ok(CommandResponse::Undone { keys: 1 }));
     outcomes[3..].iter().all(|outcome| outcome.result == Err(Rejection::Auth(AuthRejection::Denied)))
 }
@@ -233,7 +215,13 @@ fn undo_respects_leases_of_others() -> bool {
     let mut bench = with_user();
     let grant = Command::LeaseGrant { id: 1, ttl: 10 };
     let undo = by(&bench, "u", undo_key(3, "a"));
-    apply(&mut bench, [grant, put_leased("a", 1), delete(KeyRange::key("a")), put_leased("b", 1), undo]);
+    apply(
+        &mut bench,
+        [grant, put_leased("a", 1), delete(KeyRange::key("a")), put_leased("b", 1)]
+            .map(Proposal::from)
+            .into_iter()
+            .chain([undo]),
+    );
     bench.get("a", 0).unwrap().lease == 0
 }
 
@@ -250,7 +238,7 @@ fn a_new_lease_is_a_change_also_after_the_old_one_has_ended() {
         &mut bench,
         grants.into_iter().chain([put_leased("a", 1), put_leased("a", 2), Command::LeaseRevoke { id: 1 }]),
     );
-    assert!(matches!(ask(&mut bench, undo(2)), Err(Rejection::UndoConflict { changed: 3, .. })));
+    assert!(matches!(bench.ask(undo(2)), Err(Rejection::UndoConflict { changed: 3, .. })));
     assert_eq!(diff(&bench, DiffRequest::new(Moment::Revision(2), Moment::Now)).unwrap().len(), 1);
 }
 
@@ -260,7 +248,7 @@ fn the_cost_of_an_undo_includes_the_search_for_its_keys() {
     apply(&mut bench, (0..160).map(|key| put(&format!("k{key}"), "")).chain([delete(KeyRange::all())]));
     let cost = |range| {
         let undo = Command::Undo(UndoRequest::new(162).range(range));
-        bench.view(|view| read::check_cost(view, &undo)).unwrap().unwrap()
+        bench.view(|view| read::check_cost(view, &Caller::Internal, &undo)).unwrap().unwrap()
     };
     assert_eq!([cost(KeyRange::key("k99")), cost(KeyRange::prefix("k99"))], [Some(1), Some(11)]);
 }

@@ -76,7 +76,7 @@ fn operations_and_depth() {
     });
     // The deepest allowed transaction can also be encoded and decoded.
     let deepest = Command::Txn(nested(MAX_TXN_DEPTH));
-    let proposal = Proposal { request: RequestId::default(), once: None, command: deepest };
+    let proposal = Proposal::from(deepest);
     let written = vec![proposal].to_bytes();
     assert_eq!(Vec::<Proposal>::from_bytes(written.clone()).unwrap().to_bytes(), written);
 }
@@ -118,7 +118,7 @@ fn replaced_values() {
     assert_eq!(bench.machine.revision(), before);
     // The values of one entry are written before the next one is applied.
     let (half, index) = (touch(keys / 2), bench.machine.applied().index);
-    let payload = bench.proposals(&[(None, half)]);
+    let payload = bench.proposals(&[half]);
     let entry = |index| CommittedEntry { index, term: 1, payload: payload.clone() };
     let mut work = bench.machine.begin(vec![entry(index + 1), entry(index + 2)]);
     assert!(bench.machine.advance(&mut work).unwrap());
@@ -188,7 +188,7 @@ fn large_responses_are_rejected() {
     // since then, it is executed, because other members do not read the range.
     let put = TxnOp::Put(PutRequest { key: bytes("0000"), ..Default::default() });
     let writes = txn(vec![put, TxnOp::Range(all)]);
-    assert!(bench.view(|view| read::check_cost(view, &writes)).unwrap().is_err());
+    assert!(bench.view(|view| read::check_cost(view, &Caller::Internal, &writes)).unwrap().is_err());
     let before = bench.machine.revision();
     assert_eq!(bench.ask(writes), Ok(CommandResponse::TooLarge));
     assert_eq!(bench.machine.revision(), before + 1);
@@ -216,7 +216,7 @@ fn a_delete_is_limited_in_size() {
         let entries: Vec<_> = (at..=most)
             .step_by(MAX_TXN_OPS)
             .take(256)
-            .map(|from| vec![(None, ops(from, (from + MAX_TXN_OPS).min(most + 1)))])
+            .map(|from| vec![ops(from, (from + MAX_TXN_OPS).min(most + 1))])
             .collect();
         at += entries.len() * MAX_TXN_OPS;
         assert!(bench.entries(&entries).outcomes.iter().all(|outcome| outcome.result.is_ok()));

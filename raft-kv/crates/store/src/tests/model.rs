@@ -125,18 +125,18 @@ impl Model {
                 }
                 Ok(CommandResponse::Done)
             }
-            Command::Point(_) | Command::Undo(_) | Command::Feed(_) | Command::Annotated { .. } => {
+            Command::Point(_) | Command::Undo(_) | Command::Feed(_) => {
                 unreachable!("points, feeds and the history have models of their own")
             }
             Command::MemberLabels { .. } | Command::Tenant(_) => {
                 unreachable!("labels and tenants have tests of their own")
             }
-            Command::Auth(_) | Command::Alarm(_) | Command::As { .. } | Command::From { .. } => {
+            Command::Auth(_) | Command::Alarm(_) => {
                 unreachable!("users, roles and alarms have tests of their own")
             }
             Command::Noop => Ok(CommandResponse::Done),
             Command::FutureCommand { .. } => unreachable!("only the simulator has another build"),
-            Command::RaiseClusterVersion { .. } => unreachable!("levels have tests of their own"),
+            Command::RaiseClusterVersion { .. } => unreachable!("cluster versions have tests of their own"),
             Command::RecordRun { .. } => {
                 Err(Rejection::Malformed { what: "the model has no members".into() })
             }

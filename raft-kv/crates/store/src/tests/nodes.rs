@@ -5,7 +5,7 @@ use super::*;
 const LIFE: i64 = 1000;
 
 fn issue_of(id: u64, role: Role, root: u8, now: i64, renewal: bool) -> Command {
-    let record = CertifiedNode::new(NodeId(id), role, format!("n{id}"), RootDigest([root; 32]));
+    let record = certified(NodeId(id), role, format!("n{id}"), RootDigest([root; 32]));
     let node = CertifiedNode { expires: until(now + LIFE), issued: from_seconds(now), ..record };
     Command::Trust(TrustChange::Issue { node: node.into(), renewal, now })
 }
@@ -18,8 +18,8 @@ fn remove(id: u64, now: i64) -> Command {
     Command::Trust(TrustChange::NodeRemove { id: NodeId(id), now })
 }
 
-fn from(id: u64, command: Command) -> Command {
-    Command::From { node: NodeId(id), command: Box::new(command) }
+fn from(id: u64, command: impl Into<Proposal>) -> Proposal {
+    from_node(NodeId(id), command)
 }
 
 fn standing(bench: &Bench, id: u64) -> NodeStanding {
@@ -81,9 +81,9 @@ pub fn late_commands() {
     let mut bench = Bench::new();
     bench.ask(issue(2, 10)).unwrap();
     bench.ask(issue(3, 10)).unwrap();
-    let (by, other) = (|key| (None, from(2, put(key, "v"))), |key| (None, from(3, put(key, "v"))));
+    let (by, other) = (|key| from(2, put(key, "v")), |key| from(3, put(key, "v")));
     // All in one entry, so the node is already cached when it is removed.
-    let all = vec![vec![by("a"), other("b"), (None, remove(2, 20)), by("c"), other("d")], vec![by("e")]];
+    let all = vec![vec![by("a"), other("b"), remove(2, 20).into(), by("c"), other("d")], vec![by("e")]];
     let results: Vec<_> = bench.entries(&all).outcomes.into_iter().map(|one| one.result.is_ok()).collect();
     assert_eq!(results, [true, true, true, false, true, false]);
     assert_eq!(["a", "c", "e"].map(|key| bench.get(key, 0).is_some()), [true, false, false]);
@@ -132,7 +132,7 @@ fn a_command_of_an_excluded_node_is_rejected_after_a_rotation() {
     for (id, role) in [(VOTER.0, Role::Manager), (2, Role::Client)] {
         bench.ask(issue_of(id, role, 2, 21, true)).unwrap();
         let nodes = vec![(NodeId(id), RootDigest([2; 32]))];
-        bench.ask(Command::Trust(TrustChange::VerifiedRoots { nodes })).unwrap();
+        bench.ask(Command::Trust(verified(nodes))).unwrap();
     }
     bench.ask(from(3, put("k", "1"))).unwrap();
     bench.ask(Command::Trust(TrustChange::Settle { id: 5, tokens: vec![], now: 31 })).unwrap();
@@ -144,27 +144,40 @@ fn a_command_of_an_excluded_node_is_rejected_after_a_rotation() {
 fn a_stored_response_is_not_returned_to_a_removed_node() {
     let mut bench = Bench::new();
     bench.ask(issue(2, 10)).unwrap();
-    bench.once(1, 1, from(2, put("k", "v"))).unwrap();
-    bench.once(1, 1, from(2, put("k", "v"))).unwrap();
+    bench.ask_with_key(1, 1, from(2, put("k", "v"))).unwrap();
+    bench.ask_with_key(1, 1, from(2, put("k", "v"))).unwrap();
     bench.ask(remove(2, 20)).unwrap();
-    rejected(bench.once(1, 1, from(2, put("k", "v"))), "was removed");
+    rejected(bench.ask_with_key(1, 1, from(2, put("k", "v"))), "was removed");
 }
 
 #[test]
-fn the_node_of_a_command_is_outermost_and_unique() {
+fn a_command_of_a_node_is_checked_like_others() {
     let mut bench = Bench::new();
     bench.ask(issue(2, 10)).unwrap();
-    let as_anyone = |command| Command::As { caller: Caller::Anonymous, command: Box::new(command) };
+    let as_anyone = |command| by_caller(Caller::Anonymous, command);
     bench.ask(from(2, as_anyone(put("k", "v")))).unwrap();
-    for wrong in [from(2, from(2, put("k", "v"))), as_anyone(from(2, put("k", "v")))] {
-        assert!(validate(&wrong).is_err(), "{wrong:?}");
-        assert!(bench.ask(wrong).is_err());
-    }
-    // An alarm also applies to the inner command.
     bench.ask(Command::Alarm(AlarmRequest::Activate(VOTER, AlarmKind::NoSpace))).unwrap();
     assert_eq!(bench.ask(from(2, put("k", "v"))), Err(Rejection::AlarmActive { kind: AlarmKind::NoSpace }));
-    let plain = put("k", "v").to_bytes().len();
-    assert_eq!(from(2, put("k", "v")).to_bytes().len(), plain + 9);
+    let plain = Proposal::from(put("k", "v")).to_bytes().len();
+    assert_eq!(from(2, put("k", "v")).to_bytes().len(), plain + 8);
+}
+
+#[test]
+fn an_origin_has_one_encoding() {
+    let fields: [fn(Proposal) -> Proposal; 4] = [
+        |it| with_key(IdempotencyKey { client: 1, seq: 2 }, it),
+        |it| from(3, it),
+        |it| by_caller(Caller::Anonymous, it),
+        |it| annotated(Annotation::default(), it),
+    ];
+    for bits in 0..16 {
+        let chosen = fields.iter().enumerate().filter(|(bit, _)| bits >> bit & 1 == 1);
+        let origin = chosen.fold(Command::Noop.into(), |proposal, (_, add)| add(proposal)).origin;
+        assert_eq!((origin.to_bytes()[0], Origin::from_bytes(origin.to_bytes())), (bits, Ok(origin)));
+    }
+    for invalid in [&[16][..], &[4, 1]] {
+        assert!(Origin::from_bytes(invalid.into()).is_err());
+    }
 }
 
 #[test]
@@ -177,9 +190,9 @@ fn a_hundred_thousand_joins_and_removals_leave_a_bounded_state() {
         let commands = (0..100).flat_map(|at| {
             let number = round * 100 + at;
             let (id, now) = (100 + number, number as i64);
-            let join = (None, issue(id, now));
+            let join = issue(id, now);
             // Some nodes are never removed; their certificates just expire.
-            if number % 5 == 0 { vec![join] } else { vec![join, (None, remove(id, now))] }
+            if number % 5 == 0 { vec![join] } else { vec![join, remove(id, now)] }
         });
         let commands: Vec<_> = commands.collect();
         let outcomes = bench.entries(&[commands]).outcomes;
@@ -199,7 +212,7 @@ fn a_hundred_thousand_joins_and_removals_leave_a_bounded_state() {
 
 /// A node with a second certificate: the keys are numbers.
 fn renewed(bench: &mut Bench, key: u8, previous: u8, now: i64) {
-    let record = CertifiedNode::new(NodeId(2), Role::Client, "n2", RootDigest([1; 32]));
+    let record = certified(NodeId(2), Role::Client, "n2", RootDigest([1; 32]));
     let node = CertifiedNode {
         key: KeyDigest([key; 32]),
         previous_key: Some(KeyDigest([previous; 32])),
@@ -241,7 +254,7 @@ fn a_clock_that_is_ahead_removes_no_valid_nodes() {
     const YEAR: i64 = 365 * 24 * 3600;
     let mut bench = Bench::new();
     let expires = 90 * 24 * 3600;
-    let record = CertifiedNode::new(NodeId(2), Role::Client, "n2", RootDigest([1; 32]));
+    let record = certified(NodeId(2), Role::Client, "n2", RootDigest([1; 32]));
     let node = CertifiedNode { expires: until(expires), ..record };
     bench.ask(Command::Trust(TrustChange::Issue { node: node.into(), renewal: false, now: 10 })).unwrap();
     for id in 10..17 {

@@ -240,7 +240,7 @@ impl PointsTest {
         command: Command,
     ) -> Result<(Result<CommandResponse, Rejection>, ApplyOutput), TestCaseError> {
         let index = self.one.machine.applied().index + 1;
-        let payload = self.one.proposals(&[(None, command)]);
+        let payload = self.one.proposals(&[command]);
         let entry = CommittedEntry { index, term: 1, payload };
         self.unflushed.push(entry.clone());
         let mut applied = self.one.machine.apply(vec![entry.clone()]).unwrap();
@@ -336,27 +336,23 @@ impl PointsTest {
         let mut found = Vec::new();
         let mut counts = DiffCounts::default();
         let limit = self.count as u64 % 4;
-        let mut request = PointDiffRequest { point: name.into(), prefix, limit, ..Default::default() };
+        let mut request = DiffRequest::since_point(name, prefix).limit(limit);
         loop {
-            let page = self.one.view(|view| read::point_diff(view, &request)).unwrap().unwrap();
-            same("a page's limit", limit == 0 || page.differences.len() as u64 <= limit, true)?;
+            let page = self.one.view(|view| read::diff(view, &request)).unwrap().unwrap();
+            same("a page's limit", limit == 0 || page.changes.len() as u64 <= limit, true)?;
             same("the diff's revision", page.to, self.naive.revision)?;
             counts = counts.plus(page.counts);
-            found.extend(page.differences);
+            found.extend(page.changes.into_iter().map(|change| (change.key, change.old, change.new)));
             let Some(next) = page.next else { break };
-            (request.after, request.revision) = (Some(next), page.to);
+            request.page = Some(next);
         }
-        let expected: Vec<KeyDifference> = wanted
+        let expected: Vec<_> = wanted
             .iter()
-            .map(|(key, _)| KeyDifference {
-                key: key.clone(),
-                then: then.get(key).cloned(),
-                now: self.naive.now().get(key).cloned(),
-            })
+            .map(|(key, _)| (key.clone(), then.get(key).cloned(), self.naive.now().get(key).cloned()))
             .collect();
         same("counted", counts.differing(), expected.len() as u64)?;
-        let created = expected.iter().filter(|one| one.then.is_none()).count();
-        let deleted = expected.iter().filter(|one| one.now.is_none()).count();
+        let created = expected.iter().filter(|(_, old, _)| old.is_none()).count();
+        let deleted = expected.iter().filter(|(.., new)| new.is_none()).count();
         same("kinds", (counts.created, counts.deleted), (created as u64, deleted as u64))?;
         same("the difference", found, expected)
     }

@@ -158,16 +158,15 @@ fn points_are_limited_except_those_of_rollbacks() {
 #[test]
 fn clients_cannot_use_up_all_points() {
     let bench = &mut Bench::new();
-    let by_client =
-        |name: &str| Command::As { caller: Caller::Anonymous, command: Box::new(create(name, None, 1)) };
+    let by_client = |name: &str| by_caller(Caller::Anonymous, create(name, None, 1));
     for number in 1..MAX_CLIENT_POINTS {
         bench.ask(by_client(&format!("p{number}"))).unwrap();
     }
-    let last = bench.once(1, 1, by_client("last"));
+    let last = bench.ask_with_key(1, 1, by_client("last"));
     assert!(last.is_ok(), "{last:?}");
     let refused = bench.ask(by_client("more")).unwrap_err().to_string();
     assert!(refused.contains("only an administrator"), "{refused}");
-    assert_eq!(bench.once(1, 1, by_client("last")), last, "a retry gets the same response");
+    assert_eq!(bench.ask_with_key(1, 1, by_client("last")), last, "a retry gets the same response");
     check(bench, named("more"), Ok(()));
 }
 
@@ -180,9 +179,8 @@ fn a_schedule_waits_for_a_free_point() {
     let schedule = PointSchedule { name: "hourly".into(), every: Duration::from_secs(3600), keep: 1 };
     check(bench, PointChange::SetSchedule(schedule), Ok(()));
     let state = |bench: &Bench, now| {
-        let due = bench.view(|view| read::points_due(view, now)).unwrap();
-        let blocked = bench.view(|view| read::points_blocked(view, now)).unwrap();
-        (due, blocked, bench.view(read::schedules).unwrap()[0].last)
+        let read::PointsDue { needs_tidy, blocked } = bench.view(|view| read::points_due(view, now)).unwrap();
+        (needs_tidy, blocked, bench.view(read::schedules).unwrap()[0].last)
     };
     check(bench, PointChange::Tidy { now: 1_000 }, Ok(()));
     assert_eq!(state(bench, 1_000), (false, vec!["hourly".to_owned()], None));
@@ -225,7 +223,7 @@ fn undo_points_are_limited_for_each_author() {
 #[test]
 fn a_point_expires_and_schedules_make_new_ones() {
     let bench = &mut Bench::new();
-    let due = |bench: &Bench, now| bench.view(|view| read::points_due(view, now)).unwrap();
+    let due = |bench: &Bench, now| bench.view(|view| read::points_due(view, now)).unwrap().needs_tidy;
     let tidy = |bench: &mut Bench, now| change(bench, PointChange::Tidy { now }).unwrap();
     let short = PointChange::Create {
         name: "short".into(),
@@ -319,27 +317,26 @@ fn a_rollback_is_applied_alone_and_once() {
     bench.put("a", "1").unwrap();
     check(bench, named("p"), Ok(()));
     bench.put("a", "2").unwrap();
-    let both = bench.entries(&[vec![(None, rollback("p", None, 1)), (None, put("b", "1"))]]);
+    let both = bench.entries(&[vec![rollback("p", None, 1), put("b", "1")]]);
     let rejected = both.outcomes[0].result.clone().unwrap_err().to_string();
     assert!(rejected.contains("must be the only command") && both.outcomes[1].result.is_ok(), "{rejected}");
-    let older = bench.entries(&[vec![(None, create("q", Some(3), 1)), (None, put("b", "2"))]]);
+    let older = bench.entries(&[vec![create("q", Some(3), 1), put("b", "2")]]);
     assert!(older.outcomes[0].result.is_err());
     // Entries in the same batch are applied in their order.
-    let entries =
-        [vec![(None, put("a", "3"))], vec![(None, rollback("p", None, 1))], vec![(None, put("a", "4"))]];
+    let entries = [vec![put("a", "3")], vec![rollback("p", None, 1)], vec![put("a", "4")]];
     let applied = bench.entries(&entries);
     let revisions: Vec<_> = applied.outcomes.iter().map(|outcome| outcome.revision).collect();
     assert_eq!((revisions, applied.raised, applied.changes.len()), (vec![6, 7, 8], false, 3));
     assert_eq!(bench.machine.applied().index, 9);
     assert_eq!([5, 6, 7, 8].map(|at| bench.get("a", at).unwrap().value), ["2", "3", "1", "4"].map(bytes));
     // A retry with the same ID is not executed again.
-    let first = bench.once(1, 1, rollback("p", None, 1));
+    let first = bench.ask_with_key(1, 1, rollback("p", None, 1));
     bench.put("a", "5").unwrap();
-    assert_eq!(bench.once(1, 1, rollback("p", None, 1)), first);
+    assert_eq!(bench.ask_with_key(1, 1, rollback("p", None, 1)), first);
     assert_eq!(bench.get("a", 0).unwrap().value, "5");
-    assert!(bench.once(1, 2, rollback("none", None, 1)).is_err());
+    assert!(bench.ask_with_key(1, 2, rollback("none", None, 1)).is_err());
     // A rollback from a removed or unknown node is rejected.
-    let unknown_node = Command::From { node: NodeId(77), command: Box::new(rollback("p", None, 1)) };
+    let unknown_node = from_node(NodeId(77), rollback("p", None, 1));
     assert!(bench.ask(unknown_node).is_err());
     assert_eq!(bench.get("a", 0).unwrap().value, "5");
 }
@@ -412,7 +409,7 @@ fn pinned_versions_are_removed_in_steps() {
     let bench = &mut Bench::new();
     let many = COMPACT_STEP_KEYS * 2 + 7;
     let fill = |bench: &mut Bench, value: &str| {
-        let puts: Vec<_> = (0..many).map(|number| (None, put(&format!("k{number:05}"), value))).collect();
+        let puts: Vec<_> = (0..many).map(|number| put(&format!("k{number:05}"), value)).collect();
         bench.entries(&puts.chunks(100).map(<[_]>::to_vec).collect::<Vec<_>>());
     };
     let past = |bench: &Bench| bench.view(|view| view.scan(Table::Past, b"", None).count());
@@ -453,18 +450,16 @@ fn clients_cannot_roll_back_many_keys() {
             bench.put(&format!("k/{number}"), "").unwrap();
         }
     };
-    let cost = |bench: &Bench, caller: Option<Caller>, prefix: &str| {
-        let mut command = rollback("early", Some(bytes(prefix)), 1);
-        if let Some(caller) = caller {
-            command = Command::As { caller, command: Box::new(command) };
-        }
-        bench.view(|view| read::check_cost(view, &command)).unwrap()
+    let cost = |bench: &Bench, caller: Caller, prefix: &str| {
+        bench
+            .view(|view| read::check_cost(view, &caller, &rollback("early", Some(bytes(prefix)), 1)))
+            .unwrap()
     };
     write(bench, 0..MAX_CLIENT_ROLLBACK_KEYS);
-    assert!(cost(bench, Some(Caller::Anonymous), "k/").is_ok());
+    assert!(cost(bench, Caller::Anonymous, "k/").is_ok());
     write(bench, MAX_CLIENT_ROLLBACK_KEYS..MAX_CLIENT_ROLLBACK_KEYS + 1);
-    let refused = cost(bench, Some(Caller::Anonymous), "k/").unwrap_err().to_string();
+    let refused = cost(bench, Caller::Anonymous, "k/").unwrap_err().to_string();
     assert!(refused.contains("ask an administrator"), "{refused}");
-    assert!(cost(bench, Some(Caller::Anonymous), "k/1").is_ok());
-    assert!(cost(bench, None, "k/").is_ok());
+    assert!(cost(bench, Caller::Anonymous, "k/1").is_ok());
+    assert!(cost(bench, Caller::Internal, "k/").is_ok());
 }

@@ -176,9 +176,10 @@ fn check_entry(
     commands: &[Command],
 ) -> Result<CommittedEntry, TestCaseError> {
     let index = bench.machine.applied().index + 1;
-    let named: Vec<_> = commands.iter().map(|one| (None, one.clone())).collect();
-    let entry = CommittedEntry { index, term: 1, payload: bench.proposals(&named) };
-    let first = commands.first().map(|first| bench.view(|view| read::check_space(view, first)).unwrap());
+    let entry = CommittedEntry { index, term: 1, payload: bench.proposals(commands) };
+    let first = commands
+        .first()
+        .map(|first| bench.view(|view| read::check_space(view, &Origin::default(), first)).unwrap());
     let applied = bench.machine.apply(vec![entry.clone()]).unwrap();
     let told = applied.outcomes.first().map(|outcome| match &outcome.result {
         Err(rejection @ Rejection::QuotaExceeded { .. }) => Err(rejection.clone()),
@@ -329,11 +330,7 @@ fn the_quota_needs_no_additional_reads() {
     bench.put("k", "v").unwrap();
     bench.view(|view| {
         let looks = LookupCounter(view, RefCell::default());
-        let payload = bench.proposals(&[
-            (None, put("k", "new")),
-            (None, put("l", "value")),
-            (None, delete(KeyRange::key("k"))),
-        ]);
+        let payload = bench.proposals(&[put("k", "new"), put("l", "value"), delete(KeyRange::key("k"))]);
         let entry = CommittedEntry { index: bench.machine.applied().index + 1, term: 1, payload };
         let (drafted, _) = bench.machine.draft(&looks, &mut [entry].into_iter()).unwrap();
         assert_eq!(drafted.state.used.usage(Some(1000)), Usage { bytes: 6, keys: 1, quota: Some(1000) });
@@ -347,7 +344,7 @@ fn the_quota_needs_no_additional_reads() {
 fn concurrent_writes_are_accepted_until_the_quota_is_reached() {
     let mut bench = Bench::new();
     set(&mut bench, 10);
-    let puts = (0..5).map(|n| (None, put(&format!("k{n}"), "12"))).collect();
+    let puts = (0..5).map(|n| put(&format!("k{n}"), "12")).collect();
     let taken: Vec<bool> =
         bench.entries(&[puts]).outcomes.iter().map(|outcome| outcome.result.is_ok()).collect();
     assert_eq!(taken, [true, true, false, false, false]);
@@ -357,14 +354,14 @@ fn concurrent_writes_are_accepted_until_the_quota_is_reached() {
 #[test]
 fn a_retried_request_gets_its_response_above_the_quota() {
     let mut bench = Bench::new();
-    let first = bench.once(1, 1, put("k", "value"));
+    let first = bench.ask_with_key(1, 1, put("k", "value"));
     set(&mut bench, 1);
-    assert_eq!(bench.once(1, 1, put("k", "value")), first);
+    assert_eq!(bench.ask_with_key(1, 1, put("k", "value")), first);
     // The rejection is stored for retries, like every other one.
-    let rejected = bench.once(1, 2, put("k", "longer value"));
+    let rejected = bench.ask_with_key(1, 2, put("k", "longer value"));
     assert_eq!(rejected, Err(Rejection::QuotaExceeded { live: 6, quota: 1 }));
     bench.ask(Command::Quota { bytes: None }).unwrap();
-    assert_eq!(bench.once(1, 2, put("k", "longer value")), rejected);
+    assert_eq!(bench.ask_with_key(1, 2, put("k", "longer value")), rejected);
 }
 
 #[test]

@@ -224,13 +224,10 @@ pub fn check(steps: &[Step], reads: &[RangeRequest]) -> Verdict {
                 let committed: Vec<CommittedEntry> = entries
                     .iter()
                     .enumerate()
-                    .map(|(at, commands)| {
-                        let named: Vec<_> = commands.iter().map(|one| (None, one.clone())).collect();
-                        CommittedEntry {
-                            index: first + at as u64,
-                            term: bench.term,
-                            payload: bench.proposals(&named),
-                        }
+                    .map(|(at, commands)| CommittedEntry {
+                        index: first + at as u64,
+                        term: bench.term,
+                        payload: bench.proposals(commands),
                     })
                     .collect();
                 let rejections = apply(&mut bench, &mut model, entries, committed.clone())?;

@@ -260,7 +260,7 @@ fn compaction_does_not_read_small_values() {
 #[test]
 fn the_revisions_of_an_entry_share_records() {
     let mut bench = Bench::new();
-    let entry = |from: usize| (from..from + 100).map(|key| (None, put(&key_of(key), "v"))).collect();
+    let entry = |from: usize| (from..from + 100).map(|key| put(&key_of(key), "v")).collect();
     bench.entries(&[entry(0), entry(50)]);
     let records = |bench: &Bench| bench.view(|view| view.scan(Table::Log, b"", None).count());
     assert_eq!(records(&bench), 4, "64 and 36 changes for each entry");
@@ -312,8 +312,7 @@ fn check_counts(asks: &[CacheStep]) -> Result<(), TestCaseError> {
     for ask in asks {
         match ask {
             CacheStep::Step(random::Step::Apply(entries)) => {
-                let named = |list: &Vec<Command>| list.iter().map(|one| (None, one.clone())).collect();
-                bench.entries(&entries.iter().map(named).collect::<Vec<_>>());
+                bench.entries(entries);
             }
             CacheStep::Step(random::Step::Collect) => drop(bench.machine.collect().unwrap()),
             CacheStep::Step(_) => {}

@@ -132,7 +132,7 @@ fn replayed_changes_reproduce_the_keys() {
             }),
             _ => Command::Put(put(number * 3, 0)),
         };
-        changes.extend(one.entries(&[vec![(None, command)]]).changes);
+        changes.extend(one.entries(&[vec![command]]).changes);
     }
     for change in &changes {
         other.machine.replay(change).unwrap();

@@ -57,7 +57,7 @@ impl RotationTest {
         let mut ids = vec![VOTER];
         for number in 0..random.random_range(2..5) {
             let id = NodeId(20 + number);
-            let record = CertifiedNode::new(id, Role::Manager, format!("m{number}"), digest(1));
+            let record = certified(id, Role::Manager, format!("m{number}"), digest(1));
             bench
                 .ask(Command::Trust(TrustChange::Issue { node: record.into(), renewal: false, now: 1 }))
                 .unwrap();
@@ -78,10 +78,8 @@ impl RotationTest {
             bench.payload(CommittedPayload::Config { change: ConfChange::Promote(id), request: None, after });
         }
         // A client that never returns.
-        let node = CertifiedNode {
-            expires: until(5000),
-            ..CertifiedNode::new(NodeId(90), Role::Client, "gone", digest(1))
-        };
+        let node =
+            CertifiedNode { expires: until(5000), ..certified(NodeId(90), Role::Client, "gone", digest(1)) };
         bench.ask(Command::Trust(TrustChange::Issue { node: node.into(), renewal: false, now: 1 })).unwrap();
         let view = bench.view(read::trusted).unwrap();
         let leaf = Leaf { root: digest(1), crossed_by: None };
@@ -147,7 +145,7 @@ impl RotationTest {
         if given && member.leaf.root == wanted && !back || introducing {
             return;
         }
-        let record = CertifiedNode::new(id, Role::Manager, "m", wanted);
+        let record = certified(id, Role::Manager, "m", wanted);
         let issued = self.propose(TrustChange::Issue { node: record.into(), renewal: true, now: self.now });
         // The response may be lost, and the member asks again.
         if issued && self.chance(85) {
@@ -237,7 +235,7 @@ impl RotationTest {
         let seen: Vec<_> = self.seen();
         for (id, root) in seen {
             if self.chance(40) {
-                self.propose(TrustChange::VerifiedRoots { nodes: vec![(id, root)] });
+                self.propose(verified(vec![(id, root)]));
             }
         }
         match self.random.random_range(0..100) {
@@ -301,7 +299,7 @@ pub fn run(seed: u64) {
             world.renew(at);
         }
         for (id, root) in world.seen() {
-            world.propose(TrustChange::VerifiedRoots { nodes: vec![(id, root)] });
+            world.propose(verified(vec![(id, root)]));
         }
         world.drive();
         world.check();

@@ -18,11 +18,13 @@ fn usage(bench: &Bench, tenant: &Tenant) -> TenantUsage {
 }
 
 /// What a command exceeds; empty if it is accepted.
-fn exceeds(bench: &mut Bench, command: Command) -> String {
-    let before = bench.view(|view| read::check_space(view, &command)).unwrap().err();
+fn exceeds(bench: &mut Bench, proposal: impl Into<Proposal>) -> String {
+    let proposal = proposal.into();
+    let Proposal { origin, command, .. } = &proposal;
+    let before = bench.view(|view| read::check_space(view, origin, command)).unwrap().err();
     let tenants = bench.machine.tenants().clone();
-    let is_near = bench.view(|view| read::is_near_limit(view, &tenants, &command)).unwrap();
-    let rejection = bench.ask(command).err();
+    let is_near = bench.view(|view| read::is_near_limit(view, &tenants, origin, command)).unwrap();
+    let rejection = bench.ask(proposal).err();
     assert!(before == rejection && (is_near || rejection.is_none()), "{before:?} {rejection:?} {is_near}");
     match rejection {
         Some(Rejection::LimitExceeded { what, .. }) => what,
@@ -65,11 +67,9 @@ fn a_prefix_stays_within_its_limits() {
 fn leases_count_for_the_certificate_that_got_them() {
     let mut bench = Bench::new();
     let (own, external) = (Tenant::Certificate("one".into()), Tenant::Certificate("app".into()));
-    let grant = |id| Command::From { node: VOTER, command: Box::new(Command::LeaseGrant { id, ttl: 9 }) };
-    let grant_external = |id| {
-        let annotation = Box::new(Annotation { common_name: "app".into(), ..Annotation::default() });
-        Command::Annotated { annotation, command: Box::new(grant(id)) }
-    };
+    let grant = |id| from_node(VOTER, Command::LeaseGrant { id, ttl: 9 });
+    let grant_external =
+        |id| annotated(Annotation { common_name: "app".into(), ..Annotation::default() }, grant(id));
     bench.ask(grant(1)).unwrap();
     for tenant in [&own, &external] {
         bench.ask(set(tenant.clone(), TenantLimits::default().leases(1))).unwrap();
@@ -106,7 +106,7 @@ fn only_an_administrator_can_roll_back_above_a_limit() {
             now: 1,
         })
     };
-    let of_client = |prefix| Command::As { caller: Caller::Anonymous, command: Box::new(rollback(prefix)) };
+    let of_client = |prefix| by_caller(Caller::Anonymous, rollback(prefix));
     assert!(matches!(bench.ask(of_client("a/1")), Err(Rejection::LimitExceeded { .. })));
     bench.ask(rollback("a/1")).unwrap();
     assert_eq!(usage(&bench, &prefix("a/")).bytes, 16);
@@ -185,7 +185,7 @@ proptest! {
             4 => Command::Txn(Txn::new().then([number, number + 1].map(|it| TxnOp::put(key(it), "value")))),
             _ => put(&key(number), &"v".repeat(size as usize)),
         };
-        let entries: Vec<_> = operations.iter().map(|operation| vec![(None, command(operation))]).collect();
+        let entries: Vec<_> = operations.iter().map(|operation| vec![command(operation)]).collect();
         let (mut together, mut singly) = (Bench::new(), Bench::new());
         together.entries(&entries);
         entries.chunks(1).for_each(|entry| drop(singly.entries(entry)));

@@ -12,7 +12,7 @@ fn create(id: &str, role: Role, expires: i64, uses: Option<u64>, now: i64) -> Co
 }
 
 fn issue_under(root: u8, id: u64, role: Role, token: &str, now: i64, renewal: bool) -> Command {
-    let record = CertifiedNode::new(NodeId(id), role, format!("n{id}"), RootDigest([root; 32]));
+    let record = certified(NodeId(id), role, format!("n{id}"), RootDigest([root; 32]));
     let node = CertifiedNode {
         expires: until(now + LIFE),
         issued: from_seconds(now),
@@ -80,7 +80,7 @@ fn rotate_root(bench: &mut Bench, stolen: bool, token: &str) {
     check(bench, Command::Trust(TrustChange::Reissue { id: 5 }), Ok(()));
     check(bench, issue_under(2, VOTER.0, Role::Manager, "", 21, true), Ok(()));
     let nodes = vec![(VOTER, RootDigest([2; 32]))];
-    check(bench, Command::Trust(TrustChange::VerifiedRoots { nodes }), Ok(()));
+    check(bench, Command::Trust(verified(nodes)), Ok(()));
     let tokens = vec![(token.into(), SealedSecret(bytes("another")))];
     check(bench, Command::Trust(TrustChange::Settle { id: 5, tokens, now: 31 }), Ok(()));
 }
@@ -134,7 +134,7 @@ fn only_a_stolen_root_key_ends_the_cluster_token() {
 fn a_renewal_gives_no_other_rights() {
     let mut bench = Bench::new();
     let issue = |id: u64, issued_for: IssuedFor, renewal: bool| {
-        let record = CertifiedNode::new(NodeId(id), Role::Client, "c", RootDigest([1; 32]));
+        let record = certified(NodeId(id), Role::Client, "c", RootDigest([1; 32]));
         let node = CertifiedNode { expires: until(LIFE), issued: from_seconds(1), issued_for, ..record };
         Command::Trust(TrustChange::Issue { node: node.into(), renewal, now: 1 })
     };

@@ -27,10 +27,8 @@ fn root(number: u8) -> RootDigest {
 pub fn three_voters() -> Bench {
     let mut bench = Bench::new();
     for id in [8, 9] {
-        let node = CertifiedNode {
-            expires: until(1000),
-            ..CertifiedNode::new(NodeId(id), Role::Manager, "", root(1))
-        };
+        let node =
+            CertifiedNode { expires: until(1000), ..certified(NodeId(id), Role::Manager, "", root(1)) };
         bench.ask(Command::Trust(TrustChange::Issue { node: node.into(), renewal: false, now: 0 })).unwrap();
         let (name, addr) = (format!("n{id}"), format!("n{id}:1"));
         let record = MemberRecord { id: NodeId(id), name, addr, ..Default::default() };
@@ -104,7 +102,7 @@ const REVOCATION: i64 = 366 * 24 * 3600;
 impl Model {
     fn new() -> Self {
         let (role, token) = (Role::Manager, String::new());
-        let node = Node { role, issuer: 1, serial: vec![], verified: None, ends: 1000, token, readmit: 0 };
+        let node = Node { role, issuer: 1, serial: vec![1], verified: None, ends: 1000, token, readmit: 0 };
         Self {
             trust_revision: 1,
             roots: vec![1],
@@ -198,14 +196,6 @@ impl Model {
             }
             TrustChange::Settle { id, tokens, now } => self.settle(*id, tokens, *now),
             TrustChange::Issue { node, renewal, now } => self.issue(node, *renewal, *now),
-            TrustChange::VerifiedRoots { nodes } => {
-                for (id, root) in nodes {
-                    if let Some(node) = self.nodes.get_mut(&id.0).filter(|node| node.issuer == root.0[0]) {
-                        node.verified = Some(root.0[0]);
-                    }
-                }
-                true
-            }
             TrustChange::VerifiedCertificates { nodes } => {
                 for (id, serial) in nodes {
                     if let Some(node) = self.nodes.get_mut(&id.0).filter(|node| node.serial == serial[..]) {
@@ -378,7 +368,7 @@ fn draw(model: &Model, (kind, a, b, c): RandomStep, now: i64) -> TrustChange {
         }
         10..=17 => {
             let issuer = if c % 16 == 0 { root(1 + b % 12) } else { root(model.issuing()) };
-            let record = CertifiedNode::new(id, role, "", issuer);
+            let record = certified(id, role, "", issuer);
             let token = if c % 4 == 1 { token } else { String::new() };
             let ends = now + 1 + i64::from(b % 64) * if VOTERS.contains(&id.0) { 100 } else { 1 };
             let renewal = model.nodes.contains_key(&id.0) ^ (c % 8 == 2);
@@ -389,21 +379,12 @@ fn draw(model: &Model, (kind, a, b, c): RandomStep, now: i64) -> TrustChange {
                 now,
             }
         }
-        18..=20 => {
+        18..=24 => {
             let seen = |id: &u64| model.nodes.get(id).map(|node| (NodeId(*id), node.serial.clone().into()));
             let mut nodes: Vec<(NodeId, Bytes)> = NODES.iter().filter_map(seen).collect();
             nodes.retain(|(id, _)| c % 4 == 0 || id.0 % 3 == u64::from(a % 3));
             nodes.push((id, vec![b / 64].into()));
             TrustChange::VerifiedCertificates { nodes }
-        }
-        21..=24 => {
-            let seen = |id: &u64| model.nodes.get(id).map(|node| (NodeId(*id), root(node.issuer)));
-            let mut nodes: Vec<_> = NODES.iter().filter_map(seen).collect();
-            nodes.retain(|(id, _)| c % 4 == 0 || id.0 % 3 == u64::from(a % 3));
-            if c % 8 == 3 {
-                nodes.push((id, root(1 + b % 12)));
-            }
-            TrustChange::VerifiedRoots { nodes }
         }
         25 => {
             let uses = [None, Some(1), Some(2)][pick(a, 3)];
@@ -471,15 +452,13 @@ fn begin(bench: &mut Bench, number: u8, stolen: bool, deadline: i64) {
 }
 
 fn renew(bench: &mut Bench, id: u64, number: u8) {
-    let node = CertifiedNode {
-        expires: until(1000),
-        ..CertifiedNode::new(NodeId(id), Role::Manager, "", root(number))
-    };
+    let node =
+        CertifiedNode { expires: until(1000), ..certified(NodeId(id), Role::Manager, "", root(number)) };
     bench.change(TrustChange::Issue { node: node.into(), renewal: true, now: 11 }).unwrap();
 }
 
 fn shown(bench: &mut Bench, id: u64, number: u8) {
-    bench.change(TrustChange::VerifiedRoots { nodes: vec![(NodeId(id), root(number))] }).unwrap();
+    bench.change(verified(vec![(NodeId(id), root(number))])).unwrap();
 }
 
 /// Regression test for seed 3247 of the simulator.
@@ -492,12 +471,12 @@ fn shown(bench: &mut Bench, id: u64, number: u8) {
 fn a_verification_before_an_aborted_rotation_does_not_count() {
     let mut bench = three_voters();
     let node = |serial, number| {
-        let record = CertifiedNode::new(NodeId(8), Role::Manager, "", root(number));
+        let record = certified(NodeId(8), Role::Manager, "", root(number));
         CertifiedNode { expires: until(1000), serial: bytes(serial), ..record }
     };
     let issue = |node: CertifiedNode| TrustChange::Issue { node: node.into(), renewal: true, now: 11 };
     bench.change(issue(node("first", 1))).unwrap();
-    let pending = verified_change(cluster_version::NEWEST, &[node("first", 1)]);
+    let pending = TrustChange::verified(&[node("first", 1)]);
     begin(&mut bench, 2, false, 50);
     bench.change(issue(node("second", 2))).unwrap();
     bench.change(TrustChange::Abort { deadline: 50, now: 12 }).unwrap();
@@ -505,7 +484,7 @@ fn a_verification_before_an_aborted_rotation_does_not_count() {
     let verified = |bench: &Bench| bench.view(|view| read::node(view, NodeId(8))).unwrap().unwrap().verified;
     bench.change(pending).unwrap();
     assert_eq!(verified(&bench), Some(root(2)));
-    bench.change(verified_change(cluster_version::NEWEST, &[node("lost", 1)])).unwrap();
+    bench.change(TrustChange::verified(&[node("lost", 1)])).unwrap();
     assert_eq!(verified(&bench), Some(root(1)));
 }
 
@@ -671,12 +650,12 @@ fn a_hundred_thousand_joins_and_removals_leave_the_state_bounded() {
         let now = 10 + round as i64;
         let node = |at: u64| {
             let id = NodeId(100 + round * EACH + at);
-            CertifiedNode { expires: until(now + LIFE), ..CertifiedNode::new(id, Role::Client, "c", root(1)) }
+            CertifiedNode { expires: until(now + LIFE), ..certified(id, Role::Client, "c", root(1)) }
         };
         let join = |at| Command::Trust(TrustChange::Issue { node: node(at).into(), renewal: false, now });
         let leave = |at| Command::Trust(TrustChange::NodeRemove { id: node(at).id, now });
         // A few nodes are never removed.
-        let commands = (0..EACH).map(join).chain((0..EACH - 3).map(leave)).map(|it| (None, it)).collect();
+        let commands = (0..EACH).map(join).chain((0..EACH - 3).map(leave)).collect();
         let told = bench.entries(&[commands]);
         assert!(told.outcomes.iter().all(|outcome| outcome.result.is_ok()), "round {round}");
         most = most.max(bench.held());

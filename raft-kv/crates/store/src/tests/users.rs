@@ -64,7 +64,7 @@ impl Bench {
 
     fn ask_as(&mut self, name: &str, command: Command) -> Result<CommandResponse, Rejection> {
         let caller = self.user(name);
-        self.ask(Command::As { caller, command: Box::new(command) })
+        self.ask(by_caller(caller, command))
     }
 
     fn may(&self, name: &str, asked: &AccessRequest) -> Result<(), Rejection> {
@@ -197,7 +197,7 @@ pub fn a_password_is_a_hash_and_a_user_without_one_stays_so() {
 #[test]
 fn unknown_users_have_no_permissions() {
     let mut bench = Bench::with_permissions(&[(PermissionKind::ReadWrite, key("k"))]);
-    let anonymous = |command| Command::As { caller: Caller::Anonymous, command: Box::new(command) };
+    let anonymous = |command| by_caller(Caller::Anonymous, command);
     check(bench.ask(anonymous(put("k", "v"))), AuthRejection::NoUser);
     check(bench.ask(anonymous(Command::Noop)), AuthRejection::NoUser);
     check(bench.ask_as("stranger", put("k", "v")), AuthRejection::Denied);
@@ -217,7 +217,7 @@ pub fn administration() {
     let mut bench = Bench::new();
     bench.put("k", "1").unwrap();
     bench.auth_ok([user_add("root"), user_grant("root", "root")]);
-    let by = |caller: Caller, command: &Command| Command::As { caller, command: Box::new(command.clone()) };
+    let by = |caller: Caller, command: &Command| by_caller(caller, command.clone());
     for command in [
         Command::Auth(user_add("x")),
         Command::Auth(enable()),
@@ -259,7 +259,7 @@ fn clients_are_no_administrators() {
 #[test]
 fn clients_cannot_remove_tasks_and_state() {
     let mut bench = Bench::new();
-    let by = |caller: Caller, command: &Command| Command::As { caller, command: Box::new(command.clone()) };
+    let by = |caller: Caller, command: &Command| by_caller(caller, command.clone());
     bench.ask(points::create("before", None, 1)).unwrap();
     for (lease, key) in [(1, "_rk/a/7"), (2, "k")] {
         bench.ask(Command::LeaseGrant { id: lease, ttl: 60 }).unwrap();
@@ -354,10 +354,10 @@ fn a_certificate_of_the_client_ca_never_administers() {
 fn a_command_checked_against_older_users_and_roles_is_rejected() {
     let mut bench = Bench::with_permissions(&[(PermissionKind::ReadWrite, key("k"))]);
     let old = bench.user("user");
-    let by_old = |command| (None, Command::As { caller: old.clone(), command: Box::new(command) });
+    let by_old = |command| by_caller(old.clone(), command);
     let revoke = Command::Auth(AuthChange::RoleRevoke { role: "r".into(), range: key("k") });
     // All in one batch, so the cached permissions must be cleared in the middle of it.
-    let applied = bench.entries(&[vec![by_old(put("k", "1")), (None, revoke)], vec![by_old(put("k", "2"))]]);
+    let applied = bench.entries(&[vec![by_old(put("k", "1")), revoke.into()], vec![by_old(put("k", "2"))]]);
     let results: Vec<_> = applied.outcomes.into_iter().map(|outcome| outcome.result.err()).collect();
     assert_eq!(results, [None, None, Some(Rejection::Auth(AuthRejection::OldRevision))]);
     assert_eq!(applied.auth_changed, Some(bench.revision_of_auth()));
@@ -373,17 +373,11 @@ fn a_command_checked_against_older_users_and_roles_is_rejected() {
 }
 
 #[test]
-fn nested_callers_and_internal_commands_are_rejected() {
+fn unchecked_tokens_and_internal_commands_are_rejected() {
     let mut bench = Bench::with_permissions(&[]);
-    let twice = Command::As { caller: Caller::Internal, command: Box::new(put("k", "v")) };
-    assert!(bench.ask(Command::As { caller: Caller::Internal, command: Box::new(twice.clone()) }).is_err());
-    check(bench.ask_as("user", twice.clone()), AuthRejection::Denied);
-    assert!(validate(&Command::As { caller: Caller::Internal, command: Box::new(twice) }).is_err());
     let bearer = Caller::Bearer { token: "t".into() };
-    check(
-        bench.ask(Command::As { caller: bearer, command: Box::new(put("k", "v")) }),
-        AuthRejection::InvalidToken,
-    );
+    assert!(by_caller(bearer.clone(), Command::Noop).origin.validate().is_err());
+    check(bench.ask(by_caller(bearer, put("k", "v"))), AuthRejection::InvalidToken);
     let expire = Command::LeaseExpire { ids: vec![1], term: 1 };
     check(bench.ask_as("user", expire), AuthRejection::Denied);
     for command in [
@@ -403,20 +397,17 @@ fn a_stored_response_is_returned_only_to_its_user() {
     let all = (PermissionKind::ReadWrite, KeyRange::all());
     let mut bench = Bench::with_permissions(&[all]);
     let command = Command::Put(PutRequest { prev_kv: true, ..write("k") });
-    let by = |bench: &Bench, name: &str| Command::As {
-        caller: bench.user(name),
-        command: Box::new(command.clone()),
-    };
+    let by = |bench: &Bench, name: &str| by_caller(bench.user(name), command.clone());
     let (user, root) = (by(&bench, "user"), by(&bench, "root"));
-    let first = bench.once(1, 1, user.clone());
+    let first = bench.ask_with_key(1, 1, user.clone());
     assert!(first.is_ok());
-    assert_eq!(bench.once(1, 1, user.clone()), first);
-    check(bench.once(1, 1, root), AuthRejection::Denied);
-    check(bench.once(1, 1, command.clone()), AuthRejection::Denied);
+    assert_eq!(bench.ask_with_key(1, 1, user.clone()), first);
+    check(bench.ask_with_key(1, 1, root), AuthRejection::Denied);
+    check(bench.ask_with_key(1, 1, command.clone()), AuthRejection::Denied);
     bench.auth_ok([AuthChange::RoleRevoke { role: "r".into(), range: KeyRange::all() }]);
-    check(bench.once(1, 1, user), AuthRejection::OldRevision);
+    check(bench.ask_with_key(1, 1, user), AuthRejection::OldRevision);
     let again = by(&bench, "user");
-    check(bench.once(1, 1, again), AuthRejection::Denied);
+    check(bench.ask_with_key(1, 1, again), AuthRejection::Denied);
 }
 
 /// The search for the keys of a lease can take long, and a transaction can name a lease very often.
@@ -791,7 +782,7 @@ pub fn run(seed: u64) {
         }
         // Applying the command may also fail for other reasons.
         let caller = bench.user("user");
-        let as_user = Command::As { caller, command: Box::new(command.clone()) };
+        let as_user = by_caller(caller, command.clone());
         let store = bench.machine.store().snapshot();
         let mut aside = Bench { machine: StateMachine::open(store).unwrap().unwrap(), term: 1 };
         let denied = aside.ask(as_user) == Err(Rejection::Auth(AuthRejection::Denied));

@@ -21,7 +21,7 @@ mod rotation;
 mod sealing;
 mod tokens;
 
-pub use nodes::{EXPIRY_TIME, check_node, verified_change};
+pub use nodes::{EXPIRY_TIME, check_node};
 pub(crate) use nodes::{admit, revoke_member, revoke_remaining_managers, store_epoch_member};
 pub use records::{
     ends_key, had_other_members, node, node_key, nodes, revocation, token, token_key, tokens, trusted,
@@ -61,7 +61,6 @@ pub fn change(draft: &mut ApplyBatch, change: &TrustChange) -> Result<CommandRes
         TrustChange::Abort { deadline, now } => rotation::abort(draft, *deadline, *now),
         TrustChange::Settle { id, tokens, now } => rotation::settle(draft, *id, tokens, *now),
         TrustChange::Issue { node, renewal, now } => nodes::issue(draft, node, *renewal, *now),
-        TrustChange::VerifiedRoots { nodes } => nodes::verified_roots(draft, nodes),
         TrustChange::VerifiedCertificates { nodes } => nodes::verified_certificates(draft, nodes),
         TrustChange::Confirmed { nodes, now } => nodes::confirmed(draft, nodes, *now),
         TrustChange::Failed { id, error } => nodes::failed(draft, *id, error),
@@ -91,11 +90,6 @@ pub fn validate(change: &TrustChange) -> Result<(), Rejection> {
             Err(Rejection::invalid("tokens", "there are more than the limit"))
         }
         TrustChange::Issue { node, .. } => nodes::validate(node),
-        TrustChange::VerifiedRoots { nodes }
-            if nodes.len() > crate::limits::MAX_VERIFIED_NODES_PER_CHANGE =>
-        {
-            Err(Rejection::invalid("nodes", "there are too many for one change"))
-        }
         TrustChange::VerifiedCertificates { nodes }
             if nodes.len() > crate::limits::MAX_VERIFIED_NODES_PER_CHANGE =>
         {

@@ -19,7 +19,6 @@ use crate::apply::apply_error::{ApplyError, split_rejection};
 use crate::limits::{
     MAX_AUTH_NAME_BYTES, MAX_EXPIRED_NODES_PER_CHANGE, MAX_EXPIRY_STEP, MAX_NAME_BYTES, MAX_NODES,
 };
-use crate::members::cluster_version;
 use crate::store::format::load;
 use crate::store::{StateView, Table};
 
@@ -150,18 +149,6 @@ fn check_readmission(view: &dyn StateView, known: &CertifiedNode, now: i64) -> R
     Err(Rejection::CertificateRejected { why }.into())
 }
 
-/// Creates the change which records that listeners have verified the newest certificates of these
-/// nodes. Its form depends on the cluster version.
-pub fn verified_change(cluster_version: ClusterVersion, nodes: &[CertifiedNode]) -> TrustChange {
-    if cluster_version > cluster_version::FIRST {
-        TrustChange::VerifiedCertificates {
-            nodes: nodes.iter().map(|node| (node.id, node.serial.clone())).collect(),
-        }
-    } else {
-        TrustChange::VerifiedRoots { nodes: nodes.iter().map(|node| (node.id, node.issuer)).collect() }
-    }
-}
-
 /// Records which certificates listeners have verified.
 ///
 /// This can be delayed. In the meantime the node may have been issued another certificate under the
@@ -170,28 +157,12 @@ pub(super) fn verified_certificates(
     draft: &mut ApplyBatch,
     seen: &[(NodeId, Bytes)],
 ) -> Result<(), ApplyError> {
-    seen.iter().try_for_each(|(id, serial)| mark_verified(draft, *id, |newest| newest.serial == *serial))
-}
-
-/// Records the roots of the certificates that listeners have verified. Verifications from before a
-/// removal or a new certificate are ignored.
-pub(super) fn verified_roots(
-    draft: &mut ApplyBatch,
-    seen: &[(NodeId, RootDigest)],
-) -> Result<(), ApplyError> {
-    seen.iter().try_for_each(|(id, root)| mark_verified(draft, *id, |newest| newest.issuer == *root))
-}
-
-/// Marks the newest certificate of a node as verified if `was` confirms that it is the one that was
-/// presented.
-fn mark_verified(
-    draft: &mut ApplyBatch,
-    id: NodeId,
-    was: impl Fn(&CertifiedNode) -> bool,
-) -> Result<(), ApplyError> {
-    let news = |record: &CertifiedNode| was(record) && record.verified != Some(record.issuer);
-    if let Some(record) = node(draft.view(), id)?.filter(news) {
-        put(draft, &CertifiedNode { verified: Some(record.issuer), ..record })?;
+    for (id, serial) in seen {
+        let news =
+            |record: &CertifiedNode| record.serial == *serial && record.verified != Some(record.issuer);
+        if let Some(record) = node(draft.view(), *id)?.filter(news) {
+            put(draft, &CertifiedNode { verified: Some(record.issuer), ..record })?;
+        }
     }
     Ok(())
 }

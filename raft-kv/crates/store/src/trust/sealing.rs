@@ -79,7 +79,6 @@ pub(super) fn secrets_of(change: &TrustChange) -> Vec<&SealedSecret> {
         TrustChange::Reissue { .. }
         | TrustChange::Abort { .. }
         | TrustChange::Issue { .. }
-        | TrustChange::VerifiedRoots { .. }
         | TrustChange::VerifiedCertificates { .. }
         | TrustChange::Confirmed { .. }
         | TrustChange::Failed { .. }

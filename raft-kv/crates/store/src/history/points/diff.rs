@@ -1,17 +1,12 @@
-//! The difference between a rollback point and a later revision.
+//! Compares the versions of a key at two revisions.
 //!
 //! A rollback and the preview of it use the same function, so each key that differs here becomes
 //! exactly one event of the rollback.
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{
-    KeyDifference, KeyValue, LeaseId, PointDiffPage, PointDiffRequest, Revision, point_range,
-};
+use raft_kv_types::{KeyValue, LeaseId, Revision, point_range};
 
-use super::partial_entry::has_partial_entry;
-use super::records::known;
-use super::segments::ChangedSince;
 use crate::apply::apply_error::ApplyError;
 use crate::command::field_limits::key_len;
 use crate::kv::range::check_revision;
@@ -95,48 +90,4 @@ fn same_value(
     now: &VersionRecord,
 ) -> Result<bool, StorageFailure> {
     Ok(then.value_len() == now.value_len() && then.value(view, key)? == now.value(view, key)?)
-}
-
-/// Returns one page of the difference.
-pub fn diff(view: &dyn StateView, request: &PointDiffRequest) -> Result<PointDiffPage, ApplyError> {
-    for key in [&request.prefix, &request.after].into_iter().flatten() {
-        key_len(key)?;
-    }
-    let point = known(view, &request.point)?;
-    let current: Revision = load_meta(view, meta::REVISION)?;
-    check_revision(view, request.revision, current, load_meta(view, meta::COMPACTED)?)?;
-    let to = if request.revision > 0 { request.revision } else { current };
-    let at = (to != current || has_partial_entry(view)?).then_some(to);
-    let limit = if request.limit == 0 { u64::MAX } else { request.limit };
-    let range = point_range(request.prefix.as_ref());
-    let mut page = PointDiffPage { from: point.revision, to, ..PointDiffPage::default() };
-    let mut bytes = 0;
-    let mut last: Option<Bytes> = None;
-    for key in ChangedSince::new(view, point.revision, &range, request.after.as_deref())? {
-        let key = key?;
-        let full = bytes >= MAX_DIFF_PAGE_BYTES || page.counts.differing() >= limit;
-        if full || page.counts.compared >= MAX_DIFF_STEPS {
-            page.next = last;
-            break;
-        }
-        page.counts.compared += 1;
-        last = Some(key.clone());
-        let Some(found) = differing(view, &key, point.revision, at)? else { continue };
-        match (&found.then, &found.now) {
-            (None, _) => page.counts.created += 1,
-            (_, None) => page.counts.deleted += 1,
-            _ => page.counts.changed += 1,
-        }
-        if request.count_only {
-            continue;
-        }
-        let whole = |version: Option<VersionRecord>| {
-            version.map(|version| version.load(view, key.clone())).transpose()
-        };
-        let (then, now) = (whole(found.then)?, whole(found.now)?);
-        let size = |kv: &Option<KeyValue>| kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len() + 64);
-        bytes += key.len() + size(&then) + size(&now);
-        page.differences.push(KeyDifference { key, then, now });
-    }
-    Ok(page)
 }

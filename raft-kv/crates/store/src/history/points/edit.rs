@@ -62,7 +62,7 @@ pub(super) fn admit(draft: &ApplyBatch, change: &PointChange) -> Result<(), Appl
         );
         return Err(Rejection::invalid("point name", why).into());
     }
-    if !has_free_point(draft.view())? {
+    if !has_free_point(&super::records::list(draft.view())?) {
         let why = format!("there are already {MAX_POINTS}, which is the limit; remove some first");
         return Err(Rejection::invalid("rollback points", why).into());
     }

@@ -15,7 +15,7 @@ mod rollback;
 mod schedule;
 mod segments;
 
-pub use diff::{Differing, diff, differing, differing_exactly, restored_lease};
+pub use diff::{Differing, differing, differing_exactly, restored_lease};
 pub use growth::{check_client_rollback, growth};
 pub use kept_changes::{KeptChange, keep, kept_changes};
 pub use partial_entry::{has_partial_entry, keys_of_lease, partial_entry};
@@ -23,7 +23,7 @@ use raft_kv_types::error::Rejection;
 use raft_kv_types::{PointChange, PointChangeResponse, PointSchedule, Revision, UNDO_PREFIX};
 pub use records::{check_client_limit, known, list, pin_exists, pinned, pins, point, schedules};
 pub use rollback::{restore_key, step};
-pub use schedule::{blocked, due};
+pub use schedule::{PointsDue, due};
 pub use segments::{ChangedSince, changed_key, needs_sweep, sweep};
 
 use crate::apply::apply_batch::ApplyBatch;

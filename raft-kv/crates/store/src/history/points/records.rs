@@ -101,9 +101,9 @@ pub fn pinned(pins: &[Revision], made: Revision, end: Revision) -> bool {
 }
 
 /// Whether another point may be created. Points created by rollbacks do not count.
-pub(super) fn has_free_point(view: &dyn StateView) -> Result<bool, StorageFailure> {
+pub(super) fn has_free_point(points: &[RollbackPoint]) -> bool {
     let counted = |point: &&RollbackPoint| !matches!(point.origin, PointOrigin::Rollback { .. });
-    Ok(list(view)?.iter().filter(counted).count() < MAX_POINTS)
+    points.iter().filter(counted).count() < MAX_POINTS
 }
 
 /// Rejects a new point of a client that is not an administrator if clients have used their share.

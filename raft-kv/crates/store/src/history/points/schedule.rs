@@ -16,37 +16,36 @@ use crate::limits::MAX_SCHEDULES;
 use crate::store::format::load;
 use crate::store::{StateView, Table};
 
-/// Whether a [`Tidy`](raft_kv_types::PointChange::Tidy) at this time would change anything.
-pub fn due(view: &dyn StateView, now: i64) -> Result<bool, StorageFailure> {
-    let expired = list(view)?.iter().any(|point| has_expired(point, now));
-    Ok(expired || !due_schedules(view, now, true)?.is_empty())
+/// What is due at some time.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct PointsDue {
+    /// Whether a [`Tidy`](raft_kv_types::PointChange::Tidy) would change anything.
+    pub needs_tidy: bool,
+    /// The names of the schedules that are due but cannot create their points, because there are too many.
+    pub blocked: Vec<String>,
 }
 
-/// Returns the names of the schedules that are due but cannot create their points, because there are
-/// too many.
-pub fn blocked(view: &dyn StateView, now: i64) -> Result<Vec<String>, StorageFailure> {
-    due_schedules(view, now, false)
-}
-
-/// Returns the names of the schedules that are due, and that have room for a point or not.
-fn due_schedules(view: &dyn StateView, now: i64, room: bool) -> Result<Vec<String>, StorageFailure> {
-    let mut due = Vec::new();
-    for status in schedules(view)?.into_iter().filter(|status| is_due(status, now)) {
-        if has_room(view, &status.schedule)? == room {
-            due.push(status.schedule.name);
-        }
-    }
-    Ok(due)
+/// Returns what is due at the time `now`.
+pub fn due(view: &dyn StateView, now: i64) -> Result<PointsDue, StorageFailure> {
+    let points = list(view)?;
+    let (ready, blocked): (Vec<_>, _) = schedules(view)?
+        .into_iter()
+        .filter(|status| is_due(status, now))
+        .partition(|status| has_room(&points, &status.schedule));
+    Ok(PointsDue {
+        needs_tidy: !ready.is_empty() || points.iter().any(|point| has_expired(point, now)),
+        blocked: blocked.into_iter().map(|status| status.schedule.name).collect(),
+    })
 }
 
 /// Whether a schedule can create a point: there is a free one, or it replaces one of its own.
-fn has_room(view: &dyn StateView, schedule: &PointSchedule) -> Result<bool, StorageFailure> {
-    Ok(has_free_point(view)? || points_of(view, schedule)?.len() >= schedule.keep as usize)
+fn has_room(points: &[RollbackPoint], schedule: &PointSchedule) -> bool {
+    has_free_point(points)
+        || points.iter().filter(|point| is_of(point, schedule)).count() >= schedule.keep as usize
 }
 
-fn points_of(view: &dyn StateView, schedule: &PointSchedule) -> Result<Vec<RollbackPoint>, StorageFailure> {
-    let origin = PointOrigin::Schedule { name: schedule.name.clone() };
-    Ok(list(view)?.into_iter().filter(|point| point.origin == origin).collect())
+fn is_of(point: &RollbackPoint, schedule: &PointSchedule) -> bool {
+    matches!(&point.origin, PointOrigin::Schedule { name } if *name == schedule.name)
 }
 
 fn has_expired(point: &RollbackPoint, now: i64) -> bool {
@@ -93,7 +92,7 @@ pub(super) fn tidy(draft: &mut ApplyBatch, now: i64) -> Result<PointChangeRespon
     }
     for status in schedules(draft.view())?.into_iter().filter(|status| is_due(status, now)) {
         // Without room, the schedule stays due, and is tried again once there is a free point.
-        if has_room(draft.view(), &status.schedule)? {
+        if has_room(&list(draft.view())?, &status.schedule) {
             run(draft, status.schedule, now)?;
         }
     }
@@ -116,7 +115,8 @@ fn run(draft: &mut ApplyBatch, schedule: PointSchedule, now: i64) -> Result<(), 
         };
         edit::put(draft, &point);
     }
-    let mut made = points_of(draft.view(), &schedule)?;
+    let mut made = list(draft.view())?;
+    made.retain(|point| is_of(point, &schedule));
     made.sort_by(|one, other| {
         (one.revision, one.created, &one.name).cmp(&(other.revision, other.created, &other.name))
     });

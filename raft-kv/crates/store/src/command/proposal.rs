@@ -1,0 +1,124 @@
+//! The data of a log entry: commands, each with its origin.
+//!
+//! The member that receives a command sets its origin, from the certificate and the user that it has
+//! verified. Requests of clients have no field for it.
+
+use bytes::{BufMut, Bytes, BytesMut};
+use raft_kv_types::codec::{Malformed, Reader, Wire, malformed};
+use raft_kv_types::error::Rejection;
+use raft_kv_types::{Annotation, Caller, IdempotencyKey, NodeId, RequestId, Revision, wire_struct};
+
+use super::{Command, CommandResponse};
+
+/// The sender of a command. The default is a member itself, with all permissions.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Origin {
+    /// Set by the client if a retry must not execute the command again.
+    pub idempotency_key: Option<IdempotencyKey>,
+    /// The node whose certificate the command was received with. It must still be accepted when the
+    /// command is applied, because the receiving member may not know of its removal yet.
+    pub node: Option<NodeId>,
+    /// The caller, whose permissions are checked when the command is applied.
+    pub caller: Caller,
+    /// More details about the author.
+    pub annotation: Option<Box<Annotation>>,
+}
+
+impl Origin {
+    /// The name of the caller, if it is a user.
+    pub fn user(&self) -> Option<&str> {
+        if let Caller::User { name, .. } = &self.caller { Some(name) } else { None }
+    }
+}
+
+/// One byte has a bit for each field that follows, because most commands have few of them.
+impl Wire for Origin {
+    fn encode(&self, out: &mut BytesMut) {
+        let Self { idempotency_key, node, caller, annotation } = self;
+        let caller = Some(caller).filter(|caller| !matches!(caller, Caller::Internal));
+        out.put_u8(
+            u8::from(idempotency_key.is_some())
+                | u8::from(node.is_some()) << 1
+                | u8::from(caller.is_some()) << 2
+                | u8::from(annotation.is_some()) << 3,
+        );
+        idempotency_key.iter().for_each(|key| key.encode(out));
+        node.iter().for_each(|node| node.encode(out));
+        caller.iter().for_each(|caller| caller.encode(out));
+        annotation.iter().for_each(|annotation| annotation.encode(out));
+    }
+
+    fn decode(input: &mut Reader) -> Result<Self, Malformed> {
+        fn field<T: Wire>(bits: u8, bit: u8, input: &mut Reader) -> Result<Option<T>, Malformed> {
+            (bits >> bit & 1 == 1).then(|| T::decode(input)).transpose()
+        }
+        let bits = match u8::decode(input)? {
+            0 => return Ok(Self::default()),
+            bits @ 1..16 => bits,
+            _ => return malformed("an origin has an unknown field"),
+        };
+        Ok(Self {
+            idempotency_key: field(bits, 0, input)?,
+            node: field(bits, 1, input)?,
+            caller: match field(bits, 2, input)? {
+                Some(Caller::Internal) => return malformed("an origin names the default caller"),
+                caller => caller.unwrap_or_default(),
+            },
+            annotation: field(bits, 3, input)?,
+        })
+    }
+}
+
+/// A command in a log entry.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Proposal {
+    /// The request that waits for the response.
+    pub request: RequestId,
+    /// The sender.
+    pub origin: Origin,
+    /// The command.
+    pub command: Command,
+}
+wire_struct!(Proposal { request, origin, command });
+
+/// A proposal of a member itself, for which no request waits.
+impl From<Command> for Proposal {
+    fn from(command: Command) -> Self {
+        Self { request: RequestId::default(), origin: Origin::default(), command }
+    }
+}
+
+/// The data of a log entry.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct EntryData {
+    /// The proposals, in the order in which they are applied.
+    pub proposals: Vec<Proposal>,
+    /// The leader's time, in milliseconds since 1970.
+    pub time: i64,
+}
+
+impl EntryData {
+    /// Encodes the proposals, followed by the time.
+    pub fn to_bytes(&self) -> Bytes {
+        let mut out = BytesMut::with_capacity(128 * self.proposals.len());
+        self.proposals.encode(&mut out);
+        self.time.encode(&mut out);
+        out.freeze()
+    }
+
+    /// Decodes the data of an entry. The first entry of a leader has none, which is an error here.
+    pub fn from_bytes(bytes: Bytes) -> Result<Self, Malformed> {
+        Wire::from_bytes(bytes).map(|(proposals, time)| Self { proposals, time })
+    }
+}
+
+/// The result of a proposal.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ProposalResult {
+    /// The request that waits for it.
+    pub request: RequestId,
+    /// The revision of the store right after the proposal was applied.
+    pub revision: Revision,
+    /// The response, or why the command was rejected.
+    pub result: Result<CommandResponse, Rejection>,
+}

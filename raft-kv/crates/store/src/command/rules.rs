@@ -1,0 +1,70 @@
+//! The rules for each kind of command, in one table. A new command does not compile until it has a
+//! row there.
+
+use raft_kv_types::{ClusterVersion, FeedChange, PointChange};
+
+use super::Command;
+
+/// Who may send a command, and when it is accepted.
+#[derive(Clone, Copy)]
+pub struct CommandRules {
+    /// The cluster version that introduces the command, or its newest part.
+    pub since: ClusterVersion,
+    /// Whether only administrators and members may execute it.
+    pub is_administrative: bool,
+    /// Whether it is rejected while the state of a member is corrupt.
+    pub needs_intact_state: bool,
+    /// Whether it may use space that later commands do not free automatically.
+    pub may_need_space: bool,
+    /// Whether a witness applies it.
+    pub is_for_witness: bool,
+}
+
+const PLAIN: CommandRules = CommandRules {
+    since: 1,
+    is_administrative: false,
+    needs_intact_state: false,
+    may_need_space: false,
+    is_for_witness: false,
+};
+const KEYS: CommandRules = CommandRules { needs_intact_state: true, ..PLAIN };
+const SETTINGS: CommandRules = CommandRules { is_administrative: true, ..PLAIN };
+const CLUSTER: CommandRules = CommandRules { is_for_witness: true, ..SETTINGS };
+
+impl Command {
+    #[inline]
+    pub(crate) fn rules(&self) -> CommandRules {
+        match self {
+            // Versions that a new point keeps cannot be removed, whereas a rollback may free space.
+            Self::Put(_)
+            | Self::Txn(_)
+            | Self::Undo(_)
+            | Self::LeaseGrant { .. }
+            | Self::Point(PointChange::Create { .. }) => CommandRules { may_need_space: true, ..KEYS },
+            Self::Delete(_)
+            | Self::Compact { .. }
+            | Self::LeaseRevoke { .. }
+            | Self::Point(PointChange::Rollback { .. }) => KEYS,
+            // Rollback points protect the keys from faulty and malicious clients, which must not be
+            // able to remove them.
+            Self::Point(_) | Self::LeaseExpire { .. } | Self::RaiseRevision { .. } => {
+                CommandRules { is_administrative: true, ..KEYS }
+            }
+            Self::Feed(FeedChange::Acknowledge { .. }) => PLAIN,
+            // A feed makes the cluster keep history.
+            Self::Feed(_) | Self::Quota { .. } | Self::Tenant(_) => SETTINGS,
+            Self::MemberUpdate(_)
+            | Self::MemberLabels { .. }
+            | Self::Trust(_)
+            | Self::Auth(_)
+            | Self::Alarm(_)
+            | Self::RaiseClusterVersion { .. } => CLUSTER,
+            Self::RecordRun { .. } => CommandRules { needs_intact_state: true, ..CLUSTER },
+            Self::Noop => CommandRules { is_for_witness: true, ..PLAIN },
+            #[cfg(any(test, feature = "test-hooks"))]
+            Self::FutureCommand { .. } => {
+                CommandRules { since: crate::members::cluster_version::NEWEST + 1, ..CLUSTER }
+            }
+        }
+    }
+}

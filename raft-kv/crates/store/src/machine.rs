@@ -301,10 +301,7 @@ impl<S: StateStore> StateMachine<S> {
     fn step(&self, view: &dyn StateView, alone: &MultiBatchEntry) -> Result<EntryStep, StorageFailure> {
         let mut draft = self.new_draft(view);
         Ok(match apply_alone(&mut draft, alone)? {
-            None => {
-                draft.prefix_usage.store(&mut draft.overlay);
-                EntryStep::More(draft.overlay.into_batch())
-            }
+            None => EntryStep::More(draft.into_writes()),
             Some(outcome) => {
                 draft.output.outcomes.push(outcome);
                 EntryStep::Last(Box::new(PreparedBatch::of(draft, alone.index, alone.term)))
@@ -358,11 +355,10 @@ pub(crate) struct PreparedBatch {
 impl PreparedBatch {
     pub(crate) fn of(mut draft: ApplyBatch, index: Index, term: Term) -> Self {
         draft.write_log();
-        let applied = SnapshotMeta { index, term, conf: draft.conf };
+        let applied = SnapshotMeta { index, term, conf: std::mem::take(&mut draft.conf) };
         draft.overlay.put(Table::Meta, meta::APPLIED, &applied);
         draft.overlay.put(Table::Meta, meta::REVISION, &draft.revision);
         draft.overlay.put(Table::Meta, meta::USED, &draft.used);
-        draft.prefix_usage.store(&mut draft.overlay);
         if draft.output.forget_log {
             draft.overlay.put(Table::Meta, meta::ERASE_TO, &index);
         }
@@ -370,12 +366,17 @@ impl PreparedBatch {
             applied,
             revision: draft.revision,
             compacted: draft.compacted,
-            pins: draft.pins,
+            pins: draft.pins.clone(),
             used: draft.used,
             quota: draft.quota,
-            tenants: draft.tenants,
+            tenants: draft.tenants.clone(),
             cluster_version: draft.cluster_version,
         };
-        Self { state, revoked: draft.revoked, done: draft.output, batch: draft.overlay.into_batch() }
+        Self {
+            state,
+            revoked: draft.revoked,
+            done: std::mem::take(&mut draft.output),
+            batch: draft.into_writes(),
+        }
     }
 }

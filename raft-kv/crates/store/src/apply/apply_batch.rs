@@ -28,7 +28,7 @@ use crate::store::format::{
     ChangeRecord, LogRecord, StoredValue, SupersededVersion, VersionRecord, attached_key, load, load_meta,
     log_key, meta, past_key,
 };
-use crate::store::{StateView, Table};
+use crate::store::{StateBatch, StateView, Table};
 use crate::{lease, mutation};
 
 /// The number of changes after which the revisions of one log entry continue in another record. A
@@ -247,9 +247,10 @@ impl<'a> ApplyBatch<'a> {
         self.note_changed(EventKind::Put, &key, before.as_ref());
         self.value_bytes += value.len();
         let lease_before = before.as_ref().map_or(0, |before| before.lease);
-        let len_before = before.as_ref().map_or(0, VersionRecord::value_len);
-        self.used.put(&key, before.as_ref().map(VersionRecord::value_len), value.len())?;
-        self.count_for_tenant(&key, before.as_ref().map(VersionRecord::value_len), Some(value.len()))?;
+        let replaced = before.as_ref().map(VersionRecord::value_len);
+        let len_before = replaced.unwrap_or(0);
+        self.used.put(&key, replaced, value.len())?;
+        self.prefix_usage.count_key(&self.overlay, &self.tenants, &key, replaced, Some(value.len()))?;
         if (lease_before, len_before) != (lease, value.len()) {
             if lease_before != 0 {
                 lease::release(&mut self.overlay, lease_before, &key, len_before)?;
@@ -279,7 +280,7 @@ impl<'a> ApplyBatch<'a> {
     pub fn delete(&mut self, key: Bytes, before: VersionRecord) -> Result<KeyValue, StorageFailure> {
         self.note_changed(EventKind::Delete, &key, Some(&before));
         self.used.delete(&key, before.value_len())?;
-        self.count_for_tenant(&key, Some(before.value_len()), None)?;
+        self.prefix_usage.count_key(&self.overlay, &self.tenants, &key, Some(before.value_len()), None)?;
         if before.lease != 0 {
             self.overlay.remove(Table::Attached, attached_key(before.lease, &key));
             lease::release(&mut self.overlay, before.lease, &key, before.value_len())?;
@@ -289,16 +290,6 @@ impl<'a> ApplyBatch<'a> {
         let kv = KeyValue { key, mod_revision: self.next(), ..KeyValue::default() };
         self.events.push(Event { kind: EventKind::Delete, kv, prev: Some(prev.clone()) });
         Ok(prev)
-    }
-
-    /// Counts a change of a key for the tenant of its prefix. `before` and `after` are the sizes of its value.
-    fn count_for_tenant(
-        &mut self,
-        key: &Bytes,
-        before: Option<usize>,
-        after: Option<usize>,
-    ) -> Result<(), StorageFailure> {
-        self.prefix_usage.count_key(&self.overlay, &self.tenants, key, before, after)
     }
 
     /// Moves the record of a version to the `Past` table. A separately stored value stays where it
@@ -432,6 +423,12 @@ impl<'a> ApplyBatch<'a> {
             self.repin(points::pins(self.view())?);
         }
         Ok(())
+    }
+
+    /// Ends the batch, and returns all its writes.
+    pub fn into_writes(mut self) -> StateBatch {
+        self.prefix_usage.store(&mut self.overlay);
+        self.overlay.into_batch()
     }
 
     /// The current state, including pending writes.

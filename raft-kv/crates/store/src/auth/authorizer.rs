@@ -165,9 +165,15 @@ impl Authorizer {
             Access::Unchecked | Access::Root => return Ok(()),
             Access::NoUser => return Err(Rejection::Auth(AuthRejection::NoUser).into()),
             Access::UnknownUser => return denied(),
-            Access::User { name, roles, read, write } => {
-                UserAccess { view, name, roles, read, write, writable_leases: RefCell::default() }
-            }
+            Access::User { name, roles, read, write } => UserAccess {
+                view,
+                authorizer: self,
+                name,
+                roles,
+                read,
+                write,
+                writable_leases: RefCell::default(),
+            },
         };
         if may.all(asked)? { check_new_point(view, asked) } else { denied() }
     }
@@ -205,6 +211,7 @@ fn access(view: &dyn StateView, name: &str) -> Result<Access, StorageFailure> {
 /// The permissions of a user, with the state that they are checked against.
 struct UserAccess<'a> {
     view: &'a dyn StateView,
+    authorizer: &'a Authorizer,
     name: &'a str,
     roles: &'a [String],
     read: &'a KeyRangeSet,
@@ -250,7 +257,7 @@ impl UserAccess<'_> {
                 self.read.cover(range) && (self.write.cover(range) || mutation!(UndoByReader))
             }
             Command::Feed(FeedChange::Acknowledge { name, .. }) => {
-                let is_own = |feed: &Feed| feed.name == *name && feed.user == self.name;
+                let is_own = |feed: &Feed| feed.name == *name && self.authorizer.owns(feed);
                 feed_list::feeds(self.view)?.iter().any(is_own) || mutation!(AcknowledgeAnyFeed)
             }
             Command::LeaseRevoke { id } => self.leased(*id, self.write)?,

@@ -43,7 +43,12 @@ wire_struct!(Tenants { added, all });
 impl Tenants {
     /// Reads them from the store.
     pub fn load(view: &dyn StateView) -> Result<Self, StorageFailure> {
-        Ok(load(view, Table::Meta, meta::TENANTS)?.unwrap_or_default())
+        let tenants: Self = load(view, Table::Meta, meta::TENANTS)?.unwrap_or_default();
+        // A search would miss tenants, whose limits would then not apply.
+        if !tenants.all.is_sorted_by(|(one, _), (next, _)| one < next) {
+            return Err(damaged(Table::Meta, "the tenants are not in ascending order"));
+        }
+        Ok(tenants)
     }
 
     /// The position of a tenant in [`all`](Self::all), or where it would have to be inserted.

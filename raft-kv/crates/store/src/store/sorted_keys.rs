@@ -36,12 +36,17 @@ fn head(rest: &[u8]) -> u64 {
     }
 }
 
+/// The number of bytes to skip in keys that are in ascending order.
+fn prefix_len(keys: &[Bytes]) -> usize {
+    let (Some(first), Some(last)) = (keys.first(), keys.last()) else { return 0 };
+    first.iter().zip(last).take(MAX_PREFIX_BYTES).take_while(|(a, b)| a == b).count()
+}
+
 impl SortedKeys {
     /// Takes keys that are in ascending order.
     pub fn new(keys: Vec<Bytes>) -> Self {
-        let (mut prefix, mut prefix_len, mut heads) = ([0; MAX_PREFIX_BYTES], 0, [0; MAX_KEYS]);
-        if let (Some(first), Some(last)) = (keys.first(), keys.last()) {
-            prefix_len = first.iter().zip(last).take(MAX_PREFIX_BYTES).take_while(|(a, b)| a == b).count();
+        let (mut prefix, prefix_len, mut heads) = ([0; MAX_PREFIX_BYTES], prefix_len(&keys), [0; MAX_KEYS]);
+        if let Some(first) = keys.first() {
             prefix[..prefix_len].copy_from_slice(&first[..prefix_len]);
         }
         for (at, key) in keys.iter().enumerate() {
@@ -100,8 +105,10 @@ impl SortedKeys {
     /// Removes the key `at` and all after it, and returns them.
     pub fn split_off(&mut self, at: usize) -> Self {
         let upper = Self::new(self.keys.split_off(at));
-        // Fewer keys can have a longer prefix.
-        *self = Self::new(std::mem::take(&mut self.keys));
+        // Fewer keys can have a longer prefix. Otherwise their heads stay the same.
+        if prefix_len(&self.keys) != self.prefix_len {
+            *self = Self::new(std::mem::take(&mut self.keys));
+        }
         upper
     }
 

@@ -322,7 +322,7 @@ impl StateView for LookupCounter<'_> {
 }
 
 /// The usage is maintained without additional reads. A put reads the previous version of its key,
-/// and the alarms once in each batch.
+/// the alarms once in each batch, and the name of its author once in each entry.
 #[test]
 fn the_quota_needs_no_additional_reads() {
     let mut bench = Bench::new();
@@ -334,7 +334,7 @@ fn the_quota_needs_no_additional_reads() {
         let entry = CommittedEntry { index: bench.machine.applied().index + 1, term: 1, payload };
         let (drafted, _) = bench.machine.draft(&looks, &mut [entry].into_iter()).unwrap();
         assert_eq!(drafted.state.used.usage(Some(1000)), Usage { bytes: 6, keys: 1, quota: Some(1000) });
-        let expect = BTreeMap::from([(Table::Live, 2), (Table::Members, 1)]);
+        let expect = BTreeMap::from([(Table::Live, 2), (Table::Members, 1), (Table::Trust, 1)]);
         assert_eq!(*looks.1.borrow(), expect);
     });
 }

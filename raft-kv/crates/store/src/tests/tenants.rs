@@ -64,6 +64,18 @@ fn a_prefix_stays_within_its_limits() {
 }
 
 #[test]
+fn tenants_in_a_wrong_order_are_damage() {
+    let record = TenantRecord { id: 0, limits: TenantLimits::default() };
+    for (prefixes, is_valid) in [(["a", "b"], true), (["b", "a"], false), (["a", "a"], false)] {
+        let tenants = Tenants { added: 2, all: prefixes.map(|it| (prefix(it), record)).into() };
+        let store = Bench::new().machine.store().clone();
+        let write = (Table::Meta, format::meta::TENANTS.into(), Some(tenants.to_bytes()));
+        store.write(StateBatch { writes: vec![write] }).unwrap();
+        assert_eq!(StateMachine::open(store).is_ok(), is_valid, "{prefixes:?}");
+    }
+}
+
+#[test]
 fn leases_count_for_the_certificate_that_got_them() {
     let mut bench = Bench::new();
     let (own, external) = (Tenant::Certificate("one".into()), Tenant::Certificate("app".into()));

@@ -32,7 +32,7 @@ pub fn put(key: impl Into<Bytes>) -> PutRequest {
 /// The payload of a log entry: `count` puts, with keys beginning at `from`.
 pub fn proposals(from: u64, count: u64) -> Bytes {
     let proposal = |number| Proposal {
-        request: RequestId { origin: NodeId(1), boot: 1, seq: number },
+        request: RequestId { member: NodeId(1), boot: 1, seq: number },
         origin: Default::default(),
         command: Command::Put(put(format!("key/{number:012}"))),
     };

@@ -154,7 +154,7 @@ pub fn state_machine(bytes: &[u8]) {
             .expect("the in-memory store does not fail")
             .expect("the state was just created");
         if has_client {
-            machine = machine.with_clients(client.origin, client.boot);
+            machine = machine.with_clients(client.member, client.boot);
         }
         let payload = CommittedPayload::Proposals(Bytes::copy_from_slice(bytes));
         let entry = CommittedEntry { index: machine.applied().index + 1, term: 2, payload };
@@ -318,7 +318,7 @@ fn lists() -> Vec<Vec<u8>> {
         ],
     ];
     let proposal = |(seq, command)| Proposal {
-        request: RequestId { origin: NodeId(1), boot: 2, seq },
+        request: RequestId { member: NodeId(1), boot: 2, seq },
         origin: Origin {
             idempotency_key: (seq % 2 == 1).then_some(IdempotencyKey { client: 3, seq }),
             node: (seq % 3 == 2).then_some(NodeId(1)),

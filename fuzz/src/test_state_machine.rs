@@ -31,7 +31,7 @@ impl TestStateMachine {
     /// Applies a command in an entry of its own.
     pub fn apply(&mut self, command: Command) -> (ProposalResult, Vec<RevisionEvents>) {
         self.requests += 1;
-        let request = RequestId { origin: MEMBER, boot: BOOT, seq: self.requests };
+        let request = RequestId { member: MEMBER, boot: BOOT, seq: self.requests };
         let data = EntryData { proposals: vec![Proposal { request, ..command.into() }], time: 1 }.to_bytes();
         let index = self.machine.applied().index + 1;
         let entry = CommittedEntry { index, term: 2, payload: CommittedPayload::Proposals(data) };

@@ -82,7 +82,7 @@ impl<L: LogView> Replica<L> {
         match self.leadership.leader {
             Some(leader) if leader != self.me => {
                 let seq = self.lease_calls.send(now, call);
-                let request = RequestId { origin: self.me, boot: self.boot, seq };
+                let request = RequestId { member: self.me, boot: self.boot, seq };
                 out.frames.push((leader, PeerFrame::LeaseCall { request, id, renew }));
             }
             Some(_) if mutation!(SkipRenewalConfirmation) => {

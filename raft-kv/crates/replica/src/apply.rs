@@ -94,7 +94,7 @@ pub struct ApplyInProgress {
 impl ApplyInProgress {
     /// The results of the entries that are in the store so far.
     pub fn done(&self) -> &raft_kv_store::ApplyOutput {
-        self.work.done()
+        self.work.output()
     }
 }
 
@@ -194,7 +194,7 @@ impl<S: StateStore> Applier<S> {
         &mut self,
         in_progress: &mut ApplyInProgress,
     ) -> Result<Option<(ApplyReport, Vec<RevisionEvents>)>, StorageFailure> {
-        in_progress.work.take_done().map(|applied| self.report(applied, 0)).transpose()
+        in_progress.work.take_output().map(|applied| self.report(applied, 0)).transpose()
     }
 
     /// Ends the work after the last batch. Returns the remaining report and changes for watchers.
@@ -202,7 +202,7 @@ impl<S: StateStore> Applier<S> {
         &mut self,
         in_progress: ApplyInProgress,
     ) -> Result<(ApplyReport, Vec<RevisionEvents>), StorageFailure> {
-        self.report(in_progress.work.into_done(), in_progress.bytes)
+        self.report(in_progress.work.into_output(), in_progress.bytes)
     }
 
     fn report(
@@ -233,7 +233,7 @@ impl<S: StateStore> Applier<S> {
         let erase_to = if applied.forget_log { self.store.view(raft_kv_store::read::erase_to)? } else { 0 };
         let machine = self.machine.as_ref().expect("it has just applied");
         let (me, boot) = (self.me, self.boot);
-        let ours = |outcome: &ProposalResult| outcome.request.origin == me && outcome.request.boot == boot;
+        let ours = |outcome: &ProposalResult| outcome.request.member == me && outcome.request.boot == boot;
         let report = ApplyReport {
             applied: machine.applied(),
             revision: machine.revision(),

@@ -36,7 +36,7 @@ impl ForwardRetry {
 
     /// Whether the request arrived after its sender had given it up.
     pub fn is_closed(&self, request: &RequestId) -> bool {
-        let closed = self.closed.get(&(request.origin, request.boot));
+        let closed = self.closed.get(&(request.member, request.boot));
         closed.is_some_and(|up_to| request.seq <= *up_to) && !mutation!(ProposeCancelledRequest)
     }
 }

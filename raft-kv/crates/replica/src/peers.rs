@@ -136,7 +136,7 @@ impl<L: LogView> Replica<L> {
     fn queue_forwarded(&mut self, from: NodeId, proposals: Vec<Proposal>, out: &mut ReplicaOutput<L::Write>) {
         for proposal in proposals {
             // A member forwards requests of its own clients only, within the same limits.
-            let speaks_for_itself = proposal.request.origin == from;
+            let speaks_for_itself = proposal.request.member == from;
             match request::admit_command(&proposal.origin, &proposal.command) {
                 // The request came too late. Its sender retries it under another number.
                 Ok(()) if self.forward_retry.is_closed(&proposal.request) => {}
@@ -159,7 +159,7 @@ impl<L: LogView> Replica<L> {
         proposal: ConfProposal,
         out: &mut ReplicaOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
-        if proposal.request.is_none_or(|request| request.origin != from) {
+        if proposal.request.is_none_or(|request| request.member != from) {
             warn_of_foreign_origin(from, "a membership change");
             return Ok(());
         }
@@ -178,7 +178,7 @@ impl<L: LogView> Replica<L> {
     }
 
     fn handle_declined(&mut self, request: &RequestId, why: &Error, out: &mut ReplicaOutput<L::Write>) {
-        if request.origin == self.me {
+        if request.member == self.me {
             self.decline(Some(*request), why.clone(), out);
         }
     }
@@ -192,7 +192,7 @@ impl<L: LogView> Replica<L> {
         out: &mut ReplicaOutput<L::Write>,
     ) {
         let busy = self.reads.len() > limits::MAX_WAITING_REQUESTS;
-        if request.origin == from && self.leads() && !busy {
+        if request.member == from && self.leads() && !busy {
             self.reads.add(IndexWaiter::Lease { to: LeaseCaller::Remote(from, request), id, renew });
         } else {
             let result = Err(Error::NotDone(if busy { NotDone::Busy } else { NotDone::NotLeader }));
@@ -206,7 +206,7 @@ impl<L: LogView> Replica<L> {
         result: Result<LeaseStatus, Error>,
         out: &mut ReplicaOutput<L::Write>,
     ) {
-        if (request.origin, request.boot) == (self.me, self.boot)
+        if (request.member, request.boot) == (self.me, self.boot)
             && let Some(call) = self.lease_calls.answered(request.seq)
         {
             self.end_lease_call(call, result, out);

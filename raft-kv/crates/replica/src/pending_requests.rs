@@ -149,7 +149,7 @@ impl PendingRequests {
         self.next_seq += 1;
         pending_request.attempt = Some(ActiveAttempt { seq, term, since: now });
         self.attempts.insert(seq, ticket);
-        let request = RequestId { origin: self.me, boot: self.boot, seq };
+        let request = RequestId { member: self.me, boot: self.boot, seq };
         let attempt = match &pending_request.request {
             NodeRequest::Command { command, origin } => {
                 Attempt::Proposal(Proposal { request, origin: origin.clone(), command: command.clone() })
@@ -169,7 +169,7 @@ impl PendingRequests {
 
     /// The ticket of the request that this active attempt belongs to.
     pub fn ticket_of(&self, request: &RequestId) -> Option<Ticket> {
-        if request.origin != self.me || request.boot != self.boot {
+        if request.member != self.me || request.boot != self.boot {
             return None;
         }
         self.attempts.get(&request.seq).copied()
@@ -393,7 +393,7 @@ mod tests {
                     }
                     Event::Declined(which) if !attempts.is_empty() => {
                         let request = attempts[which % attempts.len()];
-                        pending.declined(&RequestId { origin: NodeId(2), ..request });
+                        pending.declined(&RequestId { member: NodeId(2), ..request });
                         pending.declined(&request);
                         pending.declined(&request);
                         open.remove(&request.seq);
@@ -498,7 +498,7 @@ mod tests {
         pending.closed(3, second);
         let again = [attempt(&mut pending, 3), attempt(&mut pending, 3)].map(|request| request.seq);
         assert!(again[0] > third && again[1] > third);
-        let of = |seq| RequestId { origin: ME, boot: BOOT, seq };
+        let of = |seq| RequestId { member: ME, boot: BOOT, seq };
         assert_eq!((pending.finish(&of(first)), pending.finish(&of(second))), (None, None));
         assert_eq!((pending.finish(&of(third)), pending.finish(&of(again[0]))), (Some(3), Some(1)));
     }

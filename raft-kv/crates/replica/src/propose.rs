@@ -173,8 +173,8 @@ impl<L: LogView> Replica<L> {
         let Some(request) = request else {
             return;
         };
-        if request.origin != self.me {
-            out.frames.push((request.origin, PeerFrame::Declined { requests: vec![request], why: error }));
+        if request.member != self.me {
+            out.frames.push((request.member, PeerFrame::Declined { requests: vec![request], why: error }));
         } else if matches!(error, Error::NotDone(_)) {
             self.pending.declined(&request);
         } else if let Some(ticket) = self.pending.finish(&request) {
@@ -220,7 +220,7 @@ impl<L: LogView> Replica<L> {
         // collide.
         self.internal_seq += 1;
         let seq = u64::MAX - self.internal_seq;
-        Proposal { request: RequestId { origin: self.me, boot: self.boot, seq }, ..command.into() }
+        Proposal { request: RequestId { member: self.me, boot: self.boot, seq }, ..command.into() }
     }
 
     /// Takes back proposals that Raft did not accept, because leadership is moving or too much is

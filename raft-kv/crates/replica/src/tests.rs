@@ -341,14 +341,14 @@ fn a_forged_or_oversized_request_has_no_effect() {
     let (leader, follower) = (cluster.leader().unwrap(), cluster.follower());
     let term = cluster.members[&leader].replica.leadership().term;
     let before = cluster.revision(leader);
-    let request = RequestId { origin: follower, boot: 70 + follower.0, seq: 1 << 40 };
+    let request = RequestId { member: follower, boot: 70 + follower.0, seq: 1 << 40 };
     let expire = Command::LeaseExpire { ids: vec![1], term };
     let huge = PutRequest {
         key: "k".into(),
         value: Bytes::from(vec![0; limits::MAX_REQUEST_BYTES]),
         ..PutRequest::default()
     };
-    let other = RequestId { origin: leader, ..request };
+    let other = RequestId { member: leader, ..request };
     let proposal = |request, command| Proposal { request, ..command.into() };
     let leave = ConfProposal { change: ConfChange::LeaveJoint, request: Some(request) };
     let context = ReadContext { node: leader, boot: 70 + leader.0, counter: 1 };

@@ -179,7 +179,7 @@ mod tests {
 
     fn every_frame() -> Vec<PeerFrame> {
         let (one, two) = (NodeId(1), NodeId(2));
-        let request = RequestId { origin: one, boot: 2, seq: u64::MAX };
+        let request = RequestId { member: one, boot: 2, seq: u64::MAX };
         let put =
             PutRequest { key: "k".into(), value: "v".into(), lease: 3, prev_kv: true, ..Default::default() };
         let idempotency_key = Some(IdempotencyKey { client: 4, seq: 5 });

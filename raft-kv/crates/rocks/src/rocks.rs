@@ -136,7 +136,7 @@ impl DatabaseSetup {
         // locate damage in every byte of a file.
         blocks.set_format_version(crate::check::TABLE_FORMAT);
         blocks.set_checksum_type(ChecksumType::CRC32c);
-        if matches!(table, Table::Live | Table::Past | Table::Once | Table::Lease | Table::Values) {
+        if matches!(table, Table::Live | Table::Past | Table::Retries | Table::Lease | Table::Values) {
             blocks.set_bloom_filter(10.0, false);
             blocks.set_whole_key_filtering(true);
             blocks.set_optimize_filters_for_memory(true);

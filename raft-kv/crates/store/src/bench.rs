@@ -150,7 +150,7 @@ impl Bench {
 
 /// The payload of the entry `index`, with requests of [`VOTER`]. Its time is ten times its index.
 pub fn payload(commands: &[impl Into<Proposal> + Clone], index: Index) -> CommittedPayload {
-    let request = |seq| RequestId { origin: VOTER, boot: BOOT, seq };
+    let request = |seq| RequestId { member: VOTER, boot: BOOT, seq };
     let proposals =
         (0..).zip(commands).map(|(seq, it)| Proposal { request: request(seq), ..it.clone().into() });
     CommittedPayload::Proposals(

@@ -13,7 +13,7 @@ use raft_kv_types::{
 };
 
 use crate::apply::apply_batch::{AppliedState, ApplyBatch};
-use crate::apply::{MultiBatchEntry, apply_alone, apply_entry};
+use crate::apply::{MultiBatchEntry, apply_entry, apply_step};
 use crate::history::compact;
 use crate::history::compact::CompactionProgress;
 use crate::limits::{APPLY_BATCH_RECORDS, DEFAULT_QUOTA_BYTES, ROLLBACK_STEP_KEYS, VALUE_READ_BYTES};
@@ -48,7 +48,7 @@ impl<S: StateStore> StateMachine<S> {
     /// If the store is not empty, or if `genesis` has no cluster ID or member ID.
     pub fn create(store: &S, genesis: &Genesis) -> Result<(), StorageFailure> {
         assert!(genesis.cluster.0 != 0 && genesis.member.id.0 != 0, "a cluster and its member have IDs");
-        let held = store.view(|view| view.get(Table::Meta, meta::LEVEL))?;
+        let held = store.view(|view| view.get(Table::Meta, meta::CLUSTER_VERSION))?;
         assert!(held.is_none(), "a new cluster starts on an empty store");
         let conf = ConfState { voters: vec![genesis.member.id], ..ConfState::default() };
         let applied = SnapshotMeta { index: 1, term: 1, conf };
@@ -57,7 +57,7 @@ impl<S: StateStore> StateMachine<S> {
         let node = &genesis.node;
         let meta = |key: &'static [u8], value: Bytes| (Table::Meta, Bytes::from_static(key), Some(value));
         let mut writes = vec![
-            meta(meta::LEVEL, cluster_version::supported().to_bytes()),
+            meta(meta::CLUSTER_VERSION, cluster_version::supported().to_bytes()),
             meta(meta::APPLIED, applied.to_bytes()),
             meta(meta::REVISION, 1i64.to_bytes()),
             meta(meta::COMPACTED, compact::NEVER.to_bytes()),
@@ -170,30 +170,30 @@ impl<S: StateStore> StateMachine<S> {
     pub fn apply(&mut self, entries: Vec<CommittedEntry>) -> Result<ApplyOutput, StorageFailure> {
         let mut work = self.begin(entries);
         while self.advance(&mut work)? {}
-        Ok(work.done)
+        Ok(work.output)
     }
 
     /// Prepares to [`apply`](Self::apply) entries step by step. Nothing is written before the first
     /// call of [`advance`](Self::advance).
     pub fn begin(&self, entries: Vec<CommittedEntry>) -> ApplyProgress {
-        ApplyProgress { rest: entries.into_iter(), alone: None, done: ApplyOutput::default() }
+        ApplyProgress { rest: entries.into_iter(), multi_batch: None, output: ApplyOutput::default() }
     }
 
     /// Writes the next batch. Returns whether there are more. Until the last batch is written,
     /// nothing else may be applied or collected, and the state must not be replaced.
     pub fn advance(&mut self, work: &mut ApplyProgress) -> Result<bool, StorageFailure> {
-        let Some(alone) = work.alone.take() else {
-            let (drafted, alone) = self.store.view(|view| self.draft(view, &mut work.rest))?;
-            if drafted.state.applied.index != self.state.applied.index {
-                self.write_batch(drafted, &mut work.done)?;
+        let Some(multi_batch) = work.multi_batch.take() else {
+            let (prepared, multi_batch) = self.store.view(|view| self.prepare(view, &mut work.rest))?;
+            if prepared.state.applied.index != self.state.applied.index {
+                self.write_batch(prepared, &mut work.output)?;
             }
-            if alone.is_some() {
+            if multi_batch.is_some() {
                 raft_kv_types::crash_point!(RollbackBegins);
             }
-            work.alone = alone;
-            return Ok(work.alone.is_some() || work.rest.len() > 0);
+            work.multi_batch = multi_batch;
+            return Ok(work.multi_batch.is_some() || work.rest.len() > 0);
         };
-        match self.store.view(|view| self.step(view, &alone))? {
+        match self.store.view(|view| self.step(view, &multi_batch))? {
             EntryStep::More(batch) => {
                 raft_kv_types::crash_point!(RollbackStepDrafted);
                 self.store.write(batch)?;
@@ -202,11 +202,11 @@ impl<S: StateStore> StateMachine<S> {
                     self.store.flush()?;
                 }
                 raft_kv_types::crash_point!(RollbackStepFlushed);
-                work.alone = Some(alone);
+                work.multi_batch = Some(multi_batch);
             }
-            EntryStep::Last(drafted) => {
+            EntryStep::Last(prepared) => {
                 raft_kv_types::crash_point!(RollbackLastDrafted);
-                self.write_batch(*drafted, &mut work.done)?;
+                self.write_batch(*prepared, &mut work.output)?;
                 // Old versions were not collected in the meantime.
                 self.garbage = true;
                 raft_kv_types::crash_point!(RollbackDone);
@@ -218,29 +218,29 @@ impl<S: StateStore> StateMachine<S> {
     /// Writes a batch and adds its results to `all`.
     pub(crate) fn write_batch(
         &mut self,
-        drafted: PreparedBatch,
+        prepared: PreparedBatch,
         all: &mut ApplyOutput,
     ) -> Result<(), StorageFailure> {
-        let PreparedBatch { batch, state, revoked, done } = drafted;
-        self.store.write(batch)?;
+        let PreparedBatch { writes, state, revoked, output } = prepared;
+        self.store.write(writes)?;
         if revoked && !crate::mutation!(SkipRevocationFlush) {
             // After a restart, a member decides by its stored state which nodes to accept until it
             // has replayed the log. It must not accept a node that it had already rejected before a
             // crash.
             self.store.flush()?;
         }
-        let made = done.changes.len() + done.large.len();
+        let made = output.changes.len() + output.large.len();
         all.raised |= state.revision != self.state.revision + made as Revision;
-        all.large.extend(done.large);
-        all.outcomes.extend(done.outcomes);
-        all.changes.extend(done.changes);
-        all.members_changed |= done.members_changed;
-        all.leases.extend(done.leases);
-        all.auth_changed = done.auth_changed.or(all.auth_changed);
-        all.trust_changed |= done.trust_changed;
-        all.alarms_changed |= done.alarms_changed;
-        all.runs_changed |= done.runs_changed;
-        all.forget_log |= done.forget_log;
+        all.large.extend(output.large);
+        all.outcomes.extend(output.outcomes);
+        all.changes.extend(output.changes);
+        all.members_changed |= output.members_changed;
+        all.leases.extend(output.leases);
+        all.auth_changed = output.auth_changed.or(all.auth_changed);
+        all.trust_changed |= output.trust_changed;
+        all.alarms_changed |= output.alarms_changed;
+        all.runs_changed |= output.runs_changed;
+        all.forget_log |= output.forget_log;
         let points_changed = !Arc::ptr_eq(&state.pins, &self.state.pins) && !crate::mutation!(KeepGarbage);
         self.garbage |= state.compacted != self.state.compacted || points_changed;
         self.state = state;
@@ -262,49 +262,49 @@ impl<S: StateStore> StateMachine<S> {
         }
     }
 
-    pub(crate) fn new_draft<'a>(&self, view: &'a dyn StateView) -> ApplyBatch<'a> {
-        let mut draft = ApplyBatch::new(view, &self.state);
-        draft.step_keys = self.step_keys;
-        draft.clients = self.clients;
-        draft
+    pub(crate) fn new_batch<'a>(&self, view: &'a dyn StateView) -> ApplyBatch<'a> {
+        let mut batch = ApplyBatch::new(view, &self.state);
+        batch.step_keys = self.step_keys;
+        batch.clients = self.clients;
+        batch
     }
 
-    /// Applies entries to a new draft, up to the first one that needs its own batches, or until the
-    /// draft is large.
-    pub(crate) fn draft(
+    /// Applies entries to a new batch, up to the first one that needs its own batches, or until the
+    /// batch is large.
+    pub(crate) fn prepare(
         &self,
         view: &dyn StateView,
         entries: &mut dyn Iterator<Item = CommittedEntry>,
     ) -> Result<(PreparedBatch, Option<MultiBatchEntry>), StorageFailure> {
-        let mut draft = self.new_draft(view);
-        let mut alone = None;
+        let mut batch = self.new_batch(view);
+        let mut multi_batch = None;
         let (mut index, mut term) = (self.state.applied.index, self.state.applied.term);
         for entry in entries {
             assert_eq!(entry.index, index + 1, "entries directly follow the applied index");
             assert!(entry.term >= term, "terms never decrease along the log");
             let place = (entry.index, entry.term);
-            alone = apply_entry(&mut draft, entry)?;
-            if alone.is_some() {
+            multi_batch = apply_entry(&mut batch, entry)?;
+            if multi_batch.is_some() {
                 break;
             }
-            draft.write_log();
+            batch.write_log();
             (index, term) = place;
             // A long value counts like several records.
-            if draft.overlay.len() + draft.value_bytes / VALUE_READ_BYTES >= APPLY_BATCH_RECORDS {
+            if batch.overlay.len() + batch.value_bytes / VALUE_READ_BYTES >= APPLY_BATCH_RECORDS {
                 break;
             }
         }
-        Ok((PreparedBatch::of(draft, index, term), alone))
+        Ok((PreparedBatch::of(batch, index, term), multi_batch))
     }
 
     /// Executes the next step of an entry that needs its own batches.
-    fn step(&self, view: &dyn StateView, alone: &MultiBatchEntry) -> Result<EntryStep, StorageFailure> {
-        let mut draft = self.new_draft(view);
-        Ok(match apply_alone(&mut draft, alone)? {
-            None => EntryStep::More(draft.into_writes()),
+    fn step(&self, view: &dyn StateView, multi_batch: &MultiBatchEntry) -> Result<EntryStep, StorageFailure> {
+        let mut batch = self.new_batch(view);
+        Ok(match apply_step(&mut batch, multi_batch)? {
+            None => EntryStep::More(batch.into_writes()),
             Some(outcome) => {
-                draft.output.outcomes.push(outcome);
-                EntryStep::Last(Box::new(PreparedBatch::of(draft, alone.index, alone.term)))
+                batch.output.outcomes.push(outcome);
+                EntryStep::Last(Box::new(PreparedBatch::of(batch, multi_batch.index, multi_batch.term)))
             }
         })
     }
@@ -314,31 +314,34 @@ impl<S: StateStore> StateMachine<S> {
 #[derive(Debug)]
 pub struct ApplyProgress {
     rest: std::vec::IntoIter<CommittedEntry>,
-    alone: Option<MultiBatchEntry>,
-    done: ApplyOutput,
+    multi_batch: Option<MultiBatchEntry>,
+    output: ApplyOutput,
 }
 
 impl ApplyProgress {
     /// The results of the entries written so far.
-    pub fn done(&self) -> &ApplyOutput {
-        &self.done
+    pub fn output(&self) -> &ApplyOutput {
+        &self.output
     }
 
     /// Takes the results of the entries written so far, so that they need not stay in memory.
     /// Returns `None` while an entry is partially applied.
-    pub fn take_done(&mut self) -> Option<ApplyOutput> {
-        self.alone.is_none().then(|| std::mem::take(&mut self.done))
+    pub fn take_output(&mut self) -> Option<ApplyOutput> {
+        self.multi_batch.is_none().then(|| std::mem::take(&mut self.output))
     }
 
     /// The results of all entries that were not taken before, after [`StateMachine::advance`] has
     /// returned `false`.
-    pub fn into_done(self) -> ApplyOutput {
-        debug_assert!(self.alone.is_none() && self.rest.len() == 0, "some entries have not been written yet");
-        self.done
+    pub fn into_output(self) -> ApplyOutput {
+        debug_assert!(
+            self.multi_batch.is_none() && self.rest.len() == 0,
+            "some entries have not been written yet"
+        );
+        self.output
     }
 }
 
-/// The result of one step of such an entry.
+/// The result of one step of an entry that needs its own batches.
 enum EntryStep {
     More(StateBatch),
     Last(Box<PreparedBatch>),
@@ -346,37 +349,37 @@ enum EntryStep {
 
 /// A batch that ends after a complete entry, and the state after it.
 pub(crate) struct PreparedBatch {
-    pub(crate) batch: StateBatch,
+    pub(crate) writes: StateBatch,
     pub(crate) state: AppliedState,
     revoked: bool,
-    done: ApplyOutput,
+    output: ApplyOutput,
 }
 
 impl PreparedBatch {
-    pub(crate) fn of(mut draft: ApplyBatch, index: Index, term: Term) -> Self {
-        draft.write_log();
-        let applied = SnapshotMeta { index, term, conf: std::mem::take(&mut draft.conf) };
-        draft.overlay.put(Table::Meta, meta::APPLIED, &applied);
-        draft.overlay.put(Table::Meta, meta::REVISION, &draft.revision);
-        draft.overlay.put(Table::Meta, meta::USED, &draft.used);
-        if draft.output.forget_log {
-            draft.overlay.put(Table::Meta, meta::ERASE_TO, &index);
+    pub(crate) fn of(mut batch: ApplyBatch, index: Index, term: Term) -> Self {
+        batch.write_log();
+        let applied = SnapshotMeta { index, term, conf: std::mem::take(&mut batch.conf) };
+        batch.overlay.put(Table::Meta, meta::APPLIED, &applied);
+        batch.overlay.put(Table::Meta, meta::REVISION, &batch.revision);
+        batch.overlay.put(Table::Meta, meta::USED, &batch.used);
+        if batch.output.forget_log {
+            batch.overlay.put(Table::Meta, meta::ERASE_TO, &index);
         }
         let state = AppliedState {
             applied,
-            revision: draft.revision,
-            compacted: draft.compacted,
-            pins: draft.pins.clone(),
-            used: draft.used,
-            quota: draft.quota,
-            tenants: draft.tenants.clone(),
-            cluster_version: draft.cluster_version,
+            revision: batch.revision,
+            compacted: batch.compacted,
+            pins: batch.pins.clone(),
+            used: batch.used,
+            quota: batch.quota,
+            tenants: batch.tenants.clone(),
+            cluster_version: batch.cluster_version,
         };
         Self {
             state,
-            revoked: draft.revoked,
-            done: std::mem::take(&mut draft.output),
-            batch: draft.into_writes(),
+            revoked: batch.revoked,
+            output: std::mem::take(&mut batch.output),
+            writes: batch.into_writes(),
         }
     }
 }

@@ -288,12 +288,12 @@ pub fn is_partially_applied(view: &dyn StateView) -> Result<bool, StorageFailure
 
 /// Whether the store contains a state. A member that has just joined has none yet.
 pub fn holds_state(view: &dyn StateView) -> Result<bool, StorageFailure> {
-    Ok(view.get(Table::Meta, meta::LEVEL)?.is_some())
+    Ok(view.get(Table::Meta, meta::CLUSTER_VERSION)?.is_some())
 }
 
 /// Like [`holds_state`], but returns an error if this build does not support the cluster version.
 pub fn holds_supported_state(view: &dyn StateView) -> Result<bool, StorageFailure> {
-    match load::<ClusterVersion>(view, Table::Meta, meta::LEVEL)? {
+    match load::<ClusterVersion>(view, Table::Meta, meta::CLUSTER_VERSION)? {
         None => Ok(false),
         Some(held) => cluster_version::check_supported(held).map(|()| true),
     }
@@ -301,7 +301,7 @@ pub fn holds_supported_state(view: &dyn StateView) -> Result<bool, StorageFailur
 
 /// Returns the cluster version.
 pub fn cluster_version(view: &dyn StateView) -> Result<ClusterVersion, StorageFailure> {
-    load_meta(view, meta::LEVEL)
+    load_meta(view, meta::CLUSTER_VERSION)
 }
 
 /// Returns the last applied entry and the membership at that entry.

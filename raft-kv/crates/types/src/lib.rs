@@ -119,14 +119,14 @@ hex_id! {
 /// a new one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct RequestId {
-    /// The node whose client waits for the response.
-    pub origin: NodeId,
-    /// A random number that the node chooses at each start.
+    /// The member whose client waits for the response.
+    pub member: NodeId,
+    /// A random number that the member chooses at each start.
     pub boot: u64,
     /// Increases with each request since that start.
     pub seq: u64,
 }
-crate::wire_struct!(RequestId { origin, boot, seq });
+crate::wire_struct!(RequestId { member, boot, seq });
 
 /// Identifies a request chosen by the client. A retry with the same ID returns the first response
 /// instead of executing the request again.

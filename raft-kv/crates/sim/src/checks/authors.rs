@@ -29,7 +29,7 @@ impl AuthorCheck {
         for proposal in entry.proposals.iter().filter(|proposal| proposal.origin.idempotency_key.is_none()) {
             let Command::Put(_) = proposal.command else { continue };
             let user = proposal.origin.user().unwrap_or_default().to_owned();
-            self.requests.insert(proposal.request, (proposal.request.origin, user, entry.time));
+            self.requests.insert(proposal.request, (proposal.request.member, user, entry.time));
         }
     }
 

@@ -96,7 +96,7 @@ mod tests {
         check_state.started(NodeId(1), 1, 7);
         check_state.started(NodeId(2), 2, 6);
         check_state.started(NodeId(2), 3, version);
-        let request = RequestId { origin: NodeId(1), boot: 1, seq: 1 };
+        let request = RequestId { member: NodeId(1), boot: 1, seq: 1 };
         let counted: Vec<_> = counted
             .iter()
             .map(|(id, number)| (NodeId(*id), MemberRun { number: *number, boot: 0 }))

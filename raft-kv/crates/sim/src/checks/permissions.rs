@@ -279,7 +279,7 @@ mod tests {
             let mut rights = rights(PermissionKind::Write, &[KeyRange::key("a")]);
             let command = Command::Put(PutRequest { key: key.into(), ..PutRequest::default() });
             let caller = Caller::User { name: "u".into(), revision };
-            let request = RequestId { origin: raft_kv_types::NodeId(1), boot: 1, seq: 1 };
+            let request = RequestId { member: raft_kv_types::NodeId(1), boot: 1, seq: 1 };
             let origin = raft_kv_store::Origin { caller, ..Default::default() };
             rights.committed(&Proposal { request, origin, command });
             let result = denied.map_or(Ok(CommandResponse::Done), |why| Err(Rejection::Auth(why)));

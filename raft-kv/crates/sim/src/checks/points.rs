@@ -420,7 +420,7 @@ mod tests {
     ) -> Result<PointCheck, String> {
         let mut points = PointCheck::default();
         for (position, (change, revision, result)) in changes.iter().enumerate() {
-            let request = RequestId { origin: NodeId(1), boot: 1, seq: position as u64 };
+            let request = RequestId { member: NodeId(1), boot: 1, seq: position as u64 };
             let command = Command::Point(change.clone());
             points.committed(10 + position as Index, &raft_kv_store::Proposal { request, ..command.into() });
             let outcome =

@@ -374,7 +374,7 @@ mod tests {
             events: &[(&'static str, Option<usize>)],
         ) -> CheckResult {
             self.index += 1;
-            let request = RequestId { origin: NodeId(1), boot: 1, seq: self.index };
+            let request = RequestId { member: NodeId(1), boot: 1, seq: self.index };
             self.space.requests.insert(request, PendingCommand { index: self.index, once: None, command });
             let revision = self.space.revision + i64::from(!events.is_empty());
             let event = |(key, value): &(&'static str, Option<usize>)| {

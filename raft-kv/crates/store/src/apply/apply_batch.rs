@@ -110,7 +110,7 @@ impl AppliedState {
             used: load_meta(view, meta::USED)?,
             quota: load_meta(view, meta::QUOTA)?,
             tenants: Arc::new(Tenants::load(view)?),
-            cluster_version: load_meta(view, meta::LEVEL)?,
+            cluster_version: load_meta(view, meta::CLUSTER_VERSION)?,
         })
     }
 }

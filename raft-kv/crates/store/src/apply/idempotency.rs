@@ -53,35 +53,35 @@ fn used_key(used: u64) -> Bytes {
 /// Returns the result for a request that was already executed, or that is older than the newest one
 /// of its client. Returns `None` if the request must be executed.
 pub fn repeated(
-    draft: &ApplyBatch,
-    once: IdempotencyKey,
+    batch: &ApplyBatch,
+    key: IdempotencyKey,
     owner: &str,
 ) -> Result<Option<StoredResult>, StorageFailure> {
-    let kept: Option<StoredResponse> = load(draft.view(), Table::Once, &client_key(once.client))?;
-    Ok(match kept {
-        Some(kept) if kept.owner != owner => {
-            Some((draft.revision, Err(Rejection::Auth(AuthRejection::Denied))))
+    let stored: Option<StoredResponse> = load(batch.view(), Table::Retries, &client_key(key.client))?;
+    Ok(match stored {
+        Some(stored) if stored.owner != owner => {
+            Some((batch.revision, Err(Rejection::Auth(AuthRejection::Denied))))
         }
-        Some(kept) if kept.seq == once.seq && !mutation!(ExecuteRetries) => {
-            Some((kept.revision, kept.result))
+        Some(stored) if stored.seq == key.seq && !mutation!(ExecuteRetries) => {
+            Some((stored.revision, stored.result))
         }
-        Some(kept) if kept.seq > once.seq => {
-            let overtaken = Rejection::RequestSuperseded { seq: once.seq, newest: kept.seq };
-            Some((draft.revision, Err(overtaken)))
+        Some(stored) if stored.seq > key.seq => {
+            let overtaken = Rejection::RequestSuperseded { seq: key.seq, newest: stored.seq };
+            Some((batch.revision, Err(overtaken)))
         }
         _ => None,
     })
 }
 
 /// Whether a request was already executed, or is older than the newest one of its client.
-pub fn is_repeated(view: &dyn StateView, once: IdempotencyKey) -> Result<bool, StorageFailure> {
-    let kept: Option<StoredResponse> = load(view, Table::Once, &client_key(once.client))?;
-    Ok(kept.is_some_and(|kept| kept.seq >= once.seq))
+pub fn is_repeated(view: &dyn StateView, key: IdempotencyKey) -> Result<bool, StorageFailure> {
+    let stored: Option<StoredResponse> = load(view, Table::Retries, &client_key(key.client))?;
+    Ok(stored.is_some_and(|stored| stored.seq >= key.seq))
 }
 
 /// Rejects a response that is too large to be stored.
-pub fn check_answer(answer: &CommandResponse) -> Result<(), ApplyError> {
-    if answer.to_bytes().len() > MAX_RETRY_RESPONSE_BYTES {
+pub fn check_response(response: &CommandResponse) -> Result<(), ApplyError> {
+    if response.to_bytes().len() > MAX_RETRY_RESPONSE_BYTES {
         let why = format!(
             "the response has more than {MAX_RETRY_RESPONSE_BYTES} bytes and can't be stored for retries; \
             request less data, or send the request without a retry ID"
@@ -94,33 +94,33 @@ pub fn check_answer(answer: &CommandResponse) -> Result<(), ApplyError> {
 /// Stores the result of an executed request, and removes the least recently used client if there
 /// are too many.
 pub fn keep(
-    draft: &mut ApplyBatch,
-    once: IdempotencyKey,
+    batch: &mut ApplyBatch,
+    key: IdempotencyKey,
     owner: &str,
     revision: Revision,
     result: &Result<CommandResponse, Rejection>,
 ) -> Result<(), StorageFailure> {
-    let mut clock: UseCounter = load(draft.view(), Table::Meta, meta::ONCE)?.unwrap_or_default();
-    let before: Option<StoredResponse> = load(draft.view(), Table::Once, &client_key(once.client))?;
+    let mut counter: UseCounter = load(batch.view(), Table::Meta, meta::RETRY_CLIENTS)?.unwrap_or_default();
+    let before: Option<StoredResponse> = load(batch.view(), Table::Retries, &client_key(key.client))?;
     match before {
-        Some(before) => draft.overlay.remove(Table::Once, used_key(before.used)),
-        None if clock.clients >= MAX_RETRY_CLIENTS => forget_oldest(draft)?,
-        None => clock.clients += 1,
+        Some(before) => batch.overlay.remove(Table::Retries, used_key(before.used)),
+        None if counter.clients >= MAX_RETRY_CLIENTS => forget_oldest(batch)?,
+        None => counter.clients += 1,
     }
-    clock.used += 1;
+    counter.used += 1;
     let owner = owner.to_owned();
-    let kept = StoredResponse { seq: once.seq, owner, used: clock.used, revision, result: result.clone() };
-    draft.overlay.put(Table::Once, client_key(once.client), &kept);
-    draft.overlay.put(Table::Once, used_key(clock.used), &once.client);
-    draft.overlay.put(Table::Meta, meta::ONCE, &clock);
+    let stored = StoredResponse { seq: key.seq, owner, used: counter.used, revision, result: result.clone() };
+    batch.overlay.put(Table::Retries, client_key(key.client), &stored);
+    batch.overlay.put(Table::Retries, used_key(counter.used), &key.client);
+    batch.overlay.put(Table::Meta, meta::RETRY_CLIENTS, &counter);
     Ok(())
 }
 
-fn forget_oldest(draft: &mut ApplyBatch) -> Result<(), StorageFailure> {
-    let oldest = draft.view().scan(Table::Once, &used_key(0), None).next().transpose()?;
+fn forget_oldest(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
+    let oldest = batch.view().scan(Table::Retries, &used_key(0), None).next().transpose()?;
     let (key, client) = oldest.expect("a full table has an oldest client");
-    let client: u64 = crate::store::format::decode(Table::Once, client)?;
-    draft.overlay.remove(Table::Once, key);
-    draft.overlay.remove(Table::Once, client_key(client));
+    let client: u64 = crate::store::format::decode(Table::Retries, client)?;
+    batch.overlay.remove(Table::Retries, key);
+    batch.overlay.remove(Table::Retries, client_key(client));
     Ok(())
 }

@@ -25,14 +25,14 @@ pub fn check_space(view: &dyn StateView, origin: &Origin, command: &Command) -> 
         return Ok(Ok(()));
     }
     let state = AppliedState::load(view)?;
-    let mut draft = ApplyBatch::new(view, &state);
-    draft.lease_holders = lease_holders(view, &state.tenants, origin, command)?;
+    let mut batch = ApplyBatch::new(view, &state);
+    batch.lease_holders = lease_holders(view, &state.tenants, origin, command)?;
     let done = match command {
         // The versions that a new point keeps do not count as live bytes.
         Command::Point(_) => {
-            validate(command).map_err(ApplyError::from).and_then(|()| alarm::check(&mut draft, command))
+            validate(command).map_err(ApplyError::from).and_then(|()| alarm::check(&mut batch, command))
         }
-        command => apply_command(&mut draft, command, state.applied.term).map(drop),
+        command => apply_command(&mut batch, command, state.applied.term).map(drop),
     };
     match done {
         Err(ApplyError::Rejected(

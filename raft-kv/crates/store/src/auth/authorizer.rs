@@ -148,19 +148,19 @@ impl Authorizer {
     }
 
     /// Rejects an operation that the caller may not perform. Leases are looked up in `view`.
-    pub fn check(&self, view: &dyn StateView, asked: &AccessRequest) -> Result<(), ApplyError> {
+    pub fn check(&self, view: &dyn StateView, operation: &AccessRequest) -> Result<(), ApplyError> {
         let may = match &self.access {
-            _ if *asked == AccessRequest::Open => return Ok(()),
-            Access::Disabled if asked.is_privileged() && !mutation!(AdministerAsClient) => {
+            _ if *operation == AccessRequest::Open => return Ok(()),
+            Access::Disabled if operation.is_privileged() && !mutation!(AdministerAsClient) => {
                 return Err(Rejection::Auth(AuthRejection::NotAdministrator).into());
             }
             Access::Disabled => {
-                if let AccessRequest::Command(command) = asked
+                if let AccessRequest::Command(command) = operation
                     && removes_reserved(view, command)?
                 {
                     return Err(Rejection::Auth(AuthRejection::ReservedKeys).into());
                 }
-                return check_new_point(view, asked);
+                return check_new_point(view, operation);
             }
             Access::Unchecked | Access::Root => return Ok(()),
             Access::NoUser => return Err(Rejection::Auth(AuthRejection::NoUser).into()),
@@ -175,13 +175,13 @@ impl Authorizer {
                 writable_leases: RefCell::default(),
             },
         };
-        if may.all(asked)? { check_new_point(view, asked) } else { denied() }
+        if may.all(operation)? { check_new_point(view, operation) } else { denied() }
     }
 }
 
 /// Leaves some rollback points to administrators and schedules.
-fn check_new_point(view: &dyn StateView, asked: &AccessRequest) -> Result<(), ApplyError> {
-    match asked {
+fn check_new_point(view: &dyn StateView, operation: &AccessRequest) -> Result<(), ApplyError> {
+    match operation {
         AccessRequest::Command(Command::Point(PointChange::Create { name, .. })) => {
             points::check_client_limit(view, name)
         }
@@ -222,8 +222,8 @@ struct UserAccess<'a> {
 }
 
 impl UserAccess<'_> {
-    fn all(&self, asked: &AccessRequest) -> Result<bool, StorageFailure> {
-        Ok(match asked {
+    fn all(&self, operation: &AccessRequest) -> Result<bool, StorageFailure> {
+        Ok(match operation {
             AccessRequest::Open | AccessRequest::Named => true,
             AccessRequest::Admin => false,
             AccessRequest::Orchestration => self.write.cover(&KeyRange::prefix(ORCHESTRATION_PREFIX)),

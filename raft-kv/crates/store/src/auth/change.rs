@@ -79,11 +79,11 @@ fn check_password(hash: &PasswordHash) -> Result<(), Rejection> {
 
 /// Returns a password hash as it is stored. Rejects one that is sealed with a retired data key,
 /// because no member could decrypt it.
-fn stored(draft: &ApplyBatch, password: &Option<PasswordHash>) -> Result<Option<SealedSecret>, ApplyError> {
+fn stored(batch: &ApplyBatch, password: &Option<PasswordHash>) -> Result<Option<SealedSecret>, ApplyError> {
     match password {
         None => Ok(None),
         Some(PasswordHash::Sealed(hash)) => {
-            check_key(draft, hash)?;
+            check_key(batch, hash)?;
             Ok(Some(hash.clone()))
         }
         // Validation rejects this before it is proposed. If the log contains one anyway, storing it
@@ -111,40 +111,40 @@ fn check_range(range: &KeyRange) -> Result<(), Rejection> {
 }
 
 /// Applies a change.
-pub fn change(draft: &mut ApplyBatch, change: &AuthChange) -> Result<CommandResponse, ApplyError> {
-    let mut status = status(draft.view())?;
+pub fn change(batch: &mut ApplyBatch, change: &AuthChange) -> Result<CommandResponse, ApplyError> {
+    let mut status = status(batch.view())?;
     let changed = match change {
-        AuthChange::Enable { token_key } => enable(draft, &mut status, token_key)?,
+        AuthChange::Enable { token_key } => enable(batch, &mut status, token_key)?,
         AuthChange::Disable => std::mem::take(&mut status.enabled),
-        AuthChange::UserAdd { name, password } => user_add(draft, &mut status, name, password)?,
-        AuthChange::UserDelete { name } => user_delete(draft, &mut status, name)?,
-        AuthChange::UserPassword { name, password } => user_password(draft, &status, name, password)?,
-        AuthChange::UserGrant { name, role } => user_grant(draft, name, role)?,
-        AuthChange::UserRevoke { name, role } => user_revoke(draft, &status, name, role)?,
-        AuthChange::RoleAdd { role } => role_add(draft, &mut status, role)?,
-        AuthChange::RoleDelete { role } => role_delete(draft, &mut status, role)?,
-        AuthChange::RoleGrant { role, permission } => role_grant(draft, role, permission)?,
-        AuthChange::RoleRevoke { role, range } => role_revoke(draft, role, range)?,
+        AuthChange::UserAdd { name, password } => user_add(batch, &mut status, name, password)?,
+        AuthChange::UserDelete { name } => user_delete(batch, &mut status, name)?,
+        AuthChange::UserPassword { name, password } => user_password(batch, &status, name, password)?,
+        AuthChange::UserGrant { name, role } => user_grant(batch, name, role)?,
+        AuthChange::UserRevoke { name, role } => user_revoke(batch, &status, name, role)?,
+        AuthChange::RoleAdd { role } => role_add(batch, &mut status, role)?,
+        AuthChange::RoleDelete { role } => role_delete(batch, &mut status, role)?,
+        AuthChange::RoleGrant { role, permission } => role_grant(batch, role, permission)?,
+        AuthChange::RoleRevoke { role, range } => role_revoke(batch, role, range)?,
     };
     if changed {
         status.revision += 1;
-        draft.overlay.put(Table::Trust, status_key(), &status);
-        draft.authorizers.clear();
-        draft.output.auth_changed = Some(status.revision);
+        batch.overlay.put(Table::Trust, status_key(), &status);
+        batch.authorizers.clear();
+        batch.output.auth_changed = Some(status.revision);
     }
     Ok(CommandResponse::Done)
 }
 
-fn enable(draft: &ApplyBatch, status: &mut AuthStatus, token_key: &SealedSecret) -> ChangeResult {
+fn enable(batch: &ApplyBatch, status: &mut AuthStatus, token_key: &SealedSecret) -> ChangeResult {
     if status.enabled {
         return Ok(false);
     }
-    match user(draft.view(), ROOT)? {
+    match user(batch.view(), ROOT)? {
         None => return rejected(AuthRejection::RootMissing),
         Some(root) if !root.is_root() => return rejected(AuthRejection::RootRoleMissing),
         Some(_) => {}
     }
-    check_key(draft, token_key)?;
+    check_key(batch, token_key)?;
     status.enabled = true;
     status.token_key = token_key.clone();
     Ok(true)
@@ -155,7 +155,7 @@ fn full(what: &str, max: u64) -> ApplyError {
 }
 
 fn user_add(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     status: &mut AuthStatus,
     name: &str,
     password: &Option<PasswordHash>,
@@ -163,7 +163,7 @@ fn user_add(
     if name.is_empty() {
         return rejected(AuthRejection::UserEmpty);
     }
-    if user(draft.view(), name)?.is_some() {
+    if user(batch.view(), name)?.is_some() {
         return rejected(AuthRejection::UserExists);
     }
     if status.users >= MAX_USERS {
@@ -171,44 +171,44 @@ fn user_add(
     }
     status.users += 1;
     let created = status.revision + 1;
-    let password = stored(draft, password)?;
+    let password = stored(batch, password)?;
     let record = UserRecord { password, created, password_revision: created, roles: Vec::new() };
-    draft.overlay.put(Table::Trust, user_key(name), &record);
+    batch.overlay.put(Table::Trust, user_key(name), &record);
     Ok(true)
 }
 
-fn user_delete(draft: &mut ApplyBatch, status: &mut AuthStatus, name: &str) -> ChangeResult {
+fn user_delete(batch: &mut ApplyBatch, status: &mut AuthStatus, name: &str) -> ChangeResult {
     if status.enabled && name == ROOT {
         return rejected(AuthRejection::InvalidAuthManagement);
     }
-    existing_user(draft, name)?;
+    existing_user(batch, name)?;
     status.users = status.users.saturating_sub(1);
-    draft.overlay.remove(Table::Trust, user_key(name));
+    batch.overlay.remove(Table::Trust, user_key(name));
     Ok(true)
 }
 
 /// Changes a user's password. A user without a password does not get one, because it authenticates
 /// only by certificate.
 fn user_password(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     status: &AuthStatus,
     name: &str,
     password: &Option<PasswordHash>,
 ) -> ChangeResult {
-    let mut record = existing_user(draft, name)?;
+    let mut record = existing_user(batch, name)?;
     if record.password.is_some() {
-        record.password = stored(draft, password)?;
+        record.password = stored(batch, password)?;
     }
     record.password_revision = status.revision + 1;
-    draft.overlay.put(Table::Trust, user_key(name), &record);
+    batch.overlay.put(Table::Trust, user_key(name), &record);
     Ok(true)
 }
 
-fn user_grant(draft: &mut ApplyBatch, name: &str, granted: &str) -> ChangeResult {
-    let mut record = existing_user(draft, name)?;
+fn user_grant(batch: &mut ApplyBatch, name: &str, granted: &str) -> ChangeResult {
+    let mut record = existing_user(batch, name)?;
     // The role `root` has all permissions even without a record.
     if granted != ROOT {
-        existing_role(draft, granted)?;
+        existing_role(batch, granted)?;
     }
     let Err(at) = record.roles.binary_search_by(|role| role.as_str().cmp(granted)) else {
         return Ok(false);
@@ -217,51 +217,51 @@ fn user_grant(draft: &mut ApplyBatch, name: &str, granted: &str) -> ChangeResult
         return Err(full("the user's roles", MAX_USER_ROLES as u64));
     }
     record.roles.insert(at, granted.to_owned());
-    draft.overlay.put(Table::Trust, user_key(name), &record);
+    batch.overlay.put(Table::Trust, user_key(name), &record);
     Ok(true)
 }
 
-fn user_revoke(draft: &mut ApplyBatch, status: &AuthStatus, name: &str, revoked: &str) -> ChangeResult {
+fn user_revoke(batch: &mut ApplyBatch, status: &AuthStatus, name: &str, revoked: &str) -> ChangeResult {
     if status.enabled && name == ROOT && revoked == ROOT {
         return rejected(AuthRejection::InvalidAuthManagement);
     }
-    let mut record = existing_user(draft, name)?;
+    let mut record = existing_user(batch, name)?;
     let Ok(at) = record.roles.binary_search_by(|role| role.as_str().cmp(revoked)) else {
         return rejected(AuthRejection::RoleNotGranted);
     };
     record.roles.remove(at);
-    draft.overlay.put(Table::Trust, user_key(name), &record);
+    batch.overlay.put(Table::Trust, user_key(name), &record);
     Ok(true)
 }
 
-fn role_add(draft: &mut ApplyBatch, status: &mut AuthStatus, name: &str) -> ChangeResult {
+fn role_add(batch: &mut ApplyBatch, status: &mut AuthStatus, name: &str) -> ChangeResult {
     if name.is_empty() {
         return rejected(AuthRejection::RoleEmpty);
     }
-    if role(draft.view(), name)?.is_some() {
+    if role(batch.view(), name)?.is_some() {
         return rejected(AuthRejection::RoleExists);
     }
     if status.roles >= MAX_ROLES {
         return Err(full("roles", MAX_ROLES));
     }
     status.roles += 1;
-    draft.overlay.put(Table::Trust, role_key(name), &RoleRecord::default());
+    batch.overlay.put(Table::Trust, role_key(name), &RoleRecord::default());
     Ok(true)
 }
 
-fn role_delete(draft: &mut ApplyBatch, status: &mut AuthStatus, name: &str) -> ChangeResult {
+fn role_delete(batch: &mut ApplyBatch, status: &mut AuthStatus, name: &str) -> ChangeResult {
     if status.enabled && name == ROOT {
         return rejected(AuthRejection::InvalidAuthManagement);
     }
-    existing_role(draft, name)?;
-    for (user, mut record) in users(draft.view())? {
+    existing_role(batch, name)?;
+    for (user, mut record) in users(batch.view())? {
         if let Ok(at) = record.roles.binary_search_by(|role| role.as_str().cmp(name)) {
             record.roles.remove(at);
-            draft.overlay.put(Table::Trust, user_key(&user), &record);
+            batch.overlay.put(Table::Trust, user_key(&user), &record);
         }
     }
     status.roles = status.roles.saturating_sub(1);
-    draft.overlay.remove(Table::Trust, role_key(name));
+    batch.overlay.remove(Table::Trust, role_key(name));
     Ok(true)
 }
 
@@ -270,8 +270,8 @@ fn place(record: &RoleRecord, range: &KeyRange) -> Result<usize, usize> {
     record.permissions.binary_search_by(order)
 }
 
-fn role_grant(draft: &mut ApplyBatch, name: &str, permission: &Permission) -> ChangeResult {
-    let mut record = existing_role(draft, name)?;
+fn role_grant(batch: &mut ApplyBatch, name: &str, permission: &Permission) -> ChangeResult {
+    let mut record = existing_role(batch, name)?;
     match place(&record, &permission.range) {
         Ok(at) if record.permissions[at] == *permission => return Ok(false),
         Ok(at) => record.permissions[at] = permission.clone(),
@@ -280,24 +280,24 @@ fn role_grant(draft: &mut ApplyBatch, name: &str, permission: &Permission) -> Ch
         }
         Err(at) => record.permissions.insert(at, permission.clone()),
     }
-    draft.overlay.put(Table::Trust, role_key(name), &record);
+    batch.overlay.put(Table::Trust, role_key(name), &record);
     Ok(true)
 }
 
-fn role_revoke(draft: &mut ApplyBatch, name: &str, range: &KeyRange) -> ChangeResult {
-    let mut record = existing_role(draft, name)?;
+fn role_revoke(batch: &mut ApplyBatch, name: &str, range: &KeyRange) -> ChangeResult {
+    let mut record = existing_role(batch, name)?;
     let Ok(at) = place(&record, range) else {
         return rejected(AuthRejection::PermissionNotGranted);
     };
     record.permissions.remove(at);
-    draft.overlay.put(Table::Trust, role_key(name), &record);
+    batch.overlay.put(Table::Trust, role_key(name), &record);
     Ok(true)
 }
 
-fn existing_user(draft: &ApplyBatch, name: &str) -> Result<UserRecord, ApplyError> {
-    user(draft.view(), name)?.ok_or_else(|| Rejection::Auth(AuthRejection::UserNotFound).into())
+fn existing_user(batch: &ApplyBatch, name: &str) -> Result<UserRecord, ApplyError> {
+    user(batch.view(), name)?.ok_or_else(|| Rejection::Auth(AuthRejection::UserNotFound).into())
 }
 
-fn existing_role(draft: &ApplyBatch, name: &str) -> Result<RoleRecord, ApplyError> {
-    role(draft.view(), name)?.ok_or_else(|| Rejection::Auth(AuthRejection::RoleNotFound).into())
+fn existing_role(batch: &ApplyBatch, name: &str) -> Result<RoleRecord, ApplyError> {
+    role(batch.view(), name)?.ok_or_else(|| Rejection::Auth(AuthRejection::RoleNotFound).into())
 }

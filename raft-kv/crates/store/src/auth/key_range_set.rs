@@ -90,8 +90,8 @@ mod tests {
         KeyRange::span(key, end)
     }
 
-    fn check(held: &[KeyRange], asked: KeyRange, expect: bool) {
-        assert_eq!(KeyRangeSet::of(held.iter()).cover(&asked), expect, "{held:?} cover {asked:?}");
+    fn check(held: &[KeyRange], operation: KeyRange, expect: bool) {
+        assert_eq!(KeyRangeSet::of(held.iter()).cover(&operation), expect, "{held:?} cover {operation:?}");
     }
 
     #[test]

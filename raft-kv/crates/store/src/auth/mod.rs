@@ -29,18 +29,18 @@ use crate::command::Command;
 use crate::mutation;
 use crate::store::StateView;
 
-/// Checks whether `caller` may perform `asked`, according to the users and roles in `view`.
-pub fn authorize(view: &dyn StateView, caller: &Caller, asked: &AccessRequest) -> StateResult<()> {
-    if caller.is_unrestricted() || *asked == AccessRequest::Open {
+/// Checks whether `caller` may perform `operation`, according to the users and roles in `view`.
+pub fn authorize(view: &dyn StateView, caller: &Caller, operation: &AccessRequest) -> StateResult<()> {
+    if caller.is_unrestricted() || *operation == AccessRequest::Open {
         return Ok(Ok(()));
     }
-    split_rejection((|| Authorizer::of(view, caller)?.check(view, asked))())
+    split_rejection((|| Authorizer::of(view, caller)?.check(view, operation))())
 }
 
 /// Like [`authorize`], for a caller that was authenticated earlier. Users and roles may have
 /// changed since then; the current ones are used.
-pub fn still_authorized(view: &dyn StateView, caller: &Caller, asked: &AccessRequest) -> StateResult<()> {
-    authorize(view, &refreshed(view, caller)?, asked)
+pub fn still_authorized(view: &dyn StateView, caller: &Caller, operation: &AccessRequest) -> StateResult<()> {
+    authorize(view, &refreshed(view, caller)?, operation)
 }
 
 /// The caller with the current revision of users and roles. The revision stays the old one, and so
@@ -85,7 +85,7 @@ pub fn issued_for(view: &dyn StateView, requested: IssuedFor) -> StateResult<Iss
 }
 
 /// Rejects a command if its caller may not execute it at this position in the log.
-pub fn admit(draft: &mut ApplyBatch, caller: &Caller, command: &Command) -> Result<(), ApplyError> {
+pub fn admit(batch: &mut ApplyBatch, caller: &Caller, command: &Command) -> Result<(), ApplyError> {
     if mutation!(SkipAuthOnApply) {
         return Ok(());
     }
@@ -93,11 +93,11 @@ pub fn admit(draft: &mut ApplyBatch, caller: &Caller, command: &Command) -> Resu
         Caller::User { name, revision } => (Some(name.clone()), Some(*revision)),
         Caller::Internal | Caller::Administrator | Caller::Anonymous | Caller::Bearer { .. } => (None, None),
     };
-    let authorizer = match draft.authorizers.get(&name) {
+    let authorizer = match batch.authorizers.get(&name) {
         Some(authorizer) => authorizer.clone(),
         None => {
-            let authorizer = Rc::new(Authorizer::of(draft.view(), caller)?);
-            draft.authorizers.insert(name, authorizer.clone());
+            let authorizer = Rc::new(Authorizer::of(batch.view(), caller)?);
+            batch.authorizers.insert(name, authorizer.clone());
             authorizer
         }
     };
@@ -105,5 +105,5 @@ pub fn admit(draft: &mut ApplyBatch, caller: &Caller, command: &Command) -> Resu
     if checked.is_some_and(|checked| authorizer.has_other_revision(checked)) {
         return Err(Rejection::Auth(AuthRejection::OldRevision).into());
     }
-    authorizer.check(draft.view(), &AccessRequest::Command(command))
+    authorizer.check(batch.view(), &AccessRequest::Command(command))
 }

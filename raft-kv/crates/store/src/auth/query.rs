@@ -9,10 +9,10 @@ use crate::store::StateView;
 
 /// Answers a query about users and roles.
 pub fn query(view: &dyn StateView, query: &AuthQuery) -> StateResult<AuthQueryResponse> {
-    split_rejection(answer(view, query))
+    split_rejection(response(view, query))
 }
 
-fn answer(view: &dyn StateView, query: &AuthQuery) -> Result<AuthQueryResponse, ApplyError> {
+fn response(view: &dyn StateView, query: &AuthQuery) -> Result<AuthQueryResponse, ApplyError> {
     Ok(match query {
         AuthQuery::Status => {
             let status = status(view)?;

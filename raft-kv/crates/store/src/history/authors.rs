@@ -42,7 +42,7 @@ impl EntryAuthors {
         read_node: impl FnOnce(NodeId) -> Result<Option<CertifiedNode>, StorageFailure>,
     ) -> Result<(), StorageFailure> {
         let Proposal { request, origin, command } = proposal;
-        let member = request.origin;
+        let member = request.member;
         let (mut node, mut user) = (origin.node.unwrap_or(member), origin.user().unwrap_or_default());
         let (mut common_name, mut reason) = ("", "");
         if let Some(annotation) = &origin.annotation {

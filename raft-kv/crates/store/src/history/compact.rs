@@ -43,16 +43,16 @@ wire_struct!(CompactionProgress { revision, part, done });
 
 /// Moves the compacted revision, but not past a feed. Such a compaction still succeeds, because etcd's clients
 /// know no error for it.
-pub fn compact(draft: &mut ApplyBatch, revision: Revision) -> Result<CommandResponse, ApplyError> {
-    if revision <= draft.compacted {
-        return Err(Rejection::Compacted { requested: revision, compacted: draft.compacted }.into());
+pub fn compact(batch: &mut ApplyBatch, revision: Revision) -> Result<CommandResponse, ApplyError> {
+    if revision <= batch.compacted {
+        return Err(Rejection::Compacted { requested: revision, compacted: batch.compacted }.into());
     }
-    if revision > draft.revision {
-        return Err(Rejection::FutureRevision { requested: revision, current: draft.revision }.into());
+    if revision > batch.revision {
+        return Err(Rejection::FutureRevision { requested: revision, current: batch.revision }.into());
     }
-    let limit = compaction_limit(draft)?.unwrap_or(revision);
-    draft.compacted = revision.min(limit).max(draft.compacted);
-    draft.overlay.put(Table::Meta, meta::COMPACTED, &draft.compacted);
+    let limit = compaction_limit(batch)?.unwrap_or(revision);
+    batch.compacted = revision.min(limit).max(batch.compacted);
+    batch.overlay.put(Table::Meta, meta::COMPACTED, &batch.compacted);
     Ok(CommandResponse::Done)
 }
 

@@ -44,12 +44,12 @@ pub fn validate(change: &FeedChange) -> Result<(), Rejection> {
 }
 
 /// Applies a change that has been [validated](validate).
-pub fn change(draft: &mut ApplyBatch, change: &FeedChange) -> Result<CommandResponse, ApplyError> {
-    let mut all = feeds(draft.view())?;
+pub fn change(batch: &mut ApplyBatch, change: &FeedChange) -> Result<CommandResponse, ApplyError> {
+    let mut all = feeds(batch.view())?;
     let find = |name: &String| all.binary_search_by(|feed| feed.name.cmp(name));
-    let existing = |requested: Revision| match requested <= draft.revision {
+    let existing = |requested: Revision| match requested <= batch.revision {
         true => Ok(requested),
-        false => Err(Rejection::FutureRevision { requested, current: draft.revision }),
+        false => Err(Rejection::FutureRevision { requested, current: batch.revision }),
     };
     let response = match change {
         FeedChange::Create(feed) => {
@@ -60,9 +60,9 @@ pub fn change(draft: &mut ApplyBatch, change: &FeedChange) -> Result<CommandResp
                 let why = format!("the cluster already has {MAX_FEEDS} feeds; remove one first");
                 return Err(Rejection::invalid("feed", why).into());
             }
-            let position = if feed.position == 0 { draft.revision } else { existing(feed.position)? };
-            if position < draft.compacted {
-                return Err(Rejection::Compacted { requested: position, compacted: draft.compacted }.into());
+            let position = if feed.position == 0 { batch.revision } else { existing(feed.position)? };
+            if position < batch.compacted {
+                return Err(Rejection::Compacted { requested: position, compacted: batch.compacted }.into());
             }
             all.insert(at, feed.clone().position(position));
             CommandResponse::Feed(Box::new(all[at].clone()))
@@ -83,14 +83,14 @@ pub fn change(draft: &mut ApplyBatch, change: &FeedChange) -> Result<CommandResp
             CommandResponse::Done
         }
     };
-    draft.overlay.put(Table::Meta, meta::FEEDS, &all);
+    batch.overlay.put(Table::Meta, meta::FEEDS, &all);
     Ok(response)
 }
 
 /// The highest revision up to which feeds let the history be compacted, if they limit it.
-pub fn compaction_limit(draft: &ApplyBatch) -> Result<Option<Revision>, StorageFailure> {
+pub fn compaction_limit(batch: &ApplyBatch) -> Result<Option<Revision>, StorageFailure> {
     let holds = |feed: &Feed| {
-        feed.state(draft.revision, draft.compacted) == FeedState::Healthy && !mutation!(CompactIgnoresFeeds)
+        feed.state(batch.revision, batch.compacted) == FeedState::Healthy && !mutation!(CompactIgnoresFeeds)
     };
-    Ok(feeds(draft.view())?.into_iter().filter(holds).map(|feed| feed.position).min())
+    Ok(feeds(batch.view())?.into_iter().filter(holds).map(|feed| feed.position).min())
 }

@@ -17,14 +17,14 @@ use crate::store::format::meta;
 
 /// Raises the revision to at least `to` and discards the history. The command has been
 /// [validated](crate::command::validate()).
-pub fn raise(draft: &mut ApplyBatch, to: Revision) -> Result<CommandResponse, ApplyError> {
-    draft.revision = draft.revision.max(to);
+pub fn raise(batch: &mut ApplyBatch, to: Revision) -> Result<CommandResponse, ApplyError> {
+    batch.revision = batch.revision.max(to);
     if mutation!(KeepHistoryOnRaise) {
         return Ok(CommandResponse::Done);
     }
-    points::remove_all(draft)?;
-    draft.used.forget_peak();
-    draft.compacted = draft.revision;
-    draft.overlay.put(Table::Meta, meta::COMPACTED, &draft.compacted);
+    points::remove_all(batch)?;
+    batch.used.forget_peak();
+    batch.compacted = batch.revision;
+    batch.overlay.put(Table::Meta, meta::COMPACTED, &batch.compacted);
     Ok(CommandResponse::Done)
 }

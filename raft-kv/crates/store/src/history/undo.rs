@@ -143,8 +143,8 @@ pub fn cost(view: &dyn StateView, request: &UndoRequest) -> Result<u64, ApplyErr
 }
 
 /// Executes a validated undo.
-pub fn undo(draft: &mut ApplyBatch, request: &UndoRequest) -> Result<CommandResponse, ApplyError> {
-    let (mut steps, _) = plan(draft.view(), Revisions::new(draft.compacted, draft.revision), request)?;
+pub fn undo(batch: &mut ApplyBatch, request: &UndoRequest) -> Result<CommandResponse, ApplyError> {
+    let (mut steps, _) = plan(batch.view(), Revisions::new(batch.compacted, batch.revision), request)?;
     let mut conflicts = steps.iter().filter_map(|step| Some((&step.key, step.conflict?)));
     if let Some((key, changed)) = conflicts.next() {
         return Err(Rejection::UndoConflict {
@@ -154,10 +154,10 @@ pub fn undo(draft: &mut ApplyBatch, request: &UndoRequest) -> Result<CommandResp
         }
         .into());
     }
-    remove_leases(draft.view(), &draft.undo_caller, &mut steps)?;
+    remove_leases(batch.view(), &batch.undo_caller, &mut steps)?;
     let keys = steps.len() as u64;
     for UndoStep { key, versions, .. } in steps {
-        restore_key(draft, key, versions)?;
+        restore_key(batch, key, versions)?;
     }
     Ok(CommandResponse::Undone { keys })
 }

@@ -59,9 +59,9 @@ pub fn hash(view: &dyn StateView) -> Result<u64, StorageFailure> {
     for pair in view.scan(Table::Meta, meta::TENANTS, KeyRange::prefix(meta::TENANTS).upper().as_deref()) {
         rest.add(&pair?.1);
     }
-    let cluster_version: ClusterVersion = load_meta(view, meta::LEVEL)?;
+    let cluster_version: ClusterVersion = load_meta(view, meta::CLUSTER_VERSION)?;
     rest.add(&cluster_version.to_le_bytes());
-    for one in [Table::Lease, Table::Attached, Table::Members, Table::Trust, Table::Once, Table::Points] {
+    for one in [Table::Lease, Table::Attached, Table::Members, Table::Trust, Table::Retries, Table::Points] {
         table(view, one, b"", &mut rest)?;
     }
     Ok(u64::from(keys.total()) << 32 | u64::from(rest.total()))

@@ -24,11 +24,11 @@ use crate::store::format::VersionRecord;
 use crate::{lease, mutation};
 
 /// Rejects a put whose lease or key does not exist.
-pub fn check_put(draft: &ApplyBatch, request: &PutRequest) -> Result<(), ApplyError> {
-    if request.lease != 0 && !lease::exists(draft.view(), request.lease)? {
+pub fn check_put(batch: &ApplyBatch, request: &PutRequest) -> Result<(), ApplyError> {
+    if request.lease != 0 && !lease::exists(batch.view(), request.lease)? {
         return Err(Rejection::LeaseNotFound { id: request.lease }.into());
     }
-    if (request.ignore_value || request.ignore_lease) && draft.live(&request.key)?.is_none() {
+    if (request.ignore_value || request.ignore_lease) && batch.live(&request.key)?.is_none() {
         return Err(Rejection::KeyNotFound.into());
     }
     Ok(())
@@ -36,11 +36,11 @@ pub fn check_put(draft: &ApplyBatch, request: &PutRequest) -> Result<(), ApplyEr
 
 /// Writes a key. [`check_put`] has passed.
 pub fn put(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     request: &PutRequest,
     budget: &mut RequestBudget,
 ) -> Result<PutResponse, ApplyError> {
-    let before = draft.live(&request.key)?;
+    let before = batch.live(&request.key)?;
     let mut value = request.value.clone();
     let mut lease = request.lease;
     if let Some(before) = &before {
@@ -48,7 +48,7 @@ pub fn put(
         if request.ignore_value {
             // The new version has a copy.
             budget.take_replaced(before.value_len())?;
-            value = before.value(draft.view(), &request.key)?;
+            value = before.value(batch.view(), &request.key)?;
         }
         if request.ignore_lease || (mutation!(KeepLeaseOnPut) && lease == 0) {
             lease = before.lease;
@@ -57,14 +57,14 @@ pub fn put(
     if lease != 0 {
         let same = before.as_ref().filter(|before| before.lease == lease);
         lease::check_lease_size(
-            draft.view(),
+            batch.view(),
             lease,
             &request.key,
             value.len(),
             same.map(VersionRecord::value_len),
         )?;
     }
-    let prev = draft.put(request.key.clone(), value, lease, before)?.filter(|_| request.prev_kv);
+    let prev = batch.put(request.key.clone(), value, lease, before)?.filter(|_| request.prev_kv);
     if let Some(prev) = &prev {
         budget.take_previous(prev.key.len(), prev.value.len())?;
     }
@@ -93,15 +93,15 @@ pub fn search_deletes(
 
 /// Deletes all keys in the range. A rejection comes before the first change.
 pub fn delete(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     request: &DeleteRequest,
     budget: &mut RequestBudget,
 ) -> Result<DeleteResponse, ApplyError> {
     let mut found = Vec::new();
-    search_deletes(draft.view(), request, budget, &mut |key, stored| found.push((key, stored)))?;
+    search_deletes(batch.view(), request, budget, &mut |key, stored| found.push((key, stored)))?;
     let mut response = DeleteResponse { deleted: found.len() as i64, prevs: Vec::new() };
     for (key, stored) in found {
-        let prev = draft.delete(key, stored)?;
+        let prev = batch.delete(key, stored)?;
         if request.prev_kv {
             response.prevs.push(prev);
         }

@@ -312,7 +312,7 @@ impl<'a> RangeCollector<'a> {
     fn finish(mut self, view: &dyn StateView) -> Result<(Vec<KeyValue>, bool), StorageFailure> {
         self.cut();
         let mut values = ValueReader::new(view);
-        let answer = |one: Candidate| match self.request {
+        let response = |one: Candidate| match self.request {
             RangeRequest { keys_only: true, .. } => Ok(one.stored.without_value(one.key)),
             RangeRequest { sort_target: SortTarget::Value, .. } => {
                 Ok(KeyValue { value: one.value, ..one.stored.without_value(one.key) })
@@ -322,7 +322,7 @@ impl<'a> RangeCollector<'a> {
                 Ok(KeyValue { value, ..one.stored.without_value(one.key) })
             }
         };
-        let kvs = self.found.into_iter().map(answer).collect::<Result<_, StorageFailure>>()?;
+        let kvs = self.found.into_iter().map(response).collect::<Result<_, StorageFailure>>()?;
         Ok((kvs, self.more))
     }
 }

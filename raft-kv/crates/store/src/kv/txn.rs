@@ -37,14 +37,14 @@ enum PlanStep<'t> {
 
 /// Executes a validated transaction.
 pub fn txn(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     request: &Txn,
     budget: &mut RequestBudget,
 ) -> Result<CommandResponse, ApplyError> {
-    let plan = budget.conditions(draft.view(), |view| plan(view, request, None))?;
-    check(draft, &plan)?;
-    let response = run(draft, &plan, budget)?;
-    if draft.read_results == ReadResults::Returned && budget.is_exceeded() {
+    let plan = budget.conditions(batch.view(), |view| plan(view, request, None))?;
+    check(batch, &plan)?;
+    let response = run(batch, &plan, budget)?;
+    if batch.read_results == ReadResults::Returned && budget.is_exceeded() {
         return Ok(CommandResponse::TooLarge);
     }
     Ok(CommandResponse::Txn(response))
@@ -95,14 +95,14 @@ pub fn read_only(
         check_txn_revision(view, request.revision, current, compacted)?;
     }
     for request in ranges() {
-        let answer = match at {
+        let response = match at {
             Some(at) if request.revision <= 0 => {
                 let request = RangeRequest { revision: at, ..request.clone() };
                 range(view, &request, None, &mut budget)?
             }
             _ => range(view, request, None, &mut budget)?,
         };
-        responses.push(TxnOpResponse::Range(answer));
+        responses.push(TxnOpResponse::Range(response));
     }
     Ok(TxnResponse { succeeded: plan.succeeded, responses })
 }
@@ -165,15 +165,15 @@ fn relation(compare: &Compare, kv: &KeyValue) -> bool {
 }
 
 /// Checks all operations on the path, in order.
-fn check(draft: &ApplyBatch, plan: &TxnPlan) -> Result<(), ApplyError> {
+fn check(batch: &ApplyBatch, plan: &TxnPlan) -> Result<(), ApplyError> {
     on_path(plan, &mut |op| match op {
-        TxnOp::Put(request) => kv::check_put(draft, request),
+        TxnOp::Put(request) => kv::check_put(batch, request),
         // A member that does not read the range must reject it too: see etcd #18667.
-        TxnOp::Range(_) if mutation!(CheckOnlyNeededReads) && draft.read_results == ReadResults::Ignored => {
+        TxnOp::Range(_) if mutation!(CheckOnlyNeededReads) && batch.read_results == ReadResults::Ignored => {
             Ok(())
         }
         TxnOp::Range(request) => {
-            check_txn_revision(draft.view(), request.revision, draft.revision, draft.compacted)
+            check_txn_revision(batch.view(), request.revision, batch.revision, batch.compacted)
         }
         TxnOp::Delete(_) | TxnOp::Txn(_) => Ok(()),
     })
@@ -213,28 +213,28 @@ fn read_range(
 }
 
 fn run(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     planned: &TxnPlan,
     budget: &mut RequestBudget,
 ) -> Result<TxnResponse, ApplyError> {
     let mut responses = Vec::with_capacity(planned.steps.len());
     for step in &planned.steps {
         responses.push(match step {
-            PlanStep::Op(TxnOp::Range(request)) => TxnOpResponse::Range(match draft.read_results {
+            PlanStep::Op(TxnOp::Range(request)) => TxnOpResponse::Range(match batch.read_results {
                 ReadResults::Ignored => RangeResponse::default(),
-                ReadResults::Returned => read_range(draft.view(), request, budget)?,
-                ReadResults::Stored => range(draft.view(), request, None, budget)?,
+                ReadResults::Returned => read_range(batch.view(), request, budget)?,
+                ReadResults::Stored => range(batch.view(), request, None, budget)?,
             }),
-            PlanStep::Op(TxnOp::Put(request)) => TxnOpResponse::Put(kv::put(draft, request, budget)?),
+            PlanStep::Op(TxnOp::Put(request)) => TxnOpResponse::Put(kv::put(batch, request, budget)?),
             PlanStep::Op(TxnOp::Delete(request)) => {
-                TxnOpResponse::Delete(kv::delete(draft, request, budget)?)
+                TxnOpResponse::Delete(kv::delete(batch, request, budget)?)
             }
             PlanStep::Op(TxnOp::Txn(_)) => unreachable!("a nested transaction has a plan of its own"),
             PlanStep::Txn(_, request) if mutation!(CompareAfterWrites) => {
-                let pending = plan(draft.view(), request, None)?;
-                TxnOpResponse::Txn(run(draft, &pending, budget)?)
+                let pending = plan(batch.view(), request, None)?;
+                TxnOpResponse::Txn(run(batch, &pending, budget)?)
             }
-            PlanStep::Txn(nested, _) => TxnOpResponse::Txn(run(draft, nested, budget)?),
+            PlanStep::Txn(nested, _) => TxnOpResponse::Txn(run(batch, nested, budget)?),
         });
     }
     Ok(TxnResponse { succeeded: planned.succeeded, responses })

@@ -18,21 +18,21 @@ use crate::store::Table;
 use crate::store::format::{LeaseRecord, damaged, lease_key, load};
 
 /// Grants a lease.
-pub fn grant(draft: &mut ApplyBatch, id: LeaseId, ttl: i64) -> Result<CommandResponse, ApplyError> {
-    if exists(draft.view(), id)? {
+pub fn grant(batch: &mut ApplyBatch, id: LeaseId, ttl: i64) -> Result<CommandResponse, ApplyError> {
+    if exists(batch.view(), id)? {
         return Err(Rejection::LeaseExists { id }.into());
     }
-    let (ttl, node) = (ttl.max(MIN_LEASE_TTL), draft.sender);
-    let tenants = tenants::hold_lease(draft)?;
-    draft.overlay.put(Table::Lease, lease_key(id), &LeaseRecord { ttl, held: 0, node, tenants });
-    draft.output.leases.push(LeaseChange::Granted { id, ttl, node });
+    let (ttl, node) = (ttl.max(MIN_LEASE_TTL), batch.sender);
+    let tenants = tenants::hold_lease(batch)?;
+    batch.overlay.put(Table::Lease, lease_key(id), &LeaseRecord { ttl, held: 0, node, tenants });
+    batch.output.leases.push(LeaseChange::Granted { id, ttl, node });
     Ok(CommandResponse::Lease { id, ttl })
 }
 
 /// Revokes a lease and deletes its keys.
-pub fn revoke(draft: &mut ApplyBatch, id: LeaseId) -> Result<CommandResponse, ApplyError> {
-    let record = load(draft.view(), Table::Lease, &lease_key(id))?.ok_or(Rejection::LeaseNotFound { id })?;
-    end(draft, id, &record)?;
+pub fn revoke(batch: &mut ApplyBatch, id: LeaseId) -> Result<CommandResponse, ApplyError> {
+    let record = load(batch.view(), Table::Lease, &lease_key(id))?.ok_or(Rejection::LeaseNotFound { id })?;
+    end(batch, id, &record)?;
     Ok(CommandResponse::Done)
 }
 
@@ -40,7 +40,7 @@ pub fn revoke(draft: &mut ApplyBatch, id: LeaseId) -> Result<CommandResponse, Ap
 /// entry. It ends as many as may be deleted at once, but at least one; the leader proposes the
 /// others again.
 pub fn expire(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     ids: &[LeaseId],
     decided: Term,
     applied: Term,
@@ -50,29 +50,29 @@ pub fn expire(
     }
     let mut left = MAX_DELETE_BYTES as u64;
     for (at, &id) in ids.iter().enumerate() {
-        let Some(record) = load::<LeaseRecord>(draft.view(), Table::Lease, &lease_key(id))? else { continue };
+        let Some(record) = load::<LeaseRecord>(batch.view(), Table::Lease, &lease_key(id))? else { continue };
         match left.checked_sub(record.held) {
             None if at > 0 => break,
             rest => left = rest.unwrap_or(0),
         }
-        end(draft, id, &record)?;
-        draft.seal();
+        end(batch, id, &record)?;
+        batch.seal();
     }
     Ok(CommandResponse::Done)
 }
 
-fn end(draft: &mut ApplyBatch, id: LeaseId, record: &LeaseRecord) -> Result<(), ApplyError> {
+fn end(batch: &mut ApplyBatch, id: LeaseId, record: &LeaseRecord) -> Result<(), ApplyError> {
     for tenant in &record.tenants {
-        tenant_usage::release_lease(&mut draft.overlay, *tenant)?;
+        tenant_usage::release_lease(&mut batch.overlay, *tenant)?;
     }
-    let keys = keys(draft.view(), id)?;
-    draft.overlay.remove(Table::Lease, lease_key(id));
+    let keys = keys(batch.view(), id)?;
+    batch.overlay.remove(Table::Lease, lease_key(id));
     for key in keys {
-        let stored = draft
+        let stored = batch
             .live(&key)?
             .ok_or_else(|| damaged(Table::Attached, "a key that is attached to a lease does not exist"))?;
-        draft.delete(key, stored)?;
+        batch.delete(key, stored)?;
     }
-    draft.output.leases.push(LeaseChange::Ended { id });
+    batch.output.leases.push(LeaseChange::Ended { id });
     Ok(())
 }

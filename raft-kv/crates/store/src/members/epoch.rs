@@ -52,8 +52,8 @@ impl<S: StateStore> StateMachine<S> {
     /// If the ID of the member is known, the revision or the term is not higher than the current
     /// one, or an entry is partially applied. The caller must check this.
     pub fn begin_epoch(&mut self, new: &NewEpoch) -> Result<SnapshotMeta, StorageFailure> {
-        let store_half = self.store.view(read::is_partially_applied)?;
-        assert!(!store_half, "no entry is partially applied");
+        let is_partial = self.store.view(read::is_partially_applied)?;
+        assert!(!is_partial, "no entry is partially applied");
         let known = self.store.view(|view| trust::standing(view, new.member.id))?;
         assert_eq!(known, raft_kv_types::NodeStanding::Unknown, "the member of a new epoch has a new ID");
         let applied = self.applied();
@@ -62,13 +62,13 @@ impl<S: StateStore> StateMachine<S> {
             "the term and revision of a new \
             epoch are higher"
         );
-        let drafted = self.store.view(|view| -> Result<_, StorageFailure> {
-            let mut draft = self.new_draft(view);
-            remove_members(&mut draft)?;
-            start_epoch(&mut draft, new)?;
-            Ok(PreparedBatch::of(draft, applied.index + 1, new.term))
+        let prepared = self.store.view(|view| -> Result<_, StorageFailure> {
+            let mut batch = self.new_batch(view);
+            remove_members(&mut batch)?;
+            start_epoch(&mut batch, new)?;
+            Ok(PreparedBatch::of(batch, applied.index + 1, new.term))
         })?;
-        self.write_batch(drafted, &mut ApplyOutput::default())?;
+        self.write_batch(prepared, &mut ApplyOutput::default())?;
         self.store.flush()?;
         Ok(self.applied())
     }
@@ -76,34 +76,34 @@ impl<S: StateStore> StateMachine<S> {
 
 /// Removes all members and revokes all other nodes with the role manager, such as one that was
 /// joining.
-fn remove_members(draft: &mut ApplyBatch) -> Result<(), StorageFailure> {
-    draft.output.members_changed = true;
+fn remove_members(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
+    batch.output.members_changed = true;
     if mutation!(RecoverKeepsOldMembers) {
         return Ok(());
     }
-    for record in members::records(draft.view())? {
-        draft.overlay.remove(Table::Members, member_key(record.id));
-        trust::revoke_member(draft, record.id, &record.name)?;
-        alarm::forget(draft, record.id)?;
-        member_runs::forget(draft, record.id)?;
+    for record in members::records(batch.view())? {
+        batch.overlay.remove(Table::Members, member_key(record.id));
+        trust::revoke_member(batch, record.id, &record.name)?;
+        alarm::forget(batch, record.id)?;
+        member_runs::forget(batch, record.id)?;
     }
-    member_changes::change_placements(draft, Placements::clear)?;
-    trust::revoke_remaining_managers(draft)
+    member_changes::change_placements(batch, Placements::clear)?;
+    trust::revoke_remaining_managers(batch)
 }
 
-fn start_epoch(draft: &mut ApplyBatch, new: &NewEpoch) -> Result<(), StorageFailure> {
-    let epoch = epoch(draft.view())? + 1;
-    draft.overlay.put(Table::Meta, bytes::Bytes::from_static(meta::EPOCH), &epoch);
-    draft.overlay.remove(Table::Meta, meta::FORMING);
-    draft.overlay.put(Table::Members, member_key(new.member.id), &new.member);
-    trust::store_epoch_member(draft, &new.node)?;
-    draft.conf = ConfState { voters: vec![new.member.id], ..ConfState::default() };
-    let forgotten = split_rejection(points::remove_after(draft, new.last_committed))?;
+fn start_epoch(batch: &mut ApplyBatch, new: &NewEpoch) -> Result<(), StorageFailure> {
+    let epoch = epoch(batch.view())? + 1;
+    batch.overlay.put(Table::Meta, bytes::Bytes::from_static(meta::EPOCH), &epoch);
+    batch.overlay.remove(Table::Meta, meta::FORMING);
+    batch.overlay.put(Table::Members, member_key(new.member.id), &new.member);
+    trust::store_epoch_member(batch, &new.node)?;
+    batch.conf = ConfState { voters: vec![new.member.id], ..ConfState::default() };
+    let forgotten = split_rejection(points::remove_after(batch, new.last_committed))?;
     forgotten.expect("listed points exist");
     if !mutation!(RecoverReusesRevisions) {
-        draft.revision = new.revision;
+        batch.revision = new.revision;
     }
-    draft.compacted = draft.revision;
-    draft.overlay.put(Table::Meta, bytes::Bytes::from_static(meta::COMPACTED), &draft.compacted);
+    batch.compacted = batch.revision;
+    batch.overlay.put(Table::Meta, bytes::Bytes::from_static(meta::COMPACTED), &batch.compacted);
     Ok(())
 }

@@ -25,40 +25,40 @@ pub fn removed(view: &dyn StateView, id: NodeId) -> Result<bool, StorageFailure>
 
 /// Stores the membership `after`, which is the result of `change` in Raft.
 pub fn config(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     change: &ConfChange,
     after: ConfState,
 ) -> Result<CommandResponse, ApplyError> {
     if let ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) = change {
-        draft.overlay.put(Table::Members, member_key(record.id), record);
+        batch.overlay.put(Table::Members, member_key(record.id), record);
     }
-    draft.conf = after;
-    if forming(draft.view())?.is_some_and(|voters| draft.conf.voters.len() as u64 >= voters) {
-        draft.overlay.remove(Table::Meta, meta::FORMING);
+    batch.conf = after;
+    if forming(batch.view())?.is_some_and(|voters| batch.conf.voters.len() as u64 >= voters) {
+        batch.overlay.remove(Table::Meta, meta::FORMING);
     }
-    let present = ids(&draft.conf);
-    change_placements(draft, |placements| {
+    let present = ids(&batch.conf);
+    change_placements(batch, |placements| {
         place(placements, change);
         placements.retain(|id, _| present.contains(id));
     })?;
-    for record in records(draft.view())? {
+    for record in records(batch.view())? {
         if !present.contains(&record.id) {
-            draft.overlay.remove(Table::Members, member_key(record.id));
-            trust::revoke_member(draft, record.id, &record.name)?;
-            alarm::forget(draft, record.id)?;
-            member_runs::forget(draft, record.id)?;
+            batch.overlay.remove(Table::Members, member_key(record.id));
+            trust::revoke_member(batch, record.id, &record.name)?;
+            alarm::forget(batch, record.id)?;
+            member_runs::forget(batch, record.id)?;
         }
     }
-    draft.output.members_changed = true;
-    Ok(CommandResponse::Members(list(draft.view(), &draft.conf)?))
+    batch.output.members_changed = true;
+    Ok(CommandResponse::Members(list(batch.view(), &batch.conf)?))
 }
 
 /// Changes the placements. There is no record while all members have the default one.
 pub fn change_placements(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     change: impl FnOnce(&mut Placements),
 ) -> Result<(), StorageFailure> {
-    let before = placements::placements(draft.view())?;
+    let before = placements::placements(batch.view())?;
     let mut after = before.clone();
     change(&mut after);
     after.retain(|_, placement| *placement != Placement::default());
@@ -66,11 +66,11 @@ pub fn change_placements(
         return Ok(());
     }
     if after.is_empty() {
-        draft.overlay.remove(Table::Members, placements::KEY);
+        batch.overlay.remove(Table::Members, placements::KEY);
     } else {
-        draft.overlay.put(Table::Members, placements::KEY, &after);
+        batch.overlay.put(Table::Members, placements::KEY, &after);
     }
-    draft.output.members_changed = true;
+    batch.output.members_changed = true;
     Ok(())
 }
 
@@ -91,27 +91,27 @@ fn place(placements: &mut Placements, change: &ConfChange) {
 
 /// Replaces the labels of a member.
 pub fn set_labels(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     id: NodeId,
     labels: &Labels,
 ) -> Result<CommandResponse, ApplyError> {
-    if load::<MemberRecord>(draft.view(), Table::Members, &member_key(id))?.is_none() {
+    if load::<MemberRecord>(batch.view(), Table::Members, &member_key(id))?.is_none() {
         return Err(Rejection::MemberNotFound { id }.into());
     }
-    change_placements(draft, |placements| placements.entry(id).or_default().labels.clone_from(labels))?;
+    change_placements(batch, |placements| placements.entry(id).or_default().labels.clone_from(labels))?;
     Ok(CommandResponse::Done)
 }
 
 /// Changes the name or address of a member. The address may be in use: members that exchange their
 /// addresses announce them one after the other.
-pub fn update(draft: &mut ApplyBatch, record: &MemberRecord) -> Result<CommandResponse, ApplyError> {
-    if load::<MemberRecord>(draft.view(), Table::Members, &member_key(record.id))?.is_none() {
+pub fn update(batch: &mut ApplyBatch, record: &MemberRecord) -> Result<CommandResponse, ApplyError> {
+    if load::<MemberRecord>(batch.view(), Table::Members, &member_key(record.id))?.is_none() {
         return Err(Rejection::MemberNotFound { id: record.id }.into());
     }
-    check_name(draft.view(), record)?;
-    draft.overlay.put(Table::Members, member_key(record.id), record);
-    draft.output.members_changed = true;
-    Ok(CommandResponse::Members(list(draft.view(), &draft.conf)?))
+    check_name(batch.view(), record)?;
+    batch.overlay.put(Table::Members, member_key(record.id), record);
+    batch.output.members_changed = true;
+    Ok(CommandResponse::Members(list(batch.view(), &batch.conf)?))
 }
 
 /// Rejects a name that another member uses.

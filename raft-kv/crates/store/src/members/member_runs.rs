@@ -22,36 +22,36 @@ pub fn runs(view: &dyn StateView) -> Result<Vec<(NodeId, MemberRun)>, StorageFai
     Ok(load(view, Table::Members, KEY)?.unwrap_or_default())
 }
 
-fn store(draft: &mut ApplyBatch, runs: &[(NodeId, MemberRun)]) {
+fn store(batch: &mut ApplyBatch, runs: &[(NodeId, MemberRun)]) {
     match runs {
-        [] => draft.overlay.remove(Table::Members, KEY),
-        some => draft.overlay.put(Table::Members, KEY, &some.to_vec()),
+        [] => batch.overlay.remove(Table::Members, KEY),
+        some => batch.overlay.put(Table::Members, KEY, &some.to_vec()),
     }
-    draft.output.runs_changed = true;
+    batch.output.runs_changed = true;
 }
 
 /// Records the run of a member, unless the recorded one is the same or newer.
-pub fn record(draft: &mut ApplyBatch, id: NodeId, run: MemberRun) -> Result<CommandResponse, ApplyError> {
-    if load::<MemberRecord>(draft.view(), Table::Members, &member_key(id))?.is_none() {
+pub fn record(batch: &mut ApplyBatch, id: NodeId, run: MemberRun) -> Result<CommandResponse, ApplyError> {
+    if load::<MemberRecord>(batch.view(), Table::Members, &member_key(id))?.is_none() {
         return Err(Rejection::MemberNotFound { id }.into());
     }
-    let mut runs = runs(draft.view())?;
+    let mut runs = runs(batch.view())?;
     match runs.binary_search_by_key(&id, |(id, _)| *id) {
         Ok(at) if runs[at].1.number >= run.number => return Ok(CommandResponse::Done),
         Ok(at) => runs[at].1 = run,
         Err(at) => runs.insert(at, (id, run)),
     }
-    store(draft, &runs);
+    store(batch, &runs);
     Ok(CommandResponse::Done)
 }
 
 /// Removes the record of a removed member.
-pub fn forget(draft: &mut ApplyBatch, id: NodeId) -> Result<(), StorageFailure> {
-    let mut runs = runs(draft.view())?;
+pub fn forget(batch: &mut ApplyBatch, id: NodeId) -> Result<(), StorageFailure> {
+    let mut runs = runs(batch.view())?;
     let before = runs.len();
     runs.retain(|(member, _)| *member != id);
     if runs.len() != before {
-        store(draft, &runs);
+        store(batch, &runs);
     }
     Ok(())
 }

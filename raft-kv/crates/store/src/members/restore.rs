@@ -59,43 +59,43 @@ impl<S: StateStore> StateMachine<S> {
     /// [`StorageFailure`] if it is not the next revision or the result would differ from the
     /// original one.
     pub fn replay(&mut self, change: &RevisionEvents) -> Result<(), StorageFailure> {
-        let drafted = self.store.view(|view| {
+        let prepared = self.store.view(|view| {
             let redone = split_rejection((|| {
-                let mut draft = self.new_draft(view);
+                let mut batch = self.new_batch(view);
                 if points::has_partial_entry(view)?
-                    || change.revision != draft.next()
+                    || change.revision != batch.next()
                     || change.events.is_empty()
                 {
                     return Err(unusable_change(format!(
                         "revision {} does not follow revision {}",
-                        change.revision, draft.revision
+                        change.revision, batch.revision
                     )));
                 }
                 for event in &change.events {
-                    replay_event(&mut draft, event)?;
+                    replay_event(&mut batch, event)?;
                 }
-                draft.seal();
-                Ok(PreparedBatch::of(draft, self.state.applied.index, self.state.applied.term))
+                batch.seal();
+                Ok(PreparedBatch::of(batch, self.state.applied.index, self.state.applied.term))
             })())?;
             Ok::<_, StorageFailure>(redone.expect("no command is executed that could be rejected"))
         })?;
-        self.write_batch(drafted, &mut ApplyOutput::default())
+        self.write_batch(prepared, &mut ApplyOutput::default())
     }
 }
 
-fn replay_event(draft: &mut ApplyBatch, event: &Event) -> Result<(), ApplyError> {
+fn replay_event(batch: &mut ApplyBatch, event: &Event) -> Result<(), ApplyError> {
     let Event { kind, kv, .. } = event;
-    let before = draft.live(&kv.key)?;
+    let before = batch.live(&kv.key)?;
     match (kind, before) {
         (EventKind::Delete, Some(before)) => {
-            draft.delete(kv.key.clone(), before)?;
+            batch.delete(kv.key.clone(), before)?;
             Ok(())
         }
         (EventKind::Delete, None) => Err(unusable_change("a deleted key does not exist")),
         (EventKind::Put, before) => {
-            let lease = if read::lease(draft.view(), kv.lease)?.is_some() { kv.lease } else { 0 };
-            draft.put(kv.key.clone(), kv.value.clone(), lease, before)?;
-            let made = draft.live(&kv.key)?.map(|now| (now.create_revision, now.mod_revision, now.version));
+            let lease = if read::lease(batch.view(), kv.lease)?.is_some() { kv.lease } else { 0 };
+            batch.put(kv.key.clone(), kv.value.clone(), lease, before)?;
+            let made = batch.live(&kv.key)?.map(|now| (now.create_revision, now.mod_revision, now.version));
             match made == Some((kv.create_revision, kv.mod_revision, kv.version)) {
                 true => Ok(()),
                 false => Err(unusable_change("the revisions of a key would differ from the original ones")),
@@ -121,7 +121,7 @@ impl<S: StateStore> StateMachine<S> {
         let Some(machine) = Self::open(store.clone())? else {
             return Err(StorageFailure::damaged(STORE, "the copy contains no state"));
         };
-        let drafted = store.view(|view| {
+        let prepared = store.view(|view| {
             split_rejection((|| {
                 if points::has_partial_entry(view)? {
                     let why = "it was created during a rollback; create another one";
@@ -129,22 +129,22 @@ impl<S: StateStore> StateMachine<S> {
                 }
                 let before = machine.revision();
                 check_raise(before, plan.raise)?;
-                let mut draft = machine.new_draft(view);
-                replace_cluster(&mut draft, plan)?;
+                let mut batch = machine.new_batch(view);
+                replace_cluster(&mut batch, plan)?;
                 if !mutation!(RestoreKeepsRevision) {
-                    raise_revision::raise(&mut draft, before + plan.raise)?;
+                    raise_revision::raise(&mut batch, before + plan.raise)?;
                 }
                 let SnapshotMeta { index, term, .. } = machine.applied();
                 let restored = RestoreResult {
-                    applied: SnapshotMeta { index, term: term + TERMS, conf: draft.conf.clone() },
-                    revision: draft.revision,
+                    applied: SnapshotMeta { index, term: term + TERMS, conf: batch.conf.clone() },
+                    revision: batch.revision,
                     before,
                     predecessor: machine.cluster,
                 };
-                Ok((PreparedBatch::of(draft, index, term + TERMS).batch, restored))
+                Ok((PreparedBatch::of(batch, index, term + TERMS).writes, restored))
             })())
         })?;
-        match drafted {
+        match prepared {
             Err(rejection) => Ok(Err(rejection)),
             Ok((batch, restored)) => {
                 store.write(batch)?;
@@ -155,52 +155,52 @@ impl<S: StateStore> StateMachine<S> {
     }
 }
 
-fn replace_cluster(draft: &mut ApplyBatch, plan: &RestoreOptions) -> Result<(), ApplyError> {
-    let old: ClusterId = load_meta(draft.view(), meta::CLUSTER)?;
+fn replace_cluster(batch: &mut ApplyBatch, plan: &RestoreOptions) -> Result<(), ApplyError> {
+    let old: ClusterId = load_meta(batch.view(), meta::CLUSTER)?;
     assert!(
         plan.cluster.0 != 0 && plan.cluster != old && plan.member.id.0 != 0,
         "a new cluster has a new \
         ID"
     );
-    draft.overlay.put(Table::Meta, bytes::Bytes::from_static(meta::CLUSTER), &plan.cluster);
-    draft.overlay.remove(Table::Meta, meta::FORMING);
-    let members: BTreeSet<NodeId> = read::members(draft.view())?.iter().map(|it| it.record.id).collect();
+    batch.overlay.put(Table::Meta, bytes::Bytes::from_static(meta::CLUSTER), &plan.cluster);
+    batch.overlay.remove(Table::Meta, meta::FORMING);
+    let members: BTreeSet<NodeId> = read::members(batch.view())?.iter().map(|it| it.record.id).collect();
     let (from, to) = (member_key(NodeId(0)), members_end());
-    let keys: Vec<_> = draft
+    let keys: Vec<_> = batch
         .view()
         .scan(Table::Members, &from, Some(&to))
         .map(|pair| pair.map(|(key, _)| key))
         .collect::<Result<_, StorageFailure>>()?;
-    keys.into_iter().for_each(|key| draft.overlay.remove(Table::Members, key));
-    for (id, _) in active_alarms::alarms(draft.view())? {
-        alarm::forget(draft, id)?;
+    keys.into_iter().for_each(|key| batch.overlay.remove(Table::Members, key));
+    for (id, _) in active_alarms::alarms(batch.view())? {
+        alarm::forget(batch, id)?;
     }
-    for (id, _) in member_runs::runs(draft.view())? {
-        member_runs::forget(draft, id)?;
+    for (id, _) in member_runs::runs(batch.view())? {
+        member_runs::forget(batch, id)?;
     }
-    member_changes::change_placements(draft, Placements::clear)?;
-    draft.conf = ConfState { voters: vec![plan.member.id], ..ConfState::default() };
+    member_changes::change_placements(batch, Placements::clear)?;
+    batch.conf = ConfState { voters: vec![plan.member.id], ..ConfState::default() };
     let gone = members.iter().chain(&plan.without).copied().collect();
-    trust::restore(draft, old, plan, &gone)?;
-    draft.overlay.put(Table::Members, member_key(plan.member.id), &plan.member);
-    users(draft, plan)?;
+    trust::restore(batch, old, plan, &gone)?;
+    batch.overlay.put(Table::Members, member_key(plan.member.id), &plan.member);
+    users(batch, plan)?;
     Ok(())
 }
 
 /// Keeps the users with their roles. If the passwords cannot be decrypted, they are removed, and
 /// users must authenticate by certificate until they get a new password.
-fn users(draft: &mut ApplyBatch, plan: &RestoreOptions) -> Result<(), StorageFailure> {
-    let mut status = auth::status(draft.view())?;
+fn users(batch: &mut ApplyBatch, plan: &RestoreOptions) -> Result<(), StorageFailure> {
+    let mut status = auth::status(batch.view())?;
     status.revision += AUTH_CHANGES;
     if !status.token_key.0.is_empty() {
         status.token_key = plan.token_key.clone();
     }
     if plan.fresh.is_some() {
-        for (name, mut record) in auth::users(draft.view())? {
+        for (name, mut record) in auth::users(batch.view())? {
             record.password = None;
-            draft.overlay.put(Table::Trust, auth::user_key(&name), &record);
+            batch.overlay.put(Table::Trust, auth::user_key(&name), &record);
         }
     }
-    draft.overlay.put(Table::Trust, auth::status_key(), &status);
+    batch.overlay.put(Table::Trust, auth::status_key(), &status);
     Ok(())
 }

@@ -19,15 +19,15 @@ use crate::store::{StateBatch, StateStore, Table};
 const KEY: &[u8] = &[9];
 
 /// Executes the new command.
-pub fn mark(draft: &mut ApplyBatch, mark: FutureValue) -> Result<CommandResponse, ApplyError> {
-    let before: u64 = load(draft.view(), Table::Members, KEY)?.unwrap_or_default();
-    draft.overlay.put(Table::Members, KEY, &(before.rotate_left(5) ^ mark.0));
+pub fn mark(batch: &mut ApplyBatch, mark: FutureValue) -> Result<CommandResponse, ApplyError> {
+    let before: u64 = load(batch.view(), Table::Members, KEY)?.unwrap_or_default();
+    batch.overlay.put(Table::Members, KEY, &(before.rotate_left(5) ^ mark.0));
     Ok(CommandResponse::Done)
 }
 
 /// Executes a command that has no effect in this build.
-pub fn noop(draft: &mut ApplyBatch) -> Result<CommandResponse, ApplyError> {
+pub fn noop(batch: &mut ApplyBatch) -> Result<CommandResponse, ApplyError> {
     let cluster_version =
-        if crate::mutation!(ApplyUnsupportedVersion) { supported() } else { draft.cluster_version };
-    if cluster_version > NEWEST { mark(draft, FutureValue(1)) } else { Ok(CommandResponse::Done) }
+        if crate::mutation!(ApplyUnsupportedVersion) { supported() } else { batch.cluster_version };
+    if cluster_version > NEWEST { mark(batch, FutureValue(1)) } else { Ok(CommandResponse::Done) }
 }

@@ -31,17 +31,17 @@ pub fn check_command(command: &Command, cluster_version: ClusterVersion) -> Resu
 /// Rejected unless `counted` contains every member with its newest recorded run. A missing member
 /// has joined or restarted since, possibly with an older build.
 pub fn raise(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     to: ClusterVersion,
     counted: &[(NodeId, MemberRun)],
 ) -> Result<CommandResponse, ApplyError> {
-    if to <= draft.cluster_version {
+    if to <= batch.cluster_version {
         return Ok(CommandResponse::Done);
     }
-    let seen = runs(draft.view())?;
+    let seen = runs(batch.view())?;
     let newest = |id| seen.iter().find(|(member, _)| *member == id).map_or(0, |(_, run)| run.number);
     let counts = |id| counted.iter().any(|(member, run)| *member == id && run.number >= newest(id));
-    let conf = &draft.conf;
+    let conf = &batch.conf;
     let members = [&conf.voters, &conf.voters_outgoing, &conf.learners, &conf.learners_next];
     let other = members.into_iter().flatten().copied().find(|id| !counts(*id));
     if let Some(id) = other.filter(|_| !mutation!(RaiseClusterVersionEarly)) {
@@ -52,7 +52,7 @@ pub fn raise(
         .into());
     }
     check_supported(to)?;
-    draft.cluster_version = to;
-    draft.overlay.put(Table::Meta, meta::LEVEL, &to);
+    batch.cluster_version = to;
+    batch.overlay.put(Table::Meta, meta::CLUSTER_VERSION, &to);
     Ok(CommandResponse::Done)
 }

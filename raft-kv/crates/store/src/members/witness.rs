@@ -41,7 +41,9 @@ pub fn reduce_state(view: &dyn StateView) -> Result<StateBatch, StorageFailure> 
         (meta::QUOTA, None::<u64>.to_bytes()),
     ];
     let mut writes = Vec::from(without_keys.map(|(key, value)| (Table::Meta, key.into(), Some(value))));
-    for key in [meta::LEVEL, meta::APPLIED, meta::CLUSTER, meta::EPOCH, meta::FORMING, meta::ERASE_TO] {
+    for key in
+        [meta::CLUSTER_VERSION, meta::APPLIED, meta::CLUSTER, meta::EPOCH, meta::FORMING, meta::ERASE_TO]
+    {
         writes.extend(view.get(Table::Meta, key)?.map(|value| (Table::Meta, key.into(), Some(value))));
     }
     for table in [Table::Members, Table::Trust] {

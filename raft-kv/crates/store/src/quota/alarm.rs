@@ -18,23 +18,23 @@ use crate::command::{Command, CommandResponse};
 use crate::store::Table;
 use crate::store::format::{load, member_key};
 
-fn store(draft: &mut ApplyBatch, alarms: &[(NodeId, AlarmKind)]) {
+fn store(batch: &mut ApplyBatch, alarms: &[(NodeId, AlarmKind)]) {
     match alarms {
-        [] => draft.overlay.remove(Table::Members, KEY),
-        some => draft.overlay.put(Table::Members, KEY, &some.to_vec()),
+        [] => batch.overlay.remove(Table::Members, KEY),
+        some => batch.overlay.put(Table::Members, KEY, &some.to_vec()),
     }
-    (draft.alarms, draft.output.alarms_changed) = (None, true);
+    (batch.alarms, batch.output.alarms_changed) = (None, true);
 }
 
 /// Activates or deactivates an alarm of a member. Deactivating an inactive alarm is not an error.
-pub fn change(draft: &mut ApplyBatch, request: &AlarmRequest) -> Result<CommandResponse, ApplyError> {
-    let mut alarms = alarms(draft.view())?;
+pub fn change(batch: &mut ApplyBatch, request: &AlarmRequest) -> Result<CommandResponse, ApplyError> {
+    let mut alarms = alarms(batch.view())?;
     match *request {
         AlarmRequest::List(_) => {
             return Err(Rejection::invalid("alarm", "a list request can't be written to the log").into());
         }
         AlarmRequest::Activate(id, kind) => {
-            if load::<MemberRecord>(draft.view(), Table::Members, &member_key(id))?.is_none() {
+            if load::<MemberRecord>(batch.view(), Table::Members, &member_key(id))?.is_none() {
                 return Err(Rejection::MemberNotFound { id }.into());
             }
             if let Err(at) = alarms.binary_search(&(id, kind)) {
@@ -43,23 +43,23 @@ pub fn change(draft: &mut ApplyBatch, request: &AlarmRequest) -> Result<CommandR
         }
         AlarmRequest::Deactivate(id, kind) => alarms.retain(|alarm| *alarm != (id, kind)),
     }
-    store(draft, &alarms);
+    store(batch, &alarms);
     Ok(CommandResponse::Done)
 }
 
 /// Removes the alarms of a removed member.
-pub fn forget(draft: &mut ApplyBatch, id: NodeId) -> Result<(), StorageFailure> {
-    let mut alarms = alarms(draft.view())?;
+pub fn forget(batch: &mut ApplyBatch, id: NodeId) -> Result<(), StorageFailure> {
+    let mut alarms = alarms(batch.view())?;
     alarms.retain(|(member, _)| *member != id);
-    store(draft, &alarms);
+    store(batch, &alarms);
     Ok(())
 }
 
 /// Rejects a command that an active alarm forbids.
-pub fn check(draft: &mut ApplyBatch, command: &Command) -> Result<(), ApplyError> {
-    let raised = match draft.alarms {
+pub fn check(batch: &mut ApplyBatch, command: &Command) -> Result<(), ApplyError> {
+    let raised = match batch.alarms {
         Some(raised) => raised,
-        None => *draft.alarms.insert(ActiveAlarms::of(draft.view(), &draft.conf)?),
+        None => *batch.alarms.insert(ActiveAlarms::of(batch.view(), &batch.conf)?),
     };
     let forbidden = if raised.corrupt && command.rules().needs_intact_state {
         Some(AlarmKind::Corrupt)
@@ -73,8 +73,8 @@ pub fn check(draft: &mut ApplyBatch, command: &Command) -> Result<(), ApplyError
 }
 
 /// Rejects a rollback that increases the size of the state while disk space is low.
-pub fn check_growth(draft: &ApplyBatch) -> Result<(), ApplyError> {
-    match draft.alarms.is_some_and(|raised| raised.disk_low) {
+pub fn check_growth(batch: &ApplyBatch) -> Result<(), ApplyError> {
+    match batch.alarms.is_some_and(|raised| raised.disk_low) {
         true => Err(Rejection::AlarmActive { kind: AlarmKind::DiskLow }.into()),
         false => Ok(()),
     }

@@ -22,17 +22,17 @@ use crate::store::Table;
 use crate::store::format::meta;
 
 /// Sets the quota.
-pub fn set(draft: &mut ApplyBatch, bytes: Option<u64>) -> CommandResponse {
-    draft.quota = bytes;
-    draft.overlay.put(Table::Meta, meta::QUOTA, &bytes);
+pub fn set(batch: &mut ApplyBatch, bytes: Option<u64>) -> CommandResponse {
+    batch.quota = bytes;
+    batch.overlay.put(Table::Meta, meta::QUOTA, &bytes);
     CommandResponse::Done
 }
 
 /// Rejects a command whose changes exceed the quota; the caller reverts them. Leases use no live
 /// bytes, but none is granted while the quota leaves no space for a key.
-pub fn check(draft: &ApplyBatch, command: &Command) -> Result<(), ApplyError> {
-    let Some(quota) = draft.quota.filter(|_| !mutation!(SkipQuotaOnApply)) else { return Ok(()) };
-    let (before, after) = (draft.used_before.bytes, draft.used.bytes);
+pub fn check(batch: &ApplyBatch, command: &Command) -> Result<(), ApplyError> {
+    let Some(quota) = batch.quota.filter(|_| !mutation!(SkipQuotaOnApply)) else { return Ok(()) };
+    let (before, after) = (batch.used_before.bytes, batch.used.bytes);
     let over = match command {
         Command::LeaseGrant { .. } => after >= quota,
         _ => after > before && after > quota,
@@ -42,16 +42,16 @@ pub fn check(draft: &ApplyBatch, command: &Command) -> Result<(), ApplyError> {
 
 /// Rejects a rollback before it begins if it would increase the usage above the quota, or increase
 /// it at all while disk space is low. [`alarm::check`] has passed.
-pub fn check_rollback(draft: &ApplyBatch, change: &PointChange) -> Result<(), ApplyError> {
+pub fn check_rollback(batch: &ApplyBatch, change: &PointChange) -> Result<(), ApplyError> {
     let PointChange::Rollback { prefix, .. } = change else { return Ok(()) };
-    let (used, quota) = (draft.used, draft.quota.unwrap_or(u64::MAX));
+    let (used, quota) = (batch.used, batch.quota.unwrap_or(u64::MAX));
     // Usually the largest state that any point can restore fits, so nothing else must be checked.
     let most = if prefix.is_none() { used.peak } else { used.peak.saturating_add(used.bytes) };
-    let disk = alarm::check_growth(draft);
+    let disk = alarm::check_growth(batch);
     if most <= quota && disk.is_ok() {
         return Ok(());
     }
-    let grown = growth(draft.view(), change)?;
+    let grown = growth(batch.view(), change)?;
     if grown <= 0 {
         return Ok(());
     }

@@ -50,28 +50,28 @@ pub fn validate(change: &TenantChange) -> Result<(), Rejection> {
 }
 
 /// Adds, changes or removes a tenant.
-pub fn change(draft: &mut ApplyBatch, change: &TenantChange) -> Result<CommandResponse, ApplyError> {
-    let mut tenants = Tenants::clone(&draft.tenants);
+pub fn change(batch: &mut ApplyBatch, change: &TenantChange) -> Result<CommandResponse, ApplyError> {
+    let mut tenants = Tenants::clone(&batch.tenants);
     match change {
-        TenantChange::Set(tenant, limits) => set(draft, &mut tenants, tenant, *limits)?,
+        TenantChange::Set(tenant, limits) => set(batch, &mut tenants, tenant, *limits)?,
         TenantChange::Remove(tenant) => {
             let what = format!("limit for the {tenant}; `raft-kv usage` lists the limits");
             let at = tenants.position(tenant).map_err(|_| Rejection::ObjectNotFound { what })?;
             let (_, TenantRecord { id, .. }) = tenants.all.remove(at);
-            draft.overlay.remove(Table::Meta, usage_key(id));
-            draft.prefix_usage.forget(id);
+            batch.overlay.remove(Table::Meta, usage_key(id));
+            batch.prefix_usage.forget(id);
         }
     }
     // A rejection would not revert this, so there is none from here on.
-    if tenants != *draft.tenants {
-        draft.overlay.put(Table::Meta, meta::TENANTS, &tenants);
-        draft.tenants = Arc::new(tenants);
+    if tenants != *batch.tenants {
+        batch.overlay.put(Table::Meta, meta::TENANTS, &tenants);
+        batch.tenants = Arc::new(tenants);
     }
     Ok(CommandResponse::Done)
 }
 
 fn set(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     tenants: &mut Tenants,
     tenant: &Tenant,
     limits: TenantLimits,
@@ -81,7 +81,7 @@ fn set(
         Ok(at) => {
             let (_, record) = &mut tenants.all[at];
             record.limits = limits;
-            (record.id, draft.prefix_usage.get(draft.view(), record.id)?)
+            (record.id, batch.prefix_usage.get(batch.view(), record.id)?)
         }
         Err(at) => {
             check_new(tenants, prefix)?;
@@ -92,10 +92,10 @@ fn set(
         }
     };
     if let Some(prefix) = prefix {
-        count_more(draft.view(), prefix, &mut used, TENANT_COUNT_STEPS * draft.step_keys)?;
+        count_more(batch.view(), prefix, &mut used, TENANT_COUNT_STEPS * batch.step_keys)?;
     }
-    draft.overlay.put(Table::Meta, usage_key(id), &used);
-    draft.prefix_usage.forget(id);
+    batch.overlay.put(Table::Meta, usage_key(id), &used);
+    batch.prefix_usage.forget(id);
     Ok(())
 }
 
@@ -138,8 +138,8 @@ fn count_more(
 }
 
 /// Rejects a command whose changes exceed the limits of a prefix; the caller reverts them.
-pub fn check(draft: &ApplyBatch) -> Result<(), ApplyError> {
-    let changes = draft.prefix_usage.changes(&draft.tenants).filter(|_| !mutation!(SkipTenantLimitsOnApply));
+pub fn check(batch: &ApplyBatch) -> Result<(), ApplyError> {
+    let changes = batch.prefix_usage.changes(&batch.tenants).filter(|_| !mutation!(SkipTenantLimitsOnApply));
     for ((tenant, TenantRecord { limits, .. }), before, after) in changes {
         check_growth(tenant, "bytes", (before.bytes, after.bytes), limits.bytes)?;
         check_growth(tenant, "keys", (before.keys, after.keys), limits.keys)?;
@@ -148,10 +148,10 @@ pub fn check(draft: &ApplyBatch) -> Result<(), ApplyError> {
 }
 
 /// Rejects a rollback before it begins if a prefix would then have more bytes than its limit.
-pub fn check_rollback(draft: &ApplyBatch, change: &PointChange) -> Result<(), ApplyError> {
+pub fn check_rollback(batch: &ApplyBatch, change: &PointChange) -> Result<(), ApplyError> {
     let PointChange::Rollback { point, prefix: rolled, .. } = change else { return Ok(()) };
     let rolled = rolled.clone().unwrap_or_default();
-    for (tenant, record) in draft.tenants.all.iter().filter(|(_, record)| record.limits.bytes.is_some()) {
+    for (tenant, record) in batch.tenants.all.iter().filter(|(_, record)| record.limits.bytes.is_some()) {
         let both = match tenant {
             Tenant::Prefix(prefix) if prefix.starts_with(&rolled) => prefix,
             Tenant::Prefix(prefix) if rolled.starts_with(prefix) => &rolled,
@@ -163,8 +163,8 @@ pub fn check_rollback(draft: &ApplyBatch, change: &PointChange) -> Result<(), Ap
             author: String::new(),
             now: 0,
         };
-        let grown = u64::try_from(growth(draft.view(), &part)?).unwrap_or(0);
-        let before = draft.prefix_usage.get(draft.view(), record.id)?.bytes;
+        let grown = u64::try_from(growth(batch.view(), &part)?).unwrap_or(0);
+        let before = batch.prefix_usage.get(batch.view(), record.id)?.bytes;
         check_growth(tenant, "bytes", (before, before.saturating_add(grown)), record.limits.bytes)?;
     }
     Ok(())
@@ -203,13 +203,13 @@ pub fn lease_holders(
 }
 
 /// Counts a new lease for the tenants of the current command, unless it exceeds a limit. Returns their IDs.
-pub fn hold_lease(draft: &mut ApplyBatch) -> Result<Vec<TenantId>, ApplyError> {
+pub fn hold_lease(batch: &mut ApplyBatch) -> Result<Vec<TenantId>, ApplyError> {
     let mut ids = Vec::new();
-    for (tenant, TenantRecord { id, limits }) in std::mem::take(&mut draft.lease_holders) {
-        let before = usage(draft.view(), id)?;
+    for (tenant, TenantRecord { id, limits }) in std::mem::take(&mut batch.lease_holders) {
+        let before = usage(batch.view(), id)?;
         let leases = before.leases + 1;
         check_growth(&tenant, "leases", (before.leases, leases), limits.leases)?;
-        draft.overlay.put(Table::Meta, usage_key(id), &TenantUsage { leases, ..before });
+        batch.overlay.put(Table::Meta, usage_key(id), &TenantUsage { leases, ..before });
         ids.push(id);
     }
     Ok(ids)

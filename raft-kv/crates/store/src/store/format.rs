@@ -26,7 +26,7 @@ pub const MAX_INLINE_BYTES: usize = 512;
 /// The keys of [`Table::Meta`].
 pub mod meta {
     /// The [cluster version](crate::members::cluster_version).
-    pub const LEVEL: &[u8] = b"format";
+    pub const CLUSTER_VERSION: &[u8] = b"version";
     /// The last applied index with its term and the membership at that entry.
     pub const APPLIED: &[u8] = b"applied";
     /// The current revision.
@@ -37,8 +37,8 @@ pub mod meta {
     pub const COLLECTED: &[u8] = b"collected";
     /// The cluster's ID.
     pub const CLUSTER: &[u8] = b"cluster";
-    /// The number of clients in [`super::Table::Once`], and the counter that orders them by use.
-    pub const ONCE: &[u8] = b"once";
+    /// The number of clients in [`super::Table::Retries`], and the counter that orders them by use.
+    pub const RETRY_CLIENTS: &[u8] = b"retries";
     /// The size of the live keys; see [`crate::quota::live_usage::LiveUsage`].
     pub const USED: &[u8] = b"used";
     /// The quota for live keys and values.
@@ -57,7 +57,7 @@ pub mod meta {
     /// none. May differ between members that grouped entries differently.
     pub const ERASE_TO: &[u8] = b"erase";
     /// The progress of an entry that needs several batches; absent between entries.
-    pub const PARTIAL_ENTRY: &[u8] = b"half";
+    pub const PARTIAL_ENTRY: &[u8] = b"partial";
 }
 
 /// The record of a version in [`Table::Live`]. It contains all fields of [`KeyValue`] except the

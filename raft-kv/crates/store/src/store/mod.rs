@@ -38,7 +38,7 @@ pub enum Table {
     /// Trusted roots, nodes, join tokens, revocations and users, each with its own key.
     Trust,
     /// Client ID → the response to its last request.
-    Once,
+    Retries,
     /// (User key, mod revision) → a value that is too large for the record of its version, which is
     /// in `Live` or `Past`.
     Values,
@@ -60,7 +60,7 @@ impl Table {
         Self::Meta,
         Self::Members,
         Self::Trust,
-        Self::Once,
+        Self::Retries,
         Self::Values,
         Self::Points,
         Self::Changed,
@@ -77,7 +77,7 @@ impl Table {
             Self::Meta => "meta",
             Self::Members => "members",
             Self::Trust => "trust",
-            Self::Once => "once",
+            Self::Retries => "retries",
             Self::Values => "values",
             Self::Points => "points",
             Self::Changed => "changed",

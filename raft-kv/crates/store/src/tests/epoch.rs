@@ -111,7 +111,7 @@ pub fn revisions() {
         assert!(compacted(bench.range(&request).err()), "{revision}");
     }
     let points: Vec<_> = bench.view(read::points).unwrap().into_iter().map(|point| point.name).collect();
-    assert_eq!(points, ["sure"], "what it shows may be told otherwise elsewhere");
+    assert_eq!(points, ["sure"], "another member may have had other data at that revision");
     assert_eq!(bench.get("a", last_committed).unwrap().value, "2");
     assert_eq!(bench.get("b", 0).unwrap().value, "3");
     bench.collect_all();

@@ -412,7 +412,7 @@ fn a_removed_member_id_is_never_reused() {
         addr: format!("{name}:1"),
         ..Default::default()
     };
-    let request = Some(RequestId { origin: VOTER, boot: 1, seq: 1 });
+    let request = Some(RequestId { member: VOTER, boot: 1, seq: 1 });
     let conf = |voters: &[u64], learners: &[u64], outgoing: &[u64]| ConfState {
         voters: voters.iter().copied().map(NodeId).collect(),
         learners: learners.iter().copied().map(NodeId).collect(),
@@ -595,11 +595,11 @@ fn opening_an_invalid_store_fails() {
     set(format::meta::REVISION, None);
     let damaged = StateMachine::open(store.clone()).unwrap_err();
     assert!(damaged.why.contains("\"revision\" is missing"), "{damaged}");
-    set(format::meta::LEVEL, Some((cluster_version::NEWEST + 1).to_bytes()));
+    set(format::meta::CLUSTER_VERSION, Some((cluster_version::NEWEST + 1).to_bytes()));
     let newer = StateMachine::open(store.clone()).unwrap_err();
     let versions = format!("versions {} to {}", cluster_version::OLDEST, cluster_version::NEWEST);
     assert!(newer.why.contains(&versions) && newer.next.contains("the newer raft-kv"), "{newer}");
-    set(format::meta::LEVEL, Some((cluster_version::OLDEST - 1).to_bytes()));
+    set(format::meta::CLUSTER_VERSION, Some((cluster_version::OLDEST - 1).to_bytes()));
     let older = StateMachine::open(store).unwrap_err();
     assert!(older.next.contains("an intermediate release"), "{older}");
 }

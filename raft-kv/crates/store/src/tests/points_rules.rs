@@ -20,7 +20,7 @@ fn names(bench: &Bench) -> Vec<String> {
 fn change(bench: &mut Bench, change: PointChange) -> Result<PointChangeResponse, Rejection> {
     match bench.ask(Command::Point(change))? {
         CommandResponse::Point(reply) => Ok(reply),
-        other => panic!("a change of points is told {other:?}"),
+        other => panic!("a change of points returns {other:?}"),
     }
 }
 
@@ -28,7 +28,7 @@ fn change(bench: &mut Bench, change: PointChange) -> Result<PointChangeResponse,
 fn back(bench: &mut Bench, name: &str, prefix: Option<&str>) -> RollbackResult {
     match bench.ask(rollback(name, prefix.map(bytes), 5)) {
         Ok(CommandResponse::Point(PointChangeResponse::RolledBack(done))) => done,
-        other => panic!("a rollback is told {other:?}"),
+        other => panic!("a rollback returns {other:?}"),
     }
 }
 

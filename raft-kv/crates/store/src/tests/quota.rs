@@ -181,11 +181,11 @@ fn check_entry(
         .first()
         .map(|first| bench.view(|view| read::check_space(view, &Origin::default(), first)).unwrap());
     let applied = bench.machine.apply(vec![entry.clone()]).unwrap();
-    let told = applied.outcomes.first().map(|outcome| match &outcome.result {
+    let result = applied.outcomes.first().map(|outcome| match &outcome.result {
         Err(rejection @ Rejection::QuotaExceeded { .. }) => Err(rejection.clone()),
         _ => Ok(()),
     });
-    same("what is said beforehand", first, told)?;
+    same("what is said beforehand", first, result)?;
     let mut revision = None;
     for (command, outcome) in commands.iter().zip(applied.outcomes) {
         let after = naive.after(command);
@@ -332,8 +332,8 @@ fn the_quota_needs_no_additional_reads() {
         let looks = LookupCounter(view, RefCell::default());
         let payload = bench.proposals(&[put("k", "new"), put("l", "value"), delete(KeyRange::key("k"))]);
         let entry = CommittedEntry { index: bench.machine.applied().index + 1, term: 1, payload };
-        let (drafted, _) = bench.machine.draft(&looks, &mut [entry].into_iter()).unwrap();
-        assert_eq!(drafted.state.used.usage(Some(1000)), Usage { bytes: 6, keys: 1, quota: Some(1000) });
+        let (prepared, _) = bench.machine.prepare(&looks, &mut [entry].into_iter()).unwrap();
+        assert_eq!(prepared.state.used.usage(Some(1000)), Usage { bytes: 6, keys: 1, quota: Some(1000) });
         let expect = BTreeMap::from([(Table::Live, 2), (Table::Members, 1), (Table::Trust, 1)]);
         assert_eq!(*looks.1.borrow(), expect);
     });

@@ -409,8 +409,8 @@ fn check(dice: &[RandomStep]) -> Result<(), TestCaseError> {
         let change = draw(&model, *dice, now);
         let mut next = model.clone();
         let done = next.change(&change);
-        let told = bench.change(change.clone());
-        prop_assert_eq!(told.is_ok(), done, "{:?} at {} was told {:?}", change, now, told);
+        let result = bench.change(change.clone());
+        prop_assert_eq!(result.is_ok(), done, "{:?} at {} got {:?}", change, now, result);
         if done {
             model = next;
         }
@@ -503,8 +503,8 @@ fn settles(moved: &[u64], stolen: bool, now: i64, expect: bool) {
         renew(&mut bench, *id, 2);
         shown(&mut bench, *id, 2);
     }
-    let told = bench.change(TrustChange::Settle { id: 2, tokens: Vec::new(), now });
-    assert_eq!(told.is_ok(), expect, "{moved:?} moved, stolen: {stolen}, at {now}: {told:?}");
+    let result = bench.change(TrustChange::Settle { id: 2, tokens: Vec::new(), now });
+    assert_eq!(result.is_ok(), expect, "{moved:?} moved, stolen: {stolen}, at {now}: {result:?}");
 }
 
 #[test]
@@ -656,8 +656,8 @@ fn a_hundred_thousand_joins_and_removals_leave_the_state_bounded() {
         let leave = |at| Command::Trust(TrustChange::NodeRemove { id: node(at).id, now });
         // A few nodes are never removed.
         let commands = (0..EACH).map(join).chain((0..EACH - 3).map(leave)).collect();
-        let told = bench.entries(&[commands]);
-        assert!(told.outcomes.iter().all(|outcome| outcome.result.is_ok()), "round {round}");
+        let result = bench.entries(&[commands]);
+        assert!(result.outcomes.iter().all(|outcome| outcome.result.is_ok()), "round {round}");
         most = most.max(bench.held());
     }
     // Each removed node leaves at most a record or a revocation, and an entry in the expiry index,

@@ -48,37 +48,37 @@ pub fn standing(view: &dyn StateView, id: NodeId) -> Result<NodeStanding, Storag
 }
 
 /// Applies a change.
-pub fn change(draft: &mut ApplyBatch, change: &TrustChange) -> Result<CommandResponse, ApplyError> {
+pub fn change(batch: &mut ApplyBatch, change: &TrustChange) -> Result<CommandResponse, ApplyError> {
     for secret in sealing::secrets_of(change) {
-        check_key(draft, secret)?;
+        check_key(batch, secret)?;
     }
-    draft.node_checks.clear();
+    batch.node_checks.clear();
     match change {
         TrustChange::Rotate { id, authority, deadline, stolen, now } => {
-            rotation::rotate(draft, *id, authority, *deadline, *stolen, *now)
+            rotation::rotate(batch, *id, authority, *deadline, *stolen, *now)
         }
-        TrustChange::Reissue { id } => rotation::reissue(draft, *id),
-        TrustChange::Abort { deadline, now } => rotation::abort(draft, *deadline, *now),
-        TrustChange::Settle { id, tokens, now } => rotation::settle(draft, *id, tokens, *now),
-        TrustChange::Issue { node, renewal, now } => nodes::issue(draft, node, *renewal, *now),
-        TrustChange::VerifiedCertificates { nodes } => nodes::verified_certificates(draft, nodes),
-        TrustChange::Confirmed { nodes, now } => nodes::confirmed(draft, nodes, *now),
-        TrustChange::Failed { id, error } => nodes::failed(draft, *id, error),
-        TrustChange::TokenCreate { id, token, now } => tokens::create(draft, id, token, *now),
-        TrustChange::TokenRotate { id, secret, now } => tokens::rotate(draft, id, secret, *now),
-        TrustChange::TokenRevoke { id } => tokens::revoke(draft, id),
-        TrustChange::NodeRemove { id, now } => nodes::remove(draft, *id, *now),
-        TrustChange::NodeRole { id, role } => nodes::set_role(draft, *id, *role),
-        TrustChange::Readmit { id, until } => nodes::readmit(draft, *id, *until),
-        TrustChange::Tidy { now } => nodes::remove_expired(draft, *now),
-        TrustChange::KeyNext { id, key, now } => sealing::next(draft, *id, key, *now),
-        TrustChange::KeyStored { id, node } => sealing::stored(draft, *id, *node),
-        TrustChange::KeyActivate { id } => sealing::activate(draft, *id),
-        TrustChange::Reseal { items } => sealing::reseal(draft, items),
-        TrustChange::KeySettle { id } => sealing::settle(draft, *id),
-        TrustChange::Unlock { key, version } => sealing::unlock(draft, key, *version),
+        TrustChange::Reissue { id } => rotation::reissue(batch, *id),
+        TrustChange::Abort { deadline, now } => rotation::abort(batch, *deadline, *now),
+        TrustChange::Settle { id, tokens, now } => rotation::settle(batch, *id, tokens, *now),
+        TrustChange::Issue { node, renewal, now } => nodes::issue(batch, node, *renewal, *now),
+        TrustChange::VerifiedCertificates { nodes } => nodes::verified_certificates(batch, nodes),
+        TrustChange::Confirmed { nodes, now } => nodes::confirmed(batch, nodes, *now),
+        TrustChange::Failed { id, error } => nodes::failed(batch, *id, error),
+        TrustChange::TokenCreate { id, token, now } => tokens::create(batch, id, token, *now),
+        TrustChange::TokenRotate { id, secret, now } => tokens::rotate(batch, id, secret, *now),
+        TrustChange::TokenRevoke { id } => tokens::revoke(batch, id),
+        TrustChange::NodeRemove { id, now } => nodes::remove(batch, *id, *now),
+        TrustChange::NodeRole { id, role } => nodes::set_role(batch, *id, *role),
+        TrustChange::Readmit { id, until } => nodes::readmit(batch, *id, *until),
+        TrustChange::Tidy { now } => nodes::remove_expired(batch, *now),
+        TrustChange::KeyNext { id, key, now } => sealing::next(batch, *id, key, *now),
+        TrustChange::KeyStored { id, node } => sealing::stored(batch, *id, *node),
+        TrustChange::KeyActivate { id } => sealing::activate(batch, *id),
+        TrustChange::Reseal { items } => sealing::reseal(batch, items),
+        TrustChange::KeySettle { id } => sealing::settle(batch, *id),
+        TrustChange::Unlock { key, version } => sealing::unlock(batch, key, *version),
     }?;
-    draft.output.trust_changed = true;
+    batch.output.trust_changed = true;
     Ok(CommandResponse::Done)
 }
 

@@ -51,54 +51,54 @@ fn count(view: &dyn StateView) -> Result<u64, StorageFailure> {
     Ok(load(view, Table::Trust, COUNT)?.unwrap_or(0))
 }
 
-pub(super) fn put(draft: &mut ApplyBatch, record: &CertifiedNode) -> Result<(), StorageFailure> {
-    match node(draft.view(), record.id)? {
-        Some(old) => draft.overlay.remove(Table::Trust, ends_key(to_seconds_or_max(old.expires), old.id)),
+pub(super) fn put(batch: &mut ApplyBatch, record: &CertifiedNode) -> Result<(), StorageFailure> {
+    match node(batch.view(), record.id)? {
+        Some(old) => batch.overlay.remove(Table::Trust, ends_key(to_seconds_or_max(old.expires), old.id)),
         None => {
-            let count = count(draft.view())? + 1;
-            draft.overlay.put(Table::Trust, Bytes::from_static(COUNT), &count);
+            let count = count(batch.view())? + 1;
+            batch.overlay.put(Table::Trust, Bytes::from_static(COUNT), &count);
         }
     }
-    draft.overlay.put(Table::Trust, node_key(record.id), record);
-    draft.overlay.put(Table::Trust, ends_key(to_seconds_or_max(record.expires), record.id), &());
+    batch.overlay.put(Table::Trust, node_key(record.id), record);
+    batch.overlay.put(Table::Trust, ends_key(to_seconds_or_max(record.expires), record.id), &());
     Ok(())
 }
 
-pub(super) fn forget(draft: &mut ApplyBatch, record: &CertifiedNode) -> Result<(), StorageFailure> {
-    let count = count(draft.view())?.saturating_sub(1);
-    draft.overlay.put(Table::Trust, Bytes::from_static(COUNT), &count);
-    draft.overlay.remove(Table::Trust, node_key(record.id));
-    draft.overlay.remove(Table::Trust, ends_key(to_seconds_or_max(record.expires), record.id));
+pub(super) fn forget(batch: &mut ApplyBatch, record: &CertifiedNode) -> Result<(), StorageFailure> {
+    let count = count(batch.view())?.saturating_sub(1);
+    batch.overlay.put(Table::Trust, Bytes::from_static(COUNT), &count);
+    batch.overlay.remove(Table::Trust, node_key(record.id));
+    batch.overlay.remove(Table::Trust, ends_key(to_seconds_or_max(record.expires), record.id));
     Ok(())
 }
 
 /// Records a certificate that is about to be issued.
 pub(super) fn issue(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     new: &CertifiedNode,
     renewal: bool,
     now: i64,
 ) -> Result<(), ApplyError> {
-    if trusted(draft.view())?.issuing_root().digest != new.issuer {
+    if trusted(batch.view())?.issuing_root().digest != new.issuer {
         let why = "the root was rotated while it was being issued; try again".into();
         return Err(Rejection::CertificateRejected { why }.into());
     }
-    if revocation(draft.view(), new.id)?.is_some() {
+    if revocation(batch.view(), new.id)?.is_some() {
         let why = "this node was removed from the cluster; let it join again".into();
         return Err(Rejection::CertificateRejected { why }.into());
     }
-    remove_expired(draft, now)?;
-    let known = node(draft.view(), new.id)?;
+    remove_expired(batch, now)?;
+    let known = node(batch.view(), new.id)?;
     match &known {
         Some(known) if !renewal || known.role != new.role => {
             let why = "another node has this ID, or the role of the node has changed; try again".into();
             return Err(Rejection::CertificateRejected { why }.into());
         }
-        None if renewal && !crate::members::is_member(draft.view(), new.id)? => {
+        None if renewal && !crate::members::is_member(batch.view(), new.id)? => {
             let why = "the cluster does not know this node; let it join again with `raft-kv enroll`".into();
             return Err(Rejection::CertificateRejected { why }.into());
         }
-        None if count(draft.view())? >= MAX_NODES => {
+        None if count(batch.view())? >= MAX_NODES => {
             let why = format!(
                 "there are already {MAX_NODES}, which is the limit; remove unused ones with \
                 `raft-kv node rm`"
@@ -110,9 +110,9 @@ pub(super) fn issue(
     // A known node that uses a join token needs it, because its certificate is no longer trusted.
     if !new.token.is_empty() {
         if let Some(known) = known.as_ref().filter(|_| renewal) {
-            check_readmission(draft.view(), known, now)?;
+            check_readmission(batch.view(), known, now)?;
         }
-        tokens::take(draft, &new.token, new.role, now)?;
+        tokens::take(batch, &new.token, new.role, now)?;
     }
     // Verifications with another root do not count for the new certificate. After a crash the node
     // may have lost the new one and present the previous one again.
@@ -127,7 +127,7 @@ pub(super) fn issue(
     };
     let record =
         CertifiedNode { verified, token, issued_for, error: String::new(), readmit: None, ..new.clone() };
-    Ok(put(draft, &record)?)
+    Ok(put(batch, &record)?)
 }
 
 /// Rejects a node that was excluded by a CA rotation and has not been readmitted.
@@ -154,14 +154,14 @@ fn check_readmission(view: &dyn StateView, known: &CertifiedNode, now: i64) -> R
 /// This can be delayed. In the meantime the node may have been issued another certificate under the
 /// same root, for example when a rotation was aborted, and may not have received it yet.
 pub(super) fn verified_certificates(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     seen: &[(NodeId, Bytes)],
 ) -> Result<(), ApplyError> {
     for (id, serial) in seen {
         let news =
             |record: &CertifiedNode| record.serial == *serial && record.verified != Some(record.issuer);
-        if let Some(record) = node(draft.view(), *id)?.filter(news) {
-            put(draft, &CertifiedNode { verified: Some(record.issuer), ..record })?;
+        if let Some(record) = node(batch.view(), *id)?.filter(news) {
+            put(batch, &CertifiedNode { verified: Some(record.issuer), ..record })?;
         }
     }
     Ok(())
@@ -169,59 +169,59 @@ pub(super) fn verified_certificates(
 
 /// Records that nodes use the keys of their newest certificates, so that the previous ones expire.
 pub(super) fn confirmed(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     seen: &[(NodeId, KeyDigest)],
     now: i64,
 ) -> Result<(), ApplyError> {
     for (id, key) in seen {
         let news = |record: &CertifiedNode| record.key == *key && record.is_unconfirmed();
-        if let Some(record) = node(draft.view(), *id)?.filter(news) {
-            put(draft, &CertifiedNode { replaced: Some(from_seconds(now)), ..record })?;
+        if let Some(record) = node(batch.view(), *id)?.filter(news) {
+            put(batch, &CertifiedNode { replaced: Some(from_seconds(now)), ..record })?;
         }
     }
     Ok(())
 }
 
-pub(super) fn failed(draft: &mut ApplyBatch, id: NodeId, error: &str) -> Result<(), ApplyError> {
-    let record = node(draft.view(), id)?.ok_or_else(|| not_found(id))?;
-    Ok(put(draft, &CertifiedNode { error: error.into(), ..record })?)
+pub(super) fn failed(batch: &mut ApplyBatch, id: NodeId, error: &str) -> Result<(), ApplyError> {
+    let record = node(batch.view(), id)?.ok_or_else(|| not_found(id))?;
+    Ok(put(batch, &CertifiedNode { error: error.into(), ..record })?)
 }
 
 /// Removes and revokes a node that is not a member.
-pub(super) fn remove(draft: &mut ApplyBatch, id: NodeId, now: i64) -> Result<(), ApplyError> {
-    if crate::members::is_member(draft.view(), id)? {
+pub(super) fn remove(batch: &mut ApplyBatch, id: NodeId, now: i64) -> Result<(), ApplyError> {
+    if crate::members::is_member(batch.view(), id)? {
         let why = "can only be removed with `raft-kv member rm`";
         return Err(Rejection::InvalidMemberChange { id, why: why.into() }.into());
     }
-    remove_expired(draft, now)?;
-    let record = node(draft.view(), id)?.ok_or_else(|| not_found(id))?;
-    revoke(draft, &record)?;
+    remove_expired(batch, now)?;
+    let record = node(batch.view(), id)?.ok_or_else(|| not_found(id))?;
+    revoke(batch, &record)?;
     Ok(())
 }
 
-pub(super) fn revoke(draft: &mut ApplyBatch, record: &CertifiedNode) -> Result<(), StorageFailure> {
-    forget(draft, record)?;
-    draft.revoked = true;
+pub(super) fn revoke(batch: &mut ApplyBatch, record: &CertifiedNode) -> Result<(), StorageFailure> {
+    forget(batch, record)?;
+    batch.revoked = true;
     let revoked =
         Revocation { until: to_seconds_or_max(record.expires), role: record.role, name: record.name.clone() };
     if crate::mutation!(ForgetRevocation) {
         return Ok(());
     }
-    draft.overlay.put(Table::Trust, revoked_key(record.id), &revoked);
-    draft.overlay.put(Table::Trust, ends_key(revoked.until, record.id), &());
+    batch.overlay.put(Table::Trust, revoked_key(record.id), &revoked);
+    batch.overlay.put(Table::Trust, ends_key(revoked.until, record.id), &());
     Ok(())
 }
 
 /// Rejects a command whose node is not accepted at this position in the log.
-pub fn admit(draft: &mut ApplyBatch, id: NodeId) -> Result<(), ApplyError> {
+pub fn admit(batch: &mut ApplyBatch, id: NodeId) -> Result<(), ApplyError> {
     if crate::mutation!(SkipNodeCheckOnApply) {
         return Ok(());
     }
-    let known = match draft.node_checks.get(&id) {
+    let known = match batch.node_checks.get(&id) {
         Some(known) => known.clone(),
         None => {
-            let known = split_rejection(check_node(draft.view(), id))?;
-            draft.node_checks.insert(id, known.clone());
+            let known = split_rejection(check_node(batch.view(), id))?;
+            batch.node_checks.insert(id, known.clone());
             known
         }
     };
@@ -244,14 +244,14 @@ pub fn check_node(view: &dyn StateView, id: NodeId) -> Result<(), ApplyError> {
 }
 
 /// Revokes the certificate of a member that was removed from the cluster.
-pub(crate) fn revoke_member(draft: &mut ApplyBatch, id: NodeId, name: &str) -> Result<(), StorageFailure> {
-    draft.output.trust_changed = true;
-    match node(draft.view(), id)? {
-        Some(record) => revoke(draft, &record),
+pub(crate) fn revoke_member(batch: &mut ApplyBatch, id: NodeId, name: &str) -> Result<(), StorageFailure> {
+    batch.output.trust_changed = true;
+    match node(batch.view(), id)? {
+        Some(record) => revoke(batch, &record),
         None => {
             let revoked = Revocation { until: i64::MAX, role: Role::Manager, name: name.into() };
-            draft.revoked = true;
-            draft.overlay.put(Table::Trust, revoked_key(id), &revoked);
+            batch.revoked = true;
+            batch.overlay.put(Table::Trust, revoked_key(id), &revoked);
             Ok(())
         }
     }
@@ -259,48 +259,48 @@ pub(crate) fn revoke_member(draft: &mut ApplyBatch, id: NodeId, name: &str) -> R
 
 /// Revokes all remaining nodes with the role manager. They had certificates but had not become
 /// members.
-pub(crate) fn revoke_remaining_managers(draft: &mut ApplyBatch) -> Result<(), StorageFailure> {
-    draft.output.trust_changed = true;
-    for record in nodes(draft.view())?.into_iter().filter(|record| record.role == Role::Manager) {
-        revoke(draft, &record)?;
+pub(crate) fn revoke_remaining_managers(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
+    batch.output.trust_changed = true;
+    for record in nodes(batch.view())?.into_iter().filter(|record| record.role == Role::Manager) {
+        revoke(batch, &record)?;
     }
     Ok(())
 }
 
 /// Stores the certificate record of the only member of a new epoch.
 pub(crate) fn store_epoch_member(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     record: &CertifiedNode,
 ) -> Result<(), StorageFailure> {
-    draft.output.trust_changed = true;
-    put(draft, record)
+    batch.output.trust_changed = true;
+    put(batch, record)
 }
 
-pub(super) fn set_role(draft: &mut ApplyBatch, id: NodeId, role: Role) -> Result<(), ApplyError> {
-    let record = node(draft.view(), id)?.ok_or_else(|| not_found(id))?;
-    if crate::members::is_member(draft.view(), id)? {
+pub(super) fn set_role(batch: &mut ApplyBatch, id: NodeId, role: Role) -> Result<(), ApplyError> {
+    let record = node(batch.view(), id)?.ok_or_else(|| not_found(id))?;
+    if crate::members::is_member(batch.view(), id)? {
         let why = "is a member, which always has the role manager; remove it from the cluster first";
         return Err(Rejection::InvalidMemberChange { id, why: why.into() }.into());
     }
-    Ok(put(draft, &CertifiedNode { role, ..record })?)
+    Ok(put(batch, &CertifiedNode { role, ..record })?)
 }
 
-pub(super) fn readmit(draft: &mut ApplyBatch, id: NodeId, until: i64) -> Result<(), ApplyError> {
-    let record = node(draft.view(), id)?.ok_or_else(|| not_found(id))?;
-    Ok(put(draft, &CertifiedNode { readmit: Some(from_seconds(until)), ..record })?)
+pub(super) fn readmit(batch: &mut ApplyBatch, id: NodeId, until: i64) -> Result<(), ApplyError> {
+    let record = node(batch.view(), id)?.ok_or_else(|| not_found(id))?;
+    Ok(put(batch, &CertifiedNode { readmit: Some(from_seconds(until)), ..record })?)
 }
 
 /// Removes a limited number of records that expired before `now`. The records of members are kept.
-pub(super) fn remove_expired(draft: &mut ApplyBatch, now: i64) -> Result<(), ApplyError> {
-    let before: Option<i64> = load(draft.view(), Table::Trust, EXPIRY_TIME)?;
+pub(super) fn remove_expired(batch: &mut ApplyBatch, now: i64) -> Result<(), ApplyError> {
+    let before: Option<i64> = load(batch.view(), Table::Trust, EXPIRY_TIME)?;
     // A proposer's clock may be wrong. One that is far behind must not stop the removals either.
     let near = |before: i64| {
         now.clamp(before.saturating_sub(MAX_EXPIRY_STEP), before.saturating_add(MAX_EXPIRY_STEP))
     };
     let now = before.map_or(now, near);
-    draft.overlay.put(Table::Trust, Bytes::from_static(EXPIRY_TIME), &now);
+    batch.overlay.put(Table::Trust, Bytes::from_static(EXPIRY_TIME), &now);
     let mut ended = Vec::new();
-    for pair in draft.view().scan(Table::Trust, ENDS, Some(&ends_key(now, NodeId(0)))) {
+    for pair in batch.view().scan(Table::Trust, ENDS, Some(&ends_key(now, NodeId(0)))) {
         let (key, _) = pair?;
         let id: [u8; 8] = key[key.len() - 8..].try_into().expect("keys have an ID at their end");
         ended.push((key, NodeId(u64::from_be_bytes(id))));
@@ -309,19 +309,19 @@ pub(super) fn remove_expired(draft: &mut ApplyBatch, now: i64) -> Result<(), App
         }
     }
     for (key, id) in ended {
-        if crate::members::is_member(draft.view(), id)? {
+        if crate::members::is_member(batch.view(), id)? {
             // The member may renew its certificate, which adds a new key to the expiry index.
-            draft.overlay.remove(Table::Trust, key);
+            batch.overlay.remove(Table::Trust, key);
             continue;
         }
-        if let Some(record) = node(draft.view(), id)?.filter(|record| to_seconds_or_max(record.expires) < now)
+        if let Some(record) = node(batch.view(), id)?.filter(|record| to_seconds_or_max(record.expires) < now)
         {
-            forget(draft, &record)?;
+            forget(batch, &record)?;
         }
-        if revocation(draft.view(), id)?.is_some_and(|revoked| revoked.until < now) {
-            draft.overlay.remove(Table::Trust, revoked_key(id));
+        if revocation(batch.view(), id)?.is_some_and(|revoked| revoked.until < now) {
+            batch.overlay.remove(Table::Trust, revoked_key(id));
         }
-        draft.overlay.remove(Table::Trust, key);
+        batch.overlay.remove(Table::Trust, key);
     }
     Ok(())
 }

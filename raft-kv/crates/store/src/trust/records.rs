@@ -103,8 +103,8 @@ pub fn had_other_members(view: &dyn StateView) -> Result<bool, StorageFailure> {
     Ok(false)
 }
 
-pub(super) fn put_trusted(draft: &mut ApplyBatch, mut trusted: TrustState) {
+pub(super) fn put_trusted(batch: &mut ApplyBatch, mut trusted: TrustState) {
     trusted.trust_revision += 1;
     assert!(!trusted.roots.is_empty(), "there is always a trusted root");
-    draft.overlay.put(Table::Trust, trusted_key(), &trusted);
+    batch.overlay.put(Table::Trust, trusted_key(), &trusted);
 }

@@ -30,68 +30,68 @@ pub fn predecessors(view: &dyn StateView) -> Result<Vec<ClusterId>, StorageFailu
 /// Converts the trust state of the original cluster. `gone` contains its members and the nodes that
 /// were removed after the copy was made.
 pub fn restore(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     old: ClusterId,
     plan: &RestoreOptions,
     gone: &BTreeSet<NodeId>,
 ) -> Result<(), StorageFailure> {
-    for (id, _) in tokens(draft.view())? {
-        draft.overlay.remove(Table::Trust, token_key(&id));
+    for (id, _) in tokens(batch.view())? {
+        batch.overlay.remove(Table::Trust, token_key(&id));
     }
     for (id, token) in &plan.tokens {
-        draft.overlay.put(Table::Trust, token_key(id), token);
+        batch.overlay.put(Table::Trust, token_key(id), token);
     }
-    reject(draft, plan, gone)?;
-    nodes::put(draft, &plan.node)?;
-    let mut before = predecessors(draft.view())?;
-    let trust_state = trusted(draft.view())?;
+    reject(batch, plan, gone)?;
+    nodes::put(batch, &plan.node)?;
+    let mut before = predecessors(batch.view())?;
+    let trust_state = trusted(batch.view())?;
     match &plan.fresh {
         Some((authority, _)) => {
             before.clear();
             let (roots, replaced) = (vec![authority.clone()], Vec::new());
-            put_trusted(draft, TrustState { roots, rotation: None, replaced, ..trust_state });
+            put_trusted(batch, TrustState { roots, rotation: None, replaced, ..trust_state });
         }
         None => {
             before.push(old);
             let first = before.len().saturating_sub(MAX_PREDECESSORS);
             before.drain(..first);
-            put_trusted(draft, trust_state);
+            put_trusted(batch, trust_state);
         }
     }
-    draft.overlay.put(Table::Trust, Bytes::from_static(PREDECESSORS), &before);
-    sealing::restore(draft, plan.fresh.as_ref().map(|(_, key)| *key))
+    batch.overlay.put(Table::Trust, Bytes::from_static(PREDECESSORS), &before);
+    sealing::restore(batch, plan.fresh.as_ref().map(|(_, key)| *key))
 }
 
 /// Keeps the clients and workers of the copy and revokes all other nodes.
 fn reject(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     plan: &RestoreOptions,
     gone: &BTreeSet<NodeId>,
 ) -> Result<(), StorageFailure> {
-    let known = nodes(draft.view())?;
+    let known = nodes(batch.view())?;
     let is_gone = |node: &CertifiedNode| node.role == Role::Manager || gone.contains(&node.id);
     for node in &known {
         if is_gone(node) {
-            nodes::revoke(draft, node)?;
+            nodes::revoke(batch, node)?;
         } else if plan.fresh.is_some() {
             // The root of its certificate is no longer trusted.
-            nodes::forget(draft, node)?;
+            nodes::forget(batch, node)?;
         } else {
             // It may have renewed its certificate since the copy was made.
             let previous_key = Some(CertifiedNode::ANY_KEY);
-            nodes::put(draft, &CertifiedNode { previous_key, replaced: None, ..node.clone() })?;
+            nodes::put(batch, &CertifiedNode { previous_key, replaced: None, ..node.clone() })?;
         }
     }
     for id in gone.iter().filter(|id| !known.iter().any(|node| node.id == **id)) {
-        nodes::revoke_member(draft, *id, "")?;
+        nodes::revoke_member(batch, *id, "")?;
     }
     if mutation!(RestoreForgetsRevocations) {
-        let all: Vec<Bytes> = draft
+        let all: Vec<Bytes> = batch
             .view()
             .scan(Table::Trust, REVOKED, Some(&prefix_end(REVOKED)))
             .map(|pair| pair.map(|(key, _)| key))
             .collect::<Result<_, StorageFailure>>()?;
-        all.into_iter().for_each(|key| draft.overlay.remove(Table::Trust, key));
+        all.into_iter().for_each(|key| batch.overlay.remove(Table::Trust, key));
     }
     Ok(())
 }

@@ -71,14 +71,14 @@ pub(super) fn validate(authority: &CertificateAuthority) -> Result<(), Rejection
 }
 
 pub(super) fn rotate(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     id: u64,
     authority: &CertificateAuthority,
     deadline: i64,
     stolen: bool,
     now: i64,
 ) -> Result<(), ApplyError> {
-    let mut trusted = trusted(draft.view())?;
+    let mut trusted = trusted(batch.view())?;
     if trusted.roots.iter().any(|root| root.digest == authority.digest || root.signer == authority.signer) {
         return Err(reject(
             "this root or its key is already trusted; use another one, or abort the rotation",
@@ -105,7 +105,7 @@ pub(super) fn rotate(
     let (phase, target) = (RotationPhase::Introduce, authority.digest);
     let (started, deadline) = (from_seconds(now), from_seconds(deadline));
     trusted.rotation = Some(CaRotation { id, phase, target, started, deadline, stolen, aborting: false });
-    put_trusted(draft, trusted);
+    put_trusted(batch, trusted);
     Ok(())
 }
 
@@ -118,18 +118,18 @@ fn rotation_with_id(trusted: &mut TrustState, id: u64) -> Result<&mut CaRotation
     if rotation.id == id { Ok(rotation) } else { Err(reject("another rotation was started in the meantime")) }
 }
 
-pub(super) fn reissue(draft: &mut ApplyBatch, id: u64) -> Result<(), ApplyError> {
-    let mut trusted = trusted(draft.view())?;
+pub(super) fn reissue(batch: &mut ApplyBatch, id: u64) -> Result<(), ApplyError> {
+    let mut trusted = trusted(batch.view())?;
     let rotation = rotation_with_id(&mut trusted, id)?;
     if rotation.phase == RotationPhase::Introduce {
         rotation.phase = RotationPhase::Reissue;
-        put_trusted(draft, trusted);
+        put_trusted(batch, trusted);
     }
     Ok(())
 }
 
-pub(super) fn abort(draft: &mut ApplyBatch, deadline: i64, now: i64) -> Result<(), ApplyError> {
-    let mut trusted = trusted(draft.view())?;
+pub(super) fn abort(batch: &mut ApplyBatch, deadline: i64, now: i64) -> Result<(), ApplyError> {
+    let mut trusted = trusted(batch.view())?;
     let back = trusted.active_root().digest;
     let rotation = rotation_in_progress(&mut trusted)?;
     if rotation.aborting {
@@ -140,22 +140,22 @@ pub(super) fn abort(draft: &mut ApplyBatch, deadline: i64, now: i64) -> Result<(
     let id = rotation.id + 1;
     let (phase, started, deadline) = (RotationPhase::Reissue, from_seconds(now), from_seconds(deadline));
     *rotation = CaRotation { id, phase, target: back, started, deadline, stolen: false, aborting: true };
-    put_trusted(draft, trusted);
+    put_trusted(batch, trusted);
     Ok(())
 }
 
 pub(super) fn settle(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     id: u64,
     new: &[(String, SealedSecret)],
     now: i64,
 ) -> Result<(), ApplyError> {
-    let mut trusted = trusted(draft.view())?;
+    let mut trusted = trusted(batch.view())?;
     let (target, aborting, stolen) = {
         let rotation = rotation_with_id(&mut trusted, id)?;
         (rotation.target, rotation.aborting, rotation.stolen)
     };
-    match next_action(draft.view(), &trusted, &draft.conf, now)? {
+    match next_action(batch.view(), &trusted, &batch.conf, now)? {
         RotationAction::Settle { .. } => {}
         _ if crate::mutation!(SettleEarly) => {}
         _ => return Err(reject("some nodes are still pending")),
@@ -177,14 +177,14 @@ pub(super) fn settle(
         trusted.replaced.clear();
         trusted.roots.iter_mut().for_each(|root| root.cross = None);
     } else {
-        keep_replaced_roots(draft.view(), &mut trusted, replaced)?;
+        keep_replaced_roots(batch.view(), &mut trusted, replaced)?;
     }
-    put_trusted(draft, trusted);
+    put_trusted(batch, trusted);
     if aborting {
         return Ok(());
     }
     // The old join tokens pin a root that is no longer trusted.
-    for (token, record) in tokens(draft.view())? {
+    for (token, record) in tokens(batch.view())? {
         // A cluster token pins no root, and the members' machines have copies of it. But the thief of a
         // root's key has probably found it in the same place.
         if token == CLUSTER_TOKEN_ID && !stolen {
@@ -193,9 +193,9 @@ pub(super) fn settle(
         match new.iter().find(|(id, _)| *id == token) {
             Some((_, secret)) => {
                 let record = TokenRecord { secret: secret.clone(), created: from_seconds(now), ..record };
-                draft.overlay.put(Table::Trust, token_key(&token), &record);
+                batch.overlay.put(Table::Trust, token_key(&token), &record);
             }
-            None => draft.overlay.remove(Table::Trust, token_key(&token)),
+            None => batch.overlay.remove(Table::Trust, token_key(&token)),
         }
     }
     Ok(())

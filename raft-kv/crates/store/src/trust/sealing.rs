@@ -48,8 +48,8 @@ pub fn sealing(view: &dyn StateView) -> Result<SealingState, StorageFailure> {
     Ok(load(view, Table::Trust, SEALING)?.unwrap_or_default())
 }
 
-fn put(draft: &mut ApplyBatch, sealing: &SealingState) {
-    draft.overlay.put(Table::Trust, Bytes::from_static(SEALING), sealing);
+fn put(batch: &mut ApplyBatch, sealing: &SealingState) {
+    batch.overlay.put(Table::Trust, Bytes::from_static(SEALING), sealing);
 }
 
 fn reject(why: &str) -> ApplyError {
@@ -57,9 +57,9 @@ fn reject(why: &str) -> ApplyError {
 }
 
 /// Rejects a secret that is sealed with a key which is no longer in use.
-pub fn check_key(draft: &ApplyBatch, secret: &SealedSecret) -> Result<(), ApplyError> {
+pub fn check_key(batch: &ApplyBatch, secret: &SealedSecret) -> Result<(), ApplyError> {
     match secret.key() {
-        Some(key) if !sealing(draft.view())?.takes(key) => {
+        Some(key) if !sealing(batch.view())?.takes(key) => {
             Err(reject("it was rotated in the meantime; try again"))
         }
         _ => Ok(()),
@@ -108,15 +108,15 @@ pub(super) fn validate(change: &TrustChange) -> Result<(), Rejection> {
 }
 
 pub(super) fn next(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     id: DataKeyId,
     key: &SealedSecret,
     now: i64,
 ) -> Result<(), ApplyError> {
-    let mut sealing = sealing(draft.view())?;
+    let mut sealing = sealing(batch.view())?;
     if sealing.next.is_some() || sealing.old.is_some() {
         sealing.rotation_requested = true;
-        put(draft, &sealing);
+        put(batch, &sealing);
         return Ok(());
     }
     if id != sealing.active + 1 || key.key() != Some(sealing.active) {
@@ -124,34 +124,34 @@ pub(super) fn next(
     }
     sealing.rotation_requested = false;
     sealing.next = Some(PendingDataKey { id, key: key.clone(), stored: Vec::new(), made: now });
-    put(draft, &sealing);
+    put(batch, &sealing);
     Ok(())
 }
 
-pub(super) fn stored(draft: &mut ApplyBatch, id: DataKeyId, node: NodeId) -> Result<(), ApplyError> {
-    let mut sealing = sealing(draft.view())?;
-    if !members::is_member(draft.view(), node)? {
+pub(super) fn stored(batch: &mut ApplyBatch, id: DataKeyId, node: NodeId) -> Result<(), ApplyError> {
+    let mut sealing = sealing(batch.view())?;
+    if !members::is_member(batch.view(), node)? {
         return Ok(());
     }
     let Some(next) = sealing.next.as_mut().filter(|next| next.id == id) else { return Ok(()) };
     if let Err(at) = next.stored.binary_search(&node) {
         next.stored.insert(at, node);
-        put(draft, &sealing);
+        put(batch, &sealing);
     }
     Ok(())
 }
 
-pub(super) fn activate(draft: &mut ApplyBatch, id: DataKeyId) -> Result<(), ApplyError> {
-    let mut sealing = sealing(draft.view())?;
+pub(super) fn activate(batch: &mut ApplyBatch, id: DataKeyId) -> Result<(), ApplyError> {
+    let mut sealing = sealing(batch.view())?;
     let Some(next) = sealing.next.take().filter(|next| next.id == id) else {
         return Err(reject("it is not the next one"));
     };
-    if !draft.conf.is_quorum(|id| next.stored.contains(&id)) && !mutation!(SealWithUnsavedKey) {
+    if !batch.conf.is_quorum(|id| next.stored.contains(&id)) && !mutation!(SealWithUnsavedKey) {
         return Err(reject("a quorum of the members has not stored it yet"));
     }
     sealing.old = Some(sealing.active);
     sealing.active = id;
-    put(draft, &sealing);
+    put(batch, &sealing);
     Ok(())
 }
 
@@ -184,7 +184,7 @@ fn outdated(
     Ok(secrets(view)?.into_iter().filter(|(_, secret)| other(secret)).collect())
 }
 
-pub(super) fn reseal(draft: &mut ApplyBatch, items: &[ResealedSecret]) -> Result<(), ApplyError> {
+pub(super) fn reseal(batch: &mut ApplyBatch, items: &[ResealedSecret]) -> Result<(), ApplyError> {
     for item in items {
         let swap = |held: &mut SealedSecret| {
             let fits = *held == item.old;
@@ -195,36 +195,36 @@ pub(super) fn reseal(draft: &mut ApplyBatch, items: &[ResealedSecret]) -> Result
         };
         match &item.place {
             SecretLocation::Authority(digest) => {
-                let mut trusted = trusted(draft.view())?;
+                let mut trusted = trusted(batch.view())?;
                 let root = trusted.roots.iter_mut().find(|root| root.digest == *digest);
                 if root.and_then(|root| root.key.as_mut()).is_some_and(swap) {
-                    draft.overlay.put(Table::Trust, trusted_key(), &trusted);
+                    batch.overlay.put(Table::Trust, trusted_key(), &trusted);
                 }
             }
             SecretLocation::Token(id) => {
-                if let Some(mut record) = token(draft.view(), id)?
+                if let Some(mut record) = token(batch.view(), id)?
                     && swap(&mut record.secret)
                 {
-                    draft.overlay.put(Table::Trust, token_key(id), &record);
+                    batch.overlay.put(Table::Trust, token_key(id), &record);
                 }
             }
             SecretLocation::User(name) => {
-                if let Some(mut record) = auth::user(draft.view(), name)?
+                if let Some(mut record) = auth::user(batch.view(), name)?
                     && record.password.as_mut().is_some_and(swap)
                 {
-                    draft.overlay.put(Table::Trust, auth::user_key(name), &record);
+                    batch.overlay.put(Table::Trust, auth::user_key(name), &record);
                 }
             }
             SecretLocation::TokenKey => {
-                let mut status = auth::status(draft.view())?;
+                let mut status = auth::status(batch.view())?;
                 if swap(&mut status.token_key) {
-                    draft.overlay.put(Table::Trust, auth::status_key(), &status);
+                    batch.overlay.put(Table::Trust, auth::status_key(), &status);
                 }
             }
             SecretLocation::UnlockKey => {
-                let mut sealing = sealing(draft.view())?;
+                let mut sealing = sealing(batch.view())?;
                 if sealing.unlock.as_mut().is_some_and(swap) {
-                    put(draft, &sealing);
+                    put(batch, &sealing);
                 }
             }
         }
@@ -232,27 +232,27 @@ pub(super) fn reseal(draft: &mut ApplyBatch, items: &[ResealedSecret]) -> Result
     Ok(())
 }
 
-pub(super) fn settle(draft: &mut ApplyBatch, id: DataKeyId) -> Result<(), ApplyError> {
-    let mut sealing = sealing(draft.view())?;
+pub(super) fn settle(batch: &mut ApplyBatch, id: DataKeyId) -> Result<(), ApplyError> {
+    let mut sealing = sealing(batch.view())?;
     if sealing.active != id || sealing.old.is_none() {
         return Err(reject("there is no rotation to settle"));
     }
-    if !outdated(draft.view(), id)?.is_empty() && !mutation!(DropUsedKey) {
+    if !outdated(batch.view(), id)?.is_empty() && !mutation!(DropUsedKey) {
         return Err(reject("some secrets are still sealed with the previous one"));
     }
     sealing.old = None;
-    put(draft, &sealing);
+    put(batch, &sealing);
     // The log up to this point contains secrets that are sealed with the old key.
-    draft.output.forget_log = true;
+    batch.output.forget_log = true;
     Ok(())
 }
 
 pub(super) fn unlock(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     key: &Option<SealedSecret>,
     version: u64,
 ) -> Result<(), ApplyError> {
-    let mut sealing = sealing(draft.view())?;
+    let mut sealing = sealing(batch.view())?;
     if sealing.version != version {
         return Err(Rejection::invalid("unlock key", "it was changed in the meantime; try again").into());
     }
@@ -261,14 +261,14 @@ pub(super) fn unlock(
     // The previous data keys were stored on disks without this unlock key, so the leader rotates
     // them.
     sealing.rotation_requested |= key.is_some();
-    put(draft, &sealing);
+    put(batch, &sealing);
     Ok(())
 }
 
 /// Sets the data keys of a restored cluster: those of the copy, or a new one if they are not
 /// available.
-pub(super) fn restore(draft: &mut ApplyBatch, fresh: Option<DataKeyId>) -> Result<(), StorageFailure> {
-    let mut sealing = sealing(draft.view())?;
+pub(super) fn restore(batch: &mut ApplyBatch, fresh: Option<DataKeyId>) -> Result<(), StorageFailure> {
+    let mut sealing = sealing(batch.view())?;
     match fresh {
         Some(active) => {
             assert!(active > sealing.active, "the number of a data key is never reused");
@@ -277,7 +277,7 @@ pub(super) fn restore(draft: &mut ApplyBatch, fresh: Option<DataKeyId>) -> Resul
         // Members of the original cluster do not store keys for this one.
         None => sealing.next.iter_mut().for_each(|next| next.stored.clear()),
     }
-    put(draft, &sealing);
+    put(batch, &sealing);
     Ok(())
 }
 

@@ -43,46 +43,46 @@ pub(super) fn validate(id: &str, token: &TokenRecord) -> Result<(), Rejection> {
 }
 
 pub(super) fn create(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     id: &str,
     record: &TokenRecord,
     now: i64,
 ) -> Result<(), ApplyError> {
-    if token(draft.view(), id)?.is_some() {
+    if token(batch.view(), id)?.is_some() {
         return Err(
             Rejection::invalid("token ID", format!("a token with the ID {id:?} exists already")).into()
         );
     }
     // Remove tokens that can no longer be used.
-    for (old, record) in tokens(draft.view())? {
+    for (old, record) in tokens(batch.view())? {
         if to_seconds_or_max(record.expires) <= now || record.uses == Some(0) {
-            draft.overlay.remove(Table::Trust, token_key(&old));
+            batch.overlay.remove(Table::Trust, token_key(&old));
         }
     }
-    if tokens(draft.view())?.len() >= MAX_JOIN_TOKENS {
+    if tokens(batch.view())?.len() >= MAX_JOIN_TOKENS {
         let why = format!("there are already {MAX_JOIN_TOKENS}, which is the limit; revoke unused ones");
         return Err(Rejection::invalid("tokens", why).into());
     }
-    draft.overlay.put(Table::Trust, token_key(id), record);
+    batch.overlay.put(Table::Trust, token_key(id), record);
     Ok(())
 }
 
 pub(super) fn rotate(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     id: &str,
     secret: &SealedSecret,
     now: i64,
 ) -> Result<(), ApplyError> {
-    let record = token(draft.view(), id)?.ok_or_else(|| not_found(id))?;
+    let record = token(batch.view(), id)?.ok_or_else(|| not_found(id))?;
     let secret = if crate::mutation!(KeepOldSecret) { record.secret.clone() } else { secret.clone() };
     let record = TokenRecord { secret, created: from_seconds(now), ..record };
-    draft.overlay.put(Table::Trust, token_key(id), &record);
+    batch.overlay.put(Table::Trust, token_key(id), &record);
     Ok(())
 }
 
-pub(super) fn revoke(draft: &mut ApplyBatch, id: &str) -> Result<(), ApplyError> {
-    token(draft.view(), id)?.ok_or_else(|| not_found(id))?;
-    draft.overlay.remove(Table::Trust, token_key(id));
+pub(super) fn revoke(batch: &mut ApplyBatch, id: &str) -> Result<(), ApplyError> {
+    token(batch.view(), id)?.ok_or_else(|| not_found(id))?;
+    batch.overlay.remove(Table::Trust, token_key(id));
     Ok(())
 }
 
@@ -90,8 +90,8 @@ pub(super) fn revoke(draft: &mut ApplyBatch, id: &str) -> Result<(), ApplyError>
 ///
 /// The use is not returned if a later step fails. It may be unknown whether that step was executed,
 /// and returning a use twice would admit one node too many.
-pub(super) fn take(draft: &mut ApplyBatch, id: &str, role: Role, now: i64) -> Result<(), ApplyError> {
-    let Some(record) = token(draft.view(), id)? else {
+pub(super) fn take(batch: &mut ApplyBatch, id: &str, role: Role, now: i64) -> Result<(), ApplyError> {
+    let Some(record) = token(batch.view(), id)? else {
         return Err(bad("it was revoked; request a new one"));
     };
     if record.role != role {
@@ -106,7 +106,7 @@ pub(super) fn take(draft: &mut ApplyBatch, id: &str, role: Role, now: i64) -> Re
         Some(left) => {
             let left = if crate::mutation!(IgnoreTokenUse) { left } else { left - 1 };
             let record = TokenRecord { uses: Some(left), ..record };
-            draft.overlay.put(Table::Trust, token_key(id), &record);
+            batch.overlay.put(Table::Trust, token_key(id), &record);
         }
     }
     Ok(())

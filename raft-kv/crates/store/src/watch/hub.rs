@@ -377,8 +377,8 @@ impl WatchHub {
     /// watcher is behind, has ended, or starts in the future.
     pub fn progress(&self, id: WatcherId) -> Option<Revision> {
         let watcher = self.watchers.get(&id)?;
-        let told = watcher.state == WatcherState::Synced || mutation!(ReportProgressEarly);
-        (told && self.head() >= watcher.no_progress_before).then(|| self.head())
+        let is_current = watcher.state == WatcherState::Synced || mutation!(ReportProgressEarly);
+        (is_current && self.head() >= watcher.no_progress_before).then(|| self.head())
     }
 }
 

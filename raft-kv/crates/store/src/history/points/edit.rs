@@ -16,53 +16,53 @@ use crate::limits::{MAX_ALL_UNDO_POINTS, MAX_POINTS, MAX_UNDO_POINTS};
 use crate::store::Table;
 
 /// Creates a point in one batch.
-pub(super) fn create(draft: &mut ApplyBatch, change: &PointChange) -> Result<RollbackPoint, ApplyError> {
+pub(super) fn create(batch: &mut ApplyBatch, change: &PointChange) -> Result<RollbackPoint, ApplyError> {
     let PointChange::Create { at, .. } = change else {
         unreachable!("the caller passes only creations");
     };
-    if at.is_some() && at != &Some(draft.revision) && !pin_exists(draft.view(), at.unwrap_or(0))? {
+    if at.is_some() && at != &Some(batch.revision) && !pin_exists(batch.view(), at.unwrap_or(0))? {
         // Recording the keys that changed since then needs its own steps.
         let why = "a point at an older revision must be the only command in its log entry";
         return Err(Rejection::invalid("command", why).into());
     }
-    admit(draft, change)?;
-    Ok(place(draft, change))
+    admit(batch, change)?;
+    Ok(place(batch, change))
 }
 
 /// Writes the requested point. The keys that changed since its revision are already recorded.
-pub(super) fn place(draft: &mut ApplyBatch, change: &PointChange) -> RollbackPoint {
+pub(super) fn place(batch: &mut ApplyBatch, change: &PointChange) -> RollbackPoint {
     let PointChange::Create { name, at, expires, author, comment, now } = change else {
         unreachable!("the caller passes only creations");
     };
     let point = RollbackPoint {
         name: name.clone(),
-        revision: at.unwrap_or(draft.revision),
+        revision: at.unwrap_or(batch.revision),
         created: from_millis(*now),
         expires: expires.map(from_millis),
         author: author.clone(),
         comment: comment.clone(),
         origin: PointOrigin::Request,
     };
-    put(draft, &point);
+    put(batch, &point);
     point
 }
 
 /// Rejects a creation that the state does not allow.
-pub(super) fn admit(draft: &ApplyBatch, change: &PointChange) -> Result<(), ApplyError> {
+pub(super) fn admit(batch: &ApplyBatch, change: &PointChange) -> Result<(), ApplyError> {
     let PointChange::Create { name, at, .. } = change else {
         unreachable!("the caller passes only creations");
     };
     if let Some(at) = *at {
-        check_revision(draft.view(), at, draft.revision, draft.compacted)?;
+        check_revision(batch.view(), at, batch.revision, batch.compacted)?;
     }
-    if point(draft.view(), name)?.is_some() {
+    if point(batch.view(), name)?.is_some() {
         let why = format!(
             "a point with the name {name:?} exists already; remove it first, or choose \
             another name"
         );
         return Err(Rejection::invalid("point name", why).into());
     }
-    if !has_free_point(&super::records::list(draft.view())?) {
+    if !has_free_point(&super::records::list(batch.view())?) {
         let why = format!("there are already {MAX_POINTS}, which is the limit; remove some first");
         return Err(Rejection::invalid("rollback points", why).into());
     }
@@ -70,21 +70,21 @@ pub(super) fn admit(draft: &ApplyBatch, change: &PointChange) -> Result<(), Appl
 }
 
 /// Writes the records of a point.
-pub(super) fn put(draft: &mut ApplyBatch, point: &RollbackPoint) {
-    draft.overlay.put(Table::Points, named_key(&point.name), point);
-    draft.overlay.put(Table::Points, pin_key(point.revision, &point.name), &());
-    segments::unmark(&mut draft.overlay, point.revision);
-    draft.pin(point.revision);
+pub(super) fn put(batch: &mut ApplyBatch, point: &RollbackPoint) {
+    batch.overlay.put(Table::Points, named_key(&point.name), point);
+    batch.overlay.put(Table::Points, pin_key(point.revision, &point.name), &());
+    segments::unmark(&mut batch.overlay, point.revision);
+    batch.pin(point.revision);
 }
 
 /// Removes a point.
-pub(super) fn remove(draft: &mut ApplyBatch, name: &str) -> Result<RollbackPoint, ApplyError> {
-    let point = known(draft.view(), name)?;
-    draft.overlay.remove(Table::Points, named_key(name));
-    draft.overlay.remove(Table::Points, pin_key(point.revision, name));
-    if !pin_exists(draft.view(), point.revision)? {
-        segments::mark_for_sweep(&mut draft.overlay, point.revision);
-        draft.unpin(point.revision);
+pub(super) fn remove(batch: &mut ApplyBatch, name: &str) -> Result<RollbackPoint, ApplyError> {
+    let point = known(batch.view(), name)?;
+    batch.overlay.remove(Table::Points, named_key(name));
+    batch.overlay.remove(Table::Points, pin_key(point.revision, name));
+    if !pin_exists(batch.view(), point.revision)? {
+        segments::mark_for_sweep(&mut batch.overlay, point.revision);
+        batch.unpin(point.revision);
     }
     Ok(point)
 }
@@ -92,12 +92,12 @@ pub(super) fn remove(draft: &mut ApplyBatch, name: &str) -> Result<RollbackPoint
 /// Stores the point that undoes a rollback, with the state before the rollback. If its author has too
 /// many such points, the oldest of them is removed. If there are too many of all authors, the author
 /// with the most points loses the oldest one.
-pub(super) fn put_undo(draft: &mut ApplyBatch, point: RollbackPoint) -> Result<(), ApplyError> {
+pub(super) fn put_undo(batch: &mut ApplyBatch, point: RollbackPoint) -> Result<(), ApplyError> {
     let undone = |point: &RollbackPoint| match point.origin {
         PointOrigin::Rollback { revision, .. } => Some(revision),
         PointOrigin::Request | PointOrigin::Schedule { .. } => None,
     };
-    let mut older = list(draft.view())?;
+    let mut older = list(batch.view())?;
     older.retain(|point| undone(point).is_some());
     older.sort_by_key(undone);
     let count = |author: &str| older.iter().filter(|point| point.author == author).count();
@@ -109,8 +109,8 @@ pub(super) fn put_undo(draft: &mut ApplyBatch, point: RollbackPoint) -> Result<(
         None
     };
     if let Some(oldest) = older.iter().find(|point| Some(&point.author) == author) {
-        remove(draft, &oldest.name)?;
+        remove(batch, &oldest.name)?;
     }
-    put(draft, &point);
+    put(batch, &point);
     Ok(())
 }

@@ -37,13 +37,13 @@ use crate::limits::{
 
 /// Executes a change that fits into one batch. [`step`] executes those that [must be applied
 /// alone](crate::Command::must_apply_alone).
-pub fn change(draft: &mut ApplyBatch, change: &PointChange) -> Result<CommandResponse, ApplyError> {
+pub fn change(batch: &mut ApplyBatch, change: &PointChange) -> Result<CommandResponse, ApplyError> {
     let reply = match change {
-        PointChange::Create { .. } => PointChangeResponse::Created(edit::create(draft, change)?),
-        PointChange::Remove { name } => PointChangeResponse::Removed(edit::remove(draft, name)?),
-        PointChange::SetSchedule(schedule) => schedule::set(draft, schedule)?,
-        PointChange::RemoveSchedule { name } => schedule::remove(draft, name)?,
-        PointChange::Tidy { now } => schedule::tidy(draft, *now)?,
+        PointChange::Create { .. } => PointChangeResponse::Created(edit::create(batch, change)?),
+        PointChange::Remove { name } => PointChangeResponse::Removed(edit::remove(batch, name)?),
+        PointChange::SetSchedule(schedule) => schedule::set(batch, schedule)?,
+        PointChange::RemoveSchedule { name } => schedule::remove(batch, name)?,
+        PointChange::Tidy { now } => schedule::tidy(batch, *now)?,
         PointChange::Rollback { .. } => {
             let why = "a rollback must be the only command in its log entry";
             return Err(Rejection::invalid("command", why).into());
@@ -53,18 +53,18 @@ pub fn change(draft: &mut ApplyBatch, change: &PointChange) -> Result<CommandRes
 }
 
 /// Removes all points, because the history is discarded.
-pub fn remove_all(draft: &mut ApplyBatch) -> Result<(), ApplyError> {
-    for point in list(draft.view())? {
-        edit::remove(draft, &point.name)?;
+pub fn remove_all(batch: &mut ApplyBatch) -> Result<(), ApplyError> {
+    for point in list(batch.view())? {
+        edit::remove(batch, &point.name)?;
     }
     Ok(())
 }
 
 /// Removes the points at revisions after `last`, because another member may have had other data at
 /// those revisions.
-pub fn remove_after(draft: &mut ApplyBatch, last: Revision) -> Result<(), ApplyError> {
-    for point in list(draft.view())?.into_iter().filter(|point| point.revision > last) {
-        edit::remove(draft, &point.name)?;
+pub fn remove_after(batch: &mut ApplyBatch, last: Revision) -> Result<(), ApplyError> {
+    for point in list(batch.view())?.into_iter().filter(|point| point.revision > last) {
+        edit::remove(batch, &point.name)?;
     }
     Ok(())
 }

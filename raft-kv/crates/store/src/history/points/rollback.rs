@@ -34,42 +34,42 @@ use crate::{lease, mutation};
 /// then been written. Only the first step can reject the command, and a rejected command has
 /// changed nothing.
 pub fn step(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     change: &PointChange,
     index: Index,
 ) -> Result<Option<CommandResponse>, ApplyError> {
-    let partial_entry = partial_entry(draft.view())?;
+    let partial_entry = partial_entry(batch.view())?;
     assert!(
         partial_entry.as_ref().is_none_or(|partial_entry| partial_entry.index == index),
         "another entry is partially applied"
     );
     let first = partial_entry.is_none();
     let mut partial_entry =
-        partial_entry.unwrap_or(PartialEntry { index, used: draft.used, ..PartialEntry::default() });
+        partial_entry.unwrap_or(PartialEntry { index, used: batch.used, ..PartialEntry::default() });
     if !mutation!(QuotaForgetsSteps) {
-        draft.used = partial_entry.used;
+        batch.used = partial_entry.used;
     }
     if mutation!(RecountRollback) {
         partial_entry.parts = 0;
     }
     let reply = match change {
         PointChange::Rollback { point, .. } => {
-            let point = known(draft.view(), point)?;
-            rollback_step(draft, change, &point, &mut partial_entry)?.map(PointChangeResponse::RolledBack)
+            let point = known(batch.view(), point)?;
+            rollback_step(batch, change, &point, &mut partial_entry)?.map(PointChangeResponse::RolledBack)
         }
         PointChange::Create { at: Some(at), .. } => {
             if first {
-                admit(draft, change)?;
+                admit(batch, change)?;
             }
-            let done = find_changed(draft, *at, &mut partial_entry)?;
-            done.then(|| PointChangeResponse::Created(place(draft, change)))
+            let done = find_changed(batch, *at, &mut partial_entry)?;
+            done.then(|| PointChangeResponse::Created(place(batch, change)))
         }
         _ => unreachable!("other changes fit into one batch"),
     };
-    partial_entry.used = draft.used;
+    partial_entry.used = batch.used;
     match &reply {
-        None => draft.overlay.put(Table::Meta, meta::PARTIAL_ENTRY, &partial_entry),
-        Some(_) if !first => draft.overlay.remove(Table::Meta, meta::PARTIAL_ENTRY),
+        None => batch.overlay.put(Table::Meta, meta::PARTIAL_ENTRY, &partial_entry),
+        Some(_) if !first => batch.overlay.remove(Table::Meta, meta::PARTIAL_ENTRY),
         Some(_) => {}
     }
     Ok(reply.map(CommandResponse::Point))
@@ -77,7 +77,7 @@ pub fn step(
 
 /// Executes one step of a rollback.
 fn rollback_step(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     change: &PointChange,
     point: &RollbackPoint,
     partial_entry: &mut PartialEntry,
@@ -86,25 +86,25 @@ fn rollback_step(
         unreachable!("the caller passes only rollbacks");
     };
     let range = point_range(prefix.as_ref());
-    let before = draft.revision;
+    let before = batch.revision;
     // The keys that the rollback changes are those that changed since the point that undoes it.
-    draft.pin(before);
+    batch.pin(before);
     let after = (!partial_entry.place.is_empty()).then_some(&partial_entry.place[..]);
     let (keys, mut more) =
-        next_keys(ChangedSince::new(draft.view(), point.revision, &range, after)?, draft.step_keys)?;
+        next_keys(ChangedSince::new(batch.view(), point.revision, &range, after)?, batch.step_keys)?;
     let (many, mut bytes) = (keys.len(), 0);
     for (at, key) in keys.into_iter().enumerate() {
         partial_entry.place = key.clone();
         partial_entry.compared += 1;
-        if let Some(found) = differing(draft.view(), &key, point.revision, None)? {
-            bytes += restore_key(draft, key, found)?;
+        if let Some(found) = differing(batch.view(), &key, point.revision, None)? {
+            bytes += restore_key(batch, key, found)?;
         }
         if bytes >= ROLLBACK_STEP_BYTES && at + 1 < many {
             more = true;
             break;
         }
     }
-    let events = draft.seal_part(partial_entry.parts, more || partial_entry.parts > 0);
+    let events = batch.seal_part(partial_entry.parts, more || partial_entry.parts > 0);
     if events > 0 {
         partial_entry.events += events;
         partial_entry.parts += 1;
@@ -120,25 +120,25 @@ fn rollback_step(
         undo: None,
     };
     if partial_entry.events == 0 {
-        draft.repin(pins(draft.view())?);
+        batch.repin(pins(batch.view())?);
         return Ok(Some(done));
     }
-    draft.seal_parts();
-    if draft.output.changes.is_empty() {
-        draft.output.large.push(draft.revision);
+    batch.seal_parts();
+    if batch.output.changes.is_empty() {
+        batch.output.large.push(batch.revision);
     }
-    done.revision = draft.revision;
-    done.undo = Some(undo_point_name(draft.revision));
+    done.revision = batch.revision;
+    done.undo = Some(undo_point_name(batch.revision));
     let undo = RollbackPoint {
-        name: undo_point_name(draft.revision),
+        name: undo_point_name(batch.revision),
         revision: before,
         created: from_millis(*now),
         expires: None,
         author: author.clone(),
         comment: String::new(),
-        origin: PointOrigin::Rollback { to: point.name.clone(), revision: draft.revision },
+        origin: PointOrigin::Rollback { to: point.name.clone(), revision: batch.revision },
     };
-    put_undo(draft, undo)?;
+    put_undo(batch, undo)?;
     Ok(Some(done))
 }
 
@@ -157,26 +157,26 @@ fn next_keys(changed: ChangedSince, most: usize) -> Result<(Vec<Bytes>, bool), S
 }
 
 /// Restores a key, and returns how many bytes this processed.
-pub fn restore_key(draft: &mut ApplyBatch, key: Bytes, found: Differing) -> Result<usize, ApplyError> {
+pub fn restore_key(batch: &mut ApplyBatch, key: Bytes, found: Differing) -> Result<usize, ApplyError> {
     let len = |version: &Option<VersionRecord>| version.as_ref().map_or(0, VersionRecord::value_len);
     let bytes = key.len() + len(&found.then) + len(&found.now);
     match (found.then, found.now) {
         (Some(then), now) => {
-            let value = then.value(draft.view(), &key)?;
-            let mut lease = restored_lease(draft.view(), &then)?;
+            let value = then.value(batch.view(), &key)?;
+            let mut lease = restored_lease(batch.view(), &then)?;
             if lease != 0 && !mutation!(RestoreEndedLease) {
                 let same = now.as_ref().filter(|now| now.lease == lease).map(VersionRecord::value_len);
-                match lease::check_lease_size(draft.view(), lease, &key, value.len(), same) {
+                match lease::check_lease_size(batch.view(), lease, &key, value.len(), same) {
                     // Restoring the key is more important than its lease, so it is restored without
                     // one.
                     Err(ApplyError::Rejected(_)) => lease = 0,
                     other => other?,
                 }
             }
-            draft.put(key, value, lease, now)?;
+            batch.put(key, value, lease, now)?;
         }
         (None, Some(_)) if mutation!(KeepCreatedSince) => {}
-        (None, Some(now)) => drop(draft.delete(key, now)?),
+        (None, Some(now)) => drop(batch.delete(key, now)?),
         (None, None) => unreachable!("a key that exists in neither state does not differ"),
     }
     Ok(bytes)
@@ -185,22 +185,22 @@ pub fn restore_key(draft: &mut ApplyBatch, key: Bytes, found: Differing) -> Resu
 /// Executes one step of collecting the keys that changed between an older revision and the next
 /// point, or the current revision if there is none. Returns whether it was the last step.
 fn find_changed(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     at: Revision,
     partial_entry: &mut PartialEntry,
 ) -> Result<bool, ApplyError> {
-    if pin_exists(draft.view(), at)? {
+    if pin_exists(batch.view(), at)? {
         return Ok(true);
     }
-    let newer = pins(draft.view())?.into_iter().find(|pin| *pin > at);
-    let changed = at + 1..=newer.unwrap_or(draft.revision);
+    let newer = pins(batch.view())?.into_iter().find(|pin| *pin > at);
+    let changed = at + 1..=newer.unwrap_or(batch.revision);
     let from = if partial_entry.place.is_empty() { log_key(at + 1, 0) } else { partial_entry.place.clone() };
     let mut found: Vec<Bytes> = Vec::new();
     let mut bytes = 0;
     let mut next = None;
-    for pair in draft.view().scan(Table::Log, &from, None) {
+    for pair in batch.view().scan(Table::Log, &from, None) {
         let (key, value) = pair?;
-        if found.len() >= draft.step_keys || bytes >= ROLLBACK_STEP_BYTES {
+        if found.len() >= batch.step_keys || bytes >= ROLLBACK_STEP_BYTES {
             next = Some(key);
             break;
         }
@@ -214,7 +214,7 @@ fn find_changed(
         }
     }
     for key in found {
-        draft.overlay.put(Table::Changed, key, &());
+        batch.overlay.put(Table::Changed, key, &());
     }
     let Some(next) = next else { return Ok(true) };
     partial_entry.place = next;

@@ -62,38 +62,38 @@ fn is_due(status: &ScheduleStatus, now: i64) -> bool {
 
 /// Stores a schedule. If one with the same name exists, the interval continues from its last point.
 pub(super) fn set(
-    draft: &mut ApplyBatch,
+    batch: &mut ApplyBatch,
     schedule: &PointSchedule,
 ) -> Result<PointChangeResponse, ApplyError> {
-    let before: Option<ScheduleStatus> = load(draft.view(), Table::Points, &schedule_key(&schedule.name))?;
-    if before.is_none() && schedules(draft.view())?.len() >= MAX_SCHEDULES {
+    let before: Option<ScheduleStatus> = load(batch.view(), Table::Points, &schedule_key(&schedule.name))?;
+    if before.is_none() && schedules(batch.view())?.len() >= MAX_SCHEDULES {
         let why = format!("there are already {MAX_SCHEDULES}, which is the limit; remove one first");
         return Err(Rejection::invalid("schedules", why).into());
     }
     let status = ScheduleStatus { schedule: schedule.clone(), last: before.and_then(|before| before.last) };
-    draft.overlay.put(Table::Points, schedule_key(&schedule.name), &status);
+    batch.overlay.put(Table::Points, schedule_key(&schedule.name), &status);
     Ok(PointChangeResponse::Done)
 }
 
 /// Removes a schedule.
-pub(super) fn remove(draft: &mut ApplyBatch, name: &str) -> Result<PointChangeResponse, ApplyError> {
-    if load::<ScheduleStatus>(draft.view(), Table::Points, &schedule_key(name))?.is_none() {
+pub(super) fn remove(batch: &mut ApplyBatch, name: &str) -> Result<PointChangeResponse, ApplyError> {
+    if load::<ScheduleStatus>(batch.view(), Table::Points, &schedule_key(name))?.is_none() {
         let what = format!("schedule {name:?}; `raft-kv rollback-point ls` lists all schedules");
         return Err(Rejection::ObjectNotFound { what }.into());
     }
-    draft.overlay.remove(Table::Points, schedule_key(name));
+    batch.overlay.remove(Table::Points, schedule_key(name));
     Ok(PointChangeResponse::Done)
 }
 
 /// Removes expired points and creates those that are due.
-pub(super) fn tidy(draft: &mut ApplyBatch, now: i64) -> Result<PointChangeResponse, ApplyError> {
-    for point in list(draft.view())?.iter().filter(|point| has_expired(point, now)) {
-        edit::remove(draft, &point.name)?;
+pub(super) fn tidy(batch: &mut ApplyBatch, now: i64) -> Result<PointChangeResponse, ApplyError> {
+    for point in list(batch.view())?.iter().filter(|point| has_expired(point, now)) {
+        edit::remove(batch, &point.name)?;
     }
-    for status in schedules(draft.view())?.into_iter().filter(|status| is_due(status, now)) {
+    for status in schedules(batch.view())?.into_iter().filter(|status| is_due(status, now)) {
         // Without room, the schedule stays due, and is tried again once there is a free point.
-        if has_room(&list(draft.view())?, &status.schedule) {
-            run(draft, status.schedule, now)?;
+        if has_room(&list(batch.view())?, &status.schedule) {
+            run(batch, status.schedule, now)?;
         }
     }
     Ok(PointChangeResponse::Done)
@@ -101,31 +101,31 @@ pub(super) fn tidy(draft: &mut ApplyBatch, now: i64) -> Result<PointChangeRespon
 
 /// Creates the next point of a schedule and removes its excess points. If the name is taken, this one
 /// is skipped.
-fn run(draft: &mut ApplyBatch, schedule: PointSchedule, now: i64) -> Result<(), ApplyError> {
+fn run(batch: &mut ApplyBatch, schedule: PointSchedule, now: i64) -> Result<(), ApplyError> {
     let name = format!("{}-{}", schedule.name, stamp(now));
-    if point(draft.view(), &name)?.is_none() {
+    if point(batch.view(), &name)?.is_none() {
         let point = RollbackPoint {
             name,
-            revision: draft.revision,
+            revision: batch.revision,
             created: from_millis(now),
             expires: None,
             author: String::new(),
             comment: String::new(),
             origin: PointOrigin::Schedule { name: schedule.name.clone() },
         };
-        edit::put(draft, &point);
+        edit::put(batch, &point);
     }
-    let mut made = list(draft.view())?;
+    let mut made = list(batch.view())?;
     made.retain(|point| is_of(point, &schedule));
     made.sort_by(|one, other| {
         (one.revision, one.created, &one.name).cmp(&(other.revision, other.created, &other.name))
     });
     let too_many = made.len().saturating_sub(schedule.keep as usize);
     for point in made.into_iter().take(too_many) {
-        edit::remove(draft, &point.name)?;
+        edit::remove(batch, &point.name)?;
     }
     let key = schedule_key(&schedule.name);
-    draft.overlay.put(Table::Points, key, &ScheduleStatus { schedule, last: Some(from_millis(now)) });
+    batch.overlay.put(Table::Points, key, &ScheduleStatus { schedule, last: Some(from_millis(now)) });
     Ok(())
 }
 

@@ -404,12 +404,13 @@ mod guarantees;
 /// The events that a watcher of `range` receives for a revision that is read in parts of `size`
 /// events, and for the next one. Each string starts with the kind of batch.
 fn in_parts(range: KeyRange, size: usize) -> Vec<String> {
-    let told = batches_in_parts(range, size);
+    let received = batches_in_parts(range, size);
     let keys = |change: &RevisionEvents| {
         let keys = change.events.iter().map(|event| String::from_utf8_lossy(&event.kv.key).into_owned());
         format!("{}:{}", change.revision, keys.collect::<String>())
     };
-    told.iter()
+    received
+        .iter()
         .map(|batch| match batch {
             WatchBatch::Part(change) => format!("part {}", keys(change)),
             WatchBatch::Changes(changes) => changes.iter().map(keys).collect::<Vec<_>>().join(" "),
@@ -431,12 +432,12 @@ fn batches_in_parts(range: KeyRange, size: usize) -> Vec<WatchBatch> {
         .chunks(size)
         .map(|events| RevisionEvents { revision: 2, events: events.to_vec() })
         .collect();
-    let mut told = Vec::new();
+    let mut received = Vec::new();
     for _ in 0..20 {
         let range = match world.hub.poll(id, EVERYTHING) {
-            WatchPoll::Idle => return told,
+            WatchPoll::Idle => return received,
             WatchPoll::Batch(batch) => {
-                told.push(batch);
+                received.push(batch);
                 continue;
             }
             WatchPoll::Read(range @ HistoryRange { from: 2, .. }) => range,
@@ -445,10 +446,10 @@ fn batches_in_parts(range: KeyRange, size: usize) -> Vec<WatchBatch> {
         let part = range.part as usize;
         let rest = (records.len() > part + 1).then_some(range.part + 1);
         let history = HistoryChunk { range, changes: Ok(vec![records[part].clone()]), rest };
-        told.extend(world.hub.supply(id, &history));
+        received.extend(world.hub.supply(id, &history));
         assert_eq!(world.hub.supply(id, &history), None, "an answer given twice");
     }
-    panic!("it never ends: {told:?}")
+    panic!("it never ends: {received:?}")
 }
 
 pub fn parts() {

@@ -131,7 +131,7 @@ impl WatcherLog {
                 self.compacted = true;
                 // The hub may not know about the newest compaction of the store yet.
                 if at > compacted || self.last() + 1 >= at {
-                    return Err(format!("watcher {} was told {at}, the store says {compacted}", self.id));
+                    return Err(format!("watcher {} got {at}, the store says {compacted}", self.id));
                 }
                 Ok(())
             }

@@ -10,13 +10,13 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use raft_kv_store::store::{StateBatch, StateStore, StateView};
+use raft_kv_store::tables::{StateBatch, StateStore, StateView};
 use raft_kv_types::error::StorageFailure;
 
+use crate::database::{DatabaseSetup, StateOptions, failed};
 use crate::generations::{
     Database, generation_folder, generations, install, io_failed, make_private_dir, sync, sync_tree,
 };
-use crate::rocks::{DatabaseSetup, StateOptions, failed};
 use crate::shared_snapshot::SharedSnapshot;
 use crate::state::{StateDb, StateDbView};
 use crate::state_version::StateVersion;

@@ -2,10 +2,10 @@
 
 pub mod check;
 pub mod checkpoint;
+mod database;
 mod generations;
 pub mod limits;
 pub mod mutation;
-pub mod rocks;
 pub mod scrub;
 mod shared_snapshot;
 pub mod state;

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use bytes::Bytes;
 use parking_lot::RwLock;
-use raft_kv_store::store::Table;
+use raft_kv_store::tables::Table;
 use raft_kv_types::error::StorageFailure;
 use rocksdb::Snapshot;
 use self_cell::self_cell;

@@ -19,7 +19,7 @@ use std::{fs, io, thread};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
-use raft_kv_store::store::{Pairs, STORE, StateBatch, StateStore, StateView, Table, Visitor, with_changes};
+use raft_kv_store::tables::{Pairs, STORE, StateBatch, StateStore, StateView, Table, Visitor, with_changes};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::histogram::Histogram;
 use rocksdb::{
@@ -29,10 +29,10 @@ use rocksdb::{
 };
 use tokio::sync::Notify;
 
+pub use crate::database::StateOptions;
+use crate::database::{DatabaseSetup, failed, sst_files_of, write_delay};
 use crate::generations::{Database, generation_folder, generations, install, io_failed, make_private_dir};
 use crate::mutation;
-pub use crate::rocks::StateOptions;
-use crate::rocks::{DatabaseSetup, failed, sst_files_of, write_delay};
 use crate::shared_snapshot::SharedSnapshot;
 use crate::state_version::{StateVersion, with_own_memory};
 

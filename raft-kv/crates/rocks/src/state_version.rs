@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use raft_kv_store::CowMap;
-use raft_kv_store::store::{StateBatch, Table};
+use raft_kv_store::tables::{StateBatch, Table};
 
 use crate::shared_snapshot::SharedSnapshot;
 

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raft_kv_store::MemoryStore;
-use raft_kv_store::store::{Pairs, StateBatch, StateStore, StateView, Table};
+use raft_kv_store::tables::{Pairs, StateBatch, StateStore, StateView, Table};
 use raft_kv_types::error::StorageFailure;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -241,7 +241,7 @@ mod tests {
     #[test]
     fn undamaged_store_conforms() {
         let new = || SimStore { sound: MemoryStore::new(), bitrot: Bitrot::default() };
-        raft_kv_store::store::conformance::store_conformance(new, |store| store);
+        raft_kv_store::tables::conformance::store_conformance(new, |store| store);
     }
 
     #[test]

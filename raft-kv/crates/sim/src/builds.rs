@@ -2,7 +2,7 @@
 //! downgrade one, and install a newer build where a member reports that it needs one.
 //!
 //! The next build has a cluster version that is one higher; see
-//! `state_machine/sim_future_version.rs`. A member of this build cannot read what only the next one
+//! `members/next_version.rs` in the store. A member of this build cannot read what only the next one
 //! understands. It drops such a frame, and such a log entry ends the run.
 
 use std::collections::BTreeMap;

@@ -19,14 +19,14 @@ pub mod members;
 pub mod mutation;
 mod quota;
 pub mod read;
-pub mod store;
+pub mod tables;
 #[cfg(test)]
 mod tests;
 mod trust;
 pub mod watch;
 
-pub use apply::apply_batch::ApplyOutput;
-pub use apply::apply_error::StateResult;
+pub use apply::batch::ApplyOutput;
+pub use apply::error::StateResult;
 #[cfg(any(test, feature = "test-hooks"))]
 pub use command::FutureValue;
 pub use command::field_limits::{kind as validate_kind, labels as validate_labels};
@@ -41,8 +41,8 @@ pub use members::restore::{RestoreResult, check_raise};
 pub use members::{check_one_witness, check_room};
 pub use quota::tenant_usage::{TenantId, TenantRecord, Tenants};
 pub(crate) use raft_kv_types::is_mutated as mutation;
-pub use store::cow_map::CowMap;
+pub use tables::cow_map::CowMap;
 #[cfg(any(test, feature = "test-hooks"))]
-pub use store::memory_store::MemoryStore;
-pub use store::{StateBatch, StateStore, StateView, Table};
+pub use tables::memory::MemoryStore;
+pub use tables::{StateBatch, StateStore, StateView, Table};
 pub use trust::{DataKeyAction, RotationAction};

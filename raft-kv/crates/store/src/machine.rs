@@ -12,14 +12,14 @@ use raft_kv_types::{
     TrustState, Usage, crash,
 };
 
-use crate::apply::apply_batch::{AppliedState, ApplyBatch};
+use crate::apply::batch::{AppliedState, ApplyBatch};
 use crate::apply::{MultiBatchEntry, apply_entry, apply_step};
 use crate::history::compact;
 use crate::history::compact::CompactionProgress;
 use crate::limits::{APPLY_BATCH_RECORDS, DEFAULT_QUOTA_BYTES, ROLLBACK_STEP_KEYS, VALUE_READ_BYTES};
 use crate::members::cluster_version;
 use crate::quota::live_usage::LiveUsage;
-use crate::store::format::{member_key, meta};
+use crate::tables::format::{member_key, meta};
 use crate::{ApplyOutput, Genesis, StateBatch, StateStore, StateView, Table, Tenants, read, trust};
 
 /// The state machine on top of its store.

@@ -11,15 +11,16 @@ use raft_kv_types::{
     TxnResponse, UndoPreview, UndoRequest,
 };
 
-use crate::apply::apply_error::{ApplyError, StateResult, split_rejection};
 pub use crate::apply::cost_check::{check_cost, depends_on_keys};
+use crate::apply::error::{ApplyError, StateResult, split_rejection};
 pub use crate::apply::idempotency::is_repeated;
 pub use crate::apply::limited_view::read_limited;
 pub use crate::apply::space_check::check_space;
 use crate::command::validate::validate_txn;
 pub use crate::history::authors::revision_times;
+pub use crate::history::diff::DiffPosition;
 pub use crate::history::feed_list::{feeds, unknown_feed};
-pub use crate::history::key_history::{DiffPosition, revision_at};
+pub use crate::history::key_history::revision_at;
 pub use crate::history::keys_changed;
 pub use crate::history::points::{PointsDue, due as points_due, list as points, point, schedules};
 use crate::history::{key_history, points, undo};
@@ -27,21 +28,21 @@ use crate::kv::count_cache::CachedCount;
 pub use crate::kv::hash::hash;
 pub use crate::kv::range::RangeMeasure;
 use crate::kv::range::check_revision;
-use crate::kv::{count_cache, key_tree, range, txn};
+use crate::kv::{count_cache, range, txn};
 pub use crate::lease::{all as leases, granted as lease, grants as lease_grants, keys as lease_keys};
+pub use crate::members::changes::removed;
+use crate::members::cluster_version;
 pub use crate::members::epoch::epoch;
 pub use crate::members::forming;
-pub use crate::members::member_changes::removed;
-pub use crate::members::member_runs::runs;
 pub use crate::members::placements::placements;
-use crate::members::{cluster_version, member_changes};
+pub use crate::members::runs::runs;
 pub use crate::quota::active_alarms::{alarms, check_read, is_space_low};
 pub use crate::quota::alarm::needs_space;
 pub use crate::quota::live_usage::{recount, usage};
 pub use crate::quota::tenant_usage::tenants;
 pub use crate::quota::tenants::{is_near_limit, miscounted_tenant};
-use crate::store::format::{load, load_meta, meta};
-use crate::store::{StateView, Table};
+use crate::tables::format::{load, load_meta, meta};
+use crate::tables::{StateView, Table};
 pub use crate::trust::{
     had_other_members, node, nodes, predecessors, revocation, rotation_action, seal_step, sealing, standing,
     token, tokens, trusted,
@@ -118,7 +119,7 @@ pub fn measure(
 /// Returns one page of the keys and folders below a prefix. Rejected if a field is longer than a key.
 pub fn tree(view: &dyn StateView, request: &TreeRequest) -> StateResult<TreePage> {
     let at = read_at(view, 0, current_revision(view)?)?;
-    split_rejection(key_tree::tree(view, request, at))
+    split_rejection(crate::kv::tree::tree(view, request, at))
 }
 
 /// Checks that `revision` can be read; 0 or less is the current one. Returns the current revision.
@@ -235,17 +236,17 @@ pub struct StrandedMembers {
 /// Rejects a membership change that the records of the members do not allow. Must be called before
 /// the change is proposed, because a committed change cannot be rejected.
 pub fn admit_change(view: &dyn StateView, change: &ConfChange) -> StateResult<()> {
-    split_rejection(member_changes::admit(view, change))
+    split_rejection(members::changes::admit(view, change))
 }
 
 /// Rejects a new member that could not be added even after the member `old` was removed.
 pub fn admit_replacement(view: &dyn StateView, change: &ConfChange, old: NodeId) -> StateResult<()> {
-    split_rejection(member_changes::admit_replacement(view, change, old))
+    split_rejection(members::changes::admit_replacement(view, change, old))
 }
 
 /// Rejects an operator's change of a member's record if another member uses the name or address.
 pub fn admit_update(view: &dyn StateView, record: &MemberRecord) -> StateResult<()> {
-    split_rejection(member_changes::check_free(view, record))
+    split_rejection(members::changes::check_free(view, record))
 }
 
 /// Checks that a node may send commands: it must be known, and certificates of its root must still
@@ -267,7 +268,7 @@ pub fn changes(view: &dyn StateView, request: &HistoryRequest) -> StateResult<Hi
 /// most [`MAX_DIFF_STEPS`](crate::limits::MAX_DIFF_STEPS) keys, so it may be empty without being
 /// the last one.
 pub fn diff(view: &dyn StateView, request: &DiffRequest) -> StateResult<DiffPage> {
-    split_rejection(key_history::diff(view, request))
+    split_rejection(history::diff::diff(view, request))
 }
 
 /// Returns what an undo of `caller` would do now. Rejected like the undo itself, except for conflicts and lack of

@@ -11,7 +11,7 @@ use raft_kv_types::{ClusterId, Member, Revision, SnapshotMeta};
 
 use super::{check_ends, check_files, manifest};
 use crate::checkpoint::inspect_checkpoint;
-use crate::rocks;
+use crate::database;
 
 /// A summary of an undamaged state.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -44,7 +44,7 @@ pub fn check_state(
     let sound = manifest.is_none();
     problems.extend(manifest);
     // What RocksDB reads from a damaged manifest can't be relied on.
-    let live = if sound { Some(rocks::live_sst_files(&folder)) } else { None };
+    let live = if sound { Some(database::live_sst_files(&folder)) } else { None };
     let (live, failed) = match live {
         Some(Ok(live)) => (Some(live), None),
         Some(Err(failed)) => (None, Some(failed)),
@@ -100,7 +100,7 @@ pub(crate) fn check_manifest(
 
 /// Converts an error from RocksDB to a problem.
 fn problem_from(failed: &StorageFailure) -> Problem {
-    let (file, offset) = rocks::location_in(&failed.why).unwrap_or((failed.file.clone(), None));
+    let (file, offset) = database::location_in(&failed.why).unwrap_or((failed.file.clone(), None));
     Problem { file, offset, description: failed.why.clone(), severity: Severity::Damage }
 }
 

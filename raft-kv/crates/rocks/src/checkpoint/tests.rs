@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use raft_kv_store::store::{StateBatch, StateStore, Table};
+use raft_kv_store::tables::{StateBatch, StateStore, Table};
 use tempfile::TempDir;
 use test_kit::copy;
 

@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 
 use proptest::prelude::*;
-use raft_kv_store::store::conformance::store_conformance;
+use raft_kv_store::tables::conformance::store_conformance;
 use tempfile::TempDir;
 
 use super::*;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Caller, CompareTarget, KeyRange, PointChange, Txn, TxnOp};
 
-use super::apply_error::{ApplyError, StateResult, split_rejection};
+use super::error::{ApplyError, StateResult, split_rejection};
 use super::request_budget::RequestBudget;
 use crate::auth::Authorizer;
 use crate::command::Command;
@@ -17,8 +17,8 @@ use crate::kv::txn;
 use crate::limits::{
     DELETE_KEY_BYTES, MAX_DELETE_SKIPPED_KEYS, MAX_TXN_READ_KEYS, MAX_TXN_SKIPPED_KEYS, SKIPPED_KEYS_PER_READ,
 };
-use crate::store::format::{load_meta, meta};
-use crate::store::{Pairs, STORE, StateView, Table};
+use crate::tables::format::{load_meta, meta};
+use crate::tables::{Pairs, STORE, StateView, Table};
 use crate::{kv, lease};
 
 /// The number of values that a transaction can read without a check.

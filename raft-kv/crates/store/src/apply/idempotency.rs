@@ -11,13 +11,13 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{AuthRejection, Rejection, StorageFailure};
 use raft_kv_types::{IdempotencyKey, Revision, wire_struct};
 
-use super::apply_batch::ApplyBatch;
-use super::apply_error::ApplyError;
+use super::batch::ApplyBatch;
+use super::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::limits::{MAX_RETRY_CLIENTS, MAX_RETRY_RESPONSE_BYTES};
 use crate::mutation;
-use crate::store::format::{load, meta, tagged};
-use crate::store::{StateView, Table};
+use crate::tables::format::{load, meta, tagged};
+use crate::tables::{StateView, Table};
 
 /// The revision right after a request, and the response.
 pub type StoredResult = (Revision, Result<CommandResponse, Rejection>);
@@ -119,7 +119,7 @@ pub fn keep(
 fn forget_oldest(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
     let oldest = batch.view().scan(Table::Retries, &used_key(0), None).next().transpose()?;
     let (key, client) = oldest.expect("a full table has an oldest client");
-    let client: u64 = crate::store::format::decode(Table::Retries, client)?;
+    let client: u64 = crate::tables::format::decode(Table::Retries, client)?;
     batch.overlay.remove(Table::Retries, key);
     batch.overlay.remove(Table::Retries, client_key(client));
     Ok(())

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
 
 use crate::limits::VALUE_READ_BYTES;
-use crate::store::{Pairs, STORE, StateView, Table, Visitor};
+use crate::tables::{Pairs, STORE, StateView, Table, Visitor};
 
 /// Calls `read` with a view of which it can read at most `keys` records, and deducts those that it
 /// has read. Every [`VALUE_READ_BYTES`] of a value count as another record. Returns `None` if
@@ -81,7 +81,7 @@ impl StateView for LimitedView<'_> {
 mod tests {
     use super::*;
     use crate::MemoryStore;
-    use crate::store::{StateBatch, StateStore};
+    use crate::tables::{StateBatch, StateStore};
 
     #[test]
     fn a_read_ends_at_its_limit() {

@@ -10,8 +10,8 @@ use bytes::{Bytes, BytesMut};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::StorageFailure;
 
-use crate::store::format::MAX_INLINE_BYTES;
-use crate::store::{Pairs, StateBatch, StateView, Table, with_changes};
+use crate::tables::format::MAX_INLINE_BYTES;
+use crate::tables::{Pairs, StateBatch, StateView, Table, with_changes};
 
 /// The initial size of the buffer for records, in bytes. It is enough for every version of a key.
 const RECORD_BYTES: usize = 2 * MAX_INLINE_BYTES;

@@ -6,13 +6,13 @@
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{KeyRange, KeyValue};
 
-use super::apply_error::ApplyError;
+use super::error::ApplyError;
 use super::limited_view::read_limited;
 use crate::limits::{
     DELETE_KEY_BYTES, MAX_DELETE_BYTES, MAX_RANGE_BYTES, MAX_TXN_READ_KEYS, SKIPPED_KEY_BYTES,
     VALUE_READ_BYTES,
 };
-use crate::store::StateView;
+use crate::tables::StateView;
 
 /// The overhead of a key in a response, in bytes, besides the key and its value.
 const KEY_OVERHEAD: usize = 64;

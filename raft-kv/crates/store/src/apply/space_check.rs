@@ -3,16 +3,16 @@
 use crate::command::proposal::Origin;
 use raft_kv_types::error::Rejection;
 
-use super::apply_batch::{AppliedState, ApplyBatch};
-use super::apply_error::{ApplyError, StateResult};
-use crate::apply::apply_command;
+use super::batch::{AppliedState, ApplyBatch};
+use super::entry::apply_command;
+use super::error::{ApplyError, StateResult};
 use crate::command::Command;
 use crate::command::validate::validate;
 use crate::history::points::has_partial_entry;
 use crate::quota::alarm;
 use crate::quota::alarm::needs_space;
 use crate::quota::tenants::lease_holders;
-use crate::store::StateView;
+use crate::tables::StateView;
 
 /// Checks in advance whether a command will be rejected for lack of space. All other errors are
 /// left to the actual execution. This costs as much as executing the command.

@@ -15,11 +15,11 @@ use raft_kv_types::{
 use super::key_range_set::KeyRangeSet;
 use super::records::{ROOT, role, status, user};
 use super::reserved_keys::removes_reserved;
-use crate::apply::apply_error::ApplyError;
+use crate::apply::error::ApplyError;
 use crate::command::Command;
 use crate::history::{feed_list, points};
 use crate::limits::ORCHESTRATION_PREFIX;
-use crate::store::StateView;
+use crate::tables::StateView;
 use crate::{lease, mutation};
 
 /// An operation that requires a permission.

@@ -10,15 +10,15 @@ use raft_kv_types::{AuthChange, KeyRange, PasswordHash, Permission, SealedSecret
 use super::records::{
     AuthStatus, ROOT, RoleRecord, UserRecord, role, role_key, status, status_key, user, user_key, users,
 };
-use crate::apply::apply_batch::ApplyBatch;
-use crate::apply::apply_error::ApplyError;
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::limits::{
     MAX_AUTH_NAME_BYTES, MAX_KEY_BYTES, MAX_ROLE_PERMISSIONS, MAX_ROLES, MAX_SECRET_BYTES, MAX_USER_ROLES,
     MAX_USERS,
 };
 use crate::mutation;
-use crate::store::Table;
+use crate::tables::Table;
 use crate::trust::check_key;
 
 /// Whether the change had an effect.

@@ -4,8 +4,8 @@ use raft_kv_types::error::{AuthRejection, Rejection};
 use raft_kv_types::{AuthQuery, AuthQueryResponse, KeyRange, Permission, PermissionKind};
 
 use super::records::{ROOT, names, role, status, user};
-use crate::apply::apply_error::{ApplyError, StateResult, split_rejection};
-use crate::store::StateView;
+use crate::apply::error::{ApplyError, StateResult, split_rejection};
+use crate::tables::StateView;
 
 /// Answers a query about users and roles.
 pub fn query(view: &dyn StateView, query: &AuthQuery) -> StateResult<AuthQueryResponse> {

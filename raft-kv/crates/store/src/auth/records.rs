@@ -5,8 +5,8 @@ use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Permission, SealedSecret, wire_struct};
 
-use crate::store::format::{decode, load};
-use crate::store::{StateView, Table};
+use crate::tables::format::{decode, load};
+use crate::tables::{StateView, Table};
 
 const STATUS: &[u8] = b"auth";
 const USERS: &[u8] = b"user/";

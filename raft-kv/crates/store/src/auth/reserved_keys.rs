@@ -13,7 +13,7 @@ use crate::history::points;
 use crate::kv::versions::versions;
 use crate::lease;
 use crate::limits::ORCHESTRATION_PREFIX;
-use crate::store::StateView;
+use crate::tables::StateView;
 
 /// Whether a command could delete reserved keys or roll them back. Looks at one key for each range.
 pub fn removes_reserved(view: &dyn StateView, command: &Command) -> Result<bool, StorageFailure> {

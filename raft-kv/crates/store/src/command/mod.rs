@@ -1,9 +1,9 @@
 //! The commands of the state machine and their responses.
 
-pub(crate) mod command_size;
 pub(crate) mod field_limits;
 pub(crate) mod proposal;
 mod rules;
+pub(crate) mod size;
 pub mod validate;
 
 use bytes::{Bytes, BytesMut};
@@ -74,7 +74,7 @@ pub enum Command {
         /// The minimum revision afterwards.
         to: Revision,
     },
-    /// Records the current run of a member. Proposed by the leader; see `member_runs`.
+    /// Records the current run of a member. Proposed by the leader; see `runs`.
     RecordRun {
         /// The member.
         id: NodeId,
@@ -102,7 +102,7 @@ pub enum Command {
     },
     /// Changes the limits of a tenant.
     Tenant(TenantChange),
-    /// A command that only the simulated newer build supports; see `sim_future_version`.
+    /// A command that only the simulated newer build supports; see `next_version`.
     #[cfg(any(test, feature = "test-hooks"))]
     FutureCommand {
         /// The value that it records.

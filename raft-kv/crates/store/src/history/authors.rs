@@ -10,8 +10,8 @@ use raft_kv_types::{Attribution, Author, AuthorKind, Caller, CertifiedNode, Node
 use crate::command::Command;
 use crate::command::proposal::Proposal;
 use crate::mutation;
-use crate::store::format::{LogRecord, RecordAuthors, log_key};
-use crate::store::{StateView, Table};
+use crate::tables::format::{LogRecord, RecordAuthors, log_key};
+use crate::tables::{StateView, Table};
 
 /// The authors in the entry that is being applied.
 #[derive(Debug, Default)]

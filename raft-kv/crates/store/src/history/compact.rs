@@ -12,16 +12,16 @@ use raft_kv_types::{EventKind, Revision, wire_struct};
 
 use super::feeds::compaction_limit;
 use super::points::{KeptChange, has_partial_entry, keep, needs_sweep, pinned, pins, sweep};
-use crate::apply::apply_batch::ApplyBatch;
-use crate::apply::apply_error::ApplyError;
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::limits::COMPACT_STEP_KEYS;
 use crate::mutation;
-use crate::store::format::{
+use crate::tables::format::{
     ChangeRecord, LogRecord, StoredValue, SupersededVersion, damaged, load, load_meta, log_key, meta,
     past_key, split_log,
 };
-use crate::store::{StateBatch, StateView, Table};
+use crate::tables::{StateBatch, StateView, Table};
 
 /// The compacted revision before the first compaction. As in etcd, revision 0 can still be
 /// compacted once.

@@ -3,8 +3,8 @@
 use raft_kv_types::Feed;
 use raft_kv_types::error::{Rejection, StorageFailure};
 
-use crate::store::format::{load, meta};
-use crate::store::{StateView, Table};
+use crate::tables::format::{load, meta};
+use crate::tables::{StateView, Table};
 
 /// Returns all feeds, ordered by name.
 pub fn feeds(view: &dyn StateView) -> Result<Vec<Feed>, StorageFailure> {

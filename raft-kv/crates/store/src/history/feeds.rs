@@ -8,14 +8,14 @@ use raft_kv_types::validate::is_plain_name;
 use raft_kv_types::{Feed, FeedChange, FeedState, Revision};
 
 use super::feed_list::{feeds, unknown_feed};
-use crate::apply::apply_batch::ApplyBatch;
-use crate::apply::apply_error::ApplyError;
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::command::field_limits::text;
 use crate::limits::{MAX_AUTH_NAME_BYTES, MAX_FEED_PREFIX_BYTES, MAX_FEEDS, MAX_NAME_BYTES};
 use crate::mutation;
-use crate::store::Table;
-use crate::store::format::meta;
+use crate::tables::Table;
+use crate::tables::format::meta;
 
 /// Rejects a change that exceeds a limit.
 pub fn validate(change: &FeedChange) -> Result<(), Rejection> {

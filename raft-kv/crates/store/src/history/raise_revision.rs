@@ -8,12 +8,12 @@
 use raft_kv_types::Revision;
 
 use super::points;
-use crate::apply::apply_batch::ApplyBatch;
-use crate::apply::apply_error::ApplyError;
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::mutation;
-use crate::store::Table;
-use crate::store::format::meta;
+use crate::tables::Table;
+use crate::tables::format::meta;
 
 /// Raises the revision to at least `to` and discards the history. The command has been
 /// [validated](crate::command::validate()).

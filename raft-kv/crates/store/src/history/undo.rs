@@ -12,14 +12,14 @@ use raft_kv_types::{Caller, KeyChange, Revision, UndoPreview, UndoRequest, reada
 use super::authors::AuthorReader;
 use super::key_history::{CHANGES_PER_READ, ChangedKeys, PageBuilder, Revisions, validate_keys, with_value};
 use super::points::{Differing, differing, differing_exactly, restore_key, restored_lease};
-use crate::apply::apply_batch::ApplyBatch;
-use crate::apply::apply_error::{ApplyError, split_rejection};
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::{ApplyError, split_rejection};
 use crate::auth::{AccessRequest, Authorizer};
 use crate::command::CommandResponse;
 use crate::kv::versions::{last_change, version_at};
 use crate::limits::{DELETE_KEY_BYTES, MAX_DELETE_BYTES, ORCHESTRATION_PREFIX, VALUE_READ_BYTES};
 use crate::mutation;
-use crate::store::StateView;
+use crate::tables::StateView;
 
 /// The most changes of a revision that an undo searches: as many as one request can delete.
 const MAX_CHANGES: u64 = (MAX_DELETE_BYTES / DELETE_KEY_BYTES) as u64;

@@ -9,8 +9,8 @@ use raft_kv_types::{EventKind, KeyCollector, KeyRange, RangeRequest, RangeRespon
 
 use crate::limits::{MAX_CACHED_COUNTS, MAX_CACHED_RANGE_BYTES, MAX_COUNT_STEPS};
 use crate::mutation;
-use crate::store::format::{log_key, logged_changes};
-use crate::store::{StateView, Table};
+use crate::tables::format::{log_key, logged_changes};
+use crate::tables::{StateView, Table};
 
 /// Smaller counts are not cached, because scanning is as fast.
 const WORTH: i64 = 64;

@@ -10,11 +10,11 @@ use raft_kv_types::{ClusterId, ClusterVersion, KeyRange, Revision, SnapshotMeta}
 use super::value_reader::ValueReader;
 use crate::history::points::{pinned, pins};
 use crate::mutation;
-use crate::store::format::{
+use crate::tables::format::{
     StoredValue, SupersededVersion, VersionRecord, decode, load_meta, log_key, meta, past_key, split_past,
     unescape,
 };
-use crate::store::{StateView, Table};
+use crate::tables::{StateView, Table};
 
 /// Computes the hash of the state after the last applied entry. Members with the same applied index
 /// have the same hash.

@@ -1,110 +1,13 @@
-//! Puts and deletes, on their own or within a transaction.
-//!
-//! They add to the revision in progress. The command that contains them completes it.
+//! The key space: the versions of keys, ranges, writes, transactions and checksums, as in etcd.
 
 pub mod count_cache;
 pub(crate) mod hash;
-pub(crate) mod key_tree;
 pub(crate) mod range;
+pub(crate) mod tree;
 pub(crate) mod txn;
 pub(crate) mod txn_conflicts;
 pub(crate) mod value_reader;
 pub(crate) mod versions;
+mod writes;
 
-use bytes::Bytes;
-use raft_kv_types::error::Rejection;
-use raft_kv_types::{DeleteRequest, DeleteResponse, PutRequest, PutResponse};
-use versions::versions;
-
-use crate::apply::apply_batch::ApplyBatch;
-use crate::apply::apply_error::ApplyError;
-use crate::apply::request_budget::RequestBudget;
-use crate::store::StateView;
-use crate::store::format::VersionRecord;
-use crate::{lease, mutation};
-
-/// Rejects a put whose lease or key does not exist.
-pub fn check_put(batch: &ApplyBatch, request: &PutRequest) -> Result<(), ApplyError> {
-    if request.lease != 0 && !lease::exists(batch.view(), request.lease)? {
-        return Err(Rejection::LeaseNotFound { id: request.lease }.into());
-    }
-    if (request.ignore_value || request.ignore_lease) && batch.live(&request.key)?.is_none() {
-        return Err(Rejection::KeyNotFound.into());
-    }
-    Ok(())
-}
-
-/// Writes a key. [`check_put`] has passed.
-pub fn put(
-    batch: &mut ApplyBatch,
-    request: &PutRequest,
-    budget: &mut RequestBudget,
-) -> Result<PutResponse, ApplyError> {
-    let before = batch.live(&request.key)?;
-    let mut value = request.value.clone();
-    let mut lease = request.lease;
-    if let Some(before) = &before {
-        budget.take_replaced(before.value_len())?;
-        if request.ignore_value {
-            // The new version has a copy.
-            budget.take_replaced(before.value_len())?;
-            value = before.value(batch.view(), &request.key)?;
-        }
-        if request.ignore_lease || (mutation!(KeepLeaseOnPut) && lease == 0) {
-            lease = before.lease;
-        }
-    }
-    if lease != 0 {
-        let same = before.as_ref().filter(|before| before.lease == lease);
-        lease::check_lease_size(
-            batch.view(),
-            lease,
-            &request.key,
-            value.len(),
-            same.map(VersionRecord::value_len),
-        )?;
-    }
-    let prev = batch.put(request.key.clone(), value, lease, before)?.filter(|_| request.prev_kv);
-    if let Some(prev) = &prev {
-        budget.take_previous(prev.key.len(), prev.value.len())?;
-    }
-    Ok(PutResponse { prev })
-}
-
-/// Passes each key that a delete removes to `found`. Rejected if they do not fit in memory at once,
-/// or if the response would be too large.
-pub fn search_deletes(
-    view: &dyn StateView,
-    request: &DeleteRequest,
-    budget: &mut RequestBudget,
-    found: &mut dyn FnMut(Bytes, VersionRecord),
-) -> Result<(), ApplyError> {
-    budget.take_search(&request.range)?;
-    for pair in versions(view, &request.range, None) {
-        let (key, stored) = pair?;
-        budget.take_delete(key.len(), stored.value_len())?;
-        if request.prev_kv {
-            budget.take_previous(key.len(), stored.value_len())?;
-        }
-        found(key, stored);
-    }
-    Ok(())
-}
-
-/// Deletes all keys in the range. A rejection comes before the first change.
-pub fn delete(
-    batch: &mut ApplyBatch,
-    request: &DeleteRequest,
-    budget: &mut RequestBudget,
-) -> Result<DeleteResponse, ApplyError> {
-    let mut found = Vec::new();
-    search_deletes(batch.view(), request, budget, &mut |key, stored| found.push((key, stored)))?;
-    let mut response = DeleteResponse { deleted: found.len() as i64, prevs: Vec::new() };
-    for (key, stored) in found {
-        let prev = batch.delete(key, stored)?;
-        if request.prev_kv {
-            response.prevs.push(prev);
-        }
-    }
-    Ok(response)
-}
+pub use writes::{check_put, delete, put, search_deletes};

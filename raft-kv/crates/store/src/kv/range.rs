@@ -16,12 +16,12 @@ use raft_kv_types::{
 use super::count_cache::range_after;
 use super::value_reader::ValueReader;
 use super::versions::{count, version_at, versions};
-use crate::apply::apply_error::ApplyError;
+use crate::apply::error::ApplyError;
 use crate::apply::request_budget::{RequestBudget, response_size, too_large};
 use crate::history::points::pin_exists;
 use crate::limits::MAX_RANGE_BYTES;
-use crate::store::format::{BorrowedValue, VersionRecord, borrow_version};
-use crate::store::{StateView, Table};
+use crate::tables::format::{BorrowedValue, VersionRecord, borrow_version};
+use crate::tables::{StateView, Table};
 
 /// A sum over the keys that match a range request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

@@ -16,12 +16,12 @@ use raft_kv_types::{
 
 use super::range::{check_txn_revision, range};
 use super::versions::versions;
-use crate::apply::apply_batch::{ApplyBatch, ReadResults};
-use crate::apply::apply_error::ApplyError;
+use crate::apply::batch::{ApplyBatch, ReadResults};
+use crate::apply::error::ApplyError;
 use crate::apply::limited_view::read_limited;
 use crate::apply::request_budget::RequestBudget;
 use crate::command::CommandResponse;
-use crate::store::StateView;
+use crate::tables::StateView;
 use crate::{kv, mutation};
 
 /// The selected path through a transaction.

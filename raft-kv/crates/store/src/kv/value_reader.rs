@@ -8,8 +8,8 @@ use bytes::Bytes;
 use raft_kv_types::Revision;
 use raft_kv_types::error::StorageFailure;
 
-use crate::store::format::{StoredValue, VersionRecord, check_value, past_key};
-use crate::store::{Pairs, StateView, Table};
+use crate::tables::format::{StoredValue, VersionRecord, check_value, past_key};
+use crate::tables::{Pairs, StateView, Table};
 
 /// The number of lookups before a scan is started.
 const LOOKUPS_BEFORE_SCAN: u32 = 8;

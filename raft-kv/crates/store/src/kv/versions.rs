@@ -13,10 +13,10 @@ use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{KeyRange, Revision};
 
 use crate::mutation;
-use crate::store::format::{
+use crate::tables::format::{
     SupersededVersion, VersionRecord, damaged, decode, escape, load, past_key, split_past, unescape,
 };
-use crate::store::{Pairs, StateView, Table};
+use crate::tables::{Pairs, StateView, Table};
 
 /// The number of versions of one key that are skipped one by one before a seek is used.
 const STEPS_BEFORE_SEEK: u32 = 16;

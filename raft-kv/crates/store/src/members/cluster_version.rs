@@ -14,7 +14,7 @@ use raft_kv_types::ClusterVersion;
 use raft_kv_types::error::StorageFailure;
 
 use crate::members::newer_build;
-use crate::store::STORE;
+use crate::tables::STORE;
 
 /// The oldest cluster version that this build supports.
 pub const OLDEST: ClusterVersion = 1;

@@ -12,14 +12,14 @@
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{CertifiedNode, ConfState, MemberRecord, Placements, Revision, SnapshotMeta, Term};
 
-use super::{member_changes, member_runs};
-use crate::apply::apply_batch::ApplyBatch;
-use crate::apply::apply_error::split_rejection;
+use super::{changes, runs};
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::split_rejection;
 use crate::history::points;
 use crate::machine::PreparedBatch;
 use crate::quota::alarm;
-use crate::store::format::{load, member_key, meta};
-use crate::store::{StateStore, StateView, Table};
+use crate::tables::format::{load, member_key, meta};
+use crate::tables::{StateStore, StateView, Table};
 use crate::{ApplyOutput, StateMachine, members, mutation, read, trust};
 
 /// The parameters of a new epoch.
@@ -85,9 +85,9 @@ fn remove_members(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
         batch.overlay.remove(Table::Members, member_key(record.id));
         trust::revoke_member(batch, record.id, &record.name)?;
         alarm::forget(batch, record.id)?;
-        member_runs::forget(batch, record.id)?;
+        runs::forget(batch, record.id)?;
     }
-    member_changes::change_placements(batch, Placements::clear)?;
+    changes::change_placements(batch, Placements::clear)?;
     trust::revoke_remaining_managers(batch)
 }
 

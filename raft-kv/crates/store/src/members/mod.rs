@@ -1,86 +1,18 @@
-//! The records of the members, in addition to Raft's membership.
+//! The members of the cluster: their records and runs, the cluster version that their builds support,
+//! and the three ways in which a cluster begins: genesis, a restore, and a new epoch.
 
+pub(crate) mod changes;
 pub mod cluster_version;
 pub(crate) mod epoch;
 pub(crate) mod genesis;
-pub(crate) mod member_changes;
-pub(crate) mod member_runs;
 pub mod newer_build;
-pub(crate) mod placements;
-pub(crate) mod restore;
 #[cfg(any(test, feature = "test-hooks"))]
-pub(crate) mod sim_future_version;
+pub(crate) mod next_version;
+pub(crate) mod placements;
+mod records;
+pub(crate) mod restore;
+pub(crate) mod runs;
 pub mod upgrade;
 pub mod witness;
 
-use std::collections::BTreeSet;
-
-use placements::placements;
-use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{
-    ConfChange, ConfState, Member, MemberKind, MemberRecord, MemberRole, NodeId, Placements, kind_in,
-    witness_in,
-};
-
-use crate::limits::{MAX_MEMBERS, MAX_REPLICAS};
-use crate::mutation;
-use crate::store::format::{decode, load, member_key, members_end, meta};
-use crate::store::{StateView, Table};
-
-/// The IDs of all voters and learners, including those of a joint configuration.
-pub fn ids(conf: &ConfState) -> BTreeSet<NodeId> {
-    [&conf.voters, &conf.learners, &conf.voters_outgoing, &conf.learners_next]
-        .into_iter()
-        .flatten()
-        .copied()
-        .collect()
-}
-
-/// Returns the stored records, ordered by ID.
-pub fn records(view: &dyn StateView) -> Result<Vec<MemberRecord>, StorageFailure> {
-    let (from, to) = (member_key(NodeId(0)), members_end());
-    view.scan(Table::Members, &from, Some(&to)).map(|pair| decode(Table::Members, pair?.1)).collect()
-}
-
-/// Returns the members of `conf`, ordered by ID.
-pub fn list(view: &dyn StateView, conf: &ConfState) -> Result<Vec<Member>, StorageFailure> {
-    let placements = placements(view)?;
-    let role = |id: NodeId| match (kind_in(&placements, id), conf.votes(id)) {
-        (Some(MemberKind::Witness), true) => MemberRole::Witness,
-        (_, true) => MemberRole::Voter,
-        (Some(MemberKind::Replica), false) => MemberRole::Replica,
-        (Some(MemberKind::Spare { .. }), false) => MemberRole::Spare,
-        (Some(MemberKind::Witness) | None, false) => MemberRole::Learner,
-    };
-    let members = records(view)?;
-    Ok(members.into_iter().map(|record| Member { role: role(record.id), record }).collect())
-}
-
-/// The number of voters with which a new cluster begins to accept changes; `None` since it does.
-pub fn forming(view: &dyn StateView) -> Result<Option<u64>, StorageFailure> {
-    let voters = load(view, Table::Meta, meta::FORMING)?;
-    Ok(voters.filter(|_| !mutation!(AcceptChangesEarly)))
-}
-
-/// Whether the node is a member.
-pub fn is_member(view: &dyn StateView, id: NodeId) -> Result<bool, StorageFailure> {
-    Ok(view.get(Table::Members, &member_key(id))?.is_some())
-}
-
-/// Rejects a new read replica, or another new member, if there is no room for it.
-pub fn check_room(members: &[Member], is_replica: bool) -> Result<(), Rejection> {
-    let alike = members.iter().filter(|member| (member.role == MemberRole::Replica) == is_replica).count();
-    let max = if is_replica { MAX_REPLICAS } else { MAX_MEMBERS };
-    if alike < max { Ok(()) } else { Err(Rejection::TooManyMembers { max: max as u64 }) }
-}
-
-/// Rejects a second witness. With one, every quorum has a member with data.
-pub fn check_one_witness(change: &ConfChange, placements: &Placements) -> Result<(), Rejection> {
-    match (change, witness_in(placements)) {
-        (ConfChange::AddAs(record, MemberKind::Witness), Some(id)) if id != record.id => {
-            let why = "is the witness, and a cluster can have only one; remove it first".into();
-            Err(Rejection::InvalidMemberChange { id, why })
-        }
-        _ => Ok(()),
-    }
-}
+pub use records::*;

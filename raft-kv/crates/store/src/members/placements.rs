@@ -1,10 +1,10 @@
-//! Reads the placements of the members: their kinds and their labels. `member_changes.rs` changes them.
+//! Reads the placements of the members: their kinds and their labels. `changes.rs` changes them.
 
 use raft_kv_types::Placements;
 use raft_kv_types::error::StorageFailure;
 
-use crate::store::format::load;
-use crate::store::{StateView, Table};
+use crate::tables::format::load;
+use crate::tables::{StateView, Table};
 
 /// The key in [`Table::Members`] of the record with all placements.
 pub const KEY: &[u8] = &[5];

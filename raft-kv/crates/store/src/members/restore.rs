@@ -14,15 +14,15 @@ use raft_kv_types::{
 };
 
 use super::genesis::RestoreOptions;
-use super::{member_changes, member_runs};
-use crate::apply::apply_batch::ApplyBatch;
-use crate::apply::apply_error::{ApplyError, StateResult, split_rejection};
+use super::{changes, runs};
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::{ApplyError, StateResult, split_rejection};
 use crate::history::{points, raise_revision};
 use crate::limits::MAX_RAISED_REVISION;
 use crate::machine::PreparedBatch;
 use crate::quota::{active_alarms, alarm};
-use crate::store::format::{load_meta, member_key, members_end, meta};
-use crate::store::{STORE, StateStore, Table};
+use crate::tables::format::{load_meta, member_key, members_end, meta};
+use crate::tables::{STORE, StateStore, Table};
 use crate::{ApplyOutput, StateMachine, auth, mutation, read, trust};
 
 /// How many terms the original cluster may have used after the copy was made. The fencing tokens of
@@ -175,10 +175,10 @@ fn replace_cluster(batch: &mut ApplyBatch, plan: &RestoreOptions) -> Result<(), 
     for (id, _) in active_alarms::alarms(batch.view())? {
         alarm::forget(batch, id)?;
     }
-    for (id, _) in member_runs::runs(batch.view())? {
-        member_runs::forget(batch, id)?;
+    for (id, _) in runs::runs(batch.view())? {
+        runs::forget(batch, id)?;
     }
-    member_changes::change_placements(batch, Placements::clear)?;
+    changes::change_placements(batch, Placements::clear)?;
     batch.conf = ConfState { voters: vec![plan.member.id], ..ConfState::default() };
     let gone = members.iter().chain(&plan.without).copied().collect();
     trust::restore(batch, old, plan, &gone)?;

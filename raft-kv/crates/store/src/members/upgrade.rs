@@ -4,13 +4,13 @@ use raft_kv_types::error::Rejection;
 use raft_kv_types::{ClusterVersion, ConfChange, MemberRun, NodeId, TrustChange};
 
 use super::cluster_version::{OLDEST, check_supported};
-use super::member_runs::runs;
-use crate::apply::apply_batch::ApplyBatch;
-use crate::apply::apply_error::ApplyError;
+use super::runs::runs;
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::ApplyError;
 use crate::command::{Command, CommandResponse};
 use crate::mutation;
-use crate::store::Table;
-use crate::store::format::meta;
+use crate::tables::Table;
+use crate::tables::format::meta;
 
 /// Rejects a command that some members may not support. A member that has not received the state
 /// yet has version 0 and accepts commands that every version supports.

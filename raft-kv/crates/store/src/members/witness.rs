@@ -15,8 +15,8 @@ use crate::command::proposal::EntryData;
 use crate::history::compact::{CompactionProgress, NEVER};
 use crate::mutation;
 use crate::quota::live_usage::LiveUsage;
-use crate::store::format::meta;
-use crate::store::{StateBatch, StateView, Table};
+use crate::tables::format::meta;
+use crate::tables::{StateBatch, StateView, Table};
 
 /// Whether a witness applies this command.
 pub fn applies(command: &Command) -> bool {

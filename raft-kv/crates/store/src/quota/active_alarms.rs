@@ -3,11 +3,11 @@
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{AlarmKind, ConfState, NodeId, SnapshotMeta, witness_in};
 
-use crate::apply::apply_error::{StateResult, split_rejection};
+use crate::apply::error::{StateResult, split_rejection};
 use crate::members::placements::placements;
 use crate::mutation;
-use crate::store::format::{load, load_meta, meta};
-use crate::store::{StateView, Table};
+use crate::tables::format::{load, load_meta, meta};
+use crate::tables::{StateView, Table};
 
 /// The key in [`Table::Members`] of the record with all alarms. A single record keeps the check
 /// before a read cheap. It contains at most three alarms for each member.

@@ -12,11 +12,11 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{AlarmKind, AlarmRequest, MemberRecord, NodeId, PointChange, Txn, TxnOp};
 
 use super::active_alarms::{ActiveAlarms, KEY, alarms};
-use crate::apply::apply_batch::ApplyBatch;
-use crate::apply::apply_error::ApplyError;
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::ApplyError;
 use crate::command::{Command, CommandResponse};
-use crate::store::Table;
-use crate::store::format::{load, member_key};
+use crate::tables::Table;
+use crate::tables::format::{load, member_key};
 
 fn store(batch: &mut ApplyBatch, alarms: &[(NodeId, AlarmKind)]) {
     match alarms {

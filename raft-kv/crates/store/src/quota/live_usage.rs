@@ -8,8 +8,8 @@ use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Usage, wire_struct};
 
 use crate::mutation;
-use crate::store::format::{VersionRecord, damaged, decode, load_meta, meta};
-use crate::store::{StateView, Table};
+use crate::tables::format::{VersionRecord, damaged, decode, load_meta, meta};
+use crate::tables::{StateView, Table};
 
 /// The size of the live keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

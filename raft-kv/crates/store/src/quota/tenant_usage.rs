@@ -14,8 +14,8 @@ use raft_kv_types::{Tenant, TenantLimits, TenantStatus, TenantUsage, wire_struct
 
 use crate::apply::overlay::Overlay;
 use crate::mutation;
-use crate::store::format::{damaged, load, load_meta, meta};
-use crate::store::{StateView, Table};
+use crate::tables::format::{damaged, load, load_meta, meta};
+use crate::tables::{StateView, Table};
 
 /// Identifies a tenant until it is removed. It is never used again.
 pub type TenantId = u64;

@@ -12,14 +12,14 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{Caller, KeyRange, PointChange, Tenant, TenantChange, TenantLimits, TenantUsage};
 
 use super::tenant_usage::{TenantId, TenantRecord, Tenants, usage, usage_key};
-use crate::apply::apply_batch::ApplyBatch;
-use crate::apply::apply_error::ApplyError;
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::ApplyError;
 use crate::command::field_limits::text;
 use crate::command::{Command, CommandResponse};
 use crate::history::points::growth;
 use crate::limits::{MAX_AUTH_NAME_BYTES, MAX_TENANT_PREFIX_BYTES, MAX_TENANTS, TENANT_COUNT_STEPS};
-use crate::store::format::{VersionRecord, decode, load, meta};
-use crate::store::{StateView, Table};
+use crate::tables::format::{VersionRecord, decode, load, meta};
+use crate::tables::{StateView, Table};
 use crate::{mutation, trust};
 
 /// Rejects an invalid change.

@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock};
 
 use super::*;
 use crate::limits::{MAX_TXN_OPS, MAX_TXN_READ_KEYS, VALUE_READ_BYTES};
-use crate::store::Pairs;
+use crate::tables::Pairs;
 
 /// More keys than one transaction may read.
 const KEYS: u64 = MAX_TXN_READ_KEYS + 1000;

@@ -34,7 +34,7 @@ use super::*;
 use crate::bench::*;
 use crate::command::validate;
 use crate::members::{cluster_version, upgrade};
-use crate::store::format;
+use crate::tables::format;
 
 /// A value that is large enough to be stored separately.
 pub fn long(digit: char) -> String {

@@ -6,6 +6,7 @@
 //! expired.
 
 use bytes::Bytes;
+use raft_kv_types::NodeStanding;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_seconds, to_seconds, to_seconds_or_max};
 use raft_kv_types::{
@@ -14,13 +15,13 @@ use raft_kv_types::{
 
 use super::records::{ENDS, ends_key, node, node_key, nodes, revocation, revoked_key, trusted};
 use super::tokens;
-use crate::apply::apply_batch::ApplyBatch;
-use crate::apply::apply_error::{ApplyError, split_rejection};
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::{ApplyError, split_rejection};
 use crate::limits::{
     MAX_AUTH_NAME_BYTES, MAX_EXPIRED_NODES_PER_CHANGE, MAX_EXPIRY_STEP, MAX_NAME_BYTES, MAX_NODES,
 };
-use crate::store::format::load;
-use crate::store::{StateView, Table};
+use crate::tables::format::load;
+use crate::tables::{StateView, Table};
 
 /// The key of the number of nodes, which avoids counting them each time.
 const COUNT: &[u8] = b"nodes";
@@ -226,6 +227,18 @@ pub fn admit(batch: &mut ApplyBatch, id: NodeId) -> Result<(), ApplyError> {
         }
     };
     Ok(known?)
+}
+
+/// Whether a node with a valid certificate chain may connect, and with which role. Called in every
+/// handshake.
+pub fn standing(view: &dyn StateView, id: NodeId) -> Result<NodeStanding, StorageFailure> {
+    if revocation(view, id)?.is_some() {
+        return Ok(NodeStanding::Removed);
+    }
+    if crate::members::is_member(view, id)? {
+        return Ok(NodeStanding::Known(raft_kv_types::Role::Manager));
+    }
+    Ok(node(view, id)?.map_or(NodeStanding::Unknown, |node| NodeStanding::Known(node.role)))
 }
 
 /// Checks that a node may send commands: it must be known, and certificates of its root must still

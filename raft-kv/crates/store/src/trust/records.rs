@@ -5,9 +5,9 @@ use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{CertifiedNode, NodeId, Revocation, Role, TokenRecord, TrustState};
 
-use crate::apply::apply_batch::ApplyBatch;
-use crate::store::format::{damaged, decode, load};
-use crate::store::{StateView, Table};
+use crate::apply::batch::ApplyBatch;
+use crate::tables::format::{damaged, decode, load};
+use crate::tables::{StateView, Table};
 
 const TRUSTED: &[u8] = b"trusted";
 const TOKENS: &[u8] = b"token/";

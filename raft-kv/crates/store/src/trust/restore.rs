@@ -12,12 +12,12 @@ use raft_kv_types::{CertifiedNode, ClusterId, NodeId, Role, TrustState};
 
 use super::records::{REVOKED, prefix_end, put_trusted, token_key, tokens, trusted};
 use super::{nodes, sealing};
-use crate::apply::apply_batch::ApplyBatch;
+use crate::apply::batch::ApplyBatch;
 use crate::limits::MAX_PREDECESSORS;
 use crate::members::genesis::RestoreOptions;
 use crate::mutation;
-use crate::store::format::load;
-use crate::store::{StateView, Table};
+use crate::tables::format::load;
+use crate::tables::{StateView, Table};
 
 const PREDECESSORS: &[u8] = b"predecessors";
 

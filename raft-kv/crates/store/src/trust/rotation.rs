@@ -19,13 +19,13 @@ use raft_kv_types::{
 
 use super::nodes;
 use super::records::{node, put_trusted, token_key, tokens, trusted};
-use crate::apply::apply_batch::ApplyBatch;
-use crate::apply::apply_error::ApplyError;
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::ApplyError;
 use crate::limits::{
     MAX_CERTIFICATE_BYTES, MAX_INTERMEDIATES, MAX_MISSED_ROTATIONS, MAX_REVOKED_KEYS, MAX_TRUSTED_ROOTS,
 };
-use crate::store::format::{load_meta, meta};
-use crate::store::{StateView, Table};
+use crate::tables::format::{load_meta, meta};
+use crate::tables::{StateView, Table};
 
 /// How long a certificate of a replaced root can still be valid, in seconds. Cross-signed
 /// certificates are never issued for longer.

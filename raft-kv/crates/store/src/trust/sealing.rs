@@ -14,11 +14,11 @@ use raft_kv_types::{
 };
 
 use super::records::{token, token_key, tokens, trusted, trusted_key};
-use crate::apply::apply_batch::ApplyBatch;
-use crate::apply::apply_error::ApplyError;
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::ApplyError;
 use crate::limits::{DATA_KEY_STORE_TIMEOUT, MAX_RESEALED_SECRETS_PER_CHANGE, MAX_SEALED_BYTES};
-use crate::store::format::{load, load_meta, meta};
-use crate::store::{StateView, Table};
+use crate::tables::format::{load, load_meta, meta};
+use crate::tables::{StateView, Table};
 use crate::{auth, members, mutation};
 
 const SEALING: &[u8] = b"sealing";

@@ -5,10 +5,10 @@ use raft_kv_types::time::{from_seconds, to_seconds_or_max};
 use raft_kv_types::{Role, SealedSecret, TokenRecord};
 
 use super::records::{token, token_key, tokens};
-use crate::apply::apply_batch::ApplyBatch;
-use crate::apply::apply_error::ApplyError;
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::ApplyError;
 use crate::limits::{MAX_AUTH_NAME_BYTES, MAX_JOIN_TOKENS, MAX_NAME_BYTES, MAX_SECRET_BYTES};
-use crate::store::Table;
+use crate::tables::Table;
 
 fn bad(why: &str) -> ApplyError {
     Rejection::InvalidJoinToken { why: why.into() }.into()

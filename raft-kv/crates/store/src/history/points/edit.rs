@@ -9,11 +9,11 @@ use raft_kv_types::{PointChange, PointOrigin, RollbackPoint};
 
 use super::records::{has_free_point, known, list, named_key, pin_exists, pin_key, point};
 use super::segments;
-use crate::apply::apply_batch::ApplyBatch;
-use crate::apply::apply_error::ApplyError;
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::ApplyError;
 use crate::kv::range::check_revision;
 use crate::limits::{MAX_ALL_UNDO_POINTS, MAX_POINTS, MAX_UNDO_POINTS};
-use crate::store::Table;
+use crate::tables::Table;
 
 /// Creates a point in one batch.
 pub(super) fn create(batch: &mut ApplyBatch, change: &PointChange) -> Result<RollbackPoint, ApplyError> {

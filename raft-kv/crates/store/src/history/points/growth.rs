@@ -6,12 +6,12 @@ use raft_kv_types::{PointChange, point_range};
 
 use super::records::{known, point};
 use super::segments::ChangedSince;
-use crate::apply::apply_error::ApplyError;
+use crate::apply::error::ApplyError;
 use crate::apply::limited_view::read_limited;
 use crate::kv::versions::{superseded_at, version_at};
 use crate::limits::{MAX_CLIENT_ROLLBACK_KEYS, SKIPPED_KEYS_PER_READ, VALUE_READ_BYTES};
-use crate::store::StateView;
-use crate::store::format::VersionRecord;
+use crate::tables::StateView;
+use crate::tables::format::VersionRecord;
 
 /// Returns the increase of the live keys and values in bytes; negative if they would shrink. 0 if
 /// `change` is not a rollback or its point does not exist.

@@ -11,8 +11,8 @@ use raft_kv_types::{Attribution, Revision, wire_struct};
 
 use crate::limits::COMPACT_STEP_KEYS;
 use crate::mutation;
-use crate::store::format::{decode, past_key};
-use crate::store::{StateView, Table};
+use crate::tables::format::{decode, past_key};
+use crate::tables::{StateView, Table};
 
 /// The tag of the keys, followed by the user key and the revision of the point that begins the period.
 const TAG: u8 = b'a';

@@ -5,7 +5,8 @@
 //! this; compaction, reads and checksums use it. The keys that changed since a point are found
 //! through [`segments`], at a cost proportional to the changes and not to the size of the store.
 
-mod diff;
+mod change;
+mod compare;
 mod edit;
 mod growth;
 mod kept_changes;
@@ -15,139 +16,12 @@ mod rollback;
 mod schedule;
 mod segments;
 
-pub use diff::{Differing, differing, differing_exactly, restored_lease};
+pub use change::{change, remove_after, remove_all, validate};
+pub use compare::{Differing, differing, differing_exactly, restored_lease};
 pub use growth::{check_client_rollback, growth};
 pub use kept_changes::{KeptChange, keep, kept_changes};
 pub use partial_entry::{has_partial_entry, keys_of_lease, partial_entry};
-use raft_kv_types::error::Rejection;
-use raft_kv_types::{PointChange, PointChangeResponse, PointSchedule, Revision, UNDO_PREFIX};
 pub use records::{check_client_limit, known, list, pin_exists, pinned, pins, point, schedules};
 pub use rollback::{restore_key, step};
 pub use schedule::{PointsDue, due};
 pub use segments::{ChangedSince, changed_key, needs_sweep, sweep};
-
-use crate::apply::apply_batch::ApplyBatch;
-use crate::apply::apply_error::ApplyError;
-use crate::command::CommandResponse;
-use crate::command::field_limits::{key_len, text};
-use crate::limits::{
-    MAX_POINT_COMMENT_BYTES, MAX_POINT_NAME_BYTES, MAX_POINT_TIME, MAX_SCHEDULE_KEEP, MAX_SCHEDULE_SECONDS,
-    MIN_SCHEDULE_SECONDS,
-};
-
-/// Executes a change that fits into one batch. [`step`] executes those that [must be applied
-/// alone](crate::Command::must_apply_alone).
-pub fn change(batch: &mut ApplyBatch, change: &PointChange) -> Result<CommandResponse, ApplyError> {
-    let reply = match change {
-        PointChange::Create { .. } => PointChangeResponse::Created(edit::create(batch, change)?),
-        PointChange::Remove { name } => PointChangeResponse::Removed(edit::remove(batch, name)?),
-        PointChange::SetSchedule(schedule) => schedule::set(batch, schedule)?,
-        PointChange::RemoveSchedule { name } => schedule::remove(batch, name)?,
-        PointChange::Tidy { now } => schedule::tidy(batch, *now)?,
-        PointChange::Rollback { .. } => {
-            let why = "a rollback must be the only command in its log entry";
-            return Err(Rejection::invalid("command", why).into());
-        }
-    };
-    Ok(CommandResponse::Point(reply))
-}
-
-/// Removes all points, because the history is discarded.
-pub fn remove_all(batch: &mut ApplyBatch) -> Result<(), ApplyError> {
-    for point in list(batch.view())? {
-        edit::remove(batch, &point.name)?;
-    }
-    Ok(())
-}
-
-/// Removes the points at revisions after `last`, because another member may have had other data at
-/// those revisions.
-pub fn remove_after(batch: &mut ApplyBatch, last: Revision) -> Result<(), ApplyError> {
-    for point in list(batch.view())?.into_iter().filter(|point| point.revision > last) {
-        edit::remove(batch, &point.name)?;
-    }
-    Ok(())
-}
-
-/// Rejects a change with invalid values. Does not depend on the existing points.
-pub fn validate(change: &PointChange) -> Result<(), Rejection> {
-    match change {
-        PointChange::Create { name, at, expires, author, comment, now } => {
-            point_name("point name", name)?;
-            if name.starts_with(UNDO_PREFIX) {
-                let why = format!(
-                    "names that start with {UNDO_PREFIX:?} are reserved for rollbacks; choose \
-                        another one"
-                );
-                return Err(Rejection::invalid("point name", why));
-            }
-            if at.is_some_and(|at| at <= 0) {
-                return Err(Rejection::invalid(
-                    "revision",
-                    "it must be positive; omit it for the current revision",
-                ));
-            }
-            person(author)?;
-            if comment.len() > MAX_POINT_COMMENT_BYTES || comment.chars().any(char::is_control) {
-                let why = format!(
-                    "it contains control characters or has more than \
-                    {MAX_POINT_COMMENT_BYTES} bytes"
-                );
-                return Err(Rejection::invalid("comment", why));
-            }
-            time("time", *now)?;
-            match expires {
-                Some(expires) if expires <= now => Err(Rejection::invalid(
-                    "expiry",
-                    "it must be in the \
-                    future",
-                )),
-                Some(expires) => time("expiry", *expires),
-                None => Ok(()),
-            }
-        }
-        PointChange::SetSchedule(PointSchedule { name, every, keep }) => {
-            point_name("schedule name", name)?;
-            if !(MIN_SCHEDULE_SECONDS..=MAX_SCHEDULE_SECONDS).contains(&every.as_secs()) {
-                let why = format!(
-                    "{} seconds is not from {MIN_SCHEDULE_SECONDS} to {MAX_SCHEDULE_SECONDS}",
-                    every.as_secs()
-                );
-                return Err(Rejection::invalid("interval", why));
-            }
-            if !(1..=MAX_SCHEDULE_KEEP).contains(keep) {
-                let why = format!("{keep} is not from 1 to {MAX_SCHEDULE_KEEP}");
-                return Err(Rejection::invalid("number of points to keep", why));
-            }
-            Ok(())
-        }
-        PointChange::Tidy { now } => time("time", *now),
-        PointChange::Rollback { prefix, author, now, .. } => {
-            key_len(prefix.as_ref().map_or(b"", |prefix| prefix))?;
-            person(author)?;
-            time("time", *now)
-        }
-        // Unknown names are detected when the command is executed.
-        PointChange::Remove { .. } | PointChange::RemoveSchedule { .. } => Ok(()),
-    }
-}
-
-/// Names must not contain spaces, so that they can be used on the command line and in tables.
-fn point_name(field: &str, name: &str) -> Result<(), Rejection> {
-    text(field, name, MAX_POINT_NAME_BYTES)?;
-    if name.chars().any(char::is_whitespace) {
-        return Err(Rejection::invalid(field, "it contains spaces; remove them"));
-    }
-    Ok(())
-}
-
-fn person(author: &str) -> Result<(), Rejection> {
-    if author.is_empty() { Ok(()) } else { text("author", author, MAX_POINT_NAME_BYTES) }
-}
-
-fn time(field: &str, millis: i64) -> Result<(), Rejection> {
-    if (0..=MAX_POINT_TIME).contains(&millis) {
-        return Ok(());
-    }
-    Err(Rejection::invalid(field, "it must be between the years 1970 and 2500, in milliseconds since 1970"))
-}

@@ -9,8 +9,8 @@ use raft_kv_types::{Index, LeaseId, Revision, wire_struct};
 use crate::kv::versions::version_at;
 use crate::mutation;
 use crate::quota::live_usage::LiveUsage;
-use crate::store::format::{SupersededVersion, load, load_meta, log_key, logged_changes, meta, past_key};
-use crate::store::{StateView, Table};
+use crate::tables::format::{SupersededVersion, load, load_meta, log_key, logged_changes, meta, past_key};
+use crate::tables::{StateView, Table};
 
 /// The progress of an entry that needs several batches.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -4,11 +4,11 @@ use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{PointOrigin, Revision, RollbackPoint, ScheduleStatus};
 
-use crate::apply::apply_error::ApplyError;
+use crate::apply::error::ApplyError;
 use crate::limits::{MAX_CLIENT_POINTS, MAX_POINTS};
 use crate::mutation;
-use crate::store::format::{damaged, decode, from_ordered, load, ordered};
-use crate::store::{StateView, Table};
+use crate::tables::format::{damaged, decode, from_ordered, load, ordered};
+use crate::tables::{StateView, Table};
 
 const NAMED: &[u8] = b"name/";
 const PINS: &[u8] = b"pin/";

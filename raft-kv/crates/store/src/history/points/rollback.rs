@@ -17,17 +17,17 @@ use raft_kv_types::{
     point_range, undo_point_name,
 };
 
-use super::diff::{Differing, differing, restored_lease};
+use super::compare::{Differing, differing, restored_lease};
 use super::edit::{admit, place, put_undo};
 use super::partial_entry::{PartialEntry, partial_entry};
 use super::records::{known, pin_exists, pins};
 use super::segments::{ChangedSince, changed_key};
-use crate::apply::apply_batch::ApplyBatch;
-use crate::apply::apply_error::ApplyError;
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::limits::ROLLBACK_STEP_BYTES;
-use crate::store::Table;
-use crate::store::format::{VersionRecord, log_key, logged_changes, meta};
+use crate::tables::Table;
+use crate::tables::format::{VersionRecord, log_key, logged_changes, meta};
 use crate::{lease, mutation};
 
 /// Executes one step of the entry `index`. Returns `None` if more steps follow; the progress has

@@ -10,11 +10,11 @@ use time::OffsetDateTime;
 
 use super::edit;
 use super::records::{has_free_point, list, point, schedule_key, schedules};
-use crate::apply::apply_batch::ApplyBatch;
-use crate::apply::apply_error::ApplyError;
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::ApplyError;
 use crate::limits::MAX_SCHEDULES;
-use crate::store::format::load;
-use crate::store::{StateView, Table};
+use crate::tables::format::load;
+use crate::tables::{StateView, Table};
 
 /// What is due at some time.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -25,8 +25,8 @@ use super::records::pinned;
 use crate::apply::overlay::Overlay;
 use crate::kv::versions::superseded_at;
 use crate::limits::COMPACT_STEP_KEYS;
-use crate::store::format::{StoredValue, damaged, decode, from_ordered, ordered};
-use crate::store::{Pairs, StateBatch, StateView, Table};
+use crate::tables::format::{StoredValue, damaged, decode, from_ordered, ordered};
+use crate::tables::{Pairs, StateBatch, StateView, Table};
 
 /// The tag of keys in segments, followed by the revision and the changed key.
 const KEYS: u8 = b'k';

@@ -7,15 +7,15 @@
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{LeaseId, Term};
 
-use crate::apply::apply_batch::ApplyBatch;
-use crate::apply::apply_error::ApplyError;
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::lease::{LeaseChange, exists, keys};
 use crate::limits::{MAX_DELETE_BYTES, MIN_LEASE_TTL};
 use crate::mutation;
 use crate::quota::{tenant_usage, tenants};
-use crate::store::Table;
-use crate::store::format::{LeaseRecord, damaged, lease_key, load};
+use crate::tables::Table;
+use crate::tables::format::{LeaseRecord, damaged, lease_key, load};
 
 /// Grants a lease.
 pub fn grant(batch: &mut ApplyBatch, id: LeaseId, ttl: i64) -> Result<CommandResponse, ApplyError> {

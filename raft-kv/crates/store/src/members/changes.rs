@@ -8,14 +8,14 @@ use raft_kv_types::{
     ConfChange, ConfState, Labels, MemberKind, MemberRecord, NodeId, Placement, Placements, SnapshotMeta,
 };
 
-use super::{member_runs, placements};
-use crate::apply::apply_batch::ApplyBatch;
-use crate::apply::apply_error::ApplyError;
+use super::{placements, runs};
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::ApplyError;
 use crate::command::{CommandResponse, field_limits};
 use crate::members::{check_one_witness, check_room, forming, ids, list, records};
 use crate::quota::alarm;
-use crate::store::format::{load, load_meta, member_key, meta};
-use crate::store::{StateView, Table};
+use crate::tables::format::{load, load_meta, member_key, meta};
+use crate::tables::{StateView, Table};
 use crate::trust;
 
 /// Whether the ID belongs to a node that was removed and whose certificate may still be valid.
@@ -46,7 +46,7 @@ pub fn config(
             batch.overlay.remove(Table::Members, member_key(record.id));
             trust::revoke_member(batch, record.id, &record.name)?;
             alarm::forget(batch, record.id)?;
-            member_runs::forget(batch, record.id)?;
+            runs::forget(batch, record.id)?;
         }
     }
     batch.output.members_changed = true;

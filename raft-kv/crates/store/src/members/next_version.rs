@@ -9,11 +9,11 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::StorageFailure;
 
 use super::cluster_version::{NEWEST, supported};
-use crate::apply::apply_batch::ApplyBatch;
-use crate::apply::apply_error::ApplyError;
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::ApplyError;
 use crate::command::{CommandResponse, FutureValue};
-use crate::store::format::{load, meta};
-use crate::store::{StateBatch, StateStore, Table};
+use crate::tables::format::{load, meta};
+use crate::tables::{StateBatch, StateStore, Table};
 
 /// The key of the value, after the members, alarms and runs.
 const KEY: &[u8] = &[9];

@@ -24,11 +24,11 @@ use crate::lease::LeaseChange;
 use crate::quota::active_alarms::ActiveAlarms;
 use crate::quota::live_usage::LiveUsage;
 use crate::quota::tenant_usage::{PrefixUsage, TenantRecord, Tenants};
-use crate::store::format::{
+use crate::tables::format::{
     ChangeRecord, LogRecord, StoredValue, SupersededVersion, VersionRecord, attached_key, load, load_meta,
     log_key, meta, past_key,
 };
-use crate::store::{StateBatch, StateView, Table};
+use crate::tables::{StateBatch, StateView, Table};
 use crate::{lease, mutation};
 
 /// The number of changes after which the revisions of one log entry continue in another record. A

@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use raft_kv_types::error::StorageFailure;
 
 use super::cow_map::CowMap;
-use crate::store::{Pairs, StateBatch, StateStore, StateView, Table};
+use crate::tables::{Pairs, StateBatch, StateStore, StateView, Table};
 
 /// The tables.
 #[derive(Clone, Default, Debug)]
@@ -127,7 +127,7 @@ impl StateStore for MemoryStore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::conformance::store_conformance;
+    use crate::tables::conformance::store_conformance;
 
     #[test]
     fn conforms_whatever_a_crash_keeps() {

@@ -4,10 +4,10 @@ use bytes::Bytes;
 use raft_kv_types::{KeyRange, Revision, TreeEntry, TreePage, TreeRequest};
 
 use super::versions::versions;
-use crate::apply::apply_error::ApplyError;
+use crate::apply::error::ApplyError;
 use crate::command::field_limits::key_len;
 use crate::limits::{MAX_COUNTED_FOLDER_KEYS, MAX_TREE_ENTRIES};
-use crate::store::StateView;
+use crate::tables::StateView;
 
 /// The most keys that one page reads.
 const MAX_READ_KEYS: u64 = MAX_TREE_ENTRIES as u64 * MAX_COUNTED_FOLDER_KEYS;

@@ -14,7 +14,7 @@ use raft_kv_types::{
     wire_enum, wire_struct,
 };
 
-use crate::store::{STORE, StateView, Table};
+use crate::tables::{STORE, StateView, Table};
 
 /// The maximum size of a value that is stored in the record of its version, in bytes. Larger values
 /// are stored separately in [`Table::Values`].

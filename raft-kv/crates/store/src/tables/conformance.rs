@@ -4,7 +4,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 
-use crate::store::{StateBatch, StateStore, StateView, Table};
+use crate::tables::{StateBatch, StateStore, StateView, Table};
 
 /// Runs the test suite. `make` creates an empty store. `crash` simulates a power failure and opens
 /// the store again. Panics if the store violates the contract of [`StateStore`].

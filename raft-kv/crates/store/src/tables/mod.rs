@@ -9,7 +9,7 @@ pub mod conformance;
 pub(crate) mod cow_map;
 pub(crate) mod format;
 #[cfg(any(test, feature = "test-hooks"))]
-pub(crate) mod memory_store;
+pub(crate) mod memory;
 pub(crate) mod sorted_keys;
 
 use std::iter::Peekable;

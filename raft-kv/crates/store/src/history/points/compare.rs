@@ -7,14 +7,14 @@ use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{KeyValue, LeaseId, Revision, point_range};
 
-use crate::apply::apply_error::ApplyError;
+use crate::apply::error::ApplyError;
 use crate::command::field_limits::key_len;
 use crate::kv::range::check_revision;
 use crate::kv::versions::{superseded_at, version_at};
 use crate::lease;
 use crate::limits::{MAX_DIFF_PAGE_BYTES, MAX_DIFF_STEPS};
-use crate::store::StateView;
-use crate::store::format::{VersionRecord, load_meta, meta};
+use crate::tables::StateView;
+use crate::tables::format::{VersionRecord, load_meta, meta};
 
 /// A key that differs, with its version at the point and the later one.
 pub struct Differing {

@@ -7,11 +7,11 @@
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{MemberRecord, MemberRun, NodeId};
 
-use crate::apply::apply_batch::ApplyBatch;
-use crate::apply::apply_error::ApplyError;
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
-use crate::store::format::{load, member_key};
-use crate::store::{StateView, Table};
+use crate::tables::format::{load, member_key};
+use crate::tables::{StateView, Table};
 
 /// The key in [`Table::Members`] of the record with all runs. It follows the members and the
 /// alarms.

@@ -1,0 +1,250 @@
+//! Applies one log entry: checks the caller of each proposal, executes its command, and keeps or
+//! reverts the changes.
+
+use super::batch::{ApplyBatch, ReadResults};
+use super::error::{ApplyError, split_rejection};
+use super::idempotency;
+use super::request_budget::RequestBudget;
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::{Caller, CommittedEntry, CommittedPayload, Index, Term};
+
+use crate::command::proposal::{EntryData, Proposal, ProposalResult};
+use crate::command::validate::{validate, validate_repeatable};
+use crate::command::{Command, CommandResponse};
+use crate::history::{compact, points, raise_revision, undo};
+use crate::kv::txn;
+#[cfg(any(test, feature = "test-hooks"))]
+use crate::members::next_version;
+use crate::members::{self, runs, upgrade};
+use crate::quota::{alarm, tenants};
+use crate::{auth, kv, lease, quota, trust};
+
+/// An entry whose only command needs its own batches.
+#[derive(Debug)]
+pub struct MultiBatchEntry {
+    pub index: Index,
+    pub term: Term,
+    pub time: i64,
+    pub proposal: Proposal,
+}
+
+/// Applies an entry, or returns it if its command needs its own batches.
+pub fn apply_entry(
+    batch: &mut ApplyBatch,
+    entry: CommittedEntry,
+) -> Result<Option<MultiBatchEntry>, StorageFailure> {
+    match entry.payload {
+        CommittedPayload::Proposals(data) if data.is_empty() => {}
+        CommittedPayload::Proposals(data) => {
+            let EntryData { mut proposals, time } = EntryData::from_bytes(data).unwrap_or_else(|error| {
+                panic!("entry {} does not contain valid proposals: {error}", entry.index)
+            });
+            if proposals.len() == 1 && proposals[0].command.must_apply_alone() {
+                let proposal = proposals.remove(0);
+                return Ok(Some(MultiBatchEntry { index: entry.index, term: entry.term, time, proposal }));
+            }
+            batch.authors.begin(time);
+            for proposal in proposals {
+                let outcome = apply_proposal(batch, &proposal, entry.term)?;
+                batch.output.outcomes.push(outcome);
+            }
+        }
+        CommittedPayload::Config { change, request, after } => {
+            batch.overlay.begin();
+            batch.node_checks.clear();
+            // Which alarms are effective depends on the voters.
+            (batch.alarms, batch.output.alarms_changed) = (None, true);
+            let result = split_rejection(members::changes::config(batch, &change, after))?;
+            if let Some(request) = request {
+                let revision = batch.revision;
+                batch.output.outcomes.push(ProposalResult { request, revision, result });
+            }
+        }
+    }
+    Ok(None)
+}
+
+fn apply_proposal(
+    batch: &mut ApplyBatch,
+    proposal: &Proposal,
+    term: Term,
+) -> Result<ProposalResult, StorageFailure> {
+    let Proposal { request, origin, command } = proposal;
+    if let Command::Undo(_) = command {
+        batch.undo_caller = origin.caller.clone();
+        // It reads the record of a revision, which may belong to the same entry.
+        batch.write_log();
+    }
+    if let Some(outcome) = result_without_execution(batch, proposal)? {
+        return Ok(outcome);
+    }
+    batch.authors.identify(proposal, |node| trust::node(&batch.overlay, node))?;
+    batch.overlay.begin();
+    batch.sender = origin.node;
+    batch.lease_holders = tenants::lease_holders(batch.view(), &batch.tenants, origin, command)?;
+    batch.read_results = match origin.idempotency_key {
+        Some(_) => ReadResults::Stored,
+        None if batch.clients == Some((request.member, request.boot)) => ReadResults::Returned,
+        None => ReadResults::Ignored,
+    };
+    let result = match origin.idempotency_key {
+        Some(_) => apply_repeatable(batch, command, term),
+        None => apply_command(batch, command, term),
+    };
+    finish_proposal(batch, proposal, split_rejection(result)?)
+}
+
+/// Executes a command whose response is stored for retries.
+fn apply_repeatable(
+    batch: &mut ApplyBatch,
+    command: &Command,
+    term: Term,
+) -> Result<CommandResponse, ApplyError> {
+    validate_repeatable(command)?;
+    let response = apply_command(batch, command, term)?;
+    idempotency::check_response(&response)?;
+    Ok(response)
+}
+
+/// Executes one step of an entry that needs its own batches. Returns the result with the last step.
+/// The caller is checked only in the first step, because nothing that this depends on can change
+/// before the last one.
+pub fn apply_step(
+    batch: &mut ApplyBatch,
+    entry: &MultiBatchEntry,
+) -> Result<Option<ProposalResult>, StorageFailure> {
+    let MultiBatchEntry { index, time, proposal, .. } = entry;
+    let first = points::partial_entry(batch.view())?.is_none();
+    if first && let Some(outcome) = result_without_execution(batch, proposal)? {
+        return Ok(Some(outcome));
+    }
+    batch.authors.begin(*time);
+    batch.authors.identify(proposal, |node| trust::node(&batch.overlay, node))?;
+    batch.overlay.begin();
+    let Proposal { origin, command, .. } = proposal;
+    let Command::Point(change) = command else { unreachable!("no other command needs several batches") };
+    let step = |batch: &mut ApplyBatch| {
+        if first {
+            validate(command)?;
+            alarm::check(batch, command)?;
+            quota::check_rollback(batch, change)?;
+            // No tenant may keep an administrator from repairing the keys.
+            if !origin.caller.is_unrestricted() {
+                tenants::check_rollback(batch, change)?;
+            }
+        }
+        batch.may_change_points = true;
+        points::step(batch, change, *index)
+    };
+    let result = match split_rejection(step(batch))? {
+        Ok(None) => return Ok(None),
+        Ok(Some(response)) => Ok(response),
+        Err(rejection) => Err(rejection),
+    };
+    assert!(first || result.is_ok(), "a partially applied command is never rejected");
+    finish_proposal(batch, proposal, result).map(Some)
+}
+
+/// Returns the result of a proposal that is not executed: its node or caller is rejected, or it is
+/// a retry.
+fn result_without_execution(
+    batch: &mut ApplyBatch,
+    proposal: &Proposal,
+) -> Result<Option<ProposalResult>, StorageFailure> {
+    let Proposal { request, origin, command } = proposal;
+    let rejected = |batch: &ApplyBatch, rejection| {
+        Ok(Some(ProposalResult { request: *request, revision: batch.revision, result: Err(rejection) }))
+    };
+    if let Some(node) = origin.node
+        && let Err(rejection) = split_rejection(trust::admit(batch, node))?
+    {
+        return rejected(batch, rejection);
+    }
+    // Check permissions before returning a stored response, because the caller may not be allowed
+    // to see it. This rejection is not stored, since the request may already have been executed.
+    if !origin.caller.is_unrestricted()
+        && let Err(rejection) = split_rejection(auth::admit(batch, &origin.caller, command))?
+    {
+        return rejected(batch, rejection);
+    }
+    if let Some(key) = origin.idempotency_key
+        && let Some((revision, result)) =
+            idempotency::repeated(batch, key, origin.user().unwrap_or_default())?
+    {
+        return Ok(Some(ProposalResult { request: *request, revision, result }));
+    }
+    Ok(None)
+}
+
+/// Keeps the changes of a command, or reverts them if it was rejected.
+fn finish_proposal(
+    batch: &mut ApplyBatch,
+    proposal: &Proposal,
+    result: Result<CommandResponse, Rejection>,
+) -> Result<ProposalResult, StorageFailure> {
+    match &result {
+        Ok(_) => batch.seal(),
+        Err(_) => batch.revert()?,
+    }
+    batch.may_change_points = false;
+    if let Some(key) = proposal.origin.idempotency_key {
+        let owner = proposal.origin.user().unwrap_or_default();
+        idempotency::keep(batch, key, owner, batch.revision, &result)?;
+    }
+    Ok(ProposalResult { request: proposal.request, revision: batch.revision, result })
+}
+
+/// Executes a command. If it returns an error, the caller must revert its changes.
+pub fn apply_command(
+    batch: &mut ApplyBatch,
+    command: &Command,
+    term: Term,
+) -> Result<CommandResponse, ApplyError> {
+    validate(command)?;
+    alarm::check(batch, command)?;
+    let response = execute(batch, command, term)?;
+    quota::check(batch, command)?;
+    tenants::check(batch)?;
+    Ok(response)
+}
+
+fn execute(batch: &mut ApplyBatch, command: &Command, term: Term) -> Result<CommandResponse, ApplyError> {
+    let budget = &mut RequestBudget::new();
+    match command {
+        Command::Put(request) => {
+            kv::check_put(batch, request)?;
+            Ok(CommandResponse::Put(kv::put(batch, request, budget)?))
+        }
+        Command::Delete(request) => Ok(CommandResponse::Delete(kv::delete(batch, request, budget)?)),
+        Command::Txn(request) => txn::txn(batch, request, budget),
+        Command::Compact { revision } => compact::compact(batch, *revision),
+        Command::LeaseGrant { id, ttl } => lease::changes::grant(batch, *id, *ttl),
+        Command::LeaseRevoke { id } => lease::changes::revoke(batch, *id),
+        Command::LeaseExpire { ids, term: decided } => lease::changes::expire(batch, ids, *decided, term),
+        Command::MemberUpdate(record) => members::changes::update(batch, record),
+        Command::MemberLabels { id, labels } => members::changes::set_labels(batch, *id, labels),
+        Command::Tenant(change) => tenants::change(batch, change),
+        Command::Trust(change) => trust::change(batch, change),
+        #[cfg(any(test, feature = "test-hooks"))]
+        Command::Noop => next_version::noop(batch),
+        #[cfg(not(any(test, feature = "test-hooks")))]
+        Command::Noop => Ok(CommandResponse::Done),
+        #[cfg(any(test, feature = "test-hooks"))]
+        Command::FutureCommand { mark } => next_version::mark(batch, *mark),
+        Command::RaiseClusterVersion { to, counted } => upgrade::raise(batch, *to, counted),
+        Command::RecordRun { id, run } => runs::record(batch, *id, *run),
+        Command::RaiseRevision { to } => {
+            batch.may_change_points = true;
+            raise_revision::raise(batch, *to)
+        }
+        Command::Point(change) => {
+            batch.may_change_points = true;
+            points::change(batch, change)
+        }
+        Command::Auth(change) => auth::change(batch, change),
+        Command::Alarm(request) => alarm::change(batch, request),
+        Command::Quota { bytes } => Ok(quota::set(batch, *bytes)),
+        Command::Undo(request) => undo::undo(batch, request),
+        Command::Feed(change) => crate::history::feeds::change(batch, change),
+    }
+}

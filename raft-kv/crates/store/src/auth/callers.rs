@@ -1,0 +1,93 @@
+//! Identifies callers, and checks their permissions when a request arrives and when it is applied.
+
+use std::rc::Rc;
+
+use super::authorizer::{AccessRequest, Authorizer};
+use super::records::{UserRecord, status, user};
+use raft_kv_types::error::{AuthRejection, Rejection, StorageFailure};
+use raft_kv_types::{Caller, IssuedFor};
+
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::{ApplyError, StateResult, split_rejection};
+use crate::command::Command;
+use crate::mutation;
+use crate::tables::StateView;
+
+/// Checks whether `caller` may perform `operation`, according to the users and roles in `view`.
+pub fn authorize(view: &dyn StateView, caller: &Caller, operation: &AccessRequest) -> StateResult<()> {
+    if caller.is_unrestricted() || *operation == AccessRequest::Open {
+        return Ok(Ok(()));
+    }
+    split_rejection((|| Authorizer::of(view, caller)?.check(view, operation))())
+}
+
+/// Like [`authorize`], for a caller that was authenticated earlier. Users and roles may have
+/// changed since then; the current ones are used.
+pub fn still_authorized(view: &dyn StateView, caller: &Caller, operation: &AccessRequest) -> StateResult<()> {
+    authorize(view, &refreshed(view, caller)?, operation)
+}
+
+/// The caller with the current revision of users and roles. The revision stays the old one, and so
+/// is rejected, if another user has the name since then.
+pub fn refreshed(view: &dyn StateView, caller: &Caller) -> Result<Caller, StorageFailure> {
+    let Caller::User { name, revision } = caller else { return Ok(caller.clone()) };
+    if user(view, name)?.is_some_and(|user| user.created > *revision) {
+        return Ok(caller.clone());
+    }
+    Ok(Caller::User { name: name.clone(), revision: status(view)?.revision })
+}
+
+/// The user that a certificate was issued for, who was added at the revision `created`. The caller
+/// is anonymous if this user was deleted, even if another one has the name now.
+pub fn certificate_user(view: &dyn StateView, name: &str, created: u64) -> Result<Caller, StorageFailure> {
+    let status = status(view)?;
+    let is_same = |user: UserRecord| user.created == created || mutation!(ActAsNamesake);
+    if status.enabled && user(view, name)?.is_some_and(is_same) {
+        return Ok(Caller::User { name: name.to_owned(), revision: status.revision });
+    }
+    Ok(Caller::Anonymous)
+}
+
+/// The user with the common name of a certificate from the client CA. Programs that issue certificates
+/// there must not become administrators, so users with the role root have to log in.
+pub fn named_user(view: &dyn StateView, name: &str) -> Result<Caller, StorageFailure> {
+    let status = status(view)?;
+    let is_root = user(view, name)?.is_some_and(|user| user.is_root());
+    if !status.enabled || name.is_empty() || (is_root && !mutation!(AdministerByCommonName)) {
+        return Ok(Caller::Anonymous);
+    }
+    Ok(Caller::User { name: name.to_owned(), revision: status.revision })
+}
+
+/// Completes the rights that are requested for a certificate. A user must exist.
+pub fn issued_for(view: &dyn StateView, requested: IssuedFor) -> StateResult<IssuedFor> {
+    let IssuedFor::User { name, .. } = requested else { return Ok(Ok(requested)) };
+    Ok(match user(view, &name)? {
+        Some(UserRecord { created, .. }) => Ok(IssuedFor::User { name, created }),
+        None => Err(Rejection::ObjectNotFound { what: format!("user {name:?}; add it first") }),
+    })
+}
+
+/// Rejects a command if its caller may not execute it at this position in the log.
+pub fn admit(batch: &mut ApplyBatch, caller: &Caller, command: &Command) -> Result<(), ApplyError> {
+    if mutation!(SkipAuthOnApply) {
+        return Ok(());
+    }
+    let (name, checked) = match caller {
+        Caller::User { name, revision } => (Some(name.clone()), Some(*revision)),
+        Caller::Internal | Caller::Administrator | Caller::Anonymous | Caller::Bearer { .. } => (None, None),
+    };
+    let authorizer = match batch.authorizers.get(&name) {
+        Some(authorizer) => authorizer.clone(),
+        None => {
+            let authorizer = Rc::new(Authorizer::of(batch.view(), caller)?);
+            batch.authorizers.insert(name, authorizer.clone());
+            authorizer
+        }
+    };
+    // The cached permissions have one revision, but each command was checked at its own.
+    if checked.is_some_and(|checked| authorizer.has_other_revision(checked)) {
+        return Err(Rejection::Auth(AuthRejection::OldRevision).into());
+    }
+    authorizer.check(batch.view(), &AccessRequest::Command(command))
+}

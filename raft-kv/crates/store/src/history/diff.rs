@@ -1,0 +1,193 @@
+//! The differences between two states of the keys, in pages.
+//!
+//! If a rollback point has the earlier revision, only the keys that changed since are compared.
+//! Otherwise the records of the revisions in between are searched.
+
+use bytes::Bytes;
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::{DiffCounts, DiffPage, DiffRequest, KeyChange, Moment, Revision, wire_struct};
+
+use super::authors::AuthorReader;
+use super::key_history::{
+    ChangedKeys, PageBuilder, Position, Revisions, decode_page, invalid_page, is_after, revision_at,
+    validate_keys, with_value,
+};
+use super::points::{
+    ChangedSince, KeptChange, differing, differing_exactly, kept_changes, known, pin_exists,
+};
+use crate::apply::error::ApplyError;
+use crate::kv::range::check_revision;
+use crate::kv::versions::{last_change, version_at};
+use crate::tables::StateView;
+
+fn resolve(view: &dyn StateView, revisions: Revisions, moment: &Moment) -> Result<Revision, ApplyError> {
+    match moment {
+        Moment::Now => Ok(revisions.current),
+        Moment::Revision(revision) if *revision > 0 => Ok(*revision),
+        Moment::Revision(_) => Err(Rejection::invalid("revision", "it must be 1 or higher").into()),
+        Moment::Point(name) => Ok(known(view, name)?.revision),
+        Moment::Time { at } if is_after(view, revisions.compacted, *at)? => {
+            let why = format!(
+                "the state at that time was compacted; use a later time, revision {}, or a rollback point",
+                revisions.compacted
+            );
+            Err(Rejection::invalid("time", why).into())
+        }
+        Moment::Time { at } => Ok(revision_at(view, *at)?),
+    }
+}
+
+/// Where a page of differences continues: the content of [`DiffPage::next`].
+#[derive(Clone, Debug)]
+pub struct DiffPosition {
+    /// The revision with the old values.
+    pub from: Revision,
+    /// The revision with the new values.
+    pub to: Revision,
+    /// The last key, if the changed keys come from a rollback point; empty before the first one.
+    pub after: Option<Bytes>,
+    /// Otherwise, the next change.
+    next: Position,
+}
+wire_struct!(DiffPosition { from, to, after, next });
+
+/// Returns one page of differences.
+pub fn diff(view: &dyn StateView, request: &DiffRequest) -> Result<DiffPage, ApplyError> {
+    validate_keys(&request.range)?;
+    let revisions @ Revisions { compacted, current } = Revisions::load(view)?;
+    let mut position = match &request.page {
+        Some(page) => decode_page(page)?,
+        None => {
+            let (from, to) =
+                (resolve(view, revisions, &request.from)?, resolve(view, revisions, &request.to)?);
+            let after = pin_exists(view, from.min(to))?.then(Bytes::new);
+            DiffPosition { from, to, after, next: Position::first_of(from.max(to)) }
+        }
+    };
+    let (from, to) = (position.from, position.to);
+    let (earlier, later) = (from.min(to), from.max(to));
+    if earlier <= 0 || position.next.revision > later {
+        return Err(invalid_page().into());
+    }
+    for revision in [earlier, later] {
+        check_revision(view, revision, current, compacted)?;
+    }
+    let (page, authors) = (PageBuilder::new(request.limit), AuthorReader::new(view));
+    let mut differences = Differences {
+        view,
+        request,
+        earlier,
+        later,
+        compacted,
+        authors,
+        page,
+        counts: DiffCounts::default(),
+    };
+    let has_more = match &mut position.after {
+        Some(_) if !pin_exists(view, earlier)? => {
+            let what = format!("rollback point at revision {earlier} any more; compare again");
+            return Err(Rejection::ObjectNotFound { what }.into());
+        }
+        Some(after) => differences.add_since_point(after)?,
+        None if earlier < compacted => {
+            return Err(Rejection::Compacted { requested: earlier, compacted }.into());
+        }
+        None => differences.add_from_records(&mut position.next)?,
+    };
+    let (mut changes, mut counts) = (differences.page.changes, differences.counts);
+    if from > to {
+        std::mem::swap(&mut counts.created, &mut counts.deleted);
+        changes.iter_mut().for_each(|change| std::mem::swap(&mut change.old, &mut change.new));
+    }
+    Ok(DiffPage { from, to, changes, counts, next: has_more.then(|| position.to_bytes()) })
+}
+
+/// A page of differences between two revisions.
+struct Differences<'a> {
+    view: &'a dyn StateView,
+    request: &'a DiffRequest,
+    earlier: Revision,
+    later: Revision,
+    compacted: Revision,
+    authors: AuthorReader<'a>,
+    page: PageBuilder,
+    counts: DiffCounts,
+}
+
+impl Differences<'_> {
+    /// Whether another key can be examined. The limit also applies to keys that are only counted.
+    fn take_step(&mut self) -> bool {
+        self.page.take_step() && self.counts.differing() < self.page.limit
+    }
+
+    /// Adds keys after `after`, if a rollback point has the earlier revision. Returns whether there are
+    /// more.
+    fn add_since_point(&mut self, after: &mut Bytes) -> Result<bool, StorageFailure> {
+        let start = Some(after.clone()).filter(|after| !after.is_empty());
+        for key in ChangedSince::new(self.view, self.earlier, &self.request.range, start.as_deref())? {
+            if !self.take_step() {
+                return Ok(true);
+            }
+            *after = key?;
+            self.add(after.clone())?;
+        }
+        Ok(false)
+    }
+
+    /// Adds the keys of the changes from `next` on. Returns whether there are more.
+    fn add_from_records(&mut self, next: &mut Position) -> Result<bool, StorageFailure> {
+        let mut keys = ChangedKeys::resume(self.view, self.earlier, *next);
+        loop {
+            *next = keys.next;
+            let Some((revision, key)) = keys.next_key()? else { return Ok(false) };
+            if !self.take_step() {
+                return Ok(true);
+            }
+            // A key is added with its last change, and so only once.
+            if self.request.range.contains(&key)
+                && last_change(self.view, &key, revision, self.later)?.is_none()
+            {
+                self.add(key)?;
+            }
+        }
+    }
+
+    /// Adds `key` if it differs.
+    fn add(&mut self, key: Bytes) -> Result<(), StorageFailure> {
+        self.counts.compared += 1;
+        let found = match self.request.ignore_ended_leases {
+            true => differing(self.view, &key, self.earlier, Some(self.later))?,
+            false => differing_exactly(self.view, &key, self.earlier, self.later)?,
+        };
+        let Some(found) = found else {
+            let version = version_at(self.view, &key, Some(self.later))?;
+            self.page.count_read(version.map_or(0, |version| version.value_len()));
+            return Ok(());
+        };
+        match (&found.then, &found.now) {
+            (None, _) => self.counts.created += 1,
+            (_, None) => self.counts.deleted += 1,
+            _ => self.counts.changed += 1,
+        }
+        if self.request.count_only {
+            return Ok(());
+        }
+        let made = found.now.as_ref().map(|now| now.mod_revision);
+        let (revision, by) = match last_change(self.view, &key, self.compacted, self.later)? {
+            Some(revision) => (revision, self.authors.of(revision)?),
+            None => {
+                let kept =
+                    kept_changes(self.view, &key)?.into_iter().find(|kept| kept.revision <= self.later);
+                let fits = |kept: &KeptChange| match made {
+                    Some(made) => kept.revision == made,
+                    None => kept.is_delete && kept.revision > self.earlier,
+                };
+                kept.filter(fits).map_or((made.unwrap_or(0), None), |kept| (kept.revision, Some(kept.by)))
+            }
+        };
+        let (old, new) = (with_value(self.view, &key, found.then)?, with_value(self.view, &key, found.now)?);
+        self.page.push(KeyChange { key, revision, by, old, new, compacted: false });
+        Ok(())
+    }
+}

@@ -1,0 +1,139 @@
+//! The records of leases, the keys that are attached to them, and the size of these keys.
+
+use bytes::Bytes;
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::{KeyRange, LeaseId, NodeId};
+
+use crate::apply::error::ApplyError;
+use crate::apply::overlay::Overlay;
+use crate::auth::KeyRangeSet;
+use crate::history::points;
+use crate::limits::{DELETE_KEY_BYTES, MAX_DELETE_BYTES};
+use crate::tables::format::{LeaseRecord, attached_key, decode, from_lease_key, lease_key, load};
+use crate::tables::{StateView, Table};
+
+/// A lease that was granted or ended. The leader updates its timers accordingly.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum LeaseChange {
+    /// The lease was granted.
+    Granted {
+        /// The lease.
+        id: LeaseId,
+        /// The time to live, in seconds.
+        ttl: i64,
+        /// The node whose client requested it; `None` for a member itself.
+        node: Option<NodeId>,
+    },
+    /// The lease was revoked or has expired.
+    Ended {
+        /// The lease.
+        id: LeaseId,
+    },
+}
+
+/// Whether the lease exists.
+pub fn exists(view: &dyn StateView, id: LeaseId) -> Result<bool, StorageFailure> {
+    Ok(id != 0 && view.get(Table::Lease, &lease_key(id))?.is_some())
+}
+
+/// The keys from `from` on that are attached to the lease, in ascending order.
+pub fn attached<'a>(
+    view: &'a dyn StateView,
+    id: LeaseId,
+    from: &[u8],
+) -> impl Iterator<Item = Result<Bytes, StorageFailure>> + use<'a> {
+    let to = id.checked_add(1).map(lease_key);
+    view.scan(Table::Attached, &attached_key(id, from), to.as_deref()).map(|pair| Ok(pair?.0.slice(8..)))
+}
+
+/// Returns the keys that are attached to the lease, in ascending order.
+pub fn keys(view: &dyn StateView, id: LeaseId) -> Result<Vec<Bytes>, StorageFailure> {
+    let keys = attached(view, id, b"").collect::<Result<_, StorageFailure>>()?;
+    if points::has_partial_entry(view)? { points::keys_of_lease(view, id, keys) } else { Ok(keys) }
+}
+
+/// Whether `ranges` contains all keys that are attached to the lease. Looks at one key for each of
+/// the ranges, because a lease can have very many keys.
+pub fn is_within(view: &dyn StateView, id: LeaseId, ranges: &KeyRangeSet) -> Result<bool, StorageFailure> {
+    if points::has_partial_entry(view)? {
+        return Ok(keys(view, id)?.into_iter().all(|key| ranges.cover(&KeyRange::key(key))));
+    }
+    ranges.cover_all(|from| attached(view, id, from).next().transpose())
+}
+
+/// The cost of deleting a key whose value has `value` bytes, in bytes.
+fn weight(key: &[u8], value: usize) -> u64 {
+    key.len().saturating_add(value).saturating_add(DELETE_KEY_BYTES) as u64
+}
+
+/// Adds a key to the size of its lease. Has no effect if the lease is being ended.
+pub fn hold(state: &mut Overlay, id: LeaseId, key: &[u8], value: usize) -> Result<(), StorageFailure> {
+    counted(state, id, |held| held.saturating_add(weight(key, value)))
+}
+
+/// Subtracts a key that is detached or deleted from the size of its lease.
+pub fn release(state: &mut Overlay, id: LeaseId, key: &[u8], value: usize) -> Result<(), StorageFailure> {
+    counted(state, id, |held| held.saturating_sub(weight(key, value)))
+}
+
+fn counted(state: &mut Overlay, id: LeaseId, count: impl Fn(u64) -> u64) -> Result<(), StorageFailure> {
+    let record: Option<LeaseRecord> = load(state, Table::Lease, &lease_key(id))?;
+    if let Some(record) = record {
+        let held = count(record.held);
+        state.put(Table::Lease, lease_key(id), &LeaseRecord { held, ..record });
+    }
+    Ok(())
+}
+
+/// Rejects a key if its lease would become too large to be ended in one step, because all keys of a
+/// lease are deleted in one revision. `before` is the length of the key's current value if it is
+/// already attached to this lease.
+pub fn check_lease_size(
+    view: &dyn StateView,
+    id: LeaseId,
+    key: &[u8],
+    value: usize,
+    before: Option<usize>,
+) -> Result<(), ApplyError> {
+    let Some(record) = load::<LeaseRecord>(view, Table::Lease, &lease_key(id))? else {
+        return Ok(());
+    };
+    let others = record.held.saturating_sub(before.map_or(0, |before| weight(key, before)));
+    if others.saturating_add(weight(key, value)) > MAX_DELETE_BYTES as u64 {
+        let why = format!(
+            "its keys would have more than {MAX_DELETE_BYTES} bytes, including {DELETE_KEY_BYTES} for \
+            each key, and could not be deleted together; attach the key to another lease"
+        );
+        return Err(Rejection::invalid("lease", why).into());
+    }
+    Ok(())
+}
+
+/// Returns all leases with their granted time to live in seconds, ordered by ID.
+pub fn all(view: &dyn StateView) -> Result<Vec<(LeaseId, i64)>, StorageFailure> {
+    records(view, |id, record| (id, record.ttl))
+}
+
+/// Returns the grants of all leases, ordered by ID.
+pub fn grants(view: &dyn StateView) -> Result<Vec<LeaseChange>, StorageFailure> {
+    records(view, |id, LeaseRecord { ttl, node, .. }| LeaseChange::Granted { id, ttl, node })
+}
+
+fn records<T>(view: &dyn StateView, item: fn(LeaseId, LeaseRecord) -> T) -> Result<Vec<T>, StorageFailure> {
+    view.scan(Table::Lease, b"", None)
+        .map(|pair| {
+            let (key, value) = pair?;
+            Ok(item(from_lease_key(&key)?, decode(Table::Lease, value)?))
+        })
+        .collect()
+}
+
+/// The size of a lease's keys in bytes, as a delete counts them; 0 for an unknown lease.
+pub fn held(view: &dyn StateView, id: LeaseId) -> Result<u64, StorageFailure> {
+    Ok(load::<LeaseRecord>(view, Table::Lease, &lease_key(id))?.map_or(0, |record| record.held))
+}
+
+/// Returns the granted time to live of a lease in seconds, if the lease exists.
+pub fn granted(view: &dyn StateView, id: LeaseId) -> Result<Option<i64>, StorageFailure> {
+    Ok(load::<LeaseRecord>(view, Table::Lease, &lease_key(id))?.map(|record| record.ttl))
+}

@@ -1,0 +1,78 @@
+//! Validates changes of the certificate authority, and passes each to the module that applies it.
+
+use super::sealing::check_key;
+use super::{nodes, rotation, sealing, tokens};
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::{NodeId, NodeStanding, TrustChange};
+
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::ApplyError;
+use crate::command::CommandResponse;
+use crate::tables::StateView;
+
+/// Applies a change.
+pub fn change(batch: &mut ApplyBatch, change: &TrustChange) -> Result<CommandResponse, ApplyError> {
+    for secret in sealing::secrets_of(change) {
+        check_key(batch, secret)?;
+    }
+    batch.node_checks.clear();
+    match change {
+        TrustChange::Rotate { id, authority, deadline, stolen, now } => {
+            rotation::rotate(batch, *id, authority, *deadline, *stolen, *now)
+        }
+        TrustChange::Reissue { id } => rotation::reissue(batch, *id),
+        TrustChange::Abort { deadline, now } => rotation::abort(batch, *deadline, *now),
+        TrustChange::Settle { id, tokens, now } => rotation::settle(batch, *id, tokens, *now),
+        TrustChange::Issue { node, renewal, now } => nodes::issue(batch, node, *renewal, *now),
+        TrustChange::VerifiedCertificates { nodes } => nodes::verified_certificates(batch, nodes),
+        TrustChange::Confirmed { nodes, now } => nodes::confirmed(batch, nodes, *now),
+        TrustChange::Failed { id, error } => nodes::failed(batch, *id, error),
+        TrustChange::TokenCreate { id, token, now } => tokens::create(batch, id, token, *now),
+        TrustChange::TokenRotate { id, secret, now } => tokens::rotate(batch, id, secret, *now),
+        TrustChange::TokenRevoke { id } => tokens::revoke(batch, id),
+        TrustChange::NodeRemove { id, now } => nodes::remove(batch, *id, *now),
+        TrustChange::NodeRole { id, role } => nodes::set_role(batch, *id, *role),
+        TrustChange::Readmit { id, until } => nodes::readmit(batch, *id, *until),
+        TrustChange::Tidy { now } => nodes::remove_expired(batch, *now),
+        TrustChange::KeyNext { id, key, now } => sealing::next(batch, *id, key, *now),
+        TrustChange::KeyStored { id, node } => sealing::stored(batch, *id, *node),
+        TrustChange::KeyActivate { id } => sealing::activate(batch, *id),
+        TrustChange::Reseal { items } => sealing::reseal(batch, items),
+        TrustChange::KeySettle { id } => sealing::settle(batch, *id),
+        TrustChange::Unlock { key, version } => sealing::unlock(batch, key, *version),
+    }?;
+    batch.output.trust_changed = true;
+    Ok(CommandResponse::Done)
+}
+
+/// Rejects a change that exceeds a limit.
+pub fn validate(change: &TrustChange) -> Result<(), Rejection> {
+    match change {
+        TrustChange::Rotate { authority, .. } => rotation::validate(authority),
+        TrustChange::Settle { tokens, .. } if tokens.len() > crate::limits::MAX_JOIN_TOKENS => {
+            Err(Rejection::invalid("tokens", "there are more than the limit"))
+        }
+        TrustChange::Issue { node, .. } => nodes::validate(node),
+        TrustChange::VerifiedCertificates { nodes }
+            if nodes.len() > crate::limits::MAX_VERIFIED_NODES_PER_CHANGE =>
+        {
+            Err(Rejection::invalid("nodes", "there are too many for one change"))
+        }
+        TrustChange::Confirmed { nodes, .. }
+            if nodes.len() > crate::limits::MAX_VERIFIED_NODES_PER_CHANGE =>
+        {
+            Err(Rejection::invalid("nodes", "there are too many for one change"))
+        }
+        TrustChange::Failed { error, .. } if error.len() > crate::limits::MAX_NODE_ERROR_BYTES => {
+            Err(Rejection::invalid("error", "it is too long"))
+        }
+        TrustChange::TokenCreate { id, token, .. } => tokens::validate(id, token),
+        TrustChange::TokenRotate { secret, .. } if secret.0.len() > crate::limits::MAX_SECRET_BYTES => {
+            Err(Rejection::invalid("token secret", "it is too long"))
+        }
+        TrustChange::KeyNext { .. } | TrustChange::Reseal { .. } | TrustChange::Unlock { .. } => {
+            sealing::validate(change)
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,6 +1,6 @@
 //! Data keys, which encrypt the cluster's secrets, on this member. It stores new data keys, removes
 //! old ones, and locks its disk if autolock is on. The leader also advances the replacement of data
-//! keys, whose rules are in `state_machine/trust/sealing`.
+//! keys, whose rules are in the store's `trust/sealing`.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,5 @@
 //! The cluster's certificate authority on this member: issues certificates, updates the trusted
-//! roots and carries out CA rotations. The rules are in `state_machine/trust`, the certificate
+//! roots and carries out CA rotations. The rules are in the store's `trust`, the certificate
 //! formats in `pki`.
 
 pub(crate) mod client_renewal;

@@ -1,5 +1,5 @@
 //! Authentication at this member: callers, tokens, and the requests that read and change users and
-//! roles. Only `state_machine/auth` decides on permissions.
+//! roles. Only the store's `auth` decides on permissions.
 //!
 //! Reads are authorized on the view that serves them. Writes are authorized on the current state,
 //! so that a rejected write needs no log entry, and again when they are applied.

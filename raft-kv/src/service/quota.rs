@@ -1,5 +1,5 @@
 //! The quota on this member: reports the usage and rejects writes early, before they are proposed.
-//! The quota is defined in `state_machine/quota` and enforced when a command is applied.
+//! The quota is defined in the store's `quota` and enforced when a command is applied.
 
 use std::time::{Duration, Instant};
 

@@ -4,7 +4,7 @@
 //!
 //! A delete that covers the whole prefix is accepted: it removes everything and breaks no rule. The
 //! check does not depend on the state, only on the command. When the delete is applied,
-//! `state_machine/auth` decides whether the caller may remove existing tasks and state.
+//! The store's `auth` decides whether the caller may remove existing tasks and state.
 
 use raft_kv_store::command::Command;
 use raft_kv_types::error::Rejection;

@@ -1,5 +1,5 @@
 //! Rollback points on this member. The leader creates scheduled points and removes expired ones.
-//! `state_machine/points` defines what a point and a rollback are.
+//! The store's `history/points` defines what a point and a rollback are.
 
 use std::sync::Arc;
 use std::time::Duration;

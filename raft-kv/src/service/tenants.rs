@@ -1,4 +1,4 @@
-//! The requests that list and change tenants, and the tenants of a request. `state_machine/tenants` defines their limits.
+//! The requests that list and change tenants, and the tenants of a request. The store's `quota/tenants` defines their limits.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
 //! The cluster version. Members report the highest version that their build supports. The leader
-//! raises the cluster version when all members support a higher one. `state_machine::upgrade` says
+//! raises the cluster version when all members support a higher one. The store says
 //! what the state machine does with the leader's proposal.
 
 use std::time::Duration;

@@ -1,4 +1,22 @@
-//! Everything on disk: the Raft log, the state machine's tables on RocksDB, and checkpoints.
+//! The tables of the state machine on RocksDB, their copies, and the checks of their files.
+//!
+//! | Module | Holds |
+//! |---|---|
+//! | [`state`] | the store: writes, flushes and views |
+//! | `state_version`, `shared_snapshot` | what a view reads: recent writes in memory, and RocksDB below them |
+//! | `database`, `generations` | RocksDB's settings and errors, and the directories of the state |
+//! | [`checkpoint`] | complete copies of the state, and how one replaces it |
+//! | [`check`], [`scrub`] | the search for damaged files, offline and while a member runs |
+//! | [`limits`], [`mod@mutation`] | this crate's limits and deliberate bugs |
+//!
+//! # Invariants
+//! - After a crash, all tables are at the same flush. The Raft log replaces a write-ahead log.
+//! - A data directory has the complete old state or the complete new one, never a mixture.
+//! - The first failure is final: every later read, write and flush returns it.
+//! - A check never writes, and never reports an undamaged file.
+//!
+//! # What it must not know
+//! The meaning of commands, Raft's decisions, and the network.
 
 pub mod check;
 pub mod checkpoint;

@@ -1,9 +1,31 @@
-//! The replicated state machine: the multi-version key space, transactions, leases, compaction,
-//! members, users and the certificate authority.
+//! The replicated state machine. [`StateMachine`] applies committed entries; [`read`] has all reads.
 //!
-//! It is deterministic: it uses no clock, no randomness and no hash order, so the same log entries
-//! produce the same bytes on every member. Only [`StateMachine`] writes to its store; everything
-//! else reads it through [`read`].
+//! | Module | Holds |
+//! |---|---|
+//! | `command` | the commands with their origins, their limits, and the table of their rules |
+//! | `machine`, `apply` | how entries become batches of writes |
+//! | `kv`, `lease` | keys with their versions, transactions, and leases |
+//! | `history` | authors, differences, undo, feeds, rollback points, and compaction |
+//! | [`watch`] | which events each watcher receives |
+//! | [`auth`] | users, roles and permissions |
+//! | `trust` | roots, nodes, join tokens and data keys |
+//! | `members` | the members' records, the cluster version, and how a cluster begins |
+//! | `quota` | the quota, tenants and alarms |
+//! | [`tables`] | the ordered store below all this, and the format of its records |
+//! | [`limits`], [`mod@mutation`] | this crate's limits and deliberate bugs |
+//!
+//! A new command needs a variant of [`Command`], a row in `command/rules.rs` and a handler in
+//! `apply/entry.rs`. The compiler names the other places.
+//!
+//! # Invariants
+//! - The same entries produce the same records on every member, however they are grouped into batches.
+//! - A rejected command changes nothing. A batch is written completely or not at all.
+//! - The node and the caller of a command are checked when it is applied, whatever was checked before.
+//! - Behavior depends on the cluster version in the state, never on the version of the build.
+//! - Only [`StateMachine`] writes to the tables. Invalid stored bytes are reported as damage.
+//!
+//! # What it must not know
+//! Clocks, randomness, the order of hashes, threads, Raft's messages, the network, and RocksDB.
 
 mod apply;
 pub mod auth;

@@ -1,5 +1,25 @@
-//! The types shared by all modules: IDs, revisions, keys, log entries, requests and responses. They
-//! contain no logic.
+//! The types that several crates share. All but the public modules are exported from the root.
+//!
+//! | Module | Holds |
+//! |---|---|
+//! | `kv`, `requests`, `tree`, [`validate`] | keys and the requests for them, with builders and limits |
+//! | `history`, `points`, `feed` | authors, differences, undo, rollback points and feeds |
+//! | `auth`, `trust`, `sealing` | users, the certificate authority, and data keys |
+//! | `member`, `placement`, `leadership`, `log`, `transfer` | members, and Raft's entries and configurations |
+//! | `quota`, `tenant`, `alert` | limits on space, and alerts |
+//! | [`error`] | errors, grouped by what the caller should do next |
+//! | [`codec`], [`time`] | the binary format of frames, entries and records |
+//! | [`histogram`], [`log_limit`], [`rate_limiter`] | counters and limits for frequent events |
+//! | [`limits`], [`mutation`], [`crash`] | shared limits, and the hooks for tests |
+//!
+//! # Invariants
+//! - Decoding never panics, and needs memory and depth only in proportion to its input.
+//! - `Debug` prints no secret, and an error contains no member's address.
+//! - The hooks for tests do nothing without the feature `test-hooks`.
+//!
+//! # What it must not know
+//! Any other crate of raft-kv, files and sockets. A change here rebuilds everything, so a type that only
+//! one crate needs belongs to that crate.
 
 use std::fmt;
 use std::str::FromStr;
@@ -62,8 +82,7 @@ pub type LeaseId = i64;
 pub type Term = u64;
 /// A Raft log index.
 pub type Index = u64;
-/// The cluster version: what the builds of all members support. See
-/// `state_machine::cluster_version`.
+/// The cluster version: what the builds of all members support.
 pub type ClusterVersion = u32;
 
 macro_rules! hex_id {

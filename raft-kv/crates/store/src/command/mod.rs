@@ -1,4 +1,5 @@
-//! The commands of the state machine and their responses.
+//! The commands of the state machine and their responses, with all that is known about a command
+//! without the state: its origin, size, limits and rules.
 
 pub(crate) mod field_limits;
 pub(crate) mod proposal;

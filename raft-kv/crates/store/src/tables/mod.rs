@@ -1,7 +1,7 @@
 //! The ordered key-value store below the state machine: tables with byte keys, atomic batches of
 //! writes, and reads from frozen views.
 //!
-//! There are two implementations: RocksDB (`storage::state`), and an in-memory store for tests and
+//! There are two implementations: the crate `raft-kv-rocks`, and an in-memory store for tests and
 //! the simulator. The same conformance suite tests both.
 
 #[cfg(any(test, feature = "test-hooks"))]

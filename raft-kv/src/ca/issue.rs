@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use raft_kv_net::pki::{Credentials, RootKey, Sha256Digest, Subject, certificate_serial, key_digest_of};
 use raft_kv_net::{check_chain, pki};
-use raft_kv_store::command::Command;
+use raft_kv_store::Command;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
     CaResponse, CertificateAuthority, CertifiedNode, IssuedFor, KeyDigest, NodeId, Role, RootDigest,

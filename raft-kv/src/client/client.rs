@@ -9,7 +9,7 @@ use raft_kv_formats::messages::policy::Effect;
 use raft_kv_formats::messages::{Call, FromResponse, Request, ServiceResult, call};
 use raft_kv_net::pki::Credentials;
 use raft_kv_net::read_credentials_in;
-use raft_kv_store::command::Command;
+use raft_kv_store::Command;
 use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;

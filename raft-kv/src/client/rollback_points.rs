@@ -4,8 +4,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use raft_kv_formats::messages::call;
-use raft_kv_store::CommandResponse;
-use raft_kv_store::command::Command;
+use raft_kv_store::{Command, CommandResponse};
 use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use raft_kv_net::pki::Keyring;
 use raft_kv_net::{LiveTrust, SnapshotTransfers};
 use raft_kv_replica::request::{NodeRequest, NodeResponse};
-use raft_kv_store::kv::count_cache::CountCache;
+use raft_kv_store::count_cache::CountCache;
 use raft_kv_store::{CommandResponse, StateView};
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::{Alert, ClusterId, ConfChange, Header, Member, MemberRecord, NodeId, Revision};

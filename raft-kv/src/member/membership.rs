@@ -9,7 +9,7 @@ use std::time::Duration;
 use raft_kv_formats::messages::call;
 use raft_kv_formats::node_config::NodeConfig;
 use raft_kv_net::Endpoint;
-use raft_kv_store::command::Command;
+use raft_kv_store::Command;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{ConfChange, Header, Labels, Member, MemberRecord, NodeId};
 use rand::Rng;

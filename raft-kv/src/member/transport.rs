@@ -14,8 +14,7 @@ use raft_kv_net::{
     connect_first, process_has_exited,
 };
 use raft_kv_replica::wire::PeerFrame;
-use raft_kv_store::members::witness;
-use raft_kv_store::read;
+use raft_kv_store::{read, witness};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::log_limit::LogLimit;

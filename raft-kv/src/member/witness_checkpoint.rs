@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 
 use raft_kv_rocks::checkpoint::{inspect_checkpoint, write_checkpoint};
-use raft_kv_store::members::witness::reduce_state;
+use raft_kv_store::witness::reduce_state;
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
 
 use super::context::random;

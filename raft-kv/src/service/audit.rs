@@ -6,7 +6,7 @@
 
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_net::pki::Identity;
-use raft_kv_store::command::Command;
+use raft_kv_store::Command;
 use raft_kv_types::error::{AuthRejection, Error};
 use raft_kv_types::log_limit::LogLimit;
 use raft_kv_types::{

@@ -12,8 +12,7 @@ use raft_kv_net::ClientCertificate;
 use raft_kv_store::auth::{
     AccessRequest, AuthStatus, authorize, certificate_user, named_user, status, still_authorized, user,
 };
-use raft_kv_store::command::Command;
-use raft_kv_store::{StateResult, StateView};
+use raft_kv_store::{Command, StateResult, StateView};
 use raft_kv_types::Header;
 use raft_kv_types::error::{AuthRejection, Error, NotDone, Rejection};
 use raft_kv_types::{

@@ -7,8 +7,7 @@
 use std::time::{Duration, Instant};
 
 use raft_kv_replica::request::NodeRequest;
-use raft_kv_store::command::Command;
-use raft_kv_store::{CommandResponse, Origin, StateView};
+use raft_kv_store::{Command, CommandResponse, Origin, StateView};
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::{Header, NodeId};
 

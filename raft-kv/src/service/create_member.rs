@@ -12,8 +12,7 @@ use raft_kv_net::pki::{Credentials, JoinSecret, NodeKey};
 use raft_kv_net::{MemberConnection, check_listen_addr};
 use raft_kv_replica::replica::ReplicaIdentity;
 use raft_kv_rocks::state::StateDb;
-use raft_kv_store::members::witness;
-use raft_kv_store::{Genesis, StateMachine, StateStore};
+use raft_kv_store::{Genesis, StateMachine, StateStore, witness};
 use raft_kv_types::error::{Error, StorageFailure};
 use raft_kv_types::{
     CertificateAuthority, ClusterId, ConfState, HardState, IssuedFor, Member, MemberKind, MemberRecord,

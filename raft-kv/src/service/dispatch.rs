@@ -11,10 +11,8 @@ use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_formats::node_config::check_name;
 use raft_kv_net::{BudgetShare, pki};
 use raft_kv_replica::request::{NodeRequest, NodeResponse};
-use raft_kv_store::Origin;
 use raft_kv_store::auth::AccessRequest;
-use raft_kv_store::command::Command;
-use raft_kv_store::{CommandResponse, StateView};
+use raft_kv_store::{Command, CommandResponse, Origin, StateView};
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::{
     AlarmKind, Annotation, CaRequest, CaResponse, Caller, ConfChange, Header, KeyCollector, KeyRange,
@@ -214,7 +212,7 @@ impl Service {
     }
 
     async fn read_txn(&self, origin: &RequestOrigin, request: Txn, timeout: Duration) -> ServiceResult {
-        raft_kv_store::command::validate::validate_txn(&request)?;
+        raft_kv_store::validate_txn(&request)?;
         if !request.is_read_only() {
             return Err(Rejection::invalid("transaction", "it contains writes; send it as a command").into());
         }
@@ -375,7 +373,7 @@ impl Service {
             self.member.now()?,
             Response::ClusterVersions(ClusterVersions {
                 cluster,
-                member: raft_kv_store::members::cluster_version::supported(),
+                member: raft_kv_store::cluster_version::supported(),
             }),
         ))
     }

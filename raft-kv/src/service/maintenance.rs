@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use raft_kv_formats::messages::{Response, ServiceResult};
 use raft_kv_formats::node_config::{check_addr, check_client_url};
-use raft_kv_store::StateView;
-use raft_kv_store::command::Command;
+use raft_kv_store::{Command, StateView};
 use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{AlarmRequest, MemberRecord, NodeId, Revision};
 

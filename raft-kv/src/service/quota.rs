@@ -4,9 +4,7 @@
 use std::time::{Duration, Instant};
 
 use raft_kv_formats::messages::{Response, ServiceResult};
-use raft_kv_store::Origin;
-use raft_kv_store::StateView;
-use raft_kv_store::command::Command;
+use raft_kv_store::{Command, Origin, StateView};
 use raft_kv_types::error::Error;
 use raft_kv_types::{NodeId, QuotaRequest, SpaceStatus};
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_kv_store::auth::AccessRequest;
-use raft_kv_store::kv::count_cache::{CachedCount, range_after};
+use raft_kv_store::count_cache::{CachedCount, range_after};
 use raft_kv_store::read::RangeMeasure;
 use raft_kv_store::{StateResult, StateView};
 use raft_kv_types::error::{Error, Rejection};

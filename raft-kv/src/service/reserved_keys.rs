@@ -6,7 +6,7 @@
 //! check does not depend on the state, only on the command. When the delete is applied,
 //! The store's `auth` decides whether the caller may remove existing tasks and state.
 
-use raft_kv_store::command::Command;
+use raft_kv_store::Command;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{KeyRange, Txn, TxnOp};
 

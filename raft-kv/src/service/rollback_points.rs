@@ -5,10 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_kv_formats::messages::{Response, ServiceResult};
-use raft_kv_store::StateView;
 use raft_kv_store::auth::AccessRequest;
-use raft_kv_store::command::Command;
 use raft_kv_store::read::{PointsDue, points_due};
+use raft_kv_store::{Command, StateView};
 use raft_kv_types::error::Error;
 use raft_kv_types::{Caller, PointChange, PointList, point_range};
 

@@ -183,7 +183,7 @@ fn check_bytes(bytes: &[u8]) {
     let _ = pb::PutRequest::decode(bytes).map(put_request);
     let _ = pb::DeleteRangeRequest::decode(bytes).map(delete_request);
     let _ = pb::TxnRequest::decode(bytes).map(|request| {
-        let _ = txn_request(request).map(|request| raft_kv_store::command::validate::validate_txn(&request));
+        let _ = txn_request(request).map(|request| raft_kv_store::validate_txn(&request));
     });
     let _ = (pb::CompactionRequest::decode(bytes), pb::RangeResponse::decode(bytes));
 }
@@ -267,7 +267,7 @@ proptest! {
     fn conversion_rejects_all_malformed_requests(request in any_txn()) {
         use raft_kv::Rejection;
         if let Ok(request) = txn_request(request) {
-            match raft_kv_store::command::validate::validate_txn(&request) {
+            match raft_kv_store::validate_txn(&request) {
                 Ok(()) | Err(Rejection::DuplicateKey { .. }) => {}
                 Err(other) => prop_assert!(false, "{other:?}"),
             }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raft_kv_consensus::raft::{LogView, RaftInput};
-use raft_kv_store::members::{upgrade, witness};
+use raft_kv_store::{check_command, witness};
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{NodeId, RequestId};
 
@@ -37,7 +37,7 @@ impl<L: LogView> Replica<L> {
             NodeRequest::Command { command, .. } if self.is_witness() && !witness::applies(command) => {
                 Err(Error::NotDone(NotDone::Witness))
             }
-            NodeRequest::Command { command, origin } => upgrade::check_command(command, version)
+            NodeRequest::Command { command, origin } => check_command(command, version)
                 .map_err(Error::Rejected)
                 .and_then(|()| self.leases.admit(origin.node, command)),
             NodeRequest::Conf(_)

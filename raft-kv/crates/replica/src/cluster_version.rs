@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_kv_store::members::cluster_version;
+use raft_kv_store::cluster_version;
 use raft_kv_types::{ClusterVersion, MemberRun, NodeId};
 
 use crate::{limits, mutation};

@@ -8,8 +8,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raft_kv_store::LeaseChange;
-use raft_kv_store::command::Command;
+use raft_kv_store::{Command, LeaseChange};
 use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{LeaseId, LeaseStatus, NodeId};
 

@@ -310,7 +310,7 @@ impl PendingRequests {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use raft_kv_store::command::Command;
+    use raft_kv_store::Command;
 
     use super::*;
 

@@ -5,8 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_consensus::raft::{LogView, RaftInput, RaftStatus};
-use raft_kv_store::command::Command;
-use raft_kv_store::{CommandResponse, EntryData, Proposal, check_one_witness};
+use raft_kv_store::{Command, CommandResponse, EntryData, Proposal, check_one_witness};
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 use raft_kv_types::{ConfChange, ConfProposal, NodeId, PutResponse, RequestId, Txn, TxnOp};
 

@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use raft_kv_store::command::{Command, validate};
-use raft_kv_store::{CommandResponse, Origin, validate_kind};
+use raft_kv_store::{Command, CommandResponse, Origin, validate, validate_kind, validate_repeatable};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{ConfChange, IdempotencyKey, LeaseId, LeaseStatus, NodeId, Revision, Term};
 
@@ -94,7 +93,7 @@ pub fn admit_command(origin: &Origin, command: &Command) -> Result<(), Rejection
         return Err(Rejection::invalid("command", why));
     }
     origin.validate()?;
-    validate::validate(command)?;
+    validate(command)?;
     let len = origin.size() + command.size();
     if len > limits::MAX_REQUEST_BYTES {
         return Err(Rejection::RequestTooLarge { len: len as u64, max: limits::MAX_REQUEST_BYTES as u64 });
@@ -107,16 +106,16 @@ pub fn admit(request: &NodeRequest) -> Result<(), Error> {
     match request {
         NodeRequest::Command { command, origin } => {
             if origin.idempotency_key.is_some() {
-                validate::validate_repeatable(command)?;
+                validate_repeatable(command)?;
             }
             Ok(admit_command(origin, command)?)
         }
         NodeRequest::Conf(ConfChange::AddLearner(record)) => {
-            validate::validate(&Command::MemberUpdate(record.clone())).map_err(Error::Rejected)
+            validate(&Command::MemberUpdate(record.clone())).map_err(Error::Rejected)
         }
         NodeRequest::Conf(ConfChange::AddAs(record, kind)) => {
             validate_kind(*kind)?;
-            validate::validate(&Command::MemberUpdate(record.clone())).map_err(Error::Rejected)
+            validate(&Command::MemberUpdate(record.clone())).map_err(Error::Rejected)
         }
         NodeRequest::Conf(ConfChange::LeaveJoint | ConfChange::Replace { .. }) => Err(automatic_change()),
         NodeRequest::Conf(_)

@@ -9,8 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_kv_consensus::raft::memory_log::{LogImage, MemLog, MemWrite, WriteDone};
 use raft_kv_consensus::raft::{LogView, PeerMessage, ReadContext};
-use raft_kv_store::command::{Command, CommandResponse};
-use raft_kv_store::{Genesis, MemoryStore, Proposal, StateMachine};
+use raft_kv_store::{Command, CommandResponse, Genesis, MemoryStore, Proposal, StateMachine};
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::{
     CertificateAuthority, CertifiedNode, ClusterId, CommittedEntry, CommittedPayload, ConfChange,

@@ -165,7 +165,7 @@ impl PeerFrame {
 mod tests {
     use bytes::Bytes;
     use proptest::prelude::*;
-    use raft_kv_store::command::Command;
+    use raft_kv_store::Command;
     use raft_kv_types::codec::Wire;
     use raft_kv_types::error::{NotDone, Rejection, Unknown};
     use raft_kv_types::{ConfChange, IdempotencyKey, MemberRecord, PutRequest, SnapshotMeta};

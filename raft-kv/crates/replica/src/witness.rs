@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use raft_kv_consensus::raft::{LogView, PeerMessage, WitnessAppend};
-use raft_kv_store::members::witness::reduce_entry;
+use raft_kv_store::witness::reduce_entry;
 use raft_kv_types::NodeId;
 
 use crate::mutation;

@@ -245,7 +245,7 @@ impl Cluster {
                 let store = store.snapshot();
                 if self.is_witness(self.host_by_id[&to]) {
                     let reduced = MemoryStore::new();
-                    let records = store.sound.view(raft_kv_store::members::witness::reduce_state);
+                    let records = store.sound.view(raft_kv_store::witness::reduce_state);
                     records
                         .and_then(|records| reduced.write(records))
                         .expect("the in-memory store does not fail");

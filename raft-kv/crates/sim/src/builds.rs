@@ -9,10 +9,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft_kv_replica::request::NodeRequest;
-use raft_kv_store::members::cluster_version::NEWEST;
-use raft_kv_store::members::newer_build;
-use raft_kv_store::members::newer_build::Entered;
-use raft_kv_store::{Command, FutureValue, StateStore};
+use raft_kv_store::cluster_version::NEWEST;
+use raft_kv_store::newer_build::Entered;
+use raft_kv_store::{Command, FutureValue, StateStore, newer_build};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 

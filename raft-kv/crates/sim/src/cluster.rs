@@ -370,7 +370,7 @@ impl Cluster {
     }
 
     fn start_cluster(&mut self) {
-        let _build = raft_kv_store::members::newer_build::enter(false);
+        let _build = raft_kv_store::newer_build::enter(false);
         let member = self.record(0);
         let first = authority(1, None);
         let certificate = SimCertificate::of(&first, member.id, self.streams.trust.next_u64());
@@ -668,8 +668,7 @@ fn token(role: Role) -> TokenRecord {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv_store::CommandResponse;
-    use raft_kv_store::command::Command;
+    use raft_kv_store::{Command, CommandResponse};
     use raft_kv_types::PutRequest;
 
     use super::*;

@@ -4,9 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use raft_kv_consensus::raft::LogView;
-use raft_kv_store::command::Command;
-use raft_kv_store::members::cluster_version::NEWEST;
-use raft_kv_store::{EntryData, LeaseChange, StateStore, Table};
+use raft_kv_store::cluster_version::NEWEST;
+use raft_kv_store::{Command, EntryData, LeaseChange, StateStore, Table};
 use raft_kv_types::{
     CommittedEntry, CommittedPayload, HistoryRequest, Index, KeyRange, Leadership, LeaseId, MemberRole,
     NodeId, RaftRole, RevisionEvents, SnapshotMeta, Term, TrustChange,
@@ -152,8 +151,7 @@ impl InvariantChecks {
         if !index.is_multiple_of(COMPARE_EVERY) || !member.runs() {
             return Ok(());
         }
-        let records =
-            member.store().view(raft_kv_store::members::witness::reduce_state).map_err(storage_failure)?;
+        let records = member.store().view(raft_kv_store::witness::reduce_state).map_err(storage_failure)?;
         let shared: BTreeSet<_> =
             records.writes.into_iter().filter(|(table, ..)| *table != Table::Meta).collect();
         let first = self.witness_states.entry(index).or_insert_with(|| shared.clone());

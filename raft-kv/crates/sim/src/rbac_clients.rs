@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use raft_kv_replica::request::NodeRequest;
 use raft_kv_store::auth::AuthStatus;
-use raft_kv_store::command::Command;
-use raft_kv_store::{StateView, auth};
+use raft_kv_store::{Command, StateView, auth};
 use raft_kv_types::error::Error;
 use raft_kv_types::{AuthChange, Caller, KeyRange, Permission, PermissionKind, SealedSecret};
 use rand::Rng;

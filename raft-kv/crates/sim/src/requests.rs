@@ -1,7 +1,7 @@
 //! Random client requests: changes, transactions and reads over a few keys.
 
 use bytes::Bytes;
-use raft_kv_store::command::Command;
+use raft_kv_store::Command;
 use raft_kv_types::{
     Compare, CompareOp, CompareTarget, DeleteRequest, KeyRange, LeaseId, PutRequest, RangeRequest, Txn, TxnOp,
 };

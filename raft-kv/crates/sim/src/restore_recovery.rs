@@ -17,9 +17,8 @@ use bytes::Bytes;
 use raft_kv_consensus::log;
 use raft_kv_consensus::log::RaftLog;
 use raft_kv_replica::request::{NodeRequest, NodeResponse, Ticket};
-use raft_kv_store::command::Command;
 use raft_kv_store::{
-    CommandResponse, MemoryStore, NewEpoch, RestoreOptions, StateMachine, StateStore, StateView,
+    Command, CommandResponse, MemoryStore, NewEpoch, RestoreOptions, StateMachine, StateStore, StateView,
 };
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
 use raft_kv_types::{

@@ -11,8 +11,7 @@ use std::time::Duration;
 use raft_kv_consensus::log;
 use raft_kv_replica::flush_schedule::LogRetention;
 use raft_kv_replica::request::{NodeRequest, Ticket};
-use raft_kv_store::StateStore;
-use raft_kv_store::members::newer_build;
+use raft_kv_store::{StateStore, newer_build};
 use raft_kv_types::time::to_seconds;
 use raft_kv_types::{MemberKind, PutRequest};
 use rand::Rng;
@@ -366,7 +365,7 @@ impl SeedRun {
             let next = self.cluster.now() + Duration::from_millis(200);
             for host in 0..self.cluster.hosts().len() {
                 let request = PutRequest { ignore_value: true, key: "probe".into(), ..PutRequest::default() };
-                let command = raft_kv_store::command::Command::Put(request);
+                let command = raft_kv_store::Command::Put(request);
                 tries.extend(self.cluster.ask(host, NodeRequest::from(command), RECOVERY));
             }
             // The key does not exist, so the state machine rejects the write. The request passes

@@ -7,8 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft_kv_replica::request::NodeRequest;
-use raft_kv_store::StateView;
-use raft_kv_store::command::Command;
+use raft_kv_store::{Command, StateView};
 use raft_kv_types::error::Error;
 use raft_kv_types::{AlarmKind, AlarmRequest, NodeId};
 use rand::Rng;

@@ -8,8 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
 use raft_kv_replica::request::{NodeRequest, NodeResponse, Ticket};
-use raft_kv_store::command::Command;
-use raft_kv_store::{RotationAction, StateStore, StateView};
+use raft_kv_store::{Command, RotationAction, StateStore, StateView};
 use raft_kv_types::error::{Error, StorageFailure};
 use raft_kv_types::time::from_seconds;
 use raft_kv_types::{

@@ -8,8 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_replica::request::{NodeRequest, NodeResponse, Ticket};
-use raft_kv_store::command::Command;
-use raft_kv_store::{CommandResponse, StateView};
+use raft_kv_store::{Command, CommandResponse, StateView};
 use raft_kv_types::error::Error;
 use raft_kv_types::{
     IdempotencyKey, KeyRange, KeyValue, LeaseId, PointChange, Revision, WatchBatch, WatchRequest,

@@ -119,9 +119,9 @@ impl RequestPolicy<'_> {
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_store::Command;
     use raft_kv_store::auth::authorize;
     use raft_kv_store::bench::Bench;
-    use raft_kv_store::command::Command;
     use raft_kv_types::{AuthChange, Caller, NodeId, SealedSecret};
 
     use super::*;

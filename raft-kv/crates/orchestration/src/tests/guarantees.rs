@@ -105,7 +105,7 @@ fn all_pages_of_a_listing_show_one_revision() {
     assert!(world.revision() > first.revision);
     let other = run(orch.tasks(TaskBy::All, Page { after: first.next.clone(), limit: 9 }));
     assert!(matches!(other, Err(Error::Rejected(Rejection::Invalid { .. }))), "{other:?}");
-    world.ask(raft_kv_store::command::Command::Compact { revision: world.revision() });
+    world.ask(raft_kv_store::Command::Compact { revision: world.revision() });
     let late = run(orch.tasks(TaskBy::Service("web".into()), Page { after: first.next, limit: 9 }));
     assert!(matches!(late, Err(Error::Rejected(Rejection::Compacted { .. }))), "{late:?}");
     let none = run(orch.tasks(TaskBy::All, Page::first(0)));

@@ -9,8 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use raft_kv_store::bench::Bench;
-use raft_kv_store::command::{Command, CommandResponse};
-use raft_kv_store::read;
+use raft_kv_store::{Command, CommandResponse, read};
 use raft_kv_types::error::Error;
 use raft_kv_types::{
     ClusterId, Header, LeaseId, NodeId, RangeRequest, RangeResponse, Revision, Txn, TxnResponse, WatchBatch,

@@ -8,7 +8,7 @@ use std::pin::Pin;
 use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestCaseError, TestRunner};
-use raft_kv_store::command::Command;
+use raft_kv_store::Command;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{NodeId, PointChange};
 

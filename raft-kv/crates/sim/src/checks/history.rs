@@ -2,8 +2,7 @@
 
 use std::time::Duration;
 
-use raft_kv_store::CommandResponse;
-use raft_kv_store::command::Command;
+use raft_kv_store::{Command, CommandResponse};
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{
     DiffPage, DiffRequest, Index, LeaseId, PointList, RangeRequest, RangeResponse, Revision,

@@ -4,8 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use raft_kv_store::CommandResponse;
-use raft_kv_store::command::Command;
+use raft_kv_store::{Command, CommandResponse};
 use raft_kv_types::{
     Compare, CompareOp, CompareTarget, DeleteRequest, DeleteResponse, Event, EventKind, KeyChange, KeyRange,
     KeyValue, LeaseId, PutRequest, PutResponse, RangeRequest, RangeResponse, Revision, RevisionEvents, Txn,

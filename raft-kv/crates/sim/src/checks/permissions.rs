@@ -7,8 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use raft_kv_store::command::Command;
-use raft_kv_store::{Proposal, ProposalResult};
+use raft_kv_store::{Command, Proposal, ProposalResult};
 use raft_kv_types::error::{AuthRejection, Rejection};
 use raft_kv_types::{
     AuthChange, Caller, DeleteRequest, EventKind, KeyRange, LeaseId, Permission, PermissionKind, PointChange,

@@ -8,8 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_store::CommandResponse;
-use raft_kv_store::command::Command;
+use raft_kv_store::{Command, CommandResponse};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::{from_millis, to_millis};

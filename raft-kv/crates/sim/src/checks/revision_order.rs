@@ -9,9 +9,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_store::CommandResponse;
-use raft_kv_store::command::Command;
 use raft_kv_store::read::DiffPosition;
+use raft_kv_store::{Command, CommandResponse};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::{
     DiffCounts, EventKind, KeyChange, KeyRange, Moment, PointChange, PointChangeResponse, Revision,

@@ -11,8 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use raft_kv_store::command::Command;
-use raft_kv_store::{CommandResponse, Proposal, ProposalResult};
+use raft_kv_store::{Command, CommandResponse, Proposal, ProposalResult};
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{
     AlarmKind, AlarmRequest, ConfChange, ConfState, EventKind, IdempotencyKey, Index, MemberKind, NodeId,

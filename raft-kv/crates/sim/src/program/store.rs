@@ -4,8 +4,7 @@ use std::time::Duration;
 
 use raft_kv_orchestration::{KeyValueStore, WatchStream};
 use raft_kv_replica::request::{NodeRequest, NodeResponse};
-use raft_kv_store::CommandResponse;
-use raft_kv_store::command::Command;
+use raft_kv_store::{Command, CommandResponse};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::time::lease_seconds;
 use raft_kv_types::{

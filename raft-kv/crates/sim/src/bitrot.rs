@@ -1,6 +1,6 @@
 //! Damage to the ordered store below a member's state: blocks with wrong checksums, and lost files.
 //!
-//! It behaves like `storage/state`. Every read of a block verifies its checksum, and the first
+//! It behaves like `raft-kv-rocks`. Every read of a block verifies its checksum, and the first
 //! failure is final. New data written over a damaged block hides the damage.
 //!
 //! The [`MemoryStore`] below keeps the correct data for the checks. Clients must never receive it

@@ -2,7 +2,6 @@
 #![allow(missing_docs, clippy::new_without_default)]
 
 use bytes::Bytes;
-use raft_kv_types::codec::Wire;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::{from_seconds, from_seconds_or_max as until};
 use raft_kv_types::*;

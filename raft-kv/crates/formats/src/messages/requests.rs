@@ -85,7 +85,7 @@ requests! {
     1 => Range(request: RangeRequest) -> RangeResponse =
         read(AccessRequest::Range(&request.range), Served).on_witness();
     /// Changes the store. A repeat with the same key gets the first response and is not applied again. The
-    /// reason is recorded with the author, whom only the member can name.
+    /// reason is recorded with the author, which the member identifies.
     2 => Command { command: raft_kv_store::Command, idempotency_key: Option<IdempotencyKey>, reason: String }
         -> CommandResponse = write(AccessRequest::Command(command), Current);
     /// A transaction that only reads.

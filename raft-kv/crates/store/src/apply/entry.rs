@@ -6,7 +6,7 @@ use super::error::{ApplyError, split_rejection};
 use super::idempotency;
 use super::request_budget::RequestBudget;
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{Caller, CommittedEntry, CommittedPayload, Index, Term};
+use raft_kv_types::{CommittedEntry, CommittedPayload, Index, Term};
 
 use crate::command::proposal::{EntryData, Proposal, ProposalResult};
 use crate::command::validate::{validate, validate_repeatable};

@@ -7,14 +7,11 @@ mod rules;
 pub(crate) mod size;
 pub mod validate;
 
-use bytes::{Bytes, BytesMut};
-use raft_kv_types::codec::{Malformed, Wire};
-use raft_kv_types::error::Rejection;
+use bytes::Bytes;
 use raft_kv_types::{
-    AlarmRequest, Annotation, AuthChange, Caller, ClusterVersion, DeleteRequest, DeleteResponse, Feed,
-    FeedChange, IdempotencyKey, KeyAccess, Labels, LeaseId, Member, MemberRecord, MemberRun, NodeId,
-    PointChange, PointChangeResponse, PutRequest, PutResponse, RequestId, Revision, TenantChange, Term,
-    TrustChange, Txn, TxnResponse, UndoRequest, wire_enum, wire_struct,
+    AlarmRequest, AuthChange, ClusterVersion, DeleteRequest, DeleteResponse, Feed, FeedChange, KeyAccess,
+    Labels, LeaseId, Member, MemberRecord, MemberRun, NodeId, PointChange, PointChangeResponse, PutRequest,
+    PutResponse, Revision, TenantChange, Term, TrustChange, Txn, TxnResponse, UndoRequest, wire_enum,
 };
 
 /// A command that changes the state machine. It has the same result on every member. The tags are

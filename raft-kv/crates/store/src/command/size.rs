@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use raft_kv_types::{
-    Annotation, AuthChange, Caller, Compare, CompareTarget, FeedChange, KeyRange, LeaseId, MemberRun, NodeId,
+    Annotation, AuthChange, Compare, CompareTarget, FeedChange, KeyRange, LeaseId, MemberRun, NodeId,
     PasswordHash, PointChange, PutRequest, TrustChange, Txn, TxnOp,
 };
 

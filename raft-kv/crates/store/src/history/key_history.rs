@@ -9,17 +9,13 @@ use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
-    Attribution, DiffCounts, DiffPage, DiffRequest, HistoryPage, HistoryRequest, KeyChange, KeyRange,
-    KeyValue, Moment, Revision, wire_struct,
+    Attribution, HistoryPage, HistoryRequest, KeyChange, KeyRange, KeyValue, Revision, wire_struct,
 };
 
 use super::authors::{AuthorReader, record_of};
-use super::points::{
-    ChangedSince, KeptChange, differing, differing_exactly, kept_changes, known, pin_exists,
-};
+use super::points::kept_changes;
 use crate::apply::error::ApplyError;
 use crate::command::field_limits::key_len;
-use crate::kv::range::check_revision;
 use crate::kv::versions::{last_change, version_at, version_made};
 use crate::limits::{MAX_DIFF_PAGE_BYTES, MAX_DIFF_STEPS, VALUE_READ_BYTES};
 use crate::tables::format::{LogRecord, VersionRecord, load_meta, log_key, meta};

@@ -4,16 +4,12 @@
 //!
 //! Only compiled with the feature `test-hooks`.
 
-use bytes::Bytes;
-use raft_kv_types::codec::Wire;
-use raft_kv_types::error::StorageFailure;
-
 use super::cluster_version::{NEWEST, supported};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::{CommandResponse, FutureValue};
-use crate::tables::format::{load, meta};
-use crate::tables::{StateBatch, StateStore, Table};
+use crate::tables::Table;
+use crate::tables::format::load;
 
 /// The key of the value, after the members, alarms and runs.
 const KEY: &[u8] = &[9];

@@ -1,7 +1,7 @@
 //! Upgrades of the cluster version: the check of a command against it, and the command that raises it.
 
 use raft_kv_types::error::Rejection;
-use raft_kv_types::{ClusterVersion, ConfChange, MemberRun, NodeId, TrustChange};
+use raft_kv_types::{ClusterVersion, MemberRun, NodeId};
 
 use super::cluster_version::{OLDEST, check_supported};
 use super::runs::runs;

@@ -9,7 +9,7 @@
 //! can always be deactivated.
 
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{AlarmKind, AlarmRequest, MemberRecord, NodeId, PointChange, Txn, TxnOp};
+use raft_kv_types::{AlarmKind, AlarmRequest, MemberRecord, NodeId, Txn, TxnOp};
 
 use super::active_alarms::{ActiveAlarms, KEY, alarms};
 use crate::apply::batch::ApplyBatch;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use crate::command::proposal::Origin;
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{Caller, KeyRange, PointChange, Tenant, TenantChange, TenantLimits, TenantUsage};
+use raft_kv_types::{KeyRange, PointChange, Tenant, TenantChange, TenantLimits, TenantUsage};
 
 use super::tenant_usage::{TenantId, TenantRecord, Tenants, usage, usage_key};
 use crate::apply::batch::ApplyBatch;

@@ -10,8 +10,7 @@ use raft_kv_types::codec::{Malformed, Reader, Wire, malformed};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::time::from_millis;
 use raft_kv_types::{
-    Attribution, Author, ClusterVersion, EventKind, KeyValue, KeyValueRef, LeaseId, NodeId, Revision,
-    wire_enum, wire_struct,
+    Attribution, Author, EventKind, KeyValue, KeyValueRef, LeaseId, NodeId, Revision, wire_enum, wire_struct,
 };
 
 use crate::tables::{STORE, StateView, Table};

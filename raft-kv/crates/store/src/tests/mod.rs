@@ -32,7 +32,6 @@ use raft_kv_types::*;
 
 use super::*;
 use crate::bench::*;
-use crate::command::validate;
 use crate::members::{cluster_version, upgrade};
 use crate::tables::format;
 

@@ -422,7 +422,8 @@ fn pinned_versions_are_removed_in_steps() {
     let revision = bench.machine.revision();
     bench.ask(Command::Compact { revision }).unwrap();
     bench.collect_all();
-    assert_eq!((past(bench), changed(bench)), (many + 1, many + 1));
+    // There is a record for each changed key, and one for the author of each readable version.
+    assert_eq!((past(bench), changed(bench)), (many + 1, (many + 1) + (2 * many + 1)));
     // The older point needs all versions of the newer one except one.
     check(bench, PointChange::Remove { name: "newer".into() }, Ok(()));
     let mut steps = 0;
@@ -431,7 +432,7 @@ fn pinned_versions_are_removed_in_steps() {
         bench.reopen();
     }
     assert!(steps > 3, "{steps} steps");
-    assert_eq!((past(bench), changed(bench)), (many, many));
+    assert_eq!((past(bench), changed(bench)), (many, many + 2 * many));
     check(bench, PointChange::Remove { name: "older".into() }, Ok(()));
     assert!(bench.machine.collect().unwrap());
     // After the point is removed, no new one can be created at its revision.

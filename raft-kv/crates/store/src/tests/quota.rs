@@ -316,7 +316,7 @@ impl StateView for LookupCounter<'_> {
         self.0.get(table, key)
     }
 
-    fn scan<'a>(&'a self, table: Table, from: &[u8], to: Option<&[u8]>) -> store::Pairs<'a> {
+    fn scan<'a>(&'a self, table: Table, from: &[u8], to: Option<&[u8]>) -> tables::Pairs<'a> {
         self.0.scan(table, from, to)
     }
 }

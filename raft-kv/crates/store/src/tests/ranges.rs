@@ -28,7 +28,7 @@ impl StateView for CountingView<'_> {
         self.0.get(table, key)
     }
 
-    fn scan<'a>(&'a self, table: Table, from: &[u8], to: Option<&[u8]>) -> store::Pairs<'a> {
+    fn scan<'a>(&'a self, table: Table, from: &[u8], to: Option<&[u8]>) -> tables::Pairs<'a> {
         let pairs = self.0.scan(table, from, to);
         Box::new(pairs.inspect(move |_| *self.1.borrow_mut().pairs.entry(table).or_default() += 1))
     }
@@ -482,7 +482,7 @@ impl StateView for DamagedView<'_> {
         self.0.get(table, key)
     }
 
-    fn scan<'a>(&'a self, table: Table, from: &[u8], to: Option<&[u8]>) -> store::Pairs<'a> {
+    fn scan<'a>(&'a self, table: Table, from: &[u8], to: Option<&[u8]>) -> tables::Pairs<'a> {
         Box::new(self.0.scan(table, from, to).map(move |pair| {
             let (key, value) = pair?;
             self.checked(table, &key.clone(), (key, value))

@@ -58,7 +58,7 @@ impl Bench {
 
     /// The number of all records in the table, including internal ones.
     fn held(&self) -> usize {
-        self.view(|view| view.scan(store::Table::Trust, b"", None).count())
+        self.view(|view| view.scan(tables::Table::Trust, b"", None).count())
     }
 }
 

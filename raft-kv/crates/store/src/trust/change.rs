@@ -2,13 +2,12 @@
 
 use super::sealing::check_key;
 use super::{nodes, rotation, sealing, tokens};
-use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{NodeId, NodeStanding, TrustChange};
+use raft_kv_types::TrustChange;
+use raft_kv_types::error::Rejection;
 
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
-use crate::tables::StateView;
 
 /// Applies a change.
 pub fn change(batch: &mut ApplyBatch, change: &TrustChange) -> Result<CommandResponse, ApplyError> {

@@ -3,18 +3,13 @@
 //! A rollback and the preview of it use the same function, so each key that differs here becomes
 //! exactly one event of the rollback.
 
-use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{KeyValue, LeaseId, Revision, point_range};
+use raft_kv_types::{LeaseId, Revision};
 
-use crate::apply::error::ApplyError;
-use crate::command::field_limits::key_len;
-use crate::kv::range::check_revision;
 use crate::kv::versions::{superseded_at, version_at};
 use crate::lease;
-use crate::limits::{MAX_DIFF_PAGE_BYTES, MAX_DIFF_STEPS};
 use crate::tables::StateView;
-use crate::tables::format::{VersionRecord, load_meta, meta};
+use crate::tables::format::VersionRecord;
 
 /// A key that differs, with its version at the point and the later one.
 pub struct Differing {

@@ -223,13 +223,13 @@ impl Client {
                 Some(limit) if call.policy().effect == Effect::Read => {
                     Box::pin(remote.read_with_leader(call, self.timeout, limit)).await
                 }
-                _ => Box::pin(remote.call(self.with_reason(call), self.timeout)).await,
+                _ => Box::pin(remote.call(self.add_reason(call), self.timeout)).await,
             },
         }
     }
 
     /// Adds the client's reason to a command for a member elsewhere.
-    fn with_reason(&self, mut call: Request) -> Request {
+    fn add_reason(&self, mut call: Request) -> Request {
         if let (Request::Command { reason, .. }, Some(annotation)) = (&mut call, &self.origin.annotation) {
             reason.clone_from(&annotation.reason);
         }

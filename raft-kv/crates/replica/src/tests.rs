@@ -348,7 +348,7 @@ fn a_forged_or_oversized_request_has_no_effect() {
         ..PutRequest::default()
     };
     let other = RequestId { member: leader, ..request };
-    let proposal = |request, command| Proposal { request, ..command.into() };
+    let proposal = |request, command: Command| Proposal { request, ..command.into() };
     let leave = ConfProposal { change: ConfChange::LeaveJoint, request: Some(request) };
     let context = ReadContext { node: leader, boot: 70 + leader.0, counter: 1 };
     let frames = vec![

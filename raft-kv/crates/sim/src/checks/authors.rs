@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use raft_kv_store::{Command, CommandResponse, EntryData, ProposalResult};
 use raft_kv_types::time::to_millis;
-use raft_kv_types::{Caller, EventKind, KeyChange, NodeId, RequestId, Revision};
+use raft_kv_types::{EventKind, KeyChange, NodeId, RequestId, Revision};
 
 use super::changes::{ChangeHistory, FIRST};
 use super::{CheckResult, violation};

@@ -116,7 +116,7 @@ async fn compact(client: &mut RecordingClient, revision: i64) -> Option<Event> {
         return None;
     }
     let invoke = Event { f: Function::Compact, detail: Some(Detail::new(&revision)), ..Event::default() };
-    let operation = async |connection: Client| Ok((connection.compact(revision, false).await?, ()));
+    let operation = async |connection: Client| Ok((connection.compact(revision, false).await?.0, ()));
     client.operate(invoke, operation, |end, ()| end.revision = None).await
 }
 

@@ -12,7 +12,6 @@ use raft_kv_formats::backup::{BackupError, BackupReader};
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_net::pki::BackupKey;
 use raft_kv_types::codec::Wire;
-use raft_kv_types::error::Rejection;
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{KeyRange, Revision, RevisionEvents, WatchBatch, wire_struct};
 

@@ -1,8 +1,8 @@
 //! The client's methods for change feeds, and the reader of a feed.
 
 use raft_kv_formats::messages::call;
+use raft_kv_store::Command;
 use raft_kv_store::read::unknown_feed;
-use raft_kv_store::{Command, CommandResponse};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
     Feed, FeedChange, FeedList, FeedState, Header, KeyRange, Revision, RevisionEvents, WatchBatch,

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use raft_kv_formats::messages::call;
-use raft_kv_store::{Command, CommandResponse};
+use raft_kv_store::Command;
 use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;

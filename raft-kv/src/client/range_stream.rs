@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_kv_formats::messages::{Request, Response};
+use raft_kv_formats::messages::Request;
 use raft_kv_store::count_cache::range_after;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{Header, KeyRange, KeyValue, RangeRequest, RangeResponse};

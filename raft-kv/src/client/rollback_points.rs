@@ -4,14 +4,13 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use raft_kv_formats::messages::call;
-use raft_kv_store::{Command, CommandResponse};
+use raft_kv_store::Command;
 use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
-    Header, PointChange, PointChangeResponse, PointList, PointSchedule, Revision, RollbackPoint,
-    RollbackResult, setters,
+    Header, PointChange, PointList, PointSchedule, Revision, RollbackPoint, RollbackResult, setters,
 };
 
 use super::client::Client;

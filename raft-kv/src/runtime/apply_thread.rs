@@ -351,7 +351,7 @@ impl ApplyStage {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv_types::{DeleteRequest, KeyRange, PutRequest, RequestId};
+    use raft_kv_types::{DeleteRequest, KeyRange, PutRequest};
 
     use super::*;
 

@@ -5,7 +5,6 @@ use std::time::Duration;
 use raft_kv_formats::messages::{Response, ServiceResult};
 use raft_kv_store::auth::AccessRequest;
 use raft_kv_store::{Command, read};
-use raft_kv_types::error::Error;
 use raft_kv_types::{DiffRequest, HistoryRequest, UndoRequest};
 
 use super::auth::read_authorized;

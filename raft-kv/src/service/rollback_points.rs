@@ -5,13 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_kv_formats::messages::{Response, ServiceResult};
-use raft_kv_store::auth::AccessRequest;
+use raft_kv_store::Command;
 use raft_kv_store::read::{PointsDue, points_due};
-use raft_kv_store::{Command, StateView};
 use raft_kv_types::error::Error;
-use raft_kv_types::{Caller, PointChange, PointList, point_range};
+use raft_kv_types::{Caller, PointChange, PointList};
 
-use super::auth::read_authorized;
 use super::context::{RequestOrigin, Service};
 use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_POINT_NAME_BYTES, MAX_POINTS};
 use crate::member::clock::now_millis;

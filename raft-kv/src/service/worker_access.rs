@@ -7,8 +7,8 @@
 use std::time::SystemTime;
 
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
+use raft_kv_net::RequestStream;
 use raft_kv_net::pki::Identity;
-use raft_kv_net::{RequestStream, pki};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{CaResponse, CaStatus, Header, NodeId, Role};
 

@@ -6,7 +6,6 @@ use std::time::Duration;
 use raft_kv_formats::messages::Request;
 use raft_kv_net::ClientCertificate;
 use raft_kv_store::Command;
-use raft_kv_types::Annotation;
 
 use super::support::{cluster, config, eventually, put, tuning, value};
 use crate::{

@@ -4,7 +4,7 @@
 use std::time::{Duration, SystemTime};
 
 use raft_kv_types::Revision;
-use raft_kv_types::error::Error;
+use raft_kv_types::error::{Error, Rejection};
 
 use super::local_member::LocalMember;
 
@@ -70,17 +70,14 @@ pub async fn auto_compact(member: LocalMember, keep: HistoryRetention) {
         let older_than = |age| member.revision_at(SystemTime::now().checked_sub(age)?).ok();
         let Some(target) = schedule.due(newest, older_than) else { continue };
         match member.compact(target, false).await {
-            Ok(_) => tracing::debug!(revision = target, "compacted the history"),
-            // Another client was faster.
-            Err(Error::Rejected(_)) => {}
-            Err(error) => {
-                tracing::debug!(%error, "failed to compact the history; retrying");
-                continue;
+            // A feed may have stopped the compaction early. It is repeated even if no revision is added.
+            Ok((_, compacted)) => {
+                tracing::debug!(revision = compacted, "compacted the history");
+                schedule.compacted = compacted;
             }
-        }
-        // A feed may have stopped the compaction early. It is repeated even if no revision is added.
-        if let Ok((_, list)) = member.feeds().await {
-            schedule.compacted = target.min(list.compacted);
+            // Another client was faster.
+            Err(Error::Rejected(Rejection::Compacted { .. })) => schedule.compacted = target,
+            Err(error) => tracing::debug!(%error, "failed to compact the history; retrying"),
         }
     }
 }

@@ -9,7 +9,7 @@ use raft_kv::{Error, Identity, Node, RangeRequest, Role, Tenant, TenantLimits};
 use raft_kv_net::ClientCertificate;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::{Command, EntryData, Proposal, StateMachine, StateStore, Tenants, read};
-use raft_kv_types::{CommittedEntry, CommittedPayload, RequestId, TenantChange};
+use raft_kv_types::{CommittedEntry, CommittedPayload, TenantChange};
 
 use super::{Comparison, Rounds};
 use crate::hot_paths::{PUTS, apply, machine};

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use raft_kv_store::{Command, CommandResponse, Origin, validate, validate_kind, validate_repeatable};
 use raft_kv_types::error::{Error, Rejection};
-use raft_kv_types::{ConfChange, IdempotencyKey, LeaseId, LeaseStatus, NodeId, Revision, Term};
+use raft_kv_types::{ConfChange, LeaseId, LeaseStatus, NodeId, Revision, Term};
 
 use crate::limits;
 use crate::membership::automatic_change;

@@ -50,7 +50,7 @@ pub(crate) struct FlushSchedule {
     pub(crate) retention: LogRetention,
     unflushed_bytes: usize,
     last_flush: Duration,
-    running: Option<Flush>,
+    pub(crate) running: Option<Flush>,
     /// Since the last flush began, something was applied that must be flushed at the next tick.
     is_requested: bool,
 }

@@ -18,7 +18,7 @@ pub(crate) struct OutgoingSnapshots {
     checkpoint: Option<Index>,
     is_making_checkpoint: bool,
     /// The checkpoint is kept until then, for members whose transfer broke.
-    keep_until: Duration,
+    pub(crate) keep_until: Duration,
     sending: BTreeSet<NodeId>,
     /// Members that received a whole snapshot, and when. They verify and install it before they respond.
     installing: BTreeMap<NodeId, Duration>,

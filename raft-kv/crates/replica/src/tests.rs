@@ -654,7 +654,7 @@ fn the_log_erases_such_data_even_if_the_member_restarts_first() {
     let mut cluster = TestCluster::new(1);
     let id = cluster.leader().unwrap();
     // The disk does not finish a flush before the restart.
-    cluster.members.get_mut(&id).unwrap().replica.flushing = true;
+    cluster.members.get_mut(&id).unwrap().replica.flushes.running = Some(crate::flush_schedule::Flush::Plain);
     replace_data_key(&mut cluster, TestCluster::tick);
     let settled = cluster.members[&id].applier.applied().index;
     assert!(cluster.members[&id].replica.core.log().first_index() <= settled);
@@ -682,8 +682,8 @@ fn the_log_erases_such_data_even_if_a_snapshot_was_interrupted() {
     let mut cluster = TestCluster::new(3);
     let leader = cluster.leader().unwrap();
     let member = cluster.members.get_mut(&leader).unwrap();
-    member.replica.checkpoint = Some(member.applier.applied().clone());
-    member.replica.checkpoint_until = Duration::MAX;
+    member.replica.snapshots.checkpoint_made(member.applier.applied().index);
+    member.replica.snapshots.keep_until = Duration::MAX;
     replace_data_key(&mut cluster, TestCluster::tick);
     let settled = cluster.members[&leader].applier.applied().index;
     let forgot = |member: &TestReplica| member.replica.core.log().first_index() >= settled;
@@ -714,7 +714,7 @@ fn the_log_is_kept_only_for_responding_followers_and_within_limits() {
     let (leader, late) = (cluster.leader().unwrap(), cluster.follower());
     let log_retention =
         LogRetention { flush_bytes: 1, keep_for_followers: 5, keep_at_most: 60, ..LogRetention::default() };
-    cluster.members.get_mut(&leader).unwrap().replica.log_retention = log_retention;
+    cluster.members.get_mut(&leader).unwrap().replica.flushes.retention = log_retention;
     let write = |cluster: &mut TestCluster, count: usize, len: usize| {
         for _ in 0..count {
             cluster.request(leader, vec![put("k", len)]);
@@ -733,11 +733,11 @@ fn the_log_is_kept_only_for_responding_followers_and_within_limits() {
     write(&mut cluster, 60, 1);
     assert!((60..64).contains(&kept(&cluster).1), "the follower is too far behind: {:?}", kept(&cluster));
     // The limit in bytes applies to large entries.
-    cluster.members.get_mut(&leader).unwrap().replica.log_retention.keep_at_most_bytes = 100_000;
+    cluster.members.get_mut(&leader).unwrap().replica.flushes.retention.keep_at_most_bytes = 100_000;
     write(&mut cluster, 30, 10_000);
     assert!((8..=10).contains(&kept(&cluster).1), "ten entries fit: {:?}", kept(&cluster));
     // The follower is gone: entries are kept only for followers that lag slightly.
-    cluster.members.get_mut(&leader).unwrap().replica.log_retention = log_retention;
+    cluster.members.get_mut(&leader).unwrap().replica.flushes.retention = log_retention;
     cluster.members.remove(&late);
     // After tens of seconds the follower does not count any more.
     (0..300).for_each(|_| cluster.tick());

@@ -9,10 +9,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+pub use directory::MemberDirectory;
 use raft_kv::Client;
 use test_kit::{LIMIT, Process, Signal, await_voters, free_addr, string_field};
-
-pub use directory::MemberDirectory;
 
 use crate::clock::Clock;
 use crate::disk::Disk;

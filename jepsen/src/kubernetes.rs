@@ -9,19 +9,16 @@ mod manifests;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::fs;
-use std::io;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::thread;
 use std::time::Duration;
-
-use serde_json::Value;
-use test_kit::{CommandOutput, LIMIT, Process, Signal, etcdctl, http_request, run, wait_for};
+use std::{fs, io, thread};
 
 pub use manifests::{Chart, documented, find};
 use manifests::{list, text};
+use serde_json::Value;
+use test_kit::{CommandOutput, LIMIT, Process, Signal, etcdctl, http_request, run, wait_for};
 
 use crate::network::Network;
 

@@ -10,11 +10,10 @@ use tokio::time::{sleep, timeout};
 
 use crate::checker::{self, Verdict};
 use crate::cluster::{Cluster, DedicatedResources, MemberDirectory};
-use crate::coverage;
 use crate::history::Recorder;
 use crate::nemesis::{Fault, FaultContext, Impact, Schedule, ScheduledFault};
-use crate::progress;
 use crate::workload::{RunSize, RunState, RunningClients, Workload, probe};
+use crate::{coverage, progress};
 
 /// Time without faults before the first one and after each.
 const PAUSE_BETWEEN_FAULTS: Duration = Duration::from_millis(1500);

@@ -63,78 +63,6 @@ mod service;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use raft_kv_types::is_mutated as mutation;
-
-// Members and clients.
-pub use client::{Client, LocalMember, RangeStream, Watch};
-pub use member::addresses::check_advertised;
-pub use member::config::{Config, ExternalSigner, FreeSpace, Overrides, Readmission, Tuning, UnlockMode};
-pub use member::data_dir::holds_member;
-pub use member::start_error::StartError;
-pub use member::unlock::{is_locked, unlock};
-pub use raft_kv_formats::info::{ClusterVersions, Follower, Info, ScrubStatus};
-pub use raft_kv_replica::flush_schedule::LogRetention;
-pub use raft_kv_store::read::RangeMeasure;
-pub use raft_kv_types::{Leadership, RaftRole};
-pub use service::auth::hash_password;
-pub use service::node::{Node, credentials_of, credentials_unlocked};
-pub use service::ranges::RangeChunk;
-pub use service::snapshot::Snapshot;
-pub use service::watch_set::WatchSet;
-// Locks and elections.
-pub use client::{Candidate, CandidateKey, Election};
-// What a member measures.
-pub use member::metrics::MemberMetrics;
-pub use raft_kv_net::PeerTraffic;
-pub use raft_kv_replica::pending_requests::ProposalCounts;
-pub use raft_kv_rocks::state::StateDurations;
-pub use raft_kv_types::histogram::Histogram;
-pub use runtime::StageDurations;
-// Errors.
-pub use raft_kv_types::error::{AuthRejection, Error, NotDone, Rejection, StorageFailure, Unknown};
-// Keys and values.
-pub use raft_kv_types::{
-    ClusterId, Compare, CompareField, CompareOp, CompareTarget, DeleteRequest, DeleteResponse, Event,
-    EventKind, Header, IdempotencyKey, KeyCollector, KeyRange, KeyValue, KeyValueRef, LeaseId, LeaseStatus,
-    NodeId, PutRequest, PutResponse, RangeRequest, RangeResponse, Revision, RevisionEvents, SortOrder,
-    SortTarget, TreeEntry, TreePage, TreeRequest, Txn, TxnOp, TxnOpResponse, TxnResponse, WatchBatch,
-    WatchRequest,
-};
-// The cluster, its users and its quota.
-pub use raft_kv_types::{
-    AlarmKind, AlarmRequest, AuthChange, AuthQuery, AuthQueryResponse, Caller, ClusterVersion, Index, Member,
-    MemberRecord, MemberRole, PasswordHash, Permission, PermissionKind, Role, StateHash, Term,
-    TransferCounts, TransferStatus, Usage,
-};
-// Read replicas, spares, witnesses and zones.
-pub use raft_kv_types::{Labels, MemberKind, Placement, Placements, ZONE_LABEL};
-// The limits of tenants.
-pub use raft_kv_types::{Tenant, TenantLimits, TenantStatus, TenantUsage};
-// Certificates, join tokens and autolock.
-pub use ca::custom_root::read_custom_root;
-pub use client::{NewRotation, RenewalStatus, enroll, readmit, readmit_in, renew_once};
-pub use raft_kv_net::pki::{ClusterToken, Credentials, Identity, NodeKey, PemFiles, UnlockKey};
-pub use raft_kv_net::{
-    LiveTrust, read_credentials, read_credentials_in, replace_credentials, write_credentials,
-};
-pub use raft_kv_types::{
-    AutolockStatus, CaRotation, CaStatus, CertifiedNode, CustomRoot, DataKeyId, IssuedFor, KeyDigest,
-    RootDigest, RotationPhase, SecretString, TokenRecord,
-};
-// History and undo.
-pub use client::{HistoryRetention, auto_compact};
-pub use raft_kv_types::{
-    Attribution, Author, AuthorKind, DiffPage, DiffRequest, HistoryPage, HistoryRequest, KeyChange, Moment,
-    UndoPreview, UndoRequest,
-};
-// Change feeds.
-pub use client::{FeedBatch, FeedReader};
-pub use raft_kv_types::{Feed, FeedList, FeedState};
-// Rollback points.
-pub use client::NewPoint;
-pub use raft_kv_types::{
-    DiffCounts, PointList, PointOrigin, PointSchedule, RollbackPoint, RollbackResult, ScheduleStatus,
-};
 // Backups, archives and recovery.
 pub use backup::archive::plan::{ArchiveEvent, ArchivePlan, ArchiveStatus, FullReason};
 pub use backup::archive::read::{ArchiveGap, ArchiveSummary, verify_archive};
@@ -144,21 +72,83 @@ pub use backup::object::ObjectLocation;
 pub use backup::restore::{RestorePlan, RestoredCluster, restore_backup};
 pub use backup::summary::BackupSummary;
 pub use backup::verify::verify_backup;
+// Certificates, join tokens and autolock.
+pub use ca::custom_root::read_custom_root;
+// Rollback points.
+pub use client::NewPoint;
+// Locks and elections.
+pub use client::{Candidate, CandidateKey, Election};
+// Members and clients.
+pub use client::{Client, LocalMember, RangeStream, Watch};
+// Change feeds.
+pub use client::{FeedBatch, FeedReader};
+// History and undo.
+pub use client::{HistoryRetention, auto_compact};
+pub use client::{NewRotation, RenewalStatus, enroll, readmit, readmit_in, renew_once};
+pub use member::addresses::check_advertised;
+pub use member::config::{Config, ExternalSigner, FreeSpace, Overrides, Readmission, Tuning, UnlockMode};
+pub use member::data_dir::holds_member;
+// What a member measures.
+pub use member::metrics::MemberMetrics;
+pub use member::start_error::StartError;
+pub use member::unlock::{is_locked, unlock};
 pub use object_store;
 pub use raft_kv_consensus::check::{Problem, Severity};
 pub use raft_kv_consensus::log::LogSummary;
+pub use raft_kv_formats::info::{ClusterVersions, Follower, Info, ScrubStatus};
 pub use raft_kv_formats::messages::BackupInfo;
-pub use raft_kv_net::pki::BackupKey;
+// Checks that a program can make before it starts a member or sends a request.
+pub use raft_kv_formats::node_config::{NodeConfig, check_addr, check_name};
+pub use raft_kv_net::pki::{
+    BackupKey, ClusterToken, Credentials, Identity, MemberToken, NodeKey, PemFiles, UnlockKey,
+};
+pub use raft_kv_net::{
+    LiveTrust, PeerTraffic, read_credentials, read_credentials_in, replace_credentials, write_credentials,
+};
+pub use raft_kv_replica::flush_schedule::LogRetention;
+pub use raft_kv_replica::pending_requests::ProposalCounts;
 pub use raft_kv_rocks::check::StateSummary;
+pub use raft_kv_rocks::state::StateDurations;
+pub use raft_kv_store::read::RangeMeasure;
+pub use raft_kv_store::{check_room, validate_labels};
+// Errors.
+pub use raft_kv_types::error::{AuthRejection, Error, NotDone, Rejection, StorageFailure, Unknown};
+pub use raft_kv_types::histogram::Histogram;
+pub(crate) use raft_kv_types::is_mutated as mutation;
+// The cluster, its users and its quota.
+pub use raft_kv_types::{
+    AlarmKind, AlarmRequest, AuthChange, AuthQuery, AuthQueryResponse, Caller, ClusterVersion, Index, Member,
+    MemberRecord, MemberRole, PasswordHash, Permission, PermissionKind, Role, StateHash, Term,
+    TransferCounts, TransferStatus, Usage,
+};
+pub use raft_kv_types::{
+    Attribution, Author, AuthorKind, AutolockStatus, CLUSTER_TOKEN_ID, CaRotation, CaStatus, CertifiedNode,
+    CustomRoot, DataKeyId, DiffCounts, DiffPage, DiffRequest, Feed, FeedList, FeedState, HistoryPage,
+    HistoryRequest, IssuedFor, KeyChange, KeyDigest, Leadership, Moment, PointList, PointOrigin,
+    PointSchedule, RaftRole, RollbackPoint, RollbackResult, RootDigest, RotationPhase, ScheduleStatus,
+    SecretString, TokenRecord, UndoPreview, UndoRequest,
+};
+// Keys and values.
+pub use raft_kv_types::{
+    ClusterId, Compare, CompareField, CompareOp, CompareTarget, DeleteRequest, DeleteResponse, Event,
+    EventKind, Header, IdempotencyKey, KeyCollector, KeyRange, KeyValue, KeyValueRef, LeaseId, LeaseStatus,
+    NodeId, PutRequest, PutResponse, RangeRequest, RangeResponse, Revision, RevisionEvents, SortOrder,
+    SortTarget, TreeEntry, TreePage, TreeRequest, Txn, TxnOp, TxnOpResponse, TxnResponse, WatchBatch,
+    WatchRequest,
+};
+// Read replicas, spares, witnesses and zones.
+pub use raft_kv_types::{Labels, MemberKind, Placement, Placements, ZONE_LABEL};
+// The limits of tenants.
+pub use raft_kv_types::{Tenant, TenantLimits, TenantStatus, TenantUsage};
 pub use recovery::check::{CheckReport, check_data_dir};
 pub use recovery::new_epoch::{recover_from_quorum_loss, survey_recovery};
 pub use recovery::report::{RecoverOptions, RecoverStatus, Recovery};
-// Checks that a program can make before it starts a member or sends a request.
-pub use raft_kv_formats::node_config::{NodeConfig, check_addr, check_name};
-pub use raft_kv_net::pki::MemberToken;
-pub use raft_kv_store::{check_room, validate_labels};
-pub use raft_kv_types::CLUSTER_TOKEN_ID;
-pub use service::node::stored_config;
+pub use runtime::StageDurations;
+pub use service::auth::hash_password;
+pub use service::node::{Node, credentials_of, credentials_unlocked, stored_config};
+pub use service::ranges::RangeChunk;
+pub use service::snapshot::Snapshot;
+pub use service::watch_set::WatchSet;
 
 /// Conversions between [`SystemTime`](std::time::SystemTime) and numbers since 1970.
 pub mod unix_time {
@@ -178,9 +168,10 @@ pub mod tls {
 /// connections, limits for handshakes and log lines, the stages of a request for traces, and sockets
 /// in the data directory.
 pub mod serving {
+    pub use raft_kv_net::{BudgetShare, FairBudget, FairQueue, KnownSources, Turn, run_handshake, source_of};
+    pub use raft_kv_types::log_limit::LogLimit;
+
     pub use crate::client::AdminAction;
     pub use crate::member::local_socket;
     pub use crate::runtime::stages::{Stage, StageRecorder};
-    pub use raft_kv_net::{BudgetShare, FairBudget, FairQueue, KnownSources, Turn, run_handshake, source_of};
-    pub use raft_kv_types::log_limit::LogLimit;
 }

@@ -2,12 +2,11 @@
 //! instead of compiling it. Compiling the source files in groups takes a third of the time that the
 //! crate itself needs.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
-use std::thread;
 use std::time::Instant;
+use std::{fs, thread};
 
 use crate::workspace::{Optimize, Workspace, run};
 

@@ -1,11 +1,10 @@
 //! The system packages that commands and steps need. Each command installs only those that it uses,
 //! and lists them first. If it can't install them, its error contains the exact command.
 
-use std::env;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Instant;
+use std::{env, fs};
 
 use test_kit::is_installed;
 

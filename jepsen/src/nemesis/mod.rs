@@ -75,9 +75,10 @@ fn unknown(word: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use rand::SeedableRng;
     use rand_chacha::ChaCha8Rng;
+
+    use super::*;
 
     #[test]
     fn faults_affect_their_targets() {

@@ -66,9 +66,10 @@ impl Schedule {
 
 #[cfg(test)]
 mod tests {
+    use rand::SeedableRng;
+
     use super::super::all;
     use super::*;
-    use rand::SeedableRng;
 
     #[test]
     fn every_fault_occurs_once_in_each_round() {

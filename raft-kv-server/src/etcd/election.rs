@@ -2,10 +2,9 @@
 
 use futures_util::FutureExt;
 use raft_kv::{CandidateKey, Election, Header, KeyValue};
-use raft_kv_grpc::v3electionpb::election_server;
 use raft_kv_grpc::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
-    ProclaimResponse, ResignRequest, ResignResponse,
+    ProclaimResponse, ResignRequest, ResignResponse, election_server,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::routing::{MethodRouter, any};
+use calls::{AtBodyEnd, both_stream, server_stream, unary};
 use raft_kv_grpc::etcdserverpb::auth_server::Auth;
 use raft_kv_grpc::etcdserverpb::cluster_server::Cluster;
 use raft_kv_grpc::etcdserverpb::kv_server::Kv;
@@ -24,8 +25,6 @@ use raft_kv_grpc::raftkv::state_server::State;
 use raft_kv_grpc::raftkv::tasks_server::Tasks;
 use raft_kv_grpc::v3electionpb::election_server::Election;
 use raft_kv_grpc::v3lockpb::lock_server::Lock;
-
-use calls::{AtBodyEnd, both_stream, server_stream, unary};
 
 /// The path prefixes of the calls. As in etcd, old clients use the second one.
 const PREFIXES: [&str; 2] = ["/v3", "/v3beta"];

@@ -52,11 +52,10 @@ use crate::api::deadline::Deadlines;
 use crate::api::request_memory::{RequestMemory, until_sent};
 use crate::api::response_budget::Http1Connection;
 use crate::etcd::key_calls::{KeyCall, KeyCalls};
-use crate::gateway;
-use crate::monitoring as pages;
 use crate::orchestrator::worker::{WorkerService, permission_denied};
 use crate::telemetry::metrics::{Metrics, Rpc};
 use crate::telemetry::traces::Tracer;
+use crate::{gateway, monitoring as pages};
 
 /// How long responses in progress may take after the listener closes, or after the root of the
 /// client's certificate was revoked.

@@ -15,8 +15,7 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{KeyRange, Revision, RevisionEvents, WatchBatch, wire_struct};
 
-use super::location::Location;
-use super::location::invalid_backup;
+use super::location::{Location, invalid_backup};
 use super::summary::{BackupSummary, backup_error};
 use crate::member::start_error::StartError;
 

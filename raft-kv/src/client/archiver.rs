@@ -26,8 +26,7 @@ use crate::backup::archive::plan::{ArchiveEvent, ArchivePlan, ArchiveStatus, Ful
 use crate::backup::incremental::{
     Assembled, RevisionAssembler, StoredRevision, current_revision_request, encode_revision,
 };
-use crate::backup::location::Location;
-use crate::backup::location::invalid_backup;
+use crate::backup::location::{Location, invalid_backup};
 use crate::backup::partial_file::check_encrypted;
 use crate::member::clock::{now_millis, now_seconds};
 use crate::member::start_error::StartError;

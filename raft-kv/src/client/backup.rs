@@ -14,8 +14,7 @@ use crate::backup::archive::catalog::Catalog;
 use crate::backup::incremental::{
     Assembled, RevisionAssembler, StoredRevision, current_revision_request, encode_revision, open_backup,
 };
-use crate::backup::location::invalid_backup;
-use crate::backup::location::{Location, blocking};
+use crate::backup::location::{Location, blocking, invalid_backup};
 use crate::backup::partial_file::{PartialFile, check_encrypted};
 use crate::backup::summary::BackupSummary;
 use crate::member::clock::{now_millis, now_seconds};

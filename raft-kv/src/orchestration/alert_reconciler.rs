@@ -202,10 +202,10 @@ fn expiring_ca(status: &CaStatus) -> Option<((AlertKind, String), String)> {
 
 #[cfg(test)]
 mod tests {
-    use crate::{CertifiedNode, RootDigest};
     use raft_kv_types::time::from_seconds;
 
     use super::*;
+    use crate::{CertifiedNode, RootDigest};
 
     #[test]
     fn alerts_in_memory_keep_the_times_at_which_they_began_and_ended() {

@@ -13,10 +13,10 @@ use raft_kv_store::auth::{
     AccessRequest, AuthStatus, authorize, certificate_user, named_user, status, still_authorized, user,
 };
 use raft_kv_store::{Command, StateResult, StateView};
-use raft_kv_types::Header;
 use raft_kv_types::error::{AuthRejection, Error, NotDone, Rejection};
 use raft_kv_types::{
-    AuthChange, AuthQuery, Caller, DeleteRequest, IssuedFor, KeyRange, PasswordHash, Role, SealedSecret,
+    AuthChange, AuthQuery, Caller, DeleteRequest, Header, IssuedFor, KeyRange, PasswordHash, Role,
+    SealedSecret,
 };
 use rand::RngCore;
 use zeroize::Zeroizing;

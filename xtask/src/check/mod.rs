@@ -13,8 +13,9 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use crate::workspace::{Workspace, run as output};
 use finding::Finding;
+
+use crate::workspace::{Workspace, run as output};
 
 /// Checks every file of the repository and prints the findings.
 pub fn run(workspace: &Workspace) -> Result<(), String> {

@@ -13,11 +13,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 pub use check::check;
+use release::{Release, create, write};
 
 use crate::arguments::Arguments;
 use crate::workspace::{Workspace, run};
 use crate::{builds, server, setup};
-use release::{Release, create, write};
 
 /// The list of the packages' checksums, in the format of `sha256sum`.
 const CHECKSUMS: &str = "SHA256SUMS";

@@ -1,9 +1,8 @@
 //! Processes that an earlier command has started. They are identified by their ID and their start
 //! time, so that a process that reuses an ID is never signalled.
 
-use std::fs;
-use std::thread;
 use std::time::{Duration, Instant};
+use std::{fs, thread};
 
 use test_kit::{Signal, send_signal};
 

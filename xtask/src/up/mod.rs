@@ -10,13 +10,13 @@ mod workers;
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use cluster::{Cluster, STOP_TIMEOUT};
+use record::Record;
 use test_kit::catch_interrupts;
 
 use crate::arguments::Arguments;
 use crate::builds;
 use crate::workspace::Workspace;
-use cluster::{Cluster, STOP_TIMEOUT};
-use record::Record;
 
 /// Numbers of members that `--nodes` accepts.
 const NODES: std::ops::RangeInclusive<u64> = 1..=9;

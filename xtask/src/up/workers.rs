@@ -244,8 +244,9 @@ fn spread(tasks: &BTreeSet<Task>) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use serde_json::json;
+
+    use super::*;
 
     #[test]
     fn only_running_tasks_count() {

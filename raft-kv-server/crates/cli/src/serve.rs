@@ -14,8 +14,7 @@ use raft_kv::{
 };
 use raft_kv_server::api::EtcdApi;
 use raft_kv_server::listener::monitoring::MonitoringListener;
-use raft_kv_server::listener::open_files;
-use raft_kv_server::listener::{ClientListener, start_leader_tasks};
+use raft_kv_server::listener::{ClientListener, open_files, start_leader_tasks};
 use raft_kv_server::telemetry::traces::Tracer;
 use sd_notify::NotifyState;
 use serde::Serialize;

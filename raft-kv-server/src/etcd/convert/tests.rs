@@ -4,7 +4,6 @@ use bytes::Bytes;
 use proptest::prelude::*;
 use prost::Message;
 use raft_kv::{ClusterId, NodeId};
-
 use raft_kv_grpc::etcdserverpb::request_op::Request as PbOp;
 use raft_kv_grpc::etcdserverpb::response_op::Response as PbResponse;
 

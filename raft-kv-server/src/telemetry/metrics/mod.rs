@@ -11,7 +11,6 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-
 pub use rpc::{Rpc, RpcMetrics};
 pub(crate) use values::{Durations, Labeled, counter, gauge};
 

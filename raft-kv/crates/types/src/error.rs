@@ -415,7 +415,7 @@ pub enum Rejection {
     /// A raw write below the reserved prefix of tasks and state.
     #[error(
         "keys with the prefix \"_rk/\" are reserved for tasks and state; use the typed API \
-        (raft_kv_orchestration) in a manager's process"
+        (raft_kv::orchestration) in a manager's process"
     )]
     ReservedPrefix,
     /// The object was changed after it was read.

@@ -7,8 +7,7 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use raft_kv_net::pki::BackupKey;
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::time::from_seconds;
-use raft_kv_types::time::serialize_seconds;
+use raft_kv_types::time::{from_seconds, serialize_seconds};
 use raft_kv_types::{ClusterId, Revision};
 use serde::Serialize;
 

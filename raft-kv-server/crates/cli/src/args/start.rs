@@ -17,11 +17,10 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgAction, Args, Subcommand};
-use raft_kv::HistoryRetention;
 use raft_kv::limits::{
     MIN_MAX_LAG, MIN_REPLACE_AFTER, MIN_SNAPSHOT_RATE, WORKER_HEARTBEAT_INTERVALS, WORKER_ORPHAN_TIMEOUTS,
 };
-use raft_kv::{Rejection, check_name, validate_labels};
+use raft_kv::{HistoryRetention, Rejection, check_name, validate_labels};
 use tracing_subscriber::EnvFilter;
 
 use super::{

@@ -146,8 +146,9 @@ fn as_text(report: &CheckReport) -> String {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{Value, json};
     use std::path::Path;
+
+    use serde_json::{Value, json};
 
     use super::*;
     use crate::output::json::value as to_json;

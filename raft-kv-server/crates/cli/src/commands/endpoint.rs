@@ -6,8 +6,7 @@ use futures_util::future::join_all;
 use raft_kv::{Error, Info, Member, NotDone, RangeRequest};
 use serde::Serialize;
 
-use crate::args::parse_endpoints;
-use crate::args::{ConnectArgs, EndpointArgs, EndpointCommand};
+use crate::args::{ConnectArgs, EndpointArgs, EndpointCommand, parse_endpoints};
 use crate::commands::cluster::{InfoJson, info_json};
 use crate::commands::member;
 use crate::connect::{LEADER_TIMEOUT, MemberResponse, connect_each, connect_without_leader};

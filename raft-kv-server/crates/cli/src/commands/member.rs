@@ -7,8 +7,7 @@ use raft_kv::{
     check_room,
 };
 
-use crate::args::parse_endpoint;
-use crate::args::{ConnectArgs, MemberArgs, MemberCommand};
+use crate::args::{ConnectArgs, MemberArgs, MemberCommand, parse_endpoint};
 use crate::connect::{LEADER_TIMEOUT, ask_members, connect, connect_without_leader, info_after_election};
 use crate::failure::{Failure, Kind};
 use crate::output::json::Summary;

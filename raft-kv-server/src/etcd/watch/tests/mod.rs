@@ -24,8 +24,7 @@ use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
 
 use super::{WatchResponses, WatchService};
-use crate::api::CallerIdentity;
-use crate::api::EtcdApi;
+use crate::api::{CallerIdentity, EtcdApi};
 
 /// Timeout of every wait.
 const TIMEOUT: Duration = Duration::from_secs(20);

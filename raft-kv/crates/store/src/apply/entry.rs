@@ -1,13 +1,13 @@
 //! Applies one log entry: checks the caller of each proposal, executes its command, and keeps or
 //! reverts the changes.
 
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::{CommittedEntry, CommittedPayload, Index, Term};
+
 use super::batch::{ApplyBatch, ReadResults};
 use super::error::{ApplyError, split_rejection};
 use super::idempotency;
 use super::request_budget::RequestBudget;
-use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{CommittedEntry, CommittedPayload, Index, Term};
-
 use crate::command::proposal::{EntryData, Proposal, ProposalResult};
 use crate::command::validate::{validate, validate_repeatable};
 use crate::command::{Command, CommandResponse};

@@ -1,12 +1,12 @@
 //! Checks before a command is proposed whether there is space for it.
 
-use crate::command::proposal::Origin;
 use raft_kv_types::error::Rejection;
 
 use super::batch::{AppliedState, ApplyBatch};
 use super::entry::apply_command;
 use super::error::{ApplyError, StateResult};
 use crate::command::Command;
+use crate::command::proposal::Origin;
 use crate::command::validate::validate;
 use crate::history::points::has_partial_entry;
 use crate::quota::alarm;

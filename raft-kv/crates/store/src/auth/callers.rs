@@ -2,11 +2,11 @@
 
 use std::rc::Rc;
 
-use super::authorizer::{AccessRequest, Authorizer};
-use super::records::{UserRecord, status, user};
 use raft_kv_types::error::{AuthRejection, Rejection, StorageFailure};
 use raft_kv_types::{Caller, IssuedFor};
 
+use super::authorizer::{AccessRequest, Authorizer};
+use super::records::{UserRecord, status, user};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::{ApplyError, StateResult, split_rejection};
 use crate::command::Command;

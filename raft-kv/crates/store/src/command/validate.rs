@@ -4,11 +4,11 @@
 //! They never panic and never take long. The limits determine the result of an entry, so changing
 //! one changes the meaning of the log.
 
-use super::proposal::Origin;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{Annotation, Caller, CompareTarget, KeyRange, LeaseId, Txn, TxnOp};
 
 use super::field_limits::{member, text};
+use super::proposal::Origin;
 use crate::command::Command;
 use crate::kv::txn_conflicts::check_overlaps;
 use crate::limits::{

@@ -2,11 +2,11 @@
 //!
 //! They add to the revision in progress. The command that contains them completes it.
 
-use super::versions::versions;
 use bytes::Bytes;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{DeleteRequest, DeleteResponse, PutRequest, PutResponse};
 
+use super::versions::versions;
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::apply::request_budget::RequestBudget;

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use super::placements::placements;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
     ConfChange, ConfState, Member, MemberKind, MemberRecord, MemberRole, NodeId, Placements, kind_in,
     witness_in,
 };
 
+use super::placements::placements;
 use crate::limits::{MAX_MEMBERS, MAX_REPLICAS};
 use crate::mutation;
 use crate::tables::format::{decode, load, member_key, members_end, meta};

@@ -6,7 +6,6 @@
 
 use std::sync::Arc;
 
-use crate::command::proposal::Origin;
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{KeyRange, PointChange, Tenant, TenantChange, TenantLimits, TenantUsage};
@@ -15,6 +14,7 @@ use super::tenant_usage::{TenantId, TenantRecord, Tenants, usage, usage_key};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::field_limits::text;
+use crate::command::proposal::Origin;
 use crate::command::{Command, CommandResponse};
 use crate::history::points::growth;
 use crate::limits::{MAX_AUTH_NAME_BYTES, MAX_TENANT_PREFIX_BYTES, MAX_TENANTS, TENANT_COUNT_STEPS};

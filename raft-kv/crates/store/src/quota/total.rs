@@ -4,10 +4,10 @@
 //! accepted, even if the usage already exceeds the quota. So writes work again as soon as enough
 //! keys have been deleted.
 
-use super::alarm;
 use raft_kv_types::PointChange;
 use raft_kv_types::error::Rejection;
 
+use super::alarm;
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::{Command, CommandResponse};

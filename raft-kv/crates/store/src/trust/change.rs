@@ -1,10 +1,10 @@
 //! Validates changes of the certificate authority, and passes each to the module that applies it.
 
-use super::sealing::check_key;
-use super::{nodes, rotation, sealing, tokens};
 use raft_kv_types::TrustChange;
 use raft_kv_types::error::Rejection;
 
+use super::sealing::check_key;
+use super::{nodes, rotation, sealing, tokens};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;

@@ -6,10 +6,9 @@
 //! expired.
 
 use bytes::Bytes;
-use raft_kv_types::NodeStanding;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_seconds, to_seconds, to_seconds_or_max};
-use raft_kv_types::{CertifiedNode, KeyDigest, NodeId, Revocation, Role, RootDigest};
+use raft_kv_types::{CertifiedNode, KeyDigest, NodeId, NodeStanding, Revocation, Role, RootDigest};
 
 use super::records::{ENDS, ends_key, node, node_key, nodes, revocation, revoked_key, trusted};
 use super::tokens;

@@ -1,8 +1,9 @@
 //! Tests with real processes. The worker receives orders twice, and is restarted without its
 //! memory.
 
-use super::*;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+
+use super::*;
 
 fn spec(line: &str) -> Vec<u8> {
     let command = vec!["sh".into(), "-c".into(), line.into()];

@@ -6,15 +6,14 @@ mod requests;
 
 use axum::body::Body;
 use axum::response::Response;
+pub use etcd::RealEtcd;
+pub use fake_services::{FakeResponse, FakeServices};
 use http::Request;
 use http_body_util::BodyExt;
 use raft_kv_server::gateway;
+pub use requests::requests;
 use serde_json::Value;
 use tower::Service;
-
-pub use etcd::RealEtcd;
-pub use fake_services::{FakeResponse, FakeServices};
-pub use requests::requests;
 
 /// A complete HTTP response.
 #[derive(Debug)]

@@ -1,10 +1,10 @@
 //! Validates changes of rollback points, and executes those that fit into one batch.
 
-use super::records::list;
-use super::{edit, schedule};
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{PointChange, PointChangeResponse, PointSchedule, Revision, UNDO_PREFIX};
 
+use super::records::list;
+use super::{edit, schedule};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;

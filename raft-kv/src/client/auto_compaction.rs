@@ -1,7 +1,11 @@
 //! Compacts the history of keys regularly, like etcd with `--auto-compaction-retention`. The member
 //! that leads does it.
+//!
+//! Ages are measured with the monotonic clock, not taken from the times of the revisions: a wrong system
+//! clock must not delete history early.
 
-use std::time::{Duration, SystemTime};
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
 
 use raft_kv_types::Revision;
 use raft_kv_types::error::{Error, Rejection};
@@ -26,12 +30,14 @@ pub enum HistoryRetention {
 #[derive(Debug)]
 struct CompactionSchedule {
     keep: HistoryRetention,
+    /// Revisions, and when they were the newest ones.
+    seen: VecDeque<(Instant, Revision)>,
     compacted: Revision,
 }
 
 impl CompactionSchedule {
     fn new(keep: HistoryRetention) -> Self {
-        Self { keep, compacted: 0 }
+        Self { keep, seen: VecDeque::new(), compacted: 0 }
     }
 
     fn check_interval(&self) -> Duration {
@@ -41,12 +47,17 @@ impl CompactionSchedule {
         }
     }
 
-    /// The revision to compact to, if there is enough to remove. `older_than` returns the last
-    /// revision of at least the given age.
-    fn due(&self, newest: Revision, older_than: impl Fn(Duration) -> Option<Revision>) -> Option<Revision> {
+    /// The revision to compact to at `now`, if there is enough to remove.
+    fn due(&mut self, now: Instant, newest: Revision) -> Option<Revision> {
         let (target, least) = match self.keep {
-            // The first revision has no changes.
-            HistoryRetention::Age(age) => (older_than(age).filter(|revision| *revision > 1)?, 1),
+            HistoryRetention::Age(age) => {
+                self.seen.push_back((now, newest));
+                let is_old = |(at, _): &(Instant, Revision)| now.duration_since(*at) >= age;
+                while self.seen.get(1).is_some_and(is_old) {
+                    self.seen.pop_front();
+                }
+                (self.seen.front().copied().filter(is_old)?.1, 1)
+            }
             HistoryRetention::Revisions(count) => (newest - count, (count / 10).max(1)),
         };
         (target - self.compacted >= least).then_some(target)
@@ -64,11 +75,11 @@ pub async fn auto_compact(member: LocalMember, keep: HistoryRetention) {
             // A member that has just joined has no state yet.
             Err(_) => continue,
         };
+        // A member that does not lead now can become the leader later.
+        let Some(target) = schedule.due(Instant::now(), newest) else { continue };
         if !member.leadership().borrow().ready {
             continue;
         }
-        let older_than = |age| member.revision_at(SystemTime::now().checked_sub(age)?).ok();
-        let Some(target) = schedule.due(newest, older_than) else { continue };
         match member.compact(target, false).await {
             // A feed may have stopped the compaction early. It is repeated even if no revision is added.
             Ok((_, compacted)) => {
@@ -88,11 +99,11 @@ mod tests {
 
     /// The compactions of a store that writes one revision a second, if each one succeeds.
     fn compactions(keep: HistoryRetention, seconds: u32) -> Vec<(u32, Revision)> {
-        let (mut schedule, mut all) = (CompactionSchedule::new(keep), Vec::new());
+        let (mut schedule, begun, mut all) = (CompactionSchedule::new(keep), Instant::now(), Vec::new());
         let interval = u32::try_from(schedule.check_interval().as_secs()).unwrap();
         for second in (interval..=seconds).step_by(interval as usize) {
-            let older_than = |age: Duration| Some(Revision::from(second) - age.as_secs() as Revision);
-            if let Some(target) = schedule.due(second.into(), older_than) {
+            let now = begun + Duration::from_secs(second.into());
+            if let Some(target) = schedule.due(now, second.into()) {
                 schedule.compacted = target;
                 all.push((second, target));
             }
@@ -118,7 +129,7 @@ mod tests {
     fn nothing_is_compacted_without_new_revisions() {
         let mut schedule = CompactionSchedule::new(HistoryRetention::Revisions(10));
         schedule.compacted = 90;
-        assert_eq!(schedule.due(100, |_| None), None);
-        assert_eq!(schedule.due(101, |_| None), Some(91));
+        assert_eq!(schedule.due(Instant::now(), 100), None);
+        assert_eq!(schedule.due(Instant::now(), 101), Some(91));
     }
 }

@@ -3,7 +3,6 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use raft_kv_formats::messages::Request;
 use raft_kv_net::ClientCertificate;
@@ -289,11 +288,6 @@ impl LocalMember {
     /// [`NotDone::NoState`](raft_kv_types::error::NotDone::NoState), [`Error::Stopped`].
     pub fn local_header(&self) -> Result<Header, Error> {
         self.here.service()?.member.now()
-    }
-
-    /// The last revision in this member's history that was made at or before `time`.
-    pub(super) fn revision_at(&self, time: SystemTime) -> Result<Revision, Error> {
-        self.here.service()?.member.read(|view| read::revision_at(view, time))
     }
 
     /// The alarms in this member's state, without contacting other members.

@@ -243,7 +243,7 @@ mod tests {
     fn own_messages_are_logged_and_warnings_of_other_libraries_are_not() {
         let log = tracing_subscriber::fmt().with_env_filter(default_filter("info")).finish();
         tracing::subscriber::with_default(log, || {
-            assert!(enabled!(target: "raft_kv::net", Level::INFO));
+            assert!(enabled!(target: "raft_kv_net", Level::INFO));
             assert!(enabled!(target: "raft", Level::WARN));
             assert!(enabled!(target: "audit", Level::INFO));
             assert!(enabled!(target: "quinn::endpoint", Level::ERROR));

@@ -20,7 +20,6 @@ use crate::command::validate::validate_txn;
 pub use crate::history::authors::revision_times;
 pub use crate::history::diff::DiffPosition;
 pub use crate::history::feed_list::{feeds, unknown_feed};
-pub use crate::history::key_history::revision_at;
 pub use crate::history::keys_changed;
 pub use crate::history::points::{PointsDue, due as points_due, list as points, point, schedules};
 use crate::history::{key_history, points, undo};

@@ -2,6 +2,8 @@
 
 use raft_kv::Txn;
 use raft_kv_grpc::etcdserverpb::TxnRequest;
+use raft_kv_grpc::etcdserverpb::compare::{CompareTarget, TargetUnion};
+use raft_kv_grpc::etcdserverpb::request_op::Request;
 use raft_kv_server::etcd::convert;
 
 /// Parses a transaction. An error says what is wrong. Unlike the gateway, it rejects unknown fields:
@@ -11,10 +13,35 @@ pub fn parse(text: &[u8]) -> Result<Txn, String> {
     let request = serde_ignored::deserialize(&mut json, |path| unknown = Some(path.to_string()));
     let request: TxnRequest =
         request.and_then(|request| json.end().map(|()| request)).map_err(|error| error.to_string())?;
-    match unknown {
-        Some(path) => Err(format!("unknown field `{}`", path.rsplit('.').next().unwrap_or_default())),
-        None => convert::txn_request(request).map_err(|status| status.message().to_owned()),
+    if let Some(path) = unknown {
+        return Err(format!("unknown field `{}`", path.rsplit('.').next().unwrap_or_default()));
     }
+    check_targets(&request)?;
+    convert::txn_request(request).map_err(|status| status.message().to_owned())
+}
+
+/// Rejects a compare whose value is not the one of its target. etcd would compare with 0 instead.
+fn check_targets(request: &TxnRequest) -> Result<(), String> {
+    for compare in &request.compare {
+        let (field, target) = match compare.target_union {
+            Some(TargetUnion::Version(_)) => ("version", CompareTarget::Version),
+            Some(TargetUnion::CreateRevision(_)) => ("create_revision", CompareTarget::Create),
+            Some(TargetUnion::ModRevision(_)) => ("mod_revision", CompareTarget::Mod),
+            Some(TargetUnion::Value(_)) => ("value", CompareTarget::Value),
+            Some(TargetUnion::Lease(_)) => ("lease", CompareTarget::Lease),
+            None => {
+                let fields = "`version`, `create_revision`, `mod_revision`, `value` and `lease`";
+                return Err(format!("a compare needs exactly one of {fields}"));
+            }
+        };
+        if compare.target() != target {
+            return Err(format!("a compare of `{field}` needs \"target\":\"{}\"", target.as_str_name()));
+        }
+    }
+    request.success.iter().chain(&request.failure).try_for_each(|op| match &op.request {
+        Some(Request::RequestTxn(nested)) => check_targets(nested),
+        _ => Ok(()),
+    })
 }
 
 #[cfg(test)]
@@ -57,6 +84,9 @@ mod tests {
             (r#"{"success":[{"request_range":{}}]}"#, "key is not provided"),
             (r#"{"success":[{"request_put":{"key":"Y"}}]}"#, "line 1"),
             (r#"{"compare":[{"key":"YQ==","version":1,"mod_revision":1}]}"#, "duplicate field"),
+            (r#"{"compare":[{"key":"YQ=="}]}"#, "exactly one of"),
+            (r#"{"compare":[{"key":"YQ==","value":"eA=="}]}"#, r#"needs "target":"VALUE""#),
+            (r#"{"failure":[{"request_txn":{"compare":[{"key":"YQ==","lease":1}]}}]}"#, "of `lease` needs"),
             (r#"{"compare":[{"key":"YQ==","result":"~"}]}"#, "unknown variant `~`"),
             (&r#"{"success":[{"request_txn":"#.repeat(2000), "recursion limit"),
         ] {

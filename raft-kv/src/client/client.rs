@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use raft_kv_formats::messages::policy::Effect;
 use raft_kv_formats::messages::{Call, FromResponse, Request, ServiceResult, call};
 use raft_kv_net::pki::Credentials;
@@ -18,6 +19,7 @@ use raft_kv_types::{
     RangeRequest, RangeResponse, Revision, TreePage, TreeRequest, Txn, TxnResponse, WatchRequest,
 };
 
+use super::opaque::Opaque;
 use super::range_stream::RangeStream;
 use super::remote::{RemoteConnection, follow_members};
 use super::renewal;
@@ -32,9 +34,8 @@ use crate::service::context::RequestOrigin;
 /// timeout would hide the member's error, which says more.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(1);
 
-#[derive(Clone)]
 pub(crate) enum ClientBackend {
-    Local(Arc<WeakService>),
+    Local(Opaque<WeakService>),
     Remote(Arc<RemoteConnection>),
 }
 
@@ -73,7 +74,7 @@ pub(crate) enum ClientBackend {
 /// ```
 #[derive(Clone)]
 pub struct Client {
-    backend: ClientBackend,
+    backend: Opaque<ClientBackend>,
     timeout: Duration,
     leader_timeout: Option<Duration>,
     /// The origin of the requests.
@@ -90,7 +91,12 @@ impl Client {
             ClientBackend::Local(_) => limits::DEFAULT_REQUEST_TIMEOUT,
             ClientBackend::Remote(_) => limits::DEFAULT_REQUEST_TIMEOUT + RESPONSE_MARGIN,
         };
-        Self { backend, timeout, leader_timeout: None, origin: RequestOrigin::default() }
+        Self {
+            backend: Opaque::new(backend),
+            timeout,
+            leader_timeout: None,
+            origin: RequestOrigin::default(),
+        }
     }
 
     /// Connects to the first of `endpoints` (`https://host:port` or `host:port`) that responds. One
@@ -139,7 +145,7 @@ impl Client {
         load: impl Fn() -> Option<Credentials> + Send + 'static,
     ) -> Result<Self, Error> {
         let client = Self::connect(endpoints, credentials).await?;
-        if let ClientBackend::Remote(remote) = &client.backend {
+        if let ClientBackend::Remote(remote) = client.backend() {
             renewal::reload(remote, load)?;
         }
         Ok(client)
@@ -152,7 +158,7 @@ impl Client {
     /// # Errors
     /// Those of [`placements`](Self::placements). The client then looks for its zone again later.
     pub async fn prefer_zone(&self, zone: impl Into<String>) -> Result<(), Error> {
-        match &self.backend {
+        match self.backend() {
             ClientBackend::Remote(remote) => remote.prefer_zone(zone.into()).await,
             ClientBackend::Local(_) => Ok(()),
         }
@@ -161,7 +167,7 @@ impl Client {
     /// The status of certificate renewal; `None` unless the client was made by
     /// [`connect_renewing`](Self::connect_renewing) or [`connect_reloading`](Self::connect_reloading).
     pub fn renewals(&self) -> Option<tokio::sync::watch::Receiver<RenewalStatus>> {
-        match &self.backend {
+        match self.backend() {
             ClientBackend::Local(_) => None,
             ClientBackend::Remote(remote) => remote.renewals(),
         }
@@ -212,18 +218,17 @@ impl Client {
     ///
     /// # Errors
     /// See [`Error`].
-    pub async fn call(&self, call: Request) -> ServiceResult {
-        // Boxed to keep the caller's future small, because futures are moved.
-        match &self.backend {
+    pub fn call(&self, call: Request) -> BoxFuture<'_, ServiceResult> {
+        // Boxed, so that the caller's future is small and the handlers are compiled only in this crate.
+        match self.backend() {
             ClientBackend::Local(here) => {
-                let service = here.service()?;
-                Box::pin(service.call_as(&self.origin, call, self.timeout)).await
+                Box::pin(async move { here.service()?.call_as(&self.origin, call, self.timeout).await })
             }
             ClientBackend::Remote(remote) => match self.leader_timeout {
                 Some(limit) if call.policy().effect == Effect::Read => {
-                    Box::pin(remote.read_with_leader(call, self.timeout, limit)).await
+                    Box::pin(remote.read_with_leader(call, self.timeout, limit))
                 }
-                _ => Box::pin(remote.call(self.add_reason(call), self.timeout)).await,
+                _ => Box::pin(remote.call(self.add_reason(call), self.timeout)),
             },
         }
     }
@@ -327,7 +332,7 @@ impl Client {
     /// [`Rejection::Compacted`], [`Rejection::FutureRevision`], [`Rejection::Invalid`] if the request has
     /// a sort order or a filter, and see [`Error`].
     pub async fn range_stream(&self, request: RangeRequest) -> Result<RangeStream, Error> {
-        match &self.backend {
+        match self.backend() {
             ClientBackend::Local(here) => here
                 .service()?
                 .range_stream_as(&self.origin, request, self.timeout)
@@ -424,7 +429,7 @@ impl Client {
     /// # Errors
     /// [`Rejection::EmptyRange`], [`Rejection::NegativeRevision`], and see [`Error`].
     pub async fn watch(&self, request: WatchRequest) -> Result<Watch, Error> {
-        match &self.backend {
+        match self.backend() {
             ClientBackend::Local(here) => {
                 here.service()?.watch_as(&self.origin, request, self.timeout).await.map(Watch::local)
             }
@@ -435,7 +440,7 @@ impl Client {
 
 impl std::fmt::Debug for Client {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(match self.backend {
+        f.write_str(match self.backend() {
             ClientBackend::Local(_) => "Client(local)",
             ClientBackend::Remote(_) => "Client(remote)",
         })

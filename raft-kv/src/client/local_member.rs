@@ -18,6 +18,7 @@ use raft_kv_types::{
 use tokio::sync::watch;
 
 use super::client::{Client, ClientBackend};
+use super::opaque::Opaque;
 use super::weak_service::WeakService;
 use crate::member::metrics::MemberMetrics;
 use crate::service::context::RequestOrigin;
@@ -56,7 +57,7 @@ pub enum AdminAction {
 #[derive(Clone)]
 pub struct LocalMember {
     client: Client,
-    here: Arc<WeakService>,
+    here: Opaque<WeakService>,
 }
 
 impl Deref for LocalMember {
@@ -75,7 +76,7 @@ impl From<LocalMember> for Client {
 
 impl LocalMember {
     pub(super) fn new(here: WeakService) -> Self {
-        let here = Arc::new(here);
+        let here = Opaque::new(here);
         Self { client: Client::new(ClientBackend::Local(here.clone())), here }
     }
 
@@ -161,9 +162,11 @@ impl LocalMember {
     /// # Errors
     /// [`AuthRejection::InvalidToken`](raft_kv_types::error::AuthRejection::InvalidToken), and see
     /// [`Error`].
-    pub async fn resolve_caller(&self) -> Result<Self, Error> {
-        let origin = self.here.service()?.resolve_origin(self.origin(), self.timeout()).await?;
-        Ok(self.clone().acting_as(origin.caller))
+    pub fn resolve_caller(&self) -> impl Future<Output = Result<Self, Error>> + Send {
+        async move {
+            let origin = self.here.service()?.resolve_origin(self.origin(), self.timeout()).await?;
+            Ok(self.clone().acting_as(origin.caller))
+        }
     }
 
     /// Checks whether the caller may watch these keys now, by the users and roles in this member's
@@ -187,8 +190,8 @@ impl LocalMember {
     ///
     /// # Errors
     /// [`Rejection::Auth`](raft_kv_types::error::Rejection::Auth) if not.
-    pub async fn may_orchestrate(&self) -> Result<(), Error> {
-        self.here.service()?.may_orchestrate(self.origin(), self.timeout()).await
+    pub fn may_orchestrate(&self) -> impl Future<Output = Result<(), Error>> + Send {
+        async move { self.here.service()?.may_orchestrate(self.origin(), self.timeout()).await }
     }
 
     /// Checks whether the caller is an administrator. Needed before operations that do not check it
@@ -196,8 +199,8 @@ impl LocalMember {
     ///
     /// # Errors
     /// [`Rejection::Auth`](raft_kv_types::error::Rejection::Auth) if not, and see [`Error`].
-    pub async fn may_manage(&self) -> Result<(), Error> {
-        self.here.service()?.may_manage(self.origin(), self.timeout()).await
+    pub fn may_manage(&self) -> impl Future<Output = Result<(), Error>> + Send {
+        async move { self.here.service()?.may_manage(self.origin(), self.timeout()).await }
     }
 
     /// Like [`may_manage`](Self::may_manage), before `action` is prepared. The audit log shows a
@@ -205,7 +208,7 @@ impl LocalMember {
     ///
     /// # Errors
     /// Those of [`may_manage`](Self::may_manage).
-    pub async fn may_perform(&self, action: AdminAction) -> Result<(), Error> {
+    pub fn may_perform(&self, action: AdminAction) -> impl Future<Output = Result<(), Error>> + Send {
         let request = match action {
             AdminAction::AddMember => {
                 let (role, issued_for) = (Role::Manager, IssuedFor::Anyone);
@@ -224,7 +227,7 @@ impl LocalMember {
             AdminAction::Alarm(request) => Request::Alarm(request),
             AdminAction::Auth(change) => Request::Auth(change),
         };
-        self.here.service()?.may_send(self.origin(), &request, self.timeout()).await
+        async move { self.here.service()?.may_send(self.origin(), &request, self.timeout()).await }
     }
 
     /// The revision of users and roles. It changes when users, roles or permissions change, and
@@ -264,12 +267,12 @@ impl LocalMember {
     ///
     /// # Errors
     /// Those of [`range_stream`](Client::range_stream).
-    pub async fn range_measure(
+    pub fn range_measure(
         &self,
         request: RangeRequest,
         weigh: fn(&KeyValue, u64) -> u64,
-    ) -> Result<(Header, RangeMeasure), Error> {
-        self.here.service()?.range_measure_as(self.origin(), request, weigh, self.timeout()).await
+    ) -> impl Future<Output = Result<(Header, RangeMeasure), Error>> + Send {
+        async move { self.here.service()?.range_measure_as(self.origin(), request, weigh, self.timeout()).await }
     }
 
     /// A copy of the member's whole state as a stream of bytes: see [`Snapshot`]. Requires an
@@ -278,8 +281,8 @@ impl LocalMember {
     /// # Errors
     /// [`NotDone::LimitReached`](raft_kv_types::error::NotDone::LimitReached) if too many copies are in
     /// progress, and see [`Error`].
-    pub async fn snapshot(&self) -> Result<(Header, Snapshot), Error> {
-        self.here.service()?.snapshot_as(self.origin(), self.timeout()).await
+    pub fn snapshot(&self) -> impl Future<Output = Result<(Header, Snapshot), Error>> + Send {
+        async move { self.here.service()?.snapshot_as(self.origin(), self.timeout()).await }
     }
 
     /// The header of a response sent now, without contacting other members.

@@ -15,6 +15,7 @@ mod history;
 mod leases;
 mod local_member;
 mod members;
+mod opaque;
 mod quota;
 mod range_stream;
 mod remote;

@@ -176,7 +176,9 @@ async fn rotation_does_not_wait_long_for_an_offline_member() {
     let data_dir = off.data_dir.clone();
     let back = Member::restart(&data_dir);
     wait_until("the member has renewed its certificate", || {
-        let node = back.cli(&["node", "inspect", &off.id]).json();
-        (node["issuer"] == status(&back)["roots"][0]).then_some(())
+        let node = members[0].cli(&["node", "inspect", &off.id]).json();
+        (node["issuer"] == status(&members[0])["roots"][0]).then_some(())
     });
+    // A command fails if the member renews after the command has read its files.
+    wait_until("the member serves", || (back.cli(&["get", "before"]).code == Some(0)).then_some(()));
 }

@@ -11,9 +11,9 @@ use raft_kv_replica::apply::{ApplyInProgress, ApplyWork};
 use raft_kv_replica::replica::ReplicaInput;
 use raft_kv_replica::wire::PeerFrame;
 use raft_kv_store::watch::{WatchHub, WatcherId};
-use raft_kv_store::{CommandResponse, MemoryStore, StateStore, StateView};
+use raft_kv_store::{CommandResponse, MemoryStore, StateStore, StateView, read};
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{CommittedEntry, NodeId, PointChangeResponse, Revision, RevisionEvents, SnapshotMeta};
+use raft_kv_types::{NodeId, PointChangeResponse, Revision, RevisionEvents, SnapshotMeta};
 use rand::Rng;
 
 use crate::HostId;
@@ -27,14 +27,14 @@ const INSTALL: Duration = Duration::from_millis(600);
 
 impl Cluster {
     pub(crate) fn queue_for_apply(&mut self, host: HostId, item: ApplyTask) {
-        let process = self.hosts[host].process.as_mut().expect("the process runs");
+        let process = self.hosts[host].process_mut();
         process.apply_queue.push_back(item);
         self.apply_soon(host);
     }
 
     pub(crate) fn apply_soon(&mut self, host: HostId) {
         let most = self.hosts[host].speed.apply;
-        let process = self.hosts[host].process.as_mut().expect("the process runs");
+        let process = self.hosts[host].process_mut();
         if !process.applying && !process.apply_queue.is_empty() {
             process.applying = true;
             let incarnation = process.incarnation;
@@ -48,26 +48,13 @@ impl Cluster {
     }
 
     pub(crate) fn run_apply_task(&mut self, host: HostId) {
-        let process = self.hosts[host].process.as_mut().expect("the process runs");
+        let process = self.hosts[host].process_mut();
         process.applying = false;
-        if process.partially_applied.is_some() {
-            return match self.advance(host) {
-                Ok(()) => self.apply_soon(host),
-                Err(failed) => self.failed(host, failed),
-            };
-        }
-        let Some(item) = process.next_apply_task(COMPARE_EVERY) else { return };
-        let done = match item {
-            ApplyTask::Work(ApplyWork::Entries(entries)) => self.apply(host, entries),
-            ApplyTask::Work(ApplyWork::Install(meta)) => self.install(host, &meta),
-            ApplyTask::Checkpoint => {
-                self.checkpoint(host);
-                Ok(())
-            }
-            ApplyTask::Flush => {
-                self.flush(host);
-                Ok(())
-            }
+        let done = if process.partially_applied.is_some() {
+            self.advance(host)
+        } else {
+            let Some(task) = process.next_apply_task(COMPARE_EVERY) else { return };
+            self.begin_task(host, task)
         };
         match done {
             Ok(()) => self.apply_soon(host),
@@ -75,28 +62,33 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn apply(&mut self, host: HostId, entries: Vec<CommittedEntry>) -> Result<(), StorageFailure> {
-        let process = self.hosts[host].process.as_mut().expect("the process runs");
-        process.partially_applied = Some(process.applier.begin(entries));
-        self.advance(host)
+    fn begin_task(&mut self, host: HostId, task: ApplyTask) -> Result<(), StorageFailure> {
+        match task {
+            ApplyTask::Work(ApplyWork::Entries(entries)) => {
+                let process = self.hosts[host].process_mut();
+                process.partially_applied = Some(process.applier.begin(entries));
+                self.advance(host)?;
+            }
+            ApplyTask::Work(ApplyWork::Install(meta)) => self.install(host, &meta)?,
+            ApplyTask::Checkpoint => self.checkpoint(host),
+            ApplyTask::Flush => self.flush(host),
+        }
+        Ok(())
     }
 
     /// Whether a member's state has a partially applied entry.
     pub(crate) fn has_partial_entry(&self, host: HostId) -> bool {
-        self.hosts[host]
-            .store
-            .view(raft_kv_store::read::is_partially_applied)
-            .expect("the in-memory store does not fail")
+        self.hosts[host].read(read::is_partially_applied)
     }
 
     /// Writes the next batches of the entries being applied. It returns after each part of an
     /// entry, so that other events may happen before the next part. Only other work for the state
     /// machine has to wait.
     pub(crate) fn advance(&mut self, host: HostId) -> Result<(), StorageFailure> {
-        let process = self.hosts[host].process.as_mut().expect("the process runs");
+        let process = self.hosts[host].process_mut();
         let mut partially_applied = process.partially_applied.take().expect("entries are being applied");
         while process.applier.advance(&mut partially_applied)? {
-            if process.applier.store().view(raft_kv_store::read::is_partially_applied)? {
+            if process.applier.store().view(read::is_partially_applied)? {
                 process.partially_applied = Some(partially_applied);
                 process.applying = true;
                 let incarnation = process.incarnation;
@@ -121,7 +113,7 @@ impl Cluster {
         host: HostId,
         partially_applied: ApplyInProgress,
     ) -> Result<(), StorageFailure> {
-        let process = self.hosts[host].process.as_mut().expect("the process runs");
+        let process = self.hosts[host].process_mut();
         let outcomes = partially_applied.done().outcomes.clone();
         let (report, mut changes) = process.applier.finish(partially_applied)?;
         let incarnation = process.incarnation;
@@ -129,7 +121,7 @@ impl Cluster {
             matches!(outcome.result, Ok(CommandResponse::Point(PointChangeResponse::RolledBack(_))))
         };
         let living = if outcomes.iter().any(rolled) {
-            let leases = process.applier.store().view(raft_kv_store::read::leases)?;
+            let leases = process.applier.store().view(read::leases)?;
             Some(leases.into_iter().map(|(id, _)| id).collect())
         } else {
             None
@@ -170,13 +162,13 @@ impl Cluster {
             self.hosts[host].visible_state().flush()?;
         }
         if self.streams.delays.random_bool(0.2) {
-            self.hosts[host].process.as_mut().expect("the process runs").applier.collect()?;
+            self.hosts[host].process_mut().applier.collect()?;
         }
         Ok(())
     }
 
     pub(crate) fn install(&mut self, host: HostId, meta: &SnapshotMeta) -> Result<(), StorageFailure> {
-        let process = self.hosts[host].process.as_mut().expect("the process runs");
+        let process = self.hosts[host].process_mut();
         let accepted = process.received_snapshot.accepted.take();
         let Some((_, store)) = accepted.filter(|(at, _)| at.index == meta.index && at.term == meta.term)
         else {
@@ -186,7 +178,7 @@ impl Cluster {
         self.counts.partial_apply_installs += u64::from(self.has_partial_entry(host));
         self.hosts[host].store.replace(&store.sound);
         self.hosts[host].bitrot.replace(&store.bitrot);
-        let process = self.hosts[host].process.as_mut().expect("the process runs");
+        let process = self.hosts[host].process_mut();
         let report = process.applier.installed(meta)?;
         let incarnation = process.incarnation;
         for id in process.hub.advance(report.revision) {
@@ -213,14 +205,14 @@ impl Cluster {
     pub(crate) fn checkpoint(&mut self, host: HostId) {
         self.counts.partial_apply_checkpoints += u64::from(self.has_partial_entry(host));
         let store = self.hosts[host].visible_state().snapshot();
-        let process = self.hosts[host].process.as_mut().expect("the process runs");
+        let process = self.hosts[host].process_mut();
         let meta = process.applier.applied();
         process.checkpoint = Some((meta.clone(), store));
         self.input(host, ReplicaInput::CheckpointMade(meta));
     }
 
     pub(crate) fn flush(&mut self, host: HostId) {
-        let process = self.hosts[host].process.as_mut().expect("the process runs");
+        let process = self.hosts[host].process_mut();
         let (incarnation, meta) = (process.incarnation, process.applier.applied());
         if self.hosts[host].visible_state().flush().is_err() {
             // Its state is damaged. The process ends soon.
@@ -257,14 +249,13 @@ impl Cluster {
             }
             _ => {
                 self.counts.snapshots_lost += 1;
-                self.scheduler.after(time, ScheduledEvent::SnapshotSent { from, to, ok: false });
+                self.scheduler.after(time, snapshot_sent(from, to, false));
             }
         }
     }
 
     pub(crate) fn snapshot(&mut self, from: NodeId, to: NodeId, message: PeerMessage, store: SimStore) {
-        let cut = self.network.is_cut(from, to) || self.network.is_cut(to, from);
-        let cut = cut || !self.connected(from, to);
+        let cut = self.network.is_parted(from, to) || !self.connected(from, to);
         let taker = self.running(to).filter(|host| !cut && !self.hosts[*host].removed.contains(&from));
         let busy = |process: &crate::member::MemberProcess| {
             process.received_snapshot.whole.is_some() || process.received_snapshot.accepted.is_some()
@@ -279,13 +270,17 @@ impl Cluster {
         self.counts.snapshots_lost += u64::from(taker.is_none());
         if let Some(host) = taker {
             let meta = message.snapshot_meta().expect("a snapshot message has metadata");
-            let process = self.hosts[host].process.as_mut().expect("the process runs");
+            let process = self.hosts[host].process_mut();
             process.received_snapshot.whole = Some((meta, store));
             process.frames.push((from, PeerFrame::Raft(message)));
             self.run_replica_soon(host);
         }
-        self.scheduler.after(Duration::from_millis(1), ScheduledEvent::SnapshotSent { from, to, ok });
+        self.scheduler.after(Duration::from_millis(1), snapshot_sent(from, to, ok));
     }
+}
+
+fn snapshot_sent(from: NodeId, to: NodeId, ok: bool) -> ScheduledEvent {
+    ScheduledEvent::Input(from, ReplicaInput::SnapshotSent { to, ok })
 }
 
 /// Publishes a revision that is too large for the state machine to return at once, as the
@@ -297,12 +292,12 @@ fn publish_large(
 ) -> Result<(RevisionEvents, Vec<WatcherId>), StorageFailure> {
     hub.begin_large();
     for part in 0.. {
-        let Some(keys) = raft_kv_store::read::keys_changed(view, revision, part)? else { break };
+        let Some(keys) = read::keys_changed(view, revision, part)? else { break };
         hub.note_large(revision, &keys);
     }
     let woken = hub.publish_large(revision);
-    let (changes, _) = raft_kv_store::read::history(view, (revision, 0), revision, usize::MAX)?
-        .expect("the revision was just made");
+    let (changes, _) =
+        read::history(view, (revision, 0), revision, usize::MAX)?.expect("the revision was just made");
     let change = changes.into_iter().next().expect("the revision was just made");
     Ok((change, woken))
 }

@@ -5,7 +5,6 @@
 //! `members/next_version.rs` in the store. A member of this build cannot read what only the next one
 //! understands. It drops such a frame, and such a log entry ends the run.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft_kv_replica::request::NodeRequest;
@@ -20,7 +19,7 @@ use crate::cluster::{Cluster, ScheduledEvent};
 use crate::fault_kinds::Fault;
 use crate::faults::Nemesis;
 use crate::member::{Host, StopReason};
-use crate::scheduler::stream;
+use crate::scheduler::{Counts, stream};
 
 /// Interval between the decisions of operators.
 pub(crate) const INTERVAL: Duration = Duration::from_millis(400);
@@ -68,7 +67,7 @@ pub(crate) struct Upgrader {
     /// Probability that this is a downgrade.
     back: f64,
     over: bool,
-    pub(crate) counts: BTreeMap<&'static str, u64>,
+    pub(crate) counts: Counts,
 }
 
 impl Upgrader {
@@ -77,11 +76,7 @@ impl Upgrader {
         let mut random = stream(seed, "builds");
         let chance = if random.random_bool(0.5) { random.random_range(0.02..0.3) } else { 0.0 };
         let back = [0.0, 0.1, 0.4][random.random_range(0..3)];
-        Self { random, chance, back, over: false, counts: BTreeMap::new() }
-    }
-
-    fn count(&mut self, what: &'static str) {
-        *self.counts.entry(what).or_default() += 1;
+        Self { random, chance, back, over: false, counts: Counts::default() }
     }
 
     /// From now on, every host gets the next build, one after the other.
@@ -97,7 +92,7 @@ impl Upgrader {
     /// A process ended. If its build was too old, its host gets a newer one.
     pub(crate) fn stopped(&mut self, cluster: &mut Cluster, host: HostId, why: &StopReason) {
         if matches!(why, StopReason::TooOld(_)) {
-            self.count("members that needed a newer build");
+            self.counts.add("members that needed a newer build", 1);
             cluster.install_build(host, true);
         }
     }
@@ -134,7 +129,7 @@ impl Upgrader {
     fn replace(&mut self, cluster: &mut Cluster, nemesis: &mut Nemesis, host: HostId, next: bool) {
         let fault = if next { Fault::Upgrade } else { Fault::Downgrade };
         nemesis.record_fault(fault, cluster.now(), cluster.now());
-        self.count(if next { "hosts upgraded" } else { "hosts downgraded" });
+        self.counts.add(if next { "hosts upgraded" } else { "hosts downgraded" }, 1);
         cluster.install_build(host, next);
         if self.random.random_bool(0.3) { cluster.crash(host, false) } else { cluster.stop(host) }
     }

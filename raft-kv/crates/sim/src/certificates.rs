@@ -138,10 +138,6 @@ pub(crate) struct CaState {
     pub(crate) saving_certificate: BTreeMap<HostId, u64>,
     /// The next check of each host: the run of its process, and the time.
     pub(crate) certificate_checks: BTreeMap<HostId, (u64, Duration)>,
-    pub(crate) rejected: u64,
-    pub(crate) closed: u64,
-    pub(crate) issued: u64,
-    pub(crate) readmitted: u64,
     /// When a rotation was last requested.
     pub(crate) rotated: Option<Duration>,
 }

@@ -16,8 +16,8 @@ use raft_kv_replica::flush_schedule::LogRetention;
 use raft_kv_replica::replica::ReplicaInput;
 use raft_kv_replica::request::{LocalRequest, NodeRequest, NodeResponse, Ticket};
 use raft_kv_store::watch::WatcherId;
-use raft_kv_store::{Genesis, LeaseChange, StateStore, StateView};
-use raft_kv_types::error::{Error, Rejection, StorageFailure};
+use raft_kv_store::{Genesis, LeaseChange, StateStore, StateView, read};
+use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 use raft_kv_types::{
     ClusterId, CommittedEntry, Index, IssuedFor, Leadership, LeaseId, MemberKind, MemberRecord, NodeId,
     Revision, RevisionEvents, Role, SealedSecret, SnapshotMeta, Term, TokenRecord, TrustState, WatchBatch,
@@ -156,9 +156,7 @@ pub(crate) enum ScheduledEvent {
     Watch(WatchKey),
     Frame { from: NodeId, to: NodeId, bytes: Bytes },
     Snapshot { from: NodeId, to: NodeId, message: Box<PeerMessage>, store: SimStore },
-    SnapshotSent { from: NodeId, to: NodeId, ok: bool },
-    Unreachable { at: NodeId, peer: NodeId },
-    ProcessExited { at: NodeId, peer: NodeId },
+    Input(NodeId, ReplicaInput<Durable>),
     Join(HostId),
     Start(HostId, u64),
     CheckCertificate(HostId, u64),
@@ -257,7 +255,7 @@ pub struct ClusterCounts {
 ///
 /// ```
 /// use std::time::{Duration, SystemTime};
-/// use crate::{Cluster, ClusterOptions};
+/// use raft_kv_sim::{Cluster, ClusterOptions};
 ///
 /// let mut cluster = Cluster::new(7, ClusterOptions::default());
 /// let mut happened = Vec::new();
@@ -361,14 +359,6 @@ impl Cluster {
         self.host_by_id.keys().copied()
     }
 
-    pub(crate) fn id(&self) -> ClusterId {
-        self.id
-    }
-
-    pub(crate) fn options(&self) -> &ClusterOptions {
-        &self.options
-    }
-
     fn start_cluster(&mut self) {
         let _build = raft_kv_store::newer_build::enter(false);
         let member = self.record(0);
@@ -425,6 +415,11 @@ impl Cluster {
         &self.hosts
     }
 
+    /// The hosts whose process runs.
+    pub(crate) fn running_hosts(&self) -> Vec<HostId> {
+        (0..self.hosts.len()).filter(|host| self.hosts[*host].runs()).collect()
+    }
+
     /// The network, for faults.
     pub fn network(&mut self) -> &mut Network {
         &mut self.network
@@ -432,13 +427,7 @@ impl Cluster {
 
     /// Counters of this cluster.
     pub fn counts(&self) -> ClusterCounts {
-        let CaState { rejected, closed, issued, readmitted, .. } = self.ca;
-        ClusterCounts { rejected, closed, issued, readmitted, ..self.counts }
-    }
-
-    /// Counters of the network.
-    pub fn network_counts(&self) -> crate::network::NetworkCounts {
-        self.network.counts()
+        self.counts
     }
 
     /// The host whose member leads and is ready. If there are two, the one with the higher term.
@@ -501,17 +490,16 @@ impl Cluster {
     /// Reads a member's own state as it is now.
     ///
     /// # Errors
-    /// [`Error::NotDone`] if the member has no state yet.
+    /// [`Error::NotDone`] if the member has no state yet, and [`Error::Stopped`] if it can't be read.
     pub fn read<R>(
         &self,
         host: HostId,
-        read: impl FnOnce(&dyn StateView) -> Result<R, Error>,
+        read: impl FnOnce(&dyn StateView) -> Result<R, StorageFailure>,
     ) -> Result<R, Error> {
-        self.hosts[host].visible_state().view(|view| {
-            let holds = raft_kv_store::read::holds_state(view)
-                .map_err(|failed| Error::Stopped(failed.to_string()))?;
-            if holds { read(view) } else { Err(Error::NotDone(raft_kv_types::error::NotDone::NoState)) }
-        })
+        let found = self.hosts[host]
+            .visible_state()
+            .view(|view| read::holds_state(view)?.then(|| read(view)).transpose());
+        found.map_err(|failed| Error::Stopped(failed.to_string()))?.ok_or(Error::NotDone(NotDone::NoState))
     }
 
     /// Starts a watch at a member. Returns `None` if its process does not run.
@@ -554,10 +542,6 @@ impl Cluster {
         if !self.hosts[host].runs() {
             self.hosts[host].disk = self.hosts[host].disk.crash();
         }
-    }
-
-    pub(crate) fn hosts_mut(&mut self) -> &mut [Host] {
-        &mut self.hosts
     }
 
     /// Updates the log marker of a running member, as the member does every second. Returns whether
@@ -655,7 +639,7 @@ impl Cluster {
 
     /// A hash of a member's state. Members with the same applied index must have the same hash.
     pub fn state_hash(&self, host: HostId) -> Result<u64, StorageFailure> {
-        self.hosts[host].store.view(raft_kv_store::read::hash)
+        self.hosts[host].store.view(read::hash)
     }
 }
 
@@ -685,7 +669,7 @@ mod tests {
         let (mut cluster, mut happened) = formed(3);
         assert_eq!(cluster.voters(), 3, "{:#?}", cluster.trace().lines());
         happened.clear();
-        let put = PutRequest { key: "k".into(), value: "v".into(), ..PutRequest::default() };
+        let put = PutRequest::new("k", "v");
         let what = NodeRequest::from(Command::Put(put));
         let ticket = cluster.ask(2, what, Duration::from_secs(5)).unwrap();
         cluster.run_for(Duration::from_secs(1), &mut happened);

@@ -43,80 +43,16 @@ impl SeedRun {
         effective_faults(&self.nemesis.spans, &self.workload.history)
     }
 
-    /// Counters of CA rotations and handshakes.
-    pub(crate) fn rotation_counts(&self) -> Vec<(&'static str, u64)> {
-        let (cluster, trust) = (self.cluster.counts(), self.invariants.trust.counts);
-        vec![
-            ("roots introduced", trust.introduced),
-            ("roots introduced on top of others", trust.on_top),
-            ("rotations settled", trust.settled),
-            ("rotations aborted", trust.aborted),
-            ("rotations settled without pending nodes", trust.settled_without_all),
-            ("members excluded", trust.excluded),
-            ("rotations seen waiting", trust.waited),
-            ("rotations seen blocked", trust.blocked),
-            ("certificates installed", cluster.issued),
-            ("handshakes rejected", cluster.rejected),
-            ("connections closed", cluster.closed),
-            ("members readmitted", cluster.readmitted),
-            ("members notified that their leader's process is gone", cluster.exit_reports),
-            ("members notified of this although it was running", cluster.false_exit_reports),
-        ]
-    }
-
-    /// Counters of upgrades, and of requests that users sent.
-    pub(crate) fn upgrade_counts(&self) -> Vec<(&'static str, u64)> {
-        let cluster_versions = &self.invariants.cluster_versions;
-        let permissions = &self.invariants.permissions;
-        vec![
-            ("cluster versions raised", cluster_versions.raised),
-            ("proposals to raise the cluster version without effect", cluster_versions.rejected),
-            ("user requests allowed by their roles", permissions.allowed),
-            ("user requests denied by their roles", permissions.denied),
-        ]
-    }
-
-    /// Counters of quotas, disk space alarms and damage.
-    pub(crate) fn space_counts(&self) -> Vec<(&'static str, u64)> {
-        let counts = self.invariants.space.counts;
-        vec![
-            ("quotas set", counts.quotas),
-            ("quotas set below the usage", counts.below),
-            ("requests rejected because of the quota", counts.over),
-            ("requests rejected because of the limits of a prefix", counts.limited),
-            ("requests rejected because of low disk space", counts.short),
-            ("changes made above the quota", counts.shrunk),
-            ("members that found their state damaged", self.cluster.counts().damage_found),
-            ("starts that failed because of damage", self.cluster.counts().damaged_starts),
-            ("damaged snapshots rejected", self.cluster.counts().damaged_snapshots),
-            ("disk space alarms raised", counts.raised),
-            ("disk space alarms cleared", counts.ended),
-        ]
-    }
-
-    /// Counters of rollbacks.
-    pub(crate) fn rollback_counts(&self) -> Vec<(&'static str, u64)> {
-        let (cluster, all) = (self.cluster.counts(), &self.invariants.points.rolled);
-        let many = |of: fn(&RollbackRecord) -> bool| all.iter().filter(|rolled| of(rolled)).count() as u64;
-        vec![
-            ("rollbacks done", many(|it| it.done.events > 0)),
-            ("rollbacks undone", many(|it| it.done.events > 0 && it.is_undo())),
-            ("rollbacks without effect", many(|it| it.done.events == 0)),
-            ("keys rolled back", all.iter().map(|rolled| rolled.done.events).sum()),
-            ("rollbacks seen partially applied", cluster.partial_applies),
-            ("rollbacks interrupted by a crash", cluster.partial_apply_stops),
-            ("starts with a partially applied rollback", cluster.partial_apply_starts),
-            ("checkpoints with a partially applied rollback", cluster.partial_apply_checkpoints),
-            ("snapshots installed over a partially applied rollback", cluster.partial_apply_installs),
-        ]
-    }
-
-    /// Counters that show the effects of faults.
-    pub(crate) fn fault_effect_counts(&self) -> Vec<(&'static str, u64)> {
-        let (cluster, network) = (self.cluster.counts(), self.cluster.network_counts());
+    /// Counters that show what was done, and the effects of faults.
+    pub(crate) fn event_counts(&self) -> Vec<(&'static str, u64)> {
+        let (cluster, network) = (self.cluster.counts(), self.cluster.network.counts());
+        let (trust, space) = (self.invariants.trust.counts, self.invariants.space.counts);
+        let (versions, permissions) = (&self.invariants.cluster_versions, &self.invariants.permissions);
         let disk = |of: fn(&raft_kv_consensus::files::sim_disk::DiskCounts) -> u64| {
             self.cluster.hosts().iter().map(|host| of(&host.disk().counts())).sum::<u64>()
         };
+        let all = &self.invariants.points.rolled;
+        let many = |of: fn(&RollbackRecord) -> bool| all.iter().filter(|rolled| of(rolled)).count() as u64;
         let (renewals, expiries) = self.workload.leases.counts();
         vec![
             ("frames sent", network.sent),
@@ -143,6 +79,48 @@ impl SeedRun {
             ("watches resumed", self.workload.resumed),
             ("leases granted and renewed", renewals),
             ("leases expired", expiries),
+            // CA rotations and handshakes.
+            ("roots introduced", trust.introduced),
+            ("roots introduced on top of others", trust.on_top),
+            ("rotations settled", trust.settled),
+            ("rotations aborted", trust.aborted),
+            ("rotations settled without pending nodes", trust.settled_without_all),
+            ("members excluded", trust.excluded),
+            ("rotations seen waiting", trust.waited),
+            ("rotations seen blocked", trust.blocked),
+            ("certificates installed", cluster.issued),
+            ("handshakes rejected", cluster.rejected),
+            ("connections closed", cluster.closed),
+            ("members readmitted", cluster.readmitted),
+            ("members notified that their leader's process is gone", cluster.exit_reports),
+            ("members notified of this although it was running", cluster.false_exit_reports),
+            // Rollbacks.
+            ("rollbacks done", many(|it| it.done.events > 0)),
+            ("rollbacks undone", many(|it| it.done.events > 0 && it.is_undo())),
+            ("rollbacks without effect", many(|it| it.done.events == 0)),
+            ("keys rolled back", all.iter().map(|rolled| rolled.done.events).sum()),
+            ("rollbacks seen partially applied", cluster.partial_applies),
+            ("rollbacks interrupted by a crash", cluster.partial_apply_stops),
+            ("starts with a partially applied rollback", cluster.partial_apply_starts),
+            ("checkpoints with a partially applied rollback", cluster.partial_apply_checkpoints),
+            ("snapshots installed over a partially applied rollback", cluster.partial_apply_installs),
+            // Quotas, disk space alarms and damage.
+            ("quotas set", space.quotas),
+            ("quotas set below the usage", space.below),
+            ("requests rejected because of the quota", space.over),
+            ("requests rejected because of the limits of a prefix", space.limited),
+            ("requests rejected because of low disk space", space.short),
+            ("changes made above the quota", space.shrunk),
+            ("members that found their state damaged", cluster.damage_found),
+            ("starts that failed because of damage", cluster.damaged_starts),
+            ("damaged snapshots rejected", cluster.damaged_snapshots),
+            ("disk space alarms raised", space.raised),
+            ("disk space alarms cleared", space.ended),
+            // Upgrades, and requests that users sent.
+            ("cluster versions raised", versions.raised),
+            ("proposals to raise the cluster version without effect", versions.rejected),
+            ("user requests allowed by their roles", permissions.allowed),
+            ("user requests denied by their roles", permissions.denied),
         ]
     }
 }

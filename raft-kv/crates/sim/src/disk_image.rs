@@ -38,7 +38,7 @@ impl Cluster {
 
     /// Makes everything durable that a lying disk has acknowledged.
     pub(crate) fn stop_lying(&mut self, host: HostId) {
-        let member = &mut self.hosts_mut()[host];
+        let member = &mut self.hosts[host];
         member.disk.lie(false);
         member.disk_damaged = false;
     }
@@ -50,7 +50,7 @@ impl Cluster {
         let seen = self.hosts().iter().filter(|other| other.id != id).filter_map(|other| other.replica());
         let promised = seen.map(|replica| replica.promise_of(id)).max().unwrap_or_default();
         self.crash(host, true);
-        self.hosts_mut()[host].known_progress = Some(KnownProgress { run: 0, promised, incarnations });
+        self.hosts[host].known_progress = Some(KnownProgress { run: 0, promised, incarnations });
     }
 
     /// Copies a member's disk.
@@ -95,7 +95,7 @@ impl Cluster {
             }
         }
         self.crash(host, true);
-        let member = &mut self.hosts_mut()[host];
+        let member = &mut self.hosts[host];
         member.disk_damaged = true;
         member.disk = member.disk.restore(&image.disk);
         member.store.replace(&image.store);

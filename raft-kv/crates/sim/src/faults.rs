@@ -19,7 +19,7 @@ use crate::disk_image::HostImage;
 use crate::fault_kinds::{ALL, Fault, crash_moments};
 use crate::member::{Speed, StopReason};
 use crate::network::NetworkOptions;
-use crate::scheduler::{span, stream};
+use crate::scheduler::{pick, pick_weighted, span, stream};
 
 /// Largest change of a clock, in seconds. Rotations still end in time with it.
 const STEP: i64 = 20;
@@ -99,6 +99,7 @@ pub(crate) struct Nemesis {
     /// run.
     pub(crate) quiet: Duration,
     pub(crate) over: bool,
+    /// The time at which the last fault must be over.
     pub(crate) ends: Duration,
     pub(crate) removed_at: Duration,
     /// Processes that stay stopped until a certain time, once they end.
@@ -161,11 +162,6 @@ impl Nemesis {
         self.spans.push((fault, from, until));
     }
 
-    /// Sets the time at which the last fault must be over.
-    pub(crate) fn ends_at(&mut self, ends: Duration) {
-        self.ends = ends;
-    }
-
     /// Once the process of a host ends, it does not start again before `until`.
     pub(crate) fn keep_stopped(&mut self, host: HostId, until: Duration) {
         self.stopped_until.insert(host, until);
@@ -203,8 +199,7 @@ impl Nemesis {
 
     pub(crate) fn repair_links(&mut self, cluster: &mut Cluster) {
         cluster.network().heal();
-        let normal_network = self.normal_network;
-        cluster.network().set_options(normal_network);
+        cluster.network().set_options(self.normal_network);
         for host in 0..cluster.hosts().len() {
             cluster.set_speed(host, Speed::default());
         }
@@ -216,7 +211,7 @@ impl Nemesis {
         cluster: &mut Cluster,
         host: HostId,
         why: &StopReason,
-    ) -> Vec<(Duration, RunTimer)> {
+    ) -> Option<Duration> {
         let failed_sync = self.power_cycle_on_stop.remove(&host);
         if failed_sync && matches!(why, StopReason::Storage(_)) {
             cluster.power_cycle(host);
@@ -224,17 +219,17 @@ impl Nemesis {
         match why {
             StopReason::Removed => {
                 cluster.join(host);
-                Vec::new()
+                None
             }
-            StopReason::Behind | StopReason::Older(_) => Vec::new(),
-            _ if !cluster.hosts()[host].is_member() => Vec::new(),
+            StopReason::Behind | StopReason::Older(_) => None,
+            _ if !cluster.hosts()[host].is_member() => None,
             _ => {
                 let most = if self.over { Duration::from_millis(300) } else { Duration::from_secs(5) };
                 let pause = span(&mut self.random, Duration::from_millis(20), most);
                 let stopped_until = self.stopped_until.remove(&host).filter(|_| !self.over);
                 let stopped_until =
                     stopped_until.map_or(Duration::ZERO, |until| until.saturating_sub(cluster.now()));
-                vec![(pause.max(stopped_until), RunTimer::Restart(host))]
+                Some(pause.max(stopped_until))
             }
         }
     }
@@ -245,40 +240,22 @@ impl Nemesis {
         cluster: &mut Cluster,
         timer: RunTimer,
     ) -> Vec<(Duration, RunTimer)> {
+        let mut next = Vec::new();
         match timer {
-            RunTimer::Restart(host) => {
-                cluster.restart(host, Duration::ZERO);
-                Vec::new()
-            }
-            RunTimer::FreeDisk(host) => {
-                cluster.set_log_space(host, u64::MAX);
-                Vec::new()
-            }
-            _ if self.over => Vec::new(),
-            RunTimer::LyingDisk(host) => {
-                self.lose_lies(cluster, host);
-                Vec::new()
-            }
+            RunTimer::Restart(host) => cluster.restart(host, Duration::ZERO),
+            RunTimer::FreeDisk(host) => cluster.set_log_space(host, u64::MAX),
+            _ if self.over => {}
+            RunTimer::LyingDisk(host) => self.lose_lies(cluster, host),
             RunTimer::Operator
             | RunTimer::Standbys
             | RunTimer::Builds
             | RunTimer::Probe
             | RunTimer::Backup
-            | RunTimer::Lose => Vec::new(),
-            later if cluster.now() < self.quiet => vec![(self.quiet - cluster.now(), later)],
-            RunTimer::OldImage(host) => {
-                self.restore_old_image(cluster, host);
-                Vec::new()
-            }
-            RunTimer::Kill(host) => {
-                let power = self.random.random_bool(0.5);
-                cluster.crash(host, power);
-                Vec::new()
-            }
-            RunTimer::Repair => {
-                self.repair_links(cluster);
-                Vec::new()
-            }
+            | RunTimer::Lose => {}
+            later if cluster.now() < self.quiet => next.push((self.quiet - cluster.now(), later)),
+            RunTimer::OldImage(host) => self.restore_old_image(cluster, host),
+            RunTimer::Kill(host) => cluster.crash(host, self.random.random_bool(0.5)),
+            RunTimer::Repair => self.repair_links(cluster),
             RunTimer::OldLog(host) => {
                 let image = self.log_images.remove(&host);
                 let same = |(id, _): &(NodeId, DiskImage)| *id == cluster.hosts()[host].id();
@@ -287,7 +264,6 @@ impl Nemesis {
                     cluster.mark_disk_damaged(host);
                     cluster.restore_log(host, &image);
                 }
-                Vec::new()
             }
             RunTimer::Flap(host, left) => {
                 if left % 2 == 0 {
@@ -296,35 +272,24 @@ impl Nemesis {
                     cluster.network().heal();
                 }
                 let pause = Duration::from_millis(self.random.random_range(20..1500));
-                if left == 0 {
-                    vec![(pause, RunTimer::Repair)]
-                } else {
-                    vec![(pause, RunTimer::Flap(host, left - 1))]
-                }
+                next.push((pause, if left == 0 { RunTimer::Repair } else { RunTimer::Flap(host, left - 1) }));
             }
             RunTimer::Strobe(host, left) => {
                 cluster.step_clock(host, if left == 0 { 0 } else { self.random.random_range(-STEP..=STEP) });
                 let pause = Duration::from_millis(self.random.random_range(5..400));
-                if left == 0 { Vec::new() } else { vec![(pause, RunTimer::Strobe(host, left - 1))] }
+                next.extend((left > 0).then(|| (pause, RunTimer::Strobe(host, left - 1))));
             }
+            RunTimer::Churn(..) if Self::is_weakened(cluster, None) => next.push((CHURN / 4, timer)),
             RunTimer::Churn(host, left) => {
-                if !Self::is_weakened(cluster, None) {
-                    Self::remove_member(cluster, host);
-                    return if left == 0 {
-                        Vec::new()
-                    } else {
-                        vec![(CHURN, RunTimer::Churn(host, left - 1))]
-                    };
-                }
-                vec![(CHURN / 4, RunTimer::Churn(host, left))]
+                Self::remove_member(cluster, host);
+                next.extend((left > 0).then(|| (CHURN, RunTimer::Churn(host, left - 1))));
             }
             RunTimer::Next => {
-                let mut next = self.fault(cluster);
-                let pause = span(&mut self.random, Duration::from_millis(10), self.pause);
-                next.push((pause, RunTimer::Next));
-                next
+                next.extend(self.fault(cluster));
+                next.push((span(&mut self.random, Duration::from_millis(10), self.pause), RunTimer::Next));
             }
         }
+        next
     }
 
     /// Restores an old image while every member that can detect it runs.
@@ -339,39 +304,22 @@ impl Nemesis {
         cluster.restart(host, Duration::from_millis(20));
     }
 
-    fn pick(&mut self) -> Option<Fault> {
-        let total: u32 = self.weights.iter().map(|(_, weight)| weight).sum();
-        let mut at = self.random.random_range(0..total.max(1));
-        for (fault, weight) in &self.weights {
-            if at < *weight {
-                return Some(*fault);
-            }
-            at -= weight;
-        }
-        None
-    }
-
-    /// Injects one fault.
-    fn fault(&mut self, cluster: &mut Cluster) -> Vec<(Duration, RunTimer)> {
-        let Some(fault) = self.pick() else { return Vec::new() };
-        let running: Vec<HostId> =
-            (0..cluster.hosts().len()).filter(|host| cluster.hosts()[*host].runs()).collect();
-        if running.is_empty() {
-            return Vec::new();
-        }
-        let host = running[self.random.random_range(0..running.len())];
+    /// Injects one fault. Returns the timer that continues or ends it.
+    fn fault(&mut self, cluster: &mut Cluster) -> Option<(Duration, RunTimer)> {
+        let weights = self.weights.iter().map(|(_, weight)| *weight);
+        let chosen = pick_weighted(&mut self.random, weights)?;
+        let fault = self.weights[chosen].0;
+        let running = cluster.running_hosts();
+        let host = pick(&mut self.random, &running)?;
         let leader = cluster.leader().unwrap_or(host);
         // Damage is found later, when a member with data may be the only one with the newest writes.
         let (host, leader) = match cluster.witness_host().filter(|_| fault.damages_disk()) {
             Some(witness) if running.contains(&witness) => (witness, witness),
-            Some(_) => return Vec::new(),
+            Some(_) => return None,
             None => (host, leader),
         };
-        let mend = vec![(
-            span(&mut self.random, Duration::from_millis(50), Duration::from_secs(7)),
-            RunTimer::Repair,
-        )];
-        let (mut next, mut lasts) = (Vec::new(), Duration::ZERO);
+        let repair_after = span(&mut self.random, Duration::from_millis(50), Duration::from_secs(7));
+        let (mut next, mut lasts) = (None, Duration::ZERO);
         match fault {
             Fault::Kill => cluster.crash(host, false),
             Fault::KillLeader => cluster.crash(leader, self.random.random_bool(0.5)),
@@ -408,34 +356,32 @@ impl Nemesis {
             | Fault::Replay
             | Fault::BadLinks => {
                 if !self.links(cluster, fault, host, leader) {
-                    return Vec::new();
+                    return None;
                 }
-                next = mend;
+                next = Some((repair_after, RunTimer::Repair));
             }
             Fault::Flap => {
                 let times = self.random.random_range(2..8);
-                next.push((Duration::ZERO, RunTimer::Flap(host, times)));
+                next = Some((Duration::ZERO, RunTimer::Flap(host, times)));
             }
             Fault::SlowDisk | Fault::SlowApply => {
                 self.slow(cluster, fault, host);
-                next = mend;
+                next = Some((repair_after, RunTimer::Repair));
             }
             Fault::DiskFull | Fault::DiskLow => {
                 let used = cluster.hosts()[host].disk().used();
                 let spare = if fault == Fault::DiskFull { 0 } else { cluster.disk_reserve() };
                 cluster.set_log_space(host, used + self.random.random_range(0..=spare));
                 let most = Duration::from_secs(9);
-                next.push((
-                    span(&mut self.random, Duration::from_millis(50), most),
-                    RunTimer::FreeDisk(host),
-                ));
+                let pause = span(&mut self.random, Duration::from_millis(50), most);
+                next = Some((pause, RunTimer::FreeDisk(host)));
             }
             Fault::Bitrot | Fault::LostTable => {
                 // The leader is chosen often, because it sends its data to others.
                 let host = if self.random.random_bool(0.5) { leader } else { host };
                 if Self::is_weakened(cluster, None) || !cluster.damage_state(host, fault == Fault::LostTable)
                 {
-                    return Vec::new();
+                    return None;
                 }
             }
             Fault::HungDisk => {
@@ -446,16 +392,14 @@ impl Nemesis {
             }
             Fault::LyingSync => {
                 if !self.begin_to_lie(cluster, host) {
-                    return Vec::new();
+                    return None;
                 }
-                next.push((
-                    Duration::from_millis(self.random.random_range(20..1500)),
-                    RunTimer::LyingDisk(host),
-                ));
+                let pause = Duration::from_millis(self.random.random_range(20..1500));
+                next = Some((pause, RunTimer::LyingDisk(host)));
             }
             Fault::LostDisk => {
                 if Self::is_weakened(cluster, Some(host)) || !cluster.can_lose_disk(host) {
-                    return Vec::new();
+                    return None;
                 }
                 cluster.lose_disk(host);
             }
@@ -467,24 +411,22 @@ impl Nemesis {
             | Fault::MarkerFlip
             | Fault::OldLog => {
                 if !self.disk(cluster, fault, host) {
-                    return Vec::new();
+                    return None;
                 }
                 if fault == Fault::OldLog {
-                    next.push((
-                        Duration::from_millis(self.random.random_range(100..3000)),
-                        RunTimer::OldLog(host),
-                    ));
+                    let pause = Duration::from_millis(self.random.random_range(100..3000));
+                    next = Some((pause, RunTimer::OldLog(host)));
                 }
             }
             Fault::Remove => {
                 if !self.remove(cluster, host) {
-                    return Vec::new();
+                    return None;
                 }
             }
             Fault::Transfer => self.transfer(cluster, host),
             Fault::OldImage => {
                 if self.disk_images.contains_key(&host) || Self::is_weakened(cluster, None) {
-                    return Vec::new();
+                    return None;
                 }
                 self.disk_images.insert(host, cluster.image_of(host));
                 // The next run of the process may be recorded, too.
@@ -492,7 +434,7 @@ impl Nemesis {
                     cluster.crash(host, false);
                 }
                 let pause = Duration::from_millis(self.random.random_range(200..8000));
-                next.push((pause, RunTimer::OldImage(host)));
+                next = Some((pause, RunTimer::OldImage(host)));
             }
             Fault::ClockStep => {
                 let host = if self.random.random_bool(0.5) { leader } else { host };
@@ -500,7 +442,7 @@ impl Nemesis {
             }
             Fault::ClockStrobe => {
                 let host = if self.random.random_bool(0.5) { leader } else { host };
-                next.push((Duration::ZERO, RunTimer::Strobe(host, self.random.random_range(4..30))));
+                next = Some((Duration::ZERO, RunTimer::Strobe(host, self.random.random_range(4..30))));
                 lasts = Duration::from_secs(2);
             }
             Fault::ClockRate => {
@@ -511,14 +453,14 @@ impl Nemesis {
             }
             Fault::Churn => {
                 if Self::is_weakened(cluster, None) {
-                    return Vec::new();
+                    return None;
                 }
-                next.push((Duration::ZERO, RunTimer::Churn(host, self.random.random_range(1..4))));
+                next = Some((Duration::ZERO, RunTimer::Churn(host, self.random.random_range(1..4))));
                 lasts = CHURN;
             }
             other => unreachable!("{other:?} is injected elsewhere"),
         }
-        lasts = next.iter().map(|(delay, _)| *delay).max().unwrap_or_default().max(lasts);
+        lasts = next.map_or(lasts, |(delay, _)| delay.max(lasts));
         self.record_fault(fault, cluster.now(), cluster.now() + lasts);
         next
     }
@@ -586,9 +528,7 @@ impl Nemesis {
     /// Removes the member of a host through any other running member.
     fn remove_member(cluster: &mut Cluster, victim: HostId) {
         let change = ConfChange::Remove(cluster.hosts()[victim].id());
-        let contact =
-            (0..cluster.hosts().len()).find(|host| *host != victim && cluster.hosts()[*host].runs());
-        if let Some(contact) = contact {
+        if let Some(contact) = cluster.running_hosts().into_iter().find(|host| *host != victim) {
             cluster.ask(contact, NodeRequest::Conf(change), Duration::from_secs(5));
         }
     }

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raft_kv_consensus::raft::LogView;
 use raft_kv_store::cluster_version::NEWEST;
-use raft_kv_store::{Command, EntryData, LeaseChange, StateStore, Table};
+use raft_kv_store::{Command, EntryData, LeaseChange, StateStore, StateView, Table, read};
+use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{
     CommittedEntry, CommittedPayload, HistoryRequest, Index, KeyRange, Leadership, LeaseId, MemberRole,
     NodeId, RaftRole, RevisionEvents, SnapshotMeta, Term, TrustChange,
@@ -41,7 +42,7 @@ pub(crate) struct InvariantChecks {
     expiring: Vec<LeaseId>,
     /// Leases that ended, for the check of leases, and whether each expired.
     pub(crate) ended: Vec<(LeaseId, bool)>,
-    promised: Vec<Promise>,
+    promised: BTreeMap<HostId, Promise>,
     pub(crate) trust: RotationCheck,
     pub(crate) points: PointCheck,
     pub(crate) space: SpaceCheck,
@@ -80,13 +81,11 @@ impl InvariantChecks {
             }
             ClusterEvent::Started(host) => self.started(cluster, *host),
             ClusterEvent::Stopped(host, _) => {
-                self.promised.resize(cluster.hosts().len(), Promise::default());
-                self.promised[*host] = cluster.hosts()[*host].promise();
+                self.promised.insert(*host, cluster.hosts()[*host].promise());
                 Ok(())
             }
             ClusterEvent::Joined(host) => {
-                self.promised.resize(cluster.hosts().len(), Promise::default());
-                self.promised[*host] = Promise::default();
+                self.promised.remove(host);
                 Ok(())
             }
             ClusterEvent::StalePromise(id) => promises::old(*id),
@@ -135,7 +134,7 @@ impl InvariantChecks {
         }
         self.logs.forget(host);
         self.scan(cluster, host)?;
-        let promised = self.promised.get(host).copied().unwrap_or_default();
+        let promised = self.promised.get(&host).copied().unwrap_or_default();
         match cluster.hosts()[host].log_end() {
             // A disk that was restored from an old image has lost entries. The stale directory
             // check must detect that.
@@ -257,12 +256,12 @@ impl InvariantChecks {
     fn trusted(&mut self, cluster: &Cluster, host: HostId) -> CheckResult {
         let member = &cluster.hosts()[host];
         let (Some(at), Some(trusted)) = (member.applied(), cluster.trusted(host)) else { return Ok(()) };
-        let nodes = member.store().view(raft_kv_store::read::nodes).map_err(storage_failure)?;
+        let nodes = member.store().view(read::nodes).map_err(storage_failure)?;
         self.trust.holds(at.index, &trusted, &nodes, &at.conf)
     }
 
     /// Checks which members accept each other's certificates now.
-    pub(crate) fn probe(&mut self, cluster: &mut Cluster) -> CheckResult {
+    pub(crate) fn probe(&mut self, cluster: &Cluster) -> CheckResult {
         let now = cluster.now();
         let (mut places, mut members): (Vec<HostId>, Vec<MemberTrust>) = (Vec::new(), Vec::new());
         for (host, member) in cluster.hosts().iter().enumerate() {
@@ -283,17 +282,10 @@ impl InvariantChecks {
             });
             places.push(host);
         }
-        let cut: Vec<(NodeId, NodeId)> = {
-            let ids: Vec<NodeId> = members.iter().map(|member| member.id).collect();
-            let all = ids.iter().flat_map(|one| ids.iter().map(|other| (*one, *other))).collect::<Vec<_>>();
-            let network = cluster.network();
-            all.into_iter().filter(|(one, other)| network.is_cut(*one, *other)).collect()
-        };
-        let cluster = &*cluster;
         self.trust.check_members(
             now,
             &members,
-            |one, other| cut.contains(&(one, other)),
+            |one, other| cluster.network.is_cut(one, other),
             |one, other| cluster.rejection(places[one], places[other]),
         )?;
         let open: Vec<_> = cluster.links().collect();
@@ -309,10 +301,9 @@ impl InvariantChecks {
     fn check_waiting_rotation(&mut self, cluster: &Cluster) -> CheckResult {
         let Some(leader) = cluster.leader() else { return Ok(()) };
         let (store, now) = (cluster.hosts()[leader].store(), cluster.wall(leader));
-        match store.view(|view| raft_kv_store::read::rotation_action(view, now)).map_err(storage_failure)? {
+        match store.view(|view| read::rotation_action(view, now)).map_err(storage_failure)? {
             raft_kv_store::RotationAction::Wait { pending, blocked } => {
-                let known =
-                    |id| store.view(|view| raft_kv_store::read::node(view, id)).is_ok_and(|it| it.is_some());
+                let known = |id| store.view(|view| read::node(view, id)).is_ok_and(|it| it.is_some());
                 self.trust.waits(&pending, blocked, known)
             }
             _ => Ok(()),
@@ -326,11 +317,7 @@ impl InvariantChecks {
         let ended = !cluster.hosts()[host].runs();
         if at.index.is_multiple_of(COMPARE_EVERY) && !ended {
             // The snapshot may contain a partially applied rollback, whose entry is the next one.
-            let partial = cluster.hosts()[host]
-                .store()
-                .view(raft_kv_store::read::is_partially_applied)
-                .map_err(storage_failure)?;
-            if !partial {
+            if !read_state(cluster, host, read::is_partially_applied)? {
                 self.check_state(cluster, host, at.index)?;
             }
             self.checksum(cluster, host)?;
@@ -342,10 +329,8 @@ impl InvariantChecks {
     /// correctly.
     fn check_state(&mut self, cluster: &Cluster, host: HostId, index: Index) -> CheckResult {
         self.states.hash(host, index, cluster.state_hash(host).map_err(storage_failure)?)?;
-        let look = |view: &dyn raft_kv_store::StateView| {
-            Ok((raft_kv_store::read::usage(view)?, raft_kv_store::read::recount(view)?))
-        };
-        let (noted, found) = cluster.hosts()[host].store().view(look).map_err(storage_failure)?;
+        let (noted, found) =
+            read_state(cluster, host, |view| Ok((read::usage(view)?, read::recount(view)?)))?;
         if noted != found {
             let detail = format!(
                 "m{host} has counted {noted:?} after entry {index}, but a recount gives \
@@ -353,8 +338,7 @@ impl InvariantChecks {
             );
             return Err(Violation::new("live bytes are counted correctly", detail));
         }
-        let miscounted = cluster.hosts()[host].store().view(raft_kv_store::read::miscounted_tenant);
-        if let Some(tenant) = miscounted.map_err(storage_failure)? {
+        if let Some(tenant) = read_state(cluster, host, read::miscounted_tenant)? {
             let detail = format!("m{host} has a wrong usage of the {tenant} after entry {index}");
             return Err(Violation::new("live bytes are counted correctly", detail));
         }
@@ -364,10 +348,7 @@ impl InvariantChecks {
     /// Checks the checksum that a member reports for its keys. It must not include partially
     /// applied changes.
     fn checksum(&mut self, cluster: &Cluster, host: HostId) -> CheckResult {
-        let sum = cluster.hosts()[host]
-            .store()
-            .view(|view| raft_kv_store::read::hash_kv(view, 0))
-            .map_err(storage_failure)?;
+        let sum = read_state(cluster, host, |view| read::hash_kv(view, 0))?;
         let sum = sum.map_err(|rejection| Violation::new("equal states", rejection.to_string()))?;
         self.states.sum(host, (sum.revision, sum.compacted), sum.hash)
     }
@@ -410,10 +391,8 @@ impl InvariantChecks {
     fn check_history(&self, cluster: &Cluster) -> CheckResult {
         let (mut request, mut listed) = (HistoryRequest::new(KeyRange::all()).limit(7), Vec::new());
         loop {
-            let page = cluster.hosts()[0].store().view(|view| raft_kv_store::read::changes(view, &request));
-            let page = page
-                .map_err(storage_failure)?
-                .map_err(|why| Violation::new("history of keys", why.to_string()))?;
+            let page = read_state(cluster, 0, |view| read::changes(view, &request))?;
+            let page = page.map_err(|why| Violation::new("history of keys", why.to_string()))?;
             listed.extend(page.changes);
             let Some(next) = page.next else {
                 return self.authors.check(&listed, page.compacted, &self.changes);
@@ -423,6 +402,14 @@ impl InvariantChecks {
     }
 }
 
-fn storage_failure(failed: raft_kv_types::error::StorageFailure) -> Violation {
+fn read_state<R>(
+    cluster: &Cluster,
+    host: HostId,
+    read: impl FnOnce(&dyn StateView) -> Result<R, StorageFailure>,
+) -> Result<R, Violation> {
+    cluster.hosts()[host].store().view(read).map_err(storage_failure)
+}
+
+fn storage_failure(failed: StorageFailure) -> Violation {
     Violation::new("healthy disks work", failed.to_string())
 }

@@ -13,7 +13,7 @@ use rand::{Rng, RngCore};
 use crate::HostId;
 use crate::certificates::{JoinStep, PendingJoin, SimCertificate, SimCredentials};
 use crate::cluster::{Cluster, ClusterEvent, ScheduledEvent};
-use crate::scheduler::stream;
+use crate::scheduler::{pick, stream};
 
 /// Timeout of a request to the contacted member.
 const TIMEOUT: Duration = Duration::from_secs(7);
@@ -32,10 +32,9 @@ impl Cluster {
                 self.hosts[*contact].replica().is_some_and(|replica| !replica.members().is_empty())
             })
             .collect();
-        if contacts.is_empty() {
+        let Some(contact) = pick(&mut self.streams.joins, &contacts) else {
             return self.scheduler.after(PAUSE, ScheduledEvent::Join(host));
-        }
-        let contact = contacts[self.streams.joins.random_range(0..contacts.len())];
+        };
         let name = self.hosts[host].name.clone();
         let members = self.hosts[contact].replica().expect("the process runs").members();
         let known = members.iter().find(|member| member.record.name == name).map(|member| member.record.id);

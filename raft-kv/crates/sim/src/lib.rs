@@ -16,7 +16,7 @@
 //! use std::time::Duration;
 //!
 //! use raft_kv_orchestration::run_while_leader;
-//! use crate::{ClusterOptions, Simulation};
+//! use raft_kv_sim::{ClusterOptions, Simulation};
 //!
 //! let terms = Arc::new(AtomicUsize::new(0));
 //! let counted = terms.clone();

@@ -22,6 +22,7 @@ const USAGE: &str =
 /// Number of seeds to try before a mutation counts as not found.
 const SEEDS_FOR_A_BUG: u64 = 2000;
 
+#[derive(Default)]
 struct Arguments {
     seeds: u64,
     start: u64,
@@ -37,18 +38,7 @@ struct Arguments {
 
 fn parse() -> Result<Arguments, String> {
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get());
-    let mut parsed = Arguments {
-        seeds: 0,
-        start: 0,
-        seed: None,
-        threads: cores,
-        determinism: 5,
-        options: RunOptions::default(),
-        mutation: false,
-        keep_going: false,
-        json: false,
-        verbose: false,
-    };
+    let mut parsed = Arguments { threads: cores, determinism: 5, ..Arguments::default() };
     let split = |word: String| match word.split_once('=') {
         Some((name, value)) => vec![name.to_owned(), value.to_owned()],
         None => vec![word],

@@ -18,7 +18,7 @@ use raft_kv_replica::replica::{Replica, ReplicaIdentity, ReplicaInput};
 use raft_kv_replica::request::{LocalRequest, Ticket};
 use raft_kv_replica::wire::PeerFrame;
 use raft_kv_store::watch::{WatchHub, WatchHubOptions};
-use raft_kv_store::{EntryData, Genesis, MemoryStore, StateMachine};
+use raft_kv_store::{EntryData, Genesis, MemoryStore, StateMachine, StateStore, StateView};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{
     ClusterId, CommittedEntry, CommittedPayload, ConfState, HardState, Index, MemberRecord, NodeId,
@@ -285,9 +285,19 @@ impl Host {
         &self.store
     }
 
+    /// Reads its state as it was written, which can't fail.
+    pub(crate) fn read<R>(&self, read: impl FnOnce(&dyn StateView) -> Result<R, StorageFailure>) -> R {
+        self.store.view(read).expect("the in-memory store does not fail")
+    }
+
     /// The replica, while the process runs.
     pub fn replica(&self) -> Option<&Replica<RaftLog<SimDisk>>> {
         self.process.as_ref().map(|process| &process.replica)
+    }
+
+    /// Its process, which must run.
+    pub(crate) fn process_mut(&mut self) -> &mut MemberProcess {
+        self.process.as_mut().expect("the process runs")
     }
 
     /// The position of its state, while the process runs.

@@ -86,8 +86,6 @@ pub struct NetworkCounts {
     pub corrupted: u64,
     /// Frames delivered again much later.
     pub replayed: u64,
-    /// Frames that waited at a clogged link.
-    pub clogged: u64,
 }
 
 /// The links between all members.
@@ -173,6 +171,11 @@ impl Network {
         self.cuts.contains(&(from, to))
     }
 
+    /// Whether the link is cut in any direction.
+    pub fn is_parted(&self, one: NodeId, other: NodeId) -> bool {
+        self.is_cut(one, other) || self.is_cut(other, one)
+    }
+
     /// Counters of this network.
     pub fn counts(&self) -> NetworkCounts {
         self.counts
@@ -216,7 +219,6 @@ impl Network {
         }
         if let Some((_, until)) = self.clogs.get(&link).filter(|(from, until)| (*from..*until).contains(&now))
         {
-            self.counts.clogged += 1;
             at = at.max(*until);
         }
         let overtakes = self.chance(options.reorder);

@@ -15,7 +15,7 @@ use crate::HostId;
 use crate::cluster::Cluster;
 use crate::fault_kinds::Fault;
 use crate::faults::{Nemesis, RunTimer};
-use crate::scheduler::stream;
+use crate::scheduler::{Counts, pick, stream};
 
 /// Interval between the decisions of operators.
 pub(crate) const INTERVAL: Duration = Duration::from_millis(500);
@@ -36,7 +36,7 @@ pub(crate) struct Operator {
     excluded: BTreeMap<HostId, Duration>,
     /// The newest trust revision for which a crash of the leader was considered.
     considered: u64,
-    pub(crate) counts: BTreeMap<&'static str, u64>,
+    pub(crate) counts: Counts,
 }
 
 impl Operator {
@@ -54,7 +54,7 @@ impl Operator {
             over: false,
             excluded: BTreeMap::new(),
             considered: 0,
-            counts: BTreeMap::new(),
+            counts: Counts::default(),
             random,
         }
     }
@@ -64,22 +64,13 @@ impl Operator {
         self.over = true;
     }
 
-    fn count(&mut self, what: &'static str) {
-        *self.counts.entry(what).or_default() += 1;
-    }
-
     /// Readmits excluded members, and may take one random action.
     pub(crate) fn look(&mut self, cluster: &mut Cluster, nemesis: &mut Nemesis) {
         self.readmit_excluded(cluster);
         if self.over || !self.random.random_bool(self.chance) {
             return;
         }
-        let running: Vec<HostId> =
-            (0..cluster.hosts().len()).filter(|host| cluster.hosts()[*host].runs()).collect();
-        if running.is_empty() {
-            return;
-        }
-        let host = running[self.random.random_range(0..running.len())];
+        let Some(host) = pick(&mut self.random, &cluster.running_hosts()) else { return };
         let Some(trusted) = cluster.trusted(host) else { return };
         let rotating = trusted.rotation.is_some();
         match self.random.random_range(0..20) {
@@ -89,13 +80,13 @@ impl Operator {
                 self.lost += 1;
                 cluster.lose_client(host, lifetime);
                 nemesis.record_fault(Fault::LostClient, cluster.now(), cluster.now());
-                self.count("clients lost");
+                self.counts.add("clients lost", 1);
             }
             3..=5 => self.keep_stopped(cluster, nemesis, host),
             6..=9 if rotating => {
                 let deadline = self.deadline(cluster);
                 cluster.abort_rotation(host, deadline);
-                self.count("rotations aborted by an operator");
+                self.counts.add("rotations aborted by an operator", 1);
             }
             kind => {
                 // A second rotation on top of another one is rarer.
@@ -108,7 +99,7 @@ impl Operator {
                 cluster.rotate(host, self.roots, deadline, stolen);
                 let fault = if stolen { Fault::StolenRoot } else { Fault::ReplaceRoot };
                 nemesis.record_fault(fault, cluster.now(), cluster.now());
-                self.count("rotations requested");
+                self.counts.add("rotations requested", 1);
             }
         }
     }
@@ -130,7 +121,7 @@ impl Operator {
             nemesis.keep_stopped(host, cluster.now() + time);
             nemesis.record_fault(Fault::LongAbsence, cluster.now(), cluster.now() + time);
             cluster.crash(host, self.random.random_bool(0.5));
-            self.count("members stopped for a long time");
+            self.counts.add("members stopped for a long time", 1);
         }
     }
 
@@ -148,7 +139,7 @@ impl Operator {
                 continue;
             };
             let (excluded_host, id) = (cluster.hosts()[host].id(), cluster.hosts()[contact].id());
-            if !cluster.network().is_cut(excluded_host, id) && !cluster.network().is_cut(id, excluded_host) {
+            if !cluster.network.is_parted(excluded_host, id) {
                 cluster.readmit(host, contact);
             }
         }
@@ -168,11 +159,11 @@ impl Operator {
         let delay = Duration::from_micros(self.random.random_range(0..30_000));
         if self.random.random_bool(0.3) {
             // Another member crashes, when it is about to receive its new certificate.
-            self.count("members that crashed at a step of a rotation");
+            self.counts.add("members that crashed at a step of a rotation", 1);
             let other = self.random.random_range(0..cluster.hosts().len());
             return Some((delay, RunTimer::Kill(other)));
         }
-        self.count("leaders that crashed at a step of a rotation");
+        self.counts.add("leaders that crashed at a step of a rotation", 1);
         Some((delay, RunTimer::Kill(host)))
     }
 }

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_kv_store::Command;
 use raft_kv_types::{
     DiffPage, DiffRequest, KeyRange, PointChange, PointChangeResponse, PointList, PointSchedule,
     RangeRequest, Revision, UNDO_PREFIX, UndoRequest,
@@ -16,7 +17,8 @@ use raft_kv_types::{
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
-use crate::scheduler::stream;
+use crate::checks::history::OperationInput;
+use crate::scheduler::{Counts, pick, stream};
 
 /// How often clients use rollback points, and how rollbacks are divided into steps.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -42,15 +44,6 @@ impl PointParams {
     }
 }
 
-/// The next request of a client.
-pub(crate) enum PointRequest {
-    Change(PointChange),
-    Undo(UndoRequest),
-    List,
-    Diff(DiffRequest),
-    Read(RangeRequest),
-}
-
 /// Creates random requests about rollback points, and records what clients learned from the
 /// responses.
 pub(crate) struct PointClients {
@@ -60,7 +53,7 @@ pub(crate) struct PointClients {
     known: BTreeMap<String, Revision>,
     schedules: BTreeSet<String>,
     pages: Vec<DiffRequest>,
-    pub(crate) counts: BTreeMap<&'static str, u64>,
+    pub(crate) counts: Counts,
 }
 
 impl PointClients {
@@ -72,12 +65,8 @@ impl PointClients {
             known: BTreeMap::new(),
             schedules: BTreeSet::new(),
             pages: Vec::new(),
-            counts: BTreeMap::new(),
+            counts: Counts::default(),
         }
-    }
-
-    pub(crate) fn count(&mut self, what: &'static str) {
-        *self.counts.entry(what).or_default() += 1;
     }
 
     /// Whether clients use rollback points in this run.
@@ -105,8 +94,7 @@ impl PointClients {
     fn some_point(&mut self, undo: bool) -> Option<(String, Revision)> {
         let points: Vec<_> =
             self.known.iter().filter(|(name, _)| !undo || name.starts_with(UNDO_PREFIX)).collect();
-        let at = (!points.is_empty()).then(|| self.random.random_range(0..points.len()))?;
-        Some((points[at].0.clone(), *points[at].1))
+        pick(&mut self.random, &points).map(|(name, revision)| (name.clone(), *revision))
     }
 
     fn prefix(&mut self) -> Option<Bytes> {
@@ -119,54 +107,51 @@ impl PointClients {
 
     /// The next request about rollback points. `newest` is the newest known revision, and `millis`
     /// the current time.
-    pub(crate) fn draw(&mut self, newest: Revision, millis: i64) -> Option<PointRequest> {
+    pub(crate) fn draw(&mut self, newest: Revision, millis: i64) -> Option<OperationInput> {
+        let change = |change| OperationInput::Command(Command::Point(change));
         if let Some(page) = self.pages.pop().filter(|_| self.random.random_bool(0.8)) {
-            return Some(PointRequest::Diff(page));
+            return Some(OperationInput::Diff(page));
         }
         Some(match self.random.random_range(0..120) {
             100.. => {
                 let revision = newest + 1 - self.random.random_range(0..8);
                 let until = if self.random.random_bool(0.3) { newest } else { 0 };
                 let range = self.prefix().map_or(KeyRange::all(), KeyRange::prefix);
-                self.count("requests to undo a revision");
-                PointRequest::Undo(UndoRequest::new(revision.max(2)).range(range).overwrite_until(until))
+                self.counts.add("requests to undo a revision", 1);
+                let undo = UndoRequest::new(revision.max(2)).range(range).overwrite_until(until);
+                OperationInput::Command(Command::Undo(undo))
             }
             0..25 => {
                 let older = newest > 2 && self.random.random_bool(0.35);
                 let at = older.then(|| self.random.random_range((newest - 40).max(1)..=newest));
                 let expires = self.random.random_bool(0.3);
                 let expires = expires.then(|| millis + self.random.random_range(1_000..1_000_000));
-                PointRequest::Change(self.create(at, expires, millis))
+                change(self.create(at, expires, millis))
             }
-            25..35 => PointRequest::Change(PointChange::Remove { name: self.name()? }),
-            35..42 => PointRequest::List,
+            25..35 => change(PointChange::Remove { name: self.name()? }),
+            35..42 => OperationInput::Points,
             42..56 => {
                 let (point, prefix) = (self.name()?, self.prefix());
                 let limit = if self.random.random_bool(0.6) { self.random.random_range(1..4) } else { 0 };
                 let count_only = self.random.random_bool(0.3);
-                PointRequest::Diff(
+                OperationInput::Diff(
                     DiffRequest::since_point(point, prefix).limit(limit).count_only(count_only),
                 )
             }
             56..68 => {
                 let (_, revision) = self.some_point(false)?;
-                PointRequest::Read(RangeRequest {
-                    range: KeyRange::all(),
+                let serializable = self.random.random_bool(0.3);
+                OperationInput::Range(RangeRequest {
                     revision,
-                    serializable: self.random.random_bool(0.3),
-                    ..RangeRequest::default()
+                    serializable,
+                    ..RangeRequest::new(KeyRange::all())
                 })
             }
-            68..73 => PointRequest::Change(self.schedule()),
+            68..73 => change(self.schedule()),
             kind => {
                 let (point, _) = self.some_point(kind > 92).or_else(|| self.some_point(false))?;
                 let prefix = self.prefix();
-                PointRequest::Change(PointChange::Rollback {
-                    point,
-                    prefix,
-                    author: "client".into(),
-                    now: millis,
-                })
+                change(PointChange::Rollback { point, prefix, author: "client".into(), now: millis })
             }
         })
     }
@@ -202,14 +187,14 @@ impl PointClients {
         match reply {
             PointChangeResponse::Created(point) => {
                 self.known.insert(point.name.clone(), point.revision);
-                self.count("rollback points created");
+                self.counts.add("rollback points created", 1);
                 if matches!(change, PointChange::Create { at: Some(_), .. }) {
-                    self.count("rollback points created at older revisions");
+                    self.counts.add("rollback points created at older revisions", 1);
                 }
             }
             PointChangeResponse::Removed(point) => {
                 self.known.remove(&point.name);
-                self.count("rollback points removed");
+                self.counts.add("rollback points removed", 1);
             }
             PointChangeResponse::RolledBack(done) => {
                 if let Some(undo) = &done.undo {
@@ -224,14 +209,14 @@ impl PointClients {
     pub(crate) fn record_list(&mut self, list: &PointList) {
         self.known = list.points.iter().map(|point| (point.name.clone(), point.revision)).collect();
         self.schedules = list.schedules.iter().map(|status| status.schedule.name.clone()).collect();
-        self.count("lists of rollback points");
+        self.counts.add("lists of rollback points", 1);
     }
 
     /// Records a page of differences. If there are more, the next page is requested later.
     pub(crate) fn record_page(&mut self, asked: &DiffRequest, page: &DiffPage) {
-        self.count("pages of differences");
+        self.counts.add("pages of differences", 1);
         if asked.page.is_some() {
-            self.count("pages of differences after the first");
+            self.counts.add("pages of differences after the first", 1);
         }
         if let Some(next) = &page.next {
             self.pages.push(asked.clone().page(next.clone()));

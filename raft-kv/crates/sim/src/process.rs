@@ -54,19 +54,9 @@ impl Cluster {
             ScheduledEvent::Watch(key) => self.serve_watch(key),
             ScheduledEvent::Frame { from, to, bytes } => self.frame(from, to, bytes),
             ScheduledEvent::Snapshot { from, to, message, store } => self.snapshot(from, to, *message, store),
-            ScheduledEvent::SnapshotSent { from, to, ok } => {
-                if let Some(host) = self.running(from) {
-                    self.input(host, ReplicaInput::SnapshotSent { to, ok });
-                }
-            }
-            ScheduledEvent::Unreachable { at, peer } => {
+            ScheduledEvent::Input(at, input) => {
                 if let Some(host) = self.running(at) {
-                    self.input(host, ReplicaInput::Unreachable(peer));
-                }
-            }
-            ScheduledEvent::ProcessExited { at, peer } => {
-                if let Some(host) = self.running(at) {
-                    self.input(host, ReplicaInput::ProcessExited(peer));
+                    self.input(host, input);
                 }
             }
             ScheduledEvent::Join(host) => self.start_join(host),
@@ -240,10 +230,7 @@ impl Cluster {
     pub(crate) fn ask_whether_removed(&mut self, host: HostId) {
         let id = self.hosts[host].id;
         let turned_away = self.hosts.iter().any(|other| {
-            other.runs()
-                && other.removed.contains(&id)
-                && !self.network.is_cut(id, other.id)
-                && !self.network.is_cut(other.id, id)
+            other.runs() && other.removed.contains(&id) && !self.network.is_parted(id, other.id)
         });
         if turned_away {
             self.counts.removals_noticed += 1;
@@ -322,7 +309,7 @@ impl Cluster {
         }
         if !effects.writes.is_empty() {
             self.happened.push(ClusterEvent::LogWritten(host));
-            let process = self.hosts[host].process.as_mut().expect("the process runs");
+            let process = self.hosts[host].process_mut();
             process.writes.extend(effects.writes);
             self.persist_soon(host);
         }
@@ -334,7 +321,7 @@ impl Cluster {
             self.queue_for_apply(host, ApplyTask::Work(work));
         }
         for (ticket, result) in effects.answers {
-            let process = self.hosts[host].process.as_mut().expect("the process runs");
+            let process = self.hosts[host].process_mut();
             if process.pending_requests.remove(&ticket) {
                 self.answer(host, ticket, result);
             }
@@ -354,7 +341,7 @@ impl Cluster {
         }
         if let Some(index) = effects.cut {
             self.counts.cuts += 1;
-            let process = self.hosts[host].process.as_mut().expect("the process runs");
+            let process = self.hosts[host].process_mut();
             process.checkpoint = process.checkpoint.take().filter(|(meta, _)| meta.index >= index);
         }
         if effects.stopped {
@@ -366,7 +353,7 @@ impl Cluster {
 
     /// The host of `peer` reports that the peer's process is gone. Some of these reports are false.
     fn look_for(&mut self, from: NodeId, peer: NodeId) {
-        let parted = self.network.is_cut(from, peer) || self.network.is_cut(peer, from);
+        let parted = self.network.is_parted(from, peer);
         let gone = !parted && self.running(peer).is_none();
         let streams = &mut self.streams;
         if !streams.reports_exits || (!gone && !streams.gone.random_bool(0.1)) {
@@ -375,7 +362,7 @@ impl Cluster {
         self.counts.exit_reports += u64::from(gone);
         self.counts.false_exit_reports += u64::from(!gone);
         let delay = span(&mut streams.gone, Duration::from_micros(50), Duration::from_millis(20));
-        self.scheduler.after(delay, ScheduledEvent::ProcessExited { at: from, peer });
+        self.scheduler.after(delay, ScheduledEvent::Input(from, ReplicaInput::ProcessExited(peer)));
     }
 
     pub(crate) fn note_removed(&mut self, host: HostId) {
@@ -407,7 +394,7 @@ impl Cluster {
         let arrivals = self.network.send(self.scheduler.now(), (from, to), may_repeat(frame));
         if arrivals[0].is_none() && self.streams.delays.random_bool(0.2) {
             let delay = Duration::from_millis(self.streams.delays.random_range(1..500));
-            self.scheduler.after(delay, ScheduledEvent::Unreachable { at: from, peer: to });
+            self.scheduler.after(delay, ScheduledEvent::Input(from, ReplicaInput::Unreachable(to)));
         }
         if may_repeat(frame)
             && arrivals[0].is_some()
@@ -444,7 +431,7 @@ impl Cluster {
             text.truncate(160);
             format!("{from} -> m{host}: {text}")
         });
-        let process = self.hosts[host].process.as_mut().expect("the process runs");
+        let process = self.hosts[host].process_mut();
         process.frames.push((from, frame));
         self.run_replica_soon(host);
     }
@@ -452,7 +439,7 @@ impl Cluster {
     // ---- log writes ----
 
     pub(crate) fn persist_soon(&mut self, host: HostId) {
-        let process = self.hosts[host].process.as_mut().expect("the process runs");
+        let process = self.hosts[host].process_mut();
         if !process.persisting && !process.writes.is_empty() {
             process.persisting = true;
             let incarnation = process.incarnation;
@@ -468,7 +455,7 @@ impl Cluster {
                 .at(self.hosts[host].hung_until, ScheduledEvent::WriteLog(host, incarnation));
         }
         let most = self.hosts[host].speed.sync;
-        let process = self.hosts[host].process.as_mut().expect("the process runs");
+        let process = self.hosts[host].process_mut();
         let writes = std::mem::take(&mut process.writes);
         match process.writer.write_all(writes) {
             Ok(proof) => {
@@ -485,7 +472,7 @@ impl Cluster {
     }
 
     pub(crate) fn durable(&mut self, host: HostId, proof: Durable) {
-        let process = self.hosts[host].process.as_mut().expect("the process runs");
+        let process = self.hosts[host].process_mut();
         process.persisting = false;
         if process.writes.is_empty() {
             self.hosts[host].durable_conf = process.replica.status().conf;

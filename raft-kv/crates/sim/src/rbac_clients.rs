@@ -7,8 +7,7 @@ use std::time::Duration;
 
 use raft_kv_replica::request::NodeRequest;
 use raft_kv_store::auth::AuthStatus;
-use raft_kv_store::{Command, StateView, auth};
-use raft_kv_types::error::Error;
+use raft_kv_store::{Command, auth};
 use raft_kv_types::{AuthChange, Caller, KeyRange, Permission, PermissionKind, SealedSecret};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -124,8 +123,7 @@ impl RbacClients {
 }
 
 fn status(cluster: &Cluster, host: HostId) -> AuthStatus {
-    let read = |view: &dyn StateView| auth::status(view).map_err(|failed| Error::Stopped(failed.to_string()));
-    cluster.read(host, read).unwrap_or_default()
+    cluster.read(host, auth::status).unwrap_or_default()
 }
 
 /// The caller of a user's request. The member that receives it provides the auth revision.

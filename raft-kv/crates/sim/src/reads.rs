@@ -3,8 +3,8 @@
 //! damage must not answer.
 
 use bytes::Bytes;
-use raft_kv_store::StateView;
-use raft_kv_types::error::{Error, Rejection, StorageFailure};
+use raft_kv_store::read;
+use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
     DiffRequest, KeyRange, KeyValue, Moment, PointList, RangeRequest, RangeResponse, Revision,
 };
@@ -35,14 +35,12 @@ impl Workload {
     }
 
     pub(crate) fn read_points(&mut self, cluster: &Cluster, host: HostId) -> OperationOutcome {
-        let found = read_state(cluster, host, |view| {
-            let (points, schedules) =
-                (raft_kv_store::read::points(view)?, raft_kv_store::read::schedules(view)?);
-            let (applied, revision) =
-                (raft_kv_store::read::applied(view)?, raft_kv_store::read::current_revision(view)?);
+        let found = cluster.read(host, |view| {
+            let (points, schedules) = (read::points(view)?, read::schedules(view)?);
+            let (applied, revision) = (read::applied(view)?, read::current_revision(view)?);
             Ok((revision, applied.index, PointList { points, schedules }))
         });
-        let Some((revision, index, list)) = found else { return OperationOutcome::NotDone };
+        let Ok((revision, index, list)) = found else { return OperationOutcome::NotDone };
         self.point_clients.record_list(&list);
         OperationOutcome::Listed { revision, index, list }
     }
@@ -54,12 +52,11 @@ impl Workload {
         request: &DiffRequest,
     ) -> Result<OperationOutcome, Violation> {
         let Moment::Point(name) = &request.from else { unreachable!("clients compare with points") };
-        let found = read_state(cluster, host, |view| {
-            let (page, named) =
-                (raft_kv_store::read::diff(view, request)?, raft_kv_store::read::point(view, name)?);
-            Ok((page, named, raft_kv_store::read::applied(view)?, raft_kv_store::read::leases(view)?))
+        let found = cluster.read(host, |view| {
+            let (page, named) = (read::diff(view, request)?, read::point(view, name)?);
+            Ok((page, named, read::applied(view)?, read::leases(view)?))
         });
-        Ok(match found {
+        Ok(match found.ok() {
             Some((Ok(page), _, applied, leases)) => {
                 self.point_clients.record_page(request, &page);
                 let living = leases.into_iter().map(|(id, _)| id).collect();
@@ -80,12 +77,12 @@ impl Workload {
         host: HostId,
         request: &RangeRequest,
     ) -> Result<OperationOutcome, Violation> {
-        let found = cluster.read(host, |view| Ok(raft_kv_store::read::range(view, request)));
-        if let Ok(Ok(read)) = &found {
+        let found = cluster.read(host, |view| read::range(view, request));
+        if let Ok(read) = &found {
             self.check_point_read(cluster, host, request, read)?;
         }
-        let outcome = match found {
-            Ok(Ok(Ok((revision, response)))) => {
+        Ok(match found {
+            Ok(Ok((revision, response))) => {
                 if request.revision == 0
                     && request.range.is_single()
                     && !request.keys_only
@@ -95,10 +92,9 @@ impl Workload {
                 }
                 OperationOutcome::Read(revision, response)
             }
-            Ok(Ok(Err(rejection))) => OperationOutcome::Rejected(rejection),
-            Ok(Err(_)) | Err(_) => OperationOutcome::NotDone,
-        };
-        Ok(outcome)
+            Ok(Err(rejection)) => OperationOutcome::Rejected(rejection),
+            Err(_) => OperationOutcome::NotDone,
+        })
     }
 
     /// Checks that the revision of a rollback point can be read, even if it is below the compacted
@@ -110,24 +106,22 @@ impl Workload {
         request: &RangeRequest,
         read: &Result<(Revision, RangeResponse), Rejection>,
     ) -> CheckResult {
-        let state = read_state(cluster, host, |view| {
-            let (partial, compacted) =
-                (raft_kv_store::read::is_partially_applied(view)?, raft_kv_store::read::compacted(view)?);
+        let state = cluster.read(host, |view| {
+            let (partial, compacted) = (read::is_partially_applied(view)?, read::compacted(view)?);
             let below = request.revision > 0 && request.revision < compacted;
-            let named = below
-                && raft_kv_store::read::points(view)?.iter().any(|point| point.revision == request.revision);
+            let named = below && read::points(view)?.iter().any(|point| point.revision == request.revision);
             Ok((partial, compacted, named))
         });
-        let Some((partial, compacted, named)) = state else { return Ok(()) };
+        let Ok((partial, compacted, named)) = state else { return Ok(()) };
         if partial {
-            self.point_clients.count("reads during a partially applied rollback");
+            self.point_clients.counts.add("reads during a partially applied rollback", 1);
         }
         if request.revision <= 0 || request.revision >= compacted {
             return Ok(());
         }
         match read {
             Ok(_) if named => {
-                self.point_clients.count("reads at rollback points below the compacted revision");
+                self.point_clients.counts.add("reads at rollback points below the compacted revision", 1);
                 Ok(())
             }
             Err(Rejection::Compacted { .. }) if !named => Ok(()),
@@ -154,13 +148,13 @@ impl Workload {
             return Ok(());
         };
         let (revision, kvs) = (*revision, &response.kvs);
-        let found = read_state(cluster, host, |view| {
-            let leases = raft_kv_store::read::leases(view)?;
+        let found = cluster.read(host, |view| {
+            let leases = read::leases(view)?;
             let keys: Result<Vec<_>, StorageFailure> =
-                leases.iter().map(|(id, _)| Ok((*id, raft_kv_store::read::lease_keys(view, *id)?))).collect();
-            Ok((keys?, raft_kv_store::read::history(view, (revision + 1, 0), revision + 1, usize::MAX)?))
+                leases.iter().map(|(id, _)| Ok((*id, read::lease_keys(view, *id)?))).collect();
+            Ok((keys?, read::history(view, (revision + 1, 0), revision + 1, usize::MAX)?))
         });
-        let Some((leases, later)) = found else { return Ok(()) };
+        let Ok((leases, later)) = found else { return Ok(()) };
         for (id, keys) in leases {
             let right: Vec<_> = kvs.iter().filter(|kv| kv.lease == id).map(|kv| kv.key.clone()).collect();
             if keys != right {
@@ -197,14 +191,4 @@ impl Workload {
             None => self.known.remove(key),
         };
     }
-}
-
-/// Reads a member's state. Returns `None` if it has none.
-fn read_state<R>(
-    cluster: &Cluster,
-    host: HostId,
-    read: impl FnOnce(&dyn StateView) -> Result<R, StorageFailure>,
-) -> Option<R> {
-    let read = |view: &dyn StateView| read(view).map_err(|failed| Error::Stopped(failed.to_string()));
-    cluster.read(host, read).ok()
 }

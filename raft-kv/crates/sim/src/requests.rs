@@ -9,12 +9,12 @@ use rand::Rng;
 
 use crate::KEYS;
 use crate::cluster::Cluster;
+use crate::scheduler::pick;
 use crate::workload::Workload;
 
 impl Workload {
     pub(crate) fn some_lease(&mut self, client: usize) -> Option<LeaseId> {
-        let leases = &self.clients[client].leases;
-        (!leases.is_empty()).then(|| leases[self.random.random_range(0..leases.len())])
+        pick(&mut self.random, &self.clients[client].leases)
     }
 
     pub(crate) fn key(&mut self) -> Bytes {
@@ -127,9 +127,7 @@ impl Workload {
     pub(crate) fn txn(&mut self) -> Txn {
         let (key, other) = (self.key(), self.key());
         let put = self.put(key.clone(), 0);
-        let range = |key: &Bytes| {
-            TxnOp::Range(RangeRequest { range: KeyRange::key(key.clone()), ..RangeRequest::default() })
-        };
+        let range = |key: &Bytes| TxnOp::get(key.clone());
         let mut success = vec![TxnOp::Put(put.clone()), range(&key)];
         if key != other && self.random.random_bool(0.4) {
             let target = CompareTarget::Value(put.value.clone());

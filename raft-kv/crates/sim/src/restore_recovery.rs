@@ -19,6 +19,7 @@ use raft_kv_consensus::log::RaftLog;
 use raft_kv_replica::request::{NodeRequest, NodeResponse, Ticket};
 use raft_kv_store::{
     Command, CommandResponse, MemoryStore, NewEpoch, RestoreOptions, StateMachine, StateStore, StateView,
+    read,
 };
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
 use raft_kv_types::{
@@ -38,7 +39,7 @@ use crate::checks::{CheckResult, Violation, violation};
 use crate::cluster::{COMPARE_EVERY, Cluster, ClusterEvent, ClusterOptions};
 use crate::limits::{RECOVERY_REVISIONS, RECOVERY_TERMS};
 use crate::member::{FirstMember, Host, StopReason, StoppedHost};
-use crate::scheduler::stream;
+use crate::scheduler::{Counts, stream};
 
 const CHECK: &str = "restored and recovered clusters work";
 /// Longest time that the new cluster runs.
@@ -68,13 +69,13 @@ pub(crate) struct RestoreRecovery {
     random: ChaCha8Rng,
     pub(crate) backup: Option<StateBackup>,
     pub(crate) lost: Option<QuorumLoss>,
-    pub(crate) counts: BTreeMap<&'static str, u64>,
+    pub(crate) counts: Counts,
 }
 
 impl RestoreRecovery {
     pub(crate) fn new(seed: u64) -> Self {
         let random = stream(seed, "afterlife");
-        Self { random, backup: None, lost: None, counts: BTreeMap::new() }
+        Self { random, backup: None, lost: None, counts: Counts::default() }
     }
 
     /// Chooses when a backup is made and when the quorum is lost. Each happens in two of five runs.
@@ -86,10 +87,6 @@ impl RestoreRecovery {
         (time(), time())
     }
 
-    fn count(&mut self, what: &'static str) {
-        *self.counts.entry(what).or_default() += 1;
-    }
-
     /// Copies the state of a running member, if it is complete and undamaged. Returns whether it
     /// was.
     pub(crate) fn back_up(&mut self, cluster: &Cluster) -> bool {
@@ -99,7 +96,7 @@ impl RestoreRecovery {
         }
         self.backup =
             Some(StateBackup { store: cluster.hosts()[host].store().snapshot(), at: cluster.now() });
-        self.count("backups made");
+        self.counts.add("backups made", 1);
         true
     }
 
@@ -113,9 +110,7 @@ impl RestoreRecovery {
             return false;
         }
         let machines = cluster.hosts().iter().map(|host| host.gone(&mut self.random)).collect();
-        let voters = |host: &Host| {
-            host.store().view(raft_kv_store::read::applied).map_or(0, |at| at.conf.voters.len())
-        };
+        let voters = |host: &Host| host.store().view(read::applied).map_or(0, |at| at.conf.voters.len());
         let fewest = cluster.hosts().iter().map(voters).filter(|voters| *voters > 0).min();
         let minority = fewest.map_or(0, |voters| (voters - 1) / 2);
         self.lost = Some(QuorumLoss { survivor, machines, minority, at: cluster.now() });
@@ -147,13 +142,12 @@ impl RestoreRecovery {
         backup: &StateBackup,
     ) -> CheckResult {
         let store = &backup.store;
-        let (before, rejected) =
-            (read_store(store, raft_kv_store::read::current_revision)?, rejected(store, ended)?);
+        let (before, rejected) = (read_store(store, read::current_revision)?, rejected(store, ended)?);
         same_keys(store, 0, changes, before)?;
-        let members = read_store(store, raft_kv_store::read::members)?;
+        let members = read_store(store, read::members)?;
         let record = self.record("r0");
         let fresh = self.random.random_bool(0.3).then(|| authority(FRESH, None));
-        let trusted = read_store(store, raft_kv_store::read::trusted)?;
+        let trusted = read_store(store, read::trusted)?;
         let certificate = SimCertificate::of(
             fresh.as_ref().unwrap_or(trusted.issuing_root()),
             record.id,
@@ -174,18 +168,17 @@ impl RestoreRecovery {
             Ok(restored) => restored,
             Err(rejection) => return violation(CHECK, format!("the backup cannot be restored: {rejection}")),
         };
-        self.count("backups restored");
+        self.counts.add("backups restored", 1);
         same_keys(store, 0, changes, before)?;
         let handed = changes.head();
         check_rejected(store, rejected.into_iter().chain(members.iter().map(|it| it.record.id)))?;
-        let credentials = self.credentials(store, certificate, ended.wall(0))?;
+        let credentials = credentials(store, certificate, ended.wall(0))?;
         let first =
             FirstMember { cluster, record, credentials, store: store.clone(), boundary: restored.applied };
         let mut successor = Successor::begin(seed ^ 1, ended, first, backup.at, handed)?;
         successor.run_and_check(&mut self.random, Vec::new())?;
-        *self.counts.entry("requests completed after a restore").or_default() += successor.done;
-        *self.counts.entry("watchers of a former cluster notified of the compaction").or_default() +=
-            successor.told_compacted;
+        self.counts.add("requests completed after a restore", successor.done);
+        self.counts.add("watchers of a former cluster notified of the compaction", successor.told_compacted);
         Ok(())
     }
 
@@ -200,9 +193,9 @@ impl RestoreRecovery {
         let one = machines.remove(survivor);
         let log = RaftLog::inspect(
             one.disk.clone(),
-            ended.options().log,
-            log::LogIdentity { cluster: ended.id(), node: one.id },
-            &read_store(&one.store, raft_kv_store::read::applied)?,
+            ended.options.log,
+            log::LogIdentity { cluster: ended.id, node: one.id },
+            &read_store(&one.store, read::applied)?,
         );
         let log = log.map_err(storage_failure)?;
         if log.incomplete {
@@ -212,22 +205,21 @@ impl RestoreRecovery {
             .map_err(storage_failure)?
             .expect("the survivor has a state");
         let sure = raft_kv_replica::replay::apply_log(&log, &mut machine).map_err(storage_failure)?;
-        if read_store(&one.store, raft_kv_store::read::is_partially_applied)? {
+        if read_store(&one.store, read::is_partially_applied)? {
             // Production code rejects this survivor too. Another member or a backup is needed.
-            self.count("survivors with a partially applied rollback");
+            self.counts.add("survivors with a partially applied rollback", 1);
             return Ok(());
         }
-        self.count("epochs started");
+        self.counts.add("epochs started", 1);
         let kept = machine.revision();
-        *self.counts.entry("revisions kept that may not be committed").or_default() += (kept - sure) as u64;
+        self.counts.add("revisions kept that may not be committed", (kept - sure) as u64);
         // Everything that was certainly committed must be unchanged. Later entries may differ from
         // those of other members.
-        if read_store(&one.store, raft_kv_store::read::compacted)? <= sure {
+        if read_store(&one.store, read::compacted)? <= sure {
             same_keys(&one.store, sure, changes, sure)?;
         }
-        let (rejected, members) =
-            (rejected(&one.store, ended)?, read_store(&one.store, raft_kv_store::read::members)?);
-        let trusted = read_store(&one.store, raft_kv_store::read::trusted)?;
+        let (rejected, members) = (rejected(&one.store, ended)?, read_store(&one.store, read::members)?);
+        let trusted = read_store(&one.store, read::trusted)?;
         let record = self.record("s0");
         let certificate = SimCertificate::of(trusted.issuing_root(), record.id, self.random.next_u64());
         let epoch = NewEpoch {
@@ -243,12 +235,11 @@ impl RestoreRecovery {
         // Operators must wipe such hosts.
         let all = machines.len();
         let store = one.store.clone();
-        let known =
-            |id| store.view(|view| raft_kv_store::read::standing(view, id)) == Ok(NodeStanding::Removed);
+        let known = |id| store.view(|view| read::standing(view, id)) == Ok(NodeStanding::Removed);
         machines.retain(|machine| !machine.member || known(machine.id));
-        *self.counts.entry("members unknown to the survivor").or_default() += (all - machines.len()) as u64;
-        let credentials = self.credentials(&one.store, certificate, ended.wall(0))?;
-        let first = FirstMember { cluster: ended.id(), record, credentials, store: one.store, boundary };
+        self.counts.add("members unknown to the survivor", (all - machines.len()) as u64);
+        let credentials = credentials(&one.store, certificate, ended.wall(0))?;
+        let first = FirstMember { cluster: ended.id, record, credentials, store: one.store, boundary };
         let mut successor = Successor::begin(seed ^ 2, ended, first, at, kept.max(changes.head()))?;
         // Some hosts of the old epoch, too few for a quorum, return with their data. The others are
         // empty.
@@ -256,10 +247,9 @@ impl RestoreRecovery {
         machines.shuffle(&mut self.random);
         machines.truncate(minority);
         successor.run_and_check(&mut self.random, machines)?;
-        *self.counts.entry("requests completed in a new epoch").or_default() += successor.done;
-        *self.counts.entry("watchers of a former cluster notified of the compaction").or_default() +=
-            successor.told_compacted;
-        *self.counts.entry("members of an old epoch rejected").or_default() += successor.turned_away;
+        self.counts.add("requests completed in a new epoch", successor.done);
+        self.counts.add("watchers of a former cluster notified of the compaction", successor.told_compacted);
+        self.counts.add("members of an old epoch rejected", successor.turned_away);
         Ok(())
     }
 
@@ -267,29 +257,23 @@ impl RestoreRecovery {
         let id = NodeId(self.random.next_u64() | 1);
         MemberRecord { id, name: name.into(), addr: format!("{name}:1"), ..MemberRecord::default() }
     }
+}
 
-    fn credentials(
-        &self,
-        store: &MemoryStore,
-        certificate: SimCertificate,
-        now: i64,
-    ) -> Result<SimCredentials, Violation> {
-        let trusted = read_store(store, raft_kv_store::read::trusted)?;
-        let nodes = read_store(store, raft_kv_store::read::nodes)?;
-        Ok(SimCredentials { certificate, trust_settings: TrustSettings::of(&trusted, &nodes, now) })
-    }
+fn credentials(
+    store: &MemoryStore,
+    certificate: SimCertificate,
+    now: i64,
+) -> Result<SimCredentials, Violation> {
+    let (trusted, nodes) = (read_store(store, read::trusted)?, read_store(store, read::nodes)?);
+    Ok(SimCredentials { certificate, trust_settings: TrustSettings::of(&trusted, &nodes, now) })
 }
 
 /// Whether a member has an undamaged state without a partially applied rollback.
 fn has_complete_state(cluster: &Cluster, host: HostId) -> bool {
-    let whole = |view: &dyn StateView| {
-        Ok::<_, StorageFailure>(
-            raft_kv_store::read::holds_state(view)? && !raft_kv_store::read::is_partially_applied(view)?,
-        )
-    };
-    cluster.hosts()[host].store().view(whole).unwrap_or(false)
-        && !cluster.hosts()[host].has_damaged_state()
-        && !cluster.is_witness(host)
+    let member = &cluster.hosts()[host];
+    let whole =
+        read_store(member.store(), |view| Ok(read::holds_state(view)? && !read::is_partially_applied(view)?));
+    whole.unwrap_or(false) && !member.has_damaged_state() && !cluster.is_witness(host)
 }
 
 fn storage_failure(failed: StorageFailure) -> Violation {
@@ -307,7 +291,7 @@ fn read_store<R>(
 fn rejected(store: &MemoryStore, ended: &Cluster) -> Result<Vec<NodeId>, Violation> {
     let mut rejected = Vec::new();
     for id in ended.ids() {
-        if read_store(store, |view| raft_kv_store::read::standing(view, id))? == NodeStanding::Removed {
+        if read_store(store, |view| read::standing(view, id))? == NodeStanding::Removed {
             rejected.push(id);
         }
     }
@@ -316,7 +300,7 @@ fn rejected(store: &MemoryStore, ended: &Cluster) -> Result<Vec<NodeId>, Violati
 
 fn check_rejected(store: &MemoryStore, ids: impl Iterator<Item = NodeId>) -> CheckResult {
     for id in ids {
-        let standing = read_store(store, |view| raft_kv_store::read::standing(view, id))?;
+        let standing = read_store(store, |view| read::standing(view, id))?;
         if standing != NodeStanding::Removed {
             return violation(
                 CHECK,
@@ -329,8 +313,8 @@ fn check_rejected(store: &MemoryStore, ids: impl Iterator<Item = NodeId>) -> Che
 
 /// Checks that the state has, at `revision`, the keys that the changes up to `to` have left.
 fn same_keys(store: &MemoryStore, revision: Revision, changes: &ChangeHistory, to: Revision) -> CheckResult {
-    let request = RangeRequest { range: KeyRange::all(), revision, ..RangeRequest::default() };
-    let found = read_store(store, |view| raft_kv_store::read::range(view, &request))?;
+    let request = RangeRequest::new(KeyRange::all()).at_revision(revision);
+    let found = read_store(store, |view| read::range(view, &request))?;
     let found = match found {
         Ok((_, response)) => response.kvs,
         Err(rejection) => return violation(CHECK, format!("revision {to} cannot be read: {rejection}")),
@@ -377,16 +361,16 @@ impl Successor {
         at: Duration,
         handed: Revision,
     ) -> Result<Self, Violation> {
-        let base = read_store(&first.store, raft_kv_store::read::current_revision)?;
-        let compacted = read_store(&first.store, raft_kv_store::read::compacted)?;
+        let base = read_store(&first.store, read::current_revision)?;
+        let compacted = read_store(&first.store, read::compacted)?;
         if base <= handed || compacted < handed {
             let detail = format!(
                 "the new cluster starts at revision {base}, compacted at {compacted}, \
                                   but revision {handed} was already used"
             );
-            return violation(CHECK, detail).map(|()| unreachable!("a violation is an error"));
+            return violation(CHECK, detail);
         }
-        let options = ClusterOptions { text: false, standbys: Vec::new(), ..ended.options().clone() };
+        let options = ClusterOptions { text: false, standbys: Vec::new(), ..ended.options.clone() };
         let old = ended.ids().collect();
         Ok(Self {
             cluster: Cluster::successor(seed, options, first, ended.now().max(at)),
@@ -411,7 +395,7 @@ impl Successor {
         self.run(begun + Duration::from_secs(2))?;
         // A watcher resumes at a revision of the former cluster.
         let start_revision = random.random_range(FIRST..=self.base);
-        let request = WatchRequest { start_revision, ..all_keys() };
+        let request = WatchRequest::new(KeyRange::all()).from_revision(start_revision);
         let watched = self.cluster.watch(0, request);
         assert!(watched.is_none_or(|it| it.is_ok()), "the watch request is valid");
         let mut number = 0;
@@ -513,16 +497,11 @@ impl Successor {
             StopReason::Removed => {
                 self.turned_away += 1;
                 self.cluster.join(host);
-                Ok(())
             }
-            StopReason::Crashed | StopReason::Clean => {
-                self.cluster.restart(host, Duration::from_millis(400));
-                Ok(())
-            }
-            StopReason::Storage(_) | StopReason::Behind | StopReason::Older(_) | StopReason::TooOld(_) => {
-                violation(CHECK, format!("m{host} stopped: {why:?}"))
-            }
+            StopReason::Crashed | StopReason::Clean => self.cluster.restart(host, Duration::from_millis(400)),
+            _ => return violation(CHECK, format!("m{host} stopped: {why:?}")),
         }
+        Ok(())
     }
 
     fn answered(&mut self, ticket: Ticket, result: Result<NodeResponse, Error>) -> CheckResult {
@@ -582,16 +561,5 @@ impl Successor {
             }
         }
         Ok(())
-    }
-}
-
-fn all_keys() -> WatchRequest {
-    WatchRequest {
-        range: KeyRange::all(),
-        start_revision: 0,
-        no_put: false,
-        no_delete: false,
-        prev_kv: false,
-        progress_notify: false,
     }
 }

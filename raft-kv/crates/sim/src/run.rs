@@ -11,7 +11,7 @@ use std::time::Duration;
 use raft_kv_consensus::log;
 use raft_kv_replica::flush_schedule::LogRetention;
 use raft_kv_replica::request::{NodeRequest, Ticket};
-use raft_kv_store::{StateStore, newer_build};
+use raft_kv_store::{RotationAction, StateStore, newer_build, read};
 use raft_kv_types::time::to_seconds;
 use raft_kv_types::{MemberKind, PutRequest};
 use rand::Rng;
@@ -30,7 +30,7 @@ use crate::network::NetworkOptions;
 use crate::operator::Operator;
 use crate::point_clients::PointParams;
 use crate::restore_recovery::RestoreRecovery;
-use crate::scheduler::stream;
+use crate::scheduler::{Counts, stream};
 use crate::workload::{Workload, WorkloadParams, WorkloadTimer};
 use crate::{HostId, builds, limits, mutation, operator, standbys};
 
@@ -163,7 +163,7 @@ pub(crate) struct SeedRun {
     run_timers: BTreeMap<u64, RunTimer>,
     next_timer: u64,
     happened: Vec<ClusterEvent>,
-    stops: BTreeMap<&'static str, u64>,
+    stops: Counts,
     healthy: bool,
 }
 
@@ -243,7 +243,7 @@ impl SeedRun {
             run_timers: BTreeMap::new(),
             next_timer: FIRST_TIMER,
             happened: Vec::new(),
-            stops: BTreeMap::new(),
+            stops: Counts::default(),
             healthy: false,
         }
     }
@@ -255,11 +255,11 @@ impl SeedRun {
         self.start_timer(Duration::ZERO, RunTimer::Probe);
         self.form()?;
         let ends = self.cluster.now() + self.options.faults;
-        self.nemesis.ends_at(ends);
+        self.nemesis.ends = ends;
         self.start_timer(Duration::ZERO, RunTimer::Next);
         self.start_timer(Duration::ZERO, RunTimer::Operator);
         self.start_timer(Duration::ZERO, RunTimer::Builds);
-        if !self.cluster.options().standbys.is_empty() {
+        if !self.cluster.options.standbys.is_empty() {
             self.start_timer(Duration::ZERO, RunTimer::Standbys);
         }
         let (backup, loss) = self.restore_recovery.draw(self.options.faults);
@@ -268,7 +268,7 @@ impl SeedRun {
         self.run_until(ends, |_| false)?;
         match self.heal() {
             Err(violation) if violation.check == PROGRESS && self.cluster.has_excluded_newest_log() => {
-                self.stops.insert("clusters with a witness whose newest log was excluded", 1);
+                self.stops.add("clusters with a witness whose newest log was excluded", 1);
                 return Ok(());
             }
             healed => healed?,
@@ -334,20 +334,16 @@ impl SeedRun {
         Err(Violation::new("every rotation ends", format!("{verdict:?}, {seen:?}")))
     }
 
-    fn verdict(&self, host: HostId) -> raft_kv_store::RotationAction {
-        let now = self.cluster.wall(host);
-        let store = self.cluster.hosts()[host].store();
-        store
-            .view(|view| raft_kv_store::read::rotation_action(view, now))
-            .expect("the in-memory store does not fail")
+    fn verdict(&self, host: HostId) -> RotationAction {
+        self.cluster.hosts()[host].read(|view| read::rotation_action(view, self.cluster.wall(host)))
     }
 
     /// Whether there is no rotation, or one without a deadline that only waits for nodes that are
     /// gone for good.
     fn waits_for_lost_nodes(&self, leader: HostId) -> bool {
         match self.verdict(leader) {
-            raft_kv_store::RotationAction::Stable => true,
-            raft_kv_store::RotationAction::Wait { pending, blocked: false } => {
+            RotationAction::Stable => true,
+            RotationAction::Wait { pending, blocked: false } => {
                 let Some(trusted) = self.cluster.trusted(leader) else { return false };
                 let far = trusted
                     .rotation
@@ -370,8 +366,7 @@ impl SeedRun {
             }
             // The key does not exist, so the state machine rejects the write. The request passes
             // through the log but changes nothing.
-            let answered = self.run_until_answered(next, &tries)?;
-            if answered {
+            if self.run_until_answered(next, &tries)? {
                 return Ok(());
             }
         }
@@ -397,11 +392,8 @@ impl SeedRun {
         if waiting > 0 {
             return blocked(&format!("{waiting} requests were never answered"));
         }
-        let living = self.cluster.read(0, |view| {
-            raft_kv_store::read::leases(view)
-                .map_err(|failed| raft_kv_types::error::Error::Stopped(failed.to_string()))
-        });
-        let living: Vec<_> = living.unwrap_or_default().into_iter().map(|(id, _)| id).collect();
+        let living = self.cluster.read(0, read::leases).unwrap_or_default();
+        let living: Vec<_> = living.into_iter().map(|(id, _)| id).collect();
         self.workload.leases.at_end(&living, healed, LEASE_SLACK, self.cluster.now())?;
         let InvariantChecks { changes, points, undos, .. } = &self.invariants;
         revision_order::check(&self.workload.history, changes, points, undos)
@@ -426,7 +418,8 @@ impl SeedRun {
     fn run_until(&mut self, until: Duration, done: impl Fn(&Self) -> bool) -> Result<bool, Violation> {
         let mut looked = Duration::ZERO;
         while self.cluster.next_at().is_some_and(|at| at <= until) {
-            self.step()?;
+            self.cluster.step(&mut self.happened);
+            self.handle_events()?;
             // The condition is expensive, so it is not evaluated after every event.
             if self.cluster.now() > looked + Duration::from_millis(20) {
                 looked = self.cluster.now();
@@ -453,11 +446,6 @@ impl SeedRun {
             }
         }
         Ok(false)
-    }
-
-    fn step(&mut self) -> CheckResult {
-        self.cluster.step(&mut self.happened);
-        self.handle_events()
     }
 
     fn handle_events(&mut self) -> CheckResult {
@@ -520,45 +508,48 @@ impl SeedRun {
 
     fn timer_expired(&mut self, token: u64) -> CheckResult {
         if let Some(timer) = self.run_timers.remove(&token) {
-            match timer {
-                RunTimer::Probe => {
-                    self.start_timer(PROBE, RunTimer::Probe);
-                    return self.invariants.probe(&mut self.cluster);
-                }
-                RunTimer::Operator => {
-                    self.start_timer(operator::INTERVAL, RunTimer::Operator);
-                    self.operator.look(&mut self.cluster, &mut self.nemesis);
-                    return Ok(());
-                }
-                RunTimer::Standbys if !self.healthy => {
-                    self.start_timer(standbys::INTERVAL, RunTimer::Standbys);
-                    standbys::operate(&mut self.cluster, &mut self.standby_random);
-                    return Ok(());
-                }
-                RunTimer::Builds => {
-                    self.start_timer(builds::INTERVAL, RunTimer::Builds);
-                    self.upgrader.look(&mut self.cluster, &mut self.nemesis);
-                    return Ok(());
-                }
-                RunTimer::Backup | RunTimer::Lose => {
-                    let done = match timer {
-                        RunTimer::Backup => self.restore_recovery.back_up(&self.cluster),
-                        _ => self.restore_recovery.lose(&self.cluster),
-                    };
-                    if !done {
-                        self.start_timer(Duration::from_millis(200), timer);
-                    }
-                    return Ok(());
-                }
-                _ => {}
+            return self.run_timer_expired(timer);
+        }
+        if let Some(timer) = self.workload_timers.get(token as usize)
+            && let Some(delay) =
+                self.workload.timer_expired(&mut self.cluster, *timer, &self.invariants.changes)?
+        {
+            self.cluster.timer(delay, token);
+        }
+        Ok(())
+    }
+
+    fn run_timer_expired(&mut self, timer: RunTimer) -> CheckResult {
+        match timer {
+            RunTimer::Probe => {
+                self.start_timer(PROBE, timer);
+                self.invariants.probe(&self.cluster)?;
             }
-            for (delay, timer) in self.nemesis.timer_expired(&mut self.cluster, timer) {
-                self.start_timer(delay, timer);
+            RunTimer::Operator => {
+                self.start_timer(operator::INTERVAL, timer);
+                self.operator.look(&mut self.cluster, &mut self.nemesis);
             }
-        } else if let Some(timer) = self.workload_timers.get(token as usize) {
-            let again = self.workload.timer_expired(&mut self.cluster, *timer, &self.invariants.changes)?;
-            if let Some(delay) = again {
-                self.cluster.timer(delay, token);
+            RunTimer::Standbys if !self.healthy => {
+                self.start_timer(standbys::INTERVAL, timer);
+                standbys::operate(&mut self.cluster, &mut self.standby_random);
+            }
+            RunTimer::Builds => {
+                self.start_timer(builds::INTERVAL, timer);
+                self.upgrader.look(&mut self.cluster, &mut self.nemesis);
+            }
+            RunTimer::Backup | RunTimer::Lose => {
+                let done = match timer {
+                    RunTimer::Backup => self.restore_recovery.back_up(&self.cluster),
+                    _ => self.restore_recovery.lose(&self.cluster),
+                };
+                if !done {
+                    self.start_timer(Duration::from_millis(200), timer);
+                }
+            }
+            _ => {
+                for (delay, timer) in self.nemesis.timer_expired(&mut self.cluster, timer) {
+                    self.start_timer(delay, timer);
+                }
             }
         }
         Ok(())
@@ -574,15 +565,15 @@ impl SeedRun {
             StopReason::TooOld(_) => "stopped: its build was too old",
             StopReason::Removed => "stopped: it was removed",
         };
-        *self.stops.entry(kind).or_default() += 1;
+        self.stops.add(kind, 1);
         let full = self.cluster.hosts()[host].has_limited_space();
         let excused =
             full || self.cluster.hosts()[host].is_disk_damaged() || self.nemesis.take_disk_error(host);
         promises::ended(host, why, excused)?;
         self.workload.stopped(host);
         self.upgrader.stopped(&mut self.cluster, host, why);
-        for (delay, timer) in self.nemesis.stopped(&mut self.cluster, host, why) {
-            self.start_timer(delay, timer);
+        if let Some(delay) = self.nemesis.stopped(&mut self.cluster, host, why) {
+            self.start_timer(delay, RunTimer::Restart(host));
         }
         Ok(())
     }
@@ -607,29 +598,10 @@ impl SeedRun {
         for (fault, count) in self.effective_fault_counts() {
             counts.insert(format!("mattered: {fault:?}"), count);
         }
-        for (stop, count) in &self.stops {
-            counts.insert((*stop).to_owned(), *count);
-        }
-        for (what, count) in &self.restore_recovery.counts {
-            counts.insert((*what).to_owned(), *count);
-        }
-        for (what, count) in &self.upgrader.counts {
-            counts.insert((*what).to_owned(), *count);
-        }
-        for (what, count) in &self.operator.counts {
-            counts.insert((*what).to_owned(), *count);
-        }
-        for (what, count) in &self.workload.point_clients.counts {
-            counts.insert((*what).to_owned(), *count);
-        }
-        for (what, count) in self
-            .fault_effect_counts()
-            .into_iter()
-            .chain(self.rotation_counts())
-            .chain(self.rollback_counts())
-            .chain(self.space_counts())
-            .chain(self.upgrade_counts())
-        {
+        let (clients, recovery) = (&self.workload.point_clients, &self.restore_recovery);
+        let parts =
+            [&self.stops, &recovery.counts, &self.upgrader.counts, &self.operator.counts, &clients.counts];
+        for (what, count) in parts.into_iter().flat_map(|part| part.0.clone()).chain(self.event_counts()) {
             *counts.entry(what.to_owned()).or_default() += count;
         }
         counts.insert("runs in which almost nothing happened".to_owned(), u64::from(self.is_idle()));

@@ -5,7 +5,7 @@
 //! whether they did. Nothing here may use a real clock or other randomness.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeMap, BinaryHeap};
 use std::time::Duration;
 
 use rand::{Rng, SeedableRng};
@@ -25,6 +25,34 @@ pub fn stream(seed: u64, concern: &str) -> ChaCha8Rng {
 pub fn span(random: &mut ChaCha8Rng, least: Duration, most: Duration) -> Duration {
     let part: f64 = random.random::<f64>();
     least + most.saturating_sub(least).mul_f64(part * part)
+}
+
+/// One of `items`, if there is any.
+pub(crate) fn pick<T: Copy>(random: &mut ChaCha8Rng, items: &[T]) -> Option<T> {
+    (!items.is_empty()).then(|| items[random.random_range(0..items.len())])
+}
+
+/// The position of one of `weights`, with a probability in proportion to its weight.
+pub(crate) fn pick_weighted(
+    random: &mut ChaCha8Rng,
+    mut weights: impl Iterator<Item = u32> + Clone,
+) -> Option<usize> {
+    let at = random.random_range(0..weights.clone().sum::<u32>().max(1));
+    let mut sum = 0;
+    weights.position(|weight| {
+        sum += weight;
+        at < sum
+    })
+}
+
+/// How often each event occurred, by name.
+#[derive(Default)]
+pub(crate) struct Counts(pub(crate) BTreeMap<&'static str, u64>);
+
+impl Counts {
+    pub(crate) fn add(&mut self, what: &'static str, count: u64) {
+        *self.0.entry(what).or_default() += count;
+    }
 }
 
 /// A queue of future events. Events at the same time are processed in the order in which they were

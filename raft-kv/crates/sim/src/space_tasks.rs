@@ -7,8 +7,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use raft_kv_replica::request::NodeRequest;
-use raft_kv_store::{Command, StateView};
-use raft_kv_types::error::Error;
+use raft_kv_store::{Command, read};
 use raft_kv_types::{AlarmKind, AlarmRequest, NodeId};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
@@ -21,41 +20,30 @@ use crate::scheduler::stream;
 /// Timeout of a request that changes an alarm.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How often clients change the quota.
-#[derive(Clone, Copy, PartialEq, Debug)]
-pub struct QuotaParams {
-    /// Fraction of the requests that set or remove the quota.
-    pub share: f64,
-}
-
-impl QuotaParams {
-    /// In half of the runs, clients do not use quotas.
-    pub(crate) fn of(seed: u64) -> Self {
-        let mut random = stream(seed, "space");
-        Self { share: if random.random_bool(0.5) { random.random_range(0.005..0.05) } else { 0.0 } }
-    }
-}
-
 /// Creates requests about quotas and alarms, for clients and for members.
 pub(crate) struct SpaceTasks {
     random: ChaCha8Rng,
-    params: QuotaParams,
+    /// Fraction of the requests that set or remove the quota.
+    share: f64,
     /// When the leader last heard from each member with an alarm.
     silent: BTreeMap<(HostId, NodeId), Duration>,
 }
 
 impl SpaceTasks {
+    /// In half of the runs, clients do not use quotas.
     pub(crate) fn new(seed: u64) -> Self {
-        Self { random: stream(seed, "steward"), params: QuotaParams::of(seed), silent: BTreeMap::new() }
+        let mut random = stream(seed, "space");
+        let share = if random.random_bool(0.5) { random.random_range(0.005..0.05) } else { 0.0 };
+        Self { random: stream(seed, "steward"), share, silent: BTreeMap::new() }
     }
 
     /// The client's next change of the quota, if any. The new quota is above or below the current
     /// usage, or removed.
     pub(crate) fn quota(&mut self, cluster: &Cluster, host: HostId) -> Option<Command> {
-        if self.params.share == 0.0 || !self.random.random_bool(self.params.share) {
+        if self.share == 0.0 || !self.random.random_bool(self.share) {
             return None;
         }
-        let used = read_running(cluster, host, raft_kv_store::read::usage)?.bytes;
+        let used = cluster.read(host, read::usage).ok()?.bytes;
         let bytes = match self.random.random_range(0..10) {
             0..=2 => Some(used * self.random.random_range(30..100) / 100),
             3..=5 => Some(used + self.random.random_range(0..200)),
@@ -106,17 +94,6 @@ impl SpaceTasks {
 }
 
 fn low_space_alarms(cluster: &Cluster, host: HostId) -> Option<Vec<NodeId>> {
-    let alarms = read_running(cluster, host, raft_kv_store::read::alarms)?.into_iter();
+    let alarms = cluster.hosts()[host].runs().then(|| cluster.read(host, read::alarms))?.ok()?.into_iter();
     Some(alarms.filter(|(_, kind)| *kind == AlarmKind::DiskLow).map(|(id, _)| id).collect())
-}
-
-fn read_running<R>(
-    cluster: &Cluster,
-    host: HostId,
-    read: impl FnOnce(&dyn StateView) -> Result<R, raft_kv_types::error::StorageFailure>,
-) -> Option<R> {
-    if !cluster.hosts()[host].runs() {
-        return None;
-    }
-    cluster.read(host, |view| read(view).map_err(|failed| Error::Stopped(failed.to_string()))).ok()
 }

@@ -7,8 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
 
+use raft_kv_replica::replica::ReplicaInput;
 use raft_kv_replica::request::{NodeRequest, NodeResponse, Ticket};
-use raft_kv_store::{Command, RotationAction, StateStore, StateView};
+use raft_kv_store::{Command, RotationAction, StateStore, StateView, read};
 use raft_kv_types::error::{Error, StorageFailure};
 use raft_kv_types::time::from_seconds;
 use raft_kv_types::{
@@ -72,15 +73,12 @@ impl Cluster {
 
     /// The trusted roots in a member's state, if it has one.
     pub fn trusted(&self, host: HostId) -> Option<TrustState> {
-        self.read(host, |view| {
-            raft_kv_store::read::trusted(view).map_err(|failed| Error::Stopped(failed.to_string()))
-        })
-        .ok()
+        self.read(host, read::trusted).ok()
     }
 
     /// The trust settings in a member's state, if it has one.
     pub fn trust_settings(&self, host: HostId) -> Option<TrustSettings> {
-        let nodes = self.hosts[host].store.view(raft_kv_store::read::nodes).unwrap_or_default();
+        let nodes = self.hosts[host].store.view(read::nodes).unwrap_or_default();
         Some(TrustSettings::of(&self.trusted(host)?, &nodes, self.wall(host)))
     }
 
@@ -110,8 +108,7 @@ impl Cluster {
         if !to.trust_settings.accepts(&from.certificate) {
             return Some(HandshakeFailure::UntrustedDialer);
         }
-        let known = self.hosts[server].store.view(|view| standing(view, from.certificate.node));
-        match known.expect("the in-memory store does not fail") {
+        match self.hosts[server].read(|view| standing(view, from.certificate.node)) {
             NodeStanding::Known(Role::Manager) => None,
             NodeStanding::Known(_) | NodeStanding::Unknown => Some(HandshakeFailure::Unknown),
             NodeStanding::Removed => Some(HandshakeFailure::Removed),
@@ -125,14 +122,14 @@ impl Cluster {
         let Some(stranger) = stranger.filter(|_| !crate::mutation!(IgnoreMemberLookup)) else { return false };
         // A member that has just joined has no state, so it knows no members.
         let members = |host: HostId| {
-            let members = self.hosts[host].store.view(raft_kv_store::read::members);
+            let members = self.hosts[host].store.view(read::members);
             members.unwrap_or_default().into_iter().map(|member| member.record.id)
         };
         let own = self.hosts[asking].id;
         let asked = members(asking).filter(|id| *id != stranger && *id != own);
         asked.filter_map(|id| self.running(id)).any(|host| {
             let id = self.hosts[host].id;
-            let reached = !self.network.is_cut(own, id) && !self.network.is_cut(id, own);
+            let reached = !self.network.is_parted(own, id);
             reached
                 && self.own_handshake_failure(asking, host).is_none()
                 && members(host).any(|it| it == stranger)
@@ -173,12 +170,12 @@ impl Cluster {
             // succeeds.
             Some(_) if open.is_some() => true,
             Some(why) => {
-                self.ca.rejected += 1;
+                self.counts.rejected += 1;
                 self.trace.line(self.scheduler.now(), || {
                     format!("m{server} and m{dialer}: handshake failed, {why:?}")
                 });
                 let delay = Duration::from_millis(self.streams.trust.random_range(1..100));
-                self.scheduler.after(delay, ScheduledEvent::Unreachable { at: from, peer: to });
+                self.scheduler.after(delay, ScheduledEvent::Input(from, ReplicaInput::Unreachable(to)));
                 false
             }
         }
@@ -262,7 +259,7 @@ impl Cluster {
             (*from != id || trust_settings.accepts(&link.shown.1))
                 && (*to != id || trust_settings.accepts(&link.shown.0))
         });
-        self.ca.closed += (before - self.ca.links.len()) as u64;
+        self.counts.closed += (before - self.ca.links.len()) as u64;
     }
 
     /// Whether the member's certificate is up to date. Requests a new one if it is not.
@@ -293,10 +290,7 @@ impl Cluster {
     }
 
     fn record_of(&self, host: HostId, id: NodeId) -> Option<CertifiedNode> {
-        let read = |view: &dyn StateView| {
-            raft_kv_store::read::node(view, id).map_err(|it| Error::Stopped(it.to_string()))
-        };
-        self.read(host, read).ok().flatten()
+        self.read(host, |view| read::node(view, id)).ok().flatten()
     }
 
     /// Reports the nodes that presented their newest certificate. An older certificate of the same
@@ -336,8 +330,7 @@ impl Cluster {
             return;
         }
         let now = self.wall(host);
-        let next = self.hosts[host].store.view(|view| raft_kv_store::read::rotation_action(view, now));
-        let change = match next.expect("the in-memory store does not fail") {
+        let change = match self.hosts[host].read(|view| read::rotation_action(view, now)) {
             RotationAction::Stable | RotationAction::Wait { .. } => {
                 // With this mutation, the leader proposes to settle too early. The state machine
                 // must reject that.
@@ -354,10 +347,7 @@ impl Cluster {
     }
 
     fn new_tokens(&mut self, host: HostId) -> Vec<(String, SealedSecret)> {
-        let tokens = self.hosts[host]
-            .store
-            .view(raft_kv_store::read::tokens)
-            .expect("the in-memory store does not fail");
+        let tokens = self.hosts[host].read(read::tokens);
         let mut secret = || SealedSecret(format!("{:x}", self.streams.trust.next_u64()).into());
         tokens.into_iter().map(|(id, _)| (id, secret())).collect()
     }
@@ -402,7 +392,7 @@ impl Cluster {
         let credentials = self.hosts[host].credentials.as_mut().expect("a member has credentials");
         credentials.certificate = certificate;
         self.ca.saving_certificate.remove(&host);
-        self.ca.issued += 1;
+        self.counts.issued += 1;
         self.trace.line(self.scheduler.now(), || {
             format!("m{host} has certificate {:x} of {}", certificate.serial, certificate.root)
         });
@@ -462,7 +452,7 @@ impl Cluster {
             member.credentials = Some(SimCredentials { certificate, trust_settings });
             // The process starts with the new files, so its existing connections are closed.
             self.disconnect(excluded_host);
-            self.ca.readmitted += 1;
+            self.counts.readmitted += 1;
             self.trace.line(self.scheduler.now(), || format!("m{excluded_host} is readmitted by m{contact}"));
         }
     }
@@ -515,7 +505,7 @@ impl Cluster {
             let trusted = self.trusted(host);
             let (trust_revision, rotation) =
                 (trusted.as_ref().map(|it| it.trust_revision), trusted.and_then(|it| it.rotation));
-            let nodes = self.hosts[host].store.view(raft_kv_store::read::nodes).unwrap_or_default();
+            let nodes = self.hosts[host].store.view(read::nodes).unwrap_or_default();
             let known = |it: &CertifiedNode| (it.id, it.issuer.0[7], it.verified.map(|by| by.0[7]));
             let nodes: Vec<_> = nodes.iter().map(known).collect();
             self.trace.line(self.scheduler.now(), || {
@@ -529,8 +519,8 @@ impl Cluster {
 
 /// Whether a node with a valid chain is accepted. A member without a state accepts all of them.
 fn standing(view: &dyn StateView, id: NodeId) -> Result<NodeStanding, StorageFailure> {
-    match raft_kv_store::read::holds_state(view)? {
-        true => raft_kv_store::read::standing(view, id),
+    match read::holds_state(view)? {
+        true => read::standing(view, id),
         false => Ok(NodeStanding::Known(Role::Manager)),
     }
 }

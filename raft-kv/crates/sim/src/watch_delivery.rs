@@ -16,7 +16,7 @@ const WATCH_BATCH_BYTES: usize = 512;
 impl Cluster {
     pub(crate) fn serve_watch(&mut self, key: WatchKey) {
         let host = key.host;
-        let process = self.hosts[host].process.as_mut().expect("the process runs");
+        let process = self.hosts[host].process_mut();
         let batch = match process.hub.poll(key.id, WATCH_BATCH_BYTES) {
             WatchPoll::Idle => return,
             WatchPoll::Again => return self.serve_watch(key),
@@ -28,7 +28,7 @@ impl Cluster {
                     Ok(history) => history,
                     Err(failed) => return self.failed(host, failed),
                 };
-                self.hosts[host].process.as_mut().expect("the process runs").hub.supply(key.id, &history)
+                self.hosts[host].process_mut().hub.supply(key.id, &history)
             }
         };
         if let Some(batch) = batch {

@@ -23,9 +23,9 @@ use crate::checks::history::{Operation, OperationInput, OperationOutcome};
 use crate::checks::leases::LeaseCheck;
 use crate::checks::watches::WatchCheck;
 use crate::cluster::{Cluster, WatchKey};
-use crate::point_clients::{PointClients, PointParams, PointRequest};
+use crate::point_clients::{PointClients, PointParams};
 use crate::rbac_clients::{RbacClients, caller};
-use crate::scheduler::{span, stream};
+use crate::scheduler::{pick, pick_weighted, span, stream};
 use crate::space_tasks::SpaceTasks;
 
 /// Interval at which the leader checks whether schedules or expiries of rollback points are due.
@@ -79,7 +79,6 @@ struct PendingRequest {
     position: usize,
     once: Option<IdempotencyKey>,
     retries: u32,
-    lease: Option<LeaseId>,
     /// The user that sends the request, if any.
     name: Option<String>,
 }
@@ -181,28 +180,24 @@ impl Workload {
         changes: &ChangeHistory,
     ) -> Result<Option<Duration>, crate::checks::Violation> {
         match timer {
+            WorkloadTimer::Client(_) | WorkloadTimer::PointMaintenance(_) | WorkloadTimer::Administrator
+                if self.quiet =>
+            {
+                Ok(None)
+            }
             WorkloadTimer::Client(client) => {
-                if self.quiet {
-                    return Ok(None);
-                }
                 if self.clients[client].busy.is_none() {
                     self.request(cluster, client)?;
                 }
                 Ok(Some(span(&mut self.random, Duration::from_millis(1), self.params.think)))
             }
             WorkloadTimer::PointMaintenance(host) => {
-                if self.quiet {
-                    return Ok(None);
-                }
                 self.keep_schedules(cluster, host);
                 Ok(Some(KEEP))
             }
             // This continues after the clients have stopped, because alarms must be cleared.
             WorkloadTimer::DiskSpace(host) => Ok(Some(self.space_tasks.look(cluster, host))),
             WorkloadTimer::Administrator => {
-                if self.quiet {
-                    return Ok(None);
-                }
                 let host = self.host(cluster);
                 Ok(Some(self.rbac_clients.administer(cluster, host)))
             }
@@ -224,63 +219,39 @@ impl Workload {
         if !cluster.hosts()[host].runs() {
             return Ok(());
         }
+        let Some(input) = self.draw(cluster, client, host) else { return Ok(()) };
+        let position = self.begin(cluster, input.clone());
+        let mut pending = PendingRequest { client, position, once: None, retries: 0, name: None };
+        let what = match input {
+            OperationInput::Range(request) if request.serializable => {
+                return self.read(cluster, host, position);
+            }
+            OperationInput::Range(_) | OperationInput::Points | OperationInput::Diff(_) => {
+                NodeRequest::Barrier
+            }
+            OperationInput::KeepAlive(id) => NodeRequest::Lease { id, renew: true },
+            OperationInput::Command(command) => {
+                (pending.once, pending.name) = self.draw_origin(client);
+                command.into()
+            }
+        };
+        self.send(cluster, host, what, pending);
+        Ok(())
+    }
+
+    /// The next request of a client.
+    fn draw(&mut self, cluster: &Cluster, client: usize, host: HostId) -> Option<OperationInput> {
         if let Some(command) = self.space_tasks.quota(cluster, host) {
-            self.change(cluster, client, host, command);
-            return Ok(());
+            return Some(OperationInput::Command(command));
         }
         if self.point_clients.wants() {
-            return self.request_points(cluster, client, host);
+            return self.point_clients.draw(self.newest, cluster.millis(host));
         }
-        match self.pick() {
-            1..=3 => {}
-            7 => {
-                self.renew(cluster, client, host);
-                return Ok(());
-            }
-            kind => {
-                if let Some(command) = self.command(cluster, client, kind) {
-                    self.change(cluster, client, host, command);
-                }
-                return Ok(());
-            }
+        match pick_weighted(&mut self.random, self.params.weights.into_iter()).unwrap_or(0) {
+            1..=3 => Some(OperationInput::Range(self.range())),
+            7 => self.some_lease(client).map(OperationInput::KeepAlive),
+            kind => self.command(cluster, client, kind).map(OperationInput::Command),
         }
-        let request = self.range();
-        self.send_read(cluster, client, host, OperationInput::Range(request))
-    }
-
-    /// Sends a read request.
-    fn send_read(
-        &mut self,
-        cluster: &mut Cluster,
-        client: usize,
-        host: HostId,
-        input: OperationInput,
-    ) -> CheckResult {
-        let old = matches!(&input, OperationInput::Range(request) if request.serializable);
-        let position = self.begin(cluster, input);
-        if old {
-            return self.read(cluster, host, position);
-        }
-        let pending = PendingRequest { client, position, once: None, retries: 0, lease: None, name: None };
-        self.send(cluster, host, NodeRequest::Barrier, pending);
-        Ok(())
-    }
-
-    /// Sends a request about rollback points.
-    fn request_points(&mut self, cluster: &mut Cluster, client: usize, host: HostId) -> CheckResult {
-        match self.point_clients.draw(self.newest, cluster.millis(host)) {
-            None => {}
-            Some(PointRequest::Change(change)) => self.change(cluster, client, host, Command::Point(change)),
-            Some(PointRequest::Undo(request)) => self.change(cluster, client, host, Command::Undo(request)),
-            Some(PointRequest::List) => self.send_read(cluster, client, host, OperationInput::Points)?,
-            Some(PointRequest::Diff(request)) => {
-                self.send_read(cluster, client, host, OperationInput::Diff(request))?
-            }
-            Some(PointRequest::Read(request)) => {
-                self.send_read(cluster, client, host, OperationInput::Range(request))?
-            }
-        }
-        Ok(())
     }
 
     /// Requests the changes that are due, as the leader does in production once a second.
@@ -288,26 +259,12 @@ impl Workload {
         let member = &cluster.hosts()[host];
         let leads = member.replica().is_some_and(|it| it.leadership().leader == Some(member.id()));
         let now = cluster.millis(host);
-        let due = |view: &dyn StateView| {
-            raft_kv_store::read::points_due(view, now).map_err(|failed| Error::Stopped(failed.to_string()))
-        };
+        let due = |view: &dyn StateView| raft_kv_store::read::points_due(view, now);
         if leads && cluster.read(host, due).is_ok_and(|due| due.needs_tidy) {
             let command = Command::Point(PointChange::Tidy { now });
             cluster.ask(host, NodeRequest::from(command), Duration::from_secs(5));
-            self.point_clients.count("maintenance requests for rollback points");
+            self.point_clients.counts.add("maintenance requests for rollback points", 1);
         }
-    }
-
-    fn pick(&mut self) -> usize {
-        let total: u32 = self.params.weights.iter().sum();
-        let mut at = self.random.random_range(0..total.max(1));
-        for (kind, weight) in self.params.weights.iter().enumerate() {
-            if at < *weight {
-                return kind;
-            }
-            at -= weight;
-        }
-        0
     }
 
     pub(crate) fn begin(&mut self, cluster: &Cluster, input: OperationInput) -> usize {
@@ -332,7 +289,8 @@ impl Workload {
         }
     }
 
-    fn change(&mut self, cluster: &mut Cluster, client: usize, host: HostId, command: Command) {
+    /// The `IdempotencyKey` and the user of a change, if it has them.
+    fn draw_origin(&mut self, client: usize) -> (Option<IdempotencyKey>, Option<String>) {
         let named = self.random.random_bool(self.params.named);
         let name = self.rbac_clients.pick();
         let once = named.then(|| {
@@ -342,21 +300,7 @@ impl Workload {
             let user = name.as_ref().map_or(0, |name| u64::from(crc32c::crc32c(name.as_bytes())));
             IdempotencyKey { client: user << 32 | (client as u64 + 1), seq: self.clients[client].once }
         });
-        let position = self.begin(cluster, OperationInput::Command(command.clone()));
-        let lease = match command {
-            Command::LeaseGrant { id, .. } => Some(id),
-            _ => None,
-        };
-        let pending = PendingRequest { client, position, once, retries: 0, lease, name };
-        self.send(cluster, host, command.into(), pending);
-    }
-
-    fn renew(&mut self, cluster: &mut Cluster, client: usize, host: HostId) {
-        let Some(id) = self.some_lease(client) else { return };
-        let position = self.begin(cluster, OperationInput::KeepAlive(id));
-        let pending =
-            PendingRequest { client, position, once: None, retries: 0, lease: Some(id), name: None };
-        self.send(cluster, host, NodeRequest::Lease { id, renew: true }, pending);
+        (once, name)
     }
 
     // ---- responses ----
@@ -378,7 +322,7 @@ impl Workload {
                 return self.read(cluster, host, position);
             }
             Ok(NodeResponse::Applied { revision, answer, .. }) => {
-                if let (CommandResponse::Lease { id, .. }, Some(_)) = (&answer, pending.lease) {
+                if let CommandResponse::Lease { id, .. } = &answer {
                     self.leases.acknowledged(*id, self.history[position].invoked, now)?;
                 }
                 if let (OperationInput::Command(Command::Point(change)), CommandResponse::Point(reply)) =
@@ -393,45 +337,32 @@ impl Workload {
                 OperationOutcome::Renewed
             }
             Ok(NodeResponse::Done) => OperationOutcome::Unknown,
-            Err(_) if pending.once.is_some() => return self.retry(cluster, pending, result.unwrap_err()),
-            Err(Error::Rejected(rejection)) => OperationOutcome::Rejected(rejection),
-            Err(Error::NotDone(_)) => OperationOutcome::NotDone,
-            Err(Error::Unknown(_) | Error::Stopped(_)) => OperationOutcome::Unknown,
+            Err(Error::Rejected(rejection)) if pending.retries == 0 => OperationOutcome::Rejected(rejection),
+            Err(Error::NotDone(_)) if pending.retries == 0 => OperationOutcome::NotDone,
+            // An earlier attempt may have been executed.
+            Err(Error::Rejected(_)) => OperationOutcome::Unknown,
+            Err(_) if pending.once.is_some() && pending.retries < RETRIES && !self.quiet => {
+                self.retry(cluster, pending);
+                return Ok(());
+            }
+            Err(_) => OperationOutcome::Unknown,
         };
         self.finish(cluster, client, position, outcome);
         Ok(())
     }
 
     /// Retries a request that has an `IdempotencyKey` and got no response.
-    fn retry(&mut self, cluster: &mut Cluster, pending: PendingRequest, error: Error) -> CheckResult {
-        let PendingRequest { client, position, once, retries, lease, name } = pending;
-        match error {
-            Error::Rejected(rejection) if retries == 0 => {
-                self.finish(cluster, client, position, OperationOutcome::Rejected(rejection));
-            }
-            Error::NotDone(_) if retries == 0 => {
-                self.finish(cluster, client, position, OperationOutcome::NotDone)
-            }
-            Error::Rejected(_) => self.finish(cluster, client, position, OperationOutcome::Unknown),
-            _ if retries >= RETRIES || self.quiet => {
-                self.finish(cluster, client, position, OperationOutcome::Unknown)
-            }
-            _ => {
-                let OperationInput::Command(command) = self.history[position].input.clone() else {
-                    unreachable!("only changes have a IdempotencyKey")
-                };
-                let running: Vec<HostId> =
-                    (0..cluster.hosts_with_keys()).filter(|host| cluster.hosts()[*host].runs()).collect();
-                if running.is_empty() {
-                    self.finish(cluster, client, position, OperationOutcome::Unknown);
-                    return Ok(());
-                }
-                let host = running[self.random.random_range(0..running.len())];
-                let pending = PendingRequest { client, position, once, retries: retries + 1, lease, name };
-                self.send(cluster, host, command.into(), pending);
-            }
+    fn retry(&mut self, cluster: &mut Cluster, pending: PendingRequest) {
+        let OperationInput::Command(command) = self.history[pending.position].input.clone() else {
+            unreachable!("only changes have an IdempotencyKey")
+        };
+        let mut running = cluster.running_hosts();
+        running.retain(|host| *host < cluster.hosts_with_keys());
+        let pending = PendingRequest { retries: pending.retries + 1, ..pending };
+        match pick(&mut self.random, &running) {
+            Some(host) => self.send(cluster, host, command.into(), pending),
+            None => self.finish(cluster, pending.client, pending.position, OperationOutcome::Unknown),
         }
-        Ok(())
     }
 
     fn finish(&mut self, cluster: &Cluster, client: usize, position: usize, outcome: OperationOutcome) {

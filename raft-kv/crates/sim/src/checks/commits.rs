@@ -42,18 +42,18 @@ impl CommitCheck {
         let position = entry.index.checked_sub(FIRST).map(|position| position as usize);
         match position.and_then(|position| self.ledger.get(position)) {
             Some(known) if (known.term, known.content) == (now.term, now.content) => Ok(false),
-            Some(known) => Err(super::Violation::new(
+            Some(known) => violation(
                 "state machine safety",
                 format!("entry {} was committed as {known:?} and is committed as {now:?}", entry.index),
-            )),
+            ),
             None if position == Some(self.ledger.len()) => {
                 self.ledger.push(now);
                 Ok(true)
             }
-            None => Err(super::Violation::new(
+            None => violation(
                 "state machine safety",
                 format!("entry {} is committed, but the last known is {}", entry.index, self.last()),
-            )),
+            ),
         }
     }
 

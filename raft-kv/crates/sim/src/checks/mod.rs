@@ -42,6 +42,6 @@ impl Violation {
 pub type CheckResult = Result<(), Violation>;
 
 /// Returns a violation.
-pub(crate) fn violation(check: &'static str, detail: String) -> CheckResult {
+pub(crate) fn violation<T>(check: &'static str, detail: String) -> Result<T, Violation> {
     Err(Violation { check, detail })
 }

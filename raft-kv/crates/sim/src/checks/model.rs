@@ -252,7 +252,7 @@ mod tests {
         }
         let kv = model.get(b"k").unwrap();
         assert_eq!((kv.create_revision, kv.mod_revision, kv.version), (2, 3, 2));
-        let request = RangeRequest { range: KeyRange::all(), ..RangeRequest::default() };
+        let request = RangeRequest::new(KeyRange::all());
         assert_eq!(model.range(&request).count, 1);
         let delete = DeleteRequest { range: KeyRange::all(), prev_kv: true };
         let (events, answer) = model.command(&Command::Delete(delete), 4).unwrap();
@@ -270,7 +270,7 @@ mod tests {
             model.command(&Command::Put(request), revision).unwrap();
         }
         let then = model.clone();
-        let gone = DeleteRequest { range: KeyRange::key("b"), prev_kv: false };
+        let gone = DeleteRequest::key("b");
         model.command(&Command::Put(put("a", "2")), 6).unwrap();
         model.command(&Command::Delete(gone), 7).unwrap();
         model.command(&Command::Put(put("c", "1")), 8).unwrap();

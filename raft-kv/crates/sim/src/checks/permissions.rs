@@ -276,7 +276,7 @@ mod tests {
     fn outcome_must_match_the_roles() {
         let check = |revision: u64, key: &'static str, denied: Option<AuthRejection>, expect: bool| {
             let mut rights = rights(PermissionKind::Write, &[KeyRange::key("a")]);
-            let command = Command::Put(PutRequest { key: key.into(), ..PutRequest::default() });
+            let command = Command::Put(PutRequest::new(key, ""));
             let caller = Caller::User { name: "u".into(), revision };
             let request = RequestId { member: raft_kv_types::NodeId(1), boot: 1, seq: 1 };
             let origin = raft_kv_store::Origin { caller, ..Default::default() };

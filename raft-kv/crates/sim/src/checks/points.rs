@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_store::{Command, CommandResponse};
+use raft_kv_store::{Command, CommandResponse, ProposalResult};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::{from_millis, to_millis};
@@ -48,7 +48,7 @@ struct PendingPointChange {
     index: Index,
     once: Option<IdempotencyKey>,
     change: PointChange,
-    outcome: Option<raft_kv_store::ProposalResult>,
+    outcome: Option<ProposalResult>,
 }
 
 type RecordedResult = (Revision, Result<CommandResponse, Rejection>);
@@ -84,7 +84,7 @@ impl PointCheck {
     pub fn applied(
         &mut self,
         at: Index,
-        outcomes: &[raft_kv_store::ProposalResult],
+        outcomes: &[ProposalResult],
         living: Option<&Vec<LeaseId>>,
     ) -> CheckResult {
         for outcome in outcomes {
@@ -127,7 +127,7 @@ impl PointCheck {
         index: Index,
         once: Option<IdempotencyKey>,
         change: PointChange,
-        outcome: &raft_kv_store::ProposalResult,
+        outcome: &ProposalResult,
         living: Option<&Vec<LeaseId>>,
     ) -> CheckResult {
         if let Some(once) = once {
@@ -173,11 +173,7 @@ impl PointCheck {
 
     /// The expected response to a change. The counts of a rollback are taken from the actual
     /// response.
-    fn carry_out(
-        &self,
-        change: &PointChange,
-        outcome: &raft_kv_store::ProposalResult,
-    ) -> Result<PointChangeResponse, ()> {
+    fn carry_out(&self, change: &PointChange, outcome: &ProposalResult) -> Result<PointChangeResponse, ()> {
         match change {
             PointChange::Create { name, at, expires, author, comment, now } => {
                 if self.points.contains_key(name) {
@@ -198,11 +194,7 @@ impl PointCheck {
             }
             PointChange::SetSchedule(_) | PointChange::Tidy { .. } => Ok(PointChangeResponse::Done),
             PointChange::RemoveSchedule { name } => {
-                if self.schedules.contains_key(name) {
-                    Ok(PointChangeResponse::Done)
-                } else {
-                    Err(())
-                }
+                self.schedules.get(name).map(|_| PointChangeResponse::Done).ok_or(())
             }
             PointChange::Rollback { point, .. } => {
                 let to = self.points.get(point).ok_or(())?.revision;
@@ -422,8 +414,7 @@ mod tests {
             let request = RequestId { member: NodeId(1), boot: 1, seq: position as u64 };
             let command = Command::Point(change.clone());
             points.committed(10 + position as Index, &raft_kv_store::Proposal { request, ..command.into() });
-            let outcome =
-                raft_kv_store::ProposalResult { request, revision: *revision, result: result.clone() };
+            let outcome = ProposalResult { request, revision: *revision, result: result.clone() };
             let seen = points.applied(10 + position as Index, std::slice::from_ref(&outcome), None);
             seen.map_err(|violation| violation.detail)?;
             // Every other member reports the same outcome.

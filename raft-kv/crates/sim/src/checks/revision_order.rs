@@ -64,13 +64,10 @@ fn real_time(history: &[Operation]) -> CheckResult {
         let (before, other) = floor.get(&position).copied().unwrap_or_default();
         let late = at < before || (at == before && before > 0 && wrote(operation) == Some(true));
         if late && operation.is_linearizable() {
-            return violation(
-                CHECK,
-                format!(
-                    "{operation:?} is at revision {at}, but began after {:?} had been answered",
-                    history[other]
-                ),
-            );
+            return fail(format!(
+                "{operation:?} is at revision {at}, but began after {:?} had been answered",
+                history[other]
+            ));
         }
         if at > newest.0 {
             newest = (at, position);
@@ -181,7 +178,7 @@ fn writers(
 }
 
 fn fail<T>(detail: String) -> Result<T, Violation> {
-    Err(Violation::new(CHECK, detail))
+    violation(CHECK, detail)
 }
 
 /// Executes everything on the model, revision by revision. Returns the state before the first
@@ -441,7 +438,7 @@ mod tests {
     const MS: fn(u64) -> Duration = Duration::from_millis;
 
     fn put(value: &'static str, times: (u64, Option<u64>), outcome: OperationOutcome) -> Operation {
-        let request = PutRequest { key: "k".into(), value: value.into(), ..PutRequest::default() };
+        let request = PutRequest::new("k", value);
         let input = OperationInput::Command(Command::Put(request));
         Operation { invoked: MS(times.0), returned: times.1.map(MS), input, outcome }
     }
@@ -451,11 +448,11 @@ mod tests {
     }
 
     fn read(changes: &ChangeHistory, times: (u64, u64), at: Revision) -> Operation {
-        let request = RangeRequest { range: KeyRange::key("k"), ..RangeRequest::default() };
+        let request = RangeRequest::key("k");
         let mut model = KeyValueModel::default();
         for change in changes.iter().filter(|change| change.revision <= at) {
             let kv = &change.events[0].kv;
-            let put = PutRequest { key: kv.key.clone(), value: kv.value.clone(), ..PutRequest::default() };
+            let put = PutRequest::new(kv.key.clone(), kv.value.clone());
             model.command(&Command::Put(put), change.revision);
         }
         let outcome = OperationOutcome::Read(at, model.range(&request));
@@ -473,7 +470,7 @@ mod tests {
         let mut model = KeyValueModel::default();
         for (position, value) in values.iter().enumerate() {
             let revision = FIRST + position as Revision;
-            let request = PutRequest { key: "k".into(), value: (*value).into(), ..PutRequest::default() };
+            let request = PutRequest::new("k", *value);
             let (events, _) = model.command(&Command::Put(request), revision).unwrap();
             changes.made(&RevisionEvents { revision, events }, MS(1000)).unwrap();
         }
@@ -503,7 +500,7 @@ mod tests {
         let (mut model, mut states) = (KeyValueModel::default(), vec![KeyValueModel::default()]);
         for change in changes.iter() {
             let kv = &change.events[0].kv;
-            let put = PutRequest { key: kv.key.clone(), value: kv.value.clone(), ..PutRequest::default() };
+            let put = PutRequest::new(kv.key.clone(), kv.value.clone());
             model.command(&Command::Put(put), change.revision).unwrap();
             states.push(model.clone());
         }
@@ -550,7 +547,7 @@ mod tests {
             }
             read
         };
-        let deleted = DeleteRequest { range: KeyRange::key("k"), prev_kv: false };
+        let deleted = DeleteRequest::key("k");
         let delete = Operation::new(OperationInput::Command(Command::Delete(deleted)), MS(20));
         for (why, bad) in [
             ("a stale read", vec![a.clone(), b(done(3)), read(&changes, (10, 12), 2)]),

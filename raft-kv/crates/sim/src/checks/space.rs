@@ -110,12 +110,8 @@ impl SpaceCheck {
         outcomes: &[ProposalResult],
         changes: &[RevisionEvents],
     ) -> CheckResult {
-        let mut changes = changes.iter().filter(|change| change.revision > self.revision).peekable();
-        let mut news = Vec::new();
-        while let Some(change) = changes.next_if(|_| true) {
-            news.push(change.clone());
-        }
-        let mut news = news.into_iter().peekable();
+        let head = self.revision;
+        let mut news = changes.iter().filter(|change| change.revision > head).peekable();
         for outcome in outcomes {
             let Some(pending) =
                 self.requests.get(&outcome.request).filter(|pending| pending.index > self.front)
@@ -131,14 +127,22 @@ impl SpaceCheck {
             let mut made = None;
             while let Some(change) = news.next_if(|change| change.revision <= outcome.revision) {
                 made = Some(change.revision);
-                self.count(&change);
+                self.count(change);
             }
             if matches!(outcome.result, Err(Rejection::Auth(_))) {
                 continue;
             }
             // A repeated request returns its original result.
             if pending.once.is_none_or(|once| self.named.insert(once)) {
-                self.check_outcome(&pending.command, outcome, before, made)?;
+                let command = &pending.command;
+                match &outcome.result {
+                    Ok(answer) => {
+                        self.done(command, answer, before, made)?;
+                        self.check_limits(command)?;
+                        self.take_on(command, before);
+                    }
+                    Err(rejection) => self.rejected(command, rejection)?,
+                }
             }
         }
         if at > self.front {
@@ -173,24 +177,6 @@ impl SpaceCheck {
             if event.kind == EventKind::Put {
                 self.live += (key.len() + event.kv.value.len()) as u64;
             }
-        }
-    }
-
-    fn check_outcome(
-        &mut self,
-        command: &Command,
-        outcome: &ProposalResult,
-        before: u64,
-        made: Option<Revision>,
-    ) -> CheckResult {
-        match &outcome.result {
-            Ok(answer) => {
-                self.done(command, answer, before, made)?;
-                self.check_limits(command)?;
-                self.take_on(command, before);
-                Ok(())
-            }
-            Err(rejection) => self.rejected(command, rejection),
         }
     }
 
@@ -354,7 +340,7 @@ fn takes_space(command: &Command) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv_types::{DeleteRequest, Event, KeyRange, KeyValue, PutRequest, PutResponse};
+    use raft_kv_types::{DeleteRequest, Event, KeyValue, PutRequest, PutResponse};
 
     use super::*;
 
@@ -397,7 +383,7 @@ mod tests {
     }
 
     fn a_put(bytes: usize) -> Command {
-        Command::Put(PutRequest { key: "k".into(), value: vec![b'v'; bytes].into(), ..PutRequest::default() })
+        Command::Put(PutRequest::new("k", vec![b'v'; bytes]))
     }
 
     fn quota(bytes: u64) -> Command {
@@ -412,7 +398,7 @@ mod tests {
         log.put(15).unwrap();
         assert_eq!((log.space.live, log.space.counts.below, log.space.counts.shrunk), (16, 1, 1));
         assert!(log.put(17).is_err(), "over the quota and more than before");
-        let delete = Command::Delete(DeleteRequest { range: KeyRange::key("k"), prev_kv: false });
+        let delete = Command::Delete(DeleteRequest::key("k"));
         let rejection = Rejection::QuotaExceeded { live: log.space.live, quota: 11 };
         log.one(a_put(30), Err(rejection.clone()), &[]).unwrap();
         assert!(log.one(a_put(3), Err(rejection.clone()), &[]).is_err(), "there is enough space");

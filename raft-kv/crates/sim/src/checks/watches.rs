@@ -64,20 +64,14 @@ impl WatchCheck {
         match batch {
             WatchBatch::Part(part) => match &mut self.parts {
                 Some(parts) if parts.revision == part.revision => {
-                    parts.events.extend(part.events.iter().cloned());
-                    return Ok(());
+                    parts.events.extend(part.events.iter().cloned())
                 }
                 Some(parts) => {
-                    let why = format!(
-                        "a part of revision {} arrived before the rest of revision {}",
-                        part.revision, parts.revision
-                    );
+                    let (new, old) = (part.revision, parts.revision);
+                    let why = format!("a part of revision {new} arrived before the rest of revision {old}");
                     return violation("watch", why);
                 }
-                none => {
-                    *none = Some(part.clone());
-                    return Ok(());
-                }
+                none => *none = Some(part.clone()),
             },
             WatchBatch::Changes(handed) => {
                 let rest = handed.first().map(|first| first.revision);
@@ -88,39 +82,29 @@ impl WatchCheck {
                     }
                     handed.insert(0, parts);
                 }
-                return handed.iter().try_for_each(|change| self.change(changes, change, compacted));
+                handed.iter().try_for_each(|change| self.change(changes, change, compacted))?;
             }
-            WatchBatch::Progress(_) => {
+            WatchBatch::Progress(revision) => {
                 if let Some(parts) = self.parts.take() {
                     self.change(changes, &parts, compacted)?;
                 }
+                if let Some(owed) = self.next_owed(changes, *revision) {
+                    let why = format!(
+                        "progress up to revision {revision} was reported, but revision {owed} was not delivered"
+                    );
+                    return violation("watch", why);
+                }
+                self.done = self.done.max(*revision);
+            }
+            WatchBatch::Compacted(revision) if *revision > compacted => {
+                let why = format!(
+                    "revision {revision} was reported as compacted, but no request compacted beyond {compacted}"
+                );
+                return violation("watch", why);
             }
             WatchBatch::Compacted(_) => {}
         }
-        match batch {
-            WatchBatch::Changes(_) | WatchBatch::Part(_) => unreachable!("these variants are handled above"),
-            WatchBatch::Progress(revision) => match self.next_owed(changes, *revision) {
-                None => {
-                    self.done = self.done.max(*revision);
-                    Ok(())
-                }
-                Some(owed) => violation(
-                    "watch",
-                    format!(
-                        "progress up to revision {revision} was reported, but revision {owed} was not \
-                             delivered"
-                    ),
-                ),
-            },
-            WatchBatch::Compacted(revision) if *revision <= compacted => Ok(()),
-            WatchBatch::Compacted(revision) => violation(
-                "watch",
-                format!(
-                    "revision {revision} was reported as compacted, but no request compacted beyond \
-                         {compacted}"
-                ),
-            ),
-        }
+        Ok(())
     }
 
     fn change(
@@ -172,7 +156,7 @@ mod tests {
         for (revision, keys) in [(2, &["a"][..]), (3, &["b"]), (4, &["a", "b"]), (5, &["a"])] {
             changes.made(&change(revision, keys), std::time::Duration::ZERO).unwrap();
         }
-        let request = WatchRequest { range: KeyRange::key("a"), ..WatchRequest::default() };
+        let request = WatchRequest::key("a");
         let mut check = WatchCheck::new(request, 1);
         batches.iter().try_for_each(|batch| check.handed(&changes, batch, 3))
     }
@@ -193,7 +177,7 @@ mod tests {
         let mut changes = ChangeHistory::default();
         changes.made(&change(2, &["a", "b"]), std::time::Duration::ZERO).unwrap();
         let part = |key| WatchBatch::Part(change(2, &[key]));
-        let request = WatchRequest { range: KeyRange::all(), ..WatchRequest::default() };
+        let request = WatchRequest::new(KeyRange::all());
         let mut check = WatchCheck::new(request, 1);
         check.handed(&changes, &part("a"), -1).unwrap();
         check.resumed();

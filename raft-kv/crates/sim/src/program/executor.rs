@@ -110,10 +110,6 @@ impl Executor {
 
     /// Ends a process with all of its tasks.
     pub(super) fn end(&mut self, of: ProcessId) {
-        let ended: Vec<TaskId> =
-            self.tasks.iter().filter(|(_, task)| task.of == of).map(|(id, _)| *id).collect();
-        for id in ended {
-            self.tasks.remove(&id);
-        }
+        self.tasks.retain(|_, task| task.of != of);
     }
 }

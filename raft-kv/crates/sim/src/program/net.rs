@@ -91,26 +91,16 @@ impl ProgramNetwork {
         both
     }
 
-    /// Sends a message from one end. Returns what arrives, and when.
-    pub(super) fn send(
-        &mut self,
-        link: LinkId,
-        from: LinkEnd,
-        message: ProgramMessage,
-        now: Duration,
-    ) -> Vec<(Duration, Arrival)> {
-        self.on_its_way(link, from.other(), Some(message), now)
-    }
-
     /// Closes one end.
     pub(super) fn close(&mut self, link: LinkId, side: LinkEnd, now: Duration) -> Vec<(Duration, Arrival)> {
         if let Some(end) = self.links.get_mut(&link).and_then(|ends| ends.get_mut(&side)) {
             end.inbox = None;
         }
-        self.on_its_way(link, side.other(), None, now)
+        self.send(link, side.other(), None, now)
     }
 
-    fn on_its_way(
+    /// Sends a message, or the end of the connection, to the end `at`. Returns what arrives, and when.
+    pub(super) fn send(
         &mut self,
         link: LinkId,
         at: LinkEnd,

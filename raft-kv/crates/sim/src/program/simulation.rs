@@ -313,17 +313,15 @@ impl Simulation {
     }
 
     fn read(&self, host: HostId, request: &RangeRequest) -> Result<(Header, RangeResponse), Error> {
-        let stopped = |failed: raft_kv_types::error::StorageFailure| Error::Stopped(failed.to_string());
-        let read =
-            self.cluster.read(host, |view| raft_kv_store::read::range(view, request).map_err(stopped))?;
-        let (revision, response) = read.map_err(Error::Rejected)?;
+        let (revision, response) =
+            self.cluster.read(host, |view| raft_kv_store::read::range(view, request))??;
         Ok((self.header(host, revision), response))
     }
 
     fn header(&self, host: HostId, revision: i64) -> Header {
         let member = &self.cluster.hosts()[host];
         let term = member.replica().map_or(0, |replica| replica.leadership().term);
-        Header { cluster: self.cluster.id(), member: member.id(), revision, term }
+        Header { cluster: self.cluster.id, member: member.id(), revision, term }
     }
 
     fn ring(&mut self, timer: u64) {
@@ -444,7 +442,7 @@ impl Simulation {
                 self.after(way, TimerAction::Call(by, to, answer));
             }
             ProgramRequest::Send(link, from, message) => {
-                let sent = self.net.send(link, from, message, self.now());
+                let sent = self.net.send(link, from.other(), Some(message), self.now());
                 self.send_out(sent);
             }
             ProgramRequest::Close(link, side) => {

@@ -14,7 +14,7 @@ use rand::RngCore;
 use tokio::sync::{mpsc, oneshot};
 
 use super::executor::ProcessId;
-use super::mailbox::{Mailbox, ProgramRequest};
+use super::mailbox::{Mailbox, ProgramRequest, ReplySender};
 use crate::WatchKey;
 
 /// The store of a program; see [`ProgramEnv::store`](super::ProgramEnv::store). Its requests have
@@ -25,16 +25,16 @@ pub struct MemberStore {
     pub(super) process: ProcessId,
 }
 
-/// The error of a request whose process has ended.
-fn stopped() -> Error {
-    Error::Stopped("no member runs on this machine".into())
-}
-
 impl MemberStore {
-    async fn ask(&self, what: NodeRequest) -> Result<(Header, NodeResponse), Error> {
+    /// Sends a request and waits for its reply, which never comes if the process has ended.
+    async fn call<T>(&self, request: impl FnOnce(ReplySender<T>) -> ProgramRequest) -> Result<T, Error> {
         let (reply, answered) = oneshot::channel();
-        self.mailbox.request(ProgramRequest::Ask(self.process, what, reply));
-        answered.await.unwrap_or_else(|_| Err(stopped()))
+        self.mailbox.request(request(reply));
+        answered.await.unwrap_or_else(|_| Err(Error::Stopped("no member runs on this machine".into())))
+    }
+
+    async fn ask(&self, what: NodeRequest) -> Result<(Header, NodeResponse), Error> {
+        self.call(|reply| ProgramRequest::Ask(self.process, what, reply)).await
     }
 
     async fn change(&self, command: Command) -> Result<(Header, CommandResponse), Error> {
@@ -49,9 +49,7 @@ impl KeyValueStore for MemberStore {
     type Watch = MemberEvents;
 
     async fn range(&self, request: RangeRequest) -> Result<(Header, RangeResponse), Error> {
-        let (reply, answered) = oneshot::channel();
-        self.mailbox.request(ProgramRequest::Range(self.process, request, reply));
-        answered.await.unwrap_or_else(|_| Err(stopped()))
+        self.call(|reply| ProgramRequest::Range(self.process, request, reply)).await
     }
 
     async fn txn(&self, request: Txn) -> Result<(Header, TxnResponse), Error> {
@@ -63,9 +61,7 @@ impl KeyValueStore for MemberStore {
 
     async fn watch(&self, request: WatchRequest) -> Result<MemberEvents, Error> {
         let (sender, batches) = mpsc::unbounded_channel();
-        let (reply, answered) = oneshot::channel();
-        self.mailbox.request(ProgramRequest::Watch(self.process, request, sender, reply));
-        let key = answered.await.unwrap_or_else(|_| Err(stopped()))?;
+        let key = self.call(|reply| ProgramRequest::Watch(self.process, request, sender, reply)).await?;
         Ok(MemberEvents { mailbox: self.mailbox.clone(), key, batches })
     }
 

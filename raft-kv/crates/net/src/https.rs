@@ -13,12 +13,12 @@ use std::time::{Duration, SystemTime};
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{KeyDigest, NodeId, Role};
 use rustls::pki_types::{CertificateDer, UnixTime};
-use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
+use rustls::server::danger::ClientCertVerified;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
-use rustls::{CertificateError, DistinguishedName, OtherError};
+use rustls::{CertificateError, OtherError};
 
-use crate::chain_verifier::{TlsCredentials, certificate_error, tls13_signatures};
+use crate::chain_verifier::{TlsCredentials, certificate_error};
 use crate::client_certificate::ClientCertificate;
 use crate::limits::REPLACED_CERTIFICATE_GRACE;
 use crate::live_trust::LiveTrust;
@@ -26,7 +26,7 @@ use crate::pki::{
     ConnectionPurpose, Identity, Sha256Digest, TLS_NAME, admit, certificate_validity, common_name_of,
     key_digest_of,
 };
-use crate::tls::listener_config;
+use crate::tls::{ClientVerifier, listener_config};
 
 /// A client connected through TLS over TCP. Its certificate was verified in the handshake, so only
 /// this module creates values of this type.
@@ -136,7 +136,15 @@ impl LiveTrust {
     /// replaced with [`swap`](Self::swap). `alpn` lists the supported protocols, the preferred one
     /// first. Clients that don't use ALPN are accepted too.
     pub fn https_config(&self, alpn: &[&[u8]]) -> Arc<rustls::ServerConfig> {
-        Arc::new(listener_config(HttpsServerTls(self.clone()), alpn))
+        let verifier = ClientVerifier {
+            live: self.clone(),
+            is_mandatory: true,
+            verify: |live, leaf, others, now| match check(live, &live.current(), leaf, others, now) {
+                Ok(()) => Ok(ClientCertVerified::assertion()),
+                Err(fault) => Err(CertificateError::Other(OtherError(Arc::new(fault))).into()),
+            },
+        };
+        Arc::new(listener_config(verifier, HttpsServerTls(self.clone()), alpn))
     }
 
     /// Returns the client of a connection that has completed a handshake with
@@ -284,29 +292,4 @@ impl ResolvesServerCert for HttpsServerTls {
             _ => Some(self.0.current().key_for_host(name)),
         }
     }
-}
-
-impl ClientCertVerifier for HttpsServerTls {
-    fn client_auth_mandatory(&self) -> bool {
-        true
-    }
-
-    fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        // Unauthenticated clients learn nothing about the cluster.
-        &[]
-    }
-
-    fn verify_client_cert(
-        &self,
-        leaf: &CertificateDer<'_>,
-        others: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<ClientCertVerified, rustls::Error> {
-        match check(&self.0, &self.0.current(), leaf, others, now) {
-            Ok(()) => Ok(ClientCertVerified::assertion()),
-            Err(fault) => Err(CertificateError::Other(OtherError(Arc::new(fault))).into()),
-        }
-    }
-
-    tls13_signatures!();
 }

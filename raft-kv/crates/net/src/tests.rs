@@ -40,6 +40,12 @@ impl TestCa {
         Self { root: RootKey::generate(cluster, SystemTime::now()), cluster }
     }
 
+    /// The same root key, but the ID of another cluster.
+    fn with_other_id(&self) -> Self {
+        let root = RootKey::from_parts(self.root.cert_der(), self.root.key_der()).unwrap();
+        Self { root, cluster: ClusterId(0xc2) }
+    }
+
     fn node(&self, node: u64, role: Role) -> Credentials {
         self.node_at(node, role, SystemTime::now())
     }
@@ -77,9 +83,10 @@ fn run<T>(test: impl Future<Output = T>) -> T {
 
 /// Responds to each request from clients and joining nodes with the request and the id of its
 /// sender.
-fn serve_echo(endpoint: Endpoint) {
+fn serve_echo(endpoint: Endpoint) -> Endpoint {
+    let listener = endpoint.clone();
     tokio::spawn(async move {
-        while let Some(accepted) = endpoint.accept().await {
+        while let Some(accepted) = listener.accept().await {
             tokio::spawn(async move {
                 match accepted {
                     AcceptedConnection::Client(client) => {
@@ -102,6 +109,26 @@ fn serve_echo(endpoint: Endpoint) {
             });
         }
     });
+    endpoint
+}
+
+/// A CA, and its member 1, which responds as [`serve_echo`] does.
+fn echo_server() -> (TestCa, Endpoint) {
+    let ours = TestCa::new(CLUSTER);
+    let server = serve_echo(ours.manager(1));
+    (ours, server)
+}
+
+async fn dial(
+    server: &Endpoint,
+    credentials: &Credentials,
+    purpose: ConnectionPurpose,
+) -> Result<MemberConnection, Error> {
+    MemberConnection::connect(&[addr(server)], credentials, purpose).await
+}
+
+async fn dial_client(server: &Endpoint, credentials: &Credentials) -> Result<MemberConnection, Error> {
+    dial(server, credentials, ConnectionPurpose::Client).await
 }
 
 async fn echo(mut stream: RequestStream) {

@@ -109,18 +109,18 @@ impl VerifiedPeer {
     }
 }
 
-/// TLS configuration of a listener. It is built only once, because `listener` reads [`LiveTrust`]
+/// TLS configuration of a listener. It is built only once, because both parts read [`LiveTrust`]
 /// in each handshake.
 pub(crate) fn listener_config(
-    listener: impl ClientCertVerifier + ResolvesServerCert + 'static,
+    verifier: ClientVerifier,
+    resolver: impl ResolvesServerCert + 'static,
     protocols: &[&[u8]],
 ) -> rustls::ServerConfig {
-    let listener = Arc::new(listener);
     let mut config = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .expect("the provider supports TLS 1.3")
-        .with_client_cert_verifier(listener.clone())
-        .with_cert_resolver(listener);
+        .with_client_cert_verifier(Arc::new(verifier))
+        .with_cert_resolver(Arc::new(resolver));
     config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;
@@ -130,7 +130,14 @@ pub(crate) fn listener_config(
 
 /// Configuration of the QUIC listener.
 pub(crate) fn server_config(live: LiveTrust) -> quinn::ServerConfig {
-    let config = listener_config(QuicServerTls(live), &ConnectionPurpose::ALL.map(ConnectionPurpose::alpn));
+    let verifier = ClientVerifier {
+        live: live.clone(),
+        // A joining node has no certificate yet. `VerifiedPeer::accept` requires one for all other purposes.
+        is_mandatory: false,
+        verify: |live, leaf, others, now| live.current().verifier.verify_client(leaf, others, now),
+    };
+    let config =
+        listener_config(verifier, QuicServerTls(live), &ConnectionPurpose::ALL.map(ConnectionPurpose::alpn));
     let crypto = QuicServerConfig::try_from(config).expect("TLS 1.3 has the suite that QUIC needs");
     quinn::ServerConfig::with_crypto(Arc::new(crypto))
 }
@@ -147,15 +154,20 @@ impl ResolvesServerCert for QuicServerTls {
     }
 }
 
-impl ClientCertVerifier for QuicServerTls {
-    fn offer_client_auth(&self) -> bool {
-        true
-    }
+type VerifyClient =
+    fn(&LiveTrust, &CertificateDer, &[CertificateDer], UnixTime) -> Result<ClientCertVerified, rustls::Error>;
 
+/// Verifies the certificates of a listener's clients.
+#[derive(Debug)]
+pub(crate) struct ClientVerifier {
+    pub(crate) live: LiveTrust,
+    pub(crate) is_mandatory: bool,
+    pub(crate) verify: VerifyClient,
+}
+
+impl ClientCertVerifier for ClientVerifier {
     fn client_auth_mandatory(&self) -> bool {
-        // A joining node has no certificate yet. `VerifiedPeer::accept` requires one for all other
-        // purposes.
-        false
+        self.is_mandatory
     }
 
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
@@ -169,7 +181,7 @@ impl ClientCertVerifier for QuicServerTls {
         others: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        self.0.current().verifier.verify_client(leaf, others, now)
+        (self.verify)(&self.live, leaf, others, now)
     }
 
     tls13_signatures!();

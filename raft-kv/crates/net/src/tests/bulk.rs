@@ -289,12 +289,7 @@ async fn transfer_modified(
 }
 
 async fn flipped(into: &Path) -> Result<(), BulkError> {
-    let flip = |frames: &mut Vec<Bytes>| {
-        let mut chunk = frames[2].to_vec();
-        *chunk.last_mut().unwrap() ^= 4;
-        frames[2] = chunk.into();
-    };
-    transfer_modified("file", flip, into).await
+    transfer_modified("file", |frames| flip(&mut frames[2]), into).await
 }
 
 #[test]
@@ -303,45 +298,30 @@ fn corrupted_frames_are_detected() {
         let dir = tempfile::tempdir().unwrap();
         let into = |name: &str| dir.path().join(name);
         transfer_modified("file", |_| {}, &into("good")).await.unwrap();
-        let check = |result: Result<(), BulkError>, expect: &str| {
-            let text = result.unwrap_err().to_string();
+        let check = async |case: &str, name: &str, bend: fn(&mut Vec<Bytes>), expect: &str| {
+            let text = transfer_modified(name, bend, &into(case)).await.unwrap_err().to_string();
             assert!(text.contains(expect), "{text:?} does not contain {expect:?}");
         };
-        check(flipped(&into("flip")).await, "checksum");
-        check(
-            transfer_modified("file", |frames| drop(frames.pop()), &into("short")).await,
-            "connection was lost",
-        );
-        check(
-            transfer_modified("file", |frames| drop(frames.drain(2..)), &into("shorter")).await,
-            "connection was lost",
-        );
-        check(transfer_modified("file", |frames| frames[2] = "abcd".into(), &into("empty")).await, "length");
-        check(
-            transfer_modified("file", |frames| other_digest(frames), &into("digest")).await,
-            "the checksum of a file",
-        );
+        check("flip", "file", |frames| flip(&mut frames[2]), "checksum").await;
+        check("short", "file", |frames| drop(frames.pop()), "connection was lost").await;
+        check("shorter", "file", |frames| drop(frames.drain(2..)), "connection was lost").await;
+        check("empty", "file", |frames| frames[2] = "abcd".into(), "length").await;
+        check("digest", "file", |frames| flip(&mut frames[3]), "the checksum of a file").await;
         let beyond =
             |frames: &mut Vec<Bytes>| *frames = crate::bulk::transfer_frames("file", 5, b"some bytes");
-        check(
-            transfer_modified("file", beyond, &into("beyond")).await,
-            "resumes at an offset that was not offered",
-        );
+        check("beyond", "file", beyond, "resumes at an offset that was not offered").await;
         for name in ["../escape", "/etc/passwd", ".hidden", "", "a/b", "a\0b", "..", &"x".repeat(300)] {
-            check(transfer_modified(name, |_| {}, &into("name")).await, "a file name is invalid");
+            check("name", name, |_| {}, "a file name is invalid").await;
         }
-        check(
-            transfer_modified("file", |frames| frames[0] = "junk".into(), &into("junk")).await,
-            "can't be decoded",
-        );
+        check("junk", "file", |frames| frames[0] = "junk".into(), "can't be decoded").await;
         assert!(!dir.path().join("escape").exists());
     });
 }
 
-fn other_digest(frames: &mut [Bytes]) {
-    let mut end = frames[3].to_vec();
-    *end.last_mut().unwrap() ^= 4;
-    frames[3] = end.into();
+fn flip(frame: &mut Bytes) {
+    let mut bytes = frame.to_vec();
+    *bytes.last_mut().unwrap() ^= 4;
+    *frame = bytes.into();
 }
 
 #[test]
@@ -353,7 +333,7 @@ fn a_missing_check_is_detected() {
     assert!(passed.unwrap_err().to_string().contains("the checksum of a file"));
     let into = dir.path().join("digest");
     with(Some(mutation::InstallUnverified), || {
-        run(transfer_modified("file", |frames| other_digest(frames), &into))
+        run(transfer_modified("file", |frames| flip(&mut frames[3]), &into))
     })
     .unwrap();
     // A file from another copy is assumed to be the sender's. The transfer is then rejected every

@@ -27,13 +27,9 @@ fn params(name: &str, ca: BasicConstraints, days: u32) -> CertificateParams {
     params.distinguished_name.push(DnType::CommonName, name);
     params.is_ca = IsCa::Ca(ca);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
-    let now = time_of(SystemTime::now());
+    let now = time::OffsetDateTime::from(SystemTime::now());
     (params.not_before, params.not_after) = (now - DAY, now + DAY * days);
     params
-}
-
-fn time_of(at: SystemTime) -> time::OffsetDateTime {
-    at.into()
 }
 
 fn custom_ca(name: &str, depth: u8, kind: &'static rcgen::SignatureAlgorithm) -> CustomCa {
@@ -62,13 +58,15 @@ fn custom_ca(name: &str, depth: u8, kind: &'static rcgen::SignatureAlgorithm) ->
     CustomCa { authority, signs }
 }
 
+fn leaf(ca: &CustomCa, role: Role) -> Vec<u8> {
+    let subject = Subject { cluster: CLUSTER, node: NodeId(1), role, name: "tester".into(), hosts: vec![] };
+    let key = NodeKey::generate().public();
+    issue(&ca.signs, &subject, &key, SystemTime::now(), LEAF_VALIDITY, &mut rand::rng()).unwrap()
+}
+
 /// The chain that a node presents with a leaf issued by `new` while `old` is the active root.
 fn chain(new: &CustomCa, old: &CustomCa, role: Role) -> Vec<Vec<u8>> {
-    let key = NodeKey::generate();
-    let (node, name) = (NodeId(1), "tester".to_owned());
-    let subject = Subject { cluster: CLUSTER, node, role, name, hosts: vec![] };
-    let now = SystemTime::now();
-    let leaf = issue(&new.signs, &subject, &key.public(), now, LEAF_VALIDITY, &mut rand::rng()).unwrap();
+    let (leaf, now) = (leaf(new, role), SystemTime::now());
     let cross = old.signs.cross_sign(new.signs.cert_der(), now, CROSS_VALIDITY).unwrap();
     let cross = check_cross_certificate(&cross.into(), new.signs.cert_der(), &old.authority, now).unwrap();
     let via = new.authority.via.iter().map(|cert| cert.to_vec());
@@ -128,15 +126,7 @@ fn rotated(rotations: usize) -> (CustomCa, Vec<Vec<u8>>) {
 #[test]
 fn members_are_accepted_by_clients_that_missed_rotations() {
     let (newest, roots) = rotated(MAX_MISSED_ROTATIONS + 1);
-    let (key, now) = (NodeKey::generate(), SystemTime::now());
-    let subject = Subject {
-        cluster: CLUSTER,
-        node: NodeId(1),
-        role: Role::Manager,
-        name: String::new(),
-        hosts: vec![],
-    };
-    let leaf = issue(&newest.signs, &subject, &key.public(), now, LEAF_VALIDITY, &mut rand::rng()).unwrap();
+    let (leaf, now) = (leaf(&newest, Role::Manager), SystemTime::now());
     let chain_at = |at: SystemTime| {
         let above = certificates_above_leaf(&newest.authority, at).unwrap();
         std::iter::once(leaf.clone()).chain(above.iter().map(|cert| cert.to_vec())).collect::<Vec<_>>()
@@ -168,10 +158,7 @@ fn a_chain_with_a_revoked_key_is_rejected() {
     check_chain(&only(&old), &chain, true).unwrap();
     check_chain(&after_abort, &chain, true).unwrap_err();
     // Certificates issued by the old root itself remain valid.
-    let (leaf, node) = (NodeKey::generate(), NodeId(2));
-    let subject = Subject { cluster: CLUSTER, node, role: Role::Manager, name: String::new(), hosts: vec![] };
-    let now = SystemTime::now();
-    let leaf = issue(&old.signs, &subject, &leaf.public(), now, LEAF_VALIDITY, &mut rand::rng()).unwrap();
+    let leaf = leaf(&old, Role::Manager);
     let own: Vec<Vec<u8>> =
         std::iter::once(leaf).chain(old.authority.via.iter().map(|it| it.to_vec())).collect();
     check_chain(&after_abort, &own, true).unwrap();

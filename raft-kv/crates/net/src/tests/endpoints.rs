@@ -8,9 +8,7 @@ use super::*;
 #[test]
 fn an_endpoint_that_never_responds_does_not_delay_the_others() {
     run(async {
-        let ours = TestCa::new(CLUSTER);
-        let server = ours.manager(1);
-        serve_echo(server.clone());
+        let (ours, server) = echo_server();
         // Its packets are never read.
         let silent = UdpSocket::bind("127.0.0.1:0").unwrap();
         let endpoints = [silent.local_addr().unwrap().to_string(), addr(&server)];

@@ -9,10 +9,6 @@ use super::*;
 use crate::pki::TLS_NAME;
 use crate::tls::{DialVerifier, ExpectedServer, client_config};
 
-async fn connect(server: &Endpoint, credentials: &Credentials, purpose: ConnectionPurpose) {
-    MemberConnection::connect(&[addr(server)], credentials, purpose).await.unwrap();
-}
-
 /// Starts a relay to `server` and returns its address. Of the responses, it passes on only the
 /// requests to prove one's address. To the server, its clients therefore seem to stop after that.
 async fn start_muting_relay(server: SocketAddr) -> SocketAddr {
@@ -44,9 +40,7 @@ async fn start_muting_relay(server: SocketAddr) -> SocketAddr {
 #[test]
 fn unfinished_handshakes_do_not_block_others() {
     run(async {
-        let ours = TestCa::new(CLUSTER);
-        let server = ours.manager(1);
-        serve_echo(server.clone());
+        let (ours, server) = echo_server();
         let relay = start_muting_relay(server.local_addr()).await;
         let flood = quinn::Endpoint::client((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let mut unfinished = Vec::new();
@@ -59,8 +53,8 @@ fn unfinished_handshakes_do_not_block_others() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         }
-        connect(&server, &ours.node(2, Role::Manager), ConnectionPurpose::Peer).await;
-        connect(&server, &ours.node(3, Role::Client), ConnectionPurpose::Client).await;
+        dial(&server, &ours.node(2, Role::Manager), ConnectionPurpose::Peer).await.unwrap();
+        dial_client(&server, &ours.node(3, Role::Client)).await.unwrap();
     });
 }
 
@@ -68,9 +62,7 @@ fn unfinished_handshakes_do_not_block_others() {
 #[test]
 fn unfinished_requests_leave_memory_for_others() {
     run(async {
-        let ours = TestCa::new(CLUSTER);
-        let server = ours.manager(1);
-        serve_echo(server.clone());
+        let (ours, server) = echo_server();
         let own = ours.node(2, Role::Client);
         let verifier = DialVerifier::new(ExpectedServer::member(&own, None).unwrap());
         let config = client_config(ConnectionPurpose::Client, Some(&own), verifier).unwrap();
@@ -86,8 +78,7 @@ fn unfinished_requests_leave_memory_for_others() {
         let first = responses.join_next().await.unwrap().unwrap();
         let first = String::from_utf8_lossy(&first);
         assert!(first.contains("its share of the unfinished requests"), "{first}");
-        let other = ours.node(3, Role::Client);
-        let other = MemberConnection::connect(&[addr(&server)], &other, ConnectionPurpose::Client).await;
+        let other = dial_client(&server, &ours.node(3, Role::Client)).await;
         let large = Bytes::from(vec![0; limits::MAX_REQUEST_BYTES]);
         assert!(other.unwrap().call(large.clone()).await.unwrap().ends_with(&large));
     });
@@ -96,9 +87,7 @@ fn unfinished_requests_leave_memory_for_others() {
 #[test]
 fn joining_nodes_do_not_use_up_the_connections_of_others() {
     run(async {
-        let ours = TestCa::new(CLUSTER);
-        let server = ours.manager(1);
-        serve_echo(server.clone());
+        let (ours, server) = echo_server();
         let mut joining = Vec::new();
         let refused = loop {
             match MemberConnection::join(&[addr(&server)], &ours.token()).await {
@@ -108,7 +97,7 @@ fn joining_nodes_do_not_use_up_the_connections_of_others() {
         };
         assert!(refused.contains("too many connections"), "{refused}");
         assert_eq!(joining.len(), limits::MAX_JOIN_CONNECTIONS / 2);
-        connect(&server, &ours.node(3, Role::Client), ConnectionPurpose::Client).await;
+        dial_client(&server, &ours.node(3, Role::Client)).await.unwrap();
     });
 }
 
@@ -116,9 +105,7 @@ fn joining_nodes_do_not_use_up_the_connections_of_others() {
 fn joining_node_can_stay_connected_only_for_a_limited_time() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let ours = TestCa::new(CLUSTER);
-        let server = ours.manager(1);
-        serve_echo(server.clone());
+        let (ours, server) = echo_server();
         let joining = MemberConnection::join(&[addr(&server)], &ours.token()).await.unwrap();
         // From here on, the clock jumps ahead whenever all tasks wait for it.
         tokio::time::pause();

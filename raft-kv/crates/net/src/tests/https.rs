@@ -79,10 +79,6 @@ pub(super) fn listener(authority: &TestCa) -> LiveTrust {
 #[test]
 fn only_nodes_of_this_cluster_are_admitted() {
     let ours = TestCa::new(CLUSTER);
-    let renamed = TestCa {
-        root: RootKey::from_parts(ours.root.cert_der(), ours.root.key_der()).unwrap(),
-        cluster: ClusterId(0xc2),
-    };
     let live = listener(&ours);
     live.set_standing(only_removed(66));
     let check = |own: Credentials, expect: Result<Role, &str>| {
@@ -103,7 +99,7 @@ fn only_nodes_of_this_cluster_are_admitted() {
     check(ours.node(2, Role::Manager), Ok(Role::Manager));
     check(Credentials::default(), Err("no_certificate"));
     check(ours.node(2, Role::Worker), Ok(Role::Worker));
-    check(renamed.node(2, Role::Client), Err("other_cluster"));
+    check(ours.with_other_id().node(2, Role::Client), Err("other_cluster"));
     check(TestCa::new(CLUSTER).node(2, Role::Client), Err("unknown_root"));
     check(ours.node_at(2, Role::Client, SystemTime::now() - 100 * DAY), Err("expired"));
     check(ours.node_at(2, Role::Client, SystemTime::now() + 3 * DAY), Err("certificate"));

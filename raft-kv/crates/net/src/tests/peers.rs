@@ -51,6 +51,16 @@ async fn pair(ours: &TestCa, room: usize) -> (TestMember, TestMember) {
     (one, two)
 }
 
+/// Binds the address of a closed endpoint. Its socket is released by background tasks, after an unknown time.
+async fn bind_again(listen: SocketAddr, credentials: &Credentials) -> Endpoint {
+    loop {
+        match Endpoint::bind(listen, LiveTrust::new(credentials.clone()).unwrap()) {
+            Ok(endpoint) => return endpoint,
+            Err(_) => tokio::time::sleep(Duration::from_millis(5)).await,
+        }
+    }
+}
+
 fn append(frame: impl Into<Bytes>) -> Vec<(FramePriority, Bytes)> {
     vec![(FramePriority::Append, frame.into())]
 }
@@ -157,20 +167,13 @@ fn a_restarted_peer_is_reconnected() {
         let ours = TestCa::new(CLUSTER);
         let credentials = ours.node(2, Role::Manager);
         let (mut one, two) = pair(&ours, 16).await;
-        let port = two.endpoint.local_addr().port();
+        let listen = two.endpoint.local_addr();
         two.endpoint.close().await;
         drop(two);
         one.until(PeerEvent::Disconnected(NodeId(2))).await;
         one.net.send(NodeId(2), append("lost"));
         one.until(PeerEvent::Unreachable(NodeId(2))).await;
-        // The old socket is released by background tasks, after an unknown time.
-        let listen = SocketAddr::from(([127, 0, 0, 1], port));
-        let endpoint = loop {
-            match Endpoint::bind(listen, LiveTrust::new(credentials.clone()).unwrap()) {
-                Ok(endpoint) => break endpoint,
-                Err(_) => tokio::time::sleep(Duration::from_millis(5)).await,
-            }
-        };
+        let endpoint = bind_again(listen, &credentials).await;
         let mut two = member(endpoint, 16);
         one.until(PeerEvent::Connected(NodeId(2))).await;
         one.net.send(NodeId(2), append("again"));
@@ -192,12 +195,7 @@ fn a_killed_peer_is_detected_when_it_restarts() {
         one.until(PeerEvent::Connected(NodeId(2))).await;
         victim.shutdown_background();
         drop(two);
-        let endpoint = loop {
-            match Endpoint::bind(listen, LiveTrust::new(credentials.clone()).unwrap()) {
-                Ok(endpoint) => break endpoint,
-                Err(_) => tokio::time::sleep(Duration::from_millis(5)).await,
-            }
-        };
+        let endpoint = bind_again(listen, &credentials).await;
         let since = std::time::Instant::now();
         let _two = member(endpoint, 16);
         one.until(PeerEvent::Disconnected(NodeId(2))).await;
@@ -334,8 +332,7 @@ fn only_connections_for_raft_messages_use_their_runtime() {
             admitted_on_peers.store(std::thread::current().name() == Some("peers"), Ordering::Relaxed);
             NodeStanding::Known(who.role)
         });
-        let one = Endpoint::bind_with(([127, 0, 0, 1], 0).into(), trust, peers.handle()).unwrap();
-        serve_echo(one.clone());
+        let one = serve_echo(Endpoint::bind_with(([127, 0, 0, 1], 0).into(), trust, peers.handle()).unwrap());
         let two = ours.manager(2);
         for (purpose, expect) in [(ConnectionPurpose::Client, false), (ConnectionPurpose::Peer, true)] {
             let _connection = two.dial(purpose, &addr(&one), None).await.unwrap();

@@ -6,17 +6,8 @@ use raft_kv_types::{CertifiedNode, KeyDigest, NodeStanding, RootDigest};
 use super::*;
 use crate::pki::key_digest_of;
 
-async fn dial(
-    server: &Endpoint,
-    credentials: &Credentials,
-    purpose: ConnectionPurpose,
-) -> Result<MemberConnection, Error> {
-    MemberConnection::connect(&[addr(server)], credentials, purpose).await
-}
-
 async fn try_join(shown: &TestCa, token: &JoinToken) -> Result<MemberConnection, Error> {
-    let server = shown.manager(1);
-    serve_echo(server.clone());
+    let server = serve_echo(shown.manager(1));
     let dialer = MemberConnection::join(&[addr(&server)], token).await?;
     assert_eq!(&dialer.call("hello".into()).await?[..], b"nobody:hello");
     Ok(dialer)
@@ -38,14 +29,12 @@ fn a_man_in_the_middle_with_the_public_root_is_rejected() {
         // The attacker's own leaf, followed by the cluster's public root.
         let mut shown = theirs.node(1, Role::Manager);
         shown.roots.push(ours.root.cert_der().to_vec());
-        let server = bind(shown, 0);
-        serve_echo(server.clone());
+        let server = serve_echo(bind(shown, 0));
         refused(MemberConnection::join(&[addr(&server)], &ours.token()).await, "untrusted root");
         // A valid client certificate does not make it a manager either.
         let mut client = ours.node(1, Role::Client);
         client.roots = vec![ours.root.cert_der().to_vec()];
-        let server = bind(client, 0);
-        serve_echo(server.clone());
+        let server = serve_echo(bind(client, 0));
         refused(MemberConnection::join(&[addr(&server)], &ours.token()).await, "the server");
     });
 }
@@ -53,9 +42,7 @@ fn a_man_in_the_middle_with_the_public_root_is_rejected() {
 #[test]
 fn without_a_certificate_only_joining_is_allowed() {
     run(async {
-        let ours = TestCa::new(CLUSTER);
-        let server = ours.manager(1);
-        serve_echo(server.clone());
+        let (ours, server) = echo_server();
         for purpose in [ConnectionPurpose::Peer, ConnectionPurpose::Bulk, ConnectionPurpose::Client] {
             let (to, believes) = (addr(&server), ours.node(2, Role::Manager));
             let result = crate::dial::without_certificate(&to, &believes, purpose);
@@ -68,9 +55,7 @@ fn without_a_certificate_only_joining_is_allowed() {
 #[test]
 fn each_role_is_admitted_for_its_purposes() {
     run(async {
-        let ours = TestCa::new(CLUSTER);
-        let server = ours.manager(1);
-        serve_echo(server.clone());
+        let (ours, server) = echo_server();
         for (role, open) in [
             (Role::Manager, [true, true, true, true]),
             (Role::Client, [false, false, true, true]),
@@ -93,31 +78,24 @@ fn each_role_is_admitted_for_its_purposes() {
 fn foreign_and_expired_certificates_are_rejected_with_a_reason() {
     run(async {
         let (ours, theirs) = (TestCa::new(CLUSTER), TestCa::new(ClusterId(0xc2)));
-        let server = ours.manager(1);
-        serve_echo(server.clone());
+        let server = serve_echo(ours.manager(1));
         let mut stranger = theirs.node(2, Role::Client);
         refused(
-            dial(&server, &stranger, ConnectionPurpose::Client).await,
+            dial_client(&server, &stranger).await,
             "the server's certificate is signed by an untrusted root",
         );
         // The cluster does not admit a foreign client that trusts its root either.
         stranger.roots = vec![ours.root.cert_der().to_vec()];
-        refused(dial(&server, &stranger, ConnectionPurpose::Client).await, "belongs to another cluster");
-        // The same root key, but the id of another cluster.
-        let renamed = TestCa {
-            root: RootKey::from_parts(ours.root.cert_der(), ours.root.key_der()).unwrap(),
-            cluster: ClusterId(0xc2),
-        };
-        let own = bind(renamed.node(2, Role::Manager), 0);
+        refused(dial_client(&server, &stranger).await, "belongs to another cluster");
+        let own = bind(ours.with_other_id().node(2, Role::Manager), 0);
         refused(own.connect_to(&addr(&server), None).await, "belongs to another cluster");
         let old = ours.node_at(2, Role::Client, SystemTime::now() - 100 * DAY);
-        refused(dial(&server, &old, ConnectionPurpose::Client).await, "has expired");
+        refused(dial_client(&server, &old).await, "has expired");
         let early = ours.node_at(2, Role::Client, SystemTime::now() + 3 * DAY);
-        refused(dial(&server, &early, ConnectionPurpose::Client).await, "certificate");
-        let expired = bind(ours.node_at(3, Role::Manager, SystemTime::now() - 100 * DAY), 0);
-        serve_echo(expired.clone());
+        refused(dial_client(&server, &early).await, "certificate");
+        let expired = serve_echo(bind(ours.node_at(3, Role::Manager, SystemTime::now() - 100 * DAY), 0));
         refused(
-            dial(&expired, &ours.node(2, Role::Client), ConnectionPurpose::Client).await,
+            dial_client(&expired, &ours.node(2, Role::Client)).await,
             "the server's certificate has expired",
         );
     });
@@ -140,40 +118,35 @@ fn connecting_to_the_wrong_member_fails() {
 fn a_client_rejects_a_server_that_is_not_a_manager() {
     run(async {
         let ours = TestCa::new(CLUSTER);
-        let fake = bind(ours.node(5, Role::Client), 0);
-        serve_echo(fake.clone());
-        refused(dial(&fake, &ours.node(2, Role::Client), ConnectionPurpose::Client).await, "the server");
+        let fake = serve_echo(bind(ours.node(5, Role::Client), 0));
+        refused(dial_client(&fake, &ours.node(2, Role::Client)).await, "the server");
     });
 }
 
 #[test]
 fn a_removed_node_is_rejected_and_its_connections_can_be_closed() {
     run(async {
-        let ours = TestCa::new(CLUSTER);
-        let server = ours.manager(1);
-        serve_echo(server.clone());
+        let (ours, server) = echo_server();
         let credentials = ours.node(2, Role::Client);
         let (gone, stays) = (
-            dial(&server, &credentials, ConnectionPurpose::Client).await.unwrap(),
-            dial(&server, &ours.node(3, Role::Client), ConnectionPurpose::Client).await.unwrap(),
+            dial_client(&server, &credentials).await.unwrap(),
+            dial_client(&server, &ours.node(3, Role::Client)).await.unwrap(),
         );
         gone.call("x".into()).await.unwrap();
         assert_eq!(server.connections().len(), 2);
         server.live().set_standing(only_removed(2));
         assert_eq!(server.recheck(|_| false), 1);
         refused(gone.call("x".into()).await, "removed");
-        refused(dial(&server, &credentials, ConnectionPurpose::Client).await, "was removed");
+        refused(dial_client(&server, &credentials).await, "was removed");
         stays.call("x".into()).await.unwrap();
     });
 }
 
 /// Connects a client whose status on the server is `standing`, and sends a request.
 async fn let_in(standing: NodeStanding) -> Result<Bytes, Error> {
-    let ours = TestCa::new(CLUSTER);
-    let server = ours.manager(1);
+    let (ours, server) = echo_server();
     server.live().set_standing(move |_| standing.clone());
-    serve_echo(server.clone());
-    dial(&server, &ours.node(2, Role::Client), ConnectionPurpose::Client).await?.call("x".into()).await
+    dial_client(&server, &ours.node(2, Role::Client)).await?.call("x".into()).await
 }
 
 #[test]
@@ -198,15 +171,13 @@ fn record_of(newest: &Credentials, previous: &Credentials, replaced: Option<Syst
 /// Which certificates of a node a server admits: the newest one, the previous one, and one that the
 /// cluster did not issue. The newest one was first seen at the time `replaced`.
 async fn admitted_keys(replaced: Option<SystemTime>) -> [bool; 3] {
-    let ours = TestCa::new(CLUSTER);
-    let server = ours.manager(1);
-    serve_echo(server.clone());
+    let (ours, server) = echo_server();
     let shown = [(); 3].map(|()| ours.node(2, Role::Client));
     let record = record_of(&shown[0], &shown[1], replaced);
     server.live().set_records(move |_| Some(record.clone()));
     let mut admitted = [false; 3];
     for (own, admitted) in shown.iter().zip(&mut admitted) {
-        let dialled = dial(&server, own, ConnectionPurpose::Client).await;
+        let dialled = dial_client(&server, own).await;
         *admitted = dialled.is_ok();
         if !*admitted {
             refused(dialled, "newer certificate");
@@ -231,12 +202,10 @@ fn a_node_is_admitted_with_the_keys_in_its_record() {
 #[test]
 fn a_recheck_closes_connections_with_a_replaced_certificate() {
     run(async {
-        let ours = TestCa::new(CLUSTER);
-        let server = ours.manager(1);
-        serve_echo(server.clone());
+        let (ours, server) = echo_server();
         let (new, old) = (ours.node(2, Role::Client), ours.node(2, Role::Client));
-        let stays = dial(&server, &new, ConnectionPurpose::Client).await.unwrap();
-        let gone = dial(&server, &old, ConnectionPurpose::Client).await.unwrap();
+        let stays = dial_client(&server, &new).await.unwrap();
+        let gone = dial_client(&server, &old).await.unwrap();
         let record = record_of(&new, &old, Some(SystemTime::now()));
         let later = CertifiedNode { replaced: Some(SystemTime::now() - DAY), ..record.clone() };
         server.live().set_records(move |_| Some(record.clone()));
@@ -269,10 +238,8 @@ fn a_member_compares_the_key_of_a_server_with_its_record() {
 /// Connects a node with `role` that the server does not know, after another member has vouched for
 /// it.
 async fn vouched_for(role: Role) -> Result<Bytes, Error> {
-    let ours = TestCa::new(CLUSTER);
-    let server = ours.manager(1);
+    let (ours, server) = echo_server();
     server.live().set_standing(|_| NodeStanding::Unknown);
-    serve_echo(server.clone());
     let own = ours.node(2, role);
     let unknown_managers = async {
         // Other members are asked only about managers. For other roles a confirmation has no
@@ -282,7 +249,7 @@ async fn vouched_for(role: Role) -> Result<Bytes, Error> {
         }
         server.live().vouch(NodeId(2), key_of(&own));
     };
-    let (connected, ()) = tokio::join!(dial(&server, &own, ConnectionPurpose::Client), unknown_managers);
+    let (connected, ()) = tokio::join!(dial_client(&server, &own), unknown_managers);
     connected?.call("x".into()).await
 }
 
@@ -319,12 +286,10 @@ fn a_removed_member_receives_no_requests() {
 #[test]
 fn a_node_that_becomes_known_in_time_is_admitted() {
     run(async {
-        let ours = TestCa::new(CLUSTER);
-        let server = ours.manager(1);
+        let (ours, server) = echo_server();
         server.live().set_standing(|_| NodeStanding::Unknown);
-        serve_echo(server.clone());
         let own = ours.node(2, Role::Client);
-        let (connected, ()) = tokio::join!(dial(&server, &own, ConnectionPurpose::Client), async {
+        let (connected, ()) = tokio::join!(dial_client(&server, &own), async {
             tokio::time::sleep(Duration::from_millis(100)).await;
             server.live().set_standing(|who| NodeStanding::Known(who.role));
         });
@@ -335,9 +300,7 @@ fn a_node_that_becomes_known_in_time_is_admitted() {
 #[test]
 fn a_recheck_closes_untrusted_connections_of_every_purpose() {
     run(async {
-        let ours = TestCa::new(CLUSTER);
-        let server = ours.manager(1);
-        serve_echo(server.clone());
+        let (ours, server) = echo_server();
         for (role, purposes) in [
             (
                 Role::Manager,
@@ -367,20 +330,19 @@ fn a_recheck_closes_untrusted_connections_of_every_purpose() {
 fn credentials_can_be_replaced_while_serving() {
     run(async {
         let (old, new) = (TestCa::new(CLUSTER), TestCa::new(CLUSTER));
-        let server = old.manager(1);
-        serve_echo(server.clone());
-        let before = dial(&server, &old.node(2, Role::Client), ConnectionPurpose::Client).await.unwrap();
+        let server = serve_echo(old.manager(1));
+        let before = dial_client(&server, &old.node(2, Role::Client)).await.unwrap();
         let mut both = old.node(1, Role::Manager);
         both.roots.push(new.root.cert_der().to_vec());
         server.live().swap(both).unwrap();
         let mut moved = new.node(2, Role::Client);
         moved.roots.push(old.root.cert_der().to_vec());
-        dial(&server, &moved, ConnectionPurpose::Client).await.unwrap();
+        dial_client(&server, &moved).await.unwrap();
         server.live().swap(new.node(1, Role::Manager)).unwrap();
-        dial(&server, &new.node(2, Role::Client), ConnectionPurpose::Client).await.unwrap();
+        dial_client(&server, &new.node(2, Role::Client)).await.unwrap();
         let mut left = old.node(3, Role::Client);
         left.roots.push(new.root.cert_der().to_vec());
-        refused(dial(&server, &left, ConnectionPurpose::Client).await, "the peer does not trust its root");
+        refused(dial_client(&server, &left).await, "the peer does not trust its root");
         before.call("open connections stay".into()).await.unwrap();
         assert!(server.live().swap(new.node(9, Role::Manager)).is_err());
         assert!(server.live().swap(Credentials::default()).is_err());
@@ -392,8 +354,7 @@ fn credentials_can_be_replaced_while_serving() {
 async fn with_replaced_root(recorded: bool) -> [Result<(), Error>; 2] {
     let (old, new) = (TestCa::new(CLUSTER), TestCa::new(CLUSTER));
     let replaced_roots = vec![old.root.cert_der().to_vec()];
-    let server = bind(Credentials { replaced_roots, ..new.node(1, Role::Manager) }, 0);
-    serve_echo(server.clone());
+    let server = serve_echo(bind(Credentials { replaced_roots, ..new.node(1, Role::Manager) }, 0));
     let roots = vec![new.root.cert_der().to_vec()];
     let client = Credentials { roots: roots.clone(), ..old.node(2, Role::Client) };
     let member = Credentials { roots, ..old.node(3, Role::Manager) };
@@ -403,10 +364,9 @@ async fn with_replaced_root(recorded: bool) -> [Result<(), Error>; 2] {
     };
     let records = [record(2, Role::Client, &client), record(3, Role::Manager, &member)];
     server.live().set_records(move |id| records.iter().find(|node| node.id == id).cloned());
-    let member = bind(member, 0);
-    serve_echo(member.clone());
+    let member = serve_echo(bind(member, 0));
     [
-        dial(&server, &client, ConnectionPurpose::Client).await.map(drop),
+        dial_client(&server, &client).await.map(drop),
         server.connect_to(&addr(&member), Some(NodeId(3))).await.map(drop),
     ]
 }
@@ -424,9 +384,7 @@ fn of_a_replaced_root_only_recorded_certificates_are_accepted() {
 #[test]
 fn single_and_streamed_requests_get_responses() {
     run(async {
-        let ours = TestCa::new(CLUSTER);
-        let server = ours.manager(1);
-        serve_echo(server.clone());
+        let (ours, server) = echo_server();
         let nobody = "127.0.0.1:1".to_owned();
         let client = MemberConnection::connect(
             &[addr(&server), nobody],
@@ -452,9 +410,7 @@ fn single_and_streamed_requests_get_responses() {
 #[test]
 fn a_too_large_join_request_is_rejected() {
     run(async {
-        let ours = TestCa::new(CLUSTER);
-        let server = ours.manager(1);
-        serve_echo(server.clone());
+        let (ours, server) = echo_server();
         let joiner = MemberConnection::join(&[addr(&server)], &ours.token()).await.unwrap();
         let answer = joiner.call(Bytes::from(vec![0; 100_000])).await.unwrap();
         assert!(answer.starts_with(b"rejected: the request has 100000 bytes"), "{answer:?}");
@@ -464,10 +420,8 @@ fn a_too_large_join_request_is_rejected() {
 #[test]
 fn a_closed_listener_is_reported_as_unreachable() {
     run(async {
-        let ours = TestCa::new(CLUSTER);
-        let server = ours.manager(1);
-        serve_echo(server.clone());
-        let client = dial(&server, &ours.node(2, Role::Client), ConnectionPurpose::Client).await.unwrap();
+        let (ours, server) = echo_server();
+        let client = dial_client(&server, &ours.node(2, Role::Client)).await.unwrap();
         let mut open = client.open_stream("a".into()).await.unwrap();
         open.next().await.unwrap();
         server.close().await;
@@ -481,10 +435,8 @@ fn a_closed_listener_is_reported_as_unreachable() {
 #[test]
 fn invalid_packets_do_not_disturb_other_connections() {
     run(async {
-        let ours = TestCa::new(CLUSTER);
-        let server = ours.manager(1);
-        serve_echo(server.clone());
-        let client = dial(&server, &ours.node(2, Role::Client), ConnectionPurpose::Client).await.unwrap();
+        let (ours, server) = echo_server();
+        let client = dial_client(&server, &ours.node(2, Role::Client)).await.unwrap();
         let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
         for n in 0..500u32 {
             let len = rand::random_range(0..1500);
@@ -496,7 +448,7 @@ fn invalid_packets_do_not_disturb_other_connections() {
             socket.send_to(&junk, server.local_addr()).await.unwrap();
         }
         client.call("x".into()).await.unwrap();
-        dial(&server, &ours.node(3, Role::Client), ConnectionPurpose::Client).await.unwrap();
+        dial_client(&server, &ours.node(3, Role::Client)).await.unwrap();
     });
 }
 
@@ -562,9 +514,7 @@ mod mutations {
     fn skipping_the_role_check_is_detected() {
         let open = with(Some(mutation::SkipRoleCheck), || {
             run(async {
-                let ours = TestCa::new(CLUSTER);
-                let server = ours.manager(1);
-                serve_echo(server.clone());
+                let (ours, server) = echo_server();
                 dial(&server, &ours.node(2, Role::Worker), ConnectionPurpose::Peer).await.is_ok()
             })
         });

@@ -123,7 +123,7 @@ impl Bench {
     }
 
     pub fn get(&self, key: &str, revision: Revision) -> Option<KeyValue> {
-        let request = RangeRequest { range: KeyRange::key(bytes(key)), revision, ..Default::default() };
+        let request = RangeRequest::key(bytes(key)).at_revision(revision);
         self.range(&request).unwrap().kvs.pop()
     }
 
@@ -196,7 +196,7 @@ pub fn verified(nodes: Vec<(NodeId, RootDigest)>) -> TrustChange {
 }
 
 pub fn put(key: &str, value: &str) -> Command {
-    Command::Put(PutRequest { key: bytes(key), value: bytes(value), ..Default::default() })
+    Command::Put(PutRequest::new(bytes(key), bytes(value)))
 }
 
 pub fn put_leased(key: &str, lease: LeaseId) -> Command {

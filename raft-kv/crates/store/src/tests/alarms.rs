@@ -11,12 +11,13 @@ fn end(kind: AlarmKind) -> Command {
 }
 
 fn nested_put() -> Command {
-    let put = PutRequest { key: bytes("k"), ..PutRequest::default() };
+    let put = PutRequest::new("k", "");
     let inner = Txn { failure: vec![TxnOp::Put(put)], ..Txn::default() };
     Command::Txn(Txn { success: vec![TxnOp::Txn(inner)], ..Txn::default() })
 }
 
-pub fn no_space() {
+#[test]
+pub fn low_space_rejects_writes_that_need_space() {
     let mut bench = Bench::new();
     bench.ask(Command::LeaseGrant { id: 1, ttl: 60 }).unwrap();
     bench.put("k", "v").unwrap();
@@ -45,21 +46,17 @@ pub fn no_space() {
     assert_eq!(bench.view(read::check_read).unwrap(), Ok(()));
 }
 
-#[test]
-fn low_space_rejects_writes_that_need_space() {
-    no_space();
-}
-
 /// Changes the voters and learners.
 fn config(bench: &mut Bench, change: ConfChange, voters: &[NodeId], learners: &[NodeId]) {
     let after = ConfState { voters: voters.into(), learners: learners.into(), ..ConfState::default() };
-    bench.payload(CommittedPayload::Config { change, request: None, after });
+    bench.configure(change, after);
 }
 
-pub fn disk_low() {
+#[test]
+pub fn a_voters_low_disk_rejects_only_writes_that_need_space() {
     let mut bench = Bench::new();
     let other = NodeId(8);
-    let record = MemberRecord { id: other, name: "two".into(), addr: "two:1".into(), ..Default::default() };
+    let record = member(other, "two");
     config(&mut bench, ConfChange::AddLearner(record), &[VOTER], &[other]);
     let say = |bench: &mut Bench, kind, raised: bool| {
         let request =
@@ -99,11 +96,6 @@ pub fn disk_low() {
     config(&mut bench, ConfChange::Remove(other), &[VOTER], &[]);
     assert_eq!(bench.view(read::alarms).unwrap(), []);
     bench.put("k", "v").unwrap();
-}
-
-#[test]
-fn a_voters_low_disk_rejects_only_writes_that_need_space() {
-    disk_low();
 }
 
 #[test]

@@ -14,9 +14,9 @@ fn run(number: u64) -> MemberRun {
 /// A state that this build has created, with two members.
 fn two_members() -> Bench {
     let mut bench = Bench::new();
-    let record = MemberRecord { id: OTHER, name: "two".into(), addr: "two:1".into(), ..Default::default() };
+    let record = member(OTHER, "two");
     let after = ConfState { voters: vec![VOTER], learners: vec![OTHER], ..ConfState::default() };
-    bench.payload(CommittedPayload::Config { change: ConfChange::AddLearner(record), request: None, after });
+    bench.configure(ConfChange::AddLearner(record), after);
     bench.ask(Command::RecordRun { id: OTHER, run: run(3) }).unwrap();
     bench
 }

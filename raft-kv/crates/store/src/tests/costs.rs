@@ -15,7 +15,7 @@ const OVERHEAD: u64 = 100;
 /// A state with [`KEYS`] keys.
 static FILLED: LazyLock<MemoryStore> = LazyLock::new(|| {
     let mut bench = Bench::new();
-    let put = |number: u64| TxnOp::Put(PutRequest { key: key(number), ..Default::default() });
+    let put = |number: u64| TxnOp::put(key(number), "");
     for first in (0..KEYS).step_by(MAX_TXN_OPS) {
         let success = (first..KEYS.min(first + MAX_TXN_OPS as u64)).map(put).collect();
         bench.ask(Command::Txn(Txn { success, ..Default::default() })).unwrap();
@@ -123,7 +123,7 @@ fn count(range: KeyRange) -> TxnOp {
 }
 
 fn put_a() -> TxnOp {
-    TxnOp::Put(PutRequest { key: bytes("a"), ..Default::default() })
+    TxnOp::put("a", "")
 }
 
 /// A condition that holds for all keys, so that each of them is compared.
@@ -197,7 +197,7 @@ fn the_cost_of_a_command_includes_deletes() {
     };
     check(Command::Txn(mixed), true, 123);
     // A range that rejects the transaction is not read.
-    let future = RangeRequest { range: KeyRange::all(), revision: i64::MAX, ..Default::default() };
+    let future = RangeRequest::new(KeyRange::all()).at_revision(i64::MAX);
     check(Command::Txn(Txn { success: vec![TxnOp::Range(future), put_a()], ..Default::default() }), true, 0);
 }
 
@@ -205,7 +205,7 @@ fn the_cost_of_a_command_includes_deletes() {
 fn the_cost_of_a_delete_includes_values() {
     let mut bench = Bench::new();
     bench.put("k", &"v".repeat(10 * VALUE_READ_BYTES)).unwrap();
-    let delete = Command::Delete(DeleteRequest { range: KeyRange::all(), prev_kv: false });
+    let delete = Command::Delete(DeleteRequest::new(KeyRange::all()));
     assert_eq!(bench.view(|view| read::check_cost(view, &Caller::Internal, &delete)).unwrap(), Ok(Some(11)));
 }
 
@@ -214,7 +214,7 @@ fn the_cost_of_a_delete_includes_values() {
 fn a_transaction_with_a_retry_id_reads_single_keys_on_every_member() {
     let (mut asked, mut other) = (Member::new(true), Member::new(false));
     let once = |seq| Some(IdempotencyKey { client: 1, seq });
-    let get = TxnOp::Range(RangeRequest { range: KeyRange::key(bytes("a")), ..Default::default() });
+    let get = TxnOp::get("a");
     let command = Command::Txn(Txn { success: vec![put_a(), get], ..Default::default() });
     let response = asked.apply(once(1), command.clone()).0;
     let Ok(CommandResponse::Txn(TxnResponse { responses, .. })) = &response else { panic!("{response:?}") };
@@ -235,7 +235,7 @@ fn a_transaction_with_a_retry_id_reads_single_keys_on_every_member() {
 #[test]
 fn a_large_delete_is_written_before_the_next_entry() {
     let mut member = Member::new(false);
-    let delete = Command::Delete(DeleteRequest { range: KeyRange::all(), prev_kv: false });
+    let delete = Command::Delete(DeleteRequest::new(KeyRange::all()));
     let entries = member.entries([delete, put("b", ""), put("c", "")]);
     let last = entries[2].index;
     let mut work = member.machine.begin(entries);

@@ -5,10 +5,6 @@ use super::*;
 const NEW: NodeId = NodeId(70);
 const MARGIN: Revision = 1000;
 
-fn learner(id: u64) -> MemberRecord {
-    MemberRecord { id: NodeId(id), name: format!("m{id}"), addr: format!("m{id}:1"), ..Default::default() }
-}
-
 fn certificate(id: u64, role: Role) -> Command {
     let record = CertifiedNode::new(NodeId(id), role, format!("n{id}"), RootDigest([1; 32]));
     let node = CertifiedNode { expires: until(5000), issued: from_seconds(10), ..record };
@@ -22,15 +18,11 @@ fn before() -> Bench {
         bench.ask(certificate(id, Role::Manager)).unwrap();
         let mut conf = bench.machine.applied().conf;
         conf.learners.push(NodeId(id));
-        let change = ConfChange::AddLearner(learner(id));
-        bench.payload(CommittedPayload::Config { change, request: None, after: conf.clone() });
+        let change = ConfChange::AddLearner(member(NodeId(id), &format!("m{id}")));
+        bench.configure(change, conf.clone());
         conf.learners.clear();
         conf.voters.push(NodeId(id));
-        bench.payload(CommittedPayload::Config {
-            change: ConfChange::Promote(NodeId(id)),
-            request: None,
-            after: conf,
-        });
+        bench.configure(ConfChange::Promote(NodeId(id)), conf);
     }
     bench.ask(certificate(20, Role::Client)).unwrap();
     bench.ask(certificate(21, Role::Worker)).unwrap();
@@ -53,7 +45,8 @@ fn new_epoch(bench: &Bench, last_committed: Revision) -> NewEpoch {
 }
 
 /// All managers of the previous epoch are revoked; other nodes are unchanged.
-pub fn members() {
+#[test]
+pub fn a_new_epoch_has_one_member_and_rejects_all_others() {
     let mut bench = before();
     let applied = bench.machine.applied();
     let new = new_epoch(&bench, bench.machine.revision());
@@ -67,7 +60,7 @@ pub fn members() {
     let ids: Vec<_> = bench.view(read::members).unwrap().iter().map(|member| member.record.id).collect();
     assert_eq!(ids, [NEW]);
     let check = |id, expect| {
-        assert_eq!(bench.view(|view| read::standing(view, NodeId(id))).unwrap(), expect, "{id}");
+        assert_eq!(bench.standing(id), expect, "{id}");
     };
     [VOTER.0, 8, 9, 22].into_iter().for_each(|id| check(id, NodeStanding::Removed));
     check(NEW.0, NodeStanding::Known(Role::Manager));
@@ -80,21 +73,12 @@ pub fn members() {
 }
 
 /// No revision that may have been used before is used again or readable, and the keys are kept.
-pub fn revisions() {
+#[test]
+pub fn a_new_epoch_reuses_no_revision() {
     let mut bench = Bench::new();
     bench.put("a", "1").unwrap();
     bench.put("a", "2").unwrap();
-    let point = |name: &str| {
-        let (author, comment) = (String::new(), String::new());
-        Command::Point(PointChange::Create {
-            name: name.into(),
-            at: None,
-            expires: None,
-            author,
-            comment,
-            now: 1,
-        })
-    };
+    let point = |name| points::create(name, None, 1);
     bench.ask(point("sure")).unwrap();
     let last_committed = bench.machine.revision();
     bench.put("b", "3").unwrap();
@@ -107,7 +91,7 @@ pub fn revisions() {
     for revision in [last_committed - 1, last, last + 1, last + MARGIN - 1] {
         let compacted = |rejected: Option<Rejection>| matches!(rejected, Some(Rejection::Compacted { .. }));
         assert!(compacted(bench.history(revision).err()), "{revision}");
-        let request = RangeRequest { range: KeyRange::key(bytes("a")), revision, ..Default::default() };
+        let request = RangeRequest::key("a").at_revision(revision);
         assert!(compacted(bench.range(&request).err()), "{revision}");
     }
     let points: Vec<_> = bench.view(read::points).unwrap().into_iter().map(|point| point.name).collect();
@@ -123,16 +107,6 @@ pub fn revisions() {
 }
 
 #[test]
-fn a_new_epoch_has_one_member_and_rejects_all_others() {
-    members();
-}
-
-#[test]
-fn a_new_epoch_reuses_no_revision() {
-    revisions();
-}
-
-#[test]
 fn each_recovery_increases_the_epoch() {
     let mut bench = before();
     for (epoch, id) in [(1, 70), (2, 71), (3, 72)] {
@@ -141,15 +115,16 @@ fn each_recovery_increases_the_epoch() {
         (new.member.id, new.node.id) = (NodeId(id), NodeId(id));
         bench.machine.begin_epoch(&new).unwrap();
     }
-    assert_eq!(bench.view(|view| read::standing(view, NodeId(71))).unwrap(), NodeStanding::Removed);
+    assert_eq!(bench.standing(71), NodeStanding::Removed);
 }
 
 /// A new cluster accepts changes with enough voters, or after a recovery.
-pub fn enough_voters() {
+#[test]
+pub fn a_new_cluster_accepts_changes_when_enough_members_vote() {
     let new_cluster = || {
         let store = MemoryStore::new();
         StateMachine::create(&store, &Genesis { voters: 3, ..genesis() }).unwrap();
-        Bench { machine: StateMachine::open(store).unwrap().unwrap(), term: 1 }
+        Bench::open(store)
     };
     let mut bench = new_cluster();
     for (change, voters, forming) in [
@@ -158,7 +133,7 @@ pub fn enough_voters() {
         (ConfChange::Remove(NodeId(9)), vec![VOTER, NodeId(8)], None),
     ] {
         let after = ConfState { voters, ..ConfState::default() };
-        bench.payload(CommittedPayload::Config { change, request: None, after });
+        bench.configure(change, after);
         assert_eq!(bench.view(read::forming).unwrap(), forming);
     }
     let mut bench = new_cluster();
@@ -167,9 +142,4 @@ pub fn enough_voters() {
     bench.machine.begin_epoch(&new).unwrap();
     assert!(bench.view(read::had_other_members).unwrap());
     assert_eq!(bench.view(read::forming).unwrap(), None);
-}
-
-#[test]
-fn a_new_cluster_accepts_changes_when_enough_members_vote() {
-    enough_voters();
 }

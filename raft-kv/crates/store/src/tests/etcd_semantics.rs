@@ -20,10 +20,6 @@ fn op(command: Command) -> TxnOp {
     }
 }
 
-fn get(key: &str) -> TxnOp {
-    TxnOp::Range(RangeRequest { range: KeyRange::key(bytes(key)), ..Default::default() })
-}
-
 fn answer_txn(answer: Result<CommandResponse, Rejection>) -> TxnResponse {
     match answer {
         Ok(CommandResponse::Txn(response)) => response,
@@ -73,7 +69,7 @@ fn only_changes_create_revisions() {
         delete(KeyRange::all()),
         Command::LeaseGrant { id: 1, ttl: 5 },
         Command::LeaseRevoke { id: 1 },
-        Command::Txn(txn(vec![], vec![get("a")], vec![])),
+        Command::Txn(txn(vec![], vec![TxnOp::get("a")], vec![])),
         Command::Noop,
         put_leased("a", 77),
     ] {
@@ -122,7 +118,7 @@ fn a_tombstone_at_the_compacted_revision_is_still_watched() {
         assert_eq!(changes[0].events[0].prev, None, "what was before is compacted; collected: {collected}");
         assert_eq!(bench.get("k", 3), None);
         assert_eq!(bench.history(2), Err(Rejection::Compacted { requested: 2, compacted: 3 }));
-        let below = RangeRequest { range: KeyRange::all(), revision: 2, ..Default::default() };
+        let below = RangeRequest::new(KeyRange::all()).at_revision(2);
         assert_eq!(bench.range(&below), Err(Rejection::Compacted { requested: 2, compacted: 3 }));
         bench.collect_all();
     }
@@ -160,7 +156,7 @@ fn a_put_without_a_lease_leaves_the_old_one() {
 #[test]
 fn ignored_fields_must_exist_and_not_be_set() {
     let mut bench = Bench::new();
-    let base = PutRequest { key: bytes("k"), ..Default::default() };
+    let base = PutRequest::new("k", "");
     let value = PutRequest { ignore_value: true, ..base.clone() };
     let lease = PutRequest { ignore_lease: true, ..base.clone() };
     assert_eq!(bench.ask(Command::Put(value.clone())), Err(Rejection::KeyNotFound));
@@ -181,10 +177,8 @@ fn ignored_fields_must_exist_and_not_be_set() {
 fn a_read_in_a_transaction_sees_what_was_put_before_it() {
     let mut bench = Bench::new();
     bench.put("k", "old").unwrap();
-    let at = |revision| {
-        TxnOp::Range(RangeRequest { range: KeyRange::key(bytes("k")), revision, ..Default::default() })
-    };
-    let request = txn(vec![], vec![get("k"), op(put("k", "new")), get("k"), at(2)], vec![]);
+    let at = |revision| TxnOp::Range(RangeRequest::key("k").at_revision(revision));
+    let request = txn(vec![], vec![TxnOp::get("k"), op(put("k", "new")), TxnOp::get("k"), at(2)], vec![]);
     let response = answer_txn(bench.ask(Command::Txn(request)));
     let values: Vec<(Bytes, Revision)> = response
         .responses
@@ -214,7 +208,7 @@ fn nested_compares_look_at_the_state_before() {
 fn revisions_inside_a_transaction_are_checked_before_anything_is_written() {
     let mut bench = Bench::new();
     bench.put("k", "").unwrap();
-    let future = RangeRequest { range: KeyRange::all(), revision: 3, ..Default::default() };
+    let future = RangeRequest::new(KeyRange::all()).at_revision(3);
     let request = txn(vec![], vec![op(put("k", "new")), TxnOp::Range(future.clone())], vec![]);
     let rejected = Err(Rejection::FutureRevision { requested: 3, current: 2 });
     assert_eq!(bench.ask(Command::Txn(request)), rejected, "not even the revision it would make");
@@ -230,7 +224,7 @@ fn a_revision_below_zero_inside_a_transaction_is_an_old_one() {
     bench.put("k", "").unwrap();
     bench.put("k", "").unwrap();
     let check = |bench: &mut Bench, revision, compacted: Option<Revision>| {
-        let old = RangeRequest { range: KeyRange::all(), revision, ..Default::default() };
+        let old = RangeRequest::new(KeyRange::all()).at_revision(revision);
         assert!(bench.range(&old).is_ok());
         let expect = || match compacted {
             Some(compacted) => Err(Rejection::Compacted { requested: revision, compacted }),
@@ -299,7 +293,7 @@ fn a_range_whose_end_is_not_after_its_key_is_empty() {
     bench.put("m", "").unwrap();
     for (key, end) in [("z", "a"), ("m", "m")] {
         let range = KeyRange::span(bytes(key), bytes(end));
-        let request = RangeRequest { range: range.clone(), ..Default::default() };
+        let request = RangeRequest::new(range.clone());
         assert_eq!(bench.range(&request), Ok(RangeResponse::default()));
         assert_eq!(bench.range(&RangeRequest { revision: 1, ..request }), Ok(RangeResponse::default()));
         let none = DeleteResponse { deleted: 0, prevs: vec![] };
@@ -406,12 +400,7 @@ fn the_least_recently_used_client_is_evicted() {
 #[test]
 fn a_removed_member_id_is_never_reused() {
     let mut bench = Bench::new();
-    let record = |id: u64, name: &str| MemberRecord {
-        id: NodeId(id),
-        name: name.into(),
-        addr: format!("{name}:1"),
-        ..Default::default()
-    };
+    let record = |id, name: &str| member(NodeId(id), name);
     let request = Some(RequestId { member: VOTER, boot: 1, seq: 1 });
     let conf = |voters: &[u64], learners: &[u64], outgoing: &[u64]| ConfState {
         voters: voters.iter().copied().map(NodeId).collect(),
@@ -460,10 +449,10 @@ fn a_removed_member_id_is_never_reused() {
 fn members_can_exchange_their_addresses() {
     let mut bench = Bench::new();
     let one = genesis().member;
-    let two = MemberRecord { id: NodeId(8), name: "two".into(), addr: "two:1".into(), ..Default::default() };
+    let two = member(NodeId(8), "two");
     let after = ConfState { voters: vec![one.id], learners: vec![two.id], ..Default::default() };
     let change = ConfChange::AddLearner(two.clone());
-    bench.payload(CommittedPayload::Config { change, request: None, after });
+    bench.configure(change, after);
     // An operator can't record an address twice, but moved members announce theirs one by one.
     let moved = [
         MemberRecord { addr: two.addr.clone(), ..one.clone() },
@@ -490,12 +479,12 @@ fn tokens_and_the_root() {
     assert_eq!(ids(&bench), ["t1"]);
     let token = token(Role::Worker);
     let create = TrustChange::TokenCreate { id: "t0".into(), token: token.clone(), now: 5 };
-    bench.ask(Command::Trust(create)).unwrap();
+    bench.trust(create).unwrap();
     assert_eq!(ids(&bench), ["t0", "t1"]);
     assert_eq!(bench.view(|view| read::token(view, "t0")).unwrap(), Some(token));
-    bench.ask(Command::Trust(TrustChange::TokenRevoke { id: "t1".into() })).unwrap();
+    bench.trust(TrustChange::TokenRevoke { id: "t1".into() }).unwrap();
     assert_eq!(ids(&bench), ["t0"]);
-    assert!(bench.ask(Command::Trust(TrustChange::TokenRevoke { id: "t1".into() })).is_err());
+    assert!(bench.trust(TrustChange::TokenRevoke { id: "t1".into() }).is_err());
     let trusted = bench.view(read::trusted).unwrap();
     assert_eq!(trusted.roots, [authority(1)]);
     assert!(!format!("{trusted:?}").contains("key\""), "the key is never shown");
@@ -510,23 +499,22 @@ fn compaction_removes_versions_in_bounded_steps() {
         bench.entries(&[all]);
     }
     // Creates one revision with more changes than one step may remove.
-    bench.ask(Command::Delete(DeleteRequest { range: KeyRange::all(), prev_kv: false })).unwrap();
-    let kept = |bench: &Bench| bench.view(|view| view.scan(Table::Past, b"", None).count());
-    assert_eq!(kept(&bench), 2 * keys as usize);
+    bench.ask(Command::Delete(DeleteRequest::new(KeyRange::all()))).unwrap();
+    assert_eq!(bench.records(Table::Past), 2 * keys as usize);
     assert!(!bench.machine.collect().unwrap(), "nothing is compacted yet");
     bench.ask(compact(bench.machine.revision())).unwrap();
     let hash = bench.hash();
-    let mut before = kept(&bench);
+    let mut before = bench.records(Table::Past);
     let mut steps = 0;
     while bench.machine.collect().unwrap() {
-        let now = kept(&bench);
+        let now = bench.records(Table::Past);
         assert!(before - now <= COMPACT_STEP_KEYS && bench.hash() == hash);
         before = now;
         steps += 1;
         bench.reopen();
     }
     assert!(steps >= 5, "{steps}");
-    assert_eq!((kept(&bench), bench.hash()), (0, hash));
+    assert_eq!((bench.records(Table::Past), bench.hash()), (0, hash));
     assert_eq!(bench.history(bench.machine.revision()).unwrap()[0].events.len(), keys as usize);
 }
 
@@ -540,7 +528,7 @@ fn keys_with_many_versions_are_read_at_each_revision() {
     }
     bench.ask(delete(KeyRange::key(bytes("b")))).unwrap();
     for revision in 1..=bench.machine.revision() {
-        let request = RangeRequest { range: KeyRange::all(), revision, ..Default::default() };
+        let request = RangeRequest::new(KeyRange::all()).at_revision(revision);
         let found = bench.range(&request).unwrap().kvs;
         let one_by_one = ["a", "a\0", "b", "c"].into_iter().filter_map(|key| bench.get(key, revision));
         assert_eq!(found, one_by_one.collect::<Vec<_>>(), "at {revision}");
@@ -570,7 +558,7 @@ fn a_read_only_transaction_needs_no_entry() {
     let mut bench = Bench::new();
     bench.put("k", "v").unwrap();
     let compares = vec![compare("k", CompareOp::Equal, CompareTarget::Value(bytes("v")))];
-    let request = txn(compares, vec![get("k"), get("none")], vec![]);
+    let request = txn(compares, vec![TxnOp::get("k"), TxnOp::get("none")], vec![]);
     let read = bench.view(|view| read::txn_read_only(view, &request)).unwrap();
     let written = answer_txn(bench.ask(Command::Txn(request)));
     assert_eq!(read, Ok((2, written)));
@@ -628,7 +616,7 @@ fn a_raised_revision_has_no_events_and_nothing_is_readable_below_it() {
     assert_eq!(bench.history(1000), Ok(Vec::new()), "the raised revision itself can be watched");
     let gone = |requested| Rejection::Compacted { requested, compacted: 1000 };
     assert_eq!(bench.history(999), Err(gone(999)));
-    let old = RangeRequest { range: KeyRange::all(), revision: 999, ..Default::default() };
+    let old = RangeRequest::new(KeyRange::all()).at_revision(999);
     assert_eq!(bench.range(&old), Err(gone(999)));
     assert_eq!(bench.get("a", 1000).unwrap().mod_revision, 2, "keys keep the revisions they have");
     // A higher current revision is not lowered, but the history is discarded anyway.

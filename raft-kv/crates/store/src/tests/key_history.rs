@@ -7,6 +7,7 @@ use proptest::prelude::*;
 use raft_kv_types::error::AuthRejection;
 use raft_kv_types::time::{from_millis, to_millis};
 
+use super::users::{enable, role_add, role_grant, user_add, user_grant};
 use super::*;
 use crate::limits::MAX_REASON_BYTES;
 
@@ -18,18 +19,6 @@ fn apply(bench: &mut Bench, commands: impl IntoIterator<Item = impl Into<Proposa
 pub(super) fn by(bench: &Bench, user: &str, command: Command) -> Proposal {
     let revision = bench.view(auth::status).unwrap().revision;
     by_caller(Caller::User { name: user.into(), revision }, command)
-}
-
-fn create_point(name: &str) -> Command {
-    let (author, comment) = Default::default();
-    Command::Point(PointChange::Create {
-        name: name.into(),
-        at: None,
-        expires: None,
-        author,
-        comment,
-        now: 1,
-    })
 }
 
 fn undo(revision: Revision) -> Command {
@@ -171,25 +160,13 @@ fn an_undo_respects_the_quota_and_leaves_tasks_alone() {
 /// A state with the user `u`, who may read and write `a`, and read `b`.
 pub(super) fn with_user() -> Bench {
     let mut bench = Bench::new();
-    let user = |name: &str| AuthChange::UserAdd { name: name.into(), password: None };
-    let grant = |name: &str, role: &str| AuthChange::UserGrant { name: name.into(), role: role.into() };
-    let permit = |kind, key: &'static str| {
-        let permission = Permission { kind, range: KeyRange::key(key) };
-        AuthChange::RoleGrant { role: "r".into(), permission }
-    };
-    let token_key = SealedSecret([&SealedSecret::head(1)[..], b"key"].concat().into());
-    for change in [
-        user("root"),
-        grant("root", "root"),
-        user("u"),
-        AuthChange::RoleAdd { role: "r".into() },
-        permit(PermissionKind::ReadWrite, "a"),
-        permit(PermissionKind::Read, "b"),
-        grant("u", "r"),
-        AuthChange::Enable { token_key },
-    ] {
-        bench.ask(Command::Auth(change)).unwrap();
-    }
+    bench.auth_ok([user_add("root"), user_grant("root", "root"), user_add("u"), role_add("r")]);
+    bench.auth_ok([role_grant("r", PermissionKind::ReadWrite, KeyRange::key("a"))]);
+    bench.auth_ok([
+        role_grant("r", PermissionKind::Read, KeyRange::key("b")),
+        user_grant("u", "r"),
+        enable(),
+    ]);
     bench
 }
 
@@ -256,7 +233,7 @@ fn the_cost_of_an_undo_includes_the_search_for_its_keys() {
 #[test]
 fn foreign_positions_are_rejected_or_harmless() {
     let mut bench = Bench::new();
-    apply(&mut bench, [put("a", "1"), create_point("p"), put("b", "2"), delete(KeyRange::all())]);
+    apply(&mut bench, [put("a", "1"), points::create("p", None, 1), put("b", "2"), delete(KeyRange::all())]);
     let number = || prop_oneof![-1i64..6, any::<i64>()];
     proptest!(|(numbers in [number(), number(), number()], part in prop_oneof![0u32..2, Just(u32::MAX)], skip: u32, after: bool)| {
         let position = [&numbers[0].to_bytes()[..], &part.to_bytes(), &(skip % 3).to_bytes()].concat();
@@ -421,7 +398,7 @@ impl Model {
         }
         if is_collected {
             // One record for each key and period, and those of the segments.
-            let records = bench.view(|view| view.scan(Table::Changed, b"", None).count());
+            let records = bench.records(Table::Changed);
             assert!(records <= 4 * (2 * points.len() + points.len().min(1)), "{records} records");
         }
     }
@@ -443,14 +420,9 @@ fn command(action: &Action, revision: Revision) -> Command {
             )
         }
         Action::Compact(back) => Command::Compact { revision: revision - back },
-        Action::Point(number) => create_point(&point(number)),
+        Action::Point(number) => points::create(&point(number), None, 1),
         Action::RemovePoint(number) => Command::Point(PointChange::Remove { name: point(number) }),
-        Action::Rollback(number) => Command::Point(PointChange::Rollback {
-            point: point(number),
-            prefix: None,
-            author: String::new(),
-            now: 1,
-        }),
+        Action::Rollback(number) => points::rollback(&point(number), None, 1),
     }
 }
 

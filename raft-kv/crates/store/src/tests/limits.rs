@@ -20,20 +20,12 @@ fn accepted(bench: &mut Bench, command: Command) {
 }
 
 fn put_sized(key: usize, value: usize) -> PutRequest {
-    PutRequest { key: vec![b'k'; key].into(), value: vec![b'v'; value].into(), ..Default::default() }
-}
-
-fn txn(success: Vec<TxnOp>) -> Command {
-    Command::Txn(Txn { success, ..Default::default() })
+    PutRequest::new(vec![b'k'; key], vec![b'v'; value])
 }
 
 fn nested(depth: usize) -> Txn {
     let success = if depth == 1 { vec![] } else { vec![TxnOp::Txn(nested(depth - 1))] };
     Txn { success, ..Default::default() }
-}
-
-fn get(key: &str) -> TxnOp {
-    TxnOp::Range(RangeRequest { range: KeyRange::key(bytes(key)), ..Default::default() })
 }
 
 #[test]
@@ -56,14 +48,14 @@ fn keys_values_and_requests() {
 #[test]
 fn operations_and_depth() {
     let bench = &mut Bench::new();
-    accepted(bench, txn(vec![get("a"); MAX_TXN_OPS]));
+    accepted(bench, txn(vec![TxnOp::get("a"); MAX_TXN_OPS]));
     rejected(
         bench,
-        txn(vec![get("a"); MAX_TXN_OPS + 1]),
+        txn(vec![TxnOp::get("a"); MAX_TXN_OPS + 1]),
         |why| matches!(why, Rejection::TooManyOps { list, len: 129, max: 128 } if list == "success"),
     );
     // A nested transaction may only have as many operations as its parent left over.
-    let inner = |len| TxnOp::Txn(Txn { failure: vec![get("a"); len], ..Default::default() });
+    let inner = |len| TxnOp::Txn(Txn { failure: vec![TxnOp::get("a"); len], ..Default::default() });
     accepted(bench, txn(vec![inner(MAX_TXN_OPS - 1)]));
     rejected(
         bench,
@@ -84,7 +76,7 @@ fn operations_and_depth() {
 #[test]
 fn ranges_in_a_transaction() {
     let bench = &mut Bench::new();
-    let all = RangeRequest { range: KeyRange::all(), ..Default::default() };
+    let all = RangeRequest::new(KeyRange::all());
     let ranges = vec![TxnOp::Range(all); MAX_TXN_OPS - 4];
     let inner = |len: usize| TxnOp::Txn(Txn { success: ranges[..len].to_vec(), ..Default::default() });
     let mut ops = vec![inner(MAX_TXN_OPS - 4); 3];
@@ -105,7 +97,7 @@ fn replaced_values() {
     let (keys, value) = (MAX_DELETE_BYTES / 2 / MAX_VALUE_BYTES + 1, Bytes::from(vec![1; MAX_VALUE_BYTES]));
     let key = |at: usize| bytes(&format!("{at:04}"));
     for at in 0..keys {
-        let put = PutRequest { key: key(at), value: value.clone(), ..Default::default() };
+        let put = PutRequest::new(key(at), value.clone());
         bench.ask(Command::Put(put)).unwrap();
     }
     let touch = |keys: usize| {
@@ -148,12 +140,7 @@ fn leases_tokens_and_members() {
     rejected(bench, token("i".into(), "s".repeat(MAX_SECRET_BYTES + 1)), invalid);
     rejected(bench, token(String::new(), "s".into()), invalid);
     let record = |name: &str, addr: &str| {
-        Command::MemberUpdate(MemberRecord {
-            id: VOTER,
-            name: name.into(),
-            addr: addr.into(),
-            ..Default::default()
-        })
+        Command::MemberUpdate(MemberRecord { addr: addr.into(), ..member(VOTER, name) })
     };
     accepted(bench, record(&"n".repeat(MAX_NAME_BYTES), &"a".repeat(MAX_ADDR_BYTES)));
     rejected(bench, record("", "a:1"), invalid);
@@ -171,7 +158,7 @@ fn large_responses_are_rejected() {
         let key = bytes(&format!("{at:04}"));
         bench.ask(Command::Put(PutRequest { key, value: value.clone(), ..Default::default() })).unwrap();
     }
-    let all = RangeRequest { range: KeyRange::all(), ..Default::default() };
+    let all = RangeRequest::new(KeyRange::all());
     let too_large =
         |result: Result<RangeResponse, Rejection>| matches!(result, Err(Rejection::ResponseTooLarge { .. }));
     assert!(too_large(bench.range(&all)));
@@ -186,7 +173,7 @@ fn large_responses_are_rejected() {
     assert_eq!(bench.range(&RangeRequest { count_only: true, ..all.clone() }).unwrap().count, keys as i64);
     // A transaction with such a read is rejected before it is proposed. If the keys were added
     // since then, it is executed, because other members do not read the range.
-    let put = TxnOp::Put(PutRequest { key: bytes("0000"), ..Default::default() });
+    let put = TxnOp::put("0000", "");
     let writes = txn(vec![put, TxnOp::Range(all)]);
     assert!(bench.view(|view| read::check_cost(view, &Caller::Internal, &writes)).unwrap().is_err());
     let before = bench.machine.revision();
@@ -195,7 +182,7 @@ fn large_responses_are_rejected() {
     // A delete that would return too much changes nothing.
     assert!(matches!(bench.ask(delete(KeyRange::all())), Err(Rejection::ResponseTooLarge { .. })));
     assert_eq!(bench.machine.revision(), before + 1);
-    let silent = Command::Delete(DeleteRequest { range: KeyRange::all(), prev_kv: false });
+    let silent = Command::Delete(DeleteRequest::new(KeyRange::all()));
     assert_eq!(
         bench.ask(silent),
         Ok(CommandResponse::Delete(DeleteResponse { deleted: keys as i64, prevs: vec![] }))
@@ -208,7 +195,7 @@ fn a_delete_is_limited_in_size() {
     let bench = &mut Bench::new();
     let most = MAX_DELETE_BYTES / (DELETE_KEY_BYTES + 6);
     let ops = |from: usize, to: usize| {
-        let op = |at: usize| TxnOp::Put(PutRequest { key: bytes(&format!("{at:06}")), ..Default::default() });
+        let op = |at: usize| TxnOp::put(bytes(&format!("{at:06}")), "");
         txn((from..to).map(op).collect())
     };
     let mut at = 0;
@@ -222,7 +209,7 @@ fn a_delete_is_limited_in_size() {
         assert!(bench.entries(&entries).outcomes.iter().all(|outcome| outcome.result.is_ok()));
     }
     let revision = bench.machine.revision();
-    let all = || Command::Delete(DeleteRequest { range: KeyRange::all(), prev_kv: false });
+    let all = || Command::Delete(DeleteRequest::new(KeyRange::all()));
     let rejected = bench.ask(all()).unwrap_err();
     assert!(matches!(&rejected, Rejection::Invalid { field, .. } if field == "range"), "{rejected:?}");
     assert_eq!(bench.machine.revision(), revision);
@@ -260,16 +247,8 @@ fn a_lease_tracks_the_size_of_its_keys() {
         (on("b", "12", 0), 0, key(3)),
         (on("b", "12", 2), 0, key(3) + key(3)),
         (delete(KeyRange::key(bytes("a"))), 0, key(3)),
-        (
-            txn(vec![TxnOp::Put(PutRequest { key: bytes("c"), lease: 1, ..Default::default() })]),
-            key(1),
-            key(3),
-        ),
-        (
-            txn(vec![TxnOp::Put(PutRequest { key: bytes("c"), lease: 7, ..Default::default() })]),
-            key(1),
-            key(3),
-        ),
+        (txn(vec![TxnOp::Put(PutRequest::new("c", "").with_lease(1))]), key(1), key(3)),
+        (txn(vec![TxnOp::Put(PutRequest::new("c", "").with_lease(7))]), key(1), key(3)),
     ];
     for (at, (command, first, second)) in steps.into_iter().enumerate() {
         let _ = bench.ask(command);

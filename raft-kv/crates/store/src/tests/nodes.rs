@@ -22,10 +22,6 @@ fn from(id: u64, command: impl Into<Proposal>) -> Proposal {
     from_node(NodeId(id), command)
 }
 
-fn standing(bench: &Bench, id: u64) -> NodeStanding {
-    bench.view(|view| read::standing(view, NodeId(id))).unwrap()
-}
-
 #[track_caller]
 fn rejected(result: Result<CommandResponse, Rejection>, part: &str) {
     let rejection = result.expect_err("it is refused");
@@ -36,48 +32,41 @@ fn rejected(result: Result<CommandResponse, Rejection>, part: &str) {
 }
 
 /// A removed node is revoked until its certificate expires, and unknown afterwards.
-pub fn removal() {
+#[test]
+pub fn a_revocation_is_kept_until_the_certificate_ends() {
     let mut bench = Bench::new();
-    assert_eq!(standing(&bench, 2), NodeStanding::Unknown);
+    assert_eq!(bench.standing(2), NodeStanding::Unknown);
     bench.ask(issue(2, 10)).unwrap();
-    assert_eq!(standing(&bench, 2), NodeStanding::Known(Role::Client));
+    assert_eq!(bench.standing(2), NodeStanding::Known(Role::Client));
     bench.ask(remove(2, 20)).unwrap();
     for now in [20, 10 + LIFE] {
-        bench.ask(Command::Trust(TrustChange::Tidy { now })).unwrap();
-        assert_eq!(standing(&bench, 2), NodeStanding::Removed, "at {now}");
+        bench.trust(TrustChange::Tidy { now }).unwrap();
+        assert_eq!(bench.standing(2), NodeStanding::Removed, "at {now}");
         rejected(bench.ask(issue_of(2, Role::Client, 1, now, true)), "was removed");
         rejected(bench.ask(issue(2, now)), "was removed");
     }
     bench.reopen();
-    assert_eq!(standing(&bench, 2), NodeStanding::Removed);
-    bench.ask(Command::Trust(TrustChange::Tidy { now: 11 + LIFE })).unwrap();
-    assert_eq!(standing(&bench, 2), NodeStanding::Unknown);
+    assert_eq!(bench.standing(2), NodeStanding::Removed);
+    bench.trust(TrustChange::Tidy { now: 11 + LIFE }).unwrap();
+    assert_eq!(bench.standing(2), NodeStanding::Unknown);
     assert!(bench.ask(remove(2, 20)).is_err());
 }
 
 /// A removal survives a crash right afterwards.
-pub fn removal_and_crash() {
+#[test]
+pub fn a_removal_survives_a_crash_right_after_it() {
     let mut bench = Bench::new();
     bench.ask(issue(2, 10)).unwrap();
     bench.ask(remove(2, 20)).unwrap();
     bench.machine.store().crash(0);
     bench.reopen();
-    assert_eq!(standing(&bench, 2), NodeStanding::Removed);
-}
-
-#[test]
-fn a_removal_survives_a_crash_right_after_it() {
-    removal_and_crash();
-}
-
-#[test]
-fn a_revocation_is_kept_until_the_certificate_ends() {
-    removal();
+    assert_eq!(bench.standing(2), NodeStanding::Removed);
 }
 
 /// A command that was received before its node was removed is rejected when it is applied
 /// afterwards.
-pub fn late_commands() {
+#[test]
+pub fn a_command_of_a_removed_node_is_rejected_when_it_is_applied() {
     let mut bench = Bench::new();
     bench.ask(issue(2, 10)).unwrap();
     bench.ask(issue(3, 10)).unwrap();
@@ -89,16 +78,14 @@ pub fn late_commands() {
     assert_eq!(["a", "c", "e"].map(|key| bench.get(key, 0).is_some()), [true, false, false]);
     // The same applies to a removed member, although it has a record of its own.
     bench.ask(from(VOTER.0, put("m", "v"))).unwrap();
-    let record =
-        MemberRecord { id: NodeId(9), name: "nine".into(), addr: "nine:1".into(), ..Default::default() };
+    let record = member(NodeId(9), "nine");
     bench.ask(issue_of(9, Role::Manager, 1, 10, false)).unwrap();
     let learners = |learners| ConfState { voters: vec![VOTER], learners, ..ConfState::default() };
-    let config = |change, after| CommittedPayload::Config { change, request: None, after };
-    bench.payload(config(ConfChange::AddLearner(record), learners(vec![NodeId(9)])));
+    bench.configure(ConfChange::AddLearner(record), learners(vec![NodeId(9)]));
     bench.ask(from(9, put("n", "v"))).unwrap();
-    bench.payload(config(ConfChange::Remove(NodeId(9)), learners(vec![])));
+    bench.configure(ConfChange::Remove(NodeId(9)), learners(vec![]));
     rejected(bench.ask(from(9, put("n", "w"))), "was removed");
-    assert_eq!(standing(&bench, 9), NodeStanding::Removed);
+    assert_eq!(bench.standing(9), NodeStanding::Removed);
     rejected(bench.ask(from(77, put("k", "v"))), "never joined it");
 }
 
@@ -116,26 +103,21 @@ fn a_lease_belongs_to_the_node_that_requested_it() {
 }
 
 #[test]
-fn a_command_of_a_removed_node_is_rejected_when_it_is_applied() {
-    late_commands();
-}
-
-#[test]
 fn a_command_of_an_excluded_node_is_rejected_after_a_rotation() {
     let mut bench = Bench::new();
     bench.ask(issue(2, 10)).unwrap();
     bench.ask(issue(3, 10)).unwrap();
     let (authority, now) = (authority(2), 20);
     let rotate = TrustChange::Rotate { id: 5, authority, deadline: 30, stolen: true, now };
-    bench.ask(Command::Trust(rotate)).unwrap();
-    bench.ask(Command::Trust(TrustChange::Reissue { id: 5 })).unwrap();
+    bench.trust(rotate).unwrap();
+    bench.trust(TrustChange::Reissue { id: 5 }).unwrap();
     for (id, role) in [(VOTER.0, Role::Manager), (2, Role::Client)] {
         bench.ask(issue_of(id, role, 2, 21, true)).unwrap();
         let nodes = vec![(NodeId(id), RootDigest([2; 32]))];
-        bench.ask(Command::Trust(verified(nodes))).unwrap();
+        bench.trust(verified(nodes)).unwrap();
     }
     bench.ask(from(3, put("k", "1"))).unwrap();
-    bench.ask(Command::Trust(TrustChange::Settle { id: 5, tokens: vec![], now: 31 })).unwrap();
+    bench.trust(TrustChange::Settle { id: 5, tokens: vec![], now: 31 }).unwrap();
     bench.ask(from(2, put("k", "2"))).unwrap();
     rejected(bench.ask(from(3, put("k", "3"))), "was replaced");
 }
@@ -183,7 +165,7 @@ fn an_origin_has_one_encoding() {
 #[test]
 fn a_hundred_thousand_joins_and_removals_leave_a_bounded_state() {
     let mut bench = Bench::new();
-    let size = |bench: &Bench| bench.view(|view| view.scan(Table::Trust, b"", None).count());
+    let size = |bench: &Bench| bench.records(Table::Trust);
     let before = size(&bench);
     let mut most = 0;
     for round in 0..1000u64 {
@@ -205,7 +187,7 @@ fn a_hundred_thousand_joins_and_removals_leave_a_bounded_state() {
     assert!(most <= bound, "{most} keys, more than {bound}");
     bench.ask(issue(1, 300_000)).unwrap();
     for _ in 0..LIFE {
-        bench.ask(Command::Trust(TrustChange::Tidy { now: 300_000 })).unwrap();
+        bench.trust(TrustChange::Tidy { now: 300_000 }).unwrap();
     }
     assert!(size(&bench) <= before + 3, "{} keys", size(&bench));
 }
@@ -219,7 +201,7 @@ fn renewed(bench: &mut Bench, key: u8, previous: u8, now: i64) {
         expires: until(now + LIFE),
         ..record
     };
-    bench.ask(Command::Trust(TrustChange::Issue { node: node.into(), renewal: true, now })).unwrap();
+    bench.trust(TrustChange::Issue { node: node.into(), renewal: true, now }).unwrap();
 }
 
 #[test]
@@ -229,12 +211,12 @@ fn a_previous_key_is_accepted_until_shortly_after_the_newest_one_was_used() {
     bench.ask(issue(2, 10)).unwrap();
     renewed(&mut bench, 5, 4, 20);
     let accepts = |bench: &Bench, now| {
-        let record = bench.view(|view| read::node(view, NodeId(2))).unwrap().unwrap();
+        let record = bench.node(2).unwrap();
         [3, 4, 5].map(|key| record.accepts_key(&KeyDigest([key; 32]), from_seconds(now)))
     };
     let confirm = |bench: &mut Bench, key, now| {
         let nodes = vec![(NodeId(2), KeyDigest([key; 32])), (NodeId(77), KeyDigest([key; 32]))];
-        bench.ask(Command::Trust(TrustChange::Confirmed { nodes, now })).unwrap();
+        bench.trust(TrustChange::Confirmed { nodes, now }).unwrap();
     };
     // The response may have been lost, or another key was seen.
     assert_eq!(accepts(&bench, 900), [false, true, true]);
@@ -256,17 +238,17 @@ fn a_clock_that_is_ahead_removes_no_valid_nodes() {
     let expires = 90 * 24 * 3600;
     let record = certified(NodeId(2), Role::Client, "n2", RootDigest([1; 32]));
     let node = CertifiedNode { expires: until(expires), ..record };
-    bench.ask(Command::Trust(TrustChange::Issue { node: node.into(), renewal: false, now: 10 })).unwrap();
+    bench.trust(TrustChange::Issue { node: node.into(), renewal: false, now: 10 }).unwrap();
     for id in 10..17 {
         bench.ask(issue(id, YEAR)).unwrap();
     }
-    assert_eq!(standing(&bench, 2), NodeStanding::Known(Role::Client));
-    bench.ask(Command::Trust(TrustChange::Tidy { now: 20 })).unwrap();
-    assert_eq!(standing(&bench, 2), NodeStanding::Known(Role::Client));
+    assert_eq!(bench.standing(2), NodeStanding::Known(Role::Client));
+    bench.trust(TrustChange::Tidy { now: 20 }).unwrap();
+    assert_eq!(bench.standing(2), NodeStanding::Known(Role::Client));
     for day in 0..=100 {
-        bench.ask(Command::Trust(TrustChange::Tidy { now: day * 24 * 3600 })).unwrap();
+        bench.trust(TrustChange::Tidy { now: day * 24 * 3600 }).unwrap();
     }
-    assert_eq!(standing(&bench, 2), NodeStanding::Unknown, "its certificate has expired");
+    assert_eq!(bench.standing(2), NodeStanding::Unknown, "its certificate has expired");
 }
 
 /// A member starts with a clock at 1970 and issues a certificate. Expired nodes are removed as before
@@ -284,7 +266,7 @@ fn a_clock_that_is_behind_keeps_no_expired_nodes() {
     for _ in 0..3 {
         bench.ask(tidy(12 * DAY)).unwrap();
     }
-    assert_eq!(standing(&bench, 2), NodeStanding::Unknown);
+    assert_eq!(bench.standing(2), NodeStanding::Unknown);
 }
 
 #[test]
@@ -294,7 +276,7 @@ fn a_node_can_rejoin_only_while_it_is_readmitted() {
     let readmit = |id, until| Command::Trust(TrustChange::Readmit { id: NodeId(id), until });
     assert!(bench.ask(readmit(3, 50)).is_err());
     bench.ask(readmit(2, 50)).unwrap();
-    let record = |bench: &Bench| bench.view(|view| read::node(view, NodeId(2))).unwrap().unwrap();
+    let record = |bench: &Bench| bench.node(2).unwrap();
     assert_eq!(record(&bench).readmit, Some(from_seconds(50)));
     bench.ask(issue_of(2, Role::Client, 1, 20, true)).unwrap();
     assert_eq!(record(&bench).readmit, None, "once");

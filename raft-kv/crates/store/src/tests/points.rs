@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use proptest::test_runner::{Config, TestCaseError, TestRunner};
+use proptest::test_runner::TestCaseError;
 
 use super::*;
 use crate::limits::MAX_UNDO_POINTS;
@@ -76,7 +76,6 @@ fn weighted(happens: impl Strategy<Value = Action>) -> impl Strategy<Value = Vec
 }
 
 type State = BTreeMap<Bytes, KeyValue>;
-type Verdict = Result<(), TestCaseError>;
 
 /// The complete history.
 struct PointsModel {
@@ -183,13 +182,6 @@ struct PointsTest {
     unflushed: Vec<CommittedEntry>,
     /// A counter for unique names and values.
     count: i64,
-}
-
-fn same<T: PartialEq + std::fmt::Debug>(what: &str, machine: T, model: T) -> Verdict {
-    if machine == model {
-        return Ok(());
-    }
-    Err(TestCaseError::fail(format!("{what}: the machine has {machine:?}, the model {model:?}")))
 }
 
 /// The newest revision, if a rollback created it.
@@ -439,7 +431,7 @@ impl PointsTest {
         let revision = self.one.machine.revision();
         self.check_state(&self.one, revision)?;
         // Another member installs a snapshot of this state and continues from there.
-        let mut third = Bench { machine: StateMachine::open(store.snapshot()).unwrap().unwrap(), term: 1 };
+        let mut third = Bench::open(store.snapshot());
         third = small(third);
         // Data that the partially applied entry still needs must not be removed.
         self.one.machine.collect().unwrap();
@@ -458,7 +450,7 @@ impl PointsTest {
     fn check_state(&self, bench: &Bench, revision: Revision) -> Verdict {
         let state = &self.naive.states[&revision];
         let expected: Vec<KeyValue> = state.values().cloned().collect();
-        let all = RangeRequest { range: KeyRange::all(), ..Default::default() };
+        let all = RangeRequest::new(KeyRange::all());
         same("the newest state", &bench.range(&all).unwrap().kvs, &expected)?;
         same("live bytes and keys", quota::noted(bench), quota::counted(&expected))?;
         let txn = Txn {
@@ -494,7 +486,7 @@ impl PointsTest {
             same("revision", bench.machine.revision(), naive.revision)?;
             self.check_state(bench, naive.revision)?;
             for revision in 1..=naive.revision {
-                let request = RangeRequest { range: KeyRange::all(), revision, ..Default::default() };
+                let request = RangeRequest::new(KeyRange::all()).at_revision(revision);
                 let expected = naive.readable(revision).then(|| naive.states[&revision].values().cloned());
                 let found = bench.range(&request).ok().map(|response| response.kvs);
                 same(&format!("all keys at {revision}"), found, expected.map(Iterator::collect))?;
@@ -597,39 +589,28 @@ fn check(steps: &[Action]) -> Verdict {
 
 /// Runs `cases` test cases. A failing case is reduced in up to `max_shrink_iters` attempts.
 pub fn run(cases: u32, max_shrink_iters: u32) -> Result<(), String> {
-    let config = Config { cases, failure_persistence: None, max_shrink_iters, ..Config::default() };
-    // A fixed seed, so that every run has the same cases.
-    let rng = proptest::test_runner::TestRng::deterministic_rng(config.rng_algorithm);
-    let mut runner = TestRunner::new_with_rng(config, rng);
-    runner.run(&weighted(happens()), |steps| check(&steps)).map_err(|error| error.to_string())
+    run_cases(cases, max_shrink_iters, &weighted(happens()), |steps| check(&steps))
 }
 
 /// Versions that only one point kept are removed together with it, even if all others were removed
 /// long before.
-pub fn removal() {
+#[test]
+pub fn a_removed_point_leaves_no_versions() {
     let mut bench = Bench::new();
     bench.put("k", "old").unwrap();
     bench.ask(create("p", None, 0)).unwrap();
     bench.put("k", "new").unwrap();
     bench.ask(Command::Compact { revision: bench.machine.revision() }).unwrap();
-    let kept = |bench: &Bench| bench.view(|view| view.scan(Table::Past, b"", None).count());
     for _ in 0..3 {
         bench.collect_all();
-        assert_eq!(kept(&bench), 1);
+        assert_eq!(bench.records(Table::Past), 1);
     }
     bench.ask(Command::Point(PointChange::Remove { name: "p".into() })).unwrap();
     bench.collect_all();
-    assert_eq!(kept(&bench), 0);
-}
-
-#[test]
-fn a_removed_point_leaves_no_versions() {
-    removal();
+    assert_eq!(bench.records(Table::Past), 0);
 }
 
 #[test]
 fn points_keep_what_they_see_and_rollbacks_are_exact() {
-    if let Err(error) = run(CASES, 4000) {
-        panic!("{error}");
-    }
+    run(CASES, 4000).unwrap();
 }

@@ -46,15 +46,13 @@ fn check(bench: &mut Bench, asked: PointChange, expect: Result<(), &str>) {
     }
 }
 
+fn creation(name: &str, expires: Option<i64>, now: i64, author: &str, comment: &str) -> PointChange {
+    let (name, author, comment) = (name.into(), author.into(), comment.into());
+    PointChange::Create { name, at: None, expires, author, comment, now }
+}
+
 fn named(name: &str) -> PointChange {
-    PointChange::Create {
-        name: name.into(),
-        at: None,
-        expires: None,
-        author: String::new(),
-        comment: String::new(),
-        now: 1,
-    }
+    creation(name, None, 1, "", "")
 }
 
 fn at(name: &str, revision: Revision) -> PointChange {
@@ -66,14 +64,7 @@ fn at(name: &str, revision: Revision) -> PointChange {
 fn a_point_is_listed_as_it_was_created() {
     let mut bench = Bench::new();
     bench.put("k", "v").unwrap();
-    let asked = PointChange::Create {
-        name: "before-upgrade".into(),
-        at: None,
-        expires: Some(900),
-        author: "ann".into(),
-        comment: "who knows".into(),
-        now: 100,
-    };
+    let asked = creation("before-upgrade", Some(900), 100, "ann", "who knows");
     let made = RollbackPoint {
         name: "before-upgrade".into(),
         revision: 2,
@@ -110,14 +101,7 @@ fn invalid_points_are_rejected() {
     check(bench, at("none", 0), Err("must be positive"));
     check(bench, at("oldest", 5), Ok(()));
     check(bench, at("newest", 10), Ok(()));
-    let with = |expires, now, author: &str, comment: &str| PointChange::Create {
-        name: "n".into(),
-        at: None,
-        expires,
-        author: author.into(),
-        comment: comment.into(),
-        now,
-    };
+    let with = |expires, now, author: &str, comment: &str| creation("n", expires, now, author, comment);
     check(bench, with(Some(5), 5, "", ""), Err("must be in the future"));
     check(bench, with(None, -1, "", ""), Err("1970"));
     check(bench, with(Some(i64::MAX), 5, "", ""), Err("2500"));
@@ -225,15 +209,7 @@ fn a_point_expires_and_schedules_make_new_ones() {
     let bench = &mut Bench::new();
     let due = |bench: &Bench, now| bench.view(|view| read::points_due(view, now)).unwrap().needs_tidy;
     let tidy = |bench: &mut Bench, now| change(bench, PointChange::Tidy { now }).unwrap();
-    let short = PointChange::Create {
-        name: "short".into(),
-        at: None,
-        expires: Some(5_000),
-        author: String::new(),
-        comment: String::new(),
-        now: 1,
-    };
-    check(bench, short, Ok(()));
+    check(bench, creation("short", Some(5_000), 1, "", ""), Ok(()));
     assert!(!due(bench, 4_999) && due(bench, 5_000));
     tidy(bench, 4_999);
     assert_eq!(names(bench), ["short"]);
@@ -352,27 +328,14 @@ fn a_full_lease_is_not_restored() {
     bench.ask(delete(KeyRange::key("k"))).unwrap();
     let big = "x".repeat(MAX_VALUE_BYTES);
     let mut number = 0;
-    while bench
-        .ask(Command::Put(PutRequest {
-            key: bytes(&format!("big{number}")),
-            value: bytes(&big),
-            lease: 1,
-            ..Default::default()
-        }))
-        .is_ok()
-    {
+    let leased =
+        |key: &str, value: &str| Command::Put(PutRequest::new(bytes(key), bytes(value)).with_lease(1));
+    while bench.ask(leased(&format!("big{number}"), &big)).is_ok() {
         number += 1;
     }
     let room = MAX_DELETE_BYTES as u64 - bench.view(|view| lease::held(view, 1)).unwrap();
     let filler = "y".repeat(usize::try_from(room).unwrap() - DELETE_KEY_BYTES - 6);
-    bench
-        .ask(Command::Put(PutRequest {
-            key: bytes("filler"),
-            value: bytes(&filler),
-            lease: 1,
-            ..Default::default()
-        }))
-        .unwrap();
+    bench.ask(leased("filler", &filler)).unwrap();
     back(bench, "p", Some("k"));
     assert_eq!(bench.get("k", 0).unwrap().lease, 0);
 }
@@ -398,7 +361,7 @@ fn a_compacted_revision_with_a_point_cannot_be_watched() {
     bench.collect_all();
     assert_eq!(back(bench, "q", None).events, 1);
     check(bench, PointChange::Remove { name: "q".into() }, Ok(()));
-    let gone = RangeRequest { range: KeyRange::all(), revision: 3, ..Default::default() };
+    let gone = RangeRequest::new(KeyRange::all()).at_revision(3);
     assert!(bench.range(&gone).is_err());
 }
 
@@ -412,8 +375,8 @@ fn pinned_versions_are_removed_in_steps() {
         let puts: Vec<_> = (0..many).map(|number| put(&format!("k{number:05}"), value)).collect();
         bench.entries(&puts.chunks(100).map(<[_]>::to_vec).collect::<Vec<_>>());
     };
-    let past = |bench: &Bench| bench.view(|view| view.scan(Table::Past, b"", None).count());
-    let changed = |bench: &Bench| bench.view(|view| view.scan(Table::Changed, b"", None).count());
+    let past = |bench: &Bench| bench.records(Table::Past);
+    let changed = |bench: &Bench| bench.records(Table::Changed);
     fill(bench, "1");
     check(bench, named("older"), Ok(()));
     bench.put("k00000", "older").unwrap();

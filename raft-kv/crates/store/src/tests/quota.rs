@@ -9,7 +9,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use proptest::test_runner::{Config, TestCaseError, TestRunner};
+use proptest::test_runner::TestCaseError;
 
 use super::*;
 
@@ -25,15 +25,6 @@ pub fn noted(bench: &Bench) -> (u64, u64) {
 /// The computed size and number of keys.
 pub fn counted(kvs: &[KeyValue]) -> (u64, u64) {
     (kvs.iter().map(|kv| (kv.key.len() + kv.value.len()) as u64).sum(), kvs.len() as u64)
-}
-
-type Verdict = Result<(), TestCaseError>;
-
-fn same<T: PartialEq + std::fmt::Debug>(what: &str, machine: T, model: T) -> Verdict {
-    if machine == model {
-        return Ok(());
-    }
-    Err(TestCaseError::fail(format!("{what}: the machine has {machine:?}, the model {model:?}")))
 }
 
 #[derive(Clone, Debug)]
@@ -211,7 +202,7 @@ fn check_state(bench: &Bench, naive: &QuotaModel) -> Verdict {
     same("usage", bench.machine.usage(), usage)?;
     same("usage in the store", bench.view(read::usage).unwrap(), usage)?;
     same("a recount", bench.view(read::recount).unwrap(), usage)?;
-    let all = RangeRequest { range: KeyRange::all(), ..Default::default() };
+    let all = RangeRequest::new(KeyRange::all());
     let found: Vec<_> = bench.range(&all).unwrap().kvs.into_iter().map(|kv| (kv.key, kv.value)).collect();
     let expected = naive.keys.iter().map(|(key, (value, _))| (key.clone(), value.clone()));
     same("keys", found, expected.collect())
@@ -247,18 +238,12 @@ fn check(steps: &[Step]) -> Verdict {
 
 /// Runs `cases` test cases. A failing case is reduced in up to `max_shrink_iters` attempts.
 pub fn run(cases: u32, max_shrink_iters: u32) -> Result<(), String> {
-    let config = Config { cases, failure_persistence: None, max_shrink_iters, ..Config::default() };
-    // A fixed seed, so that every run has the same cases.
-    let rng = proptest::test_runner::TestRng::deterministic_rng(config.rng_algorithm);
-    let mut runner = TestRunner::new_with_rng(config, rng);
-    runner.run(&steps(), |steps| check(&steps)).map_err(|error| error.to_string())
+    run_cases(cases, max_shrink_iters, &steps(), |steps| check(&steps))
 }
 
 #[test]
 fn live_bytes_are_exact_and_never_exceed_the_quota() {
-    if let Err(error) = run(CASES, 2000) {
-        panic!("{error}");
-    }
+    run(CASES, 2000).unwrap();
 }
 
 fn set(bench: &mut Bench, bytes: u64) {
@@ -284,8 +269,8 @@ fn writes_that_free_space_are_accepted_above_the_quota() {
     bench.put("k1", "87654321").unwrap();
     bench.put("k1", "8765432").unwrap();
     let swap = |key: &str, value: &str| {
-        let delete = TxnOp::Delete(DeleteRequest { range: KeyRange::key("k2"), prev_kv: false });
-        let put = PutRequest { key: bytes(key), value: bytes(value), ..PutRequest::default() };
+        let delete = TxnOp::delete("k2");
+        let put = PutRequest::new(bytes(key), bytes(value));
         Command::Txn(Txn { success: vec![TxnOp::Put(put), delete], ..Txn::default() })
     };
     assert_eq!(bench.ask(swap("k3", "123456789")), full(25, 10));
@@ -307,20 +292,6 @@ fn writes_that_free_space_are_accepted_above_the_quota() {
     assert_eq!(bench.machine.usage(), Usage { bytes: 11, keys: 2, quota: None });
 }
 
-/// Counts the lookups of single records in each table.
-struct LookupCounter<'a>(&'a dyn StateView, RefCell<BTreeMap<Table, usize>>);
-
-impl StateView for LookupCounter<'_> {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageFailure> {
-        *self.1.borrow_mut().entry(table).or_default() += 1;
-        self.0.get(table, key)
-    }
-
-    fn scan<'a>(&'a self, table: Table, from: &[u8], to: Option<&[u8]>) -> tables::Pairs<'a> {
-        self.0.scan(table, from, to)
-    }
-}
-
 /// The usage is maintained without additional reads. A put reads the previous version of its key,
 /// the alarms once in each batch, and the name of its author once in each entry.
 #[test]
@@ -329,13 +300,13 @@ fn the_quota_needs_no_additional_reads() {
     set(&mut bench, 1000);
     bench.put("k", "v").unwrap();
     bench.view(|view| {
-        let looks = LookupCounter(view, RefCell::default());
+        let looks = ranges::CountingView(view, RefCell::default());
         let payload = bench.proposals(&[put("k", "new"), put("l", "value"), delete(KeyRange::key("k"))]);
         let entry = CommittedEntry { index: bench.machine.applied().index + 1, term: 1, payload };
         let (prepared, _) = bench.machine.prepare(&looks, &mut [entry].into_iter()).unwrap();
         assert_eq!(prepared.state.used.usage(Some(1000)), Usage { bytes: 6, keys: 1, quota: Some(1000) });
         let expect = BTreeMap::from([(Table::Live, 2), (Table::Members, 1), (Table::Trust, 1)]);
-        assert_eq!(*looks.1.borrow(), expect);
+        assert_eq!(looks.1.borrow().gets, expect);
     });
 }
 

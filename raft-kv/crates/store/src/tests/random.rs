@@ -2,7 +2,7 @@
 //! state machine must answer every query like the reference model.
 
 use proptest::prelude::*;
-use proptest::test_runner::{Config, TestCaseError, TestRunner};
+use proptest::test_runner::TestCaseError;
 
 use super::model::Model;
 use super::*;
@@ -192,15 +192,6 @@ pub fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..30)
 }
 
-type Verdict = Result<(), TestCaseError>;
-
-fn same<T: PartialEq + std::fmt::Debug>(what: &str, machine: T, model: T) -> Verdict {
-    if machine == model {
-        return Ok(());
-    }
-    Err(TestCaseError::fail(format!("{what}: the machine has {machine:?}, the model {model:?}")))
-}
-
 /// Ignores which duplicate key is reported, because the state machine may choose one.
 fn unnamed<T>(result: Result<T, Rejection>) -> Result<T, Rejection> {
     result.map_err(|rejection| match rejection {
@@ -298,12 +289,12 @@ fn compare_all(bench: &Bench, model: &Model, reads: &[RangeRequest]) -> Verdict 
     same("compacted", bench.machine.compacted(), model.compacted)?;
     // Compare the whole state at every revision, and just outside the valid revisions.
     for revision in -1..=model.revision() + 1 {
-        let all = RangeRequest { range: KeyRange::all(), revision, ..Default::default() };
+        let all = RangeRequest::new(KeyRange::all()).at_revision(revision);
         same(&format!("all keys at {revision}"), bench.range(&all), model.range(&all))?;
-        let one = RangeRequest { range: KeyRange::key(bytes("a")), revision, ..Default::default() };
+        let one = RangeRequest::key("a").at_revision(revision);
         same(&format!("one key at {revision}"), bench.range(&one), model.range(&one))?;
     }
-    let newest = model.range(&RangeRequest { range: KeyRange::all(), ..Default::default() });
+    let newest = model.range(&RangeRequest::new(KeyRange::all()));
     same("live bytes and keys", quota::noted(bench), quota::counted(&newest.unwrap().kvs))?;
     for request in reads {
         same(&format!("answer to {request:?}"), bench.range(request), model.range(request))?;
@@ -343,17 +334,11 @@ fn garbage_is_gone(bench: &Bench) -> Verdict {
 
 /// Runs `cases` test cases. A failing case is reduced in up to `max_shrink_iters` attempts.
 pub fn run(cases: u32, max_shrink_iters: u32) -> Result<(), String> {
-    let config = Config { cases, failure_persistence: None, max_shrink_iters, ..Config::default() };
     let inputs = (steps(), prop::collection::vec(range_request(), 0..8));
-    // A fixed seed, so that every run has the same cases.
-    let rng = proptest::test_runner::TestRng::deterministic_rng(config.rng_algorithm);
-    let mut runner = TestRunner::new_with_rng(config, rng);
-    runner.run(&inputs, |(steps, reads)| check(&steps, &reads)).map_err(|error| error.to_string())
+    run_cases(cases, max_shrink_iters, &inputs, |(steps, reads)| check(&steps, &reads))
 }
 
 #[test]
 fn the_state_machine_matches_the_model() {
-    if let Err(error) = run(CASES, 2000) {
-        panic!("{error}");
-    }
+    run(CASES, 2000).unwrap();
 }

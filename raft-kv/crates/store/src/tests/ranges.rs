@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use proptest::prelude::*;
-use proptest::test_runner::{Config, TestCaseError, TestRng, TestRunner};
+use proptest::test_runner::TestCaseError;
 
 use super::*;
 use crate::history::compact;
@@ -15,12 +15,12 @@ use crate::mutation::{self, with};
 
 /// A view that counts the reads through it: lookups by key, and pairs returned by scans.
 #[derive(Default)]
-struct ReadCounts {
-    gets: BTreeMap<Table, usize>,
+pub struct ReadCounts {
+    pub gets: BTreeMap<Table, usize>,
     pairs: BTreeMap<Table, usize>,
 }
 
-struct CountingView<'a>(&'a dyn StateView, RefCell<ReadCounts>);
+pub struct CountingView<'a>(pub &'a dyn StateView, pub RefCell<ReadCounts>);
 
 impl StateView for CountingView<'_> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageFailure> {
@@ -55,7 +55,7 @@ fn hundred() -> Bench {
 }
 
 fn all() -> RangeRequest {
-    RangeRequest { range: KeyRange::prefix("k"), ..Default::default() }
+    RangeRequest::prefix("k")
 }
 
 impl ReadCounts {
@@ -223,7 +223,7 @@ fn a_later_page_reads_only_its_own_keys() {
 #[test]
 fn an_overwrite_does_not_move_the_old_value() {
     let mut bench = Bench::new();
-    let values = |bench: &Bench| bench.view(|view| view.scan(Table::Values, b"", None).count());
+    let values = |bench: &Bench| bench.records(Table::Values);
     for value in [long("a"), long("b"), "short".into(), long("c")] {
         bench.put("k", &value).unwrap();
     }
@@ -253,7 +253,7 @@ fn compaction_does_not_read_small_values() {
     assert_eq!(cost.of(Table::Past), (1, 0), "only the version with the large value is read");
     bench.collect_all();
     for table in [Table::Past, Table::Values] {
-        assert_eq!(bench.view(|view| view.scan(table, b"", None).count()), 0, "{table:?}");
+        assert_eq!(bench.records(table), 0, "{table:?}");
     }
 }
 
@@ -262,7 +262,7 @@ fn the_revisions_of_an_entry_share_records() {
     let mut bench = Bench::new();
     let entry = |from: usize| (from..from + 100).map(|key| put(&key_of(key), "v")).collect();
     bench.entries(&[entry(0), entry(50)]);
-    let records = |bench: &Bench| bench.view(|view| view.scan(Table::Log, b"", None).count());
+    let records = |bench: &Bench| bench.records(Table::Log);
     assert_eq!(records(&bench), 4, "64 and 36 changes for each entry");
     let check = |bench: &Bench, from: Revision| {
         let found = bench.history(from).unwrap().into_iter().map(|change| change.revision);
@@ -277,7 +277,7 @@ fn the_revisions_of_an_entry_share_records() {
         bench.collect_all();
         assert_eq!(records(&bench), left, "compacted at {revision}");
         check(&bench, revision);
-        let superseded = bench.view(|view| view.scan(Table::Past, b"", None).count());
+        let superseded = bench.records(Table::Past);
         // Revisions 102 to 151 replaced keys.
         assert_eq!(superseded, if revision == 70 { 50 } else { 0 }, "compacted at {revision}");
     }
@@ -343,17 +343,12 @@ fn check_counts(asks: &[CacheStep]) -> Result<(), TestCaseError> {
 }
 
 fn run_counts(cases: u32, max_shrink_iters: u32) -> Result<(), String> {
-    let config = Config { cases, failure_persistence: None, max_shrink_iters, ..Config::default() };
-    let rng = TestRng::deterministic_rng(config.rng_algorithm);
-    let mut runner = TestRunner::new_with_rng(config, rng);
-    runner.run(&asks(), |asks| check_counts(&asks)).map_err(|error| error.to_string())
+    run_cases(cases, max_shrink_iters, &asks(), |asks| check_counts(&asks))
 }
 
 #[test]
 fn cached_counts_equal_those_of_a_scan() {
-    if let Err(error) = run_counts(random::CASES, 2000) {
-        panic!("{error}");
-    }
+    run_counts(random::CASES, 2000).unwrap();
 }
 
 #[test]
@@ -364,8 +359,7 @@ fn a_count_that_includes_overwrites_is_detected() {
 #[test]
 fn the_count_cache_is_bounded() {
     let mut counts = CountCache::default();
-    let of =
-        |number: usize| RangeRequest { range: KeyRange::prefix(format!("{number}/")), ..Default::default() };
+    let of = |number: usize| RangeRequest::prefix(format!("{number}/"));
     let answer: RangeResponse = RangeResponse { count: 1000, ..Default::default() };
     let most = crate::limits::MAX_CACHED_COUNTS / 2;
     for number in 0..most {
@@ -390,9 +384,9 @@ fn the_count_cache_is_bounded() {
     }
     assert_eq!(counts.lookup(&of(0).range, 1).map(|known| known.revision), Some(16));
     assert!(counts.lookup(&of(most).range, 5).is_some());
-    let long = RangeRequest { range: KeyRange::prefix(vec![b'k'; 10_000]), ..Default::default() };
+    let long = RangeRequest::prefix(vec![b'k'; 10_000]);
     counts.record(&long, 5, &answer);
-    counts.record(&RangeRequest { range: KeyRange::key("k"), ..Default::default() }, 5, &answer);
+    counts.record(&RangeRequest::key("k"), 5, &answer);
     let few: RangeResponse = RangeResponse { count: 3, ..Default::default() };
     counts.record(&of(most + 1), 5, &few);
     for range in [long.range, KeyRange::key("k"), of(most + 1).range] {
@@ -409,7 +403,7 @@ fn members_agree(collect: bool) -> bool {
     bench.put("short", "s").unwrap();
     bench.ask(Command::Compact { revision: 150 }).unwrap();
     let store = bench.machine.store().snapshot();
-    let mut ahead = Bench { machine: StateMachine::open(store).unwrap().unwrap(), term: 1 };
+    let mut ahead = Bench::open(store);
     if collect {
         ahead.collect_all();
     }

@@ -12,7 +12,7 @@ fn plan(fresh: bool) -> RestoreOptions {
     };
     RestoreOptions {
         cluster: ClusterId(100),
-        member: MemberRecord { id: NEW, name: "new".into(), addr: "new:1".into(), ..Default::default() },
+        member: member(NEW, "new"),
         node,
         token_key: SealedSecret(bytes("token key")),
         fresh: fresh.then(|| (authority(9), 5)),
@@ -25,7 +25,7 @@ fn plan(fresh: bool) -> RestoreOptions {
 fn issue(bench: &mut Bench, id: u64, role: Role) {
     let record = CertifiedNode::new(NodeId(id), role, format!("n{id}"), RootDigest([1; 32]));
     let node = CertifiedNode { expires: until(5000), issued: from_seconds(10), ..record };
-    bench.ask(Command::Trust(TrustChange::Issue { node: node.into(), renewal: false, now: 10 })).unwrap();
+    bench.trust(TrustChange::Issue { node: node.into(), renewal: false, now: 10 }).unwrap();
 }
 
 /// A cluster with clients 2 to 4, of which 3 was removed, a worker, a point, an alarm and some
@@ -35,10 +35,9 @@ fn before() -> Bench {
     for (id, role) in [(2, Role::Client), (3, Role::Client), (4, Role::Client), (6, Role::Worker)] {
         issue(&mut bench, id, role);
     }
-    bench.ask(Command::Trust(TrustChange::NodeRemove { id: NodeId(3), now: 11 })).unwrap();
+    bench.trust(TrustChange::NodeRemove { id: NodeId(3), now: 11 }).unwrap();
     for number in 0..5 {
-        let put = PutRequest { key: bytes("k"), value: bytes(&number.to_string()), ..PutRequest::default() };
-        bench.ask(Command::Put(put)).unwrap();
+        bench.put("k", &number.to_string()).unwrap();
     }
     bench.ask(Command::Alarm(AlarmRequest::Activate(VOTER, AlarmKind::Corrupt))).unwrap();
     bench
@@ -52,13 +51,10 @@ fn restored(bench: Bench, plan: &RestoreOptions) -> (Bench, RestoreResult) {
     (Bench { machine, term: restored.applied.term }, restored)
 }
 
-fn standing(bench: &Bench, id: NodeId) -> NodeStanding {
-    bench.view(|view| read::standing(view, id)).unwrap()
-}
-
 /// Nodes that the copy had revoked stay revoked. Members of the original cluster and nodes that
 /// were removed later are revoked as well.
-pub fn accepted_nodes() {
+#[test]
+pub fn revoked_nodes_stay_revoked() {
     let (bench, _) = restored(before(), &plan(false));
     for (id, expect) in [
         (NodeId(2), NodeStanding::Known(Role::Client)),
@@ -69,10 +65,10 @@ pub fn accepted_nodes() {
         (VOTER, NodeStanding::Removed),
         (NEW, NodeStanding::Known(Role::Manager)),
     ] {
-        assert_eq!(standing(&bench, id), expect, "{id}");
+        assert_eq!(bench.standing(id.0), expect, "{id}");
     }
     // A client may have renewed its certificate after the copy was made.
-    let client = bench.view(|view| read::node(view, NodeId(2))).unwrap().unwrap();
+    let client = bench.node(2).unwrap();
     assert!(client.accepts_key(&KeyDigest([9; 32]), from_seconds(20)));
     assert!(!client.uses_key(&KeyDigest([9; 32])), "it can't be used to get anything that lasts longer");
     let (predecessors, members, tokens) = bench.view(|view| {
@@ -85,7 +81,8 @@ pub fn accepted_nodes() {
 }
 
 /// The revision and the term are raised, and no earlier revision is readable.
-pub fn readable_revisions() {
+#[test]
+pub fn the_revision_goes_up_and_history_is_gone() {
     let (mut bench, restored) = restored(before(), &plan(false));
     let revision = restored.before + 1000;
     assert_eq!(
@@ -93,17 +90,16 @@ pub fn readable_revisions() {
         (revision, revision, revision)
     );
     assert!(restored.applied.term > 1 << 20 && restored.applied.conf.voters == [NEW]);
-    let get = |revision| RangeRequest { range: KeyRange::key("k"), revision, ..RangeRequest::default() };
+    let get = |revision| RangeRequest::key("k").at_revision(revision);
     let (_, found) = bench.view(|view| read::range(view, &get(0))).unwrap().unwrap();
     assert_eq!((&found.kvs[0].value[..], found.kvs[0].version), (&b"4"[..], 5));
     let old = bench.view(|view| read::range(view, &get(restored.before))).unwrap();
     assert!(matches!(old, Err(Rejection::Compacted { .. })), "{old:?}");
     assert_eq!(bench.view(read::alarms).unwrap(), []);
     // The new cluster works normally: it applies entries and removes compacted versions.
-    let put = PutRequest { key: bytes("k"), value: bytes("new"), ..PutRequest::default() };
-    bench.ask(Command::Put(put)).unwrap();
+    bench.put("k", "new").unwrap();
     assert_eq!(bench.machine.revision(), revision + 1);
-    while bench.machine.collect().unwrap() {}
+    bench.collect_all();
     let (_, found) = bench.view(|view| read::range(view, &get(0))).unwrap().unwrap();
     assert_eq!(&found.kvs[0].value[..], b"new");
 }
@@ -139,7 +135,7 @@ fn replayed_changes_reproduce_the_keys() {
     }
     assert_eq!(one.machine.revision(), other.machine.revision());
     let all = |bench: &Bench| {
-        let request = RangeRequest { range: KeyRange::all(), ..RangeRequest::default() };
+        let request = RangeRequest::new(KeyRange::all());
         let mut found = bench.view(|view| read::range(view, &request)).unwrap().unwrap().1.kvs;
         // The lease does not exist where the changes are applied again.
         found.iter_mut().for_each(|kv| kv.lease = 0);
@@ -156,20 +152,10 @@ fn replayed_changes_reproduce_the_keys() {
 }
 
 #[test]
-fn revoked_nodes_stay_revoked() {
-    accepted_nodes();
-}
-
-#[test]
-fn the_revision_goes_up_and_history_is_gone() {
-    readable_revisions();
-}
-
-#[test]
 fn without_the_data_keys_the_old_trust_state_is_replaced() {
     let (bench, _) = restored(before(), &plan(true));
-    assert_eq!([2, 6].map(|id| standing(&bench, NodeId(id))), [NodeStanding::Unknown, NodeStanding::Unknown]);
-    assert_eq!([3, 4].map(|id| standing(&bench, NodeId(id))), [NodeStanding::Removed, NodeStanding::Removed]);
+    assert_eq!([2, 6].map(|id| bench.standing(id)), [NodeStanding::Unknown, NodeStanding::Unknown]);
+    assert_eq!([3, 4].map(|id| bench.standing(id)), [NodeStanding::Removed, NodeStanding::Removed]);
     let (trusted, sealing, predecessors) = bench.view(|view| {
         (read::trusted(view).unwrap(), read::sealing(view).unwrap(), read::predecessors(view).unwrap())
     });

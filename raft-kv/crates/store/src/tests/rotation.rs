@@ -58,29 +58,18 @@ impl RotationTest {
         for number in 0..random.random_range(2..5) {
             let id = NodeId(20 + number);
             let record = certified(id, Role::Manager, format!("m{number}"), digest(1));
-            bench
-                .ask(Command::Trust(TrustChange::Issue { node: record.into(), renewal: false, now: 1 }))
-                .unwrap();
-            let member = MemberRecord {
-                id,
-                name: format!("m{number}"),
-                addr: format!("h{number}:1"),
-                ..Default::default()
-            };
+            bench.trust(TrustChange::Issue { node: record.into(), renewal: false, now: 1 }).unwrap();
+            let record = member(id, &format!("m{number}"));
             let after = ConfState { voters: ids.clone(), learners: vec![id], ..ConfState::default() };
-            bench.payload(CommittedPayload::Config {
-                change: ConfChange::AddLearner(member),
-                request: None,
-                after,
-            });
+            bench.configure(ConfChange::AddLearner(record), after);
             ids.push(id);
             let after = ConfState { voters: ids.clone(), ..ConfState::default() };
-            bench.payload(CommittedPayload::Config { change: ConfChange::Promote(id), request: None, after });
+            bench.configure(ConfChange::Promote(id), after);
         }
         // A client that never returns.
         let node =
             CertifiedNode { expires: until(5000), ..certified(NodeId(90), Role::Client, "gone", digest(1)) };
-        bench.ask(Command::Trust(TrustChange::Issue { node: node.into(), renewal: false, now: 1 })).unwrap();
+        bench.trust(TrustChange::Issue { node: node.into(), renewal: false, now: 1 }).unwrap();
         let view = bench.view(read::trusted).unwrap();
         let leaf = Leaf { root: digest(1), crossed_by: None };
         let member = |id| Member { id, up: true, view: view.clone(), leaf, excluded: false };
@@ -93,7 +82,7 @@ impl RotationTest {
     }
 
     fn propose(&mut self, change: TrustChange) -> bool {
-        self.bench.ask(Command::Trust(change)).is_ok()
+        self.bench.trust(change).is_ok()
     }
 
     fn chance(&mut self, percent: u32) -> bool {
@@ -312,7 +301,7 @@ pub fn run(seed: u64) {
 
 #[test]
 fn rotations_keep_their_guarantees() {
-    // To run more seeds: ROTATION_SEEDS=20000 cargo test -p raft-kv --lib rotations_keep
+    // To run more seeds: ROTATION_SEEDS=20000 cargo test -p raft-kv-store --lib rotations_keep
     let seeds = std::env::var("ROTATION_SEEDS").ok().and_then(|text| text.parse().ok()).unwrap_or(SEEDS);
     for seed in 0..seeds {
         let run = std::panic::catch_unwind(|| run(seed));

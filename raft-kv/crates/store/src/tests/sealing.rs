@@ -17,20 +17,11 @@ fn with_key(key: DataKeyId, text: &str) -> SealedSecret {
 }
 
 fn learner(id: u64) -> Command {
-    let name = format!("m{id}");
-    let record = MemberRecord { id: NodeId(id), addr: format!("{name}:1"), name, ..Default::default() };
-    Command::Trust(TrustChange::Issue {
-        node: CertifiedNode::new(NodeId(id), Role::Manager, record.name.clone(), RootDigest([1; 32])).into(),
-        renewal: false,
-        now: 1,
-    })
+    let node = CertifiedNode::new(NodeId(id), Role::Manager, format!("m{id}"), RootDigest([1; 32]));
+    Command::Trust(TrustChange::Issue { node: node.into(), renewal: false, now: 1 })
 }
 
 impl Bench {
-    fn trust(&mut self, change: TrustChange) -> Result<CommandResponse, Rejection> {
-        self.ask(Command::Trust(change))
-    }
-
     fn sealing(&self) -> SealingState {
         self.view(read::sealing).unwrap()
     }

@@ -32,7 +32,8 @@ fn exceeds(bench: &mut Bench, proposal: impl Into<Proposal>) -> String {
     }
 }
 
-fn limits_of_a_prefix() {
+#[test]
+fn a_prefix_stays_within_its_limits() {
     let mut bench = Bench::new();
     bench.put("a/old", "12345").unwrap();
     bench.ask(set(prefix("a/"), TenantLimits::default().bytes(20).keys(2))).unwrap();
@@ -46,7 +47,7 @@ fn limits_of_a_prefix() {
     assert_eq!(exceeds(&mut bench, Command::Txn(both)), "keys");
     assert_eq!(bench.get("c", 0), None);
     // Only the result of a transaction counts.
-    let delete = TxnOp::Delete(DeleteRequest { range: KeyRange::key("a/old"), prev_kv: false });
+    let delete = TxnOp::delete("a/old");
     assert_eq!(exceeds(&mut bench, Command::Txn(Txn::new().then([TxnOp::put("a/3", ""), delete]))), "");
     // Above a limit, everything is accepted that does not use more.
     bench.ask(set(prefix("a/"), TenantLimits::default().bytes(1))).unwrap();
@@ -56,11 +57,6 @@ fn limits_of_a_prefix() {
     assert_eq!(usage(&bench, &prefix("a/")), TenantUsage { bytes: 9, keys: 2, ..TenantUsage::default() });
     bench.ask(Command::Tenant(TenantChange::Remove(prefix("a/")))).unwrap();
     assert_eq!(exceeds(&mut bench, put("a/new", "22")), "");
-}
-
-#[test]
-fn a_prefix_stays_within_its_limits() {
-    limits_of_a_prefix();
 }
 
 #[test]
@@ -110,14 +106,7 @@ fn only_an_administrator_can_roll_back_above_a_limit() {
     bench.ask(super::points::create("full", None, 1)).unwrap();
     bench.ask(delete(KeyRange::key("a/1"))).unwrap();
     bench.put("a/2", "12345").unwrap();
-    let rollback = |prefix| {
-        Command::Point(PointChange::Rollback {
-            point: "full".into(),
-            prefix: Some(bytes(prefix)),
-            author: "u".into(),
-            now: 1,
-        })
-    };
+    let rollback = |prefix| points::rollback("full", Some(bytes(prefix)), 1);
     let of_client = |prefix| by_caller(Caller::Anonymous, rollback(prefix));
     assert!(matches!(bench.ask(of_client("a/1")), Err(Rejection::LimitExceeded { .. })));
     bench.ask(rollback("a/1")).unwrap();
@@ -209,13 +198,13 @@ proptest! {
 
 #[test]
 fn mutations_are_detected() {
-    use crate::mutation::{self, Mutation, with};
+    use crate::mutation::{self, Mutation};
     let tests: [(Mutation, fn()); 2] = [
-        (mutation::SkipTenantLimitsOnApply, limits_of_a_prefix),
+        (mutation::SkipTenantLimitsOnApply, a_prefix_stays_within_its_limits),
         (mutation::CountKeysTwice, || count_during(&[(2, 57, 1)])),
     ];
     for (mutation, test) in tests {
         test();
-        assert!(with(Some(mutation), || std::panic::catch_unwind(test)).is_err(), "{mutation:?}");
+        mutations::check(mutation, test);
     }
 }

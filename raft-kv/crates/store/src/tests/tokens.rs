@@ -41,7 +41,8 @@ fn check(bench: &mut Bench, command: Command, expect: Result<(), &str>) {
 }
 
 /// Each use is counted, and none is accepted after the last one.
-pub fn uses() {
+#[test]
+pub fn the_uses_of_a_token_are_limited() {
     let mut bench = Bench::new();
     check(&mut bench, create("t", Role::Worker, 100, Some(2), 1), Ok(()));
     // A rejected request does not use the token.
@@ -51,7 +52,7 @@ pub fn uses() {
     check(&mut bench, enroll(3, Role::Worker, "t", 3), Ok(()));
     bench.reopen();
     check(&mut bench, enroll(4, Role::Worker, "t", 4), Err("no uses left"));
-    assert_eq!(bench.view(|view| read::node(view, NodeId(4))).unwrap(), None);
+    assert_eq!(bench.node(4), None);
     assert_eq!(stored(&bench, "t").unwrap().uses, Some(0));
     // A renewal needs no use, a readmission needs one.
     check(&mut bench, issue_under(1, 2, Role::Worker, "", 5, true), Ok(()));
@@ -59,7 +60,8 @@ pub fn uses() {
 }
 
 /// Only the secret changes.
-pub fn rotation() {
+#[test]
+pub fn a_rotated_token_has_another_secret() {
     let mut bench = Bench::new();
     check(&mut bench, create("t", Role::Worker, 100, Some(2), 1), Ok(()));
     let before = stored(&bench, "t").unwrap();
@@ -87,7 +89,8 @@ fn rotate_root(bench: &mut Bench, stolen: bool, token: &str) {
 
 /// A node that was excluded by a CA rotation, because the key of its root was stolen, can return
 /// only if an operator readmits it.
-pub fn excluded() {
+#[test]
+pub fn an_excluded_node_must_be_readmitted() {
     let mut bench = Bench::new();
     check(&mut bench, create("t", Role::Worker, i64::MAX, None, 1), Ok(()));
     check(&mut bench, enroll(2, Role::Worker, "t", 2), Ok(()));
@@ -100,22 +103,7 @@ pub fn excluded() {
     check(&mut bench, back(49), Ok(()));
     // After the readmission, a join token is sufficient again.
     check(&mut bench, back(60), Ok(()));
-    assert_eq!(bench.view(|view| read::node(view, NodeId(2))).unwrap().unwrap().issuer, RootDigest([2; 32]));
-}
-
-#[test]
-fn the_uses_of_a_token_are_limited() {
-    uses();
-}
-
-#[test]
-fn a_rotated_token_has_another_secret() {
-    rotation();
-}
-
-#[test]
-fn an_excluded_node_must_be_readmitted() {
-    excluded();
+    assert_eq!(bench.node(2).unwrap().issuer, RootDigest([2; 32]));
 }
 
 #[test]
@@ -142,7 +130,7 @@ fn a_renewal_gives_no_other_rights() {
         check(&mut bench, issue(id, first.clone(), false), Ok(()));
         for other in [IssuedFor::Administrator, IssuedFor::Anyone] {
             check(&mut bench, issue(id, other, true), Ok(()));
-            let found = bench.view(|view| read::node(view, NodeId(id))).unwrap().unwrap();
+            let found = bench.node(id).unwrap();
             assert_eq!(found.issued_for, first);
         }
     }
@@ -196,7 +184,7 @@ proptest! {
             match what {
                 0 => {
                     let secret = SealedSecret(bytes(&format!("s{number}")));
-                    bench.ask(Command::Trust(TrustChange::TokenRotate { id: "t".into(), secret, now })).unwrap();
+                    bench.trust(TrustChange::TokenRotate { id: "t".into(), secret, now }).unwrap();
                 }
                 1 => prop_assert!(bench.ask(enroll(id, Role::Client, "t", now)).is_err()),
                 _ => {

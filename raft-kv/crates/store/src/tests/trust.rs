@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use proptest::prelude::*;
-use proptest::test_runner::{Config, TestRunner};
+use proptest::test_runner::Config;
 
 use super::*;
 
@@ -29,36 +29,22 @@ pub fn three_voters() -> Bench {
     for id in [8, 9] {
         let node =
             CertifiedNode { expires: until(1000), ..certified(NodeId(id), Role::Manager, "", root(1)) };
-        bench.ask(Command::Trust(TrustChange::Issue { node: node.into(), renewal: false, now: 0 })).unwrap();
-        let (name, addr) = (format!("n{id}"), format!("n{id}:1"));
-        let record = MemberRecord { id: NodeId(id), name, addr, ..Default::default() };
+        bench.trust(TrustChange::Issue { node: node.into(), renewal: false, now: 0 }).unwrap();
+        let record = member(NodeId(id), &format!("n{id}"));
         let voters = (7..=id).map(NodeId).collect();
         let after = ConfState { voters, ..ConfState::default() };
-        bench.payload(CommittedPayload::Config {
-            change: ConfChange::AddLearner(record),
-            request: None,
-            after,
-        });
+        bench.configure(ConfChange::AddLearner(record), after);
     }
     bench
 }
 
 impl Bench {
-    pub(super) fn change(&mut self, change: TrustChange) -> Result<CommandResponse, Rejection> {
-        self.ask(Command::Trust(change))
-    }
-
     pub(super) fn trusted(&self) -> TrustState {
         self.view(read::trusted).unwrap()
     }
 
     pub(super) fn rotation_action(&self, now: i64) -> RotationAction {
         self.view(|view| read::rotation_action(view, now)).unwrap()
-    }
-
-    /// The number of all records in the table, including internal ones.
-    fn held(&self) -> usize {
-        self.view(|view| view.scan(tables::Table::Trust, b"", None).count())
     }
 }
 
@@ -334,7 +320,7 @@ impl Model {
                 (_, Some(node)) => NodeStanding::Known(node.role),
                 (_, None) => NodeStanding::Unknown,
             };
-            prop_assert_eq!(bench.view(|view| read::standing(view, NodeId(id))).unwrap(), standing);
+            prop_assert_eq!(bench.standing(id), standing);
         }
         Ok(())
     }
@@ -409,7 +395,7 @@ fn check(dice: &[RandomStep]) -> Result<(), TestCaseError> {
         let change = draw(&model, *dice, now);
         let mut next = model.clone();
         let done = next.change(&change);
-        let result = bench.change(change.clone());
+        let result = bench.trust(change.clone());
         prop_assert_eq!(result.is_ok(), done, "{:?} at {} got {:?}", change, now, result);
         if done {
             model = next;
@@ -420,19 +406,10 @@ fn check(dice: &[RandomStep]) -> Result<(), TestCaseError> {
 }
 
 /// Runs the same random sequences each time. Panics if the state machine and the model differ.
-pub fn sequences() {
-    let config = Config { cases: CASES, failure_persistence: None, ..Config::default() };
-    let rng = proptest::test_runner::TestRng::deterministic_rng(config.rng_algorithm);
-    let mut runner = TestRunner::new_with_rng(config, rng);
-    let dice = prop::collection::vec(any::<RandomStep>(), 1..LONGEST);
-    if let Err(failed) = runner.run(&dice, |dice| check(&dice)) {
-        panic!("{failed}");
-    }
-}
-
 #[test]
-fn random_changes_match_the_model() {
-    sequences();
+pub fn random_changes_match_the_model() {
+    let dice = prop::collection::vec(any::<RandomStep>(), 1..LONGEST);
+    run_cases(CASES, Config::default().max_shrink_iters, &dice, |dice| check(&dice)).unwrap();
 }
 
 proptest! {
@@ -446,19 +423,19 @@ proptest! {
 fn begin(bench: &mut Bench, number: u8, stolen: bool, deadline: i64) {
     let id = u64::from(number);
     let rotate = TrustChange::Rotate { id, authority: authority(number), deadline, stolen, now: 10 };
-    bench.change(rotate).unwrap();
+    bench.trust(rotate).unwrap();
     assert_eq!(bench.rotation_action(10), RotationAction::Reissue { id });
-    bench.change(TrustChange::Reissue { id }).unwrap();
+    bench.trust(TrustChange::Reissue { id }).unwrap();
 }
 
 fn renew(bench: &mut Bench, id: u64, number: u8) {
     let node =
         CertifiedNode { expires: until(1000), ..certified(NodeId(id), Role::Manager, "", root(number)) };
-    bench.change(TrustChange::Issue { node: node.into(), renewal: true, now: 11 }).unwrap();
+    bench.trust(TrustChange::Issue { node: node.into(), renewal: true, now: 11 }).unwrap();
 }
 
 fn shown(bench: &mut Bench, id: u64, number: u8) {
-    bench.change(verified(vec![(NodeId(id), root(number))])).unwrap();
+    bench.trust(verified(vec![(NodeId(id), root(number))])).unwrap();
 }
 
 /// Regression test for seed 3247 of the simulator.
@@ -475,16 +452,16 @@ fn a_verification_before_an_aborted_rotation_does_not_count() {
         CertifiedNode { expires: until(1000), serial: bytes(serial), ..record }
     };
     let issue = |node: CertifiedNode| TrustChange::Issue { node: node.into(), renewal: true, now: 11 };
-    bench.change(issue(node("first", 1))).unwrap();
+    bench.trust(issue(node("first", 1))).unwrap();
     let pending = TrustChange::verified(&[node("first", 1)]);
     begin(&mut bench, 2, false, 50);
-    bench.change(issue(node("second", 2))).unwrap();
-    bench.change(TrustChange::Abort { deadline: 50, now: 12 }).unwrap();
-    bench.change(issue(node("lost", 1))).unwrap();
-    let verified = |bench: &Bench| bench.view(|view| read::node(view, NodeId(8))).unwrap().unwrap().verified;
-    bench.change(pending).unwrap();
+    bench.trust(issue(node("second", 2))).unwrap();
+    bench.trust(TrustChange::Abort { deadline: 50, now: 12 }).unwrap();
+    bench.trust(issue(node("lost", 1))).unwrap();
+    let verified = |bench: &Bench| bench.node(8).unwrap().verified;
+    bench.trust(pending).unwrap();
     assert_eq!(verified(&bench), Some(root(2)));
-    bench.change(TrustChange::verified(&[node("lost", 1)])).unwrap();
+    bench.trust(TrustChange::verified(&[node("lost", 1)])).unwrap();
     assert_eq!(verified(&bench), Some(root(1)));
 }
 
@@ -503,7 +480,7 @@ fn settles(moved: &[u64], stolen: bool, now: i64, expect: bool) {
         renew(&mut bench, *id, 2);
         shown(&mut bench, *id, 2);
     }
-    let result = bench.change(TrustChange::Settle { id: 2, tokens: Vec::new(), now });
+    let result = bench.trust(TrustChange::Settle { id: 2, tokens: Vec::new(), now });
     assert_eq!(result.is_ok(), expect, "{moved:?} moved, stolen: {stolen}, at {now}: {result:?}");
 }
 
@@ -527,21 +504,17 @@ fn after_missed_rotation(stolen: bool) -> (bool, bool, bool) {
         renew(&mut bench, id, 2);
         shown(&mut bench, id, 2);
     }
-    bench.change(TrustChange::Settle { id: 2, tokens: Vec::new(), now: 50 }).unwrap();
+    bench.trust(TrustChange::Settle { id: 2, tokens: Vec::new(), now: 50 }).unwrap();
     let trusted = bench.trusted();
     assert!(trusted.replaced.iter().all(|root| root.key.is_none()), "replaced roots sign nothing");
     let admitted = bench.view(|view| read::check_node(view, NodeId(9))).unwrap().is_ok();
     (trusted.accepts(root(1)), trusted.roots[0].cross.is_some(), admitted)
 }
 
-pub fn missed_rotation() {
+#[test]
+pub fn only_a_stolen_key_excludes_nodes() {
     assert_eq!(after_missed_rotation(false), (true, true, true));
     assert_eq!(after_missed_rotation(true), (false, false, false));
-}
-
-#[test]
-fn only_a_stolen_key_excludes_nodes() {
-    missed_rotation();
 }
 
 /// A second rotation on top of one because of a stolen key must not forget the theft.
@@ -551,7 +524,7 @@ fn a_rotation_on_top_keeps_the_theft() {
     begin(&mut bench, 2, true, 50);
     let id = bench.trusted().trust_revision + 1;
     let rotate = TrustChange::Rotate { id, authority: authority(3), deadline: 50, stolen: false, now: 11 };
-    bench.change(rotate).unwrap();
+    bench.trust(rotate).unwrap();
     assert!(bench.trusted().rotation.unwrap().stolen);
 }
 
@@ -563,13 +536,13 @@ fn a_replaced_root_is_kept_while_a_node_has_its_certificate() {
         let id = bench.trusted().trust_revision + 1;
         let change =
             TrustChange::Rotate { id, authority: authority(number), deadline: 50, stolen: false, now: 10 };
-        bench.change(change).unwrap();
-        bench.change(TrustChange::Reissue { id }).unwrap();
+        bench.trust(change).unwrap();
+        bench.trust(TrustChange::Reissue { id }).unwrap();
         for member in moved {
             renew(&mut bench, *member, number);
             shown(&mut bench, *member, number);
         }
-        bench.change(TrustChange::Settle { id, tokens: Vec::new(), now: 50 }).unwrap();
+        bench.trust(TrustChange::Settle { id, tokens: Vec::new(), now: 50 }).unwrap();
         let replaced: Vec<u8> = bench.trusted().replaced.iter().map(|root| root.digest.0[0]).collect();
         assert_eq!(replaced, expect, "after rotation {number}");
     }
@@ -594,23 +567,19 @@ fn pending_nodes_are_reported() {
 /// After an aborted rotation, a node that had migrated counts only once it was verified with its
 /// third certificate. It may have lost that one in a crash, and the second one is rejected after
 /// the rotation settles.
-pub fn after_abort() {
+#[test]
+pub fn a_node_is_verified_again_after_an_abort() {
     let mut bench = three_voters();
     // All members were verified with the first root, as after an earlier rotation.
     [7, 8, 9].iter().for_each(|id| shown(&mut bench, *id, 1));
     begin(&mut bench, 2, false, 50);
     renew(&mut bench, 9, 2);
-    bench.change(TrustChange::Abort { deadline: 60, now: 20 }).unwrap();
+    bench.trust(TrustChange::Abort { deadline: 60, now: 20 }).unwrap();
     waits_for(&bench, 20, &[9], false);
     renew(&mut bench, 9, 1);
     waits_for(&bench, 20, &[9], false);
     shown(&mut bench, 9, 1);
     assert_eq!(bench.rotation_action(20), RotationAction::Settle { id: 3, pending: Vec::new() });
-}
-
-#[test]
-fn a_node_is_verified_again_after_an_abort() {
-    after_abort();
 }
 
 #[test]
@@ -620,21 +589,21 @@ fn an_outdated_rotation_is_rejected() {
     begin(&mut bench, 2, false, 50);
     [7, 8, 9].iter().for_each(|id| renew(&mut bench, *id, 2));
     [7, 8, 9].iter().for_each(|id| shown(&mut bench, *id, 2));
-    bench.change(TrustChange::Settle { id: 2, tokens: Vec::new(), now: 20 }).unwrap();
+    bench.trust(TrustChange::Settle { id: 2, tokens: Vec::new(), now: 20 }).unwrap();
     let rotate =
         |id| TrustChange::Rotate { id, authority: authority(3), deadline: 90, stolen: false, now: 20 };
-    bench.change(rotate(stale)).expect_err("it was made for the root before");
+    bench.trust(rotate(stale)).expect_err("it was made for the root before");
     let current = bench.trusted().trust_revision + 1;
-    bench.change(rotate(current)).unwrap();
+    bench.trust(rotate(current)).unwrap();
 }
 
 #[test]
 fn a_node_that_never_switched_needs_no_verification() {
     let mut bench = three_voters();
     begin(&mut bench, 2, false, 50);
-    bench.change(TrustChange::Abort { deadline: 60, now: 20 }).unwrap();
+    bench.trust(TrustChange::Abort { deadline: 60, now: 20 }).unwrap();
     assert_eq!(bench.rotation_action(20), RotationAction::Settle { id: 3, pending: Vec::new() });
-    bench.change(TrustChange::Settle { id: 3, tokens: Vec::new(), now: 20 }).unwrap();
+    bench.trust(TrustChange::Settle { id: 3, tokens: Vec::new(), now: 20 }).unwrap();
     assert!(bench.view(|view| read::token(view, "t1")).unwrap().is_some(), "an abort leaves tokens alone");
     assert_eq!(bench.trusted().revoked_keys, [(KeyDigest([2; 32]), 20 + REVOCATION)]);
 }
@@ -645,7 +614,7 @@ fn a_hundred_thousand_joins_and_removals_leave_the_state_bounded() {
     const EACH: u64 = 100;
     const LIFE: i64 = 10;
     let mut bench = three_voters();
-    let (mut most, before) = (0, bench.held());
+    let (mut most, before) = (0, bench.records(Table::Trust));
     for round in 0..ROUNDS {
         let now = 10 + round as i64;
         let node = |at: u64| {
@@ -658,16 +627,16 @@ fn a_hundred_thousand_joins_and_removals_leave_the_state_bounded() {
         let commands = (0..EACH).map(join).chain((0..EACH - 3).map(leave)).collect();
         let result = bench.entries(&[commands]);
         assert!(result.outcomes.iter().all(|outcome| outcome.result.is_ok()), "round {round}");
-        most = most.max(bench.held());
+        most = most.max(bench.records(Table::Trust));
     }
     // Each removed node leaves at most a record or a revocation, and an entry in the expiry index,
     // until its certificate would have expired.
     let bound = before + 1 + 2 * (LIFE as usize + 2) * EACH as usize;
     assert!(most <= bound, "{most} records at most, of {} joins; {bound} are explained", ROUNDS * EACH);
     for step in 0..=(bound / 64) as i64 {
-        bench.change(TrustChange::Tidy { now: 5000 + step }).unwrap();
+        bench.trust(TrustChange::Tidy { now: 5000 + step }).unwrap();
     }
     // Apart from the number of nodes and the expiry index, nothing was added or removed.
-    let left = bench.held();
+    let left = bench.records(Table::Trust);
     assert!(left <= before + 1, "{left} records at the end, {before} before");
 }

@@ -23,23 +23,23 @@ fn hash() -> Option<PasswordHash> {
     Some(PasswordHash::Sealed(sealed(HASH)))
 }
 
-fn enable() -> AuthChange {
+pub(super) fn enable() -> AuthChange {
     AuthChange::Enable { token_key: sealed("key") }
 }
 
-fn user_add(name: &str) -> AuthChange {
+pub(super) fn user_add(name: &str) -> AuthChange {
     AuthChange::UserAdd { name: name.into(), password: None }
 }
 
-fn user_grant(name: &str, role: &str) -> AuthChange {
+pub(super) fn user_grant(name: &str, role: &str) -> AuthChange {
     AuthChange::UserGrant { name: name.into(), role: role.into() }
 }
 
-fn role_add(role: &str) -> AuthChange {
+pub(super) fn role_add(role: &str) -> AuthChange {
     AuthChange::RoleAdd { role: role.into() }
 }
 
-fn role_grant(role: &str, kind: PermissionKind, range: KeyRange) -> AuthChange {
+pub(super) fn role_grant(role: &str, kind: PermissionKind, range: KeyRange) -> AuthChange {
     AuthChange::RoleGrant { role: role.into(), permission: Permission { kind, range } }
 }
 
@@ -48,7 +48,7 @@ impl Bench {
         self.ask(Command::Auth(change))
     }
 
-    fn auth_ok(&mut self, changes: impl IntoIterator<Item = AuthChange>) {
+    pub(super) fn auth_ok(&mut self, changes: impl IntoIterator<Item = AuthChange>) {
         for change in changes {
             assert_eq!(self.auth(change.clone()), Ok(CommandResponse::Done), "{change:?}");
         }
@@ -96,16 +96,12 @@ fn span(from: &str, to: &str) -> KeyRange {
     KeyRange::span(bytes(from), bytes(to))
 }
 
-fn txn(success: Vec<TxnOp>) -> Command {
-    Command::Txn(Txn { success, ..Txn::default() })
-}
-
 fn read(range: KeyRange) -> TxnOp {
-    TxnOp::Range(RangeRequest { range, ..RangeRequest::default() })
+    TxnOp::Range(RangeRequest::new(range))
 }
 
 fn write(key: &str) -> PutRequest {
-    PutRequest { key: bytes(key), value: bytes("v"), ..PutRequest::default() }
+    PutRequest::new(bytes(key), "v")
 }
 
 #[test]
@@ -213,7 +209,8 @@ fn unknown_users_have_no_permissions() {
 
 /// While authentication is disabled, a client's certificate allows everything with keys, leases and
 /// watches, but does not make an administrator.
-pub fn administration() {
+#[test]
+pub fn clients_are_no_administrators() {
     let mut bench = Bench::new();
     bench.put("k", "1").unwrap();
     bench.auth_ok([user_add("root"), user_grant("root", "root")]);
@@ -249,11 +246,6 @@ pub fn administration() {
     assert!(bench.ask(by(Caller::Administrator, &Command::Auth(user_add("x")))).is_ok());
 }
 
-#[test]
-fn clients_are_no_administrators() {
-    administration();
-}
-
 /// While authentication is disabled, only administrators and members can delete tasks and state, or
 /// roll them back.
 #[test]
@@ -266,7 +258,7 @@ fn clients_cannot_remove_tasks_and_state() {
         bench.ask(put_leased(key, lease)).unwrap();
     }
     bench.ask(points::create("with", None, 1)).unwrap();
-    let everything = DeleteRequest { range: KeyRange::all(), prev_kv: false };
+    let everything = DeleteRequest::new(KeyRange::all());
     let inner = Txn { failure: vec![TxnOp::Delete(everything)], ..Txn::default() };
     for command in [
         delete(KeyRange::all()),
@@ -306,7 +298,8 @@ fn clients_cannot_remove_tasks_and_state() {
 }
 
 /// A certificate acts as the user that it was issued for, and as no other one with the same name.
-pub fn namesakes() {
+#[test]
+pub fn a_certificate_acts_only_as_its_own_user() {
     let mut bench = Bench::with_permissions(&[(PermissionKind::ReadWrite, key("k"))]);
     let issue =
         |bench: &Bench, name: &str| bench.view(|view| auth::issued_for(view, IssuedFor::user(name))).unwrap();
@@ -327,13 +320,9 @@ pub fn namesakes() {
     assert_eq!(watch, Err(Rejection::Auth(AuthRejection::OldRevision)));
 }
 
-#[test]
-fn a_certificate_acts_only_as_its_own_user() {
-    namesakes();
-}
-
 /// A certificate of the client CA acts as the user that it names, but never as an administrator.
-pub fn common_names() {
+#[test]
+pub fn a_certificate_of_the_client_ca_never_administers() {
     let mut bench = Bench::with_permissions(&[(PermissionKind::ReadWrite, key("k"))]);
     let caller = |bench: &Bench, name: &str| bench.view(|view| auth::named_user(view, name)).unwrap();
     assert_eq!(caller(&bench, "user"), bench.user("user"));
@@ -343,11 +332,6 @@ pub fn common_names() {
     assert_eq!(caller(&bench, "root"), Caller::Anonymous);
     bench.auth_ok([AuthChange::Disable]);
     assert_eq!(caller(&bench, "user"), Caller::Anonymous);
-}
-
-#[test]
-fn a_certificate_of_the_client_ca_never_administers() {
-    common_names();
 }
 
 #[test]
@@ -433,7 +417,8 @@ fn a_transaction_checks_the_keys_of_a_lease_once() {
 
 /// A rollback requires read and write permission for all keys that it may change. Other changes of
 /// points affect all users.
-pub fn rollback_of_some_keys() {
+#[test]
+pub fn a_rollback_requires_read_and_write_permission() {
     let read_write = (PermissionKind::ReadWrite, KeyRange::prefix("mine/"));
     let mut bench = Bench::with_permissions(&[read_write, (PermissionKind::Read, KeyRange::prefix("ours/"))]);
     bench.put("mine/k", "1").unwrap();
@@ -455,11 +440,6 @@ pub fn rollback_of_some_keys() {
     assert!(bench.ask_as("user", back(Some("mine/k"))).is_ok());
     assert_eq!(bench.get("mine/k", 0).unwrap().value, "1");
     assert!(bench.ask_as("root", back(None)).is_ok());
-}
-
-#[test]
-fn a_rollback_requires_read_and_write_permission() {
-    rollback_of_some_keys();
 }
 
 #[test]
@@ -650,7 +630,7 @@ impl RequestGenerator {
         }
         for _ in 0..self.random.random_range(0..3) {
             let op = match self.random.random_range(0..if depth == 0 { 3 } else { 5 }) {
-                0 => TxnOp::Range(RangeRequest { range: self.range(), ..Default::default() }),
+                0 => TxnOp::Range(RangeRequest::new(self.range())),
                 1 => TxnOp::Put(self.put()),
                 2 => TxnOp::Delete(self.delete()),
                 _ => TxnOp::Txn(self.txn(depth - 1)),
@@ -784,7 +764,7 @@ pub fn run(seed: u64) {
         let caller = bench.user("user");
         let as_user = by_caller(caller, command.clone());
         let store = bench.machine.store().snapshot();
-        let mut aside = Bench { machine: StateMachine::open(store).unwrap().unwrap(), term: 1 };
+        let mut aside = Bench::open(store);
         let denied = aside.ask(as_user) == Err(Rejection::Auth(AuthRejection::Denied));
         assert_eq!(
             (permitted.is_ok(), !denied),

@@ -110,6 +110,15 @@ fn changes_of(batch: &WatchBatch) -> &[RevisionEvents] {
     }
 }
 
+/// A hub at the revision `head`, a watcher that is behind its ring, and the history that it asks for.
+fn behind(head: Revision) -> (HubTest, WatcherId, HistoryRange) {
+    let mut world = HubTest::new(300);
+    let id = world.watch(KeyRange::key("a"), 0);
+    world.fill(2..=head, "a");
+    let WatchPoll::Read(range) = world.hub.poll(id, EVERYTHING) else { panic!("it is behind the ring") };
+    (world, id, range)
+}
+
 #[test]
 fn only_matching_watchers_are_returned_once() {
     let mut world = HubTest::new(1 << 20);
@@ -280,33 +289,18 @@ fn etcd_17529_a_starved_watcher_loses_nothing() {
 #[test]
 fn etcd_18089_a_compaction_before_a_slow_watcher_is_reported() {
     // The store is compacted between the hub's request and the read.
-    let mut world = HubTest::new(300);
-    let id = world.watch(KeyRange::key("a"), 0);
-    world.fill(2..=50, "a");
-    let WatchPoll::Read(HistoryRange { from, to, .. }) = world.hub.poll(id, EVERYTHING) else {
-        panic!("it is behind the ring")
-    };
+    let (mut world, id, HistoryRange { from, to, .. }) = behind(50);
     world.compacted = 30;
     let history = world.read(from, to);
     assert_eq!(world.hub.supply(id, &history), Some(WatchBatch::Compacted(30)));
     assert!(world.drain(id, EVERYTHING, 3).is_empty());
     // The hub is notified of the compaction while the watcher is catching up.
-    let mut world = HubTest::new(300);
-    let id = world.watch(KeyRange::key("a"), 0);
-    world.fill(2..=50, "a");
-    let WatchPoll::Read(HistoryRange { from, .. }) = world.hub.poll(id, EVERYTHING) else {
-        panic!("it is behind the ring")
-    };
+    let (mut world, id, HistoryRange { from, .. }) = behind(50);
     assert!(world.hub.supply(id, &world.read(from, 10)).is_some());
     world.hub.compacted(30);
     assert_eq!(world.drain(id, EVERYTHING, 3), [WatchBatch::Compacted(30)]);
     // A read from before the compaction is complete and can be used.
-    let mut world = HubTest::new(300);
-    let id = world.watch(KeyRange::key("a"), 0);
-    world.fill(2..=50, "a");
-    let WatchPoll::Read(HistoryRange { from, to, .. }) = world.hub.poll(id, EVERYTHING) else {
-        panic!("it is behind the ring")
-    };
+    let (mut world, id, HistoryRange { from, to, .. }) = behind(50);
     let history = world.read(from, to);
     world.hub.compacted(30);
     assert!(matches!(world.hub.supply(id, &history), Some(WatchBatch::Changes(_))));
@@ -384,12 +378,7 @@ fn etcd_15220_progress_never_overtakes_events() {
 
 #[test]
 fn a_repeated_read_result_is_ignored() {
-    let mut world = HubTest::new(300);
-    let id = world.watch(KeyRange::key("a"), 0);
-    world.fill(2..=30, "a");
-    let WatchPoll::Read(HistoryRange { from, .. }) = world.hub.poll(id, EVERYTHING) else {
-        panic!("it is behind the ring")
-    };
+    let (mut world, id, HistoryRange { from, .. }) = behind(30);
     assert!(world.hub.supply(id, &world.read(from, 10)).is_some());
     assert_eq!(world.hub.supply(id, &world.read(from, 10)), None);
     assert!(matches!(world.hub.poll(id, EVERYTHING), WatchPoll::Read(HistoryRange { from: 11, .. })));
@@ -452,7 +441,8 @@ fn batches_in_parts(range: KeyRange, size: usize) -> Vec<WatchBatch> {
     panic!("it never ends: {received:?}")
 }
 
-pub fn parts() {
+#[test]
+pub fn a_large_revision_is_delivered_in_parts() {
     let all = KeyRange::all;
     assert_eq!(in_parts(all(), 7), ["2:abcdefg", "3:a"]);
     assert_eq!(in_parts(all(), 3), ["part 2:abc", "part 2:def", "2:g", "3:a"]);
@@ -461,11 +451,6 @@ pub fn parts() {
     assert_eq!(in_parts(KeyRange::key("g"), 3), ["2:g"]);
     assert_eq!(in_parts(KeyRange::key("x"), 3), Vec::<String>::new());
     assert_eq!(in_parts(KeyRange::span("c", "e"), 2), ["part 2:cd", "progress 2"]);
-}
-
-#[test]
-fn a_large_revision_is_delivered_in_parts() {
-    parts();
 }
 
 /// After a recovery, the current revision can be watched but has no events.
@@ -508,6 +493,8 @@ fn a_large_revision_notifies_only_matching_watchers() {
 
 #[test]
 fn a_lost_part_is_detected() {
-    let found = crate::mutation::with(Some(crate::mutation::DropParts), || std::panic::catch_unwind(parts));
+    let found = crate::mutation::with(Some(crate::mutation::DropParts), || {
+        std::panic::catch_unwind(a_large_revision_is_delivered_in_parts)
+    });
     assert!(found.is_err(), "DropParts was not found");
 }

@@ -13,17 +13,16 @@ use raft_kv_store::{Command, CommandResponse, Genesis, MemoryStore, Proposal, St
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::{
     CertificateAuthority, CertifiedNode, ClusterId, CommittedEntry, CommittedPayload, ConfChange,
-    ConfProposal, ConfState, HardState, KeyRange, LeaseId, MemberKind, MemberRecord, NodeId, PutRequest,
-    RangeRequest, RequestId, Role, RootDigest, SealedSecret, SnapshotMeta, TrustChange, Txn, TxnOp,
-    TxnOpResponse,
+    ConfProposal, ConfState, HardState, LeaseId, MemberKind, MemberRecord, NodeId, PutRequest, RangeRequest,
+    RequestId, Role, RootDigest, SealedSecret, SnapshotMeta, TrustChange, Txn, TxnOp, TxnOpResponse,
 };
 
 use crate::apply::{Applier, ApplyWork};
 use crate::flush_schedule::LogRetention;
-use crate::limits;
 use crate::replica::{Replica, ReplicaIdentity, ReplicaInput, ReplicaOutput};
 use crate::request::{LocalRequest, NodeRequest, NodeResponse, Ticket};
 use crate::wire::PeerFrame;
+use crate::{limits, mutation};
 
 type Responses = Vec<(Ticket, Result<NodeResponse, Error>)>;
 
@@ -48,8 +47,7 @@ struct TestCluster {
 }
 
 fn put(key: &str, len: usize) -> NodeRequest {
-    let request =
-        PutRequest { key: key.to_owned().into(), value: Bytes::from(vec![7; len]), ..PutRequest::default() };
+    let request = PutRequest::new(key.to_owned(), Bytes::from(vec![7; len]));
     NodeRequest::from(Command::Put(request))
 }
 
@@ -136,20 +134,21 @@ impl TestCluster {
         }
     }
 
-    fn tick(&mut self) {
+    fn tick_without_delivery(&mut self) {
         self.now += limits::TICK;
         for id in self.members.keys().copied().collect::<Vec<_>>() {
             self.process(id, vec![ReplicaInput::Tick]);
         }
+    }
+
+    fn tick(&mut self) {
+        self.tick_without_delivery();
         self.deliver();
     }
 
     /// A tick in which entries sent to `late` are lost. It still answers heartbeats.
     fn tick_without(&mut self, late: NodeId) {
-        self.now += limits::TICK;
-        for id in self.members.keys().copied().collect::<Vec<_>>() {
-            self.process(id, vec![ReplicaInput::Tick]);
-        }
+        self.tick_without_delivery();
         self.deliver_if(|to, frame| !(to == late && is_append(frame)));
     }
 
@@ -184,9 +183,29 @@ impl TestCluster {
         response
     }
 
+    /// Lets time pass until a request is answered.
+    fn wait_for(&mut self, id: NodeId, ticket: Ticket) -> Result<NodeResponse, Error> {
+        self.until(|cluster| cluster.response(id, ticket).is_some());
+        self.response(id, ticket).unwrap()
+    }
+
+    /// Sends a request and waits for its response.
+    fn ask(&mut self, id: NodeId, request: NodeRequest) -> Result<NodeResponse, Error> {
+        let ticket = self.request(id, vec![request])[0];
+        self.deliver();
+        self.wait_for(id, ticket)
+    }
+
     fn revision(&self, id: NodeId) -> i64 {
         self.members[&id].replica.revision
     }
+}
+
+/// A cluster of three voters, its leader and a follower.
+fn three_voters() -> (TestCluster, NodeId, NodeId) {
+    let cluster = TestCluster::new(3);
+    let (leader, follower) = (cluster.leader().unwrap(), cluster.follower());
+    (cluster, leader, follower)
 }
 
 impl TestReplica {
@@ -287,18 +306,13 @@ fn a_transaction_is_executed_even_if_its_response_is_too_large() {
     let mut cluster = TestCluster::new(3);
     let follower = cluster.follower();
     let txn = |reads: usize| {
-        let read = RangeRequest { range: KeyRange::key("k"), ..RangeRequest::default() };
+        let read = RangeRequest::key("k");
         let mut success = vec![TxnOp::Range(read); reads];
-        success.push(TxnOp::Put(PutRequest { key: "a".into(), ..PutRequest::default() }));
+        success.push(TxnOp::put("a", ""));
         let command = Command::Txn(Txn { success, ..Txn::default() });
         NodeRequest::from(command)
     };
-    let responses = [put("k", 1024 * 1024), txn(1), txn(100)].map(|request| {
-        let ticket = cluster.request(follower, vec![request])[0];
-        cluster.deliver();
-        cluster.until(|cluster| cluster.response(follower, ticket).is_some());
-        cluster.response(follower, ticket).unwrap()
-    });
+    let responses = [put("k", 1024 * 1024), txn(1), txn(100)].map(|request| cluster.ask(follower, request));
     let Ok(NodeResponse::Applied { answer: CommandResponse::Txn(small), .. }) = &responses[1] else {
         panic!("{:?}", responses[1]);
     };
@@ -336,17 +350,12 @@ fn requests_are_batched_into_entries_of_limited_size() {
 
 #[test]
 fn a_forged_or_oversized_request_has_no_effect() {
-    let mut cluster = TestCluster::new(3);
-    let (leader, follower) = (cluster.leader().unwrap(), cluster.follower());
+    let (mut cluster, leader, follower) = three_voters();
     let term = cluster.members[&leader].replica.leadership().term;
     let before = cluster.revision(leader);
     let request = RequestId { member: follower, boot: 70 + follower.0, seq: 1 << 40 };
     let expire = Command::LeaseExpire { ids: vec![1], term };
-    let huge = PutRequest {
-        key: "k".into(),
-        value: Bytes::from(vec![0; limits::MAX_REQUEST_BYTES]),
-        ..PutRequest::default()
-    };
+    let huge = PutRequest::new("k", Bytes::from(vec![0; limits::MAX_REQUEST_BYTES]));
     let other = RequestId { member: leader, ..request };
     let proposal = |request, command: Command| Proposal { request, ..command.into() };
     let leave = ConfProposal { change: ConfChange::LeaveJoint, request: Some(request) };
@@ -375,16 +384,12 @@ fn a_forged_or_oversized_request_has_no_effect() {
     }
     cluster.tick();
     assert_eq!((cluster.revision(leader), cluster.leader()), (before, Some(leader)));
-    let ticket = cluster.request(follower, vec![put("k", 1)])[0];
-    cluster.deliver();
-    cluster.until(|cluster| cluster.response(follower, ticket).is_some());
-    assert!(cluster.response(follower, ticket).unwrap().is_ok());
+    cluster.ask(follower, put("k", 1)).unwrap();
 }
 
 #[test]
 fn a_clean_shutdown_of_the_leader_answers_every_request() {
-    let mut cluster = TestCluster::new(3);
-    let (leader, follower) = (cluster.leader().unwrap(), cluster.follower());
+    let (mut cluster, leader, follower) = three_voters();
     let tickets = cluster.request(leader, vec![put("a", 1), put("b", 1), NodeRequest::Barrier]);
     cluster.process(leader, vec![ReplicaInput::Stop]);
     let late = cluster.request(leader, vec![put("c", 1)])[0];
@@ -407,15 +412,13 @@ fn a_clean_shutdown_of_the_leader_answers_every_request() {
 /// Holds back a follower's forwarded write for longer than the retry timeout, then delivers it.
 /// Returns by how many revisions the store advanced.
 fn revisions_from_a_delayed_frame() -> i64 {
-    let mut cluster = TestCluster::new(3);
-    let (leader, follower) = (cluster.leader().unwrap(), cluster.follower());
+    let (mut cluster, leader, follower) = three_voters();
     let before = cluster.revision(leader);
     let ticket = cluster.request(follower, vec![put("k", 1)])[0];
     let late = std::mem::take(&mut cluster.frames);
     assert!(matches!(late[..], [(_, _, PeerFrame::Forward { .. })]), "{late:?}");
     let began = cluster.now;
-    cluster.until(|cluster| cluster.response(follower, ticket).is_some());
-    assert!(cluster.response(follower, ticket).unwrap().is_ok());
+    cluster.wait_for(follower, ticket).unwrap();
     assert!(cluster.now - began < Duration::from_secs(2), "long before its deadline");
     cluster.frames.extend(late);
     cluster.deliver();
@@ -427,22 +430,14 @@ fn revisions_from_a_delayed_frame() -> i64 {
 #[test]
 fn a_lost_request_is_retried_and_done_once() {
     assert_eq!(revisions_from_a_delayed_frame(), 1);
-    {
-        use crate::mutation;
-
-        assert_eq!(
-            mutation::with(Some(mutation::ProposeCancelledRequest), revisions_from_a_delayed_frame),
-            2
-        );
-    }
+    assert_eq!(mutation::with(Some(mutation::ProposeCancelledRequest), revisions_from_a_delayed_frame), 2);
 }
 
 /// A request at a follower, then ten at the leader, without advancing the time. Returns whether the
 /// follower's request was answered, and the number of append messages that the leader sent to the
 /// follower for the ten.
 fn commit_announcement() -> (bool, usize) {
-    let mut cluster = TestCluster::new(3);
-    let (leader, follower) = (cluster.leader().unwrap(), cluster.follower());
+    let (mut cluster, leader, follower) = three_voters();
     cluster.deliver();
     let ticket = cluster.request(follower, vec![put("k", 1)])[0];
     cluster.deliver_now();
@@ -470,17 +465,12 @@ fn commit_announcement() -> (bool, usize) {
 #[test]
 fn a_commit_is_announced_at_once_only_if_a_client_waits_for_it() {
     assert_eq!(commit_announcement(), (true, 10));
-    {
-        use crate::mutation;
-
-        assert!(!mutation::with(Some(mutation::DelayCommitNotification), commit_announcement).0);
-    }
+    assert!(!mutation::with(Some(mutation::DelayCommitNotification), commit_announcement).0);
 }
 
 #[test]
 fn a_slow_request_is_done_once() {
-    let mut cluster = TestCluster::new(3);
-    let (leader, follower) = (cluster.leader().unwrap(), cluster.follower());
+    let (mut cluster, leader, follower) = three_voters();
     let before = cluster.revision(leader);
     // The leader proposes the request at once. The follower applies nothing for three seconds.
     cluster.members.get_mut(&follower).unwrap().held = Some(Vec::new());
@@ -494,8 +484,7 @@ fn a_slow_request_is_done_once() {
     let reports = held.into_iter().map(|work| member.apply(work)).collect();
     cluster.process(follower, reports);
     cluster.deliver();
-    cluster.until(|cluster| cluster.response(follower, ticket).is_some());
-    assert!(cluster.response(follower, ticket).unwrap().is_ok());
+    cluster.wait_for(follower, ticket).unwrap();
     (0..20).for_each(|_| cluster.tick());
     assert_eq!(cluster.revision(leader), before + 1);
 }
@@ -517,9 +506,11 @@ fn without_a_quorum_requests_are_certainly_not_done() {
         let mut cluster = TestCluster::new(3);
         let id = if at_leader { cluster.leader().unwrap() } else { cluster.follower() };
         let (_, ticket) = request_without_quorum(&mut cluster, id);
-        cluster.until(|cluster| cluster.response(id, ticket).is_some());
-        let response = cluster.response(id, ticket);
-        assert_eq!(response, Some(Err(Error::NotDone(NotDone::NoLeader))), "at the leader: {at_leader}");
+        assert_eq!(
+            cluster.wait_for(id, ticket),
+            Err(Error::NotDone(NotDone::NoLeader)),
+            "at the leader: {at_leader}"
+        );
     }
 }
 
@@ -531,21 +522,17 @@ fn waiting_requests_are_done_as_soon_as_a_quorum_responds() {
         let (others, ticket) = request_without_quorum(&mut cluster, id);
         cluster.members.extend(others);
         let began = cluster.now;
-        cluster.until(|cluster| cluster.response(id, ticket).is_some());
-        assert!(cluster.response(id, ticket).unwrap().is_ok());
+        cluster.wait_for(id, ticket).unwrap();
         assert!(cluster.now - began < Duration::from_secs(1), "there is no election");
     }
 }
 
 #[test]
 fn a_lost_lease_request_is_sent_again() {
-    let mut cluster = TestCluster::new(3);
-    let (leader, follower) = (cluster.leader().unwrap(), cluster.follower());
+    let (mut cluster, leader, follower) = three_voters();
     let id: LeaseId = 9;
     let grant = NodeRequest::from(Command::LeaseGrant { id, ttl: 100 });
-    let ticket = cluster.request(leader, vec![grant])[0];
-    cluster.deliver();
-    cluster.until(|cluster| cluster.response(leader, ticket).is_some());
+    cluster.ask(leader, grant).unwrap();
     let ticket = cluster.request(follower, vec![NodeRequest::Lease { id, renew: true }])[0];
     assert!(matches!(cluster.frames[..], [(_, _, PeerFrame::LeaseCall { .. })]), "{:?}", cluster.frames);
     cluster.frames.clear();
@@ -559,13 +546,9 @@ fn a_lost_lease_request_is_sent_again() {
 
 #[test]
 fn a_transfer_moves_leadership_to_the_requested_member() {
-    let mut cluster = TestCluster::new(3);
-    let (leader, follower) = (cluster.leader().unwrap(), cluster.follower());
+    let (mut cluster, leader, follower) = three_voters();
     let check = |cluster: &mut TestCluster, at: NodeId, to: NodeId| {
-        let ticket = cluster.request(at, vec![NodeRequest::Transfer { to: Some(to) }])[0];
-        cluster.deliver();
-        cluster.until(|cluster| cluster.response(at, ticket).is_some());
-        assert_eq!(cluster.response(at, ticket), Some(Ok(NodeResponse::Done)));
+        assert_eq!(cluster.ask(at, NodeRequest::Transfer { to: Some(to) }), Ok(NodeResponse::Done));
         cluster.until(|cluster| cluster.leader() == Some(to));
     };
     check(&mut cluster, leader, follower);
@@ -580,8 +563,7 @@ fn a_transfer_moves_leadership_to_the_requested_member() {
     let at = cluster.follower();
     let lost = cluster.request(at, vec![NodeRequest::Transfer { to: Some(at) }])[0];
     cluster.frames.clear();
-    cluster.until(|cluster| cluster.response(at, lost).is_some());
-    assert_eq!(cluster.response(at, lost), Some(Err(Error::Unknown(Unknown::Deadline))));
+    assert_eq!(cluster.wait_for(at, lost), Err(Error::Unknown(Unknown::Deadline)));
 }
 
 #[test]
@@ -665,8 +647,7 @@ fn the_log_erases_such_data_even_if_the_member_restarts_first() {
 
 #[test]
 fn the_log_erases_such_data_even_after_a_slow_follower() {
-    let mut cluster = TestCluster::new(3);
-    let (leader, late) = (cluster.leader().unwrap(), cluster.follower());
+    let (mut cluster, leader, late) = three_voters();
     replace_data_key(&mut cluster, |cluster| cluster.tick_without(late));
     let settled = cluster.members[&leader].applier.applied().index;
     assert!(
@@ -710,8 +691,7 @@ fn the_state_is_flushed_once_when_its_memory_is_short() {
 
 #[test]
 fn the_log_is_kept_only_for_responding_followers_and_within_limits() {
-    let mut cluster = TestCluster::new(3);
-    let (leader, late) = (cluster.leader().unwrap(), cluster.follower());
+    let (mut cluster, leader, late) = three_voters();
     let log_retention =
         LogRetention { flush_bytes: 1, keep_for_followers: 5, keep_at_most: 60, ..LogRetention::default() };
     cluster.members.get_mut(&leader).unwrap().replica.flushes.retention = log_retention;

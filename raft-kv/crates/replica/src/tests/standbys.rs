@@ -60,8 +60,7 @@ fn the_leader_feeds_replicas_whose_feeder_does_not_reach_them() {
     cluster.write(arrives);
     assert_eq!(cluster.revision(NodeId(5)), 1);
     for _ in 0..20 {
-        cluster.now += limits::TICK;
-        (1..=6).for_each(|id| cluster.process(NodeId(id), vec![ReplicaInput::Tick]));
+        cluster.tick_without_delivery();
         cluster.deliver_if(|_, frame| arrives(frame));
     }
     assert_eq!(REPLICAS.map(|id| cluster.revision(id)), [2; 3]);
@@ -111,14 +110,7 @@ fn feeder_keeps_other_entries() -> bool {
     let member = cluster.members.remove(&feeder).unwrap();
     let mut order = None;
     while order.is_none() {
-        cluster.now += limits::TICK;
-        cluster
-            .members
-            .keys()
-            .copied()
-            .collect::<Vec<_>>()
-            .into_iter()
-            .for_each(|id| cluster.process(id, vec![ReplicaInput::Tick]));
+        cluster.tick_without_delivery();
         cluster.deliver_if(|to, frame| {
             if let PeerFrame::Raft(append) = frame
                 && (to, append.entry_count()) == (NodeId(5), 1)
@@ -145,7 +137,7 @@ fn only_the_leaders_entries_are_relayed_and_only_to_replicas() {
 
 #[test]
 fn mutations_are_detected() {
-    use crate::mutation::{self, with};
+    use crate::mutation::with;
     assert!(!with(Some(mutation::VoterAcceptsRelayed), voter_ignores_relayed_append));
     assert!(!with(Some(mutation::RelayOtherEntries), feeder_keeps_other_entries));
     assert!(!with(Some(mutation::PromoteBeforeDemote), writes_go_on_if_the_spare_fails_too));

@@ -21,8 +21,7 @@ impl TestCluster {
     fn commit(&mut self, at: NodeId) -> Duration {
         let (began, ticket) = (self.now, self.request(at, vec![put("k", 1000)])[0]);
         self.deliver_now();
-        self.until(|cluster| cluster.response(at, ticket).is_some());
-        assert!(matches!(self.response(at, ticket), Some(Ok(_))));
+        self.wait_for(at, ticket).unwrap();
         self.now - began
     }
 
@@ -149,8 +148,7 @@ fn last_member_with_data_stays() -> bool {
     let (mut cluster, leader, follower) = with_witness();
     let mut remove = |id| {
         let ticket = cluster.request(leader, vec![NodeRequest::Conf(ConfChange::Remove(id))])[0];
-        cluster.until(|cluster| cluster.response(leader, ticket).is_some());
-        cluster.response(leader, ticket).unwrap()
+        cluster.wait_for(leader, ticket)
     };
     remove(follower).unwrap();
     matches!(remove(leader), Err(Error::Rejected(Rejection::MemberRequired { .. })))
@@ -169,7 +167,7 @@ fn each_clause_of_the_rule_holds() {
 
 #[test]
 fn mutations_are_detected() {
-    use crate::mutation::{self, with};
+    use crate::mutation::with;
     assert!(!with(Some(mutation::WitnessGetsValues), witness_gets_no_values));
     assert!(!with(Some(mutation::WitnessCampaigns), witness_never_leads));
     assert!(!with(Some(mutation::WitnessVotesForAnyLog), member_without_the_newest_writes_waits));

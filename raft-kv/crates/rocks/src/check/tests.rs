@@ -13,8 +13,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::generations::generation_folder;
-use crate::state::StateDb;
-use crate::state::tests::small;
+use crate::state::tests::new_state;
 
 fn all(_: u64) -> bool {
     true
@@ -22,8 +21,7 @@ fn all(_: u64) -> bool {
 
 /// A closed state of several tables with compressed, uncompressed, small and large values.
 fn state(values: usize) -> TempDir {
-    let dir = TempDir::new().unwrap();
-    let state = StateDb::open(dir.path(), small()).unwrap();
+    let (dir, state) = new_state();
     let mut chance = rand::rngs::StdRng::seed_from_u64(7);
     for table in [Table::Live, Table::Values, Table::Past] {
         let mut writes = Vec::new();

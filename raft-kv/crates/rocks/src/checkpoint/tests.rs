@@ -7,7 +7,7 @@ use tempfile::TempDir;
 use test_kit::copy;
 
 use super::*;
-use crate::state::tests::{get, put, small, write};
+use crate::state::tests::{get, open, put, small, write};
 
 /// Two members: `ours` holds "old", `theirs` holds "new". `received` is a checkpoint of `theirs`.
 struct Members {
@@ -18,9 +18,9 @@ struct Members {
 
 fn members() -> Members {
     let dir = TempDir::new().unwrap();
-    let ours = StateDb::open(&dir.path().join("ours"), small()).unwrap();
+    let ours = open(&dir.path().join("ours"));
     write(&ours, vec![put(Table::Live, "a", "old"), put(Table::Meta, "applied", "1")]);
-    let theirs = StateDb::open(&dir.path().join("theirs"), small()).unwrap();
+    let theirs = open(&dir.path().join("theirs"));
     write(&theirs, vec![put(Table::Live, "a", "new"), put(Table::Meta, "applied", "9")]);
     let received = dir.path().join("received");
     theirs.checkpoint(&received).unwrap();
@@ -68,7 +68,7 @@ fn a_checkpoint_replaces_the_state() {
     write(&handle, vec![put(Table::Meta, "applied", "11")]);
     handle.flush().unwrap();
     drop((handle, members.ours));
-    let reopened = StateDb::open(&members.dir.path().join("ours"), small()).unwrap();
+    let reopened = open(&members.dir.path().join("ours"));
     assert_eq!(contents(&reopened), expect("new", "11"));
 }
 
@@ -116,7 +116,7 @@ fn a_damaged_checkpoint_replaces_nothing() {
     assert_eq!(contents(&members.ours), expect("old", "1"));
     members.ours.write(StateBatch { writes: vec![put(Table::Meta, "applied", "2")] }).unwrap();
     drop(members.ours);
-    let reopened = StateDb::open(&members.dir.path().join("ours"), small()).unwrap();
+    let reopened = open(&members.dir.path().join("ours"));
     assert_eq!(contents(&reopened), expect("old", "2"));
 }
 
@@ -128,7 +128,7 @@ fn check_cut(step: impl FnOnce(&Path, &Path), expect: (Option<String>, Option<St
     copy(&members.dir.path().join("ours"), &ours);
     step(&ours, &members.received);
     for _ in 0..2 {
-        let state = StateDb::open(&ours, small()).unwrap();
+        let state = open(&ours);
         assert_eq!(contents(&state), expect);
         drop(state);
         assert_eq!(folders(&ours).len(), 1, "{:?}", folders(&ours));
@@ -157,7 +157,7 @@ fn an_interrupted_replacement_leaves_the_old_or_the_new_state() {
     check_cut(
         |ours, received| {
             moved(ours, received);
-            drop(StateDb::open(ours, small()).unwrap());
+            drop(open(ours));
         },
         expect("new", "9"),
     );
@@ -169,7 +169,7 @@ fn an_interrupted_first_start_is_repeated() {
     let unfinished = dir.path().join("unfinished");
     drop(DatabaseSetup::new(small()).open(&unfinished, true).unwrap());
     fs::remove_file(unfinished.join("CURRENT")).unwrap();
-    let state = StateDb::open(dir.path(), small()).unwrap();
+    let state = open(dir.path());
     assert_eq!(get(&state, Table::Live, "a"), None);
     assert_eq!(folders(dir.path()), ["db-00000001"]);
 }

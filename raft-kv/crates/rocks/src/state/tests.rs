@@ -12,9 +12,20 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::check::check_files;
+use crate::mutation;
 
 pub(crate) fn small() -> StateOptions {
     StateOptions { block_cache_bytes: 1 << 20, write_buffer_bytes: 1 << 20, background_jobs: 2 }
+}
+
+pub(crate) fn open(dir: &Path) -> StateDb {
+    StateDb::open(dir, small()).unwrap()
+}
+
+pub(crate) fn new_state() -> (TempDir, StateDb) {
+    let dir = TempDir::new().unwrap();
+    let state = open(dir.path());
+    (dir, state)
 }
 
 pub(crate) fn put(table: Table, key: &str, value: &str) -> (Table, Bytes, Option<Bytes>) {
@@ -40,8 +51,7 @@ fn keys(read: &dyn StateView, table: Table, from: &str, to: Option<&str>) -> Vec
 }
 
 fn check_scan(from: &str, to: Option<&str>, expect: &[&str]) {
-    let dir = TempDir::new().unwrap();
-    let state = StateDb::open(dir.path(), small()).unwrap();
+    let (_dir, state) = new_state();
     write(&state, ["d", "a", "c", "b", "bb"].map(|key| put(Table::Live, key, "1")).into());
     // Half of the data is flushed, another table has data too, and one key is removed again.
     state.flush().unwrap();
@@ -54,15 +64,14 @@ fn check_scan(from: &str, to: Option<&str>, expect: &[&str]) {
 fn conforms_to_the_store_trait() {
     let dirs = RefCell::new(Vec::new());
     let make = || {
-        let dir = TempDir::new().unwrap();
-        let state = StateDb::open(dir.path(), small()).unwrap();
+        let (dir, state) = new_state();
         dirs.borrow_mut().push(dir);
         state
     };
     store_conformance(make, |state| {
         let dir = state.shared.dir.clone();
         drop(state);
-        StateDb::open(&dir, small()).unwrap()
+        open(&dir)
     });
 }
 
@@ -80,8 +89,7 @@ fn scans_are_in_order_and_within_bounds() {
 
 #[test]
 fn the_later_write_of_a_batch_wins() {
-    let dir = TempDir::new().unwrap();
-    let state = StateDb::open(dir.path(), small()).unwrap();
+    let (_dir, state) = new_state();
     write(&state, vec![put(Table::Live, "a", "1"), remove(Table::Live, "a"), put(Table::Live, "a", "2")]);
     write(&state, vec![put(Table::Live, "b", "1"), remove(Table::Live, "b")]);
     assert_eq!(get(&state, Table::Live, "a"), Some("2".into()));
@@ -90,8 +98,7 @@ fn the_later_write_of_a_batch_wins() {
 
 #[test]
 fn a_view_does_not_change() {
-    let dir = TempDir::new().unwrap();
-    let state = StateDb::open(dir.path(), small()).unwrap();
+    let (_dir, state) = new_state();
     write(&state, vec![put(Table::Live, "a", "1"), put(Table::Meta, "at", "1")]);
     state.view(|read| {
         write(
@@ -113,7 +120,7 @@ fn process_that_crashes() {
     let mut words = order.split(',');
     let (dir, flushed, batches) = (words.next().unwrap(), words.next().unwrap(), words.next().unwrap());
     let flushed: u32 = flushed.parse().unwrap();
-    let state = StateDb::open(Path::new(dir), small()).unwrap();
+    let state = open(Path::new(dir));
     let filler = "x".repeat(2000);
     for number in 1..=batches.parse().unwrap() {
         let key = format!("{number:06}");
@@ -140,7 +147,7 @@ fn crash(flushed: u32, batches: u32) -> u32 {
         .status()
         .unwrap();
     assert!(!status.success(), "it was to crash");
-    let state = StateDb::open(dir.path(), small()).unwrap();
+    let state = open(dir.path());
     let applied = get(&state, Table::Meta, "applied").map_or(0, |text| text.parse().unwrap());
     let expect: Vec<String> = (1..=applied).map(|number| format!("{number:06}")).collect();
     for table in [Table::Live, Table::Past, Table::Log] {
@@ -170,17 +177,16 @@ fn a_crash_leaves_a_prefix_of_the_batches_in_all_tables() {
 
 #[test]
 fn a_clean_close_keeps_everything() {
-    let dir = TempDir::new().unwrap();
-    let state = StateDb::open(dir.path(), small()).unwrap();
+    let (dir, state) = new_state();
     write(&state, vec![put(Table::Live, "a", "1")]);
     drop(state);
-    assert_eq!(get(&StateDb::open(dir.path(), small()).unwrap(), Table::Live, "a"), Some("1".into()));
+    assert_eq!(get(&open(dir.path()), Table::Live, "a"), Some("1".into()));
 }
 
 #[test]
 fn a_directory_in_use_is_reported_with_its_lock() {
     let dir = TempDir::new().unwrap();
-    let _state = StateDb::open(dir.path(), small()).unwrap();
+    let _state = open(dir.path());
     let failure = StateDb::open(dir.path(), small()).err().expect("it is in use");
     assert!(failure.file.ends_with("LOCK"), "{failure}");
     assert!(failure.why.contains("in use"), "{failure}");
@@ -191,7 +197,7 @@ fn a_directory_in_use_is_reported_with_its_lock() {
 fn directories_are_private() {
     let dir = TempDir::new().unwrap();
     let data = dir.path().join("data/state");
-    let _state = StateDb::open(&data, small()).unwrap();
+    let _state = open(&data);
     let mode = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!(mode(&data), 0o700);
     assert_eq!(mode(&dir.path().join("data")), 0o700);
@@ -201,15 +207,14 @@ fn directories_are_private() {
 /// Async code reads only what is in memory, and does not skip many removed records.
 #[test]
 fn a_brief_read_is_given_up_if_it_takes_long() {
-    let dir = TempDir::new().unwrap();
-    let state = StateDb::open(dir.path(), small()).unwrap();
+    let (dir, state) = new_state();
     let scan =
         |read: &dyn StateView| read.visit(Table::Live, b"", None, &mut |_, _| ControlFlow::Continue(()));
     write(&state, vec![put(Table::Live, "z", "1")]);
     assert_eq!(state.view_briefly(scan), Some(Ok(())));
     state.flush().unwrap();
     drop(state);
-    let state = StateDb::open(dir.path(), small()).unwrap();
+    let state = open(dir.path());
     assert_eq!(state.view_briefly(scan), None, "it is on disk");
     assert_eq!(state.view(scan), Ok(()));
     assert_eq!(state.view_briefly(scan), Some(Ok(())), "it is in the cache");
@@ -223,8 +228,7 @@ fn a_brief_read_is_given_up_if_it_takes_long() {
 
 /// Fills a store, damages its directory, and checks the error from opening or reading it.
 fn check_damage(damage: impl FnOnce(&Path), expect: &str) {
-    let dir = TempDir::new().unwrap();
-    let state = StateDb::open(dir.path(), small()).unwrap();
+    let (dir, state) = new_state();
     for number in 0..100 {
         write(&state, vec![put(Table::Live, &format!("{number:06}"), &number.to_string().repeat(100))]);
     }
@@ -266,8 +270,7 @@ fn flip(path: &Path, at: usize) {
 
 /// Changes a value on disk and reads it.
 fn read_a_changed_value() -> Result<Option<Bytes>, StorageFailure> {
-    let dir = TempDir::new().unwrap();
-    let state = StateDb::open(dir.path(), small()).unwrap();
+    let (dir, state) = new_state();
     write(&state, vec![put(Table::Live, "a", "a value that nothing compresses")]);
     state.flush().unwrap();
     drop(state);
@@ -277,7 +280,7 @@ fn read_a_changed_value() -> Result<Option<Bytes>, StorageFailure> {
             flip(&path, at);
         }
     }
-    let state = StateDb::open(dir.path(), small()).unwrap();
+    let state = open(dir.path());
     let read = || state.view(|read| read.get(Table::Live, b"a"));
     let first = read();
     assert_eq!(first.is_err(), state.failure().is_some_and(|failure| failure.is_damage()));
@@ -287,8 +290,6 @@ fn read_a_changed_value() -> Result<Option<Bytes>, StorageFailure> {
 
 #[test]
 fn a_changed_block_is_never_served() {
-    use crate::mutation;
-
     assert!(read_a_changed_value().is_err());
     let served = mutation::with(Some(mutation::SkipBlockChecksums), read_a_changed_value);
     assert_ne!(served.unwrap().unwrap(), "a value that nothing compresses");
@@ -296,10 +297,7 @@ fn a_changed_block_is_never_served() {
 
 #[test]
 fn nothing_is_read_from_a_failed_state() {
-    use crate::mutation;
-
-    let dir = TempDir::new().unwrap();
-    let state = StateDb::open(dir.path(), small()).unwrap();
+    let (_dir, state) = new_state();
     write(&state, vec![put(Table::Live, "a", "1")]);
     state.mark_failed(StorageFailure::damaged("a table", "it has rotted"));
     let read = || state.view(|read| read.get(Table::Live, b"a"));
@@ -312,11 +310,8 @@ fn nothing_is_read_from_a_failed_state() {
 /// A record that every request needs is read from disk only once after each flush.
 #[test]
 fn a_cached_record_is_always_the_newest() {
-    use crate::mutation;
-
     let read_again = || {
-        let dir = TempDir::new().unwrap();
-        let state = StateDb::open(dir.path(), small()).unwrap();
+        let (_dir, state) = new_state();
         let read = || state.view(|read| read.get(Table::Meta, b"a")).unwrap();
         let before = read();
         write(&state, vec![put(Table::Meta, "a", "1")]);
@@ -332,10 +327,7 @@ fn a_cached_record_is_always_the_newest() {
 
 #[test]
 fn a_removed_key_is_gone_before_the_flush() {
-    use crate::mutation;
-
-    let dir = TempDir::new().unwrap();
-    let state = StateDb::open(dir.path(), small()).unwrap();
+    let (_dir, state) = new_state();
     write(&state, vec![put(Table::Live, "a", "1")]);
     state.flush().unwrap();
     write(&state, vec![remove(Table::Live, "a")]);
@@ -354,8 +346,7 @@ fn a_removed_key_is_gone_before_the_flush() {
 /// ended, and in later writes. Reads must return the newest.
 #[test]
 fn ranges_merge_the_disk_with_a_running_flush_and_later_writes() {
-    let dir = TempDir::new().unwrap();
-    let state = StateDb::open(dir.path(), small()).unwrap();
+    let (_dir, state) = new_state();
     let mut model = BTreeMap::new();
     for (place, step) in [("disk", 1), ("flush", 3), ("later", 9)] {
         for number in 0..27 {
@@ -392,8 +383,7 @@ fn ranges_merge_the_disk_with_a_running_flush_and_later_writes() {
 
 #[test]
 fn a_flush_is_due_before_writes_have_to_wait_for_it() {
-    let dir = TempDir::new().unwrap();
-    let state = StateDb::open(dir.path(), small()).unwrap();
+    let (_dir, state) = new_state();
     let value = "x".repeat(50_000);
     let flushed = (0..30).find_map(|number| {
         let due = state.is_flush_due();
@@ -409,22 +399,13 @@ fn a_flush_is_due_before_writes_have_to_wait_for_it() {
 
 #[test]
 fn damage_is_detected() {
-    let untrusted = "the data of this member is damaged";
-    check_damage(|folder| files(folder, ".sst").iter().for_each(|path| flip(path, 20)), untrusted);
-    check_damage(
-        |folder| files(folder, ".sst").iter().for_each(|path| fs::remove_file(path).unwrap()),
-        untrusted,
-    );
-    check_damage(
-        |folder| files(folder, ".sst").iter().for_each(|path| fs::write(path, b"").unwrap()),
-        untrusted,
-    );
-    check_damage(|folder| fs::remove_file(folder.join("CURRENT")).unwrap(), untrusted);
-    check_damage(|folder| files(folder, "MANIFEST").iter().for_each(|path| flip(path, 20)), untrusted);
-    check_damage(
-        |folder| fs::remove_dir_all(folder).and_then(|()| fs::create_dir(folder)).unwrap(),
-        untrusted,
-    );
+    let check = |damage: fn(&Path)| check_damage(damage, "the data of this member is damaged");
+    check(|folder| files(folder, ".sst").iter().for_each(|path| flip(path, 20)));
+    check(|folder| files(folder, ".sst").iter().for_each(|path| fs::remove_file(path).unwrap()));
+    check(|folder| files(folder, ".sst").iter().for_each(|path| fs::write(path, b"").unwrap()));
+    check(|folder| fs::remove_file(folder.join("CURRENT")).unwrap());
+    check(|folder| files(folder, "MANIFEST").iter().for_each(|path| flip(path, 20)));
+    check(|folder| fs::remove_dir_all(folder).and_then(|()| fs::create_dir(folder)).unwrap());
 }
 
 #[test]
@@ -440,8 +421,7 @@ fn the_directory_of_a_newer_version_is_rejected() {
 
 #[test]
 fn a_disk_failure_is_final() {
-    let dir = TempDir::new().unwrap();
-    let state = StateDb::open(dir.path(), small()).unwrap();
+    let (dir, state) = new_state();
     write(&state, vec![put(Table::Live, "a", "1")]);
     // No new file can be created any more.
     fs::rename(generation_folder(dir.path(), 1), dir.path().join("elsewhere")).unwrap();
@@ -455,8 +435,7 @@ fn a_disk_failure_is_final() {
 
 #[test]
 fn a_background_failure_is_reported() {
-    let dir = TempDir::new().unwrap();
-    let state = StateDb::open(dir.path(), small()).unwrap();
+    let (dir, state) = new_state();
     fs::rename(generation_folder(dir.path(), 1), dir.path().join("elsewhere")).unwrap();
     let filler = "x".repeat(64 * 1024);
     let writes = |number: u32| StateBatch { writes: vec![put(Table::Live, &number.to_string(), &filler)] };
@@ -469,8 +448,7 @@ fn a_background_failure_is_reported() {
 /// No client reads the damaged key, but compaction does. It must not copy the damage.
 #[test]
 fn damage_found_by_compaction_is_final_and_can_be_located() {
-    let dir = TempDir::new().unwrap();
-    let state = StateDb::open(dir.path(), small()).unwrap();
+    let (dir, state) = new_state();
     for key in 0..50_u64 {
         // The values can't be compressed, so they are most of the table.
         let word =
@@ -485,7 +463,7 @@ fn damage_found_by_compaction_is_final_and_can_be_located() {
     // New data may be in the cache, from which compaction would copy it undamaged.
     drop(state);
     flip(&rotten, 20_000);
-    let state = StateDb::open(dir.path(), small()).unwrap();
+    let state = open(dir.path());
     let failure = state.rewrite(Table::Live).expect_err("the block can't be read");
     assert_eq!(state.failure(), Some(failure.clone()));
     assert_eq!(state.view(|read| read.get(Table::Live, b"1")), Err(failure.clone()), "nothing is served");
@@ -497,8 +475,7 @@ fn damage_found_by_compaction_is_final_and_can_be_located() {
 
 #[test]
 fn a_rewritten_table_contains_nothing_that_was_overwritten() {
-    let dir = TempDir::new().unwrap();
-    let state = StateDb::open(dir.path(), small()).unwrap();
+    let (_dir, state) = new_state();
     let found = |text: &str| {
         let in_file = |path| fs::read(path).unwrap().windows(text.len()).any(|part| part == text.as_bytes());
         tables(&state).into_iter().any(in_file)
@@ -524,8 +501,7 @@ fn a_rewritten_table_contains_nothing_that_was_overwritten() {
 
 #[test]
 fn the_size_on_disk_follows_the_data() {
-    let dir = TempDir::new().unwrap();
-    let state = StateDb::open(dir.path(), small()).unwrap();
+    let (_dir, state) = new_state();
     assert_eq!(state.disk_bytes(), 0);
     write(&state, vec![put(Table::Live, "a", &"x".repeat(10_000))]);
     state.flush().unwrap();
@@ -561,7 +537,7 @@ proptest! {
     #[test]
     fn equals_an_ordered_map(steps in steps()) {
         let dir = TempDir::new().unwrap();
-        let mut state = StateDb::open(dir.path(), small()).unwrap();
+        let mut state = open(dir.path());
         let mut model: BTreeMap<(u8, u8), u8> = BTreeMap::new();
         for step in steps {
             match step {
@@ -591,7 +567,7 @@ proptest! {
                 StateDbStep::Flush => state.flush().unwrap(),
                 StateDbStep::Reopen => {
                     drop(state);
-                    state = StateDb::open(dir.path(), small()).unwrap();
+                    state = open(dir.path());
                 }
                 StateDbStep::Get(table, key) => {
                     let found = state.view(|read| read.get(Table::ALL[table as usize], &[key])).unwrap();
@@ -620,8 +596,7 @@ proptest! {
 
 #[tokio::test]
 async fn a_failure_is_noticed_at_once_and_later() {
-    let dir = TempDir::new().unwrap();
-    let state = StateDb::open(dir.path(), small()).unwrap();
+    let (_dir, state) = new_state();
     let waiting = state.clone();
     let noticed = tokio::spawn(async move { waiting.wait_for_failure().await });
     tokio::task::yield_now().await;

@@ -10,14 +10,11 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
-use raft_kv_types::{
-    Alert, AlertKind, Compare, CompareOp, CompareTarget, DeleteRequest, KeyRange, KeyValue, PutRequest,
-    RangeRequest, Txn, TxnOp, TxnOpResponse,
-};
+use raft_kv_types::{Alert, AlertKind, Compare, KeyRange, KeyValue, RangeRequest, Txn, TxnOp, TxnOpResponse};
 
 use crate::limits::{MAX_ALERT_TEXT_BYTES, MAX_ALERTS, MAX_SUBJECT_BYTES};
 use crate::store::{Clock, KeyValueStore};
-use crate::{Fence, mutation};
+use crate::{Fence, fence, mutation};
 
 /// Maximum number of attempts if other writers interfere.
 const MAX_ATTEMPTS: usize = 8;
@@ -153,25 +150,13 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
             let stored = self.stored(false).await?;
             let old = stored.iter().find(|(kv, _)| kv.key == key);
             let Some(new) = change(old.map(|(_, alert)| alert)) else { return Ok(()) };
-            let compare = Compare {
-                range: KeyRange::key(key.clone()),
-                op: CompareOp::Equal,
-                target: CompareTarget::Mod(old.map_or(0, |(kv, _)| kv.mod_revision)),
-            };
-            let put = PutRequest { key: key.clone(), value: new.to_bytes(), ..Default::default() };
-            let mut success = vec![TxnOp::Put(put)];
-            success.extend(too_many(&stored, &key).map(|kv| {
-                TxnOp::Delete(DeleteRequest { range: KeyRange::key(kv.key.clone()), prev_kv: false })
-            }));
+            let unchanged =
+                Compare::mod_revision(key.clone()).equals(old.map_or(0, |(kv, _)| kv.mod_revision));
+            let deletes = too_many(&stored, &key).map(|kv| TxnOp::delete(kv.key.clone()));
+            let inner =
+                Txn::new().when([unchanged]).then([TxnOp::put(key.clone(), new.to_bytes())]).then(deletes);
             // The outer transaction distinguishes a stale fence from an interfering write.
-            let fence: Vec<Compare> = self.fence.iter().map(Fence::compare).collect();
-            let inner = Txn { compares: vec![compare], success, ..Default::default() };
-            let request = Txn { compares: fence, success: vec![TxnOp::Txn(inner)], ..Default::default() };
-            let (_, done) = self.store.txn(request).await?;
-            if !done.succeeded {
-                let fence = self.fence.expect("the fence is the only condition");
-                return Err(fence.lost(&self.store).await);
-            }
+            let done = fence::commit(&self.store, self.fence, TxnOp::Txn(inner)).await?;
             let [TxnOpResponse::Txn(inner)] = &done.responses[..] else { continue };
             if inner.succeeded {
                 return Ok(());
@@ -206,33 +191,27 @@ fn key_of(kind: AlertKind, subject: &str) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::session::tests::run;
     use crate::session::tests::test_store::{TestClock, TestStore};
-
-    fn in_test_time<R>(run: impl Future<Output = R>) -> R {
-        let mut builder = tokio::runtime::Builder::new_current_thread();
-        builder.enable_time().start_paused(true).build().unwrap().block_on(run)
-    }
 
     fn ring() -> (TestStore, Alerts<TestStore, TestClock>) {
         let world = TestStore::new();
         (world.clone(), Alerts::new(world, TestClock::new()))
     }
 
-    #[test]
-    fn repeated_alerts_are_counted_and_resolved_ones_are_marked() {
-        in_test_time(async {
-            let (_, alerts) = ring();
-            for text in ["first", "second"] {
-                alerts.raise(AlertKind::NodeDown, "a/b", text).await.unwrap();
-            }
-            let all = alerts.all().await.unwrap();
-            assert_eq!((all.len(), all[0].count, all[0].text.as_str()), (1, 2, "second"));
-            alerts.end(AlertKind::NodeDown, "a/b").await.unwrap();
-            assert!(alerts.all().await.unwrap()[0].ended.is_some());
-            alerts.raise(AlertKind::NodeDown, "a/b", "new").await.unwrap();
-            let again = alerts.all().await.unwrap();
-            assert_eq!((again[0].count, again[0].ended), (1, None));
-        });
+    #[tokio::test(start_paused = true)]
+    async fn repeated_alerts_are_counted_and_resolved_ones_are_marked() {
+        let (_, alerts) = ring();
+        for text in ["first", "second"] {
+            alerts.raise(AlertKind::NodeDown, "a/b", text).await.unwrap();
+        }
+        let all = alerts.all().await.unwrap();
+        assert_eq!((all.len(), all[0].count, all[0].text.as_str()), (1, 2, "second"));
+        alerts.end(AlertKind::NodeDown, "a/b").await.unwrap();
+        assert!(alerts.all().await.unwrap()[0].ended.is_some());
+        alerts.raise(AlertKind::NodeDown, "a/b", "new").await.unwrap();
+        let again = alerts.all().await.unwrap();
+        assert_eq!((again[0].count, again[0].ended), (1, None));
     }
 
     /// Applies each step and returns the active alerts with their counts.
@@ -250,55 +229,49 @@ mod tests {
         all.into_iter().map(|alert| (alert.subject, alert.count)).collect()
     }
 
-    #[test]
-    fn active_alerts_are_raised_once_and_missing_ones_resolved() {
-        in_test_time(async {
-            let once = |subjects: &[&str]| -> Vec<(String, u64)> {
-                subjects.iter().map(|it| ((*it).to_owned(), 1)).collect()
-            };
-            assert_eq!(settled(&[&["a", "b"], &["a", "b"], &["b", "c"]]).await, once(&["b", "c"]));
-            assert_eq!(settled(&[&["a"], &[], &["a"]]).await, once(&["a"]));
-            assert_eq!(settled(&[&["a"], &[]]).await, once(&[]));
-        });
+    #[tokio::test(start_paused = true)]
+    async fn active_alerts_are_raised_once_and_missing_ones_resolved() {
+        let once = |subjects: &[&str]| -> Vec<(String, u64)> {
+            subjects.iter().map(|it| ((*it).to_owned(), 1)).collect()
+        };
+        assert_eq!(settled(&[&["a", "b"], &["a", "b"], &["b", "c"]]).await, once(&["b", "c"]));
+        assert_eq!(settled(&[&["a"], &[], &["a"]]).await, once(&["a"]));
+        assert_eq!(settled(&[&["a"], &[]]).await, once(&[]));
     }
 
     #[test]
     fn an_alert_that_is_never_resolved_is_detected() {
-        let open = mutation::with(Some(mutation::AlertNeverEnds), || in_test_time(settled(&[&["a"], &[]])));
+        let open = mutation::with(Some(mutation::AlertNeverEnds), || run(settled(&[&["a"], &[]])));
         assert_eq!(open.len(), 1);
     }
 
-    #[test]
-    fn the_number_of_alerts_is_limited_and_active_ones_are_kept() {
-        in_test_time(async {
-            let (_, alerts) = ring();
-            alerts.raise(AlertKind::NoCapacity, "goes on", "").await.unwrap();
-            for number in 0..MAX_ALERTS + 20 {
-                let subject = number.to_string();
-                alerts.raise(AlertKind::NodeDown, &subject, "").await.unwrap();
-                alerts.end(AlertKind::NodeDown, &subject).await.unwrap();
-            }
-            let all = alerts.all().await.unwrap();
-            assert_eq!(all.len(), MAX_ALERTS);
-            assert!(all.iter().any(|alert| alert.subject == "goes on"));
-        });
+    #[tokio::test(start_paused = true)]
+    async fn the_number_of_alerts_is_limited_and_active_ones_are_kept() {
+        let (_, alerts) = ring();
+        alerts.raise(AlertKind::NoCapacity, "goes on", "").await.unwrap();
+        for number in 0..MAX_ALERTS + 20 {
+            let subject = number.to_string();
+            alerts.raise(AlertKind::NodeDown, &subject, "").await.unwrap();
+            alerts.end(AlertKind::NodeDown, &subject).await.unwrap();
+        }
+        let all = alerts.all().await.unwrap();
+        assert_eq!(all.len(), MAX_ALERTS);
+        assert!(all.iter().any(|alert| alert.subject == "goes on"));
     }
 
-    #[test]
-    fn long_texts_and_former_leaders_are_rejected() {
-        in_test_time(async {
-            let (world, alerts) = ring();
-            let long = "x".repeat(MAX_ALERT_TEXT_BYTES + 1);
-            assert!(alerts.raise(AlertKind::NoCapacity, &long, "").await.is_err());
-            assert!(alerts.raise(AlertKind::NoCapacity, "a", &long).await.is_err());
-            let stale = alerts.clone().fenced(Fence::acquire(&world, 1).await.unwrap());
-            Fence::acquire(&world, 2).await.unwrap();
-            let refused = stale.raise(AlertKind::NoCapacity, "a", "").await;
-            assert!(
-                matches!(refused, Err(Error::Rejected(Rejection::Fenced { term: 1, held: 2 }))),
-                "{refused:?}"
-            );
-            assert!(alerts.all().await.unwrap().is_empty());
-        });
+    #[tokio::test(start_paused = true)]
+    async fn long_texts_and_former_leaders_are_rejected() {
+        let (world, alerts) = ring();
+        let long = "x".repeat(MAX_ALERT_TEXT_BYTES + 1);
+        assert!(alerts.raise(AlertKind::NoCapacity, &long, "").await.is_err());
+        assert!(alerts.raise(AlertKind::NoCapacity, "a", &long).await.is_err());
+        let stale = alerts.clone().fenced(Fence::acquire(&world, 1).await.unwrap());
+        Fence::acquire(&world, 2).await.unwrap();
+        let refused = stale.raise(AlertKind::NoCapacity, "a", "").await;
+        assert!(
+            matches!(refused, Err(Error::Rejected(Rejection::Fenced { term: 1, held: 2 }))),
+            "{refused:?}"
+        );
+        assert!(alerts.all().await.unwrap().is_empty());
     }
 }

@@ -41,7 +41,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         let mut from = layout::below(&["o"]);
         let end = from.upper().unwrap_or_default();
         while counts.objects.len() < MAX_COUNTED_KINDS {
-            let first = RangeRequest { limit: 1, keys_only: true, ..at(counts.revision, from.clone()) };
+            let first = RangeRequest::new(from.clone()).at_revision(counts.revision).limit(1).keys_only();
             let (header, found) = self.store().range(first).await?;
             if counts.revision == 0 {
                 counts.revision = header.revision;
@@ -49,7 +49,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             let Some(parts) = found.kvs.first().and_then(|kv| layout::parts(&kv.key)) else { break };
             let Some(kind) = parts.get(1) else { break };
             let range = layout::objects(kind);
-            let all = RangeRequest { count_only: true, ..at(counts.revision, range.clone()) };
+            let all = RangeRequest::new(range.clone()).at_revision(counts.revision).count_only();
             let count = self.store().range(all).await?.1.count;
             counts.objects.insert(kind.clone(), u64::try_from(count).unwrap_or_default());
             let Some(next) = range.upper() else { break };
@@ -86,7 +86,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         let end = range.upper().unwrap_or_default();
         let mut from = range;
         loop {
-            let request = RangeRequest { limit: MAX_KEYS_PER_LIST_STEP as i64, ..at(revision, from) };
+            let request = RangeRequest::new(from).at_revision(revision).limit(MAX_KEYS_PER_LIST_STEP as i64);
             let (_, found) = self.store().range(request).await?;
             let last = found.kvs.last().map(|kv| kv.key.clone());
             found.kvs.into_iter().for_each(&mut take);
@@ -99,8 +99,4 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             }
         }
     }
-}
-
-fn at(revision: Revision, range: KeyRange) -> RangeRequest {
-    RangeRequest { range, revision, ..Default::default() }
 }

@@ -2,9 +2,7 @@
 //! each transaction, so that writes of a former leader are rejected however late they arrive.
 
 use raft_kv_types::error::{Error, NotDone, Rejection};
-use raft_kv_types::{
-    Compare, CompareOp, CompareTarget, KeyRange, PutRequest, RangeRequest, Revision, Txn, TxnOp,
-};
+use raft_kv_types::{Compare, RangeRequest, Revision, Txn, TxnOp, TxnResponse};
 
 use crate::layout;
 use crate::limits::MAX_ORCHESTRATION_ATTEMPTS;
@@ -32,11 +30,8 @@ impl Fence {
             if held > term {
                 return Err(Rejection::Fenced { term, held }.into());
             }
-            let value = term.to_le_bytes().to_vec().into();
-            let put = PutRequest { key: layout::fence(), value, ..Default::default() };
-            let compares = vec![at(revision)];
-            let request = Txn { compares, success: vec![TxnOp::Put(put)], ..Default::default() };
-            let (header, answer) = store.txn(request).await?;
+            let put = TxnOp::put(layout::fence(), term.to_le_bytes().to_vec());
+            let (header, answer) = store.txn(Txn::new().when([at(revision)]).then([put])).await?;
             if answer.succeeded {
                 return Ok(Self { term, revision: header.revision });
             }
@@ -50,11 +45,6 @@ impl Fence {
         at(self.revision)
     }
 
-    /// Returns the reason why a transaction failed whose only condition was the fence.
-    pub(crate) async fn lost<S: KeyValueStore>(self, store: &S) -> Error {
-        self.check(store).await.err().unwrap_or(Error::NotDone(NotDone::Busy))
-    }
-
     /// Fails if a later leader has acquired the fence.
     pub(crate) async fn check<S: KeyValueStore>(self, store: &S) -> Result<(), Error> {
         let (held, revision) = held(store).await?;
@@ -66,15 +56,27 @@ impl Fence {
     }
 }
 
+/// Executes `op`, unless a later leader has acquired the fence.
+pub(crate) async fn commit<S: KeyValueStore>(
+    store: &S,
+    fence: Option<Fence>,
+    op: TxnOp,
+) -> Result<TxnResponse, Error> {
+    let (_, done) = store.txn(Txn::new().when(fence.as_ref().map(Fence::compare)).then([op])).await?;
+    if done.succeeded {
+        return Ok(done);
+    }
+    fence.expect("the fence is the only condition").check(store).await?;
+    Err(Error::NotDone(NotDone::Busy))
+}
+
 fn at(revision: Revision) -> Compare {
-    let target = CompareTarget::Mod(revision);
-    Compare { range: KeyRange::key(layout::fence()), op: CompareOp::Equal, target }
+    Compare::mod_revision(layout::fence()).equals(revision)
 }
 
 /// Returns the newest term and the revision that acquired it; zeros if there is none.
 async fn held<S: KeyValueStore>(store: &S) -> Result<(u64, Revision), Error> {
-    let request = RangeRequest { range: KeyRange::key(layout::fence()), ..Default::default() };
-    let (_, found) = store.range(request).await?;
+    let (_, found) = store.range(RangeRequest::key(layout::fence())).await?;
     let Some(kv) = found.kvs.first() else { return Ok((0, 0)) };
     let Ok(term) = <[u8; 8]>::try_from(kv.value.as_ref()) else {
         return Err(Rejection::Malformed { what: raft_kv_types::readable(&kv.key) }.into());

@@ -93,10 +93,10 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
-    use bytes::Bytes;
-    use raft_kv_types::{KeyRange, PutRequest, RaftRole, RangeRequest, Txn, TxnOp};
+    use raft_kv_types::{RaftRole, RangeRequest, Txn, TxnOp};
 
     use super::*;
+    use crate::session::tests::run;
     use crate::session::tests::test_store::{TestClock, TestStore};
 
     fn says(term: Term, ready: bool) -> Leadership {
@@ -133,24 +133,27 @@ mod tests {
         }
     }
 
-    fn in_test_time<R>(run: impl Future<Output = R>) -> R {
-        let mut builder = tokio::runtime::Builder::new_current_thread();
-        builder.enable_time().start_paused(true).build().unwrap().block_on(run)
-    }
-
-    /// Returns the number of running loops after each change of the leadership.
-    async fn running_after(words: &[Leadership]) -> Vec<usize> {
-        let (sender, receiver) = watch::channel(says(0, false));
+    /// Starts a member whose control loop never ends.
+    fn start(
+        leadership: watch::Receiver<Leadership>,
+        store: TestStore,
+    ) -> (Running, tokio::task::JoinHandle<()>) {
         let running = Running::default();
-        let begin = running.clone();
-        let duties = run_while_leader(receiver, TestStore::new(), TestClock::new(), move |_| {
-            let run = begin.begin();
+        let counter = running.clone();
+        let duties = run_while_leader(leadership, store, TestClock::new(), move |_| {
+            let run = counter.begin();
             async move {
                 std::future::pending::<()>().await;
                 drop(run);
             }
         });
-        let task = tokio::spawn(duties);
+        (running, tokio::spawn(duties))
+    }
+
+    /// Returns the number of running loops after each change of the leadership.
+    async fn running_after(words: &[Leadership]) -> Vec<usize> {
+        let (sender, receiver) = watch::channel(says(0, false));
+        let (running, task) = start(receiver, TestStore::new());
         let mut seen = Vec::new();
         for word in words {
             sender.send_replace(*word);
@@ -167,105 +170,80 @@ mod tests {
     fn control_loops_run_while_the_member_leads_and_is_ready() {
         let words =
             [says(1, false), says(2, true), says(3, false), says(4, true), says(5, true), says(5, false)];
-        assert_eq!(in_test_time(running_after(&words)), [0, 1, 0, 1, 1, 0]);
+        assert_eq!(run(running_after(&words)), [0, 1, 0, 1, 1, 0]);
     }
 
     #[test]
     fn control_loops_that_outlive_their_term_are_detected() {
         let words = [says(2, true), says(3, false)];
         let bug = Some(mutation::LeaderTaskOutlivesTerm);
-        assert_eq!(mutation::with(bug, || in_test_time(running_after(&words))), [1, 1]);
+        assert_eq!(mutation::with(bug, || run(running_after(&words))), [1, 1]);
     }
 
-    #[test]
-    fn completed_control_loops_are_restarted_in_the_same_term() {
-        in_test_time(async {
-            let (sender, receiver) = watch::channel(says(3, true));
-            let (runs, count) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicUsize::new(0)));
-            let (begun, counted) = (runs.clone(), count.clone());
-            let task =
-                tokio::spawn(run_while_leader(receiver, TestStore::new(), TestClock::new(), move |duty| {
-                    assert_eq!((duty.term, duty.fence.term), (3, 3));
-                    begun.fetch_add(1, Ordering::SeqCst);
-                    counted.fetch_add(1, Ordering::SeqCst);
-                    std::future::ready(())
-                }));
-            while runs.load(Ordering::SeqCst) < 3 {
-                tokio::time::sleep(PAUSE).await;
-            }
-            drop(sender);
-            task.await.unwrap();
-        });
-    }
-
-    #[test]
-    fn acquiring_the_fence_is_retried() {
-        in_test_time(async {
-            let world = TestStore::new();
-            world.fail(3);
-            let (sender, receiver) = watch::channel(says(3, true));
-            let running = Running::default();
-            let begin = running.clone();
-            let task = tokio::spawn(run_while_leader(receiver, world, TestClock::new(), move |_| {
-                let run = begin.begin();
-                async move {
-                    std::future::pending::<()>().await;
-                    drop(run);
-                }
+    #[tokio::test(start_paused = true)]
+    async fn completed_control_loops_are_restarted_in_the_same_term() {
+        let (sender, receiver) = watch::channel(says(3, true));
+        let runs = Arc::new(AtomicUsize::new(0));
+        let begun = runs.clone();
+        let task =
+            tokio::spawn(run_while_leader(receiver, TestStore::new(), TestClock::new(), move |duty| {
+                assert_eq!((duty.term, duty.fence.term), (3, 3));
+                begun.fetch_add(1, Ordering::SeqCst);
+                std::future::ready(())
             }));
-            while running.count() == 0 {
-                tokio::time::sleep(PAUSE).await;
-            }
-            drop(sender);
-            task.await.unwrap();
-        });
+        while runs.load(Ordering::SeqCst) < 3 {
+            tokio::time::sleep(PAUSE).await;
+        }
+        drop(sender);
+        task.await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn acquiring_the_fence_is_retried() {
+        let world = TestStore::new();
+        world.fail(3);
+        let (sender, receiver) = watch::channel(says(3, true));
+        let (running, task) = start(receiver, world);
+        while running.count() == 0 {
+            tokio::time::sleep(PAUSE).await;
+        }
+        drop(sender);
+        task.await.unwrap();
     }
 
     const COUNTER: &str = "counter";
 
     /// Writes once with the fence of the term. Returns whether the write succeeded.
     async fn write(store: &TestStore, duty: &LeaderContext) -> bool {
-        let put = PutRequest {
-            key: COUNTER.into(),
-            value: Bytes::copy_from_slice(&duty.term.to_be_bytes()),
-            ..Default::default()
-        };
-        let request = Txn {
-            compares: vec![duty.fence.compare()],
-            success: vec![TxnOp::Put(put)],
-            ..Default::default()
-        };
-        store.txn(request).await.unwrap().1.succeeded
+        let put = TxnOp::put(COUNTER, duty.term.to_be_bytes().to_vec());
+        store.txn(Txn::new().when([duty.fence.compare()]).then([put])).await.unwrap().1.succeeded
     }
 
     async fn last_term(store: &TestStore) -> Term {
-        let request = RangeRequest { range: KeyRange::key(COUNTER), ..Default::default() };
-        let kvs = store.range(request).await.unwrap().1.kvs;
+        let kvs = store.range(RangeRequest::key(COUNTER)).await.unwrap().1.kvs;
         kvs.first().map_or(0, |kv| Term::from_be_bytes(kv.value.as_ref().try_into().unwrap()))
     }
 
-    #[test]
-    fn a_former_leader_cannot_write_with_its_fence() {
-        in_test_time(async {
-            let store = TestStore::new();
-            // Former leaders keep their fence, as if they never learned of the new one.
-            let mut duties: Vec<LeaderContext> = Vec::new();
-            for term in 1..=20 {
-                let fence = Fence::acquire(&store, term).await.unwrap();
-                duties.push(LeaderContext { term, fence });
-                for duty in &duties {
-                    let taken = write(&store, duty).await;
-                    assert_eq!(taken, duty.term == term, "term {} wrote in {term}", duty.term);
-                    assert!(last_term(&store).await == term || !taken);
-                }
-                assert_eq!(last_term(&store).await, term);
-                for old in 0..term {
-                    assert!(
-                        Fence::acquire(&store, old).await.is_err(),
-                        "term {old} acquired the fence of term {term}"
-                    );
-                }
+    #[tokio::test(start_paused = true)]
+    async fn a_former_leader_cannot_write_with_its_fence() {
+        let store = TestStore::new();
+        // Former leaders keep their fence, as if they never learned of the new one.
+        let mut duties: Vec<LeaderContext> = Vec::new();
+        for term in 1..=20 {
+            let fence = Fence::acquire(&store, term).await.unwrap();
+            duties.push(LeaderContext { term, fence });
+            for duty in &duties {
+                let taken = write(&store, duty).await;
+                assert_eq!(taken, duty.term == term, "term {} wrote in {term}", duty.term);
+                assert!(last_term(&store).await == term || !taken);
             }
-        });
+            assert_eq!(last_term(&store).await, term);
+            for old in 0..term {
+                assert!(
+                    Fence::acquire(&store, old).await.is_err(),
+                    "term {old} acquired the fence of term {term}"
+                );
+            }
+        }
     }
 }

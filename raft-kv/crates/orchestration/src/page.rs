@@ -91,13 +91,8 @@ pub async fn keys<S: KeyValueStore>(
     let mut kvs: Vec<KeyValue> = Vec::new();
     loop {
         let wanted = (page.limit - kvs.len()).min(MAX_KEYS_PER_LIST_STEP);
-        let request = RangeRequest {
-            range: KeyRange { key: from.clone(), end: range.end.clone() },
-            limit: wanted as i64,
-            revision,
-            keys_only,
-            ..Default::default()
-        };
+        let rest = KeyRange { key: from.clone(), end: range.end.clone() };
+        let request = RangeRequest { revision, keys_only, ..RangeRequest::new(rest).limit(wanted as i64) };
         let (header, found) = store.range(request).await?;
         if revision == 0 {
             revision = header.revision;

@@ -9,12 +9,10 @@ use std::collections::{BTreeSet, VecDeque};
 
 use bytes::Bytes;
 use raft_kv_types::error::{Error, Rejection};
-use raft_kv_types::{
-    KeyRange, PutRequest, RangeRequest, Revision, RevisionEvents, Txn, TxnOp, WatchBatch, WatchRequest,
-};
+use raft_kv_types::{KeyRange, RangeRequest, Revision, RevisionEvents, TxnOp, WatchBatch, WatchRequest};
 
 use crate::store::{KeyValueStore, WatchStream};
-use crate::{Fence, mutation};
+use crate::{Fence, fence, mutation};
 
 /// Maximum number of keys in one read.
 const PAGE: i64 = 1_000;
@@ -127,18 +125,8 @@ impl<S: KeyValueStore> Queue<S> {
         if self.saved == Some(cursor) {
             return Ok(());
         }
-        let value = Bytes::copy_from_slice(&cursor.to_be_bytes());
-        let put = PutRequest { key: self.cursor_key.clone(), value, ..Default::default() };
-        let request = Txn {
-            compares: self.fence.iter().map(Fence::compare).collect(),
-            success: vec![TxnOp::Put(put)],
-            ..Default::default()
-        };
-        let (_, done) = self.store.txn(request).await?;
-        if !done.succeeded {
-            let fence = self.fence.expect("the fence is the only condition");
-            return Err(fence.lost(&self.store).await);
-        }
+        let put = TxnOp::put(self.cursor_key.clone(), cursor.to_be_bytes().to_vec());
+        fence::commit(&self.store, self.fence, put).await?;
         self.saved = Some(cursor);
         Ok(())
     }
@@ -175,8 +163,7 @@ impl<S: KeyValueStore> Queue<S> {
     }
 
     async fn stored_cursor(&self) -> Result<Option<Revision>, Error> {
-        let request = RangeRequest { range: KeyRange::key(self.cursor_key.clone()), ..Default::default() };
-        let (header, found) = self.store.range(request).await?;
+        let (header, found) = self.store.range(RangeRequest::key(self.cursor_key.clone())).await?;
         let stored = found.kvs.first().and_then(|kv| kv.value.as_ref().try_into().ok());
         // Ignore a cursor that does not belong to this history.
         Ok(stored.map(Revision::from_be_bytes).filter(|at| (1..=header.revision).contains(at)))
@@ -188,13 +175,8 @@ impl<S: KeyValueStore> Queue<S> {
         let end = whole.upper().unwrap_or_else(|| Bytes::from_static(&[0]));
         let (mut from, mut at, mut keys) = (whole.key, 0, Vec::new());
         loop {
-            let request = RangeRequest {
-                range: KeyRange::span(from, end.clone()),
-                limit: PAGE,
-                revision: at,
-                keys_only: true,
-                ..Default::default()
-            };
+            let request =
+                RangeRequest::new(KeyRange::span(from, end.clone())).limit(PAGE).at_revision(at).keys_only();
             let (header, found) = self.store.range(request).await?;
             if at == 0 {
                 at = header.revision;

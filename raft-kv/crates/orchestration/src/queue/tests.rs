@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use raft_kv_types::DeleteRequest;
 
 use super::*;
+use crate::session::tests::run;
 use crate::session::tests::test_store::TestStore;
 
 const PREFIX: &str = "_rk/o/";
@@ -107,10 +107,7 @@ impl Manager {
     async fn step(&mut self, step: Step) {
         match step {
             Step::Put(key) => self.put(format!("{PREFIX}{key}")).await,
-            Step::Delete(key) => {
-                let range = KeyRange::key(format!("{PREFIX}{key}"));
-                self.write(TxnOp::Delete(DeleteRequest { range, prev_kv: false })).await;
-            }
+            Step::Delete(key) => self.write(TxnOp::delete(format!("{PREFIX}{key}"))).await,
             Step::Elsewhere => self.put("_rk/other".into()).await,
             Step::Take => drop(self.take().await),
             Step::Save => drop(self.queue.save().await),
@@ -126,13 +123,9 @@ impl Manager {
     }
 }
 
-fn in_one_thread<R>(run: impl Future<Output = R>) -> R {
-    tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(run)
-}
-
 /// Whether the manager has the stored state at the end.
 fn check(steps: &[Step]) -> bool {
-    in_one_thread(async {
+    run(async {
         let mut manager = Manager::new();
         for step in steps {
             manager.step(*step).await;
@@ -157,54 +150,48 @@ fn a_queue_that_drops_a_change_is_detected() {
     assert!(!mutation::with(Some(mutation::QueueDropsChange), || check(&steps)));
 }
 
-#[test]
-fn several_changes_of_a_key_are_returned_once() {
-    in_one_thread(async {
-        let mut manager = Manager::new();
-        manager.drain().await;
-        for _ in 0..50 {
-            manager.step(Step::Put(1)).await;
-        }
-        manager.drain().await;
-        assert_eq!(manager.looked, 1);
-        assert!(manager.knows_all().await);
-    });
-}
-
-#[test]
-fn a_new_leader_continues_from_the_saved_cursor() {
-    in_one_thread(async {
-        let mut manager = Manager::new();
-        for key in 0..6 {
-            manager.step(Step::Put(key)).await;
-        }
-        manager.drain().await;
-        manager.step(Step::Save).await;
-        manager.step(Step::Put(3)).await;
-        manager.looked = 0;
-        manager.step(Step::NewLeader).await;
-        manager.drain().await;
-        assert_eq!(manager.looked, 1);
-        assert!(manager.knows_all().await);
-    });
-}
-
-#[test]
-fn the_cursor_of_a_former_leader_is_rejected() {
-    in_one_thread(async {
-        let mut manager = Manager::new();
-        let old = Fence::acquire(&manager.store, 1).await.unwrap();
-        manager.queue = Queue::new(manager.store.clone(), "test", PREFIX).fenced(old);
-        manager.drain().await;
-        manager.queue.save().await.unwrap();
-        let stored = KeyRange::key("_rk/q/test");
-        let before = manager.stored(stored.clone()).await;
-        assert_eq!(before.len(), 1);
-        Fence::acquire(&manager.store, 2).await.unwrap();
+#[tokio::test]
+async fn several_changes_of_a_key_are_returned_once() {
+    let mut manager = Manager::new();
+    manager.drain().await;
+    for _ in 0..50 {
         manager.step(Step::Put(1)).await;
-        manager.drain().await;
-        let refused = manager.queue.save().await;
-        assert!(matches!(refused, Err(Error::Rejected(Rejection::Fenced { .. }))), "{refused:?}");
-        assert_eq!(manager.stored(stored).await, before);
-    });
+    }
+    manager.drain().await;
+    assert_eq!(manager.looked, 1);
+    assert!(manager.knows_all().await);
+}
+
+#[tokio::test]
+async fn a_new_leader_continues_from_the_saved_cursor() {
+    let mut manager = Manager::new();
+    for key in 0..6 {
+        manager.step(Step::Put(key)).await;
+    }
+    manager.drain().await;
+    manager.step(Step::Save).await;
+    manager.step(Step::Put(3)).await;
+    manager.looked = 0;
+    manager.step(Step::NewLeader).await;
+    manager.drain().await;
+    assert_eq!(manager.looked, 1);
+    assert!(manager.knows_all().await);
+}
+
+#[tokio::test]
+async fn the_cursor_of_a_former_leader_is_rejected() {
+    let mut manager = Manager::new();
+    let old = Fence::acquire(&manager.store, 1).await.unwrap();
+    manager.queue = Queue::new(manager.store.clone(), "test", PREFIX).fenced(old);
+    manager.drain().await;
+    manager.queue.save().await.unwrap();
+    let stored = KeyRange::key("_rk/q/test");
+    let before = manager.stored(stored.clone()).await;
+    assert_eq!(before.len(), 1);
+    Fence::acquire(&manager.store, 2).await.unwrap();
+    manager.step(Step::Put(1)).await;
+    manager.drain().await;
+    let refused = manager.queue.save().await;
+    assert!(matches!(refused, Err(Error::Rejected(Rejection::Fenced { .. }))), "{refused:?}");
+    assert_eq!(manager.stored(stored).await, before);
 }

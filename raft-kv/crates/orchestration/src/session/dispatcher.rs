@@ -95,14 +95,12 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
 
     async fn follow(&self) -> Result<(), Error> {
         let store = self.0.orchestrator.store();
-        let watch = |range| WatchRequest { range, ..Default::default() };
-        let mut tasks = store.watch(watch(layout::tasks_by_node())).await?;
-        let mut objects = store.watch(watch(layout::all_objects())).await?;
-        let mut alive = store.watch(watch(layout::all_alive())).await?;
+        let mut tasks = store.watch(WatchRequest::new(layout::tasks_by_node())).await?;
+        let mut objects = store.watch(WatchRequest::new(layout::all_objects())).await?;
+        let mut alive = store.watch(WatchRequest::new(layout::all_alive())).await?;
         self.0.registry.all_changed();
         // Another member may have taken over a session while no watch was open.
-        let range = RangeRequest { range: layout::all_alive(), ..Default::default() };
-        for kv in &store.range(range).await?.1.kvs {
+        for kv in &store.range(RangeRequest::new(layout::all_alive())).await?.1.kvs {
             self.recorded(kv);
         }
         loop {

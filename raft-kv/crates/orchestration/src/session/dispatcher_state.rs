@@ -5,9 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raft_kv_types::error::{Error, NotDone, Rejection};
-use raft_kv_types::{
-    Compare, CompareOp, CompareTarget, KeyRange, LeaseId, NodeId, PutRequest, RangeRequest, Txn, TxnOp,
-};
+use raft_kv_types::{Compare, LeaseId, NodeId, PutRequest, RangeRequest, Txn, TxnOp, TxnOpResponse};
 
 use super::registry::{SessionId, SessionRegistry};
 use super::report_queue::ReportQueue;
@@ -39,8 +37,7 @@ impl<S: KeyValueStore, C: Clock> DispatcherInner<S, C> {
     /// the node's last session was on this member and is still recorded: the registry has ended it.
     pub async fn take_over(&self, node: NodeId, id: SessionId) -> Result<LeaseId, Error> {
         let store = self.orchestrator.store();
-        let request = RangeRequest { range: KeyRange::key(layout::alive(node)), ..Default::default() };
-        let (_, found) = store.range(request).await?;
+        let (_, found) = store.range(RangeRequest::key(layout::alive(node))).await?;
         if let Some(kv) = found.kvs.first()
             && from_name(&kv.value).is_some_and(|last| last[0] == self.member)
             && store.lease_keep_alive(kv.lease).await.is_ok()
@@ -66,22 +63,18 @@ impl<S: KeyValueStore, C: Clock> DispatcherInner<S, C> {
         let store = self.orchestrator.store();
         let lease = store.lease_grant(self.settings.ttl()).await?;
         let key = layout::alive(node);
-        let put = |key| PutRequest { key, value: to_name(id), lease, ..Default::default() };
-        let mine = vec![value_is(&key, to_name(id))];
-        let again = Txn {
-            compares: vec![created_at(&key, 0)],
-            success: vec![TxnOp::Put(put(key.clone()))],
-            ..Default::default()
-        };
+        let put = Txn::new().then([TxnOp::Put(PutRequest::new(key.clone(), to_name(id)).with_lease(lease))]);
         let request = if takes_over {
-            Txn { success: vec![TxnOp::Put(put(key))], ..Default::default() }
+            put
         } else {
-            Txn { compares: mine, success: vec![TxnOp::Put(put(key))], failure: vec![TxnOp::Txn(again)] }
+            let if_missing = put.clone().when([Compare::create_revision(key.clone()).equals(0)]);
+            put.when([Compare::value(key).equals(to_name(id))]).otherwise([TxnOp::Txn(if_missing)])
         };
         let (header, answer) = store.txn(request).await?;
-        let nested = answer.responses.iter().any(
-            |response| matches!(response, raft_kv_types::TxnOpResponse::Txn(nested) if nested.succeeded),
-        );
+        let nested = answer
+            .responses
+            .iter()
+            .any(|response| matches!(response, TxnOpResponse::Txn(nested) if nested.succeeded));
         if answer.succeeded || nested {
             self.registry.recorded(node, id, header.revision);
             return Ok(Some(lease));
@@ -102,25 +95,15 @@ impl<S: KeyValueStore, C: Clock> DispatcherInner<S, C> {
             part.copy_from_slice(&clock.random().to_le_bytes());
         }
         let key = layout::token_key();
-        let put = PutRequest { key: key.clone(), value: fresh.to_vec().into(), ..Default::default() };
-        let request =
-            Txn { compares: vec![created_at(&key, 0)], success: vec![TxnOp::Put(put)], ..Default::default() };
+        let request = Txn::new()
+            .when([Compare::create_revision(key.clone()).equals(0)])
+            .then([TxnOp::put(key.clone(), fresh.to_vec())]);
         self.orchestrator.store().txn(request).await?;
-        let request = RangeRequest { range: KeyRange::key(key), ..Default::default() };
-        let (_, found) = self.orchestrator.store().range(request).await?;
+        let (_, found) = self.orchestrator.store().range(RangeRequest::key(key)).await?;
         let broken = || Rejection::Malformed { what: "the key for session tokens".into() };
         let sealer = found.kvs.first().and_then(|kv| TokenSealer::of(&kv.value)).ok_or_else(broken)?;
         Ok(self.sealer.lock().get_or_insert_with(|| Arc::new(sealer)).clone())
     }
-}
-
-fn created_at(key: &Bytes, revision: i64) -> Compare {
-    let target = CompareTarget::Create(revision);
-    Compare { range: KeyRange::key(key.clone()), op: CompareOp::Equal, target }
-}
-
-fn value_is(key: &Bytes, value: Bytes) -> Compare {
-    Compare { range: KeyRange::key(key.clone()), op: CompareOp::Equal, target: CompareTarget::Value(value) }
 }
 
 fn to_name(id: SessionId) -> Bytes {

@@ -53,8 +53,7 @@ impl<'a, S: KeyValueStore, C: Clock> NodeMonitor<'a, S, C> {
         orchestrator: &'a Orchestrator<S, C>,
         settings: &'a SessionSettings,
     ) -> Result<Self, Error> {
-        let range = layout::all_alive();
-        let request = RangeRequest { range, keys_only: true, ..Default::default() };
+        let request = RangeRequest::new(layout::all_alive()).keys_only();
         let (header, found) = orchestrator.store().range(request).await?;
         let there: BTreeSet<NodeId> =
             found.kvs.iter().filter_map(|kv| layout::alive_node_of(&kv.key)).collect();
@@ -91,8 +90,7 @@ impl<'a, S: KeyValueStore, C: Clock> NodeMonitor<'a, S, C> {
 
     /// Handles changes until the watch ends, for example because of compaction.
     async fn follow(&mut self) -> Result<(), Error> {
-        let range = layout::all_alive();
-        let request = WatchRequest { range, start_revision: self.from, ..Default::default() };
+        let request = WatchRequest::new(layout::all_alive()).from_revision(self.from);
         let mut alive = self.orchestrator.store().watch(request).await?;
         loop {
             let tick = self.orchestrator.clock().sleep(self.settings.tick);

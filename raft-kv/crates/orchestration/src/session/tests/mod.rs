@@ -24,7 +24,8 @@ use crate::{Orchestrator, Reported};
 type Orch = Orchestrator<TestStore, TestClock>;
 type Opened = Session<TestStore, TestClock>;
 
-fn run<T>(test: impl Future<Output = T>) -> T {
+/// Runs a test on this thread, so that a mutation affects all of it, with paused time.
+pub(crate) fn run<T>(test: impl Future<Output = T>) -> T {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
     runtime.unwrap().block_on(test)
 }
@@ -165,8 +166,7 @@ struct Model {
 }
 
 async fn history(steps: &[Step]) -> Result<(), String> {
-    let world = TestStore::new();
-    let orch = Orchestrator::new(world.clone(), TestClock::new());
+    let (world, orch) = orchestrator();
     let mut model = Model::default();
     let mut worker = Worker::default();
     let mut session: Option<Opened> = None;
@@ -332,7 +332,12 @@ fn mutations_are_detected() {
     }
 }
 
-async fn orchestrator() -> (TestStore, Orch) {
+/// The sessions of a member with the default settings.
+fn member(orch: &Orch) -> Dispatcher<TestStore, TestClock> {
+    Dispatcher::new(orch.clone(), SessionSettings::default())
+}
+
+fn orchestrator() -> (TestStore, Orch) {
     let world = TestStore::new();
     (world.clone(), Orchestrator::new(world, TestClock::new()))
 }
@@ -342,249 +347,218 @@ async fn give(orch: &Orch, id: &str, node: NodeId, refs: &[u8]) {
     orch.create_task(made).await.unwrap();
 }
 
-#[test]
-fn a_session_resumed_on_any_member_sends_only_changes() {
-    run(async {
-        let (world, orch) = orchestrator().await;
-        for number in 0..50 {
-            give(&orch, &format!("t{number:02}"), NODE, &[]).await;
+#[tokio::test(start_paused = true)]
+async fn a_session_resumed_on_any_member_sends_only_changes() {
+    let (world, orch) = orchestrator();
+    for number in 0..50 {
+        give(&orch, &format!("t{number:02}"), NODE, &[]).await;
+    }
+    let mut worker = Worker::default();
+    let mut session = member(&orch).open(NODE, None).await.unwrap();
+    worker.catch_up(&mut session).await.unwrap();
+    assert_eq!((worker.whole, worker.sent), (1, 50));
+    drop(session);
+    orch.set_desired("t07", TaskState::Shutdown).await.unwrap();
+    let other = member(&orch);
+    let mut session = other.open(NODE, worker.resume()).await.unwrap();
+    worker.catch_up(&mut session).await.unwrap();
+    assert_eq!((worker.whole, worker.sent), (1, 51));
+    drop(session);
+    world.compact();
+    orch.delete_task("t08").await.unwrap();
+    world.compact();
+    let mut session = other.open(NODE, worker.resume()).await.unwrap();
+    worker.catch_up(&mut session).await.unwrap();
+    assert_eq!((worker.whole, worker.tasks.len()), (2, 49), "after a compaction, the whole state is sent");
+}
+
+#[tokio::test(start_paused = true)]
+async fn foreign_tokens_start_with_the_complete_state() {
+    let (_, orch) = orchestrator();
+    give(&orch, "mine", NODE, &[]).await;
+    give(&orch, "theirs", NODES[1], &[]).await;
+    let dispatcher = member(&orch);
+    let foreign = dispatcher.open(NODES[1], None).await.unwrap().next().await.unwrap().results_in;
+    for token in [foreign, Bytes::from_static(b"x"), Bytes::from(vec![0; 5000]), Bytes::from(vec![7; 44])] {
+        let update = dispatcher.open(NODE, Some(token)).await.unwrap().next().await.unwrap();
+        assert!(update.applies_to.is_empty());
+        assert_eq!(update.tasks.iter().map(|task| &task.id).collect::<Vec<_>>(), ["mine"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn changes_are_batched_and_idle_sessions_get_new_tokens() {
+    let (_, orch) = orchestrator();
+    orch.create(object(1, 1)).await.unwrap();
+    give(&orch, "a", NODE, &[1]).await;
+    let dispatcher = member(&orch);
+    let running = dispatcher.clone();
+    let task = tokio::spawn(async move { running.run().await });
+    let mut worker = Worker::default();
+    let mut session = dispatcher.open(NODE, None).await.unwrap();
+    worker.catch_up(&mut session).await.unwrap();
+    assert_eq!(worker.objects.len(), 1);
+    let change = async {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        give(&orch, "b", NODE, &[1]).await;
+        give(&orch, "c", NODE, &[1]).await;
+        put_object(&orch, 1, 2).await.unwrap();
+        give(&orch, "d", NODES[1], &[1]).await;
+    };
+    let (update, ()) = tokio::join!(session.next(), change);
+    let update = update.unwrap();
+    assert_eq!((update.tasks.len(), update.objects.len()), (2, 1), "{update:?}");
+    worker.take(update).unwrap();
+    let before = orch.clock().clone();
+    let began = crate::store::Clock::now(&before);
+    let update = session.next().await.unwrap();
+    assert!(update.is_empty() && !update.results_in.is_empty());
+    let took = crate::store::Clock::now(&before).duration_since(began).unwrap();
+    assert!(took >= Duration::from_secs(59), "the session was not woken earlier");
+    worker.take(update).unwrap();
+    task.abort();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_newer_session_on_another_member_takes_over() {
+    let (world, orch) = orchestrator();
+    let (one, two) = (member(&orch), member(&orch));
+    let running = one.clone();
+    let task = tokio::spawn(async move { running.run().await });
+    let mut old = one.open(NODE, None).await.unwrap();
+    old.next().await.unwrap();
+    let (ended, new) = tokio::join!(old.next(), async {
+        tokio::time::sleep(Duration::from_millis(5)).await;
+        two.open(NODE, None).await.unwrap()
+    });
+    assert_eq!(ended.map(drop), Err(Rejection::SessionReplaced.into()));
+    assert_eq!(old.handle().report(vec![]).await.map(drop), Err(Rejection::SessionReplaced.into()));
+    assert!(new.handle().heartbeat().await.is_ok());
+    // Its lease has expired in the meantime. The next heartbeat grants a new one.
+    world.expire_leases();
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    assert!(new.handle().heartbeat().await.is_ok());
+    task.abort();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_node_can_report_only_its_own_tasks() {
+    let (_, orch) = orchestrator();
+    give(&orch, "mine", NODE, &[]).await;
+    give(&orch, "theirs", NODES[1], &[]).await;
+    let session = member(&orch).open(NODE, None).await.unwrap();
+    let report = |ids: &[&str]| ids.iter().map(|id| ((*id).to_owned(), status(TaskState::Running))).collect();
+    let answers = session.handle().report(report(&["mine", "theirs", "nobodys"])).await.unwrap();
+    assert_eq!(answers, [Reported::Committed, Reported::NotAssigned, Reported::NotAssigned]);
+    assert_eq!(orch.task("theirs").await.unwrap().unwrap().status.state, TaskState::Assigned);
+    assert!(session.handle().report(report(&["x"; 101])).await.is_err());
+    let long = TaskStatus { message: "x".repeat(5000), ..status(TaskState::Running) };
+    assert!(session.handle().report(vec![("mine".into(), long)]).await.is_err());
+    assert!(session.handle().describe(String::new(), vec![0; 70_000].into()).await.is_err());
+    assert!(session.handle().describe("a\u{1b}[2J\nb".into(), Bytes::new()).await.is_err());
+    session.handle().describe("rack7".into(), "linux".into()).await.unwrap();
+    assert_eq!(orch.node(NODE).await.unwrap().unwrap().name, "rack7");
+}
+
+#[tokio::test(start_paused = true)]
+async fn opening_a_session_reads_only_the_nodes_own_tasks() {
+    let (world, orch) = orchestrator();
+    for number in 0..300 {
+        give(&orch, &format!("t{number:03}"), if number < 10 { NODE } else { NODES[2] }, &[]).await;
+    }
+    let mut session = member(&orch).open(NODE, None).await.unwrap();
+    world.read();
+    assert_eq!(session.next().await.unwrap().tasks.len(), 10);
+    assert!(world.read() <= 40, "only the node's own tasks are read");
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_states_are_recorded_and_lost_tasks_orphaned() {
+    let (world, orch) = orchestrator();
+    give(&orch, "a", NODE, &[]).await;
+    let settings = SessionSettings { orphan_after: Duration::from_secs(30), ..Default::default() };
+    let session = Dispatcher::new(orch.clone(), settings.clone()).open(NODE, None).await.unwrap();
+    let duty = tokio::spawn(monitor_nodes(orch.clone(), settings));
+    let until = async |state| {
+        for _ in 0..1000 {
+            if orch.node(NODE).await.unwrap().unwrap().state == state {
+                return;
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        let mut worker = Worker::default();
-        let mut session =
-            Dispatcher::new(orch.clone(), SessionSettings::default()).open(NODE, None).await.unwrap();
-        worker.catch_up(&mut session).await.unwrap();
-        assert_eq!((worker.whole, worker.sent), (1, 50));
-        drop(session);
-        orch.set_desired("t07", TaskState::Shutdown).await.unwrap();
-        let other = Dispatcher::new(orch.clone(), SessionSettings::default());
-        let mut session = other.open(NODE, worker.resume()).await.unwrap();
-        worker.catch_up(&mut session).await.unwrap();
-        assert_eq!((worker.whole, worker.sent), (1, 51));
-        drop(session);
-        world.compact();
-        orch.delete_task("t08").await.unwrap();
-        world.compact();
-        let mut session = other.open(NODE, worker.resume()).await.unwrap();
-        worker.catch_up(&mut session).await.unwrap();
-        assert_eq!(
-            (worker.whole, worker.tasks.len()),
-            (2, 49),
-            "after a compaction, the whole state is sent"
-        );
-    });
+        panic!("it does not become {state:?}");
+    };
+    until(NodeState::Ready).await;
+    world.expire_leases();
+    until(NodeState::Down).await;
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    assert_eq!(orch.task("a").await.unwrap().unwrap().status.state, TaskState::Assigned);
+    tokio::time::sleep(Duration::from_secs(20)).await;
+    let task = orch.task("a").await.unwrap().unwrap();
+    assert_eq!((task.status.state, task.desired), (TaskState::Orphaned, TaskState::Shutdown));
+    session.handle().heartbeat().await.unwrap();
+    until(NodeState::Ready).await;
+    duty.abort();
 }
 
-#[test]
-fn foreign_tokens_start_with_the_complete_state() {
-    run(async {
-        let (_, orch) = orchestrator().await;
-        give(&orch, "mine", NODE, &[]).await;
-        give(&orch, "theirs", NODES[1], &[]).await;
-        let dispatcher = Dispatcher::new(orch.clone(), SessionSettings::default());
-        let foreign = dispatcher.open(NODES[1], None).await.unwrap().next().await.unwrap().results_in;
-        for token in [foreign, Bytes::from_static(b"x"), Bytes::from(vec![0; 5000]), Bytes::from(vec![7; 44])]
-        {
-            let update = dispatcher.open(NODE, Some(token)).await.unwrap().next().await.unwrap();
-            assert!(update.applies_to.is_empty());
-            assert_eq!(update.tasks.iter().map(|task| &task.id).collect::<Vec<_>>(), ["mine"]);
-        }
-    });
-}
-
-#[test]
-fn changes_are_batched_and_idle_sessions_get_new_tokens() {
-    run(async {
-        let (_, orch) = orchestrator().await;
-        orch.create(object(1, 1)).await.unwrap();
-        give(&orch, "a", NODE, &[1]).await;
-        let dispatcher = Dispatcher::new(orch.clone(), SessionSettings::default());
-        let running = dispatcher.clone();
-        let task = tokio::spawn(async move { running.run().await });
-        let mut worker = Worker::default();
-        let mut session = dispatcher.open(NODE, None).await.unwrap();
-        worker.catch_up(&mut session).await.unwrap();
-        assert_eq!(worker.objects.len(), 1);
-        let change = async {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-            give(&orch, "b", NODE, &[1]).await;
-            give(&orch, "c", NODE, &[1]).await;
-            put_object(&orch, 1, 2).await.unwrap();
-            give(&orch, "d", NODES[1], &[1]).await;
-        };
-        let (update, ()) = tokio::join!(session.next(), change);
-        let update = update.unwrap();
-        assert_eq!((update.tasks.len(), update.objects.len()), (2, 1), "{update:?}");
-        worker.take(update).unwrap();
-        let before = orch.clock().clone();
-        let began = crate::store::Clock::now(&before);
-        let update = session.next().await.unwrap();
-        assert!(update.is_empty() && !update.results_in.is_empty());
-        let took = crate::store::Clock::now(&before).duration_since(began).unwrap();
-        assert!(took >= Duration::from_secs(59), "the session was not woken earlier");
-        worker.take(update).unwrap();
-        task.abort();
-    });
-}
-
-#[test]
-fn a_newer_session_on_another_member_takes_over() {
-    run(async {
-        let (world, orch) = orchestrator().await;
-        let (one, two) = (
-            Dispatcher::new(orch.clone(), SessionSettings::default()),
-            Dispatcher::new(orch.clone(), SessionSettings::default()),
-        );
-        let running = one.clone();
-        let task = tokio::spawn(async move { running.run().await });
-        let mut old = one.open(NODE, None).await.unwrap();
-        old.next().await.unwrap();
-        let (ended, new) = tokio::join!(old.next(), async {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-            two.open(NODE, None).await.unwrap()
-        });
-        assert_eq!(ended.map(drop), Err(Rejection::SessionReplaced.into()));
-        assert_eq!(old.handle().report(vec![]).await.map(drop), Err(Rejection::SessionReplaced.into()));
-        assert!(new.handle().heartbeat().await.is_ok());
-        // Its lease has expired in the meantime. The next heartbeat grants a new one.
-        world.expire_leases();
+#[tokio::test(start_paused = true)]
+async fn a_worker_cannot_fill_the_history() {
+    let (world, orch) = orchestrator();
+    give(&orch, "a", NODE, &[]).await;
+    let session = member(&orch).open(NODE, None).await.unwrap();
+    let (worker, before) = (session.handle(), world.revision());
+    let description = |number: u64| Bytes::from(format!("{number:062000}"));
+    for number in 0..500 {
+        worker.describe("rack7".into(), description(number)).await.unwrap();
+    }
+    let written = world.revision() - before;
+    assert!((2..=40).contains(&written), "{written} revisions for 500 descriptions");
+    // The newest description is stored in the end, and only once.
+    for _ in 0..5 {
         tokio::time::sleep(Duration::from_secs(5)).await;
-        assert!(new.handle().heartbeat().await.is_ok());
-        task.abort();
-    });
+        worker.heartbeat().await.unwrap();
+    }
+    assert_eq!(orch.node(NODE).await.unwrap().unwrap().description, description(499));
+    assert_eq!(world.revision() - before, written + 1);
+    worker.describe("rack7".into(), description(499)).await.unwrap();
+    assert_eq!(world.revision() - before, written + 1, "an unchanged description is not stored again");
+
+    let (before, began) = (world.revision(), tokio::time::Instant::now());
+    for number in 0..100 {
+        let error = format!("{number:04000}");
+        let failed = TaskStatus { error, ..status(TaskState::Failed) };
+        assert_eq!(worker.report(vec![("a".into(), failed)]).await, Ok(vec![Reported::Committed]));
+    }
+    assert_eq!(world.revision() - before, 100, "no report is lost");
+    assert!(began.elapsed() > Duration::from_secs(30), "100 reports took only {:?}", began.elapsed());
 }
 
-#[test]
-fn a_node_can_report_only_its_own_tasks() {
-    run(async {
-        let (_, orch) = orchestrator().await;
-        give(&orch, "mine", NODE, &[]).await;
-        give(&orch, "theirs", NODES[1], &[]).await;
-        let session =
-            Dispatcher::new(orch.clone(), SessionSettings::default()).open(NODE, None).await.unwrap();
-        let report =
-            |ids: &[&str]| ids.iter().map(|id| ((*id).to_owned(), status(TaskState::Running))).collect();
-        let answers = session.handle().report(report(&["mine", "theirs", "nobodys"])).await.unwrap();
-        assert_eq!(answers, [Reported::Committed, Reported::NotAssigned, Reported::NotAssigned]);
-        assert_eq!(orch.task("theirs").await.unwrap().unwrap().status.state, TaskState::Assigned);
-        assert!(session.handle().report(report(&["x"; 101])).await.is_err());
-        let long = TaskStatus { message: "x".repeat(5000), ..status(TaskState::Running) };
-        assert!(session.handle().report(vec![("mine".into(), long)]).await.is_err());
-        assert!(session.handle().describe(String::new(), vec![0; 70_000].into()).await.is_err());
-        assert!(session.handle().describe("a\u{1b}[2J\nb".into(), Bytes::new()).await.is_err());
-        session.handle().describe("rack7".into(), "linux".into()).await.unwrap();
-        assert_eq!(orch.node(NODE).await.unwrap().unwrap().name, "rack7");
-    });
-}
-
-#[test]
-fn opening_a_session_reads_only_the_nodes_own_tasks() {
-    run(async {
-        let (world, orch) = orchestrator().await;
-        for number in 0..300 {
-            give(&orch, &format!("t{number:03}"), if number < 10 { NODE } else { NODES[2] }, &[]).await;
+#[tokio::test(start_paused = true)]
+async fn a_reconnecting_worker_writes_little() {
+    let (world, orch) = orchestrator();
+    let members = [(); 2].map(|()| member(&orch));
+    let mut last = members[0].open(NODE, None).await.unwrap();
+    let before = world.revision();
+    for _ in 0..200 {
+        let next = members[0].open(NODE, None).await.unwrap();
+        assert_eq!(last.next().await.map(drop), Err(Rejection::SessionReplaced.into()));
+        last = next;
+    }
+    assert_eq!(world.revision(), before, "sessions on the same member share a record");
+    // The worker alternates between the members.
+    let mut rejected = 0;
+    for number in 0..200 {
+        match members[number % 2].open(NODE, None).await {
+            Ok(session) => last = session,
+            Err(Error::NotDone(_)) => rejected += 1,
+            Err(error) => panic!("{error}"),
         }
-        let mut session =
-            Dispatcher::new(orch.clone(), SessionSettings::default()).open(NODE, None).await.unwrap();
-        world.read();
-        assert_eq!(session.next().await.unwrap().tasks.len(), 10);
-        assert!(world.read() <= 40, "only the node's own tasks are read");
-    });
-}
-
-#[test]
-fn node_states_are_recorded_and_lost_tasks_orphaned() {
-    run(async {
-        let (world, orch) = orchestrator().await;
-        give(&orch, "a", NODE, &[]).await;
-        let settings = SessionSettings { orphan_after: Duration::from_secs(30), ..Default::default() };
-        let session = Dispatcher::new(orch.clone(), settings.clone()).open(NODE, None).await.unwrap();
-        let duty = tokio::spawn(monitor_nodes(orch.clone(), settings));
-        let until = async |state| {
-            for _ in 0..1000 {
-                if orch.node(NODE).await.unwrap().unwrap().state == state {
-                    return;
-                }
-                tokio::time::sleep(Duration::from_millis(100)).await;
-            }
-            panic!("it does not become {state:?}");
-        };
-        until(NodeState::Ready).await;
-        world.expire_leases();
-        until(NodeState::Down).await;
-        tokio::time::sleep(Duration::from_secs(20)).await;
-        assert_eq!(orch.task("a").await.unwrap().unwrap().status.state, TaskState::Assigned);
-        tokio::time::sleep(Duration::from_secs(20)).await;
-        let task = orch.task("a").await.unwrap().unwrap();
-        assert_eq!((task.status.state, task.desired), (TaskState::Orphaned, TaskState::Shutdown));
-        session.handle().heartbeat().await.unwrap();
-        until(NodeState::Ready).await;
-        duty.abort();
-    });
-}
-
-#[test]
-fn a_worker_cannot_fill_the_history() {
-    run(async {
-        let (world, orch) = orchestrator().await;
-        give(&orch, "a", NODE, &[]).await;
-        let session =
-            Dispatcher::new(orch.clone(), SessionSettings::default()).open(NODE, None).await.unwrap();
-        let (worker, before) = (session.handle(), world.revision());
-        let description = |number: u64| Bytes::from(format!("{number:062000}"));
-        for number in 0..500 {
-            worker.describe("rack7".into(), description(number)).await.unwrap();
-        }
-        let written = world.revision() - before;
-        assert!((2..=40).contains(&written), "{written} revisions for 500 descriptions");
-        // The newest description is stored in the end, and only once.
-        for _ in 0..5 {
-            tokio::time::sleep(Duration::from_secs(5)).await;
-            worker.heartbeat().await.unwrap();
-        }
-        assert_eq!(orch.node(NODE).await.unwrap().unwrap().description, description(499));
-        assert_eq!(world.revision() - before, written + 1);
-        worker.describe("rack7".into(), description(499)).await.unwrap();
-        assert_eq!(world.revision() - before, written + 1, "an unchanged description is not stored again");
-
-        let (before, began) = (world.revision(), tokio::time::Instant::now());
-        for number in 0..100 {
-            let error = format!("{number:04000}");
-            let failed = TaskStatus { error, ..status(TaskState::Failed) };
-            assert_eq!(worker.report(vec![("a".into(), failed)]).await, Ok(vec![Reported::Committed]));
-        }
-        assert_eq!(world.revision() - before, 100, "no report is lost");
-        assert!(began.elapsed() > Duration::from_secs(30), "100 reports took only {:?}", began.elapsed());
-    });
-}
-
-#[test]
-fn a_reconnecting_worker_writes_little() {
-    run(async {
-        let (world, orch) = orchestrator().await;
-        let members = [(); 2].map(|()| Dispatcher::new(orch.clone(), SessionSettings::default()));
-        let mut last = members[0].open(NODE, None).await.unwrap();
-        let before = world.revision();
-        for _ in 0..200 {
-            let next = members[0].open(NODE, None).await.unwrap();
-            assert_eq!(last.next().await.map(drop), Err(Rejection::SessionReplaced.into()));
-            last = next;
-        }
-        assert_eq!(world.revision(), before, "sessions on the same member share a record");
-        // The worker alternates between the members.
-        let mut rejected = 0;
-        for number in 0..200 {
-            match members[number % 2].open(NODE, None).await {
-                Ok(session) => last = session,
-                Err(Error::NotDone(_)) => rejected += 1,
-                Err(error) => panic!("{error}"),
-            }
-        }
-        let written = world.revision() - before;
-        assert!(rejected > 0 && written < 80, "{written} revisions, {rejected} sessions rejected");
-        drop(last);
-        tokio::time::sleep(Duration::from_secs(10)).await;
-        for member in &members {
-            assert!(member.open(NODE, None).await.is_ok(), "the worker can connect again soon");
-        }
-    });
+    }
+    let written = world.revision() - before;
+    assert!(rejected > 0 && written < 80, "{written} revisions, {rejected} sessions rejected");
+    drop(last);
+    tokio::time::sleep(Duration::from_secs(10)).await;
+    for member in &members {
+        assert!(member.open(NODE, None).await.is_ok(), "the worker can connect again soon");
+    }
 }

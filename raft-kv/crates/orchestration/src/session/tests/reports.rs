@@ -1,7 +1,7 @@
 //! Concurrent reports of many sessions need few transactions, and each session gets its own
 //! response.
 
-use raft_kv_types::{PutRequest, Txn, TxnOp};
+use raft_kv_types::{Txn, TxnOp};
 use tokio::task::JoinHandle;
 
 use super::*;
@@ -11,8 +11,8 @@ const TIME: Duration = Duration::from_millis(5);
 
 /// Opens the sessions of `count` nodes with one task each, all on one member.
 async fn sessions(count: u64) -> (TestStore, Orch, Vec<Opened>) {
-    let (world, orch) = orchestrator().await;
-    let dispatcher = Dispatcher::new(orch.clone(), SessionSettings::default());
+    let (world, orch) = orchestrator();
+    let dispatcher = member(&orch);
     let mut opened = Vec::new();
     for number in 1..=count {
         give(&orch, &format!("t{number:03}"), NodeId(number), &[]).await;
@@ -47,22 +47,20 @@ fn running(id: impl Into<String>) -> Vec<(String, TaskStatus)> {
     vec![(id.into(), status(TaskState::Running))]
 }
 
-#[test]
-fn many_sessions_share_few_transactions() {
-    run(async {
-        let (world, orch, opened) = sessions(100).await;
-        let before = world.revision();
-        for answer in answers(begin_all(&opened, 1..=100)).await {
-            assert_eq!(answer, Ok(vec![Reported::Committed]));
-        }
-        // The first two reports are committed immediately, the others in full batches.
-        let took = world.revision() - before;
-        assert!(took <= 6, "{took} transactions for 100 reports");
-        for number in 1..=100 {
-            let task = orch.task(&format!("t{number:03}")).await.unwrap().unwrap();
-            assert_eq!(task.status.state, TaskState::Running);
-        }
-    });
+#[tokio::test(start_paused = true)]
+async fn many_sessions_share_few_transactions() {
+    let (world, orch, opened) = sessions(100).await;
+    let before = world.revision();
+    for answer in answers(begin_all(&opened, 1..=100)).await {
+        assert_eq!(answer, Ok(vec![Reported::Committed]));
+    }
+    // The first two reports are committed immediately, the others in full batches.
+    let took = world.revision() - before;
+    assert!(took <= 6, "{took} transactions for 100 reports");
+    for number in 1..=100 {
+        let task = orch.task(&format!("t{number:03}")).await.unwrap().unwrap();
+        assert_eq!(task.status.state, TaskState::Running);
+    }
 }
 
 /// Reports that share a transaction: accepted, outdated, for another node's task, and several in
@@ -102,87 +100,78 @@ fn mixed_up_responses_are_detected() {
     assert!(crate::mutation::with(Some(mixes), || run(mixed())).is_err(), "the mutation was not detected");
 }
 
-#[test]
-fn a_dropped_session_does_not_affect_other_reports() {
-    run(async {
-        let (_, orch, opened) = sessions(20).await;
-        // The first two sessions start a batch, and those behind them the next ones. The sessions
-        // are dropped while their batch is read, while it is committed, and during the next batch.
-        for gone_after in [TIME / 2, TIME + TIME / 2, TIME * 2 + TIME / 2] {
-            let gone = begin_all(&opened, 1..=4);
-            let stay = begin_all(&opened, 5..=20);
-            tokio::time::sleep(gone_after).await;
-            gone.iter().for_each(JoinHandle::abort);
-            for answer in answers(stay).await {
-                assert_eq!(answer, Ok(vec![Reported::Committed]));
-            }
+#[tokio::test(start_paused = true)]
+async fn a_dropped_session_does_not_affect_other_reports() {
+    let (_, orch, opened) = sessions(20).await;
+    // The first two sessions start a batch, and those behind them the next ones. The sessions
+    // are dropped while their batch is read, while it is committed, and during the next batch.
+    for gone_after in [TIME / 2, TIME + TIME / 2, TIME * 2 + TIME / 2] {
+        let gone = begin_all(&opened, 1..=4);
+        let stay = begin_all(&opened, 5..=20);
+        tokio::time::sleep(gone_after).await;
+        gone.iter().for_each(JoinHandle::abort);
+        for answer in answers(stay).await {
+            assert_eq!(answer, Ok(vec![Reported::Committed]));
         }
-        for number in 5..=20 {
-            let task = orch.task(&format!("t{number:03}")).await.unwrap().unwrap();
-            assert_eq!(task.status.state, TaskState::Running);
-        }
-    });
+    }
+    for number in 5..=20 {
+        let task = orch.task(&format!("t{number:03}")).await.unwrap().unwrap();
+        assert_eq!(task.status.state, TaskState::Running);
+    }
 }
 
-#[test]
-fn one_invalid_report_does_not_affect_others() {
-    run(async {
-        let (world, _, opened) = sessions(8).await;
-        let put = PutRequest { key: "_rk/s/t005".into(), value: "no status".into(), ..Default::default() };
-        world.txn(Txn { success: vec![TxnOp::Put(put)], ..Default::default() }).await.unwrap();
-        for (number, answer) in (1..).zip(answers(begin_all(&opened, 1..=8)).await) {
-            match number {
-                5 => {
-                    assert!(matches!(answer, Err(Error::Rejected(Rejection::Malformed { .. }))), "{answer:?}")
-                }
-                _ => assert_eq!(answer, Ok(vec![Reported::Committed]), "{number}"),
+#[tokio::test(start_paused = true)]
+async fn one_invalid_report_does_not_affect_others() {
+    let (world, _, opened) = sessions(8).await;
+    world.txn(Txn::new().then([TxnOp::put("_rk/s/t005", "no status")])).await.unwrap();
+    for (number, answer) in (1..).zip(answers(begin_all(&opened, 1..=8)).await) {
+        match number {
+            5 => {
+                assert!(matches!(answer, Err(Error::Rejected(Rejection::Malformed { .. }))), "{answer:?}")
             }
+            _ => assert_eq!(answer, Ok(vec![Reported::Committed]), "{number}"),
         }
-        // An invalid report never shares a transaction with others.
-        let remove = vec![("t001".to_owned(), status(TaskState::Remove))];
-        let (first, second) = (opened[0].handle(), opened[1].handle());
-        let (wrong, right) = tokio::join!(first.report(remove), second.report(running("t002")));
-        assert!(matches!(
-            wrong,
-            Err(Error::Rejected(Rejection::Invalid { .. } | Rejection::InvalidTaskChange { .. }))
-        ));
-        assert_eq!(right, Ok(vec![Reported::Committed]));
-    });
+    }
+    // An invalid report never shares a transaction with others.
+    let remove = vec![("t001".to_owned(), status(TaskState::Remove))];
+    let (first, second) = (opened[0].handle(), opened[1].handle());
+    let (wrong, right) = tokio::join!(first.report(remove), second.report(running("t002")));
+    assert!(matches!(
+        wrong,
+        Err(Error::Rejected(Rejection::Invalid { .. } | Rejection::InvalidTaskChange { .. }))
+    ));
+    assert_eq!(right, Ok(vec![Reported::Committed]));
 }
 
-#[test]
-fn a_failing_store_fails_all_queued_reports() {
-    run(async {
-        let (world, _, opened) = sessions(3).await;
-        world.fail(usize::MAX);
-        for answer in answers(begin_all(&opened, 1..=3)).await {
-            assert!(matches!(answer, Err(Error::NotDone(_))), "{answer:?}");
-        }
-        world.fail(0);
-        assert_eq!(opened[0].handle().report(running("t001")).await, Ok(vec![Reported::Committed]));
-    });
+#[tokio::test(start_paused = true)]
+async fn a_failing_store_fails_all_queued_reports() {
+    let (world, _, opened) = sessions(3).await;
+    world.fail(usize::MAX);
+    for answer in answers(begin_all(&opened, 1..=3)).await {
+        assert!(matches!(answer, Err(Error::NotDone(_))), "{answer:?}");
+    }
+    world.fail(0);
+    assert_eq!(opened[0].handle().report(running("t001")).await, Ok(vec![Reported::Committed]));
 }
 
 /// Reads for a report may be out of date, but its result may not.
-#[test]
-fn a_member_with_old_state_gives_correct_results() {
-    run(async {
-        let (world, orch) = orchestrator().await;
-        let before = world.revision();
-        give(&orch, "a", NODE, &[]).await;
-        let given = world.revision();
-        let report = async |state| orch.report(NODE, vec![("a".into(), status(state))]).await.unwrap();
-        // The member does not know the task yet.
-        world.fall_behind(before);
-        assert_eq!(report(TaskState::Running).await, [Reported::Committed]);
-        // The member does not know the later status.
-        world.fall_behind(given);
-        assert_eq!(report(TaskState::Ready).await, [Reported::Outdated]);
-        assert_eq!(report(TaskState::Complete).await, [Reported::Committed]);
-        assert_eq!(orch.task("a").await.unwrap().unwrap().status.state, TaskState::Complete);
-        // The member does not know that the task was deleted.
-        orch.delete_task("a").await.unwrap();
-        assert_eq!(report(TaskState::Failed).await, [Reported::NotAssigned]);
-        assert!(orch.task("a").await.unwrap().is_none());
-    });
+#[tokio::test(start_paused = true)]
+async fn a_member_with_old_state_gives_correct_results() {
+    let (world, orch) = orchestrator();
+    let before = world.revision();
+    give(&orch, "a", NODE, &[]).await;
+    let given = world.revision();
+    let report = async |state| orch.report(NODE, vec![("a".into(), status(state))]).await.unwrap();
+    // The member does not know the task yet.
+    world.fall_behind(before);
+    assert_eq!(report(TaskState::Running).await, [Reported::Committed]);
+    // The member does not know the later status.
+    world.fall_behind(given);
+    assert_eq!(report(TaskState::Ready).await, [Reported::Outdated]);
+    assert_eq!(report(TaskState::Complete).await, [Reported::Committed]);
+    assert_eq!(orch.task("a").await.unwrap().unwrap().status.state, TaskState::Complete);
+    // The member does not know that the task was deleted.
+    orch.delete_task("a").await.unwrap();
+    assert_eq!(report(TaskState::Failed).await, [Reported::NotAssigned]);
+    assert!(orch.task("a").await.unwrap().is_none());
 }

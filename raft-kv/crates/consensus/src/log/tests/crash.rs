@@ -92,9 +92,7 @@ fn crash_at(seed: u64, at: u64, again: u64) -> Result<u64, String> {
 fn all_crash_points(seeds: u64) -> Result<u64, String> {
     let sim = disk(0);
     let mut runner = Runner::new(sim).expect("a healthy disk");
-    for op in script() {
-        runner.run(&op).expect("a healthy disk").expect("the same as the model");
-    }
+    runner.run_all(script());
     let operations = runner.disk.counts().operations;
     let mut states = 0;
     for at in 0..=operations {

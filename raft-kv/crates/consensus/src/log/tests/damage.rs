@@ -15,23 +15,9 @@ fn small() -> (SimDisk, LogModel, raft_kv_types::SnapshotMeta) {
 fn small_with(more: Vec<Op>) -> (SimDisk, LogModel, raft_kv_types::SnapshotMeta) {
     let mut runner = Runner::new(disk(3)).expect("a healthy disk");
     use Op::*;
-    for op in [
-        Append(vec![900, 900]),
-        Vote(1),
-        Write(1),
-        Append(vec![900, 900, 900]),
-        Write(1),
-        Commit(3),
-        Cut(2),
-        Vote(2),
-        Vote(3),
-        Write(1),
-    ]
-    .into_iter()
-    .chain(more)
-    {
-        runner.run(&op).expect("a healthy disk").expect("equal");
-    }
+    runner.run_all([Append(vec![900, 900]), Vote(1), Write(1), Append(vec![900, 900, 900]), Write(1)]);
+    runner.run_all([Commit(3), Cut(2), Vote(2), Vote(3), Write(1)]);
+    runner.run_all(more);
     (runner.disk.restart(), runner.model.clone(), runner.state.clone())
 }
 

@@ -248,6 +248,14 @@ impl Runner {
         Ok(if self.disk.is_off() { Ok(()) } else { self.compare() })
     }
 
+    /// Runs operations on a healthy disk. After each, the log must equal the model.
+    #[track_caller]
+    pub fn run_all(&mut self, ops: impl IntoIterator<Item = Op>) {
+        for op in ops {
+            self.run(&op).expect("a healthy disk").expect("the same as the model");
+        }
+    }
+
     fn write(&mut self, group: usize) -> Result<(), raft_kv_types::error::StorageFailure> {
         while !self.staged.is_empty() {
             let rest = self.staged.split_off(group.min(self.staged.len()));
@@ -307,4 +315,8 @@ impl Runner {
         }
         LogModel { boundary: self.state.clone(), entries: Vec::new(), hard }
     }
+}
+
+pub fn entry_with(index: Index, term: Term, data: impl Into<Bytes>) -> Entry {
+    Entry { index, term, kind: EntryKind::Normal, data: data.into(), context: Bytes::new() }
 }

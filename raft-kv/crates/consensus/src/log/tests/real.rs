@@ -1,10 +1,9 @@
 //! The same log in a real directory.
 
-use bytes::Bytes;
 use raft_kv_types::*;
 
 use super::super::*;
-use super::model::{IDENTITY, boundary, view};
+use super::model::{IDENTITY, boundary, entry_with, view};
 use crate::files::FolderFiles;
 use crate::raft::LogView;
 
@@ -18,13 +17,7 @@ fn a_log_in_a_real_directory_is_read_back() {
         RaftLog::create(files(), options, IDENTITY, boundary(0, 0), hard).expect("makes");
     let mut number = 0;
     for index in 1..=400_u64 {
-        let entry = Entry {
-            index,
-            term: 1,
-            kind: EntryKind::Normal,
-            data: Bytes::from(vec![index as u8; 500]),
-            context: Bytes::new(),
-        };
+        let entry = entry_with(index, 1, vec![index as u8; 500]);
         number += 1;
         writer.write(log.stage(number, Some(HardState { commit: index, ..hard }), &[entry])).expect("writes");
         if index % 100 == 0 {
@@ -50,13 +43,7 @@ fn erased_entries_leave_the_disk() {
     let hard = HardState { term: 1, vote: NodeId(0), commit: 0 };
     let (mut log, mut writer) =
         RaftLog::create(files(), options, IDENTITY, boundary(0, 0), hard).expect("makes");
-    let entry = |index, text: &'static str| Entry {
-        index,
-        term: 1,
-        kind: EntryKind::Normal,
-        data: Bytes::from_static(text.as_bytes()),
-        context: Bytes::new(),
-    };
+    let entry = |index, text: &'static str| entry_with(index, 1, text);
     let lies = |text: &str| {
         let mut all = std::fs::read_dir(&folder).expect("lists").map(|file| file.expect("lists").path());
         all.any(|file| {

@@ -1,7 +1,6 @@
 //! Opening according to the table in `open.rs`, failing disks, and the limits for memory and disk
 //! space.
 
-use bytes::Bytes;
 use raft_kv_types::*;
 
 use super::super::*;
@@ -12,21 +11,20 @@ use crate::mutation;
 use crate::raft::{DurabilityProof, LogView};
 
 fn entry(index: Index, term: Term, size: usize) -> Entry {
-    Entry {
-        index,
-        term,
-        kind: EntryKind::Normal,
-        data: Bytes::from(vec![index as u8; size]),
-        context: Bytes::new(),
-    }
+    entry_with(index, term, vec![index as u8; size])
+}
+
+/// A log that begins after entry 1, with this vote.
+fn create(seed: u64, term: Term, vote: NodeId) -> (SimDisk, RaftLog<SimDisk>, LogWriter<SimDisk>) {
+    let (disk, hard) = (disk(seed), HardState { term, vote, commit: 1 });
+    let (log, writer) =
+        RaftLog::create(disk.clone(), OPTIONS, IDENTITY, boundary(1, 1), hard).expect("makes");
+    (disk, log, writer)
 }
 
 /// A log with entries 2..=6 of term 2, and a vote in term 3.
 fn healthy(seed: u64) -> SimDisk {
-    let disk = disk(seed);
-    let hard = HardState { term: 1, vote: NodeId(0), commit: 1 };
-    let (mut log, mut writer) =
-        RaftLog::create(disk.clone(), OPTIONS, IDENTITY, boundary(1, 1), hard).expect("makes");
+    let (disk, mut log, mut writer) = create(seed, 1, NodeId(0));
     let entries: Vec<_> = (2..=6).map(|index| entry(index, 2, 50)).collect();
     let write = log.stage(1, Some(HardState { term: 2, vote: NodeId(5), commit: 1 }), &entries);
     writer.write(write).expect("writes");
@@ -83,10 +81,7 @@ fn opening_follows_the_table() {
 
 /// A log whose last segment was replaced with an earlier version of it.
 fn incomplete_log() -> SimDisk {
-    let disk = disk(1);
-    let hard = HardState { term: 1, vote: NodeId(0), commit: 1 };
-    let (mut log, mut writer) =
-        RaftLog::create(disk.clone(), OPTIONS, IDENTITY, boundary(1, 1), hard).expect("makes");
+    let (disk, mut log, mut writer) = create(1, 1, NodeId(0));
     let image = disk.image();
     let entries: Vec<_> = (2..=6).map(|index| entry(index, 3, 50)).collect();
     let write = log.stage(1, Some(HardState { term: 3, vote: NodeId(7), commit: 1 }), &entries);
@@ -118,10 +113,7 @@ fn a_log_that_ends_before_its_marker_is_incomplete() {
 /// that it should end with.
 #[test]
 fn a_log_that_lost_only_a_vote_is_reported_as_such() {
-    let disk = disk(1);
-    let hard = HardState { term: 1, vote: NodeId(0), commit: 1 };
-    let (mut log, mut writer) =
-        RaftLog::create(disk.clone(), OPTIONS, IDENTITY, boundary(1, 1), hard).expect("makes");
+    let (disk, mut log, mut writer) = create(1, 1, NodeId(0));
     let image = disk.image();
     let write = log.stage(1, Some(HardState { term: 3, vote: NodeId(7), commit: 1 }), &[]);
     writer.write(write).expect("writes");
@@ -193,10 +185,10 @@ fn the_log_of_another_member_is_rejected() {
 fn after_one_failure_the_writer_rejects_everything() {
     for fault in [SimDisk::fail_syncs as fn(&SimDisk, u32), SimDisk::fail_writes] {
         let mut runner = Runner::new(disk(1)).expect("a healthy disk");
-        runner.run(&Op::Append(vec![10])).expect("stages").expect("equal");
+        runner.run_all([Op::Append(vec![10])]);
         fault(&runner.disk, 1);
         let first = runner.run(&Op::Write(1)).expect_err("the disk failed");
-        runner.run(&Op::Append(vec![10])).expect("stages").expect("equal");
+        runner.run_all([Op::Append(vec![10])]);
         let second = runner.run(&Op::Write(1)).expect_err("the writer does not retry");
         assert_eq!(first, second);
         assert_eq!(runner.writer.prepare(), Err(first));
@@ -208,7 +200,7 @@ fn after_one_failure_the_writer_rejects_everything() {
 fn a_repeated_sync_is_detected() {
     let lost = |seed| {
         let mut runner = Runner::new(disk(seed)).expect("a healthy disk");
-        runner.run(&Op::Append(vec![10])).expect("stages").expect("equal");
+        runner.run_all([Op::Append(vec![10])]);
         runner.disk.fail_syncs(1);
         let written = runner.run(&Op::Write(1)).is_ok();
         !matches!(runner.crash(), Ok(Ok(()))) && written
@@ -222,7 +214,7 @@ fn a_full_disk_is_reported_with_the_file() {
     let mut runner = Runner::new(disk(1)).expect("a healthy disk");
     runner.disk.set_space(runner.disk.used());
     let failed = loop {
-        runner.run(&Op::Append(vec![500])).expect("stages").expect("equal");
+        runner.run_all([Op::Append(vec![500])]);
         if let Err(failed) = runner.run(&Op::Write(1)) {
             break failed;
         }
@@ -235,12 +227,9 @@ fn a_full_disk_is_reported_with_the_file() {
 #[test]
 fn memory_is_limited_but_holds_all_entries_that_are_not_durable() {
     let mut runner = Runner::new(disk(1)).expect("a healthy disk");
-    for _ in 0..20 {
-        runner.run(&Op::Append(vec![400])).expect("stages").expect("equal");
-    }
+    runner.run_all(vec![Op::Append(vec![400]); 20]);
     assert!(runner.log.cached_bytes() > 20 * 400, "nothing is on disk yet");
-    runner.run(&Op::Write(20)).expect("writes").expect("equal");
-    runner.run(&Op::Append(vec![1])).expect("stages").expect("equal");
+    runner.run_all([Op::Write(20), Op::Append(vec![1])]);
     assert!(runner.log.cached_bytes() <= OPTIONS.cache_bytes);
 }
 
@@ -248,20 +237,25 @@ fn memory_is_limited_but_holds_all_entries_that_are_not_durable() {
 fn segments_are_reused_and_few() {
     let mut runner = Runner::new(disk(1)).expect("a healthy disk");
     for _ in 0..60 {
-        for op in [Op::Append(vec![900, 900]), Op::Write(1), Op::Prepare, Op::Commit(255), Op::Cut(255)] {
-            runner.run(&op).expect("a healthy disk").expect("equal");
-        }
+        runner.run_all([
+            Op::Append(vec![900, 900]),
+            Op::Write(1),
+            Op::Prepare,
+            Op::Commit(255),
+            Op::Cut(255),
+        ]);
         assert!(runner.disk.used() <= 8192 + 6 * 4096, "{}", runner.disk.used());
     }
     // Oversized segments are not kept for reuse.
-    for op in [Op::Append(vec![6000, 6000]), Op::Write(1), Op::Commit(255), Op::Cut(255), Op::Write(1)] {
-        runner.run(&op).expect("a healthy disk").expect("equal");
-    }
-    for op in [Op::Append(vec![10; 5]), Op::Write(1), Op::Append(vec![3000]), Op::Write(1), Op::Commit(255)] {
-        runner.run(&op).expect("a healthy disk").expect("equal");
-    }
-    runner.run(&Op::Cut(255)).expect("cuts").expect("equal");
-    runner.run(&Op::Write(1)).expect("cuts").expect("equal");
+    runner.run_all([Op::Append(vec![6000, 6000]), Op::Write(1), Op::Commit(255), Op::Cut(255), Op::Write(1)]);
+    runner.run_all([
+        Op::Append(vec![10; 5]),
+        Op::Write(1),
+        Op::Append(vec![3000]),
+        Op::Write(1),
+        Op::Commit(255),
+    ]);
+    runner.run_all([Op::Cut(255), Op::Write(1)]);
     runner.crash().expect("opens").expect("equal");
     assert!(runner.disk.used() <= 8192 + 6 * 4096, "{}", runner.disk.used());
 }
@@ -270,14 +264,12 @@ fn segments_are_reused_and_few() {
 fn one_group_is_one_sync() {
     let mut runner = Runner::new(disk(1)).expect("a healthy disk");
     let before = runner.writer.stats();
-    for _ in 0..10 {
-        runner.run(&Op::Append(vec![20])).expect("stages").expect("equal");
-    }
-    runner.run(&Op::Write(10)).expect("writes").expect("equal");
+    runner.run_all(vec![Op::Append(vec![20]); 10]);
+    runner.run_all([Op::Write(10)]);
     let after = runner.writer.stats();
     assert_eq!(after.fsyncs - before.fsyncs, 1);
     assert_eq!((after.batches - before.batches, after.writes - before.writes), (1, 10));
-    runner.run(&Op::Commit(0)).expect("stages").expect("equal");
+    runner.run_all([Op::Commit(0)]);
     let write = runner.staged.pop().expect("staged");
     let proof = runner.writer.write(write).expect("writes");
     assert!(proof.number() > 0);
@@ -293,11 +285,13 @@ fn the_same_seed_gives_the_same_disk() {
     let run = || {
         let mut runner = Runner::new(disk(5)).expect("a healthy disk");
         for round in 0..30_u8 {
-            for op in
-                [Op::Append(vec![300, 20]), Op::Write(1), Op::Append(vec![700]), Op::Crash, Op::Vote(round)]
-            {
-                runner.run(&op).expect("a healthy disk").expect("equal");
-            }
+            runner.run_all([
+                Op::Append(vec![300, 20]),
+                Op::Write(1),
+                Op::Append(vec![700]),
+                Op::Crash,
+                Op::Vote(round),
+            ]);
         }
         (view(&runner.log), runner.disk.counts())
     };
@@ -363,10 +357,7 @@ fn an_inspection_finds_the_same_as_opening_and_changes_nothing() {
 /// A healthy log, the segment with its end, and the sector of the end. A crash may have interrupted
 /// writes only after that sector.
 fn with_end(marked: bool) -> (SimDisk, String, u64) {
-    let disk = disk(1);
-    let hard = HardState { term: 3, vote: NodeId(7), commit: 1 };
-    let (mut log, mut writer) =
-        RaftLog::create(disk.clone(), OPTIONS, IDENTITY, boundary(1, 1), hard).expect("makes");
+    let (disk, mut log, mut writer) = create(1, 3, NodeId(7));
     for index in 2..=6 {
         let write = log.stage(index, None, &[entry(index, 3, 300)]);
         writer.write(write).expect("writes");

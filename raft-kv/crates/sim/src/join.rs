@@ -8,7 +8,7 @@ use raft_kv_replica::request::{NodeRequest, NodeResponse, Ticket};
 use raft_kv_store::Command;
 use raft_kv_types::error::Error;
 use raft_kv_types::{ConfChange, Role, TrustChange};
-use rand::{Rng, RngCore};
+use rand::RngCore;
 
 use crate::HostId;
 use crate::certificates::{JoinStep, PendingJoin, SimCertificate, SimCredentials};

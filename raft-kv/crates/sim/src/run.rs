@@ -11,7 +11,7 @@ use std::time::Duration;
 use raft_kv_consensus::log;
 use raft_kv_replica::flush_schedule::LogRetention;
 use raft_kv_replica::request::{NodeRequest, Ticket};
-use raft_kv_store::{RotationAction, StateStore, newer_build, read};
+use raft_kv_store::{RotationAction, newer_build, read};
 use raft_kv_types::time::to_seconds;
 use raft_kv_types::{MemberKind, PutRequest};
 use rand::Rng;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use proptest::prelude::*;
+use raft_kv_types::{PutRequest, Txn};
 
 use super::*;
 use crate::session::tests::run;

@@ -626,7 +626,7 @@ fn a_raised_revision_has_no_events_and_nothing_is_readable_below_it() {
     assert_eq!(bench.machine.compacted(), 1001);
     // One entry may contain changes before and after the gap.
     let both = vec![put("b", "1"), Command::RaiseRevision { to: 2000 }, put("c", "1")];
-    let both = bench.entries(&[Vec::from(both)]);
+    let both = bench.entries(&[both]);
     let revisions: Vec<_> = both.changes.iter().map(|change| change.revision).collect();
     assert_eq!((both.raised, revisions), (true, vec![1002, 2001]));
     bench.collect_all();

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use crate::Verdict;
-use crate::history::{Event, Function, History, Kind};
+use crate::history::{Event, Function, History};
 use crate::log::ChangeLog;
 use crate::workloads::RestoredKey;
 
@@ -13,8 +13,7 @@ use crate::workloads::RestoredKey;
 pub fn check(history: &History) -> Verdict {
     let log = ChangeLog::of(history.events, "");
     let (mut violations, mut keys, mut restored) = (Vec::new(), 0, 0);
-    for event in history.events.iter().filter(|event| event.f == Function::Restore && event.kind == Kind::Ok)
-    {
+    for event in history.done(Function::Restore) {
         restored += 1;
         match check_restore(&log, event) {
             Ok(count) => keys += count,
@@ -74,7 +73,7 @@ mod tests {
             observed("a", None, 5),
             restore,
         ];
-        expect(super::check, &lines.each_ref().map(String::as_str), violation);
+        expect(super::check, &lines, violation);
     }
 
     #[test]

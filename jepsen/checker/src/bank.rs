@@ -27,7 +27,7 @@ pub fn check(history: &History) -> Verdict {
             _ => continue,
         };
         if let Err(why) = held {
-            violations.push(format!("event {} (process {}): {why}", end.index, end.process));
+            violations.push(format!("{}: {why}", end.name()));
         }
     }
     let mut accounts: BTreeMap<&str, i64> = BTreeMap::new();
@@ -81,8 +81,7 @@ mod tests {
     }
 
     fn check_with(more: &[String], violation: Option<&str>) {
-        let lines = [opened(), more.to_vec()].concat();
-        expect(check, &lines.iter().map(String::as_str).collect::<Vec<_>>(), violation);
+        expect(check, &[&opened(), more].concat(), violation);
     }
 
     fn balances(first: i64, second: i64) -> Vec<String> {

@@ -68,8 +68,7 @@ struct DependencyBuilder<'a> {
 impl<'a> DependencyBuilder<'a> {
     fn name(&self, at: usize) -> String {
         let operation = self.transactions[at];
-        let event = operation.end.unwrap_or(operation.invoke);
-        format!("event {} (process {})", event.index, event.process)
+        operation.end.unwrap_or(operation.invoke).name()
     }
 
     fn violation(&mut self, at: usize, why: impl std::fmt::Display) {
@@ -345,33 +344,25 @@ impl DependencyGraph {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use crate::expect;
 
     /// Runs the checker on (process, type, steps). `a+1` appends 1 to list a; `a=1,2` reads list a
     /// as 1,2.
     fn check(lines: &[(i64, &str, &str)], violation: Option<&str>) {
-        let lines: Vec<String> = lines
-            .iter()
-            .map(|(process, kind, steps)| {
-                let steps: Vec<String> = steps
-                    .split_whitespace()
-                    .map(|step| match step.split_once('+') {
-                        Some((k, v)) => format!(r#"{{"f":"append","k":"{k}","v":"{v}"}}"#),
-                        None => {
-                            let (k, list) = step.split_once('=').unwrap();
-                            let list: Vec<String> = list
-                                .split(',')
-                                .filter(|v| !v.is_empty())
-                                .map(|v| format!("\"{v}\""))
-                                .collect();
-                            format!(r#"{{"f":"r","k":"{k}","v":[{}]}}"#, list.join(","))
-                        }
-                    })
-                    .collect();
-                format!(r#""process":{process},"type":"{kind}","f":"txn","txn":[{}]"#, steps.join(","))
-            })
-            .collect();
-        expect(super::check, &lines.iter().map(String::as_str).collect::<Vec<_>>(), violation);
+        let step = |step: &str| match step.split_once('+') {
+            Some((k, v)) => json!({ "f": "append", "k": k, "v": v }),
+            None => {
+                let (k, list) = step.split_once('=').unwrap();
+                json!({ "f": "r", "k": k, "v": list.split_terminator(',').collect::<Vec<_>>() })
+            }
+        };
+        let line = |(process, kind, steps): &(i64, &str, &str)| {
+            let steps: Value = steps.split_whitespace().map(step).collect();
+            format!(r#""process":{process},"type":"{kind}","f":"txn","txn":{steps}"#)
+        };
+        expect(super::check, &lines.iter().map(line).collect::<Vec<_>>(), violation);
     }
 
     /// Runs all transactions at the same time.

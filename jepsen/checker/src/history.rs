@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io::{BufRead, BufReader, BufWriter, Write};
+use std::io::{self, BufRead, BufReader, BufWriter, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -88,7 +88,6 @@ pub enum Function {
     /// Lists all tasks.
     Tasks,
     /// Writes a small key through one specific member: `workload/probe`.
-    #[serde(alias = "pulse")]
     Probe,
     /// Requests the checksum of one member's keys: `workload/replicas`.
     Hash,
@@ -227,10 +226,7 @@ pub struct Event {
 /// # Errors
 /// The number of the first invalid line, and why it is invalid.
 pub fn parse(text: &str) -> Result<Vec<Event>, String> {
-    let mut events = Vec::new();
-    let mut lines = text.split_inclusive('\n').enumerate();
-    with_interning(|| lines.try_for_each(|(number, line)| push(&mut events, number, line)))?;
-    Ok(events)
+    with_interning(|| read_lines(format!("{text}\n").as_bytes(), |error| error.to_string()))
 }
 
 /// Reads a history from its file. An incomplete last line, left by an aborted run, is ignored.
@@ -238,35 +234,60 @@ pub fn parse(text: &str) -> Result<Vec<Event>, String> {
 /// # Errors
 /// See [`parse`]; also if the file can't be read.
 pub fn read(path: &Path) -> Result<Vec<Event>, String> {
-    with_interning(|| read_lines(path))
+    let named = |error: io::Error| format!("{}: {error}", path.display());
+    with_interning(|| read_lines(BufReader::new(File::open(path).map_err(named)?), named))
 }
 
-fn read_lines(path: &Path) -> Result<Vec<Event>, String> {
-    let named = |error: std::io::Error| format!("{}: {error}", path.display());
-    let mut reader = BufReader::new(File::open(path).map_err(named)?);
+fn read_lines(mut reader: impl BufRead, named: impl Fn(io::Error) -> String) -> Result<Vec<Event>, String> {
     let (mut events, mut line) = (Vec::new(), String::new());
-    for number in 0.. {
+    for number in 1_u64.. {
         line.clear();
-        reader.read_line(&mut line).map_err(named)?;
-        match push(&mut events, number, &line) {
-            Err(why) if line.ends_with('\n') => return Err(why),
-            Err(_) => break,
-            Ok(()) if line.is_empty() => break,
-            Ok(()) => {}
+        if reader.read_line(&mut line).map_err(&named)? == 0 {
+            break;
+        }
+        match serde_json::from_str(&line) {
+            Ok(event) => events.push(Event { index: events.len() as u64, ..event }),
+            Err(_) if line.trim().is_empty() || !line.ends_with('\n') => {}
+            Err(error) => return Err(format!("line {number}: {error}")),
         }
     }
     Ok(events)
 }
 
-fn push(events: &mut Vec<Event>, number: usize, line: &str) -> Result<(), String> {
-    if !line.trim().is_empty() {
-        let event = serde_json::from_str(line).map_err(|error| format!("line {}: {error}", number + 1))?;
-        events.push(Event { index: events.len() as u64, ..event });
-    }
-    Ok(())
-}
-
 impl Event {
+    /// The beginning of an operation.
+    pub fn new(f: Function) -> Self {
+        Self { f, ..Self::default() }
+    }
+
+    /// Sets the key.
+    #[must_use]
+    pub fn with_key(self, key: impl Into<SharedStr>) -> Self {
+        Self { key: Some(key.into()), ..self }
+    }
+
+    /// Sets the value.
+    #[must_use]
+    pub fn with_value(self, value: impl Into<SharedStr>) -> Self {
+        Self { value: Some(value.into()), ..self }
+    }
+
+    /// Sets the detail.
+    #[must_use]
+    pub fn with_detail(self, detail: &impl Serialize) -> Self {
+        Self { detail: Some(Detail::new(detail)), ..self }
+    }
+
+    /// How a violation refers to this event.
+    pub fn name(&self) -> String {
+        format!("event {} (process {})", self.index, self.process)
+    }
+
+    /// The fault that begins or ends with this event, with the members that it affects.
+    pub fn fault(&self) -> String {
+        format!("{} {}", self.value.as_deref().unwrap_or("?"), self.elements.join(" "))
+    }
+
     /// Whether this is a completed operation of a client. Watches, final checks and operator
     /// commands don't count.
     pub fn is_operation_done(&self) -> bool {
@@ -305,12 +326,10 @@ pub struct RunProgress {
 
 impl RunProgress {
     fn count(&mut self, event: &Event) {
-        let fault = || format!("{} {}", event.value.as_deref().unwrap_or("?"), event.elements.join(" "));
         match (event.f, event.kind) {
-            (Function::Break, _) => self.active_faults.push(fault()),
+            (Function::Break, _) => self.active_faults.push(event.fault()),
             (Function::Heal, _) => {
-                let fault = fault();
-                if let Some(at) = self.active_faults.iter().position(|known| *known == fault) {
+                if let Some(at) = self.active_faults.iter().position(|known| *known == event.fault()) {
                     self.active_faults.remove(at);
                 }
             }
@@ -481,6 +500,11 @@ impl<'a> History<'a> {
             }
         }
         Self { events, operations, invalid }
+    }
+
+    /// The events with which operations of this kind were done.
+    pub fn done(&self, f: Function) -> impl Iterator<Item = &'a Event> + use<'a> {
+        self.events.iter().filter(move |event| event.f == f && event.kind == Kind::Ok)
     }
 
     /// Each operation with the newest revision that was known before it began, from the events that

@@ -212,7 +212,7 @@ mod tests {
             format!(r#""time":{},"process":{process},"type":"{kind}","f":"{f}",{rest}"#, time * SECOND / 10)
         };
         let lines: Vec<String> = GRANTED.iter().chain(lines).map(line).collect();
-        expect(check, &lines.iter().map(String::as_str).collect::<Vec<_>>(), violation);
+        expect(check, &lines, violation);
     }
 
     fn held(time: u64, keys: &'static str) -> [Line<'static>; 2] {

@@ -108,8 +108,9 @@ fn processes(history: &History) -> Verdict {
 ///
 /// # Panics
 /// If a line is no event.
-pub fn events_of(lines: &[&str]) -> Vec<Event> {
-    crate::history::parse(&lines.iter().map(|line| format!("{{{line}}}\n")).collect::<String>()).unwrap()
+pub fn events_of(lines: &[impl AsRef<str>]) -> Vec<Event> {
+    let text: String = lines.iter().map(|line| format!("{{{}}}\n", line.as_ref())).collect();
+    crate::history::parse(&text).unwrap()
 }
 
 /// The event of a watcher that received a change of a key; `None` if it was deleted.
@@ -121,7 +122,7 @@ pub(crate) fn observed(key: &str, value: Option<&str>, revision: i64) -> String 
 
 /// Runs `check` and expects a violation that contains `expect`, or none.
 #[cfg(test)]
-pub(crate) fn expect(check: fn(&History) -> Verdict, lines: &[&str], expect: Option<&str>) {
+pub(crate) fn expect(check: fn(&History) -> Verdict, lines: &[impl AsRef<str>], expect: Option<&str>) {
     let violations = check(&History::of(&events_of(lines))).violations;
     match expect {
         None => assert!(violations.is_empty(), "{violations:?}"),

@@ -61,14 +61,13 @@ type Value<'a> = Option<&'a str>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum KeyAction<'a> {
+    /// A read, or a compare-and-set that found another value than expected.
     Read(Value<'a>),
     Write(&'a str),
     Swap {
         expected: Value<'a>,
         value: &'a str,
     },
-    /// A compare-and-set that found another value than expected.
-    Unchanged(Value<'a>),
 }
 
 /// One operation on one key.
@@ -96,7 +95,7 @@ impl<'a> KeyOperation<'a> {
             (Function::Cas, Kind::Ok, Some(end)) if end.swapped == Some(true) => {
                 KeyAction::Swap { expected, value: value? }
             }
-            (Function::Cas, Kind::Ok, Some(end)) => KeyAction::Unchanged(end.value.as_deref()),
+            (Function::Cas, Kind::Ok, Some(end)) => KeyAction::Read(end.value.as_deref()),
             // A compare-and-set with an unknown outcome only matters if it wrote.
             (Function::Cas, _, _) => KeyAction::Swap { expected, value: value? },
             _ => return None,
@@ -108,9 +107,7 @@ impl<'a> KeyOperation<'a> {
     /// The value that the key must have before this operation; `None` if any value is possible.
     fn finds(&self) -> Option<Value<'a>> {
         match self.action {
-            KeyAction::Read(value)
-            | KeyAction::Unchanged(value)
-            | KeyAction::Swap { expected: value, .. } => Some(value),
+            KeyAction::Read(value) | KeyAction::Swap { expected: value, .. } => Some(value),
             KeyAction::Write(_) => None,
         }
     }
@@ -119,7 +116,7 @@ impl<'a> KeyOperation<'a> {
     fn writes(&self) -> Option<&'a str> {
         match self.action {
             KeyAction::Write(value) | KeyAction::Swap { value, .. } => Some(value),
-            KeyAction::Read(_) | KeyAction::Unchanged(_) => None,
+            KeyAction::Read(_) => None,
         }
     }
 
@@ -127,7 +124,7 @@ impl<'a> KeyOperation<'a> {
     /// value is `now`.
     fn step(&self, now: Value<'a>) -> Option<Value<'a>> {
         match self.action {
-            KeyAction::Read(seen) | KeyAction::Unchanged(seen) => (seen == now).then_some(now),
+            KeyAction::Read(seen) => (seen == now).then_some(now),
             KeyAction::Write(value) => Some(Some(value)),
             KeyAction::Swap { expected, value } => (expected == now).then_some(Some(value)),
         }
@@ -435,20 +432,15 @@ mod tests {
 
     #[test]
     fn a_key_beyond_the_limit_is_reported_as_unchecked() {
-        let mut lines: Vec<String> = Vec::new();
-        for process in 0..12 {
-            lines.push(format!(
-                r#"{{"process":{process},"type":"invoke","f":"write","key":"a","value":"{process}"}}"#
-            ));
-        }
-        lines.push(r#"{"process":99,"type":"invoke","f":"read","key":"a"}"#.into());
-        lines.push(r#"{"process":99,"type":"ok","f":"read","key":"a","value":"?"}"#.into());
-        for process in 0..12 {
-            lines.push(format!(
-                r#"{{"process":{process},"type":"ok","f":"write","key":"a","value":"{process}"}}"#
-            ));
-        }
-        let history = crate::history::parse(&lines.join("\n")).unwrap();
+        let writes = |kind: &'static str| {
+            (0..12)
+                .map(move |n| format!(r#""process":{n},"type":"{kind}","f":"write","key":"a","value":"{n}""#))
+        };
+        let read = [
+            r#""process":99,"type":"invoke","f":"read","key":"a""#.to_owned(),
+            r#""process":99,"type":"ok","f":"read","key":"a","value":"?""#.to_owned(),
+        ];
+        let history = crate::events_of(&writes("invoke").chain(read).chain(writes("ok")).collect::<Vec<_>>());
         let verdict = check_within(&History::of(&history), 10);
         assert!(
             verdict.checked.contains("0 operations") && verdict.checked.contains("1 keys are unchecked"),

@@ -80,10 +80,7 @@ fn check_response(observed: &HashMap<&str, i64>, operation: &Operation, end: &Ev
         Some(false) if observed.is_some() => "the response says that the write was rejected",
         _ => return None,
     };
-    Some(format!(
-        "event {} (process {}): {why}; watchers received it at {observed:?}",
-        end.index, end.process
-    ))
+    Some(format!("{}: {why}; watchers received it at {observed:?}", end.name()))
 }
 
 #[cfg(test)]
@@ -134,11 +131,7 @@ mod tests {
 
     #[test]
     fn the_canary_must_fail() {
-        let hear = |writes: &[(i64, i64)]| {
-            let lines = lines("u/", writes);
-            let events = events_of(&lines.iter().map(String::as_str).collect::<Vec<_>>());
-            canary(&History::of(&events)).violations
-        };
+        let hear = |writes: &[(i64, i64)]| canary(&History::of(&events_of(&lines("u/", writes)))).violations;
         assert!(hear(&[(2, 3), (5, 6), (2, 7)]).is_empty());
         assert!(hear(&[(2, 3), (5, 6)])[0].contains("proves nothing"));
         assert!(hear(&[])[0].contains("proves nothing"));

@@ -54,11 +54,6 @@ impl<'a> ChangeLog<'a> {
         log
     }
 
-    /// Whether watchers received no change of these keys.
-    pub fn is_empty(&self) -> bool {
-        self.revisions.is_empty()
-    }
-
     /// The version of a key at a revision, if it existed.
     pub fn at(&self, key: &str, revision: i64) -> Option<Version<'a>> {
         let versions = self.keys.get(key)?;
@@ -122,7 +117,7 @@ mod tests {
             // A second watcher.
             observed("x/a", Some("1"), 2),
         ];
-        let history = events_of(&lines.each_ref().map(String::as_str));
+        let history = events_of(&lines);
         let log = ChangeLog::of(&history, "x/");
         let at = |revision| {
             let version = log.at("x/a", revision)?;

@@ -45,21 +45,15 @@ pub fn check(history: &History) -> Verdict {
         of(Function::Members).map(|(_, end)| end).filter(|end| end.key.as_deref() == Some(END)).collect();
     match last.first() {
         None => violations.push("there is no final member list".to_owned()),
-        Some(first) => {
-            violations.extend(last.iter().filter(|end| end.elements != first.elements).map(|end| {
-                format!(
-                    "event {}: {:?} at the end, {:?} at event {}",
-                    end.index, end.elements, first.elements, first.index
-                )
-            }))
+        Some(Event { index, elements, .. }) => {
+            for end in last.iter().filter(|end| end.elements != *elements) {
+                let (at, other) = (end.index, &end.elements);
+                violations.push(format!("event {at}: {other:?} at the end, {elements:?} at event {index}"));
+            }
         }
     }
-    let checked = format!(
-        "{} removed, {} joined, {} lists",
-        removed.len(),
-        joined.len(),
-        of(Function::Members).count()
-    );
+    let lists = of(Function::Members).count();
+    let checked = format!("{} removed, {} joined, {lists} lists", removed.len(), joined.len());
     Verdict { property, checked, violations }
 }
 

@@ -24,7 +24,7 @@ pub fn check(history: &History) -> Verdict {
         };
         counts.changes += usize::from(end.f == Function::Change);
         if let Err(why) = held {
-            violations.push(format!("event {} (process {}): {why}", end.index, end.process));
+            violations.push(format!("{}: {why}", end.name()));
         }
     }
     let RangeCounts { changes, now, before, rejected } = counts;
@@ -248,8 +248,7 @@ mod tests {
             observed("g/a", None, 5),
             observed("r/1", Some("5"), 6),
         ];
-        let all: Vec<&str> = log.iter().chain(lines).map(String::as_str).collect();
-        expect(check, &all, violation);
+        expect(check, &[&log, lines].concat(), violation);
     }
 
     fn row(key: &str, value: &str, create: i64, modified: i64, version: i64) -> FoundKey {

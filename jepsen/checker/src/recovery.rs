@@ -17,18 +17,15 @@ pub fn check(history: &History) -> Verdict {
     let (mut violations, mut slowest, mut cut_short) = (Vec::new(), BTreeMap::<&str, (f64, &str)>::new(), 0);
     for (at, event) in events.iter().enumerate() {
         let name = || format!("{:?} {:?}", event.value, event.elements);
-        match event.f {
-            Function::Break => *broken.entry(name()).or_default() += 1,
-            Function::Heal => {
-                let open = broken.entry(name()).or_default();
-                *open = open.saturating_sub(1);
-                if broken.values().any(|open| *open > 0) {
-                    continue;
-                }
-            }
-            _ => continue,
-        }
         if event.f == Function::Break {
+            *broken.entry(name()).or_default() += 1;
+        }
+        if event.f != Function::Heal {
+            continue;
+        }
+        let open = broken.entry(name()).or_default();
+        *open = open.saturating_sub(1);
+        if broken.values().any(|open| *open > 0) {
             continue;
         }
         let fault = event.value.as_deref().unwrap_or("?");
@@ -83,18 +80,14 @@ mod tests {
         format!(r#""process":1,"type":"ok","f":"probe","node":"{node}","time":{second}000000000"#)
     }
 
-    fn check_with(lines: &[String], violation: Option<&str>) {
-        expect(check, &lines.iter().map(String::as_str).collect::<Vec<_>>(), violation);
-    }
-
     #[test]
     fn every_member_recovers_in_time() {
         let begin = [probe("n1", 1), probe("n2", 1), fault("break", "kill", 2), fault("heal", "kill", 4)];
         let after = |more: &[String]| [&begin[..], more].concat();
-        check_with(&after(&[probe("n2", 4), probe("n1", 9)]), None);
-        check_with(&after(&[probe("n2", 4), probe("n1", 25)]), Some("n1 had not served"));
-        check_with(&after(&[probe("n2", 4), probe("n2", 25)]), Some("n1 had not served"));
-        check_with(&after(&[probe("n2", 4), fault("break", "pause", 5), probe("n2", 30)]), None);
+        expect(check, &after(&[probe("n2", 4), probe("n1", 9)]), None);
+        expect(check, &after(&[probe("n2", 4), probe("n1", 25)]), Some("n1 had not served"));
+        expect(check, &after(&[probe("n2", 4), probe("n2", 25)]), Some("n1 had not served"));
+        expect(check, &after(&[probe("n2", 4), fault("break", "pause", 5), probe("n2", 30)]), None);
     }
 
     #[test]
@@ -108,7 +101,7 @@ mod tests {
             fault("heal", "pause", 41),
             probe("n1", 44),
         ];
-        let verdict = check(&History::of(&events_of(&lines.each_ref().map(String::as_str))));
+        let verdict = check(&History::of(&events_of(&lines)));
         assert!(verdict.violations.is_empty(), "{verdict:?}");
         assert!(verdict.checked.contains("pause 3.0 s (n1)"), "{verdict:?}");
         assert!(!verdict.checked.contains("kill"), "{verdict:?}");

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::Verdict;
-use crate::history::{Function, History, Kind};
+use crate::history::{Function, History};
 use crate::workloads::END;
 
 /// Runs the check.
@@ -14,7 +14,7 @@ pub fn check(history: &History) -> Verdict {
     let mut hashes: BTreeMap<(i64, i64), BTreeMap<&str, BTreeSet<&str>>> = BTreeMap::new();
     let mut events = BTreeMap::new();
     let mut end = BTreeMap::new();
-    for event in history.events.iter().filter(|event| event.f == Function::Hash && event.kind == Kind::Ok) {
+    for event in history.done(Function::Hash) {
         let place: (i64, i64) = match event.detail() {
             Ok(place) => place,
             Err(why) => {
@@ -56,7 +56,7 @@ mod tests {
             )
         };
         let lines: Vec<String> = answers.iter().map(line).collect();
-        expect(check, &lines.iter().map(String::as_str).collect::<Vec<_>>(), violation);
+        expect(check, &lines, violation);
     }
 
     #[test]

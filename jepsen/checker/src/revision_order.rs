@@ -205,11 +205,8 @@ impl<'a> RevisionOrder<'a> {
 
 #[cfg(test)]
 mod tests {
+    use super::check;
     use crate::expect;
-
-    fn check(lines: &[&str], violation: Option<&str>) {
-        expect(super::check, lines, violation);
-    }
 
     const W1: [&str; 2] = [
         r#""process":1,"type":"invoke","f":"write","key":"r/a","value":"x""#,
@@ -218,7 +215,7 @@ mod tests {
     const READ: &str = r#""process":2,"type":"invoke","f":"read","key":"r/a""#;
 
     fn after_w1(rest: &[&str], violation: Option<&str>) {
-        check(&[&W1, rest].concat(), violation);
+        expect(check, &[&W1, rest].concat(), violation);
     }
 
     #[test]
@@ -247,7 +244,7 @@ mod tests {
     #[test]
     fn a_read_during_a_write_may_see_either_value() {
         let read = r#""process":2,"type":"ok","f":"read","key":"r/a","revision":1"#;
-        check(&[READ, W1[0], W1[1], read], None);
+        expect(check, &[READ, W1[0], W1[1], read], None);
     }
 
     #[test]
@@ -323,7 +320,7 @@ mod tests {
         let read = r#""process":4,"type":"ok","f":"read","key":"r/a","value":"y","found_at":3,"revision":3"#;
         let read = [begin, r#""process":4,"type":"invoke","f":"read","key":"r/a""#, read];
         after_w1(&read, None);
-        check(&read, Some("although the value was None"));
-        check(&[begin, swapped], Some("although the value was None"));
+        expect(check, &read, Some("although the value was None"));
+        expect(check, &[begin, swapped], Some("although the value was None"));
     }
 }

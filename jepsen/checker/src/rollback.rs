@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use crate::Verdict;
-use crate::history::{Event, Function, History, Kind};
+use crate::history::{Event, Function, History};
 use crate::log::ChangeLog;
 use crate::workloads::RollbackDetail;
 
@@ -15,12 +15,11 @@ const BEHIND: char = '~';
 pub fn check(history: &History) -> Verdict {
     let log = ChangeLog::of(history.events, "");
     let (mut violations, mut done, mut keys) = (Vec::new(), 0, 0);
-    for event in history.events.iter().filter(|event| event.f == Function::Rollback && event.kind == Kind::Ok)
-    {
+    for event in history.done(Function::Rollback) {
         done += 1;
         match check_rollback(&log, event) {
             Ok(changed) => keys += changed,
-            Err(why) => violations.push(format!("event {} (process {}): {why}", event.index, event.process)),
+            Err(why) => violations.push(format!("{}: {why}", event.name())),
         }
     }
     let checked = format!("{done} rollbacks of {keys} keys");
@@ -81,7 +80,7 @@ mod tests {
         lines.push(format!(
             r#""process":1,"type":"ok","f":"rollback","key":"z/","revision":{revision},"detail":{{"to":3,"events":{events}}}"#
         ));
-        expect(super::check, &lines.iter().map(String::as_str).collect::<Vec<_>>(), violation);
+        expect(super::check, &lines, violation);
     }
 
     #[test]
@@ -99,6 +98,6 @@ mod tests {
     fn a_rollback_without_differences_creates_no_revision() {
         let line =
             r#""process":1,"type":"ok","f":"rollback","key":"z/","revision":2,"detail":{"to":2,"events":0}"#;
-        expect(super::check, &[&observed("z/a", Some("1"), 2), line], None);
+        expect(super::check, &[observed("z/a", Some("1"), 2).as_str(), line], None);
     }
 }

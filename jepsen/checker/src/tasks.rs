@@ -31,8 +31,7 @@ pub fn check(history: &History) -> Verdict {
             Kind::Ok => {
                 let floor = known_states.remove(&event.process).unwrap_or(0);
                 if let Err(why) = task.take(event, floor) {
-                    violations
-                        .push(format!("event {} (process {}): task {id} {why}", event.index, event.process));
+                    violations.push(format!("{}: task {id} {why}", event.name()));
                 }
             }
             Kind::Fail | Kind::Info => {}

@@ -124,15 +124,12 @@ fn pauses(history: &[Event], violations: &mut Vec<String>) -> f64 {
 
 #[cfg(test)]
 mod tests {
+    use super::check;
     use crate::expect;
 
     fn line(process: i64, kind: &str, f: &str, seconds: f64, rest: &str) -> String {
         let time = (seconds * 1e9) as u64;
         format!(r#""process":{process},"type":"{kind}","f":"{f}","time":{time}{rest}"#)
-    }
-
-    fn check(lines: &[String], violation: Option<&str>) {
-        expect(super::check, &lines.iter().map(String::as_str).collect::<Vec<_>>(), violation);
     }
 
     #[test]
@@ -150,11 +147,11 @@ mod tests {
                 line(4, "info", "visit", 9.0, name),
             ]
         };
-        check(&run(2.5, "ok"), None);
-        check(&run(3.5, "info"), None);
-        check(&run(3.5, "ok"), Some("v was served"));
-        check(&run(2.5, "ok")[..6], Some("no request afterwards"));
-        check(&run(2.5, "info")[2..], Some("not served before"));
+        expect(check, &run(2.5, "ok"), None);
+        expect(check, &run(3.5, "info"), None);
+        expect(check, &run(3.5, "ok"), Some("v was served"));
+        expect(check, &run(2.5, "ok")[..6], Some("no request afterwards"));
+        expect(check, &run(2.5, "info")[2..], Some("not served before"));
     }
 
     #[test]
@@ -163,10 +160,10 @@ mod tests {
             let rest = format!(r#","value":"t","swapped":{old}"#);
             [line(1, "invoke", "token", 1.0, &rest), line(1, kind, "token", 1.0, &rest)]
         };
-        check(&[token(true, "fail"), token(false, "ok")].concat(), None);
-        check(&[token(true, "ok"), token(false, "ok")].concat(), Some("though it was replaced"));
-        check(&[token(true, "fail"), token(false, "fail")].concat(), Some("though it is the newest"));
-        check(&token(true, "fail"), Some("only replaced tokens"));
+        expect(check, &[token(true, "fail"), token(false, "ok")].concat(), None);
+        expect(check, &[token(true, "ok"), token(false, "ok")].concat(), Some("though it was replaced"));
+        expect(check, &[token(true, "fail"), token(false, "fail")].concat(), Some("though it is the newest"));
+        expect(check, &token(true, "fail"), Some("only replaced tokens"));
     }
 
     #[test]
@@ -180,9 +177,9 @@ mod tests {
                 line(-1, "info", "heal", 8.0, &fault),
             ]
         };
-        check(&run("rotate-ca", 4.0), None);
-        check(&run("rotate-ca", 7.0), Some("n1 accepted no write for 6.0 s"));
-        check(&run("rotate-ca", 1.5), Some("6.5 s"));
-        check(&run("kill", 7.0), None);
+        expect(check, &run("rotate-ca", 4.0), None);
+        expect(check, &run("rotate-ca", 7.0), Some("n1 accepted no write for 6.0 s"));
+        expect(check, &run("rotate-ca", 1.5), Some("6.5 s"));
+        expect(check, &run("kill", 7.0), None);
     }
 }

@@ -4,10 +4,9 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
+
+use crate::background::Background;
 
 /// Paths at which Debian and other distributions install the library for multi-threaded programs.
 const LIBRARIES: &[&str] = &[
@@ -26,13 +25,8 @@ pub type ClockOffset = fn(Duration) -> f64;
 pub struct Clock {
     file: PathBuf,
     library: PathBuf,
-    writer: Option<ClockWriter>,
-}
-
-#[derive(Debug)]
-struct ClockWriter {
-    over: Arc<AtomicBool>,
-    thread: JoinHandle<()>,
+    /// Updates the file while the clock is wrong.
+    writer: Option<Background>,
 }
 
 impl Clock {
@@ -60,17 +54,13 @@ impl Clock {
 
     /// Makes the clock wrong by this offset from now on.
     pub fn skew(&mut self, offset: ClockOffset) {
-        self.stop();
-        let (over, file, began) = (Arc::new(AtomicBool::new(false)), self.file.clone(), Instant::now());
-        let flag = over.clone();
-        let thread = std::thread::spawn(move || {
-            while !flag.load(Ordering::Relaxed) {
-                // The directory is only removed at the end of a run.
-                let _ = set(&file, offset(began.elapsed()));
-                std::thread::sleep(TICK);
-            }
-        });
-        self.writer = Some(ClockWriter { over, thread });
+        self.writer = None;
+        let (file, began) = (self.file.clone(), Instant::now());
+        self.writer = Some(Background::repeat(move || {
+            // The directory is only removed at the end of a run.
+            let _ = set(&file, offset(began.elapsed()));
+            std::thread::sleep(TICK);
+        }));
     }
 
     /// Makes the clock correct again.
@@ -78,21 +68,8 @@ impl Clock {
     /// # Errors
     /// The file can't be written.
     pub fn reset(&mut self) -> Result<(), String> {
-        self.stop();
+        self.writer = None;
         set(&self.file, 0.0).map_err(|error| format!("{}: {error}", self.file.display()))
-    }
-
-    fn stop(&mut self) {
-        if let Some(ClockWriter { over, thread }) = self.writer.take() {
-            over.store(true, Ordering::Relaxed);
-            let _ = thread.join();
-        }
-    }
-}
-
-impl Drop for Clock {
-    fn drop(&mut self) {
-        self.stop();
     }
 }
 

@@ -7,7 +7,8 @@ mod resources;
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, ExitStatus};
+use std::time::Duration;
 
 pub use directory::MemberDirectory;
 use raft_kv::Client;
@@ -22,7 +23,7 @@ use crate::network::{Network, PORT};
 const TOKEN: &str = "RAFT_KV_TOKEN";
 
 /// One member of the cluster.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Member {
     /// `n1`, `n2` and so on.
     pub name: String,
@@ -60,6 +61,13 @@ impl Member {
     fn process(&mut self) -> Result<&mut Process, String> {
         self.process.as_mut().ok_or_else(|| format!("{} is not running", self.name))
     }
+
+    /// Waits until its process has exited by itself. It can then be restarted.
+    fn await_exit(&mut self, limit: Duration) -> Result<ExitStatus, String> {
+        let status = self.process()?.wait(limit)?;
+        self.process = None;
+        Ok(status)
+    }
 }
 
 /// A cluster of real processes. Dropping it kills them.
@@ -70,10 +78,8 @@ pub struct Cluster {
     members: Vec<Member>,
     /// Whether members listen for etcd clients.
     etcd: bool,
-    /// Whether each member has its own disk.
-    disks: bool,
-    /// Whether each member has its own clock.
-    clocks: bool,
+    /// What each member has to itself.
+    resources: DedicatedResources,
     /// Set if each member has its own network namespace.
     network: Option<Network>,
     /// What clients need to connect. Set once all members have started.
@@ -158,8 +164,7 @@ impl Cluster {
             dir: dir.to_owned(),
             members: Vec::new(),
             etcd,
-            disks: resources.disks,
-            clocks: resources.clocks,
+            resources,
             network,
             directory: None,
             other: None,
@@ -265,26 +270,21 @@ impl Cluster {
     /// A member has no disk of its own, or its process has already ended.
     pub fn cut_power(&mut self, members: &[usize]) -> Result<(), String> {
         for &index in members {
-            let member = &mut self.members[index];
-            member.process.as_mut().map_or(Ok(()), Process::check_running)?;
-            member.disk.as_ref().ok_or_else(|| format!("{} has no disk of its own", member.name))?.cut()?;
+            self.members[index].process.as_mut().map_or(Ok(()), Process::check_running)?;
+            self.disk(index)?.cut()?;
         }
         // A process may have hit a disk error and ended by itself.
         members.iter().for_each(|&index| self.members[index].process = None);
         Ok(())
     }
 
-    /// Restores the power of the members' disks. The members are not started.
+    /// Restores the power of the members' disks, and restarts the members.
     ///
     /// # Errors
-    /// A disk is still in use, or can't be mounted again.
+    /// A disk is still in use or can't be mounted again, or a member does not serve.
     pub fn restore_power(&mut self, members: &[usize]) -> Result<(), String> {
-        members
-            .iter()
-            .filter_map(|&index| self.members.get_mut(index)?.disk.as_mut().map(Disk::remount))
-            .collect::<Vec<_>>()
-            .into_iter()
-            .collect()
+        members.iter().try_for_each(|&index| self.disk(index)?.remount())?;
+        self.restart(members)
     }
 
     /// Sets another build of `raft-kv` that members can be started with.
@@ -341,8 +341,7 @@ impl Cluster {
     pub fn stop(&mut self, index: usize) -> Result<(), String> {
         let member = &mut self.members[index];
         member.process()?.signal(Signal::TERM)?;
-        let status = member.process()?.wait(LIMIT)?;
-        member.process = None;
+        let status = member.await_exit(LIMIT)?;
         if status.success() { Ok(()) } else { Err(format!("{} stopped with {status}", member.name)) }
     }
 
@@ -374,14 +373,12 @@ impl Cluster {
     }
 
     fn command(&self, index: usize, binary: &Path, words: &[&str]) -> Command {
+        let member = &self.members[index];
         let mut command = match &self.network {
             Some(network) => network.command(index, binary.as_os_str()),
             None => Command::new(binary),
         };
-        command.args(words);
-        command.envs(
-            self.members.get(index).and_then(|it| it.clock.as_ref()).iter().flat_map(|it| it.environment()),
-        );
+        command.args(words).envs(member.clock.iter().flat_map(Clock::environment));
         command.envs(self.unlock_key.iter().map(|key| ("RAFT_KV_UNLOCK_KEY", key)));
         command
     }
@@ -394,24 +391,11 @@ impl Cluster {
             None => free_addr()?.to_string(),
         };
         let etcd_addr = if self.etcd { free_addr()?.to_string() } else { "off".to_owned() };
-        let disk = self.disks.then(|| {
-            Disk::new(&self.dir.join(format!("{name}.ext4")), &self.dir.join(format!("{name}-disk")))
-        });
-        let disk = disk.transpose()?;
-        let clock = self.clocks.then(|| Clock::new(&self.dir.join(format!("{name}.clock")))).transpose()?;
+        let file = |suffix: &str| self.dir.join(format!("{name}{suffix}"));
+        let disk = self.resources.disks.then(|| Disk::new(&file(".ext4"), &file("-disk"))).transpose()?;
+        let clock = self.resources.clocks.then(|| Clock::new(&file(".clock"))).transpose()?;
         let data_dir = disk.as_ref().map_or(self.dir.as_path(), Disk::path).join(&name);
-        self.members.push(Member {
-            name,
-            data_dir,
-            addr,
-            etcd_addr,
-            id: String::new(),
-            build: None,
-            process: None,
-            disk,
-            clock,
-            limit: None,
-        });
+        self.members.push(Member { name, data_dir, addr, etcd_addr, disk, clock, ..Member::default() });
         self.start_new(index, options, token)?;
         Ok(index)
     }
@@ -421,15 +405,8 @@ impl Cluster {
     fn start_new(&mut self, index: usize, options: &[&str], token: &str) -> Result<(), String> {
         let member = &self.members[index];
         let mut command = self.command(index, self.build_of(index), &["start"]);
-        command.args(options).env(TOKEN, token);
-        command.args([
-            "--name",
-            &member.name,
-            "--listen-addr",
-            &member.addr,
-            "--etcd-addr",
-            &member.etcd_addr,
-        ]);
+        command.args(options).env(TOKEN, token).args(["--name", &member.name]);
+        command.args(["--listen-addr", &member.addr, "--etcd-addr", &member.etcd_addr]);
         self.launch(index, command)
     }
 
@@ -441,10 +418,10 @@ impl Cluster {
     }
 
     fn launch(&mut self, index: usize, mut command: Command) -> Result<(), String> {
-        if self.members[index].is_running() {
-            return Err(format!("{} is already running", self.members[index].name));
-        }
         let member = &mut self.members[index];
+        if member.is_running() {
+            return Err(format!("{} is already running", member.name));
+        }
         command.arg("--json").arg("--data-dir").arg(&member.data_dir);
         member.process = Some(Process::start_in(&self.dir, &member.name, &command)?);
         Ok(())

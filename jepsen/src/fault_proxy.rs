@@ -4,18 +4,15 @@
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
-use std::fmt;
-use std::io::ErrorKind;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use tappers::{Interface, Tun};
 
-use crate::link_conditions::{Arrival, Link, LinkConditions, LinkSimulator};
+use crate::background::Background;
+use crate::link_conditions::{Arrival, Link, LinkSimulator};
 
 /// Name of the TUN device inside the run's network namespace.
 pub const DEVICE: &str = "fault-proxy";
@@ -24,16 +21,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const UDP: u8 = 17;
 
 /// The proxy. Dropping it removes the device.
+#[derive(Debug)]
 pub struct FaultProxy {
-    simulator: Arc<Mutex<LinkSimulator>>,
-    over: Arc<AtomicBool>,
-    carrier: Option<JoinHandle<()>>,
-}
-
-impl fmt::Debug for FaultProxy {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("FaultProxy").field("simulator", &self.simulator).finish_non_exhaustive()
-    }
+    /// The conditions of all links, which apply to the next packet.
+    pub simulator: Arc<Mutex<LinkSimulator>>,
+    _carrier: Background,
 }
 
 impl FaultProxy {
@@ -50,76 +42,43 @@ impl FaultProxy {
         let device = open()
             .map_err(|error: std::io::Error| format!("/dev/net/tun, which network faults need: {error}"))?;
         let simulator = Arc::new(Mutex::new(LinkSimulator::new(seed)));
-        let over = Arc::new(AtomicBool::new(false));
-        let carry = {
-            let (simulator, over) = (simulator.clone(), over.clone());
-            move || carry(&device, &simulator, &over)
-        };
-        let carrier = std::thread::Builder::new().name("fault-proxy".to_owned()).spawn(carry);
-        Ok(Self { simulator, over, carrier: Some(carrier.map_err(|error| error.to_string())?) })
-    }
-
-    /// Sets the conditions of one link from now on.
-    pub fn set(&self, link: Link, conditions: LinkConditions) {
-        self.simulator.lock().set(link, conditions, Instant::now());
-    }
-
-    /// Stops all flapping. Returns the links that have no other condition and are normal again.
-    pub fn stop_flapping(&self) -> Vec<Link> {
-        self.simulator.lock().stop_flapping()
-    }
-
-    /// Removes the conditions of every link.
-    pub fn clear(&self) {
-        self.simulator.lock().clear();
-    }
-}
-
-impl Drop for FaultProxy {
-    fn drop(&mut self) {
-        self.over.store(true, Ordering::Relaxed);
-        if let Some(carrier) = self.carrier.take() {
-            let _ = carrier.join();
-        }
+        let links = simulator.clone();
+        let mut in_transit: BinaryHeap<PacketInTransit> = BinaryHeap::new();
+        let (mut number, mut buffer) = (0, vec![0; 1 << 16]);
+        let carrier = Background::repeat(move || {
+            await_packet(&device, in_transit.peek().map(|Reverse((at, ..))| *at));
+            // Reading also fails while the device is down for a moment, when the network is set up.
+            while let Ok(len) = device.recv(&mut buffer) {
+                let Some(link) = link_of(&buffer[..len]) else { continue };
+                let now = Instant::now();
+                for Arrival { at, corrupted } in links.lock().carry(link, len, now) {
+                    let mut packet = buffer[..len].to_vec();
+                    if let Some(place) = corrupted {
+                        corrupt(&mut packet, place);
+                    }
+                    number += 1;
+                    in_transit.push(Reverse((at, number, packet)));
+                }
+            }
+            while in_transit.peek().is_some_and(|Reverse((at, ..))| *at <= Instant::now()) {
+                let Some(Reverse((.., packet))) = in_transit.pop() else { break };
+                // A packet that the kernel does not accept is lost, as on any network.
+                let _ = device.send(&packet);
+            }
+        });
+        Ok(Self { simulator, _carrier: carrier })
     }
 }
 
 /// A packet in transit, ordered by arrival time.
 type PacketInTransit = Reverse<(Instant, u64, Vec<u8>)>;
 
-fn carry(device: &Tun, simulator: &Mutex<LinkSimulator>, over: &AtomicBool) {
-    let mut in_transit: BinaryHeap<PacketInTransit> = BinaryHeap::new();
-    let (mut number, mut buffer) = (0, vec![0; 1 << 16]);
-    while !over.load(Ordering::Relaxed) {
-        let next =
-            in_transit.peek().map_or(POLL_INTERVAL, |Reverse((at, ..))| at.duration_since(Instant::now()));
-        let pause = Timespec::try_from(next.min(POLL_INTERVAL)).expect("a short time");
-        // The result does not matter: available packets are read, and due packets are sent.
-        let _ = poll(&mut [PollFd::new(device, PollFlags::IN)], Some(&pause));
-        loop {
-            let packet = match device.recv(&mut buffer) {
-                Ok(len) => &buffer[..len],
-                Err(error) if error.kind() == ErrorKind::WouldBlock => break,
-                // The device is down for a moment while the network is set up.
-                Err(_) => break,
-            };
-            let Some(link) = link_of(packet) else { continue };
-            let now = Instant::now();
-            for Arrival { at, corrupted } in simulator.lock().carry(link, packet.len(), now) {
-                let mut packet = packet.to_vec();
-                if let Some(place) = corrupted {
-                    corrupt(&mut packet, place);
-                }
-                number += 1;
-                in_transit.push(Reverse((at, number, packet)));
-            }
-        }
-        while in_transit.peek().is_some_and(|Reverse((at, ..))| *at <= Instant::now()) {
-            let Some(Reverse((.., packet))) = in_transit.pop() else { break };
-            // A packet that the kernel does not accept is lost, as on any network.
-            let _ = device.send(&packet);
-        }
-    }
+/// Waits until a packet can be read or the next one is `due`, but not longer than `POLL_INTERVAL`.
+fn await_packet(device: &Tun, due: Option<Instant>) {
+    let next = due.map_or(POLL_INTERVAL, |at| at.duration_since(Instant::now()));
+    let pause = Timespec::try_from(next.min(POLL_INTERVAL)).expect("a short time");
+    // The result does not matter: available packets are read, and due packets are sent.
+    let _ = poll(&mut [PollFd::new(device, PollFlags::IN)], Some(&pause));
 }
 
 /// The last byte of a member's address is its index plus one.

@@ -6,6 +6,7 @@
 //! of the whole history. [`run`] executes these steps in order. Checkers take a history and need no
 //! cluster, so they are tested with histories that contain errors on purpose.
 
+mod background;
 pub mod clock;
 pub mod cluster;
 pub mod coverage;

@@ -51,9 +51,7 @@ impl CgroupLimit {
         }
         Ok(limit)
     }
-}
 
-impl CgroupLimit {
     /// How often the process has reached the limit so far.
     ///
     /// # Errors

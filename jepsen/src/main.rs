@@ -81,16 +81,23 @@ fn workloads() -> impl TypedValueParser<Value = &'static Workload> {
 }
 
 fn main() -> ExitCode {
-    let args = match suite::expand(std::env::args().collect()) {
-        Ok(words) => Args::parse_from(words),
+    match run_command_line() {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::FAILURE,
         Err(why) => {
-            eprintln!("jepsen: --suite: {why}");
-            return ExitCode::from(2);
+            eprintln!("jepsen: {why}");
+            ExitCode::from(2)
         }
-    };
+    }
+}
+
+/// Returns whether all checks passed. An error means that they could not begin.
+fn run_command_line() -> Result<bool, String> {
+    let words = suite::expand(std::env::args().collect()).map_err(|why| format!("--suite: {why}"))?;
+    let args = Args::parse_from(words);
     if args.list_suites {
         SUITES.iter().for_each(|suite| println!("{suite}"));
-        return ExitCode::SUCCESS;
+        return Ok(true);
     }
     if let Some(path) = &args.check {
         return check(path, args.export.as_deref(), args.canary);
@@ -99,27 +106,15 @@ fn main() -> ExitCode {
     let seed = args.seed.unwrap_or(since.as_secs());
     let fresh = || std::env::temp_dir().join(format!("jepsen-{}-{}", since.as_secs(), std::process::id()));
     let dir = args.dir.clone().unwrap_or_else(fresh);
-    let faults = match nemesis::named(
-        &args.nemesis,
-        usize::from(args.nodes) + usize::from(args.witness),
-        args.other_bin.is_some(),
-    ) {
-        Ok(faults) => faults,
-        Err(why) => {
-            eprintln!("jepsen: --nemesis: {why}");
-            return ExitCode::from(2);
-        }
-    };
+    let members = usize::from(args.nodes) + usize::from(args.witness);
+    let faults = nemesis::named(&args.nemesis, members, args.other_bin.is_some())
+        .map_err(|why| format!("--nemesis: {why}"))?;
     let network = faults.iter().any(|fault| fault.needs.network);
-    if (network || faults.iter().any(|fault| fault.needs.disks))
-        && let Err(why) = network::enter(network)
-    {
-        eprintln!("jepsen: {why}");
-        return ExitCode::from(2);
+    if network || faults.iter().any(|fault| fault.needs.disks) {
+        network::enter(network)?;
     }
     if dir.read_dir().is_ok_and(|mut entries| entries.next().is_some()) {
-        eprintln!("jepsen: {} is not empty; choose another --dir", dir.display());
-        return ExitCode::from(2);
+        return Err(format!("{} is not empty; choose another --dir", dir.display()));
     }
     let mut workloads = args.workload;
     if args.canary {
@@ -143,13 +138,7 @@ fn main() -> ExitCode {
     let runtime = tokio::runtime::Runtime::new().expect("the runtime starts");
     let ended = runtime.block_on(async { until_signal(run(&options)).await });
     println!("jepsen: {} members, seed {seed}, {:.0} s", options.nodes, began.elapsed().as_secs_f64());
-    let good = match &ended {
-        Ok(verdicts) => verdicts.iter().filter(|verdict| !show(verdict)).count() == 0,
-        Err(why) => {
-            println!("  FAILED  {why}");
-            false
-        }
-    };
+    let good = ended.as_deref().inspect_err(|why| println!("  FAILED  {why}")).is_ok_and(show);
     if good && args.dir.is_none() {
         let _ = std::fs::remove_dir_all(&dir);
     } else {
@@ -158,7 +147,7 @@ fn main() -> ExitCode {
         }
         println!("  report.html, the history, logs and data are in {}", dir.display());
     }
-    if good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    Ok(good)
 }
 
 /// Writes `report.html` beside the history.
@@ -190,40 +179,24 @@ fn write_report(
 }
 
 /// Runs every check but coverage, which needs the plan of the run.
-fn check(path: &Path, to: Option<&Path>, canary: bool) -> ExitCode {
-    let history = history::read(path);
-    if let (Ok(history), Some(dir)) = (&history, to) {
-        match export::write(history, dir) {
-            Ok(wrote) => println!("  {} contains {}", dir.display(), wrote.join(", ")),
-            Err(why) => {
-                eprintln!("jepsen: {why}");
-                return ExitCode::from(2);
-            }
-        }
+fn check(path: &Path, to: Option<&Path>, canary: bool) -> Result<bool, String> {
+    let history = history::read(path).map_err(|why| format!("{}: {why}", path.display()))?;
+    if let Some(dir) = to {
+        println!("  {} contains {}", dir.display(), export::write(&history, dir)?.join(", "));
     }
-    match history {
-        Ok(history)
-            if checker::all(&history, canary).iter().filter(|verdict| !show(verdict)).count() == 0 =>
-        {
-            ExitCode::SUCCESS
-        }
-        Ok(_) => ExitCode::FAILURE,
-        Err(why) => {
-            eprintln!("jepsen: {}: {why}", path.display());
-            ExitCode::from(2)
-        }
-    }
+    Ok(show(&checker::all(&history, canary)))
 }
 
-/// Prints the verdict and returns whether the check passed.
-fn show(verdict: &Verdict) -> bool {
-    let good = verdict.violations.is_empty();
-    println!("  {}  {}: {}", if good { "ok    " } else { "FAILED" }, verdict.property, verdict.checked);
-    for violation in verdict.violations.iter().take(SHOWN) {
-        println!("          {violation}");
+/// Prints the verdicts and returns whether all checks passed.
+fn show(verdicts: &[Verdict]) -> bool {
+    for Verdict { property, checked, violations } in verdicts {
+        println!("  {}  {property}: {checked}", if violations.is_empty() { "ok    " } else { "FAILED" });
+        for violation in violations.iter().take(SHOWN) {
+            println!("          {violation}");
+        }
+        if violations.len() > SHOWN {
+            println!("          … and {} more", violations.len() - SHOWN);
+        }
     }
-    if verdict.violations.len() > SHOWN {
-        println!("          … and {} more", verdict.violations.len() - SHOWN);
-    }
-    good
+    verdicts.iter().all(|verdict| verdict.violations.is_empty())
 }

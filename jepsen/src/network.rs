@@ -10,6 +10,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsStr;
 use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
+use std::time::Instant;
 
 use crate::fault_proxy::{DEVICE, FaultProxy};
 use crate::link_conditions::{Link, LinkConditions};
@@ -38,11 +39,8 @@ pub fn enter(network: bool) -> Result<(), String> {
     }
     let program = std::env::current_exe().map_err(|error| error.to_string())?;
     let mut unshare = Command::new("unshare");
-    unshare
-        .args(network.then_some("--net"))
-        .args(["--mount", "--"])
-        .arg(program)
-        .args(std::env::args_os().skip(1));
+    unshare.args(network.then_some("--net")).args(["--mount", "--"]);
+    unshare.arg(program).args(std::env::args_os().skip(1));
     // `exec` only returns if it fails.
     Err(unsupported(&format!("unshare: {}", unshare.env(NAMESPACE_MARKER, "1").exec())))
 }
@@ -163,7 +161,8 @@ impl Network {
             self.proxy = Some(Self::create_proxy(seed)?);
         }
         for &link in links {
-            self.proxy.as_ref().expect("it was just created").set(link, conditions);
+            let proxy = self.proxy.as_ref().expect("it was just created");
+            proxy.simulator.lock().set(link, conditions, Instant::now());
             self.proxied.insert(link);
             self.update_neighbor(link)?;
         }
@@ -175,12 +174,9 @@ impl Network {
     /// # Errors
     /// The kernel rejected the change.
     pub fn stop_flapping(&mut self) -> Result<(), String> {
-        let calm = self.proxy.as_ref().map(FaultProxy::stop_flapping).unwrap_or_default();
-        calm.into_iter()
-            .filter(|link| self.proxied.remove(link))
-            .collect::<Vec<_>>()
-            .into_iter()
-            .try_for_each(|link| self.update_neighbor(link))
+        let mut calm = self.proxy.as_ref().map(|it| it.simulator.lock().stop_flapping()).unwrap_or_default();
+        calm.retain(|link| self.proxied.remove(link));
+        calm.into_iter().try_for_each(|link| self.update_neighbor(link))
     }
 
     /// Removes all link conditions. Cuts stay, and packets in transit are still delivered.
@@ -191,7 +187,7 @@ impl Network {
         while let Some(link) = self.proxied.pop_first() {
             self.update_neighbor(link)?;
         }
-        self.proxy.iter().for_each(FaultProxy::clear);
+        self.proxy.iter().for_each(|proxy| proxy.simulator.lock().clear());
         Ok(())
     }
 
@@ -231,7 +227,7 @@ impl Network {
 impl Drop for Network {
     fn drop(&mut self) {
         for member in 0..self.members {
-            let _ = ip(&format!("netns del {}", self.name(member)));
+            let _ = self.delete(member);
         }
     }
 }

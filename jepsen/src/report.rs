@@ -32,14 +32,13 @@ pub struct ReportTitle {
 /// Renders the report.
 pub fn page(title: &ReportTitle, history: &[Event], verdicts: &[Verdict]) -> String {
     let red = title.failed.is_some() || verdicts.iter().any(|verdict| !verdict.violations.is_empty());
+    let (class, heading) = if red {
+        ("bad", "A check failed, or the run was not completed")
+    } else {
+        ("good", "All checks passed")
+    };
     let mut out = begin("jepsen");
-    let _ = write!(
-        out,
-        "<h1 class=\"{}\">{}</h1><p><code>{}</code></p>",
-        if red { "bad" } else { "good" },
-        if red { "A check failed, or the run was not completed" } else { "All checks passed" },
-        escape(&title.command)
-    );
+    let _ = write!(out, "<h1 class=\"{class}\">{heading}</h1><p><code>{}</code></p>", escape(&title.command));
     if let Some(why) = &title.failed {
         let _ = write!(out, "<pre class=\"bad\">{}</pre>", escape(why));
     }
@@ -47,27 +46,19 @@ pub fn page(title: &ReportTitle, history: &[Event], verdicts: &[Verdict]) -> Str
     out += &plots(history, &operations);
     out += "<h2>Checks</h2><table>";
     for verdict in verdicts {
-        let good = verdict.violations.is_empty();
-        let _ = write!(
-            out,
-            "<tr><td class=\"{}\">{}</td><td>{}</td><td>{}</td></tr>",
-            if good { "good" } else { "bad" },
-            if good { "passed" } else { "failed" },
-            escape(verdict.property),
-            escape(&verdict.checked)
-        );
+        let (class, result) =
+            if verdict.violations.is_empty() { ("good", "passed") } else { ("bad", "failed") };
+        let (property, checked) = (escape(verdict.property), escape(&verdict.checked));
+        let _ =
+            write!(out, "<tr><td class=\"{class}\">{result}</td><td>{property}</td><td>{checked}</td></tr>");
     }
     out += "</table>";
     out += &kinds(&operations);
     for verdict in verdicts.iter().filter(|verdict| !verdict.violations.is_empty()) {
         let _ = write!(out, "<h2>{}</h2>", escape(verdict.property));
         for violation in verdict.violations.iter().take(SHOWN) {
-            let _ = write!(
-                out,
-                "<p class=\"bad\">{}</p><pre>{}</pre>",
-                escape(violation),
-                surrounding_events(history, violation)
-            );
+            let events = surrounding_events(history, violation);
+            let _ = write!(out, "<p class=\"bad\">{}</p><pre>{events}</pre>", escape(violation));
         }
         let more = verdict.violations.len().saturating_sub(SHOWN);
         if more > 0 {
@@ -168,11 +159,10 @@ fn bands(history: &[Event]) -> Vec<(String, f64, f64)> {
     let mut bands = Vec::new();
     let end = history.last().map_or(0.0, seconds);
     for event in history {
-        let name = || format!("{} {}", event.value.as_deref().unwrap_or("?"), event.elements.join(" "));
         match event.f {
-            Function::Break => open.push((name(), seconds(event))),
+            Function::Break => open.push((event.fault(), seconds(event))),
             Function::Heal => {
-                if let Some(at) = open.iter().position(|(known, _)| *known == name()) {
+                if let Some(at) = open.iter().position(|(known, _)| *known == event.fault()) {
                     let (name, from) = open.remove(at);
                     bands.push((name, from, seconds(event)));
                 }
@@ -293,7 +283,7 @@ mod tests {
                 format!(r#""process":{process},"type":"{kind}","f":"read","key":"{key}""#)
             })
             .collect();
-        let history = events_of(&lines.iter().map(String::as_str).collect::<Vec<_>>());
+        let history = events_of(&lines);
         let shown = surrounding_events(&history, "event 20: outdated");
         let concerns = |line: &&str| line.contains("\"process\":2") || line.contains("\"key\":\"y\"");
         assert!(

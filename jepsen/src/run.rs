@@ -150,8 +150,7 @@ impl FaultInjector<'_> {
     async fn begin(&mut self, fault: &Fault) -> Result<Vec<usize>, String> {
         let leader = leader(self.cluster, &self.state.directory).await;
         let mut context = FaultContext { cluster: self.cluster, rng: &mut self.rng, state: self.state };
-        let victims =
-            tokio::task::block_in_place(|| fault.begin(&mut context, leader, &self.state.recorder))?;
+        let victims = tokio::task::block_in_place(|| fault.begin(&mut context, leader))?;
         let members = self.cluster.members();
         let names: Vec<&str> =
             victims.iter().filter_map(|&at| Some(members.get(at)?.name.as_str())).collect();
@@ -168,7 +167,7 @@ impl FaultInjector<'_> {
     async fn end(&mut self, fault: &Fault, victims: &[usize]) -> Result<(), String> {
         let mut context = FaultContext { cluster: self.cluster, rng: &mut self.rng, state: self.state };
         tokio::task::block_in_place(|| {
-            fault.end(&mut context, victims, &self.state.recorder)?;
+            fault.end(&mut context, victims)?;
             // Until this member votes again, no other may lose its identity.
             if fault.impact == Impact::Identity { context.cluster.await_voters() } else { Ok(()) }
         })?;

@@ -13,13 +13,14 @@ pub struct Suite {
     pub nodes: &'static str,
     /// Whether there is also a witness.
     pub witness: bool,
-    /// Minimum duration of the faults in seconds.
-    pub seconds: &'static str,
     /// The faults; each occurs at least once.
     pub nemesis: &'static str,
     /// The workloads, which run at the same time.
     pub workload: &'static str,
 }
+
+/// Minimum duration of the faults of a suite, in seconds.
+const SECONDS: &str = "50";
 
 /// The suites that run before a release. Each takes about 60 to 90 seconds.
 pub const SUITES: &[Suite] = &[
@@ -28,7 +29,6 @@ pub const SUITES: &[Suite] = &[
         about: "processes crash, are suspended, or lack resources",
         nodes: "3",
         witness: false,
-        seconds: "50",
         nemesis: "kill,kill-leader,kill-all,pause,pause-leader,pause-all,low-cpu,low-memory,file-limit",
         workload: "register,append,set,bank",
     },
@@ -37,7 +37,6 @@ pub const SUITES: &[Suite] = &[
         about: "disks lose unsynced data, are full, slow, failing or outdated",
         nodes: "3",
         witness: false,
-        seconds: "50",
         nemesis: "power-cut,power-cut-all,torn-write,disk-full,disk-slow,disk-read-only,disk-error,sync-error,\
                   bit-flip,old-image",
         workload: "register,append,set",
@@ -47,7 +46,6 @@ pub const SUITES: &[Suite] = &[
         about: "members can't reach each other, or only in one direction",
         nodes: "5",
         witness: false,
-        seconds: "50",
         nemesis: "isolate,isolate-leader,cut-outbound,cut-inbound,bridge,ring,flapping",
         workload: "register,append,lock",
     },
@@ -56,7 +54,6 @@ pub const SUITES: &[Suite] = &[
         about: "packets are delayed, lost, duplicated or corrupted, and clocks are wrong",
         nodes: "3",
         witness: false,
-        seconds: "50",
         nemesis: "delay,loss,duplicates,reorder,corrupt,slow-link,mixed,clock-ahead,clock-back,clock-drift,\
                   clock-freeze,clock-strobe,kill-leader",
         workload: "register,ranges,lease",
@@ -66,7 +63,6 @@ pub const SUITES: &[Suite] = &[
         about: "members are added and removed, history is compacted, backups are taken and restored",
         nodes: "3",
         witness: false,
-        seconds: "50",
         nemesis: "move-leader,replace,replace-leader,replace-stopped,disk-lost,extra-member,compact,backup,needs-snapshot,quota,kill",
         workload: "register,append,set,tasks",
     },
@@ -75,7 +71,6 @@ pub const SUITES: &[Suite] = &[
         about: "the CA and join tokens are rotated, clients are evicted, keys are rolled back",
         nodes: "3",
         witness: false,
-        seconds: "50",
         nemesis: "rotate-ca,rotate-ca-twice,abort-ca-rotation,rotate-tokens,evict,rollback,kill-leader",
         workload: "register,set,rollback",
     },
@@ -84,7 +79,6 @@ pub const SUITES: &[Suite] = &[
         about: "two members and a witness crash, lose power, or can't reach each other",
         nodes: "2",
         witness: true,
-        seconds: "50",
         nemesis: "kill,kill-leader,kill-all,pause,power-cut,power-cut-all,isolate,isolate-leader,bridge",
         workload: "register,append,set",
     },
@@ -92,8 +86,8 @@ pub const SUITES: &[Suite] = &[
 
 impl std::fmt::Display for Suite {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { name, about, nodes, seconds, nemesis, workload, .. } = self;
-        write!(f, "{name:12} {about}: {nodes} members, {seconds} s; faults {nemesis}; workloads {workload}")
+        let Self { name, about, nodes, nemesis, workload, .. } = self;
+        write!(f, "{name:12} {about}: {nodes} members, {SECONDS} s; faults {nemesis}; workloads {workload}")
     }
 }
 
@@ -113,7 +107,7 @@ pub fn expand(mut words: Vec<String>) -> Result<Vec<String>, String> {
         let known: Vec<&str> = SUITES.iter().map(|suite| suite.name).collect();
         return Err(format!("unknown suite {name:?}; available: {}", known.join(", ")));
     };
-    let seconds = given("--seconds").is_none().then_some(["--seconds", suite.seconds]);
+    let seconds = given("--seconds").is_none().then_some(["--seconds", SECONDS]);
     let rest = [["--nodes", suite.nodes], ["--nemesis", suite.nemesis], ["--workload", suite.workload]];
     words.extend(rest.into_iter().chain(seconds).flatten().map(str::to_owned));
     words.extend(suite.witness.then(|| "--witness".to_owned()));

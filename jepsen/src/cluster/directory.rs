@@ -23,11 +23,7 @@ pub struct MemberDirectory {
 impl MemberDirectory {
     /// Creates it from the name, address and ID of each member.
     pub(super) fn new(files: &Path, members: impl Iterator<Item = (String, String, String)>) -> Self {
-        let (mut known, mut ids) = (Vec::new(), Vec::new());
-        for (name, addr, id) in members {
-            known.push((name, addr));
-            ids.push(id);
-        }
+        let (known, ids) = members.map(|(name, addr, id)| ((name, addr), id)).unzip();
         Self { files: files.to_owned(), members: known, ids: Arc::new(RwLock::new(ids)) }
     }
 

@@ -38,6 +38,14 @@ impl Cluster {
         self.run_json_with(index, &self.members[index].data_dir, words)
     }
 
+    /// Like [`run_json`](Self::run_json), on the first member that runs.
+    ///
+    /// # Errors
+    /// No member runs, or the command failed.
+    pub fn run_on_any(&self, words: &[&str]) -> Result<Value, String> {
+        Ok(self.run_json(self.running_except(&[])?, words)?)
+    }
+
     /// Like [`run_json`](Self::run_json), with another data directory.
     ///
     /// # Errors

@@ -29,10 +29,7 @@ impl Cluster {
     /// # Errors
     /// This took longer than a minute.
     pub fn await_exit(&mut self, index: usize) -> Result<(), String> {
-        let member = &mut self.members[index];
-        member.process()?.wait(LIMIT)?;
-        member.process = None;
-        Ok(())
+        self.members[index].await_exit(LIMIT).map(drop)
     }
 
     /// Starts a new member in place of one that has exited, with the same name and address but

@@ -40,7 +40,7 @@ impl Cluster {
     /// The member is not running, or the machine does not support such limits.
     pub fn limit(&mut self, index: usize, resource: LimitedResource) -> Result<(), String> {
         let member = &mut self.members[index];
-        let pid = member.pid().ok_or_else(|| format!("{} is not running", member.name))?;
+        let pid = member.process()?.id();
         member.limit = Some(CgroupLimit::new(pid, resource)?);
         Ok(())
     }
@@ -70,8 +70,7 @@ impl Cluster {
     /// # Errors
     /// The member is still running after `limit`, or exited with another status.
     pub fn await_disk_failed(&mut self, index: usize, limit: Duration) -> Result<(), String> {
-        let status = self.members[index].process()?.wait(limit)?;
-        self.members[index].process = None;
+        let status = self.members[index].await_exit(limit)?;
         self.expect_disk_failed(index, status)
     }
 

@@ -2,6 +2,7 @@
 //! clock. These errors stay within what certificates allow: new ones are back-dated by two days and
 //! valid for 90 days.
 
+use super::Action::Each;
 use super::{Fault, FaultContext, Impact, Targets};
 use crate::clock::ClockOffset;
 use crate::cluster::DedicatedResources;
@@ -12,8 +13,8 @@ const AHEAD: Fault = Fault {
     targets: Targets::Any,
     impact: Impact::Latency,
     needs: DedicatedResources::CLOCKS,
-    inject: |context, victims| skew(context, victims, |_| 86_400.0),
-    heal,
+    inject: Each(|context, index| skew(context, index, |_| 86_400.0)),
+    heal: Each(|context, index| context.cluster.clock(index)?.reset()),
 };
 
 pub(super) const FAULTS: &[Fault] = &[
@@ -21,26 +22,26 @@ pub(super) const FAULTS: &[Fault] = &[
     Fault {
         name: "clock-back",
         about: "one member's wall clock is 50 minutes behind",
-        inject: |context, victims| skew(context, victims, |_| -3000.0),
+        inject: Each(|context, index| skew(context, index, |_| -3000.0)),
         ..AHEAD
     },
     Fault {
         name: "clock-drift",
         about: "one member's wall clock runs ten times as fast",
-        inject: |context, victims| skew(context, victims, |since| 9.0 * since.as_secs_f64()),
+        inject: Each(|context, index| skew(context, index, |since| 9.0 * since.as_secs_f64())),
         ..AHEAD
     },
     Fault {
         name: "clock-freeze",
         about: "one member's wall clock stops",
-        inject: |context, victims| skew(context, victims, |since| -since.as_secs_f64()),
+        inject: Each(|context, index| skew(context, index, |since| -since.as_secs_f64())),
         ..AHEAD
     },
     Fault {
         name: "clock-strobe",
         about: "every member's wall clock jumps back and forth by minutes, five times a second",
         targets: Targets::All,
-        inject: |context, victims| skew(context, victims, strobe),
+        inject: Each(|context, index| skew(context, index, strobe)),
         ..AHEAD
     },
 ];
@@ -49,13 +50,6 @@ fn strobe(since: std::time::Duration) -> f64 {
     if (since.as_millis() / 200).is_multiple_of(2) { 600.0 } else { -600.0 }
 }
 
-fn skew(context: &mut FaultContext, victims: &[usize], offset: ClockOffset) -> Result<(), String> {
-    victims.iter().try_for_each(|&index| {
-        context.cluster.clock(index)?.skew(offset);
-        Ok(())
-    })
-}
-
-fn heal(context: &mut FaultContext, victims: &[usize]) -> Result<(), String> {
-    victims.iter().try_for_each(|&index| context.cluster.clock(index)?.reset())
+fn skew(context: &mut FaultContext, index: usize, offset: ClockOffset) -> Result<(), String> {
+    context.cluster.clock(index).map(|clock| clock.skew(offset))
 }

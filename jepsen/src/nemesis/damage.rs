@@ -1,13 +1,14 @@
 //! Damages the disk of a stopped member: restores an old image of its whole directory, or flips one
 //! bit of a file. The member must recover by itself, and no acknowledged write may be lost.
 
-use std::fs::{self, File, OpenOptions};
-use std::io::{Read, Seek, SeekFrom, Write};
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
 use rand::Rng;
 
-use super::{Fault, FaultContext, Impact, Targets, kill};
+use super::Action::{self, Each};
+use super::{Fault, FaultContext, Impact, Targets};
 use crate::cluster::{Cluster, DedicatedResources};
 
 pub(super) const FAULTS: &[Fault] = &[
@@ -17,8 +18,8 @@ pub(super) const FAULTS: &[Fault] = &[
         targets: Targets::Any,
         impact: Impact::Identity,
         needs: DedicatedResources::NONE,
-        inject: |context, victims| flip_bit(context, victims),
-        heal: kill::heal,
+        inject: Each(flip_bit),
+        heal: Action::RESTART,
     },
     Fault {
         name: "old-image",
@@ -26,75 +27,65 @@ pub(super) const FAULTS: &[Fault] = &[
         targets: Targets::Any,
         impact: Impact::Identity,
         needs: DedicatedResources::NONE,
-        inject: |context, victims| take_image(context.cluster, victims),
-        heal: |context, victims| put_back(context.cluster, victims),
+        inject: Each(|context, index| take_image(context.cluster, index)),
+        heal: Each(|context, index| put_back(context.cluster, index)),
     },
 ];
 
 /// Copies the directory of a member while it is stopped for a moment, and restarts it.
-fn take_image(cluster: &mut Cluster, victims: &[usize]) -> Result<(), String> {
-    for &index in victims {
-        cluster.kill(index)?;
-        let data = cluster.members()[index].data_dir.clone();
-        let image = image_of(&data);
-        let _ = fs::remove_dir_all(&image);
-        copy(&data, &image)?;
-    }
-    cluster.restart(victims)
+fn take_image(cluster: &mut Cluster, index: usize) -> Result<(), String> {
+    cluster.kill(index)?;
+    let data = cluster.members()[index].data_dir.clone();
+    let image = image_of(&data);
+    let _ = fs::remove_dir_all(&image);
+    copy(&data, &image)?;
+    cluster.restart(&[index])
 }
 
 /// Replaces the member's data with the image. The member starts to serve, learns from the others
 /// that its data is outdated, and rejoins under a new ID.
-fn put_back(cluster: &mut Cluster, victims: &[usize]) -> Result<(), String> {
-    let old: Vec<String> = victims.iter().map(|&index| cluster.members()[index].id.clone()).collect();
-    for &index in victims {
-        cluster.kill(index)?;
-        let data = cluster.members()[index].data_dir.clone();
-        fs::remove_dir_all(&data).map_err(|error| failed(&data, &error))?;
-        let image = image_of(&data);
-        fs::rename(&image, &data).map_err(|error| failed(&image, &error))?;
-    }
-    cluster.restart(victims)?;
-    victims.iter().zip(&old).try_for_each(|(&index, old)| cluster.await_new_id(index, old))
+fn put_back(cluster: &mut Cluster, index: usize) -> Result<(), String> {
+    let old = cluster.members()[index].id.clone();
+    cluster.kill(index)?;
+    let data = cluster.members()[index].data_dir.clone();
+    fs::remove_dir_all(&data).map_err(|error| failed(&data, &error))?;
+    let image = image_of(&data);
+    fs::rename(&image, &data).map_err(|error| failed(&image, &error))?;
+    cluster.restart(&[index])?;
+    cluster.await_new_id(index, &old)
 }
 
-/// Kills members and flips one bit in a file of each.
-fn flip_bit(context: &mut FaultContext, victims: &[usize]) -> Result<(), String> {
+/// Kills a member and flips one bit in one of its files.
+fn flip_bit(context: &mut FaultContext, index: usize) -> Result<(), String> {
     let FaultContext { cluster, rng, .. } = context;
-    for &index in victims {
-        cluster.kill(index)?;
-        let mut files = Vec::new();
-        list(&cluster.members()[index].data_dir, &mut files)?;
-        files.retain(|path| is_relevant(path) && fs::metadata(path).is_ok_and(|it| it.len() > 0));
-        // Each class of files has the same probability, however many files it has.
-        let mut classes: Vec<String> = files.iter().map(|path| class(path)).collect();
-        classes.sort();
-        classes.dedup();
-        let wanted =
-            classes.get(rng.random_range(0..classes.len().max(1))).ok_or("the member has no files")?;
-        files.retain(|path| class(path) == *wanted);
-        files.sort();
-        let path = &files[rng.random_range(0..files.len())];
-        let len = fs::metadata(path).map_err(|error| failed(path, &error))?.len();
-        // Log segments are allocated larger than their content.
-        let end = if wanted == "segment" { len.min(64 * 1024) } else { len };
-        let (at, bit) = (rng.random_range(0..end), rng.random_range(0..8));
-        flip(path, at, bit)?;
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        eprintln!("jepsen:          flipped bit {bit} of byte {at} in {name}");
-    }
+    cluster.kill(index)?;
+    let mut files = Vec::new();
+    list(&cluster.members()[index].data_dir, &mut files)?;
+    files.retain(|path| is_relevant(path) && fs::metadata(path).is_ok_and(|it| it.len() > 0));
+    // Each class of files has the same probability, however many files it has.
+    let mut classes: Vec<String> = files.iter().map(|path| class(path)).collect();
+    classes.sort();
+    classes.dedup();
+    let wanted = classes.get(rng.random_range(0..classes.len().max(1))).ok_or("the member has no files")?;
+    files.retain(|path| class(path) == *wanted);
+    files.sort();
+    let path = &files[rng.random_range(0..files.len())];
+    let len = fs::metadata(path).map_err(|error| failed(path, &error))?.len();
+    // Log segments are allocated larger than their content.
+    let end = if wanted == "segment" { len.min(64 * 1024) } else { len };
+    let (at, bit) = (rng.random_range(0..end), rng.random_range(0..8));
+    flip(path, at, bit)?;
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    eprintln!("jepsen:          flipped bit {bit} of byte {at} in {name}");
     Ok(())
 }
 
 fn flip(path: &Path, at: u64, bit: u8) -> Result<(), String> {
     let change = || {
-        let mut file = OpenOptions::new().read(true).write(true).open(path)?;
+        let file = File::options().read(true).write(true).open(path)?;
         let mut byte = [0];
-        file.seek(SeekFrom::Start(at))?;
-        file.read_exact(&mut byte)?;
-        byte[0] ^= 1 << bit;
-        file.seek(SeekFrom::Start(at))?;
-        file.write_all(&byte)?;
+        file.read_exact_at(&mut byte, at)?;
+        file.write_all_at(&[byte[0] ^ (1 << bit)], at)?;
         file.sync_all()
     };
     change().map_err(|error| failed(path, &error))

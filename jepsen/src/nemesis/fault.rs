@@ -4,8 +4,8 @@ use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
 use super::FaultContext;
-use crate::cluster::{Cluster, DedicatedResources};
-use crate::history::{Event, Function, Kind, NEMESIS, Recorder};
+use crate::cluster::DedicatedResources;
+use crate::history::{Event, Function, Kind, NEMESIS};
 
 /// The members that a fault affects.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -33,6 +33,32 @@ pub enum Impact {
     Identity,
 }
 
+/// What begins or ends a fault.
+#[derive(Clone, Copy, Debug)]
+pub enum Action {
+    /// Is done to one affected member after the other.
+    Each(fn(&mut FaultContext, usize) -> Result<(), String>),
+    /// Is done to all affected members at once.
+    Together(fn(&mut FaultContext, &[usize]) -> Result<(), String>),
+    /// Is done to the whole cluster.
+    Once(fn(&mut FaultContext) -> Result<(), String>),
+}
+
+impl Action {
+    /// Restarts the affected members and waits until they serve.
+    pub(super) const RESTART: Self = Self::Together(|context, victims| context.cluster.restart(victims));
+    /// The end of a fault that is over as soon as it was injected.
+    pub(super) const NOTHING: Self = Self::Once(|_| Ok(()));
+
+    fn run(self, context: &mut FaultContext, victims: &[usize]) -> Result<(), String> {
+        match self {
+            Self::Each(act) => victims.iter().try_for_each(|&index| act(context, index)),
+            Self::Together(act) => act(context, victims),
+            Self::Once(act) => act(context),
+        }
+    }
+}
+
 /// A kind of fault.
 #[derive(Debug)]
 pub struct Fault {
@@ -47,12 +73,22 @@ pub struct Fault {
     /// The dedicated resources that each member needs.
     pub needs: DedicatedResources,
     /// Starts the fault. It may block, while clients keep working.
-    pub inject: fn(&mut FaultContext, &[usize]) -> Result<(), String>,
+    pub inject: Action,
     /// Ends the fault. Returns when the affected members serve again.
-    pub heal: fn(&mut FaultContext, &[usize]) -> Result<(), String>,
+    pub heal: Action,
 }
 
 impl Fault {
+    /// The same fault, but it affects the leader.
+    pub(super) const fn of_leader(self, name: &'static str, about: &'static str) -> Self {
+        Self { name, about, targets: Targets::Leader, ..self }
+    }
+
+    /// The same fault, but it makes all members unavailable.
+    pub(super) const fn of_all(self, name: &'static str, about: &'static str) -> Self {
+        Self { name, about, targets: Targets::All, impact: Impact::Quorum, ..self }
+    }
+
     /// Whether a quorum remains available during the fault.
     pub fn leaves_quorum(&self) -> bool {
         self.impact != Impact::Quorum
@@ -75,15 +111,10 @@ impl Fault {
     ///
     /// # Errors
     /// The fault can't be injected.
-    pub fn begin(
-        &self,
-        context: &mut FaultContext,
-        leader: Option<usize>,
-        recorder: &Recorder,
-    ) -> Result<Vec<usize>, String> {
+    pub fn begin(&self, context: &mut FaultContext, leader: Option<usize>) -> Result<Vec<usize>, String> {
         let victims = self.victims(context.cluster.members().len(), leader, context.rng);
-        self.record(Function::Break, context.cluster, &victims, recorder);
-        (self.inject)(context, &victims).map_err(|why| format!("{}: {why}", self.name))?;
+        self.record(Function::Break, context, &victims);
+        self.inject.run(context, &victims).map_err(|why| format!("{}: {why}", self.name))?;
         Ok(victims)
     }
 
@@ -91,25 +122,16 @@ impl Fault {
     ///
     /// # Errors
     /// A member does not recover.
-    pub fn end(
-        &self,
-        context: &mut FaultContext,
-        victims: &[usize],
-        recorder: &Recorder,
-    ) -> Result<(), String> {
-        (self.heal)(context, victims).map_err(|why| format!("ending {}: {why}", self.name))?;
-        self.record(Function::Heal, context.cluster, victims, recorder);
+    pub fn end(&self, context: &mut FaultContext, victims: &[usize]) -> Result<(), String> {
+        self.heal.run(context, victims).map_err(|why| format!("ending {}: {why}", self.name))?;
+        self.record(Function::Heal, context, victims);
         Ok(())
     }
 
-    fn record(&self, f: Function, cluster: &Cluster, victims: &[usize], recorder: &Recorder) {
-        recorder.record(Event {
-            process: NEMESIS,
-            kind: Kind::Info,
-            f,
-            value: Some(self.name.into()),
-            elements: victims.iter().map(|&index| cluster.members()[index].name.as_str().into()).collect(),
-            ..Event::default()
-        });
+    fn record(&self, f: Function, context: &FaultContext, victims: &[usize]) {
+        let members = context.cluster.members();
+        let elements = victims.iter().map(|&index| members[index].name.as_str().into()).collect();
+        let event = Event::new(f).with_value(self.name);
+        context.state.recorder.record(Event { process: NEMESIS, kind: Kind::Info, elements, ..event });
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 
+use super::Action::Each;
 use super::{Fault, FaultContext, Impact, Targets};
 use crate::cluster::DedicatedResources;
 use crate::limits::LimitedResource;
@@ -18,10 +19,8 @@ const PROCESSOR: Fault = Fault {
     targets: Targets::Any,
     impact: Impact::Member,
     needs: DedicatedResources::NONE,
-    inject: |context, victims| {
-        victims.iter().try_for_each(|&index| context.cluster.limit(index, LimitedResource::Cpu(5)))
-    },
-    heal,
+    inject: Each(|context, index| context.cluster.limit(index, LimitedResource::Cpu(5))),
+    heal: Each(heal),
 };
 
 pub(super) const FAULTS: &[Fault] = &[
@@ -29,33 +28,24 @@ pub(super) const FAULTS: &[Fault] = &[
     Fault {
         name: "low-memory",
         about: "one member can allocate 1 MiB more memory; beyond that the kernel kills it",
-        inject: |context, victims| {
-            victims
-                .iter()
-                .try_for_each(|&index| context.cluster.limit(index, LimitedResource::Memory(1 << 20)))
-        },
+        inject: Each(|context, index| context.cluster.limit(index, LimitedResource::Memory(1 << 20))),
         ..PROCESSOR
     },
     Fault {
         name: "file-limit",
         about: "one member can't open any more files",
-        inject: |context, victims| victims.iter().try_for_each(|&index| forbid_files(context, index)),
-        heal: |context, victims| {
-            victims.iter().try_for_each(|&index| allow_files(context, index, None))?;
-            heal(context, victims)
-        },
+        inject: Each(forbid_files),
+        heal: Each(|context, index| allow_files(context, index, None).and_then(|()| heal(context, index))),
         ..PROCESSOR
     },
 ];
 
-/// Removes the limits and restarts members that exited because of them.
-fn heal(context: &mut FaultContext, victims: &[usize]) -> Result<(), String> {
-    for &index in victims {
-        context.cluster.lift_limit(index)?;
-        if let Some(status) = context.cluster.take_ended(index) {
-            context.cluster.expect_resource_failure(index, status)?;
-            context.cluster.restart(&[index])?;
-        }
+/// Removes the limit, and restarts the member if it has exited because of it.
+fn heal(context: &mut FaultContext, index: usize) -> Result<(), String> {
+    context.cluster.lift_limit(index)?;
+    if let Some(status) = context.cluster.take_ended(index) {
+        context.cluster.expect_resource_failure(index, status)?;
+        context.cluster.restart(&[index])?;
     }
     Ok(())
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use rand::Rng;
 
+use super::Action::{Once, Together};
 use super::{Fault, FaultContext, Impact, Targets};
 use crate::cluster::DedicatedResources;
 use crate::link_conditions::LinkConditions;
@@ -31,10 +32,8 @@ const DELAY: Fault = Fault {
     targets: Targets::All,
     impact: Impact::Latency,
     needs: DedicatedResources::NETWORK,
-    inject: |context, victims| {
-        set(context, victims, LinkConditions { delay: ms(20), jitter: ms(60), ..NORMAL })
-    },
-    heal,
+    inject: Once(|context| set_all(context, LinkConditions { delay: ms(20), jitter: ms(60), ..NORMAL })),
+    heal: Once(|context| context.cluster.network()?.clear_conditions()),
 };
 
 pub(super) const FAULTS: &[Fault] = &[
@@ -42,45 +41,41 @@ pub(super) const FAULTS: &[Fault] = &[
     Fault {
         name: "loss",
         about: "one in ten packets between members is lost",
-        inject: |context, victims| set(context, victims, LinkConditions { lost: 0.1, ..NORMAL }),
+        inject: Once(|context| set_all(context, LinkConditions { lost: 0.1, ..NORMAL })),
         ..DELAY
     },
     Fault {
         name: "duplicates",
         about: "one in three packets between members arrives twice",
-        inject: |context, victims| set(context, victims, LinkConditions { duplicated: 0.33, ..NORMAL }),
+        inject: Once(|context| set_all(context, LinkConditions { duplicated: 0.33, ..NORMAL })),
         ..DELAY
     },
     Fault {
         name: "reorder",
         about: "one in four packets between members arrives out of order",
-        inject: |context, victims| set(context, victims, LinkConditions { reordered: 0.25, ..NORMAL }),
+        inject: Once(|context| set_all(context, LinkConditions { reordered: 0.25, ..NORMAL })),
         ..DELAY
     },
     Fault {
         name: "corrupt",
         about: "one in twenty packets between members arrives corrupted",
-        inject: |context, victims| set(context, victims, LinkConditions { corrupted: 0.05, ..NORMAL }),
+        inject: Once(|context| set_all(context, LinkConditions { corrupted: 0.05, ..NORMAL })),
         ..DELAY
     },
     Fault {
         name: "slow-link",
         about: "each link between members is limited to 256 KiB per second",
-        inject: |context, victims| set(context, victims, LinkConditions { rate: Some(256 * 1024), ..NORMAL }),
+        inject: Once(|context| set_all(context, LinkConditions { rate: Some(256 * 1024), ..NORMAL })),
         ..DELAY
     },
     Fault {
         name: "mixed",
         about: "a mild combination of all these conditions",
-        inject: |context, victims| {
-            let mixed =
-                LinkConditions { delay: ms(5), jitter: ms(30), lost: 0.04, duplicated: 0.04, ..NORMAL };
-            set(
-                context,
-                victims,
-                LinkConditions { reordered: 0.04, corrupted: 0.02, rate: Some(512 * 1024), ..mixed },
-            )
-        },
+        inject: Once(|context| {
+            let slow = LinkConditions { delay: ms(5), jitter: ms(30), rate: Some(512 * 1024), ..NORMAL };
+            let lossy = LinkConditions { lost: 0.04, corrupted: 0.02, ..slow };
+            set_all(context, LinkConditions { duplicated: 0.04, reordered: 0.04, ..lossy })
+        }),
         ..DELAY
     },
     Fault {
@@ -88,11 +83,11 @@ pub(super) const FAULTS: &[Fault] = &[
         about: "the links of one member go up and down several times a second",
         targets: Targets::Any,
         impact: Impact::Member,
-        inject: |context, victims| {
+        inject: Together(|context, victims| {
             let each = ms(context.rng.random_range(100..500));
             set(context, victims, LinkConditions { flap_interval: Some(each), ..NORMAL })
-        },
-        heal: |context, _| context.cluster.network()?.stop_flapping(),
+        }),
+        heal: Once(|context| context.cluster.network()?.stop_flapping()),
         ..DELAY
     },
 ];
@@ -109,8 +104,9 @@ fn set(context: &mut FaultContext, victims: &[usize], conditions: LinkConditions
     context.cluster.network()?.set_conditions(&links, conditions, seed)
 }
 
-fn heal(context: &mut FaultContext, _: &[usize]) -> Result<(), String> {
-    context.cluster.network()?.clear_conditions()
+fn set_all(context: &mut FaultContext, conditions: LinkConditions) -> Result<(), String> {
+    let all: Vec<usize> = (0..context.cluster.members().len()).collect();
+    set(context, &all, conditions)
 }
 
 #[cfg(test)]

@@ -8,7 +8,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
 
-use super::{Fault, FaultContext, Impact, Targets, kill};
+use super::Action::{Each, Once};
+use super::{Fault, FaultContext, Impact, Targets};
 use crate::checker::workloads::RestoredKey;
 use crate::cluster::DedicatedResources;
 use crate::history::{Detail, Event, Function};
@@ -19,8 +20,8 @@ const COMPACT: Fault = Fault {
     targets: Targets::All,
     impact: Impact::Latency,
     needs: DedicatedResources::NONE,
-    inject: |context, _| compact(context),
-    heal: |context, _| compact(context),
+    inject: Once(compact),
+    heal: Once(compact),
 };
 
 pub(super) const FAULTS: &[Fault] = &[
@@ -28,8 +29,8 @@ pub(super) const FAULTS: &[Fault] = &[
     Fault {
         name: "backup",
         about: "a backup is created, verified, and restored into a new cluster",
-        inject: |context, _| back_up(context),
-        heal: |context, _| restore(context),
+        inject: Once(back_up),
+        heal: Once(restore),
         ..COMPACT
     },
     Fault {
@@ -37,19 +38,16 @@ pub(super) const FAULTS: &[Fault] = &[
         about: "one member is down until the others have truncated their logs, so that it needs a snapshot",
         targets: Targets::Any,
         impact: Impact::Member,
-        inject: |context, victims| victims.iter().try_for_each(|&index| leave_behind(context, index)),
-        heal: |context, victims| {
-            kill::heal(context, victims)?;
-            victims.iter().try_for_each(|&index| await_snapshot(context, index))
-        },
+        inject: Each(leave_behind),
+        heal: Each(await_snapshot),
         ..COMPACT
     },
     Fault {
         name: "quota",
         about: "the quota is lowered below the size of the data, so writes are rejected",
         impact: Impact::Quorum,
-        inject: |context, _| quota(context, "1KiB"),
-        heal: |context, _| quota(context, "off"),
+        inject: Once(|context| quota(context, "1KiB")),
+        heal: Once(|context| quota(context, "off")),
         ..COMPACT
     },
 ];
@@ -67,7 +65,7 @@ fn compact(context: &mut FaultContext) -> Result<(), String> {
         if revision < 1 {
             return Ok(());
         }
-        let invoke = Event { f: Function::Compact, detail: Some(Detail::new(&revision)), ..Event::default() };
+        let invoke = Event::new(Function::Compact).with_detail(&revision);
         context.record_action(invoke, |cluster, _| {
             let via = cluster.running_except(&[])?;
             let text = revision.to_string();
@@ -89,8 +87,7 @@ fn file(context: &FaultContext) -> PathBuf {
 
 fn back_up(context: &mut FaultContext) -> Result<(), String> {
     let file = file(context).display().to_string();
-    let invoke = Event { f: Function::Backup, ..Event::default() };
-    context.record_action(invoke, |cluster, end| {
+    context.record_action(Event::new(Function::Backup), |cluster, end| {
         let via = cluster.running_except(&[])?;
         let made = cluster.run_json(via, &["backup", "create", &file, "--force"])?;
         let verified = cluster.run_standalone(via, &["backup", "verify", &file, "--json"])?;
@@ -109,8 +106,7 @@ fn restore(context: &mut FaultContext) -> Result<(), String> {
     let data = context.cluster.dir().join("restored");
     let place = data.display().to_string();
     let _ = std::fs::remove_dir_all(&data);
-    let invoke = Event { f: Function::Restore, ..Event::default() };
-    context.record_action(invoke, |cluster, end| {
+    context.record_action(Event::new(Function::Restore), |cluster, end| {
         let via = cluster.running_except(&[])?;
         let addr = test_kit::free_addr()?.to_string();
         let words = ["backup", "restore", &file, "--data-dir", &place, "--name", "restored", "--json"];
@@ -180,7 +176,9 @@ fn until(mut look: impl FnMut() -> Result<Result<(), String>, String>) -> Result
     }
 }
 
-fn await_snapshot(context: &FaultContext, index: usize) -> Result<(), String> {
+/// Restarts the member and waits until a snapshot has arrived.
+fn await_snapshot(context: &mut FaultContext, index: usize) -> Result<(), String> {
+    context.cluster.restart(&[index])?;
     until(|| {
         let snapshots = &context.cluster.run_json(index, &["info"])?["snapshots"];
         let came = snapshots["received_bytes"].as_i64().is_some_and(|bytes| bytes > 0);
@@ -189,8 +187,7 @@ fn await_snapshot(context: &FaultContext, index: usize) -> Result<(), String> {
 }
 
 fn quota(context: &FaultContext, bytes: &str) -> Result<(), String> {
-    let via = context.cluster.running_except(&[])?;
-    context.cluster.run_json(via, &["quota", "set", bytes]).map(drop).map_err(String::from)
+    context.cluster.run_on_any(&["quota", "set", bytes]).map(drop)
 }
 
 #[cfg(test)]

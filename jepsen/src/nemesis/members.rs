@@ -3,8 +3,9 @@
 
 use test_kit::CommandOutput;
 
+use super::Action::{self, Each, Once};
 use super::{Fault, FaultContext, Impact, Targets};
-use crate::cluster::{Cluster, DedicatedResources};
+use crate::cluster::DedicatedResources;
 use crate::history::{Event, Function};
 
 const REPLACE: Fault = Fault {
@@ -13,8 +14,8 @@ const REPLACE: Fault = Fault {
     targets: Targets::Any,
     impact: Impact::Member,
     needs: DedicatedResources::NONE,
-    inject: |context, victims| victims.iter().try_for_each(|&index| remove(context, index)),
-    heal: |context, victims| victims.iter().try_for_each(|&index| join(context, index)),
+    inject: Each(remove),
+    heal: Each(join),
 };
 
 pub(super) const FAULTS: &[Fault] = &[
@@ -23,29 +24,24 @@ pub(super) const FAULTS: &[Fault] = &[
         about: "leadership moves to each member in turn",
         targets: Targets::All,
         impact: Impact::Latency,
-        inject: |context, victims| lead_in_turn(context.cluster, victims),
-        heal: |_, _| Ok(()),
+        inject: Each(move_leader),
+        heal: Action::NOTHING,
         ..REPLACE
     },
     REPLACE,
-    Fault {
-        name: "replace-leader",
-        about: "the leader is removed, and a new member joins in its place",
-        targets: Targets::Leader,
-        ..REPLACE
-    },
+    REPLACE.of_leader("replace-leader", "the leader is removed, and a new member joins in its place"),
     Fault {
         name: "replace-stopped",
         about: "one member is removed while it is down, restarts once, and is then replaced",
-        inject: |context, victims| victims.iter().try_for_each(|&index| remove_away(context, index)),
-        heal: |context, victims| victims.iter().try_for_each(|&index| restart_removed(context, index)),
+        inject: Each(remove_away),
+        heal: Each(restart_removed),
         ..REPLACE
     },
     Fault {
         name: "disk-lost",
         about: "one member loses its disk; it is removed and replaced by one with an empty disk",
-        inject: |context, victims| victims.iter().try_for_each(|&index| lose_disk(context, index)),
-        heal: |context, victims| victims.iter().try_for_each(|&index| replace_lost(context, index)),
+        inject: Each(lose_disk),
+        heal: Each(replace_lost),
         ..REPLACE
     },
     Fault {
@@ -53,8 +49,8 @@ pub(super) const FAULTS: &[Fault] = &[
         about: "an additional member joins, becomes a voter, and is removed",
         targets: Targets::All,
         impact: Impact::Latency,
-        inject: |context, _| add_temporary(context),
-        heal: |context, _| remove_temporary(context),
+        inject: Once(add_temporary),
+        heal: Once(remove_temporary),
         ..REPLACE
     },
 ];
@@ -63,23 +59,20 @@ pub(super) const FAULTS: &[Fault] = &[
 const UNKNOWN: Option<i32> = Some(4);
 const NOT_FOUND: Option<i32> = Some(6);
 
-fn lead_in_turn(cluster: &Cluster, victims: &[usize]) -> Result<(), String> {
-    for &index in victims {
-        let id = cluster.members()[index].id.clone();
-        match cluster.run_json(cluster.running_except(&[])?, &["move-leader", &id]) {
-            // The leader keeps leading if the target is not ready to take over.
-            Ok(_) | Err(CommandOutput { code: UNKNOWN, .. }) => {}
-            Err(failure) => return Err(failure.into()),
-        }
+fn move_leader(context: &mut FaultContext, index: usize) -> Result<(), String> {
+    let cluster = &context.cluster;
+    match cluster.run_json(cluster.running_except(&[])?, &["move-leader", &cluster.members()[index].id]) {
+        // The leader keeps leading if the target is not ready to take over.
+        Ok(_) | Err(CommandOutput { code: UNKNOWN, .. }) => Ok(()),
+        Err(failure) => Err(failure.into()),
     }
-    Ok(())
 }
 
 /// Removes the member through another one. From the end of this operation on its ID must not appear
 /// again.
 fn remove_from_cluster(context: &mut FaultContext, index: usize) -> Result<(), String> {
     let id = context.cluster.members()[index].id.clone();
-    let invoke = Event { f: Function::Remove, value: Some(id.as_str().into()), ..Event::default() };
+    let invoke = Event::new(Function::Remove).with_value(id.as_str());
     context.record_action(invoke, |cluster, _| {
         let via = cluster.running_except(&[index])?;
         let mut unsure = false;
@@ -129,8 +122,7 @@ fn replace_lost(context: &mut FaultContext, index: usize) -> Result<(), String> 
 }
 
 fn join(context: &mut FaultContext, index: usize) -> Result<(), String> {
-    let invoke = Event { f: Function::Join, ..Event::default() };
-    context.record_action(invoke, |cluster, end| {
+    context.record_action(Event::new(Function::Join), |cluster, end| {
         let token = cluster.join_token(cluster.running_except(&[index])?)?;
         cluster.join_in_place(index, &token)?;
         end.value = Some(cluster.members()[index].id.as_str().into());
@@ -140,8 +132,7 @@ fn join(context: &mut FaultContext, index: usize) -> Result<(), String> {
 }
 
 fn add_temporary(context: &mut FaultContext) -> Result<(), String> {
-    let invoke = Event { f: Function::Join, ..Event::default() };
-    context.record_action(invoke, |cluster, end| {
+    context.record_action(Event::new(Function::Join), |cluster, end| {
         let token = cluster.join_token(cluster.running_except(&[])?)?;
         let temporary = cluster.join(&token)?;
         end.value = Some(cluster.members()[temporary].id.as_str().into());

@@ -9,14 +9,12 @@ mod context;
 mod damage;
 mod disk;
 mod fault;
-mod kill;
 mod limits;
 mod link_conditions;
 mod maintenance;
 mod members;
+mod outage;
 mod partition;
-mod pause;
-mod power;
 mod rollback;
 mod schedule;
 mod torn_write;
@@ -24,12 +22,12 @@ mod trust;
 mod upgrade;
 
 pub use context::FaultContext;
-pub use fault::{Fault, Impact, Targets};
+pub use fault::{Action, Fault, Impact, Targets};
 pub use schedule::{Schedule, ScheduledFault};
 
 /// Every fault, in the order of the files.
 pub fn all() -> impl Iterator<Item = &'static Fault> {
-    let machines = [kill::FAULTS, pause::FAULTS, power::FAULTS, partition::FAULTS, link_conditions::FAULTS];
+    let machines = [outage::FAULTS, partition::FAULTS, link_conditions::FAULTS];
     let parts = [limits::FAULTS, clock::FAULTS, disk::FAULTS, torn_write::FAULTS, damage::FAULTS];
     let operators = [members::FAULTS, maintenance::FAULTS, rollback::FAULTS, trust::FAULTS, upgrade::FAULTS];
     machines.into_iter().chain(parts).chain(operators).flatten()

@@ -1,6 +1,7 @@
 //! Cuts the network between members, in one or both directions. Clients still reach every member,
 //! and an isolated member must not serve them outdated data.
 
+use super::Action::{Each, Once};
 use super::{Fault, FaultContext, Impact, Targets};
 use crate::cluster::DedicatedResources;
 
@@ -10,41 +11,36 @@ const ISOLATE: Fault = Fault {
     targets: Targets::Any,
     impact: Impact::Member,
     needs: DedicatedResources::NETWORK,
-    inject: |context, victims| cut(context, victims, isolated),
-    heal,
+    inject: Each(|context, index| cut(context, index, isolated)),
+    heal: Once(|context| context.cluster.network()?.heal()),
 };
 
 pub(super) const FAULTS: &[Fault] = &[
     ISOLATE,
-    Fault {
-        name: "isolate-leader",
-        about: "the leader is isolated from the others",
-        targets: Targets::Leader,
-        ..ISOLATE
-    },
+    ISOLATE.of_leader("isolate-leader", "the leader is isolated from the others"),
     Fault {
         name: "cut-outbound",
         about: "one member can receive but not send",
-        inject: |context, victims| cut(context, victims, outbound),
+        inject: Each(|context, index| cut(context, index, outbound)),
         ..ISOLATE
     },
     Fault {
         name: "cut-inbound",
         about: "one member can send but not receive",
-        inject: |context, victims| cut(context, victims, inbound),
+        inject: Each(|context, index| cut(context, index, inbound)),
         ..ISOLATE
     },
     Fault {
         name: "bridge",
         about: "two halves are separated, and one member between them reaches both",
-        inject: |context, victims| cut(context, victims, bridge),
+        inject: Each(|context, index| cut(context, index, bridge)),
         ..ISOLATE
     },
     Fault {
         name: "ring",
         about: "every member reaches a majority, but each a different one",
         targets: Targets::AllOf(5),
-        inject: |context, victims| cut(context, victims, ring),
+        inject: Each(|context, index| cut(context, index, ring)),
         ..ISOLATE
     },
 ];
@@ -82,14 +78,9 @@ fn ring(victim: usize, nodes: usize) -> Vec<(usize, usize)> {
     others(victim, nodes).filter(|&other| apart(other) > reach).map(|other| (victim, other)).collect()
 }
 
-fn cut(context: &mut FaultContext, victims: &[usize], directions: Directions) -> Result<(), String> {
-    let nodes = context.cluster.members().len();
-    let mut cuts = victims.iter().flat_map(|&victim| directions(victim, nodes));
-    cuts.try_for_each(|(from, to)| context.cluster.network()?.cut(from, to))
-}
-
-fn heal(context: &mut FaultContext, _: &[usize]) -> Result<(), String> {
-    context.cluster.network()?.heal()
+fn cut(context: &mut FaultContext, victim: usize, directions: Directions) -> Result<(), String> {
+    let cuts = directions(victim, context.cluster.members().len());
+    cuts.into_iter().try_for_each(|(from, to)| context.cluster.network()?.cut(from, to))
 }
 
 #[cfg(test)]

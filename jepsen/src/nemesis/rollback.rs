@@ -3,9 +3,10 @@
 //! is one revision that watchers receive in parts. `checker::rollback` checks the result. The
 //! workload `workload/rollback` covers small rollbacks.
 
-use raft_kv::{PutRequest, Txn, TxnOp};
+use raft_kv::{Txn, TxnOp};
 use test_kit::string_field;
 
+use super::Action::Once;
 use super::{Fault, FaultContext, Impact, Targets};
 use crate::checker::workloads::RollbackDetail;
 use crate::cluster::DedicatedResources;
@@ -17,8 +18,8 @@ pub(super) const FAULTS: &[Fault] = &[Fault {
     targets: Targets::All,
     impact: Impact::Latency,
     needs: DedicatedResources::NONE,
-    inject: |context, _| write(context),
-    heal: |context, _| roll_back_and_undo(context),
+    inject: Once(write),
+    heal: Once(roll_back_and_undo),
 }];
 
 /// The prefix of these keys; no other workload uses it.
@@ -32,18 +33,14 @@ const EACH: usize = 100;
 const BYTES: usize = 900;
 
 fn write(context: &mut FaultContext) -> Result<(), String> {
-    let via = context.cluster.running_except(&[])?;
-    context.cluster.run_json(via, &["rollback-point", "create", POINT])?;
+    context.cluster.run_on_any(&["rollback-point", "create", POINT])?;
     let mark = format!("{}-", context.state.process());
     let directory = &context.state.directory;
     context.block_on(async {
         let connection = directory.connect(&directory.all_from(0)).await?;
         for first in (0..KEYS).step_by(EACH) {
-            let puts = (first..first + EACH).map(|number| {
-                let (key, value) = (format!("{PREFIX}{number:04}"), format!("{mark}{number:0BYTES$}"));
-                TxnOp::Put(PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() })
-            });
-            let request = Txn { success: puts.collect(), ..Txn::default() };
+            let put = |number| TxnOp::put(format!("{PREFIX}{number:04}"), format!("{mark}{number:0BYTES$}"));
+            let request = Txn::new().then((first..first + EACH).map(put));
             // The outcome of a failed request shows in the difference to the rollback point.
             let _ = connection.txn(request).await;
         }
@@ -55,16 +52,14 @@ fn roll_back_and_undo(context: &mut FaultContext) -> Result<(), String> {
     let undo = roll_back(context, POINT)?.ok_or("nothing was written after the rollback point")?;
     roll_back(context, &undo)?.ok_or("the undo changed nothing")?;
     roll_back(context, POINT)?;
-    let via = context.cluster.running_except(&[])?;
-    context.cluster.run_json(via, &["rollback-point", "rm", POINT]).map(drop).map_err(String::from)
+    context.cluster.run_on_any(&["rollback-point", "rm", POINT]).map(drop)
 }
 
 /// Rolls back to `point`. Returns the rollback point that undoes it, if anything differed.
 fn roll_back(context: &mut FaultContext, point: &str) -> Result<Option<String>, String> {
-    let invoke = Event { f: Function::Rollback, key: Some(PREFIX.into()), ..Event::default() };
+    let invoke = Event::new(Function::Rollback).with_key(PREFIX);
     context.record_action(invoke, |cluster, end| {
-        let via = cluster.running_except(&[])?;
-        let done = cluster.run_json(via, &["rollback", point, "--prefix", PREFIX])?;
+        let done = cluster.run_on_any(&["rollback", point, "--prefix", PREFIX])?;
         let number = |name: &str| done[name].as_i64().ok_or_else(|| format!("no {name} in {done}"));
         end.revision = Some(number("revision")?);
         end.detail = Some(Detail::new(&RollbackDetail { to: number("to")?, events: number("events")? }));

@@ -11,6 +11,7 @@ use raft_kv_consensus::log::RaftLog;
 use rand::{Rng, RngCore};
 use rand_chacha::ChaCha8Rng;
 
+use super::Action::Each;
 use super::{Fault, FaultContext, Impact, Targets};
 use crate::cluster::DedicatedResources;
 
@@ -27,24 +28,19 @@ pub(super) const FAULTS: &[Fault] = &[Fault {
     targets: Targets::Any,
     impact: Impact::Member,
     needs: DedicatedResources::NONE,
-    inject: |context, victims| {
-        for &index in victims {
-            context.cluster.kill(index)?;
-            write_partially(&context.cluster.members()[index].data_dir.join("log"), context.rng)?;
-        }
-        Ok(())
-    },
-    heal: keep_ids,
+    inject: Each(|context, index| {
+        context.cluster.kill(index)?;
+        write_partially(&context.cluster.members()[index].data_dir.join("log"), context.rng)
+    }),
+    heal: Each(restart_with_same_id),
 }];
 
-fn keep_ids(context: &mut FaultContext, victims: &[usize]) -> Result<(), String> {
-    for &index in victims {
-        let before = context.cluster.members()[index].id.clone();
-        context.cluster.restart(&[index])?;
-        let now = &context.cluster.members()[index];
-        if now.id != before {
-            return Err(format!("{} treated a partial write as damage and has a new ID", now.name));
-        }
+fn restart_with_same_id(context: &mut FaultContext, index: usize) -> Result<(), String> {
+    let before = context.cluster.members()[index].id.clone();
+    context.cluster.restart(&[index])?;
+    let now = &context.cluster.members()[index];
+    if now.id != before {
+        return Err(format!("{} treated a partial write as damage and has a new ID", now.name));
     }
     Ok(())
 }

@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use raft_kv::PutRequest;
-use serde_json::Value;
 use test_kit::string_field;
 
+use super::Action::{self, Once};
 use super::{Fault, FaultContext, Impact, Targets};
 use crate::cluster::{Cluster, DedicatedResources};
 use crate::history::{Event, Function, Kind};
@@ -21,8 +21,8 @@ const ROOT: Fault = Fault {
     targets: Targets::All,
     impact: Impact::Latency,
     needs: DedicatedResources::NONE,
-    inject: |context, _| begin(context, &["rotate"]),
-    heal: |context, _| await_rotation(context),
+    inject: Once(|context| begin(context, &["rotate"])),
+    heal: Once(await_rotation),
 };
 
 pub(super) const FAULTS: &[Fault] = &[
@@ -30,27 +30,27 @@ pub(super) const FAULTS: &[Fault] = &[
     Fault {
         name: "rotate-ca-twice",
         about: "the CA is rotated again before the first rotation is complete",
-        inject: |context, _| begin(context, &["rotate", "rotate"]),
+        inject: Once(|context| begin(context, &["rotate", "rotate"])),
         ..ROOT
     },
     Fault {
         name: "abort-ca-rotation",
         about: "a rotation of the CA is started and aborted",
-        inject: |context, _| abort_rotation(context),
+        inject: Once(abort_rotation),
         ..ROOT
     },
     Fault {
         name: "rotate-tokens",
         about: "join tokens are rotated, and the old ones must be rejected",
-        inject: |context, _| rotate_tokens(context),
-        heal: |_, _| Ok(()),
+        inject: Once(rotate_tokens),
+        heal: Action::NOTHING,
         ..ROOT
     },
     Fault {
         name: "evict",
         about: "a client is evicted while it sends requests",
-        inject: |context, _| evict(context),
-        heal: |_, _| Ok(()),
+        inject: Once(evict),
+        heal: Action::NOTHING,
         ..ROOT
     },
 ];
@@ -65,12 +65,11 @@ const TRIES: Duration = Duration::from_millis(3500);
 const PREFIX: &str = "x/";
 
 fn begin(context: &mut FaultContext, steps: &[&str]) -> Result<(), String> {
-    let via = context.cluster.running_except(&[])?;
     for step in steps {
         // Clients that do not renew their certificates keep their access.
         let confirmed = (*step == "rotate").then_some("--yes");
         let words: Vec<&str> = ["ca", *step, "--detach"].into_iter().chain(confirmed).collect();
-        context.cluster.run_json(via, &words)?;
+        context.cluster.run_on_any(&words)?;
     }
     Ok(())
 }
@@ -79,7 +78,7 @@ fn begin(context: &mut FaultContext, steps: &[&str]) -> Result<(), String> {
 fn abort_rotation(context: &mut FaultContext) -> Result<(), String> {
     let (via, name, _) = new_client(context)?;
     begin(context, &["rotate", "abort"])?;
-    remove_node(context.cluster, via, &name).map(drop)
+    remove_node(context.cluster, via, &name)
 }
 
 /// Creates a client. Returns the member used for it, the client's name and the directory with its
@@ -95,15 +94,13 @@ fn new_client(context: &FaultContext) -> Result<(usize, String, PathBuf), String
 fn await_rotation(context: &mut FaultContext) -> Result<(), String> {
     let began = Instant::now();
     loop {
-        let status = context.cluster.run_json(context.cluster.running_except(&[])?, &["ca", "status"])?;
+        let status = context.cluster.run_on_any(&["ca", "status"])?;
         if status["rotation"].is_null() {
             return Ok(());
         }
         if began.elapsed() > LIMIT {
-            return Err(format!(
-                "the root has not settled after {LIMIT:?}; pending nodes: {}",
-                status["pending"]
-            ));
+            let pending = &status["pending"];
+            return Err(format!("the root has not settled after {LIMIT:?}; pending nodes: {pending}"));
         }
         std::thread::sleep(PAUSE);
     }
@@ -132,7 +129,7 @@ fn rotate_tokens(context: &mut FaultContext) -> Result<(), String> {
         context.cluster.run_json(via, &["token", "revoke", id])?;
     }
     // Its certificate is not renewed, so a rotation of the root would wait for it.
-    remove_node(context.cluster, via, &name).map(drop)
+    remove_node(context.cluster, via, &name)
 }
 
 /// Tries a join token. A rejection is final; a command that was not done, for example during an
@@ -169,35 +166,30 @@ fn evict(context: &mut FaultContext) -> Result<(), String> {
     let visitor = name.clone();
     let visit = tokio::spawn(async move { visit(&state, &visitor, &files, &done).await });
     std::thread::sleep(WORK);
-    let invoke = Event { f: Function::Evict, value: Some(name.as_str().into()), ..Event::default() };
+    let invoke = Event::new(Function::Evict).with_value(name.as_str());
     let evicted = context.record_action(invoke, |cluster, _| remove_node(cluster, via, &name));
     std::thread::sleep(TRIES);
     over.store(true, Ordering::Relaxed);
     context.block_on(visit).map_err(|error| error.to_string())?;
-    evicted.map(drop)
+    evicted
 }
 
-fn remove_node(cluster: &Cluster, via: usize, name: &str) -> Result<Value, String> {
-    cluster.run_json(via, &["node", "rm", name]).map_err(String::from)
+fn remove_node(cluster: &Cluster, via: usize, name: &str) -> Result<(), String> {
+    cluster.run_json(via, &["node", "rm", name]).map(drop).map_err(String::from)
 }
 
 /// Writes one small key after the other, through any member that accepts it.
 async fn visit(state: &RunState, name: &str, files: &Path, over: &AtomicBool) {
     let (mut connection, mut turn) = (None, 0);
     while !over.load(Ordering::Relaxed) {
-        let event = Event {
-            process: state.process(),
-            f: Function::Visit,
-            value: Some(name.into()),
-            ..Event::default()
-        };
+        let event = Event { process: state.process(), ..Event::new(Function::Visit).with_value(name) };
         state.recorder.record(event.clone());
         let done = async {
             if connection.is_none() {
                 turn += 1;
                 connection = Some(state.directory.connect_as(files, &[turn % state.directory.len()]).await?);
             }
-            let request = PutRequest { key: format!("{PREFIX}{name}").into(), ..PutRequest::default() };
+            let request = PutRequest::new(format!("{PREFIX}{name}"), "");
             let connection = connection.clone().ok_or("no member answers")?.with_timeout(WORK);
             connection.put_with(request).await.map_err(|error| error.to_string())
         };

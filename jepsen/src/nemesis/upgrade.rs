@@ -4,6 +4,7 @@
 
 use std::path::PathBuf;
 
+use super::Action::Each;
 use super::{Fault, FaultContext, Impact, Targets};
 use crate::cluster::DedicatedResources;
 
@@ -13,14 +14,15 @@ pub(super) const FAULTS: &[Fault] = &[Fault {
     targets: Targets::All,
     impact: Impact::Member,
     needs: DedicatedResources { other_build: true, ..DedicatedResources::NONE },
-    inject: |context, victims| {
-        let other = context.cluster.other_build()?.to_owned();
-        victims.iter().skip(1).try_for_each(|&index| change(context, index, Some(other.clone())))
-    },
-    heal: |context, victims| victims.iter().skip(1).try_for_each(|&index| change(context, index, None)),
+    inject: Each(|context, index| change(context, index, Some(context.cluster.other_build()?.to_owned()))),
+    heal: Each(|context, index| change(context, index, None)),
 }];
 
+/// Restarts a member with another build, unless it is the first one.
 fn change(context: &mut FaultContext, index: usize, build: Option<PathBuf>) -> Result<(), String> {
+    if index == 0 {
+        return Ok(());
+    }
     context.cluster.stop(index)?;
     context.cluster.change_build(index, build);
     context.cluster.restart(&[index])?;

@@ -4,10 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use raft_kv::{
-    Client, Compare, CompareOp, CompareTarget, Error, Header, KeyRange, PutRequest, RangeRequest, Txn, TxnOp,
-    TxnOpResponse,
-};
+use raft_kv::{Client, Compare, Error, Header, Txn, TxnOp, TxnOpResponse};
 use rand::Rng;
 
 use super::{RecordingClient, Runner, Workload};
@@ -46,19 +43,13 @@ async fn run(mut client: RecordingClient) {
                 }
             })
             .collect();
-        let invoke = Event { f: Function::Txn, txn: steps.clone(), ..Event::default() };
-        let done = client.operate(
-            invoke,
-            async |connection| carry_out(connection, steps).await,
-            |end, steps| {
-                match steps {
-                    Some(steps) => end.txn = steps,
-                    // Another client changed the lists first, and nothing was written.
-                    None => end.kind = Kind::Fail,
-                }
-            },
-        );
-        let end = done.await;
+        let invoke = Event { txn: steps.clone(), ..Event::new(Function::Txn) };
+        let answer = |end: &mut Event, steps| match steps {
+            Some(steps) => end.txn = steps,
+            // Another client changed the lists first, and nothing was written.
+            None => end.kind = Kind::Fail,
+        };
+        let end = client.operate(invoke, async |connection| carry_out(connection, steps).await, answer).await;
         let full = |step: &ListStep| matches!(step, ListStep::R { v: Some(list), .. } if list.len() >= FULL);
         if end.is_some_and(|end| end.txn.iter().any(full)) {
             generation += 1;
@@ -74,10 +65,7 @@ async fn carry_out(
     mut steps: Vec<ListStep>,
 ) -> Result<(Header, Option<Vec<ListStep>>), Error> {
     let keys: Vec<SharedStr> = steps.iter().map(key).collect::<BTreeSet<_>>().into_iter().cloned().collect();
-    let look = keys.iter().map(|key| {
-        TxnOp::Range(RangeRequest { range: KeyRange::key(key.to_string()), ..RangeRequest::default() })
-    });
-    let look = Txn { success: look.collect(), ..Txn::default() };
+    let look = Txn::new().then(keys.iter().map(|key| TxnOp::get(key.to_string())));
     let (seen, response) = connection.txn(look).await?;
     let mut compares = Vec::new();
     let mut lists: Vec<Vec<SharedStr>> = Vec::new();
@@ -86,8 +74,8 @@ async fn carry_out(
             unreachable!("a range request returns a range response")
         };
         let kv = range.kvs.into_iter().next();
-        let target = CompareTarget::Mod(kv.as_ref().map_or(0, |kv| kv.mod_revision));
-        compares.push(Compare { range: KeyRange::key(key.to_string()), op: CompareOp::Equal, target });
+        let revision = kv.as_ref().map_or(0, |kv| kv.mod_revision);
+        compares.push(Compare::mod_revision(key.to_string()).equals(revision));
         let text = kv.map(|kv| String::from_utf8_lossy(&kv.value).into_owned()).unwrap_or_default();
         lists.push(text.split_whitespace().map(SharedStr::from).collect());
     }
@@ -105,12 +93,8 @@ async fn carry_out(
     if changed.is_empty() {
         return Ok((seen, Some(steps)));
     }
-    let puts = changed.into_iter().map(|at| {
-        let words: Vec<&str> = lists[at].iter().map(SharedStr::as_str).collect();
-        let (key, value) = (keys[at].to_string().into(), words.join(" ").into());
-        TxnOp::Put(PutRequest { key, value, ..PutRequest::default() })
-    });
-    let request = Txn { compares, success: puts.collect(), failure: Vec::new() };
+    let puts = changed.into_iter().map(|at| TxnOp::put(keys[at].to_string(), lists[at].join(" ")));
+    let request = Txn::new().when(compares).then(puts);
     let (header, response) = connection.txn(request).await?;
     Ok((header, response.succeeded.then_some(steps)))
 }

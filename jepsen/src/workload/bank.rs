@@ -6,10 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use raft_kv::{
-    Client, Compare, CompareOp, CompareTarget, Error, Header, KeyRange, KeyValue, PutRequest, RangeRequest,
-    Rejection, Txn, TxnOp,
-};
+use raft_kv::{Client, Compare, Error, Header, KeyValue, RangeRequest, Rejection, Txn, TxnOp};
 use rand::Rng;
 
 use super::{RecordingClient, Runner, Workload};
@@ -48,29 +45,32 @@ fn account(number: u32) -> String {
     format!("{BANK}{number}")
 }
 
-fn put(account: &str, amount: i64) -> TxnOp {
-    let (key, value) = (account.to_owned().into(), amount.to_string().into());
-    TxnOp::Put(PutRequest { key, value, ..PutRequest::default() })
+/// Writes the balances if all compares hold. Returns the end event if they were written, and whether
+/// the store answered.
+async fn set_balances(
+    client: &mut RecordingClient,
+    compares: Vec<Compare>,
+    balances: BTreeMap<String, i64>,
+) -> (Option<Event>, bool) {
+    let puts = balances.iter().map(|(account, amount)| TxnOp::put(account.clone(), amount.to_string()));
+    let request = Txn::new().when(compares).then(puts);
+    let mut answered = false;
+    let answer = |end: &mut Event, response: raft_kv::TxnResponse| {
+        answered = true;
+        if !response.succeeded {
+            // Another client was faster.
+            end.kind = Kind::Fail;
+        }
+    };
+    let invoke = Event::new(Function::Transfer).with_detail(&balances);
+    let end = client.operate(invoke, async |connection| connection.txn(request).await, answer).await;
+    (end, answered)
 }
 
 /// Creates the accounts in one transaction, unless another client has. Returns whether they exist.
 async fn open(client: &mut RecordingClient) -> bool {
-    let accounts: BTreeMap<String, i64> =
-        (0..ACCOUNTS).map(|number| (account(number), TOTAL / i64::from(ACCOUNTS))).collect();
-    let first =
-        Compare { range: KeyRange::key(account(0)), op: CompareOp::Equal, target: CompareTarget::Version(0) };
-    let success = accounts.iter().map(|(account, amount)| put(account, *amount)).collect();
-    let request = Txn { compares: vec![first], success, failure: Vec::new() };
-    let invoke = Event { f: Function::Transfer, detail: Some(Detail::new(&accounts)), ..Event::default() };
-    let mut there = false;
-    let answer = |end: &mut Event, response: raft_kv::TxnResponse| {
-        there = true;
-        if !response.succeeded {
-            end.kind = Kind::Fail;
-        }
-    };
-    client.operate(invoke, async |connection| connection.txn(request).await, answer).await;
-    there
+    let accounts = (0..ACCOUNTS).map(|number| (account(number), TOTAL / i64::from(ACCOUNTS))).collect();
+    set_balances(client, vec![Compare::version(account(0)).equals(0)], accounts).await.1
 }
 
 /// Reads two accounts and moves part of the first balance, if both are still unchanged.
@@ -79,36 +79,18 @@ async fn transfer(client: &mut RecordingClient) -> Option<Event> {
     let to = (from + client.rng().random_range(1..ACCOUNTS)) % ACCOUNTS;
     let part = client.rng().random_range(0.0..1.0);
     let connection = client.connection().await?;
-    let look = [from, to].map(|number| {
-        TxnOp::Range(RangeRequest { range: KeyRange::key(account(number)), ..RangeRequest::default() })
-    });
+    let look = [from, to].map(|number| TxnOp::get(account(number)));
     // This read is not recorded in the history; only the transfer is.
-    let seen = connection.txn(Txn { success: look.into(), ..Txn::default() }).await.ok()?;
+    let seen = connection.txn(Txn::new().then(look)).await.ok()?;
     let accounts: Vec<KeyValue> = seen.1.responses.into_iter().filter_map(only).collect();
     let [giver, taker] = &accounts[..] else { return None };
-    let amount = (amount(giver) as f64 * part) as i64 + 1;
-    if amount > self::amount(giver) {
+    let part = (amount(giver) as f64 * part) as i64 + 1;
+    if part > amount(giver) {
         return None;
     }
-    let compares = accounts.iter().map(|kv| Compare {
-        range: KeyRange::key(kv.key.clone()),
-        op: CompareOp::Equal,
-        target: CompareTarget::Mod(kv.mod_revision),
-    });
-    let after = BTreeMap::from([
-        (name(giver), self::amount(giver) - amount),
-        (name(taker), self::amount(taker) + amount),
-    ]);
-    let success = after.iter().map(|(account, amount)| put(account, *amount)).collect();
-    let request = Txn { compares: compares.collect(), success, failure: Vec::new() };
-    let invoke = Event { f: Function::Transfer, detail: Some(Detail::new(&after)), ..Event::default() };
-    let answer = |end: &mut Event, response: raft_kv::TxnResponse| {
-        if !response.succeeded {
-            // Another client was faster.
-            end.kind = Kind::Fail;
-        }
-    };
-    client.operate(invoke, async |connection| connection.txn(request).await, answer).await
+    let unchanged = |kv: &KeyValue| Compare::mod_revision(kv.key.clone()).equals(kv.mod_revision);
+    let after = BTreeMap::from([(name(giver), amount(giver) - part), (name(taker), amount(taker) + part)]);
+    set_balances(client, vec![unchanged(giver), unchanged(taker)], after).await.0
 }
 
 fn only(response: raft_kv::TxnOpResponse) -> Option<KeyValue> {
@@ -128,8 +110,8 @@ fn amount(kv: &KeyValue) -> i64 {
 }
 
 async fn read(client: &mut RecordingClient, revision: i64) -> Option<Event> {
-    let request = RangeRequest { range: KeyRange::prefix(BANK), revision, ..RangeRequest::default() };
-    let invoke = Event { f: Function::Balances, ..Event::default() };
+    let request = RangeRequest::prefix(BANK).at_revision(revision);
+    let invoke = Event::new(Function::Balances);
     let operation = async |connection: Client| match connection.range(request).await {
         Ok((header, response)) => Ok((header, Some(response))),
         // The revision has been compacted.

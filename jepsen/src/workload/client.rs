@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use raft_kv::{Client, Error, Header};
+use raft_kv::{Client, Error, Header, PutRequest};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::time::{sleep, timeout};
@@ -48,17 +48,8 @@ impl RunState {
     /// The state at the beginning of a run.
     pub fn new(directory: MemberDirectory, recorder: Recorder, seed: u64, think: Duration) -> Self {
         let beats = Arc::new(Mutex::new(vec![0; directory.len()]));
-        Self {
-            directory,
-            recorder,
-            over: Arc::default(),
-            goal: Arc::default(),
-            seed,
-            think,
-            processes: Arc::default(),
-            watchers: Arc::default(),
-            beats,
-        }
+        let (over, goal, processes, watchers) = Default::default();
+        Self { directory, recorder, over, goal, seed, think, processes, watchers, beats }
     }
 
     /// Whether the clients must stop.
@@ -186,6 +177,11 @@ impl RecordingClient {
             self.connection = connected.ok()?.ok().map(|connection| connection.with_timeout(self.timeout));
         }
         self.connection.clone()
+    }
+
+    /// Runs a put as one operation. Returns its end event if it was done.
+    pub async fn put(&mut self, invoke: Event, request: PutRequest) -> Option<Event> {
+        self.operate(invoke, async |connection| connection.put_with(request).await, |_, _| {}).await
     }
 
     /// Runs one operation and records its begin and end events; `answer` adds the response to the

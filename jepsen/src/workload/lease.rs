@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use raft_kv::{Client, Error, Header, KeyRange, PutRequest, RangeRequest, Rejection};
+use raft_kv::{Client, Error, Header, PutRequest, RangeRequest, Rejection};
 use rand::Rng;
 use tokio::time::{Instant, sleep};
 
@@ -72,11 +72,11 @@ fn prefix(lease: i64) -> String {
 }
 
 fn event(f: Function, lease: i64) -> Event {
-    Event { f, key: Some(format!("{lease:016x}").into()), ..Event::default() }
+    Event::new(f).with_key(format!("{lease:016x}"))
 }
 
 async fn grant(client: &mut RecordingClient, lease: i64, ttl: i64) -> bool {
-    let invoke = Event { detail: Some(Detail::new(&ttl)), ..event(Function::Grant, lease) };
+    let invoke = event(Function::Grant, lease).with_detail(&ttl);
     let operation = async |connection: Client| {
         let (header, _, ttl) =
             connection.lease_grant_with(lease, Duration::from_secs(ttl.unsigned_abs())).await?;
@@ -88,9 +88,8 @@ async fn grant(client: &mut RecordingClient, lease: i64, ttl: i64) -> bool {
 
 async fn attach(client: &mut RecordingClient, lease: i64, number: usize) {
     let key = format!("{}{number}", prefix(lease));
-    let request = PutRequest { key: key.clone().into(), value: "1".into(), lease, ..PutRequest::default() };
-    let invoke = Event { value: Some(key.into()), ..event(Function::Attach, lease) };
-    client.operate(invoke, async |connection| connection.put_with(request).await, |_, _| {}).await;
+    let request = PutRequest::new(key.clone(), "1").with_lease(lease);
+    client.put(event(Function::Attach, lease).with_value(key), request).await;
 }
 
 /// Whether the lease is still alive.
@@ -113,10 +112,8 @@ async fn keep_alive(client: &mut RecordingClient, lease: i64) -> bool {
 
 /// Number of existing keys with this prefix.
 async fn held(client: &mut RecordingClient, prefix: &str, lease: Option<i64>) -> Option<usize> {
-    let request =
-        RangeRequest { range: KeyRange::prefix(prefix.to_owned()), keys_only: true, ..Default::default() };
-    let invoke = Event { key: None, f: Function::Held, ..Event::default() };
-    let invoke = lease.map_or(invoke, |lease| event(Function::Held, lease));
+    let request = RangeRequest::prefix(prefix.to_owned()).keys_only();
+    let invoke = lease.map_or(Event::new(Function::Held), |lease| event(Function::Held, lease));
     let answer = |end: &mut Event, response: raft_kv::RangeResponse| {
         end.elements = response.kvs.iter().map(|kv| String::from_utf8_lossy(&kv.key).into()).collect();
     };
@@ -130,10 +127,8 @@ async fn await_expiry(state: RunState, limit: Duration) -> Result<(), String> {
     let began = Instant::now();
     while held(&mut client, LEASED, None).await != Some(0) {
         if began.elapsed() > limit {
-            return Err(format!(
-                "keys of expired leases still exist {} s after the last fault",
-                limit.as_secs()
-            ));
+            let limit = limit.as_secs();
+            return Err(format!("keys of expired leases still exist {limit} s after the last fault"));
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -11,13 +11,13 @@
 
 use std::time::Duration;
 
-use raft_kv::{Client, Compare, CompareOp, CompareTarget, Error, Header, KeyRange, PutRequest, Txn, TxnOp};
+use raft_kv::{Compare, PutRequest, Txn, TxnOp, TxnResponse};
 use rand::Rng;
 use tokio::time::sleep;
 
 use super::{RecordingClient, Runner, Workload};
 use crate::checker::workloads::{FENCED_LOCK, UNFENCED_LOCK, guarded_key, lock_key};
-use crate::history::{Detail, Event, Function};
+use crate::history::{Event, Function};
 
 /// The lock with fencing.
 pub static WORKLOAD: Workload = Workload {
@@ -92,13 +92,11 @@ async fn acquire(client: &mut RecordingClient, of: &Workload) -> Option<(i64, i6
     }
     let lease = client.connection().await?.lease_grant(TTL).await.ok()?;
     let lock = lock_key(of.prefix);
-    let value = format!("{}", client.process());
-    let put =
-        PutRequest { key: lock.clone().into(), value: value.clone().into(), lease, ..Default::default() };
-    let request = txn(Compare { target: CompareTarget::Version(0), ..created(&lock, 0) }, put);
-    let invoke =
-        Event { f: Function::Acquire, key: Some(lock.into()), value: Some(value.into()), ..Event::default() };
-    let end = client.operate(invoke, async |connection| carry_out(connection, request).await, answer).await?;
+    let value = client.process().to_string();
+    let put = TxnOp::Put(PutRequest::new(lock.clone(), value.clone()).with_lease(lease));
+    let request = Txn::new().when([Compare::version(lock.clone()).equals(0)]).then([put]);
+    let end =
+        attempt(client, Event::new(Function::Acquire).with_key(lock).with_value(value), request).await?;
     if end.swapped != Some(true) {
         return None;
     }
@@ -108,31 +106,14 @@ async fn acquire(client: &mut RecordingClient, of: &Workload) -> Option<(i64, i6
 /// Writes to the register as the lock's holder.
 async fn write(client: &mut RecordingClient, of: &Workload, token: i64, count: u32, fenced: bool) {
     let (key, value) = (guarded_key(of.prefix), format!("{token} {}-{count}", client.process()));
-    let put = PutRequest { key: key.clone().into(), value: value.clone().into(), ..PutRequest::default() };
-    let mut request = txn(created(&lock_key(of.prefix), token), put);
-    if !fenced {
-        request.compares.clear();
-    }
-    let (key, value, detail) = (Some(key.into()), Some(value.into()), Some(Detail::new(&token)));
+    let fence = fenced.then(|| Compare::create_revision(lock_key(of.prefix)).equals(token));
+    let request = Txn::new().when(fence).then([TxnOp::put(key.clone(), value.clone())]);
     let f = if fenced { Function::Guarded } else { Function::Unfenced };
-    let invoke = Event { f, key, value, detail, ..Event::default() };
-    client.operate(invoke, async |connection| carry_out(connection, request).await, answer).await;
+    attempt(client, Event::new(f).with_key(key).with_value(value).with_detail(&token), request).await;
 }
 
-fn created(key: &str, revision: i64) -> Compare {
-    let (range, target) = (KeyRange::key(key.to_owned()), CompareTarget::Create(revision));
-    Compare { range, op: CompareOp::Equal, target }
-}
-
-fn txn(compare: Compare, put: PutRequest) -> Txn {
-    Txn { compares: vec![compare], success: vec![TxnOp::Put(put)], failure: Vec::new() }
-}
-
-async fn carry_out(connection: Client, request: Txn) -> Result<(Header, bool), Error> {
-    let (header, response) = connection.txn(request).await?;
-    Ok((header, response.succeeded))
-}
-
-fn answer(end: &mut Event, succeeded: bool) {
-    end.swapped = Some(succeeded);
+/// Runs a transaction and records whether it succeeded.
+async fn attempt(client: &mut RecordingClient, invoke: Event, request: Txn) -> Option<Event> {
+    let answer = |end: &mut Event, response: TxnResponse| end.swapped = Some(response.succeeded);
+    client.operate(invoke, async |connection| connection.txn(request).await, answer).await
 }

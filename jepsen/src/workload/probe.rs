@@ -41,14 +41,8 @@ async fn beat(mut client: RecordingClient) {
     let mut count = 0_u64;
     while !client.is_over() {
         count += 1;
-        let (name, value) = (key.clone().into(), count.to_string().into());
-        let request = PutRequest { key: name, value, ..PutRequest::default() };
-        let invoke = Event { f: Function::Probe, key: Some(key.as_str().into()), ..Event::default() };
-        if client
-            .operate(invoke, async |connection| connection.put_with(request).await, |_, _| {})
-            .await
-            .is_some()
-        {
+        let request = PutRequest::new(key.clone(), count.to_string());
+        if client.put(Event::new(Function::Probe).with_key(key.as_str()), request).await.is_some() {
             client.state().beat(client.home());
         }
         sleep(PAUSE).await;

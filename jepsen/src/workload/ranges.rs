@@ -6,8 +6,8 @@
 //! `compact` is the revision.
 
 use raft_kv::{
-    Client, DeleteRequest, Error, Header, KeyRange, PutRequest, RangeRequest, RangeResponse, Rejection,
-    SortOrder, SortTarget, Txn, TxnOp, TxnOpResponse, TxnResponse,
+    Client, DeleteRequest, Error, Header, KeyRange, RangeRequest, RangeResponse, Rejection, SortOrder,
+    SortTarget, Txn, TxnOp, TxnOpResponse, TxnResponse,
 };
 use rand::Rng;
 
@@ -115,23 +115,20 @@ async fn compact(client: &mut RecordingClient, revision: i64) -> Option<Event> {
     if revision < 1 {
         return None;
     }
-    let invoke = Event { f: Function::Compact, detail: Some(Detail::new(&revision)), ..Event::default() };
+    let invoke = Event::new(Function::Compact).with_detail(&revision);
     let operation = async |connection: Client| Ok((connection.compact(revision, false).await?.0, ()));
     client.operate(invoke, operation, |end, ()| end.revision = None).await
 }
 
 async fn change(client: &mut RecordingClient, steps: Vec<ChangeStep>) -> Option<Event> {
     let ops = steps.iter().map(|step| match step {
-        ChangeStep::Put(key, value) => {
-            let (key, value) = (key.clone().into(), value.clone().into());
-            TxnOp::Put(PutRequest { key, value, ..PutRequest::default() })
-        }
+        ChangeStep::Put(key, value) => TxnOp::put(key.clone(), value.clone()),
         ChangeStep::Delete(from, to) => {
-            TxnOp::Delete(DeleteRequest { range: KeyRange::span(from.clone(), to.clone()), prev_kv: false })
+            TxnOp::Delete(DeleteRequest::new(KeyRange::span(from.clone(), to.clone())))
         }
     });
-    let request = Txn { success: ops.collect(), ..Txn::default() };
-    let invoke = Event { f: Function::Change, detail: Some(Detail::new(&steps)), ..Event::default() };
+    let request = Txn::new().then(ops);
+    let invoke = Event::new(Function::Change).with_detail(&steps);
     let answer = |end: &mut Event, response: TxnResponse| {
         let removed = response.responses.iter().map(|response| match response {
             TxnOpResponse::Delete(response) => response.deleted,
@@ -144,7 +141,7 @@ async fn change(client: &mut RecordingClient, steps: Vec<ChangeStep>) -> Option<
 
 async fn range(client: &mut RecordingClient, query: RangeQuery) -> Option<Event> {
     let request = request(&query);
-    let invoke = Event { f: Function::Range, detail: Some(Detail::new(&(&query,))), ..Event::default() };
+    let invoke = Event::new(Function::Range).with_detail(&(&query,));
     let operation = async |connection: Client| match connection.range(request).await {
         Ok((header, response)) => Ok((header, found(header.revision, response))),
         Err(Error::Rejected(Rejection::Compacted { compacted, .. })) => {

@@ -1,10 +1,7 @@
 //! Reads, writes and compare-and-sets on a few keys. No value is written twice, so a read
 //! identifies the write it saw.
 
-use raft_kv::{
-    Compare, CompareOp, CompareTarget, KeyRange, KeyValue, PutRequest, RangeRequest, Txn, TxnOp,
-    TxnOpResponse,
-};
+use raft_kv::{Compare, KeyValue, PutRequest, RangeRequest, Txn, TxnOp, TxnOpResponse};
 use rand::Rng;
 
 use super::{RecordingClient, Runner, Workload};
@@ -64,19 +61,15 @@ async fn run(mut client: RecordingClient) {
 }
 
 async fn read(client: &mut RecordingClient, key: String) -> Option<Event> {
-    let range = KeyRange::key(key.clone());
-    let request = RangeRequest { range, ..RangeRequest::default() };
-    let invoke = Event { f: Function::Read, key: Some(key.into()), ..Event::default() };
+    let request = RangeRequest::key(key.clone());
+    let invoke = Event::new(Function::Read).with_key(key);
     let operation = async |connection: raft_kv::Client| connection.range(request).await;
     client.operate(invoke, operation, |end, response| found(end, response.kvs.first())).await
 }
 
 async fn write(client: &mut RecordingClient, key: String, value: String) -> Option<Event> {
-    let request =
-        PutRequest { key: key.clone().into(), value: value.clone().into(), ..PutRequest::default() };
-    let invoke =
-        Event { f: Function::Write, key: Some(key.into()), value: Some(value.into()), ..Event::default() };
-    client.operate(invoke, async |connection| connection.put_with(request).await, |_, _| {}).await
+    let request = PutRequest::new(key.clone(), value.clone());
+    client.put(Event::new(Function::Write).with_key(key).with_value(value), request).await
 }
 
 async fn compare_and_set(
@@ -85,16 +78,14 @@ async fn compare_and_set(
     expected: String,
     value: String,
 ) -> Option<Event> {
-    let range = KeyRange::key(key.clone());
-    let target = CompareTarget::Value(expected.clone().into());
-    let put = PutRequest { key: key.clone().into(), value: value.clone().into(), ..PutRequest::default() };
-    let request = Txn {
-        compares: vec![Compare { range: range.clone(), op: CompareOp::Equal, target }],
-        success: vec![TxnOp::Put(put)],
-        failure: vec![TxnOp::Range(RangeRequest { range, ..RangeRequest::default() })],
+    let request = Txn::new()
+        .when([Compare::value(key.clone()).equals(expected.clone())])
+        .then([TxnOp::put(key.clone(), value.clone())])
+        .otherwise([TxnOp::get(key.clone())]);
+    let invoke = Event {
+        expected: Some(expected.into()),
+        ..Event::new(Function::Cas).with_key(key).with_value(value)
     };
-    let (key, value, expected) = (Some(key.into()), Some(value.into()), Some(expected.into()));
-    let invoke = Event { f: Function::Cas, key, value, expected, ..Event::default() };
     let operation = async |connection: raft_kv::Client| connection.txn(request).await;
     let answer = |end: &mut Event, response: raft_kv::TxnResponse| {
         end.swapped = Some(response.succeeded);

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use raft_kv::{Client, DeleteRequest, Error, KeyRange, NewPoint, PutRequest, Unknown};
+use raft_kv::{Client, DeleteRequest, Error, NewPoint, PutRequest, Unknown};
 use rand::Rng;
 use tokio::time::timeout;
 
@@ -75,21 +75,19 @@ async fn make(client: &mut RecordingClient, point: &str) -> bool {
 async fn draft(client: &mut RecordingClient, value: String) {
     let key = format!("{FEW}{:02}", client.rng().random_range(0..KEYS));
     let delete = client.rng().random_bool(0.3);
-    let invoke = Event { f: Function::Draft, key: Some(key.as_str().into()), ..Event::default() };
+    let invoke = Event::new(Function::Draft).with_key(key.as_str());
     let operation = async |connection: Client| {
         if delete {
-            let request = DeleteRequest { range: KeyRange::key(key), prev_kv: false };
-            return Ok((connection.delete_with(request).await?.0, ()));
+            return Ok((connection.delete_with(DeleteRequest::key(key)).await?.0, ()));
         }
-        let request = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
-        Ok((connection.put_with(request).await?.0, ()))
+        Ok((connection.put_with(PutRequest::new(key, value)).await?.0, ()))
     };
     client.operate(invoke, operation, |_, ()| {}).await;
 }
 
 /// Returns the rollback point that undoes it.
 async fn back(client: &mut RecordingClient, point: String) -> Option<String> {
-    let invoke = Event { f: Function::Rollback, key: Some(FEW.into()), ..Event::default() };
+    let invoke = Event::new(Function::Rollback).with_key(FEW);
     let mut undo = None;
     let operation = async |connection: Client| {
         let done = timeout(TIMEOUT, connection.rollback(&point, Some(FEW.into()))).await;

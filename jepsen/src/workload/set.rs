@@ -29,10 +29,8 @@ async fn run(mut client: RecordingClient) {
     while !client.is_over() {
         count += 1;
         let element = format!("{ELEMENT}{}-{count}", client.process());
-        let name = Some(SharedStr::from(element.as_str()));
-        let request = PutRequest { key: element.clone().into(), value: element.into(), ..Default::default() };
-        let invoke = Event { f: Function::Add, key: name.clone(), value: name, ..Event::default() };
-        client.operate(invoke, async |connection| connection.put_with(request).await, |_, _| {}).await;
+        let invoke = Event::new(Function::Add).with_key(element.as_str()).with_value(element.as_str());
+        client.put(invoke, PutRequest::new(element.clone(), element)).await;
         client.think().await;
     }
 }
@@ -40,7 +38,7 @@ async fn run(mut client: RecordingClient) {
 /// Reads all elements from each member.
 async fn read_everywhere(state: RunState, limit: Duration) -> Result<(), String> {
     let ask = |state: RunState, member| async move {
-        let invoke = Event { f: Function::FinalRead, ..Event::default() };
+        let invoke = Event::new(Function::FinalRead);
         let mut client = state.client(member, true);
         client.operate(invoke, read_all, |end, elements| end.elements = elements).await.is_some()
     };
@@ -49,8 +47,7 @@ async fn read_everywhere(state: RunState, limit: Duration) -> Result<(), String>
 
 async fn read_all(connection: Client) -> Result<(Header, Vec<SharedStr>), Error> {
     let whole = KeyRange::prefix(ELEMENT);
-    let mut request =
-        RangeRequest { range: whole.clone(), limit: PAGE, keys_only: true, ..Default::default() };
+    let mut request = RangeRequest::new(whole.clone()).limit(PAGE).keys_only();
     let mut elements = Vec::new();
     let mut first = None;
     loop {

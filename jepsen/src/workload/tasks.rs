@@ -84,11 +84,7 @@ async fn make(client: &mut RecordingClient, id: String) {
     let task = Task::new("s", 1, "").id(&id);
     let operation =
         async |connection: Client| Ok((Header::default(), orchestrator(connection).create_task(task).await?));
-    client.operate(event(Function::Make, &id), operation, |_, _| {}).await;
-}
-
-fn event(f: Function, id: &str) -> Event {
-    Event { f, key: Some(id.into()), ..Event::default() }
+    client.operate(Event::new(Function::Make).with_key(id.as_str()), operation, |_, _| {}).await;
 }
 
 /// The number of a state, in order.
@@ -115,7 +111,7 @@ async fn claim(client: &mut RecordingClient, node: NodeId, own: &mut OwnedTasks)
     let id = free[client.rng().random_range(0..free.len())].id.clone();
     let operation =
         async |connection: Client| Ok((Header::default(), orchestrator(connection).assign(&id, node).await?));
-    let invoke = Event { value: Some(node.to_string().into()), ..event(Function::Claim, &id) };
+    let invoke = Event::new(Function::Claim).with_key(id.as_str()).with_value(node.to_string());
     if client.operate(invoke, operation, |_, _| {}).await.is_some() {
         own.insert(id.clone(), 0);
     }
@@ -130,14 +126,13 @@ async fn report(client: &mut RecordingClient, id: &str, node: NodeId, state: Tas
             .await?;
         Ok((Header::default(), results == [Reported::Committed]))
     };
-    let detail = Some(Detail::new(&(number(state), false)));
-    let invoke = Event { value: Some(node.to_string().into()), detail, ..event(Function::Report, id) };
+    let invoke = Event::new(Function::Report).with_key(id).with_value(node.to_string());
     let mut is_taken = false;
     let answer = |end: &mut Event, taken: bool| {
         is_taken = taken;
         end.detail = Some(Detail::new(&(number(state), taken)));
     };
-    client.operate(invoke, operation, answer).await;
+    client.operate(invoke.with_detail(&(number(state), false)), operation, answer).await;
     is_taken
 }
 
@@ -148,7 +143,7 @@ async fn look(client: &mut RecordingClient, id: &str) {
         end.value = task.as_ref().and_then(|task| Some(task.node?.to_string().into()));
         end.detail = task.map(|task| Detail::new(&number(task.status.state)));
     };
-    client.operate(event(Function::Look, id), operation, answer).await;
+    client.operate(Event::new(Function::Look).with_key(id), operation, answer).await;
 }
 
 /// Marks the task as finished, so that it is not listed any more. If this fails, the task will be
@@ -197,15 +192,10 @@ async fn list(client: &mut RecordingClient) -> bool {
         Ok((Header::default(), listed.items))
     };
     let answer = |end: &mut Event, tasks: Vec<Task>| {
-        let all: BTreeMap<String, (String, usize)> = (tasks.into_iter())
-            .map(|task| {
-                (
-                    task.id,
-                    (task.node.map_or(String::new(), |node| node.to_string()), number(task.status.state)),
-                )
-            })
-            .collect();
+        let node = |task: &Task| task.node.map_or(String::new(), |node| node.to_string());
+        let all: BTreeMap<&str, (String, usize)> =
+            tasks.iter().map(|task| (task.id.as_str(), (node(task), number(task.status.state)))).collect();
         end.detail = Some(Detail::new(&all));
     };
-    client.operate(Event { f: Function::Tasks, ..Event::default() }, operation, answer).await.is_some()
+    client.operate(Event::new(Function::Tasks), operation, answer).await.is_some()
 }

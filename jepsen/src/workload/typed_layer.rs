@@ -115,7 +115,7 @@ impl WatchStream for PrefixedWatch {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv::{Compare, CompareOp, CompareTarget, PutRequest};
+    use raft_kv::Compare;
 
     use super::*;
 
@@ -128,14 +128,9 @@ mod tests {
         };
         check("_rk/t/1", "q/t/1");
         check("_rk0", "q0");
-        let compare = Compare {
-            range: KeyRange::key("_rk/t/1"),
-            op: CompareOp::Equal,
-            target: CompareTarget::Version(0),
-        };
-        let put = TxnOp::Put(PutRequest { key: "_rk/t/1".into(), ..PutRequest::default() });
-        let nested = Txn { compares: vec![compare], success: vec![put], failure: Vec::new() };
-        let mut request = Txn { failure: vec![TxnOp::Txn(nested)], ..Txn::default() };
+        let nested =
+            Txn::new().when([Compare::version("_rk/t/1").equals(0)]).then([TxnOp::put("_rk/t/1", "")]);
+        let mut request = Txn::new().otherwise([TxnOp::Txn(nested)]);
         translate_txn(&mut request);
         let bytes = format!("{request:?}");
         assert!(!bytes.contains("_rk") && bytes.matches("q/t/1").count() == 2, "{bytes}");

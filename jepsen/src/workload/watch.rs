@@ -52,8 +52,7 @@ impl Watcher {
 
     /// Runs one watch until it breaks, times out or is complete; returns the reason.
     async fn follow(&mut self, connection: &Client, event: &Event) -> String {
-        let range = KeyRange::all();
-        let request = WatchRequest { range, start_revision: self.next, ..WatchRequest::default() };
+        let request = WatchRequest::new(KeyRange::all()).from_revision(self.next);
         let connection = connection.clone().with_timeout(SILENCE);
         let mut watch = match connection.watch(request).await {
             Ok(watch) => watch,

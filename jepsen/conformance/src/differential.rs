@@ -33,15 +33,7 @@ pub async fn sequence(
     let mut report = SequenceReport::default();
     report.spent.insert("starting", began.elapsed());
     let mut seen = 0;
-    let mut last = None;
-    while report.steps.len() < requests || last.is_none() {
-        if report.steps.len() >= requests {
-            let steps = last.insert(generator.last());
-            for step in steps.iter() {
-                pair.step(step, false, &mut report).await;
-            }
-            break;
-        }
+    while report.steps.len() < requests {
         let step = generator.next(pair.known());
         let falsify = config.falsify == Some(report.steps.len());
         pair.step(&step, falsify, &mut report).await;
@@ -51,9 +43,12 @@ pub async fn sequence(
                 if let Some(last) = report.differences.last_mut() {
                     last.text.push_str(&format!("\n    stopped: {why}"));
                 }
-                break;
+                return Ok(report);
             }
         }
+    }
+    for step in generator.last() {
+        pair.step(&step, false, &mut report).await;
     }
     Ok(report)
 }

@@ -11,11 +11,11 @@ use raft_kv_grpc::etcdserverpb::lease_client::LeaseClient;
 use raft_kv_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
 use raft_kv_grpc::etcdserverpb::watch_client::WatchClient;
 use raft_kv_grpc::etcdserverpb::{
-    AlarmRequest, LeaseKeepAliveRequest, LeaseRevokeRequest, RangeRequest, RangeResponse, ResponseHeader,
-    StatusRequest,
+    AlarmRequest, LeaseRevokeRequest, RangeRequest, RangeResponse, ResponseHeader, StatusRequest,
 };
-use tonic::Request;
+use tokio_stream::StreamExt;
 use tonic::transport::Channel;
+use tonic::{Request, Status};
 
 use crate::request::{ApiRequest, ApiResponse};
 use crate::server::ServerAddress;
@@ -40,10 +40,7 @@ pub struct EndpointClient {
 macro_rules! send {
     ($endpoint:ident, $client:ident, $method:ident, $variant:ident, $message:expr, $user:expr) => {{
         let request = $endpoint.with_token($message.clone(), $user);
-        match $endpoint.$client.$method(request).await {
-            Ok(answer) => ApiResponse::$variant(answer.into_inner()),
-            Err(status) => ApiResponse::from_status(&status),
-        }
+        ApiResponse::$variant($endpoint.$client.$method(request).await?.into_inner())
     }};
 }
 
@@ -94,31 +91,38 @@ impl EndpointClient {
     /// Sends one request and returns its normalized response.
     pub async fn send(&mut self, request: &ApiRequest, user: Option<&str>) -> ApiResponse {
         let answer = tokio::time::timeout(ANSWER_LIMIT, self.dispatch(request, user)).await;
-        let answer =
-            answer.unwrap_or_else(|_| ApiResponse::Error { code: -1, text: "no answer in time".to_owned() });
+        let answer = match answer {
+            Ok(answer) => answer.unwrap_or_else(|status| ApiResponse::from_status(&status)),
+            Err(_) => ApiResponse::Error { code: -1, text: "no answer in time".to_owned() },
+        };
         if let (ApiRequest::Authenticate(sent), ApiResponse::Authenticate(got)) = (request, &answer) {
             self.tokens.insert(sent.name.clone(), got.token.clone());
         }
         self.normalized(answer)
     }
 
-    async fn dispatch(&mut self, request: &ApiRequest, user: Option<&str>) -> ApiResponse {
-        match request {
+    async fn dispatch(&mut self, request: &ApiRequest, user: Option<&str>) -> Result<ApiResponse, Status> {
+        Ok(match request {
             ApiRequest::Range(m) => send!(self, kv, range, Range, m, user),
-            ApiRequest::RangeStream(m) => self.range_stream(m.clone(), user).await,
+            ApiRequest::RangeStream(m) => self.range_stream(m.clone(), user).await?,
             ApiRequest::Put(m) => send!(self, kv, put, Put, m, user),
             ApiRequest::Delete(m) => send!(self, kv, delete_range, Delete, m, user),
             ApiRequest::Txn(m) => send!(self, kv, txn, Txn, m, user),
             ApiRequest::Compact(m) => send!(self, kv, compact, Compact, m, user),
             ApiRequest::Grant(m) => send!(self, lease, lease_grant, Grant, m, user),
             ApiRequest::GrantBriefly(m) => {
-                let answer = send!(self, lease, lease_grant, GrantBriefly, m, user);
-                self.revoke_again(answer, user).await
+                let granted = self.lease.lease_grant(self.with_token(*m, user)).await?.into_inner();
+                self.lease.lease_revoke(self.with_token(LeaseRevokeRequest { id: granted.id }, user)).await?;
+                ApiResponse::GrantBriefly(granted)
             }
             ApiRequest::Revoke(m) => send!(self, lease, lease_revoke, Revoke, m, user),
             ApiRequest::TimeToLive(m) => send!(self, lease, lease_time_to_live, TimeToLive, m, user),
             ApiRequest::Leases(m) => send!(self, lease, lease_leases, Leases, m, user),
-            ApiRequest::KeepAlive(m) => self.keep_alive(m.clone(), user).await,
+            ApiRequest::KeepAlive(m) => {
+                let request = self.with_token(tokio_stream::iter(m.clone()), user);
+                let stream = self.lease.lease_keep_alive(request).await?.into_inner();
+                ApiResponse::KeepAlive(stream.collect::<Result<_, _>>().await?)
+            }
             ApiRequest::MemberList(m) => send!(self, cluster, member_list, MemberList, m, user),
             ApiRequest::MemberAdd(m) => send!(self, cluster, member_add, MemberAdd, m, user),
             ApiRequest::MemberRemove(m) => send!(self, cluster, member_remove, MemberRemove, m, user),
@@ -154,56 +158,24 @@ impl EndpointClient {
             ApiRequest::RoleRevokePermission(m) => {
                 send!(self, auth, role_revoke_permission, RoleRevokePermission, m, user)
             }
-        }
+        })
     }
 
-    async fn keep_alive(&mut self, messages: Vec<LeaseKeepAliveRequest>, user: Option<&str>) -> ApiResponse {
-        let request = self.with_token(tokio_stream::iter(messages), user);
-        let mut stream = match self.lease.lease_keep_alive(request).await {
-            Ok(stream) => stream.into_inner(),
-            Err(status) => return ApiResponse::from_status(&status),
-        };
-        let mut answers = Vec::new();
-        loop {
-            match stream.message().await {
-                Ok(Some(answer)) => answers.push(answer),
-                Ok(None) => return ApiResponse::KeepAlive(answers),
-                Err(status) => return ApiResponse::from_status(&status),
-            }
-        }
-    }
-
-    async fn range_stream(&mut self, message: RangeRequest, user: Option<&str>) -> ApiResponse {
-        let request = self.with_token(message, user);
-        let mut stream = match self.kv.range_stream(request).await {
-            Ok(stream) => stream.into_inner(),
-            Err(status) => return ApiResponse::from_status(&status),
-        };
+    async fn range_stream(
+        &mut self,
+        message: RangeRequest,
+        user: Option<&str>,
+    ) -> Result<ApiResponse, Status> {
+        let mut stream = self.kv.range_stream(self.with_token(message, user)).await?.into_inner();
         let mut kvs = Vec::new();
-        loop {
-            let part = match stream.message().await {
-                Ok(part) => part.and_then(|part| part.range_response),
-                Err(status) => return ApiResponse::from_status(&status),
-            };
-            let Some(part) = part else {
-                return ApiResponse::Error { code: -1, text: "the stream has no last part".to_owned() };
-            };
+        while let Some(part) = stream.message().await?.and_then(|part| part.range_response) {
             kvs.extend(part.kvs);
             // Only the last part has a header.
             if part.header.is_some() {
-                return ApiResponse::RangeStream(RangeResponse { kvs, ..part });
+                return Ok(ApiResponse::RangeStream(RangeResponse { kvs, ..part }));
             }
         }
-    }
-
-    async fn revoke_again(&mut self, answer: ApiResponse, user: Option<&str>) -> ApiResponse {
-        if let ApiResponse::GrantBriefly(granted) = &answer {
-            let request = self.with_token(LeaseRevokeRequest { id: granted.id }, user);
-            if let Err(status) = self.lease.lease_revoke(request).await {
-                return ApiResponse::from_status(&status);
-            }
-        }
-        answer
+        Ok(ApiResponse::Error { code: -1, text: "the stream has no last part".to_owned() })
     }
 
     /// Whether the server still responds to requests.

@@ -8,6 +8,7 @@ mod watch;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use raft_kv::KeyRange;
 use raft_kv_grpc::etcdserverpb::*;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -71,15 +72,8 @@ impl Generator {
     /// Creates the sequence of `seed`. With `auth` it tests users, roles and permissions.
     pub fn new(seed: u64, auth: bool) -> Self {
         let random = ChaCha8Rng::seed_from_u64(seed);
-        Self {
-            random,
-            known: KnownRevisions::default(),
-            alarm: None,
-            streams: 0,
-            future: true,
-            granted: BTreeMap::new(),
-            auth: auth.then_some(0),
-        }
+        let (known, granted) = Default::default();
+        Self { random, known, alarm: None, streams: 0, future: true, granted, auth: auth.then_some(0) }
     }
 
     /// The next step, based on what etcd has reported.
@@ -88,7 +82,8 @@ impl Generator {
         if self.auth.is_some() {
             return self.auth_step();
         }
-        let request = match self.alarm {
+        let alarm = self.alarm;
+        let request = match alarm {
             Some((alarm, 0)) => {
                 self.alarm = None;
                 ApiRequest::Alarm(AlarmRequest { action: 2, member_id: 1, alarm })
@@ -97,12 +92,8 @@ impl Generator {
                 self.alarm = Some((alarm, left - 1));
                 self.any_request()
             }
-            None => {
-                if self.one_in(400) {
-                    return self.watch_step(None);
-                }
-                self.any_request()
-            }
+            None if self.one_in(400) => return self.watch_step(None),
+            None => self.any_request(),
         };
         SequenceStep::Request { user: None, request }
     }
@@ -153,7 +144,7 @@ impl Generator {
         let end = match self.number(20) {
             0..=7 => Vec::new(),
             8..=10 => b"\0".to_vec(),
-            11..=14 => prefix_end(&key),
+            11..=14 => KeyRange::prefix(key.clone()).end.to_vec(),
             15 => self.key(),
             16 => key.clone(),
             17 => [&key[..], b"\0"].concat(),
@@ -206,18 +197,9 @@ impl Generator {
         request.keys_only = self.one_in(6);
         request.count_only = self.one_in(8);
         if self.one_in(4) {
-            for field in 0..4 {
-                if !self.one_in(3) {
-                    continue;
-                }
-                let revision = self.revision();
-                match field {
-                    0 => request.min_mod_revision = revision,
-                    1 => request.max_mod_revision = revision,
-                    2 => request.min_create_revision = revision,
-                    _ => request.max_create_revision = revision,
-                }
-            }
+            let mut filter = || if self.one_in(3) { self.revision() } else { 0 };
+            (request.min_mod_revision, request.max_mod_revision) = (filter(), filter());
+            (request.min_create_revision, request.max_create_revision) = (filter(), filter());
         }
         request
     }
@@ -345,16 +327,4 @@ impl Generator {
         let action = if action == 1 || action == 2 && self.alarm.is_some() { 0 } else { action };
         ApiRequest::Alarm(AlarmRequest { action, member_id: self.pick(&[0, 1, 99]), alarm })
     }
-}
-
-/// The end of the range that contains all keys with the prefix `key`.
-fn prefix_end(key: &[u8]) -> Vec<u8> {
-    let mut end = key.to_vec();
-    while let Some(last) = end.pop() {
-        if last < 0xff {
-            end.push(last + 1);
-            return end;
-        }
-    }
-    b"\0".to_vec()
 }

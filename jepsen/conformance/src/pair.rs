@@ -18,7 +18,7 @@ use crate::known_differences::{
     find_known_difference,
 };
 use crate::raft_kv_only::{self, NO_ACTION};
-use crate::report::{Difference, DifferentialConfig, SequenceReport, ServerUnderTest};
+use crate::report::{DifferentialConfig, SequenceReport, ServerUnderTest};
 use crate::request::{ApiRequest, ApiResponse, SequenceStep};
 use crate::server::{Etcd, RaftKv, Server};
 use crate::txn_checks::{contains_empty_range, has_duplicate_key, has_obvious_duplicate_key};
@@ -43,20 +43,6 @@ struct StreamPair {
     requests: Vec<WatchRequest>,
     /// The revisions when the stream was opened.
     known: KnownRevisions,
-}
-
-impl AsRef<(WatchStream, WatchStream)> for StreamPair {
-    fn as_ref(&self) -> &(WatchStream, WatchStream) {
-        &self.pair
-    }
-}
-
-/// The result of comparing two streams.
-#[derive(Debug)]
-enum StreamComparison {
-    Same,
-    KnownDifference(&'static str, String),
-    Different(String),
 }
 
 /// Two servers that receive the same requests.
@@ -84,7 +70,7 @@ impl ServerPair {
                 // Both servers accept the same client certificates.
                 let cluster = RaftKv::start(binary, 1)?;
                 let mut etcd = Etcd::start(Some(cluster.member_files()?))?;
-                etcd.use_client_files(cluster.address.files.clone());
+                etcd.address.files.clone_from(&cluster.address.files);
                 (etcd, Server::RaftKv(cluster))
             }
         };
@@ -129,7 +115,7 @@ impl ServerPair {
                 "watches"
             }
             SequenceStep::CompareWatches => {
-                wait_until_settled(&self.streams, |one| self.is_settled(one)).await;
+                self.settle(&self.streams).await;
                 self.compare_streams(report);
                 self.streams.clear();
                 "watches"
@@ -155,7 +141,7 @@ impl ServerPair {
             pair = self.open(user, requests).await;
         }
         if tries > 0 && self.is_settled(&pair) {
-            report.add_known(LOST_EVENT, format!("after {tries} more"), || format!("{requests:?}"));
+            report.add(Some(LOST_EVENT), format!("after {tries} more"), format!("{requests:?}"));
         }
         self.streams.push(pair);
     }
@@ -171,12 +157,12 @@ impl ServerPair {
             // A watch that is canceled before it has caught up receives an arbitrary part of its
             // history. A watch that is not caught up reports no progress.
             if !matches!(request.request_union, Some(RequestUnion::CreateRequest(_))) {
-                wait_until_settled(&one, |one| self.is_settled(one)).await;
+                self.settle(&one).await;
             }
             let (left, right) = &one[0].pair;
             tokio::join!(left.send(request.clone()), right.send(request.clone()));
         }
-        wait_until_settled(&one, |one| self.is_settled(one)).await;
+        self.settle(&one).await;
         let [one] = one;
         one
     }
@@ -198,18 +184,12 @@ impl ServerPair {
         }
         report.requests += 1;
         let ours = self.endpoints[1].send(request, user).await;
+        let asked = format!("as {user:?}: {}", abbreviate(&format!("{request:?}"), 1500));
         if expected.iter().any(|one| raft_kv_only::matches_error(&ours, *one)) {
-            let kind = format!("{}: {}", request.name(), error_text(&ours));
-            return report.add_known(name, kind, || {
-                format!("as {user:?}: {}", abbreviate(&format!("{request:?}"), 1500))
-            });
+            return report.add(Some(name), format!("{}: {}", request.name(), error_text(&ours)), asked);
         }
-        let text = format!(
-            "as {user:?}: {}\n    expected one of: {expected:?}\n    ours: {ours:?}",
-            abbreviate(&format!("{request:?}"), 1500)
-        );
         let kind = format!("{}: unexpected result: {}", request.name(), error_text(&ours));
-        report.differences.push(Difference { at: report.steps.len(), kind, text });
+        report.add(None, kind, format!("{asked}\n    expected one of: {expected:?}\n    ours: {ours:?}"));
     }
 
     /// Whether permissions restrict this user. Without a user the certificate applies, which is
@@ -275,8 +255,7 @@ impl ServerPair {
             Ok(both) => both,
             Err((name, kind)) => {
                 report.requests += 1;
-                return report
-                    .add_known(name, kind, || abbreviate(&format!("as {user:?}: {request:?}"), 1500));
+                return report.add(Some(name), kind, abbreviate(&format!("as {user:?}: {request:?}"), 1500));
             }
         };
         if falsify {
@@ -293,7 +272,7 @@ impl ServerPair {
             let asked = abbreviate(&format!("{request:?}"), 3000);
             let text = format!("as {user:?}: {asked}\n    etcd: {etcd:?}\n    ours: {ours:?}");
             let kind = format!("{}: a server exited or did not respond", request.name());
-            report.differences.push(Difference { at: report.steps.len(), kind, text });
+            report.add(None, kind, text);
             self.dead = true;
             return;
         }
@@ -315,24 +294,12 @@ impl ServerPair {
         let kind = format!("{}: {}", request.name(), difference_kind(etcd, ours, &shown));
         let asked = abbreviate(&format!("{request:?}"), 1500);
         let text = format!("as {user:?} (compacted {}): {asked}\n{shown}", self.known.compacted);
-        match find_known_difference(&case) {
-            Some(name) => report.add_known(name, kind, || text),
-            None => report.differences.push(Difference { at: report.steps.len(), kind, text }),
-        }
+        report.add(find_known_difference(&case), kind, text);
     }
 
     fn case(&self) -> Comparison<'_> {
-        Comparison {
-            request: None,
-            user: None,
-            auth: self.auth,
-            revision: self.known.revision.max(1),
-            compacted: self.known.compacted,
-            alarms: self.alarms,
-            requests: &[],
-            answers: None,
-            lines: None,
-        }
+        let Self { auth, alarms, known: KnownRevisions { revision, compacted }, .. } = *self;
+        Comparison { auth, revision: revision.max(1), compacted, alarms, ..Comparison::default() }
     }
 
     fn learn(&mut self, request: &ApiRequest, etcd: &ApiResponse) {
@@ -353,16 +320,17 @@ impl ServerPair {
         }
     }
 
-    fn compare_stream_pair(&self, one: &StreamPair) -> StreamComparison {
+    /// Describes how two streams differ, if they do, with the name of the difference if it is known.
+    fn stream_difference(&self, one: &StreamPair) -> Option<(Option<&'static str>, String)> {
         let (left, right) = &one.pair;
         let ((etcd, etcd_end), (ours, our_end)) = (left.lines(), right.lines());
         // How a stream ended must always agree. A revision split over two responses is never a
         // known difference.
         let bare = difference(&etcd_end, &our_end);
         if let Some(shown) = bare.or_else(|| right.split().filter(|_| left.split().is_none())) {
-            return StreamComparison::Different(shown);
+            return Some((None, shown));
         }
-        let Some(shown) = watch_difference(&etcd, &ours) else { return StreamComparison::Same };
+        let shown = watch_difference(&etcd, &ours)?;
         let case = Comparison {
             user: one.user.as_deref(),
             revision: one.known.revision.max(1),
@@ -371,34 +339,26 @@ impl ServerPair {
             lines: Some((&etcd, &ours)),
             ..self.case()
         };
-        match find_known_difference(&case) {
-            Some(name) => StreamComparison::KnownDifference(name, shown),
-            None => StreamComparison::Different(shown),
-        }
+        Some((find_known_difference(&case), shown))
     }
 
     /// Whether both streams agree, so that waiting for more events is not necessary.
     fn is_settled(&self, one: &StreamPair) -> bool {
-        !matches!(self.compare_stream_pair(one), StreamComparison::Different(_))
+        self.stream_difference(one).is_none_or(|(known, _)| known.is_some())
+    }
+
+    async fn settle(&self, streams: &[StreamPair]) {
+        let responses = || streams.iter().map(|one| one.pair.0.responses() + one.pair.1.responses()).sum();
+        wait_until_settled(responses, || streams.iter().all(|one| self.is_settled(one))).await;
     }
 
     fn compare_streams(&self, report: &mut SequenceReport) {
         for one in &self.streams {
-            let text = |shown: &str| {
-                let asked = abbreviate(&format!("{:?}", one.requests), 6000);
-                format!("as {:?} (opened at compacted {}) {asked}\n{shown}", one.user, one.known.compacted)
-            };
-            let kind = |shown: &str| format!("Watch: {}", abbreviate(&without_values(shown), 90));
-            match self.compare_stream_pair(one) {
-                StreamComparison::Same => {}
-                StreamComparison::KnownDifference(name, shown) => {
-                    report.add_known(name, kind(&shown), || text(&shown))
-                }
-                StreamComparison::Different(shown) => {
-                    let (kind, text) = (kind(&shown), text(&shown));
-                    report.differences.push(Difference { at: report.steps.len(), kind, text });
-                }
-            }
+            let Some((known, shown)) = self.stream_difference(one) else { continue };
+            let asked = abbreviate(&format!("{:?}", one.requests), 6000);
+            let text =
+                format!("as {:?} (opened at compacted {}) {asked}\n{shown}", one.user, one.known.compacted);
+            report.add(known, format!("Watch: {}", abbreviate(&without_values(&shown), 90)), text);
         }
     }
 
@@ -408,12 +368,9 @@ impl ServerPair {
         let (etcd, ours) = tokio::join!(left.is_alive(), right.is_alive());
         if !etcd || !ours || self.dead {
             let log = self.servers[usize::from(etcd)].log();
-            let tail: Vec<&str> = log.lines().rev().take(25).collect();
-            let tail: Vec<&str> = tail.into_iter().rev().collect();
-            return Some(format!(
-                "etcd responds: {etcd}, the server under test responds: {ours}\n{}",
-                tail.join("\n")
-            ));
+            let lines: Vec<&str> = log.lines().collect();
+            let tail = lines[lines.len().saturating_sub(25)..].join("\n");
+            return Some(format!("etcd responds: {etcd}, the server under test responds: {ours}\n{tail}"));
         }
         (report.differences.len() >= MAX_DIFFERENCES).then(|| "too many differences".to_owned())
     }

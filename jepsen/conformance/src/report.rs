@@ -1,6 +1,7 @@
 //! What a sequence of requests is run against, and what it reports.
 
 use std::collections::BTreeMap;
+use std::ops::AddAssign;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -62,9 +63,34 @@ pub struct SequenceReport {
 }
 
 impl SequenceReport {
-    /// Counts a known difference.
-    pub fn add_known(&mut self, name: &'static str, kind: String, text: impl FnOnce() -> String) {
-        *self.known.entry(name).or_default() += 1;
-        self.kinds.entry((name, kind)).or_insert_with(|| (0, text())).0 += 1;
+    /// Adds the counts of another sequence to those of this one.
+    pub fn add_counts(&mut self, other: &Self) {
+        self.requests += other.requests;
+        for (name, (count, rejected)) in &other.calls {
+            let sum = self.calls.entry(name).or_default();
+            *sum = (sum.0 + count, sum.1 + rejected);
+        }
+        for (kind, (count, text)) in &other.kinds {
+            self.kinds.entry(kind.clone()).or_insert_with(|| (0, text.clone())).0 += count;
+        }
+        add_values(&mut self.rejections, &other.rejections);
+        add_values(&mut self.known, &other.known);
+        add_values(&mut self.spent, &other.spent);
     }
+
+    /// Adds a difference of the current step. `known` is its name, if it is a known one.
+    pub fn add(&mut self, known: Option<&'static str>, kind: String, text: String) {
+        let Some(name) = known else {
+            return self.differences.push(Difference { at: self.steps.len(), kind, text });
+        };
+        *self.known.entry(name).or_default() += 1;
+        self.kinds.entry((name, kind)).or_insert((0, text)).0 += 1;
+    }
+}
+
+fn add_values<K: Ord + Clone, V: Copy + Default + AddAssign>(
+    sums: &mut BTreeMap<K, V>,
+    more: &BTreeMap<K, V>,
+) {
+    more.iter().for_each(|(key, value)| *sums.entry(key.clone()).or_default() += *value);
 }

@@ -120,9 +120,7 @@ impl ApiResponse {
     pub fn from_status(status: &Status) -> Self {
         Self::Error { code: status.code() as i32, text: status.message().to_owned() }
     }
-}
 
-impl ApiResponse {
     /// Whether the server itself sent this response. Lost connections and timeouts are not
     /// responses.
     pub fn is_from_server(&self) -> bool {
@@ -153,15 +151,4 @@ pub enum SequenceStep {
     },
     /// Compares the events of all open streams, then closes the streams.
     CompareWatches,
-}
-
-impl SequenceStep {
-    /// The name under which the step is counted.
-    pub fn name(&self) -> &'static str {
-        match self {
-            Self::Request { request, .. } => request.name(),
-            Self::OpenWatches { .. } => "Watch",
-            Self::CompareWatches => "Collect",
-        }
-    }
 }

@@ -124,7 +124,8 @@ pub fn memory_dir(prefix: &str) -> Result<TempDir, String> {
 #[derive(Debug)]
 pub struct Etcd {
     process: Process,
-    address: ServerAddress,
+    /// Its address. The files of clients may differ from its own.
+    pub address: ServerAddress,
     dir: TempDir,
 }
 
@@ -147,11 +148,6 @@ impl Etcd {
         }
         let process = Process::start_in(dir.path(), "n1", &command)?;
         Ok(Self { process, address: ServerAddress { addrs: vec![client.to_string()], files }, dir })
-    }
-
-    /// Sets the files that clients present, where they differ from the server's own.
-    pub fn use_client_files(&mut self, files: Option<TlsFiles>) {
-        self.address.files = files;
     }
 }
 
@@ -179,6 +175,11 @@ impl RaftKv {
         let mut started = Self { cluster, address: ServerAddress { addrs, files: None }, dir };
         started.address.files = Some(started.issue("root", &["--admin"])?);
         Ok(started)
+    }
+
+    /// The addresses of all members for `raft-kv` commands, separated by commas.
+    pub fn endpoints(&self) -> String {
+        self.cluster.members().iter().map(|member| member.addr.as_str()).collect::<Vec<_>>().join(",")
     }
 
     /// The address with a new certificate of an application, which is not an administrator.

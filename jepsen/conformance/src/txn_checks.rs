@@ -6,13 +6,10 @@
 use raft_kv_grpc::etcdserverpb::request_op::Request;
 use raft_kv_grpc::etcdserverpb::{RequestOp, TxnRequest};
 
-fn ops(txn: &TxnRequest) -> impl Iterator<Item = &RequestOp> {
-    txn.success.iter().chain(&txn.failure)
-}
-
 /// Whether `is` holds for any operation of the transaction or of a nested transaction.
 fn any_op(txn: &TxnRequest, is: &dyn Fn(&Request) -> bool) -> bool {
-    ops(txn).filter_map(|op| op.request.as_ref()).any(|request| match request {
+    let ops = txn.success.iter().chain(&txn.failure);
+    ops.filter_map(|op| op.request.as_ref()).any(|request| match request {
         Request::RequestTxn(inner) => is(request) || any_op(inner, is),
         _ => is(request),
     })
@@ -36,6 +33,11 @@ pub fn is_empty(key: &[u8], end: &[u8]) -> bool {
     !end.is_empty() && end != b"\0" && end <= key
 }
 
+/// Whether the range from `start` to `end` contains `key`.
+pub fn contains(start: &[u8], end: &[u8], key: &[u8]) -> bool {
+    if end.is_empty() { key == start } else { key >= start && (end == b"\0" || key < end) }
+}
+
 /// A change that one operation makes.
 #[derive(Clone, Debug)]
 enum KeyChange {
@@ -48,11 +50,7 @@ impl KeyChange {
         match (self, other) {
             (Self::Put(one), Self::Put(two)) => one == two,
             (Self::Put(put), Self::Delete { key, end }) | (Self::Delete { key, end }, Self::Put(put)) => {
-                match end.as_slice() {
-                    b"" => put == key,
-                    b"\0" => put >= key,
-                    end => put >= key && put.as_slice() < end,
-                }
+                contains(key, end, put)
             }
             (Self::Delete { .. }, Self::Delete { .. }) => false,
         }
@@ -135,7 +133,7 @@ pub(crate) mod tests {
         op(Request::RequestDeleteRange(DeleteRangeRequest { key, range_end, ..Default::default() }))
     }
 
-    pub(crate) fn nested(success: Vec<RequestOp>, failure: Vec<RequestOp>) -> RequestOp {
+    fn nested(success: Vec<RequestOp>, failure: Vec<RequestOp>) -> RequestOp {
         op(Request::RequestTxn(TxnRequest { success, failure, ..Default::default() }))
     }
 
@@ -157,7 +155,7 @@ pub(crate) mod tests {
         check(vec![nested(vec![put("a")], vec![]), nested(vec![], vec![delete("a", "")])], vec![], true);
     }
 
-    fn txn(success: Vec<RequestOp>) -> TxnRequest {
+    pub(crate) fn txn(success: Vec<RequestOp>) -> TxnRequest {
         TxnRequest { success, ..Default::default() }
     }
 

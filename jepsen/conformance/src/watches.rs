@@ -82,11 +82,8 @@ impl StreamLog {
         {
             let at = |event: &Event| event.kv.as_ref().map_or(0, |kv| kv.mod_revision);
             if at(last) == at(first) {
-                self.split = Some(format!(
-                    "watch {}: revision {} came in two responses",
-                    response.watch_id,
-                    at(first)
-                ));
+                let (id, revision) = (response.watch_id, at(first));
+                self.split = Some(format!("watch {id}: revision {revision} came in two responses"));
             }
         }
         self.fragment = response.fragment;
@@ -115,19 +112,14 @@ impl WatchStream {
         let log = Arc::new(Mutex::new(StreamLog::default()));
         let kept = Arc::clone(&log);
         let task = tokio::spawn(async move {
-            let end = match client.watch(request).await {
-                Err(status) => status,
-                Ok(answer) => {
-                    let mut stream = answer.into_inner();
-                    loop {
-                        match stream.message().await {
-                            Ok(Some(response)) => kept.lock().take(response),
-                            Ok(None) => break tonic::Status::ok(""),
-                            Err(status) => break status,
-                        }
-                    }
+            let follow = async {
+                let mut stream = client.watch(request).await?.into_inner();
+                while let Some(response) = stream.message().await? {
+                    kept.lock().take(response);
                 }
+                Ok(())
             };
+            let end = follow.await.err().unwrap_or_else(|| tonic::Status::ok(""));
             kept.lock().ended = Some((end.code() as i32, end.message().to_owned()));
         });
         Self { log, sender, task }
@@ -142,10 +134,7 @@ impl WatchStream {
             return;
         }
         let began = Instant::now();
-        while began.elapsed() < limit {
-            if self.acknowledged_since(before) {
-                return;
-            }
+        while began.elapsed() < limit && !self.acknowledged_since(before) {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
@@ -166,7 +155,8 @@ impl WatchStream {
         self.log.lock().split.clone()
     }
 
-    fn state(&self) -> usize {
+    /// The number of responses so far.
+    pub fn responses(&self) -> usize {
         self.log.lock().responses
     }
 }
@@ -177,26 +167,17 @@ impl Drop for WatchStream {
     }
 }
 
-/// Waits until all pairs are `settled` and nothing more has arrived for a while, or until the
-/// timeout shows that they differ.
-pub async fn wait_until_settled<T: AsRef<(WatchStream, WatchStream)>>(
-    pairs: &[T],
-    settled: impl Fn(&T) -> bool,
-) {
+/// Waits until the streams have `settled` and their number of `responses` has not changed for a while,
+/// or until the timeout shows that they differ.
+pub async fn wait_until_settled(responses: impl Fn() -> usize, settled: impl Fn() -> bool) {
     let began = Instant::now();
     let mut settled_since: Option<(Instant, usize)> = None;
     while began.elapsed() < SETTLE_TIMEOUT {
-        let count: usize = pairs.iter().map(|one| one.as_ref().0.state() + one.as_ref().1.state()).sum();
-        match settled_since {
-            Some((since, then)) if then == count => {
-                if since.elapsed() >= IDLE_TIME {
-                    return;
-                }
-            }
-            _ => {
-                let all = pairs.iter().all(&settled);
-                settled_since = all.then(|| (Instant::now(), count));
-            }
+        let count = responses();
+        match settled_since.filter(|(_, then)| *then == count) {
+            Some((since, _)) if since.elapsed() >= IDLE_TIME => return,
+            Some(_) => {}
+            None => settled_since = settled().then(|| (Instant::now(), count)),
         }
         tokio::time::sleep(POLL_INTERVAL * 4).await;
     }

@@ -1,7 +1,7 @@
 //! Sends random requests to etcd and to raft-kv. The last line of the output is a summary. The
 //! program fails if there was an unknown difference.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -51,16 +51,12 @@ const PROGRESS: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 struct Summary {
-    requests: usize,
     sequences: usize,
-    calls: BTreeMap<&'static str, (usize, usize)>,
-    rejections: BTreeMap<String, usize>,
-    known: BTreeMap<&'static str, usize>,
-    known_kinds: BTreeMap<(&'static str, String), (usize, String)>,
-    spent: BTreeMap<&'static str, Duration>,
+    /// The counts of all sequences.
+    all: SequenceReport,
     differences: usize,
+    /// For each kind of unknown difference: the seed and step of the first one, and their number.
     kinds: BTreeMap<String, (u64, usize, usize)>,
-    shown: BTreeSet<String>,
     errors: Vec<String>,
 }
 
@@ -74,24 +70,15 @@ async fn main() -> ExitCode {
     let began = Instant::now();
     let total = Arc::new(Mutex::new(Summary::default()));
     let sequences = arguments.requests.div_ceil(arguments.length) as u64;
-    let next = Arc::new(Mutex::new(arguments.seed));
-    let end = arguments.seed + sequences;
+    let seeds = Arc::new(Mutex::new(arguments.seed..arguments.seed + sequences));
     let mut tasks = Vec::new();
     for _ in 0..arguments.pairs.max(1) {
-        let (config, total, next) = (config.clone(), Arc::clone(&total), Arc::clone(&next));
+        let (config, total, seeds) = (config.clone(), Arc::clone(&total), Arc::clone(&seeds));
         let (length, auth, limit) = (arguments.length, arguments.auth, arguments.shrink);
+        let next_seed = move || seeds.lock().next();
         tasks.push(tokio::spawn(async move {
-            loop {
-                let seed = {
-                    let mut next = next.lock();
-                    if *next >= end {
-                        return;
-                    }
-                    *next += 1;
-                    *next - 1
-                };
-                let auth = auth.unwrap_or(seed % 5 == 4);
-                match sequence(&config, seed, auth, length).await {
+            while let Some(seed) = next_seed() {
+                match sequence(&config, seed, auth.unwrap_or(seed % 5 == 4), length).await {
                     Ok(report) => add_report(&config, &total, seed, report, limit).await,
                     Err(why) => total.lock().errors.push(format!("seed {seed}: {why}")),
                 }
@@ -124,7 +111,7 @@ async fn print_progress(
              {} errors",
             asked as f64 / seconds,
             total.sequences,
-            total.known.values().sum::<usize>(),
+            total.all.known.values().sum::<usize>(),
             total.differences,
             total.errors.len()
         );
@@ -141,29 +128,13 @@ async fn add_report(
     let mut fresh = Vec::new();
     {
         let mut total = total.lock();
-        total.requests += report.requests;
         total.sequences += 1;
-        for (name, (count, rejected)) in &report.calls {
-            let sum = total.calls.entry(name).or_default();
-            *sum = (sum.0 + count, sum.1 + rejected);
-        }
-        for (text, count) in &report.rejections {
-            *total.rejections.entry(text.clone()).or_default() += count;
-        }
-        for (name, count) in &report.known {
-            *total.known.entry(name).or_default() += count;
-        }
-        for (kind, (count, text)) in &report.kinds {
-            total.known_kinds.entry(kind.clone()).or_insert_with(|| (0, text.clone())).0 += count;
-        }
-        for (phase, spent) in &report.spent {
-            *total.spent.entry(phase).or_default() += *spent;
-        }
+        total.all.add_counts(&report);
         total.differences += report.differences.len();
         for one in &report.differences {
-            let kind = total.kinds.entry(one.kind.clone()).or_insert((seed, one.at, 0));
-            kind.2 += 1;
-            if total.shown.insert(one.kind.clone()) {
+            let (.., count) = total.kinds.entry(one.kind.clone()).or_insert((seed, one.at, 0));
+            *count += 1;
+            if *count == 1 {
                 println!("DIFFERENCE seed {seed} step {} [{}]\n  {}", one.at, one.kind, one.text);
                 fresh.push(one.clone());
             }
@@ -185,21 +156,21 @@ async fn add_report(
 
 fn print_summary(total: &Summary, took: Duration, show_known: bool) -> ExitCode {
     println!("\nrequests (sent, rejected by etcd):");
-    for (name, (count, rejected)) in &total.calls {
+    for (name, (count, rejected)) in &total.all.calls {
         println!("  {name:22} {count:7} {rejected:7}");
     }
     println!("etcd's rejections:");
-    for (text, count) in &total.rejections {
+    for (text, count) in &total.all.rejections {
         println!("  {count:7} {text}");
     }
-    for (name, count) in &total.known {
+    for (name, count) in &total.all.known {
         println!("known difference: {name} {count}");
-        let kinds = total.known_kinds.iter().filter(|((of, _), _)| show_known && of == name);
+        let kinds = total.all.kinds.iter().filter(|((of, _), _)| show_known && of == name);
         for ((_, kind), (count, text)) in kinds {
             println!("  {count:7} {kind}\n    {text}");
         }
     }
-    for (phase, spent) in &total.spent {
+    for (phase, spent) in &total.all.spent {
         println!("time in all sequences: {phase} {:.0} s", spent.as_secs_f64());
     }
     for (kind, (seed, at, count)) in &total.kinds {
@@ -211,11 +182,11 @@ fn print_summary(total: &Summary, took: Duration, show_known: bool) -> ExitCode 
     let seconds = took.as_secs_f64();
     println!(
         "{} requests in {} sequences, {:.0} s ({:.0}/s), {} known differences, {} unknown",
-        total.requests,
+        total.all.requests,
         total.sequences,
         seconds,
-        total.requests as f64 / seconds,
-        total.known.values().sum::<usize>(),
+        total.all.requests as f64 / seconds,
+        total.all.known.values().sum::<usize>(),
         total.differences
     );
     if total.differences == 0 && total.errors.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }

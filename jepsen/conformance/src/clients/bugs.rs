@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use raft_kv_grpc::etcdserverpb::request_op::Request;
 use raft_kv_grpc::etcdserverpb::{
-    CompactionRequest, LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest, RangeRequest, RequestOp,
-    TxnRequest,
+    CompactionRequest, DeleteRangeRequest, LeaseGrantRequest, LeaseKeepAliveRequest, PutRequest,
+    RangeRequest, RangeResponse, RequestOp, TxnRequest,
 };
 
 use super::ClientTestConfig;
@@ -37,26 +37,37 @@ struct BugScenarios {
     cluster: RaftKv,
 }
 
-fn put_op(key: &str, value: &str) -> RequestOp {
-    let put = PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() };
-    RequestOp { request: Some(Request::RequestPut(put)) }
+fn put(key: &str, value: &str) -> PutRequest {
+    PutRequest { key: key.to_owned().into(), value: value.to_owned().into(), ..Default::default() }
 }
 
-fn range_op(key: &str, revision: i64) -> RequestOp {
-    let range = RangeRequest { key: key.to_owned().into(), revision, ..Default::default() };
-    RequestOp { request: Some(Request::RequestRange(range)) }
+fn range(key: &str, revision: i64) -> RangeRequest {
+    RangeRequest { key: key.to_owned().into(), revision, ..Default::default() }
 }
 
-fn put(key: &str, value: &str) -> ApiRequest {
-    ApiRequest::Put(PutRequest {
-        key: key.to_owned().into(),
-        value: value.to_owned().into(),
-        ..Default::default()
-    })
+fn put_op(key: &str, value: &str) -> Request {
+    Request::RequestPut(put(key, value))
 }
 
-fn get(key: &str) -> ApiRequest {
-    ApiRequest::Range(RangeRequest { key: key.to_owned().into(), ..Default::default() })
+fn txn(ops: impl IntoIterator<Item = Request>) -> TxnRequest {
+    let success = ops.into_iter().map(|op| RequestOp { request: Some(op) }).collect();
+    TxnRequest { success, ..Default::default() }
+}
+
+/// Reads a key linearizably.
+async fn get(endpoint: &mut EndpointClient, key: &str) -> Result<RangeResponse, String> {
+    match endpoint.send(&ApiRequest::Range(range(key, 0)), None).await {
+        ApiResponse::Range(found) => Ok(found),
+        other => Err(format!("{key} could not be read: {other:?}")),
+    }
+}
+
+/// Returns the revision of the transaction.
+async fn commit(endpoint: &mut EndpointClient, txn: TxnRequest) -> Result<i64, String> {
+    match endpoint.send(&ApiRequest::Txn(txn), None).await {
+        ApiResponse::Txn(done) => Ok(done.header.map_or(0, |header| header.revision)),
+        other => Err(format!("a transaction failed: {other:?}")),
+    }
 }
 
 fn expect_error(answer: &ApiResponse, wanted: &str) -> Result<(), String> {
@@ -73,17 +84,14 @@ impl BugScenarios {
 
     /// The revision that a linearizable read returns.
     async fn revision(endpoint: &mut EndpointClient) -> Result<i64, String> {
-        match endpoint.send(&get("?"), None).await {
-            ApiResponse::Range(range) => Ok(range.header.map_or(0, |header| header.revision)),
-            other => Err(format!("no revision: {other:?}")),
-        }
+        Ok(get(endpoint, "?").await?.header.map_or(0, |header| header.revision))
     }
 
     /// Repeats a put until it succeeds, also if an earlier attempt may have been applied.
     async fn put_with_retry(endpoint: &mut EndpointClient, key: &str, value: &str) -> Result<i64, String> {
         let began = Instant::now();
         loop {
-            match endpoint.send(&put(key, value), None).await {
+            match endpoint.send(&ApiRequest::Put(put(key, value)), None).await {
                 ApiResponse::Put(done) => return Ok(done.header.map_or(0, |header| header.revision)),
                 other if began.elapsed() > RETRY_TIME => {
                     return Err(format!("{key} could not be written: {other:?}"));
@@ -115,25 +123,15 @@ impl BugScenarios {
             Self::put_with_retry(&mut endpoint, "b18667", &n.to_string()).await?;
         }
         let before = Self::revision(&mut endpoint).await?;
-        endpoint
-            .send(&ApiRequest::Compact(CompactionRequest { revision: before - 2, physical: false }), None)
-            .await;
+        let compaction = CompactionRequest { revision: before - 2, physical: false };
+        endpoint.send(&ApiRequest::Compact(compaction), None).await;
         let cases = [
             (before + 1, "required revision is a future revision"),
             (before - 4, "required revision has been compacted"),
         ];
         for (revision, text) in cases {
-            let flat = TxnRequest {
-                success: vec![put_op("b18667-x", "1"), range_op("b18667", revision)],
-                ..Default::default()
-            };
-            let nested = TxnRequest {
-                success: vec![
-                    put_op("b18667-y", "1"),
-                    RequestOp { request: Some(Request::RequestTxn(flat.clone())) },
-                ],
-                ..Default::default()
-            };
+            let flat = txn([put_op("b18667-x", "1"), Request::RequestRange(range("b18667", revision))]);
+            let nested = txn([put_op("b18667-y", "1"), Request::RequestTxn(flat.clone())]);
             for txn in [flat, nested] {
                 expect_error(&endpoint.send(&ApiRequest::Txn(txn), None).await, text)?;
             }
@@ -157,16 +155,10 @@ impl BugScenarios {
             tasks.push(tokio::spawn(async move {
                 let mut revisions = Vec::new();
                 for n in 0..100 {
-                    let ops = (0..3).map(|op| put_op(&format!("x848/{member}/{n}/{op}"), "1")).collect();
-                    let txn = ApiRequest::Txn(TxnRequest { success: ops, ..Default::default() });
-                    match endpoint.send(&txn, None).await {
-                        ApiResponse::Txn(done) => {
-                            revisions.push(done.header.map_or(0, |header| header.revision))
-                        }
-                        other => return Err(format!("xline#848: {other:?}")),
-                    }
+                    let ops = (0..3).map(|op| put_op(&format!("x848/{member}/{n}/{op}"), "1"));
+                    revisions.push(commit(&mut endpoint, txn(ops)).await?);
                 }
-                Ok(revisions)
+                Ok::<_, String>(revisions)
             }));
         }
         let mut all = Vec::new();
@@ -180,39 +172,26 @@ impl BugScenarios {
 
     async fn issue_13766_transactions_are_applied_exactly_once(&mut self) -> Result<(), String> {
         for round in 0..3 {
-            let key = format!("b13766/{round}");
+            let keys = [format!("b13766/{round}"), format!("b13766/{round}/pair")];
+            let pair = txn(keys.iter().map(|key| put_op(key, "1")));
             let mut endpoint = self.endpoint(0).await?;
             let writer = tokio::spawn(async move {
                 let mut done = 0;
-                loop {
-                    let ops = vec![put_op(&key, "1"), put_op(&format!("{key}/pair"), "1")];
-                    match endpoint
-                        .send(&ApiRequest::Txn(TxnRequest { success: ops, ..Default::default() }), None)
-                        .await
-                    {
-                        ApiResponse::Txn(_) => done += 1,
-                        _ => return done,
-                    }
+                while commit(&mut endpoint, pair.clone()).await.is_ok() {
+                    done += 1;
                 }
+                done
             });
             tokio::time::sleep(Duration::from_millis(150 + 90 * round)).await;
             // All members stop at once, so only what is on disk remains.
-            for member in 0..3 {
-                self.cluster.cluster.kill(member)?;
-            }
+            (0..3).try_for_each(|member| self.cluster.cluster.kill(member))?;
             let done: i64 = writer.await.map_err(|error| error.to_string())?;
             self.cluster.cluster.restart(&[0, 1, 2])?;
-            let key = format!("b13766/{round}");
             for member in 0..3 {
                 let mut endpoint = self.endpoint(member).await?;
                 let mut versions = Vec::new();
-                for key in [key.clone(), format!("{key}/pair")] {
-                    match endpoint.send(&get(&key), None).await {
-                        ApiResponse::Range(range) => {
-                            versions.push(range.kvs.first().map_or(0, |kv| kv.version))
-                        }
-                        other => return Err(format!("#13766: {other:?}")),
-                    }
+                for key in &keys {
+                    versions.push(get(&mut endpoint, key).await?.kvs.first().map_or(0, |kv| kv.version));
                 }
                 // The last transaction may have been applied without a response.
                 if versions[0] != versions[1] || !(done..=done + 1).contains(&versions[0]) {
@@ -227,17 +206,12 @@ impl BugScenarios {
         for round in 0..3_u64 {
             let mut endpoint = self.endpoint(0).await?;
             for n in 0..40 {
-                let ops = (0..100).map(|key| put_op(&format!("b17780/{key}"), &n.to_string())).collect();
-                endpoint
-                    .send(&ApiRequest::Txn(TxnRequest { success: ops, ..Default::default() }), None)
-                    .await;
+                let ops = (0..100).map(|key| put_op(&format!("b17780/{key}"), &n.to_string()));
+                endpoint.send(&ApiRequest::Txn(txn(ops)), None).await;
             }
             // The newest revision belongs to a deletion, as in the original bug.
-            let deletion = raft_kv_grpc::etcdserverpb::DeleteRangeRequest {
-                key: "b17780/".into(),
-                range_end: "b177800".into(),
-                ..Default::default()
-            };
+            let deletion =
+                DeleteRangeRequest { key: "b17780/".into(), range_end: "b177800".into(), prev_kv: false };
             endpoint.send(&ApiRequest::Delete(deletion), None).await;
             let before = Self::revision(&mut endpoint).await?;
             let compaction = tokio::spawn(async move {
@@ -245,9 +219,7 @@ impl BugScenarios {
                 endpoint.send(&request, None).await
             });
             tokio::time::sleep(Duration::from_millis(round * 4)).await;
-            for member in 0..3 {
-                self.cluster.cluster.kill(member)?;
-            }
+            (0..3).try_for_each(|member| self.cluster.cluster.kill(member))?;
             let answer = compaction.await.map_err(|error| error.to_string())?;
             self.cluster.cluster.restart(&[0, 1, 2])?;
             for member in 0..3 {
@@ -257,12 +229,8 @@ impl BugScenarios {
                     return Err(format!("#17780: revision {before}, after the crash {after}"));
                 }
                 if matches!(answer, ApiResponse::Compact(_)) {
-                    let old =
-                        RangeRequest { key: "b17780/1".into(), revision: before - 1, ..Default::default() };
-                    expect_error(
-                        &endpoint.send(&ApiRequest::Range(old), None).await,
-                        "required revision has been compacted",
-                    )?;
+                    let old = ApiRequest::Range(range("b17780/1", before - 1));
+                    expect_error(&endpoint.send(&old, None).await, "required revision has been compacted")?;
                 }
             }
         }
@@ -277,21 +245,21 @@ impl BugScenarios {
             let mut other = self.endpoint((leader + 1) % 3).await?;
             self.cluster.cluster.pause(leader)?;
             // Sent to the paused leader, which responds after it resumes.
-            let pending_read = tokio::spawn(async move { old.send(&get("b20418"), None).await });
+            let pending_read = tokio::spawn(async move { get(&mut old, "b20418").await });
             let value = format!("new {round}");
             let written = Self::put_with_retry(&mut other, "b20418", &value).await;
             let answered_early = pending_read.is_finished();
             self.cluster.cluster.resume(leader)?;
             written?;
             let answer = pending_read.await.map_err(|error| error.to_string())?;
-            if let ApiResponse::Range(range) = answer
+            if let Ok(range) = answer
                 && !answered_early
                 && range.kvs.first().is_none_or(|kv| kv.value != value.as_bytes())
             {
                 // The read began before the write, so both values are allowed. A read that begins
                 // now must return the new value.
                 let mut resumed = self.endpoint(leader).await?;
-                if let ApiResponse::Range(range) = resumed.send(&get("b20418"), None).await
+                if let Ok(range) = get(&mut resumed, "b20418").await
                     && range.kvs.first().is_none_or(|kv| kv.value != value.as_bytes())
                 {
                     return Err(format!("#20418: a paused leader returned {:?}", range.kvs));
@@ -314,9 +282,9 @@ impl BugScenarios {
         // Longer than the TTL of the lease as the paused leader sees it. The new leader renews the
         // lease.
         let began = Instant::now();
+        let keep = ApiRequest::KeepAlive(vec![LeaseKeepAliveRequest { id: 15247 }]);
         let mut kept = Ok(());
         while began.elapsed() < Duration::from_secs(7) {
-            let keep = ApiRequest::KeepAlive(vec![LeaseKeepAliveRequest { id: 15247 }]);
             if let ApiResponse::KeepAlive(answers) = endpoint.send(&keep, None).await
                 && answers.first().is_some_and(|answer| answer.ttl == 0)
             {
@@ -329,11 +297,9 @@ impl BugScenarios {
         kept?;
         let began = Instant::now();
         while began.elapsed() < Duration::from_secs(2) {
-            endpoint.send(&ApiRequest::KeepAlive(vec![LeaseKeepAliveRequest { id: 15247 }]), None).await;
-            match endpoint.send(&get("b15247"), None).await {
-                ApiResponse::Range(range) if range.count == 1 => {}
-                ApiResponse::Range(_) => return Err("#15247: the former leader revoked the lease".to_owned()),
-                _ => {}
+            endpoint.send(&keep, None).await;
+            if get(&mut endpoint, "b15247").await.is_ok_and(|range| range.count != 1) {
+                return Err("#15247: the former leader revoked the lease".to_owned());
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }

@@ -28,16 +28,14 @@ const fn ok(words: &'static str, expect: &'static [&'static str]) -> EtcdctlComm
     EtcdctlCommand { words, stdin: "", expect, fails: false }
 }
 
-const fn with_input(
-    words: &'static str,
-    stdin: &'static str,
-    expect: &'static [&'static str],
-) -> EtcdctlCommand {
-    EtcdctlCommand { words, stdin, expect, fails: false }
-}
-
 const fn fails(words: &'static str, expect: &'static [&'static str]) -> EtcdctlCommand {
     EtcdctlCommand { words, stdin: "", expect, fails: true }
+}
+
+impl EtcdctlCommand {
+    const fn input(self, stdin: &'static str) -> Self {
+        Self { stdin, ..self }
+    }
 }
 
 /// The commands of the session. `{LEASE}` is the last lease granted, `{DIR}` a directory, `{LAST}`
@@ -46,7 +44,7 @@ const KEYS: &[EtcdctlCommand] = &[
     ok("version", &["etcdctl version"]),
     ok("put k1 v1", &["OK"]),
     ok("put --prev-kv k1 v2", &["OK", "k1", "v1"]),
-    with_input("put k2", "from-stdin", &["OK"]),
+    ok("put k2", &["OK"]).input("from-stdin"),
     ok("put k3 v3", &["OK"]),
     ok("put --ignore-value k3", &["OK"]),
     fails("put --ignore-value none", &["key not found"]),
@@ -66,18 +64,10 @@ const KEYS: &[EtcdctlCommand] = &[
     ok("get k1 -w json", &["\"key\":\"azE=\"", "\"version\":2"]),
     ok("get k1 -w protobuf", &["k1"]),
     fails("get k1 --rev=9999", &["required revision is a future revision"]),
-    with_input(
-        "txn",
-        "value(\"k1\") = \"v2\"\nversion(\"none\") = \"0\"\n\nput k4 yes\nget k1\n\nput k4 no\n\n",
-        &["SUCCESS", "OK", "k1\nv2"],
-    ),
-    with_input("txn", "mod(\"k1\") = \"99\"\n\nput k4 a\n\nget k4\n\n", &["FAILURE", "k4\nyes"]),
-    EtcdctlCommand {
-        words: "txn",
-        stdin: "\nput d 1\nput d 2\n\n\n",
-        expect: &["duplicate key given in txn request"],
-        fails: true,
-    },
+    ok("txn", &["SUCCESS", "OK", "k1\nv2"])
+        .input("value(\"k1\") = \"v2\"\nversion(\"none\") = \"0\"\n\nput k4 yes\nget k1\n\nput k4 no\n\n"),
+    ok("txn", &["FAILURE", "k4\nyes"]).input("mod(\"k1\") = \"99\"\n\nput k4 a\n\nget k4\n\n"),
+    fails("txn", &["duplicate key given in txn request"]).input("\nput d 1\nput d 2\n\n\n"),
     ok("del k4", &["1"]),
     ok("del --prev-kv k2", &["1", "k2\nfrom-stdin"]),
     ok("del none", &["0"]),
@@ -143,7 +133,7 @@ const USERS: &[EtcdctlCommand] = &[
     fails("--user bob:pw put k1 no", &["permission denied"]),
     fails("--user bob:pw user list", &["permission denied"]),
     fails("--user bob:failures get k1", &["authentication failed, invalid user ID or password"]),
-    with_input("--user root:pw user passwd bob --interactive=false", "new\n", &["Password updated"]),
+    ok("--user root:pw user passwd bob --interactive=false", &["Password updated"]).input("new\n"),
     ok("--user bob:new get k1", &["k1\nv2"]),
     ok(
         "--user root:pw role revoke-permission reader k1",
@@ -175,13 +165,8 @@ const MEMBERS: &[EtcdctlCommand] = &[
 pub async fn run(setting: &ClientTestConfig) -> Result<usize, String> {
     let server = setting.cluster().await?;
     let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
-    let mut session = Session {
-        address: server.address(),
-        dir: dir.path(),
-        lease: String::new(),
-        failures: vec![],
-        rows: 0,
-    };
+    let (address, dir) = (server.address(), dir.path());
+    let mut session = Session { address, dir, lease: String::new(), failures: vec![], rows: 0 };
     session.rows(KEYS);
     session.rows(LEASES);
     session.run_streaming_commands();
@@ -203,43 +188,44 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
-    fn command(&self) -> Result<Command, String> {
-        self.command_at(&self.address.addrs)
-    }
-
-    fn command_at(&self, addrs: &[String]) -> Result<Command, String> {
+    /// The command for these members. Spaces separate the `words`.
+    fn command(&self, addrs: &[String], words: &str) -> Result<Command, String> {
         let mut command = test_kit::etcdctl()?;
         command.arg(format!("--endpoints={}", addrs.join(",")));
         if let Some(files) = &self.address.files {
-            command
-                .arg("--cacert")
-                .arg(&files.ca)
-                .arg("--cert")
-                .arg(&files.cert)
-                .arg("--key")
-                .arg(&files.key);
+            command.arg("--cacert").arg(&files.ca);
+            command.arg("--cert").arg(&files.cert).arg("--key").arg(&files.key);
         }
+        command.args(words.split(' ').filter(|word| !word.is_empty()));
         Ok(command)
+    }
+
+    /// The output of a command for all members, whether it succeeds or not.
+    fn printed(&self, words: &str) -> Result<String, String> {
+        Ok(finished(&self.command(&self.address.addrs, words)?, "")?.1)
     }
 
     fn rows(&mut self, rows: &[EtcdctlCommand]) {
         for row in rows {
-            self.rows += 1;
-            if let Err(why) = self.row(row) {
-                eprintln!("etcdctl {}: {why}", row.words);
-                self.failures.push(format!("etcdctl {}: {why}", row.words));
-            }
+            let result = self.row(row);
+            self.count(row.words, result);
+        }
+    }
+
+    fn count(&mut self, words: &str, result: Result<(), String>) {
+        self.rows += 1;
+        if let Err(why) = result {
+            eprintln!("etcdctl {words}: {why}");
+            self.failures.push(format!("etcdctl {words}: {why}"));
         }
     }
 
     fn row(&mut self, row: &EtcdctlCommand) -> Result<(), String> {
         let words = self.filled(row.words)?;
         // A snapshot comes from one member.
-        let one = words.starts_with("snapshot");
-        let mut command =
-            self.command_at(if one { &self.address.addrs[..1] } else { &self.address.addrs })?;
-        command.args(words.split(' ').filter(|word| !word.is_empty()));
-        let (success, printed) = finished(&command, row.stdin)?;
+        let addrs =
+            if words.starts_with("snapshot") { &self.address.addrs[..1] } else { &self.address.addrs };
+        let (success, printed) = finished(&self.command(addrs, &words)?, row.stdin)?;
         if success == row.fails {
             return Err(format!("{}: {printed}", if success { "succeeded" } else { "failed" }));
         }
@@ -262,7 +248,7 @@ impl Session<'_> {
             words = words.replace("{OTHER}", &other);
         }
         if words.contains("{LAST}") {
-            let (_, printed) = finished(self.command()?.args(["member", "list"]), "")?;
+            let printed = self.printed("member list")?;
             let last = printed.lines().last().and_then(|line| line.split(',').next()).unwrap_or_default();
             words = words.replace("{LAST}", last);
         }
@@ -271,7 +257,7 @@ impl Session<'_> {
 
     /// The hexadecimal ID of a member that is not the leader.
     fn other_member(&self) -> Result<String, String> {
-        let (_, printed) = finished(self.command()?.args(["endpoint", "status", "-w", "json"]), "")?;
+        let printed = self.printed("endpoint status -w json")?;
         let all: serde_json::Value =
             serde_json::from_str(printed.trim()).map_err(|error| format!("{error}: {printed}"))?;
         let statuses = all.as_array().ok_or("no list of members")?;
@@ -283,17 +269,11 @@ impl Session<'_> {
 
     /// Tests commands that run until they are stopped: watches, elections and mirrors.
     fn run_streaming_commands(&mut self) {
-        let tls = self.address.files.as_ref().map_or(String::new(), |files| {
-            format!(
-                " --dest-cacert={} --dest-cert={} --dest-key={}",
-                files.ca.display(),
-                files.cert.display(),
-                files.key.display()
-            )
+        let tls = self.address.files.as_ref().map_or("--dest-insecure-transport".to_owned(), |files| {
+            let [ca, cert, key] = [&files.ca, &files.cert, &files.key].map(|file| file.display());
+            format!("--dest-cacert={ca} --dest-cert={cert} --dest-key={key}")
         });
-        let insecure = if self.address.files.is_some() { "" } else { " --dest-insecure-transport" };
-        let mirror =
-            format!("make-mirror --prefix=w --dest-prefix=mirror/{tls}{insecure} {}", self.address.addrs[0]);
+        let mirror = format!("make-mirror --prefix=w --dest-prefix=mirror/ {tls} {}", self.address.addrs[0]);
         let follow: [(&str, &[&str], &[&str]); 7] = [
             ("watch w1", &["put w1 a"], &["PUT\nw1\na"]),
             (
@@ -308,19 +288,13 @@ impl Session<'_> {
             (&mirror, &["put w7 mirrored"], &[]),
         ];
         for (words, causes, expect) in follow {
-            self.rows += 1;
-            if let Err(why) = self.run_streaming_command(words, causes, expect) {
-                eprintln!("etcdctl {words}: {why}");
-                self.failures.push(format!("etcdctl {words}: {why}"));
-            }
+            self.count(words, self.run_streaming_command(words, causes, expect));
         }
         self.rows(&[ok("get e --prefix -w fields", &["\"Count\" :"])]);
     }
 
     fn run_streaming_command(&self, words: &str, causes: &[&str], expect: &[&str]) -> Result<(), String> {
-        let mut command = self.command()?;
-        command.args(words.split(' '));
-        let mut running = Process::start(&command)?;
+        let mut running = Process::start(&self.command(&self.address.addrs, words)?)?;
         let began = Instant::now();
         let mut next = Instant::now();
         let mut printed = String::new();
@@ -330,17 +304,16 @@ impl Session<'_> {
             printed.push_str(&running.stdout.rest());
             if !causes.is_empty() && next <= Instant::now() {
                 for cause in causes {
-                    finished(self.command()?.args(cause.split(' ')), "")?;
+                    self.printed(cause)?;
                 }
                 next = Instant::now() + Duration::from_secs(2);
             }
-            let mirrored = words.starts_with("make-mirror");
-            if mirrored {
-                let (_, copied) = finished(self.command()?.args(["get", "mirror/7"]), "")?;
-                if copied.contains("mirrored") {
-                    return Ok(());
-                }
-            } else if expect.iter().all(|expected| printed.contains(expected)) {
+            let done = if words.starts_with("make-mirror") {
+                self.printed("get mirror/7")?.contains("mirrored")
+            } else {
+                expect.iter().all(|expected| printed.contains(expected))
+            };
+            if done {
                 return Ok(());
             }
             if began.elapsed() > ROW_LIMIT {

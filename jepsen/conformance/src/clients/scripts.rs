@@ -89,22 +89,17 @@ pub async fn prometheus(setting: &ClientTestConfig) -> Result<(), String> {
     }
     let python = venv(&setting.tools, "python")?;
     let mixin = setting.tools.join("etcd-mixin");
-    install_once(&mixin, ETCD_MIXIN, || {
-        run_command(Command::new("sh").args(["-ec", ETCD_MIXIN]).current_dir(&mixin))
-    })?;
+    unpack_once(&mixin, ETCD_MIXIN)?;
     let mut command = Command::new(python);
     if !(is_installed("prometheus") && is_installed("promtool")) {
         let dir = setting.tools.join("prometheus");
-        install_once(&dir, PROMETHEUS, || {
-            run_command(Command::new("sh").args(["-ec", PROMETHEUS]).current_dir(&dir))
-        })?;
+        unpack_once(&dir, PROMETHEUS)?;
         let path = std::env::var("PATH").unwrap_or_default();
         command.env("PATH", format!("{}/usr/bin:{path}", dir.display()));
     }
     let server = setting.cluster().await?;
     command.arg(scripts_dir().join("prometheus/scenario.py")).env("MIXIN", mixin);
-    let victim = first_member(&server);
-    run_script(&mut command, &server, victim)
+    run_script(&mut command, &server, first_member(&server))
 }
 
 /// Uses every page of `raft-kv console` in Chromium. One member is paused, and later killed.
@@ -145,8 +140,7 @@ fn command_line_script(python: &Path, name: &str, binary: &Path, server: &Server
     let mut command = Command::new(python);
     command.arg(scripts_dir().join(name).join("scenario.py")).env("RAFT_KV", binary);
     if let (Server::RaftKv(started), Some(files)) = (server, &server.address().files) {
-        let members: Vec<_> = started.cluster.members().iter().map(|member| member.addr.as_str()).collect();
-        command.env("RAFT_KV_ENDPOINTS", members.join(","));
+        command.env("RAFT_KV_ENDPOINTS", started.endpoints());
         command.envs(files.cert.parent().map(|dir| ("RAFT_KV_CERT_DIR", dir)));
     }
     command
@@ -174,6 +168,11 @@ fn venv(tools: &Path, name: &str) -> Result<PathBuf, String> {
         )
     })?;
     Ok(dir.join("venv/bin/python"))
+}
+
+/// Runs a shell script in `dir`, unless the same script has filled it before.
+fn unpack_once(dir: &Path, script: &str) -> Result<(), String> {
+    install_once(dir, script, || run_command(Command::new("sh").args(["-ec", script]).current_dir(dir)))
 }
 
 /// Calls `make` to fill `dir`, unless it was filled for the same `wanted` before.

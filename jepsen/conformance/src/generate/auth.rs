@@ -25,36 +25,38 @@ fn add(name: &str) -> ApiRequest {
     ApiRequest::UserAdd(AuthUserAddRequest { name: name.into(), password, ..Default::default() })
 }
 
+fn add_role(name: &str) -> ApiRequest {
+    ApiRequest::RoleAdd(AuthRoleAddRequest { name: name.into() })
+}
+
+fn grant(user: String, role: String) -> ApiRequest {
+    ApiRequest::UserGrantRole(AuthUserGrantRoleRequest { user, role })
+}
+
 impl Generator {
     pub(super) fn auth_step(&mut self) -> SequenceStep {
         let steps = self.auth.as_mut().expect("the sequence is about users");
         *steps += 1;
         let at = *steps;
+        let enable = ApiRequest::AuthEnable(AuthEnableRequest {});
         match at {
-            1..=50 => return self.setup_step(),
-            51 => return step(None, ApiRequest::AuthEnable(AuthEnableRequest {})),
-            52 => return step(None, add(ROOT)),
-            53 => return step(None, ApiRequest::AuthEnable(AuthEnableRequest {})),
-            54 => return step(None, ApiRequest::RoleAdd(AuthRoleAddRequest { name: ROOT.into() })),
-            55 => {
-                let (user, role) = (ROOT.into(), ROOT.into());
-                return step(None, ApiRequest::UserGrantRole(AuthUserGrantRoleRequest { user, role }));
-            }
-            56 => return step(None, ApiRequest::AuthEnable(AuthEnableRequest {})),
-            57 => return step(None, login(ROOT, "p-root")),
+            1..=50 => self.setup_step(),
+            51 | 53 | 56 => step(None, enable),
+            52 => step(None, add(ROOT)),
+            54 => step(None, add_role(ROOT)),
+            55 => step(None, grant(ROOT.into(), ROOT.into())),
+            57 => step(None, login(ROOT, "p-root")),
             // Users, roles and permissions, so that some requests are allowed.
-            58..=61 => return step(Some(ROOT), add(USERS[at - 58])),
-            62..=64 => {
-                return step(
-                    Some(ROOT),
-                    ApiRequest::RoleAdd(AuthRoleAddRequest { name: ROLES[at - 62].into() }),
-                );
-            }
-            65..=72 => return step(Some(ROOT), self.grant_permission()),
-            73..=80 => return step(Some(ROOT), self.grant_role()),
-            81..=84 => return step(None, login(USERS[at - 81], &format!("p-{}", USERS[at - 81]))),
-            _ => {}
+            58..=61 => step(Some(ROOT), add(USERS[at - 58])),
+            62..=64 => step(Some(ROOT), add_role(ROLES[at - 62])),
+            65..=72 => step(Some(ROOT), self.grant_permission()),
+            73..=80 => step(Some(ROOT), grant(self.name(), self.pick(ROLES).into())),
+            81..=84 => step(None, login(USERS[at - 81], &format!("p-{}", USERS[at - 81]))),
+            _ => self.step_of_any_user(),
         }
+    }
+
+    fn step_of_any_user(&mut self) -> SequenceStep {
         if self.one_in(120) {
             let user = self.user();
             return self.watch_step(user);
@@ -86,19 +88,13 @@ impl Generator {
 
     /// The steps that disable authentication.
     pub(super) fn auth_end(&mut self) -> Vec<SequenceStep> {
+        let all = RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
         vec![
             step(None, login(ROOT, "p-root")),
             SequenceStep::CompareWatches,
             step(Some(ROOT), ApiRequest::UserList(AuthUserListRequest {})),
             step(Some(ROOT), ApiRequest::AuthDisable(AuthDisableRequest {})),
-            step(
-                None,
-                ApiRequest::Range(RangeRequest {
-                    key: "\0".into(),
-                    range_end: "\0".into(),
-                    ..Default::default()
-                }),
-            ),
+            step(None, ApiRequest::Range(all)),
         ]
     }
 
@@ -142,11 +138,6 @@ impl Generator {
         }
     }
 
-    fn grant_role(&mut self) -> ApiRequest {
-        let (user, role) = (self.name(), self.pick(ROLES).to_owned());
-        ApiRequest::UserGrantRole(AuthUserGrantRoleRequest { user, role })
-    }
-
     /// Avoids a second permission for the same key and range. etcd recognizes an existing
     /// permission only if it is the first one for its key, so it would store the same permission
     /// twice.
@@ -187,20 +178,17 @@ impl Generator {
                     ..Default::default()
                 })
             }
-            6..=7 => ApiRequest::UserGrantRole(AuthUserGrantRoleRequest { user: name, role }),
+            6..=7 => grant(name, role),
             8 => ApiRequest::UserRevokeRole(AuthUserRevokeRoleRequest { name, role }),
-            9 => ApiRequest::RoleAdd(AuthRoleAddRequest { name: role }),
+            9 => add_role(&role),
             10..=11 => ApiRequest::RoleGet(AuthRoleGetRequest { role }),
             12 => ApiRequest::RoleList(AuthRoleListRequest {}),
             13 if self.one_in(3) && role != ROOT => ApiRequest::RoleDelete(AuthRoleDeleteRequest { role }),
             14..=15 => self.grant_permission(),
             16..=17 => {
                 let (key, range_end) = self.range();
-                ApiRequest::RoleRevokePermission(AuthRoleRevokePermissionRequest {
-                    role,
-                    key: key.into(),
-                    range_end: range_end.into(),
-                })
+                let (key, range_end) = (key.into(), range_end.into());
+                ApiRequest::RoleRevokePermission(AuthRoleRevokePermissionRequest { role, key, range_end })
             }
             18 => ApiRequest::AuthStatus(AuthStatusRequest {}),
             _ => ApiRequest::UserGet(AuthUserGetRequest { name }),

@@ -76,11 +76,8 @@ impl Generator {
         let mut range = self.range_request();
         // Most ranges use a readable revision. Otherwise almost every transaction would fail.
         if range.revision != 0 && !self.one_in(6) {
-            let Some(span) = Some(self.known.revision - self.known.compacted).filter(|span| *span > 0) else {
-                range.revision = 0;
-                return range;
-            };
-            range.revision = self.known.compacted + self.number(span + 1);
+            let span = self.known.revision - self.known.compacted;
+            range.revision = if span > 0 { self.known.compacted + self.number(span + 1) } else { 0 };
         }
         range
     }
@@ -97,19 +94,14 @@ impl Generator {
             1 => self.number(4),
             _ => self.revision(),
         };
-        let union = match self.number(5) {
+        // The numbers of the targets in etcd's API.
+        compare.target = self.number(5) as i32;
+        let union = match compare.target {
             0 => TargetUnion::Version(self.number(4)),
             1 => TargetUnion::CreateRevision(value),
             2 => TargetUnion::ModRevision(value),
             3 => TargetUnion::Value(self.value().into()),
             _ => TargetUnion::Lease(if self.one_in(2) { 0 } else { self.number(8) }),
-        };
-        compare.target = match &union {
-            TargetUnion::Version(_) => 0,
-            TargetUnion::CreateRevision(_) => 1,
-            TargetUnion::ModRevision(_) => 2,
-            TargetUnion::Value(_) => 3,
-            TargetUnion::Lease(_) => 4,
         };
         if self.one_in(25) {
             // The target does not match the value.

@@ -21,7 +21,7 @@ pub struct Alarms {
 }
 
 /// Everything that a matcher may look at to recognize a difference.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Comparison<'a> {
     /// The request, unless a watch stream is compared.
     pub request: Option<&'a ApiRequest>,

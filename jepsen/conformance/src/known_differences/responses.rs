@@ -1,21 +1,21 @@
 //! Matchers for two responses to one request. Each accepts a pair that differs as its entry says
 //! and in nothing else. It looks at the request and at every field of both responses.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
 use raft_kv_grpc::authpb::Permission;
 use raft_kv_grpc::etcdserverpb::range_request::SortTarget;
 use raft_kv_grpc::etcdserverpb::request_op::Request;
 use raft_kv_grpc::etcdserverpb::response_op::Response;
 use raft_kv_grpc::etcdserverpb::{
-    RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse,
+    LeaseTimeToLiveResponse, RangeRequest, RangeResponse, RequestOp, ResponseHeader, TxnRequest, TxnResponse,
 };
 use raft_kv_grpc::mvccpb::KeyValue;
 
 use super::Comparison;
 use crate::raft_kv_only::{DENIED, DUPLICATE, ExpectedError, INVALID_TOKEN, NO_SPACE, matches_error};
 use crate::request::{ApiRequest, ApiResponse};
-use crate::txn_checks::{has_duplicate_key, is_empty};
+use crate::txn_checks::{contains, has_duplicate_key, is_empty};
 
 const COMPACTED: ExpectedError = (11, "etcdserver: mvcc: required revision has been compacted");
 const FUTURE: ExpectedError = (11, "etcdserver: mvcc: required revision is a future revision");
@@ -186,18 +186,10 @@ fn equal_except_ties(message: &RangeRequest, etcd: &RangeResponse, ours: &RangeR
         kept
     };
     let distinct = |one: &RangeResponse| {
-        let keys: BTreeMap<_, _> = one.kvs.iter().map(|kv| (&kv.key, ())).collect();
-        keys.len() == one.kvs.len() && keys.keys().all(|key| holds(message, key))
+        let keys: BTreeSet<_> = one.kvs.iter().map(|kv| &kv.key).collect();
+        keys.len() == one.kvs.len() && keys.iter().all(|key| contains(&message.key, &message.range_end, key))
     };
     order(etcd) == order(ours) && sets(etcd) == sets(ours) && distinct(etcd) && distinct(ours)
-}
-
-fn holds(message: &RangeRequest, key: &[u8]) -> bool {
-    match message.range_end.as_ref() {
-        b"" => key == message.key,
-        b"\0" => key >= message.key.as_ref(),
-        end => key >= message.key.as_ref() && key < end,
-    }
 }
 
 pub(super) fn no_key(case: &Comparison<'_>) -> bool {
@@ -226,33 +218,24 @@ pub(super) fn no_key(case: &Comparison<'_>) -> bool {
 }
 
 pub(super) fn permission_order(case: &Comparison<'_>) -> bool {
-    match case.answers {
-        Some((ApiResponse::RoleGet(etcd), ApiResponse::RoleGet(ours))) => {
-            let keys = |perms: &[Permission]| perms.iter().map(|one| one.key.clone()).collect::<Vec<_>>();
-            let sorted = |perms: &[Permission]| {
-                let mut perms = perms.to_vec();
-                perms.sort_by(|a, b| {
-                    (&a.key, &a.range_end, a.perm_type).cmp(&(&b.key, &b.range_end, b.perm_type))
-                });
-                perms
-            };
-            etcd.header == ours.header
-                && keys(&etcd.perm) == keys(&ours.perm)
-                && sorted(&etcd.perm) == sorted(&ours.perm)
-        }
-        _ => false,
-    }
+    let Some((ApiResponse::RoleGet(etcd), ApiResponse::RoleGet(ours))) = case.answers else { return false };
+    let keys = |perms: &[Permission]| perms.iter().map(|one| one.key.clone()).collect::<Vec<_>>();
+    let sorted = |perms: &[Permission]| {
+        let mut perms = perms.to_vec();
+        perms.sort_by_key(|one| (one.key.clone(), one.range_end.clone(), one.perm_type));
+        perms
+    };
+    etcd.header == ours.header
+        && keys(&etcd.perm) == keys(&ours.perm)
+        && sorted(&etcd.perm) == sorted(&ours.perm)
 }
 
 pub(super) fn seconds(case: &Comparison<'_>) -> bool {
-    match case.answers {
-        Some((ApiResponse::TimeToLive(etcd), ApiResponse::TimeToLive(ours))) => {
-            let mut normalized = ours.clone();
-            normalized.ttl = etcd.ttl;
-            etcd.ttl > 0 && ours.ttl > 0 && (etcd.ttl - ours.ttl).abs() <= 2 && normalized == *etcd
-        }
-        _ => false,
-    }
+    let Some((ApiResponse::TimeToLive(etcd), ApiResponse::TimeToLive(ours))) = case.answers else {
+        return false;
+    };
+    let normalized = LeaseTimeToLiveResponse { ttl: etcd.ttl, ..ours.clone() };
+    etcd.ttl > 0 && ours.ttl > 0 && (etcd.ttl - ours.ttl).abs() <= 2 && normalized == *etcd
 }
 
 pub(super) fn no_password(case: &Comparison<'_>) -> bool {

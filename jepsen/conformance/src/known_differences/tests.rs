@@ -1,6 +1,8 @@
 //! Tests each matcher with a pair of responses as the two servers sent them, and with pairs that
 //! differ from it in one detail.
 
+use std::fmt::Debug;
+
 use raft_kv_grpc::authpb::Permission;
 use raft_kv_grpc::etcdserverpb::request_op::Request;
 use raft_kv_grpc::etcdserverpb::response_op::Response;
@@ -8,13 +10,37 @@ use raft_kv_grpc::etcdserverpb::*;
 use raft_kv_grpc::mvccpb::KeyValue;
 
 use super::{Alarms, Comparison, find_known_difference, table};
+use crate::endpoint::header_of;
 use crate::request::{ApiRequest, ApiResponse};
-use crate::txn_checks::tests::{op, put};
+use crate::txn_checks::tests::{op, put, txn};
 
 const REVISION: i64 = 20;
 
+/// What the two servers really sent. The slightest change must make it an unknown difference.
+trait Example: Clone + Debug {
+    /// The known difference that it matches.
+    fn name(&self) -> Option<&'static str>;
+
+    fn with(&self, change: impl FnOnce(&mut Self)) -> Self {
+        let mut changed = self.clone();
+        change(&mut changed);
+        changed
+    }
+
+    #[track_caller]
+    fn assert_known(&self, name: &str) {
+        assert_eq!(self.name(), Some(name));
+    }
+
+    #[track_caller]
+    fn assert_unknown_if(&self, change: impl FnOnce(&mut Self)) {
+        let changed = self.with(change);
+        assert_eq!(changed.name(), None, "{changed:?}");
+    }
+}
+
 /// Both responses to `request`, sent as `user`. Authentication is enabled if there is a user.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 struct ResponsePair {
     request: ApiRequest,
     user: Option<&'static str>,
@@ -28,12 +54,18 @@ impl ResponsePair {
         Self { request, user: None, alarms: Alarms::default(), etcd, ours }
     }
 
-    fn with(&self, change: impl FnOnce(&mut Self)) -> Self {
-        let mut changed = self.clone();
-        change(&mut changed);
-        changed
+    fn of_range(request: &RangeRequest, etcd: &RangeResponse, ours: &RangeResponse) -> Self {
+        let [etcd, ours] = [etcd, ours].map(|range| ApiResponse::Range(range.clone()));
+        Self::new(ApiRequest::Range(request.clone()), etcd, ours)
     }
 
+    fn range_request(&mut self) -> &mut RangeRequest {
+        let ApiRequest::Range(request) = &mut self.request else { panic!("not a range") };
+        request
+    }
+}
+
+impl Example for ResponsePair {
     fn name(&self) -> Option<&'static str> {
         find_known_difference(&Comparison {
             request: Some(&self.request),
@@ -42,20 +74,9 @@ impl ResponsePair {
             revision: REVISION,
             compacted: 5,
             alarms: self.alarms,
-            requests: &[],
             answers: Some((&self.etcd, &self.ours)),
-            lines: None,
+            ..Comparison::default()
         })
-    }
-}
-
-/// Checks that `real` matches the entry `name`, and that no variation in `misses` matches any
-/// entry.
-fn check(name: &str, real: &ResponsePair, misses: &[fn(&mut ResponsePair)]) {
-    assert_eq!(real.name(), Some(name));
-    for (at, miss) in misses.iter().enumerate() {
-        let missed = real.with(miss);
-        assert_eq!(missed.name(), None, "{name}, miss {at}: {:?} {:?}", missed.etcd, missed.ours);
     }
 }
 
@@ -94,26 +115,19 @@ fn names_are_unique() {
 
 #[test]
 fn bad_token() {
-    let txn = TxnRequest { success: vec![put("a"), put("a")], ..Default::default() };
+    let request = txn(vec![put("a"), put("a")]);
     let duplicate = error(3, "etcdserver: duplicate key given in txn request");
-    let real = ResponsePair::new(ApiRequest::Txn(txn), duplicate, invalid_token())
+    let real = ResponsePair::new(ApiRequest::Txn(request), duplicate, invalid_token())
         .with(|pair| pair.user = Some("u0"));
-    check(
-        "bad-token",
-        &real,
-        &[
-            |pair| pair.user = None,
-            |pair| pair.user = Some("root"),
-            |pair| {
-                pair.request = ApiRequest::Txn(TxnRequest { success: vec![put("a")], ..Default::default() })
-            },
-            |pair| pair.request = ApiRequest::Put(PutRequest::default()),
-            |pair| pair.etcd = error(3, "etcdserver: key is not provided"),
-            |pair| pair.etcd = denied(),
-            |pair| pair.ours = denied(),
-            |pair| pair.ours = error(16, "etcdserver: invalid token"),
-        ],
-    );
+    real.assert_known("bad-token");
+    real.assert_unknown_if(|pair| pair.user = None);
+    real.assert_unknown_if(|pair| pair.user = Some("root"));
+    real.assert_unknown_if(|pair| pair.request = ApiRequest::Txn(txn(vec![put("a")])));
+    real.assert_unknown_if(|pair| pair.request = ApiRequest::Put(PutRequest::default()));
+    real.assert_unknown_if(|pair| pair.etcd = error(3, "etcdserver: key is not provided"));
+    real.assert_unknown_if(|pair| pair.etcd = denied());
+    real.assert_unknown_if(|pair| pair.ours = denied());
+    real.assert_unknown_if(|pair| pair.ours = error(16, "etcdserver: invalid token"));
 }
 
 fn permission(perm_type: i32, key: &'static str, range_end: &'static str) -> Permission {
@@ -136,18 +150,13 @@ fn member_address() {
     let request = ApiRequest::MemberAdd(MemberAddRequest::default());
     let etcd = error(3, "etcdserver: given member URLs are invalid");
     let real = ResponsePair::new(request, etcd, denied()).with(|pair| pair.user = Some("u0"));
-    check(
-        "member-address",
-        &real,
-        &[
-            |pair| pair.user = None,
-            |pair| pair.user = Some("root"),
-            |pair| pair.request = ApiRequest::MemberRemove(MemberRemoveRequest::default()),
-            |pair| pair.etcd = invalid_token(),
-            |pair| pair.ours = no_space(),
-            |pair| std::mem::swap(&mut pair.etcd, &mut pair.ours),
-        ],
-    );
+    real.assert_known("member-address");
+    real.assert_unknown_if(|pair| pair.user = None);
+    real.assert_unknown_if(|pair| pair.user = Some("root"));
+    real.assert_unknown_if(|pair| pair.request = ApiRequest::MemberRemove(MemberRemoveRequest::default()));
+    real.assert_unknown_if(|pair| pair.etcd = invalid_token());
+    real.assert_unknown_if(|pair| pair.ours = no_space());
+    real.assert_unknown_if(|pair| std::mem::swap(&mut pair.etcd, &mut pair.ours));
     assert_eq!(real.with(|pair| pair.ours = invalid_token()).name(), Some("member-address"));
 }
 
@@ -156,21 +165,16 @@ fn permission_order() {
     let (one, two) = (permission(2, "a/3", "a/3\0"), permission(1, "a/3", ""));
     let request = ApiRequest::RoleGet(AuthRoleGetRequest { role: "r0".into() });
     let real = ResponsePair::new(request, role(vec![one.clone(), two.clone()]), role(vec![two, one]));
-    check(
-        "permission-order",
-        &real,
-        &[
-            |pair| perms(&mut pair.ours)[0].perm_type = 0,
-            |pair| perms(&mut pair.ours)[0].range_end = "b".into(),
-            |pair| perms(&mut pair.ours).truncate(1),
-            |pair| perms(&mut pair.etcd)[1] = permission(2, "a/3", "a/3\0"),
-            |pair| {
-                // The keys are equal on both sides, but not in their order.
-                perms(&mut pair.etcd).push(permission(0, "b", ""));
-                perms(&mut pair.ours).insert(0, permission(0, "b", ""));
-            },
-        ],
-    );
+    real.assert_known("permission-order");
+    real.assert_unknown_if(|pair| perms(&mut pair.ours)[0].perm_type = 0);
+    real.assert_unknown_if(|pair| perms(&mut pair.ours)[0].range_end = "b".into());
+    real.assert_unknown_if(|pair| perms(&mut pair.ours).truncate(1));
+    real.assert_unknown_if(|pair| perms(&mut pair.etcd)[1] = permission(2, "a/3", "a/3\0"));
+    real.assert_unknown_if(|pair| {
+        // The keys are equal on both sides, but not in their order.
+        perms(&mut pair.etcd).push(permission(0, "b", ""));
+        perms(&mut pair.ours).insert(0, permission(0, "b", ""));
+    });
 }
 
 #[test]
@@ -178,24 +182,24 @@ fn alarm_first() {
     let request = ApiRequest::Grant(LeaseGrantRequest { ttl: 9_000_000_001, id: 3 });
     let real = ResponsePair::new(request, no_space(), error(11, "etcdserver: too large lease TTL"))
         .with(|pair| pair.alarms.no_space = true);
-    check(
-        "alarm-first",
-        &real,
-        &[
-            |pair| pair.alarms = Alarms { no_space: false, corrupt: true },
-            |pair| pair.request = ApiRequest::Grant(LeaseGrantRequest { ttl: 9_000_000_000, id: 3 }),
-            |pair| pair.ours = error(11, "etcdserver: mvcc: required revision has been compacted"),
-            |pair| pair.ours = no_space(),
-            |pair| pair.etcd = error(8, "etcdserver: too many requests"),
-            |pair| pair.etcd = ApiResponse::Grant(LeaseGrantResponse::default()),
-            |pair| pair.etcd = error(15, "etcdserver: corrupt cluster"),
-        ],
-    );
+    real.assert_known("alarm-first");
+    real.assert_unknown_if(|pair| pair.alarms = Alarms { no_space: false, corrupt: true });
+    real.assert_unknown_if(|pair| {
+        pair.request = ApiRequest::Grant(LeaseGrantRequest { ttl: 9_000_000_000, id: 3 })
+    });
+    real.assert_unknown_if(|pair| {
+        pair.ours = error(11, "etcdserver: mvcc: required revision has been compacted")
+    });
+    real.assert_unknown_if(|pair| pair.ours = no_space());
+    real.assert_unknown_if(|pair| pair.etcd = error(8, "etcdserver: too many requests"));
+    real.assert_unknown_if(|pair| pair.etcd = ApiResponse::Grant(LeaseGrantResponse::default()));
+    real.assert_unknown_if(|pair| pair.etcd = error(15, "etcdserver: corrupt cluster"));
     let corrupt = real.with(|pair| {
         pair.alarms = Alarms { no_space: false, corrupt: true };
         pair.etcd = error(15, "etcdserver: corrupt cluster");
     });
-    check("alarm-first", &corrupt, &[|pair| pair.alarms = Alarms { no_space: true, corrupt: false }]);
+    corrupt.assert_known("alarm-first");
+    corrupt.assert_unknown_if(|pair| pair.alarms = Alarms { no_space: true, corrupt: false });
 }
 
 fn kv(key: &'static str, value: &'static str, mod_revision: i64) -> KeyValue {
@@ -213,45 +217,42 @@ fn range(answer: &mut ApiResponse) -> &mut RangeResponse {
     }
 }
 
+/// The response to a transaction that succeeded and read this range.
+fn in_txn(range: RangeResponse) -> ApiResponse {
+    let responses = vec![ResponseOp { response: Some(Response::ResponseRange(range)) }];
+    ApiResponse::Txn(TxnResponse { header: header(), succeeded: true, responses })
+}
+
 #[test]
 fn corrupt_reads() {
     let request = ApiRequest::Range(RangeRequest { key: "a".into(), ..Default::default() });
     let etcd = ApiResponse::Range(found(vec![kv("a", "v", 3)], 1));
     let real = ResponsePair::new(request, etcd, error(15, "etcdserver: corrupt cluster"))
         .with(|pair| pair.alarms.corrupt = true);
-    check(
-        "corrupt-reads",
-        &real,
-        &[
-            |pair| pair.alarms = Alarms { no_space: true, corrupt: false },
-            |pair| {
-                pair.request = ApiRequest::Range(RangeRequest { serializable: true, ..Default::default() })
-            },
-            |pair| pair.request = ApiRequest::Put(PutRequest::default()),
-            |pair| pair.ours = error(15, "etcdserver: corrupt"),
-            |pair| pair.ours = error(8, "etcdserver: corrupt cluster"),
-            |pair| pair.etcd = denied(),
-            |pair| pair.etcd = error(15, "etcdserver: something else"),
-            |pair| range(&mut pair.etcd).header.as_mut().unwrap().revision += 1,
-        ],
-    );
-    let read =
-        TxnRequest { success: vec![op(Request::RequestRange(Default::default()))], ..Default::default() };
+    real.assert_known("corrupt-reads");
+    real.assert_unknown_if(|pair| pair.alarms = Alarms { no_space: true, corrupt: false });
+    real.assert_unknown_if(|pair| {
+        pair.request = ApiRequest::Range(RangeRequest { serializable: true, ..Default::default() })
+    });
+    real.assert_unknown_if(|pair| pair.request = ApiRequest::Put(PutRequest::default()));
+    real.assert_unknown_if(|pair| pair.ours = error(15, "etcdserver: corrupt"));
+    real.assert_unknown_if(|pair| pair.ours = error(8, "etcdserver: corrupt cluster"));
+    real.assert_unknown_if(|pair| pair.etcd = denied());
+    real.assert_unknown_if(|pair| pair.etcd = error(15, "etcdserver: something else"));
+    real.assert_unknown_if(|pair| range(&mut pair.etcd).header.as_mut().unwrap().revision += 1);
+    let read = txn(vec![op(Request::RequestRange(Default::default()))]);
     let txn = real.with(|pair| {
         pair.request = ApiRequest::Txn(read);
         pair.etcd = ApiResponse::Txn(TxnResponse { header: header(), ..Default::default() });
     });
-    check(
-        "corrupt-reads",
-        &txn,
-        &[
-            |pair| {
-                pair.request = ApiRequest::Txn(TxnRequest { failure: vec![put("a")], ..Default::default() })
-            },
-            |pair| pair.etcd = ApiResponse::Txn(TxnResponse::default()),
-            |pair| pair.etcd = ApiResponse::Range(RangeResponse { header: header(), ..Default::default() }),
-        ],
-    );
+    txn.assert_known("corrupt-reads");
+    txn.assert_unknown_if(|pair| {
+        pair.request = ApiRequest::Txn(TxnRequest { failure: vec![put("a")], ..Default::default() })
+    });
+    txn.assert_unknown_if(|pair| pair.etcd = ApiResponse::Txn(TxnResponse::default()));
+    txn.assert_unknown_if(|pair| {
+        pair.etcd = ApiResponse::Range(RangeResponse { header: header(), ..Default::default() })
+    });
 }
 
 #[test]
@@ -259,43 +260,21 @@ fn keys_only_lease() {
     let asked = RangeRequest { key: "a".into(), keys_only: true, ..Default::default() };
     let leased = KeyValue { lease: 7, ..kv("a", "", 3) };
     let (etcd, ours) = (found(vec![kv("a", "", 3)], 1), found(vec![leased], 1));
-    let real = ResponsePair::new(
-        ApiRequest::Range(asked.clone()),
-        ApiResponse::Range(etcd.clone()),
-        ApiResponse::Range(ours.clone()),
-    );
-    check(
-        "keys-only-lease",
-        &real,
-        &[
-            |pair| {
-                let ApiRequest::Range(asked) = &mut pair.request else { unreachable!() };
-                asked.keys_only = false;
-            },
-            |pair| {
-                let ApiRequest::Range(asked) = &mut pair.request else { unreachable!() };
-                asked.sort_target = 4;
-            },
-            |pair| std::mem::swap(&mut pair.etcd, &mut pair.ours),
-            |pair| range(&mut pair.ours).count = 2,
-            |pair| range(&mut pair.ours).kvs[0].version = 9,
-            |pair| range(&mut pair.ours).kvs.clear(),
-        ],
-    );
-    let txn = TxnRequest { success: vec![op(Request::RequestRange(asked))], ..Default::default() };
-    let response = |range| {
-        let responses = vec![ResponseOp { response: Some(Response::ResponseRange(range)) }];
-        ApiResponse::Txn(TxnResponse { header: header(), succeeded: true, responses })
-    };
-    let real = ResponsePair::new(ApiRequest::Txn(txn), response(etcd), response(ours));
-    check(
-        "keys-only-lease",
-        &real,
-        &[|pair| {
-            let ApiRequest::Txn(asked) = &mut pair.request else { unreachable!() };
-            std::mem::swap(&mut asked.success, &mut asked.failure);
-        }],
-    );
+    let real = ResponsePair::of_range(&asked, &etcd, &ours);
+    real.assert_known("keys-only-lease");
+    real.assert_unknown_if(|pair| pair.range_request().keys_only = false);
+    real.assert_unknown_if(|pair| pair.range_request().sort_target = 4);
+    real.assert_unknown_if(|pair| std::mem::swap(&mut pair.etcd, &mut pair.ours));
+    real.assert_unknown_if(|pair| range(&mut pair.ours).count = 2);
+    real.assert_unknown_if(|pair| range(&mut pair.ours).kvs[0].version = 9);
+    real.assert_unknown_if(|pair| range(&mut pair.ours).kvs.clear());
+    let request = txn(vec![op(Request::RequestRange(asked))]);
+    let real = ResponsePair::new(ApiRequest::Txn(request), in_txn(etcd), in_txn(ours));
+    real.assert_known("keys-only-lease");
+    real.assert_unknown_if(|pair| {
+        let ApiRequest::Txn(asked) = &mut pair.request else { unreachable!() };
+        std::mem::swap(&mut asked.success, &mut asked.failure);
+    });
 }
 
 #[test]
@@ -310,78 +289,45 @@ fn ties() {
     let (one, two, low) = (kv("k1", "v4", 134), kv("z", "v4", 161), kv("a", "v1", 3));
     let etcd = found(vec![two.clone(), one.clone(), low.clone()], 3);
     let ours = found(vec![one, two, low], 3);
-    let real = ResponsePair::new(
-        ApiRequest::Range(asked.clone()),
-        ApiResponse::Range(etcd.clone()),
-        ApiResponse::Range(ours.clone()),
-    );
-    check(
-        "sort-ties",
-        &real,
-        &[
-            |pair| range(&mut pair.ours).count = 4,
-            |pair| range(&mut pair.ours).more = true,
-            |pair| range(&mut pair.ours).kvs[0].lease = 7,
-            |pair| range(&mut pair.ours).kvs[0].version = 9,
-            |pair| range(&mut pair.ours).kvs[0].key = "other".into(),
-            |pair| range(&mut pair.ours).kvs[1] = kv("k1", "v4", 134),
-            |pair| range(&mut pair.ours).kvs.swap(0, 2),
-            |pair| drop(range(&mut pair.ours).kvs.pop()),
-            |pair| range(&mut pair.ours).header.as_mut().unwrap().revision += 1,
-            |pair| {
-                let ApiRequest::Range(asked) = &mut pair.request else { unreachable!() };
-                asked.sort_target = 0;
-            },
-        ],
-    );
+    let real = ResponsePair::of_range(&asked, &etcd, &ours);
+    real.assert_known("sort-ties");
+    real.assert_unknown_if(|pair| range(&mut pair.ours).count = 4);
+    real.assert_unknown_if(|pair| range(&mut pair.ours).more = true);
+    real.assert_unknown_if(|pair| range(&mut pair.ours).kvs[0].lease = 7);
+    real.assert_unknown_if(|pair| range(&mut pair.ours).kvs[0].version = 9);
+    real.assert_unknown_if(|pair| range(&mut pair.ours).kvs[0].key = "other".into());
+    real.assert_unknown_if(|pair| range(&mut pair.ours).kvs[1] = kv("k1", "v4", 134));
+    real.assert_unknown_if(|pair| range(&mut pair.ours).kvs.swap(0, 2));
+    real.assert_unknown_if(|pair| drop(range(&mut pair.ours).kvs.pop()));
+    real.assert_unknown_if(|pair| range(&mut pair.ours).header.as_mut().unwrap().revision += 1);
+    real.assert_unknown_if(|pair| pair.range_request().sort_target = 0);
     // The limit cuts through keys with equal sort values. Any of them may be returned; the other
     // keys must agree.
     let cut = real.with(|pair| {
         *range(&mut pair.etcd) = found(vec![kv("b", "v9", 1), kv("c", "v4", 2)], 9);
         *range(&mut pair.ours) = found(vec![kv("b", "v9", 1), kv("d", "v4", 5)], 9);
     });
-    check(
-        "sort-ties",
-        &cut,
-        &[
-            |pair| range(&mut pair.ours).kvs[0] = kv("e", "v9", 1),
-            |pair| range(&mut pair.ours).kvs[1] = kv("d", "v3", 5),
-            |pair| range(&mut pair.ours).kvs[1] = kv("b", "v4", 5),
-            |pair| {
-                let ApiRequest::Range(asked) = &mut pair.request else { unreachable!() };
-                asked.range_end = "d".into();
-            },
-        ],
-    );
-    let txn = |range: RangeResponse| {
-        let response = Some(Response::ResponseRange(range));
-        let responses = vec![ResponseOp { response }];
-        ApiResponse::Txn(TxnResponse { header: header(), succeeded: true, responses })
-    };
-    let request =
-        ApiRequest::Txn(TxnRequest { success: vec![op(Request::RequestRange(asked))], ..Default::default() });
-    let within = ResponsePair::new(request, txn(etcd), txn(ours));
-    check(
-        "sort-ties",
-        &within,
-        &[
-            |pair| {
-                let ApiResponse::Txn(txn) = &mut pair.ours else { unreachable!() };
-                txn.succeeded = false;
-            },
-            |pair| {
-                let ApiResponse::Txn(txn) = &mut pair.ours else { unreachable!() };
-                txn.responses.push(ResponseOp { response: None });
-            },
-            |pair| {
-                let ApiResponse::Txn(txn) = &mut pair.ours else { unreachable!() };
-                let Some(Response::ResponseRange(range)) = &mut txn.responses[0].response else {
-                    unreachable!()
-                };
-                range.kvs[0].value = "v5".into();
-            },
-        ],
-    );
+    cut.assert_known("sort-ties");
+    cut.assert_unknown_if(|pair| range(&mut pair.ours).kvs[0] = kv("e", "v9", 1));
+    cut.assert_unknown_if(|pair| range(&mut pair.ours).kvs[1] = kv("d", "v3", 5));
+    cut.assert_unknown_if(|pair| range(&mut pair.ours).kvs[1] = kv("b", "v4", 5));
+    cut.assert_unknown_if(|pair| pair.range_request().range_end = "d".into());
+    let request = ApiRequest::Txn(txn(vec![op(Request::RequestRange(asked))]));
+    let within = ResponsePair::new(request, in_txn(etcd), in_txn(ours));
+    within.assert_known("sort-ties");
+    within.assert_unknown_if(|pair| {
+        let ApiResponse::Txn(txn) = &mut pair.ours else { unreachable!() };
+        txn.succeeded = false;
+    });
+    within.assert_unknown_if(|pair| {
+        let ApiResponse::Txn(txn) = &mut pair.ours else { unreachable!() };
+        txn.responses.push(ResponseOp { response: None });
+    });
+    within.assert_unknown_if(|pair| {
+        let ApiResponse::Txn(txn) = &mut pair.ours else { unreachable!() };
+        let Some(Response::ResponseRange(range)) = &mut txn.responses[0].response else { unreachable!() };
+        range.kvs[0].value = "v5".into();
+    });
 }
 
 #[test]
@@ -389,25 +335,17 @@ fn no_key() {
     let nothing = RangeRequest { key: "a/3".into(), range_end: "a/3".into(), ..Default::default() };
     let real = ResponsePair::new(ApiRequest::Range(nothing), denied(), ApiResponse::Range(found(vec![], 0)))
         .with(|pair| pair.user = Some("u0"));
-    check(
-        "empty-range",
-        &real,
-        &[
-            |pair| pair.user = Some("root"),
-            |pair| pair.user = None,
-            |pair| {
-                let ApiRequest::Range(asked) = &mut pair.request else { unreachable!() };
-                asked.range_end = "b".into();
-            },
-            |pair| range(&mut pair.ours).count = 1,
-            |pair| range(&mut pair.ours).kvs.push(kv("a", "v", 1)),
-            |pair| range(&mut pair.ours).more = true,
-            |pair| range(&mut pair.ours).header.as_mut().unwrap().revision += 1,
-            |pair| pair.ours = error(3, "etcdserver: key is not provided"),
-            |pair| pair.etcd = error(7, "etcdserver: permission not given"),
-            |pair| pair.etcd = invalid_token(),
-        ],
-    );
+    real.assert_known("empty-range");
+    real.assert_unknown_if(|pair| pair.user = Some("root"));
+    real.assert_unknown_if(|pair| pair.user = None);
+    real.assert_unknown_if(|pair| pair.range_request().range_end = "b".into());
+    real.assert_unknown_if(|pair| range(&mut pair.ours).count = 1);
+    real.assert_unknown_if(|pair| range(&mut pair.ours).kvs.push(kv("a", "v", 1)));
+    real.assert_unknown_if(|pair| range(&mut pair.ours).more = true);
+    real.assert_unknown_if(|pair| range(&mut pair.ours).header.as_mut().unwrap().revision += 1);
+    real.assert_unknown_if(|pair| pair.ours = error(3, "etcdserver: key is not provided"));
+    real.assert_unknown_if(|pair| pair.etcd = error(7, "etcdserver: permission not given"));
+    real.assert_unknown_if(|pair| pair.etcd = invalid_token());
     let future = error(11, "etcdserver: mvcc: required revision is a future revision");
     assert_eq!(real.with(|pair| pair.ours = future).name(), Some("empty-range"));
     let delete = DeleteRangeRequest { key: "b".into(), range_end: "a".into(), ..Default::default() };
@@ -415,34 +353,16 @@ fn no_key() {
         ApiResponse::Delete(DeleteRangeResponse { header: header(), deleted, ..Default::default() })
     };
     let delete = real.with(|pair| (pair.request, pair.ours) = (ApiRequest::Delete(delete), deleted(0)));
-    check(
-        "empty-range",
-        &delete,
-        &[
-            |pair| {
-                let ApiResponse::Delete(response) = &mut pair.ours else { unreachable!() };
-                response.deleted = 1;
-            },
-            |pair| {
-                let ApiResponse::Delete(response) = &mut pair.ours else { unreachable!() };
-                response.header.as_mut().unwrap().revision += 1;
-            },
-        ],
-    );
+    delete.assert_known("empty-range");
+    delete.assert_unknown_if(|pair| pair.ours = deleted(1));
+    delete.assert_unknown_if(|pair| header_of(&mut pair.ours).unwrap().revision += 1);
 }
 
 #[test]
 fn seconds() {
-    let left = |ttl| {
-        let keys = vec!["a".into()];
-        ApiResponse::TimeToLive(LeaseTimeToLiveResponse {
-            header: header(),
-            id: 7,
-            ttl,
-            granted_ttl: 60,
-            keys,
-        })
-    };
+    let granted =
+        LeaseTimeToLiveResponse { header: header(), id: 7, ttl: 60, granted_ttl: 60, keys: vec!["a".into()] };
+    let left = |ttl| ApiResponse::TimeToLive(LeaseTimeToLiveResponse { ttl, ..granted.clone() });
     let request = ApiRequest::TimeToLive(LeaseTimeToLiveRequest { id: 7, keys: true });
     let real = ResponsePair::new(request, left(20), left(18));
     fn lease(pair: &mut ResponsePair) -> &mut LeaseTimeToLiveResponse {
@@ -451,23 +371,14 @@ fn seconds() {
             other => panic!("not a lease: {other:?}"),
         }
     }
-    check(
-        "lease-seconds",
-        &real,
-        &[
-            |pair| lease(pair).ttl = 17,
-            |pair| lease(pair).granted_ttl = 61,
-            |pair| lease(pair).keys.clear(),
-            |pair| lease(pair).id = 8,
-            |pair| lease(pair).header = None,
-            |pair| lease(pair).header.as_mut().unwrap().revision += 1,
-            |pair| {
-                let ApiResponse::TimeToLive(etcd) = &mut pair.etcd else { unreachable!() };
-                etcd.ttl = 1;
-                lease(pair).ttl = -1;
-            },
-        ],
-    );
+    real.assert_known("lease-seconds");
+    real.assert_unknown_if(|pair| lease(pair).ttl = 17);
+    real.assert_unknown_if(|pair| lease(pair).granted_ttl = 61);
+    real.assert_unknown_if(|pair| lease(pair).keys.clear());
+    real.assert_unknown_if(|pair| lease(pair).id = 8);
+    real.assert_unknown_if(|pair| lease(pair).header = None);
+    real.assert_unknown_if(|pair| lease(pair).header.as_mut().unwrap().revision += 1);
+    real.assert_unknown_if(|pair| (pair.etcd, pair.ours) = (left(1), left(-1)));
 }
 
 #[test]
@@ -477,18 +388,15 @@ fn no_password() {
     let etcd = error(2, "auth: authentication failed, password was given for no password user");
     let ours = error(3, "etcdserver: authentication failed, invalid user ID or password");
     let real = ResponsePair::new(request, etcd, ours);
-    check(
-        "no-password",
-        &real,
-        &[
-            |pair| pair.request = ApiRequest::AuthDisable(AuthDisableRequest {}),
-            |pair| pair.etcd = error(2, "auth: authentication failed"),
-            |pair| pair.etcd = error(9, "etcdserver: authentication is not enabled"),
-            |pair| pair.ours = error(3, "etcdserver: user name is empty"),
-            |pair| pair.ours = error(16, "etcdserver: authentication failed, invalid user ID or password"),
-            |pair| pair.ours = ApiResponse::Authenticate(AuthenticateResponse::default()),
-        ],
-    );
+    real.assert_known("no-password");
+    real.assert_unknown_if(|pair| pair.request = ApiRequest::AuthDisable(AuthDisableRequest {}));
+    real.assert_unknown_if(|pair| pair.etcd = error(2, "auth: authentication failed"));
+    real.assert_unknown_if(|pair| pair.etcd = error(9, "etcdserver: authentication is not enabled"));
+    real.assert_unknown_if(|pair| pair.ours = error(3, "etcdserver: user name is empty"));
+    real.assert_unknown_if(|pair| {
+        pair.ours = error(16, "etcdserver: authentication failed, invalid user ID or password")
+    });
+    real.assert_unknown_if(|pair| pair.ours = ApiResponse::Authenticate(AuthenticateResponse::default()));
 }
 
 mod streams;

@@ -4,7 +4,7 @@ use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
 use raft_kv_grpc::etcdserverpb::{WatchCancelRequest, WatchCreateRequest, WatchRequest};
 use raft_kv_grpc::mvccpb::{Event, KeyValue};
 
-use super::{Alarms, Comparison, find_known_difference};
+use super::{Comparison, Example, find_known_difference};
 use crate::watches::{WatchItem, WatchItems};
 
 const COMPACTED: i64 = 10;
@@ -15,7 +15,7 @@ const EMPTY: &str = "mvcc: watcher range is empty";
 
 /// What watch 0 or -1 received on both servers, on a stream of `user`. The ID -1 stands for
 /// rejected watches.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 struct StreamLogs {
     user: Option<&'static str>,
     requests: Vec<WatchRequest>,
@@ -28,28 +28,19 @@ impl StreamLogs {
         let of = |lines| WatchItems::from([(id, lines), (5, vec![WatchItem::Created(REVISION)])]);
         Self { user: Some("u0"), requests: vec![create("a", "", 3)], etcd: of(etcd), ours: of(ours) }
     }
+}
 
+impl Example for StreamLogs {
     fn name(&self) -> Option<&'static str> {
         find_known_difference(&Comparison {
-            request: None,
             user: self.user,
             auth: self.user.is_some(),
             revision: REVISION,
             compacted: COMPACTED,
-            alarms: Alarms::default(),
             requests: &self.requests,
-            answers: None,
             lines: Some((&self.etcd, &self.ours)),
+            ..Comparison::default()
         })
-    }
-}
-
-fn check(name: &str, real: &StreamLogs, misses: &[fn(&mut StreamLogs)]) {
-    assert_eq!(real.name(), Some(name));
-    for (at, miss) in misses.iter().enumerate() {
-        let mut missed = real.clone();
-        miss(&mut missed);
-        assert_eq!(missed.name(), None, "{name}, miss {at}: {:?} {:?}", missed.etcd, missed.ours);
     }
 }
 
@@ -84,35 +75,30 @@ fn put(revision: i64) -> WatchItem {
 fn watch_ends_without_permission() {
     let etcd = vec![created(), put(21), put(22), put(23)];
     let real = StreamLogs::new(0, etcd, vec![created(), put(21), put(22), ended(DENIED)]);
-    check(
-        "watch-permission-revoked",
-        &real,
-        &[
-            // An event is lost, has another type, is added, or arrives in another order.
-            |logs| drop(lines(&mut logs.ours, 0).remove(1)),
-            |logs| lines(&mut logs.ours, 0)[2] = event(1, 22, None),
-            |logs| lines(&mut logs.ours, 0).insert(3, put(29)),
-            |logs| lines(&mut logs.ours, 0).swap(1, 2),
-            // The stream stops without a cancellation, or the watch is canceled for another reason.
-            |logs| drop(lines(&mut logs.ours, 0).pop()),
-            |logs| lines(&mut logs.ours, 0)[3] = ended(""),
-            |logs| lines(&mut logs.ours, 0)[3] = ended("etcdserver: permission denied"),
-            |logs| {
-                let reason = DENIED.to_owned();
-                lines(&mut logs.ours, 0)[3] = WatchItem::Canceled { compact_revision: 10, reason };
-            },
-            // An event follows the cancellation, no event arrives, or the watch was never created.
-            |logs| lines(&mut logs.ours, 0).push(put(23)),
-            |logs| lines(&mut logs.ours, 0).clear(),
-            |logs| *lines(&mut logs.ours, 0) = vec![ended(DENIED)],
-            // The user has all permissions.
-            |logs| logs.user = None,
-            |logs| logs.user = Some("root"),
-            // Another watch of the stream differs.
-            |logs| lines(&mut logs.etcd, 5).push(put(21)),
-            |logs| drop(logs.ours.remove(&5)),
-        ],
-    );
+    real.assert_known("watch-permission-revoked");
+    // An event is lost, has another type, is added, or arrives in another order.
+    real.assert_unknown_if(|logs| drop(lines(&mut logs.ours, 0).remove(1)));
+    real.assert_unknown_if(|logs| lines(&mut logs.ours, 0)[2] = event(1, 22, None));
+    real.assert_unknown_if(|logs| lines(&mut logs.ours, 0).insert(3, put(29)));
+    real.assert_unknown_if(|logs| lines(&mut logs.ours, 0).swap(1, 2));
+    // The stream stops without a cancellation, or the watch is canceled for another reason.
+    real.assert_unknown_if(|logs| drop(lines(&mut logs.ours, 0).pop()));
+    real.assert_unknown_if(|logs| lines(&mut logs.ours, 0)[3] = ended(""));
+    real.assert_unknown_if(|logs| lines(&mut logs.ours, 0)[3] = ended("etcdserver: permission denied"));
+    real.assert_unknown_if(|logs| {
+        let reason = DENIED.to_owned();
+        lines(&mut logs.ours, 0)[3] = WatchItem::Canceled { compact_revision: 10, reason };
+    });
+    // An event follows the cancellation, no event arrives, or the watch was never created.
+    real.assert_unknown_if(|logs| lines(&mut logs.ours, 0).push(put(23)));
+    real.assert_unknown_if(|logs| lines(&mut logs.ours, 0).clear());
+    real.assert_unknown_if(|logs| *lines(&mut logs.ours, 0) = vec![ended(DENIED)]);
+    // The user has all permissions.
+    real.assert_unknown_if(|logs| logs.user = None);
+    real.assert_unknown_if(|logs| logs.user = Some("root"));
+    // Another watch of the stream differs.
+    real.assert_unknown_if(|logs| lines(&mut logs.etcd, 5).push(put(21)));
+    real.assert_unknown_if(|logs| drop(logs.ours.remove(&5)));
     let mut token = real;
     lines(&mut token.ours, 0)[3] = ended(TOKEN);
     assert_eq!(token.name(), Some("watch-permission-revoked"));
@@ -126,23 +112,18 @@ fn empty_range_is_a_reason() {
         vec![created(), ended(EMPTY), created()],
     );
     real.requests.push(create("b", "a", 0));
-    check(
-        "empty-range",
-        &real,
-        &[
-            |logs| logs.requests = vec![create("a", "b", 0)],
-            |logs| {
-                lines(&mut logs.ours, -1)[1] = ended("mvcc: duplicate watch ID provided on the WatchStream")
-            },
-            |logs| lines(&mut logs.ours, -1)[1] = ended(TOKEN),
-            |logs| drop(lines(&mut logs.ours, -1).pop()),
-            |logs| lines(&mut logs.ours, -1).push(created()),
-            |logs| lines(&mut logs.ours, -1)[2] = WatchItem::Created(REVISION + 1),
-            |logs| logs.user = None,
-            |logs| logs.user = Some("root"),
-            |logs| drop(logs.ours.remove(&-1)),
-        ],
-    );
+    real.assert_known("empty-range");
+    real.assert_unknown_if(|logs| logs.requests = vec![create("a", "b", 0)]);
+    real.assert_unknown_if(|logs| {
+        lines(&mut logs.ours, -1)[1] = ended("mvcc: duplicate watch ID provided on the WatchStream")
+    });
+    real.assert_unknown_if(|logs| lines(&mut logs.ours, -1)[1] = ended(TOKEN));
+    real.assert_unknown_if(|logs| drop(lines(&mut logs.ours, -1).pop()));
+    real.assert_unknown_if(|logs| lines(&mut logs.ours, -1).push(created()));
+    real.assert_unknown_if(|logs| lines(&mut logs.ours, -1)[2] = WatchItem::Created(REVISION + 1));
+    real.assert_unknown_if(|logs| logs.user = None);
+    real.assert_unknown_if(|logs| logs.user = Some("root"));
+    real.assert_unknown_if(|logs| drop(logs.ours.remove(&-1)));
 }
 
 #[test]
@@ -151,19 +132,14 @@ fn previous_values_at_the_compacted_revision() {
         let etcd = vec![created(), event(kind, COMPACTED, None), put(11)];
         let mut real = StreamLogs::new(0, etcd, vec![created(), event(kind, COMPACTED, Some(9)), put(11)]);
         (real.user, real.requests) = (None, vec![create("a", "", COMPACTED)]);
-        check(
-            "previous-at-compaction",
-            &real,
-            &[
-                |logs| lines(&mut logs.ours, 0)[1] = event(0, COMPACTED, Some(COMPACTED)),
-                |logs| lines(&mut logs.ours, 0)[2] = event(0, 11, Some(COMPACTED)),
-                |logs| lines(&mut logs.etcd, 0)[1] = event(0, COMPACTED, Some(8)),
-                |logs| drop(lines(&mut logs.etcd, 0).remove(1)),
-                |logs| drop(lines(&mut logs.ours, 0).pop()),
-                |logs| lines(&mut logs.ours, 0)[0] = WatchItem::Created(REVISION + 1),
-                |logs| logs.requests.clear(),
-            ],
-        );
+        real.assert_known("previous-at-compaction");
+        real.assert_unknown_if(|logs| lines(&mut logs.ours, 0)[1] = event(0, COMPACTED, Some(COMPACTED)));
+        real.assert_unknown_if(|logs| lines(&mut logs.ours, 0)[2] = event(0, 11, Some(COMPACTED)));
+        real.assert_unknown_if(|logs| lines(&mut logs.etcd, 0)[1] = event(0, COMPACTED, Some(8)));
+        real.assert_unknown_if(|logs| drop(lines(&mut logs.etcd, 0).remove(1)));
+        real.assert_unknown_if(|logs| drop(lines(&mut logs.ours, 0).pop()));
+        real.assert_unknown_if(|logs| lines(&mut logs.ours, 0)[0] = WatchItem::Created(REVISION + 1));
+        real.assert_unknown_if(|logs| logs.requests.clear());
     }
 }
 
@@ -175,16 +151,11 @@ fn compacted_watch_is_canceled_once() {
     let cancel =
         WatchRequest { request_union: Some(RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 0 })) };
     (real.user, real.requests) = (None, vec![create("a", "", 3), cancel]);
-    check(
-        "cancel-after-compaction",
-        &real,
-        &[
-            |logs| drop(logs.requests.pop()),
-            |logs| drop(lines(&mut logs.ours, 0).pop()),
-            |logs| lines(&mut logs.ours, 0)[1] = ended(""),
-            |logs| lines(&mut logs.etcd, 0)[2] = ended(DENIED),
-            |logs| lines(&mut logs.etcd, 0).push(put(21)),
-            |logs| std::mem::swap(&mut logs.etcd, &mut logs.ours),
-        ],
-    );
+    real.assert_known("cancel-after-compaction");
+    real.assert_unknown_if(|logs| drop(logs.requests.pop()));
+    real.assert_unknown_if(|logs| drop(lines(&mut logs.ours, 0).pop()));
+    real.assert_unknown_if(|logs| lines(&mut logs.ours, 0)[1] = ended(""));
+    real.assert_unknown_if(|logs| lines(&mut logs.etcd, 0)[2] = ended(DENIED));
+    real.assert_unknown_if(|logs| lines(&mut logs.etcd, 0).push(put(21)));
+    real.assert_unknown_if(|logs| std::mem::swap(&mut logs.etcd, &mut logs.ours));
 }

@@ -31,13 +31,14 @@ pub const TARGETS: &[Target] = &[
 /// Limits of a request. They are small, so that inputs reach them.
 pub const BOUNDS: Bounds = Bounds { bytes: 4096, values: 512 };
 
-/// A type of message: its name, and the functions that read it from protobuf and from JSON.
-pub type Kind = (&'static str, fn(&[u8]), fn(&[u8]));
+/// A type of message: its name, the functions that read it from protobuf and from JSON, and the one
+/// that converts a seed from JSON to protobuf.
+pub type Kind = (&'static str, fn(&[u8]), fn(&[u8]), fn(&str) -> Vec<u8>);
 
 macro_rules! kinds {
     ($name:ident: $($message:path),* $(,)?) => {
         /// The requests of the service. The first byte of the input selects one.
-        pub const $name: &[Kind] = &[$((stringify!($message), binary::<$message>, text::<$message>)),*];
+        pub const $name: &[Kind] = &[$((stringify!($message), binary::<$message>, text::<$message>, to_binary::<$message>)),*];
     };
 }
 
@@ -58,21 +59,21 @@ kinds!(LOCK: lock::LockRequest, lock::UnlockRequest);
 kinds!(ELECTION: election::CampaignRequest, election::ProclaimRequest, election::LeaderRequest,
     election::ResignRequest);
 
-/// The requests of all services, by the name of their target.
-pub const SERVICES: &[(&str, &[Kind])] = &[
-    ("api_kv", KV),
-    ("api_watch", WATCH),
-    ("api_lease", LEASE),
-    ("api_cluster", CLUSTER),
-    ("api_maintenance", MAINTENANCE),
-    ("api_auth", AUTH),
-    ("api_lock", LOCK),
-    ("api_election", ELECTION),
+/// The requests and seeds of all services, by the name of their target.
+const SERVICES: &[(&str, &[Kind], Examples)] = &[
+    ("api_kv", KV, KV_SEEDS),
+    ("api_watch", WATCH, WATCH_SEEDS),
+    ("api_lease", LEASE, LEASE_SEEDS),
+    ("api_cluster", CLUSTER, CLUSTER_SEEDS),
+    ("api_maintenance", MAINTENANCE, MAINTENANCE_SEEDS),
+    ("api_auth", AUTH, AUTH_SEEDS),
+    ("api_lock", LOCK, LOCK_SEEDS),
+    ("api_election", ELECTION, ELECTION_SEEDS),
 ];
 
 fn choose(kinds: &[Kind], bytes: &[u8]) {
     let Some((first, rest)) = bytes.split_first() else { return };
-    let (_, binary, text) = kinds[usize::from(first & 0x7f) % kinds.len()];
+    let (_, binary, text, _) = kinds[usize::from(first & 0x7f) % kinds.len()];
     // The highest bit selects protobuf or JSON.
     if first & 0x80 == 0 { binary(rest) } else { text(rest) }
 }
@@ -151,13 +152,13 @@ fn cut(body: &[u8], piece: usize) -> (Vec<Vec<u8>>, Result<bool, JsonError>) {
 /// The seeds, each with the name of its target.
 pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     let mut seeds = vec![];
-    for (target, kinds) in SERVICES {
-        let bodies = JSON.iter().filter(|(of, _, _)| of == target);
-        for (_, kind, body) in bodies {
-            let place = kinds.iter().position(|(name, _, _)| name.ends_with(&format!("::{kind}")));
-            let place = u8::try_from(place.unwrap_or_else(|| panic!("{target} has no {kind}"))).expect("few");
-            seeds.push((*target, [&[place | 0x80], body.as_bytes()].concat()));
-            seeds.push((*target, [vec![place], binary_of(kind, body)].concat()));
+    for (target, kinds, bodies) in SERVICES {
+        for (kind, body) in *bodies {
+            let place = kinds.iter().position(|(name, ..)| name.ends_with(&format!("::{kind}")));
+            let place = place.unwrap_or_else(|| panic!("{target} has no {kind}"));
+            let (.., to_binary) = kinds[place];
+            seeds.push((*target, [&[place as u8 | 0x80], body.as_bytes()].concat()));
+            seeds.push((*target, [vec![place as u8], to_binary(body)].concat()));
         }
         // Every message without any fields.
         for place in 0..u8::try_from(kinds.len()).expect("few") {
@@ -166,10 +167,8 @@ pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         }
     }
     // A gRPC message with its prefix.
-    seeds.push((
-        "api_kv",
-        [&[0][..], &codec::encode(&pb::PutRequest { lease: 1, ..Default::default() })].concat(),
-    ));
+    let put = pb::PutRequest { lease: 1, ..Default::default() };
+    seeds.push(("api_kv", [&[0][..], &codec::encode(&put)].concat()));
     let streams = [
         r#"{"create_request":{"key":"YQ=="}}"#,
         r#"{"create_request":{"key":"YQ=="}} {"progress_request":{}}
@@ -185,121 +184,79 @@ pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     seeds
 }
 
-/// Encodes the same message as protobuf. The type is found by its name, because the generated types
-/// have no common list.
-fn binary_of(kind: &str, body: &str) -> Vec<u8> {
-    macro_rules! one_of {
-        ($($message:path),* $(,)?) => {
-            $(if stringify!($message).ends_with(&format!("::{kind}")) {
-                let message: $message = json::decode(body.as_bytes(), BOUNDS).expect("a seed is a valid message");
-                return message.encode_to_vec();
-            })*
-        };
-    }
-    one_of!(
-        pb::RangeRequest,
-        pb::PutRequest,
-        pb::DeleteRangeRequest,
-        pb::TxnRequest,
-        pb::CompactionRequest,
-        pb::WatchRequest,
-        pb::LeaseGrantRequest,
-        pb::LeaseKeepAliveRequest,
-        pb::LeaseTimeToLiveRequest,
-        pb::MemberAddRequest,
-        pb::MemberRemoveRequest,
-        pb::MemberUpdateRequest,
-        pb::AlarmRequest,
-        pb::HashKvRequest,
-        pb::MoveLeaderRequest,
-        pb::DowngradeRequest,
-        pb::AuthenticateRequest,
-        pb::AuthUserAddRequest,
-        pb::AuthUserGrantRoleRequest,
-        pb::AuthRoleGrantPermissionRequest,
-        pb::AuthRoleRevokePermissionRequest,
-        lock::LockRequest,
-        lock::UnlockRequest,
-        election::CampaignRequest,
-        election::ProclaimRequest,
-        election::LeaderRequest,
-        election::ResignRequest,
-    );
-    panic!("no {kind}")
+fn to_binary<T: Api>(body: &str) -> Vec<u8> {
+    json::decode::<T>(body.as_bytes(), BOUNDS).expect("a seed is a valid message").encode_to_vec()
 }
 
-/// The target, the type of the message, and the message as JSON.
-const JSON: &[(&str, &str, &str)] = &[
+/// Messages in JSON, each with its type.
+type Examples = &'static [(&'static str, &'static str)];
+
+const KV_SEEDS: Examples = &[
     (
-        "api_kv",
         "RangeRequest",
         r#"{"key":"YQ==","range_end":"Yg==","limit":"5","revision":"9","sort_order":"DESCEND"}"#,
     ),
+    ("RangeRequest", r#"{"key":"AA==","range_end":"AA==","sort_target":"VALUE","min_mod_revision":"-1"}"#),
+    ("RangeRequest", r#"{"key":"YQ==","range_end":"AA==","count_only":true,"keys_only":true,"limit":"-1"}"#),
+    ("PutRequest", r#"{"key":"YQ==","value":"Yg==","lease":"77","prev_kv":true}"#),
+    ("PutRequest", r#"{"key":"","ignore_value":true,"ignore_lease":true,"lease":"-9223372036854775808"}"#),
+    ("DeleteRangeRequest", r#"{"key":"Yg==","range_end":"YQ==","prev_kv":true}"#),
     (
-        "api_kv",
-        "RangeRequest",
-        r#"{"key":"AA==","range_end":"AA==","sort_target":"VALUE","min_mod_revision":"-1"}"#,
-    ),
-    (
-        "api_kv",
-        "RangeRequest",
-        r#"{"key":"YQ==","range_end":"AA==","count_only":true,"keys_only":true,"limit":"-1"}"#,
-    ),
-    ("api_kv", "PutRequest", r#"{"key":"YQ==","value":"Yg==","lease":"77","prev_kv":true}"#),
-    (
-        "api_kv",
-        "PutRequest",
-        r#"{"key":"","ignore_value":true,"ignore_lease":true,"lease":"-9223372036854775808"}"#,
-    ),
-    ("api_kv", "DeleteRangeRequest", r#"{"key":"Yg==","range_end":"YQ==","prev_kv":true}"#),
-    (
-        "api_kv",
         "TxnRequest",
         r#"{"compare":[{"key":"YQ==","target":"VALUE","value":"Yg=="},{"key":"YQ==","target":"LEASE"}],
         "success":[{"request_put":{"key":"YQ=="}},{"request_range":{"key":"YQ=="}},{}],
         "failure":[{"request_txn":{"compare":[{"target":"MOD","mod_revision":"3","range_end":"AA=="}],
         "success":[{"request_delete_range":{"key":"YQ==","range_end":"AA=="}}]}}]}"#,
     ),
+    ("TxnRequest", r#"{"success":[{"request_put":{"key":"YQ=="}},{"request_put":{"key":"YQ=="}}]}"#),
+    ("CompactionRequest", r#"{"revision":"9","physical":true}"#),
+];
+
+const WATCH_SEEDS: Examples = &[
     (
-        "api_kv",
-        "TxnRequest",
-        r#"{"success":[{"request_put":{"key":"YQ=="}},{"request_put":{"key":"YQ=="}}]}"#,
-    ),
-    ("api_kv", "CompactionRequest", r#"{"revision":"9","physical":true}"#),
-    (
-        "api_watch",
         "WatchRequest",
         r#"{"create_request":{"key":"YQ==","range_end":"AA==","start_revision":"-3","filters":["NOPUT",1],"watch_id":"7","fragment":true}}"#,
     ),
-    ("api_watch", "WatchRequest", r#"{"cancel_request":{"watch_id":"-1"}}"#),
-    ("api_watch", "WatchRequest", r#"{"progress_request":{}}"#),
-    ("api_lease", "LeaseGrantRequest", r#"{"TTL":"9000000001","ID":"-5"}"#),
-    ("api_lease", "LeaseKeepAliveRequest", r#"{"ID":"77"}"#),
-    ("api_lease", "LeaseTimeToLiveRequest", r#"{"ID":"77","keys":true}"#),
-    ("api_cluster", "MemberAddRequest", r#"{"peerURLs":["http://127.0.0.1:1",""],"isLearner":true}"#),
-    ("api_cluster", "MemberRemoveRequest", r#"{"ID":"18446744073709551615"}"#),
-    ("api_cluster", "MemberUpdateRequest", r#"{"ID":"1","peerURLs":["not a url"]}"#),
-    ("api_maintenance", "AlarmRequest", r#"{"action":"DEACTIVATE","memberID":"1","alarm":"CORRUPT"}"#),
-    ("api_maintenance", "HashKvRequest", r#"{"revision":"-1"}"#),
-    ("api_maintenance", "MoveLeaderRequest", r#"{"targetID":"2"}"#),
-    ("api_maintenance", "DowngradeRequest", r#"{"action":"CANCEL","version":"3.4.0"}"#),
-    ("api_auth", "AuthenticateRequest", r#"{"name":"root","password":"secret"}"#),
-    ("api_auth", "AuthUserAddRequest", r#"{"name":"u","options":{"no_password":true},"hashedPassword":"x"}"#),
-    ("api_auth", "AuthUserGrantRoleRequest", r#"{"user":"u","role":"r"}"#),
+    ("WatchRequest", r#"{"cancel_request":{"watch_id":"-1"}}"#),
+    ("WatchRequest", r#"{"progress_request":{}}"#),
+];
+
+const LEASE_SEEDS: Examples = &[
+    ("LeaseGrantRequest", r#"{"TTL":"9000000001","ID":"-5"}"#),
+    ("LeaseKeepAliveRequest", r#"{"ID":"77"}"#),
+    ("LeaseTimeToLiveRequest", r#"{"ID":"77","keys":true}"#),
+];
+
+const CLUSTER_SEEDS: Examples = &[
+    ("MemberAddRequest", r#"{"peerURLs":["http://127.0.0.1:1",""],"isLearner":true}"#),
+    ("MemberRemoveRequest", r#"{"ID":"18446744073709551615"}"#),
+    ("MemberUpdateRequest", r#"{"ID":"1","peerURLs":["not a url"]}"#),
+];
+
+const MAINTENANCE_SEEDS: Examples = &[
+    ("AlarmRequest", r#"{"action":"DEACTIVATE","memberID":"1","alarm":"CORRUPT"}"#),
+    ("HashKvRequest", r#"{"revision":"-1"}"#),
+    ("MoveLeaderRequest", r#"{"targetID":"2"}"#),
+    ("DowngradeRequest", r#"{"action":"CANCEL","version":"3.4.0"}"#),
+];
+
+const AUTH_SEEDS: Examples = &[
+    ("AuthenticateRequest", r#"{"name":"root","password":"secret"}"#),
+    ("AuthUserAddRequest", r#"{"name":"u","options":{"no_password":true},"hashedPassword":"x"}"#),
+    ("AuthUserGrantRoleRequest", r#"{"user":"u","role":"r"}"#),
     (
-        "api_auth",
         "AuthRoleGrantPermissionRequest",
         r#"{"name":"r","perm":{"permType":"READWRITE","key":"YQ==","range_end":"AA=="}}"#,
     ),
-    ("api_auth", "AuthRoleRevokePermissionRequest", r#"{"role":"r","key":"YQ==","range_end":"Yg=="}"#),
-    ("api_lock", "LockRequest", r#"{"name":"bQ==","lease":"77"}"#),
-    ("api_lock", "UnlockRequest", r#"{"key":"bQ=="}"#),
-    ("api_election", "CampaignRequest", r#"{"name":"ZQ==","lease":"77","value":"dg=="}"#),
-    (
-        "api_election",
-        "ProclaimRequest",
-        r#"{"leader":{"name":"ZQ==","key":"ZQ==","rev":"7","lease":"77"},"value":"dg=="}"#,
-    ),
-    ("api_election", "LeaderRequest", r#"{"name":"ZQ=="}"#),
-    ("api_election", "ResignRequest", r#"{"leader":{"rev":"-7"}}"#),
+    ("AuthRoleRevokePermissionRequest", r#"{"role":"r","key":"YQ==","range_end":"Yg=="}"#),
+];
+
+const LOCK_SEEDS: Examples =
+    &[("LockRequest", r#"{"name":"bQ==","lease":"77"}"#), ("UnlockRequest", r#"{"key":"bQ=="}"#)];
+
+const ELECTION_SEEDS: Examples = &[
+    ("CampaignRequest", r#"{"name":"ZQ==","lease":"77","value":"dg=="}"#),
+    ("ProclaimRequest", r#"{"leader":{"name":"ZQ==","key":"ZQ==","rev":"7","lease":"77"},"value":"dg=="}"#),
+    ("LeaderRequest", r#"{"name":"ZQ=="}"#),
+    ("ResignRequest", r#"{"leader":{"rev":"-7"}}"#),
 ];

@@ -14,7 +14,7 @@ use raft_kv_formats::messages::BackupInfo;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::{ClusterId, NodeId};
 
-use crate::noise::noise;
+use crate::choices::{noise, some_bytes};
 
 /// `docs/src/internals/disk-format.md` describes the format.
 const MAGIC: &[u8] = b"RKVBACKU";
@@ -28,6 +28,13 @@ fn info(bytes: u64) -> BackupInfo {
     let mut info = BackupInfo::default();
     (info.cluster, info.member, info.revision, info.bytes) = (ClusterId(1), NodeId(2), 3, bytes);
     info
+}
+
+fn write(content: &[u8], form: BackupEncoding) -> Vec<u8> {
+    let mut writer =
+        BackupWriter::new(Vec::new(), &info(content.len() as u64), form).expect("memory does not fail");
+    writer.write_all(content).expect("memory does not fail");
+    writer.finish().expect("memory does not fail").0
 }
 
 /// Reads the whole content of a file, or returns its error.
@@ -47,10 +54,7 @@ fn read(file: &[u8]) -> Result<Vec<u8>, BackupError> {
 fn written(u: &mut Unstructured) -> Result<()> {
     let content = vec![u.arbitrary::<u8>()?; u.int_in_range(0..=2000)?];
     let form = if u.arbitrary()? { BackupEncoding::Plain } else { BackupEncoding::Compressed };
-    let mut sealer =
-        BackupWriter::new(Vec::new(), &info(content.len() as u64), form).expect("memory does not fail");
-    sealer.write_all(&content).expect("memory does not fail");
-    let (mut file, _) = sealer.finish().expect("memory does not fail");
+    let mut file = write(&content, form);
     let before = file.clone();
     match u.int_in_range(0..=3)? {
         0 => file.truncate(u.int_in_range(0..=file.len())?),
@@ -87,8 +91,7 @@ fn forged(u: &mut Unstructured) -> Result<()> {
     let (mut number, mut hashed) = (0, file.clone());
     let head = file.len();
     while !u.is_empty() && number < 20 {
-        let len = u.int_in_range(0..=60)?;
-        let body = u.bytes(len.min(u.len()))?;
+        let body = some_bytes(u, 60)?;
         let form = u.int_in_range(0..=2)?;
         let plain = if u.ratio(1, 8)? { u.int_in_range(0..=2 * PART)? } else { body.len() as u32 };
         let kind = if u.ratio(1, 16)? { u.arbitrary()? } else { CONTENT };
@@ -122,9 +125,5 @@ pub fn backup_file(bytes: &[u8]) {
 
 /// A valid file, and random choices.
 pub fn seeds() -> Vec<Vec<u8>> {
-    let mut sealer =
-        BackupWriter::new(Vec::new(), &info(7), BackupEncoding::Compressed).expect("memory does not fail");
-    sealer.write_all(b"content").expect("memory does not fail");
-    let (file, _) = sealer.finish().expect("memory does not fail");
-    (1..=6).map(|seed| noise(seed, 120)).chain([file]).collect()
+    [noise(6, 120), vec![write(b"content", BackupEncoding::Compressed)]].concat()
 }

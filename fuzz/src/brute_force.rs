@@ -46,7 +46,6 @@ trait Store {
 /// An operation of a client. It is executed some time after the request, and may never get a
 /// response.
 struct OpenOperation {
-    process: i64,
     requested: Event,
     response: Option<Event>,
 }
@@ -68,7 +67,7 @@ fn history<S: Store>(u: &mut Unstructured) -> Result<Vec<Event>> {
                 let event = Event { process, ..S::new_request(u, requested)? };
                 requested += 1;
                 record(&event);
-                clients[at] = Some(OpenOperation { process, requested: event, response: None });
+                clients[at] = Some(OpenOperation { requested: event, response: None });
             }
             None => {}
             Some(open) if open.response.is_none() => {
@@ -81,7 +80,7 @@ fn history<S: Store>(u: &mut Unstructured) -> Result<Vec<Event>> {
             }
             Some(open) => {
                 let response = open.response.take().expect("the response exists");
-                let unknown = Event { kind: Kind::Info, process: open.process, ..open.requested.clone() };
+                let unknown = Event { kind: Kind::Info, ..open.requested.clone() };
                 record(if u.ratio(1, 6)? { &unknown } else { &response });
                 clients[at] = None;
             }
@@ -311,35 +310,28 @@ impl Store for AppendLists {
 pub fn check_cycles(bytes: &[u8]) {
     let Ok(mut history) = history::<AppendLists>(&mut Unstructured::new(bytes)) else { return };
     let mut lists = Lists::new();
-    for operation in operations(&history).iter().filter(|operation| operation.end.is_some()) {
-        for step in &operation.event.txn {
-            if let ListStep::R { k, v: Some(list) } = step
-                && lists.get(k).is_none_or(|longest| longest.len() < list.len())
-            {
-                lists.insert(k.clone(), list.clone());
-            }
+    let ended = operations(&history).into_iter().filter(|operation| operation.end.is_some());
+    let steps: Vec<&ListStep> = ended.flat_map(|operation| &operation.event.txn).collect();
+    for step in &steps {
+        if let ListStep::R { k, v: Some(list) } = step
+            && lists.get(k).is_none_or(|longest| longest.len() < list.len())
+        {
+            lists.insert(k.clone(), list.clone());
         }
     }
     // Values that no client has read come last, in the order of the responses.
-    for operation in operations(&history).iter().filter(|operation| operation.end.is_some()) {
-        for step in &operation.event.txn {
-            if let ListStep::Append { k, v } = step {
-                let list = lists.entry(k.clone()).or_default();
-                if !list.contains(v) {
-                    list.push(v.clone());
-                }
-            }
+    for step in steps {
+        if let ListStep::Append { k, v } = step
+            && !lists.get(k).is_some_and(|list| list.contains(v))
+        {
+            lists.entry(k.clone()).or_default().push(v.clone());
         }
     }
     let read = |list: &&str| ListStep::R { k: (*list).into(), v: None };
     let requested =
         Event { process: 1000, f: Function::Txn, txn: LISTS.iter().map(read).collect(), ..Event::default() };
     let mut response = Event { kind: Kind::Ok, ..requested.clone() };
-    for step in &mut response.txn {
-        if let ListStep::R { k, v } = step {
-            *v = Some(lists.get(k).cloned().unwrap_or_default());
-        }
-    }
+    AppendLists::apply(&mut lists, &mut response);
     for event in [requested, response] {
         history.push(Event { index: history.len() as u64, ..event });
     }

@@ -12,7 +12,7 @@ use raft_kv_net::{check_chain, direct_root_of, pki};
 use raft_kv_sim::stream;
 use raft_kv_types::{ClusterId, KeyDigest, NodeId, Role, RootDigest};
 
-use crate::noise::noise;
+use crate::choices::noise;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 /// The positions of certificates in [`TestCertificates::all`].
@@ -154,5 +154,5 @@ pub fn certificate_chain(bytes: &[u8]) {
 pub fn seeds() -> Vec<Vec<u8>> {
     let leaf = include_bytes!("leaf.der").to_vec();
     let pem = Credentials { chain: vec![leaf], ..Credentials::default() }.to_pem().cert;
-    (1..=8).map(|seed| noise(seed, 40)).chain([[&[1][..], pem.as_bytes()].concat()]).collect()
+    [noise(8, 40), vec![[&[1][..], pem.as_bytes()].concat()]].concat()
 }

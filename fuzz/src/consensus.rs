@@ -22,7 +22,7 @@ use raft_kv_types::{
     MemberRecord, NodeId, SnapshotMeta, Term,
 };
 
-use crate::noise::noise;
+use crate::choices::repeat;
 
 /// The ID of the member. Its peers have other IDs.
 const SELF: NodeId = NodeId(1);
@@ -362,14 +362,5 @@ fn entry(u: &mut Unstructured, index: Index, term: Term) -> Result<Entry> {
 pub fn consensus(bytes: &[u8]) {
     let u = &mut Unstructured::new(bytes);
     let Ok(mut member) = TestMember::new(u) else { return };
-    for _ in 0..MAX_STEPS {
-        if u.is_empty() || member.random_step(u).is_err() {
-            return;
-        }
-    }
-}
-
-/// Random choices. The mutations of the fuzzer turn them into useful histories.
-pub fn seeds() -> Vec<Vec<u8>> {
-    (1..=6).map(|seed| noise(seed, 600)).collect()
+    repeat(u, MAX_STEPS, |u| member.random_step(u));
 }

@@ -11,7 +11,7 @@ use raft_kv_types::{
     Txn, TxnOp,
 };
 
-use crate::noise::noise;
+use crate::choices::repeat;
 use crate::test_state_machine::TestStateMachine;
 
 /// Keys with common prefixes. One of them is another one followed by the lowest byte.
@@ -96,16 +96,12 @@ impl MachineAndModel {
         let (outcome, changes) = self.state_machine.apply(command.clone());
         let next = self.past.len() as Revision;
         let mut after = self.past[self.past.len() - 1].clone();
-        let (events, answer) = match &outcome.result {
-            Ok(answer) => {
-                let expect = after.command(&command, next);
-                let (events, expect) = expect.unwrap_or_else(|| (Vec::new(), answer.clone()));
-                (events, Some((answer, expect)))
-            }
-            Err(_) => (Vec::new(), None),
-        };
-        if let Some((answer, expect)) = answer {
+        let mut events = Vec::new();
+        if let Ok(answer) = &outcome.result
+            && let Some((made, expect)) = after.command(&command, next)
+        {
             assert_eq!(*answer, expect, "{command:?}");
+            events = made;
         }
         let told: Vec<_> = changes.into_iter().map(|change| (change.revision, change.events)).collect();
         if events.is_empty() {
@@ -161,14 +157,5 @@ pub fn keys(bytes: &[u8]) {
     let state_machine = TestStateMachine::new();
     let past = vec![KeyValueModel::default(); state_machine.machine.revision() as usize + 1];
     let mut pair = MachineAndModel { state_machine, past };
-    for _ in 0..MAX_STEPS {
-        if u.is_empty() || pair.random_step(u).is_err() {
-            return;
-        }
-    }
-}
-
-/// Random choices.
-pub fn seeds() -> Vec<Vec<u8>> {
-    (1..=6).map(|seed| noise(seed, 300)).collect()
+    repeat(u, MAX_STEPS, |u| pair.random_step(u));
 }

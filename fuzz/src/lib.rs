@@ -10,12 +10,12 @@ pub mod targets;
 
 mod backup_file;
 mod certificate_chain;
+mod choices;
 mod consensus;
 mod keys;
 mod log_files;
 mod log_records;
 mod node_file;
-mod noise;
 mod orchestration;
 mod permissions;
 mod snapshot_stream;

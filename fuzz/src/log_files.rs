@@ -11,7 +11,7 @@ use raft_kv_consensus::raft::LogView;
 use raft_kv_sim::stream;
 use raft_kv_types::{ClusterId, ConfState, Entry, EntryKind, HardState, Index, NodeId, SnapshotMeta, Term};
 
-use crate::noise::noise;
+use crate::choices::repeat;
 
 const IDENTITY: LogIdentity = LogIdentity { cluster: ClusterId(7), node: NodeId(1) };
 const SIZES: LogOptions = LogOptions { segment_bytes: 4096, spare_segments: 1, cache_bytes: 600 };
@@ -117,7 +117,8 @@ impl TestLog {
     }
 }
 
-fn read(disk: &SimDisk, name: &str, at: u64, len: usize) -> Vec<u8> {
+/// Up to `len` bytes of a file.
+pub fn read(disk: &SimDisk, name: &str, at: u64, len: usize) -> Vec<u8> {
     let file = disk.open(name).expect("the file exists");
     let len = len.min((file.len().expect("the file has a length") - at) as usize);
     let mut bytes = vec![0; len];
@@ -171,11 +172,8 @@ fn damage(
 pub fn log_files(bytes: &[u8]) {
     let u = &mut Unstructured::new(bytes);
     let mut test_log = TestLog::new();
-    for _ in 0..u.int_in_range(1..=MAX_WRITES).unwrap_or(1) {
-        if u.is_empty() || test_log.write(u).is_err() {
-            break;
-        }
-    }
+    let writes = u.int_in_range(1..=MAX_WRITES).unwrap_or(1);
+    repeat(u, writes, |u| test_log.write(u));
     let marked = u.arbitrary().unwrap_or(true);
     if marked {
         test_log.writer.mark().expect("the disk is healthy");
@@ -192,26 +190,15 @@ pub fn log_files(bytes: &[u8]) {
     let looked = RaftLog::inspect(disk.clone(), SIZES, IDENTITY, &state);
     match RaftLog::open(disk, SIZES, IDENTITY, Some(state.clone())) {
         Ok(OpenedLog::Ready { log, restarted, .. }) => {
-            assert!(
-                looked.is_ok_and(|looked| !looked.incomplete),
-                "`RaftLog::inspect` and `RaftLog::open` agree"
-            );
+            assert!(looked.is_ok_and(|looked| !looked.incomplete), "`inspect` and `open` agree");
             assert!(!restarted, "the state is never ahead");
             let Some(after) = LogContent::of(&log) else { return };
             assert_eq!(after, before);
         }
         Ok(OpenedLog::Incomplete { marker, end }) => {
             assert!(end <= marker, "{end:?} is ahead of {marker:?}");
-            assert!(
-                looked.is_ok_and(|looked| looked.incomplete),
-                "`RaftLog::inspect` and `RaftLog::open` agree"
-            );
+            assert!(looked.is_ok_and(|looked| looked.incomplete), "`inspect` and `open` agree");
         }
         Err(failed) => assert!(!failed.why.is_empty() && looked.is_err(), "{failed}"),
     }
-}
-
-/// Random choices.
-pub fn seeds() -> Vec<Vec<u8>> {
-    (1..=6).map(|seed| noise(seed, 250)).collect()
 }

@@ -3,15 +3,16 @@
 
 use arbitrary::{Result, Unstructured};
 use bytes::{Bytes, BytesMut};
+use raft_kv_consensus::files::Files;
 use raft_kv_consensus::files::sim_disk::SimDisk;
-use raft_kv_consensus::files::{File, Files};
 use raft_kv_consensus::log::{LogIdentity, LogOptions, OpenedLog, RaftLog};
 use raft_kv_consensus::raft::LogView;
 use raft_kv_sim::stream;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::{ClusterId, ConfState, HardState, NodeId, SnapshotMeta};
 
-use crate::noise::noise;
+use crate::choices::some_bytes;
+use crate::log_files::read;
 
 const IDENTITY: LogIdentity = LogIdentity { cluster: ClusterId(7), node: NodeId(1) };
 const SIZES: LogOptions = LogOptions { segment_bytes: 4096, spare_segments: 0, cache_bytes: 200 };
@@ -53,8 +54,7 @@ fn hard(u: &mut Unstructured) -> Result<HardState> {
 /// A payload that usually fits the kind.
 fn payload(u: &mut Unstructured, kind: u8) -> Result<Bytes> {
     if u.ratio(1, 8)? {
-        let len = u.int_in_range(0..=40)?;
-        return Ok(Bytes::copy_from_slice(u.bytes(len.min(u.len()))?));
+        return Ok(Bytes::copy_from_slice(some_bytes(u, 40)?));
     }
     Ok(match kind {
         START => {
@@ -89,17 +89,11 @@ fn put(out: &mut Vec<u8>, salt: &[u8], previous: u32, kind: u8, place: (u64, u64
     sum
 }
 
-fn bytes_of(disk: &SimDisk, name: &str, len: usize) -> Vec<u8> {
-    let mut bytes = vec![0; len];
-    disk.open(name).and_then(|file| file.read_at(0, &mut bytes)).expect("the disk is healthy");
-    bytes
-}
-
 /// Fills the only segment of a log with records, and makes the marker acknowledge some of them.
 fn forge(u: &mut Unstructured, disk: &SimDisk) -> Result<()> {
     let names = disk.list().expect("the disk is healthy");
     let segment = names.iter().find(|name| name.starts_with("segment")).expect("a log has a segment");
-    let front = bytes_of(disk, segment, SECTOR);
+    let front = read(disk, segment, 0, SECTOR);
     let salt = front[SALT_AT..SALT_AT + 8].to_vec();
     let (mut records, mut chain, mut acknowledged) = (Vec::new(), 0, (SEGMENT_HEADER, 0));
     while records.len() < 2500 && !u.is_empty() {
@@ -121,7 +115,7 @@ fn forge(u: &mut Unstructured, disk: &SimDisk) -> Result<()> {
         sector.extend(sum.to_le_bytes());
         disk.plant(segment, (number * SECTOR) as u64, &sector);
     }
-    let mut marker = bytes_of(disk, "marker", MARKER_COPIES[3] as usize + MARKER_LEN);
+    let mut marker = read(disk, "marker", 0, MARKER_COPIES[3] as usize + MARKER_LEN);
     for at in MARKER_COPIES.map(|at| at as usize) {
         let copy = &mut marker[at..at + MARKER_LEN];
         copy[CHAIN_AT..CHAIN_AT + 4].copy_from_slice(&acknowledged.1.to_le_bytes());
@@ -156,9 +150,4 @@ pub fn log_records(bytes: &[u8]) {
         assert!(!entries.is_empty(), "at least one entry is returned");
         from += entries.len() as u64;
     }
-}
-
-/// Random choices.
-pub fn seeds() -> Vec<Vec<u8>> {
-    (1..=6).map(|seed| noise(seed, 400)).collect()
 }

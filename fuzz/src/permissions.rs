@@ -13,7 +13,7 @@ use raft_kv_types::{
     AuthChange, Caller, DeleteRequest, KeyRange, Permission, PermissionKind, PutRequest, SealedSecret,
 };
 
-use crate::noise::noise;
+use crate::choices::repeat;
 use crate::test_state_machine::TestStateMachine;
 
 /// The bytes of keys: the lowest, the highest, and two consecutive ones.
@@ -134,12 +134,10 @@ fn random_step(
             let had = granted.0.entry(role).or_default().remove(&exact).is_some();
             assert_eq!(done, had, "only an existing permission can be revoked");
         }
-        5 => check_permission(
-            state_machine,
-            granted,
-            &AccessRequest::Range(&range),
-            granted.allows(Read, &range),
-        ),
+        5 => {
+            let may = granted.allows(Read, &range);
+            check_permission(state_machine, granted, &AccessRequest::Range(&range), may);
+        }
         6 => {
             let prev_kv: bool = u.arbitrary()?;
             let may = granted.allows(Write, &range) && (!prev_kv || granted.allows(Read, &range));
@@ -159,14 +157,5 @@ fn random_step(
 pub fn permissions(bytes: &[u8]) {
     let u = &mut Unstructured::new(bytes);
     let (mut state_machine, mut granted) = (prepared(), PermissionModel::default());
-    for _ in 0..MAX_STEPS {
-        if u.is_empty() || random_step(u, &mut state_machine, &mut granted).is_err() {
-            return;
-        }
-    }
-}
-
-/// Random choices.
-pub fn seeds() -> Vec<Vec<u8>> {
-    (1..=6).map(|seed| noise(seed, 200)).collect()
+    repeat(u, MAX_STEPS, |u| random_step(u, &mut state_machine, &mut granted));
 }

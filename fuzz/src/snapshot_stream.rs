@@ -10,7 +10,7 @@ use bytes::{Bytes, BytesMut};
 use raft_kv_net::{FileOperation, TransferDecoder};
 use raft_kv_types::codec::Wire;
 
-use crate::noise::noise;
+use crate::choices::some_bytes;
 
 const NAMES: [&str; 3] = ["000001.sst", "CURRENT", "MANIFEST-1"];
 const ODD_NAMES: [&str; 5] = ["..", "a/b", ".hidden", "", "CURRENT"];
@@ -36,8 +36,7 @@ impl Sender {
     /// The next frame, usually the correct one.
     fn frame(&mut self, u: &mut Unstructured) -> Result<Bytes> {
         if u.ratio(1, 16)? {
-            let len = u.int_in_range(0..=40)?;
-            return Ok(Bytes::copy_from_slice(u.bytes(len.min(u.len()))?));
+            return Ok(Bytes::copy_from_slice(some_bytes(u, 40)?));
         }
         let mut out = BytesMut::new();
         if !self.began {
@@ -130,9 +129,4 @@ fn run(u: &mut Unstructured) -> Result<()> {
 pub fn snapshot_stream(bytes: &[u8]) {
     // The stream ends where the input ends.
     let _ = run(&mut Unstructured::new(bytes));
-}
-
-/// Random choices.
-pub fn seeds() -> Vec<Vec<u8>> {
-    (1..=6).map(|seed| noise(seed, 200)).collect()
 }

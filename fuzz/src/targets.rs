@@ -6,19 +6,17 @@ use bytes::Bytes;
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_net::pki::{ClusterToken, JoinToken};
 use raft_kv_replica::wire::PeerFrame;
-use raft_kv_store::{
-    Command, CommandResponse, EntryData, MemoryStore, Origin, Proposal, StateMachine, StateStore, read,
-    validate,
-};
+use raft_kv_store::{Command, CommandResponse, EntryData, Origin, Proposal, StateStore, read, validate};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{
-    Annotation, Caller, CommittedEntry, CommittedPayload, Compare, CompareOp, CompareTarget, ConfState,
-    DeleteRequest, Entry, EntryKind, Feed, FeedChange, HardState, Header, IdempotencyKey, KeyRange,
-    MemberRecord, NodeId, PutRequest, RangeRequest, RequestId, SnapshotMeta, Txn, TxnOp, UndoRequest,
+    Annotation, Caller, CommittedEntry, CommittedPayload, Compare, ConfState, DeleteRequest, Entry,
+    EntryKind, Feed, FeedChange, HardState, Header, IdempotencyKey, KeyRange, MemberRecord, NodeId,
+    PutRequest, RangeRequest, RequestId, SnapshotMeta, Txn, TxnOp, UndoRequest,
 };
 
-use crate::test_state_machine::genesis;
+use crate::choices::noise;
+use crate::test_state_machine::{genesis, new_machine};
 use crate::{
     backup_file, certificate_chain, consensus, keys, log_files, log_records, node_file, orchestration,
     permissions, snapshot_stream,
@@ -148,11 +146,7 @@ pub fn state_machine(bytes: &[u8]) {
     };
     let client = list.first().map(|proposal| proposal.request).unwrap_or_default();
     let run = |has_client: bool| {
-        let store = MemoryStore::new();
-        StateMachine::create(&store, &genesis()).expect("the in-memory store does not fail");
-        let mut machine = StateMachine::open(store)
-            .expect("the in-memory store does not fail")
-            .expect("the state was just created");
+        let mut machine = new_machine();
         if has_client {
             machine = machine.with_clients(client.member, client.boot);
         }
@@ -198,13 +192,8 @@ pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     }
     let conf =
         ConfState { voters: vec![NodeId(1), NodeId(2)], learners: vec![NodeId(3)], ..ConfState::default() };
-    let entry = Entry {
-        index: 9,
-        term: 3,
-        kind: EntryKind::Normal,
-        data: Bytes::from_static(b"data"),
-        context: Bytes::from_static(b"context"),
-    };
+    let (data, context) = (Bytes::from_static(b"data"), Bytes::from_static(b"context"));
+    let entry = Entry { index: 9, term: 3, kind: EntryKind::Normal, data, context };
     for kind in 1..=10 {
         let entries = if kind == 1 { vec![entry.clone()] } else { vec![] };
         let snapshot = (kind == 9).then(|| SnapshotMeta { index: 9, term: 3, conf: conf.clone() });
@@ -233,22 +222,23 @@ pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     // These tokens are fixed, so that the corpora do not change.
     let text = |digit: &str| format!("RAFTKV-1-{}-{}", digit.repeat(52), digit.repeat(40));
     seeds.extend(["a", "2"].map(|digit| ("token", text(digit).into_bytes())));
-    seeds.extend(certificates().map(|der| ("certificate", der)));
+    let certificates = [&include_bytes!("request.der")[..], include_bytes!("leaf.der")];
+    seeds.extend(certificates.map(|der| ("certificate", der.to_vec())));
     for (kind, value) in values.into_iter().enumerate() {
         seeds.push(("log_values", [&[kind as u8][..], &value].concat()));
     }
     // These come last, so that the corpus files of the other targets keep their names.
     let own: [(&'static str, Vec<Vec<u8>>); 10] = [
         ("orchestration", orchestration::seeds()),
-        ("consensus", consensus::seeds()),
-        ("log_files", log_files::seeds()),
-        ("log_records", log_records::seeds()),
-        ("snapshot_stream", snapshot_stream::seeds()),
+        ("consensus", noise(6, 600)),
+        ("log_files", noise(6, 250)),
+        ("log_records", noise(6, 400)),
+        ("snapshot_stream", noise(6, 200)),
         ("backup_file", backup_file::seeds()),
         ("certificate_chain", certificate_chain::seeds()),
         ("node_file", node_file::seeds()),
-        ("permissions", permissions::seeds()),
-        ("keys", keys::seeds()),
+        ("permissions", noise(6, 200)),
+        ("keys", noise(6, 300)),
     ];
     seeds.extend(own.into_iter().flat_map(|(name, all)| all.into_iter().map(move |bytes| (name, bytes))));
     // An append for a feeder, from a feeder and for the witness, with the last index and term that they have.
@@ -259,11 +249,6 @@ pub fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         seeds.push(("peer_frame", bytes));
     }
     seeds
-}
-
-/// A certificate request and a certificate, stored in files.
-fn certificates() -> [Vec<u8>; 2] {
-    [include_bytes!("request.der").to_vec(), include_bytes!("leaf.der").to_vec()]
 }
 
 /// Encodes a frame with a Raft message by hand, because only the Raft core can create one.
@@ -281,28 +266,19 @@ fn raft_message(kind: u8, entries: &[Entry], snapshot: Option<SnapshotMeta>) -> 
 }
 
 fn lists() -> Vec<Vec<u8>> {
-    let put = |key: &'static [u8], value: &'static [u8]| PutRequest {
-        key: Bytes::from_static(key),
-        value: Bytes::from_static(value),
-        ..PutRequest::default()
-    };
-    let delete = DeleteRequest { range: KeyRange::all(), prev_kv: true };
-    let nested = Txn {
-        compares: vec![Compare {
-            range: KeyRange::key(&b"a"[..]),
-            op: CompareOp::Equal,
-            target: CompareTarget::Version(1),
-        }],
-        success: vec![TxnOp::Put(put(b"b", b"2")), TxnOp::Range(RangeRequest::default())],
-        failure: vec![TxnOp::Txn(Txn { success: vec![TxnOp::Delete(delete.clone())], ..Txn::default() })],
-    };
-    let leased = PutRequest { lease: 5, prev_kv: true, ..put(b"c", b"3") };
+    let put = PutRequest::new;
+    let delete = DeleteRequest::new(KeyRange::all()).with_prev_kv();
+    let nested = Txn::new()
+        .when([Compare::version("a").equals(1)])
+        .then([TxnOp::put("b", "2"), TxnOp::Range(RangeRequest::default())])
+        .otherwise([TxnOp::Txn(Txn::new().then([TxnOp::Delete(delete.clone())]))]);
+    let leased = put("c", "3").with_lease(5).with_prev_kv();
     let reason = Annotation { reason: "why".into(), ..Annotation::default() };
     let lists = [
         vec![],
         vec![Command::Noop],
-        vec![Command::Put(put(b"a", b"1"))],
-        vec![Command::Put(put(b"a", b"1")), Command::Txn(nested), Command::Delete(delete)],
+        vec![Command::Put(put("a", "1"))],
+        vec![Command::Put(put("a", "1")), Command::Txn(nested), Command::Delete(delete)],
         vec![
             Command::LeaseGrant { id: 5, ttl: 10 },
             Command::Put(leased),
@@ -311,7 +287,7 @@ fn lists() -> Vec<Vec<u8>> {
             Command::LeaseRevoke { id: 5 },
         ],
         vec![
-            Command::Put(put(b"a", b"1")),
+            Command::Put(put("a", "1")),
             Command::Undo(UndoRequest::new(2)),
             Command::Feed(FeedChange::Create(Feed::new("f").prefix("a").max_lag(2))),
             Command::Feed(FeedChange::Acknowledge { name: "f".into(), id: 0, position: 3 }),

@@ -20,12 +20,7 @@ pub struct TestStateMachine {
 impl TestStateMachine {
     /// Creates the state machine of a new cluster.
     pub fn new() -> Self {
-        let store = MemoryStore::new();
-        StateMachine::create(&store, &genesis()).expect("the in-memory store does not fail");
-        let machine = StateMachine::open(store)
-            .expect("the in-memory store does not fail")
-            .expect("the state was just created");
-        Self { machine: machine.with_clients(MEMBER, BOOT), requests: 0 }
+        Self { machine: new_machine().with_clients(MEMBER, BOOT), requests: 0 }
     }
 
     /// Applies a command in an entry of its own.
@@ -39,6 +34,13 @@ impl TestStateMachine {
         assert_eq!(applied.outcomes.len(), 1, "one outcome for each proposal");
         (applied.outcomes.remove(0), applied.changes)
     }
+}
+
+/// The state machine of a new cluster, at a member without clients.
+pub fn new_machine() -> StateMachine<MemoryStore> {
+    let store = MemoryStore::new();
+    StateMachine::create(&store, &genesis()).expect("the in-memory store does not fail");
+    StateMachine::open(store).expect("the in-memory store does not fail").expect("the state was just created")
 }
 
 /// The first state of a cluster with one member.

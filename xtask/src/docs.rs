@@ -1,15 +1,14 @@
 //! `cargo xtask docs`: builds the documentation site from `docs/` with mdBook. Also compiles the
 //! programs that the site shows to readers who link the crate.
 
-use std::fs;
 use std::path::PathBuf;
 use std::process::Command;
 
 use pulldown_cmark::{CodeBlockKind, Event, Parser, Tag};
 
-use crate::check;
 use crate::tool::Tool;
-use crate::workspace::Workspace;
+use crate::workspace::{Workspace, run_or};
+use crate::{check, files};
 
 /// Without the web server and the file watcher.
 const MDBOOK: Tool =
@@ -20,20 +19,15 @@ pub fn build(workspace: &Workspace) -> Result<PathBuf, String> {
     check::links(workspace)?;
     MDBOOK.install(workspace)?;
     let site = workspace.target.join("book");
-    let status = MDBOOK.command(workspace).args(["build", "docs", "--dest-dir"]).arg(&site).status();
-    match status {
-        Ok(status) if status.success() => Ok(site.join("index.html")),
-        Ok(_) => Err("mdbook failed; its output is above".to_owned()),
-        Err(error) => Err(format!("mdbook: {error}")),
-    }
+    let mut mdbook = MDBOOK.command(workspace);
+    run_or(mdbook.args(["build", "docs", "--dest-dir"]).arg(&site), "mdbook failed; its output is above")?;
+    Ok(site.join("index.html"))
 }
 
 /// Writes the programs of the documentation into a project of its own, with the repository's lock
 /// file as the documentation says. Returns the command that checks it.
 pub fn linked_program(workspace: &Workspace) -> Result<Command, String> {
-    let read = |path: &str| {
-        fs::read_to_string(workspace.root.join(path)).map_err(|error| format!("{path}: {error}"))
-    };
+    let read = |path: &str| files::read(&workspace.root.join(path));
     let block = |page: &str, language: &str, part: &str| {
         let page = format!("docs/src/{page}.md");
         let found = code_blocks(&read(&page)?)
@@ -54,10 +48,9 @@ pub fn linked_program(workspace: &Workspace) -> Result<Command, String> {
     let profiles: String = profiles.map(|section| format!("[{section}\n")).collect();
     let package = "[package]\nname = \"manager\"\nedition = \"2024\"\n\n[workspace]\n";
     let project = workspace.target.join("linked-program");
-    let failed = |error| format!("{}: {error}", project.display());
-    let write = |path: &str, text: &str| fs::write(project.join(path), text).map_err(failed);
-    fs::create_dir_all(project.join("src")).map_err(failed)?;
-    fs::create_dir_all(project.join("tests")).map_err(failed)?;
+    let write = |path: &str, text: &str| files::write(&project.join(path), text);
+    files::create(&project.join("src"))?;
+    files::create(&project.join("tests"))?;
     write("Cargo.toml", &format!("{package}\n{dependencies}\n{profiles}"))?;
     write("Cargo.lock", &read("Cargo.lock")?)?;
     write("src/main.rs", &block("get-started/link", "rust", "fn main()")?)?;

@@ -8,12 +8,12 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Mutex;
-use std::thread;
+use std::{iter, thread};
 
 use crate::arguments::Arguments;
-use crate::setup;
 use crate::summary::TestSummary;
-use crate::workspace::Workspace;
+use crate::workspace::{Workspace, run_or};
+use crate::{files, server, setup};
 
 /// Memory limit of a target in megabytes.
 const MEMORY: u32 = 512;
@@ -105,7 +105,7 @@ pub fn cores() -> u64 {
 /// The names of all targets. Each has a directory with its corpus.
 pub fn targets(root: &Path) -> Result<Vec<String>, String> {
     let folder = root.join("fuzz/corpus");
-    let entries = fs::read_dir(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
+    let entries = fs::read_dir(&folder).map_err(files::at(&folder))?;
     let name = |entry: fs::DirEntry| entry.file_name().into_string().ok();
     let mut names: Vec<String> = entries.flatten().filter_map(name).collect();
     names.sort();
@@ -132,7 +132,7 @@ impl Fuzzer {
     /// Builds the program.
     pub fn build(workspace: &Workspace) -> Result<Self, String> {
         setup::install(&[&setup::COMPILER])?;
-        let host = host(workspace)?;
+        let host = server::compiler_field("host")?;
         // With an explicit target, cargo does not apply the flags to build scripts and macros.
         let flags = FLAGS.iter().map(|flag| format!("{flag:?}")).collect::<Vec<_>>().join(",");
         let mut command = workspace.cargo();
@@ -140,11 +140,7 @@ impl Fuzzer {
         command.args(["build", "-p", "raft-kv-fuzz", "--features", "libfuzzer-sys", "--bin", "fuzzer"]);
         command.args(["--profile", "fuzz", "--target", &host, "--config"]);
         command.arg(format!("target.'cfg(all())'.rustflags=[{flags}]"));
-        match command.status() {
-            Ok(status) if status.success() => {}
-            Ok(_) => return Err("building the fuzz targets failed; cargo's output is above".to_owned()),
-            Err(error) => return Err(format!("cargo: {error}")),
-        }
+        run_or(&mut command, "building the fuzz targets failed; cargo's output is above")?;
         Ok(Self {
             program: workspace.target.join("fuzz").join(host).join("fuzz/fuzzer"),
             committed: workspace.root.join("fuzz/corpus"),
@@ -155,32 +151,25 @@ impl Fuzzer {
     /// Runs every target for `seconds`, with `jobs` targets at a time.
     pub fn run_all(&self, targets: &[String], seconds: u64, jobs: u64) -> Vec<Run> {
         let waiting = Mutex::new(targets.iter());
-        let ended = Mutex::new(Vec::new());
-        thread::scope(|scope| {
-            for _ in 0..jobs.max(1) {
-                scope.spawn(|| {
-                    loop {
-                        let next = waiting.lock().expect("no thread panics while it holds the lock").next();
-                        let Some(target) = next else { return };
-                        let run = self.run(target, seconds).unwrap_or_else(|why| Run {
-                            target: target.clone(),
-                            failure: Some(why),
-                            ..Run::default()
-                        });
-                        eprintln!("{}", run.line());
-                        ended.lock().expect("no thread panics while it holds the lock").push(run);
-                    }
-                });
-            }
+        let next = || waiting.lock().ok()?.next();
+        let run = |target: &String| {
+            let not_run = |why| Run { target: target.clone(), failure: Some(why), ..Run::default() };
+            self.run(target, seconds).unwrap_or_else(not_run)
+        };
+        let worker = || -> Vec<Run> {
+            iter::from_fn(next).map(run).inspect(|run| eprintln!("{}", run.line())).collect()
+        };
+        let mut runs: Vec<Run> = thread::scope(|scope| {
+            let workers: Vec<_> = (0..jobs.max(1)).map(|_| scope.spawn(worker)).collect();
+            workers.into_iter().flat_map(|worker| worker.join().expect("a worker does not panic")).collect()
         });
-        let mut runs = ended.into_inner().expect("no thread panics while it holds the lock");
         runs.sort_by(|one, other| one.target.cmp(&other.target));
         runs
     }
 
     fn folder(&self, kind: &str, target: &str) -> Result<PathBuf, String> {
         let folder = self.cache.join(kind).join(target);
-        fs::create_dir_all(&folder).map_err(|error| format!("{}: {error}", folder.display()))?;
+        files::create(&folder)?;
         Ok(folder)
     }
 
@@ -196,13 +185,13 @@ impl Fuzzer {
     fn run(&self, target: &str, seconds: u64) -> Result<Run, String> {
         let (corpus, failed) = (self.folder("corpus", target)?, self.folder("failed", target)?);
         let log = self.folder("log", target)?.join("last");
-        let output = File::create(&log).map_err(|error| format!("{}: {error}", log.display()))?;
+        let output = File::create(&log).map_err(files::at(&log))?;
         let mut command = self.command(target);
         command.arg(format!("-max_total_time={seconds}")).arg("-print_final_stats=1");
         command.arg(format!("-artifact_prefix={}/", failed.display()));
         command.arg(&corpus).arg(self.committed.join(target)).stdin(Stdio::null()).stdout(Stdio::null());
         let status = command.stderr(output).status().map_err(|error| format!("{target}: {error}"))?;
-        let bytes = fs::read(&log).map_err(|error| format!("{}: {error}", log.display()))?;
+        let bytes = fs::read(&log).map_err(files::at(&log))?;
         let mut run = read_log(target, &String::from_utf8_lossy(&bytes));
         if !status.success() {
             let input = run.failure.take().map_or_else(
@@ -217,8 +206,7 @@ impl Fuzzer {
     }
 
     fn replay(&self, target: &str, input: &Path) -> Result<(), String> {
-        let status =
-            self.command(target).arg(input).status().map_err(|error| format!("{target}: {error}"))?;
+        let status = self.command(target).arg(input).status().map_err(files::at(&self.program))?;
         if status.success() { Ok(()) } else { Err(format!("{target}: {status}")) }
     }
 
@@ -244,14 +232,6 @@ impl Fuzzer {
         println!("{target:16} {count:>5} inputs, {bytes:>8} bytes");
         Ok(())
     }
-}
-
-/// The host's target triple, from rustc.
-fn host(workspace: &Workspace) -> Result<String, String> {
-    let output = workspace.cargo().arg("-vV").output().map_err(|error| format!("cargo: {error}"))?;
-    let text = String::from_utf8_lossy(&output.stdout);
-    let host = text.lines().find_map(|line| line.strip_prefix("host: "));
-    host.map(str::to_owned).ok_or_else(|| format!("cargo -vV does not report the host: {text}"))
 }
 
 /// Parses the output of libFuzzer. `failure` is the path of the failing input, if there is one.

@@ -7,6 +7,7 @@ mod builds;
 mod check;
 mod deny;
 mod docs;
+mod files;
 mod fuzz;
 mod package;
 mod pool;

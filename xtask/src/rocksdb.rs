@@ -8,6 +8,7 @@ use std::sync::Mutex;
 use std::time::Instant;
 use std::{fs, thread};
 
+use crate::files;
 use crate::workspace::{Optimize, Workspace, run};
 
 /// Source files that are compiled as one. More of them make two files clash that define the same
@@ -84,7 +85,7 @@ fn link_runtime_statically(directory: &Path) -> Result<(), String> {
     for (name, text) in texts {
         let path = directory.join(name);
         if fs::read_to_string(&path).ok().as_ref() != Some(&text) {
-            fs::write(&path, text).map_err(|error| format!("{}: {error}", path.display()))?;
+            files::write(&path, &text)?;
         }
     }
     Ok(())
@@ -95,16 +96,14 @@ fn build(workspace: &Workspace, directory: &Path, optimize: Optimize) -> Result<
     let started = Instant::now();
     let sources = Sources::find(workspace)?;
     let scratch = workspace.cache.join("rocksdb").join(format!("building-{}", std::process::id()));
-    fs::create_dir_all(&scratch).map_err(|error| format!("{}: {error}", scratch.display()))?;
+    files::create(&scratch)?;
     let built = sources.compile(&scratch, optimize).and_then(|()| {
         // Another build may have been quicker; its library is as good.
         fs::rename(&scratch, directory).or_else(|error| {
             if directory.exists() { Ok(()) } else { Err(format!("{}: {error}", directory.display())) }
         })
     });
-    if scratch.exists() {
-        fs::remove_dir_all(&scratch).map_err(|error| format!("{}: {error}", scratch.display()))?;
-    }
+    files::remove(&scratch)?;
     built?;
     eprintln!("built RocksDB in {:.0} s", started.elapsed().as_secs_f64());
     Ok(())
@@ -130,20 +129,13 @@ impl Sources {
     }
 
     fn compile(&self, scratch: &Path, optimize: Optimize) -> Result<(), String> {
-        let list = self.rocksdb.join("rocksdb_lib_sources.txt");
-        let list = fs::read_to_string(&list).map_err(|error| format!("{}: {error}", list.display()))?;
-        let groups = groups(&list);
+        let groups = groups(&files::read(&self.rocksdb.join("rocksdb_lib_sources.txt"))?);
         for (number, group) in groups.iter().enumerate() {
-            fs::write(scratch.join(format!("{number}.cc")), group).map_err(|error| error.to_string())?;
+            files::write(&scratch.join(format!("{number}.cc")), group)?;
         }
         let waiting = Mutex::new(0..groups.len());
         let next = || waiting.lock().ok()?.next();
-        let worker = || -> Result<(), String> {
-            while let Some(number) = next() {
-                self.compile_group(scratch, number, optimize)?;
-            }
-            Ok(())
-        };
+        let worker = || std::iter::from_fn(next).try_for_each(|at| self.compile_group(scratch, at, optimize));
         let cores = thread::available_parallelism().map_or(1, usize::from);
         thread::scope(|scope| {
             let workers: Vec<_> = (0..cores).map(|_| scope.spawn(worker)).collect();
@@ -151,13 +143,10 @@ impl Sources {
         })?;
         let objects = (0..groups.len()).map(|number| format!("{number}.o"));
         run(Command::new("ar").current_dir(scratch).args(["crs", "librocksdb.a"]).args(objects))?;
-        for number in 0..groups.len() {
-            for kind in ["cc", "o"] {
-                fs::remove_file(scratch.join(format!("{number}.{kind}")))
-                    .map_err(|error| error.to_string())?;
-            }
-        }
-        Ok(())
+        let built = (0..groups.len()).flat_map(|number| [format!("{number}.cc"), format!("{number}.o")]);
+        built
+            .map(|name| scratch.join(name))
+            .try_for_each(|path| fs::remove_file(&path).map_err(files::at(&path)))
     }
 
     fn compile_group(&self, scratch: &Path, number: usize, optimize: Optimize) -> Result<(), String> {

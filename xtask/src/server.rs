@@ -3,12 +3,11 @@
 //! The profile `pgo` is like `dist`, but the compiler knows which code runs often. The server is
 //! built with counters, runs the workloads of `bench compare` for a minute, and is then built again.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::builds;
 use crate::workspace::{Workspace, run};
+use crate::{builds, files};
 
 /// Builds the server in a profile: `dist` for deployments, `pgo` for faster ones, `release` or `dev`
 /// to save time. Returns its path.
@@ -23,18 +22,15 @@ pub fn build(workspace: &Workspace, profile: &str) -> Result<PathBuf, String> {
 
 /// Builds the server twice. The counts are kept for later builds of the same commit.
 fn profile_guided(workspace: &Workspace) -> Result<PathBuf, String> {
-    let compiler = run(Command::new("rustc").arg("-vV"))?;
-    let host = field(&compiler, "host")?;
+    let host = &compiler_field("host")?;
     let commit = run(Command::new("git").current_dir(&workspace.root).args(["rev-parse", "HEAD"]))?;
     let all = workspace.cache.join("pgo");
     let directory = all.join(commit);
     let (counts, merged) = (directory.join("counts"), directory.join("merged.profdata"));
     let server = workspace.target.join(host).join("dist/raft-kv");
     if !merged.exists() {
-        let merge = profile_tool(field(&compiler, "LLVM version")?, host)?;
-        if all.exists() {
-            fs::remove_dir_all(&all).map_err(|error| format!("{}: {error}", all.display()))?;
-        }
+        let merge = profile_tool(&compiler_field("LLVM version")?, host)?;
+        files::remove(&all)?;
         eprintln!("pgo: building the server with counters");
         let generate = format!("-Cprofile-generate={}", counts.display());
         // With counters, the linker would keep unused functions, which need missing parts of RocksDB.
@@ -65,6 +61,11 @@ fn run_workloads(workspace: &Workspace, server: &Path, directory: &Path) -> Resu
     let mut command = Command::new(program);
     command.args(["compare", "--bin"]).arg(server).arg("--dir").arg(directory);
     run(command.args(["--quick", "--server", "raft-kv", "--rounds", "1"])).map(drop)
+}
+
+/// What the compiler says about itself under this name, such as `host` for this machine's target.
+pub fn compiler_field(name: &str) -> Result<String, String> {
+    field(&run(Command::new("rustc").arg("-vV"))?, name).map(str::to_owned)
 }
 
 /// A field in the output of `rustc -vV`.

@@ -5,16 +5,16 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::path::PathBuf;
+use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 
 use crate::arguments::Arguments;
 use crate::fuzz::{self, Fuzzer};
-use crate::sim;
 use crate::suites::Suites;
-use crate::workspace::Workspace;
+use crate::workspace::{Workspace, now};
+use crate::{files, sim};
 
 /// Simulator seeds in a round, enough for the simulator's check that all relevant events occurred.
 const SEEDS: u64 = 400;
@@ -49,7 +49,7 @@ pub fn soak(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     let dir = arguments
         .value("--dir")
         .map_or_else(|| workspace.cache.join("soak").join(now().to_string()), PathBuf::from);
-    fs::create_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+    files::create(&dir)?;
     let suites = Suites::build(workspace)?;
     let targets = fuzz::targets(&workspace.root)?;
     let fuzzer = Fuzzer::build(workspace)?;
@@ -75,10 +75,6 @@ fn hours(given: Option<&str>) -> Result<Duration, String> {
     let hours: f64 = given.parse().map_err(|_| format!("--hours takes a number, not {given:?}"))?;
     let seconds = Duration::try_from_secs_f64(hours * 3600.0);
     seconds.map_err(|_| format!("--hours takes a number of hours, not {given:?}"))
-}
-
-fn now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
 impl Soak<'_> {
@@ -121,10 +117,10 @@ impl Soak<'_> {
         let (began, seed) = (Instant::now(), now());
         let name = &suites.names[self.round % suites.names.len()];
         let dir = self.dir.join(format!("{name}-{seed}"));
-        let (activity, ended) =
-            suites.run(name, seed, &dir, Some(&self.dir.join(format!("{name}-{seed}.log"))));
+        let log = self.dir.join(format!("{name}-{seed}.log"));
+        let (activity, ended) = suites.run(name, seed, &dir, Some(&log));
         if ended.is_ok() {
-            let _ = fs::remove_file(self.dir.join(format!("{name}-{seed}.log")));
+            let _ = fs::remove_file(log);
         }
         let counts = [
             ("operations", activity.operations),
@@ -151,14 +147,10 @@ impl Soak<'_> {
         let table = table(&self.totals, self.began.elapsed());
         println!("{table}");
         for (name, text) in [("summary.txt", table), ("summary.json", as_json(&self.totals).to_string())] {
-            write(&self.dir.join(name), &text)?;
+            files::write(&self.dir.join(name), &text)?;
         }
         Ok(())
     }
-}
-
-fn write(path: &Path, text: &str) -> Result<(), String> {
-    fs::write(path, text).map_err(|error| format!("{}: {error}", path.display()))
 }
 
 /// Reads the counters from the simulator's JSON, and the commands that replay failures.

@@ -1,16 +1,15 @@
 //! Builds and runs the test suites of `jepsen/`, and counts what they did. The suites are defined
 //! there (`jepsen --list-suites`).
 
-use std::fs::{self, File};
+use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::builds::{self, BENCHES, CONFORMANCE, TestBuild};
-use crate::setup;
 use crate::summary::TestSummary;
-use crate::workspace::Workspace;
+use crate::workspace::{Workspace, now, run, run_or};
+use crate::{files, setup};
 
 /// The built test program and the server that it tests.
 pub struct Suites {
@@ -37,9 +36,7 @@ impl Suites {
         setup::install(setup::SUITES)?;
         let server = builds::shipped(workspace)?;
         let program = TestBuild::new(workspace, &[BENCHES, CONFORMANCE])?.program("jepsen")?.to_owned();
-        let listed = Command::new(&program).arg("--list-suites").output();
-        let listed = listed.map_err(|error| format!("{}: {error}", program.display()))?;
-        let text = String::from_utf8_lossy(&listed.stdout);
+        let text = run(Command::new(&program).arg("--list-suites"))?;
         let names: Vec<String> =
             text.lines().filter_map(|line| line.split_whitespace().next()).map(str::to_owned).collect();
         if names.is_empty() {
@@ -51,7 +48,7 @@ impl Suites {
 
     /// Runs every suite once, with a new seed.
     pub fn run_all(&self) -> TestSummary {
-        let seed = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
+        let seed = now();
         let mut summary = TestSummary::default();
         for name in &self.names {
             eprintln!("-- suite {name}");
@@ -76,29 +73,19 @@ impl Suites {
         let mut command = Command::new(&self.program);
         command.arg("--bin").arg(&self.server).args(["--suite", name, "--seed", &seed.to_string()]);
         command.arg("--dir").arg(dir).stdin(Stdio::null());
-        if let Some(log) = log {
-            match File::create(log).and_then(|file| Ok((file.try_clone()?, file))) {
-                Ok((out, err)) => {
-                    command.stdout(out).stderr(err);
-                }
-                Err(error) => return (SuiteActivity::default(), Err(format!("{}: {error}", log.display()))),
+        let mut attempt = || {
+            if let Some(log) = log {
+                let file = File::create(log).map_err(files::at(log))?;
+                command.stdout(file.try_clone().map_err(files::at(log))?).stderr(file);
             }
-        }
-        let ended = command.status();
+            let (program, server) = (self.program.display(), self.server.display());
+            let line = format!("{program} --bin {server} --suite {name} --seed {seed}");
+            run_or(&mut command, &format!("{line}; its files are in {}", dir.display()))
+        };
+        let ended = attempt();
         let activity = File::open(dir.join("history.jsonl"))
             .map_or_else(|_| SuiteActivity::default(), |file| count(BufReader::new(file)));
-        match ended {
-            Ok(status) if status.success() => {
-                let removed = fs::remove_dir_all(dir);
-                (activity, removed.map_err(|error| format!("{}: {error}", dir.display())))
-            }
-            Ok(_) => {
-                let (program, server) = (self.program.display(), self.server.display());
-                let line = format!("{program} --bin {server} --suite {name} --seed {seed}");
-                (activity, Err(format!("{line}; its files are in {}", dir.display())))
-            }
-            Err(error) => (activity, Err(format!("{}: {error}", self.program.display()))),
-        }
+        (activity, ended.and_then(|()| files::remove(dir)))
     }
 }
 
@@ -107,13 +94,13 @@ fn count(history: impl BufRead) -> SuiteActivity {
     let mut activity = SuiteActivity::default();
     for line in history.lines().map_while(Result::ok) {
         let Ok(event) = serde_json::from_str::<serde_json::Value>(&line) else { continue };
-        let word = |name: &str| event.get(name).and_then(serde_json::Value::as_str).unwrap_or_default();
+        let word = |name: &str| event[name].as_str().unwrap_or_default();
         match (word("type"), word("f")) {
             ("ok", "watch" | "final-read") => {}
             ("ok", _) => activity.operations += 1,
             (_, "break") => {
                 activity.faults += 1;
-                let met = event.get("elements").and_then(serde_json::Value::as_array).map_or(0, Vec::len);
+                let met = event["elements"].as_array().map_or(0, Vec::len);
                 activity.power_cuts += if word("value").starts_with("power-cut") { met as u64 } else { 0 };
             }
             _ => {}

@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use crate::workspace::Workspace;
+use crate::workspace::{Workspace, run_or};
 
 /// A tool that cargo can install.
 pub struct Tool {
@@ -40,10 +40,6 @@ impl Tool {
         command.args(["install", "--locked", "--force", "--version", version, name]).args(*options);
         command.arg("--root").arg(workspace.cache.join("tools"));
         command.env("CARGO_TARGET_DIR", workspace.cache.join("tools/target"));
-        match command.status() {
-            Ok(status) if status.success() => Ok(()),
-            Ok(_) => Err(format!("{name} {version} can't be installed; cargo's output is above")),
-            Err(error) => Err(format!("cargo: {error}")),
-        }
+        run_or(&mut command, &format!("{name} {version} can't be installed; cargo's output is above"))
     }
 }

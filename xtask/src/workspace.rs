@@ -3,10 +3,13 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::{SystemTime, UNIX_EPOCH};
 use std::{env, fs};
 
 use serde_json::Value;
 use test_kit::cache_dir;
+
+use crate::files;
 
 /// How much the compiler optimizes RocksDB.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,9 +49,7 @@ impl Workspace {
         let root = manifest.parent().ok_or("xtask has no parent directory")?.to_owned();
         let cache = cache_dir()?;
         let target = env::var_os("CARGO_TARGET_DIR").filter(|value| !value.is_empty());
-        let target = target.map_or_else(|| cache.join("target"), PathBuf::from);
-        let target =
-            std::path::absolute(&target).map_err(|error| format!("{}: {error}", target.display()))?;
+        let target = files::absolute(target.map_or_else(|| cache.join("target"), PathBuf::from))?;
         Ok(Self { root, cache, target })
     }
 
@@ -109,11 +110,18 @@ pub fn run(command: &mut Command) -> Result<String, String> {
 
 /// Runs a program that prints its own results and errors.
 pub fn run_attached(command: &mut Command) -> Result<(), String> {
-    match command.status() {
-        Ok(status) if status.success() => Ok(()),
-        Ok(_) => Err(String::new()),
-        Err(error) => Err(format!("{}: {error}", command.get_program().display())),
-    }
+    run_or(command, "")
+}
+
+/// Like [`run_attached`], with an error that says what has failed.
+pub fn run_or(command: &mut Command, failure: &str) -> Result<(), String> {
+    let status = command.status().map_err(files::at(command.get_program().as_ref()))?;
+    if status.success() { Ok(()) } else { Err(failure.to_owned()) }
+}
+
+/// The time in seconds since 1970, for seeds and for names that differ in each run.
+pub fn now() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs())
 }
 
 /// The version of `librocksdb-sys` in a lock file.

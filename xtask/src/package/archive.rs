@@ -4,7 +4,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::components::{Component, licenses};
-use super::release::{Release, copy, create, publish, write};
+use super::release::{Release, copy, publish};
+use crate::files::{create, write};
 use crate::workspace::run;
 
 /// The files of the archive, and where packages install them.

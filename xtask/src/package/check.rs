@@ -10,9 +10,9 @@ use std::process::Command;
 use serde_json::Value;
 use test_kit::{LIMIT, Process, Signal, free_addr, send_signal, wait_for};
 
-use super::release::create;
 use super::{CHECKSUMS, build};
 use crate::builds;
+use crate::files::{self, create};
 use crate::workspace::{Workspace, run};
 
 /// Makes the root directory of this process a copy of the system's: changes stay in memory and
@@ -55,8 +55,7 @@ pub fn check(workspace: &Workspace) -> Result<(), String> {
     let scratch = workspace.target.join(format!("package-test-{}", std::process::id()));
     let packages = scratch.join("packages");
     let tested = build(workspace, "dev", &packages).and_then(|names| check_packages(&names, &scratch));
-    let removed = fs::remove_dir_all(&scratch).map_err(|error| format!("{}: {error}", scratch.display()));
-    tested.and(removed)
+    tested.and(files::remove(&scratch))
 }
 
 fn check_packages(names: &[String], scratch: &Path) -> Result<(), String> {
@@ -138,7 +137,7 @@ fn run_service(system: &System, scratch: &Path) -> Result<(), String> {
         socket.set_nonblocking(true)?;
         Ok(socket)
     });
-    let notify = notify.map_err(|error| format!("{}: {error}", path.display()))?;
+    let notify = notify.map_err(files::at(&path))?;
     // The kernel forgets the signal for the end of the parent when the user changes.
     let mut words = vec!["setpriv", "--reuid", user, "--regid", user, "--clear-groups"];
     words.extend(["setpriv", "--pdeathsig", "KILL"]);
@@ -156,7 +155,7 @@ fn run_service(system: &System, scratch: &Path) -> Result<(), String> {
     if !is_reported(&notify, "STOPPING=1") {
         return Err("the member did not report that it stops".to_owned());
     }
-    fs::remove_file(&path).map_err(|error| format!("{}: {error}", path.display()))
+    fs::remove_file(&path).map_err(files::at(&path))
 }
 
 /// Whether the next message for the service manager contains `state`.
@@ -227,8 +226,7 @@ fn unpack(archive: &Path, directory: &Path) -> Result<(), String> {
 }
 
 fn read_json(path: &Path) -> Result<Value, String> {
-    let text = fs::read_to_string(path).map_err(|error| format!("{}: {error}", path.display()))?;
-    serde_json::from_str(&text).map_err(|error| format!("{}: {error}", path.display()))
+    serde_json::from_str(&files::read(path)?).map_err(files::at(path))
 }
 
 fn strings(list: &Value) -> Vec<&str> {

@@ -8,8 +8,9 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use super::release::{Release, write};
+use super::release::Release;
 use crate::builds::CLI;
+use crate::files::write;
 use crate::setup::names_in;
 use crate::workspace::{Workspace, run};
 

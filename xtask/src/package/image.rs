@@ -9,7 +9,8 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-use super::release::{Release, copy, create, publish, write};
+use super::release::{Release, copy, publish};
+use crate::files::{self, create, write};
 use crate::workspace::run;
 
 /// The data directory of the member, below `/`.
@@ -148,11 +149,8 @@ fn config(release: &Release, unpacked: &str) -> Result<Value, String> {
 /// Moves a file to the blobs. Returns the description with which others refer to it.
 fn add(file: &Path, kind: &str, blobs: &Path) -> Result<Value, String> {
     let digest = digest(file)?;
-    let moved = fs::metadata(file).and_then(|found| {
-        fs::rename(file, blobs.join(&digest))?;
-        Ok(found.len())
-    });
-    let size = moved.map_err(|error| format!("{}: {error}", file.display()))?;
+    let size = fs::metadata(file).map_err(files::at(file))?.len();
+    fs::rename(file, blobs.join(&digest)).map_err(files::at(file))?;
     Ok(json!({ "mediaType": media_type(kind), "digest": format!("sha256:{digest}"), "size": size }))
 }
 

@@ -13,9 +13,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 pub use check::check;
-use release::{Release, create, write};
+use release::Release;
 
 use crate::arguments::Arguments;
+use crate::files::{self, create, write};
 use crate::workspace::{Workspace, run};
 use crate::{builds, server, setup};
 
@@ -26,7 +27,7 @@ const CHECKSUMS: &str = "SHA256SUMS";
 pub fn package(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     let arguments = Arguments::parse(words, &[], &["--out", "--profile"])?;
     let out = arguments.value("--out").map_or_else(|| workspace.target.join("package"), PathBuf::from);
-    let out = std::path::absolute(&out).map_err(|error| format!("{}: {error}", out.display()))?;
+    let out = files::absolute(out)?;
     let names = build(workspace, arguments.value("--profile").unwrap_or("dist"), &out)?;
     for name in names {
         let path = out.join(name);
@@ -46,7 +47,7 @@ fn build(workspace: &Workspace, profile: &str, out: &Path) -> Result<Vec<String>
     create(&scratch)?;
     create(out)?;
     let packed = pack(&release, &program, &scratch, out);
-    let removed = fs::remove_dir_all(&scratch).map_err(|error| format!("{}: {error}", scratch.display()));
+    let removed = files::remove(&scratch);
     packed.and_then(|names| removed.map(|()| names))
 }
 

@@ -1,10 +1,10 @@
 //! What the writers of all packages share: the facts of a release, and operations on files.
 
 use std::env::consts::ARCH;
-use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use crate::files::create;
 use crate::workspace::{Workspace, run};
 
 /// What all packages of a release have in common.
@@ -47,21 +47,10 @@ impl<'a> Release<'a> {
     pub fn tar(&self, action: &str, archive: &Path, directory: &Path) -> Command {
         let mut tar = Command::new("tar");
         tar.args([action, "--format=gnu", "--sort=name", "--numeric-owner"]);
-        tar.arg(format!("--mtime=@{}", self.time))
-            .arg("--file")
-            .arg(archive)
-            .arg("--directory")
-            .arg(directory);
+        tar.arg(format!("--mtime=@{}", self.time));
+        tar.arg("--file").arg(archive).arg("--directory").arg(directory);
         tar
     }
-}
-
-pub fn create(directory: &Path) -> Result<(), String> {
-    fs::create_dir_all(directory).map_err(|error| format!("{}: {error}", directory.display()))
-}
-
-pub fn write(path: &Path, text: &str) -> Result<(), String> {
-    fs::write(path, text).map_err(|error| format!("{}: {error}", path.display()))
 }
 
 /// Copies a file or a directory, and creates the directories above the copy.

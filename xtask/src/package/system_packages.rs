@@ -2,11 +2,11 @@
 //! run the same scripts.
 
 use std::env::consts::ARCH;
-use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use super::release::{Release, copy, create, publish, write};
+use super::release::{Release, copy, publish};
+use crate::files::{self, create, write};
 use crate::workspace::run;
 
 /// Libraries that every distribution has, because they are parts of glibc.
@@ -15,9 +15,7 @@ const GLIBC: [&str; 4] = ["libc.so.", "libm.so.", "ld-linux-x86-64.so.", "ld-lin
 /// Packs the installed files as a `.deb`, to which it adds Debian's control files. Returns its name.
 pub fn deb(release: &Release, installed: &Path, out: &Path) -> Result<String, String> {
     let sources = release.workspace.root.join("raft-kv-server/deploy/packaging");
-    let template = sources.join("control");
-    let template =
-        fs::read_to_string(&template).map_err(|error| format!("{}: {error}", template.display()))?;
+    let template = files::read(&sources.join("control"))?;
     let glibc =
         oldest_glibc(&run(Command::new("objdump").arg("-p").arg(installed.join("usr/bin/raft-kv")))?)?;
     let version = package_version(release);

@@ -1,6 +1,5 @@
 //! A cluster of real `raft-kv` processes on loopback.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
@@ -10,6 +9,7 @@ use test_kit::{Process, Signal, await_voters, free_addr, run, string_field};
 
 use super::identity::Identity;
 use super::record::{MemberRecord, Record};
+use crate::files;
 
 /// A member that has not stopped after this time is killed.
 pub const STOP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,7 +43,7 @@ impl Cluster {
                 process.pid
             ));
         }
-        fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+        files::create(dir)?;
         record.write(dir)?;
         let running = record.members.iter().map(|_| None).collect();
         Ok(Self { binary: binary.to_owned(), managers: None, dir: dir.to_owned(), detached, record, running })
@@ -53,27 +53,29 @@ impl Cluster {
     /// client's certificate exists.
     pub fn start(&mut self, nodes: u64) -> Result<(), String> {
         if self.existed() {
-            if self.record.members.len() as u64 != nodes {
-                return Err(format!(
-                    "{} contains a cluster of {} members",
-                    self.dir.display(),
-                    self.record.members.len()
-                ));
+            let count = self.record.members.len();
+            if count as u64 != nodes {
+                return Err(format!("{} contains a cluster of {count} members", self.dir.display()));
             }
-            return self.restart_all();
+            // All are started before waiting, because none serves without a quorum.
+            (0..count).try_for_each(|index| self.spawn_existing(index))?;
+            (0..count).try_for_each(|index| self.await_serving(index))?;
+            return self.await_voters();
         }
         eprintln!("up: n1 creates the cluster");
-        self.init()?;
+        self.spawn_new(&[])?;
         if nodes > 1 {
-            let token = self.token_file()?;
+            let token = self.dir.join("manager.token").display().to_string();
+            self.call_as_member(&["join-token", "manager", "--out", &token])?;
+            let seed = self.record.members[0].addr.clone();
             for _ in 1..nodes {
-                let name = self.join(&token)?;
+                let name = self.spawn_new(&["--join", &seed, "--token-file", &token])?;
                 eprintln!("up: {name} has joined");
             }
         }
         self.await_voters()?;
-        self.issue_client()?;
-        Ok(())
+        let out = self.client_dir().display().to_string();
+        self.call_as_member(&["cert", "issue", "admin", "--admin", "--out", &out]).map(drop)
     }
 
     /// Whether the directory already contained a cluster.
@@ -81,48 +83,12 @@ impl Cluster {
         !self.record.members.is_empty() && self.credentials()[2].exists()
     }
 
-    /// Starts every existing member.
-    pub fn restart_all(&mut self) -> Result<(), String> {
-        // All are started before waiting, because none serves without a quorum.
-        for index in 0..self.record.members.len() {
-            self.spawn_existing(index)?;
-        }
-        for index in 0..self.record.members.len() {
-            self.await_serving(index)?;
-        }
-        self.await_voters()
-    }
-
-    /// Starts the first member, which creates the cluster.
-    pub fn init(&mut self) -> Result<(), String> {
-        self.spawn_new(&[]).map(drop)
-    }
-
-    /// Creates a token with which other managers can join. Returns the file that contains it.
-    pub fn token_file(&self) -> Result<String, String> {
-        let file = self.dir.join("manager.token").display().to_string();
-        self.call_as_member(&["join-token", "manager", "--out", &file])?;
-        Ok(file)
-    }
-
-    /// Starts one more member with the join token in a file; returns its name.
-    pub fn join(&mut self, token_file: &str) -> Result<String, String> {
-        let seed = self.record.members[0].addr.clone();
-        self.spawn_new(&["--join", &seed, "--token-file", token_file])
-    }
-
     /// Waits until every member is a voter.
-    pub fn await_voters(&self) -> Result<(), String> {
+    fn await_voters(&self) -> Result<(), String> {
         await_voters(self.record.members.len(), || self.call_as_member(&["member", "ls"]))
     }
 
-    /// Issues an administrator's certificate.
-    pub fn issue_client(&self) -> Result<(), String> {
-        let out = self.client_dir().display().to_string();
-        self.call_as_member(&["cert", "issue", "admin", "--admin", "--out", &out]).map(drop)
-    }
-
-    /// The files of that client: the cluster's root certificate, its own certificate, and its key.
+    /// The files of an administrator: the cluster's root certificate, its own certificate, and its key.
     pub fn credentials(&self) -> [PathBuf; 3] {
         ["cacert.pem", "cert.pem", "key.pem"].map(|name| self.client_dir().join(name))
     }
@@ -137,27 +103,28 @@ impl Cluster {
         &self.record.members
     }
 
-    /// The client URLs of all members except `without`.
-    pub fn endpoints(&self, without: Option<usize>) -> Vec<&str> {
+    /// The client URLs of all members except `without`, separated by commas.
+    pub fn endpoints(&self, without: Option<usize>) -> String {
         let members = self.record.members.iter().enumerate();
-        members.filter(|(index, _)| Some(*index) != without).map(|(_, member)| member.url.as_str()).collect()
+        let others = members.filter(|(index, _)| Some(*index) != without);
+        others.map(|(_, member)| member.url.as_str()).collect::<Vec<_>>().join(",")
     }
 
-    /// The etcd client URLs of the members.
-    pub fn etcd_endpoints(&self) -> Vec<&str> {
-        self.record.members.iter().map(|member| member.etcd_url.as_str()).collect()
+    /// The etcd client URLs of the members, separated by commas.
+    pub fn etcd_endpoints(&self) -> String {
+        self.record.members.iter().map(|member| member.etcd_url.as_str()).collect::<Vec<_>>().join(",")
     }
 
     /// A client command for the given endpoints.
-    pub fn client_command(&self, endpoints: &[&str], words: &[&str]) -> Command {
+    pub fn client_command(&self, endpoints: &str, words: &[&str]) -> Command {
         let mut command = Command::new(&self.binary);
-        command.args(words).arg("--json").arg("--endpoints").arg(endpoints.join(","));
+        command.args(words).arg("--json").arg("--endpoints").arg(endpoints);
         command.arg("--cert-dir").arg(self.client_dir());
         command
     }
 
     /// Runs a client command against the given endpoints.
-    pub fn call(&self, endpoints: &[&str], words: &[&str]) -> Result<Value, String> {
+    pub fn call(&self, endpoints: &str, words: &[&str]) -> Result<Value, String> {
         Ok(run(&self.client_command(endpoints, words), &[])?.result()?)
     }
 
@@ -214,18 +181,10 @@ impl Cluster {
     /// The cluster as a JSON object, for scripts.
     pub fn describe(&self) -> Value {
         let [cacert, cert, key] = self.credentials();
-        let members: Vec<Value> = self
-            .record
-            .members
-            .iter()
-            .map(|member| {
-                let mut value = member.value();
-                if let Some(fields) = value.as_object_mut() {
-                    fields.remove("start_time");
-                }
-                value
-            })
-            .collect();
+        let mut members: Vec<Value> = self.record.members.iter().map(MemberRecord::value).collect();
+        for fields in members.iter_mut().filter_map(Value::as_object_mut) {
+            fields.remove("start_time");
+        }
         json!({ "members": members, "cacert": cacert, "cert": cert, "key": key })
     }
 
@@ -234,16 +193,15 @@ impl Cluster {
         let name = format!("n{}", self.record.members.len() + 1);
         let addr = free_addr()?.to_string();
         let data_dir = self.dir.join(&name);
-        let command = self.new_member(options, &name, &addr)?;
-        self.record.members.push(MemberRecord {
-            id: String::new(),
-            name: name.clone(),
-            addr,
-            url: String::new(),
-            etcd_url: String::new(),
-            data_dir,
-            process: None,
-        });
+        let mut command = self.member_command();
+        command.args(["--name", &name]);
+        match self.managers {
+            None => command.args(["--listen-addr", &addr, "--etcd-addr", "127.0.0.1:0"]),
+            // Workers store these addresses, so they must stay the same after a restart.
+            Some(_) => command.args(["--listen", &addr, "--etcd", &free_addr()?.to_string()]),
+        };
+        command.args(options);
+        self.record.members.push(MemberRecord { name: name.clone(), addr, data_dir, ..Default::default() });
         self.running.push(None);
         let index = self.running.len() - 1;
         self.launch(index, command)?;
@@ -251,40 +209,19 @@ impl Cluster {
         Ok(name)
     }
 
-    /// The command that starts a new member, or a manager of the example orchestrator. Both take the
-    /// same options to join a cluster.
-    fn new_member(&self, options: &[&str], name: &str, addr: &str) -> Result<Command, String> {
-        let Some(managers) = &self.managers else {
-            let mut command = Command::new(&self.binary);
-            command.args(["start", "--json", "--name", name, "--listen-addr", addr]).args(options);
-            command.args(["--etcd-addr", "127.0.0.1:0"]);
-            return Ok(command);
-        };
-        // Workers store these addresses, so they must stay the same after a restart.
-        let etcd = free_addr()?.to_string();
-        let mut command = Command::new(managers);
-        command.args([
-            "manager",
-            "--heartbeat",
-            HEARTBEAT_MS,
-            "--name",
-            name,
-            "--listen",
-            addr,
-            "--etcd",
-            &etcd,
-        ]);
-        command.args(options);
-        Ok(command)
+    fn spawn_existing(&mut self, index: usize) -> Result<(), String> {
+        self.launch(index, self.member_command())
     }
 
-    fn spawn_existing(&mut self, index: usize) -> Result<(), String> {
+    /// The command that starts a member, or a manager of the example orchestrator. Both take the same
+    /// options to join a cluster.
+    fn member_command(&self) -> Command {
         let mut command = Command::new(self.managers.as_ref().unwrap_or(&self.binary));
         match &self.managers {
             None => command.args(["start", "--json"]),
             Some(_) => command.args(["manager", "--heartbeat", HEARTBEAT_MS]),
         };
-        self.launch(index, command)
+        command
     }
 
     fn launch(&mut self, index: usize, mut command: Command) -> Result<(), String> {

@@ -8,7 +8,6 @@ mod tour;
 mod workers;
 
 use std::path::{Path, PathBuf};
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use cluster::{Cluster, STOP_TIMEOUT};
 use record::Record;
@@ -16,7 +15,8 @@ use test_kit::catch_interrupts;
 
 use crate::arguments::Arguments;
 use crate::builds;
-use crate::workspace::Workspace;
+use crate::files::absolute;
+use crate::workspace::{Workspace, now};
 
 /// Numbers of members that `--nodes` accepts.
 const NODES: std::ops::RangeInclusive<u64> = 1..=9;
@@ -50,7 +50,7 @@ pub fn up(workspace: &Workspace, words: &[String]) -> Result<(), String> {
     };
     let dir = match arguments.value("--dir") {
         Some(dir) => absolute(dir)?,
-        None => fresh_dir(workspace, check)?,
+        None => fresh_dir(workspace, check),
     };
     if detach {
         return start_and_leave(&binary, &dir, nodes);
@@ -98,14 +98,9 @@ fn start_and_leave(binary: &Path, dir: &Path, nodes: u64) -> Result<(), String> 
     Ok(())
 }
 
-fn fresh_dir(workspace: &Workspace, check: bool) -> Result<PathBuf, String> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).map_err(|error| error.to_string())?;
+fn fresh_dir(workspace: &Workspace, check: bool) -> PathBuf {
     let kind = if check { "check" } else { "up" };
-    Ok(workspace.cache.join("clusters").join(format!("{kind}-{}-{}", now.as_secs(), std::process::id())))
-}
-
-fn absolute(path: &str) -> Result<PathBuf, String> {
-    std::path::absolute(path).map_err(|error| format!("{path}: {error}"))
+    workspace.cache.join("clusters").join(format!("{kind}-{}-{}", now(), std::process::id()))
 }
 
 #[cfg(test)]

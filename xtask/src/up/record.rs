@@ -7,12 +7,13 @@ use std::path::{Path, PathBuf};
 use serde_json::{Value, json};
 
 use super::identity::Identity;
+use crate::files;
 
 const FILE: &str = "cluster.json";
 const MAKER: &str = "cargo xtask up";
 
 /// One member in the record.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct MemberRecord {
     /// The node ID, as the server prints it; empty until the member has served once.
     pub id: String,
@@ -41,21 +42,14 @@ impl Record {
     /// Reads the record in `dir`; `None` if the directory is empty or absent.
     pub fn read(dir: &Path) -> Result<Option<Self>, String> {
         let path = dir.join(FILE);
-        let text = match fs::read_to_string(&path) {
-            Ok(text) => text,
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                return match fs::read_dir(dir).map(|mut entries| entries.next().is_none()) {
-                    Ok(false) => {
-                        Err(format!("{} is not empty and was not created by `{MAKER}`", dir.display()))
-                    }
-                    _ => Ok(None),
-                };
-            }
-            Err(error) => return Err(format!("{}: {error}", path.display())),
-        };
-        Self::parse(&text)
-            .map(Some)
-            .ok_or_else(|| format!("{} is not a record written by `{MAKER}`", path.display()))
+        if !path.try_exists().map_err(files::at(&path))? {
+            return match fs::read_dir(dir).map(|mut entries| entries.next().is_none()) {
+                Ok(false) => Err(format!("{} is not empty and was not created by `{MAKER}`", dir.display())),
+                _ => Ok(None),
+            };
+        }
+        let foreign = || format!("{} is not a record written by `{MAKER}`", path.display());
+        Self::parse(&files::read(&path)?).map(Some).ok_or_else(foreign)
     }
 
     fn parse(text: &str) -> Option<Self> {
@@ -72,9 +66,7 @@ impl Record {
         let members: Vec<Value> = self.members.iter().map(MemberRecord::value).collect();
         let text = format!("{:#}\n", json!({ "made_by": MAKER, "members": members }));
         let (new, path) = (dir.join("cluster.json.new"), dir.join(FILE));
-        fs::write(&new, text)
-            .and_then(|()| fs::rename(&new, &path))
-            .map_err(|error| format!("{}: {error}", path.display()))
+        fs::write(&new, text).and_then(|()| fs::rename(&new, &path)).map_err(files::at(&path))
     }
 
     /// All recorded processes.
@@ -126,7 +118,7 @@ pub fn wipe(dir: &Path) -> Result<(), String> {
         if let Some(process) = record.processes().iter().find(|process| process.is_running()) {
             return Err(format!("{}: process {} is still running there", dir.display(), process.pid));
         }
-        fs::remove_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+        files::remove(dir)?;
     }
     Ok(())
 }
@@ -172,11 +164,8 @@ mod tests {
         let me = Identity::of(std::process::id()).unwrap();
         let mut running = sample();
         running.members[1].process = Some(me);
-        let text = serde_json::to_string(&json!({
-            "made_by": MAKER,
-            "members": running.members.iter().map(MemberRecord::value).collect::<Vec<_>>(),
-        }))
-        .unwrap();
+        let members: Vec<_> = running.members.iter().map(MemberRecord::value).collect();
+        let text = json!({ "made_by": MAKER, "members": members }).to_string();
         check("running", &text, "still running");
 
         let ours = dir.path().join("ours");

@@ -6,13 +6,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::thread;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use test_kit::{Process, interrupted, is_installed, run as run_command, string_field, wait_for};
 
 use super::cluster::Cluster;
 use super::workers::Workers;
+use crate::workspace::now;
 
 /// Number of writes that are acknowledged before the leader is killed.
 const WRITES: usize = 30;
@@ -74,14 +75,13 @@ const WORKER_STEPS: &[TourStep] = &[
 /// Runs the tour. With `check` it stops the members at the end; otherwise the cluster runs until
 /// Ctrl-C.
 pub fn run(binary: &Path, dir: &Path, check: bool) -> Result<(), String> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).map_err(|error| error.to_string())?;
     // Both programs are built together, into the same directory.
     let program = Some(binary.with_file_name("orchestrator")).filter(|path| path.is_file());
     let mut tour = Tour {
         workers: Workers::new(program.clone(), dir.to_owned()),
         cluster: Cluster::prepare(binary, dir, false)?,
         dir: dir.to_owned(),
-        prefix: format!("tour/{}/", now.as_secs()),
+        prefix: format!("tour/{}/", now()),
         written: BTreeMap::new(),
         attempted: BTreeSet::new(),
         watch: None,
@@ -140,18 +140,12 @@ impl Tour {
 
     fn begin(&mut self) -> Result<String, String> {
         self.cluster.start(3)?;
-        let list: Vec<String> = self
-            .cluster
-            .members()
-            .iter()
-            .map(|member| format!("{} on {}", member.name, member.addr))
-            .collect();
-        Ok(list.join(", "))
+        let list = self.cluster.members().iter().map(|member| format!("{} on {}", member.name, member.addr));
+        Ok(list.collect::<Vec<_>>().join(", "))
     }
 
     fn write(&mut self) -> Result<String, String> {
-        let endpoint = self.url(0);
-        let answer = self.put(&[&endpoint], "first", "written through n1")?;
+        let answer = self.put(&self.url(0), "first", "written through n1")?;
         self.first = answer["revision"].as_u64().ok_or_else(|| format!("no revision in {answer}"))?;
         Ok(format!("put through n1: revision {}", self.first))
     }
@@ -160,7 +154,7 @@ impl Tour {
         let key = format!("{}first", self.prefix);
         let mut seen = vec![];
         for index in 1..self.cluster.members().len() {
-            let answer = self.cluster.call(&[&self.url(index)], &["get", &key])?;
+            let answer = self.cluster.call(&self.url(index), &["get", &key])?;
             let value = string_field(&answer["kvs"][0], "value")?;
             if value != self.written[&key] {
                 return Err(format!("{} returned {value:?}", self.name(index)));
@@ -176,7 +170,7 @@ impl Tour {
         // The watch begins with the first write, which is already in the past.
         let first = self.first.to_string();
         let words = ["watch", &self.prefix, "--prefix", "--from-revision", &first];
-        let command = self.cluster.client_command(&[&self.url(follower)], &words);
+        let command = self.cluster.client_command(&self.url(follower), &words);
         self.watch = Some(Process::start_in(&self.dir, "watch", &command)?);
         let count = self.await_events(1)?;
         Ok(format!(
@@ -190,7 +184,7 @@ impl Tour {
         let started = Instant::now();
         for number in 0..WRITES {
             let endpoint = self.url(number % self.cluster.members().len());
-            self.put(&[&endpoint], &format!("key-{number:03}"), &format!("value {number}"))?;
+            self.put(&endpoint, &format!("key-{number:03}"), &format!("value {number}"))?;
         }
         let each = started.elapsed().as_secs_f64() * 1000.0 / WRITES as f64;
         let count = self.await_events(1 + WRITES)?;
@@ -202,9 +196,7 @@ impl Tour {
     fn kill_leader(&mut self) -> Result<String, String> {
         self.leader = self.find_leader()?;
         let leader = self.leader;
-        let others: Vec<String> =
-            self.cluster.endpoints(Some(leader)).into_iter().map(str::to_owned).collect();
-        let others: Vec<&str> = others.iter().map(String::as_str).collect();
+        let others = self.cluster.endpoints(Some(leader));
         self.cluster.kill(leader)?;
         let killed = Instant::now();
         let mut number = 0;
@@ -256,7 +248,7 @@ impl Tour {
 
     /// Uses `etcdctl` if it is installed, and `curl` otherwise.
     fn etcd_client(&mut self) -> Result<String, String> {
-        let endpoints = self.cluster.etcd_endpoints().join(",");
+        let endpoints = self.cluster.etcd_endpoints();
         let ([cacert, cert, key], probe) = (self.cluster.credentials(), &self.cluster.members()[0].etcd_url);
         let ask = |program: &str, words: &[&str]| {
             let mut command = Command::new(program);
@@ -283,8 +275,7 @@ impl Tour {
     }
 
     fn watch_is_whole(&mut self) -> Result<String, String> {
-        let endpoint = self.url(self.leader);
-        self.put(&[&endpoint], "last", "the end")?;
+        self.put(&self.url(self.leader), "last", "the end")?;
         let last = format!("{}last", self.prefix);
         wait_for("the last event", WATCH_LIMIT, || {
             self.read_events()?;
@@ -292,12 +283,8 @@ impl Tour {
         })?;
         let events = &self.events;
         check_events(events, &self.written, &self.attempted)?;
-        Ok(format!(
-            "{} events, revisions {} to {}",
-            events.len(),
-            events[0].revision,
-            events[events.len() - 1].revision
-        ))
+        let (first, last) = (events[0].revision, events[events.len() - 1].revision);
+        Ok(format!("{} events, revisions {first} to {last}", events.len()))
     }
 
     /// Keeps the cluster running until Ctrl-C, and prints how to use it.
@@ -306,13 +293,13 @@ impl Tour {
             return;
         }
         println!("\nThe cluster is running. To use it from another terminal:\n");
-        println!("  export RAFT_KV_ENDPOINTS={}", self.cluster.endpoints(None).join(","));
+        println!("  export RAFT_KV_ENDPOINTS={}", self.cluster.endpoints(None));
         println!("  export RAFT_KV_CERT_DIR={}", self.cluster.client_dir().display());
         println!("  alias raft-kv={}", self.cluster.binary.display());
         println!(
             "  raft-kv put greeting hello\n  raft-kv get greeting\n  raft-kv watch --prefix ''\n  raft-kv member ls\n"
         );
-        println!("  export ETCDCTL_ENDPOINTS={}", self.cluster.etcd_endpoints().join(","));
+        println!("  export ETCDCTL_ENDPOINTS={}", self.cluster.etcd_endpoints());
         let [cacert, cert, key] = self.cluster.credentials().map(|path| path.display().to_string());
         println!("  export ETCDCTL_CACERT={cacert} ETCDCTL_CERT={cert} ETCDCTL_KEY={key}");
         println!("  etcdctl put greeting hello\n");
@@ -337,7 +324,7 @@ impl Tour {
         println!();
     }
 
-    fn put(&mut self, endpoints: &[&str], name: &str, value: &str) -> Result<Value, String> {
+    fn put(&mut self, endpoints: &str, name: &str, value: &str) -> Result<Value, String> {
         let key = format!("{}{name}", self.prefix);
         self.attempted.insert(key.clone());
         let answer = self.cluster.call(endpoints, &["put", &key, value])?;
@@ -347,7 +334,7 @@ impl Tour {
 
     /// Compares all keys of the tour on one member with the acknowledged writes.
     fn compare(&self, index: usize) -> Result<(), String> {
-        let answer = self.cluster.call(&[&self.url(index)], &["get", &self.prefix, "--prefix"])?;
+        let answer = self.cluster.call(&self.url(index), &["get", &self.prefix, "--prefix"])?;
         let kvs = answer["kvs"].as_array().ok_or("no kvs in the response")?;
         let got: BTreeMap<&str, &str> =
             kvs.iter().filter_map(|kv| Some((kv["key"].as_str()?, kv["value"].as_str()?))).collect();
@@ -363,29 +350,17 @@ impl Tour {
 
     /// The index of the leader; waits a short time if there is none.
     fn find_leader(&self) -> Result<usize, String> {
-        let live: Vec<usize> = (0..self.cluster.members().len())
-            .filter(|index| self.cluster.members()[*index].process.is_some())
-            .collect();
-        wait_for("a leader", FAILOVER_LIMIT, || {
-            for index in &live {
-                let Ok(info) = self.cluster.call(&[&self.url(*index)], &["info"]) else { continue };
-                let leads = |member: &super::record::MemberRecord| {
-                    Some(member.id.as_str()) == info["leader"].as_str()
-                };
-                // A member may still report a leader that was just killed, so only running members
-                // count.
-                if let Some(found) =
-                    self.cluster.members().iter().position(leads).filter(|found| live.contains(found))
-                {
-                    return Ok(Some(found));
-                }
-            }
-            Ok(None)
-        })
+        // A member may still report a leader that was just killed, so only running members count.
+        let running = || self.cluster.members().iter().enumerate().filter(|(_, it)| it.process.is_some());
+        let leader_of = |url: &str| {
+            let info = self.cluster.call(url, &["info"]).ok()?;
+            running().find(|(_, member)| info["leader"] == member.id).map(|(index, _)| index)
+        };
+        wait_for("a leader", FAILOVER_LIMIT, || Ok(running().find_map(|(_, member)| leader_of(&member.url))))
     }
 
     fn revision(&self, index: usize) -> Result<u64, String> {
-        let info = self.cluster.call(&[&self.url(index)], &["info"])?;
+        let info = self.cluster.call(&self.url(index), &["info"])?;
         info["revision"].as_u64().ok_or_else(|| format!("no revision in {info}"))
     }
 

@@ -12,6 +12,7 @@ use serde_json::Value;
 use test_kit::{LIMIT, Process, run, wait_for};
 
 use super::cluster::Cluster;
+use crate::files;
 
 const WORKERS: usize = 3;
 
@@ -21,7 +22,7 @@ fn write_token(file: &Path, token: &str) -> Result<String, String> {
     let _ = fs::remove_file(file);
     let created = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(file);
     let written = created.and_then(|mut file| file.write_all(token.as_bytes()));
-    written.map_err(|error| format!("{}: {error}", file.display()))?;
+    written.map_err(files::at(file))?;
     Ok(file.display().to_string())
 }
 
@@ -59,10 +60,8 @@ impl Workers {
         let names = wait_for("all workers are ready", LIMIT, || {
             let nodes = self.run_command(cluster, 0, &["nodes"]).unwrap_or_default();
             let ready = nodes.iter().filter(|node| node["state"] == "ready");
-            let names: Vec<String> = ready
-                .filter_map(|node| Some(node["name"].as_str()?.to_owned()))
-                .filter(|name| !name.is_empty())
-                .collect();
+            let names = ready.filter_map(|node| node["name"].as_str()).filter(|name| !name.is_empty());
+            let names: Vec<String> = names.map(str::to_owned).collect();
             Ok((names.len() == WORKERS).then_some(names))
         })?;
         Ok(format!("{} have their own certificates and sessions", names.join(", ")))
@@ -117,11 +116,10 @@ impl Workers {
     /// Deploys a release whose tasks fail; the deployment stops at the first failure.
     pub fn bad_deploy(&mut self, cluster: &Cluster) -> Result<String, String> {
         self.deploy_web(cluster, "sh -c 'echo this release is broken; exit 3'", 10)?;
-        let failed = wait_for("a task of the broken release fails", LIMIT, || {
+        wait_for("a task of the broken release fails", LIMIT, || {
             let rows = self.run_command(cluster, 0, &["ps"]).unwrap_or_default();
             Ok(rows.iter().any(|row| row["state"] == "failed" && row["exit_code"] == 3).then_some(()))
-        });
-        failed?;
+        })?;
         let tasks = self.running(cluster, 0, 9, |_| true)?;
         Ok(format!(
             "its first task exited with code 3, which stopped the update; 9 previous tasks still run: {}",
@@ -180,7 +178,7 @@ impl Workers {
              restart_policy: {{condition: any, delay: 500ms}}\n      \
              update_config: {{order: stop-first, parallelism: 1, monitor: 2s, failure_action: pause}}\n"
         );
-        fs::write(&file, yaml).map_err(|error| format!("{}: {error}", file.display()))?;
+        files::write(&file, &yaml)?;
         let answer = self.run_command(cluster, 0, &["deploy", &file.display().to_string()])?;
         Ok(answer[0]["point"].as_str().unwrap_or_default().to_owned())
     }
@@ -229,9 +227,8 @@ impl Workers {
 }
 
 fn running(row: &Value) -> Option<Task> {
-    let is = |name: &str, value: &str| row[name].as_str() == Some(value);
     let word = |name: &str| row[name].as_str().map(str::to_owned);
-    (is("state", "running") && is("desired", "running")).then_some(())?;
+    (row["state"] == "running" && row["desired"] == "running").then_some(())?;
     Some(Task { id: word("id")?, node: word("node")?, command: row["command"].to_string() })
 }
 

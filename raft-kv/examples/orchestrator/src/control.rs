@@ -124,11 +124,7 @@ async fn handle_connection(stream: tokio::net::UnixStream, layer: &Layer) -> io:
         Ok(command) => execute(layer, command).await.map_err(|error| error.to_string()),
         Err(error) => Err(error.to_string()),
     };
-    let answer = match answer {
-        Ok(value) => json!({ "ok": value }),
-        Err(why) => json!({ "error": why }),
-    };
-    writes.write_all(format!("{answer}\n").as_bytes()).await
+    writes.write_all(format!("{}\n", json!(answer)).as_bytes()).await
 }
 
 async fn execute(layer: &Layer, command: ManagerCommand) -> Result<Value, Error> {
@@ -259,13 +255,9 @@ pub fn send(dir: &Path, command: &ManagerCommand) -> Result<Value, String> {
         writeln!(stream, "{}", serde_json::to_string(command)?)?;
         let mut line = String::new();
         BufReader::new(stream).read_line(&mut line)?;
-        Ok::<Value, io::Error>(serde_json::from_str(&line)?)
+        Ok::<Result<Value, String>, io::Error>(serde_json::from_str(&line)?)
     };
-    let answer = asked().map_err(|error| format!("no manager responds in {}: {error}", dir.display()))?;
-    match answer["error"].as_str() {
-        Some(why) => Err(why.to_owned()),
-        None => Ok(answer["ok"].clone()),
-    }
+    asked().map_err(|error| format!("no manager responds in {}: {error}", dir.display()))?
 }
 
 /// The path of the socket, relative to its open directory. The length of a socket path is limited,

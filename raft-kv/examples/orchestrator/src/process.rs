@@ -103,27 +103,15 @@ impl TaskProcesses {
         if self.running.remove(id).is_none() {
             // The task is not running here. Reports its final state, or `Shutdown` if it was never
             // started.
-            let shutdown = FinalState {
-                state: TaskState::Shutdown.number(),
-                error: String::new(),
-                exit_code: None,
-                at: SystemTime::now(),
-            };
-            let end = self.final_state(id).unwrap_or(shutdown);
-            self.report(id, end);
+            self.report(id, self.final_state(id).unwrap_or_else(|| FinalState::new(TaskState::Shutdown, "")));
         }
     }
 
     /// The final state of a task that was started. Without a recorded end, its worker was killed.
     fn final_state(&self, id: &str) -> Option<FinalState> {
         let text = fs::read(self.file(id)).ok()?;
-        let lost = || FinalState {
-            state: TaskState::Failed.number(),
-            error: "the worker exited".into(),
-            exit_code: None,
-            at: SystemTime::now(),
-        };
-        Some(serde_json::from_slice(&text).unwrap_or_else(|_| lost()))
+        let lost = |_| FinalState::new(TaskState::Failed, "the worker exited");
+        Some(serde_json::from_slice(&text).unwrap_or_else(lost))
     }
 
     fn start(&mut self, id: &str, slot: u64, spec: &[u8]) {
@@ -131,7 +119,7 @@ impl TaskProcesses {
             Ok(group) => {
                 let (stop, stopped) = channel();
                 self.running.insert(id.to_owned(), stop);
-                self.report_state(id, TaskState::Running, String::new(), None);
+                self.report(id, FinalState::new(TaskState::Running, ""));
                 let (id, file, reports) = (id.to_owned(), self.file(id), self.reports.clone());
                 thread::spawn(move || {
                     let end = watch(group, &stopped);
@@ -142,7 +130,7 @@ impl TaskProcesses {
                     let _ = reports.send((id, end.status()));
                 });
             }
-            Err(error) => self.report_state(id, TaskState::Rejected, error.to_string(), None),
+            Err(error) => self.report(id, FinalState::new(TaskState::Rejected, &error.to_string())),
         }
     }
 
@@ -187,11 +175,6 @@ impl TaskProcesses {
         let _ = self.reports.send((id.to_owned(), end.status()));
     }
 
-    fn report_state(&self, id: &str, state: TaskState, error: String, exit_code: Option<u32>) {
-        let end = FinalState { state: state.number(), error, exit_code, at: SystemTime::now() };
-        self.report(id, end);
-    }
-
     fn file(&self, id: &str) -> PathBuf {
         self.dir.join(id)
     }
@@ -207,6 +190,10 @@ impl Drop for TaskProcesses {
 }
 
 impl FinalState {
+    fn new(state: TaskState, error: &str) -> Self {
+        Self { state: state.number(), error: error.to_owned(), exit_code: None, at: SystemTime::now() }
+    }
+
     fn status(self) -> TaskStatus {
         let state = TaskState::of_number(self.state).unwrap_or(TaskState::Failed);
         TaskStatus::new(state, self.at).error(self.error).exit_code(self.exit_code)
@@ -219,10 +206,8 @@ fn watch(processes: ProcessGroup, stopped: &Receiver<()>) -> FinalState {
     let group = Pid::from_child(&guard);
     let mut asked: Option<std::time::Instant> = None;
     let status = loop {
-        match command.try_wait() {
-            Ok(Some(status)) => break Ok(status),
-            Ok(None) => {}
-            Err(error) => break Err(error),
+        if let Some(status) = command.try_wait().transpose() {
+            break status;
         }
         match asked {
             None => {
@@ -256,7 +241,7 @@ fn final_state_of(status: io::Result<ExitStatus>, asked: bool) -> FinalState {
         },
         Err(error) => (TaskState::Failed, error.to_string()),
     };
-    FinalState { state: state.number(), error, exit_code: code, at: SystemTime::now() }
+    FinalState { exit_code: code, ..FinalState::new(state, &error) }
 }
 
 /// Kills all processes with this directory's mark. Returns whether there were any.

@@ -90,15 +90,11 @@ impl ClusterState {
             let Some(service) = service.filter(|service| task.slot <= service.deploy.replicas) else {
                 continue;
             };
+            let constraints = &service.deploy.placement.constraints;
             let fits = |node: &&NodeRecord| {
                 node.state == NodeState::Ready
                     && node.availability == Availability::Active
-                    && service
-                        .deploy
-                        .placement
-                        .constraints
-                        .iter()
-                        .all(|constraint| matches_constraint(constraint, node))
+                    && constraints.iter().all(|constraint| matches_constraint(constraint, node))
             };
             let weight = |node: &&NodeRecord| match load.get(&node.id) {
                 Some(has) => {

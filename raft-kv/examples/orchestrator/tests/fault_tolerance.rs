@@ -123,23 +123,16 @@ impl TestCluster {
     /// Waits until `count` tasks of `main_web` are running. Returns their IDs and nodes.
     fn running(&self, manager: usize, count: usize) -> BTreeMap<String, String> {
         let mut last = String::new();
-        let found = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            wait_for("the tasks run", || {
-                let rows = self.run(manager, &["ps"]);
-                last = format!("{rows:?}");
-                let is = |row: &Value, name: &str, value: &str| row[name] == value;
-                let runs = |row: &&Value| {
-                    is(row, "service", "main_web")
-                        && is(row, "state", "running")
-                        && is(row, "desired", "running")
-                };
-                let word = |row: &Value, name: &str| row[name].as_str().unwrap().to_owned();
-                let tasks = |rows: Vec<Value>| -> BTreeMap<String, String> {
-                    rows.iter().filter(runs).map(|row| (word(row, "id"), word(row, "node"))).collect()
-                };
-                rows.ok().map(tasks).filter(|tasks| tasks.len() == count)
-            })
-        }));
+        let found = test_kit::wait_for("the tasks run", TIMEOUT, || {
+            let rows = self.run(manager, &["ps"]);
+            last = format!("{rows:?}");
+            let Ok(rows) = rows else { return Ok(None) };
+            let web = rows.iter().filter(|row| row["service"] == "main_web");
+            let running = web.filter(|row| row["state"] == "running" && row["desired"] == "running");
+            let word = |row: &Value, name: &str| row[name].as_str().unwrap().to_owned();
+            let tasks: BTreeMap<_, _> = running.map(|row| (word(row, "id"), word(row, "node"))).collect();
+            Ok((tasks.len() == count).then_some(tasks))
+        });
         found.unwrap_or_else(|_| {
             panic!("{count} tasks do not run; {last}; {}", self.log("w0") + &self.log("m0"))
         })

@@ -142,19 +142,24 @@ impl Simulation {
         self.settle()
     }
 
-    /// The IDs of all tasks that run on available nodes.
-    fn running(&self) -> Vec<&str> {
+    /// Lets `millis` pass `count` times.
+    fn steps(&mut self, count: usize, millis: u64) {
+        for _ in 0..count {
+            self.after(millis);
+        }
+    }
+
+    /// All tasks that run on available nodes.
+    fn running(&self) -> Vec<&Task> {
         let there =
             |id| self.known.nodes.values().any(|node| Some(node.id) == id && node.state == NodeState::Ready);
         let runs = |task: &&Task| task.status.state == TaskState::Running && there(task.node);
-        self.known.tasks.values().filter(runs).map(|task| task.id.as_str()).collect()
+        self.known.tasks.values().filter(runs).collect()
     }
 
     /// The placement of the running tasks as `slot@node`, in the order of slots.
     fn places(&self) -> String {
-        let running = self.running();
-        let mut rows: Vec<_> =
-            self.known.tasks.values().filter(|task| running.contains(&task.id.as_str())).collect();
+        let mut rows = self.running();
         rows.sort_by_key(|task| (task.service.clone(), task.slot));
         let row = |task: &&Task| format!("{}@{}", task.slot, task.node.unwrap().0);
         rows.iter().map(row).collect::<Vec<_>>().join(" ")
@@ -230,9 +235,7 @@ fn restarts_are_limited_for_each_spec() {
     let mut simulation = Simulation::new();
     let policy = "restart_policy: {delay: 1s, max_attempts: 2}";
     simulation.deploy(&format!("{{a: {{command: bad, deploy: {{{policy}}}}}}}"));
-    for _ in 0..10 {
-        simulation.after(1_000);
-    }
+    simulation.steps(10, 1_000);
     assert_eq!((simulation.made, simulation.running().len()), (3, 0));
     simulation.deploy(&format!("{{a: {{command: good, deploy: {{{policy}}}}}}}"));
     assert_eq!((simulation.made, simulation.running().len()), (4, 1));
@@ -254,18 +257,9 @@ fn updates_respect_parallelism_and_order() {
         simulation.deploy(&yaml("one"));
         (simulation.fewest, simulation.most) = (usize::MAX, 0);
         simulation.deploy(&yaml("two"));
-        for _ in 0..8 {
-            simulation.after(5_000);
-        }
+        simulation.steps(8, 5_000);
         assert_eq!((simulation.fewest, simulation.most), (fewest, most), "{config}");
-        assert!(
-            simulation
-                .known
-                .tasks
-                .values()
-                .filter(|task| simulation.running().contains(&task.id.as_str()))
-                .all(|task| { String::from_utf8_lossy(&task.spec).contains("two") })
-        );
+        assert!(simulation.running().iter().all(|task| String::from_utf8_lossy(&task.spec).contains("two")));
         assert_eq!((simulation.running().len(), simulation.made), (4, 8), "{config}");
     }
 }
@@ -288,17 +282,13 @@ fn failed_updates_follow_the_failure_action() {
         };
         simulation.deploy(&yaml("good"));
         simulation.deploy(&yaml("bad"));
-        for _ in 0..20 {
-            simulation.after(5_000);
-        }
+        simulation.steps(20, 5_000);
         assert_eq!(simulation.running().len(), old_left, "{config}");
         assert_eq!(simulation.rolled_back.as_deref(), rolled_back, "{config}");
         // The previous spec is deployed again. Slots that still have it remain unchanged.
         let made = simulation.made;
         simulation.deploy(&yaml("good"));
-        for _ in 0..20 {
-            simulation.after(5_000);
-        }
+        simulation.steps(20, 5_000);
         assert_eq!((simulation.running().len(), simulation.made), (4, made + 4 - old_left), "{config}");
     }
 }
@@ -309,7 +299,7 @@ fn failures_after_the_monitoring_time_do_not_count() {
     let yaml =
         |word| format!("{{a: {{command: {word}, deploy: {{update_config: {{failure_action: rollback}}}}}}}}");
     simulation.deploy(&yaml("one")).deploy(&yaml("two")).after(5_000);
-    let id = simulation.running()[0].to_owned();
+    let id = simulation.running()[0].id.clone();
     simulation.after(5_001).fail(&id, TaskState::Failed).after(5_000);
     assert_eq!((simulation.running().len(), simulation.rolled_back.as_deref()), (1, None));
 }

@@ -24,6 +24,16 @@ pub fn value_of(bytes: usize) -> Bytes {
     value.into()
 }
 
+/// The key with this number.
+pub fn key(number: u64) -> String {
+    format!("key/{number:012}")
+}
+
+/// The numbers of `count` keys that are spread evenly over `keys` keys.
+pub fn spread(count: u64, keys: u64) -> impl Iterator<Item = u64> {
+    (0..count).map(move |at| at * (keys / count).max(1))
+}
+
 /// A put of such a value.
 pub fn put(key: impl Into<Bytes>) -> PutRequest {
     PutRequest { key: key.into(), value: value(), ..PutRequest::default() }
@@ -34,7 +44,7 @@ pub fn proposals(from: u64, count: u64) -> Bytes {
     let proposal = |number| Proposal {
         request: RequestId { member: NodeId(1), boot: 1, seq: number },
         origin: Default::default(),
-        command: Command::Put(put(format!("key/{number:012}"))),
+        command: Command::Put(put(key(number))),
     };
     EntryData { proposals: (from..from + count).map(proposal).collect(), time: 1 }.to_bytes()
 }
@@ -42,6 +52,12 @@ pub fn proposals(from: u64, count: u64) -> Bytes {
 /// A committed entry with that payload.
 pub fn committed(index: Index, from: u64, count: u64) -> CommittedEntry {
     CommittedEntry { index, term: 1, payload: CommittedPayload::Proposals(proposals(from, count)) }
+}
+
+/// A committed entry with these commands.
+pub fn commands(index: Index, commands: impl IntoIterator<Item = Command>) -> CommittedEntry {
+    let data = EntryData { proposals: commands.into_iter().map(Proposal::from).collect(), time: 1 };
+    CommittedEntry { index, term: 1, payload: CommittedPayload::Proposals(data.to_bytes()) }
 }
 
 /// An entry of the Raft log with this many bytes of data.

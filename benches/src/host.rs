@@ -53,13 +53,7 @@ pub fn pin(pid: u32, processors: &CpuSet) {
     }
 }
 
-/// CPU time that this process has used.
-pub fn processor_time() -> Duration {
-    let stat = fs::read_to_string("/proc/self/stat").unwrap_or_default();
-    ticks(&stat).map_or(Duration::ZERO, |ticks| Duration::from_secs_f64(ticks as f64 / TICKS))
-}
-
-/// CPU time that another process has used; zero if it has exited.
+/// CPU time that a process has used; zero if it has exited.
 pub fn processor_time_of(pid: u32) -> Duration {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     ticks(&stat).map_or(Duration::ZERO, |ticks| Duration::from_secs_f64(ticks as f64 / TICKS))

@@ -5,7 +5,7 @@ use std::hint::black_box;
 use std::path::Path;
 
 use raft_kv_consensus::files::FolderFiles;
-use raft_kv_consensus::log::{LogIdentity, LogOptions, RaftLog};
+use raft_kv_consensus::log::{LogIdentity, LogOptions, LogWriter, RaftLog};
 use raft_kv_consensus::raft::LogView;
 use raft_kv_rocks::state::{StateDb, StateOptions};
 use raft_kv_store::watch::{WatchHub, WatchHubOptions, WatchPoll};
@@ -72,13 +72,17 @@ fn consensus(rounds: Rounds, _: &Path) {
     assert_eq!(pair.committed(), before + rounds.run as u64);
 }
 
-fn log(rounds: Rounds, dir: &Path) {
+/// An empty log that begins after the entry 1, and its writer.
+pub fn empty_log(dir: &Path) -> (RaftLog<FolderFiles>, LogWriter<FolderFiles>) {
     let files = FolderFiles::open(dir).expect("the directory exists");
     let identity = LogIdentity { cluster: ClusterId(1), node: NodeId(1) };
     let boundary = SnapshotMeta { index: 1, term: 1, ..SnapshotMeta::default() };
     let hard = HardState { term: 1, commit: 1, ..HardState::default() };
-    let made = RaftLog::create(files, LogOptions::default(), identity, boundary, hard);
-    let (mut log, mut writer) = made.expect("the log can be created");
+    RaftLog::create(files, LogOptions::default(), identity, boundary, hard).expect("the log can be created")
+}
+
+fn log(rounds: Rounds, dir: &Path) {
+    let (mut log, mut writer) = empty_log(dir);
     let bytes = data::proposals(0, PUTS).len();
     for number in 1..=rounds.run as u64 {
         let write = log.stage(number, None, &[data::entry(number + 1, bytes)]);
@@ -87,7 +91,7 @@ fn log(rounds: Rounds, dir: &Path) {
 }
 
 /// A state machine on RocksDB that has applied `entries` entries, each with new keys.
-pub(crate) fn machine(dir: &Path, entries: u64) -> StateMachine<StateDb> {
+pub fn machine(dir: &Path, entries: u64) -> StateMachine<StateDb> {
     let state = StateDb::open(dir, StateOptions::default()).expect("the directory exists");
     StateMachine::create(&state, &data::genesis()).expect("the disk works");
     let mut machine = StateMachine::open(state).expect("it was just made").expect("it was just made");
@@ -116,13 +120,19 @@ fn apply_known(rounds: Rounds, dir: &Path) {
     entries.into_iter().take(rounds.run).for_each(|entry| apply(&mut machine, entry));
 }
 
-fn watch(rounds: Rounds, _: &Path) {
+/// A hub at revision 1 with idle watchers of a range.
+pub fn watched_hub(watchers: usize, range: &KeyRange) -> WatchHub {
     let mut hub = WatchHub::new(WatchHubOptions::default(), 1);
-    for _ in 0..100 {
-        let request = WatchRequest { range: KeyRange::all(), ..WatchRequest::default() };
+    for _ in 0..watchers {
+        let request = WatchRequest { range: range.clone(), ..WatchRequest::default() };
         let id = hub.add(request).expect("the limit is not reached");
         assert_eq!(hub.poll(id, usize::MAX), WatchPoll::Idle);
     }
+    hub
+}
+
+fn watch(rounds: Rounds, _: &Path) {
+    let mut hub = watched_hub(100, &KeyRange::all());
     let changes: Vec<_> = (0..rounds.prepared as i64).map(|number| data::change(number + 2)).collect();
     for change in changes.into_iter().take(rounds.run) {
         for id in hub.publish(vec![change]) {

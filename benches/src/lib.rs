@@ -7,28 +7,31 @@
 #[cfg(feature = "measurements")]
 pub mod commands;
 #[cfg(feature = "measurements")]
-pub mod compare;
+mod compare;
 pub mod counts;
 pub mod data;
+pub mod error;
 #[cfg(feature = "measurements")]
 pub mod host;
 pub mod hot_paths;
 #[cfg(feature = "measurements")]
-pub mod load;
+mod load;
 #[cfg(feature = "measurements")]
 pub mod members;
-pub mod memory_log;
+mod memory_log;
 pub mod pair;
 #[cfg(feature = "measurements")]
-pub mod program;
+mod program;
 #[cfg(feature = "measurements")]
-pub mod standbys;
+mod standbys;
 #[cfg(feature = "measurements")]
-pub mod stats;
+mod stats;
 #[cfg(feature = "measurements")]
-pub mod worker;
+mod wait;
 #[cfg(feature = "measurements")]
-pub mod workers;
+mod worker;
+#[cfg(feature = "measurements")]
+mod workers;
 
 /// The allocator of the program `raft-kv`.
 #[cfg(feature = "jemalloc")]

@@ -1,9 +1,11 @@
-//! Concurrent clients that put values as fast as possible, and their results.
+//! Clients that send requests in the background, and their results.
 
+use std::ops::Range;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use futures_util::{StreamExt, stream};
 use raft_kv::Client;
 use tokio::task::JoinSet;
 
@@ -12,106 +14,133 @@ use crate::stats::{micros, quantile};
 
 /// Keys of each client, which are written in turn.
 const KEYS: u64 = 1000;
+/// Time for which puts are sent before they are measured.
+const WARM_UP: Duration = Duration::from_secs(1);
+
+/// Clients that each send one request after the other, until they are stopped.
+pub struct Load {
+    over: Arc<AtomicBool>,
+    began: Instant,
+    clients: JoinSet<LoadResult>,
+}
+
+impl Load {
+    /// Starts clients that pause after each request. `request` gets the number of a client, and that of
+    /// its request.
+    pub fn start<F, T, E>(
+        clients: u64,
+        pause: Duration,
+        request: impl Fn(u64, u64) -> F + Clone + Send + 'static,
+    ) -> Self
+    where
+        F: Future<Output = Result<T, E>> + Send,
+        E: ToString,
+    {
+        let mut load = Self { over: Arc::default(), began: Instant::now(), clients: JoinSet::new() };
+        for client in 0..clients {
+            let (request, over) = (request.clone(), load.over.clone());
+            load.clients.spawn(async move {
+                let mut seen = LoadResult::default();
+                while !over.load(Ordering::Relaxed) {
+                    let number = (seen.done.len() + seen.failed.len()) as u64;
+                    let (began, response) = (Instant::now(), request(client, number));
+                    match response.await {
+                        Ok(_) => seen.done.push(began..Instant::now()),
+                        Err(error) => seen.failed.push((error.to_string(), began.elapsed())),
+                    }
+                    if !pause.is_zero() {
+                        tokio::time::sleep(pause).await;
+                    }
+                }
+                seen
+            });
+        }
+        load
+    }
+
+    /// Stops the clients, and waits for their last responses.
+    pub async fn stop(self) -> LoadResult {
+        self.over.store(true, Ordering::Relaxed);
+        let clients = self.clients.join_all().await;
+        let mut all = LoadResult { took: self.began.elapsed(), ..LoadResult::default() };
+        for seen in clients {
+            all.done.extend(seen.done);
+            all.failed.extend(seen.failed);
+        }
+        all
+    }
+}
 
 /// The result of a load.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug, Default)]
 pub struct LoadResult {
-    /// Latency of each successful put in microseconds, ascending.
-    pub latencies: Vec<u32>,
-    /// Puts that failed or have an unknown outcome.
-    pub errors: u64,
+    /// When each successful request began and ended.
+    pub done: Vec<Range<Instant>>,
+    /// The error and the duration of each request that failed or has an unknown outcome.
+    pub failed: Vec<(String, Duration)>,
     /// The total duration.
-    pub took: Duration,
+    took: Duration,
 }
 
 impl LoadResult {
-    /// Number of successful puts.
-    pub fn done(&self) -> u64 {
-        self.latencies.len() as u64
+    /// The successful requests that ended in this time.
+    pub fn within(&self, time: Range<Instant>) -> Self {
+        let done = self.done.iter().filter(|request| time.contains(&request.end)).cloned().collect();
+        Self { done, failed: Vec::new(), took: time.end - time.start }
     }
 
-    /// Successful puts per second.
+    /// Successful requests per second.
     pub fn rate(&self) -> f64 {
-        self.done() as f64 / self.took.as_secs_f64().max(1e-9)
+        self.done.len() as f64 / self.took.as_secs_f64().max(1e-9)
     }
 
-    /// The latency in milliseconds at a percentile (0 to 1).
+    /// The latency of successful requests in milliseconds at a percentile (0 to 1).
     pub fn quantile(&self, share: f64) -> f64 {
-        quantile(&self.latencies, share)
+        let latencies: Vec<u32> =
+            self.done.iter().map(|request| micros(request.end - request.start)).collect();
+        quantile(&latencies, share)
+    }
+
+    /// The longest wait for any response, in whole milliseconds.
+    pub fn longest_ms(&self) -> u64 {
+        let failed = self.failed.iter().map(|(_, took)| took.as_millis() as u64);
+        failed.fold(self.quantile(1.0) as u64, u64::max)
     }
 }
 
 /// Puts values with `callers` concurrent requests, for `during`.
-///
-/// # Panics
-/// If a task panics.
 pub async fn put_for(client: &Client, callers: u64, during: Duration) -> LoadResult {
-    let over = Arc::new(AtomicBool::new(false));
-    let began = Instant::now();
-    let mut tasks = JoinSet::new();
-    for caller in 0..callers {
-        let (client, over) = (client.clone(), over.clone());
-        tasks.spawn(async move {
-            let mut seen = LoadResult::default();
-            for number in 0.. {
-                if over.load(Ordering::Relaxed) {
-                    break;
-                }
-                put(&client, format!("load/{caller:05}/{:05}", number % KEYS), &mut seen).await;
-            }
-            seen
-        });
-    }
+    let client = client.clone();
+    let load = Load::start(callers, Duration::ZERO, move |caller, number| {
+        put(client.clone(), format!("load/{caller:05}/{:05}", number % KEYS))
+    });
     tokio::time::sleep(during).await;
-    over.store(true, Ordering::Relaxed);
-    gather(tasks, began).await
+    load.stop().await
 }
 
-/// Puts `keys` keys once each, with `callers` concurrent requests. Failed puts are retried.
+/// Sends puts that are not measured, so that caches and buffers are filled.
+pub async fn warm_up(client: &Client, callers: u64) {
+    put_for(client, callers, WARM_UP).await;
+}
+
+/// Puts a value that does not compress.
 ///
-/// # Panics
-/// If a task panics.
-pub async fn put_keys(client: &Client, callers: u64, keys: u64) -> LoadResult {
-    let next = Arc::new(AtomicU64::new(0));
-    let began = Instant::now();
-    let mut tasks = JoinSet::new();
-    for _ in 0..callers {
-        let (client, next) = (client.clone(), next.clone());
-        tasks.spawn(async move {
-            let mut seen = LoadResult::default();
-            loop {
-                let number = next.fetch_add(1, Ordering::Relaxed);
-                if number >= keys {
-                    return seen;
-                }
-                while !put(&client, format!("key/{number:012}"), &mut seen).await {
-                    tokio::time::sleep(Duration::from_millis(20)).await;
-                }
-            }
-        });
-    }
-    gather(tasks, began).await
+/// # Errors
+/// The put failed.
+pub async fn put(client: Client, key: String) -> Result<(), raft_kv::Error> {
+    client.put_with(data::put(key)).await.map(drop)
 }
 
-async fn put(client: &Client, key: String, seen: &mut LoadResult) -> bool {
-    let began = Instant::now();
-    let done = client.put_with(data::put(key)).await.is_ok();
-    if done {
-        seen.latencies.push(micros(began.elapsed()));
-    } else {
-        seen.errors += 1;
-    }
-    done
-}
-
-async fn gather(mut tasks: JoinSet<LoadResult>, began: Instant) -> LoadResult {
-    let mut all = LoadResult::default();
-    while let Some(seen) = tasks.join_next().await {
-        let seen = seen.expect("a client does not panic");
-        all.latencies.extend(seen.latencies);
-        all.errors += seen.errors;
-    }
-    all.took = began.elapsed();
-    all.latencies.sort_unstable();
-    all
+/// Puts the keys with these numbers once each, with `callers` concurrent requests. Failed puts are retried;
+/// returns how many there were.
+pub async fn put_keys(client: &Client, callers: usize, numbers: impl Iterator<Item = u64>) -> u64 {
+    let puts = stream::iter(numbers).map(|number| async move {
+        let mut errors = 0;
+        while client.put_with(data::put(data::key(number))).await.is_err() {
+            errors += 1;
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+        errors
+    });
+    puts.buffer_unordered(callers).fold(0, |all, errors| async move { all + errors }).await
 }

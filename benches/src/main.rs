@@ -17,6 +17,6 @@ fn main() -> Result<(), String> {
     match Benchmark::parse() {
         Benchmark::Counts(args) => counts::run(args),
         #[cfg(feature = "measurements")]
-        Benchmark::Measurement(measurement) => measurement.run(),
+        Benchmark::Measurement(measurement) => measurement.run().map_err(|error| error.to_string()),
     }
 }

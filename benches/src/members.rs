@@ -1,10 +1,14 @@
 //! Members of one cluster in this process, on loopback.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use raft_kv::{Config, MemberRole, Node, RaftRole, Role};
 use test_kit::free_addr;
+
+use crate::error::Result;
+use crate::host;
+use crate::wait::retry;
 
 const START_LIMIT: Duration = Duration::from_secs(60);
 
@@ -12,48 +16,67 @@ const START_LIMIT: Duration = Duration::from_secs(60);
 ///
 /// # Errors
 /// A member failed, or not all are voters in time.
-pub async fn start(dir: &Path, count: u64) -> Result<Vec<Node>, String> {
+pub async fn start(dir: &Path, count: u64) -> Result<Vec<Node>> {
     let config = |number: u64| {
         let name = format!("n{number}");
-        Ok::<_, String>(Config::new(dir.join(&name), name, free_addr()?))
+        free_addr().map(|addr| Config::new(dir.join(&name), name, addr))
     };
-    let first = Node::create(config(1)?).await.map_err(|error| error.to_string())?;
+    let first = Node::create(config(1)?).await?;
     let (client, seed) = (first.client(), vec![first.addr().to_owned()]);
-    let token = client.join_token(Role::Manager).await.map_err(|error| error.to_string())?;
+    let token = client.join_token(Role::Manager).await?;
     let mut nodes = vec![first];
     for number in 2..=count {
-        nodes.push(Node::join(config(number)?, &token, &seed).await.map_err(|error| error.to_string())?);
+        nodes.push(Node::join(config(number)?, &token, &seed).await?);
     }
-    let began = Instant::now();
-    loop {
-        let members = client.members().await.map(|(_, members)| members).unwrap_or_default();
-        if members.iter().filter(|member| member.role == MemberRole::Voter).count() as u64 == count {
-            return Ok(nodes);
-        }
-        if began.elapsed() > START_LIMIT {
-            return Err(format!("not all members are voters: {members:?}"));
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let all_vote = async || {
+        let (_, members) = client.members().await?;
+        let voters = members.iter().filter(|member| member.role == MemberRole::Voter).count() as u64;
+        if voters == count { Ok(()) } else { Err(format!("not all members are voters: {members:?}").into()) }
+    };
+    retry(START_LIMIT, all_vote).await.map(|()| nodes)
 }
 
 /// The index of the leader, once it is ready.
 ///
 /// # Errors
 /// There was no leader for a minute.
-pub async fn leader(nodes: &[Node]) -> Result<usize, String> {
-    let began = Instant::now();
-    loop {
-        let leads = nodes.iter().position(|node| {
-            let leadership = *node.leadership().borrow();
-            leadership.role == RaftRole::Leader && leadership.ready
-        });
-        if let Some(leader) = leads {
-            return Ok(leader);
+pub async fn leader(nodes: &[Node]) -> Result<usize> {
+    let leads = |node: &Node| {
+        let leadership = *node.leadership().borrow();
+        leadership.role == RaftRole::Leader && leadership.ready
+    };
+    retry(START_LIMIT, async || Ok(nodes.iter().position(leads).ok_or("there is no leader")?)).await
+}
+
+/// Stops the members, one after the other.
+///
+/// # Errors
+/// A member has failed.
+pub async fn shut_down(nodes: Vec<Node>) -> Result {
+    for node in nodes {
+        node.shutdown().await?;
+    }
+    Ok(())
+}
+
+/// What the members have used: syncs and bytes of their logs, and CPU time of this process.
+pub(crate) struct Usage {
+    pub fsyncs: f64,
+    pub bytes: f64,
+    pub processor_micros: f64,
+}
+
+impl Usage {
+    pub fn of(nodes: &[Node]) -> Self {
+        Self {
+            fsyncs: nodes.iter().map(|node| node.log_stats().fsyncs as f64).sum(),
+            bytes: nodes.iter().map(|node| node.log_stats().bytes as f64).sum(),
+            processor_micros: host::processor_time_of(std::process::id()).as_micros() as f64,
         }
-        if began.elapsed() > START_LIMIT {
-            return Err("there is no leader".to_owned());
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+
+    pub fn since(&self, before: &Self) -> Self {
+        let processor_micros = self.processor_micros - before.processor_micros;
+        Self { fsyncs: self.fsyncs - before.fsyncs, bytes: self.bytes - before.bytes, processor_micros }
     }
 }

@@ -1,10 +1,13 @@
 //! What the measurements share: their options, and the runtime of their clients.
 
 use std::fs;
+use std::io::Write;
 use std::path::PathBuf;
 
 use raft_kv_jepsen::run::until_signal;
 use tempfile::TempDir;
+
+use crate::error::Result;
 
 /// The place for a measurement's data.
 #[derive(clap::Args)]
@@ -20,10 +23,10 @@ impl DataArgs {
     ///
     /// # Errors
     /// The directory can't be created.
-    pub fn folder(&self, prefix: &str) -> Result<TempDir, String> {
+    pub fn folder(&self, prefix: &str) -> Result<TempDir> {
         let dir = &self.dir;
         fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
-        tempfile::Builder::new().prefix(prefix).tempdir_in(dir).map_err(|error| error.to_string())
+        Ok(tempfile::Builder::new().prefix(prefix).tempdir_in(dir)?)
     }
 }
 
@@ -38,22 +41,20 @@ pub struct ClusterArgs {
     pub data: DataArgs,
 }
 
-/// Runs a measurement until it ends or a signal arrives. Its clients get half of the processors. With
-/// more threads, they would mostly wake each other and interrupt the members.
+/// Prints the results of a measurement.
+///
+/// # Errors
+/// Standard output is closed.
+pub fn print_json(results: &serde_json::Value) -> Result {
+    Ok(writeln!(std::io::stdout(), "{results:#}")?)
+}
+
+/// Runs a measurement with this many threads, until it ends or a signal arrives.
 ///
 /// # Errors
 /// The error of the measurement, or the name of the signal.
-pub fn run_measurement(measurement: impl Future<Output = Result<(), String>>) -> Result<(), String> {
-    let threads = std::thread::available_parallelism().map_or(1, |processors| processors.get().div_ceil(2));
+pub fn run_measurement(threads: usize, measurement: impl Future<Output = Result>) -> Result {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build();
-    runtime.map_err(|error| format!("failed to start: {error}"))?.block_on(until_signal(measurement))
-}
-
-/// Like [`run_measurement`], with a thread for each processor. Members in this process need that.
-///
-/// # Errors
-/// See [`run_measurement`].
-pub fn run_on_all_processors(measurement: impl Future<Output = Result<(), String>>) -> Result<(), String> {
-    let runtime = tokio::runtime::Runtime::new();
-    runtime.map_err(|error| format!("failed to start: {error}"))?.block_on(until_signal(measurement))
+    let runtime = runtime.map_err(|error| format!("failed to start: {error}"))?;
+    runtime.block_on(until_signal(async { Ok(measurement.await) }))?
 }

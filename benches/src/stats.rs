@@ -1,23 +1,36 @@
 //! Statistics of repeated measurements.
 
 use std::fmt;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// A latency in microseconds, as [`quantile`] takes it. It stops at about 71 minutes.
 pub fn micros(time: Duration) -> u32 {
     u32::try_from(time.as_micros()).unwrap_or(u32::MAX)
 }
 
-/// The latency in milliseconds at a percentile (0 to 1). `sorted` has microseconds in ascending
-/// order.
-pub fn quantile(sorted: &[u32], share: f64) -> f64 {
-    let at = (sorted.len() as f64 * share).ceil() as usize;
-    let micros = sorted.get(at.saturating_sub(1).min(sorted.len().saturating_sub(1)));
-    f64::from(micros.copied().unwrap_or(0)) / 1000.0
+/// The latency in milliseconds at a percentile (0 to 1) of latencies in microseconds; 0 if there are none.
+pub fn quantile(latencies: &[u32], share: f64) -> f64 {
+    let Some(last) = latencies.len().checked_sub(1) else { return 0.0 };
+    let at = ((latencies.len() as f64 * share).ceil() as usize).saturating_sub(1).min(last);
+    f64::from(*latencies.to_vec().select_nth_unstable(at).1) / 1000.0
+}
+
+/// Rounds a number to decimal places.
+pub fn round(value: f64, places: i32) -> f64 {
+    (value * 10f64.powi(places)).round() / 10f64.powi(places)
+}
+
+/// Runs `work`. Returns its result and how long it took.
+///
+/// # Errors
+/// That of `work`.
+pub async fn timed<T, E>(work: impl Future<Output = Result<T, E>>) -> Result<(T, Duration), E> {
+    let began = Instant::now();
+    Ok((work.await?, began.elapsed()))
 }
 
 /// The median and the range of repeated measurements.
-#[derive(Clone, Copy, PartialEq, Debug)]
+#[derive(Clone, Copy, PartialEq, Debug, serde::Serialize)]
 pub struct Spread {
     /// The median.
     pub median: f64,

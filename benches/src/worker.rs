@@ -19,6 +19,7 @@ use raft_kv_grpc::worker_client::channel;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
+use crate::error::Result;
 use crate::stats::micros;
 
 /// The state "running" in SwarmKit's numbering.
@@ -98,18 +99,14 @@ pub async fn work(
 }
 
 impl Worker {
-    async fn session(&mut self) -> Result<(), String> {
+    async fn session(&mut self) -> Result {
         let listener = &self.listeners[self.listener % self.listeners.len()];
-        let channel = tokio::time::timeout(CONNECT, channel(listener, &self.own));
-        let channel = channel.await.map_err(|_| "connection timeout".to_owned())??;
+        let channel = tokio::time::timeout(CONNECT, channel(listener, &self.own)).await??;
         let (says, said) = mpsc::channel(256);
-        let say = |says: &mpsc::Sender<WorkerSays>, what| {
-            says.try_send(WorkerSays { says: Some(what) }).map_err(|error| error.to_string())
-        };
-        say(&says, Says::Open(WorkerOpen { resume: self.token.clone(), description: None }))?;
+        let say = |what| says.try_send(WorkerSays { says: Some(what) });
+        say(Says::Open(WorkerOpen { resume: self.token.clone(), description: None }))?;
         let mut stub = Stub::new(channel).max_decoding_message_size(MAX_UPDATE);
-        let hears = stub.session(ReceiverStream::new(said)).await.map_err(|status| status.to_string())?;
-        let mut hears = hears.into_inner();
+        let mut hears = stub.session(ReceiverStream::new(said)).await?.into_inner();
         let seen = self.seen.clone();
         add(&seen.opened, 1);
         let mut open = OpenSession { seen: &seen, counted: false, unacknowledged: VecDeque::new() };
@@ -118,24 +115,23 @@ impl Worker {
         loop {
             tokio::select! {
                 message = hears.message() => {
-                    let message = message.map_err(|status| status.to_string())?.ok_or("the stream ended")?;
-                    match message.says {
+                    match message?.ok_or("the stream ended")?.says {
                         Some(Answer::Update(update)) => self.take(update, &mut open),
                         Some(Answer::Beat(told)) => beat = Duration::from_millis(told.milliseconds.into()),
                         Some(Answer::Acknowledged(told)) => acknowledged(&mut open, &told.reported),
-                        Some(Answer::Ended(ended)) => return Err(format!("{:?}", ended.why())),
+                        Some(Answer::Ended(ended)) => return Err(format!("{:?}", ended.why()).into()),
                         None => {}
                     }
                 }
                 () = tokio::time::sleep_until(beat_at) => {
                     beat_at = tokio::time::Instant::now() + beat;
-                    say(&says, Says::Heartbeat(WorkerHeartbeat {}))?;
+                    say(Says::Heartbeat(WorkerHeartbeat {}))?;
                 }
                 due = self.asks.recv(), if !self.ids.is_empty() => {
                     let due = due.ok_or("the process is exiting")?;
                     let report = self.report();
                     open.unacknowledged.push_back((report.number, due));
-                    say(&says, Says::Report(report))?;
+                    say(Says::Report(report))?;
                 }
             }
         }

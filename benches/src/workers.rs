@@ -9,12 +9,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use futures_util::{StreamExt, TryStreamExt, stream};
 use raft_kv::{Credentials, Identity, enroll};
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::load::LoadResult;
+use crate::error::Result;
+use crate::stats::{quantile, round};
+use crate::wait::retry;
 use crate::worker::{WorkerCounters, work};
 
 /// Concurrent enrollments, and sessions being opened.
@@ -25,10 +29,34 @@ const OPENING: Duration = Duration::from_secs(300);
 const ANSWERS: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// A command for the process. Its response is a `Result` with a text as the error.
+#[derive(Serialize, Deserialize)]
+pub enum Order {
+    /// Enroll workers at a member. Returns their node IDs.
+    Enroll { token: String, member: String, count: u64 },
+    /// Reopen the session of every worker, spread over these client listeners. Returns [`Sent`].
+    Open(Vec<String>),
+    /// Wait until all sessions are open. Returns [`Sent`].
+    AllOpen,
+    /// Send reports. Returns their number and latencies.
+    Report { rate: u64, seconds: u64 },
+    /// Close all sessions.
+    Close,
+}
+
+/// The time until all sessions were open, and what was sent to them since this was last returned.
+#[derive(Serialize, Deserialize)]
+pub struct Sent {
+    seconds: f64,
+    pub opened: u64,
+    pub sent_whole: u64,
+    pub tasks_sent: u64,
+    pub bytes_sent: u64,
+}
+
 #[derive(Default)]
 struct Workers {
     workers: Vec<Credentials>,
-    nodes: Vec<u64>,
     seen: Arc<WorkerCounters>,
     asks: Vec<mpsc::UnboundedSender<Instant>>,
     tasks: JoinSet<()>,
@@ -38,7 +66,7 @@ struct Workers {
 ///
 /// # Errors
 /// A command is not JSON, or standard output is closed.
-pub async fn run() -> Result<(), String> {
+pub async fn run() -> Result {
     let (line, mut lines) = mpsc::channel(1);
     std::thread::spawn(move || {
         for command in std::io::stdin().lock().lines().map_while(Result::ok) {
@@ -48,85 +76,45 @@ pub async fn run() -> Result<(), String> {
         }
     });
     let mut workers = Workers::default();
-    while let Some(command) = lines.recv().await {
-        let command: Value = serde_json::from_str(&command).map_err(|error| error.to_string())?;
-        let answer = workers.execute(&command).await.unwrap_or_else(|error| json!({ "error": error }));
-        let mut out = std::io::stdout().lock();
-        writeln!(out, "{answer}").and_then(|()| out.flush()).map_err(|error| error.to_string())?;
+    while let Some(order) = lines.recv().await {
+        let answer = workers.execute(serde_json::from_str(&order)?).await.map_err(|why| why.to_string());
+        writeln!(std::io::stdout(), "{}", json!(answer))?;
     }
     Ok(())
 }
 
-fn text<'a>(command: &'a Value, name: &str) -> Result<&'a str, String> {
-    command[name].as_str().ok_or_else(|| format!("{name} is missing"))
-}
-
-fn number(command: &Value, name: &str) -> Result<u64, String> {
-    command[name].as_u64().ok_or_else(|| format!("{name} is missing"))
-}
-
 impl Workers {
-    async fn execute(&mut self, command: &Value) -> Result<Value, String> {
-        match text(command, "do")? {
-            "enroll" => {
-                self.enroll(text(command, "token")?, text(command, "member")?, number(command, "count")?)
-                    .await
-            }
-            "open" => {
-                let listeners: Vec<String> = command["listeners"]
-                    .as_array()
-                    .into_iter()
-                    .flatten()
-                    .filter_map(|listener| listener.as_str().map(str::to_owned))
-                    .collect();
-                self.open(&listeners).await
-            }
-            "all open" => self.all_open().await,
-            "report" => self.report(number(command, "rate")?, number(command, "seconds")?).await,
-            "close" => {
-                self.asks.clear();
-                self.tasks.shutdown().await;
-                Ok(json!({}))
-            }
-            other => Err(format!("unknown command {other}")),
-        }
+    async fn execute(&mut self, order: Order) -> Result<Value> {
+        Ok(match order {
+            Order::Enroll { token, member, count } => json!(self.enroll(&token, &member, count).await?),
+            Order::Open(listeners) => json!(self.open(&listeners).await?),
+            Order::AllOpen => json!(self.all_open(Instant::now()).await?),
+            Order::Report { rate, seconds } => self.report(rate, seconds).await,
+            Order::Close => json!(self.close().await),
+        })
     }
 
-    /// Enrolls `count` workers; returns their node IDs.
-    async fn enroll(&mut self, token: &str, member: &str, count: u64) -> Result<Value, String> {
-        let mut enrolling = JoinSet::new();
-        for number in 0..count {
-            if enrolling.len() >= AT_A_TIME {
-                self.enrolled(&mut enrolling).await?;
-            }
+    async fn enroll(&mut self, token: &str, member: &str, count: u64) -> Result<Vec<u64>> {
+        let enrollments = stream::iter(0..count).map(|number| async move {
             let (token, member) = (token.to_owned(), member.to_owned());
-            enrolling.spawn(async move { enroll(&token, &[member], &format!("w{number}")).await });
-        }
-        while !enrolling.is_empty() {
-            self.enrolled(&mut enrolling).await?;
-        }
-        Ok(json!({ "nodes": self.nodes }))
+            let task = tokio::spawn(async move { enroll(&token, &[member], &format!("w{number}")).await });
+            Result::<_>::Ok(task.await??)
+        });
+        self.workers = enrollments.buffer_unordered(AT_A_TIME).try_collect().await?;
+        let node = |own: &Credentials| {
+            let shown = own.chain.first().and_then(|cert| Identity::from_cert(cert).ok());
+            Ok(shown.ok_or("the certificate has no node ID")?.node.0)
+        };
+        self.workers.iter().map(node).collect()
     }
 
-    async fn enrolled(
-        &mut self,
-        enrolling: &mut JoinSet<Result<Credentials, raft_kv::Error>>,
-    ) -> Result<(), String> {
-        let Some(one) = enrolling.join_next().await else { return Ok(()) };
-        let own = one.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-        let shown = own.chain.first().and_then(|cert| Identity::from_cert(cert).ok());
-        self.nodes.push(shown.ok_or("the certificate has no node ID")?.node.0);
-        self.workers.push(own);
-        Ok(())
-    }
-
-    /// Reopens the session of every worker, spread over the members' client listeners.
-    async fn open(&mut self, listeners: &[String]) -> Result<Value, String> {
-        if listeners.is_empty() {
-            return Err("no listener was given".to_owned());
-        }
+    async fn close(&mut self) {
         self.asks.clear();
         self.tasks.shutdown().await;
+    }
+
+    async fn open(&mut self, listeners: &[String]) -> Result<Sent> {
+        self.close().await;
         self.seen = Arc::new(WorkerCounters::default());
         let began = Instant::now();
         for (number, own) in self.workers.iter().enumerate() {
@@ -136,43 +124,34 @@ impl Workers {
             // Limits the number of concurrent handshakes, as the listeners do.
             while self.tasks.len() as u64 > self.seen.open.load(Ordering::Relaxed) + AT_A_TIME as u64 {
                 if began.elapsed() > OPENING {
-                    return Err("the sessions do not open".to_owned());
+                    return Err("the sessions do not open".into());
                 }
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
         }
-        let mut opened = self.all_open().await?;
-        opened["seconds"] = json!(began.elapsed().as_secs_f64());
-        Ok(opened)
+        self.all_open(began).await
     }
 
-    /// Waits until all sessions are open. Returns what was sent to them since the last call.
-    async fn all_open(&self) -> Result<Value, String> {
-        let began = Instant::now();
-        while self.seen.open.load(Ordering::Relaxed) < self.workers.len() as u64 {
-            if began.elapsed() > OPENING {
-                let open = self.seen.open.load(Ordering::Relaxed);
-                return Err(format!("{open} of {} sessions are open", self.workers.len()));
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
+    async fn all_open(&self, began: Instant) -> Result<Sent> {
+        let all = self.workers.len() as u64;
+        let are_open = async || match self.seen.open.load(Ordering::Relaxed) {
+            open if open < all => Err(format!("{open} of {all} sessions are open").into()),
+            _ => Ok(()),
+        };
+        retry(OPENING, are_open).await?;
         let take = |count: &AtomicU64| count.swap(0, Ordering::Relaxed);
-        Ok(json!({
-            "seconds": began.elapsed().as_secs_f64(),
-            "opened": take(&self.seen.opened),
-            "sent_whole": take(&self.seen.whole),
-            "tasks_sent": take(&self.seen.tasks),
-            "bytes_sent": take(&self.seen.bytes),
-        }))
+        Ok(Sent {
+            seconds: began.elapsed().as_secs_f64(),
+            opened: take(&self.seen.opened),
+            sent_whole: take(&self.seen.whole),
+            tasks_sent: take(&self.seen.tasks),
+            bytes_sent: take(&self.seen.bytes),
+        })
     }
 
     /// Sends one status report at a time, from each worker in turn, at a constant rate that does
     /// not depend on the responses.
-    async fn report(&self, rate: u64, seconds: u64) -> Result<Value, String> {
-        let asks: Vec<&mpsc::UnboundedSender<Instant>> = self.asks.iter().collect();
-        if asks.is_empty() || rate == 0 {
-            return Err("no worker can report".to_owned());
-        }
+    async fn report(&self, rate: u64, seconds: u64) -> Value {
         let (all, began) = (rate * seconds, Instant::now());
         let mut asked = 0;
         while asked < all {
@@ -181,31 +160,25 @@ impl Workers {
             while asked < due.min(all) {
                 // Latency counts from when the report was due, so that a late start is included.
                 let at = began + Duration::from_secs_f64(asked as f64 / rate as f64);
-                let _ = asks[asked as usize % asks.len()].send(at);
+                let _ = self.asks[asked as usize % self.asks.len()].send(at);
                 asked += 1;
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         let over = Instant::now();
-        let counted =
-            || self.seen.latencies.lock().expect("no task panics while it holds the lock").len() as u64;
-        while counted() + self.seen.lost.load(Ordering::Relaxed) < all && over.elapsed() < ANSWERS {
+        let latencies = || self.seen.latencies.lock().expect("no task panics while it holds the lock");
+        let counted = || latencies().len() as u64 + self.seen.lost.load(Ordering::Relaxed);
+        while counted() < all && over.elapsed() < ANSWERS {
             tokio::time::sleep(POLL_INTERVAL).await;
         }
-        let mut latencies =
-            std::mem::take(&mut *self.seen.latencies.lock().expect("no task panics while it holds the lock"));
-        latencies.sort_unstable();
-        let errors = all - latencies.len() as u64;
-        let took = began.elapsed();
-        let seen = LoadResult { latencies, errors, took };
-        let round = |value: f64| (value * 100.0).round() / 100.0;
-        Ok(json!({
-            "reports": seen.done(),
-            "not_taken": errors,
-            "reports_per_second": seen.rate().round(),
-            "p50_ms": round(seen.quantile(0.5)),
-            "p99_ms": round(seen.quantile(0.99)),
-            "max_ms": round(seen.quantile(1.0)),
-        }))
+        let latencies = std::mem::take(&mut *latencies());
+        json!({
+            "reports": latencies.len(),
+            "not_taken": all - latencies.len() as u64,
+            "reports_per_second": (latencies.len() as f64 / began.elapsed().as_secs_f64()).round(),
+            "p50_ms": round(quantile(&latencies, 0.5), 2),
+            "p99_ms": round(quantile(&latencies, 0.99), 2),
+            "max_ms": round(quantile(&latencies, 1.0), 2),
+        })
     }
 }

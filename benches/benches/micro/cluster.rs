@@ -5,7 +5,7 @@ use std::hint::black_box;
 use std::time::{Duration, Instant};
 
 use criterion::{Criterion, criterion_group};
-use raft_kv::{Client, NewPoint, NewRotation, Node, PutRequest};
+use raft_kv::{Client, NewPoint, NewRotation, PutRequest};
 use raft_kv_benches::host::bench_folder;
 use raft_kv_benches::members;
 use tokio::runtime::Runtime;
@@ -14,30 +14,6 @@ use tokio::runtime::Runtime;
 const CHANGED: u64 = 1000;
 /// Polling interval while a rotation is in progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-
-/// A cluster that is stopped when it is dropped.
-struct BenchCluster {
-    runtime: Runtime,
-    nodes: Vec<Node>,
-    _dir: tempfile::TempDir,
-}
-
-impl BenchCluster {
-    fn start() -> Self {
-        let dir = bench_folder();
-        let runtime = Runtime::new().expect("the runtime starts");
-        let nodes = runtime.block_on(members::start(dir.path(), 3)).expect("three members start");
-        Self { runtime, nodes, _dir: dir }
-    }
-}
-
-impl Drop for BenchCluster {
-    fn drop(&mut self) {
-        for node in self.nodes.drain(..) {
-            let _ = self.runtime.block_on(node.shutdown());
-        }
-    }
-}
 
 /// Rotates the CA. Returns when only the new root is trusted and every member has a certificate
 /// from it.
@@ -54,16 +30,14 @@ async fn rotate(client: &Client) {
 }
 
 fn both(criterion: &mut Criterion) {
-    let cluster = BenchCluster::start();
-    rotation(criterion, &cluster);
-    rollback(criterion, &cluster);
-}
-
-fn rotation(criterion: &mut Criterion, cluster: &BenchCluster) {
-    let client = cluster.nodes[0].client();
+    let (dir, runtime) = (bench_folder(), Runtime::new().expect("the runtime starts"));
+    let nodes = runtime.block_on(members::start(dir.path(), 3)).expect("three members start");
+    let client = nodes[0].client();
     criterion.bench_function("three members: rotate the CA", |bencher| {
-        bencher.iter(|| cluster.runtime.block_on(rotate(&client)));
+        bencher.iter(|| runtime.block_on(rotate(&client)));
     });
+    rollback(criterion, &runtime, client);
+    let _ = runtime.block_on(members::shut_down(nodes));
 }
 
 async fn change(client: &Client, round: u64) {
@@ -74,8 +48,7 @@ async fn change(client: &Client, round: u64) {
     futures_util::future::try_join_all(puts).await.unwrap();
 }
 
-fn rollback(criterion: &mut Criterion, cluster: &BenchCluster) {
-    let (client, runtime) = (cluster.nodes[0].client(), &cluster.runtime);
+fn rollback(criterion: &mut Criterion, runtime: &Runtime, client: Client) {
     runtime.block_on(change(&client, 0));
     runtime.block_on(client.point_create("before", NewPoint::default())).unwrap();
     let mut round = 0;

@@ -1,17 +1,17 @@
 //! Components that use the disk: the Raft log with its syncs, and the state machine on RocksDB.
-//! Data is in `$BENCH_DIR` or a temporary directory, which must be on the disk to be measured.
+//! Data is in `$BENCH_DIR` or a temporary directory, which must be on the disk to be measured. With the
+//! feature `memory` also the state machine on the simulator's store.
+
+use std::path::Path;
 
 use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group};
-use raft_kv::{ClusterId, KeyRange, NodeId, RangeRequest};
+use raft_kv::{KeyRange, RangeRequest};
 use raft_kv_benches::data;
 use raft_kv_benches::host::bench_folder;
-use raft_kv_consensus::files::FolderFiles;
-use raft_kv_consensus::log::{LogIdentity, LogOptions, RaftLog};
+use raft_kv_benches::hot_paths::{empty_log, machine};
 use raft_kv_consensus::raft::LogView;
-use raft_kv_rocks::state::{StateDb, StateOptions};
 use raft_kv_store::{StateMachine, StateStore, read};
-use raft_kv_types::{CommittedEntry, HardState, SnapshotMeta};
-use tempfile::TempDir;
+use raft_kv_types::SnapshotMeta;
 
 /// Size of a log entry in bytes.
 const ENTRY_BYTES: usize = 300;
@@ -26,12 +26,7 @@ fn log(criterion: &mut Criterion) {
         group.throughput(Throughput::Elements(batch));
         group.bench_function(BenchmarkId::from_parameter(batch), |bencher| {
             let dir = bench_folder();
-            let files = FolderFiles::open(dir.path()).unwrap();
-            let identity = LogIdentity { cluster: ClusterId(1), node: NodeId(1) };
-            let boundary = SnapshotMeta { index: 1, term: 1, ..SnapshotMeta::default() };
-            let hard = HardState { term: 1, commit: 1, ..HardState::default() };
-            let (mut log, mut writer) =
-                RaftLog::create(files, LogOptions::default(), identity, boundary, hard).unwrap();
+            let (mut log, mut writer) = empty_log(dir.path());
             let (mut number, mut cut) = (0, 1);
             let mut next = || {
                 number += 1;
@@ -59,29 +54,29 @@ fn log(criterion: &mut Criterion) {
     group.finish();
 }
 
-fn machine(dir: &TempDir) -> StateMachine<StateDb> {
-    let state = StateDb::open(&dir.path().join("state"), StateOptions::default()).unwrap();
-    StateMachine::create(&state, &data::genesis()).unwrap();
-    StateMachine::open(state).unwrap().unwrap()
+fn apply(criterion: &mut Criterion) {
+    apply_on(criterion, "on RocksDB", |dir| machine(dir, 0));
+    #[cfg(feature = "memory")]
+    apply_on(criterion, "in memory", |_| {
+        let store = raft_kv_store::MemoryStore::new();
+        StateMachine::create(&store, &data::genesis()).unwrap();
+        StateMachine::open(store).unwrap().unwrap()
+    });
 }
 
-fn apply(criterion: &mut Criterion) {
-    let mut group = criterion.benchmark_group("state machine on RocksDB: apply an entry");
+fn apply_on<S: StateStore>(criterion: &mut Criterion, store: &str, open: fn(&Path) -> StateMachine<S>) {
+    let mut group = criterion.benchmark_group(format!("state machine {store}: apply an entry"));
     for puts in [1, 64, 256] {
         group.throughput(Throughput::Elements(puts));
         group.bench_function(BenchmarkId::from_parameter(puts), |bencher| {
             let dir = bench_folder();
-            let mut machine = machine(&dir);
+            let mut machine = open(dir.path());
             let mut index = 1;
             let entry = || {
                 index += 1;
                 data::committed(index, index * puts, puts)
             };
-            bencher.iter_batched(
-                entry,
-                |entry: CommittedEntry| machine.apply(vec![entry]).unwrap(),
-                BatchSize::PerIteration,
-            );
+            bencher.iter_batched(entry, |entry| machine.apply(vec![entry]).unwrap(), BatchSize::PerIteration);
         });
     }
     group.finish();
@@ -89,12 +84,12 @@ fn apply(criterion: &mut Criterion) {
 
 fn range(criterion: &mut Criterion) {
     let dir = bench_folder();
-    let mut machine = machine(&dir);
+    let mut machine = machine(dir.path(), 0);
     for index in 0..KEYS / 100 {
         machine.apply(vec![data::committed(index + 2, index * 100, 100)]).unwrap();
     }
     let request = RangeRequest {
-        range: KeyRange::span(format!("key/{:012}", KEYS / 2), "key0"),
+        range: KeyRange::span(data::key(KEYS / 2), "key0"),
         limit: 100,
         ..RangeRequest::default()
     };

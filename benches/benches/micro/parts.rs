@@ -1,15 +1,14 @@
-//! Components without I/O: codec, consensus and watches. With the feature `memory` also the state
-//! machine on the simulator's store.
+//! Components without I/O: codec, consensus and watches.
 
 use std::hint::black_box;
 
-use criterion::{BatchSize, BenchmarkId, Criterion, Throughput, criterion_group};
-use raft_kv::{KeyRange, WatchRequest};
-use raft_kv_benches::data;
+use criterion::{BenchmarkId, Criterion, Throughput, criterion_group};
+use raft_kv::KeyRange;
 use raft_kv_benches::pair::Pair;
+use raft_kv_benches::{data, hot_paths};
 use raft_kv_consensus::raft::PeerMessage;
 use raft_kv_store::EntryData;
-use raft_kv_store::watch::{WatchHub, WatchHubOptions, WatchPoll};
+use raft_kv_store::watch::WatchPoll;
 use raft_kv_types::codec::Wire;
 
 fn codec(criterion: &mut Criterion) {
@@ -51,11 +50,7 @@ fn watch(criterion: &mut Criterion) {
         ("1000 watchers of other keys", 1000, KeyRange::prefix("other/")),
     ] {
         group.bench_function(BenchmarkId::from_parameter(name), |bencher| {
-            let mut hub = WatchHub::new(WatchHubOptions::default(), 1);
-            for _ in 0..watchers {
-                let id = hub.add(WatchRequest { range: range.clone(), ..WatchRequest::default() }).unwrap();
-                assert_eq!(hub.poll(id, usize::MAX), WatchPoll::Idle);
-            }
+            let mut hub = hot_paths::watched_hub(watchers, &range);
             let mut revision = 1;
             bencher.iter(|| {
                 revision += 1;
@@ -68,34 +63,4 @@ fn watch(criterion: &mut Criterion) {
     group.finish();
 }
 
-#[cfg(feature = "memory")]
-fn machine(criterion: &mut Criterion) {
-    use raft_kv_store::{MemoryStore, StateMachine};
-    let mut group = criterion.benchmark_group("state machine in memory: apply an entry");
-    for puts in [1, 64, 256] {
-        group.throughput(Throughput::Elements(puts));
-        group.bench_function(BenchmarkId::from_parameter(puts), |bencher| {
-            let store = MemoryStore::new();
-            StateMachine::create(&store, &data::genesis()).unwrap();
-            let mut machine = StateMachine::open(store).unwrap().unwrap();
-            let mut index = 1;
-            bencher.iter_batched(
-                || {
-                    index += 1;
-                    data::committed(index, index * puts, puts)
-                },
-                |entry| machine.apply(vec![entry]).unwrap(),
-                BatchSize::PerIteration,
-            );
-        });
-    }
-    group.finish();
-}
-
-#[cfg(not(feature = "memory"))]
-fn machine(_: &mut Criterion) {
-    // Avoids an unused import without the feature.
-    let _ = BatchSize::PerIteration;
-}
-
-criterion_group! { name = parts; config = crate::short(); targets = codec, consensus, watch, machine }
+criterion_group! { name = parts; config = crate::short(); targets = codec, consensus, watch }

@@ -10,14 +10,17 @@ use std::time::{Duration, Instant};
 use raft_kv::{BackupKey, BackupSummary, Config, RestorePlan, restore_backup, verify_backup};
 use rand::RngCore;
 use serde_json::{Value, json};
+use test_kit::free_addr;
 
+use crate::error::Result;
 use crate::load::put_keys;
-use crate::members::{leader, start};
-use crate::program::DataArgs;
+use crate::members::{leader, shut_down, start};
+use crate::program::{DataArgs, print_json};
+use crate::stats::timed;
 use crate::{data, host};
 
 /// Concurrent requests while loading the keys.
-const CALLERS: u64 = 256;
+const CALLERS: usize = 256;
 /// Bytes of the plain file that are written or read at once.
 const BLOCK: usize = 256 * 1024;
 
@@ -34,58 +37,40 @@ pub struct Args {
     rounds: u64,
 }
 
-pub async fn run(args: Args) -> Result<(), String> {
-    let dir = args.data.folder("backup-speed-")?;
-    println!("{:#}", measure(&args, dir.path()).await?);
-    Ok(())
-}
-
-async fn measure(args: &Args, dir: &Path) -> Result<Value, String> {
+pub async fn run(args: Args) -> Result {
+    let folder = args.data.folder("backup-speed-")?;
+    let dir = folder.path();
     let before = host::describe();
     let nodes = start(dir, 1).await?;
     let client = nodes[leader(&nodes).await?].client();
-    let loaded = put_keys(&client, CALLERS, args.keys).await;
+    let load_errors = put_keys(&client, CALLERS, 0..args.keys).await;
     let key = BackupKey::generate();
     let mut rounds = Vec::new();
-    for round in 0..args.rounds.max(1) {
+    for round in 0..args.rounds {
         for (form, key) in [("plain", None), ("encrypted", Some(&key))] {
             eprintln!("backup_speed: round {round}, {form}");
             let file = dir.join("backup");
-            let (summary, created) = timed(client.backup(&file, key, true)).await;
-            let summary = summary.map_err(|error| error.to_string())?;
-            let (checked, verified) = timed(async { verify_backup(&file, key) }).await;
-            checked.map_err(|error| error.to_string())?;
+            let (summary, created) = timed(client.backup(&file, key, true)).await?;
+            let (_, verified) = timed(async { verify_backup(&file, key) }).await?;
             let new = dir.join("new");
             let plan = RestorePlan::default().key(key.cloned());
-            let (restored, took) = timed(restore_backup(place(&new)?, &file, &plan)).await;
-            restored.map_err(|error| error.to_string())?;
-            fs::remove_dir_all(&new).map_err(|error| error.to_string())?;
+            let (_, took) =
+                timed(restore_backup(Config::new(&new, "new", free_addr()?), &file, &plan)).await?;
+            fs::remove_dir_all(&new)?;
             // A plain file of the same size as the backup's content.
-            let disk = disk(&dir.join("plain"), summary.info.bytes).map_err(|error| error.to_string())?;
+            let disk = disk(&dir.join("plain"), summary.info.bytes)?;
             rounds.push(row(form, &summary, (created, verified, took), disk));
         }
     }
-    for node in nodes {
-        node.shutdown().await.map_err(|error| error.to_string())?;
-    }
-    Ok(json!({
+    shut_down(nodes).await?;
+    print_json(&json!({
         "keys": args.keys,
         "value_bytes": data::VALUE_BYTES,
         "host": before,
-        "load_errors": loaded.errors,
+        "load_errors": load_errors,
         "rounds": rounds,
         "target": { "ratio": 0.5 },
     }))
-}
-
-async fn timed<R>(work: impl Future<Output = R>) -> (R, Duration) {
-    let began = Instant::now();
-    let result = work.await;
-    (result, began.elapsed())
-}
-
-fn place(dir: &Path) -> Result<Config, String> {
-    Ok(Config::new(dir, "new", test_kit::free_addr()?))
 }
 
 fn row(

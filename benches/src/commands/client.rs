@@ -1,19 +1,18 @@
 //! `bench client`: three members in one process on loopback, with concurrent puts of 256-byte values
 //! through the leader's in-process client. Every acknowledged put is synced by a quorum.
 
-use std::path::Path;
 use std::time::Duration;
 
 use raft_kv::Node;
 use serde_json::{Value, json};
 
-use crate::load::{LoadResult, put_for};
-use crate::members::{leader, start};
-use crate::program::DataArgs;
+use crate::error::Result;
+use crate::load::{put_for, warm_up};
+use crate::members::{Usage, leader, shut_down, start};
+use crate::program::{DataArgs, print_json};
+use crate::stats::round;
 use crate::{data, host};
 
-/// Time before each measurement.
-const WARM_UP: Duration = Duration::from_secs(1);
 const PROBE: Duration = Duration::from_secs(2);
 
 /// Measures puts through the in-process client of a three-member cluster
@@ -35,41 +34,19 @@ pub struct Args {
     json: bool,
 }
 
-pub async fn run(args: Args) -> Result<(), String> {
-    let dir = args.data.folder("client-")?;
-    let report = measure(&args, dir.path()).await?;
-    if args.json {
-        println!("{report:#}");
-    } else {
-        print(&report);
-    }
-    Ok(())
-}
-
-async fn measure(args: &Args, dir: &Path) -> Result<Value, String> {
+pub async fn run(args: Args) -> Result {
+    let folder = args.data.folder("client-")?;
+    let dir = folder.path();
     let before = host::describe();
-    let syncs = host::syncs_per_second(dir, PROBE).map_err(|error| error.to_string())?;
+    let syncs = host::syncs_per_second(dir, PROBE)?;
     let nodes = start(dir, args.nodes).await?;
     let mut rows = Vec::new();
     for &callers in &args.callers {
-        let leader = leader(&nodes).await?;
-        let client = nodes[leader].client();
-        put_for(&client, callers, WARM_UP).await;
-        let stats = || nodes.iter().map(Node::log_stats).collect::<Vec<_>>();
-        let (stats_before, processor) = (stats(), host::processor_time());
-        let seen = put_for(&client, callers, Duration::from_secs(args.seconds)).await;
-        let (stats_after, processor) = (stats(), host::processor_time() - processor);
-        let deltas = stats_before.iter().zip(&stats_after);
-        let (fsyncs, bytes) = deltas.fold((0, 0), |(fsyncs, bytes), (before, after)| {
-            (fsyncs + after.fsyncs - before.fsyncs, bytes + after.bytes - before.bytes)
-        });
-        rows.push(row(callers, &seen, nodes.len() as f64, (fsyncs, bytes), processor));
+        rows.push(measure(&nodes, callers, Duration::from_secs(args.seconds)).await?);
     }
-    let syncs_after = host::syncs_per_second(dir, PROBE).map_err(|error| error.to_string())?;
-    for node in nodes {
-        node.shutdown().await.map_err(|error| error.to_string())?;
-    }
-    Ok(json!({
+    let syncs_after = host::syncs_per_second(dir, PROBE)?;
+    shut_down(nodes).await?;
+    let report = json!({
         "members": args.nodes,
         "value_bytes": data::VALUE_BYTES,
         "seconds": args.seconds,
@@ -77,23 +54,32 @@ async fn measure(args: &Args, dir: &Path) -> Result<Value, String> {
         "load_after": host::describe()["load"],
         "disk_syncs_per_second": { "before": syncs.round(), "after": syncs_after.round() },
         "rows": rows,
-    }))
+    });
+    if args.json {
+        return print_json(&report);
+    }
+    print(&report);
+    Ok(())
 }
 
-fn row(callers: u64, seen: &LoadResult, members: f64, log: (u64, u64), processor: Duration) -> Value {
-    let puts = (seen.done() as f64).max(1.0);
-    let round = |value: f64, places: i32| (value * 10f64.powi(places)).round() / 10f64.powi(places);
-    json!({
+/// Measures one number of concurrent requests.
+async fn measure(nodes: &[Node], callers: u64, during: Duration) -> Result<Value> {
+    let client = nodes[leader(nodes).await?].client();
+    warm_up(&client, callers).await;
+    let before = Usage::of(nodes);
+    let seen = put_for(&client, callers, during).await;
+    let (used, puts) = (Usage::of(nodes).since(&before), seen.done.len().max(1) as f64);
+    Ok(json!({
         "callers": callers,
         "puts_per_second": seen.rate().round(),
         "p50_ms": round(seen.quantile(0.5), 2),
         "p99_ms": round(seen.quantile(0.99), 2),
         "max_ms": round(seen.quantile(1.0), 2),
-        "errors": seen.errors,
-        "fsyncs_per_put_and_member": round(log.0 as f64 / puts / members, 4),
-        "bytes_per_fsync": (log.1 as f64 / (log.0 as f64).max(1.0)).round(),
-        "processor_us_per_put": round(processor.as_secs_f64() * 1e6 / puts, 1),
-    })
+        "errors": seen.failed.len(),
+        "fsyncs_per_put_and_member": round(used.fsyncs / puts / nodes.len() as f64, 4),
+        "bytes_per_fsync": (used.bytes / used.fsyncs.max(1.0)).round(),
+        "processor_us_per_put": round(used.processor_micros / puts, 1),
+    }))
 }
 
 fn print(report: &Value) {

@@ -11,18 +11,19 @@ use futures_util::future::try_join_all;
 use serde_json::json;
 use test_kit::etcd_release;
 
-use crate::compare::baseline::{Baseline, NoopServer, round_trips_per_second, serve_noop};
-use crate::compare::clusters::{Cluster, MEMBERS, RaftKv, leader};
-use crate::compare::etcd::Etcd;
+use crate::compare::baseline::{Baseline, round_trips_per_second, serve_noop, start_noop};
+use crate::compare::clusters::{MEMBERS, Server};
 use crate::compare::html::page;
 use crate::compare::keys::{LoadMode, fill, ready};
 use crate::compare::results::{CALLERS, ComparedWorkload, Report};
 use crate::compare::targets::workloads_with_targets;
 use crate::compare::workload::{KEYS, WORKLOADS, Workload, cell};
 use crate::compare::{idle, many_keys};
-use crate::load::put_for;
+use crate::error::Result;
+use crate::load::{put_for, warm_up};
+use crate::members::{leader, shut_down, start};
 use crate::program::DataArgs;
-use crate::{data, host, members};
+use crate::{data, host};
 
 /// Duration of the baseline measurements of the disk and of TLS.
 const ALONE: Duration = Duration::from_secs(2);
@@ -100,16 +101,16 @@ impl Args {
     }
 
     /// Starts a server with its data in `dir`.
-    async fn start(&self, server: usize, dir: &Path) -> Result<Box<dyn Cluster>, String> {
-        Ok(match &self.bin {
-            _ if server == 0 => Box::new(Etcd::start("etcd", &dir.join("etcd"))?),
-            Some(bin) => Box::new(RaftKv::start(bin, &dir.join("raft-kv"))?),
-            None => Box::new(Etcd::start("etcd 2", &dir.join("etcd-2"))?),
-        })
+    fn start(&self, server: usize, dir: &Path) -> Result<Server> {
+        match &self.bin {
+            _ if server == 0 => Server::etcd("etcd", &dir.join("etcd")),
+            Some(bin) => Server::raft_kv(bin, &dir.join("raft-kv")),
+            None => Server::etcd("etcd 2", &dir.join("etcd-2")),
+        }
     }
 }
 
-pub async fn run(args: Args) -> Result<(), String> {
+pub async fn run(args: Args) -> Result {
     if args.serve_noop {
         return serve_noop(&args.data.dir).await;
     }
@@ -124,7 +125,7 @@ pub async fn run(args: Args) -> Result<(), String> {
             "rounds": args.rounds,
             "keys": args.keys,
         }),
-        names: ["etcd", if args.bin.is_some() { "raft-kv" } else { "etcd 2" }].map(str::to_owned),
+        names: ["etcd", if args.bin.is_some() { "raft-kv" } else { "etcd 2" }],
         has_targets: args.bin.is_some() && args.server.is_none(),
         baseline: baseline(&args, dir.path()).await?,
         ..Report::default()
@@ -144,26 +145,25 @@ pub async fn run(args: Args) -> Result<(), String> {
     eprintln!("compare: saved the report in {}/compare.md, .json and .html", args.data.dir.display());
     match report.excluded().len() {
         0 => Ok(()),
-        excluded => Err(format!("{excluded} measurements failed and are excluded from the report")),
+        excluded => Err(format!("{excluded} measurements failed and are excluded from the report").into()),
     }
 }
 
 /// Measures the limits that apply to both servers. The disk is always measured, because all writes
 /// depend on it.
-async fn baseline(args: &Args, dir: &Path) -> Result<Baseline, String> {
-    let syncs = host::syncs_per_second(dir, ALONE).map_err(|error| error.to_string())?;
+async fn baseline(args: &Args, dir: &Path) -> Result<Baseline> {
+    let syncs = host::syncs_per_second(dir, ALONE)?;
     if !args.wants("baseline") {
         return Ok(Baseline { syncs, ..Baseline::default() });
     }
     let round_trips = round_trips_per_second(dir, ALONE)?;
-    let own = std::env::current_exe().map_err(|error| error.to_string())?;
-    let server = NoopServer::start(&own, &dir.join("noop"))?;
+    let server = start_noop(&dir.join("noop"))?;
     let mut noop = Vec::new();
     for workload in [Workload::Put, Workload::Get] {
         for clients in workload.clients(&args.clients) {
             let seen = cell(&server, 0, workload, clients, args.during()).await;
             if let Some(error) = seen.error {
-                return Err(format!("the server that does nothing: {error}"));
+                return Err(format!("the server that does nothing: {error}").into());
             }
             noop.push((workload, clients, seen));
         }
@@ -172,14 +172,14 @@ async fn baseline(args: &Args, dir: &Path) -> Result<Baseline, String> {
 }
 
 /// Runs all workloads on the servers in turn, and measures puts through the in-process client.
-async fn take_turns(args: &Args, dir: &Path, report: &mut Report) -> Result<(), String> {
+async fn take_turns(args: &Args, dir: &Path, report: &mut Report) -> Result {
     let row = |(workload, clients)| ComparedWorkload { workload, clients, seen: Default::default() };
     report.rows = args.workloads().into_iter().map(row).collect();
     let mut clusters = Vec::new();
     for server in args.servers().into_iter().filter(|_| !report.rows.is_empty()) {
-        let cluster = args.start(server, dir).await?;
-        ready(cluster.as_ref()).await?;
-        fill(cluster.as_ref(), KEYS, 1, LoadMode::Hundreds).await?;
+        let cluster = args.start(server, dir)?;
+        ready(&cluster).await?;
+        fill(&cluster, KEYS, 1, LoadMode::Hundreds).await?;
         cluster.run(false)?;
         clusters.push((server, cluster));
     }
@@ -188,12 +188,12 @@ async fn take_turns(args: &Args, dir: &Path, report: &mut Report) -> Result<(), 
         clusters.reverse();
         for (server, cluster) in clusters.iter().rev() {
             cluster.run(true)?;
-            ready(cluster.as_ref()).await?;
-            let first = leader(cluster.as_ref()).await?;
-            let (name, pids) = (cluster.name(), cluster.pids());
+            ready(cluster).await?;
+            let first = cluster.leader().await?;
+            let (name, pids) = (cluster.name, cluster.pids());
             eprintln!("compare: round {round}, {name}: processes {pids:?}, the leader is {}", pids[first]);
             for row in &mut report.rows {
-                let seen = cell(cluster.as_ref(), first, row.workload, row.clients, args.during()).await;
+                let seen = cell(cluster, first, row.workload, row.clients, args.during()).await;
                 eprintln!(
                     "compare: round {round}, {name}: {}: {:.0}/s, {:.1} µs of CPU each {}",
                     row.name(),
@@ -217,48 +217,50 @@ async fn take_turns(args: &Args, dir: &Path, report: &mut Report) -> Result<(), 
         cluster.run(true)?;
         // Not killed, because a build that counts what it executes writes the counts when it exits.
         let stopped = (0..MEMBERS).try_for_each(|index| cluster.stop(index));
-        report.failed.extend(stopped.err());
+        report.failed.extend(stopped.err().map(|why| why.to_string()));
     }
     Ok(())
 }
 
 /// Puts per second with three members in this process.
-async fn in_process_client(dir: &Path, during: Duration) -> Result<f64, String> {
-    let nodes = members::start(dir, 3).await?;
-    let client = nodes[members::leader(&nodes).await?].client();
-    put_for(&client, CALLERS, Duration::from_secs(1)).await;
+async fn in_process_client(dir: &Path, during: Duration) -> Result<f64> {
+    let nodes = start(dir, 3).await?;
+    let client = nodes[leader(&nodes).await?].client();
+    warm_up(&client, CALLERS).await;
     let seen = put_for(&client, CALLERS, during).await;
-    eprintln!("compare: in-process client: {:.0} puts/s, {} errors", seen.rate(), seen.errors);
-    for node in nodes {
-        node.shutdown().await.map_err(|error| error.to_string())?;
+    eprintln!("compare: in-process client: {:.0} puts/s, {} errors", seen.rate(), seen.failed.len());
+    shut_down(nodes).await?;
+    if seen.failed.is_empty() {
+        Ok(seen.rate())
+    } else {
+        Err(format!("{} puts failed", seen.failed.len()).into())
     }
-    if seen.errors == 0 { Ok(seen.rate()) } else { Err(format!("{} puts failed", seen.errors)) }
 }
 
 /// Measures new clusters with many keys, one after the other.
-async fn many_keys(args: &Args, dir: &Path, report: &mut Report) -> Result<(), String> {
+async fn many_keys(args: &Args, dir: &Path, report: &mut Report) -> Result {
     let keys = if args.wants("million") { args.keys } else { 0 };
     if keys == 0 && !args.wants("failover") {
         return Ok(());
     }
     for server in args.servers() {
-        let mut cluster = args.start(server, &dir.join("many")).await?;
+        let mut cluster = args.start(server, &dir.join("many"))?;
         let metrics = &mut report.metrics[server];
-        if let Err(why) = many_keys::measure(cluster.as_mut(), dir, keys, args.kills, metrics).await {
-            eprintln!("compare: {}: {why}", cluster.name());
-            report.failed.push(format!("many keys: {}: {why}", cluster.name()));
+        if let Err(why) = many_keys::measure(&mut cluster, dir, keys, args.kills, metrics).await {
+            eprintln!("compare: {}: {why}", cluster.name);
+            report.failed.push(format!("many keys: {}: {why}", cluster.name));
         }
     }
     Ok(())
 }
 
 /// Measures new clusters without clients, at the same time.
-async fn idle(args: &Args, dir: &Path, report: &mut Report) -> Result<(), String> {
+async fn idle(args: &Args, dir: &Path, report: &mut Report) -> Result {
     let mut measurements = Vec::new();
     for (server, metrics) in report.metrics.iter_mut().enumerate() {
         if args.servers().contains(&server) {
-            let cluster = args.start(server, &dir.join("idle")).await?;
-            measurements.push(async move { idle::measure(cluster.as_ref(), metrics).await });
+            let cluster = args.start(server, &dir.join("idle"))?;
+            measurements.push(async move { idle::measure(&cluster, metrics).await });
         }
     }
     try_join_all(measurements).await.map(drop)

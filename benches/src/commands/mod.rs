@@ -12,7 +12,8 @@ mod standbys;
 mod steady;
 mod workers;
 
-use crate::program::{run_measurement, run_on_all_processors};
+use crate::error::Result;
+use crate::program::run_measurement;
 
 /// A measurement. The comment on its arguments is its help.
 #[derive(clap::Subcommand)]
@@ -36,19 +37,23 @@ impl Measurement {
     ///
     /// # Errors
     /// The measurement has failed, or a signal has ended it.
-    pub fn run(self) -> Result<(), String> {
+    pub fn run(self) -> Result {
+        // Members in this process need a thread for each processor. Mere clients get half of them: with
+        // more threads, they would mostly wake each other and interrupt the members.
+        let all = std::thread::available_parallelism().map_or(1, usize::from);
+        let half = all.div_ceil(2);
         match self {
-            Self::BackupSpeed(args) => run_on_all_processors(backup_speed::run(args)),
-            Self::Catchup(args) => run_measurement(catchup::run(args)),
-            Self::Client(args) => run_on_all_processors(client::run(args)),
-            Self::Compare(args) => run_measurement(compare::run(args)),
-            Self::Handover(args) => run_on_all_processors(handover::run(args)),
+            Self::BackupSpeed(args) => run_measurement(all, backup_speed::run(args)),
+            Self::Catchup(args) => run_measurement(half, catchup::run(args)),
+            Self::Client(args) => run_measurement(all, client::run(args)),
+            Self::Compare(args) => run_measurement(half, compare::run(args)),
+            Self::Handover(args) => run_measurement(all, handover::run(args)),
             Self::Rollback(args) => rollback::run(args),
-            Self::Scale(args) => run_measurement(scale::run(args)),
-            Self::Stall(args) => run_on_all_processors(stall::run(args)),
-            Self::Standbys(args) => run_measurement(standbys::run(args)),
-            Self::Steady(args) => run_measurement(steady::run(args)),
-            Self::Workers(args) => run_on_all_processors(workers::run(args)),
+            Self::Scale(args) => run_measurement(half, scale::run(args)),
+            Self::Stall(args) => run_measurement(all, stall::run(args)),
+            Self::Standbys(args) => run_measurement(half, standbys::run(args)),
+            Self::Steady(args) => run_measurement(half, steady::run(args)),
+            Self::Workers(args) => run_measurement(all, workers::run(args)),
         }
     }
 }

@@ -6,15 +6,17 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use raft_kv::{DiffRequest, PutRequest, RollbackResult};
-use raft_kv_rocks::state::{StateDb, StateOptions};
-use raft_kv_store::{Command, CommandResponse, EntryData, Proposal, StateMachine, StateStore, read};
-use raft_kv_types::{CommittedEntry, CommittedPayload, PointChange, PointChangeResponse};
+use raft_kv_rocks::state::StateDb;
+use raft_kv_store::{Command, CommandResponse, StateMachine, StateStore, read};
+use raft_kv_types::{PointChange, PointChangeResponse};
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use serde_json::json;
 
-use crate::program::DataArgs;
-use crate::{data, host};
+use crate::error::Result;
+use crate::program::{DataArgs, print_json};
+use crate::stats::round;
+use crate::{data, host, hot_paths};
 
 /// Puts in one entry, as a busy leader batches them.
 const BATCH: usize = 256;
@@ -42,15 +44,11 @@ struct Member {
     value: Vec<u8>,
 }
 
-pub fn run(args: Args) -> Result<(), String> {
+pub fn run(args: Args) -> Result {
     let dir = args.data.folder("rollback-")?;
-    let state = StateDb::open(dir.path(), StateOptions::default()).map_err(|error| error.to_string())?;
-    StateMachine::create(&state, &data::genesis()).map_err(|error| error.to_string())?;
-    let machine =
-        StateMachine::open(state).map_err(|error| error.to_string())?.ok_or("the state is missing")?;
+    let machine = hot_paths::machine(dir.path(), 0);
     let mut member = Member { machine, chance: StdRng::seed_from_u64(1), value: vec![0; args.value_bytes] };
-    let took = member.put(0..args.keys)?;
-    let load = took.as_secs_f64();
+    let load = member.put(0..args.keys)?.as_secs_f64();
     let mut rows = Vec::new();
     for (round, changed) in args.changed.into_iter().enumerate() {
         let name = format!("p{round}");
@@ -62,9 +60,7 @@ pub fn run(args: Args) -> Result<(), String> {
             comment: String::new(),
             now: 1,
         })?;
-        // The changed keys are spread over all keys.
-        let step = (args.keys / changed.max(1)).max(1);
-        let put = member.put((0..changed).map(|at| at * step))?;
+        let put = member.put(data::spread(changed, args.keys))?;
         let (differing, diff) = member.diff(&name)?;
         let back = |point: &str| PointChange::Rollback {
             point: point.into(),
@@ -76,7 +72,7 @@ pub fn run(args: Args) -> Result<(), String> {
         let undo = done.undo.ok_or("nothing differed")?;
         let (undone, undoing) = member.rollback(back(&undo))?;
         if (differing, done.events, undone.events) != (changed, changed, changed) {
-            return Err(format!("{differing} differ, {} and {} events", done.events, undone.events));
+            return Err(format!("{differing} differ, {} and {} events", done.events, undone.events).into());
         }
         rows.push(json!({
             "changed": changed,
@@ -88,38 +84,29 @@ pub fn run(args: Args) -> Result<(), String> {
             "resident_bytes": host::resident_bytes(std::process::id()),
         }));
     }
-    println!(
-        "{:#}",
-        json!({ "keys": args.keys, "value_bytes": args.value_bytes, "load_seconds": load, "rounds": rows })
-    );
-    Ok(())
+    print_json(
+        &json!({ "keys": args.keys, "value_bytes": args.value_bytes, "load_seconds": load, "rounds": rows }),
+    )
 }
 
 fn millis(took: Duration) -> f64 {
-    (took.as_secs_f64() * 100_000.0).round() / 100.0
+    round(took.as_secs_f64() * 1000.0, 2)
 }
 
 impl Member {
-    fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<CommandResponse>, String> {
-        let data = EntryData { proposals: commands.into_iter().map(Proposal::from).collect(), time: 1 };
-        let index = self.machine.applied().index + 1;
-        let entry = CommittedEntry { index, term: 1, payload: CommittedPayload::Proposals(data.to_bytes()) };
-        let applied = self.machine.apply(vec![entry]).map_err(|error| error.to_string())?;
-        applied
-            .outcomes
-            .into_iter()
-            .map(|outcome| outcome.result.map_err(|error| error.to_string()))
-            .collect()
+    fn apply(&mut self, commands: Vec<Command>) -> Result<Vec<CommandResponse>> {
+        let entry = data::commands(self.machine.applied().index + 1, commands);
+        self.machine.apply(vec![entry])?.outcomes.into_iter().map(|outcome| Ok(outcome.result?)).collect()
     }
 
     /// Puts new values; returns how long that took.
-    fn put(&mut self, keys: impl Iterator<Item = u64>) -> Result<Duration, String> {
+    fn put(&mut self, keys: impl Iterator<Item = u64>) -> Result<Duration> {
         let began = Instant::now();
         let mut commands = Vec::with_capacity(BATCH);
         for key in keys {
             self.chance.fill_bytes(&mut self.value);
             commands.push(Command::Put(PutRequest {
-                key: format!("key/{key:012}").into(),
+                key: data::key(key).into(),
                 value: Bytes::copy_from_slice(&self.value),
                 ..PutRequest::default()
             }));
@@ -133,28 +120,27 @@ impl Member {
         Ok(began.elapsed())
     }
 
-    fn point(&mut self, change: PointChange) -> Result<(PointChangeResponse, Duration), String> {
+    fn point(&mut self, change: PointChange) -> Result<(PointChangeResponse, Duration)> {
         let began = Instant::now();
         match self.apply(vec![Command::Point(change)])?.pop() {
             Some(CommandResponse::Point(reply)) => Ok((reply, began.elapsed())),
-            other => Err(format!("unexpected response to a change of a rollback point: {other:?}")),
+            other => Err(format!("unexpected response to a change of a rollback point: {other:?}").into()),
         }
     }
 
-    fn rollback(&mut self, change: PointChange) -> Result<(RollbackResult, Duration), String> {
+    fn rollback(&mut self, change: PointChange) -> Result<(RollbackResult, Duration)> {
         match self.point(change)? {
             (PointChangeResponse::RolledBack(done), took) => Ok((done, took)),
-            (other, _) => Err(format!("unexpected response to a rollback: {other:?}")),
+            (other, _) => Err(format!("unexpected response to a rollback: {other:?}").into()),
         }
     }
 
-    fn diff(&self, point: &str) -> Result<(u64, Duration), String> {
+    fn diff(&self, point: &str) -> Result<(u64, Duration)> {
         let began = Instant::now();
         let mut request = DiffRequest::since_point(point, None).count_only(true);
         let mut differing = 0;
         loop {
-            let page = self.machine.store().view(|view| read::diff(view, &request));
-            let page = page.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
+            let page = self.machine.store().view(|view| read::diff(view, &request))??;
             differing += page.counts.differing();
             let Some(next) = page.next else { return Ok((differing, began.elapsed())) };
             request.page = Some(next);

@@ -7,10 +7,12 @@ use std::time::{Duration, Instant};
 
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use raft_kv_grpc::etcdserverpb::{CompactionRequest, PutRequest};
+use raft_kv_jepsen::cluster::Cluster;
 
-use crate::compare::clusters::{RaftKv, Server};
-use crate::compare::keys::{LoadMode, connections, fill_with, key, put_request, ready};
+use crate::compare::clusters::Server;
+use crate::compare::keys::{LoadMode, fill_with, key, put_request, ready};
 use crate::compare::many_keys::{catch_up, restart};
+use crate::error::Result;
 use crate::program::ClusterArgs;
 use crate::{data, host};
 
@@ -52,7 +54,7 @@ pub struct Args {
 
 impl Args {
     /// Puts the keys at these positions of an order: see [`key_at`]. Returns how long that took.
-    async fn load(&self, server: &dyn Server, numbers: Range<u64>, stride: u64) -> Result<Duration, String> {
+    async fn load(&self, server: &Server, numbers: Range<u64>, stride: u64) -> Result<Duration> {
         let (keys, bytes) = (self.keys, self.value_bytes as usize);
         let put = move |number| PutRequest {
             key: key(key_at(number, stride, keys)),
@@ -64,23 +66,18 @@ impl Args {
     }
 
     /// Prints the line of a step that has processed this many keys.
-    fn report(
-        &self,
-        server: &dyn Server,
-        dir: &Path,
-        step: &str,
-        keys: Option<u64>,
-        took: Duration,
-    ) -> Result<(), String> {
+    fn report(&self, server: &Server, dir: &Path, step: &str, keys: Option<u64>, took: Duration) -> Result {
         let pids = server.pids();
         let memory = pids.iter().filter_map(|pid| host::peak_bytes(*pid)).max().unwrap_or(0) >> 20;
         pids.iter().for_each(|pid| host::forget_peak(*pid));
-        let disk = host::folder_bytes(dir).map_err(|error| error.to_string())? >> 20;
+        let disk = host::folder_bytes(dir)? >> 20;
         let took = took.as_secs_f64();
         let rate = keys.map_or_else(|| "-".to_owned(), |keys| format!("{:.0}", keys as f64 / took.max(1e-9)));
         println!("| {step} | {took:.2} | {rate} | {memory} | {disk} |");
         match self.max_memory {
-            Some(most) if memory > most => Err(format!("{step}: a member has used {memory} MB of memory")),
+            Some(most) if memory > most => {
+                Err(format!("{step}: a member has used {memory} MB of memory").into())
+            }
             _ => Ok(()),
         }
     }
@@ -91,12 +88,13 @@ fn key_at(number: u64, stride: u64, keys: u64) -> u64 {
     number * stride % keys
 }
 
-pub async fn run(args: Args) -> Result<(), String> {
+pub async fn run(args: Args) -> Result {
     let folder = args.cluster.data.folder("scale-")?;
     let dir = folder.path();
-    let mut cluster = RaftKv::start_members(&args.cluster.bin, dir, args.members as usize)?;
+    let members = Cluster::start_with_etcd(&args.cluster.bin, dir, args.members as usize)?;
+    members.run_json(0, &["quota", "set", "off"]).map_err(String::from)?;
+    let mut cluster = Server::of_members(members)?;
     ready(&cluster).await?;
-    cluster.remove_quota()?;
     println!("{} keys, values of {} bytes, {} members", args.keys, args.value_bytes, args.members);
     println!("{}\n", host::describe());
     println!("| step | seconds | keys/s | MB of memory, largest member | MB on disk, all |");
@@ -120,17 +118,17 @@ pub async fn run(args: Args) -> Result<(), String> {
 }
 
 /// Compacts the whole history. Returns the time until a member has removed all old versions.
-async fn compact(server: &dyn Server) -> Result<Duration, String> {
+async fn compact(server: &Server) -> Result<Duration> {
     let began = Instant::now();
-    let mut client = KvClient::new(connections(server, 0, 1).swap_remove(0));
+    let mut client = KvClient::new(server.channel(&server.endpoints[0]));
     loop {
-        let written = client.put(put_request("ready".into())).await.map_err(|status| status.to_string())?;
+        let written = client.put(put_request("ready".into())).await?;
         let revision = written.into_inner().header.map_or(0, |header| header.revision);
         match client.compact(CompactionRequest { revision, physical: true }).await {
             Ok(_) => return Ok(began.elapsed()),
             // A request waits for some seconds only. The members continue in the meantime.
             Err(status) if status.message().contains("timed out") && began.elapsed() < COMPACT_LIMIT => {}
-            Err(status) => return Err(format!("compaction: {status}")),
+            Err(status) => return Err(format!("compaction: {status}").into()),
         }
     }
 }

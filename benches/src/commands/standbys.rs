@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 
+use crate::error::Result;
 use crate::host;
 use crate::program::ClusterArgs;
 use crate::standbys::{Rounds, limits, replicas, witness};
@@ -41,7 +42,7 @@ pub struct Args {
     rate: u32,
 }
 
-pub async fn run(args: Args) -> Result<(), String> {
+pub async fn run(args: Args) -> Result {
     println!("{}", host::describe());
     let rounds = Rounds { count: args.rounds, during: Duration::from_secs(args.seconds) };
     let load = replicas::Load { replicas: args.replicas, watchers: args.watchers, rate: args.rate };

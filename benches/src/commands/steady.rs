@@ -7,9 +7,10 @@ use std::time::Duration;
 use raft_kv_grpc::etcdserverpb::CompactionRequest;
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 
-use crate::compare::clusters::{RaftKv, Server, leader};
-use crate::compare::keys::{LoadMode, connections, fill, ready};
+use crate::compare::clusters::Server;
+use crate::compare::keys::{LoadMode, fill, ready};
 use crate::compare::workload::{KEYS, Workload, cell};
+use crate::error::Result;
 use crate::host;
 use crate::program::ClusterArgs;
 
@@ -38,9 +39,9 @@ struct Slice {
     disk: f64,
 }
 
-pub async fn run(args: Args) -> Result<(), String> {
+pub async fn run(args: Args) -> Result {
     let dir = args.cluster.data.folder("steady-")?;
-    let server = RaftKv::start(&args.cluster.bin, dir.path())?;
+    let server = Server::raft_kv(&args.cluster.bin, dir.path())?;
     ready(&server).await?;
     fill(&server, KEYS, 1, LoadMode::Hundreds).await?;
     println!("{}", host::describe());
@@ -48,18 +49,18 @@ pub async fn run(args: Args) -> Result<(), String> {
     println!("|---:|---:|---:|---:|---:|---:|");
     let (mut slices, mut compacted) = (Vec::new(), 0);
     for number in 1..=args.slices {
-        let first = leader(&server).await?;
+        let first = server.leader().await?;
         let seen =
             cell(&server, first, Workload::Mixed, args.clients, Duration::from_secs(args.seconds)).await;
         if let Some(error) = seen.error {
-            return Err(format!("interval {number}: {error}"));
+            return Err(format!("interval {number}: {error}").into());
         }
         let slice = Slice {
             rate: seen.rate(),
             median: seen.median(),
             slow: seen.slow(),
             resident: megabytes(server.resident().into_iter().max().unwrap_or(0)),
-            disk: megabytes(host::folder_bytes(dir.path()).map_err(|error| error.to_string())?),
+            disk: megabytes(host::folder_bytes(dir.path())?),
         };
         let Slice { rate, median, slow, resident, disk } = slice;
         println!("| {number} | {rate:.0} | {median:.1} | {slow:.1} | {resident:.0} | {disk:.0} |");
@@ -75,14 +76,14 @@ fn megabytes(bytes: u64) -> f64 {
 }
 
 /// Compacts the history up to `revision`. Returns the current revision, for the next call.
-async fn compact(server: &dyn Server, revision: i64) -> Result<i64, String> {
-    let mut client = KvClient::new(connections(server, 0, 1).swap_remove(0));
-    let told = |status: tonic::Status| format!("compaction: {status}");
+async fn compact(server: &Server, revision: i64) -> Result<i64> {
+    let mut client = KvClient::new(server.channel(&server.endpoints[0]));
+    let failed = |status: tonic::Status| format!("compaction: {status}");
     if revision > 0 {
-        client.compact(CompactionRequest { revision, physical: false }).await.map_err(told)?;
+        client.compact(CompactionRequest { revision, physical: false }).await.map_err(failed)?;
     }
     let request = raft_kv_grpc::etcdserverpb::RangeRequest { key: "x".into(), ..Default::default() };
-    let header = client.range(request).await.map_err(told)?.into_inner().header;
+    let header = client.range(request).await.map_err(failed)?.into_inner().header;
     Ok(header.map_or(0, |header| header.revision))
 }
 

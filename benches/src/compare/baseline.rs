@@ -2,7 +2,7 @@
 //! server that does nothing.
 
 use std::io::{Read, Write};
-use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::service::TowerToHyperService;
-use raft_kv_grpc::etcd_client::EtcdEndpoint;
 use raft_kv_grpc::etcdserverpb as pb;
 use raft_kv_grpc::etcdserverpb::kv_server::{Kv, KvServer};
 use raft_kv_grpc::mvccpb::KeyValue;
@@ -22,7 +21,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, ServerConnection, StreamOwned};
 use serde_json::json;
-use test_kit::{Process, string_field};
+use test_kit::Process;
 use tokio_rustls::TlsAcceptor;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
@@ -32,6 +31,7 @@ use super::etcd::{CERTIFICATE, KEY, ROOT, certificates, client_tls};
 use super::window::CellResult;
 use super::workload::Workload;
 use crate::data;
+use crate::error::Result;
 
 /// The baseline measurements.
 #[derive(Clone, Debug, Default)]
@@ -49,34 +49,31 @@ const MESSAGE_BYTES: usize = 300;
 
 /// The TLS configuration of a server with the certificates in `dir`: TLS 1.3 and client
 /// certificates, as on raft-kv's client listener.
-fn server_tls(dir: &Path) -> Result<Arc<ServerConfig>, String> {
-    let told = |error: &dyn std::fmt::Display| format!("{}: {error}", dir.display());
+fn server_tls(dir: &Path) -> Result<Arc<ServerConfig>> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(dir.join(ROOT)).map_err(|e| told(&e))?).map_err(|e| told(&e))?;
+    roots.add(CertificateDer::from_pem_file(dir.join(ROOT))?)?;
     let clients = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider.clone());
-    let own = CertificateDer::from_pem_file(dir.join(CERTIFICATE)).map_err(|e| told(&e))?;
-    let key = PrivateKeyDer::from_pem_file(dir.join(KEY)).map_err(|e| told(&e))?;
-    let config = ServerConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(|e| told(&e))?
-        .with_client_cert_verifier(clients.build().map_err(|e| told(&e))?)
-        .with_single_cert(vec![own], key);
-    let mut config = config.map_err(|e| told(&e))?;
+    let own = CertificateDer::from_pem_file(dir.join(CERTIFICATE))?;
+    let key = PrivateKeyDer::from_pem_file(dir.join(KEY))?;
+    let mut config = ServerConfig::builder_with_provider(provider)
+        .with_protocol_versions(&[&rustls::version::TLS13])?
+        .with_client_cert_verifier(clients.build()?)
+        .with_single_cert(vec![own], key)?;
     config.alpn_protocols = vec![b"h2".to_vec()];
     Ok(Arc::new(config))
 }
 
 /// Round trips per second of one connection over loopback and TLS, one after the other, with
-/// messages as large as a put. `dir` must exist.
+/// messages as large as a put.
 ///
 /// # Errors
 /// The connection failed.
-pub fn round_trips_per_second(dir: &Path, during: Duration) -> Result<f64, String> {
+pub fn round_trips_per_second(dir: &Path, during: Duration) -> Result<f64> {
     certificates(dir)?;
     let (server, client) = (server_tls(dir)?, client_tls(dir)?);
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).map_err(|error| error.to_string())?;
-    let addr = listener.local_addr().map_err(|error| error.to_string())?;
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
+    let addr = listener.local_addr()?;
     std::thread::spawn(move || {
         let Ok((stream, _)) = listener.accept() else { return };
         let (Ok(()), Ok(session)) = (stream.set_nodelay(true), ServerConnection::new(server)) else { return };
@@ -84,18 +81,14 @@ pub fn round_trips_per_second(dir: &Path, during: Duration) -> Result<f64, Strin
         let mut message = [0; MESSAGE_BYTES];
         while stream.read_exact(&mut message).is_ok() && stream.write_all(&message).is_ok() {}
     });
-    ping(client, TcpStream::connect(addr), during).map_err(|error| format!("TLS over loopback: {error}"))
+    Ok(ping(client, addr, during).map_err(|error| format!("TLS over loopback: {error}"))?)
 }
 
-fn ping(
-    client: Arc<ClientConfig>,
-    stream: std::io::Result<TcpStream>,
-    during: Duration,
-) -> std::io::Result<f64> {
-    let stream = stream?;
+fn ping(client: Arc<ClientConfig>, addr: SocketAddr, during: Duration) -> Result<f64> {
+    let stream = TcpStream::connect(addr)?;
     stream.set_nodelay(true)?;
-    let name = ServerName::try_from("127.0.0.1").map_err(std::io::Error::other)?;
-    let session = ClientConnection::new(client, name).map_err(std::io::Error::other)?;
+    let name = ServerName::try_from("127.0.0.1")?;
+    let session = ClientConnection::new(client, name)?;
     let mut stream = StreamOwned::new(session, stream);
     let mut message = [7; MESSAGE_BYTES];
     // The handshake is not measured.
@@ -110,45 +103,14 @@ fn ping(
     Ok(f64::from(count) / began.elapsed().as_secs_f64())
 }
 
-/// The process of a gRPC server that does nothing.
-pub struct NoopServer {
-    process: Process,
-    endpoints: Vec<EtcdEndpoint>,
-    tls: Arc<ClientConfig>,
-}
-
-impl NoopServer {
-    /// Starts `program` with the arguments that make it call [`serve_noop`]: `compare
-    /// --serve-noop --dir DIR`.
-    ///
-    /// # Errors
-    /// The process can't be started.
-    pub fn start(program: &Path, dir: &Path) -> Result<Self, String> {
-        std::fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
-        certificates(dir)?;
-        let mut process =
-            Process::start(Command::new(program).args(["compare", "--serve-noop", "--dir"]).arg(dir))?;
-        let endpoint = EtcdEndpoint::parse(&string_field(&process.next_json()?, "url")?, true)?;
-        Ok(Self { process, endpoints: vec![endpoint], tls: client_tls(dir)? })
-    }
-}
-
-impl Server for NoopServer {
-    fn name(&self) -> &str {
-        "a server that does nothing"
-    }
-
-    fn endpoints(&self) -> &[EtcdEndpoint] {
-        &self.endpoints
-    }
-
-    fn tls(&self) -> Arc<ClientConfig> {
-        self.tls.clone()
-    }
-
-    fn pids(&self) -> Vec<u32> {
-        vec![self.process.id()]
-    }
+/// Starts this program with the arguments that make it call [`serve_noop`].
+///
+/// # Errors
+/// The process can't be started.
+pub fn start_noop(dir: &Path) -> Result<Server> {
+    certificates(dir)?;
+    let mut command = Command::new(std::env::current_exe()?);
+    Server::noop(Process::start(command.args(["compare", "--serve-noop", "--dir"]).arg(dir))?, dir)
 }
 
 /// Serves etcd's KV service with the certificates in `dir` and responds without doing any work.
@@ -156,15 +118,14 @@ impl Server for NoopServer {
 ///
 /// # Errors
 /// It can't listen.
-pub async fn serve_noop(dir: &Path) -> Result<(), String> {
-    let told = |error: std::io::Error| error.to_string();
-    let listener = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.map_err(told)?;
-    println!("{}", json!({ "url": format!("https://{}", listener.local_addr().map_err(told)?) }));
+pub async fn serve_noop(dir: &Path) -> Result {
+    let listener = tokio::net::TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+    println!("{}", json!({ "url": format!("https://{}", listener.local_addr()?) }));
     let acceptor = TlsAcceptor::from(server_tls(dir)?);
     let kv = KeyValue { key: "key".into(), value: data::value(), ..KeyValue::default() };
     let router = Routes::new(KvServer::new(NoopKv(kv))).prepare().into_axum_router();
     loop {
-        let (stream, _) = listener.accept().await.map_err(told)?;
+        let (stream, _) = listener.accept().await?;
         let (acceptor, router) = (acceptor.clone(), router.clone());
         tokio::spawn(async move {
             let _ = stream.set_nodelay(true);

@@ -3,208 +3,203 @@
 
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use futures_util::future::BoxFuture;
 use raft_kv_grpc::etcd_client::{EtcdEndpoint, channel, tls_config};
 use raft_kv_grpc::etcdserverpb::StatusRequest;
 use raft_kv_grpc::etcdserverpb::maintenance_client::MaintenanceClient;
-use raft_kv_jepsen::cluster::{Cluster as Members, Member};
+use raft_kv_jepsen::cluster::{Cluster, Member};
 use rustls::ClientConfig;
-use test_kit::{Signal, send_signal};
+use test_kit::{Process, Signal, send_signal, string_field};
+use tonic::transport::Channel;
 
+use super::etcd::{Etcd, client_tls};
+use crate::error::Result;
 use crate::host;
+use crate::wait::retry;
 
 /// Members of each cluster.
 pub const MEMBERS: usize = 3;
 /// Maximum time that a cluster may be without a leader.
 const LEADER_LIMIT: Duration = Duration::from_secs(60);
+const NO_MEMBERS: &str = "the server that does nothing has no members";
 
 /// A server that is measured.
-pub trait Server: Send + Sync {
+pub struct Server {
     /// Its name in tables.
-    fn name(&self) -> &str;
-    /// The client endpoints of its members.
-    fn endpoints(&self) -> &[EtcdEndpoint];
+    pub name: &'static str,
+    /// The client endpoints of the members that workloads use.
+    pub endpoints: Vec<EtcdEndpoint>,
     /// The TLS configuration for clients.
-    fn tls(&self) -> Arc<ClientConfig>;
+    pub tls: Arc<ClientConfig>,
+    processes: Processes,
+}
+
+enum Processes {
+    RaftKv(Box<Cluster>),
+    Etcd(Etcd),
+    Noop(Process),
+}
+
+impl Server {
+    /// Starts three members of raft-kv's `binary` with their data in `dir`, which must be empty.
+    ///
+    /// # Errors
+    /// A member can't be started.
+    pub fn raft_kv(binary: &Path, dir: &Path) -> Result<Self> {
+        Self::of_members(Cluster::start_with_etcd(binary, dir, MEMBERS)?)
+    }
+
+    /// A raft-kv cluster that already runs.
+    ///
+    /// # Errors
+    /// It issues no certificate.
+    pub fn of_members(cluster: Cluster) -> Result<Self> {
+        let out = cluster.dir().join("certificate");
+        cluster
+            .run_json(0, &["cert", "issue", "bench", "--out", &out.to_string_lossy()])
+            .map_err(String::from)?;
+        let tls = tls_config(&out.join("cacert.pem"), Some((&out.join("cert.pem"), &out.join("key.pem"))))?;
+        let endpoints = endpoints(cluster.members().iter().map(|member| &member.etcd_addr))?;
+        Ok(Self { name: "raft-kv", endpoints, tls, processes: Processes::RaftKv(Box::new(cluster)) })
+    }
+
+    /// Starts three members of etcd with their data in `dir`, which must be empty.
+    ///
+    /// # Errors
+    /// A member can't be started, or a file can't be written.
+    pub fn etcd(name: &'static str, dir: &Path) -> Result<Self> {
+        let etcd = Etcd::start(dir, MEMBERS)?;
+        let endpoints = endpoints(etcd.members.iter().map(|member| &member.client))?;
+        Ok(Self { name, endpoints, tls: client_tls(dir)?, processes: Processes::Etcd(etcd) })
+    }
+
+    /// The gRPC server that does nothing, with the certificates in `dir`.
+    ///
+    /// # Errors
+    /// The process does not print its URL.
+    pub fn noop(mut process: Process, dir: &Path) -> Result<Self> {
+        let endpoints = endpoints([&string_field(&process.next_json()?, "url")?])?;
+        let name = "a server that does nothing";
+        Ok(Self { name, endpoints, tls: client_tls(dir)?, processes: Processes::Noop(process) })
+    }
+
+    /// A channel to one endpoint. It connects when it is first used.
+    pub fn channel(&self, endpoint: &EtcdEndpoint) -> Channel {
+        channel(std::slice::from_ref(endpoint), 0, Some(self.tls.clone()))
+    }
+
     /// The process IDs of the running members.
-    fn pids(&self) -> Vec<u32>;
+    pub fn pids(&self) -> Vec<u32> {
+        match &self.processes {
+            Processes::RaftKv(cluster) => cluster.members().iter().filter_map(Member::pid).collect(),
+            Processes::Etcd(etcd) => {
+                etcd.members.iter().flat_map(|it| &it.process).map(Process::id).collect()
+            }
+            Processes::Noop(process) => vec![process.id()],
+        }
+    }
 
     /// Resumes or suspends the members. While suspended they use no CPU time.
     ///
     /// # Errors
     /// A member has exited.
-    fn run(&self, runs: bool) -> Result<(), String> {
+    pub fn run(&self, runs: bool) -> Result {
         let signal = if runs { Signal::CONT } else { Signal::STOP };
-        self.pids().into_iter().try_for_each(|pid| send_signal(pid, signal))
+        Ok(self.pids().into_iter().try_for_each(|pid| send_signal(pid, signal))?)
     }
 
     /// CPU time of all members so far.
-    fn processor_time(&self) -> Duration {
+    pub fn processor_time(&self) -> Duration {
         self.pids().into_iter().map(host::processor_time_of).sum()
     }
 
     /// Context switches of all members so far.
-    fn context_switches(&self) -> u64 {
+    pub fn context_switches(&self) -> u64 {
         self.pids().into_iter().map(host::context_switches_of).sum()
     }
 
     /// Resident memory of each member in bytes.
-    fn resident(&self) -> Vec<u64> {
+    pub fn resident(&self) -> Vec<u64> {
         self.pids().into_iter().map(|pid| host::resident_bytes(pid).unwrap_or(0)).collect()
     }
-}
 
-/// A cluster whose members can be killed and added.
-pub trait Cluster: Server {
     /// Sends SIGKILL, which simulates a crash of the process.
     ///
     /// # Errors
     /// The member is not running.
-    fn kill(&mut self, index: usize) -> Result<(), String>;
+    pub fn kill(&mut self, index: usize) -> Result {
+        match &mut self.processes {
+            Processes::RaftKv(cluster) => Ok(cluster.kill(index)?),
+            Processes::Etcd(etcd) => etcd.members[index].take_process().map(drop),
+            Processes::Noop(_) => Err(NO_MEMBERS.into()),
+        }
+    }
 
     /// Stops a member as an operator does, and waits until it has exited.
     ///
     /// # Errors
     /// The member is not running, or does not exit.
-    fn stop(&mut self, index: usize) -> Result<(), String>;
+    pub fn stop(&mut self, index: usize) -> Result {
+        match &mut self.processes {
+            Processes::RaftKv(cluster) => Ok(cluster.stop(index)?),
+            Processes::Etcd(etcd) => Ok(etcd.members[index].take_process()?.stop().map(drop)?),
+            Processes::Noop(_) => Err(NO_MEMBERS.into()),
+        }
+    }
 
     /// Restarts a member from its data without waiting until it serves.
     ///
     /// # Errors
     /// The member can't be started.
-    fn start_again(&mut self, index: usize) -> Result<(), String>;
-
-    /// Adds a member with an empty data directory. Returns its client endpoint as soon as its
-    /// process runs, before it has caught up.
-    fn join(&mut self) -> BoxFuture<'_, Result<EtcdEndpoint, String>>;
-}
-
-/// The index of the leader.
-///
-/// # Errors
-/// There was no leader for a minute, or it is not one of the endpoints.
-pub async fn leader(server: &dyn Server) -> Result<usize, String> {
-    let began = Instant::now();
-    let mut why = String::new();
-    while began.elapsed() < LEADER_LIMIT {
-        for (index, place) in server.endpoints().iter().enumerate() {
-            let channel = channel(std::slice::from_ref(place), 0, Some(server.tls()));
-            match MaintenanceClient::new(channel).status(StatusRequest {}).await {
-                Ok(status) => {
-                    let status = status.into_inner();
-                    let own = status.header.map_or(0, |header| header.member_id);
-                    if own != 0 && own == status.leader {
-                        return Ok(index);
-                    }
-                }
-                Err(status) => why = status.to_string(),
-            }
+    pub fn start_again(&mut self, index: usize) -> Result {
+        match &mut self.processes {
+            Processes::RaftKv(cluster) => Ok(cluster.start_again(index)?),
+            Processes::Etcd(etcd) => etcd.launch(index, "existing"),
+            Processes::Noop(_) => Err(NO_MEMBERS.into()),
         }
-        tokio::time::sleep(Duration::from_millis(20)).await;
     }
-    Err(format!("{}: there is no leader; {why}", server.name()))
-}
 
-/// A raft-kv cluster.
-pub struct RaftKv {
-    members: Members,
-    endpoints: Vec<EtcdEndpoint>,
-    tls: Arc<ClientConfig>,
-}
+    /// Adds a member with an empty data directory. Returns a channel to it as soon as its process
+    /// runs, before it has caught up.
+    pub async fn join(&mut self) -> Result<Channel> {
+        let url = match &mut self.processes {
+            Processes::RaftKv(cluster) => {
+                // This blocks until a process has finished.
+                let joined = tokio::task::block_in_place(|| cluster.begin_join(&cluster.join_token(0)?))?;
+                cluster.members()[joined].etcd_addr.clone()
+            }
+            Processes::Etcd(etcd) => etcd.join(channel(&self.endpoints, 0, Some(self.tls.clone()))).await?,
+            Processes::Noop(_) => return Err(NO_MEMBERS.into()),
+        };
+        Ok(self.channel(&EtcdEndpoint::parse(&url, true)?))
+    }
 
-impl RaftKv {
-    /// Starts three members of `binary` with their data in `dir`, which must be empty.
+    /// The index of the leader.
     ///
     /// # Errors
-    /// A member can't be started.
-    pub fn start(binary: &Path, dir: &Path) -> Result<Self, String> {
-        Self::start_members(binary, dir, MEMBERS)
-    }
-
-    /// Like [`start`](Self::start), with another number of members.
-    ///
-    /// # Errors
-    /// A member can't be started.
-    pub fn start_members(binary: &Path, dir: &Path, count: usize) -> Result<Self, String> {
-        let members = Members::start_with_etcd(binary, dir, count)?;
-        let out = dir.join("certificate");
-        members.run_json(0, &["cert", "issue", "bench", "--out", &out.to_string_lossy()])?;
-        let file = |name: &str| out.join(name);
-        let tls = tls_config(&file("cacert.pem"), Some((&file("cert.pem"), &file("key.pem"))))?;
-        let endpoints = members
-            .members()
-            .iter()
-            .map(|member| EtcdEndpoint::parse(&member.etcd_addr, true))
-            .collect::<Result<_, _>>()?;
-        Ok(Self { members, endpoints, tls })
-    }
-
-    /// Adds a member with these options of `raft-kv start`, and returns its endpoint. The workloads do not
-    /// use it.
-    ///
-    /// # Errors
-    /// It can't be started.
-    pub fn join_with(&mut self, options: &[&str]) -> Result<EtcdEndpoint, String> {
-        let joined = self.members.join_with(options)?;
-        EtcdEndpoint::parse(&self.members.members()[joined].etcd_addr, true)
-    }
-
-    /// The processes.
-    pub fn members(&self) -> &Members {
-        &self.members
-    }
-
-    /// Removes the limit on the size of all keys.
-    ///
-    /// # Errors
-    /// The command failed.
-    pub fn remove_quota(&self) -> Result<(), String> {
-        self.members.run_json(0, &["quota", "set", "off"])?;
-        Ok(())
+    /// There was no leader for a minute, or it is not one of the endpoints.
+    pub async fn leader(&self) -> Result<usize> {
+        let find = async || {
+            let mut why = String::new();
+            for (index, endpoint) in self.endpoints.iter().enumerate() {
+                match MaintenanceClient::new(self.channel(endpoint)).status(StatusRequest {}).await {
+                    Ok(status) => {
+                        let status = status.into_inner();
+                        if status.leader != 0 && status.header.is_some_and(|it| it.member_id == status.leader)
+                        {
+                            return Ok(index);
+                        }
+                    }
+                    Err(status) => why = status.to_string(),
+                }
+            }
+            Err(format!("{}: there is no leader; {why}", self.name).into())
+        };
+        retry(LEADER_LIMIT, find).await
     }
 }
 
-impl Server for RaftKv {
-    fn name(&self) -> &str {
-        "raft-kv"
-    }
-
-    fn endpoints(&self) -> &[EtcdEndpoint] {
-        &self.endpoints
-    }
-
-    fn tls(&self) -> Arc<ClientConfig> {
-        self.tls.clone()
-    }
-
-    fn pids(&self) -> Vec<u32> {
-        self.members.members().iter().filter_map(Member::pid).collect()
-    }
-}
-
-impl Cluster for RaftKv {
-    fn kill(&mut self, index: usize) -> Result<(), String> {
-        self.members.kill(index)
-    }
-
-    fn stop(&mut self, index: usize) -> Result<(), String> {
-        self.members.stop(index)
-    }
-
-    fn start_again(&mut self, index: usize) -> Result<(), String> {
-        self.members.start_again(index)
-    }
-
-    fn join(&mut self) -> BoxFuture<'_, Result<EtcdEndpoint, String>> {
-        Box::pin(async {
-            // This blocks until a process has finished.
-            let joined = tokio::task::block_in_place(|| {
-                let token = self.members.join_token(0)?;
-                self.members.begin_join(&token)
-            })?;
-            EtcdEndpoint::parse(&self.members.members()[joined].etcd_addr, true)
-        })
-    }
+fn endpoints<'a>(urls: impl IntoIterator<Item = &'a String>) -> Result<Vec<EtcdEndpoint>> {
+    urls.into_iter().map(|url| Ok(EtcdEndpoint::parse(url, true)?)).collect()
 }

@@ -4,67 +4,69 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use futures_util::future::BoxFuture;
-use raft_kv_grpc::etcd_client::{EtcdEndpoint, channel, tls_config};
+use raft_kv_grpc::etcd_client::tls_config;
 use raft_kv_grpc::etcdserverpb::MemberAddRequest;
 use raft_kv_grpc::etcdserverpb::cluster_client::ClusterClient;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
 use rustls::ClientConfig;
 use test_kit::{Process, free_addr};
+use tonic::transport::Channel;
 
-use super::clusters::{Cluster, MEMBERS, Server};
+use crate::error::Result;
 
 /// An etcd cluster with its members in the order of their names.
 pub struct Etcd {
-    name: String,
     dir: PathBuf,
-    members: Vec<EtcdMember>,
-    endpoints: Vec<EtcdEndpoint>,
-    tls: Arc<ClientConfig>,
+    pub members: Vec<EtcdMember>,
 }
 
-struct EtcdMember {
-    client: String,
+/// The URLs of a member, and its process while it runs.
+pub struct EtcdMember {
+    pub client: String,
     peer: String,
-    process: Option<Process>,
+    pub process: Option<Process>,
 }
 
 impl EtcdMember {
-    fn new() -> Result<Self, String> {
+    fn new() -> Result<Self> {
+        let free_url = || free_addr().map(|addr| format!("https://{addr}"));
         Ok(Self { client: free_url()?, peer: free_url()?, process: None })
     }
 
-    fn take_process(&mut self) -> Result<Process, String> {
-        self.process.take().ok_or_else(|| "the member is not running".to_owned())
+    pub fn take_process(&mut self) -> Result<Process> {
+        Ok(self.process.take().ok_or("the member is not running")?)
     }
 }
 
-fn free_url() -> Result<String, String> {
-    Ok(format!("https://{}", free_addr()?))
-}
-
 impl Etcd {
-    /// Starts three members with their data in `dir`, which must be empty.
+    /// Starts `count` members with their data in `dir`, which must be empty.
     ///
     /// # Errors
     /// A member can't be started, or a file can't be written.
-    pub fn start(name: &str, dir: &Path) -> Result<Self, String> {
-        fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+    pub fn start(dir: &Path, count: usize) -> Result<Self> {
         certificates(dir)?;
-        let members = (0..MEMBERS).map(|_| EtcdMember::new()).collect::<Result<Vec<_>, _>>()?;
-        let endpoints = members
-            .iter()
-            .map(|member| EtcdEndpoint::parse(&member.client, true))
-            .collect::<Result<_, _>>()?;
-        let tls = client_tls(dir)?;
-        let mut etcd = Self { name: name.to_owned(), dir: dir.to_owned(), members, endpoints, tls };
-        (0..MEMBERS).try_for_each(|index| etcd.launch(index, "new"))?;
+        let members = (0..count).map(|_| EtcdMember::new()).collect::<Result<_>>()?;
+        let mut etcd = Self { dir: dir.to_owned(), members };
+        (0..count).try_for_each(|index| etcd.launch(index, "new"))?;
         Ok(etcd)
+    }
+
+    /// Adds an empty member through `channel`, and starts it. Returns its URL for clients.
+    pub async fn join(&mut self, channel: Channel) -> Result<String> {
+        let new = EtcdMember::new()?;
+        let add = MemberAddRequest { peer_ur_ls: vec![new.peer.clone()], ..MemberAddRequest::default() };
+        ClusterClient::new(channel)
+            .member_add(add)
+            .await
+            .map_err(|status| format!("member add: {status}"))?;
+        let url = new.client.clone();
+        self.members.push(new);
+        self.launch(self.members.len() - 1, "existing").map(|()| url)
     }
 
     /// Starts a member of a `new` or `existing` cluster. If the member has data, etcd ignores this
     /// state.
-    fn launch(&mut self, index: usize, state: &str) -> Result<(), String> {
+    pub fn launch(&mut self, index: usize, state: &str) -> Result {
         let file = |name: &str| self.dir.join(name);
         let all =
             self.members.iter().enumerate().map(|(number, member)| format!("n{number}={}", member.peer));
@@ -84,52 +86,6 @@ impl Etcd {
     }
 }
 
-impl Server for Etcd {
-    fn name(&self) -> &str {
-        &self.name
-    }
-
-    fn endpoints(&self) -> &[EtcdEndpoint] {
-        &self.endpoints
-    }
-
-    fn tls(&self) -> Arc<ClientConfig> {
-        self.tls.clone()
-    }
-
-    fn pids(&self) -> Vec<u32> {
-        self.members.iter().filter_map(|member| member.process.as_ref().map(Process::id)).collect()
-    }
-}
-
-impl Cluster for Etcd {
-    fn kill(&mut self, index: usize) -> Result<(), String> {
-        self.members[index].take_process().map(drop)
-    }
-
-    fn stop(&mut self, index: usize) -> Result<(), String> {
-        self.members[index].take_process()?.stop().map(drop)
-    }
-
-    fn start_again(&mut self, index: usize) -> Result<(), String> {
-        self.launch(index, "existing")
-    }
-
-    fn join(&mut self) -> BoxFuture<'_, Result<EtcdEndpoint, String>> {
-        Box::pin(async {
-            let new = EtcdMember::new()?;
-            let place = EtcdEndpoint::parse(&new.client, true)?;
-            let channel = channel(&self.endpoints, 0, Some(self.tls.clone()));
-            let add = MemberAddRequest { peer_ur_ls: vec![new.peer.clone()], ..MemberAddRequest::default() };
-            let added = ClusterClient::new(channel).member_add(add).await;
-            added.map_err(|status| format!("member add: {status}"))?;
-            self.members.push(new);
-            self.launch(self.members.len() - 1, "existing")?;
-            Ok(place)
-        })
-    }
-}
-
 /// The root certificate, in the directory of [`certificates`].
 pub const ROOT: &str = "ca.pem";
 /// The certificate of servers, peers and clients in that directory.
@@ -142,17 +98,15 @@ pub const KEY: &str = "both-key.pem";
 ///
 /// # Errors
 /// A file can't be written.
-pub fn certificates(dir: &Path) -> Result<(), String> {
-    let make = || -> Result<[(&str, String); 3], rcgen::Error> {
-        let mut params = CertificateParams::new(Vec::<String>::new())?;
-        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        params.distinguished_name.push(DnType::CommonName, "root");
-        let root = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
-        let key = KeyPair::generate()?;
-        let leaf = CertificateParams::new(vec!["127.0.0.1".to_owned()])?.signed_by(&key, &root)?;
-        Ok([(ROOT, root.pem()), (CERTIFICATE, leaf.pem()), (KEY, key.serialize_pem())])
-    };
-    for (name, text) in make().map_err(|error| error.to_string())? {
+pub fn certificates(dir: &Path) -> Result {
+    fs::create_dir_all(dir).map_err(|error| format!("{}: {error}", dir.display()))?;
+    let mut params = CertificateParams::new(Vec::<String>::new())?;
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.distinguished_name.push(DnType::CommonName, "root");
+    let root = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
+    let key = KeyPair::generate()?;
+    let leaf = CertificateParams::new(vec!["127.0.0.1".to_owned()])?.signed_by(&key, &root)?;
+    for (name, text) in [(ROOT, root.pem()), (CERTIFICATE, leaf.pem()), (KEY, key.serialize_pem())] {
         fs::write(dir.join(name), text).map_err(|error| format!("{name}: {error}"))?;
     }
     Ok(())
@@ -162,6 +116,6 @@ pub fn certificates(dir: &Path) -> Result<(), String> {
 ///
 /// # Errors
 /// The certificates can't be read.
-pub fn client_tls(dir: &Path) -> Result<Arc<ClientConfig>, String> {
-    tls_config(&dir.join(ROOT), Some((&dir.join(CERTIFICATE), &dir.join(KEY))))
+pub fn client_tls(dir: &Path) -> Result<Arc<ClientConfig>> {
+    Ok(tls_config(&dir.join(ROOT), Some((&dir.join(CERTIFICATE), &dir.join(KEY))))?)
 }

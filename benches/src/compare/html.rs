@@ -58,8 +58,8 @@ fn plots(report: &Report) -> String {
             });
         both.chain(noop).collect()
     };
-    let [one, two] = &report.names;
-    let servers = [(ETCD, one.as_str()), (OURS, two.as_str()), (BASELINE, "a server that does nothing")];
+    let [one, two] = report.names;
+    let servers = [(ETCD, one), (OURS, two), (BASELINE, "a server that does nothing")];
     plot(
         "Ratio of raft-kv to etcd",
         &[(OURS, "minimum, median, maximum"), (TARGET, "target")],

@@ -7,6 +7,7 @@ use raft_kv::LogRetention;
 use super::clusters::Server;
 use super::keys::ready;
 use super::metric::{Metric, Metrics, note};
+use crate::error::Result;
 use crate::host;
 
 /// CPU time of all members.
@@ -23,7 +24,7 @@ const FLUSH_TIME: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// The cluster does not serve.
-pub async fn measure(server: &dyn Server, metrics: &mut Metrics) -> Result<(), String> {
+pub async fn measure(server: &Server, metrics: &mut Metrics) -> Result {
     ready(server).await?;
     tokio::time::sleep(LogRetention::default().flush_after + FLUSH_TIME).await;
     let written = || server.pids().into_iter().map(host::written_bytes_of).sum::<u64>();

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use raft_kv_grpc::etcd_client::{EtcdEndpoint, channel};
+use raft_kv_grpc::etcd_client::EtcdEndpoint;
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use raft_kv_grpc::etcdserverpb::request_op::Request as Op;
 use raft_kv_grpc::etcdserverpb::{PutRequest, RangeRequest, RequestOp, TxnRequest};
@@ -13,28 +13,27 @@ use tonic::transport::Channel;
 
 use super::clusters::Server;
 use crate::data;
+use crate::error::Result;
+use crate::wait::retry;
 
 /// Maximum time until a cluster serves.
 const SERVE_LIMIT: Duration = Duration::from_secs(60);
 /// A new member that has not caught up within this time has failed. It may have to copy 100 GB.
 const LEVEL_LIMIT: Duration = Duration::from_secs(3600);
-/// Polling interval.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Clients that share a connection.
 const CLIENTS_PER_CONNECTION: u64 = 16;
 
 /// The endpoint of each connection for this many clients. They are spread evenly over the members,
 /// beginning with `first`.
-pub fn spread(server: &dyn Server, first: usize, clients: u64) -> impl Iterator<Item = &EtcdEndpoint> {
-    let endpoints = server.endpoints();
+pub fn spread(server: &Server, first: usize, clients: u64) -> impl Iterator<Item = &EtcdEndpoint> {
+    let endpoints = &server.endpoints;
     let count = clients.div_ceil(CLIENTS_PER_CONNECTION).next_multiple_of(endpoints.len() as u64);
     endpoints.iter().cycle().skip(first).take(count as usize)
 }
 
 /// Channels to the endpoints that [`spread`] returns. They connect when they are first used.
-pub fn connections(server: &dyn Server, first: usize, clients: u64) -> Vec<Channel> {
-    let open = |endpoint| channel(std::slice::from_ref(endpoint), 0, Some(server.tls()));
-    spread(server, first, clients).map(open).collect()
+pub fn connections(server: &Server, first: usize, clients: u64) -> Vec<Channel> {
+    spread(server, first, clients).map(|endpoint| server.channel(endpoint)).collect()
 }
 
 /// The key with this number.
@@ -51,16 +50,11 @@ pub fn put_request(key: Bytes) -> PutRequest {
 ///
 /// # Errors
 /// The last error of the cluster, after a minute.
-pub async fn ready(server: &dyn Server) -> Result<(), String> {
-    let began = Instant::now();
-    for place in server.endpoints() {
-        let mut client = KvClient::new(channel(std::slice::from_ref(place), 0, Some(server.tls())));
-        while let Err(status) = client.put(put_request("ready".into())).await {
-            if began.elapsed() > SERVE_LIMIT {
-                return Err(format!("{} does not serve: {status}", server.name()));
-            }
-            tokio::time::sleep(POLL_INTERVAL * 5).await;
-        }
+pub async fn ready(server: &Server) -> Result {
+    for endpoint in &server.endpoints {
+        let mut client = KvClient::new(server.channel(endpoint));
+        let served = retry(SERVE_LIMIT, async || Ok(client.put(put_request("ready".into())).await?)).await;
+        served.map_err(|status| format!("{} does not serve: {status}", server.name))?;
     }
     Ok(())
 }
@@ -88,7 +82,7 @@ impl LoadMode {
 ///
 /// # Errors
 /// The first request that failed.
-pub async fn fill(server: &dyn Server, keys: u64, clients: u64, by: LoadMode) -> Result<Duration, String> {
+pub async fn fill(server: &Server, keys: u64, clients: u64, by: LoadMode) -> Result<Duration> {
     fill_with(server, 0..keys, clients, by, |number| put_request(key(number))).await
 }
 
@@ -97,12 +91,12 @@ pub async fn fill(server: &dyn Server, keys: u64, clients: u64, by: LoadMode) ->
 /// # Errors
 /// The first request that failed.
 pub async fn fill_with(
-    server: &dyn Server,
+    server: &Server,
     numbers: Range<u64>,
     clients: u64,
     by: LoadMode,
     put: impl Fn(u64) -> PutRequest,
-) -> Result<Duration, String> {
+) -> Result<Duration> {
     let (began, end, step) = (Instant::now(), numbers.end, by.keys());
     let channels = connections(server, 0, clients);
     let send = |(first, channel): (u64, &Channel)| {
@@ -120,7 +114,7 @@ pub async fn fill_with(
     // No request begins more than `clients` requests after the oldest open one. Independent clients would load
     // at the pace of the fastest member, until the slowest is so far behind that its clients time out.
     let sent = stream::iter(requests).buffered(clients as usize).try_collect::<()>().await;
-    sent.map_err(|status| format!("{}, loading: {status}", server.name()))?;
+    sent.map_err(|status| format!("{}, loading: {status}", server.name))?;
     Ok(began.elapsed())
 }
 
@@ -128,27 +122,20 @@ pub async fn fill_with(
 ///
 /// # Errors
 /// The progress of the member after an hour.
-pub async fn caught_up(cluster: Channel, new: Channel) -> Result<(), String> {
-    let began = Instant::now();
-    let mut why = String::new();
-    while began.elapsed() < LEVEL_LIMIT {
-        let aim = revision(&cluster, false).await;
-        match (aim, revision(&new, true).await) {
-            (Ok(aim), Ok(has)) if has >= aim => return Ok(()),
-            (Ok(aim), Ok(has)) => why = format!("it has revision {has} of {aim}"),
-            (Err(error), _) | (_, Err(error)) => why = error,
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
-    Err(format!("the new member has not caught up within {LEVEL_LIMIT:?}: {why}"))
+pub async fn caught_up(cluster: Channel, new: Channel) -> Result {
+    let has_all = async || match (revision(&cluster, false).await?, revision(&new, true).await?) {
+        (aim, has) if has >= aim => Ok(()),
+        (aim, has) => Err(format!("it has revision {has} of {aim}").into()),
+    };
+    let waited = retry(LEVEL_LIMIT, has_all).await;
+    Ok(waited.map_err(|why| format!("the new member has not caught up within {LEVEL_LIMIT:?}: {why}"))?)
 }
 
-async fn revision(channel: &Channel, serializable: bool) -> Result<i64, String> {
+async fn revision(channel: &Channel, serializable: bool) -> Result<i64> {
     let request = RangeRequest { key: key(0), count_only: true, serializable, ..RangeRequest::default() };
-    let found = KvClient::new(channel.clone()).range(request).await.map_err(|status| status.to_string())?;
-    let found = found.into_inner();
+    let found = KvClient::new(channel.clone()).range(request).await?.into_inner();
     if found.count != 1 {
         return Err("the first key does not exist yet".into());
     }
-    found.header.map(|header| header.revision).ok_or_else(|| "the response has no header".into())
+    Ok(found.header.ok_or("the response has no header")?.revision)
 }

@@ -12,9 +12,10 @@ use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use super::clusters::{Cluster, Server, leader};
+use super::clusters::Server;
 use super::keys::{LoadMode, caught_up, fill, key, put_request, ready};
 use super::metric::{Metric, Metrics, note};
+use crate::error::Result;
 use crate::host::disk_written_bytes;
 
 /// Puts per second while loading.
@@ -37,7 +38,7 @@ const REST: Duration = Duration::from_secs(5);
 /// Number of measured restarts.
 const RESTARTS: usize = 3;
 /// etcd rejects a new member until the existing ones have been connected for five seconds.
-const SETTLED: Duration = Duration::from_secs(8);
+pub const SETTLED: Duration = Duration::from_secs(8);
 /// Interval between new attempts while a cluster does not respond. Earlier attempts continue.
 const TRY: Duration = Duration::from_millis(10);
 const ANSWER_LIMIT: Duration = Duration::from_secs(60);
@@ -49,12 +50,12 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(60);
 /// # Errors
 /// The first step that failed.
 pub async fn measure(
-    cluster: &mut dyn Cluster,
+    cluster: &mut Server,
     dir: &Path,
     keys: u64,
     kills: u64,
     metrics: &mut Metrics,
-) -> Result<(), String> {
+) -> Result {
     ready(cluster).await?;
     if keys > 0 {
         load(cluster, dir, keys, metrics).await?;
@@ -77,7 +78,7 @@ pub async fn measure(
     Ok(())
 }
 
-async fn load(cluster: &dyn Server, dir: &Path, keys: u64, metrics: &mut Metrics) -> Result<(), String> {
+async fn load(cluster: &Server, dir: &Path, keys: u64, metrics: &mut Metrics) -> Result {
     let written = disk_written_bytes(dir);
     let took = fill(cluster, keys, LOADERS, LoadMode::Puts).await?;
     note(cluster, LOAD, vec![keys as f64 / took.as_secs_f64()], metrics);
@@ -96,8 +97,8 @@ async fn load(cluster: &dyn Server, dir: &Path, keys: u64, metrics: &mut Metrics
 }
 
 /// Kills the leader, and restarts it once the others have accepted a write.
-pub(crate) async fn failover(cluster: &mut dyn Cluster) -> Result<Duration, String> {
-    let leads = leader(cluster).await?;
+pub(crate) async fn failover(cluster: &mut Server) -> Result<Duration> {
+    let leads = cluster.leader().await?;
     let others = channels(cluster, |index| index != leads);
     for channel in &others {
         put(channel.clone()).await.map_err(|status| format!("before a kill: {status}"))?;
@@ -114,11 +115,10 @@ pub(crate) async fn failover(cluster: &mut dyn Cluster) -> Result<Duration, Stri
 ///
 /// # Errors
 /// It could not join, or has not caught up in time.
-pub async fn catch_up(cluster: &mut dyn Cluster) -> Result<Duration, String> {
+pub async fn catch_up(cluster: &mut Server) -> Result<Duration> {
     let began = Instant::now();
-    let place = cluster.join().await?;
-    let new = channel(&[place], 0, Some(cluster.tls()));
-    caught_up(channel(cluster.endpoints(), 0, Some(cluster.tls())), new).await?;
+    let new = cluster.join().await?;
+    caught_up(channel(&cluster.endpoints, 0, Some(cluster.tls.clone())), new).await?;
     Ok(began.elapsed())
 }
 
@@ -126,9 +126,9 @@ pub async fn catch_up(cluster: &mut dyn Cluster) -> Result<Duration, String> {
 ///
 /// # Errors
 /// It does not serve in time.
-pub async fn restart(cluster: &mut dyn Cluster) -> Result<Duration, String> {
-    let leads = leader(cluster).await?;
-    let follower = (leads + 1) % cluster.endpoints().len();
+pub async fn restart(cluster: &mut Server) -> Result<Duration> {
+    let leads = cluster.leader().await?;
+    let follower = (leads + 1) % cluster.endpoints.len();
     cluster.kill(follower)?;
     let began = Instant::now();
     cluster.start_again(follower)?;
@@ -137,9 +137,9 @@ pub async fn restart(cluster: &mut dyn Cluster) -> Result<Duration, String> {
     Ok(took)
 }
 
-fn channels(server: &dyn Server, which: impl Fn(usize) -> bool) -> Vec<Channel> {
-    let places = server.endpoints().iter().enumerate().filter(|(index, _)| which(*index));
-    places.map(|(_, place)| channel(std::slice::from_ref(place), 0, Some(server.tls()))).collect()
+fn channels(server: &Server, which: impl Fn(usize) -> bool) -> Vec<Channel> {
+    let places = server.endpoints.iter().enumerate().filter(|(index, _)| which(*index));
+    places.map(|(_, place)| server.channel(place)).collect()
 }
 
 async fn put(channel: Channel) -> Result<(), Status> {
@@ -152,14 +152,11 @@ async fn get(channel: Channel) -> Result<(), Status> {
 }
 
 /// Sends requests to `members` in turn; returns the time from `began` to the first response.
-async fn answered<F>(
+async fn answered(
     began: Instant,
     members: &[Channel],
-    ask: impl Fn(Channel) -> F,
-) -> Result<Duration, String>
-where
-    F: Future<Output = Result<(), Status>>,
-{
+    ask: impl AsyncFn(Channel) -> Result<(), Status>,
+) -> Result<Duration> {
     let mut tries = FuturesUnordered::new();
     let mut again = tokio::time::interval(TRY);
     let (mut turn, mut why) = (0, String::new());
@@ -175,5 +172,5 @@ where
             },
         }
     }
-    Err(format!("no response within {} s: {why}", ANSWER_LIMIT.as_secs()))
+    Err(format!("no response within {} s: {why}", ANSWER_LIMIT.as_secs()).into())
 }

@@ -9,7 +9,7 @@ pub type Metric = (&'static str, &'static str);
 pub type Metrics = Vec<(Metric, Vec<f64>)>;
 
 /// Prints the values of a metric and adds them to `metrics`.
-pub(super) fn note(server: &dyn Server, metric: Metric, values: Vec<f64>, metrics: &mut Metrics) {
-    eprintln!("compare: {}: {}: {values:.3?} {}", server.name(), metric.0, metric.1);
+pub(super) fn note(server: &Server, metric: Metric, values: Vec<f64>, metrics: &mut Metrics) {
+    eprintln!("compare: {}: {}: {values:.3?} {}", server.name, metric.0, metric.1);
     metrics.push((metric, values));
 }

@@ -42,7 +42,7 @@ impl Report {
     }
 
     fn targets_table(&self) -> Table {
-        let [one, two] = &self.names;
+        let [one, two] = self.names;
         let mut table = Table::new(&["measurement", one, two, "ratio", "target", "met"]);
         for target in self.targets() {
             let [one, two] = target.compared.of.each_ref().map(|values| median(values, places(values)));
@@ -56,7 +56,7 @@ impl Report {
     }
 
     fn cells_table(&self) -> Table {
-        let [one, two] = &self.names;
+        let [one, two] = self.names;
         let heads = [
             "workload",
             "clients",
@@ -106,7 +106,7 @@ impl Report {
     }
 
     fn facts_table(&self) -> Table {
-        let mut table = Table::new(&["measurement", &self.names[0], &self.names[1], "ratio"]);
+        let mut table = Table::new(&["measurement", self.names[0], self.names[1], "ratio"]);
         for pair in self.pairs() {
             let [one, two] = pair.of.each_ref().map(|values| shown(Spread::of(values), places(values)));
             table.rows.push(vec![pair.what.clone(), one, two, shown(pair.ratio(), 2)]);
@@ -156,19 +156,18 @@ impl Report {
                 "error": seen.error,
             })
         };
-        let [one, two] = &self.names;
+        let [one, two] = self.names;
         let sides = |seen: &Vec<CellResult>| seen.iter().map(side).collect::<Vec<_>>();
         let cell = |row: &ComparedWorkload| {
             let (first, second) = (sides(&row.seen[0]), sides(&row.seen[1]));
             json!({ "workload": row.workload.name(), "clients": row.clients, one: first, two: second })
         };
         let metric = |pair: &Comparison| json!({ "what": pair.what, one: pair.of[0], two: pair.of[1] });
-        let spread = |it: Spread| json!({ "median": it.median, "min": it.min, "max": it.max });
         let target = |target: &Target| {
             json!({
                 "what": target.compared.what,
                 "target": target.target.to_string(),
-                "measured": target.measured().map(spread),
+                "measured": target.measured(),
                 "met": target.is_reached(),
             })
         };
@@ -213,7 +212,7 @@ pub(super) mod tests {
         let seen = [vec![seen(100, None), seen(200, None)], vec![seen(500, None), seen(9, Some("<late>"))]];
         Report {
             about: json!({ "rounds": 2 }),
-            names: ["etcd".to_owned(), "raft-kv".to_owned()],
+            names: ["etcd", "raft-kv"],
             has_targets: true,
             baseline: Baseline { syncs: 1000.0, ..Baseline::default() },
             rows: vec![ComparedWorkload { workload: Workload::Put, clients: 256, seen }],

@@ -63,7 +63,7 @@ pub struct Report {
     /// The conditions of the run.
     pub about: Value,
     /// The names of the servers: etcd, then the second one.
-    pub names: [String; 2],
+    pub names: [&'static str; 2],
     /// Whether targets apply: etcd and raft-kv were both measured.
     pub has_targets: bool,
     /// The baseline.

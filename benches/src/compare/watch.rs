@@ -74,7 +74,7 @@ fn value(writer: usize, number: u64) -> bytes::Bytes {
 }
 
 /// Measures `watchers` watchers, each with its own stream, by the number of delivered events.
-pub async fn fan_out(server: &dyn Server, first: usize, watchers: u64, during: Duration) -> CellResult {
+pub async fn fan_out(server: &Server, first: usize, watchers: u64, during: Duration) -> CellResult {
     let channels = connections(server, first, watchers);
     let of = |number: u64| channels[number as usize % channels.len()].clone();
     let shared = Arc::new(WatchProgress::default());
@@ -96,10 +96,7 @@ pub async fn fan_out(server: &dyn Server, first: usize, watchers: u64, during: D
         writing.spawn(write(of(writer as u64), writer, watchers, window, shared.clone()));
     }
     let mut seen = window.meter(server, || shared.events.load(Ordering::Relaxed)).await;
-    while let Some(ended) = writing.join_next().await {
-        let failed = ended.expect("a writer does not panic").err();
-        seen.error = seen.error.or(failed.map(|status| status.to_string()));
-    }
+    seen.error = writing.join_all().await.into_iter().find_map(Result::err).map(|status| status.to_string());
     if seen.error.is_none() {
         let due = shared.written.load(Ordering::Relaxed) * watchers;
         let all_came = || shared.events.load(Ordering::Relaxed) == due;

@@ -22,7 +22,7 @@ pub struct CellResult {
     pub done: f64,
     /// The first error. If there is one, the other fields are meaningless.
     pub error: Option<String>,
-    /// Latency of each request in microseconds, ascending; empty for watches.
+    /// Latency of each request in microseconds; empty for watches.
     pub latencies: Vec<u32>,
     /// Duration of the measurement.
     pub took: Duration,
@@ -95,7 +95,7 @@ impl Window {
 
     /// Waits for the end of the window. Returns the resources that the members used, and the
     /// increase of `count`.
-    pub async fn meter(&self, server: &dyn Server, count: impl Fn() -> u64) -> CellResult {
+    pub async fn meter(&self, server: &Server, count: impl Fn() -> u64) -> CellResult {
         sleep_until(self.from).await;
         let pids = server.pids();
         pids.iter().for_each(|pid| host::forget_peak(*pid));

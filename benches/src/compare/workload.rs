@@ -13,7 +13,6 @@ use raft_kv_grpc::etcdserverpb::{
     LeaseRevokeRequest, LeaseRevokeResponse, PutResponse, RangeRequest, RangeResponse, RequestOp, TxnRequest,
     TxnResponse,
 };
-use rand::Rng;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
@@ -96,7 +95,7 @@ impl Workload {
 /// Measures a workload with `clients` concurrent clients, beginning with connections to the member
 /// `first`.
 pub async fn cell(
-    server: &dyn Server,
+    server: &Server,
     first: usize,
     workload: Workload,
     clients: u64,
@@ -106,7 +105,7 @@ pub async fn cell(
         return watch::fan_out(server, first, clients, during).await;
     }
     let channels = connections(server, first, clients);
-    let open = |endpoint| Connection::open(endpoint, server.tls());
+    let open = |endpoint| Connection::open(endpoint, server.tls.clone());
     let opened = match try_join_all(spread(server, first, clients).map(open)).await {
         Ok(opened) => opened,
         Err(status) => return CellResult { error: Some(status.to_string()), ..CellResult::default() },
@@ -118,13 +117,11 @@ pub async fn cell(
         tasks.spawn(client.run(workload, window));
     }
     let mut all = window.meter(server, || 0).await;
-    while let Some(seen) = tasks.join_next().await {
-        let seen = seen.expect("a client does not panic");
+    for seen in tasks.join_all().await {
         all.done += seen.done;
         all.latencies.extend(seen.latencies);
         all.error = all.error.or(seen.error);
     }
-    all.latencies.sort_unstable();
     all
 }
 
@@ -170,12 +167,9 @@ impl LoadClient {
     }
 
     async fn ask(&mut self, workload: Workload) -> Result<(), Status> {
-        let (number, one_in_ten) = {
-            let mut random = rand::rng();
-            (random.random_range(0..KEYS), random.random_range(0..10) == 0)
-        };
+        let number = rand::random_range(0..KEYS);
         match workload {
-            Workload::Mixed if one_in_ten => self.put(number).await,
+            Workload::Mixed if rand::random_ratio(1, 10) => self.put(number).await,
             Workload::Put => self.put(number).await,
             Workload::Get | Workload::Mixed => self.range(number, 1, false).await,
             Workload::GetSerializable => self.range(number, 1, true).await,

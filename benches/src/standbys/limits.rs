@@ -8,10 +8,11 @@ use std::time::Instant;
 use raft_kv::{Error, Identity, Node, RangeRequest, Role, Tenant, TenantLimits};
 use raft_kv_net::ClientCertificate;
 use raft_kv_rocks::state::StateDb;
-use raft_kv_store::{Command, EntryData, Proposal, StateMachine, StateStore, Tenants, read};
-use raft_kv_types::{CommittedEntry, CommittedPayload, TenantChange};
+use raft_kv_store::{Command, StateMachine, StateStore, Tenants, read};
+use raft_kv_types::TenantChange;
 
 use super::{Comparison, Rounds};
+use crate::error::Result;
 use crate::hot_paths::{PUTS, apply, machine};
 use crate::{data, members};
 
@@ -33,20 +34,20 @@ fn tenants() -> impl Iterator<Item = (Tenant, TenantLimits)> {
 ///
 /// # Errors
 /// A member can't be started, or a request failed.
-pub async fn measure(dir: &Path, rounds: Rounds) -> Result<Comparison, String> {
+pub async fn measure(dir: &Path, rounds: Rounds) -> Result<Comparison> {
     let mut nodes = members::start(&dir.join("free"), 1).await?;
     nodes.extend(members::start(&dir.join("limited"), 1).await?);
     let mut machines = ["free-state", "limited-state"].map(|name| machine(&dir.join(name), 0));
     for (tenant, limits) in tenants() {
-        nodes[1].client().limit_set(tenant, limits).await.map_err(|error| error.to_string())?;
+        nodes[1].client().limit_set(tenant, limits).await?;
     }
     let changes = tenants().map(|(tenant, limits)| Command::Tenant(TenantChange::Set(tenant, limits)));
-    apply(&mut machines[0], entry([Command::Noop]));
-    apply(&mut machines[1], entry(changes));
+    apply(&mut machines[0], data::commands(2, [Command::Noop]));
+    apply(&mut machines[1], data::commands(2, changes));
 
     let (mut comparison, mut applied) = (Comparison::new(["no limits", "limits"]), [2, 2]);
     for side in (Rounds { count: rounds.count * REPEATS, ..rounds }).sides() {
-        let took = get(&nodes[side]).await.map_err(|error| error.to_string())?;
+        let took = get(&nodes[side]).await?;
         comparison.add(side, "a serializable get, with the check of its rate, µs", took);
         comparison.add(side, "applying a put, µs", put(&mut machines[side], &mut applied[side]));
         if side == 1 {
@@ -57,16 +58,8 @@ pub async fn measure(dir: &Path, rounds: Rounds) -> Result<Comparison, String> {
             );
         }
     }
-    for node in nodes {
-        node.shutdown().await.map_err(|error| error.to_string())?;
-    }
+    members::shut_down(nodes).await?;
     Ok(comparison)
-}
-
-/// The first entry after the genesis.
-fn entry(commands: impl IntoIterator<Item = Command>) -> CommittedEntry {
-    let data = EntryData { proposals: commands.into_iter().map(Proposal::from).collect(), time: 1 };
-    CommittedEntry { index: 2, term: 1, payload: CommittedPayload::Proposals(data.to_bytes()) }
 }
 
 fn micros_per_request(began: Instant) -> f64 {

@@ -15,6 +15,7 @@ use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use raft_kv_grpc::etcdserverpb::watch_client::WatchClient;
 use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
 use raft_kv_grpc::etcdserverpb::{PutRequest, WatchCreateRequest, WatchRequest, WatchResponse};
+use raft_kv_jepsen::cluster::Cluster;
 use rustix::thread::{CpuSet, sched_setaffinity};
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -23,10 +24,11 @@ use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
 use super::{Comparison, Rounds};
-use crate::compare::clusters::{MEMBERS, RaftKv, Server, leader};
+use crate::compare::clusters::{MEMBERS, Server};
 use crate::compare::keys::{key, ready};
 use crate::compare::window::LAST_ANSWERS;
 use crate::compare::workload::KEYS;
+use crate::error::Result;
 use crate::stats::{micros, quantile};
 use crate::{data, host};
 
@@ -53,10 +55,13 @@ type Delays = Arc<Mutex<Vec<u32>>>;
 ///
 /// # Errors
 /// A member can't be started, a request failed, or an event was lost or duplicated.
-pub async fn measure(binary: &Path, dir: &Path, rounds: Rounds, load: Load) -> Result<Comparison, String> {
-    let mut cluster = RaftKv::start(binary, dir)?;
-    let replicas = (0..load.replicas).map(|_| cluster.join_with(&["--replica"]));
-    let replicas = replicas.collect::<Result<Vec<_>, _>>()?;
+pub async fn measure(binary: &Path, dir: &Path, rounds: Rounds, load: Load) -> Result<Comparison> {
+    let mut members = Cluster::start_with_etcd(binary, dir, MEMBERS)?;
+    for _ in 0..load.replicas {
+        members.join_with(&["--replica"])?;
+    }
+    let mut cluster = Server::of_members(members)?;
+    let replicas = cluster.endpoints.split_off(MEMBERS);
     ready(&cluster).await?;
     let (epoch, pids) = (Instant::now(), cluster.pids());
     let processor_time = || pids[..MEMBERS].iter().copied().map(host::processor_time_of).sum::<Duration>();
@@ -72,10 +77,10 @@ pub async fn measure(binary: &Path, dir: &Path, rounds: Rounds, load: Load) -> R
         sleep(PAUSE).await;
         let (watchers, delays) = (load.watchers * side as u64, Delays::default());
         let _streams = watch(&cluster, &replicas, watchers, epoch, &delays).await?;
-        let (voter, tls) = ([cluster.endpoints()[leader(&cluster).await?].clone()], cluster.tls());
+        let (voter, tls) = ([cluster.endpoints[cluster.leader().await?].clone()], cluster.tls.clone());
         let (puts, before) = (u64::from(load.rate) * rounds.during.as_secs(), processor_time());
         let writer = async move { write(channel(&voter, 0, Some(tls)), puts, load.rate, epoch).await };
-        let latencies = run_on(for_voters, writer).await?.map_err(|status| status.to_string())?;
+        let latencies = run_on(for_voters, writer).await??;
         let cost = (processor_time() - before).as_secs_f64() * 1e6 / puts as f64;
         comparison.add(side, "put: median latency, ms", quantile(&latencies, 0.5));
         comparison.add(side, "put: 99th percentile, ms", quantile(&latencies, 0.99));
@@ -101,7 +106,7 @@ pub async fn measure(binary: &Path, dir: &Path, rounds: Rounds, load: Load) -> R
 async fn run_on<T: Send + 'static>(
     processors: CpuSet,
     work: impl Future<Output = T> + Send + 'static,
-) -> Result<T, String> {
+) -> Result<T> {
     let (done, result) = oneshot::channel();
     std::thread::spawn(move || {
         let pinned = sched_setaffinity(None, &processors).map_err(std::io::Error::from);
@@ -110,22 +115,22 @@ async fn run_on<T: Send + 'static>(
         done.send(runtime.map(|runtime| runtime.block_on(work))).is_ok()
     });
     let result = result.await.map_err(|_| "the client's thread has panicked")?;
-    result.map_err(|error| format!("failed to start the client's thread: {error}"))
+    Ok(result.map_err(|error| format!("failed to start the client's thread: {error}"))?)
 }
 
 /// Creates the watchers. They end when the returned tasks are dropped.
 async fn watch(
-    cluster: &RaftKv,
+    cluster: &Server,
     replicas: &[EtcdEndpoint],
     watchers: u64,
     epoch: Instant,
     delays: &Delays,
-) -> Result<JoinSet<()>, String> {
+) -> Result<JoinSet<()>> {
     let mut tasks = JoinSet::new();
     for (replica, first) in (0..watchers).step_by(WATCHERS_PER_STREAM as usize).enumerate() {
         let numbers = first..watchers.min(first + WATCHERS_PER_STREAM);
         let (keep_open, closed) = oneshot::channel();
-        let opened = open(channel(replicas, replica, Some(cluster.tls())), numbers, closed).await;
+        let opened = open(channel(replicas, replica, Some(cluster.tls.clone())), numbers, closed).await;
         let (mut responses, delays) = (opened.map_err(|status| format!("watch: {status}"))?, delays.clone());
         tasks.spawn(async move {
             let _keep_open = keep_open;
@@ -164,7 +169,7 @@ async fn open(
 }
 
 /// Sends puts at a fixed rate, each with the time since `epoch` in its value. Returns their latencies in
-/// microseconds, ascending.
+/// microseconds.
 async fn write(channel: Channel, puts: u64, rate: u32, epoch: Instant) -> Result<Vec<u32>, Status> {
     let (began, mut tasks) = (Instant::now(), JoinSet::new());
     for number in 0..puts {
@@ -175,21 +180,18 @@ async fn write(channel: Channel, puts: u64, rate: u32, epoch: Instant) -> Result
         let request = PutRequest { key: key(number % KEYS), value: value.into(), ..PutRequest::default() };
         tasks.spawn(async move { client.put(request).await.map(|_| micros(sent.elapsed())) });
     }
-    let mut latencies = tasks.join_all().await.into_iter().collect::<Result<Vec<_>, _>>()?;
-    latencies.sort_unstable();
-    Ok(latencies)
+    tasks.join_all().await.into_iter().collect()
 }
 
-/// Waits for exactly `expected` events. Returns their delays, ascending.
-async fn all_events(delays: &Delays, expected: u64) -> Result<Vec<u32>, String> {
+/// Waits for exactly `expected` events. Returns their delays.
+async fn all_events(delays: &Delays, expected: u64) -> Result<Vec<u32>> {
     let (began, count) = (Instant::now(), || delays.lock().expect("no task panics").len() as u64);
     while count() < expected && began.elapsed() < LAST_ANSWERS {
         sleep(Duration::from_millis(10)).await;
     }
-    let mut delays = std::mem::take(&mut *delays.lock().expect("no task panics"));
+    let delays = std::mem::take(&mut *delays.lock().expect("no task panics"));
     if delays.len() as u64 != expected {
-        return Err(format!("{} events arrived instead of {expected}", delays.len()));
+        return Err(format!("{} events arrived instead of {expected}", delays.len()).into());
     }
-    delays.sort_unstable();
     Ok(delays)
 }

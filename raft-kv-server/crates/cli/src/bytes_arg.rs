@@ -2,13 +2,15 @@
 //! readable text. This text can be passed back with `--escaped`. No conversion may change a
 //! byte.
 
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use clap::Args;
+
+use crate::failure::Failure;
 
 /// The encoding of keys and values on the command line.
 #[derive(Args, Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -31,8 +33,13 @@ impl BytesEncoding {
 
     /// Decodes `given`; `what` names it in the error message. Without an encoding option the bytes
     /// are used as they are, whether they are text or not.
-    pub fn parse(self, what: &str, given: &OsStr) -> Result<Bytes, String> {
-        self.parse_bytes(given.as_bytes()).map_err(|why| format!("{what}: {why}"))
+    pub fn parse(self, what: &str, given: &OsStr) -> Result<Bytes, Failure> {
+        self.parse_bytes(given.as_bytes()).map_err(|why| Failure::usage(format!("{what}: {why}")))
+    }
+
+    /// Decodes the value of `--prefix`. Without the option the prefix is empty, which all keys have.
+    pub fn parse_prefix(self, given: Option<&OsString>) -> Result<Bytes, Failure> {
+        given.map_or(Ok(Bytes::new()), |prefix| self.parse("PREFIX", prefix))
     }
 
     /// Like [`BytesEncoding::parse`], for bytes from a file.
@@ -145,9 +152,11 @@ fn hidden(character: char) -> bool {
 }
 
 fn push_hex(out: &mut String, byte: u8) {
-    out.push_str("\\x");
-    out.push(char::from_digit(u32::from(byte >> 4), 16).unwrap_or('0'));
-    out.push(char::from_digit(u32::from(byte & 15), 16).unwrap_or('0'));
+    out.push_str(&format!("\\x{byte:02x}"));
+}
+
+pub fn to_hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 pub fn to_base64(bytes: &[u8]) -> String {

@@ -201,10 +201,10 @@ pub fn channel_to<'a>(
     let (credentials, _) = load_credentials(&identity)?;
     let urls = urls.into_iter().filter(|url| !url.is_empty());
     let places = urls.map(|url| EtcdEndpoint::parse(url, true)).collect::<Result<Vec<_>, _>>();
-    let places = places.map_err(|why| Failure::new(Kind::Rejected, why))?;
+    let places = places.map_err(|why| Failure::rejected(why))?;
     if places.is_empty() {
         let why = "no member serves gRPC: all of them run with --etcd-addr off";
-        return Err(Failure::new(Kind::Rejected, why));
+        return Err(Failure::rejected(why));
     }
     let tls = worker_client::config(&credentials).map_err(|error| Failure::usage(error.to_string()))?;
     Ok(channel(&places, 0, Some(tls)))
@@ -293,7 +293,7 @@ fn read_identity(identity: &ClientIdentity) -> Result<(Credentials, Option<Strin
                     "rejected: this user can't read the certificate of the member in {dir}; use `sudo`, or a \
                      client certificate (--cert-dir and --endpoints)"
                 );
-                return Err(Failure::new(Kind::Rejected, why));
+                return Err(Failure::rejected(why));
             }
             let unlock = crate::secret::read_unlock_key(None)?;
             let (credentials, address) = credentials_unlocked(data_dir, unlock.as_ref())?;

@@ -73,6 +73,16 @@ impl Failure {
         Self::new(Kind::Usage, message)
     }
 
+    /// A command that is refused, and has changed nothing.
+    pub fn rejected(message: impl Into<String>) -> Self {
+        Self::new(Kind::Rejected, message)
+    }
+
+    /// A command about something that does not exist.
+    pub fn not_found(message: impl Into<String>) -> Self {
+        Self::new(Kind::NotFound, message)
+    }
+
     /// The line for standard error.
     pub fn render(&self, json: bool) -> String {
         if !json {
@@ -150,6 +160,13 @@ impl From<StartError> for Failure {
             }
         }
     }
+}
+
+/// The first paragraph of an error message of clap. The rest only makes sense on the command line.
+pub(crate) fn clap_reason(error: &clap::Error) -> String {
+    let text = error.to_string();
+    let first = text.split("\n\n").next().unwrap_or_default();
+    first.trim_start_matches("error: ").split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 #[cfg(test)]

@@ -237,7 +237,7 @@ async fn open_monitoring(args: &MonitoringArgs) -> Result<MonitoringListener, Fa
     MonitoringListener::open(args.metrics_addr, args.metrics_tls).await.map_err(|error| {
         let addr = args.metrics_addr.map(|addr| addr.to_string()).unwrap_or_default();
         let why = format!("--metrics-addr {addr} can't be used: {error}; choose another address");
-        Failure::new(Kind::Rejected, why)
+        Failure::rejected(why)
     })
 }
 

@@ -76,7 +76,7 @@ pub async fn unlock_key(args: &UnlockKeyArgs, output: &mut Output) -> Result<(),
     };
     if status.key.is_none() && to.out.is_some() {
         let why = "rejected: autolock is off, so there is no unlock key; `raft-kv autolock on` creates one";
-        return Err(Failure::new(Kind::Rejected, why));
+        return Err(Failure::rejected(why));
     }
     print(status, secret_output, output)
 }

@@ -19,7 +19,7 @@ use crate::connect::{connect_for_long, connect_members};
 use crate::failure::{Failure, Kind};
 use crate::output::Output;
 use crate::output::progress::Progress;
-use crate::output::text::date;
+use crate::output::text::{date, short_digest};
 
 /// Interval between two requests for the status of a rotation.
 const POLL_INTERVAL: Duration = Duration::from_millis(150);
@@ -81,7 +81,7 @@ async fn require_confirmation(
         return Ok(());
     }
     output.print(|| unattended_json(&unattended, stolen), || unattended_text(&unattended, stolen))?;
-    Err(Failure::new(Kind::Rejected, "nothing was changed; add --yes to rotate the root"))
+    Err(Failure::rejected("nothing was changed; add --yes to rotate the root"))
 }
 
 /// The nodes with a valid certificate that are not in `renewing`.
@@ -181,29 +181,21 @@ impl RotationProgress {
 
     fn text(&self) -> String {
         let root = short_digest(&self.target);
+        let list = |what: &str, names: &[String]| match names {
+            [] => String::new(),
+            names => format!("; {what}: {}", names.join(", ")),
+        };
         match self.phase {
             "stable" => format!("stable     root {root}\n"),
             phase @ ("settled" | "aborted") => {
-                let list = |what: &str, names: &[String]| match names {
-                    [] => String::new(),
-                    names => format!("; {what}: {}", names.join(", ")),
-                };
                 let kept = list("still with an old certificate", &self.pending);
                 let excluded = list("excluded", &self.excluded);
                 format!("{phase}    only root {root} is trusted{kept}{excluded}\n")
             }
             phase => {
-                let pending = if self.pending.is_empty() {
-                    String::new()
-                } else {
-                    format!("; pending: {}", self.pending.join(", "))
-                };
+                let (ready, nodes, pending) = (self.ready(), self.nodes, list("pending", &self.pending));
                 let blocked = if self.blocked { "; blocked: too few members are ready" } else { "" };
-                format!(
-                    "{phase:<10} root {root}: {} of {} nodes are ready{pending}{blocked}\n",
-                    self.ready(),
-                    self.nodes
-                )
+                format!("{phase:<10} root {root}: {ready} of {nodes} nodes are ready{pending}{blocked}\n")
             }
         }
     }
@@ -235,7 +227,7 @@ impl<'a> RotationFollower<'a> {
             }
             if status.rotation.is_none() && progress.phase == "aborted" && !aborting {
                 let why = "another command aborted the rotation; `raft-kv ca status` shows the trusted roots";
-                return Err(Failure::new(Kind::Rejected, why));
+                return Err(Failure::rejected(why));
             }
             if !excluded.is_empty() {
                 return Err(Failure::new(Kind::Incomplete, excluded_error(&excluded)));
@@ -288,11 +280,6 @@ fn excluded_error(excluded: &[String]) -> String {
          them with `raft-kv node rm`",
         excluded.join(", ")
     )
-}
-
-/// A prefix of a digest, long enough to distinguish roots.
-fn short_digest(digest: &RootDigest) -> String {
-    digest.to_string()[..12].to_owned()
 }
 
 fn node_label(node: &CertifiedNode) -> String {

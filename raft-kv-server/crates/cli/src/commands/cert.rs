@@ -147,10 +147,7 @@ fn renewals_text(renewals: &RenewalStatus) -> String {
 pub(super) fn create_directory(out: &Path) -> Result<PathBuf, Failure> {
     let unusable = |error| {
         let out = out.display();
-        Failure::new(
-            Kind::Rejected,
-            format!("cannot use the directory {out}: {error}; choose another one with --out"),
-        )
+        Failure::rejected(format!("cannot use the directory {out}: {error}; choose another one with --out"))
     };
     fs::create_dir_all(out).map_err(unusable)?;
     fs::canonicalize(out).map_err(unusable)

@@ -39,8 +39,8 @@ pub async fn run(args: &EndpointArgs, output: &mut Output) -> Result<(), Failure
     };
     match unhealthy {
         0 => Ok(()),
-        1 => Err(Failure::new(Kind::Rejected, "a member is unhealthy")),
-        _ => Err(Failure::new(Kind::Rejected, format!("{unhealthy} members are unhealthy"))),
+        1 => Err(Failure::rejected("a member is unhealthy")),
+        _ => Err(Failure::rejected(format!("{unhealthy} members are unhealthy"))),
     }
 }
 

@@ -13,7 +13,7 @@ use raft_kv::{
 use serde::Serialize;
 
 use crate::args::{DiffArgs, HistoryArgs, UndoArgs};
-use crate::bytes_arg::{BytesEncoding, escape, escape_hidden};
+use crate::bytes_arg::{BytesEncoding, escape, escape_hidden, to_hex};
 use crate::connect::connect;
 use crate::failure::{Failure, Kind};
 use crate::output::json::{self, BytesField, Summary};
@@ -24,22 +24,12 @@ use crate::output::{Output, lease_json};
 /// Differences are sorted by key in groups of this size, in bytes.
 const SORT_BYTES: usize = 64 << 20;
 
-fn prefix_range(prefix: Option<&OsString>, encoding: BytesEncoding) -> Result<KeyRange, Failure> {
-    let Some(prefix) = prefix else { return Ok(KeyRange::all()) };
-    Ok(KeyRange::prefix(encoding.parse("PREFIX", prefix).map_err(Failure::usage)?))
-}
-
 pub async fn history(args: &HistoryArgs, output: &mut Output) -> Result<(), Failure> {
     let range = match &args.key {
-        Some(key) if !args.prefix => KeyRange::key(args.encoding.parse("KEY", key).map_err(Failure::usage)?),
-        prefix => prefix_range(prefix.as_ref(), args.encoding)?,
+        Some(key) if !args.prefix => KeyRange::key(args.encoding.parse("KEY", key)?),
+        prefix => KeyRange::prefix(args.encoding.parse_prefix(prefix.as_ref())?),
     };
-    let page = args
-        .page
-        .as_ref()
-        .map(|page| BytesEncoding::HEX.parse("--page", page))
-        .transpose()
-        .map_err(Failure::usage)?;
+    let page = args.page.as_ref().map(|page| BytesEncoding::HEX.parse("--page", page)).transpose()?;
     let mut request = HistoryRequest::new(range)
         .revision(args.rev.unwrap_or(0))
         .since(args.since)
@@ -62,7 +52,7 @@ pub async fn history(args: &HistoryArgs, output: &mut Output) -> Result<(), Fail
             break page.compacted;
         }
     };
-    let next = request.page.map(|page| page.iter().map(|byte| format!("{byte:02x}")).collect::<String>());
+    let next = request.page.map(|page| to_hex(&page));
     output
         .print(|| Summary::History { changes: listed, compacted, next_page: next.as_deref() }, String::new)?;
     if let Some(next) = next {
@@ -88,7 +78,7 @@ pub async fn history(args: &HistoryArgs, output: &mut Output) -> Result<(), Fail
 }
 
 pub async fn diff(args: &DiffArgs, output: &mut Output) -> Result<(), Failure> {
-    let range = prefix_range(args.prefix.as_ref(), args.encoding)?;
+    let range = KeyRange::prefix(args.encoding.parse_prefix(args.prefix.as_ref())?);
     let mut request = DiffRequest::new(args.from.clone(), args.to.clone()).range(range);
     let client = connect(&args.connect).await?;
     let (mut unsorted, mut bytes, mut counts) = (Vec::new(), 0, DiffCounts::default());
@@ -128,10 +118,8 @@ fn undo_request(args: &UndoArgs) -> Result<UndoRequest, Failure> {
     })?;
     let range = match (at, &args.prefix) {
         (Some(_), Some(_)) => return Err(Failure::usage("use either KEY@REVISION or --prefix")),
-        (Some(at), None) => {
-            KeyRange::key(args.encoding.parse("KEY", OsStr::from_bytes(&word[..at])).map_err(Failure::usage)?)
-        }
-        (None, prefix) => prefix_range(prefix.as_ref(), args.encoding)?,
+        (Some(at), None) => KeyRange::key(args.encoding.parse("KEY", OsStr::from_bytes(&word[..at]))?),
+        (None, prefix) => KeyRange::prefix(args.encoding.parse_prefix(prefix.as_ref())?),
     };
     Ok(UndoRequest::new(revision).range(range))
 }
@@ -157,7 +145,7 @@ pub async fn undo(args: &UndoArgs, output: &mut Output) -> Result<(), Failure> {
                 "{keys} of revision {revision} changed again, so nothing was changed; undo the later changes \
                  first, or overwrite them with --force"
             );
-            return Err(Failure::new(Kind::Rejected, why));
+            return Err(Failure::rejected(why));
         }
         // Changes that nobody has seen yet are still conflicts.
         request.overwrite_until = preview.revision;

@@ -1,7 +1,9 @@
 //! `put`, `get` and `del`, and the conversion of options to requests, which `watch` and `txn`
 //! share.
 
+use std::ffi::OsStr;
 use std::io::Read;
+use std::os::unix::ffi::OsStrExt;
 
 use bytes::Bytes;
 use raft_kv::limits::MAX_VALUE_BYTES;
@@ -23,7 +25,7 @@ const MAX_VALUE_TEXT: usize = 4 * MAX_VALUE_BYTES + 64;
 
 /// The keys that the options select.
 pub fn key_range(args: &RangeArgs, encoding: BytesEncoding) -> Result<KeyRange, Failure> {
-    let key = encoding.parse("KEY", &args.key).map_err(Failure::usage)?;
+    let key = encoding.parse("KEY", &args.key)?;
     if args.prefix {
         return Ok(KeyRange::prefix(key));
     }
@@ -32,7 +34,7 @@ pub fn key_range(args: &RangeArgs, encoding: BytesEncoding) -> Result<KeyRange, 
     }
     match &args.end {
         Some(end) => {
-            let end = encoding.parse("END", end).map_err(Failure::usage)?;
+            let end = encoding.parse("END", end)?;
             if end.is_empty() {
                 return Err(Failure::usage(
                     "END must not be empty; omit it to match one key, or use --from-key",
@@ -77,7 +79,7 @@ pub fn delete_request(args: &DeleteArgs, encoding: BytesEncoding) -> Result<Dele
 /// The request that puts `value`.
 pub fn put_request(args: &PutArgs, encoding: BytesEncoding, value: Bytes) -> Result<PutRequest, Failure> {
     Ok(PutRequest {
-        key: encoding.parse("KEY", &args.key).map_err(Failure::usage)?,
+        key: encoding.parse("KEY", &args.key)?,
         value,
         lease: args.lease,
         prev_kv: args.prev_kv,
@@ -97,7 +99,7 @@ pub async fn put(args: &PutCommand, output: &mut Output) -> Result<(), Failure> 
     let value = match &args.put.value {
         None => Bytes::new(),
         Some(word) if word == "-" => read_value(std::io::stdin().lock(), args.encoding)?,
-        Some(word) => args.encoding.parse("VALUE", word).map_err(Failure::usage)?,
+        Some(word) => args.encoding.parse("VALUE", word)?,
     };
     let request = put_request(&args.put, args.encoding, value)?;
     let (header, response) = args.reason.of(connect(&args.connect).await?).put_with(request).await?;
@@ -126,7 +128,7 @@ fn read_value(mut source: impl Read, encoding: BytesEncoding) -> Result<Bytes, F
         let len = text.len() as u64 + rest;
         return Err(Rejection::ValueTooLarge { len, max: MAX_VALUE_BYTES as u64 }.into());
     }
-    encoding.parse_bytes(&text).map_err(|why| Failure::usage(format!("VALUE: {why}")))
+    encoding.parse("VALUE", OsStr::from_bytes(&text))
 }
 
 #[derive(Serialize)]
@@ -167,7 +169,7 @@ pub async fn get(args: &GetCommand, output: &mut Output) -> Result<(), Failure> 
     }
     if is_missing_key(&response) && !request.count_only {
         let key = escape(&request.range.key);
-        return Err(Failure::new(Kind::NotFound, format!("key {key} does not exist")));
+        return Err(Failure::not_found(format!("key {key} does not exist")));
     }
     Ok(())
 }

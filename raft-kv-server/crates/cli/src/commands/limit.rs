@@ -34,9 +34,7 @@ pub async fn usage(args: &UsageArgs, output: &mut Output) -> Result<(), Failure>
 
 fn tenant(args: &TenantArgs) -> Result<Tenant, Failure> {
     match (&args.prefix, &args.user, &args.certificate) {
-        (Some(prefix), ..) => {
-            Ok(Tenant::Prefix(args.encoding.parse("PREFIX", prefix).map_err(Failure::usage)?))
-        }
+        (Some(prefix), ..) => Ok(Tenant::Prefix(args.encoding.parse("PREFIX", prefix)?)),
         (_, Some(user), _) => Ok(Tenant::User(user.clone())),
         (.., certificate) => Ok(Tenant::Certificate(certificate.clone().unwrap_or_default())),
     }

@@ -85,10 +85,6 @@ pub async fn list(client: &Client, leader: Option<NodeId>) -> Result<(Vec<Member
     Ok((client.local_members().await?.1, true))
 }
 
-async fn leader(client: &Client) -> Result<Option<NodeId>, Failure> {
-    Ok(client.info().await?.1.leader)
-}
-
 /// Prints the result of a change. If the leader is unknown, the output is still valid.
 async fn print_change(
     client: &Client,
@@ -97,7 +93,8 @@ async fn print_change(
     members: &[Member],
     output: &mut Output,
 ) -> Result<(), Failure> {
-    let leader = if output.json() { leader(client).await.unwrap_or(None) } else { None };
+    let leader =
+        if output.json() { client.info().await.ok().and_then(|(_, info)| info.leader) } else { None };
     let placements =
         if output.json() { client.placements().await.unwrap_or_default() } else { Placements::new() };
     let status = MembersStatus { leader, placements, ..MembersStatus::default() };
@@ -163,10 +160,9 @@ fn find(members: &[Member], given: &str) -> Result<NodeId, Failure> {
             "{given:?} is ambiguous: it matches member {} ({}) and member {} ({}); use the full id",
             one.id, one.name, other.id, other.name
         ))),
-        (None, _) => Err(Failure::new(
-            Kind::NotFound,
-            format!("no member has the ID or name {given:?}; `raft-kv member ls` lists all members"),
-        )),
+        (None, _) => Err(Failure::not_found(format!(
+            "no member has the ID or name {given:?}; `raft-kv member ls` lists all members"
+        ))),
     }
 }
 

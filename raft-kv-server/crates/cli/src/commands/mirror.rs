@@ -99,10 +99,8 @@ impl Mirror {
     ) -> Result<FollowResult, Failure> {
         loop {
             self.pending_events.clear();
-            let following = match migration.source.watch(create(self.applied + 1)).await {
-                Ok(following) => following,
-                Err(status) => return Err(source_failure(&status)),
-            };
+            let following = migration.source.watch(create(self.applied + 1)).await;
+            let following = following.map_err(|status| source_failure(&status))?;
             if let Some(end) = self.stream(following, migration, signals).await? {
                 return Ok(end);
             }
@@ -197,7 +195,7 @@ impl Mirror {
         }
         if response.canceled {
             let why = format!("the source canceled the watch: {}", response.cancel_reason);
-            return Err(Failure::new(Kind::Rejected, why));
+            return Err(Failure::rejected(why));
         }
         let seen = response.header.map_or(0, |header| header.revision);
         self.newest = self.newest.max(seen);

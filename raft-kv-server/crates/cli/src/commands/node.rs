@@ -7,14 +7,12 @@ use raft_kv::{CaStatus, CertifiedNode, Client, IssuedFor, Member, MemberRole, No
 use serde::Serialize;
 
 use crate::args::{NodeArgs, NodeCommand};
+use crate::bytes_arg::to_hex;
 use crate::connect::connect;
 use crate::failure::{Failure, Kind};
 use crate::output::json::{self, Summary};
-use crate::output::text::{Text, fields, relative_time, table, timestamp};
+use crate::output::text::{Text, both_times, fields, relative_time, short_digest, table, text_or, timestamp};
 use crate::output::{Output, role_word};
-
-/// Number of digits shown of a root's digest: enough to distinguish roots.
-const DIGEST_DIGITS: usize = 12;
 
 pub async fn run(args: &NodeArgs, output: &mut Output) -> Result<(), Failure> {
     let client = connect(&args.connect).await?;
@@ -155,10 +153,9 @@ impl NodeList {
                 other.id(),
                 other.name()
             ))),
-            [] => Err(Failure::new(
-                Kind::NotFound,
-                format!("no node has the ID or name {given:?}; `raft-kv node ls` lists all nodes"),
-            )),
+            [] => Err(Failure::not_found(format!(
+                "no node has the ID or name {given:?}; `raft-kv node ls` lists all nodes"
+            ))),
         }
     }
 
@@ -195,7 +192,7 @@ impl NodeList {
             user: json::unless_empty(record.issued_for.user_name()),
             member: node.member.map(role_word),
             leader: self.leader == Some(node.id()),
-            serial: hex(&record.serial),
+            serial: to_hex(&record.serial),
             token: &record.token,
             readmit: record.readmit.map(to_seconds),
         }
@@ -213,8 +210,8 @@ impl NodeList {
                 role_text(node.role(), &node.record.issued_for),
                 self.state(node),
                 relative_time(node.record.expires, self.status.now),
-                short(&node.record.issuer.to_string()),
-                node.record.verified.map_or("-".to_owned(), |root| short(&root.to_string())),
+                short_digest(&node.record.issuer),
+                node.record.verified.map_or("-".to_owned(), |root| short_digest(&root)),
             ]
         };
         let header = ["ID", "NAME", "ROLE", "STATUS", "EXPIRES", "ROOT", "VERIFIED"];
@@ -224,9 +221,6 @@ impl NodeList {
     fn node_text(&self, node: &NodeView) -> Text {
         let (record, now) = (&node.record, self.status.now);
         let seen = record.verified.map_or("never during a rotation".to_owned(), |root| root.to_string());
-        let or = |text: &str, none: &str| if text.is_empty() { none.to_owned() } else { text.to_owned() };
-        let both = |at: SystemTime| format!("{} ({})", timestamp(at), relative_time(at, now));
-        let expires = record.expires.map_or("never".to_owned(), both);
         let mut rows = vec![
             ("id", node.id().to_string()),
             ("name", node.name().to_owned()),
@@ -234,11 +228,11 @@ impl NodeList {
             ("status", self.state(node)),
             ("root", record.issuer.to_string()),
             ("verified", seen),
-            ("serial", hex(&record.serial)),
-            ("issued", both(record.issued)),
-            ("expires", expires),
-            ("token", or(&record.token, "none")),
-            ("last error", or(&record.error, "none")),
+            ("serial", to_hex(&record.serial)),
+            ("issued", both_times(record.issued, now)),
+            ("expires", both_times(record.expires, now)),
+            ("token", text_or(&record.token, "none")),
+            ("last error", text_or(&record.error, "none")),
         ];
         if record.readmit > Some(now) {
             rows.push(("may rejoin", format!("until {}", timestamp(record.readmit))));
@@ -254,14 +248,6 @@ pub fn role_text(role: Role, issued_for: &IssuedFor) -> String {
         IssuedFor::Administrator => format!("{role} (administrator)"),
         IssuedFor::User { name, .. } => format!("{role} (user {name})"),
     }
-}
-
-pub fn short(digest: &str) -> String {
-    digest.chars().take(DIGEST_DIGITS).collect()
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 #[cfg(test)]

@@ -29,11 +29,12 @@ use crate::args::{
     AlertArgs, AlertCommand, ConnectArgs, ContentArgs, StateArgs, StateCommand, TaskArgs, TaskCommand,
     TaskFilterArgs, WorkerArgs, WorkerCommand,
 };
+use crate::bytes_arg::escape;
 use crate::connect::{connect, connect_members, grpc_channel};
 use crate::failure::{Failure, Kind};
 use crate::output::Output;
 use crate::output::json::{self, BytesField, Summary};
-use crate::output::text::{Text, relative_time, table};
+use crate::output::text::{Text, labels_text, relative_time, table};
 
 type ClusterOrchestrator = Orchestrator<Client, SystemClock>;
 
@@ -114,7 +115,7 @@ async fn find(orchestrator: &ClusterOrchestrator, kind: &str, name: &str) -> Res
         found => found,
     };
     let what = || format!("no {kind} has the name or ID {name:?}; `raft-kv state ls {kind}` lists them");
-    found.ok_or_else(|| Failure::new(Kind::NotFound, what()))
+    found.ok_or_else(|| Failure::not_found(what()))
 }
 
 fn spec_of(content: &ContentArgs) -> Result<Option<Bytes>, Failure> {
@@ -145,10 +146,6 @@ fn labels_json(labels: &[(String, String)]) -> BTreeMap<&str, &str> {
     labels.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
 }
 
-fn labels_text(labels: &[(String, String)]) -> String {
-    labels.iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(",")
-}
-
 #[derive(Serialize)]
 struct ObjectJson<'a> {
     #[serde(flatten)]
@@ -173,23 +170,17 @@ fn object_json(object: &Object) -> ObjectJson<'_> {
 }
 
 fn objects_text(objects: &[Object]) -> Text {
-    let row =
-        |it: &Object| [it.name.clone(), it.key.id.clone(), it.version.to_string(), labels_text(&it.labels)];
+    let row = |it: &Object| {
+        [it.name.clone(), it.key.id.clone(), it.version.to_string(), labels_text(it.labels.clone())]
+    };
     table(["NAME", "ID", "VERSION", "LABELS"], objects.iter().map(row))
 }
 
 fn object_text(object: &Object) -> String {
-    let text = |bytes: &Bytes| crate::bytes_arg::escape(bytes);
-    format!(
-        "{} {} ({}), version {}\nlabels  {}\nstatus  {}\nspec    {}\n",
-        object.key.kind,
-        object.name,
-        object.key.id,
-        object.version,
-        labels_text(&object.labels),
-        text(&object.status),
-        text(&object.spec)
-    )
+    let Object { key: ObjectKey { kind, id }, name, version, .. } = object;
+    let (labels, status, spec) =
+        (labels_text(object.labels.clone()), escape(&object.status), escape(&object.spec));
+    format!("{kind} {name} ({id}), version {version}\nlabels  {labels}\nstatus  {status}\nspec    {spec}\n")
 }
 
 pub async fn task(args: &TaskArgs, output: &mut Output) -> Result<(), Failure> {
@@ -205,7 +196,7 @@ pub async fn task(args: &TaskArgs, output: &mut Output) -> Result<(), Failure> {
             let found = orchestrator.task(id).await?;
             let task = found.ok_or_else(|| {
                 let why = format!("no task has the ID {id:?}; `raft-kv task ls` lists them");
-                Failure::new(Kind::NotFound, why)
+                Failure::not_found(why)
             })?;
             output.print(|| task_json(&task), || tasks_text(std::slice::from_ref(&task)))
         }
@@ -329,7 +320,7 @@ pub async fn worker(args: &WorkerArgs, output: &mut Output) -> Result<(), Failur
 
 async fn find_worker(orchestrator: &ClusterOrchestrator, id: NodeId) -> Result<NodeRecord, Failure> {
     orchestrator.node(id).await?.ok_or_else(|| {
-        Failure::new(Kind::NotFound, format!("no worker has the ID {id}; `raft-kv worker ls` lists them"))
+        Failure::not_found(format!("no worker has the ID {id}; `raft-kv worker ls` lists them"))
     })
 }
 
@@ -376,7 +367,7 @@ fn nodes_text(nodes: &[NodeRecord]) -> Text {
             node.name.clone(),
             presence_word(node.state).to_owned(),
             availability_word(node.availability).to_owned(),
-            labels_text(&node.labels),
+            labels_text(node.labels.clone()),
         ]
     };
     table(["ID", "NAME", "STATUS", "AVAILABILITY", "LABELS"], nodes.iter().map(row))
@@ -416,9 +407,9 @@ pub async fn alert(args: &AlertArgs, output: &mut Output) -> Result<(), Failure>
                     "no alert {word} is stored for {subject:?}; `raft-kv alert ls` lists all alerts, and those \
                      about members and certificates end with their cause"
                 );
-                return Err(Failure::new(Kind::NotFound, why));
+                return Err(Failure::not_found(why));
             }
-            let channel: Channel = grpc_channel(&args.connect, &client).await?;
+            let channel = grpc_channel(&args.connect, &client).await?;
             let request =
                 EndAlertRequest { cause: messages::cause(*cause).into(), subject: subject.clone(), fence: 0 };
             AlertsClient::new(channel).end(request).await.map_err(service_error)?;

@@ -250,10 +250,7 @@ struct WorkerInfoJson<'a> {
 pub async fn worker_info(client: &Client, output: &mut Output) -> Result<(), Failure> {
     let status = client.ca_status().await?;
     let Some(own) = status.nodes.first() else {
-        return Err(Failure::new(
-            Kind::NotFound,
-            "the cluster has no record of this node; it must join again",
-        ));
+        return Err(Failure::not_found("the cluster has no record of this node; it must join again"));
     };
     let soon = own.expires.is_some_and(|expires| {
         let valid = expires.duration_since(own.issued).unwrap_or_default();

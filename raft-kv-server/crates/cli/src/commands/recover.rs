@@ -31,7 +31,7 @@ pub async fn run(args: RecoverArgs, output: &mut Output) -> Result<(), Failure> 
     output.print(|| as_json(&status, data_dir), || as_text(&status, data_dir, margin))?;
     match status {
         RecoverStatus::Possible(_) | RecoverStatus::Unfinished(_) if !args.dry_run => {
-            Err(Failure::new(Kind::Rejected, "nothing was changed; add --yes to perform the recovery"))
+            Err(Failure::rejected("nothing was changed; add --yes to perform the recovery"))
         }
         _ => Ok(()),
     }

@@ -20,7 +20,7 @@ use crate::output::Output;
 use crate::output::json::{self, BytesField, Summary};
 use crate::output::printed_commands::shell_word;
 use crate::output::progress::{Measure, Progress};
-use crate::output::text::{Text, exact, fields, relative_time, table, timestamp};
+use crate::output::text::{Text, both_times, exact, fields, relative_time, table, text_or};
 
 /// Schedules whose names imply their interval.
 const NAMED_INTERVALS: [(&str, Duration); 3] = [
@@ -105,8 +105,7 @@ struct RollbackJson<'a> {
 }
 
 pub async fn run(args: &RollbackArgs, output: &mut Output) -> Result<(), Failure> {
-    let parse = |word: &OsString| args.encoding.parse("PREFIX", word).map_err(Failure::usage);
-    let prefix = args.prefix.as_ref().map(parse).transpose()?.filter(|prefix| !prefix.is_empty());
+    let prefix = Some(args.encoding.parse_prefix(args.prefix.as_ref())?).filter(|prefix| !prefix.is_empty());
     let client = connect(&args.connect).await?;
     if args.dry_run {
         return preview(&client, &args.point, prefix, output).await;
@@ -243,7 +242,7 @@ pub async fn find(client: &Client, name: &str) -> Result<RollbackPoint, Failure>
     let list = client.points().await?.1;
     list.points.into_iter().find(|point| point.name == name).ok_or_else(|| {
         let why = format!("no rollback point has the name {name:?}; `raft-kv rollback-point ls` lists them");
-        Failure::new(Kind::NotFound, why)
+        Failure::not_found(why)
     })
 }
 
@@ -339,19 +338,15 @@ fn schedules_text(schedules: &[ScheduleStatus], now: SystemTime) -> Text {
 }
 
 fn point_text(point: &RollbackPoint, counts: &DiffCounts, now: SystemTime) -> Text {
-    let or = |text: &str| if text.is_empty() { "-".to_owned() } else { text.to_owned() };
-    let both = |at: SystemTime| format!("{} ({})", timestamp(at), relative_time(at, now));
+    let DiffCounts { created, changed, deleted, .. } = counts;
     fields([
         ("name", point.name.clone()),
         ("revision", point.revision.to_string()),
-        ("created", both(point.created)),
-        ("expires", point.expires.map_or("never".to_owned(), both)),
-        ("by", or(&origin(point))),
-        ("comment", or(&point.comment)),
-        (
-            "since",
-            format!("{} created, {} changed, {} deleted", counts.created, counts.changed, counts.deleted),
-        ),
+        ("created", both_times(point.created, now)),
+        ("expires", both_times(point.expires, now)),
+        ("by", text_or(&origin(point), "-")),
+        ("comment", text_or(&point.comment, "-")),
+        ("since", format!("{created} created, {changed} changed, {deleted} deleted")),
     ])
 }
 

@@ -35,7 +35,8 @@ pub async fn run(args: &TokenArgs, output: &mut Output) -> Result<(), Failure> {
             let secret_output = SecretOutput::open(to.out.as_deref())?;
             let (role, issued_for) = (role_of(*role), to_issued_for(issued_for));
             let client = connect(connection).await?;
-            create(&client, role, issued_for, label, (expires.0, *uses), secret_output, output).await
+            let (id, text) = client.token_create(role, issued_for, label, expires.0, *uses).await?;
+            print_token(&client, &id, role, &text, secret_output, output).await
         }
         TokenCommand::Add { token_file, connection } => {
             let token = JOIN_TOKEN.read(token_file.as_deref())?.ok_or_else(|| {
@@ -83,22 +84,10 @@ fn generate(secret_output: SecretOutput, output: &mut Output) -> Result<(), Fail
 pub async fn join_token(args: &JoinTokenArgs, output: &mut Output) -> Result<(), Failure> {
     let secret_output = SecretOutput::open(args.to.out.as_deref())?;
     let client = connect(&args.connect).await?;
-    let limits = (Some(JOIN_TOKEN_VALIDITY), None);
-    create(&client, role_of(args.role), IssuedFor::Anyone, "", limits, secret_output, output).await
-}
-
-/// Creates a token that is valid for a time and a number of nodes, both optional, and prints it.
-async fn create(
-    client: &Client,
-    role: Role,
-    issued_for: IssuedFor,
-    label: &str,
-    (expires, uses): (Option<Duration>, Option<u64>),
-    secret_output: SecretOutput,
-    output: &mut Output,
-) -> Result<(), Failure> {
-    let (id, text) = client.token_create(role, issued_for, label, expires, uses).await?;
-    print_token(client, &id, role, &text, secret_output, output).await
+    let role = role_of(args.role);
+    let (id, text) =
+        client.token_create(role, IssuedFor::Anyone, "", Some(JOIN_TOKEN_VALIDITY), None).await?;
+    print_token(&client, &id, role, &text, secret_output, output).await
 }
 
 pub async fn enroll(args: &EnrollArgs, output: &mut Output) -> Result<(), Failure> {
@@ -132,7 +121,7 @@ async fn role_of_token(client: &Client, given: &str) -> Result<Role, Failure> {
     let found = tokens.iter().find(|(id, _)| id == given);
     found.map(|(_, record)| record.role).ok_or_else(|| {
         let why = format!("no token has the ID {given:?}; `raft-kv token ls` lists all tokens");
-        Failure::new(Kind::NotFound, why)
+        Failure::not_found(why)
     })
 }
 
@@ -143,10 +132,8 @@ async fn command(client: &Client, role: Role) -> Result<String, Failure> {
     if role == Role::Worker {
         // A worker learns of no other member than the one it connects to.
         let connected = client.info().await?.0.member;
-        let addr = members
-            .iter()
-            .find(|member| member.record.id == connected)
-            .map(|member| member.record.addr.clone());
+        let member = members.iter().find(|member| member.record.id == connected);
+        let addr = member.map(|member| member.record.addr.clone());
         endpoints = addr.into_iter().chain(endpoints).take(1).collect();
     }
     Ok(match role {

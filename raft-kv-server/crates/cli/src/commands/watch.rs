@@ -64,36 +64,30 @@ async fn print_events(
     output: &mut Output,
 ) -> Result<(), Failure> {
     loop {
-        let batch = watch.next().await?;
-        // The rest of a revision that arrives in several parts is still missing.
-        let part = matches!(batch, Some(WatchBatch::Part(_)));
-        let batch = match batch {
-            Some(WatchBatch::Part(change)) => Some(WatchBatch::Changes(vec![change])),
-            batch => batch,
-        };
-        match batch {
-            Some(WatchBatch::Part(_)) => unreachable!("converted to changes above"),
-            Some(WatchBatch::Changes(changes)) => {
-                for change in changes {
-                    for event in &change.events {
-                        output.print(
-                            || event_json(change.revision, event),
-                            || event_text(change.revision, event),
-                        )?;
-                        *left -= 1;
-                        if *left == 0 {
-                            return Ok(());
-                        }
-                    }
-                    *next = if part { change.revision } else { change.revision + 1 };
-                }
+        let (changes, is_part) = match watch.next().await? {
+            Some(WatchBatch::Changes(changes)) => (changes, false),
+            Some(WatchBatch::Part(change)) => (vec![change], true),
+            Some(WatchBatch::Progress(revision)) => {
+                *next = (revision + 1).max(*next);
+                continue;
             }
-            Some(WatchBatch::Progress(revision)) => *next = (revision + 1).max(*next),
             Some(WatchBatch::Compacted(revision)) => {
                 output.print(|| Summary::WatchCompacted { r#type: "compacted", revision }, String::new)?;
                 return Err(Rejection::Compacted { requested: *next, compacted: revision }.into());
             }
             None => return Err(Failure::new(Kind::NotDone, "the member closed the watch")),
+        };
+        for change in changes {
+            let revision = change.revision;
+            for event in &change.events {
+                output.print(|| event_json(revision, event), || event_text(revision, event))?;
+                *left -= 1;
+                if *left == 0 {
+                    return Ok(());
+                }
+            }
+            // The rest of a revision that arrives in several parts is still missing.
+            *next = if is_part { revision } else { revision + 1 };
         }
     }
 }

@@ -140,7 +140,7 @@ async fn change_content(console: &Console, fields: &Fields) -> Result<Markup, Fa
     page.changes.retain(|change| change.revision == revision);
     let Some(first) = page.changes.first() else {
         let why = if revision <= page.compacted { "was compacted" } else { "did not change these keys" };
-        return Err(Failure::new(Kind::NotFound, format!("revision {revision} {why}")));
+        return Err(Failure::not_found(format!("revision {revision} {why}")));
     };
     Ok(html! {
         h1 { "Revision " (revision) }

@@ -228,7 +228,7 @@ async fn change(console: &Console, form: &Fields, operation: TxnOp) -> Result<i6
         0 => "the key exists already, so nothing was changed",
         _ => "the key has changed since you opened it, so nothing was changed; open it again",
     };
-    if response.succeeded { Ok(header.revision) } else { Err(Failure::new(Kind::Rejected, why)) }
+    if response.succeeded { Ok(header.revision) } else { Err(Failure::rejected(why)) }
 }
 
 pub async fn save(console: Shared, body: Bytes) -> Response {

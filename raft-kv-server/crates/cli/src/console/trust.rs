@@ -7,9 +7,9 @@ use raft_kv::TokenRecord;
 
 use super::context::{Console, Shared};
 use super::html::{TRUST, facts, status, table, text, time};
-use crate::commands::node::{NodeList, NodeView, role_text, short};
+use crate::commands::node::{NodeList, NodeView, role_text};
 use crate::failure::Failure;
-use crate::output::text::date;
+use crate::output::text::{date, short_digest};
 
 /// The most nodes that are listed.
 const MAX_NODES: usize = 200;
@@ -30,7 +30,7 @@ async fn content(console: &Console) -> Result<Markup, Failure> {
             text(role_text(node.role(), &node.record.issued_for)),
             status(&list.state(node)),
             time(node.record.expires),
-            text(short(&node.record.issuer.to_string())),
+            text(short_digest(&node.record.issuer)),
             text(node.id()),
         ]
     };
@@ -49,7 +49,7 @@ async fn content(console: &Console) -> Result<Markup, Failure> {
         h1 { "Trust" }
         #trust data-live="2" {
             (facts([
-                ("Active root", ca.digests.first().map(|root| short(&root.to_string())).unwrap_or_default()),
+                ("Active root", ca.digests.first().map(short_digest).unwrap_or_default()),
                 ("CA valid until", date(ca.expires)),
                 ("Nodes", nodes.len().to_string()),
                 ("Rotation", ca.rotation.as_ref().map_or("none", |rotation| rotation.phase.as_str()).into()),
@@ -58,7 +58,7 @@ async fn content(console: &Console) -> Result<Markup, Failure> {
                 .notice.unsettled {
                     p {
                         @if rotation.aborting { "The rotation is being aborted. " }
-                        @else { "The root is being replaced by " (short(&rotation.target.to_string())) ". " }
+                        @else { "The root is being replaced by " (short_digest(&rotation.target)) ". " }
                         (ready) " of " (nodes.len()) " nodes are ready."
                         @if ca.is_blocked() { " It is blocked, because too few members are ready." }
                     }

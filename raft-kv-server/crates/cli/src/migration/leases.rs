@@ -77,7 +77,7 @@ impl Leases {
         let ttl = if found.ttl < 0 { ENDED_TTL } else { found.granted_ttl.max(MIN_LEASE_TTL) };
         if id < 1 {
             let why = format!("the source has a lease with the ID {id}; only positive IDs are supported");
-            return Err(Failure::new(Kind::Rejected, why));
+            return Err(Failure::rejected(why));
         }
         match retry(|| self.target.lease_grant_with(id, Duration::from_secs(ttl.unsigned_abs()))).await {
             Ok(_) | Err(Error::Rejected(Rejection::LeaseExists { .. })) => {}

@@ -119,13 +119,10 @@ impl Migration {
         loop {
             let (revision, cluster) = head(&self.source).await?;
             if cluster != self.source_cluster {
-                return Err(Failure::new(
-                    Kind::Rejected,
-                    format!(
-                        "the endpoints belong to different clusters, {:x} and {cluster:x}",
-                        self.source_cluster
-                    ),
-                ));
+                return Err(Failure::rejected(format!(
+                    "the endpoints belong to different clusters, {:x} and {cluster:x}",
+                    self.source_cluster
+                )));
             }
             self.leases.copy_all(&mut self.progress).await?;
             match copy::copy(&self.source, &self.target, &self.leases, &mut self.progress, revision).await {
@@ -174,14 +171,11 @@ impl Migration {
         if !verified.is_same() {
             // The next run compares all keys again.
             let what = verified.first_difference.clone().unwrap_or_else(|| "the hashes".into());
-            return Err(Failure::new(
-                Kind::Rejected,
-                format!(
-                    "the clusters differ: {what} (source: {} keys, sha256 {}; this cluster: {} keys, \
-                     sha256 {}); run the same command again to correct the differences",
-                    verified.source_keys, verified.source_hash, verified.target_keys, verified.target_hash
-                ),
-            ));
+            return Err(Failure::rejected(format!(
+                "the clusters differ: {what} (source: {} keys, sha256 {}; this cluster: {} keys, \
+                 sha256 {}); run the same command again to correct the differences",
+                verified.source_keys, verified.source_hash, verified.target_keys, verified.target_hash
+            )));
         }
         let (seen, _) = head(&self.source).await?;
         let least = seen.saturating_add(self.margin);

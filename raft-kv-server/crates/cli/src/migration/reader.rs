@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use raft_kv::{Client, Error, KeyRange, RangeRequest, Rejection, Revision};
 use raft_kv_grpc::etcd_client::EtcdClient;
-use raft_kv_grpc::etcdserverpb;
+use raft_kv_grpc::{etcdserverpb, mvccpb};
 use tonic::{Code, Status};
 
 use super::retry::retry;
@@ -132,29 +132,20 @@ async fn page(
     from: Bytes,
     limit: i64,
 ) -> Result<Option<(Vec<KeyRecord>, bool)>, ReadError> {
-    let end = Bytes::from_static(b"\0");
+    let range = KeyRange::span(from, &b"\0"[..]);
     match store {
         Store::Source(source) => {
-            let request = etcdserverpb::RangeRequest {
-                key: from,
-                range_end: end,
-                limit,
-                revision,
-                ..Default::default()
-            };
+            let KeyRange { key, end: range_end } = range;
+            let request =
+                etcdserverpb::RangeRequest { key, range_end, limit, revision, ..Default::default() };
             let response = match source.range(request).await {
                 Err(status) if limit > 1 && is_too_large(&status) => return Ok(None),
                 response => response?,
             };
-            let item = |kv: raft_kv_grpc::mvccpb::KeyValue| KeyRecord {
-                key: kv.key,
-                value: kv.value,
-                lease: kv.lease,
-            };
+            let item = |kv: mvccpb::KeyValue| KeyRecord { key: kv.key, value: kv.value, lease: kv.lease };
             Ok(Some((response.kvs.into_iter().map(item).collect(), response.more)))
         }
         Store::Target(client) => {
-            let range = KeyRange::span(from, end);
             let request = RangeRequest { range, limit, revision, ..RangeRequest::default() };
             let response = match retry(|| client.range(request.clone())).await {
                 Err(Error::Rejected(Rejection::ResponseTooLarge { .. })) if limit > 1 => return Ok(None),

@@ -41,15 +41,10 @@ impl Write {
 
     fn op(&self) -> TxnOp {
         match self {
-            Self::Put(item) => TxnOp::Put(PutRequest {
-                key: item.key.clone(),
-                value: item.value.clone(),
-                lease: item.lease,
-                ..PutRequest::default()
-            }),
-            Self::Delete(key) => {
-                TxnOp::Delete(DeleteRequest { range: KeyRange::key(key.clone()), prev_kv: false })
+            Self::Put(item) => {
+                TxnOp::Put(PutRequest::new(item.key.clone(), item.value.clone()).with_lease(item.lease))
             }
+            Self::Delete(key) => TxnOp::delete(key.clone()),
         }
     }
 }
@@ -64,8 +59,7 @@ pub struct Target {
 }
 
 fn record_is(record: &Bytes) -> Compare {
-    let target = CompareTarget::Value(record.clone());
-    Compare { range: KeyRange::key(MARKER), op: CompareOp::Equal, target }
+    Compare::value(MARKER).equals(record.clone())
 }
 
 impl Target {
@@ -78,23 +72,14 @@ impl Target {
                 let mut words = text.split(' ');
                 let (format, cluster) = (words.next(), words.next());
                 if format != Some(FORMAT) || cluster != Some(&format!("{source_cluster:x}")) {
-                    return Err(Failure::new(
-                        Kind::Rejected,
-                        format!(
-                            "a migration from another cluster is in progress ({text}), this source is \
-                             {source_cluster:x}; finish that migration, or use an empty cluster"
-                        ),
-                    ));
+                    return Err(Failure::rejected(format!(
+                        "a migration from another cluster is in progress ({text}), this source is \
+                         {source_cluster:x}; finish that migration, or use an empty cluster"
+                    )));
                 }
                 vec![record_is(record)]
             }
-            None if overwrite => {
-                vec![Compare {
-                    range: KeyRange::key(MARKER),
-                    op: CompareOp::Equal,
-                    target: CompareTarget::Version(0),
-                }]
-            }
+            None if overwrite => vec![Compare::version(MARKER).equals(0)],
             None => {
                 let (_, leases) = retry(|| client.leases()).await?;
                 if !leases.is_empty() {
@@ -105,10 +90,9 @@ impl Target {
                 vec![Compare { range: KeyRange::all(), op, target: CompareTarget::Version(0) }]
             }
         };
-        let run = u64::from_be_bytes(random_bytes());
-        let mut target = Self { client, source_cluster, run, record: Bytes::new() };
+        let mut target = Self { client, source_cluster, run: rand::random(), record: Bytes::new() };
         let record = target.record_at(0);
-        if !target.commit(guard, vec![put_record(&record)], &record, None).await? {
+        if !target.commit(guard, vec![TxnOp::put(MARKER, record.clone())], &record, None).await? {
             return Err(not_empty("keys"));
         }
         target.record = record;
@@ -126,8 +110,7 @@ impl Target {
 
     /// The current revision of the target.
     pub async fn revision(&self) -> Result<Revision, Failure> {
-        let range = KeyRange::key(MARKER);
-        let request = RangeRequest { range, count_only: true, ..RangeRequest::default() };
+        let request = RangeRequest::key(MARKER).count_only();
         Ok(retry(|| self.client.range(request.clone())).await?.0.revision)
     }
 
@@ -148,16 +131,9 @@ impl Target {
         writes: &[Write],
         leases: &Leases,
     ) -> Result<(), Failure> {
-        let next = self.record_at(revision);
         let bytes: usize = writes.iter().map(Write::size).sum();
         if writes.len() < MAX_TXN_OPS && bytes <= BATCH_BYTES {
-            let mut ops: Vec<TxnOp> = writes.iter().map(Write::op).collect();
-            ops.push(put_record(&next));
-            if !self.commit(vec![record_is(&self.record)], ops, &next, Some(leases)).await? {
-                return Err(taken_over());
-            }
-            self.record = next;
-            return Ok(());
+            return self.advance(revision, writes.iter().map(Write::op).collect(), Some(leases)).await;
         }
         // The last transaction has no space for the record. Repeating a part is harmless, because
         // no other writes come in between.
@@ -178,8 +154,19 @@ impl Target {
 
     /// Records that the target matches the source at `revision`.
     pub async fn reach(&mut self, revision: Revision) -> Result<(), Failure> {
+        self.advance(revision, Vec::new(), None).await
+    }
+
+    /// Runs `ops` and sets the record to `revision`, in one transaction.
+    async fn advance(
+        &mut self,
+        revision: Revision,
+        mut ops: Vec<TxnOp>,
+        leases: Option<&Leases>,
+    ) -> Result<(), Failure> {
         let next = self.record_at(revision);
-        if !self.commit(vec![record_is(&self.record)], vec![put_record(&next)], &next, None).await? {
+        ops.push(TxnOp::put(MARKER, next.clone()));
+        if !self.commit(vec![record_is(&self.record)], ops, &next, leases).await? {
             return Err(taken_over());
         }
         self.record = next;
@@ -188,9 +175,7 @@ impl Target {
 
     /// Deletes the record: the migration is complete.
     pub async fn end(&self) -> Result<(), Failure> {
-        let delete = TxnOp::Delete(DeleteRequest { range: KeyRange::key(MARKER), prev_kv: false });
-        let request =
-            Txn { compares: vec![record_is(&self.record)], success: vec![delete], failure: Vec::new() };
+        let request = Txn::new().when([record_is(&self.record)]).then([TxnOp::delete(MARKER)]);
         retry(|| self.client.txn(request.clone())).await?;
         match retry(|| self.client.get(MARKER)).await? {
             None => Ok(()),
@@ -228,27 +213,13 @@ impl Target {
     }
 }
 
-fn put_record(record: &Bytes) -> TxnOp {
-    let key = Bytes::from_static(MARKER);
-    TxnOp::Put(PutRequest { key, value: record.clone(), ..PutRequest::default() })
-}
-
 fn not_empty(what: &str) -> Failure {
-    Failure::new(
-        Kind::Rejected,
-        format!(
-            "this cluster is not empty, it has {what}; use an empty cluster, or replace the content of \
-             this one with --overwrite"
-        ),
-    )
+    Failure::rejected(format!(
+        "this cluster is not empty, it has {what}; use an empty cluster, or replace the content of \
+         this one with --overwrite"
+    ))
 }
 
 fn taken_over() -> Failure {
-    Failure::new(Kind::Rejected, "another import or mirror has taken over this migration")
-}
-
-fn random_bytes() -> [u8; 8] {
-    let mut bytes = [0; 8];
-    aws_lc_rs::rand::fill(&mut bytes).expect("the system provides random bytes");
-    bytes
+    Failure::rejected("another import or mirror has taken over this migration")
 }

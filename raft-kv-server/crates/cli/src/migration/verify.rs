@@ -4,7 +4,7 @@
 use aws_lc_rs::digest::{Context, SHA256};
 
 use super::reader::{KeyRecord, ReadError, Reader};
-use crate::bytes_arg::escape;
+use crate::bytes_arg::{escape, to_hex};
 
 /// The result of a comparison.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -51,8 +51,7 @@ impl ContentHash {
     }
 
     fn finish(self) -> (u64, String) {
-        let hash = self.context.finish();
-        (self.keys, hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect())
+        (self.keys, to_hex(self.context.finish().as_ref()))
     }
 }
 

@@ -17,7 +17,7 @@ use raft_kv::{
 };
 use serde::Serialize;
 
-use self::text::{Text, table, wrap};
+use self::text::{Text, labels_text, table, wrap};
 use crate::bytes_arg::escape;
 use crate::failure::{Failure, Kind};
 use crate::output::json::BytesField;
@@ -224,11 +224,7 @@ impl MembersStatus {
 
     /// The labels of a member as `NAME=VALUE,…`.
     pub fn labels_text(&self, member: &Member) -> String {
-        self.labels(member)
-            .iter()
-            .map(|(name, value)| format!("{name}={value}"))
-            .collect::<Vec<_>>()
-            .join(",")
+        labels_text(self.labels(member))
     }
 
     pub fn responds(&self, member: &Member) -> Option<bool> {

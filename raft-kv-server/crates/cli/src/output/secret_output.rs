@@ -47,7 +47,7 @@ impl PartialFile {
     fn create(path: &Path) -> Result<Self, Failure> {
         let fail = |why: String| {
             let path = path.display();
-            Failure::new(Kind::Rejected, format!("rejected: cannot write to {path}: {why}"))
+            Failure::rejected(format!("rejected: cannot write to {path}: {why}"))
         };
         // Renaming a file to the name of a device, such as /dev/stdout, would replace the device.
         if fs::symlink_metadata(path).is_ok_and(|found| !found.is_file()) {
@@ -84,9 +84,9 @@ impl Drop for PartialFile {
 /// have opened it already, so it would be too late to change its mode.
 fn check_standard_output() -> Result<(), Failure> {
     let file = io::stdout().as_fd().try_clone_to_owned().map(File::from);
-    let metadata = file.and_then(|file| file.metadata()).map_err(|error| {
-        Failure::new(Kind::Rejected, format!("rejected: cannot use standard output: {error}"))
-    })?;
+    let metadata = file
+        .and_then(|file| file.metadata())
+        .map_err(|error| Failure::rejected(format!("rejected: cannot use standard output: {error}")))?;
     if metadata.is_file() && metadata.permissions().mode() & 0o044 != 0 {
         return Err(Failure::usage(
             "standard output is a file that other users can read, and this command prints a secret; write it \

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use bytesize::ByteSize;
 use clap::builder::styling::{AnsiColor, Style};
+use raft_kv::RootDigest;
 use raft_kv::unix_time::to_seconds;
 use time::OffsetDateTime;
 
@@ -135,6 +136,21 @@ pub fn wrap(text: &str, start: &str) -> String {
     lines.join("\n")
 }
 
+/// A text, or `instead` if it is empty.
+pub fn text_or(text: &str, instead: &str) -> String {
+    if text.is_empty() { instead } else { text }.to_owned()
+}
+
+/// Labels as `NAME=VALUE,…`.
+pub fn labels_text(labels: impl IntoIterator<Item = (String, String)>) -> String {
+    labels.into_iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>().join(",")
+}
+
+/// A prefix of a digest, long enough to distinguish roots.
+pub fn short_digest(digest: &RootDigest) -> String {
+    digest.to_string()[..12].to_owned()
+}
+
 /// A size in the largest unit that fits, rounded to one decimal.
 pub fn size(bytes: u64) -> String {
     ByteSize(bytes).to_string().replace(".0 ", " ")
@@ -162,6 +178,11 @@ pub fn relative_time(at: impl Into<Option<SystemTime>>, now: SystemTime) -> Stri
         Some(Ok(left)) => format!("in {}", rounded(left)),
         Some(Err(past)) => format!("{} ago", rounded(past.duration())),
     }
+}
+
+/// A UTC time, followed by the time until it or since then.
+pub fn both_times(at: impl Into<Option<SystemTime>>, now: SystemTime) -> String {
+    at.into().map_or("never".to_owned(), |at| format!("{} ({})", timestamp(at), relative_time(at, now)))
 }
 
 /// A duration in the largest unit that fits, rounded down.

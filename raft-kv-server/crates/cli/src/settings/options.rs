@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use clap::{Arg, Args, Command};
 
 use crate::args::Settings;
+use crate::failure::clap_reason;
 use crate::secret::contains_secret;
 
 /// A command that has nothing but the settings as options.
@@ -29,10 +30,6 @@ pub(super) fn check_words(known: &Command, name: &str, words: &[OsString]) -> Re
     let parsed = known.clone().try_get_matches_from(options);
     parsed.map(drop).map_err(|error| match std::error::Error::source(&error) {
         Some(why) => why.to_string(),
-        None => {
-            let text = error.to_string();
-            let first = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
-            first.split_whitespace().collect::<Vec<_>>().join(" ")
-        }
+        None => clap_reason(&error),
     })
 }

@@ -1,6 +1,7 @@
 //! `backup archive`, and `backup verify` of an archive: options, output and the metrics file. The
 //! crate `raft-kv` decides what is archived and when.
 
+use std::fmt::Display;
 use std::path::Path;
 
 use raft_kv::unix_time::to_seconds;
@@ -103,50 +104,28 @@ impl ArchiveMetrics {
             .status
             .map_or((0, 0, 0.0), |status| (status.archived, status.revision, status.lag.as_secs_f64()));
         let mut page = String::new();
-        for (name, kind, help, value) in [
-            ("archived_revision", "gauge", "Last archived revision.", archived.to_string()),
-            ("cluster_revision", "gauge", "Current revision of the cluster.", revision.to_string()),
-            (
-                "behind_seconds",
-                "gauge",
-                "Age of the oldest change that is not archived yet, in seconds.",
-                behind.to_string(),
-            ),
-            (
-                "last_file_seconds",
-                "gauge",
-                "Time at which the last file was closed, in seconds since 1970.",
-                self.closed.to_string(),
-            ),
-            (
-                "changes_files_total",
-                "counter",
-                "Number of files with changes written.",
-                self.changes.to_string(),
-            ),
-            ("full_backups_total", "counter", "Number of full backups written.", self.fulls.to_string()),
-            (
-                "written_bytes_total",
-                "counter",
-                "Size of all files written, in bytes.",
-                self.bytes.to_string(),
-            ),
-            (
-                "gaps_total",
-                "counter",
-                "Number of gaps: changes that were compacted before they were archived.",
-                self.gaps.to_string(),
-            ),
-            (
-                "failures_total",
-                "counter",
-                "Number of failures that were followed by a retry.",
-                self.failures.to_string(),
-            ),
-        ] {
+        let mut add = |name: &str, help: &str, value: &dyn Display| {
+            let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
             let name = format!("raft_kv_archive_{name}");
             page.push_str(&format!("# HELP {name} {help}\n# TYPE {name} {kind}\n{name} {value}\n"));
-        }
+        };
+        add("archived_revision", "Last archived revision.", &archived);
+        add("cluster_revision", "Current revision of the cluster.", &revision);
+        add("behind_seconds", "Age of the oldest change that is not archived yet, in seconds.", &behind);
+        add(
+            "last_file_seconds",
+            "Time at which the last file was closed, in seconds since 1970.",
+            &self.closed,
+        );
+        add("changes_files_total", "Number of files with changes written.", &self.changes);
+        add("full_backups_total", "Number of full backups written.", &self.fulls);
+        add("written_bytes_total", "Size of all files written, in bytes.", &self.bytes);
+        add(
+            "gaps_total",
+            "Number of gaps: changes that were compacted before they were archived.",
+            &self.gaps,
+        );
+        add("failures_total", "Number of failures that were followed by a retry.", &self.failures);
         page
     }
 }

@@ -38,7 +38,7 @@ pub async fn run(args: BackupArgs, output: &mut Output) -> Result<(), Failure> {
 }
 
 fn file_error(file: &Path, why: impl std::fmt::Display) -> Failure {
-    Failure::new(Kind::Rejected, format!("rejected: file {}: {why}", file.display()))
+    Failure::rejected(format!("rejected: file {}: {why}", file.display()))
 }
 
 fn key(file: &Path, output: &mut Output) -> Result<(), Failure> {

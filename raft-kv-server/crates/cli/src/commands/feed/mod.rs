@@ -16,7 +16,7 @@ use crate::bytes_arg::escape;
 use crate::connect::{connect, connect_for_long};
 use crate::failure::{Failure, Kind};
 use crate::output::json::{self, BytesField, Summary};
-use crate::output::text::{count, table};
+use crate::output::text::{count, table, text_or};
 use crate::output::{EventJson, Output, event_json, event_text};
 use crate::secret::WEBHOOK_SECRET;
 use crate::signals::Signals;
@@ -62,10 +62,8 @@ pub async fn run(args: &FeedArgs, output: &mut Output) -> Result<(), Failure> {
 }
 
 async fn create(client: &Client, args: &FeedCreateArgs, output: &mut Output) -> Result<(), Failure> {
-    let prefix = args.prefix.as_ref().map(|prefix| args.encoding.parse("PREFIX", prefix));
-    let prefix = prefix.transpose().map_err(Failure::usage)?;
     let feed = Feed::new(&args.name)
-        .prefix(prefix.unwrap_or_default())
+        .prefix(args.encoding.parse_prefix(args.prefix.as_ref())?)
         .user(args.user.clone().unwrap_or_default())
         .position(args.after.unwrap_or(0))
         .max_lag(args.max_lag);
@@ -79,12 +77,11 @@ async fn create(client: &Client, args: &FeedCreateArgs, output: &mut Output) -> 
 async fn list(client: &Client, output: &mut Output) -> Result<(), Failure> {
     let (header, list) = client.feeds().await?;
     let (revision, compacted) = (header.revision, list.compacted);
-    let or = |text: String, empty: &str| if text.is_empty() { empty.to_owned() } else { text };
     let row = |feed: &Feed| {
         [
             feed.name.clone(),
-            or(escape(&feed.prefix).to_string(), "(all keys)"),
-            or(feed.user.clone(), "-"),
+            text_or(&escape(&feed.prefix), "(all keys)"),
+            text_or(&feed.user, "-"),
             feed.position.to_string(),
             (revision - feed.position).to_string(),
             feed.max_lag.to_string(),
@@ -161,7 +158,7 @@ fn explain(name: &str, error: Error) -> Failure {
         "rejected: the feed {name} has expired: it needs revision {requested}, but the history begins at \
          revision {compacted}; remove the feed, create it again, and copy the keys at its new position"
     );
-    Failure::new(Kind::Rejected, why)
+    Failure::rejected(why)
 }
 
 /// Repeats a request until it succeeds or is rejected.

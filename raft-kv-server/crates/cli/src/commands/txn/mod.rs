@@ -124,11 +124,7 @@ fn response_text(response: &TxnResponse) -> String {
             }
             TxnOpResponse::Txn(inner) => response_text(inner),
         };
-        for line in part.lines() {
-            text.push_str("  ");
-            text.push_str(line);
-            text.push('\n');
-        }
+        text.extend(part.lines().map(|line| format!("  {line}\n")));
     }
     text
 }

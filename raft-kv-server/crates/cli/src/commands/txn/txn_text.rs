@@ -12,6 +12,7 @@ use raft_kv::{Compare, CompareOp, CompareTarget, KeyRange, Txn, TxnOp};
 use crate::args::{DeleteArgs, GetArgs, PutArgs, parse_lease};
 use crate::bytes_arg::{BytesEncoding, unescape};
 use crate::commands::kv::{delete_request, put_request, range_request};
+use crate::failure::clap_reason;
 
 const EXPECTED_COMPARE: &str = "expected an empty line, or a compare such as `mod(\"key\") > \"0\"` \
                                 with version, create, mod, value or lease";
@@ -84,20 +85,13 @@ fn words(mut line: &[u8]) -> Result<Vec<OsString>, String> {
     Ok(words)
 }
 
-/// The first paragraph of an error message of clap. The rest only makes sense on the command line.
-fn reason(error: &clap::Error) -> String {
-    let text = error.to_string();
-    let first = text.split("\n\n").next().unwrap_or_default();
-    first.trim_start_matches("error: ").split_whitespace().collect::<Vec<_>>().join(" ")
-}
-
 fn request(line: &[u8]) -> Result<TxnOp, String> {
     let encoding = BytesEncoding::default();
     let words = words(line)?;
     if !["put", "get", "del"].iter().any(|name| words[0] == *name) {
         return Err(format!("unknown request {:?}; expected put, get or del", words[0]));
     }
-    match Request::try_parse_from(words).map_err(|error| reason(&error))? {
+    match Request::try_parse_from(words).map_err(|error| clap_reason(&error))? {
         Request::Put(args) => {
             let value = args.value.as_ref().map(|value| Bytes::copy_from_slice(value.as_bytes()));
             put_request(&args, encoding, value.unwrap_or_default()).map(TxnOp::Put)

@@ -7,26 +7,17 @@ use std::path::Path;
 use std::process::Command;
 
 use raft_kv_types::crash::VARIABLE;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::process::{
-    CommandOutput, LIMIT, Member, Process, command, free_address, path_str, raft_kv, run, spawn, text_field,
+    CommandOutput, LIMIT, Member, Process, cli_on, command_on, free_address, one_member, path_str, raft_kv,
+    run, spawn, text_field,
 };
 use crate::small_disk::with_small_disk;
 
 /// The command `backup archive`, connected through `member`.
 fn archive(folder: &Path, member: &Member, more: &[&str]) -> Command {
-    let words = [
-        "backup",
-        "archive",
-        path_str(folder),
-        "--json",
-        "--data-dir",
-        path_str(&member.data_dir),
-        "--every",
-        "1s",
-    ];
-    command(&[&words[..], more].concat())
+    command_on(&member.data_dir, &[&["backup", "archive", path_str(folder), "--every", "1s"], more].concat())
 }
 
 /// Waits for an event of the archiver that matches `look`.
@@ -47,31 +38,21 @@ fn wait_until_archived(running: &mut Process, revision: i64) {
     });
 }
 
-fn put(member: &Member, key: &str, value: &str) -> i64 {
-    member.cli(&["put", key, value]).json()["revision"].as_i64().unwrap()
-}
-
 fn verify(folder: &Path) -> Value {
     raft_kv(&["backup", "verify", path_str(folder), "--json"]).json()
 }
 
 fn restore(folder: &Path, dir: &Path, more: &[&str]) -> CommandOutput {
     let listen = free_address();
-    let words =
-        ["backup", "restore", path_str(folder), "--data-dir", path_str(dir), "--json", "--name", "new"];
-    let place = ["--listen-addr", &listen, "--etcd-addr", "127.0.0.1:0"];
-    raft_kv(&[&words[..], &place, more].concat())
+    let place = ["--name", "new", "--listen-addr", &listen, "--etcd-addr", "127.0.0.1:0"];
+    cli_on(dir, &[&["backup", "restore", path_str(folder)], &place[..], more].concat())
 }
 
 /// All keys of a member with their values.
 fn keys(member: &Member) -> BTreeMap<String, String> {
     let found = member.cli(&["get", "", "--prefix"]).json();
-    found["kvs"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|kv| (text_field(kv, "key"), text_field(kv, "value")))
-        .collect()
+    let kvs = found["kvs"].as_array().unwrap();
+    kvs.iter().map(|kv| (text_field(kv, "key"), text_field(kv, "value"))).collect()
 }
 
 /// Every write with its revision. Each revision changes one key.
@@ -79,7 +60,7 @@ struct ExpectedKeys(Vec<(i64, String, String)>);
 
 impl ExpectedKeys {
     fn put(&mut self, member: &Member, key: &str, value: &str) -> i64 {
-        let revision = put(member, key, value);
+        let revision = member.put(key, value);
         self.0.push((revision, key.into(), value.into()));
         revision
     }
@@ -102,18 +83,16 @@ fn check_restore(folder: &Path, at: &Path, revision: i64, written: &ExpectedKeys
 
 #[test]
 fn long_commands_use_the_renewed_certificate_of_their_member() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::init(folder.path());
+    let (folder, member) = one_member();
     let mut archiver = spawn(archive(&folder.path().join("archive"), &member, &[]));
     wait_for_event(&mut archiver, |event| event["event"] == "full");
     let lease = text_field(&member.cli(&["lease", "grant", "20s"]).json(), "id");
-    let data_dir = path_str(&member.data_dir);
-    let mut renewing = spawn(command(&["lease", "keep-alive", &lease, "--json", "--data-dir", data_dir]));
+    let mut renewing = spawn(command_on(&member.data_dir, &["lease", "keep-alive", &lease]));
     renewing.next_json().unwrap();
     // After a theft, the member's old certificate is rejected at once.
     member.cli(&["ca", "rotate", "--stolen", "--yes"]).assert_success();
     renewing.next_json().unwrap();
-    let revision = put(&member, "k", "v");
+    let revision = member.put("k", "v");
     wait_until_archived(&mut archiver, revision);
     assert_eq!(archiver.stop().unwrap().code, Some(0));
 }
@@ -153,7 +132,7 @@ fn archive_survives_killed_members_and_archiver() {
     assert_eq!(running.stop().unwrap().code, Some(0));
     let found = verify(&dir);
     assert_eq!((&found["revision"], &found["full_backups"]), (&four.into(), &1.into()), "{found}");
-    assert_eq!(found["gaps"], Value::Array(Vec::new()));
+    assert_eq!(found["gaps"], json!([]));
     for revision in [from, one, two, three, four] {
         check_restore(&dir, &new, revision, &written);
     }
@@ -212,11 +191,7 @@ fn archiving_continues_after_a_crash_at_any_point() {
         wait_until_archived(&mut next, last);
         assert_eq!(next.stop().unwrap().code, Some(0), "{place}");
         let found = verify(&dir);
-        assert_eq!(
-            (&found["revision"], &found["gaps"]),
-            (&last.into(), &Value::Array(Vec::new())),
-            "{place}"
-        );
+        assert_eq!((&found["revision"], &found["gaps"]), (&last.into(), &json!([])), "{place}");
         let from = found["from_revision"].as_i64().unwrap();
         for revision in [from, (from + last) / 2, last] {
             check_restore(&dir, &new, revision, &written);
@@ -250,7 +225,7 @@ fn check_full_disk(disk: &Path) {
     wait_until_archived(&mut running, three);
     assert_eq!(running.stop().unwrap().code, Some(0));
     let found = verify(&dir);
-    assert_eq!((&found["revision"], &found["gaps"]), (&three.into(), &Value::Array(Vec::new())));
+    assert_eq!((&found["revision"], &found["gaps"]), (&three.into(), &json!([])));
     for revision in [one, two, three] {
         check_restore(&dir, &folder.path().join("new"), revision, &written);
     }

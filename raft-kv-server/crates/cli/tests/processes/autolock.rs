@@ -14,9 +14,11 @@ use raft_kv_types::SealedSecret;
 use serde_json::Value;
 use test_kit::run_until_done;
 
+use crate::network::recorded_cluster::data_keys;
+use crate::network::secret_scanner::private_scalar;
 use crate::process::{
-    CommandOutput, Member, command, free_address, raft_kv_with_input, run, spawn, text_field, token_file,
-    wait_until,
+    CommandOutput, Member, cluster_of, command_on, files_below, one_member, raft_kv_with_input, run, spawn,
+    text_field, wait_for, wait_for_success, wait_until, with_client,
 };
 
 const KEY: &str = "RAFT_KV_UNLOCK_KEY";
@@ -25,8 +27,8 @@ const KEY: &str = "RAFT_KV_UNLOCK_KEY";
 /// `unlock`.
 fn cli(member: &Member, unlock: &str, words: &[&str]) -> CommandOutput {
     run_until_done(|| {
-        let mut command = command(words);
-        command.arg("--json").arg("--data-dir").arg(&member.data_dir).env(KEY, unlock);
+        let mut command = command_on(&member.data_dir, words);
+        command.env(KEY, unlock);
         run(command, &[])
     })
 }
@@ -38,32 +40,27 @@ fn start(data_dir: &Path, key: &str) -> Result<Member, CommandOutput> {
     Member::start(&["start", "--unlock-key-file", file.to_str().unwrap()], data_dir)
 }
 
-fn restart_unlocked(data_dir: &Path, key: &str) -> Member {
-    start(data_dir, key).unwrap_or_else(|ended| panic!("{ended:?}"))
+/// Waits until the key of each member's certificate can be opened with `key`.
+fn wait_until_locked(members: &[Member], key: &UnlockKey) {
+    for member in members {
+        wait_for("locked with the newest key", || credentials_unlocked(&member.data_dir, Some(key)).ok());
+    }
 }
 
-/// Calls `ask` with a client that uses the certificate of the member in `data_dir`.
-fn with_client<R>(data_dir: &Path, key: &UnlockKey, action: impl AsyncFnOnce(Client) -> R) -> R {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async {
-        let (credentials, addr) = credentials_unlocked(data_dir, Some(key)).unwrap();
-        action(Client::connect(&[addr], credentials).await.unwrap()).await
-    })
+/// Waits until `member` reports that the data key has been replaced.
+fn wait_until_settled(member: &Member, unlock: &str) {
+    let status = || cli(member, unlock, &["autolock"]).result();
+    wait_until("settled", || status().is_ok_and(|status| status["settled"] == true));
+}
+
+/// Repeats a command until it succeeds, and returns its result.
+fn wait_for_result(what: &str, member: &Member, unlock: &str, words: &[&str]) -> Value {
+    wait_for_success(what, || cli(member, unlock, words)).json()
 }
 
 /// The text of a join token, which the member in `data_dir` decrypts.
 fn token_text(data_dir: &Path, key: &UnlockKey, id: &str) -> String {
-    with_client(data_dir, key, async |client| client.token_text(id).await.unwrap())
-}
-
-/// Collects all files below `folder`.
-fn files(folder: &Path, all: &mut Vec<PathBuf>) {
-    // A running member creates and removes directories.
-    let Ok(entries) = fs::read_dir(folder) else { return };
-    for entry in entries.flatten() {
-        let path = entry.path();
-        if path.is_dir() { files(&path, all) } else { all.push(path) }
-    }
+    with_client(data_dir, Some(key), async |client| client.token_text(id).await.unwrap())
 }
 
 /// The content of a file without its empty pages. Log files consist mostly of empty pages.
@@ -81,9 +78,7 @@ fn contains(bytes: &[u8], part: &[u8]) -> bool {
 
 /// Whether a file in `dir` still contains data sealed with a data key older than `newest`.
 fn has_old_data_key(dir: &Path, newest: u64) -> bool {
-    let mut all = Vec::new();
-    files(dir, &mut all);
-    all.iter().any(|file| {
+    files_below(dir).iter().any(|file| {
         let bytes = content(file);
         (1..newest).any(|key| memmem::find(&bytes, &SealedSecret::head(key)).is_some())
     })
@@ -112,15 +107,13 @@ fn decrypted_secrets(view: &dyn StateView, ring: &Keyring) -> Vec<(String, Vec<u
 
 #[test]
 fn no_secret_is_stored_unencrypted() {
-    let folder = tempfile::tempdir().unwrap();
-    let members = Member::cluster(folder.path(), 3);
+    let (_folder, members) = cluster_of(3);
     let plain = "this is no secret: it shows that the search finds what is there";
     members[0].cli(&["put", "k", plain]).json();
     let created = ["manager", "worker"].map(|role| members[1].cli(&["join-token", role]).json());
     let first_tokens = created.each_ref().map(|answer| text_field(answer, "token"));
     let hash = hash_password("a password").unwrap();
-    let any = UnlockKey::generate();
-    with_client(&members[2].data_dir, &any, async |client| {
+    with_client(&members[2].data_dir, None, async |client| {
         let add = |name: &str| AuthChange::UserAdd { name: name.into(), password: Some(hash.clone().into()) };
         let grant = AuthChange::UserGrant { name: "root".into(), role: "root".into() };
         let enable = AuthChange::enable();
@@ -130,31 +123,25 @@ fn no_secret_is_stored_unencrypted() {
         client.authenticate("root", "a password").await.unwrap();
         client.authenticate("root", "another").await.unwrap_err();
     });
-    let before = with_client(&members[0].data_dir, &any, async |client| keys(&client).await);
+    let before = with_client(&members[0].data_dir, None, async |client| data_keys(&client).await);
     let locked = members[1].cli(&["autolock", "on"]).json();
     assert_eq!(
         (&locked["autolock"], &locked["settled"], &locked["data_key"]),
         (&true.into(), &true.into(), &2.into())
     );
     let first_key = text_field(&locked, "unlock_key");
-    let rotated = wait_until("every member is locked", || {
-        let ended = cli(&members[0], &first_key, &["unlock-key", "rotate"]);
-        (ended.code == Some(0)).then(|| ended.json())
-    });
+    let rotated =
+        wait_for_result("every member is locked", &members[0], &first_key, &["unlock-key", "rotate"]);
     assert_eq!((&rotated["settled"], &rotated["data_key"]), (&true.into(), &3.into()));
     let key = text_field(&rotated, "unlock_key");
     assert_ne!(key, first_key);
     let unlock: UnlockKey = key.parse().unwrap();
     // Every member has applied the change: the key of its certificate can be opened only with the
     // newest unlock key.
-    for member in &members {
-        wait_until("locked with the newest key", || {
-            credentials_unlocked(&member.data_dir, Some(&unlock)).ok()
-        });
-    }
-    let after = with_client(&members[2].data_dir, &unlock, async |client| {
+    wait_until_locked(&members, &unlock);
+    let after = with_client(&members[2].data_dir, Some(&unlock), async |client| {
         client.authenticate("root", "a password").await.unwrap();
-        keys(&client).await
+        data_keys(&client).await
     });
     let node_keys: Vec<Vec<u8>> = members
         .iter()
@@ -164,9 +151,7 @@ fn no_secret_is_stored_unencrypted() {
     assert_eq!(manager_token, first_tokens[0]);
     // No file, log or snapshot contains data sealed with the old keys.
     let all: Vec<PathBuf> = members.iter().map(|member| member.data_dir.clone()).collect();
-    wait_until("no data is sealed with old keys", || {
-        all.iter().all(|dir| !has_old_data_key(dir, 3)).then_some(())
-    });
+    wait_until("no data is sealed with old keys", || all.iter().all(|dir| !has_old_data_key(dir, 3)));
     // Writes the value again, because the log entry of the first write was removed together with
     // the old keys.
     cli(&members[0], &key, &["put", "k", plain]).json();
@@ -193,8 +178,7 @@ fn no_secret_is_stored_unencrypted() {
 
     let mut found = false;
     for dir in &dirs {
-        let mut all = Vec::new();
-        files(dir, &mut all);
+        let all = files_below(dir);
         assert!(all.len() > 10, "log, state and certificates exist");
         for file in &all {
             let bytes = content(file);
@@ -219,25 +203,9 @@ fn no_secret_is_stored_unencrypted() {
     assert!(found, "the search finds a known value");
 }
 
-/// The private scalar of a P-256 key in PKCS #8 format: 32 bytes after a fixed prefix.
-fn private_scalar(der: &[u8]) -> Vec<u8> {
-    let at = der.windows(5).position(|part| part == [0x02, 0x01, 0x01, 0x04, 0x20]).expect("an EC key");
-    der[at + 5..at + 37].to_vec()
-}
-
-async fn keys(client: &Client) -> Vec<raft_kv_types::DataKey> {
-    use raft_kv_formats::messages::{Request, Response};
-    use raft_kv_types::{CaRequest, CaResponse};
-    match client.call(Request::Trust(CaRequest::Keys)).await.unwrap() {
-        (_, Response::Trust(CaResponse::Keys(keys))) => keys.keys,
-        other => panic!("{other:?}"),
-    }
-}
-
 #[test]
 fn unlock_key_is_written_to_a_private_file() {
-    let folder = tempfile::tempdir().unwrap();
-    let one = Member::init(folder.path());
+    let (folder, one) = one_member();
     let file = folder.path().join("unlock-key");
     let out = ["--out", file.to_str().unwrap()];
     one.cli(&[&["autolock", "off"], &out[..]].concat()).assert_fails(2, &["autolock on"]);
@@ -247,41 +215,31 @@ fn unlock_key_is_written_to_a_private_file() {
     assert_eq!((&locked["autolock"], &locked["unlock_key"]), (&true.into(), &Value::Null));
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
     let key = fs::read_to_string(&file).unwrap();
-    let shown = wait_until("the key is accepted", || {
-        let ended = cli(&one, key.trim_end(), &["unlock-key", "show"]);
-        (ended.code == Some(0)).then(|| text_field(&ended.json(), "unlock_key"))
-    });
-    assert_eq!(shown, key.trim_end());
-    restart_unlocked(&one.stop(), &key);
+    let shown = wait_for_result("the key is accepted", &one, key.trim_end(), &["unlock-key", "show"]);
+    assert_eq!(shown["unlock_key"], key.trim_end());
+    start(&one.stop(), &key).unwrap();
 }
 
 #[test]
 fn locked_member_waits_for_its_unlock_key() {
-    let folder = tempfile::tempdir().unwrap();
-    let one = Member::init(folder.path());
+    let (_folder, one) = one_member();
     one.cli(&["put", "k", "v"]).json();
     assert_eq!(one.cli(&["autolock"]).json()["autolock"], false);
     one.cli(&["unlock-key", "rotate"]).assert_fails(1, &["autolock is off", "autolock on"]);
     assert_eq!(one.cli(&["unlock-key", "show"]).json()["unlock_key"], Value::Null);
     let key = text_field(&one.cli(&["autolock", "on"]).json(), "unlock_key");
     // The certificate can't be used without the unlock key.
-    wait_until("the member is locked", || one.cli(&["autolock"]).stderr.contains("is locked").then_some(()));
+    wait_until("the member is locked", || one.cli(&["autolock"]).stderr.contains("is locked"));
     one.cli(&["autolock"]).assert_fails(1, &["is locked", KEY]);
-    assert_eq!(
-        text_field(&cli(&one, &key, &["autolock", "on"]).json(), "unlock_key"),
-        key,
-        "the key does not change"
-    );
+    assert_eq!(cli(&one, &key, &["autolock", "on"]).json()["unlock_key"], key, "the key does not change");
     assert_eq!(text_field(&cli(&one, &key, &["unlock-key", "show"]).json(), "unlock_key"), key);
     let data_dir = one.stop();
 
-    let mut words = command(&["start", "--json", "--data-dir"]);
-    words.arg(&data_dir);
-    let mut waiting = spawn(words);
+    let mut waiting = spawn(command_on(&data_dir, &["start"]));
     assert_eq!(waiting.next_json().unwrap()["event"], "locked");
     let unlock = ["unlock", "--json", "--data-dir", data_dir.to_str().unwrap()];
     let other = UnlockKey::generate().to_text();
-    wait_until("the member waits for its key", || {
+    wait_for("the member waits for its key", || {
         let ended = raft_kv_with_input(&unlock, other.as_bytes());
         (!ended.stderr.contains("no member is waiting")).then_some(ended)
     })
@@ -295,33 +253,29 @@ fn locked_member_waits_for_its_unlock_key() {
     assert_eq!(waiting.stop().unwrap().code, Some(0));
 
     // Starts with the unlock key on the command line: first a wrong one, then the correct one.
-    start(&data_dir, &other).map(|_| ()).unwrap_err().assert_fails(1, &["is locked", "unlock key is wrong"]);
-    let one = restart_unlocked(&data_dir, &key);
+    start(&data_dir, &other).unwrap_err().assert_fails(1, &["is locked", "unlock key is wrong"]);
+    let one = start(&data_dir, &key).unwrap();
     assert_eq!(cli(&one, &key, &["get", "k"]).json()["kvs"][0]["value"], "v");
     assert_eq!(cli(&one, &key, &["autolock", "off"]).json()["autolock"], false);
-    wait_until("the member is unlocked", || (one.cli(&["get", "k"]).code == Some(0)).then_some(()));
+    wait_for_success("the member is unlocked", || one.cli(&["get", "k"]));
     let data_dir = one.stop();
     let one = Member::restart(&data_dir);
-    assert_eq!(one.cli(&["get", "k"]).json()["kvs"][0]["value"], "v");
+    assert_eq!(one.value("k"), "v");
 }
 
 #[test]
 fn offline_member_receives_rotated_keys() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut members = Member::cluster(folder.path(), 3);
+    let (folder, mut members) = cluster_of(3);
     let away = members.pop().unwrap().stop();
     let first = text_field(&members[0].cli(&["autolock", "on"]).json(), "unlock_key");
-    let settled = || {
-        let status = cli(&members[0], &first, &["autolock"]);
-        (status.code == Some(0) && status.json()["settled"] == true).then_some(())
-    };
-    wait_until("settled without the offline member", settled);
+    // The change does not wait for the offline member.
+    wait_until_settled(&members[0], &first);
     // The member starts once without a key, as it was stopped, and locks itself.
     let third = Member::restart(&away);
     let unlock: UnlockKey = first.parse().unwrap();
     wait_until("the third member is locked", || {
         let pem = away.join("cert").join("key.pem");
-        (!pem.exists() && credentials_unlocked(&away, Some(&unlock)).is_ok()).then_some(())
+        !pem.exists() && credentials_unlocked(&away, Some(&unlock)).is_ok()
     });
     let created = cli(&members[0], &first, &["join-token", "manager"]).json();
     assert_eq!(token_text(&away, &unlock, &text_field(&created, "id")), text_field(&created, "token"));
@@ -330,52 +284,25 @@ fn offline_member_receives_rotated_keys() {
     let away = third.stop();
     let second = text_field(&cli(&members[1], &first, &["unlock-key", "rotate"]).json(), "unlock_key");
     let newest: UnlockKey = second.parse().unwrap();
-    for member in &members {
-        wait_until("locked with the newest key", || {
-            credentials_unlocked(&member.data_dir, Some(&newest)).ok()
-        });
-    }
-    wait_until("settled", || {
-        let status = cli(&members[0], &second, &["autolock"]);
-        (status.code == Some(0) && status.json()["settled"] == true).then_some(())
-    });
-    start(&away, &second).map(|_| ()).unwrap_err().assert_fails(1, &["unlock key is wrong"]);
-    let third = restart_unlocked(&away, &first);
-    wait_until("locked with the newest key", || credentials_unlocked(&away, Some(&newest)).ok());
+    wait_until_locked(&members, &newest);
+    wait_until_settled(&members[0], &second);
+    start(&away, &second).unwrap_err().assert_fails(1, &["unlock key is wrong"]);
+    let third = start(&away, &first).unwrap();
+    wait_for("locked with the newest key", || credentials_unlocked(&away, Some(&newest)).ok());
     // Together with one other member it forms a quorum that can decrypt everything.
-    let mut members = members.into_iter();
-    let gone = members.next().unwrap();
-    let second_member = members.next().unwrap();
-    let gone = gone.stop();
-    let token = wait_until("a quorum of two", || {
-        let ended = cli(&third, &second, &["join-token", "worker"]);
-        (ended.code == Some(0)).then(|| text_field(&ended.json(), "token"))
-    });
-    assert!(token.starts_with("RAFTKV-1-"));
+    let gone = members.remove(0).stop();
+    let token = wait_for_result("a quorum of two", &third, &second, &["join-token", "worker"]);
+    assert!(text_field(&token, "token").starts_with("RAFTKV-1-"));
     // A member that joins now is locked from the start.
     let dir = folder.path().join("four");
     let manager = text_field(&cli(&third, &second, &["join-token", "manager"]).json(), "token");
-    let manager = token_file(folder.path(), &manager);
-    let first_member = restart_unlocked(&gone, &second);
-    let listen = free_address();
-    let words = [
-        "start",
-        "--name",
-        "four",
-        "--listen-addr",
-        &listen,
-        "--etcd-addr",
-        "off",
-        "--token-file",
-        &manager,
-        "--join",
-        &second_member.addr,
-    ];
-    let four = Member::start(&words, &dir).unwrap_or_else(|ended| panic!("{ended:?}"));
+    let first_member = start(&gone, &second).unwrap();
+    let four = members[0].join_command("four", &manager, &["--etcd-addr", "off"]);
+    let four = Member::start_command(four, &dir).unwrap();
     assert!(!dir.join("cert").join("key.pem").exists());
     let four = four.stop();
     assert!(raft_kv::is_locked(&four).unwrap());
-    restart_unlocked(&four, &second);
+    start(&four, &second).unwrap();
     drop(first_member);
 }
 
@@ -383,12 +310,10 @@ fn offline_member_receives_rotated_keys() {
 /// decrypt all secrets, and must start with either the previous or the new unlock key.
 #[test]
 fn key_rotation_survives_killed_members() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut members = Member::cluster(folder.path(), 3);
-    let any = UnlockKey::generate();
+    let (_folder, mut members) = cluster_of(3);
     let hash = hash_password("a password").unwrap();
     let users = raft_kv::limits::MAX_RESEALED_SECRETS_PER_CHANGE + 20;
-    with_client(&members[0].data_dir, &any, async |client| {
+    with_client(&members[0].data_dir, None, async |client| {
         for number in 0..users {
             let name = format!("user{number}");
             let password = Some(hash.clone().into());
@@ -405,15 +330,11 @@ fn key_rotation_survives_killed_members() {
     let mut keys = vec![text_field(&cli(&members[0], "", &["autolock", "on"]).json(), "unlock_key")];
     for round in 0..6 {
         let unlock: UnlockKey = keys.last().unwrap().parse().unwrap();
-        for member in &members {
-            wait_until("locked with the newest key", || {
-                credentials_unlocked(&member.data_dir, Some(&unlock)).ok()
-            });
-        }
+        wait_until_locked(&members, &unlock);
         // One member receives the command. Another one is killed, one step later in each round.
         let (asked, killed) = (round % 3, (round + 1 + round / 3) % 3);
-        let mut rotate = command(&["unlock-key", "rotate", "--json", "--data-dir"]);
-        rotate.arg(&members[asked].data_dir).env(KEY, keys.last().unwrap());
+        let mut rotate = command_on(&members[asked].data_dir, &["unlock-key", "rotate"]);
+        rotate.env(KEY, keys.last().unwrap());
         let mut rotating = spawn(rotate);
         // A rotation changes the keyring file in several steps: new lock, new data key, sealing
         // with it, and removal of the old key. The member is killed after each of them.
@@ -428,28 +349,15 @@ fn key_rotation_survives_killed_members() {
         members[killed].running.kill();
         let rotated = rotating.next_json().ok();
         assert!(rotating.finish().unwrap().code.is_some());
-        let shown = rotated.map(|answer| text_field(&answer, "unlock_key"));
         // If the response was lost, a member that was not killed reports the key.
-        let stayed = &members[asked];
-        let newest = shown.unwrap_or_else(|| {
-            let known = keys.last().unwrap().clone();
-            wait_until("the key", || {
-                let ended = cli(stayed, &known, &["unlock-key", "show"]);
-                (ended.code == Some(0)).then(|| text_field(&ended.json(), "unlock_key"))
-            })
-        });
+        let known = keys.last().unwrap();
+        let show = || wait_for_result("the key", &members[asked], known, &["unlock-key", "show"]);
+        let newest = text_field(&rotated.unwrap_or_else(show), "unlock_key");
         let dir = members[killed].data_dir.clone();
-        let back = match start(&dir, &newest) {
-            Ok(back) => back,
-            Err(_) => restart_unlocked(&dir, keys.last().unwrap()),
-        };
-        members[killed] = back;
+        members[killed] = start(&dir, &newest).or_else(|_| start(&dir, known)).unwrap();
         keys.push(newest);
         let newest = keys.last().unwrap();
-        wait_until("settled", || {
-            let ended = cli(&members[killed], newest, &["autolock"]);
-            (ended.code == Some(0) && ended.json()["settled"] == true).then_some(())
-        });
+        wait_until_settled(&members[killed], newest);
     }
     let newest = keys.last().unwrap();
     let unlock: UnlockKey = newest.parse().unwrap();
@@ -457,7 +365,7 @@ fn key_rotation_survives_killed_members() {
         assert!(member.running.is_running(), "the member was restarted and is running");
         assert_eq!(token_text(&member.data_dir, &unlock, &id), token);
         let last = format!("user{}", users - 1);
-        with_client(&member.data_dir, &unlock, async |client| {
+        with_client(&member.data_dir, Some(&unlock), async |client| {
             for name in ["root", "user0", &last] {
                 client.authenticate(name, "a password").await.unwrap();
             }
@@ -495,15 +403,12 @@ fn files_readable_by_other_users_are_made_private() {
     fs::remove_file(data_dir.join("spare")).unwrap();
     for bad in [&good[..good.len() - 1], &good[..3], b""] {
         fs::write(&file, bad).unwrap();
-        Member::start(&["start"], &data_dir)
-            .map(|_| ())
-            .unwrap_err()
-            .assert_fails(1, &["keyring", "damaged"]);
+        Member::start(&["start"], &data_dir).unwrap_err().assert_fails(1, &["keyring", "damaged"]);
     }
     let mut bent = good.clone();
     *bent.last_mut().unwrap() ^= 1;
     fs::write(&file, &bent).unwrap();
-    Member::start(&["start"], &data_dir).map(|_| ()).unwrap_err().assert_fails(1, &["keyring", "damaged"]);
+    Member::start(&["start"], &data_dir).unwrap_err().assert_fails(1, &["keyring", "damaged"]);
     fs::write(&file, &good).unwrap();
     Member::restart(&data_dir);
 }

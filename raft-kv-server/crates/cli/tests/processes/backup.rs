@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
+use crate::client_files::ClientFiles;
 use crate::process::{
-    CommandOutput, LIMIT, Member, command, free_address, metrics_for, path_str, raft_kv, spawn, token_file,
-    wait_until,
+    CommandOutput, Member, command, free_address, kill_when, metrics_for, one_member, path_str, raft_kv,
+    wait_for_success,
 };
 
 /// Creates a backup key in `folder`.
@@ -24,10 +25,6 @@ fn verify(file: &Path, more: &[&str]) -> CommandOutput {
 fn restore_args<'a>(file: &'a Path, dir: &'a Path, listen: &'a str) -> Vec<&'a str> {
     let place = ["--name", "new", "--listen-addr", listen, "--etcd-addr", "127.0.0.1:0", "--json"];
     [&["backup", "restore", path_str(file), "--data-dir", path_str(dir)], &place[..]].concat()
-}
-
-fn value(member: &Member, key: &str) -> String {
-    member.cli(&["get", key]).json()["kvs"][0]["value"].as_str().unwrap().to_owned()
 }
 
 /// Fills the store with data that can't be compressed.
@@ -54,9 +51,8 @@ fn lost_cluster_is_restored_from_its_backup() {
     for (key, value) in [("a", "1"), ("b", "2")] {
         first.cli(&["put", key, value]).assert_success();
     }
-    let certs = folder.path().join("certs");
-    first.cli(&["cert", "issue", "kept", "--out", path_str(&certs)]).assert_success();
-    let old_token = token_file(folder.path(), &first.token());
+    let kept = ClientFiles::issue(&first, "kept", folder.path(), &[]);
+    let old_token = first.token();
     // Any member can create a backup.
     let made = second.cli(&["backup", "create", path_str(&file), "--key-file", path_str(&key)]).json();
     assert_eq!(
@@ -90,58 +86,35 @@ fn lost_cluster_is_restored_from_its_backup() {
     );
     raft_kv(&words).assert_fails(1, &["holds member"]);
     let new = Member::restart(&dir);
-    assert_eq!(
-        (new.id.clone(), new.cluster.clone()),
-        (restored["member"].as_str().unwrap().into(), restored["cluster"].as_str().unwrap().into())
-    );
+    assert_eq!([&restored["member"], &restored["cluster"]], [&new.id, &new.cluster]);
     assert_ne!(new.cluster, first.cluster);
-    assert_eq!((value(&new, "a"), value(&new, "b")), ("1".into(), "2".into()));
+    assert_eq!((new.value("a"), new.value("b")), ("1".into(), "2".into()));
     new.cli(&["get", "after"]).assert_fails(6, &[]);
-    let put = new.cli(&["put", "after", "that"]).json();
-    assert_eq!(put["revision"].as_i64().unwrap(), revision + 1_000_000_001);
+    assert_eq!(new.put("after", "that"), revision + 1_000_000_001);
     // An old client still has access with its certificate.
-    let reach = ["--endpoints", &new.addr, "--cert-dir", path_str(&certs), "--json"];
-    let found = raft_kv(&[&["get", "a"][..], &reach].concat()).json();
-    assert_eq!(found["kvs"][0]["value"], "1");
-    let old = raft_kv(&[&["get", "a", "--rev", "2"][..], &reach].concat());
-    old.assert_fails(1, &["compacted"]);
+    assert_eq!(kept.cli(&new.addr, &["get", "a"]).json()["kvs"][0]["value"], "1");
+    kept.cli(&new.addr, &["get", "a", "--rev", "2"]).assert_fails(1, &["compacted"]);
     // The same holds for the client listener, which rejects members of the old cluster.
-    let etcd_addr = new.etcd_url.strip_prefix("https://").unwrap();
-    let kept = raft_kv::read_credentials_in(&certs).unwrap();
-    assert!(metrics_for(&kept, etcd_addr).contains("200 OK"));
+    assert!(metrics_for(&kept.credentials(), new.etcd_addr()).contains("200 OK"));
     let old_member = raft_kv::credentials_of(&first.data_dir).unwrap().0;
-    assert!(!metrics_for(&old_member, etcd_addr).contains("200 OK"));
+    assert!(!metrics_for(&old_member, new.etcd_addr()).contains("200 OK"));
     // New members join with a new token. The old token and the certificates of the old members are
     // not valid in the new cluster.
-    let joining = free_address();
-    let late = folder.path().join("late");
-    let join = [
-        "start",
-        "--name",
-        "late",
-        "--listen-addr",
-        &joining,
-        "--etcd-addr",
-        "off",
-        "--data-dir",
-        path_str(&late),
-    ];
-    raft_kv(&[&join[..], &["--token-file", &old_token, "--join", &new.addr]].concat()).assert_fails(1, &[]);
+    let late = new.join_command("late", &old_token, &["--etcd-addr", "off"]);
+    Member::start_command(late, &folder.path().join("late")).unwrap_err().assert_fails(1, &[]);
     let third = new.add_member("three", folder.path());
-    wait_until("the member has the state", || (third.cli(&["get", "after"]).code == Some(0)).then_some(()));
-    let members = new.cli(&["member", "ls"]).json();
-    assert_eq!(members["members"].as_array().unwrap().len(), 2, "{members}");
+    wait_for_success("the member has the state", || third.cli(&["get", "after"]));
+    assert_eq!(new.members().len(), 2);
 }
 
 #[test]
 fn incremental_backups_restore_an_earlier_revision() {
-    let folder = tempfile::tempdir().unwrap();
-    let first = Member::init(folder.path());
+    let (folder, first) = one_member();
     let [full, one, two] = ["full", "part-1", "part-2"].map(|name| folder.path().join(name));
     first.cli(&["put", "a", "1"]).assert_success();
     first.cli(&["backup", "create", path_str(&full)]).assert_success();
     first.cli(&["put", "a", "2"]).assert_success();
-    let good = first.cli(&["put", "b", "2"]).json()["revision"].as_i64().unwrap();
+    let good = first.put("b", "2");
     first.cli(&["backup", "create", path_str(&one), "--since", path_str(&full)]).assert_success();
     first.cli(&["del", "a"]).assert_success();
     let made = first.cli(&["backup", "create", path_str(&two), "--since", path_str(&one)]).json();
@@ -156,7 +129,7 @@ fn incremental_backups_restore_an_earlier_revision() {
     let (ended, dir) = restored("before", &["--to-revision", &good.to_string()]);
     assert_eq!(ended.json()["from_revision"], good);
     let new = Member::restart(&dir);
-    assert_eq!((value(&new, "a"), value(&new, "b")), ("2".into(), "2".into()));
+    assert_eq!((new.value("a"), new.value("b")), ("2".into(), "2".into()));
     let (ended, dir) = restored("all", &["--to", "2999-01-01"]);
     assert_eq!(ended.json()["from_revision"], good + 1);
     Member::restart(&dir).cli(&["get", "a"]).assert_fails(6, &[]);
@@ -171,19 +144,18 @@ fn backup_without_a_key_contains_no_secrets() {
     let file = folder.path().join("plain");
     let first = Member::init(folder.path());
     first.cli(&["put", "a", "1"]).assert_success();
-    let (certs, other) = (folder.path().join("certs"), folder.path().join("other"));
-    first.cli(&["cert", "issue", "admin", "--admin", "--out", path_str(&certs)]).assert_success();
-    first.cli(&["cert", "issue", "client", "--out", path_str(&other)]).assert_success();
+    let admin = ClientFiles::issue(&first, "admin", folder.path(), &["--admin"]);
+    let other = ClientFiles::issue(&first, "client", folder.path(), &[]);
     // Over the network, only an administrator can create a backup.
-    let create = |certs: &Path, more: &[&str]| {
-        let reach = ["--endpoints", &first.addr, "--cert-dir", path_str(certs)];
+    let create = |client: &ClientFiles, more: &[&str]| {
+        let reach = ["--endpoints", &first.addr, "--cert-dir", path_str(&client.0)];
         raft_kv(&[&["backup", "create", path_str(&file)], more, &reach].concat())
     };
     let key = key_in(folder.path());
     create(&other, &[]).assert_fails(1, &["--admin"]);
     create(&other, &["--key-file", path_str(&key)]).assert_fails(1, &["--admin"]);
     assert!(!file.exists());
-    create(&certs, &[]).assert_success();
+    create(&admin, &[]).assert_success();
     let made = verify(&file, &[]).json();
     assert_eq!((&made["encrypted"], &made["keys"]), (&false.into(), &false.into()));
     let (dir, listen) = (folder.path().join("new"), free_address());
@@ -195,15 +167,13 @@ fn backup_without_a_key_contains_no_secrets() {
         assert!(said.stdout.contains(part), "{said:?}");
     }
     let new = Member::restart(&dir);
-    assert_eq!(value(&new, "a"), "1");
-    let reach = ["--endpoints", &new.addr, "--cert-dir", path_str(&certs)];
-    raft_kv(&[&["get", "a"][..], &reach].concat()).assert_fails(1, &["root"]);
+    assert_eq!(new.value("a"), "1");
+    admin.cli(&new.addr, &["get", "a"]).assert_fails(1, &["root"]);
 }
 
 #[test]
 fn damaged_backups_are_detected() {
-    let folder = tempfile::tempdir().unwrap();
-    let first = Member::init(folder.path());
+    let (folder, first) = one_member();
     fill(&first, 4);
     let key = key_in(folder.path());
     let damaged_file = folder.path().join("damaged_file");
@@ -229,34 +199,16 @@ fn damaged_backups_are_detected() {
     }
 }
 
-/// Starts a command and kills it as soon as `path` exists. The command may end before that.
-fn kill_when_exists(words: &[&str], path: &Path) {
-    kill_when(words, path, || path.exists());
-}
-
-fn kill_when(words: &[&str], path: &Path, now: impl Fn() -> bool) {
-    let mut running = spawn(command(words));
-    let end = Instant::now() + LIMIT;
-    while !now() && running.is_running() {
-        assert!(Instant::now() < end, "{} was not created", path.display());
-        thread::sleep(Duration::from_micros(200));
-    }
-    if running.is_running() {
-        running.kill();
-    }
-}
-
 #[test]
 fn killed_backup_leaves_no_valid_file() {
-    let folder = tempfile::tempdir().unwrap();
-    let first = Member::init(folder.path());
+    let (folder, first) = one_member();
     fill(&first, 8);
     let (file, part) = (folder.path().join("backup"), folder.path().join("backup.part"));
     let words = ["backup", "create", path_str(&file), "--data-dir", path_str(&first.data_dir)];
     // Kills the process before the first bytes arrive, and in the middle.
     for bytes in [0, 1, 0, 300_000] {
         let _ = fs::remove_file(&part);
-        kill_when(&words, &part, || fs::metadata(&part).is_ok_and(|meta| meta.len() >= bytes));
+        kill_when(command(&words), || fs::metadata(&part).is_ok_and(|meta| meta.len() >= bytes));
         if file.exists() {
             verify(&file, &[]).assert_success();
             fs::remove_file(&file).unwrap();
@@ -267,15 +219,14 @@ fn killed_backup_leaves_no_valid_file() {
         }
     }
     // Neither the partial file nor the state on the member prevents the next backup.
-    wait_until("the member accepts another backup", || (raft_kv(&words).code == Some(0)).then_some(()));
+    wait_for_success("the member accepts another backup", || raft_kv(&words));
     verify(&file, &[]).assert_success();
     assert!(!part.exists());
 }
 
 #[test]
 fn killed_restore_can_be_repeated() {
-    let folder = tempfile::tempdir().unwrap();
-    let first = Member::init(folder.path());
+    let (folder, first) = one_member();
     fill(&first, 3);
     let (file, key) = (folder.path().join("backup"), key_in(folder.path()));
     first.cli(&["backup", "create", path_str(&file), "--key-file", path_str(&key)]).assert_success();
@@ -285,7 +236,7 @@ fn killed_restore_can_be_repeated() {
         let (dir, listen) = (folder.path().join("new"), free_address());
         let mut words = restore_args(&file, &dir, &listen);
         words.extend(["--key-file", path_str(&key)]);
-        kill_when_exists(&words, &dir.join(point));
+        kill_when(command(&words), || dir.join(point).exists());
         if !dir.join("node").exists() {
             let ended = raft_kv(&["start", "--data-dir", path_str(&dir)]);
             ended.assert_fails(1, &["interrupted", "raft-kv backup restore"]);

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use raft_kv::{ClusterId, NodeId, Role, write_credentials};
 use raft_kv_net::pki::{RootKey, Subject};
 
+use crate::client_files::ClientFiles;
 use crate::process::{CommandOutput, Member, raft_kv};
 
 fn cli(folder: &Path, endpoint: &str) -> CommandOutput {
@@ -21,8 +22,7 @@ fn invalid_certificates_are_rejected() {
     let ours = Member::init(&folder.path().join("ours"));
     ours.cli(&["put", "k", "kept"]).json();
     let before = ours.revision();
-    let good = folder.path().join("good");
-    ours.cli(&["cert", "issue", "tester", "--out", good.to_str().unwrap()]).json();
+    let ClientFiles(good) = ClientFiles::issue(&ours, "tester", folder.path(), &[]);
 
     // Expired: issued a year ago for one day.
     let expired = folder.path().join("expired");
@@ -38,8 +38,7 @@ fn invalid_certificates_are_rejected() {
 
     // A certificate of another cluster.
     let theirs = Member::init(&folder.path().join("theirs"));
-    let foreign = folder.path().join("foreign");
-    theirs.cli(&["cert", "issue", "tester", "--out", foreign.to_str().unwrap()]).json();
+    let ClientFiles(foreign) = ClientFiles::issue(&theirs, "tester", &folder.path().join("theirs"), &[]);
     let ended = cli(&foreign, &ours.addr);
     assert!(matches!(ended.code, Some(1 | 3)), "{ended:?}");
     assert!(ended.stderr.contains("certificate") || ended.stderr.contains("root"), "{ended:?}");

@@ -5,22 +5,18 @@
 use std::fs;
 use std::path::Path;
 
-use crate::process::{CommandOutput, Member, free_address, raft_kv, token_file};
+use crate::process::{CommandOutput, Member, free_address, one_member, raft_kv, token_file};
 
 /// The file with the identity of the member.
 const NODE_FILE: &str = "node";
 
 fn start(options: &[&str], data_dir: &Path) -> CommandOutput {
-    match Member::start(&[&["start"][..], options].concat(), data_dir) {
-        Ok(member) => panic!("member {} started", member.id),
-        Err(ended) => ended,
-    }
+    Member::start(&[&["start"][..], options].concat(), data_dir).unwrap_err()
 }
 
 #[test]
 fn directory_in_use_is_rejected() {
-    let folder = tempfile::tempdir().unwrap();
-    let one = Member::init(folder.path());
+    let (_folder, one) = one_member();
     start(&[], &one.data_dir).assert_fails(1, &["another process uses it", "stop that process"]);
     one.cli(&["put", "k", "v"]).json();
 }
@@ -30,14 +26,13 @@ fn directory_of_another_member_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let ours = Member::init(&folder.path().join("ours"));
     let theirs = Member::init(&folder.path().join("theirs"));
-    let (cluster, data_dir) = (theirs.cluster.clone(), theirs.data_dir.clone());
-    theirs.stop();
+    let (cluster, data_dir) = (theirs.cluster.clone(), theirs.stop());
     let (token, listen) = (token_file(folder.path(), &ours.token()), free_address());
     let join = ["--name", "two", "--listen-addr", &listen, "--token-file", &token, "--join", &ours.addr];
     start(&join, &data_dir).assert_fails(1, &["it holds the member one, not two", "correct the name"]);
     // The directory is unchanged.
     assert_eq!(Member::restart(&data_dir).cluster, cluster);
-    assert_eq!(ours.cli(&["member", "ls"]).json()["members"].as_array().unwrap().len(), 1);
+    assert_eq!(ours.members().len(), 1);
 }
 
 #[test]
@@ -45,9 +40,7 @@ fn state_of_another_cluster_is_rejected() {
     let folder = tempfile::tempdir().unwrap();
     let ours = Member::init(&folder.path().join("ours"));
     let theirs = Member::init(&folder.path().join("theirs"));
-    let (ours_at, theirs_at) = (ours.data_dir.clone(), theirs.data_dir.clone());
-    ours.stop();
-    theirs.stop();
+    let (ours_at, theirs_at) = (ours.stop(), theirs.stop());
     for part in ["log", "state"] {
         fs::remove_dir_all(ours_at.join(part)).unwrap();
         fs::rename(theirs_at.join(part), ours_at.join(part)).unwrap();
@@ -61,9 +54,7 @@ fn state_of_another_cluster_is_rejected() {
 #[test]
 fn newer_format_and_damage_are_reported() {
     let folder = tempfile::tempdir().unwrap();
-    let one = Member::init(folder.path());
-    let data_dir = one.data_dir.clone();
-    one.stop();
+    let data_dir = Member::init(folder.path()).stop();
     let file = data_dir.join(NODE_FILE);
     let good = fs::read_to_string(&file).unwrap();
     let body = &good[..good.rfind("checksum").unwrap()];
@@ -80,8 +71,7 @@ fn newer_format_and_damage_are_reported() {
 
 #[test]
 fn damaged_directory_is_not_taken_for_an_empty_one() {
-    let folder = tempfile::tempdir().unwrap();
-    let one = Member::init(folder.path());
+    let (folder, one) = one_member();
     one.cli(&["put", "k", "v"]).json();
     let data_dir = one.stop();
     let files = [NODE_FILE, "spare"].map(|name| (data_dir.join(name), folder.path().join(name)));
@@ -89,7 +79,7 @@ fn damaged_directory_is_not_taken_for_an_empty_one() {
     let new = ["--listen-addr", &free_address(), "--etcd-addr", "127.0.0.1:0"];
     start(&new, &data_dir).assert_fails(1, &["it contains `keyring`", "`node` and `spare` are missing"]);
     files.iter().for_each(|(file, kept)| fs::rename(kept, file).unwrap());
-    assert_eq!(Member::restart(&data_dir).cli(&["get", "k"]).json()["kvs"][0]["value"], "v");
+    assert_eq!(Member::restart(&data_dir).value("k"), "v");
 }
 
 #[test]
@@ -101,9 +91,7 @@ fn unusable_directories_are_reported() {
     fs::write(&file, "").unwrap();
     start(&new, &file.join("below")).assert_fails(1, &["can't be created"]);
     // The identity file is unreadable because a directory has its name.
-    let one = Member::init(folder.path());
-    let data_dir = one.data_dir.clone();
-    one.stop();
+    let data_dir = Member::init(folder.path()).stop();
     fs::rename(data_dir.join(NODE_FILE), data_dir.join("kept")).unwrap();
     fs::create_dir(data_dir.join(NODE_FILE)).unwrap();
     start(&[], &data_dir).assert_fails(1, &["can't be read", "check its owner and mode"]);
@@ -114,8 +102,7 @@ fn unusable_directories_are_reported() {
 
 #[test]
 fn address_in_use_is_reported() {
-    let folder = tempfile::tempdir().unwrap();
-    let one = Member::init(folder.path());
+    let (folder, one) = one_member();
     // The first attempt leaves nothing behind that prevents a second one.
     for _ in 0..2 {
         let ended =

@@ -3,12 +3,11 @@
 
 use raft_kv::limits::{MAX_KEY_BYTES, MAX_VALUE_BYTES};
 
-use crate::process::Member;
+use crate::process::one_member;
 
 #[test]
 fn requests_beyond_a_limit_are_rejected() {
-    let folder = tempfile::tempdir().unwrap();
-    let one = Member::init(folder.path());
+    let (_folder, one) = one_member();
     one.cli(&["put", "k", "v"]).json();
     let before = one.revision();
 
@@ -38,5 +37,5 @@ fn requests_beyond_a_limit_are_rejected() {
     one.cli(&["member", "promote", "0000000000000001"]).assert_fails(6, &["no member has the ID or name"]);
 
     assert_eq!(one.revision(), before, "a rejected request changed data");
-    assert_eq!(one.cli(&["get", "k"]).json()["kvs"][0]["value"], "v");
+    assert_eq!(one.value("k"), "v");
 }

@@ -3,17 +3,12 @@
 
 use std::path::Path;
 
-use crate::process::{CommandOutput, Member, free_address, token_file};
+use crate::process::{CommandOutput, Member, new_member, token_file};
 
 fn join(token: &str, endpoint: &str, data_dir: &Path) -> CommandOutput {
-    let listen = free_address();
     let token = token_file(data_dir.parent().unwrap(), token);
-    let mut words = vec!["start", "--name", "two", "--listen-addr", &listen, "--etcd-addr", "off"];
-    words.extend(["--token-file", &token, "--join", endpoint]);
-    match Member::start(&words, data_dir) {
-        Ok(member) => panic!("member {} joined with an invalid token", member.id),
-        Err(ended) => ended,
-    }
+    let options = ["--etcd-addr", "off", "--token-file", &token, "--join", endpoint];
+    Member::start_command(new_member("two", &options), data_dir).unwrap_err()
 }
 
 #[test]
@@ -37,8 +32,7 @@ fn invalid_join_tokens_are_reported() {
     assert!(matches!(foreign.code, Some(1 | 3)), "{foreign:?}");
     assert!(foreign.stderr.contains("root") || foreign.stderr.contains("token"), "{foreign:?}");
 
-    let members = ours.cli(&["member", "ls"]).json();
-    assert_eq!(members["members"].as_array().unwrap().len(), 1, "a rejected node became a member");
+    assert_eq!(ours.members().len(), 1, "a rejected node became a member");
     let joined = ours.add_member("two", folder.path());
     assert_eq!(joined.cluster, ours.cluster);
 }

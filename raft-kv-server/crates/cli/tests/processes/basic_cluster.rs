@@ -4,14 +4,17 @@
 
 use serde_json::Value;
 
-use crate::process::{CommandOutput, Member, command, free_address, path_str, raft_kv, spawn, wait_until};
+use crate::process::{
+    CommandOutput, Member, cluster_of, command, endpoints_of, free_address, one_member, path_str, raft_kv,
+    spawn, wait_for_success, wait_until,
+};
 
 /// Runs a client command with a client certificate on any of `endpoints`.
-fn cli(files: &Value, endpoints: &[&str], words: &[&str]) -> CommandOutput {
+fn cli(files: &Value, endpoints: &[String], words: &[&str]) -> CommandOutput {
     raft_kv(&client_args(files, endpoints, words))
 }
 
-fn client_args(files: &Value, endpoints: &[&str], words: &[&str]) -> Vec<String> {
+fn client_args(files: &Value, endpoints: &[String], words: &[&str]) -> Vec<String> {
     let mut all: Vec<String> = words.iter().map(|&word| word.to_owned()).collect();
     all.extend(["--json".to_owned(), "--endpoints".to_owned(), endpoints.join(",")]);
     for name in ["cacert", "cert", "key"] {
@@ -22,18 +25,12 @@ fn client_args(files: &Value, endpoints: &[&str], words: &[&str]) -> Vec<String>
 
 #[test]
 fn cluster_continues_without_its_leader() {
-    let folder = tempfile::tempdir().unwrap();
-    let one = Member::init(folder.path());
-    let two = one.add_member("two", folder.path());
-    let three = one.add_member("three", folder.path());
-    one.wait_for_voters(3);
-    assert_eq!(two.cluster, one.cluster);
+    let (folder, mut members) = cluster_of(3);
+    assert_eq!(members[1].cluster, members[0].cluster);
 
     let out = folder.path().join("client");
-    let files = one.cli(&["cert", "issue", "tester", "--out", out.to_str().unwrap()]).json();
-    let mut members = vec![one, two, three];
-    let endpoints: Vec<String> = members.iter().map(|member| member.addr.clone()).collect();
-    let endpoints: Vec<&str> = endpoints.iter().map(String::as_str).collect();
+    let files = members[0].cli(&["cert", "issue", "tester", "--out", out.to_str().unwrap()]).json();
+    let endpoints = endpoints_of(&members);
 
     // Binary keys and values are returned unchanged by every member.
     let put = cli(&files, &endpoints, &["put", "--hex", "6bff", "00fe"]).json();
@@ -59,11 +56,9 @@ fn cluster_continues_without_its_leader() {
     let at = members.iter().position(|member| member.id == leader).expect("the leader is one of the members");
     let mut lost = members.remove(at);
     lost.running.kill();
-    let answer = wait_until("a write succeeds without the old leader", || {
-        let ended = cli(&files, &endpoints, &["put", "after", "the loss"]);
-        (ended.code == Some(0)).then(|| ended.json())
-    });
-    let last = answer["revision"].as_i64().unwrap();
+    let put = || cli(&files, &endpoints, &["put", "after", "the loss"]);
+    let last =
+        wait_for_success("a write succeeds without the old leader", put).json()["revision"].as_i64().unwrap();
     for member in &members {
         let answer = member.cli(&["get", "n/", "--prefix"]).json();
         assert_eq!(answer["count"], 10, "an acknowledged write is lost");
@@ -81,10 +76,7 @@ fn cluster_continues_without_its_leader() {
     // members.
     let back = Member::restart(&lost.data_dir);
     assert_eq!(back.id, lost.id);
-    wait_until("the killed member catches up", || {
-        let answer = back.cli(&["get", "after", "--serializable"]);
-        (answer.code == Some(0)).then_some(())
-    });
+    wait_for_success("the killed member catches up", || back.cli(&["get", "after", "--serializable"]));
     assert!(back.revision() >= last);
 
     // A member exits with code 0 after SIGTERM. The last one has no quorum, and says so.
@@ -92,19 +84,16 @@ fn cluster_continues_without_its_leader() {
     for (stopped, member) in members.into_iter().enumerate() {
         if stopped == 2 {
             wait_until("the last member knows no leader", || {
-                member.cli(&["info"]).json()["leader"].is_null().then_some(())
+                member.cli(&["info"]).json()["leader"].is_null()
             });
-            raft_kv(&["put", "k", "v", "--data-dir", path_str(&member.data_dir)])
-                .assert_fails(3, &["no leader"]);
-            raft_kv(&["get", "k", "--data-dir", path_str(&member.data_dir)])
-                .assert_fails(3, &["no leader", "--serializable"]);
+            member.cli_text(&["put", "k", "v"]).assert_fails(3, &["no leader"]);
+            member.cli_text(&["get", "k"]).assert_fails(3, &["no leader", "--serializable"]);
             // The request gets no time of its own to wait for a leader. On a busy machine, even the
             // connection can take longer than this timeout.
             let with_timeout = |words: &[&str], code: i32, message: &str| {
-                let more = ["--timeout", "1s", "--data-dir", path_str(&member.data_dir)];
                 wait_until(&format!("{words:?} ends with {code}"), || {
-                    let ended = raft_kv(&[words, &more].concat());
-                    (ended.code == Some(code) && ended.stderr.contains(message)).then_some(())
+                    let ended = member.cli_text(&[words, &["--timeout", "1s"]].concat());
+                    ended.code == Some(code) && ended.stderr.contains(message)
                 });
             };
             with_timeout(&["put", "k", "v"], 3, "no leader");
@@ -116,22 +105,20 @@ fn cluster_continues_without_its_leader() {
             assert_eq!((&list["stale"], all.len(), responding), (&Value::from(true), 3, 1), "{list}");
             member.cli(&["endpoint", "health"]).assert_fails(1, &["3 members are unhealthy"]);
         }
-        let ended = member.running.stop().unwrap();
-        assert_eq!(ended.code, Some(0), "{ended:?}");
+        member.stop();
     }
 }
 
 #[test]
 fn every_command_works_on_one_member() {
-    let folder = tempfile::tempdir().unwrap();
-    let one = Member::init(folder.path());
+    let (folder, one) = one_member();
     let empty = one.revision();
     assert_eq!(one.cli(&["put", "a", "1"]).json()["revision"], empty + 1);
     one.cli_with_input(&["put", "b", "-"], b"line\n").json();
     let answer = one.cli(&["get", "a", "z", "--limit", "1"]).json();
     assert_eq!((answer["count"].as_i64(), answer["more"].as_bool()), (Some(2), Some(true)));
     assert_eq!(answer["kvs"][0]["value"], "1");
-    assert_eq!(one.cli(&["get", "b"]).json()["kvs"][0]["value"], "line\n");
+    assert_eq!(one.value("b"), "line\n");
     one.cli(&["get", "missing"]).assert_fails(6, &["missing", "does not exist"]);
 
     let text = b"version(\"a\") = \"1\"\n\nput a 2 --prev-kv\nget a\n\nget b\n\n";
@@ -155,15 +142,10 @@ fn every_command_works_on_one_member() {
     let now = one.revision();
     one.cli(&["compact", &now.to_string()]).json();
     one.cli(&["get", "b", "--rev", "1"]).assert_fails(1, &["has been compacted"]);
-    let from = ["watch", "b", "--from-revision", "1"];
-    let ended = one.cli(&from);
-    assert_eq!(ended.code, Some(1), "{ended:?}");
+    one.cli(&["watch", "b", "--from-revision", "1"]).assert_fails(1, &[]);
 
     let info = one.cli(&["info"]).json();
-    assert_eq!(
-        (&info["member"], &info["leader"]),
-        (&Value::from(one.id.clone()), &Value::from(one.id.clone()))
-    );
+    assert_eq!([&info["member"], &info["leader"]], [&one.id, &one.id]);
     let endpoints = |command| one.cli(&["endpoint", command, "--timeout", "30s"]).json()["endpoints"].clone();
     assert_eq!(endpoints("health")[0]["healthy"], true);
     assert_eq!(endpoints("status")[0]["info"]["member"], Value::from(one.id.clone()));
@@ -185,8 +167,7 @@ fn every_command_works_on_one_member() {
 
 #[test]
 fn command_with_a_timeout_waits_for_the_cluster() {
-    let folder = tempfile::tempdir().unwrap();
-    let one = Member::init(folder.path());
+    let (_folder, one) = one_member();
     one.cli(&["put", "k", "v"]).json();
     let data_dir = one.stop();
     let get = ["--data-dir", path_str(&data_dir), "--json", "get", "k"];

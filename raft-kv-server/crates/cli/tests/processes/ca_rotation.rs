@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use raft_kv::{Client, KeyRange, PutRequest, WatchBatch, WatchRequest, read_credentials_in};
 use serde_json::Value;
 
-use crate::process::{Member, raft_kv, wait_until};
+use crate::client_files::ClientFiles;
+use crate::process::{Member, cli_on, cluster_of, endpoints_of, wait_for, wait_until};
 
 const CLIENTS: usize = 5;
 const WATCHERS: usize = 50;
@@ -35,17 +36,12 @@ impl Load {
         let written = Arc::new(AtomicU64::new(0));
         let (mut handles, mut writers, mut watchers) = (Vec::new(), Vec::new(), Vec::new());
         for number in 0..CLIENTS {
-            let out = folder.join(format!("client-{number}"));
-            members[0]
-                .cli(&["cert", "issue", &format!("client-{number}"), "--out", out.to_str().unwrap()])
-                .json();
-            let mut endpoints: Vec<String> = members.iter().map(|member| member.addr.clone()).collect();
+            let ClientFiles(out) = ClientFiles::issue(&members[0], &format!("client-{number}"), folder, &[]);
+            let mut endpoints = endpoints_of(members);
             endpoints.rotate_left(number % members.len());
             let client = Client::connect_renewing(&endpoints, &out).await.unwrap();
             for _ in 0..WATCHERS / CLIENTS {
-                let range = KeyRange::prefix("load/");
-                let mut watch =
-                    client.watch(WatchRequest { range, ..WatchRequest::default() }).await.unwrap();
+                let mut watch = client.watch(WatchRequest::prefix("load/")).await.unwrap();
                 watchers.push(tokio::spawn(async move {
                     let (mut seen, mut last) = (0, 0);
                     loop {
@@ -74,9 +70,7 @@ impl Load {
             writers.push(tokio::spawn(async move {
                 let mut done = 0;
                 while !end.load(Ordering::Relaxed) {
-                    let key = format!("load/{number}").into();
-                    let put = PutRequest { key, value: done.to_string().into(), ..PutRequest::default() };
-                    client.put_with(put).await.expect("no write fails");
+                    client.put(format!("load/{number}"), done.to_string()).await.expect("no write fails");
                     done += 1;
                     written.fetch_add(1, Ordering::Relaxed);
                     tokio::time::sleep(PAUSE).await;
@@ -116,8 +110,7 @@ impl Load {
 
 /// Runs several rotations under load. Returns the duration of the longest one.
 async fn check_rotations(size: usize, rounds: usize) -> Duration {
-    let folder = tempfile::tempdir().unwrap();
-    let members = Member::cluster(folder.path(), size);
+    let (folder, members) = cluster_of(size);
     let load = Load::start(folder.path(), &members).await;
     load.wait_for_writes(100).await;
     let old = read_credentials_in(&folder.path().join("client-0")).unwrap();
@@ -154,29 +147,23 @@ async fn five_members_rotate_their_root() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rotation_does_not_wait_long_for_an_offline_member() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut members = Member::cluster(folder.path(), 3);
+    let (_folder, mut members) = cluster_of(3);
     members[0].cli(&["put", "before", "x"]).json();
     let mut off = members.pop().unwrap();
     off.running.kill();
     members[0].cli(&["ca", "rotate", "--deadline", "5s", "--yes", "--detach"]).assert_success();
-    let late = wait_until("the pending node is reported", || {
+    let late = wait_for("the pending node is reported", || {
         let answer = status(&members[0]);
         let late = answer["pending"].as_array().cloned().unwrap_or_default();
         (late.len() == 1).then(|| late[0].clone())
     });
     assert!(late.to_string().contains(&off.id), "{late}");
-    wait_until("the rotation completes without the member", || {
-        status(&members[0])["rotation"].is_null().then_some(())
-    });
+    wait_until("the rotation completes without the member", || status(&members[0])["rotation"].is_null());
     // Its certificate remains valid, and it returns by itself.
-    let words =
-        ["get", "before", "--data-dir", off.data_dir.to_str().unwrap(), "--endpoints", &members[0].addr];
-    raft_kv(&words).assert_success();
-    let data_dir = off.data_dir.clone();
-    let back = Member::restart(&data_dir);
+    cli_on(&off.data_dir, &["get", "before", "--endpoints", &members[0].addr]).assert_success();
+    let back = Member::restart(&off.data_dir);
     wait_until("the member has renewed its certificate", || {
         let node = back.cli(&["node", "inspect", &off.id]).json();
-        (node["issuer"] == status(&back)["roots"][0]).then_some(())
+        node["issuer"] == status(&back)["roots"][0]
     });
 }

@@ -6,53 +6,8 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use crate::process::{CommandOutput, Member, Process, command, raft_kv, spawn, wait_until};
-
-/// A client with its certificate directory, connected to all members.
-struct ClientFiles {
-    dir: PathBuf,
-    endpoints: String,
-}
-
-impl ClientFiles {
-    fn issued(members: &[Member], name: &str, folder: &Path) -> Self {
-        let dir = folder.join(name);
-        members[0].cli(&["cert", "issue", name, "--out", dir.to_str().unwrap()]).json();
-        let endpoints: Vec<&str> = members.iter().map(|member| member.addr.as_str()).collect();
-        Self { dir, endpoints: endpoints.join(",") }
-    }
-
-    /// Copies the current certificate files to another directory.
-    fn copied(&self, dir: PathBuf) -> Self {
-        std::fs::create_dir(&dir).unwrap();
-        for name in ["cacert.pem", "cert.pem", "key.pem"] {
-            std::fs::copy(self.dir.join(name), dir.join(name)).unwrap();
-        }
-        Self { dir, endpoints: self.endpoints.clone() }
-    }
-
-    fn words(&self, words: &[&str]) -> Vec<String> {
-        let file = |name: &str| self.dir.join(name).to_str().unwrap().to_owned();
-        let mut all: Vec<String> = words.iter().map(|&word| word.to_owned()).collect();
-        all.extend(["--json", "--endpoints", &self.endpoints].map(String::from));
-        all.extend(["--cacert".into(), file("cacert.pem"), "--cert".into(), file("cert.pem")]);
-        all.extend(["--key".into(), file("key.pem")]);
-        all
-    }
-
-    fn cli(&self, words: &[&str]) -> CommandOutput {
-        raft_kv(&self.words(words))
-    }
-
-    fn start(&self, words: &[&str]) -> Process {
-        spawn(command(&self.words(words)))
-    }
-}
-
-fn lines(ended: &CommandOutput) -> Vec<Value> {
-    assert_eq!(ended.code, Some(0), "{ended:?}");
-    ended.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
-}
+use crate::client_files::ClientFiles;
+use crate::process::{Member, cluster_of, endpoints_of, json_lines, spawn, wait_for, wait_for_failure};
 
 fn root(member: &Member) -> String {
     member.cli(&["ca", "show"]).json()["roots"][0]["digest"].as_str().unwrap().to_owned()
@@ -60,19 +15,21 @@ fn root(member: &Member) -> String {
 
 #[test]
 fn renewing_client_is_not_interrupted_by_a_rotation() {
-    let folder = tempfile::tempdir().unwrap();
-    let members = Member::cluster(folder.path(), 3);
-    let client = ClientFiles::issued(&members, "kept", folder.path());
+    let (folder, members) = cluster_of(3);
+    let client = ClientFiles::issue(&members[0], "kept", folder.path(), &[]);
+    let all = endpoints_of(&members).join(",");
     // This client keeps the certificate that was issued first.
-    let outdated = client.copied(folder.path().join("outdated"));
+    let outdated = ClientFiles(folder.path().join("outdated"));
+    std::fs::create_dir(&outdated.0).unwrap();
+    raft_kv::write_credentials(&outdated.0, &client.credentials()).unwrap();
     let old = root(&members[0]);
-    let mut renewing = client.start(&["cert", "renew", "--watch"]);
+    let mut renewing = spawn(client.command(&all, &["cert", "renew", "--watch"]));
     assert_eq!(renewing.next_json().unwrap()["root"].as_str(), Some(&old[..]));
-    let from = client.cli(&["put", "n", "0"]).json()["revision"].to_string();
-    let mut watch = client.start(&["watch", "n", "--from-revision", &from, "--events", "4"]);
+    let from = client.cli(&all, &["put", "n", "0"]).json()["revision"].to_string();
+    let mut watch = spawn(client.command(&all, &["watch", "n", "--from-revision", &from, "--events", "4"]));
     assert_eq!(watch.next_json().unwrap()["value"], "0");
 
-    let progress = lines(&members[1].cli(&["ca", "rotate", "--yes"]));
+    let progress = json_lines(&members[1].cli(&["ca", "rotate", "--yes"]));
     let last = progress.last().unwrap();
     let new = root(&members[2]);
     assert_ne!(old, new);
@@ -87,16 +44,15 @@ fn renewing_client_is_not_interrupted_by_a_rotation() {
     };
     assert!(renewed["renewed"].as_u64().unwrap() >= 1, "{renewed}");
     for value in ["1", "2"] {
-        client.cli(&["put", "n", value]).json();
+        client.cli(&all, &["put", "n", value]).json();
     }
     // Manual renewal continues to work.
-    client.cli(&["cert", "renew"]).json();
-    client.cli(&["put", "n", "3"]).json();
+    client.cli(&all, &["cert", "renew"]).json();
+    client.cli(&all, &["put", "n", "3"]).json();
     for value in ["1", "2", "3"] {
         assert_eq!(watch.next_json().unwrap()["value"], value);
     }
-    let ended = watch.finish().unwrap();
-    assert_eq!(ended.code, Some(0), "{ended:?}");
+    watch.finish().unwrap().assert_success();
 
     let status = members[0].cli(&["ca", "status"]).json();
     assert_eq!((&status["phase"], &status["rotation"]), (&Value::from("stable"), &Value::Null));
@@ -108,17 +64,17 @@ fn renewing_client_is_not_interrupted_by_a_rotation() {
     assert_eq!(shown["roots"].as_array().unwrap().len(), 1);
 
     // The client with the old files receives the reason and a command to run.
-    let ended = outdated.cli(&["get", "n"]);
+    let ended = outdated.cli(&all, &["get", "n"]);
     ended.assert_fails(1, &["newer certificate", "raft-kv cert"]);
-    outdated.cli(&["cert", "renew"]).assert_fails(1, &["newer certificate", "raft-kv cert"]);
+    outdated.cli(&all, &["cert", "renew"]).assert_fails(1, &["newer certificate", "raft-kv cert"]);
     renewing.stop().unwrap();
 }
 
 #[test]
 fn pending_nodes_are_reported_and_a_rotation_can_be_aborted() {
-    let folder = tempfile::tempdir().unwrap();
-    let members = Member::cluster(folder.path(), 3);
-    let offline = ClientFiles::issued(&members, "sleeper", folder.path());
+    let (folder, members) = cluster_of(3);
+    let offline = ClientFiles::issue(&members[0], "sleeper", folder.path(), &[]);
+    let all = endpoints_of(&members).join(",");
     let old = root(&members[0]);
 
     // The command names the client, and starts only after a confirmation.
@@ -127,9 +83,9 @@ fn pending_nodes_are_reported_and_a_rotation_can_be_aborted() {
     assert!(planned.stdout.contains("sleeper") && !planned.stdout.contains("manager"), "{planned:?}");
     assert!(members[0].cli(&["ca", "status"]).json()["rotation"].is_null());
 
-    let begun = lines(&members[0].cli(&["ca", "rotate", "--yes", "--detach"]));
+    let begun = json_lines(&members[0].cli(&["ca", "rotate", "--yes", "--detach"]));
     assert_eq!(begun.len(), 1, "{begun:?}");
-    let status = wait_until("the members have renewed their certificates", || {
+    let status = wait_for("the members have renewed their certificates", || {
         let status = members[1].cli(&["ca", "status"]).json();
         let late = status["pending"].as_array()?;
         let sleeps = |name: &Value| name.as_str().is_some_and(|name| name.contains("sleeper"));
@@ -141,28 +97,25 @@ fn pending_nodes_are_reported_and_a_rotation_can_be_aborted() {
     let nodes = status["nodes"].as_array().unwrap();
     assert_eq!(nodes.iter().filter(|node| late(node)).count(), 1, "{status}");
 
-    let aborted = lines(&members[2].cli(&["ca", "abort"]));
+    let aborted = json_lines(&members[2].cli(&["ca", "abort"]));
     assert_eq!(aborted.last().unwrap()["target"].as_str(), Some(&old[..]), "{aborted:?}");
     assert_eq!(root(&members[0]), old);
     members[0].cli(&["ca", "abort"]).assert_fails(1, &["no rotation is in progress"]);
     // The aborted rotation has no effect on a client that did not renew.
-    offline.cli(&["put", "k", "v"]).json();
+    offline.cli(&all, &["put", "k", "v"]).json();
 
     // After its deadline, the rotation completes without the client, which keeps its access.
-    let progress = lines(&members[0].cli(&["ca", "rotate", "--deadline", "2s", "--yes"]));
+    let progress = json_lines(&members[0].cli(&["ca", "rotate", "--deadline", "2s", "--yes"]));
     let last = progress.last().unwrap();
     assert_eq!((&last["phase"], &last["excluded"]), (&Value::from("settled"), &Value::Array(Vec::new())));
     assert!(last["pending"].to_string().contains("sleeper"), "{last}");
-    offline.cli(&["get", "k"]).json();
+    offline.cli(&all, &["get", "k"]).json();
 
     // If the key was stolen, the rotation excludes the client and tells it so.
     members[0].cli(&["ca", "rotate", "--stolen", "--yes"]).assert_fails(7, &["without sleeper", "readmit"]);
     // A member may learn of the end of the rotation slightly later than others.
-    let refused = wait_until("the old root is rejected", || {
-        let ended = offline.cli(&["get", "k"]);
-        (ended.code != Some(0)).then_some(ended)
-    });
+    let refused = wait_for_failure("the old root is rejected", || offline.cli(&all, &["get", "k"]));
     refused.assert_fails(1, &["root was replaced", "raft-kv cert"]);
     // An excluded client can't renew its certificate.
-    offline.cli(&["cert", "renew", "--watch"]).assert_fails(1, &["root was replaced"]);
+    offline.cli(&all, &["cert", "renew", "--watch"]).assert_fails(1, &["root was replaced"]);
 }

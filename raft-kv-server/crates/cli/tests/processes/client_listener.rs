@@ -1,6 +1,7 @@
 //! The client listener over real sockets: which clients are accepted, the limits for handshakes and
 //! headers, and the pages served over plain HTTP.
 
+use std::collections::BTreeSet;
 use std::io::Write;
 use std::net::{SocketAddr, TcpStream as StdStream};
 use std::process::Command;
@@ -29,8 +30,14 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio_rustls::client::TlsStream;
 
-use crate::network::connections::{accept_any_server, connect, drive_connection, read_response, send_over};
-use crate::process;
+use crate::client_files::ClientFiles;
+use crate::network::connections::{
+    accept_any_server, connect, drive_connection, grpc_channel, read_response, send_over,
+};
+use crate::process::{
+    LIMIT, Member, block_on, cli_on, free_address, metric, one_member, path_str, text_field, tls_config_for,
+    wait_for, wait_until,
+};
 
 const CLUSTER: ClusterId = ClusterId(0xc1);
 const DAY: Duration = Duration::from_secs(86400);
@@ -70,7 +77,7 @@ struct ListenerFixture {
 impl ListenerFixture {
     async fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let config = Config::new(folder.path().join("one"), "one", process::free_address().parse().unwrap())
+        let config = Config::new(folder.path().join("one"), "one", free_address().parse().unwrap())
             .client_addr(SocketAddr::from(([127, 0, 0, 1], 0)))
             .tuning(Tuning::default().log_segment_bytes(1024 * 1024));
         let node = Node::create(config).await.unwrap();
@@ -91,9 +98,16 @@ impl ListenerFixture {
         self.authority.node(7, Role::Client)
     }
 
+    async fn connect(&self, own: &Credentials, alpn: &[&str]) -> TlsStream<TcpStream> {
+        connect_tls(self.listener.addr(), Some(own), alpn).await.unwrap()
+    }
+
     async fn get(&self, path: &str) -> (StatusCode, String) {
-        let stream = connect_tls(self.listener.addr(), Some(&self.client()), &["http/1.1"]).await.unwrap();
-        http1_get(stream, path, &[]).await.unwrap()
+        self.get_as(&self.client(), path).await
+    }
+
+    async fn get_as(&self, own: &Credentials, path: &str) -> (StatusCode, String) {
+        http1_get(self.connect(own, &["http/1.1"]).await, path, &[]).await.unwrap()
     }
 
     async fn end(self) {
@@ -108,7 +122,7 @@ fn with_fixture(test: impl AsyncFnOnce(&ListenerFixture)) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
         let fixture = ListenerFixture::new().await;
-        tokio::time::timeout(process::LIMIT, test(&fixture)).await.unwrap();
+        tokio::time::timeout(LIMIT, test(&fixture)).await.unwrap();
         fixture.end().await;
     });
 }
@@ -120,7 +134,7 @@ async fn connect_tls(
     own: Option<&Credentials>,
     alpn: &[&str],
 ) -> std::io::Result<TlsStream<TcpStream>> {
-    connect(addr, own.map_or_else(|| accept_any_server(None), process::tls_config_for), alpn).await
+    connect(addr, own.map_or_else(|| accept_any_server(None), tls_config_for), alpn).await
 }
 
 type HttpResult = Result<(StatusCode, String), hyper::Error>;
@@ -146,11 +160,6 @@ async fn http2_get(stream: TlsStream<TcpStream>, path: &str, headers: &[(&str, &
     drive_connection(connection, read_response(send.send_request(request(&path, headers)))).await
 }
 
-/// The value of one line of a metrics page.
-fn metric(page: &str, name: &str) -> Option<f64> {
-    page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse().ok())
-}
-
 #[test]
 fn version_is_served_over_http1_and_http2() {
     with_fixture(async |fixture| {
@@ -159,7 +168,7 @@ fn version_is_served_over_http1_and_http2() {
         for (alpn, two) in [(&["http/1.1"][..], false), (&["h2"], true), (&[], false), (&[], true)] {
             for role in [Role::Client, Role::Manager] {
                 let own = fixture.authority.node(7, role);
-                let stream = connect_tls(fixture.listener.addr(), Some(&own), alpn).await.unwrap();
+                let stream = fixture.connect(&own, alpn).await;
                 let response = if two {
                     http2_get(stream, "/version", &[]).await
                 } else {
@@ -200,7 +209,7 @@ fn invalid_certificates_fail_the_handshake() {
             }
             let page = fixture.get("/metrics").await.1;
             let name = format!("raft_kv_client_handshakes_rejected_total{{reason=\"{reason}\"}}");
-            assert_eq!(metric(&page, &name), Some(1.0), "{name} in {page}");
+            assert_eq!(metric::<f64>(&page, &name), 1.0, "{name} in {page}");
         }
     });
 }
@@ -208,7 +217,7 @@ fn invalid_certificates_fail_the_handshake() {
 /// The first message of a TLS handshake.
 fn client_hello(own: &Credentials) -> Vec<u8> {
     let name = ServerName::try_from(TLS_NAME).unwrap();
-    let mut client = rustls::ClientConnection::new(Arc::new(process::tls_config_for(own)), name).unwrap();
+    let mut client = rustls::ClientConnection::new(Arc::new(tls_config_for(own)), name).unwrap();
     let mut message = Vec::new();
     client.write_tls(&mut message).unwrap();
     message
@@ -228,10 +237,7 @@ fn many_clients_can_connect_at_once() {
             }
             stalled.push(stream);
         }
-        let clients = (0..300).map(|_| async {
-            let stream = connect_tls(addr, Some(&own), &["http/1.1"]).await.unwrap();
-            http1_get(stream, "/version", &[]).await.unwrap().0
-        });
+        let clients = (0..300).map(|_| async { fixture.get_as(&own, "/version").await.0 });
         assert_eq!(join_all(clients).await, [StatusCode::OK; 300]);
         drop(stalled);
     });
@@ -266,19 +272,18 @@ fn idle_connections_leave_enough_files_for_the_store() {
     let folder = tempfile::tempdir().unwrap();
     let mut command = Command::new("sh");
     command.args(["-c", &format!("ulimit -n {MAX_FILES}; exec \"$@\""), "sh", env!("CARGO_BIN_EXE_raft-kv")]);
-    command.args(["start", "--name", "one", "--listen-addr", &process::free_address()]);
+    command.args(["start", "--name", "one", "--listen-addr", &free_address()]);
     command.args(["--etcd-addr", "127.0.0.1:0"]);
-    let one = process::Member::start_command(command, &folder.path().join("one"));
-    let one = one.unwrap_or_else(|ended| panic!("{ended:?}"));
-    let addr = one.etcd_url.strip_prefix("https://").unwrap().parse().unwrap();
+    let one = Member::start_command(command, &folder.path().join("one")).unwrap();
+    let addr = one.etcd_addr().parse().unwrap();
     let own = credentials_of(&one.data_dir).unwrap().0;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let idle = runtime.block_on(join_all((0..MAX_FILES).map(|_| connect_tls(addr, Some(&own), &["h2"]))));
     // A backup flushes the state and opens the files of the copy.
     one.cli(&["put", "k", "v"]).json();
-    one.cli(&["backup", "create", process::path_str(&folder.path().join("backup"))]).assert_success();
+    one.cli(&["backup", "create", path_str(&folder.path().join("backup"))]).assert_success();
     // Idle connections are closed for new clients.
-    process::wait_until("a new client is served", || one.metrics().contains("# EOF").then_some(()));
+    wait_until("a new client is served", || one.metrics().contains("# EOF"));
     drop(idle);
 }
 
@@ -288,12 +293,12 @@ fn header_size_is_limited() {
         let own = fixture.client();
         let large = "x".repeat(2 * limits::MAX_CLIENT_HEADER_BYTES as usize);
         let headers = [("x-large", large.as_str())];
-        let stream = connect_tls(fixture.listener.addr(), Some(&own), &["http/1.1"]).await.unwrap();
+        let stream = fixture.connect(&own, &["http/1.1"]).await;
         // The connection may be closed before the response is read.
         if let Ok((code, _)) = http1_get(stream, "/version", &headers).await {
             assert_eq!(code, StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE);
         }
-        let stream = connect_tls(fixture.listener.addr(), Some(&own), &["h2"]).await.unwrap();
+        let stream = fixture.connect(&own, &["h2"]).await;
         if let Ok((code, _)) = http2_get(stream, "/version", &headers).await {
             assert_eq!(code, StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE);
         }
@@ -335,10 +340,10 @@ fn health_checks_respond_like_etcd() {
             ("etcd_server_version{server_version=\"3.7.4\"}", 1.0),
             ("raft_kv_client_connections", 1.0),
         ] {
-            assert_eq!(metric(&page, name), Some(expect), "{name} in {page}");
+            assert_eq!(metric::<f64>(&page, name), expect, "{name} in {page}");
         }
         for name in ["process_resident_memory_bytes", "raft_kv_certificate_expiry_timestamp_seconds"] {
-            assert!(metric(&page, name).is_some_and(|value| value > 0.0), "{name} in {page}");
+            assert!(metric::<f64>(&page, name) > 0.0, "{name} in {page}");
         }
         assert!(page.ends_with("# EOF\n") && page.matches("# EOF").count() == 1, "{page}");
     });
@@ -350,13 +355,7 @@ fn grpc_shares_the_port() {
     use tonic_health::pb::health_check_response::ServingStatus;
     use tonic_health::pb::health_client::HealthClient;
     with_fixture(async |fixture| {
-        let (addr, own) = (fixture.listener.addr(), fixture.client());
-        let connect = tower::service_fn(move |_: http::Uri| {
-            let own = own.clone();
-            async move { connect_tls(addr, Some(&own), &["h2"]).await.map(TokioIo::new) }
-        });
-        let endpoint = tonic::transport::Endpoint::from_static("http://raft-kv");
-        let channel = endpoint.connect_with_connector(connect).await.unwrap();
+        let channel = grpc_channel(fixture.listener.addr(), tls_config_for(&fixture.client())).await;
         let mut health = HealthClient::new(channel);
         let served = health.check(HealthCheckRequest::default()).await.unwrap().into_inner();
         assert_eq!(served.status(), ServingStatus::Serving);
@@ -368,7 +367,7 @@ fn grpc_shares_the_port() {
                 "grpc_server_handled_total{{grpc_type=\"unary\",grpc_service=\"grpc.health.v1.Health\",\
                  grpc_method=\"Check\",grpc_code=\"{code}\"}}"
             );
-            assert_eq!(metric(&page, &name), Some(expect), "{name} in {page}");
+            assert_eq!(metric::<f64>(&page, &name), expect, "{name} in {page}");
         }
     });
 }
@@ -384,7 +383,7 @@ fn connections_end_when_their_certificate_is_revoked() {
     with_fixture(async |fixture| {
         let connect_as = async |node| {
             let own = fixture.authority.node(node, Role::Client);
-            let mut stream = connect_tls(fixture.listener.addr(), Some(&own), &["http/1.1"]).await.unwrap();
+            let mut stream = fixture.connect(&own, &["http/1.1"]).await;
             // A response shows that the connection was accepted.
             stream.write_all(b"GET /version HTTP/1.1\r\nhost: h\r\n\r\n").await.unwrap();
             assert!(stream.read(&mut [0; 8]).await.unwrap() > 0);
@@ -401,12 +400,10 @@ fn connections_end_when_their_certificate_is_revoked() {
         let other = TestAuthority::new();
         fixture.trust.swap(other.node(1, Role::Manager)).unwrap();
         read_until_closed(left).await;
-        let own = other.node(7, Role::Client);
-        let stream = connect_tls(fixture.listener.addr(), Some(&own), &["http/1.1"]).await.unwrap();
-        let page = http1_get(stream, "/metrics", &[]).await.unwrap().1;
+        let page = fixture.get_as(&other.node(7, Role::Client), "/metrics").await.1;
         for reason in ["removed", "unknown_root"] {
             let name = format!("raft_kv_client_connections_closed_total{{reason=\"{reason}\"}}");
-            assert!(metric(&page, &name).is_some_and(|count| count >= 1.0), "{name} in {page}");
+            assert!(metric::<f64>(&page, &name) >= 1.0, "{name} in {page}");
         }
     });
 }
@@ -457,55 +454,39 @@ fn port_in_use_is_reported_before_data_is_created() {
     let addr = busy.local_addr().unwrap().to_string();
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path().join("one");
-    let words = ["start", "--listen-addr", &process::free_address(), "--etcd-addr", &addr, "--data-dir"];
-    let mut command = process::command(&words);
-    command.arg(&data);
-    process::run(command, &[]).assert_fails(1, &[&format!("etcd address {addr}"), "in use", "--etcd-addr"]);
+    cli_on(&data, &["start", "--listen-addr", &free_address(), "--etcd-addr", &addr])
+        .assert_fails(1, &[&format!("etcd address {addr}"), "in use", "--etcd-addr"]);
     assert!(!data.exists());
 }
 
 #[test]
 fn listener_address_is_stored_changed_and_disabled() {
-    let folder = tempfile::tempdir().unwrap();
-    let one = process::Member::init(folder.path());
+    let (folder, one) = one_member();
     let url = one.etcd_url.clone();
     assert!(url.starts_with("https://127.0.0.1:"), "{url}");
-    let out = folder.path().join("client");
-    one.cli(&["cert", "issue", "tester", "--out", out.to_str().unwrap()]).json();
-    let files = ["cacert", "cert", "key"].map(|name| out.join(format!("{name}.pem")));
-    let own = raft_kv::read_credentials(&files[0], &files[1], &files[2]).unwrap();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let version = |url: &str| {
-        let addr = url.strip_prefix("https://").unwrap().parse().unwrap();
-        runtime.block_on(async {
-            let stream = connect_tls(addr, Some(&own), &["h2"]).await.unwrap();
-            http2_get(stream, "/version", &[]).await.unwrap().0
-        })
+    let own = ClientFiles::issue(&one, "tester", folder.path(), &[]).credentials();
+    let addr = one.etcd_addr().parse().unwrap();
+    let version = async || {
+        let stream = connect_tls(addr, Some(&own), &["h2"]).await.unwrap();
+        http2_get(stream, "/version", &[]).await.unwrap().0
     };
-    assert_eq!(version(&url), StatusCode::OK);
-    let data_dir = one.data_dir.clone();
-    one.stop();
+    assert_eq!(block_on(version()), StatusCode::OK);
+    let data_dir = one.stop();
     let words = ["start", "--watch-progress-notify-interval", "100ms"];
-    let again = process::Member::start(&words, &data_dir).unwrap();
+    let again = Member::start(&words, &data_dir).unwrap();
     assert_eq!(again.etcd_url, url);
-    assert_eq!(version(&url), StatusCode::OK);
+    assert_eq!(block_on(version()), StatusCode::OK);
     // The default is 10 minutes.
-    let progress = async {
-        let addr = url.strip_prefix("https://").unwrap().parse().unwrap();
-        let request = r#"{"key":"YQ==","progress_notify":true}"#;
-        JsonWatch::open(addr, &own, request).await.next().await.unwrap()
-    };
-    let progress = runtime.block_on(async { tokio::time::timeout(process::LIMIT, progress).await.unwrap() });
+    let request = r#"{"key":"YQ==","progress_notify":true}"#;
+    let progress = block_on(async { JsonWatch::open(addr, &own, request).await.next().await.unwrap() });
     assert!(progress["result"]["events"].is_null(), "{progress}");
     again.stop();
     let words = ["start", "--advertise-etcd-addr", "kv.example:2379"];
-    let moved = process::Member::start(&words, &data_dir).unwrap();
+    let moved = Member::start(&words, &data_dir).unwrap();
     assert_eq!(moved.etcd_url, "https://kv.example:2379");
     let two = moved.add_member("two", folder.path());
-    let response = process::wait_until("both members' addresses are known", || {
-        let members = two.cli(&["member", "ls"]).json()["members"].take();
-        let urls = members.as_array().unwrap().iter().map(|member| member["etcd_url"].clone());
-        let urls: std::collections::BTreeSet<_> = urls.map(|url| url.as_str().unwrap().to_owned()).collect();
+    let response = wait_for("both members' addresses are known", || {
+        let urls: BTreeSet<_> = two.members().iter().map(|member| text_field(member, "etcd_url")).collect();
         urls.contains(&moved.etcd_url).then_some(urls)
     });
     assert_eq!(response, [moved.etcd_url.clone(), two.etcd_url.clone()].into());
@@ -513,33 +494,27 @@ fn listener_address_is_stored_changed_and_disabled() {
     moved.stop();
     // Without an advertised address, a given one has the default again.
     let listen = url.strip_prefix("https://").unwrap();
-    let again = process::Member::start(&["start", "--etcd-addr", listen], &data_dir).unwrap();
+    let again = Member::start(&["start", "--etcd-addr", listen], &data_dir).unwrap();
     assert_eq!(again.etcd_url, url);
     again.stop();
-    let off = process::Member::start(&["start", "--etcd-addr", "off"], &data_dir).unwrap();
+    let off = Member::start(&["start", "--etcd-addr", "off"], &data_dir).unwrap();
     assert_eq!(off.etcd_url, "");
     assert!(StdStream::connect(listen).is_err());
 }
 
 #[test]
 fn removal_of_a_member_through_itself_is_answered() {
-    let folder = tempfile::tempdir().unwrap();
-    let one = process::Member::init(folder.path());
-    let out = folder.path().join("client");
-    one.cli(&["cert", "issue", "tester", "--admin", "--out", out.to_str().unwrap()]).json();
-    let files = ["cacert", "cert", "key"].map(|name| out.join(format!("{name}.pem")));
-    let own = raft_kv::read_credentials(&files[0], &files[1], &files[2]).unwrap();
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let (folder, one) = one_member();
+    let own = ClientFiles::issue(&one, "tester", folder.path(), &["--admin"]).credentials();
     for name in ["two", "three", "four"] {
         let member = one.add_member(name, folder.path());
-        let id = process::wait_until("the member is a voter", || {
-            let members = one.cli(&["member", "ls"]).json()["members"].take();
-            let found = members.as_array().unwrap().iter().find(|member| member["name"] == name)?.clone();
+        let id = wait_for("the member is a voter", || {
+            let found = one.members().into_iter().find(|member| member["name"] == name)?;
             (found["role"] == "voter").then(|| found["id"].as_str().unwrap().to_owned())
         });
         let id = u64::from_str_radix(&id, 16).unwrap();
-        let addr = member.etcd_url.strip_prefix("https://").unwrap().parse().unwrap();
-        let answer = runtime.block_on(async {
+        let addr = member.etcd_addr().parse().unwrap();
+        let answer = block_on(async {
             let mut stream = connect_tls(addr, Some(&own), &["http/1.1"]).await.unwrap();
             let body = format!("{{\"ID\":\"{id}\"}}");
             let request = format!(
@@ -556,7 +531,7 @@ fn removal_of_a_member_through_itself_is_answered() {
         assert_ne!(ended.code, Some(0));
         let line = ended.stderr.lines().find(|line| line.contains("\"action\":\"member-rm\""));
         let line: Value = serde_json::from_str(line.expect("the audit log shows the removal")).unwrap();
-        let begins = |field: &str, with: &str| process::text_field(&line["fields"], field).starts_with(with);
+        let begins = |field: &str, with: &str| text_field(&line["fields"], field).starts_with(with);
         assert!(line["target"] == "audit" && begins("result", "ok"), "{line}");
         assert!(begins("caller", "administrator tester (") && begins("from", "127.0.0.1:"), "{line}");
         assert!(begins("object", &format!("member {name} (")), "{line}");
@@ -568,7 +543,7 @@ fn removal_of_a_member_through_itself_is_answered() {
 fn connections_of_a_revoked_root_receive_goaway() {
     with_fixture(async |fixture| {
         let old = fixture.client();
-        let stream = connect_tls(fixture.listener.addr(), Some(&old), &["h2"]).await.unwrap();
+        let stream = fixture.connect(&old, &["h2"]).await;
         let io = TokioIo::new(stream);
         let (mut send, connection) =
             hyper::client::conn::http2::handshake(TokioExecutor::new(), io).await.unwrap();
@@ -590,10 +565,7 @@ fn connections_of_a_revoked_root_receive_goaway() {
             http1_get(stream, "/version", &[]).await.map_err(drop)
         };
         assert!(refused.await.is_err());
-        let stream = connect_tls(fixture.listener.addr(), Some(&new.node(7, Role::Client)), &["http/1.1"])
-            .await
-            .unwrap();
-        assert_eq!(http1_get(stream, "/version", &[]).await.unwrap().0, StatusCode::OK);
+        assert_eq!(fixture.get_as(&new.node(7, Role::Client), "/version").await.0, StatusCode::OK);
     });
 }
 

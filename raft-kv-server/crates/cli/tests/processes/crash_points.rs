@@ -7,25 +7,18 @@ use std::path::Path;
 use raft_kv::{Client, DeleteRequest, KeyRange, PutRequest, RangeRequest, Revision, credentials_of};
 use raft_kv_types::crash::{Point, VARIABLE};
 
-use crate::process::{Member, Process, command, copy, spawn, wait_until};
+use crate::process::{
+    Member, Process, command, command_on, copy, one_member, spawn, wait_until, with_client,
+};
 
 /// The number of keys that change, enough for three steps of a rollback.
 const KEYS: usize = 2_500;
 
-fn with_client<R>(member: &Member, action: impl AsyncFnOnce(Client) -> R) -> R {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    runtime.block_on(async {
-        let (credentials, addr) = credentials_of(&member.data_dir).unwrap();
-        action(Client::connect(&[addr], credentials).await.unwrap()).await
-    })
-}
-
 /// All keys and values at a revision.
 fn keys(member: &Member, revision: Revision) -> Vec<(Vec<u8>, Vec<u8>)> {
-    with_client(member, async |client| {
-        let range = KeyRange::span(&b"\0"[..], &b"\0"[..]);
-        let mut stream =
-            client.range_stream(RangeRequest { range, revision, ..RangeRequest::default() }).await.unwrap();
+    with_client(&member.data_dir, None, async |client| {
+        let request = RangeRequest::new(KeyRange::all()).at_revision(revision);
+        let mut stream = client.range_stream(request).await.unwrap();
         let mut all = Vec::new();
         while let Some(chunk) = stream.next().await.unwrap() {
             all.extend(chunk.response.kvs.into_iter().map(|kv| (kv.key.to_vec(), kv.value.to_vec())));
@@ -36,15 +29,8 @@ fn keys(member: &Member, revision: Revision) -> Vec<(Vec<u8>, Vec<u8>)> {
 
 /// Changes [`KEYS`] keys: creates, overwrites and deletes some of them.
 fn change_keys(member: &Member, value: &'static str) {
-    with_client(member, async |client| {
-        let put = |key: String| {
-            let client = client.clone();
-            async move {
-                client
-                    .put_with(PutRequest { key: key.into(), value: value.into(), ..Default::default() })
-                    .await
-            }
-        };
+    with_client(&member.data_dir, None, async |client| {
+        let put = |key: String| client.put(key, value);
         for chunk in (0..KEYS).collect::<Vec<_>>().chunks(100) {
             let puts = chunk.iter().map(|number| put(format!("key-{number:05}")));
             for done in futures_util::future::join_all(puts).await {
@@ -72,16 +58,14 @@ fn assert_killed(running: Process, place: &str) {
 
 #[test]
 fn interrupted_rollback_is_completed_at_start() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::init(folder.path());
+    let (folder, member) = one_member();
     change_keys(&member, "first");
     let at = member.cli(&["rollback-point", "create", "v1"]).json()["revision"].as_i64().unwrap();
     change_keys(&member, "second");
     let before = member.revision();
     let (then, now) = (keys(&member, at), keys(&member, before));
     assert_ne!(then, now);
-    let kept = member.data_dir.clone();
-    member.running.stop().unwrap();
+    let kept = member.stop();
 
     let places = Point::ALL.iter().filter(|(name, _)| name.starts_with("rollback-"));
     let mut places: Vec<String> = places.map(|(name, _)| (*name).to_owned()).collect();
@@ -91,14 +75,12 @@ fn interrupted_rollback_is_completed_at_start() {
         let data_dir = folder.path().join(place.replace(':', "-"));
         copy(&kept, &data_dir);
         let member = start_with_crash_point(&data_dir, place);
-        let mut asking = command(&["rollback", "v1", "--json", "--data-dir"]);
-        asking.arg(&data_dir);
-        let asking = spawn(asking);
+        let asking = spawn(command_on(&data_dir, &["rollback", "v1"]));
         assert_killed(member.running, place);
         drop(asking);
 
         let member = Member::restart(&data_dir);
-        wait_until(place, || (member.revision() == before + 1).then_some(()));
+        wait_until(place, || member.revision() == before + 1);
         assert_eq!(keys(&member, before + 1), then, "{place}");
         assert_eq!(keys(&member, before), now, "{place}: history");
         let undo = format!("before-rollback-{}", before + 1);

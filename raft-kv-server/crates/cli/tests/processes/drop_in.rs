@@ -10,7 +10,9 @@ use rcgen::{
     KeyPair, KeyUsagePurpose,
 };
 
-use crate::process::{CommandOutput, command, free_address, get, path_str, raft_kv, run, spawn, wait_until};
+use crate::process::{
+    CommandOutput, command, free_address, get, path_str, raft_kv, run, spawn, wait_for_success,
+};
 
 /// The CA that kubeadm creates for etcd, and the directory with all certificates.
 struct EtcdCa {
@@ -104,9 +106,7 @@ fn manifest_of_kubeadm_runs_a_member_with_tools() {
     };
 
     let running = start(command(&["etcd"]));
-    wait_until("the member accepts writes", || {
-        (ca.etcdctl(&clients, &["put", "/registry/x", "v"]).code == Some(0)).then_some(())
-    });
+    wait_for_success("the member accepts writes", || ca.etcdctl(&clients, &["put", "/registry/x", "v"]));
     // Only the cluster's own certificates can administer it.
     ca.etcdctl(&clients, &["user", "add", "x", "--no-password"]).assert_fails(1, &["needs an administrator"]);
     // The probes of the kubelet.
@@ -119,9 +119,8 @@ fn manifest_of_kubeadm_runs_a_member_with_tools() {
     let link = folder.path().join("etcd");
     symlink(env!("CARGO_BIN_EXE_raft-kv"), &link).unwrap();
     let running = start(Command::new(link));
-    let read = wait_until("the member serves its data again", || {
-        Some(ca.etcdctl(&clients, &["get", "/registry/x", "--print-value-only"]))
-            .filter(|read| read.code == Some(0))
+    let read = wait_for_success("the member serves its data again", || {
+        ca.etcdctl(&clients, &["get", "/registry/x", "--print-value-only"])
     });
     assert_eq!(read.stdout.trim(), "v");
     running.stop().unwrap().assert_success();

@@ -4,7 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::process::{CommandOutput, Member, run};
+use crate::client_files::ClientFiles;
+use crate::process::{CommandOutput, Member, command, run};
 
 pub struct Etcdctl {
     files: PathBuf,
@@ -13,9 +14,7 @@ pub struct Etcdctl {
 
 impl Etcdctl {
     pub fn of(member: &Member, folder: &Path) -> Self {
-        let files = folder.join("client");
-        let out = files.to_str().unwrap();
-        member.cli(&["cert", "issue", "client", "--admin", "--out", out]).assert_success();
+        let ClientFiles(files) = ClientFiles::issue(member, "client", folder, &["--admin"]);
         assert!(fs::exists(files.join("cert.pem")).unwrap());
         Self { files, url: member.etcd_url.clone() }
     }

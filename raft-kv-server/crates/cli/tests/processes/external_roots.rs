@@ -5,62 +5,24 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use raft_kv::{CaStatus, Client, credentials_of, read_custom_root};
+use raft_kv::{CaStatus, Client, Credentials, credentials_of, read_custom_root};
 use raft_kv_formats::messages::{Request, Response};
 use raft_kv_net::pki::{RootDigest, Sha256Digest, certificate_validity};
 use raft_kv_types::time::to_seconds;
 use raft_kv_types::{CaRequest, CaResponse};
 
-use crate::process::{self, CommandOutput, Member, free_address, path_str, raft_kv, token_file};
-
-pub fn example(name: &str) -> String {
-    format!("{}/../../../docs/examples/{name}", env!("CARGO_MANIFEST_DIR"))
-}
-
-/// Creates a root and an intermediate certificate in a directory with the example script.
-pub fn custom_root(folder: &Path) -> PathBuf {
-    std::fs::create_dir_all(folder).unwrap();
-    let made = Command::new(example("own-root.sh")).arg(folder).output().expect("the example runs");
-    assert!(made.status.success(), "{made:?}");
-    folder.to_owned()
-}
+use crate::custom_root::{CustomRoot, example};
+use crate::process::{LIMIT, Member, block_on, cli_on, command, path_str, run, tls_config_for};
 
 /// Delays the cross certification of a root until the next second. The certificate is then valid
 /// only from a later second than that of the request.
 const DELAYED_CROSS_SIGNING: &str = r#"request=$(cat); case $request in *'"kind":"cross"'*) sleep 1.1;; esac; printf '%s\n' "$request" | "$0" "$@""#;
 
-/// The options that configure the example's signer for a member, with the key in `folder`.
-fn signer_options(folder: &Path) -> Vec<String> {
-    let mut words = vec!["--external-signer".to_owned(), "/bin/sh".to_owned()];
-    for word in ["-c".to_owned(), DELAYED_CROSS_SIGNING.to_owned(), example("signer.sh")] {
-        words.extend(["--external-signer-arg".to_owned(), word]);
-    }
-    for file in ["signing.pem", "signing.key"] {
-        words.extend(["--external-signer-arg".to_owned(), path_str(&folder.join(file)).to_owned()]);
-    }
-    words
-}
-
-fn init_with(folder: &Path, more: &[String]) -> Result<Member, CommandOutput> {
-    let listen = free_address();
-    let mut words = vec!["start", "--name", "one", "--listen-addr", &listen, "--etcd-addr", "127.0.0.1:0"];
-    words.extend(more.iter().map(String::as_str));
-    Member::start(&words, &folder.join("one"))
-}
-
-fn join_with(by: &Member, name: &str, folder: &Path, more: &[String]) -> Result<Member, CommandOutput> {
-    let (token, listen) = (token_file(folder, &by.token()), free_address());
-    let mut words = vec!["start", "--name", name, "--listen-addr", &listen, "--etcd-addr", "127.0.0.1:0"];
-    words.extend(more.iter().map(String::as_str));
-    words.extend(["--token-file", &token, "--join", &by.addr]);
-    Member::start(&words, &folder.join(name))
-}
-
-fn block_on<T>(work: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    runtime.block_on(async { tokio::time::timeout(process::LIMIT, work).await.expect("in time") })
+/// A root in `folder`, below `name`, with the example's signer.
+fn custom_root(folder: &Path, name: &str) -> CustomRoot {
+    CustomRoot::new(folder.join(name), &["/bin/sh", "-c", DELAYED_CROSS_SIGNING, &example("signer.sh")])
 }
 
 fn trust(member: &Member, call: CaRequest) -> Result<CaResponse, String> {
@@ -83,25 +45,25 @@ fn status(member: &Member) -> Option<CaStatus> {
     }
 }
 
+/// Waits until no rotation is in progress and the status matches `settled`.
+fn wait_until_settled(one: &Member, two: &Member, settled: impl Fn(&CaStatus) -> bool) -> CaStatus {
+    let (mut last, deadline) = (None, Instant::now() + LIMIT / 2);
+    while !last.as_ref().is_some_and(|it: &CaStatus| it.rotation.is_none() && settled(it)) {
+        assert!(Instant::now() < deadline, "the rotation does not complete: {last:?}");
+        // Querying both members presents the newest certificate of each to a listener.
+        last = status(two).or(last);
+        last = status(one).or(last);
+    }
+    last.unwrap()
+}
+
 /// Completes a TLS handshake with the client listener as `etcdctl` does: the client trusts only the
 /// root.
-fn check_tls_handshake(member: &Member, root: &Path) {
-    use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
-    let (credentials, _) = credentials_of(&member.data_dir).unwrap();
-    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
-    let mut roots = rustls::RootCertStore::empty();
-    roots.add(read_custom_root(root, None, None).unwrap().root.to_vec().into()).unwrap();
-    let chain = credentials.chain.into_iter().map(CertificateDer::from).collect();
-    let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(credentials.key));
-    let config = rustls::ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_root_certificates(roots)
-        .with_client_auth_cert(chain, key)
-        .unwrap();
-    let addr = member.etcd_url.strip_prefix("https://").unwrap().to_owned();
+fn check_tls_handshake(member: &Member, root: &CustomRoot) {
+    let roots = vec![read_custom_root(&root.folder.join("root.pem"), None, None).unwrap().root.to_vec()];
+    let config = tls_config_for(&Credentials { roots, ..credentials_of(&member.data_dir).unwrap().0 });
     block_on(async {
-        let socket = tokio::net::TcpStream::connect(&addr).await.unwrap();
+        let socket = tokio::net::TcpStream::connect(member.etcd_addr()).await.unwrap();
         let name = rustls::pki_types::ServerName::try_from("127.0.0.1").unwrap();
         tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, socket).await.unwrap();
     });
@@ -110,19 +72,18 @@ fn check_tls_handshake(member: &Member, root: &Path) {
 #[test]
 fn cluster_with_custom_root_and_internal_key_with_tools() {
     let folder = tempfile::tempdir().unwrap();
-    let root = custom_root(&folder.path().join("ca"));
-    let file = |name: &str| path_str(&root.join(name)).to_owned();
-    let words = ["--ca-cert".into(), file("chain.pem"), "--ca-key".into(), file("signing.key")];
-    let one = init_with(folder.path(), &words).unwrap_or_else(|ended| panic!("{ended:?}"));
-    let two = join_with(&one, "two", folder.path(), &[]).unwrap_or_else(|ended| panic!("{ended:?}"));
+    let root = custom_root(folder.path(), "ca");
+    let options = ["--ca-cert", &root.file("chain.pem"), "--ca-key", &root.file("signing.key")];
+    let one = Member::init_with(folder.path(), &options);
+    let two = one.add_member("two", folder.path());
     one.cli(&["put", "k", "v"]).json();
-    check_tls_handshake(&one, &root.join("root.pem"));
-    check_tls_handshake(&two, &root.join("root.pem"));
+    check_tls_handshake(&one, &root);
+    check_tls_handshake(&two, &root);
     let shown = status(&one).unwrap();
-    let own = read_custom_root(&root.join("root.pem"), None, None).unwrap();
+    let own = read_custom_root(&root.folder.join("root.pem"), None, None).unwrap();
     assert_eq!((shown.digests.as_slice(), shown.external), (&[RootDigest::of(&own.root)][..], false));
     // The intermediate expires before the root.
-    let chain = read_custom_root(&root.join("chain.pem"), None, None).unwrap();
+    let chain = read_custom_root(&root.folder.join("chain.pem"), None, None).unwrap();
     let expires = certificate_validity(&chain.via[0]).unwrap().1;
     assert_eq!(shown.expires, expires);
     let metric = format!("raft_kv_ca_expiry_timestamp_seconds {}\n", to_seconds(expires));
@@ -130,7 +91,7 @@ fn cluster_with_custom_root_and_internal_key_with_tools() {
     // OpenSSL accepts the certificate chain too.
     let cert = two.data_dir.join("cert/cert.pem");
     let verified = Command::new("openssl")
-        .args(["verify", "-CAfile", &file("root.pem"), "-untrusted", path_str(&cert), path_str(&cert)])
+        .args(["verify", "-CAfile", &root.file("root.pem"), "-untrusted", path_str(&cert), path_str(&cert)])
         .output()
         .unwrap();
     assert!(verified.status.success(), "{verified:?}");
@@ -139,13 +100,10 @@ fn cluster_with_custom_root_and_internal_key_with_tools() {
 #[test]
 fn cluster_with_external_key_changes_its_root_with_tools() {
     let folder = tempfile::tempdir().unwrap();
-    let root = custom_root(&folder.path().join("ca"));
-    let chain = path_str(&root.join("chain.pem")).to_owned();
-    let words = [vec!["--ca-cert".to_owned(), chain], signer_options(&root)].concat();
-    let one = init_with(folder.path(), &words).unwrap_or_else(|ended| panic!("{ended:?}"));
-    let two = join_with(&one, "two", folder.path(), &signer_options(&root))
-        .unwrap_or_else(|ended| panic!("{ended:?}"));
-    check_tls_handshake(&two, &root.join("root.pem"));
+    let root = custom_root(folder.path(), "ca");
+    let one = Member::init_with(folder.path(), &root.with_signer(&["--ca-cert", &root.file("chain.pem")]));
+    let two = one.add_member_with("two", folder.path(), &root.with_signer(&[]));
+    check_tls_handshake(&two, &root);
     assert!(status(&one).unwrap().external);
     // Client certificates work as well. The cluster decides what is signed, the external signer
     // whether it signs.
@@ -153,7 +111,7 @@ fn cluster_with_external_key_changes_its_root_with_tools() {
     one.cli(&["cert", "issue", "alice", "--out", path_str(&files)]).json();
 
     // No member stores the signing key.
-    let key = std::fs::read_to_string(root.join("signing.key")).unwrap();
+    let key = std::fs::read_to_string(root.folder.join("signing.key")).unwrap();
     let key = key.lines().nth(2).unwrap().to_owned();
     for member in [&one, &two] {
         let found = Command::new("grep").args(["-rqa", &key, path_str(&member.data_dir)]).status().unwrap();
@@ -162,35 +120,26 @@ fn cluster_with_external_key_changes_its_root_with_tools() {
 
     // Replaces the root by one that the cluster generates. The external signer certifies it, and
     // the members renew their certificates under it.
-    let wait_until_settled = |settled: &dyn Fn(&CaStatus) -> bool| {
-        let mut last = None;
-        let deadline = std::time::Instant::now() + process::LIMIT / 2;
-        while !last.as_ref().is_some_and(|it: &CaStatus| it.rotation.is_none() && settled(it)) {
-            assert!(std::time::Instant::now() < deadline, "the rotation does not complete: {last:?}");
-            // Querying both members presents the newest certificate of each to a listener.
-            last = status(&two).or(last);
-            last = status(&one).or(last);
-        }
-    };
     // The client does not renew its certificate. The rotation waits for it only until the deadline.
     let rotate = |new| CaRequest::Rotate { new, deadline: 5, stolen: false };
     let old = status(&one).unwrap().digests;
     trust(&one, rotate(None)).unwrap();
-    wait_until_settled(&|it| it.digests != old && !it.external);
+    wait_until_settled(&one, &two, |it| it.digests != old && !it.external);
 
     // A custom root with an external key needs a cross certificate.
-    let next = read_custom_root(&root.join("chain.pem"), None, None).unwrap();
+    let next = read_custom_root(&root.folder.join("chain.pem"), None, None).unwrap();
     let refused = trust(&one, rotate(Some(next))).unwrap_err();
     assert!(refused.contains("cross certificate"), "{refused}");
 
     // A custom root whose key is stored in the cluster: the members renew under it on their own.
-    let other = custom_root(&folder.path().join("other"));
-    let mine = read_custom_root(&other.join("chain.pem"), Some(&other.join("signing.key")), None).unwrap();
+    let other = custom_root(folder.path(), "other");
+    let (chain, key) = (other.folder.join("chain.pem"), other.folder.join("signing.key"));
+    let mine = read_custom_root(&chain, Some(&key), None).unwrap();
     let digest = RootDigest::of(&mine.root);
     trust(&two, rotate(Some(mine.clone()))).unwrap();
-    wait_until_settled(&|it| it.digests == [digest]);
-    check_tls_handshake(&one, &other.join("root.pem"));
-    check_tls_handshake(&two, &other.join("root.pem"));
+    wait_until_settled(&one, &two, |it| it.digests == [digest]);
+    check_tls_handshake(&one, &other);
+    check_tls_handshake(&two, &other);
     // The same root is rejected the second time, because it is already trusted.
     let refused = trust(&one, rotate(Some(mine))).unwrap_err();
     assert!(refused.contains("key"), "{refused}");
@@ -200,13 +149,10 @@ fn cluster_with_external_key_changes_its_root_with_tools() {
 #[test]
 fn invalid_roots_are_rejected_with_tools() {
     let folder = tempfile::tempdir().unwrap();
-    let root = custom_root(&folder.path().join("ca"));
-    let file = |name: &str| path_str(&root.join(name)).to_owned();
+    let root = custom_root(folder.path(), "ca");
+    let file = |name: &str| root.file(name);
     let init = |words: &[&str]| {
-        let data_dir = folder.path().join("none");
-        raft_kv(
-            &[&["start", "--data-dir", path_str(&data_dir), "--listen-addr", "127.0.0.1:0"], words].concat(),
-        )
+        cli_on(&folder.path().join("none"), &[&["start", "--listen-addr", "127.0.0.1:0"], words].concat())
     };
     init(&["--ca-cert", &file("chain.pem")]).assert_fails(1, &["--ca-key", "--external-signer"]);
     init(&["--ca-key", &file("root.key")]).assert_fails(2, &["--ca-cert"]);
@@ -228,38 +174,20 @@ fn invalid_roots_are_rejected_with_tools() {
 #[test]
 fn faulty_signers_are_rejected_with_tools() {
     let folder = tempfile::tempdir().unwrap();
-    let root = custom_root(&folder.path().join("ca"));
-    let stranger = custom_root(&folder.path().join("stranger"));
+    let root = custom_root(folder.path(), "ca");
+    let stranger = custom_root(folder.path(), "stranger");
     let good = std::fs::read_to_string(example("signer.sh")).unwrap();
-    let script = |name: &str, content: &str| {
-        let path = folder.path().join(name);
-        std::fs::write(&path, content).unwrap();
-        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o700)).unwrap();
-        path
-    };
-    let check = |name: &str, content: &str, keys: &Path, part: &str| {
-        let path = script(name, content);
-        let (chain, cert) = (root.join("chain.pem"), keys.join("signing.pem"));
-        let key = keys.join("signing.key");
-        let data_dir = folder.path().join("none");
-        let ended = raft_kv(&[
-            "start",
-            "--data-dir",
-            path_str(&data_dir),
-            "--listen-addr",
-            "127.0.0.1:0",
-            "--etcd-addr",
-            "off",
-            "--ca-cert",
-            path_str(&chain),
-            "--external-signer",
-            path_str(&path),
-            "--external-signer-arg",
-            path_str(&cert),
-            "--external-signer-arg",
-            path_str(&key),
-        ]);
-        ended.assert_fails(1, &[part]);
+    let check = |name: &str, content: &str, keys: &CustomRoot, part: &str| {
+        let (script, data_dir) = (folder.path().join(name), folder.path().join("none"));
+        std::fs::write(&script, content).unwrap();
+        std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o700)).unwrap();
+        let mut start = command(&["start", "--listen-addr", "127.0.0.1:0", "--etcd-addr", "off"]);
+        start.args(["--data-dir", path_str(&data_dir), "--ca-cert", &root.file("chain.pem")]);
+        start.args(["--external-signer", path_str(&script)]);
+        for name in ["signing.pem", "signing.key"] {
+            start.args(["--external-signer-arg", &keys.file(name)]);
+        }
+        run(start, &[]).assert_fails(1, &[part]);
         assert!(!data_dir.join("node").exists());
     };
     let bent = |from: &str, to: &str| {
@@ -268,33 +196,14 @@ fn faulty_signers_are_rejected_with_tools() {
     };
     check("another-issuer", &good, &stranger, "not accepted");
     check("authority", &bent("critical, CA:false", "critical, CA:true"), &root, "it is a CA certificate");
-    check(
-        "name",
-        &bent("$(text text)", "/CN=00000000000000aa/OU=manager/O=00000000000000aa"),
-        &root,
-        "subject",
-    );
-    check(
-        "role",
-        &bent("$(text extended_key_usage)", "clientAuth,serverAuth,codeSigning"),
-        &root,
-        "extendedKeyUsage",
-    );
-    check(
-        "names",
-        &bent("$(text subject_alt_names)", "DNS:raft-kv,DNS:*.example"),
-        &root,
-        "alternative name",
-    );
-    check(
-        "long",
-        &bent(
-            "-days \"$days\" -extfile \"$work/extensions\"\n    ;;\ncross",
-            "-days 400 -extfile \"$work/extensions\"\n    ;;\ncross",
-        ),
-        &root,
-        "expires later",
-    );
+    let subject = "/CN=00000000000000aa/OU=manager/O=00000000000000aa";
+    check("name", &bent("$(text text)", subject), &root, "subject");
+    let usage = "clientAuth,serverAuth,codeSigning";
+    check("role", &bent("$(text extended_key_usage)", usage), &root, "extendedKeyUsage");
+    let names = "DNS:raft-kv,DNS:*.example";
+    check("names", &bent("$(text subject_alt_names)", names), &root, "alternative name");
+    let days = |days: &str| format!("-days {days} -extfile \"$work/extensions\"\n    ;;\ncross");
+    check("long", &bent(&days("\"$days\""), &days("400")), &root, "expires later");
     let key = "openssl genpkey -algorithm EC -pkeyopt ec_paramgen_curve:P-256 2>/dev/null | openssl pkey -pubout >\"$work/public.pem\"; openssl x509 -new";
     check("key", &bent("openssl x509 -new", key), &root, "key differs");
     check("garbage", "#!/bin/sh\necho garbage\n", &root, "does not contain a PEM certificate");
@@ -306,79 +215,53 @@ fn faulty_signers_are_rejected_with_tools() {
 #[test]
 fn member_serves_without_its_signer_with_tools() {
     let folder = tempfile::tempdir().unwrap();
-    let root = custom_root(&folder.path().join("ca"));
-    let words =
-        [vec!["--ca-cert".to_owned(), path_str(&root.join("chain.pem")).to_owned()], signer_options(&root)];
-    let mut one = init_with(folder.path(), &words.concat()).unwrap_or_else(|ended| panic!("{ended:?}"));
-    let data_dir = one.data_dir.clone();
-    one.running.kill();
-    drop(one);
+    let root = custom_root(folder.path(), "ca");
+    let data_dir =
+        Member::init_with(folder.path(), &root.with_signer(&["--ca-cert", &root.file("chain.pem")])).kill();
     let one = Member::restart(&data_dir);
     one.cli(&["put", "k", "v"]).json();
     let files = folder.path().join("client");
     one.cli(&["cert", "issue", "alice", "--out", path_str(&files)]).assert_fails(1, &["--external-signer"]);
     drop(one);
-    let words = signer_options(&root);
-    let words: Vec<&str> = std::iter::once("start").chain(words.iter().map(String::as_str)).collect();
-    let one = Member::start(&words, &data_dir).unwrap_or_else(|ended| panic!("{ended:?}"));
+    let one = Member::start(&root.with_signer(&["start"]), &data_dir).unwrap();
     one.cli(&["cert", "issue", "alice", "--out", path_str(&files)]).json();
 }
 
 #[test]
 fn members_renew_after_a_change_to_an_external_key_with_tools() {
     let folder = tempfile::tempdir().unwrap();
-    let (old, new) = (custom_root(&folder.path().join("old")), custom_root(&folder.path().join("new")));
-    let file = |name: &str| path_str(&old.join(name)).to_owned();
-    let words = ["--ca-cert".into(), file("chain.pem"), "--ca-key".into(), file("signing.key")];
-    let mut one = init_with(folder.path(), &words).unwrap_or_else(|ended| panic!("{ended:?}"));
-    let data_dir = one.data_dir.clone();
-    one.running.kill();
-    let signer = signer_options(&new);
-    let words: Vec<&str> = std::iter::once("start").chain(signer.iter().map(String::as_str)).collect();
-    let one = Member::start(&words, &data_dir).unwrap_or_else(|ended| panic!("{ended:?}"));
-    let two = join_with(&one, "two", folder.path(), &signer).unwrap_or_else(|ended| panic!("{ended:?}"));
+    let (old, new) = (custom_root(folder.path(), "old"), custom_root(folder.path(), "new"));
+    let file = |name: &str| old.file(name);
+    let options = ["--ca-cert", &file("chain.pem"), "--ca-key", &file("signing.key")];
+    let data_dir = Member::init_with(folder.path(), &options).kill();
+    let one = Member::start(&new.with_signer(&["start"]), &data_dir).unwrap();
+    let two = one.add_member_with("two", folder.path(), &new.with_signer(&[]));
 
     // The new signing key, certified manually by the active one.
-    std::fs::write(new.join("cross.conf"), "basicConstraints=critical,CA:true,pathlen:0\n").unwrap();
+    std::fs::write(new.folder.join("cross.conf"), "basicConstraints=critical,CA:true,pathlen:0\n").unwrap();
     let cross = |days: &str| {
-        let path = new.join(format!("cross-{days}.pem"));
+        let path = new.folder.join(format!("cross-{days}.pem"));
         let made = Command::new("openssl")
-            .args(["x509", "-req", "-in", path_str(&new.join("signing.csr")), "-CA", &file("signing.pem")])
+            .args(["x509", "-req", "-in", &new.file("signing.csr"), "-CA", &file("signing.pem")])
             .args(["-CAkey", &file("signing.key"), "-sha256", "-days", days])
-            .args(["-extfile", path_str(&new.join("cross.conf")), "-out", path_str(&path)])
+            .args(["-extfile", &new.file("cross.conf"), "-out", path_str(&path)])
             .output()
             .unwrap();
         assert!(made.status.success(), "{made:?}");
         path
     };
-    let chain = new.join("chain.pem");
+    let chain = new.folder.join("chain.pem");
     let read = |cross: &Path| read_custom_root(&chain, None, Some(cross)).unwrap();
     let rotate = |own| CaRequest::Rotate { new: Some(own), deadline: 5, stolen: false };
     let refused = trust(&one, rotate(read(&cross("367")))).unwrap_err();
     assert!(refused.contains("valid for too long"), "{refused}");
     let cross = cross("90");
     let digest = RootDigest::of(&read(&cross).root);
-    let words = [
-        "ca",
-        "rotate",
-        "--yes",
-        "--detach",
-        "--deadline",
-        "5s",
-        "--ca-cert",
-        path_str(&chain),
-        "--cross-cert",
-    ];
-    one.cli(&[&words[..], &[path_str(&cross)]].concat()).json();
-    let deadline = std::time::Instant::now() + process::LIMIT / 2;
-    let mut last = None;
-    while !last.as_ref().is_some_and(|it: &CaStatus| it.rotation.is_none() && it.digests == [digest]) {
-        assert!(std::time::Instant::now() < deadline, "the rotation does not complete: {last:?}");
-        last = status(&two).or(last);
-        last = status(&one).or(last);
-    }
-    let last = last.unwrap();
+    let rotate = ["ca", "rotate", "--yes", "--detach", "--deadline", "5s"];
+    one.cli(&[&rotate[..], &["--ca-cert", path_str(&chain), "--cross-cert", path_str(&cross)]].concat())
+        .json();
+    let last = wait_until_settled(&one, &two, |it| it.digests == [digest]);
     assert!(last.external && last.nodes.iter().all(|node| node.issuer == digest && node.error.is_empty()));
-    check_tls_handshake(&one, &new.join("root.pem"));
-    check_tls_handshake(&two, &new.join("root.pem"));
+    check_tls_handshake(&one, &new);
+    check_tls_handshake(&two, &new);
 }

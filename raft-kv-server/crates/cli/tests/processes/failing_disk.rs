@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use crate::process::{Member, Process, command, run, spawn, wait_until};
+use crate::process::{Member, Process, command_on, one_member, run, spawn, wait_for};
 
 /// The maximum size of a file in bytes. Writes beyond it fail, which simulates a failing disk.
 /// RocksDB's small files and the first part of the log fit below the limit.
@@ -23,20 +23,16 @@ fn start_limited(data_dir: &std::path::Path) -> Process {
 
 #[test]
 fn member_stops_at_the_first_failed_write() {
-    let folder = tempfile::tempdir().unwrap();
-    let one = Member::init(folder.path());
-    let data_dir = one.data_dir.clone();
+    let (_folder, one) = one_member();
     one.cli(&["put", "before", "v"]).json();
-    assert_eq!(one.running.stop().unwrap().code, Some(0));
+    let data_dir = one.stop();
 
     let mut running = start_limited(&data_dir);
     assert_eq!(running.next_json().expect("the member serves requests")["event"], "serving");
     let value = "x".repeat(300_000);
     let mut put = |key: &str| {
-        wait_until("the write succeeds, or the member has stopped", || {
-            let mut command = command(&["put", key, "-", "--json", "--data-dir"]);
-            command.arg(&data_dir);
-            let ended = run(command, value.as_bytes());
+        wait_for("the write succeeds, or the member has stopped", || {
+            let ended = run(command_on(&data_dir, &["put", key, "-"]), value.as_bytes());
             (ended.code != Some(3) || !running.is_running()).then_some(ended)
         })
     };

@@ -8,13 +8,11 @@ use raft_kv::Credentials;
 use raft_kv_net::pki::TLS_NAME;
 use serde_json::{Value, json};
 
+use crate::client_files::ClientFiles;
 use crate::process::{
-    LIMIT, Member, Process, command, connect, path_str, raft_kv, spawn, tls_config_for, wait_until,
+    LIMIT, Member, Process, cluster_of, command, command_on, connect, endpoints_of, one_member, path_str,
+    spawn, tls_config_for, wait_until, with_client,
 };
-
-fn put(member: &Member, key: &str) -> i64 {
-    member.cli(&["put", key, "v"]).json()["revision"].as_i64().unwrap()
-}
 
 /// The objects in the response of the JSON gateway.
 fn post_as(
@@ -24,7 +22,7 @@ fn post_as(
     body: &Value,
 ) -> impl Iterator<Item = Value> + use<> {
     let tls = rustls::ClientConnection::new(Arc::new(tls_config_for(own)), TLS_NAME.try_into().unwrap());
-    let socket = connect(member.etcd_url.trim_start_matches("https://"));
+    let socket = connect(member.etcd_addr());
     let (mut stream, body) = (rustls::StreamOwned::new(tls.unwrap(), socket), body.to_string());
     let head = format!("POST /v3/{path} HTTP/1.1\r\nHost: a\r\nContent-Length: {}\r\n\r\n", body.len());
     stream.write_all((head + &body).as_bytes()).unwrap();
@@ -45,11 +43,11 @@ fn feed(member: &Member) -> Value {
 }
 
 fn wait_for_position(member: &Member, position: i64) {
-    wait_until("the changes are acknowledged", || (feed(member)["position"] == position).then_some(()));
+    wait_until("the changes are acknowledged", || feed(member)["position"] == position);
 }
 
 fn start(member: &Member, words: &[&str]) -> Process {
-    spawn(command(&[&["feed"], words, &["--json", "--data-dir", path_str(&member.data_dir)]].concat()))
+    spawn(command_on(&member.data_dir, &[&["feed"], words].concat()))
 }
 
 fn next_revisions(reader: &mut Process, count: usize) -> Vec<i64> {
@@ -58,15 +56,13 @@ fn next_revisions(reader: &mut Process, count: usize) -> Vec<i64> {
 
 #[test]
 fn changes_are_kept_until_they_are_acknowledged() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut member = Member::init(folder.path());
-    put(&member, "app/before");
+    let (_folder, member) = one_member();
+    member.put("app/before", "v");
     let begin = member.cli(&["feed", "create", "f", "--prefix", "app/", "--max-lag", "5"]).json();
-    let revisions = ["app/a", "other", "app/b"].map(|key| put(&member, key));
+    let revisions = ["app/a", "other", "app/b"].map(|key| member.put(key, "v"));
     let compacted = member.cli(&["compact", &revisions[2].to_string(), "--physical"]).json();
     assert_eq!(compacted["compacted"], begin["position"]);
-    member.running.kill();
-    let member = Member::restart(&member.data_dir);
+    let member = Member::restart(&member.kill());
 
     for words in [&["read", "f", "--no-ack"][..], &["read", "f"]] {
         let mut reader = start(&member, words);
@@ -76,12 +72,12 @@ fn changes_are_kept_until_they_are_acknowledged() {
         }
         assert_eq!(reader.stop().unwrap().code, Some(0));
     }
-    let (skipped, next) = (put(&member, "app/c"), put(&member, "app/d"));
+    let (skipped, next) = (member.put("app/c", "v"), member.put("app/d", "v"));
     member.cli(&["feed", "ack", "f", &skipped.to_string()]).json();
     assert_eq!(next_revisions(&mut start(&member, &["read", "f", "--no-ack"]), 1), [next]);
 
     // Beyond its limit, a feed keeps nothing, and says so.
-    let [.., last] = ["app/e"; 5].map(|key| put(&member, key));
+    let [.., last] = ["app/e"; 5].map(|key| member.put(key, "v"));
     assert_eq!(feed(&member)["status"], "at-risk");
     assert_eq!(member.cli(&["compact", &last.to_string()]).json()["compacted"], last);
     assert_eq!(feed(&member)["status"], "expired");
@@ -96,26 +92,20 @@ fn changes_are_kept_until_they_are_acknowledged() {
 
 #[test]
 fn position_follows_the_changes_of_other_keys() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::init(folder.path());
+    let (_folder, member) = one_member();
     member.cli(&["feed", "create", "f", "--prefix", "quiet/"]).json();
     let _reader = start(&member, &["read", "f"]);
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    runtime.block_on(async {
-        let credentials = raft_kv::credentials_of(&member.data_dir).unwrap().0;
-        let client = raft_kv::Client::connect(std::slice::from_ref(&member.addr), credentials).await.unwrap();
+    with_client(&member.data_dir, None, async |client| {
         for _ in 0..20 {
             futures_util::future::try_join_all((0..50).map(|_| client.put("busy", "v"))).await.unwrap();
         }
     });
-    wait_until("the position moves", || (feed(&member)["position"].as_i64() >= Some(1000)).then_some(()));
+    wait_until("the position moves", || feed(&member)["position"].as_i64() >= Some(1000));
 }
 
 #[test]
 fn only_the_user_of_a_feed_reads_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::init(folder.path());
-    let certificate = folder.path().join("app");
+    let (folder, member) = one_member();
     let auth = |path: &str, body: Value| {
         let response = post(&member, &format!("auth/{path}"), &body).next().unwrap();
         assert!(response["header"].is_object(), "{path}: {response}");
@@ -128,12 +118,11 @@ fn only_the_user_of_a_feed_reads_it() {
     // Read permission for the prefix `app/`.
     auth("role/grant", json!({ "name": "app", "perm": { "key": "YXBwLw==", "range_end": "YXBwMA==" } }));
     auth("enable", json!({}));
-    member.cli(&["cert", "issue", "app", "--user", "app", "--out", path_str(&certificate)]).json();
+    let app = ClientFiles::issue(&member, "app", folder.path(), &["--user", "app"]);
     for line in ["own --prefix app/ --user app", "too-wide --user app", "other --prefix app/"] {
         member.cli(&["feed", "create"].into_iter().chain(line.split(' ')).collect::<Vec<_>>()).json();
     }
-    let connection = ["--json", "--endpoints", &member.addr, "--cert-dir", path_str(&certificate)];
-    let as_app = |words: &[&str]| raft_kv(&[&["feed"], words, &connection].concat());
+    let as_app = |words: &[&str]| app.cli(&member.addr, &[&["feed"], words].concat());
     let listed = as_app(&["ls"]).json();
     let names: Vec<_> = listed["feeds"].as_array().unwrap().iter().map(|feed| &feed["name"]).collect();
     assert_eq!(names, ["own", "too-wide"]);
@@ -141,21 +130,20 @@ fn only_the_user_of_a_feed_reads_it() {
     for words in [["read", "too-wide"], ["create", "new"], ["rm", "own"]] {
         as_app(&words).assert_fails(1, &["permission"]);
     }
-    let revision = put(&member, "app/a");
-    let mut reader = spawn(command(&[&["feed", "read", "own"][..], &connection].concat()));
+    let revision = member.put("app/a", "v");
+    let mut reader = spawn(app.command(&member.addr, &["feed", "read", "own"]));
     assert_eq!(next_revisions(&mut reader, 1), [revision]);
-    wait_until("it is acknowledged", || (as_app(&["ls"]).json()["feeds"][0]["lag"] == 0).then_some(()));
+    wait_until("it is acknowledged", || as_app(&["ls"]).json()["feeds"][0]["lag"] == 0);
 
     // Readers end when their user loses its permission.
     reader.stop().unwrap();
-    let revision = put(&member, "app/b");
-    let mut reader = spawn(command(&[&["feed", "read", "own", "--no-ack"][..], &connection].concat()));
-    let credentials = raft_kv::read_credentials_in(&certificate).unwrap();
-    let mut stream = post_as(&credentials, &member, "raftkv/feed/read", &json!({ "name": "own" }));
+    let revision = member.put("app/b", "v");
+    let mut reader = spawn(app.command(&member.addr, &["feed", "read", "own", "--no-ack"]));
+    let mut stream = post_as(&app.credentials(), &member, "raftkv/feed/read", &json!({ "name": "own" }));
     assert_eq!(next_revisions(&mut reader, 1), [revision]);
     assert_eq!(stream.next().unwrap()["result"]["position"], revision.to_string());
     auth("user/revoke", json!({ "name": "app", "role": "app" }));
-    put(&member, "app/secret");
+    member.put("app/secret", "v");
     assert_eq!(stream.next().unwrap()["error"]["grpc_code"], 7);
     reader.finish().unwrap().assert_fails(1, &["permission"]);
 }
@@ -201,13 +189,11 @@ fn webhook() -> (String, mpsc::Receiver<Posted>) {
 
 #[test]
 fn webhook_gets_every_change_in_order() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut members = Member::cluster(folder.path(), 3);
+    let (folder, mut members) = cluster_of(3);
     let (url, requests) = webhook();
     let next = || requests.recv_timeout(LIMIT).expect("the webhook is called");
-    let endpoints = members.iter().map(|member| member.addr.as_str()).collect::<Vec<_>>().join(",");
-    let certificate = folder.path().join("sender");
-    members[0].cli(&["cert", "issue", "sender", "--out", path_str(&certificate)]).json();
+    let endpoints = endpoints_of(&members).join(",");
+    let ClientFiles(certificate) = ClientFiles::issue(&members[0], "sender", folder.path(), &[]);
     members[0].cli(&["feed", "create", "f", "--prefix", "app/"]).json();
     let send = || {
         let connection = ["--endpoints", &endpoints, "--cert-dir", path_str(&certificate)];
@@ -218,7 +204,7 @@ fn webhook_gets_every_change_in_order() {
 
     // Neither an error, nor a redirect, nor a request without a response acknowledges a change.
     let sender = send();
-    let first = put(&members[0], "app/a");
+    let first = members[0].put("app/a", "v");
     for status in [500, 302] {
         let request = next();
         assert!(request.revisions == [first] && request.head.contains("webhook-signature: v1,"));
@@ -234,7 +220,7 @@ fn webhook_gets_every_change_in_order() {
     let _sender = send();
     let request = next();
     assert_eq!(request.revisions, [first]);
-    let later = ["app/b", "app/c"].map(|key| put(&members[1], key));
+    let later = ["app/b", "app/c"].map(|key| members[1].put(key, "v"));
     members.remove(0).running.kill();
     request.status.send(204).unwrap();
     let mut received = Vec::new();
@@ -246,17 +232,16 @@ fn webhook_gets_every_change_in_order() {
     assert_eq!(received, later);
     wait_until("the changes are acknowledged", || {
         let listed = members[0].cli(&["feed", "ls"]);
-        (listed.code == Some(0) && listed.json()["feeds"][0]["position"] == later[1]).then_some(())
+        listed.code == Some(0) && listed.json()["feeds"][0]["position"] == later[1]
     });
 }
 
 #[test]
 fn the_gateway_serves_feeds() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::init(folder.path());
+    let (_folder, member) = one_member();
     let post = |path: &str, body: Value| post(&member, &format!("raftkv/feed/{path}"), &body).next().unwrap();
     let id = post("create", json!({ "name": "f" }))["feed"]["id"].clone();
-    let revision = json!(put(&member, "k").to_string());
+    let revision = json!(member.put("k", "v").to_string());
     let read = post("read", json!({ "name": "f" }))["result"].clone();
     assert_eq!(
         [&read["id"], &read["position"], &read["events"][0]["kv"]["key"]],

@@ -6,22 +6,16 @@ use std::sync::Arc;
 use raft_kv_net::pki::TLS_NAME;
 use serde_json::{Value, json};
 
-use crate::process::{CommandOutput, Member, connect, path_str, raft_kv, tls_config_for, wait_until};
-
-fn lines(ended: &CommandOutput) -> Vec<Value> {
-    ended.assert_success();
-    ended.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
-}
+use crate::client_files::ClientFiles;
+use crate::process::{
+    CommandOutput, Member, cluster_of, connect, json_lines, one_member, tls_config_for, wait_until,
+};
 
 /// The changes that `history` lists, without its last line.
 fn history(member: &Member, words: &[&str]) -> Vec<Value> {
-    let mut changes = lines(&member.cli(&[&["history"], words].concat()));
+    let mut changes = json_lines(&member.cli(&[&["history"], words].concat()));
     changes.pop();
     changes
-}
-
-fn text(member: &Member, words: &[&str]) -> CommandOutput {
-    raft_kv(&[words, &["--data-dir", path_str(&member.data_dir)]].concat())
 }
 
 fn revision(response: &CommandOutput) -> String {
@@ -30,16 +24,10 @@ fn revision(response: &CommandOutput) -> String {
 
 #[test]
 fn a_bad_change_is_found_and_undone() {
-    let folder = tempfile::tempdir().unwrap();
-    let members = Member::cluster(folder.path(), 2);
+    let (folder, members) = cluster_of(2);
     let (one, two) = (&members[0], &members[1]);
-    let certificate = folder.path().join("deploy");
-    one.cli(&["cert", "issue", "deploy", "--out", path_str(&certificate)]).json();
-    let as_deploy = |words: &[&str]| {
-        raft_kv(
-            &[words, &["--json", "--endpoints", &two.addr, "--cert-dir", path_str(&certificate)]].concat(),
-        )
-    };
+    let deploy = ClientFiles::issue(one, "deploy", folder.path(), &[]);
+    let as_deploy = |words: &[&str]| deploy.cli(&two.addr, words);
     let good = revision(&one.cli(&["put", "app/web", r#"{"image":"v1","replicas":3}"#]));
     one.cli(&["put", "app/db", "on"]).json();
     let bad =
@@ -51,7 +39,7 @@ fn a_bad_change_is_found_and_undone() {
     let author = &changes[0]["author"];
     assert_eq!([&author["kind"], &author["name"], &author["reason"]], ["client", "deploy", "ticket 7"]);
     assert_ne!(author["member"], changes[1]["author"]["member"]);
-    let shown = text(two, &["history", "app/web"]).stdout;
+    let shown = two.cli_text(&["history", "app/web"]).stdout;
     for part in
         ["by client deploy (", "): ticket 7\n  ~ app/web\n      .replicas: 3 -> 0\n", "by member one\n"]
     {
@@ -59,13 +47,13 @@ fn a_bad_change_is_found_and_undone() {
     }
     assert_eq!(history(one, &["--prefix", "app/", "--by", "deploy", "--since", "1h"]).len(), 2);
     assert_eq!(history(one, &["--since", "2999-01-01"]).len(), 0);
-    let first = lines(&one.cli(&["history", "--limit", "3"]));
+    let first = json_lines(&one.cli(&["history", "--limit", "3"]));
     let rest = history(one, &["--page", first[3]["next_page"].as_str().unwrap()]);
     assert_eq!([&first[..3], &rest].concat(), history(one, &[]));
 
-    let differences = lines(&one.cli(&["diff", "3"]));
+    let differences = json_lines(&one.cli(&["diff", "3"]));
     assert_eq!([&differences[0]["change"], &differences[1]["change"]], ["deleted", "changed"]);
-    assert_eq!(lines(&one.cli(&["diff", "now", "1h", "--prefix", "app/"]))[0]["change"], "deleted");
+    assert_eq!(json_lines(&one.cli(&["diff", "now", "1h", "--prefix", "app/"]))[0]["change"], "deleted");
 
     let before = one.revision();
     assert_eq!(
@@ -77,15 +65,11 @@ fn a_bad_change_is_found_and_undone() {
     assert_eq!(history(two, &["app/web"])[0]["author"]["reason"], format!("undo of revision {bad}"));
     assert_eq!(one.cli(&["undo", &bad]).json()["keys"], 0);
     one.cli(&["undo", &undone]).json();
-    assert_eq!(one.cli(&["get", "app/web"]).json()["kvs"][0]["value"], r#"{"image":"v1","replicas":0}"#);
+    assert_eq!(one.value("app/web"), r#"{"image":"v1","replicas":0}"#);
 
     // A later change is shown, and overwritten only on request.
     as_deploy(&["put", "app/web", "newer"]).json();
-    let rejected = text(one, &["undo", &bad]);
-    assert_eq!(rejected.code, Some(1));
-    for part in ["-> newer", "by client deploy", "--force"] {
-        assert!(rejected.stderr.contains(part), "{rejected:?}");
-    }
+    one.cli_text(&["undo", &bad]).assert_fails(1, &["-> newer", "by client deploy", "--force"]);
     assert_eq!(one.cli(&["undo", &bad, "--force"]).json()["keys"], 1);
 
     for (words, code, part) in [
@@ -102,39 +86,33 @@ fn a_bad_change_is_found_and_undone() {
 
 #[test]
 fn rollback_points_keep_authors_and_expired_leases_are_authors() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::init(folder.path());
+    let (_folder, member) = one_member();
     member.cli(&["put", "a", "1", "--reason", "first"]).json();
     member.cli(&["rollback-point", "create", "evening"]).json();
     let lost = revision(&member.cli(&["put", "a", "2"]));
     member.cli(&["del", "a", "--reason", "at night"]).json();
     let lease = member.cli(&["lease", "grant", "2"]).json();
     member.cli(&["put", "b", "1", "--lease", lease["id"].as_str().unwrap()]).json();
-    wait_until("the lease expires", || {
-        (history(&member, &["b"])[0]["author"]["kind"] == "lease_expiry").then_some(())
-    });
+    wait_until("the lease expires", || history(&member, &["b"])[0]["author"]["kind"] == "lease_expiry");
 
     member.cli(&["compact", &member.revision().to_string(), "--physical"]).json();
     let reasons: Vec<_> = history(&member, &["a"]).iter().map(|it| it["author"]["reason"].clone()).collect();
     assert_eq!(reasons, ["at night", "first"]);
-    assert_eq!(lines(&member.cli(&["diff", "evening"]))[0]["author"]["reason"], "at night");
+    assert_eq!(json_lines(&member.cli(&["diff", "evening"]))[0]["author"]["reason"], "at night");
     member.cli(&["undo", &lost]).assert_fails(1, &["compacted", "rollback point"]);
     member.cli(&["diff", "1h"]).assert_fails(1, &["compacted"]);
     member.cli(&["rollback-point", "rm", "evening"]).json();
-    wait_until("the authors are removed", || history(&member, &["a"]).is_empty().then_some(()));
+    wait_until("the authors are removed", || history(&member, &["a"]).is_empty());
 }
 
 #[test]
 fn the_gateway_records_reasons_and_undoes() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::init(folder.path());
+    let (_folder, member) = one_member();
     let config = Arc::new(tls_config_for(&raft_kv::credentials_of(&member.data_dir).unwrap().0));
     let post = |path: &str, body: Value| {
         let tls = rustls::ClientConnection::new(config.clone(), TLS_NAME.try_into().unwrap()).unwrap();
-        let (mut stream, body) = (
-            rustls::StreamOwned::new(tls, connect(member.etcd_url.trim_start_matches("https://"))),
-            body.to_string(),
-        );
+        let (mut stream, body) =
+            (rustls::StreamOwned::new(tls, connect(member.etcd_addr())), body.to_string());
         let request = format!(
             "POST /v3/{path} HTTP/1.1\r\nHost: raft-kv\r\nConnection: close\r\nGrpc-Metadata-Raft-Kv-Reason: \
              größer\r\nContent-Length: {}\r\n\r\n{body}",
@@ -158,5 +136,5 @@ fn the_gateway_records_reasons_and_undoes() {
     assert_eq!(post("raftkv/history/undo/preview", json!({ "revision": 3 })).1["conflicting_keys"], "1");
     assert_eq!(post("raftkv/history/undo", json!({ "revision": 3 })).0, "409");
     assert_eq!(post("raftkv/history/undo", json!({ "revision": 3, "overwrite_until": 4 })).1["keys"], "1");
-    assert_eq!(member.cli(&["get", "k"]).json()["kvs"][0]["value"], "1");
+    assert_eq!(member.value("k"), "1");
 }

@@ -39,9 +39,9 @@ use tonic::transport::Channel;
 use tower::{Service, ServiceExt};
 
 use crate::network::connections::{self, PresentedCertificate};
-use crate::process::free_address;
-use crate::protos::{WORKER_SESSION, grpc_methods};
-use crate::workers::{FirstMember, with_deadline};
+use crate::process::{free_address, with_deadline};
+use crate::protos::{WORKER_SESSION, frame, framed, grpc_methods};
+use crate::workers::FirstMember;
 
 /// A member with its client listener, tasks of two workers, and a user's key. One of the workers is
 /// hostile.
@@ -131,26 +131,9 @@ impl HostileWorkerFixture {
 
 fn assert_no_secrets(what: &str, received: &[u8], secrets: &[Vec<u8>]) {
     for secret in secrets {
-        let there = received.windows(secret.len()).any(|part| part == secret.as_slice());
-        assert!(
-            !there,
-            "{what} tells {}: {}",
-            String::from_utf8_lossy(secret),
-            String::from_utf8_lossy(received)
-        );
+        let there = memchr::memmem::find(received, secret).is_some();
+        assert!(!there, "{what} tells {}: {}", secret.escape_ascii(), received.escape_ascii());
     }
-}
-
-fn frame(flag: u8, length: u32, message: &[u8]) -> Vec<u8> {
-    let mut frame = BytesMut::new();
-    frame.put_u8(flag);
-    frame.put_u32(length);
-    frame.put_slice(message);
-    frame.to_vec()
-}
-
-fn framed(message: &[u8]) -> Vec<u8> {
-    frame(0, u32::try_from(message.len()).unwrap(), message)
 }
 
 /// The bodies sent to every method: nothing, an empty message, a range of all keys, the ID of

@@ -4,7 +4,8 @@
 use std::net::{TcpStream, UdpSocket};
 use std::time::Duration;
 
-use crate::process::{Member, raft_kv};
+use crate::client_files::ClientFiles;
+use crate::process::one_member;
 
 /// Datagrams that no client sends: random bytes, and QUIC headers followed by random bytes.
 fn invalid_datagrams() -> Vec<Vec<u8>> {
@@ -30,8 +31,7 @@ fn invalid_datagrams() -> Vec<Vec<u8>> {
 
 #[test]
 fn member_ignores_invalid_datagrams() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut one = Member::init(folder.path());
+    let (_folder, mut one) = one_member();
     one.cli(&["put", "k", "v"]).json();
     let before = one.revision();
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -45,15 +45,13 @@ fn member_ignores_invalid_datagrams() {
     );
     assert!(one.running.is_running());
     assert_eq!(one.revision(), before);
-    assert_eq!(one.cli(&["get", "k"]).json()["kvs"][0]["value"], "v");
+    assert_eq!(one.value("k"), "v");
 }
 
 #[test]
 fn client_reports_invalid_datagrams_as_no_response() {
-    let folder = tempfile::tempdir().unwrap();
-    let one = Member::init(folder.path());
-    let out = folder.path().join("client");
-    let files = one.cli(&["cert", "issue", "tester", "--out", out.to_str().unwrap()]).json();
+    let (folder, one) = one_member();
+    let files = ClientFiles::issue(&one, "tester", folder.path(), &[]);
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     let place = socket.local_addr().unwrap().to_string();
     socket.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
@@ -69,20 +67,7 @@ fn client_reports_invalid_datagrams_as_no_response() {
             }
         }
     });
-    let file = |name: &str| files[name].as_str().unwrap();
-    let ended = raft_kv(&[
-        "get",
-        "k",
-        "--json",
-        "--endpoints",
-        &place,
-        "--cacert",
-        file("cacert"),
-        "--cert",
-        file("cert"),
-        "--key",
-        file("key"),
-    ]);
+    let ended = files.cli(&place, &["get", "k"]);
     drop(stop);
     sender.join().unwrap();
     ended.assert_fails(3, &["not_done"]);

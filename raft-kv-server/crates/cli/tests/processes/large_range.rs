@@ -13,6 +13,8 @@ use test_kit::free_addr;
 use tonic::Code;
 use tower::ServiceExt;
 
+use crate::protos::framed;
+
 const VALUE_BYTES: usize = 900 * 1024;
 const KEYS: usize = 90;
 
@@ -22,10 +24,13 @@ async fn member(folder: &std::path::Path) -> Node {
     let node = Node::create(config).await.unwrap();
     node.leadership().wait_for(|leadership| leadership.ready).await.unwrap();
     for at in 0..KEYS {
-        let (key, value) = (key(at).into(), value(at).into());
-        node.client().put_with(PutRequest { key, value, ..PutRequest::default() }).await.unwrap();
+        node.client().put(key(at), value(at)).await.unwrap();
     }
     node
+}
+
+fn router(node: &Node) -> axum::Router {
+    routes::grpc(EtcdApi::new(node.local(), node.cluster(), node.id())).prepare().into_axum_router()
 }
 
 fn key(at: usize) -> String {
@@ -44,8 +49,7 @@ fn all() -> RangeRequest {
 async fn large_responses_are_one_message() {
     let folder = tempfile::tempdir().unwrap();
     let node = member(folder.path()).await;
-    let routes = routes::grpc(EtcdApi::new(node.local(), node.cluster(), node.id()));
-    let mut client = KvClient::new(routes.prepare().into_axum_router()).max_decoding_message_size(usize::MAX);
+    let mut client = KvClient::new(router(&node)).max_decoding_message_size(usize::MAX);
     let mut check = async |request: RangeRequest, keys: usize, more: bool| {
         let found = client.range(request).await.unwrap().into_inner();
         assert_eq!((found.kvs.len(), found.more, found.count), (keys, more, KEYS as i64));
@@ -60,8 +64,7 @@ async fn large_responses_are_one_message() {
     check(RangeRequest { limit: 80, ..all() }, 80, true).await;
     check(RangeRequest { serializable: true, ..all() }, KEYS, false).await;
     // Reads an older revision after one key has changed.
-    let overwrite = PutRequest { key: key(3).into(), value: "x".into(), ..PutRequest::default() };
-    node.client().put_with(overwrite).await.unwrap();
+    node.client().put(key(3), "x").await.unwrap();
     let header = check(RangeRequest { revision: KEYS as i64 + 1, ..all() }, KEYS, false).await;
     assert_eq!(header.revision, KEYS as i64 + 2);
     let sorted =
@@ -74,21 +77,15 @@ async fn large_responses_are_one_message() {
 async fn compaction_ends_a_response_in_progress() {
     let folder = tempfile::tempdir().unwrap();
     let node = member(folder.path()).await;
-    let routes = routes::grpc(EtcdApi::new(node.local(), node.cluster(), node.id()));
-    let message = all().encode_to_vec();
-    let framed = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
     let request = http::Request::post("/etcdserverpb.KV/Range")
         .header("content-type", "application/grpc")
         .header("te", "trailers")
-        .body(Full::new(bytes::Bytes::from(framed)))
+        .body(Full::new(bytes::Bytes::from(framed(&all().encode_to_vec()))))
         .unwrap();
-    let router = routes.prepare().into_axum_router();
-    let mut body = router.oneshot(request).await.unwrap().into_body();
+    let mut body = router(&node).oneshot(request).await.unwrap().into_body();
     let first = body.frame().await.unwrap().unwrap().into_data().unwrap();
     assert!(u32::from_be_bytes(first[1..5].try_into().unwrap()) as usize > KEYS * VALUE_BYTES);
-    let mut client = KvClient::new(
-        routes::grpc(EtcdApi::new(node.local(), node.cluster(), node.id())).prepare().into_axum_router(),
-    );
+    let mut client = KvClient::new(router(&node));
     let delete = DeleteRangeRequest { key: "large/".into(), range_end: "large0".into(), prev_kv: false };
     let revision = client.delete_range(delete).await.unwrap().into_inner().header.unwrap().revision;
     node.client().compact(revision, true).await.unwrap();

@@ -1,7 +1,7 @@
 //! The metrics that etcd's dashboard and alerts use.
 
 use crate::etcdctl::Etcdctl;
-use crate::process::{Member, spawn, wait_until};
+use crate::process::{cluster_of, spawn, wait_until};
 
 /// Every metric in the expressions of etcd's mixin (contrib/mixin of etcd 3.7), except `up`. Each
 /// has the type that it has in etcd, and the labels that the expressions select or group by.
@@ -49,8 +49,7 @@ fn values(page: &str, name: &str, labels: &str) -> Vec<f64> {
 
 #[test]
 fn all_metrics_of_etcds_dashboard_and_alerts_are_served_with_tools() {
-    let folder = tempfile::tempdir().unwrap();
-    let members = Member::cluster(folder.path(), 3);
+    let (folder, members) = cluster_of(3);
     let etcdctl = Etcdctl::of(&members[0], folder.path());
     etcdctl.run(&["put", "key", "value"]).assert_success();
     let page = members[0].metrics();
@@ -87,7 +86,7 @@ fn all_metrics_of_etcds_dashboard_and_alerts_are_served_with_tools() {
     };
     assert_eq!(open("Watch"), 0.0);
     let watch = spawn(etcdctl.command(&["watch", "key"]));
-    wait_until("the watch is shown", || (open("Watch") == 1.0).then_some(()));
+    wait_until("the watch is shown", || open("Watch") == 1.0);
     drop(watch);
-    wait_until("the watch has ended", || (open("Watch") == 0.0).then_some(()));
+    wait_until("the watch has ended", || open("Watch") == 0.0);
 }

@@ -24,7 +24,9 @@ use serde_json::Value;
 use tokio::runtime::Runtime;
 use tonic::transport::Channel;
 
-use crate::process::{self, LIMIT, Member, Process, command, free_address, spawn, wait_until};
+use crate::process::{
+    LIMIT, Member, Process, command_on, raft_kv, spawn, text_field, wait_for, wait_for_success, wait_until,
+};
 
 const MARGIN: i64 = 1_000_000_000;
 
@@ -78,7 +80,7 @@ impl SourceEtcd {
         let places = [EtcdEndpoint::parse(&url, false).unwrap()];
         let channel = runtime.block_on(async { channel(&places, 0, config) });
         let etcd = Self { _process: process, url, runtime, channel };
-        wait_until("etcd responds", || etcd.try_revision());
+        wait_for("etcd responds", || etcd.try_revision());
         etcd
     }
 
@@ -179,12 +181,8 @@ fn keys_of(member: &Member) -> KeysWithLeases {
 
 fn lease_ids(member: &Member) -> Vec<String> {
     let answer = member.cli(&["lease", "ls"]).json();
-    let mut ids: Vec<String> = answer["leases"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|lease| lease["id"].as_str().unwrap().to_owned())
-        .collect();
+    let mut ids: Vec<_> =
+        answer["leases"].as_array().unwrap().iter().map(|it| text_field(it, "id")).collect();
     ids.sort();
     ids
 }
@@ -211,9 +209,7 @@ fn check_migration(answer: &Value, etcd: &SourceEtcd, member: &Member) {
 }
 
 fn mirror(member: &Member, etcd: &SourceEtcd, more: &[&str]) -> Process {
-    let mut mirror = command(&["mirror", "--from", &etcd.url, "--json"]);
-    mirror.args(more).arg("--data-dir").arg(&member.data_dir);
-    spawn(mirror)
+    spawn(command_on(&member.data_dir, &[&["mirror", "--from", &etcd.url], more].concat()))
 }
 
 #[test]
@@ -223,10 +219,8 @@ fn killed_import_continues_with_an_exact_copy_with_tools() {
     // In key order, the large values are between a few and many small ones.
     etcd.fill(5000, 40);
     let member = Member::init(folder.path());
-    let mut import = command(&["import", "--from", &etcd.url, "--json"]);
-    import.arg("--data-dir").arg(&member.data_dir);
-    let mut killed = spawn(import);
-    wait_until("some keys are copied", || (count(&member) > 200).then_some(()));
+    let mut killed = spawn(command_on(&member.data_dir, &["import", "--from", &etcd.url]));
+    wait_until("some keys are copied", || count(&member) > 200);
     assert!(killed.is_running(), "the import finished before it was killed");
     killed.kill();
     assert!(count(&member) < 5300, "the import was killed before its end");
@@ -257,7 +251,7 @@ fn mirror_follows_a_changing_source_with_tools() {
     let member = Member::init(folder.path());
     let mut first = mirror(&member, &etcd, &[]);
     let has = |key: &str| member.cli(&["get", key]).code == Some(0);
-    wait_until("the initial copy is complete", || has("key/00399").then_some(()));
+    wait_until("the initial copy is complete", || has("key/00399"));
     let change = |round: usize| {
         for n in 0..20 {
             etcd.put(format!("key/{:05}", (n * 7 + round) % 400), format!("round {round}"), 0);
@@ -278,7 +272,7 @@ fn mirror_follows_a_changing_source_with_tools() {
     for round in 0..4 {
         change(round);
     }
-    wait_until("a change is copied", || has("leased/3").then_some(()));
+    wait_until("a change is copied", || has("leased/3"));
     first.kill();
     for round in 4..8 {
         change(round);
@@ -287,7 +281,7 @@ fn mirror_follows_a_changing_source_with_tools() {
     for round in 8..12 {
         change(round);
     }
-    wait_until("a later change is copied", || has("leased/11").then_some(()));
+    wait_until("a later change is copied", || has("leased/11"));
     let ended = second.stop().unwrap();
     check_migration(&ended.json(), &etcd, &member);
     let three = member.cli(&["get", "three/", "--prefix"]).json();
@@ -305,23 +299,21 @@ fn differences_are_found_and_corrected_with_tools() {
     etcd.put("b", "1", 0);
     let member = Member::init(folder.path());
     let running = mirror(&member, &etcd, &[]);
-    wait_until("b is copied", || (member.cli(&["get", "b"]).code == Some(0)).then_some(()));
+    wait_for_success("b is copied", || member.cli(&["get", "b"]));
     etcd.put("c", "1", 0);
-    wait_until("c is copied", || (member.cli(&["get", "c"]).code == Some(0)).then_some(()));
+    wait_for_success("c is copied", || member.cli(&["get", "c"]));
     member.cli(&["put", "b", "mutation"]).json();
     member.cli(&["put", "z", "mutation"]).json();
     running.stop().unwrap().assert_fails(1, &["key b has a different value", "run the same command again"]);
     // A client watches the new cluster during the migration.
     let next = (member.revision() + 1).to_string();
-    let mut words = command(&["watch", "", "--prefix", "--json", "--from-revision", &next]);
-    words.arg("--data-dir").arg(&member.data_dir);
-    let mut watch = spawn(words);
+    let mut watch = spawn(command_on(&member.data_dir, &["watch", "", "--prefix", "--from-revision", &next]));
     member.cli(&["put", "z", "again"]).json();
-    wait_until("the watch has begun", || watch.next_json().ok().filter(|event| event["key"] == "z"));
+    wait_for("the watch has begun", || watch.next_json().ok().filter(|event| event["key"] == "z"));
     let ended = mirror(&member, &etcd, &["--until-caught-up"]).finish().unwrap();
     check_migration(&ended.json(), &etcd, &member);
     // The migration raises the revision, so the watch would miss events. It must end with an error.
-    wait_until("the watch reports the compaction", || {
+    wait_for("the watch reports the compaction", || {
         watch.next_json().ok().filter(|event| event["type"] == "compacted")
     });
     watch.finish().unwrap().assert_fails(1, &["compacted"]);
@@ -368,7 +360,7 @@ fn import_usage_errors_are_reported() {
         (&["mirror", "--from", "h:1", "--margin", "-1"], "--margin"),
         (&["mirror", "--from", "h:1", "--from-cacert", "no/such/file"], "no/such/file"),
     ] {
-        process::raft_kv(words).assert_fails(2, &[part]);
+        raft_kv(words).assert_fails(2, &[part]);
     }
     assert!(LIMIT.as_secs() > 30, "longer than the retries at the source");
 }

@@ -9,37 +9,35 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use raft_kv::credentials_of;
 use serde_json::Value;
 
-use crate::external_roots::custom_root;
+use crate::client_files::ClientFiles;
+use crate::custom_root::CustomRoot;
 use crate::process::{
-    CommandOutput, Member, Process, command, free_address, metrics, raft_kv, raft_kv_with_input, run, spawn,
-    text_field, token_file, wait_until,
+    CommandOutput, Member, Process, cli_on, cluster_of, command_on, free_address, metric, metrics,
+    new_member, path_str, spawn, text_field, token_file, wait_for, wait_for_failure, wait_for_success,
+    wait_until,
 };
 
 /// The credentials directory and the node ID of a client or worker.
 struct OfflineNode {
-    folder: PathBuf,
+    files: ClientFiles,
     id: String,
 }
 
 impl OfflineNode {
     fn enroll(member: &Member, role: &str, name: &str, folder: &Path) -> Self {
         let token = text_field(&member.cli(&["token", "create", role]).json(), "token");
-        let folder = folder.join(name);
-        let out = folder.to_str().unwrap();
-        let words =
-            ["enroll", "--token-file", "-", "--endpoints", &member.addr, "--name", name, "--out", out];
-        raft_kv_with_input(&words, token.as_bytes()).assert_success();
-        let id = wait_until("the node is listed", || {
+        let files = ClientFiles(folder.join(name));
+        files.enroll(&member.addr, &token, name).assert_success();
+        let id = wait_for("the node is listed", || {
             let nodes = member.cli(&["node", "ls"]).json();
             let found = nodes["nodes"].as_array()?.iter().find(|node| node["name"] == name)?;
             Some(text_field(found, "id"))
         });
-        Self { folder, id }
+        Self { files, id }
     }
 
     fn cli(&self, member: &Member, words: &[&str]) -> CommandOutput {
-        let at = ["--json", "--endpoints", &member.addr, "--cert-dir", self.folder.to_str().unwrap()];
-        raft_kv(&[words, &at[..]].concat())
+        self.files.cli(&member.addr, words)
     }
 }
 
@@ -49,14 +47,9 @@ fn expect_message(process: &mut Process, parts: &[&str]) {
     parts.iter().for_each(|part| assert!(message.contains(part), "no {part:?} in {message}"));
 }
 
-fn metric_value(page: &str, name: &str) -> i64 {
-    let found = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
-    found.unwrap_or_else(|| panic!("no {name} in {page}")).trim().parse().unwrap()
-}
-
 fn rotation_metrics(member: &Member) -> (i64, i64) {
     let page = member.metrics();
-    (metric_value(&page, "raft_kv_ca_rotation_phase"), metric_value(&page, "raft_kv_ca_pending_nodes"))
+    (metric::<i64>(&page, "raft_kv_ca_rotation_phase"), metric::<i64>(&page, "raft_kv_ca_pending_nodes"))
 }
 
 /// Whether the member itself has stored a key.
@@ -67,7 +60,7 @@ fn has_key(member: &Member, key: &str) -> Option<()> {
 /// Follows the instructions of the error messages until the node is served again with its old ID.
 fn follow_instructions(offline: &OfflineNode, member: &Member, role: &str) {
     let token = text_field(&member.cli(&["token", "create", role, "--uses", "1"]).json(), "token");
-    let token = token_file(offline.folder.parent().unwrap(), &token);
+    let token = token_file(offline.files.0.parent().unwrap(), &token);
     let renew = ["cert", "renew", "--token-file", &token];
     let readmit = format!("raft-kv node readmit {}", offline.id);
     assert_eq!(member.cli(&["node", "inspect", &offline.id]).json()["excluded"], true);
@@ -75,37 +68,30 @@ fn follow_instructions(offline: &OfflineNode, member: &Member, role: &str) {
     member.cli(&["node", "readmit", &offline.id]).json();
     assert_eq!(offline.cli(member, &renew).json()["renewed"], 1);
     let node = member.cli(&["node", "inspect", &offline.id]).json();
-    assert_eq!(
-        (text_field(&node, "id"), &node["pending"]),
-        (offline.id.clone(), &Value::Bool(false)),
-        "{node}"
-    );
+    assert!(node["id"] == offline.id && node["pending"] == false, "{node}");
     // From now on the node renews its certificate without a token.
     assert_eq!(offline.cli(member, &["cert", "renew"]).json()["renewed"], 1);
 }
 
 #[test]
 fn offline_nodes_are_readmitted_after_a_theft() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut members = Member::cluster(folder.path(), 3);
+    let (folder, mut members) = cluster_of(3);
     let offline = |role: &str, name: &str| OfflineNode::enroll(&members[0], role, name, folder.path());
     let (alice, client) = (offline("client", "alice"), offline("client", "client"));
     let worker = offline("worker", "worker");
     members[0].cli(&["put", "k", "v"]).json();
     let mut third = members.pop().unwrap();
-    wait_until("the member has the key", || has_key(&third, "k"));
+    wait_for("the member has the key", || has_key(&third, "k"));
     third.running.kill();
 
     // The metrics show that the rotation is waiting, and for how many nodes.
     assert_eq!(rotation_metrics(&members[0]), (0, 0));
     members[0].cli(&["ca", "rotate", "--yes", "--detach"]).assert_success();
     for member in &members {
-        wait_until("the metrics show the rotation", || (rotation_metrics(member) == (2, 4)).then_some(()));
+        wait_until("the metrics show the rotation", || rotation_metrics(member) == (2, 4));
     }
     members[1].cli(&["ca", "abort"]).assert_success();
-    wait_until("the metrics show the end of the rotation", || {
-        (rotation_metrics(&members[0]) == (0, 0)).then_some(())
-    });
+    wait_until("the metrics show the end of the rotation", || rotation_metrics(&members[0]) == (0, 0));
 
     let rotated = |late: &[&OfflineNode]| {
         let progress = members[0].cli(&["ca", "rotate", "--stolen", "--yes"]);
@@ -135,24 +121,22 @@ fn offline_nodes_are_readmitted_after_a_theft() {
 
     // A member that starts after the rotation logs that it is excluded. The command in the message
     // readmits it.
-    let mut words = command(&["get", "k", "--json", "--endpoints", &members[0].addr]);
-    words.arg("--data-dir").arg(&third.data_dir);
-    run(words, &[]).assert_fails(1, &["root was replaced", "raft-kv start --token-file FILE"]);
+    cli_on(&third.data_dir, &["get", "k", "--endpoints", &members[0].addr])
+        .assert_fails(1, &["root was replaced", "raft-kv start --token-file FILE"]);
     let dir = third.data_dir.clone();
-    let mut run = command(&["start", "--json", "--data-dir", dir.to_str().unwrap()]);
+    let mut run = command_on(&dir, &["start"]);
     run.env("RUST_LOG", "warn");
     let mut woken = spawn(run);
     let parts = ["reject each other's certificates", "root was replaced", "raft-kv start --token-file FILE"];
     expect_message(&mut woken, &parts);
     drop(woken);
     let token = token_file(folder.path(), &members[0].token());
-    let mut again =
-        Member::start(&["start", "--token-file", &token], &dir).unwrap_or_else(|ended| panic!("{ended:?}"));
+    let mut again = Member::start(&["start", "--token-file", &token], &dir).unwrap();
     expect_message(&mut again.running, &[&format!("raft-kv node readmit {}", third.id)]);
     members[1].cli(&["node", "readmit", "three"]).json();
     assert_eq!(again.id, third.id);
     for key in ["k", "alice", "client"] {
-        wait_until("the member has all keys", || has_key(&again, key));
+        wait_for("the member has all keys", || has_key(&again, key));
     }
     again.cli(&["put", "after", "1"]).json();
 }
@@ -160,24 +144,19 @@ fn offline_nodes_are_readmitted_after_a_theft() {
 #[test]
 fn certificate_expiry_is_reported() {
     let folder = tempfile::tempdir().unwrap();
-    let (listen, validity) = (free_address(), 30);
-    let lasting = format!("{validity}s");
-    let words = ["start", "--name", "one", "--cert-validity", &lasting, "--listen-addr", &listen];
-    let words = [&words[..], &["--etcd-addr", "127.0.0.1:0"]].concat();
-    let member =
-        Member::start(&words, &folder.path().join("one")).unwrap_or_else(|ended| panic!("{ended:?}"));
+    let validity = 30;
+    let member = Member::init_with(folder.path(), &["--cert-validity", &format!("{validity}s")]);
     let now = || SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs() as i64;
 
     // A member renews its own certificate in time, so the expiry in metrics and info increases.
-    let first = metric_value(&member.metrics(), "raft_kv_certificate_expiry_timestamp_seconds");
+    let first = metric::<i64>(&member.metrics(), "raft_kv_certificate_expiry_timestamp_seconds");
     assert!((now() - 5..=now() + validity + 5).contains(&first), "{first}");
-    let out = folder.path().join("client");
-    member.cli(&["cert", "issue", "client", "--out", out.to_str().unwrap()]).json();
+    let files = ClientFiles::issue(&member, "client", folder.path(), &[]);
     let id = text_field(&member.cli(&["node", "inspect", "client"]).json(), "id");
-    let unattended = OfflineNode { folder: out, id };
+    let unattended = OfflineNode { files, id };
     member.cli(&["put", "k", "v"]).json();
-    let renewed = wait_until("the certificate is renewed", || {
-        let ends = metric_value(&member.metrics(), "raft_kv_certificate_expiry_timestamp_seconds");
+    let renewed = wait_for("the certificate is renewed", || {
+        let ends = metric::<i64>(&member.metrics(), "raft_kv_certificate_expiry_timestamp_seconds");
         (ends > first).then_some(ends)
     });
     let info = member.cli(&["info"]).json();
@@ -185,22 +164,19 @@ fn certificate_expiry_is_reported() {
 
     // This client does not renew its certificate. It receives a warning while the certificate is
     // valid, and an error afterwards.
-    let warned = wait_until("the client receives a warning", || {
+    let warned = wait_for("the client receives a warning", || {
         let ended = unattended.cli(&member, &["get", "k"]);
         (ended.code == Some(0) && ended.stderr.contains("certificate expires in")).then_some(ended)
     });
     assert!(warned.stderr.contains("raft-kv cert renew"), "{warned:?}");
-    let message = wait_until("the certificate has expired", || {
-        let ended = unattended.cli(&member, &["get", "k"]);
-        (ended.code != Some(0)).then_some(ended)
-    });
+    let message = wait_for_failure("the certificate has expired", || unattended.cli(&member, &["get", "k"]));
     message.assert_fails(1, &["it expired on", "raft-kv enroll", "raft-kv cert issue"]);
     // The cluster deletes the node's record when its certificate expires. Its ID can't be used
     // again, so the client has to enroll as a new node.
-    let credentials = raft_kv::read_credentials_in(&unattended.folder).unwrap();
+    let credentials = unattended.files.credentials();
     let ended =
         raft_kv_net::pki::certificate_validity(&credentials.chain[0]).unwrap().1 + Duration::from_secs(2);
-    wait_until("the last second of the certificate has passed", || (SystemTime::now() > ended).then_some(()));
+    wait_until("the last second of the certificate has passed", || SystemTime::now() > ended);
     let token = text_field(&member.cli(&["token", "create", "client"]).json(), "token");
     let token = token_file(folder.path(), &token);
     let refused = unattended.cli(&member, &["cert", "renew", "--token-file", &token]);
@@ -251,88 +227,41 @@ openssl ca -batch -notext -config "$work/ca.conf" -in "$work/request.pem" -subj 
     -startdate "$(at not_before)" -enddate "$(at not_after)" -extfile "$work/extensions"
 "#;
 
-/// A custom root certificate whose signing key is not stored in the cluster.
-struct ExternalCa {
-    folder: PathBuf,
-}
-
-impl ExternalCa {
-    fn new(folder: &Path) -> Self {
-        let folder = custom_root(folder);
-        let script = folder.join("signer.sh");
-        std::fs::write(&script, SIGNER).unwrap();
-        std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o700)).unwrap();
-        Self { folder }
-    }
-
-    fn file(&self, name: &str) -> String {
-        self.folder.join(name).to_str().unwrap().to_owned()
-    }
-
-    /// The options that configure this signer for a member.
-    fn signer_options(&self) -> Vec<String> {
-        let mut words = vec!["--external-signer".to_owned(), self.file("signer.sh")];
-        for name in ["signing.pem", "signing.key"] {
-            words.extend(["--external-signer-arg".to_owned(), self.file(name)]);
-        }
-        words
-    }
-
-    fn set_sealed(&self, sealed: bool) {
-        let file = self.folder.join("sealed");
-        if sealed { std::fs::write(file, "").unwrap() } else { std::fs::remove_file(file).unwrap() }
-    }
-}
-
 fn certificate_expiry(data_dir: &Path) -> SystemTime {
     let (own, _) = credentials_of(data_dir).unwrap();
     raft_kv_net::pki::certificate_validity(&own.chain[0]).unwrap().1
 }
 
-fn cli_on(data_dir: &Path, words: &[&str]) -> CommandOutput {
-    raft_kv(&[words, &["--json", "--data-dir", data_dir.to_str().unwrap()]].concat())
-}
-
-fn concat_args<'a>(words: &[&'a str], more: &'a [String]) -> Vec<&'a str> {
-    words.iter().copied().chain(more.iter().map(String::as_str)).collect()
-}
-
 #[test]
 fn cluster_with_expired_certificates_recovers_with_its_signer_with_tools() {
     let folder = tempfile::tempdir().unwrap();
-    let external_ca = ExternalCa::new(&folder.path().join("ca"));
-    let (signer, chain) = (external_ca.signer_options(), external_ca.file("chain.pem"));
+    let script = folder.path().join("signer.sh");
+    std::fs::write(&script, SIGNER).unwrap();
+    std::fs::set_permissions(&script, std::fs::Permissions::from_mode(0o700)).unwrap();
+    let root = CustomRoot::new(folder.path().join("ca"), &[path_str(&script)]);
+    let signer = root.with_signer(&[]);
     let (listen, one) = (free_address(), folder.path().join("one"));
     let etcd_addr = free_address();
     let place =
         ["--name", "one", "--listen-addr", &listen, "--etcd-addr", &etcd_addr, "--cert-validity", "40s"];
-    let mut init = command(&concat_args(&["start", "--json", "--ca-cert", &chain], &signer));
-    init.args(place).arg("--data-dir").arg(&one);
+    let mut init = command_on(&one, &root.with_signer(&["start", "--ca-cert", &root.file("chain.pem")]));
+    init.args(place);
     let mut first = spawn(init);
-    wait_until("the member serves requests", || {
-        (cli_on(&one, &["put", "k", "v"]).code == Some(0)).then_some(())
-    });
+    wait_for_success("the member serves requests", || cli_on(&one, &["put", "k", "v"]));
     let token = text_field(&cli_on(&one, &["join-token", "manager"]).json(), "token");
     let token = token_file(folder.path(), &token);
-    let (at, two) = (free_address(), folder.path().join("two"));
-    let words =
-        ["start", "--name", "two", "--listen-addr", &at, "--etcd-addr", "off", "--cert-validity", "40s"];
-    let more = [&signer[..], &["--token-file".into(), token, "--join".into(), listen]].concat();
-    let mut second =
-        Member::start(&concat_args(&words, &more), &two).unwrap_or_else(|ended| panic!("{ended:?}"));
-    wait_until("both members are voters", || {
-        let listed = second.cli(&["member", "ls"]).json();
-        listed["members"].as_array()?.iter().all(|member| member["role"] == "voter").then_some(())
-    });
+    let two = folder.path().join("two");
+    let options = ["--etcd-addr", "off", "--cert-validity", "40s", "--token-file", &token, "--join", &listen];
+    let mut second = Member::start_command(new_member("two", &root.with_signer(&options)), &two).unwrap();
+    second.wait_for_voters(2);
 
     // The certificate is renewed every few seconds.
     wait_until("the certificate is renewed, and the metrics agree", || {
         let (info, page) = (cli_on(&one, &["info"]).json(), metrics(&one, &etcd_addr));
-        let ends = Some(metric_value(&page, "raft_kv_certificate_expiry_timestamp_seconds"));
-        (info["certificate_expires_soon"] == false && info["certificate_expires"].as_i64() == ends)
-            .then_some(())
+        let ends = Some(metric::<i64>(&page, "raft_kv_certificate_expiry_timestamp_seconds"));
+        info["certificate_expires_soon"] == false && info["certificate_expires"].as_i64() == ends
     });
-    external_ca.set_sealed(true);
+    std::fs::write(root.file("sealed"), "").unwrap();
     expect_message(&mut first, &["the vault is sealed"]);
     let parts = ["expires soon and could not be renewed", "WARN", "external signer", "exit status: 7"];
     expect_message(&mut first, &parts);
@@ -345,20 +274,17 @@ fn cluster_with_expired_certificates_recovers_with_its_signer_with_tools() {
     drop(first);
     second.running.kill();
     let until_both = certificate_expiry(&one).max(certificate_expiry(&two));
-    wait_until("both certificates have expired", || (SystemTime::now() > until_both).then_some(()));
-    let run = |dir: &Path, more: &[String]| {
-        Member::start(&concat_args(&["start", "--cert-validity", "1h"], more), dir)
-    };
-    let refused = |more: &[String]| run(&one, more).map(|member| member.id).unwrap_err();
+    wait_until("both certificates have expired", || SystemTime::now() > until_both);
+    let run =
+        |dir: &Path, more: &[&str]| Member::start(&[&["start", "--cert-validity", "1h"], more].concat(), dir);
+    let refused = |more: &[&str]| run(&one, more).unwrap_err();
     refused(&[]).assert_fails(1, &["it expired on", "--external-signer", "raft-kv start --token-file FILE"]);
     refused(&signer).assert_fails(1, &["external signer"]);
-    external_ca.set_sealed(false);
-    let again = [&one, &two].map(|dir| run(dir, &signer).unwrap_or_else(|ended| panic!("{ended:?}")));
+    std::fs::remove_file(root.file("sealed")).unwrap();
+    let again = [&one, &two].map(|dir| run(dir, &signer).unwrap());
     assert_eq!((&again[0].id, &again[1].id), (&id, &second.id));
-    wait_until("the member has all keys", || has_key(&again[0], "k"));
-    wait_until("the cluster accepts writes", || {
-        (again[1].cli(&["put", "after", "1"]).code == Some(0)).then_some(())
-    });
+    wait_for("the member has all keys", || has_key(&again[0], "k"));
+    wait_for_success("the cluster accepts writes", || again[1].cli(&["put", "after", "1"]));
     assert!(certificate_expiry(&one) > until_both && certificate_expiry(&two) > until_both);
     let info = again[0].cli(&["info"]).json();
     assert_eq!(info["certificate_expires_soon"], false, "{info}");

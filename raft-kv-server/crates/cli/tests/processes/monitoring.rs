@@ -10,8 +10,9 @@ use rustls::ClientConfig;
 
 use crate::network::connections::accept_any_server;
 use crate::process::{
-    CommandOutput, Member, command, connect, free_address, get, get_with_tls, http_request, path_str,
-    raft_kv, raft_kv_with_input, spawn, text_field, tls_config_for, wait_until,
+    CommandOutput, Member, command_on, connect, free_address, get, get_with_tls, http_request, new_member,
+    one_member, path_str, raft_kv, raft_kv_with_input, spawn, text_field, tls_config_for, wait_for,
+    wait_for_success, wait_until,
 };
 
 /// A client that trusts the roots of the member with its data in `data_dir`.
@@ -20,10 +21,8 @@ fn with_roots_of(data_dir: &Path) -> ClientConfig {
 }
 
 fn start(folder: &Path, metrics_addr: &str, more: &[&str]) -> Member {
-    let listen = free_address();
-    let words = ["start", "--name", "first-name", "--listen-addr", &listen, "--metrics-addr", metrics_addr];
-    Member::start(&[&words[..], more].concat(), &folder.join("one"))
-        .unwrap_or_else(|ended| panic!("{ended:?}"))
+    let options = [&["--metrics-addr", metrics_addr], more].concat();
+    Member::start_command(new_member("first-name", &options), &folder.join("one")).unwrap()
 }
 
 fn ready(data_dir: &Path) -> CommandOutput {
@@ -33,7 +32,7 @@ fn ready(data_dir: &Path) -> CommandOutput {
 #[test]
 fn public_pages_contain_nothing_secret() {
     let (folder, addr) = (tempfile::tempdir().unwrap(), free_address());
-    let one = start(folder.path(), &addr, &["--etcd-addr", "127.0.0.1:0"]);
+    let one = start(folder.path(), &addr, &[]);
     let mut two = one.add_member("second-name", folder.path());
     one.wait_for_voters(2);
     one.cli(&["put", "secret-key", "secret-value"]).assert_success();
@@ -45,7 +44,7 @@ fn public_pages_contain_nothing_secret() {
             assert!(!response.contains(secret), "{path} contains {secret}: {response}");
         }
     };
-    wait_until("the member is ready", || (get(&addr, "/readyz").0 == 200).then_some(()));
+    wait_until("the member is ready", || get(&addr, "/readyz").0 == 200);
     check("/metrics", 200, "etcd_server_has_leader 1");
     check("/readyz?verbose", 200, "[+]linearizable_read ok\n");
     check("/readyz/non_learner", 200, "ok\n");
@@ -60,33 +59,28 @@ fn public_pages_contain_nothing_secret() {
     assert!(code == 200 && response.ends_with("\r\n\r\n"), "{response}");
 
     two.running.kill();
-    wait_until("the member has no quorum", || (get(&addr, "/readyz").0 == 503).then_some(()));
+    wait_until("the member has no quorum", || get(&addr, "/readyz").0 == 503);
     check("/readyz?verbose", 503, "[-]linearizable_read failed");
     check("/readyz?exclude=linearizable_read", 200, "ok\n");
     check("/livez", 200, "ok\n");
-    wait_until("there is no leader", || {
-        get(&addr, "/metrics").1.contains("etcd_server_has_leader 0").then_some(())
-    });
+    wait_until("there is no leader", || get(&addr, "/metrics").1.contains("etcd_server_has_leader 0"));
     check("/health", 503, "RAFT NO LEADER");
     ready(&one.data_dir).assert_fails(3, &["not ready", "linearizable_read"]);
 }
 
 #[test]
 fn member_that_waits_for_its_unlock_key_is_live_but_not_ready() {
-    let folder = tempfile::tempdir().unwrap();
-    let one = Member::init(folder.path());
+    let (_folder, one) = one_member();
     let key = text_field(&one.cli(&["autolock", "on"]).json(), "unlock_key");
-    wait_until("the member is locked", || one.cli(&["autolock"]).stderr.contains("is locked").then_some(()));
-    wait_until("the member is ready", || (ready(&one.data_dir).code == Some(0)).then_some(()));
+    wait_until("the member is locked", || one.cli(&["autolock"]).stderr.contains("is locked"));
+    wait_for_success("the member is ready", || ready(&one.data_dir));
     let mode = std::fs::metadata(one.data_dir.join("monitoring")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o600, "only the owner can connect");
     let data_dir = one.stop();
     ready(&data_dir).assert_fails(3, &["not ready", "no member serves requests"]);
 
     let addr = free_address();
-    let mut start = command(&["start", "--json", "--metrics-tls", "--metrics-addr", &addr, "--data-dir"]);
-    start.arg(&data_dir);
-    let mut running = spawn(start);
+    let mut running = spawn(command_on(&data_dir, &["start", "--metrics-tls", "--metrics-addr", &addr]));
     assert_eq!(running.next_json().unwrap()["event"], "locked");
     // Its own certificate can't be read yet. Kubernetes does not check it.
     let get_unchecked = |path: &str| get_with_tls(&addr, path, accept_any_server(None));
@@ -98,11 +92,9 @@ fn member_that_waits_for_its_unlock_key_is_live_but_not_ready() {
     ready(&data_dir).assert_fails(3, &["needs its unlock key"]);
 
     let unlock = ["unlock", "--data-dir", path_str(&data_dir)];
-    wait_until("the member is unlocked", || {
-        (raft_kv_with_input(&unlock, key.as_bytes()).code == Some(0)).then_some(())
-    });
+    wait_for_success("the member is unlocked", || raft_kv_with_input(&unlock, key.as_bytes()));
     assert_eq!(running.next_json().unwrap()["event"], "serving");
-    wait_until("the member is ready", || (get_unchecked("/readyz").0 == 200).then_some(()));
+    wait_until("the member is ready", || get_unchecked("/readyz").0 == 200);
     ready(&data_dir).assert_success();
     assert_eq!(get(&addr, "/livez").0, 0, "only with TLS");
 }
@@ -110,16 +102,16 @@ fn member_that_waits_for_its_unlock_key_is_live_but_not_ready() {
 #[test]
 fn certificate_of_the_metrics_follows_a_ca_rotation() {
     let (folder, addr) = (tempfile::tempdir().unwrap(), free_address());
-    let one = start(folder.path(), &addr, &["--metrics-tls", "--etcd-addr", "127.0.0.1:0"]);
+    let one = start(folder.path(), &addr, &["--metrics-tls"]);
     let before = credentials_of(&one.data_dir).unwrap().0.roots;
     assert_eq!(get_with_tls(&addr, "/livez", with_roots_of(&one.data_dir)).0, 200);
     one.cli(&["ca", "rotate", "--yes"]).assert_success();
-    wait_until("only the new root is trusted", || {
+    wait_for("only the new root is trusted", || {
         let roots = credentials_of(&one.data_dir).ok()?.0.roots;
         (roots.len() == 1 && roots != before).then_some(())
     });
     wait_until("the certificate is signed by the new root", || {
-        (get_with_tls(&addr, "/livez", with_roots_of(&one.data_dir)).0 == 200).then_some(())
+        get_with_tls(&addr, "/livez", with_roots_of(&one.data_dir)).0 == 200
     });
 }
 
@@ -131,7 +123,7 @@ fn silent_clients_do_not_lock_out_probes() {
     for _ in 0..3 {
         assert_eq!(get(&addr, "/livez").0, 200);
     }
-    wait_until("the member is ready", || (ready(&one.data_dir).code == Some(0)).then_some(()));
+    wait_for_success("the member is ready", || ready(&one.data_dir));
     let page = get(&addr, "/metrics").1;
     assert!(page.contains("etcd_server_leader_changes_seen_total 1"), "{page}");
 }

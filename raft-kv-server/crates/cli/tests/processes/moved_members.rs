@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use crate::process::{Member, free_address, path_str, wait_until};
+use crate::process::{Member, cluster_of, free_address, one_member, path_str, wait_until};
 
 /// The address of `member` in the list that `other` returns.
 fn recorded_addr(other: &Member, member: &Member) -> String {
@@ -14,17 +14,15 @@ fn recorded_addr(other: &Member, member: &Member) -> String {
 /// Starts `member` at another address, and waits until the cluster has recorded it.
 fn moved(member: Member, other: &Member) -> Member {
     let (data_dir, addr) = (member.stop(), free_address());
-    let member = Member::start(&["start", "--listen-addr", &addr], &data_dir)
-        .unwrap_or_else(|ended| panic!("{ended:?}"));
+    let member = Member::start(&["start", "--listen-addr", &addr], &data_dir).unwrap();
     assert_eq!(member.addr, addr);
-    wait_until("the new address is recorded", || (recorded_addr(other, &member) == addr).then_some(()));
+    wait_until("the new address is recorded", || recorded_addr(other, &member) == addr);
     member
 }
 
 #[test]
 fn members_get_new_addresses() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut members = Member::cluster(folder.path(), 3);
+    let (_folder, mut members) = cluster_of(3);
     let (three, two) = (members.remove(2), members.remove(1));
     // While the second one moves, the first one is needed for a quorum.
     let two = moved(two, &members[0]);
@@ -43,15 +41,13 @@ fn members_get_new_addresses() {
 
 #[test]
 fn address_that_is_removed_from_the_file_has_its_default_again() {
-    let folder = tempfile::tempdir().unwrap();
-    let one = Member::init(folder.path());
+    let (folder, one) = one_member();
     let (file, right) = (folder.path().join("raft-kv.toml"), one.addr.clone());
     let data_dir = one.stop();
     let start = |more: &str| {
         let addresses = format!("listen-addr = \"{right}\"\netcd-addr = \"off\"\n");
         fs::write(&file, addresses + more).unwrap();
-        Member::start(&["start", "--config", path_str(&file)], &data_dir)
-            .unwrap_or_else(|ended| panic!("{ended:?}"))
+        Member::start(&["start", "--config", path_str(&file)], &data_dir).unwrap()
     };
     let one = start("advertise-addr = \"127.0.0.3:9\"\n");
     assert_eq!(one.addr, "127.0.0.3:9");
@@ -62,7 +58,7 @@ fn address_that_is_removed_from_the_file_has_its_default_again() {
     // The file never contained this one.
     one.cli(&["member", "update", "one", "--addr", "127.0.0.4:9"]).assert_success();
     wait_until("the member has stored the address", || {
-        fs::read_to_string(data_dir.join("node")).unwrap().contains("advertise = 127.0.0.4:9\n").then_some(())
+        fs::read_to_string(data_dir.join("node")).unwrap().contains("advertise = 127.0.0.4:9\n")
     });
     one.stop();
     assert_eq!(start("").addr, "127.0.0.4:9");

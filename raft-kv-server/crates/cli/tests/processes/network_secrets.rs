@@ -26,12 +26,10 @@ use raft_kv_store::{StateStore, read};
 use serde_json::Value;
 
 use crate::network::capture::{Capture, Direction, Flow, Protocol};
-use crate::network::recorded_cluster::{
-    KEY, PASSWORDS, RecordedCluster, RelayedMember, VALUE, block_on, start_cluster,
-};
+use crate::network::recorded_cluster::{KEY, PASSWORDS, RecordedCluster, RelayedMember, VALUE};
 use crate::network::secret_scanner::{Secrets, encodings};
 use crate::network::{connections, framing};
-use crate::process::{command, spawn, text_field, wait_until};
+use crate::process::{block_on, command, spawn, text_field, wait_for, wait_until};
 
 /// Writes, reads, watches and deletes keys with the command line.
 fn run_key_commands(recorded: &mut RecordedCluster) {
@@ -52,7 +50,7 @@ fn run_key_commands(recorded: &mut RecordedCluster) {
     let lease = text_field(&recorded.with_files(0, "tester", &["lease", "grant", "60"], &[]), "id");
     recorded.with_files(0, "tester", &["put", KEY, VALUE, "--lease", &lease], &[]);
     wait_until("the watch reports the value", || {
-        watch.next_json().expect("the watch continues").to_string().contains(VALUE).then_some(())
+        watch.next_json().expect("the watch continues").to_string().contains(VALUE)
     });
     recorded.record(&["watch"], true, &watch.stop().unwrap());
     recorded.with_files(1, "worker", &["cert", "renew"], &[]);
@@ -64,15 +62,8 @@ fn run_etcd_requests(recorded: &mut RecordedCluster) {
     let etcd_addr = recorded.members[1].tcp.addr;
     let shown = connections::PresentedCertificate::from(&own);
     let tokens = block_on(async {
-        let connect = {
-            let shown = shown.clone();
-            tower::service_fn(move |_: http::Uri| {
-                let shown = shown.clone();
-                async move { connections::connect_tls(etcd_addr, Some(&shown), "h2").await.map(TokioIo::new) }
-            })
-        };
-        let endpoint = tonic::transport::Endpoint::from_static("http://raft-kv");
-        let channel = endpoint.connect_with_connector(connect).await.unwrap();
+        let channel =
+            connections::grpc_channel(etcd_addr, connections::accept_any_server(Some(&shown))).await;
         let mut kv = KvClient::new(channel.clone());
         let put = || PutRequest { key: KEY.into(), value: VALUE.repeat(500).into(), ..Default::default() };
         kv.put(put()).await.unwrap();
@@ -103,21 +94,18 @@ fn run_etcd_requests(recorded: &mut RecordedCluster) {
         let wrong = AuthenticateRequest { name: "root".into(), password: PASSWORDS[1].into() };
         auth.authenticate(wrong).await.unwrap_err();
         // The same requests in JSON.
-        let post = |path: &str, token: &str, body: Value| {
+        let post = async |path: &str, token: &str, body: Value| {
             let request = Request::post(path).header("host", "raft-kv").header("authorization", token);
-            request.body(Full::from(body.to_string())).unwrap()
+            let request = request.body(Full::from(body.to_string())).unwrap();
+            let (code, body) = connections::send(etcd_addr, Some(&shown), request).await.unwrap();
+            assert_eq!(code, StatusCode::OK, "{body}");
+            body
         };
         let login = serde_json::json!({ "name": "alice", "password": PASSWORDS[2] });
-        let (code, body) =
-            connections::send(etcd_addr, Some(&shown), post("/v3/auth/authenticate", "", login))
-                .await
-                .unwrap();
-        assert_eq!(code, StatusCode::OK, "{body}");
+        let body = post("/v3/auth/authenticate", "", login).await;
         let json = text_field(&serde_json::from_str(&body).unwrap(), "token");
         let put = serde_json::json!({ "key": STANDARD.encode(KEY), "value": STANDARD.encode(VALUE) });
-        let (code, body) =
-            connections::send(etcd_addr, Some(&shown), post("/v3/kv/put", &grpc, put)).await.unwrap();
-        assert_eq!(code, StatusCode::OK, "{body}");
+        post("/v3/kv/put", &grpc, put).await;
         [grpc, json]
     });
     for token in tokens {
@@ -133,6 +121,15 @@ fn run_etcd_requests(recorded: &mut RecordedCluster) {
     }
 }
 
+/// Waits until both members are locked with this key. Later commands use it.
+fn use_unlock_key(recorded: &mut RecordedCluster, text: &str) {
+    recorded.unlock = Some(text.to_owned());
+    let key = text.parse::<UnlockKey>().unwrap();
+    for RelayedMember { member, .. } in &recorded.members {
+        wait_for("the member uses the key", || credentials_unlocked(&member.data_dir, Some(&key)).ok());
+    }
+}
+
 /// Replaces the root certificate, the tokens and the keys.
 fn replace_certificates_and_keys(recorded: &mut RecordedCluster) {
     recorded.cli(0, &["ca", "rotate", "--yes", "--detach"], false);
@@ -141,7 +138,7 @@ fn replace_certificates_and_keys(recorded: &mut RecordedCluster) {
         for name in ["tester", "worker"] {
             recorded.with_files(1, name, &["cert", "renew"], &[]);
         }
-        recorded.cli(0, &["ca", "status"], false)["rotation"].is_null().then_some(())
+        recorded.cli(0, &["ca", "status"], false)["rotation"].is_null()
     });
     for words in [["ca", "show"], ["token", "ls"], ["node", "ls"]] {
         recorded.cli(0, &words, false);
@@ -153,29 +150,13 @@ fn replace_certificates_and_keys(recorded: &mut RecordedCluster) {
     }
     recorded.record_private_keys();
     let first = text_field(&recorded.cli(0, &["autolock", "on"], true), "unlock_key");
-    recorded.unlock = Some(first.clone());
-    wait_until("both members are locked", || {
-        let key = first.parse::<UnlockKey>().unwrap();
-        recorded
-            .members
-            .iter()
-            .all(|it| credentials_unlocked(&it.member.data_dir, Some(&key)).is_ok())
-            .then_some(())
-    });
+    use_unlock_key(recorded, &first);
     let second = text_field(&recorded.cli(1, &["unlock-key", "rotate"], true), "unlock_key");
-    recorded.unlock = Some(second.clone());
+    use_unlock_key(recorded, &second);
     for key in [first, second] {
         recorded.secrets.add("an unlock key (text)", &key[16..]);
         recorded.secrets.add("an unlock key (bytes)", key.parse::<UnlockKey>().unwrap().as_bytes());
     }
-    wait_until("both members use the second key", || {
-        let key = recorded.unlock.as_ref()?.parse::<UnlockKey>().unwrap();
-        recorded
-            .members
-            .iter()
-            .all(|it| credentials_unlocked(&it.member.data_dir, Some(&key)).is_ok())
-            .then_some(())
-    });
     for words in [&["member", "ls"][..], &["info"], &["autolock", "status"], &["lease", "ls"]] {
         recorded.cli(1, words, false);
     }
@@ -219,7 +200,6 @@ fn stop_members(recorded: &mut RecordedCluster) {
 #[test]
 fn traffic_and_output_contain_no_secrets() {
     let mut recorded = RecordedCluster::new();
-    start_cluster(&mut recorded);
     run_key_commands(&mut recorded);
     run_etcd_requests(&mut recorded);
     replace_certificates_and_keys(&mut recorded);
@@ -230,11 +210,8 @@ fn traffic_and_output_contain_no_secrets() {
     let scanner = recorded.secrets.scanner();
     let flows = recorded.capture.flows();
     for relay in ["quic of one", "quic of two", "client listener of two"] {
-        assert!(
-            recorded.capture.recorded_bytes(relay) > 30_000,
-            "{relay}: {}",
-            recorded.capture.recorded_bytes(relay)
-        );
+        let bytes = recorded.capture.recorded_bytes(relay);
+        assert!(bytes > 30_000, "{relay}: {bytes}");
     }
     for flow in &flows {
         framing::check(flow).unwrap_or_else(|why| panic!("{}: {why}", flow.relay));
@@ -288,7 +265,7 @@ fn capture_detects_unencrypted_secrets() {
             wait_until(&format!("{what}, {form}, was recorded"), || {
                 let flows = capture.flows();
                 let found = |flow: &&Flow| scanner.find(&flow.stream(Direction::ToServer)).is_some();
-                (flows.iter().filter(found).count() == expect).then_some(())
+                flows.iter().filter(found).count() == expect
             });
         }
     }

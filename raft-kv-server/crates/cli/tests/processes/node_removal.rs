@@ -18,50 +18,16 @@ use tokio::net::TcpStream;
 use tokio_rustls::client::TlsStream;
 use tokio_stream::wrappers::ReceiverStream;
 
+use crate::client_files::ClientFiles;
 use crate::network::connections::{connect, get_request, send_over};
-use crate::process::{self, CommandOutput, Member, command, raft_kv, run, tls_config_for};
+use crate::process::{
+    Member, block_on, cli_on, cluster_of, text_field, tls_config_for, wait_for, wait_for_success,
+    with_deadline,
+};
+use crate::protos::framed;
 
 /// One second is the documented limit. A busy machine gets more time.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// A client with its certificate files.
-struct IssuedClient {
-    folder: PathBuf,
-    name: &'static str,
-}
-
-impl IssuedClient {
-    fn of(member: &Member, folder: &Path, name: &'static str) -> Self {
-        let folder = folder.join(name);
-        member.cli(&["cert", "issue", name, "--out", folder.to_str().unwrap()]).json();
-        Self { folder, name }
-    }
-
-    fn file(&self, name: &str) -> String {
-        self.folder.join(name).to_str().unwrap().to_owned()
-    }
-
-    fn credentials(&self) -> Credentials {
-        let [cacert, cert, key] = ["cacert.pem", "cert.pem", "key.pem"].map(|name| self.folder.join(name));
-        read_credentials(&cacert, &cert, &key).unwrap()
-    }
-
-    /// Runs a command against one member.
-    fn cli(&self, member: &Member, words: &[&str]) -> CommandOutput {
-        let (cacert, cert, key) = (self.file("cacert.pem"), self.file("cert.pem"), self.file("key.pem"));
-        let at = ["--json", "--endpoints", &member.addr, "--cacert", &cacert, "--cert", &cert, "--key", &key];
-        raft_kv(&[words, &at[..]].concat())
-    }
-
-    fn id(&self, member: &Member) -> String {
-        let nodes = member.cli(&["node", "inspect", self.name]).json();
-        nodes["id"].as_str().unwrap().to_owned()
-    }
-}
-
-fn listener_of(member: &Member) -> String {
-    member.etcd_url.strip_prefix("https://").unwrap().to_owned()
-}
 
 /// Opens a TLS connection to a member's client listener.
 async fn connect_tls(
@@ -69,7 +35,7 @@ async fn connect_tls(
     own: &Credentials,
     alpn: &str,
 ) -> std::io::Result<TlsStream<TcpStream>> {
-    connect(listener_of(member), tls_config_for(own), &[alpn]).await
+    connect(member.etcd_addr(), tls_config_for(own), &[alpn]).await
 }
 
 /// Whether a member's client listener serves requests. With TLS 1.3 a client learns of a rejection
@@ -93,12 +59,8 @@ async fn open_grpc_watch(member: &Member, own: &Credentials) -> GrpcWatch {
     tokio::spawn(connection);
     let create = WatchCreateRequest { key: b"k".to_vec().into(), ..Default::default() };
     let message = EtcdWatch { request_union: Some(RequestUnion::CreateRequest(create)) }.encode_to_vec();
-    let mut framed = BytesMut::new();
-    framed.put_u8(0);
-    framed.put_u32(u32::try_from(message.len()).unwrap());
-    framed.put_slice(&message);
     let (requests, sent) = tokio::sync::mpsc::channel(1);
-    requests.send(Ok(Frame::data(framed.freeze()))).await.unwrap();
+    requests.send(Ok(Frame::data(framed(&message).into()))).await.unwrap();
     let request = Request::post("https://raft-kv/etcdserverpb.Watch/Watch")
         .header("content-type", "application/grpc")
         .header("te", "trailers")
@@ -140,23 +102,16 @@ impl OpenConnections {
     }
 }
 
-fn block_on<T>(runtime: &tokio::runtime::Runtime, what: &str, work: impl Future<Output = T>) -> T {
-    runtime.block_on(async {
-        tokio::time::timeout(process::LIMIT, work).await.unwrap_or_else(|_| panic!("{what}: timed out"))
-    })
-}
-
 /// Checks that both listeners of a member reject the client.
-fn assert_rejected_by(runtime: &tokio::runtime::Runtime, member: &Member, gone: &IssuedClient) {
+fn assert_rejected_by(member: &Member, gone: &ClientFiles) {
     // A busy machine may cause timeouts. Only an actual response counts.
-    let answered = process::wait_until("the member responds", || {
-        let ended = gone.cli(member, &["get", "k"]);
+    let answered = wait_for("the member responds", || {
+        let ended = gone.cli(&member.addr, &["get", "k"]);
         (!ended.stderr.contains("there is no response")).then_some(ended)
     });
     answered.assert_fails(1, &["certificate", "removed"]);
-    let own = gone.credentials();
     assert!(
-        !block_on(runtime, "the client listener responds", is_served(member, &own)),
+        !block_on(is_served(member, &gone.credentials())),
         "the client listener of {} accepts it",
         member.id
     );
@@ -164,62 +119,49 @@ fn assert_rejected_by(runtime: &tokio::runtime::Runtime, member: &Member, gone: 
 
 #[test]
 fn removed_nodes_are_rejected_by_every_member() {
-    let folder = tempfile::tempdir().unwrap();
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
-    let mut members = Member::cluster(folder.path(), 3);
-    let (gone, stays) = (
-        IssuedClient::of(&members[0], folder.path(), "gone"),
-        IssuedClient::of(&members[0], folder.path(), "stays"),
-    );
-    let (id, nodes) = (gone.id(&members[1]), members[2].cli(&["node", "ls"]).json());
+    let (folder, mut members) = cluster_of(3);
+    let [gone, stays] =
+        ["gone", "stays"].map(|name| ClientFiles::issue(&members[0], name, folder.path(), &[]));
+    let id = text_field(&members[1].cli(&["node", "inspect", "gone"]).json(), "id");
+    let nodes = members[2].cli(&["node", "ls"]).json();
     assert_eq!(nodes["nodes"].as_array().unwrap().len(), 5, "{nodes}");
     members[0].cli(&["node", "inspect", "nobody"]).assert_fails(6, &["node ls"]);
     members[0].cli(&["node", "rm", "two"]).assert_fails(1, &["`raft-kv member rm`"]);
-    gone.cli(&members[0], &["node", "rm", "stays"]).assert_fails(1, &["needs an administrator", "--admin"]);
+    gone.cli(&members[0].addr, &["node", "rm", "stays"])
+        .assert_fails(1, &["needs an administrator", "--admin"]);
 
-    let open = block_on(&runtime, "all connections are open", async {
-        let own = gone.credentials();
-        let mut open = Vec::new();
-        for member in &members {
-            assert!(is_served(member, &own).await);
-            open.push(OpenConnections::at(member, &own).await);
-        }
-        open
-    });
-    let kept = block_on(
-        &runtime,
-        "the other client is served",
-        OpenConnections::at(&members[1], &stays.credentials()),
-    );
+    let (own, mut open) = (gone.credentials(), Vec::new());
+    for member in &members {
+        assert!(block_on(is_served(member, &own)));
+        let opening = OpenConnections::at(member, &own);
+        open.push(runtime.block_on(with_deadline("all connections are open", opening)));
+    }
+    let other = stays.credentials();
+    let kept = runtime
+        .block_on(with_deadline("the other client is served", OpenConnections::at(&members[1], &other)));
     members[1].cli(&["node", "rm", &id[..8]]).json();
     let began = Instant::now();
-    block_on(&runtime, "its connections are closed", async {
-        for open in open {
-            open.closed().await;
-        }
-    });
+    for open in open {
+        runtime.block_on(with_deadline("its connections are closed", open.closed()));
+    }
     assert!(began.elapsed() < CLOSE_TIMEOUT, "after {:?}", began.elapsed());
     eprintln!("all connections of the removed client were closed {:?} after the command", began.elapsed());
     for member in &members {
-        assert_rejected_by(&runtime, member, &gone);
-        assert_eq!(stays.cli(member, &["put", "k", "v"]).code, Some(0));
+        assert_rejected_by(member, &gone);
+        assert_eq!(stays.cli(&member.addr, &["put", "k", "v"]).code, Some(0));
     }
     drop(kept);
 
     // The members remember the removal after a restart, however they were stopped.
-    let folders: Vec<PathBuf> = members.iter().map(|member| member.data_dir.clone()).collect();
-    for mut member in members.drain(..) {
-        member.running.kill();
-    }
+    let folders: Vec<PathBuf> = members.drain(..).map(Member::kill).collect();
     // This member has not contacted the others yet.
     let alone = Member::restart(&folders[1]);
-    assert_rejected_by(&runtime, &alone, &gone);
+    assert_rejected_by(&alone, &gone);
     members = vec![Member::restart(&folders[0]), alone, Member::restart(&folders[2])];
     for member in &members {
-        process::wait_until("the member serves other clients", || {
-            (stays.cli(member, &["get", "k"]).code == Some(0)).then_some(())
-        });
-        assert_rejected_by(&runtime, member, &gone);
+        wait_for_success("the member serves other clients", || stays.cli(&member.addr, &["get", "k"]));
+        assert_rejected_by(member, &gone);
     }
     members[0].cli(&["node", "inspect", &id]).assert_fails(6, &["node ls"]);
 
@@ -228,9 +170,8 @@ fn removed_nodes_are_rejected_by_every_member() {
     let ended = out.running.finish().unwrap();
     assert!(ended.code == Some(5) && ended.stderr.contains("removed"), "{ended:?}");
     for member in &members {
-        let mut words = command(&["get", "k", "--json", "--endpoints", &member.addr]);
-        words.arg("--data-dir").arg(&folders[2]);
-        run(words, &[]).assert_fails(1, &["certificate", "removed"]);
+        cli_on(&folders[2], &["get", "k", "--endpoints", &member.addr])
+            .assert_fails(1, &["certificate", "removed"]);
     }
     members[1].cli(&["node", "readmit", &out.id]).assert_fails(6, &["node ls"]);
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_kv_grpc::etcd_client::{EtcdEndpoint, channel, tls_config};
 use raft_kv_grpc::raftkv::alerts_client::AlertsClient;
+use raft_kv_grpc::raftkv::change::Change::{Create, CreateTask};
 use raft_kv_grpc::raftkv::list_tasks_request::By;
 use raft_kv_grpc::raftkv::state_client::StateClient;
 use raft_kv_grpc::raftkv::tasks_client::TasksClient;
@@ -16,31 +17,35 @@ use raft_kv_grpc::raftkv::{
     DeleteObjectRequest, DeleteTaskRequest, EndAlertRequest, GetObjectRequest, GetTaskRequest,
     ListAlertsRequest, ListObjectsRequest, ListTasksRequest, RaiseAlertRequest, SetDesiredRequest,
     SetObjectStatusRequest, SetTaskStatusRequest, StateLabel, StateObject, StateRef, TaskRecord, TaskState,
-    TrimTasksRequest, UpdateObjectRequest, WatchObjectsRequest, WatchTasksRequest, change,
+    TrimTasksRequest, UpdateObjectRequest, WatchObjectsRequest, WatchTasksRequest,
 };
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use crate::process::{self, LIMIT, Member};
+use crate::client_files::ClientFiles;
+use crate::process::{LIMIT, Member, cluster_of, one_member};
 
 fn run(test: impl Future<Output = ()>) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async { tokio::time::timeout(LIMIT * 2, test).await.expect("in time") });
 }
 
-/// A client connection with an administrator's certificate that can use all of these members.
-fn connect(members: &[&Member], folder: &Path) -> Channel {
-    let out = folder.join("manager");
-    if !out.exists() {
-        let out = out.to_str().unwrap();
-        members[0].cli(&["cert", "issue", "manager", "--admin", "--out", out]).assert_success();
+fn administrator(member: &Member, folder: &Path) -> ClientFiles {
+    ClientFiles::issue(member, "manager", folder, &["--admin"])
+}
+
+fn create_task(id: &str, slot: u64) -> CreateTaskRequest {
+    let (service, spec) = ("web".into(), Bytes::from_static(b"run"));
+    let task = TaskRecord { id: id.into(), service, slot, desired: 512, spec, ..TaskRecord::default() };
+    CreateTaskRequest { task: Some(task), ..Default::default() }
+}
+
+/// Repeats a request until it succeeds. One with an unknown result may have been applied. Its
+/// repetition then fails with `applied`.
+async fn repeat<T>(applied: Code, mut request: impl AsyncFnMut() -> Result<T, Status>) {
+    while request().await.is_err_and(|refused| refused.code() != applied) {
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let file = |name: &str| out.join(name);
-    let (cert, key) = (file("cert.pem"), file("key.pem"));
-    let tls = tls_config(&file("cacert.pem"), Some((&cert, &key))).unwrap();
-    let places: Vec<EtcdEndpoint> =
-        members.iter().map(|member| EtcdEndpoint::parse(&member.etcd_url, true).unwrap()).collect();
-    channel(&places, 0, Some(tls))
 }
 
 fn object(id: &str, name: &str) -> StateObject {
@@ -57,17 +62,6 @@ fn key(id: &str) -> StateRef {
     StateRef { kind: "service".into(), id: id.into() }
 }
 
-fn task(id: &str, slot: u64) -> TaskRecord {
-    TaskRecord {
-        id: id.into(),
-        service: "web".into(),
-        slot,
-        desired: 512,
-        spec: Bytes::from_static(b"run"),
-        ..TaskRecord::default()
-    }
-}
-
 fn assert_code<T: std::fmt::Debug>(answer: Result<T, Status>, expect: Code, part: &str) {
     let refused = answer.expect_err(part);
     assert_eq!(refused.code(), expect, "{refused}");
@@ -76,10 +70,9 @@ fn assert_code<T: std::fmt::Debug>(answer: Result<T, Status>, expect: Code, part
 
 #[test]
 fn objects_have_versions_and_atomic_batches() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::init(folder.path());
+    let (folder, member) = one_member();
     run(async {
-        let mut state = StateClient::new(connect(&[&member], folder.path()));
+        let mut state = StateClient::new(administrator(&member, folder.path()).channel(&[&member]));
         let create = |object| CreateObjectRequest { object: Some(object), fence: 0 };
         let made = state.create(create(object("1", "web"))).await.unwrap().into_inner().object.unwrap();
         assert!(made.version > 0 && made.created > 0, "{made:?}");
@@ -103,27 +96,14 @@ fn objects_have_versions_and_atomic_batches() {
 
         // A batch is atomic: the second change is rejected, so the first one is not applied.
         let change = |change| Change { change: Some(change) };
-        let half = ApplyRequest {
-            changes: vec![
-                change(change::Change::Create(object("3", "db"))),
-                change(change::Change::Create(object("4", "web"))),
-            ],
+        let batch = |second| ApplyRequest {
+            changes: vec![change(Create(object("3", "db"))), change(second)],
             fence: 0,
         };
-        assert_code(state.apply(half).await, Code::AlreadyExists, "web");
+        assert_code(state.apply(batch(Create(object("4", "web")))).await, Code::AlreadyExists, "web");
         let by_id = GetObjectRequest { kind: "service".into(), id: "3".into(), ..Default::default() };
         assert_code(state.get(by_id.clone()).await, Code::NotFound, "service 3");
-        let whole = ApplyRequest {
-            changes: vec![
-                change(change::Change::Create(object("3", "db"))),
-                change(change::Change::CreateTask(CreateTaskRequest {
-                    task: Some(task("", 1)),
-                    ..Default::default()
-                })),
-            ],
-            fence: 0,
-        };
-        let whole = state.apply(whole).await.unwrap().into_inner();
+        let whole = state.apply(batch(CreateTask(create_task("", 1)))).await.unwrap().into_inner();
         assert_eq!(whole.changed.len(), 2);
         let stored = state.get(by_id).await.unwrap().into_inner().object.unwrap();
         assert_eq!(stored.version, whole.revision);
@@ -145,13 +125,11 @@ fn objects_have_versions_and_atomic_batches() {
 
 #[test]
 fn tasks_follow_their_rules_over_grpc() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::init(folder.path());
+    let (folder, member) = one_member();
     run(async {
-        let channel = connect(&[&member], folder.path());
+        let channel = administrator(&member, folder.path()).channel(&[&member]);
         let (mut tasks, mut alerts) = (TasksClient::new(channel.clone()), AlertsClient::new(channel));
-        let create = |task| CreateTaskRequest { task: Some(task), ..Default::default() };
-        let made = tasks.create(create(task("", 1))).await.unwrap().into_inner().task.unwrap();
+        let made = tasks.create(create_task("", 1)).await.unwrap().into_inner().task.unwrap();
         assert_eq!(made.id.len(), 25);
         let assign = |node: &str| AssignTaskRequest { id: made.id.clone(), node: node.into(), fence: 0 };
         assert_code(tasks.assign(assign("no node")).await, Code::InvalidArgument, "hexadecimal");
@@ -178,10 +156,7 @@ fn tasks_follow_their_rules_over_grpc() {
 
         // After a leader with a higher term has written, writes with a lower fence are rejected.
         let fenced = |fence| SetDesiredRequest { id: made.id.clone(), desired: 800, fence };
-        tasks
-            .create(CreateTaskRequest { task: Some(task("t2", 2)), fence: 5, ..Default::default() })
-            .await
-            .unwrap();
+        tasks.create(CreateTaskRequest { fence: 5, ..create_task("t2", 2) }).await.unwrap();
         assert_code(tasks.set_desired(fenced(4)).await, Code::Aborted, "term 4");
         tasks.set_desired(fenced(5)).await.unwrap();
         let trim = TrimTasksRequest { service: "web".into(), slot: 1, keep: 0, fence: 5 };
@@ -236,27 +211,17 @@ async fn follow_tasks(
 
 #[test]
 fn watches_are_complete_after_leader_death() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut one = Member::init(folder.path());
-    let two = one.add_member("two", folder.path());
-    let three = one.add_member("three", folder.path());
-    process::wait_until("all members are voters", || {
-        let members = one.cli(&["member", "ls"]).json()["members"].take();
-        let voters = members.as_array().unwrap().iter().filter(|member| member["role"] == "voter").count();
-        (voters == 3).then_some(())
-    });
+    let (folder, mut members) = cluster_of(3);
     run(async {
-        let all = connect(&[&one, &two, &three], folder.path());
-        let left = connect(&[&two, &three], folder.path());
+        let manager = administrator(&members[0], folder.path());
+        let all = manager.channel(&[&members[0], &members[1], &members[2]]);
+        let left = manager.channel(&[&members[1], &members[2]]);
         let (mut tasks, mut state) = (TasksClient::new(all.clone()), StateClient::new(left.clone()));
         let (last, end) = tokio::sync::watch::channel(None);
         let mut expect = BTreeMap::new();
         for number in 0..5 {
             let id = format!("before-{number}");
-            tasks
-                .create(CreateTaskRequest { task: Some(task(&id, number)), ..Default::default() })
-                .await
-                .unwrap();
+            tasks.create(create_task(&id, number)).await.unwrap();
             expect.insert(id, 512);
         }
         let followers: Vec<_> = [all, left.clone()]
@@ -265,36 +230,21 @@ fn watches_are_complete_after_leader_death() {
         let mut tasks = TasksClient::new(left);
         for number in 0..60_u64 {
             if number == 20 {
-                one.running.kill();
+                members[0].running.kill();
             }
             let id = format!("t-{number}");
-            let made = CreateTaskRequest { task: Some(task(&id, number)), ..Default::default() };
-            // A request with an unknown result may have been applied. In that case the task exists.
-            loop {
-                match tasks.create(made.clone()).await {
-                    Ok(_) => break,
-                    Err(refused) if refused.code() == Code::AlreadyExists => break,
-                    Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
-                }
-            }
+            repeat(Code::AlreadyExists, async || tasks.create(create_task(&id, number)).await).await;
             expect.insert(id.clone(), 512);
             if number % 3 == 0 {
                 let gone = DeleteTaskRequest { id: id.clone(), fence: 0 };
-                loop {
-                    match tasks.delete(gone.clone()).await {
-                        Ok(_) => break,
-                        Err(refused) if refused.code() == Code::NotFound => break,
-                        Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
-                    }
-                }
+                repeat(Code::NotFound, async || tasks.delete(gone.clone()).await).await;
                 expect.remove(&id);
             }
         }
         last.send_replace(Some("t-59".to_owned()));
         // One more task, because a follower that is caught up notices the end only with the next
         // change.
-        let made = CreateTaskRequest { task: Some(task("end", 99)), ..Default::default() };
-        while tasks.create(made.clone()).await.is_err_and(|refused| refused.code() != Code::AlreadyExists) {}
+        repeat(Code::AlreadyExists, async || tasks.create(create_task("end", 99)).await).await;
         for follower in followers {
             let mut known = follower.await.unwrap();
             known.remove("end");

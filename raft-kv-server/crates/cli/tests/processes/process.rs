@@ -5,15 +5,18 @@ use std::ffi::OsStr;
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::{Duration, Instant};
 
-use raft_kv::{Credentials, credentials_of};
+use raft_kv::{Client, Credentials, UnlockKey, credentials_of, credentials_unlocked};
 use raft_kv_net::pki::TLS_NAME;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
 use serde_json::Value;
+use tempfile::TempDir;
 pub use test_kit::{CommandOutput, LIMIT, Process, copy, http_request};
-use test_kit::{await_voters, free_addr, run_until_done, string_field, wait_for};
+use test_kit::{await_voters, free_addr, run_until_done, string_field};
 
 /// The environment variable with a join token.
 pub const TOKEN: &str = "RAFT_KV_TOKEN";
@@ -22,6 +25,26 @@ pub const TOKEN: &str = "RAFT_KV_TOKEN";
 pub fn command<S: AsRef<OsStr>>(words: &[S]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_raft-kv"));
     command.args(words).env_remove("RUST_LOG");
+    command
+}
+
+/// A command that prints JSON, for the member with its data in `data_dir`.
+pub fn command_on(data_dir: &Path, words: &[&str]) -> Command {
+    command(&[words, &["--json", "--data-dir", path_str(data_dir)]].concat())
+}
+
+/// Runs such a command once, to its end.
+pub fn cli_on(data_dir: &Path, words: &[&str]) -> CommandOutput {
+    run(command_on(data_dir, words), &[])
+}
+
+/// The command that starts a new member on free ports. `options` may have its own `--etcd-addr`.
+pub fn new_member(name: &str, options: &[&str]) -> Command {
+    let mut command = command(&["start", "--name", name, "--listen-addr", &free_address()]);
+    if !options.contains(&"--etcd-addr") {
+        command.args(["--etcd-addr", "127.0.0.1:0"]);
+    }
+    command.args(options);
     command
 }
 
@@ -45,7 +68,37 @@ pub fn spawn(command: Command) -> Process {
     Process::start(&command).unwrap()
 }
 
+/// Starts a command and kills it as soon as `now` returns true. The command may end before that.
+pub fn kill_when(command: Command, now: impl Fn() -> bool) {
+    let (mut running, end) = (spawn(command), Instant::now() + LIMIT);
+    while !now() && running.is_running() {
+        assert!(Instant::now() < end, "the command neither ends nor gets to the point where it is killed");
+        std::thread::sleep(Duration::from_micros(200));
+    }
+    running.kill();
+}
+
+/// A temporary directory, and a cluster with one member in it.
+pub fn one_member() -> (TempDir, Member) {
+    let folder = tempfile::tempdir().unwrap();
+    let member = Member::init(folder.path());
+    (folder, member)
+}
+
+/// A temporary directory, and a cluster with `size` voters in it.
+pub fn cluster_of(size: usize) -> (TempDir, Vec<Member>) {
+    let (folder, one) = one_member();
+    let members = one.grow(size, folder.path(), &[]);
+    (folder, members)
+}
+
+/// The addresses of these members, for `--endpoints`.
+pub fn endpoints_of(members: &[Member]) -> Vec<String> {
+    members.iter().map(|member| member.addr.clone()).collect()
+}
+
 /// A member in its own process.
+#[derive(Debug)]
 pub struct Member {
     pub running: Process,
     pub data_dir: PathBuf,
@@ -76,11 +129,12 @@ impl Member {
 
     /// Creates a cluster with one member in `folder`.
     pub fn init(folder: &Path) -> Self {
-        Self::start(
-            &["start", "--name", "one", "--listen-addr", &free_address(), "--etcd-addr", "127.0.0.1:0"],
-            &folder.join("one"),
-        )
-        .unwrap_or_else(|ended| panic!("{ended:?}"))
+        Self::init_with(folder, &[])
+    }
+
+    /// The same with more options.
+    pub fn init_with(folder: &Path, options: &[&str]) -> Self {
+        Self::start_command(new_member("one", options), &folder.join("one")).unwrap()
     }
 
     /// Starts a new member that joins this member's cluster.
@@ -90,31 +144,46 @@ impl Member {
 
     /// The same with more options.
     pub fn add_member_with(&self, name: &str, folder: &Path, options: &[&str]) -> Self {
-        let mut command = command(&["start", "--join", &self.addr]);
-        command.args(options);
-        command.args(["--name", name, "--listen-addr", &free_address(), "--etcd-addr", "127.0.0.1:0"]);
-        command.env(TOKEN, self.token());
-        Self::start_command(command, &folder.join(name)).unwrap_or_else(|ended| panic!("{ended:?}"))
+        Self::start_command(self.join_command(name, &self.token(), options), &folder.join(name)).unwrap()
     }
 
-    /// Creates a cluster with `size` voters in `folder`.
-    pub fn cluster(folder: &Path, size: usize) -> Vec<Self> {
-        let one = Self::init(folder);
-        let names = ["two", "three", "four", "five"];
-        let others: Vec<Self> = names[..size - 1].iter().map(|name| one.add_member(name, folder)).collect();
-        one.wait_for_voters(size);
-        [one].into_iter().chain(others).collect()
+    /// The command that starts a new member of this member's cluster.
+    pub fn join_command(&self, name: &str, token: &str, options: &[&str]) -> Command {
+        let mut command = new_member(name, options);
+        command.args(["--join", &self.addr]).env(TOKEN, token);
+        command
+    }
+
+    /// Adds members with these options until the cluster has `size` voters. This one is the first.
+    pub fn grow(self, size: usize, folder: &Path, options: &[&str]) -> Vec<Self> {
+        let names = &["two", "three", "four", "five"][..size - 1];
+        let others: Vec<Self> =
+            names.iter().map(|name| self.add_member_with(name, folder, options)).collect();
+        self.wait_for_voters(size);
+        [self].into_iter().chain(others).collect()
     }
 
     /// Starts an existing member again.
     pub fn restart(data_dir: &Path) -> Self {
-        Self::start(&["start"], data_dir).unwrap_or_else(|ended| panic!("{ended:?}"))
+        Self::start(&["start"], data_dir).unwrap()
     }
 
     /// Stops the member with SIGTERM and returns its data directory.
     pub fn stop(self) -> PathBuf {
         self.running.stop().unwrap().assert_success();
         self.data_dir
+    }
+
+    /// Kills the member with SIGKILL and returns its data directory.
+    pub fn kill(mut self) -> PathBuf {
+        self.running.kill();
+        self.data_dir
+    }
+
+    /// Waits until this member has applied all that `other` has applied.
+    pub fn wait_until_caught_up(&self, other: &Self) {
+        let applied = |member: &Self| member.cli(&["info"]).json()["applied"].as_u64();
+        wait_until("the member has caught up", || applied(self) >= applied(other));
     }
 
     /// The list of members that this member returns.
@@ -129,7 +198,12 @@ impl Member {
 
     /// A new join token for members.
     pub fn token(&self) -> String {
-        self.cli(&["join-token", "manager"]).json()["token"].as_str().expect("a token").to_owned()
+        self.token_for("manager")
+    }
+
+    /// A new join token for nodes with this role.
+    pub fn token_for(&self, role: &str) -> String {
+        text_field(&self.cli(&["join-token", role]).json(), "token")
     }
 
     /// Runs a client command with this member's certificate.
@@ -139,14 +213,32 @@ impl Member {
 
     /// Like [`Member::cli`], with standard input.
     pub fn cli_with_input(&self, words: &[&str], input: &[u8]) -> CommandOutput {
-        let mut command = command(words);
-        command.arg("--json").arg("--data-dir").arg(&self.data_dir);
-        run_until_done(|| test_kit::run(&command, input).unwrap())
+        run_until_done(|| run(command_on(&self.data_dir, words), input))
+    }
+
+    /// Runs a client command once, with output for people.
+    pub fn cli_text(&self, words: &[&str]) -> CommandOutput {
+        raft_kv(&[words, &["--data-dir", path_str(&self.data_dir)]].concat())
+    }
+
+    /// Writes a key, and returns the new revision.
+    pub fn put(&self, key: &str, value: &str) -> i64 {
+        self.cli(&["put", key, value]).json()["revision"].as_i64().expect("a revision")
+    }
+
+    /// The value of a key, which must exist.
+    pub fn value(&self, key: &str) -> String {
+        text_field(&self.cli(&["get", key]).json()["kvs"][0], "value")
+    }
+
+    /// The address of the client listener.
+    pub fn etcd_addr(&self) -> &str {
+        self.etcd_url.strip_prefix("https://").unwrap()
     }
 
     /// The metrics page of this member.
     pub fn metrics(&self) -> String {
-        metrics(&self.data_dir, self.etcd_url.strip_prefix("https://").unwrap())
+        metrics(&self.data_dir, self.etcd_addr())
     }
 
     /// The current revision.
@@ -159,6 +251,33 @@ impl Member {
 /// The metrics page of the member with its data in `data_dir`.
 pub fn metrics(data_dir: &Path, etcd_addr: &str) -> String {
     metrics_for(&credentials_of(data_dir).unwrap().0, etcd_addr)
+}
+
+/// The value of one line of a metrics page.
+#[track_caller]
+pub fn metric<T: FromStr>(page: &str, name: &str) -> T {
+    let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' ')?.trim().parse().ok());
+    value.unwrap_or_else(|| panic!("no {name} in {page}"))
+}
+
+/// Calls `action` with a client that uses the certificate of the member in `data_dir`.
+pub fn with_client<R>(data_dir: &Path, key: Option<&UnlockKey>, action: impl AsyncFnOnce(Client) -> R) -> R {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let (credentials, addr) = credentials_unlocked(data_dir, key).unwrap();
+        action(Client::connect(&[addr], credentials).await.unwrap()).await
+    })
+}
+
+/// Runs `work` on a runtime of its own, with a deadline.
+pub fn block_on<T>(work: impl Future<Output = T>) -> T {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    runtime.block_on(with_deadline("the end of the work", work))
+}
+
+/// Waits for `done`, with a deadline.
+pub async fn with_deadline<T>(what: &str, done: impl Future<Output = T>) -> T {
+    tokio::time::timeout(LIMIT, done).await.unwrap_or_else(|_| panic!("{what}: not within {LIMIT:?}"))
 }
 
 /// A TLS configuration with the client certificate and the trusted roots of `own`.
@@ -206,6 +325,20 @@ pub fn text_field(answer: &Value, name: &str) -> String {
     string_field(answer, name).unwrap()
 }
 
+/// The lines of JSON that a command printed, which must have succeeded.
+#[track_caller]
+pub fn json_lines(ended: &CommandOutput) -> Vec<Value> {
+    ended.assert_success();
+    ended.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
+}
+
+/// All files below `folder`.
+pub fn files_below(folder: &Path) -> Vec<PathBuf> {
+    // A running member creates and removes directories.
+    let paths = std::fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+    paths.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
+}
+
 /// A path as a command line argument.
 pub fn path_str(path: &Path) -> &str {
     path.to_str().unwrap()
@@ -225,6 +358,21 @@ pub fn free_address() -> String {
 }
 
 /// Calls `look` repeatedly until it returns a value.
-pub fn wait_until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
-    wait_for(what, LIMIT, || Ok(look())).unwrap()
+pub fn wait_for<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+    test_kit::wait_for(what, LIMIT, || Ok(look())).unwrap()
+}
+
+/// Calls `holds` repeatedly until it returns true.
+pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
+    wait_for(what, || holds().then_some(()));
+}
+
+/// Repeats a command until it succeeds.
+pub fn wait_for_success(what: &str, mut attempt: impl FnMut() -> CommandOutput) -> CommandOutput {
+    wait_for(what, || Some(attempt()).filter(|ended| ended.code == Some(0)))
+}
+
+/// Repeats a command until it fails.
+pub fn wait_for_failure(what: &str, mut attempt: impl FnMut() -> CommandOutput) -> CommandOutput {
+    wait_for(what, || Some(attempt()).filter(|ended| ended.code != Some(0)))
 }

@@ -1,4 +1,4 @@
-//! The paths of all gRPC methods.
+//! The paths of all gRPC methods, and the frames of their messages.
 
 use std::collections::BTreeSet;
 
@@ -18,4 +18,14 @@ pub fn grpc_methods() -> BTreeSet<String> {
         }
     }
     all
+}
+
+/// A gRPC frame with this flag and length, which need not match the message.
+pub fn frame(flag: u8, length: u32, message: &[u8]) -> Vec<u8> {
+    [&[flag][..], &length.to_be_bytes(), message].concat()
+}
+
+/// A message in a valid gRPC frame.
+pub fn framed(message: &[u8]) -> Vec<u8> {
+    frame(0, u32::try_from(message.len()).unwrap(), message)
 }

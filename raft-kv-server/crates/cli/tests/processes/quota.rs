@@ -5,13 +5,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::etcdctl::Etcdctl;
-use crate::process::{Member, run, wait_until};
+use crate::process::{Member, one_member, run, wait_until};
 use crate::small_disk::with_small_disk;
 
 #[test]
 fn quota_is_reported_and_enforced_with_tools() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::init(folder.path());
+    let (folder, member) = one_member();
     let shown = member.cli(&["quota", "show"]).json();
     assert_eq!((&shown["live_bytes"], &shown["quota"]), (&0.into(), &(8u64 << 30).into()), "{shown}");
     member.cli(&["put", "key", "12345"]).assert_success();
@@ -97,7 +96,7 @@ fn check_full_disk(disk: &Path) {
     member.cli(&["put", "before", "v"]).assert_success();
     assert!(!is_disk_low(&member));
     let filler = FillerFile::with_free_space(disk, 16);
-    wait_until("disk space is low", || is_disk_low(&member).then_some(()));
+    wait_until("disk space is low", || is_disk_low(&member));
     member
         .cli(&["put", "k", "v"])
         .assert_fails(1, &["disk", "nearly full", "free some space", "automatically"]);
@@ -108,26 +107,26 @@ fn check_full_disk(disk: &Path) {
     // The alarm can be cleared manually, but is raised again while disk space is low.
     let alarm = "alarm:NOSPACE";
     assert!(etcdctl.run(&["alarm", "disarm"]).stdout.contains(alarm));
-    wait_until("disk space is low again", || is_disk_low(&member).then_some(()));
+    wait_until("disk space is low again", || is_disk_low(&member));
     assert!(etcdctl.run(&["alarm", "list"]).stdout.contains(alarm));
     member.cli(&["del", "before"]).assert_success();
     let revision = member.revision().to_string();
     member.cli(&["compact", &revision, "--physical"]).assert_success();
     filler.remove();
-    wait_until("writes are accepted", || (!is_disk_low(&member)).then_some(()));
+    wait_until("writes are accepted", || !is_disk_low(&member));
     member.cli(&["put", "k", "v"]).assert_success();
     assert!(member.metrics().lines().any(|line| line == "raft_kv_disk_low 0"));
 
     // The disk is completely full, so the final writes of a shutdown fail. No data may be lost.
     let filler = FillerFile::with_free_space(disk, 0);
-    wait_until("disk space is low", || is_disk_low(&member).then_some(()));
+    wait_until("disk space is low", || is_disk_low(&member));
     let data_dir = member.data_dir.clone();
     member.running.stop().unwrap().assert_fails(5, &["state", "No space left on device", "free some space"]);
-    let ended = Member::start(&["start"], &data_dir).err().expect("nothing can be written");
+    let ended = Member::start(&["start"], &data_dir).expect_err("nothing can be written");
     ended.assert_fails(5, &["No space left on device", "free some space"]);
     filler.remove();
     let member = Member::restart(&data_dir);
-    wait_until("writes are accepted", || (!is_disk_low(&member)).then_some(()));
+    wait_until("writes are accepted", || !is_disk_low(&member));
     member.cli(&["put", "after", "v"]).assert_success();
     for (key, count) in [("before", 0), ("k", 1), ("after", 1)] {
         assert_eq!(member.cli(&["get", key, "--count-only"]).json()["count"], count, "{key}");

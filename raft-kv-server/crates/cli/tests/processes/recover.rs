@@ -7,16 +7,14 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::external_roots::{custom_root, example};
+use crate::custom_root::{CustomRoot, example};
 use crate::process::{
-    CommandOutput, LIMIT, Member, command, copy, free_address, metrics, raft_kv, run, spawn, token_file,
-    wait_until,
+    CommandOutput, Member, cli_on, command, command_on, copy, kill_when, metrics, one_member, raft_kv, run,
+    token_file, wait_until,
 };
 
 fn recover(data_dir: &Path, words: &[&str]) -> CommandOutput {
-    let mut command = command(&["--json", "recover", "--data-dir"]);
-    command.arg(data_dir).args(words);
-    run(command, &[])
+    cli_on(data_dir, &[&["recover"], words].concat())
 }
 
 const KEYS: usize = 20;
@@ -24,17 +22,12 @@ const KEYS: usize = 20;
 /// Creates three members and kills all of them. Returns the data directory of the first member and
 /// those of the others.
 fn lost_cluster(folder: &Path) -> (PathBuf, [PathBuf; 2]) {
-    let mut one = Member::init(folder);
-    let mut two = one.add_member("two", folder);
-    let mut three = one.add_member("three", folder);
-    one.wait_for_voters(3);
+    let mut members = Member::init(folder).grow(3, folder, &[]);
     for number in 0..KEYS {
-        one.cli(&["put", &format!("k{number}"), "v"]).json();
+        members[0].cli(&["put", &format!("k{number}"), "v"]).json();
     }
-    for member in [&mut two, &mut three, &mut one] {
-        member.running.kill();
-    }
-    (one.data_dir.clone(), [two.data_dir.clone(), three.data_dir.clone()])
+    let others = [members.remove(1).kill(), members.remove(1).kill()];
+    (members.remove(0).kill(), others)
 }
 
 fn status(answer: &Value) -> &str {
@@ -88,14 +81,14 @@ fn recovery_reports_its_result_and_excludes_old_members() {
     recover(&dir, &["--yes"]).assert_fails(1, &["another process uses it"]);
 
     // The certificates of the old members are no longer accepted by the client listener.
-    let etcd_addr = member.etcd_url.strip_prefix("https://").unwrap().to_owned();
+    let etcd_addr = member.etcd_addr().to_owned();
     assert!(metrics(&dir, &etcd_addr).contains("200 OK"));
     let old = others[0].clone();
     let page = std::panic::catch_unwind(move || metrics(&old, &etcd_addr));
     assert!(page.is_err() || page.is_ok_and(|page| !page.contains("200 OK")), "an old member was accepted");
 
     // A lost member that is started again learns that it was removed. It exits with instructions.
-    let alone = Member::start(&["start"], &others[0]).unwrap_or_else(|ended| panic!("{ended:?}"));
+    let alone = Member::start(&["start"], &others[0]).unwrap();
     alone
         .running
         .finish()
@@ -104,14 +97,14 @@ fn recovery_reports_its_result_and_excludes_old_members() {
     // It can't return with its old data, neither with its ID nor with a token.
     let token = token_file(folder.path(), &member.token());
     let words = ["start", "--token-file", &token, "--join", &member.addr];
-    let again = Member::start(&words, &others[0]).unwrap_or_else(|ended| panic!("{ended:?}"));
+    let again = Member::start(&words, &others[0]).unwrap();
     again.running.finish().unwrap().assert_fails(5, &["was removed", "to join again"]);
     // Its directory is moved away, and the member joins again with an empty one.
     let kept = others[0].with_extension("epoch-1");
     fs::rename(&others[0], &kept).unwrap();
     let two = member.add_member("two", folder.path());
     member.wait_for_voters(2);
-    assert_eq!(two.cli(&["get", "k0"]).json()["kvs"][0]["value"], "v");
+    assert_eq!(two.value("k0"), "v");
     assert!(kept.join("node").exists());
 }
 
@@ -135,7 +128,7 @@ fn killed_recovery_can_be_repeated() {
         let decided = dir.join("recovered/report").exists();
         if decided {
             let refused =
-                Member::start(&["start"], &dir).err().expect("a member does not start during a recovery");
+                Member::start(&["start"], &dir).expect_err("a member does not start during a recovery");
             refused.assert_fails(1, &["raft-kv recover"]);
             recover(&dir, &[]).assert_fails(1, &["nothing was changed"]);
         }
@@ -160,36 +153,25 @@ enum KillTime {
 
 /// Starts a recovery in `dir` and kills it, unless it ends first.
 fn kill_during_recovery(dir: &Path, moment: &KillTime) {
-    let mut command = command(&["--json", "recover", "--yes", "--data-dir"]);
-    command.arg(dir);
     let began = Instant::now();
-    let mut running = spawn(command);
-    loop {
-        let now = match moment {
-            KillTime::PathExists(name) => dir.join(name).exists(),
-            KillTime::Elapsed(wait) => began.elapsed() >= *wait,
-        };
-        if now || !running.is_running() {
-            return running.kill();
-        }
-        assert!(began.elapsed() < LIMIT, "the recovery does not end");
-        std::thread::yield_now();
-    }
+    kill_when(command_on(dir, &["recover", "--yes"]), || match moment {
+        KillTime::PathExists(name) => dir.join(name).exists(),
+        KillTime::Elapsed(wait) => began.elapsed() >= *wait,
+    });
 }
 
 #[test]
 fn recovery_of_a_locked_directory_needs_its_key() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut one = Member::init(folder.path());
+    let (folder, mut one) = one_member();
     let mut two = one.add_member("two", folder.path());
     one.wait_for_voters(2);
     let key = one.cli(&["autolock", "on"]).json()["unlock_key"].as_str().unwrap().to_owned();
     wait_until("both members are locked", || {
-        let mut query = command(&["--json", "autolock", "status", "--data-dir"]);
-        query.arg(&one.data_dir).env("RAFT_KV_UNLOCK_KEY", &key);
+        let mut query = command_on(&one.data_dir, &["autolock", "status"]);
+        query.env("RAFT_KV_UNLOCK_KEY", &key);
         let settled = run(query, &[]).json()["settled"] == true;
         let locked = [&one, &two].iter().all(|member| !member.data_dir.join("cert/key.pem").exists());
-        (settled && locked).then_some(())
+        settled && locked
     });
     two.running.kill();
     one.running.kill();
@@ -197,14 +179,12 @@ fn recovery_of_a_locked_directory_needs_its_key() {
     for words in [&["--yes"][..], &["--dry-run"]] {
         recover(&dir, words).assert_fails(1, &["is locked"]);
     }
-    let mut locked = command(&["--json", "recover", "--yes", "--unlock-key-file", "-", "--data-dir"]);
-    locked.arg(&dir);
-    let done = run(locked, key.as_bytes()).json();
+    let done = run(command_on(&dir, &["recover", "--yes", "--unlock-key-file", "-"]), key.as_bytes()).json();
     assert_eq!(status(&done), "done");
     assert!(!dir.join("cert/key.pem").exists(), "the key is not stored unencrypted");
     let mut start = command(&["start"]);
     start.env("RAFT_KV_UNLOCK_KEY", &key);
-    let member = Member::start_command(start, &dir).unwrap_or_else(|ended| panic!("{ended:?}"));
+    let member = Member::start_command(start, &dir).unwrap();
     assert_eq!(member.id, done["new"]["id"].as_str().unwrap());
 }
 
@@ -212,33 +192,14 @@ fn recovery_of_a_locked_directory_needs_its_key() {
 #[test]
 fn recovery_with_an_external_key_needs_the_signer_with_tools() {
     let folder = tempfile::tempdir().unwrap();
-    let ca = custom_root(&folder.path().join("ca"));
-    let file = |name: &str| ca.join(name).to_str().unwrap().to_owned();
-    let mut signer = vec!["--external-signer".to_owned(), example("signer.sh")];
-    for name in ["signing.pem", "signing.key"] {
-        signer.extend(["--external-signer-arg".to_owned(), file(name)]);
-    }
-    let start = |words: &[&str], name: &str| {
-        let listen = free_address();
-        let (chain, mut all) = (file("chain.pem"), words.to_vec());
-        all.extend(["--name", name, "--listen-addr", &listen, "--etcd-addr", "127.0.0.1:0"]);
-        all.extend(signer.iter().map(String::as_str));
-        if words.len() == 1 {
-            all.extend(["--ca-cert", &chain]);
-        }
-        Member::start(&all, &folder.path().join(name)).unwrap_or_else(|ended| panic!("{ended:?}"))
-    };
-    let mut one = start(&["start"], "one");
-    let token = token_file(folder.path(), &one.token());
-    let mut two = start(&["start", "--token-file", &token, "--join", &one.addr], "two");
+    let root = CustomRoot::new(folder.path().join("ca"), &[&example("signer.sh")]);
+    let one = Member::init_with(folder.path(), &root.with_signer(&["--ca-cert", &root.file("chain.pem")]));
+    let two = one.add_member_with("two", folder.path(), &root.with_signer(&[]));
     one.wait_for_voters(2);
-    two.running.kill();
-    one.running.kill();
-    let dir = one.data_dir.clone();
+    two.kill();
+    let dir = one.kill();
     recover(&dir, &["--yes"]).assert_fails(1, &["--external-signer"]);
     assert_eq!(status(&recover(&dir, &["--dry-run"]).json()), "possible", "nothing was changed");
-    let mut words = vec!["--yes"];
-    words.extend(signer.iter().map(String::as_str));
-    let done = recover(&dir, &words).json();
+    let done = recover(&dir, &root.with_signer(&["--yes"])).json();
     assert_eq!(Member::restart(&dir).id, done["new"]["id"].as_str().unwrap());
 }

@@ -10,7 +10,7 @@ use raft_kv_server::api::status::status;
 use raft_kv_server::telemetry::metrics::Metrics;
 use raft_kv_types::codec::Wire;
 
-use crate::process::{Member, raft_kv};
+use crate::process::{cluster_of, raft_kv};
 
 const PAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/src/reference/");
 const ERRORS: &str = include_str!("../../../../../raft-kv/crates/types/src/error.rs");
@@ -148,8 +148,7 @@ fn rows(lines: &str) -> Vec<[String; 2]> {
 #[test]
 fn metrics() {
     // Metrics with labels are only shown with a value, and some have the other members as labels.
-    let folder = tempfile::tempdir().unwrap();
-    let members = Member::cluster(folder.path(), 2);
+    let (_folder, members) = cluster_of(2);
     members[0].cli(&["limit", "set", "--prefix", "a/", "--keys", "1"]).assert_success();
     let listener = Metrics::new();
     listener.handshake_rejected("reason");

@@ -7,17 +7,11 @@ use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 
-use crate::process::{Member, command, raft_kv, spawn, wait_until};
+use crate::process::{Member, cli_on, command_on, files_below, spawn};
 
 /// The largest file below `dir` whose path contains `part`.
 fn largest_file(dir: &Path, part: &str) -> PathBuf {
-    fn below(dir: &Path, found: &mut Vec<PathBuf>) {
-        for path in fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
-            if path.is_dir() { below(&path, found) } else { found.push(path) }
-        }
-    }
-    let mut found = Vec::new();
-    below(dir, &mut found);
+    let mut found = files_below(dir);
     found.retain(|path| path.to_str().unwrap().contains(part));
     found.into_iter().max_by_key(|path| fs::metadata(path).unwrap().len()).expect("there is a file")
 }
@@ -33,7 +27,7 @@ fn flip_bit(path: &Path) -> u64 {
 }
 
 fn check(data_dir: &Path) -> (Option<i32>, Value) {
-    let ended = raft_kv(&["check", "--json", "--data-dir", data_dir.to_str().unwrap()]);
+    let ended = cli_on(data_dir, &["check"]);
     (ended.code, serde_json::from_str(ended.stdout.trim()).unwrap_or_default())
 }
 
@@ -46,13 +40,8 @@ fn three_members(folder: &Path) -> (Member, Member, PathBuf) {
         one.cli(&["put", &format!("key-{number}"), &"v".repeat(500)]).assert_success();
     }
     one.wait_for_voters(3);
-    let data_dir = third.data_dir.clone();
-    wait_until("the member has caught up", || {
-        let at = |member: &Member| member.cli(&["info"]).json()["applied"].as_u64();
-        (at(&third) >= at(&one)).then_some(())
-    });
-    third.stop();
-    (one, two, data_dir)
+    third.wait_until_caught_up(&one);
+    (one, two, third.stop())
 }
 
 #[test]
@@ -81,16 +70,12 @@ fn damaged_member_recovers_at_start() {
     one.wait_for_voters(3);
     assert!(back.metrics().contains("raft_kv_damaged_data 1"));
     assert!(one.metrics().contains("raft_kv_damaged_data 0"));
-    assert_eq!(back.cli(&["get", "key-39"]).json()["kvs"][0]["value"], "v".repeat(500));
+    assert_eq!(back.value("key-39"), "v".repeat(500));
     assert!(one.members().iter().all(|member| member["id"] != old.as_str()));
     // Once both have applied the same entries, the checksums over their states must be equal.
-    wait_until("the member has caught up", || {
-        let at = |member: &Member| member.cli(&["info"]).json()["applied"].as_u64();
-        (at(&back) >= at(&one)).then_some(())
-    });
-    let one_dir = one.data_dir.clone();
+    back.wait_until_caught_up(&one);
     back.stop();
-    one.stop();
+    let one_dir = one.stop();
     let (mine, theirs) = (check(&data_dir).1["state"].clone(), check(&one_dir).1["state"].clone());
     assert_eq!((&mine["revision"], &mine["members"]), (&theirs["revision"], &3.into()), "{mine} {theirs}");
     if mine["applied"] == theirs["applied"] {
@@ -102,9 +87,7 @@ fn damaged_member_recovers_at_start() {
 fn damaged_member_recovers_while_running() {
     let folder = tempfile::tempdir().unwrap();
     let (one, _two, data_dir) = three_members(folder.path());
-    let mut run = command(&["start", "--json", "--scrub-interval", "1s", "--data-dir"]);
-    run.arg(&data_dir);
-    let mut running = spawn(run);
+    let mut running = spawn(command_on(&data_dir, &["start", "--scrub-interval", "1s"]));
     let serving = running.next_json().expect("the member serves requests");
     let (pid, old) = (running.id(), serving["id"].clone());
     flip_bit(&largest_file(&data_dir, ".sst"));
@@ -113,8 +96,7 @@ fn damaged_member_recovers_while_running() {
     assert_ne!(again["id"], old);
     one.wait_for_voters(3);
     assert!(one.members().iter().any(|member| member["id"] == again["id"]));
-    let arguments = ["get", "key-39", "--json", "--data-dir", data_dir.to_str().unwrap()];
-    assert_eq!(raft_kv(&arguments).json()["kvs"][0]["value"], "v".repeat(500));
+    assert_eq!(cli_on(&data_dir, &["get", "key-39"]).json()["kvs"][0]["value"], "v".repeat(500));
     assert!(data_dir.join("damaged/report").exists());
     let ended = running.stop().unwrap();
     assert_eq!(ended.code, Some(0), "{ended:?}");

@@ -2,12 +2,11 @@
 //! can read them but not write them with any request. Only a delete of all keys is allowed.
 
 use crate::etcdctl::Etcdctl;
-use crate::process::Member;
+use crate::process::one_member;
 
 #[test]
 fn raw_requests_cannot_write_reserved_keys_with_tools() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::init(folder.path());
+    let (folder, member) = one_member();
     let etcdctl = Etcdctl::of(&member, folder.path());
     let said = ["_rk/", "typed API"];
     member.cli(&["put", "_rk/t/x", "v"]).assert_fails(1, &said);

@@ -3,12 +3,7 @@
 
 use serde_json::Value;
 
-use crate::process::{CommandOutput, Member, raft_kv, wait_until};
-
-fn lines(ended: &CommandOutput) -> Vec<Value> {
-    ended.assert_success();
-    ended.stdout.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
-}
+use crate::process::{Member, json_lines, one_member, text_field, wait_until};
 
 fn value(member: &Member, key: &str) -> Option<String> {
     let answer = member.cli(&["get", key]);
@@ -17,18 +12,12 @@ fn value(member: &Member, key: &str) -> Option<String> {
 
 fn names(member: &Member) -> Vec<String> {
     let list = member.cli(&["rollback-point", "ls"]).json();
-    list["points"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|point| point["name"].as_str().unwrap().to_owned())
-        .collect()
+    list["points"].as_array().unwrap().iter().map(|point| text_field(point, "name")).collect()
 }
 
 #[test]
 fn rollback_and_its_undo_restore_keys() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::init(folder.path());
+    let (_folder, member) = one_member();
     for (key, text) in [("app/a", "1"), ("app/b", "1"), ("other", "1")] {
         member.cli(&["put", key, text]).json();
     }
@@ -52,7 +41,7 @@ fn rollback_and_its_undo_restore_keys() {
     assert_eq!(shown["changed_since"]["changed"], 2, "{shown}");
 
     // A dry run shows what the rollback will do, and changes nothing.
-    let preview = lines(&member.cli(&["rollback", "v1", "--prefix", "app/", "--dry-run"]));
+    let preview = json_lines(&member.cli(&["rollback", "v1", "--prefix", "app/", "--dry-run"]));
     let changes: Vec<_> = preview.iter().filter_map(|line| line["change"].as_str()).collect();
     assert_eq!(changes, ["changed", "created", "deleted"]);
     assert_eq!((&preview[0]["old"], &preview[0]["new"]), (&"2".into(), &"1".into()));
@@ -69,7 +58,7 @@ fn rollback_and_its_undo_restore_keys() {
     let undo = done["undo"].as_str().unwrap();
     assert_eq!(names(&member), [undo, "v1"]);
     assert!(member.metrics().contains("raft_kv_rollback_points 2\n"));
-    let people = raft_kv(&["rollback", undo, "--data-dir", member.data_dir.to_str().unwrap()]);
+    let people = member.cli_text(&["rollback", undo]);
     people.assert_success();
     assert!(people.stdout.contains("raft-kv rollback before-rollback-"), "{people:?}");
     assert_eq!(value(&member, "app/c").as_deref(), Some("2"));
@@ -81,14 +70,13 @@ fn rollback_and_its_undo_restore_keys() {
 
 #[test]
 fn schedules_create_points_and_invalid_arguments_are_rejected() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::init(folder.path());
+    let (_folder, member) = one_member();
     member.cli(&["put", "k", "v"]).json();
     let set = member.cli(&["rollback-point", "schedule", "hourly", "--keep", "24"]).json();
     assert_eq!((&set["every"], &set["keep"]), (&3600.into(), &24.into()));
     wait_until("the first point is created", || {
         let names = names(&member);
-        (names.len() == 1 && names[0].starts_with("hourly-")).then_some(())
+        names.len() == 1 && names[0].starts_with("hourly-")
     });
     let list = member.cli(&["rollback-point", "ls"]).json();
     assert_eq!(list["schedules"][0]["name"], "hourly");

@@ -7,7 +7,7 @@ use std::process::Command;
 
 use serde_json::Value;
 
-use crate::process::{Member, TOKEN, command, free_address, raft_kv, spawn, wait_until};
+use crate::process::{Member, path_str, raft_kv, spawn, wait_for};
 
 /// The size of one value in bytes. The values can't be compressed.
 const VALUE_BYTES: usize = 300_000;
@@ -15,7 +15,7 @@ const VALUE_COUNT: usize = 6;
 
 /// Waits until the sender has sent this part of the snapshot to a member.
 fn wait_for_percent(sender: &Member, name: &str, percent: u64) {
-    wait_until(&format!("{name} has received {percent} %"), || {
+    wait_for(&format!("{name} has received {percent} %"), || {
         let list = sender.cli(&["member", "ls"]).json();
         let member = list["members"].as_array()?.iter().find(|member| member["name"] == name)?;
         (member["snapshot"]["percent"].as_u64()? >= percent).then_some(())
@@ -23,12 +23,8 @@ fn wait_for_percent(sender: &Member, name: &str, percent: u64) {
 }
 
 fn join_command(first: &Member, name: &str, folder: &Path) -> Command {
-    let (token, listen, data_dir) = (first.token(), free_address(), folder.join(name));
-    let words =
-        ["start", "--name", name, "--listen-addr", &listen, "--etcd-addr", "off", "--join", &first.addr];
-    let mut command = command(&words);
-    command.env(TOKEN, token).arg("--data-dir").arg(data_dir);
-    command
+    let data_dir = folder.join(name);
+    first.join_command(name, &first.token(), &["--etcd-addr", "off", "--data-dir", path_str(&data_dir)])
 }
 
 fn all_keys(member: &Member) -> Option<Value> {
@@ -54,10 +50,7 @@ fn fill(member: &Member) {
 fn snapshot_transfer_survives_kills_at_every_step() {
     let dir = tempfile::tempdir().unwrap();
     let folder = dir.path();
-    let listen = free_address();
-    let words = ["start", "--name", "one", "--listen-addr", &listen, "--etcd-addr", "127.0.0.1:0"];
-    let slow = [&words[..], &["--snapshot-rate", "128KiB"]].concat();
-    let mut one = Member::start(&slow, &folder.join("one")).unwrap();
+    let mut one = Member::init_with(folder, &["--snapshot-rate", "128KiB"]);
     fill(&one);
     let wanted = all_keys(&one).unwrap();
     assert_eq!(wanted.as_array().unwrap().len(), VALUE_COUNT);
@@ -108,7 +101,7 @@ fn snapshot_transfer_survives_kills_at_every_step() {
 /// Starts the member again and waits until it has the same keys as the first one.
 fn restart_and_compare(folder: &Path, name: &str, wanted: &Value) -> Member {
     let member = Member::restart(&folder.join(name));
-    let held = wait_until(&format!("{name} has caught up"), || all_keys(&member));
+    let held = wait_for(&format!("{name} has caught up"), || all_keys(&member));
     assert!(held == *wanted, "{name} has different keys");
     member
 }

@@ -6,14 +6,7 @@ use std::fs;
 
 use test_kit::Signal;
 
-use crate::process::{Member, command, copy, raft_kv, spawn, wait_until};
-
-fn wait_until_caught_up(member: &Member, with: &Member) {
-    wait_until("the member has caught up", || {
-        let at = |member: &Member| member.cli(&["info"]).json()["applied"].as_u64();
-        (at(member) >= at(with)).then_some(())
-    });
-}
+use crate::process::{Member, cli_on, command_on, copy, one_member, spawn};
 
 fn write_keys(to: &Member, value: &str) {
     for number in 0..20 {
@@ -24,13 +17,12 @@ fn write_keys(to: &Member, value: &str) {
 /// Copies the data directory of a stopped or running member, lets the member continue, and starts
 /// it again from the copy.
 fn check_old_copy(copy_while_running: bool) {
-    let folder = tempfile::tempdir().unwrap();
-    let one = Member::init(folder.path());
+    let (folder, one) = one_member();
     let _two = one.add_member("two", folder.path());
     let mut third = one.add_member("three", folder.path());
     one.wait_for_voters(3);
     write_keys(&one, "early");
-    wait_until_caught_up(&third, &one);
+    third.wait_until_caught_up(&one);
     let (data_dir, old, image) = (third.data_dir.clone(), third.id.clone(), folder.path().join("image"));
     let third = if copy_while_running {
         // The member is paused, so that the copy is consistent like a disk snapshot.
@@ -45,14 +37,12 @@ fn check_old_copy(copy_while_running: bool) {
     };
     assert_eq!(third.id, old);
     write_keys(&one, "late");
-    wait_until_caught_up(&third, &one);
+    third.wait_until_caught_up(&one);
     third.stop();
     fs::remove_dir_all(&data_dir).unwrap();
     copy(&image, &data_dir);
 
-    let mut run = command(&["start", "--json", "--data-dir"]);
-    run.arg(&data_dir);
-    let mut running = spawn(run);
+    let mut running = spawn(command_on(&data_dir, &["start"]));
     loop {
         let serving = running.next_json().expect("the member serves requests");
         assert_eq!(serving["event"], "serving", "{serving}");
@@ -62,8 +52,7 @@ fn check_old_copy(copy_while_running: bool) {
     }
     one.wait_for_voters(3);
     assert!(one.members().iter().all(|member| member["id"] != old.as_str()));
-    let arguments = ["get", "key-19", "--json", "--data-dir", data_dir.to_str().unwrap()];
-    assert_eq!(raft_kv(&arguments).json()["kvs"][0]["value"], "late");
+    assert_eq!(cli_on(&data_dir, &["get", "key-19"]).json()["kvs"][0]["value"], "late");
     let report = fs::read_to_string(data_dir.join("damaged/report")).unwrap();
     assert!(report.contains("outdated copy"), "{report}");
     let ended = running.stop().unwrap();

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::etcdctl::Etcdctl;
-use crate::process::{Member, path_str, raft_kv, run, token_file, wait_until};
+use crate::process::{Member, cluster_of, one_member, path_str, raft_kv, run, token_file, wait_until};
 
 const SECRET: &str = "a value that no witness may store";
 
@@ -14,17 +14,16 @@ fn listed(asked: &Member, name: &str) -> Value {
 
 #[test]
 fn a_replica_serves_etcd_clients_and_stays_a_replica_with_tools() {
-    let folder = tempfile::tempdir().unwrap();
-    let one = Member::init(folder.path());
+    let (folder, one) = one_member();
     let options = ["--replica", "--max-lag", "2s", "--label", "zone=far,rack=7"];
     let replica = one.add_member_with("replica", folder.path(), &options);
     let labels = json!({ "zone": "far", "rack": "7" });
-    wait_until("the labels are known", || (listed(&one, "replica")["labels"] == labels).then_some(()));
+    wait_until("the labels are known", || listed(&one, "replica")["labels"] == labels);
     let etcdctl = Etcdctl::of(&replica, folder.path());
     etcdctl.run(&["put", "key", "value"]).assert_success();
     assert_eq!(etcdctl.run(&["get", "key", "--print-value-only"]).stdout, "value\n");
     let read_locally = || etcdctl.run(&["get", "key", "--consistency=s"]);
-    wait_until("the replica is fresh", || read_locally().stdout.contains("value").then_some(()));
+    wait_until("the replica is fresh", || read_locally().stdout.contains("value"));
     assert!(replica.metrics().lines().any(|line| line == "etcd_server_is_learner 0"));
     one.cli(&["member", "promote", "replica"]).assert_fails(1, &["never votes"]);
 
@@ -39,14 +38,13 @@ fn a_replica_serves_etcd_clients_and_stays_a_replica_with_tools() {
 
 #[test]
 fn a_spare_replaces_a_killed_voter() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut voters = Member::cluster(folder.path(), 3);
+    let (folder, mut voters) = cluster_of(3);
     let spare = voters[0].add_member_with("spare", folder.path(), &["--spare", "--replace-after", "3s"]);
     spare.cli(&["put", "key", "value"]).assert_success();
     let mut spare = Member::start(&["start", "--spare", "--replace-after", "1h"], &spare.stop()).unwrap();
     spare.running.next_message("--replace-after stays 3s").unwrap();
     drop(voters.pop());
-    wait_until("the voter is replaced", || (listed(&spare, "three")["role"] == "spare").then_some(()));
+    wait_until("the voter is replaced", || listed(&spare, "three")["role"] == "spare");
     // It keeps its vote even if it loses its disk, and joins with the same settings.
     let (addr, id, token) = (spare.addr.clone(), spare.id.clone(), token_file(folder.path(), &spare.token()));
     drop(spare);
@@ -55,7 +53,7 @@ fn a_spare_replaces_a_killed_voter() {
     let spare = Member::start(&[&start[..], &join].concat(), &folder.path().join("new")).unwrap();
     wait_until("the new member votes", || {
         let entry = listed(&spare, "spare");
-        (entry["role"] == "voter" && entry["id"] != id).then_some(())
+        entry["role"] == "voter" && entry["id"] != id
     });
     // Without the replacement, this would cost the quorum.
     drop(voters.pop());
@@ -64,17 +62,16 @@ fn a_spare_replaces_a_killed_voter() {
 
 #[test]
 fn two_members_and_a_witness_survive_each_loss_with_tools() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut members = Member::cluster(folder.path(), 2);
+    let (folder, mut members) = cluster_of(2);
     members[0].cli(&["put", "before", SECRET]).assert_success();
     members.push(members[0].add_member_with("witness", folder.path(), &["--witness"]));
-    wait_until("the witness votes", || (listed(&members[0], "witness")["role"] == "witness").then_some(()));
+    wait_until("the witness votes", || listed(&members[0], "witness")["role"] == "witness");
     // The witness renews its certificate like every member.
     members[0].cli(&["ca", "rotate"]).assert_success();
     for lost in 0..3 {
         let data_dir = members.remove(lost).data_dir;
         members[0].cli(&["put", &format!("key{lost}"), SECRET]).assert_success();
-        let shown = raft_kv(&["member", "ls", "--data-dir", path_str(&members[0].data_dir)]).stdout;
+        let shown = members[0].cli_text(&["member", "ls"]).stdout;
         assert!(lost == 2 || shown.contains("stores new writes now"), "{shown}");
         members.insert(lost, Member::restart(&data_dir));
         // The next member may only fail when this one has caught up.
@@ -87,7 +84,7 @@ fn two_members_and_a_witness_survive_each_loss_with_tools() {
         .assert_fails(1, &["witness"]);
     witness.cli(&["get", "before"]).assert_fails(3, &["witness"]);
     members[0].cli(&["member", "promote", "witness"]).assert_fails(1, &["already votes"]);
-    let shown = raft_kv(&["endpoint", "status", "--data-dir", path_str(&members[0].data_dir)]).stdout;
+    let shown = members[0].cli_text(&["endpoint", "status"]).stdout;
     assert!(shown.contains(" witness "), "{shown}");
     let data_dir = witness.stop();
     let mut search = std::process::Command::new("grep");
@@ -98,10 +95,9 @@ fn two_members_and_a_witness_survive_each_loss_with_tools() {
 
 #[test]
 fn a_second_witness_does_not_remove_the_member_with_its_name() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut members = Member::cluster(folder.path(), 3);
+    let (folder, mut members) = cluster_of(3);
     let _witness = members[0].add_member_with("witness", folder.path(), &["--witness"]);
-    wait_until("the witness votes", || (listed(&members[0], "witness")["role"] == "witness").then_some(()));
+    wait_until("the witness votes", || listed(&members[0], "witness")["role"] == "witness");
     let addr = members[2].addr.clone();
     members.remove(2).stop();
 

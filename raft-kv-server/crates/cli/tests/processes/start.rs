@@ -7,14 +7,13 @@ use raft_kv::ClusterToken;
 use test_kit::{Process, Signal};
 
 use crate::process::{
-    Member, TOKEN, command, free_address, get, path_str, raft_kv, run, spawn, text_field, token_file,
-    wait_until,
+    Member, TOKEN, command, free_address, get, new_member, one_member, path_str, raft_kv, run, spawn,
+    text_field, token_file, wait_for_success,
 };
 
 #[test]
 fn same_settings_start_a_member_again() {
-    let folder = tempfile::tempdir().unwrap();
-    let one = Member::init(folder.path());
+    let (folder, one) = one_member();
     let (token, listen) = (token_file(folder.path(), &one.token()), free_address());
     let config = folder.path().join("raft-kv.toml");
     let text = format!(
@@ -33,7 +32,7 @@ fn same_settings_start_a_member_again() {
     let start = || Member::start_command(with_settings(&["start"]), &data_dir);
     let mut ids = Vec::new();
     for _ in 0..3 {
-        let mut member = start().unwrap_or_else(|ended| panic!("{ended:?}"));
+        let mut member = start().unwrap();
         assert_eq!((&member.addr, &member.cluster), (&listen, &one.cluster));
         ids.push(member.id.clone());
         one.wait_for_voters(2);
@@ -73,8 +72,7 @@ fn same_settings_start_a_member_again() {
 
 #[test]
 fn member_that_was_started_too_early_does_not_serve_a_cluster_of_its_own() {
-    let folder = tempfile::tempdir().unwrap();
-    let one = Member::init(folder.path());
+    let (folder, one) = one_member();
     one.cli(&["put", "k", "v"]).assert_success();
     let data_dir = one.stop();
     let start = |token: &str| {
@@ -84,14 +82,14 @@ fn member_that_was_started_too_early_does_not_serve_a_cluster_of_its_own() {
     let move_data = format!("`mv {0} {0}.old`", data_dir.display());
     let (token, other) = (ClusterToken::generate().to_string(), ClusterToken::generate().to_string());
     let advice = ["has a cluster of its own", &*move_data, "start it without `join`"];
-    start(&token).map(|member| member.id).unwrap_err().assert_fails(1, &advice);
+    start(&token).unwrap_err().assert_fails(1, &advice);
     // Without a token, the others could belong to the same cluster.
     let mut one = Member::start(&["start", "--join", "127.0.0.1:1"], &data_dir).unwrap();
     one.running.next_message("has a cluster of its own").unwrap();
 
     one.cli_with_input(&["token", "add", "--token-file", "-"], token.as_bytes()).assert_success();
     one.stop();
-    let one = start(&token).unwrap_or_else(|ended| panic!("{ended:?}"));
+    let one = start(&token).unwrap();
     assert_eq!(one.cli(&["get", "k"]).json()["count"], 1);
 
     // The rest of a larger cluster serves, even if its token was replaced.
@@ -100,25 +98,22 @@ fn member_that_was_started_too_early_does_not_serve_a_cluster_of_its_own() {
     one.cli(&["member", "rm", "two", "--force"]).assert_success();
     drop(two);
     one.stop();
-    start(&other).unwrap_or_else(|ended| panic!("{ended:?}"));
+    start(&other).unwrap();
 }
 
 #[test]
 fn joining_member_is_live_and_becomes_ready_with_its_data() {
-    let (folder, listen) = (tempfile::tempdir().unwrap(), free_address());
+    let folder = tempfile::tempdir().unwrap();
     // The snapshot takes several seconds.
-    let words = ["start", "--name", "one", "--listen-addr", &listen, "--snapshot-rate", "64KiB"];
-    let words = [&words[..], &["--etcd-addr", "off"]].concat();
-    let one = Member::start(&words, &folder.path().join("one")).unwrap_or_else(|ended| panic!("{ended:?}"));
+    let one = Member::init_with(folder.path(), &["--snapshot-rate", "64KiB", "--etcd-addr", "off"]);
     for key in ["a", "b"] {
         let value: Vec<u8> = (0..300_000).map(|_| rand::random()).collect();
         one.cli_with_input(&["put", key, "-"], &value).assert_success();
     }
     let (data_dir, probes) = (folder.path().join("two"), free_address());
-    let mut join = command(&["start", "--json", "--name", "two", "--join", &one.addr]);
-    join.args(["--listen-addr", &free_address(), "--etcd-addr", "off", "--metrics-addr", &probes]);
-    join.env(TOKEN, one.token()).arg("--data-dir").arg(&data_dir);
-    let mut two = spawn(join);
+    let options =
+        ["--json", "--etcd-addr", "off", "--metrics-addr", &probes, "--data-dir", path_str(&data_dir)];
+    let mut two = spawn(one.join_command("two", &one.token(), &options));
     two.next_message("receiving a snapshot").unwrap();
     assert_eq!((get(&probes, "/livez").0, get(&probes, "/readyz/serializable_read").0), (200, 503));
     assert_eq!(two.stdout.next_line(), None, "it has no data yet");
@@ -151,23 +146,20 @@ fn ignore_hangup(running: &mut Process) {
 #[test]
 fn commands_use_the_member_on_this_machine() {
     let folder = tempfile::tempdir().unwrap();
-    let mut start = command(&["start", "--name", "one", "--json", "--etcd-addr", "127.0.0.1:0"]);
+    let mut start = new_member("one", &["--json"]);
     let data_dir = folder.path().join("one");
     let on_this_machine = |words: &[&str]| {
         let mut command = command(words);
         command.env("RAFT_KV_DATA_DIR", &data_dir);
         run(command, &[])
     };
-    start.args(["--listen-addr", &free_address()]).env("RAFT_KV_DATA_DIR", &data_dir);
-    start.env("RAFT_KV_LISTEN_ADR", "127.0.0.1:1");
+    start.env("RAFT_KV_DATA_DIR", &data_dir).env("RAFT_KV_LISTEN_ADR", "127.0.0.1:1");
     let mut running = spawn(start);
     running
         .next_message("unknown environment variable RAFT_KV_LISTEN_ADR; did you mean RAFT_KV_LISTEN_ADDR?")
         .unwrap();
     assert_eq!(running.next_json().unwrap()["event"], "serving");
-    wait_until("the member accepts writes", || {
-        (on_this_machine(&["put", "k", "v"]).code == Some(0)).then_some(())
-    });
+    wait_for_success("the member accepts writes", || on_this_machine(&["put", "k", "v"]));
     running.stop().unwrap().assert_success();
     on_this_machine(&["check"]).assert_success();
     on_this_machine(&["config", "check"]).assert_success();

@@ -19,7 +19,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
-use crate::process::{Member, free_address, raft_kv, tls_config_for, token_file, wait_until};
+use crate::client_files::ClientFiles;
+use crate::custom_root::known_root;
+use crate::process::{Member, endpoints_of, tls_config_for};
 
 /// How long the client listener may take to respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -47,33 +49,10 @@ impl Attacker {
 
 /// Creates a cluster with three members whose root key the attacker has.
 fn cluster(folder: &Path) -> (Vec<Member>, Attacker) {
-    let root = RootKey::generate(ClusterId(7), SystemTime::now());
-    let (key, own) = (root.key_der().to_vec(), vec![root.cert_der().to_vec()]);
-    let files = Credentials { chain: own, key, ..Credentials::default() }.to_pem();
-    let file = |name: &str, text: &str| {
-        let path = folder.join(name);
-        fs::write(&path, text).unwrap();
-        path.to_str().unwrap().to_owned()
-    };
-    let (cert, key) = (file("root.pem", &files.cert), file("root.key", &files.key));
-    let mut words = vec!["start", "--name", "one", "--ca-cert", &cert, "--ca-key", &key];
-    let listen = free_address();
-    words.extend(["--listen-addr", &listen, "--etcd-addr", "127.0.0.1:0"]);
-    let first = Member::start(&words, &folder.join("one")).unwrap_or_else(|ended| panic!("{ended:?}"));
-    let mut members = vec![first];
-    members.push(members[0].add_member("two", folder));
-    members.push(members[0].add_member("three", folder));
-    wait_until("all members are voters", || {
-        let listed = members[0].cli(&["member", "ls"]).json();
-        let all = listed["members"].as_array().unwrap().clone();
-        (all.len() == 3 && all.iter().all(|member| member["role"] == "voter")).then_some(())
-    });
-    let cluster = ClusterId(u64::from_str_radix(&members[0].cluster, 16).unwrap());
+    let (root, [cert, key]) = known_root(folder);
+    let members = Member::init_with(folder, &["--ca-cert", &cert, "--ca-key", &key]).grow(3, folder, &[]);
+    let cluster = members[0].cluster.parse().unwrap();
     (members, Attacker { root, cluster })
-}
-
-fn parse_node_id(id: &str) -> NodeId {
-    NodeId(u64::from_str_radix(id, 16).unwrap())
 }
 
 async fn connect(member: &Member, credentials: &Credentials) -> Result<Client, Error> {
@@ -94,7 +73,7 @@ async fn listener_responds(member: &Member, own: &Credentials, attacker: &Attack
     let config =
         tls_config_for(&Credentials { roots: vec![attacker.root.cert_der().to_vec()], ..own.clone() });
     let asking = async {
-        let socket = TcpStream::connect(member.etcd_url.strip_prefix("https://").unwrap()).await.ok()?;
+        let socket = TcpStream::connect(member.etcd_addr()).await.ok()?;
         let name = ServerName::try_from("127.0.0.1").unwrap();
         let mut stream = TlsConnector::from(Arc::new(config)).connect(name, socket).await.ok()?;
         stream.write_all(b"GET /version HTTP/1.1\r\nhost: x\r\n\r\n").await.ok()?;
@@ -113,16 +92,13 @@ struct LegitimateClient {
 
 impl LegitimateClient {
     async fn start(members: &[Member], files: &Path) -> Self {
-        let endpoints: Vec<String> = members.iter().map(|member| member.addr.clone()).collect();
-        let client = Client::connect_renewing(&endpoints, files).await.unwrap();
+        let client = Client::connect_renewing(&endpoints_of(members), files).await.unwrap();
         let end = Arc::new(AtomicBool::new(false));
         let ends = end.clone();
         let writer = tokio::spawn(async move {
             let mut written = 0;
             while !ends.load(Ordering::Relaxed) {
-                let put =
-                    PutRequest { key: "k".into(), value: written.to_string().into(), ..Default::default() };
-                client.put_with(put).await.expect("no write of a legitimate client fails");
+                client.put("k", written.to_string()).await.expect("no write of a legitimate client fails");
                 written += 1;
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
@@ -152,10 +128,9 @@ async fn assert_no_access(members: &[Member], own: &Credentials, attacker: &Atta
 async fn stolen_root_key_gives_no_access() {
     let folder = tempfile::tempdir().unwrap();
     let (mut members, attacker) = cluster(folder.path());
-    let files = folder.path().join("alice");
-    members[0].cli(&["cert", "issue", "alice", "--admin", "--out", files.to_str().unwrap()]).json();
+    let ClientFiles(files) = ClientFiles::issue(&members[0], "alice", folder.path(), &["--admin"]);
     let alice = Identity::from_cert(&read_credentials_in(&files).unwrap().chain[0]).unwrap().node;
-    let old_token = token_file(folder.path(), &members[0].token());
+    let old_token = members[0].token();
     let legitimate = LegitimateClient::start(&members, &files).await;
 
     // A certificate with an unknown node ID is rejected regardless of its role, even before the
@@ -168,7 +143,7 @@ async fn stolen_root_key_gives_no_access() {
 
     // The IDs of existing nodes do not help either, because the cluster has recorded their keys.
     let as_alice = attacker.forge(alice, Role::Client, "alice");
-    let as_member = attacker.forge(parse_node_id(&members[1].id), Role::Manager, "");
+    let as_member = attacker.forge(members[1].id.parse().unwrap(), Role::Manager, "");
     for own in [&as_alice, &as_member] {
         assert_no_access(&members, own, &attacker, "newer certificate").await;
     }
@@ -187,11 +162,8 @@ async fn stolen_root_key_gives_no_access() {
     let data_dir = members[2].data_dir.clone();
     members[2] = Member::restart(&data_dir);
     assert_no_access(&members[2..], &as_member, &attacker, "root").await;
-    let (listen, data_dir) = (free_address(), folder.path().join("four").to_str().unwrap().to_owned());
-    let mut words = vec!["start", "--name", "four", "--data-dir", &data_dir, "--token-file", &old_token];
-    words.extend(["--listen-addr", &listen, "--etcd-addr", "127.0.0.1:0", "--join", &members[0].addr]);
-    let ended = raft_kv(&words);
-    assert_eq!(ended.code, Some(1), "{ended:?}");
+    let join = members[0].join_command("four", &old_token, &[]);
+    Member::start_command(join, &folder.path().join("four")).unwrap_err().assert_fails(1, &[]);
 
     assert!(legitimate.stop().await > 0);
     members[1].cli(&["get", "k"]).json();
@@ -238,11 +210,10 @@ async fn dial(
 async fn stolen_root_key_is_replaced_while_a_member_is_offline() {
     let folder = tempfile::tempdir().unwrap();
     let (mut members, attacker) = cluster(folder.path());
-    let endpoints: Vec<String> = members.iter().map(|member| member.addr.clone()).collect();
+    let endpoints = endpoints_of(&members);
     let mut legitimate = Vec::new();
     for name in ["alice", "bob", "carol"] {
-        let files = folder.path().join(name);
-        members[0].cli(&["cert", "issue", name, "--out", files.to_str().unwrap()]).json();
+        let ClientFiles(files) = ClientFiles::issue(&members[0], name, folder.path(), &[]);
         legitimate.push(LegitimateClient::start(&members, &files).await);
     }
     let alice = read_credentials_in(&folder.path().join("alice")).unwrap();
@@ -257,14 +228,12 @@ async fn stolen_root_key_is_replaced_while_a_member_is_offline() {
         dir
     };
     let as_stranger = attacker.forge(NodeId(0xbad), Role::Manager, "");
-    let as_off = attacker.forge(parse_node_id(&off.id), Role::Manager, "");
+    let as_off = attacker.forge(off.id.parse().unwrap(), Role::Manager, "");
     let as_alice = attacker.forge(Identity::from_cert(&alice.chain[0]).unwrap().node, Role::Client, "alice");
     let (stranger_files, alice_files) = (written("stranger", &as_stranger), written("as-alice", &as_alice));
-    let command = |files: &Path| {
-        let at = ["--json", "--endpoints", &members[0].addr, "--cert-dir", files.to_str().unwrap()];
-        raft_kv(&[&["get", "k"][..], &at].concat())
-    };
-    command(&stranger_files).assert_fails(1, &["does not know this node"]);
+    ClientFiles(stranger_files)
+        .cli(&members[0].addr, &["get", "k"])
+        .assert_fails(1, &["does not know this node"]);
     for purpose in [ConnectionPurpose::Peer, ConnectionPurpose::Bulk] {
         assert_rejected(dial(&members[0], &as_stranger, purpose).await, "does not know this node");
         assert_rejected(dial(&members[0], &as_alice, purpose).await, "client certificate");

@@ -3,12 +3,11 @@
 use serde_json::json;
 
 use crate::etcdctl::Etcdctl;
-use crate::process::{Member, path_str, raft_kv, wait_until};
+use crate::process::{one_member, wait_until};
 
 #[test]
 fn limits_are_shown_and_enforced_with_tools() {
-    let folder = tempfile::tempdir().unwrap();
-    let member = Member::init(folder.path());
+    let (folder, member) = one_member();
     member.cli(&["put", "a/key", "12345"]).assert_success();
     member.cli(&["limit", "set", "--prefix", "a/", "--bytes", "12", "--keys", "5"]).assert_success();
     member.cli(&["limit", "set", "--prefix", "a/", "--keys", "off", "--reads", "1/s"]).assert_success();
@@ -27,7 +26,7 @@ fn limits_are_shown_and_enforced_with_tools() {
     etcdctl.run(&["put", "a/more", "x"]).assert_fails(1, &["ResourceExhausted", "bytes (the limit is 12)"]);
     etcdctl.run(&["put", "b/more", "x"]).assert_success();
     let is_limited = || etcdctl.run(&["get", "a/key"]).stderr.contains("too many requests for the prefix a/");
-    wait_until("reads are limited", || is_limited().then_some(()));
+    wait_until("reads are limited", is_limited);
     let page = member.metrics();
     for line in [
         r#"raft_kv_tenant_usage{tenant="0",resource="bytes"} 10"#,
@@ -37,7 +36,7 @@ fn limits_are_shown_and_enforced_with_tools() {
     }
 
     member.cli(&["limit", "set", "--user", "u", "--bytes", "1"]).assert_fails(1, &["prefix"]);
-    let set = raft_kv(&["limit", "set", "--user", "u", "--data-dir", path_str(&member.data_dir)]);
+    let set = member.cli_text(&["limit", "set", "--user", "u"]);
     assert!(set.stderr.contains("authentication is not enabled"), "{set:?}");
     member.cli(&["limit", "set", "--bytes", "1"]).assert_fails(2, &["--prefix"]);
     member.cli(&["limit", "rm", "--prefix", "a/"]).assert_success();

@@ -10,9 +10,10 @@ use std::process::Stdio;
 use raft_kv::{ClusterToken, credentials_of};
 use serde_json::{Value, json};
 
+use crate::client_files::ClientFiles;
 use crate::process::{
-    CommandOutput, Member, TOKEN, command, free_address, path_str, raft_kv, raft_kv_with_input, text_field,
-    token_file, wait_until,
+    CommandOutput, Member, TOKEN, command, free_address, metric, one_member, path_str, raft_kv, text_field,
+    token_file, wait_for, wait_for_failure, wait_for_success, wait_until,
 };
 
 /// Converts a printed command line to arguments as a shell does. `replaced` contains words to
@@ -28,31 +29,16 @@ fn parse_command_line(command: &str, replaced: &[(&str, &str)]) -> Vec<String> {
 }
 
 fn enroll(member: &Member, token: &str, name: &str, out: &Path) -> CommandOutput {
-    let out = out.to_str().unwrap();
-    let at = ["--endpoints", &member.addr, "--name", name, "--out", out, "--json"];
-    raft_kv_with_input(&[&["enroll", "--token-file", "-"], &at[..]].concat(), token.as_bytes())
+    ClientFiles(out.to_owned()).enroll(&member.addr, token, name)
 }
 
 fn join(member: &Member, token: &str, data_dir: &Path) -> Result<Member, CommandOutput> {
-    let listen = free_address();
-    let words =
-        ["start", "--name", "two", "--listen-addr", &listen, "--etcd-addr", "off", "--join", &member.addr];
-    start_with_token(&words, token, data_dir)
-}
-
-/// Starts a member with a token in its environment.
-fn start_with_token(words: &[&str], token: &str, data_dir: &Path) -> Result<Member, CommandOutput> {
-    let mut command = command(words);
-    command.env(TOKEN, token);
-    Member::start_command(command, data_dir)
+    Member::start_command(member.join_command("two", token, &["--etcd-addr", "off"]), data_dir)
 }
 
 /// Runs a command with the three certificate files in `folder`.
 fn cli_with_files(member: &Member, folder: &Path, words: &[&str]) -> CommandOutput {
-    let file = |name: &str| folder.join(name).to_str().unwrap().to_owned();
-    let (cacert, cert, key) = (file("cacert.pem"), file("cert.pem"), file("key.pem"));
-    let at = ["--json", "--endpoints", &member.addr, "--cacert", &cacert, "--cert", &cert, "--key", &key];
-    raft_kv(&[words, &at[..]].concat())
+    ClientFiles(folder.to_owned()).cli(&member.addr, words)
 }
 
 fn find_token(member: &Member, id: &str) -> Option<Value> {
@@ -83,8 +69,7 @@ fn stop_and_check_output(member: Member, tokens: &[String]) {
 
 #[test]
 fn token_commands_print_usable_command_lines() {
-    let folder = tempfile::tempdir().unwrap();
-    let one = Member::init(folder.path());
+    let (folder, one) = one_member();
     assert_eq!(one.cli(&["token", "ls"]).json(), json!({ "tokens": [] }), "a new cluster has no tokens");
     let mut seen = Vec::new();
     let validity = |token: &Value| token["expires"].as_i64().unwrap() - token["created"].as_i64().unwrap();
@@ -116,7 +101,7 @@ fn token_commands_print_usable_command_lines() {
     let listen = free_address();
     words.extend(["--name", "two", "--listen-addr", &listen, "--etcd-addr", "off"].map(String::from));
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
-    let two = Member::start(&words, &two).unwrap_or_else(|ended| panic!("{ended:?}"));
+    let two = Member::start(&words, &two).unwrap();
     assert_eq!(two.cluster, one.cluster);
     let (file, out) = (token_file(folder.path(), &seen[3]), folder.path().join("client"));
     let replaced = [("token", file.as_str()), ("./raft-kv-cert", path_str(&out))];
@@ -141,8 +126,7 @@ fn token_commands_print_usable_command_lines() {
 
 #[test]
 fn secrets_are_not_printed_to_files_that_others_can_read() {
-    let folder = tempfile::tempdir().unwrap();
-    let one = Member::init(folder.path());
+    let (folder, one) = one_member();
     let id = text_field(&one.cli(&["join-token", "worker"]).json(), "id");
     let before = one.cli(&["token", "ls"]).json();
     let file = folder.path().join("redirected");
@@ -182,14 +166,10 @@ fn secrets_are_not_printed_to_files_that_others_can_read() {
 
 #[test]
 fn invalid_tokens_are_rejected() {
-    let folder = tempfile::tempdir().unwrap();
-    let one = Member::init(folder.path());
+    let (folder, one) = one_member();
     let (two, out) = (folder.path().join("two"), folder.path().join("out"));
     let token = |words: &[&str]| text_field(&one.cli(words).json(), "token");
-    let joined = |token: &str| match join(&one, token, &two) {
-        Ok(member) => panic!("member {} joined", member.id),
-        Err(ended) => ended,
-    };
+    let joined = |token: &str| join(&one, token, &two).unwrap_err();
     let manager = token(&["join-token", "manager"]);
     let made = one.cli(&["join-token", "worker"]).json();
     let worker = text_field(&made, "token");
@@ -204,34 +184,28 @@ fn invalid_tokens_are_rejected() {
     enroll(&one, &client, "c", &out).json();
     enroll(&one, &client, "d", &out).assert_fails(1, &["no uses left"]);
     let short = token(&["token", "create", "worker", "--expires", "1s"]);
-    let late = wait_until("the token expires", || {
-        let ended = enroll(&one, &short, "w", &folder.path().join("w"));
-        (ended.code != Some(0)).then_some(ended)
-    });
+    let late = wait_for_failure("the token expires", || enroll(&one, &short, "w", &folder.path().join("w")));
     late.assert_fails(1, &["has expired"]);
     // A rotated token is invalid at once. The error message reveals nothing else.
     let new = token(&["token", "rotate", &text_field(&made, "id")]);
     enroll(&one, &worker, "w", &out).assert_fails(1, &["unknown or was replaced"]);
     let files = folder.path().join("worker");
     enroll(&one, &new, "w", &files).json();
-    let status = cli_with_files(&one, &files, &["cert", "renew"]);
-    assert_eq!(status.code, Some(0), "{status:?}");
+    cli_with_files(&one, &files, &["cert", "renew"]).assert_success();
     cli_with_files(&one, &files, &["get", "k"]).assert_fails(1, &["worker"]);
-    let members = one.cli(&["member", "ls"]).json();
-    assert_eq!(members["members"].as_array().unwrap().len(), 1, "nobody joined");
+    assert_eq!(one.members().len(), 1, "nobody joined");
     stop_and_check_output(one, &[manager, worker, client, short, new]);
 }
 
 #[test]
 fn wrong_tokens_are_rate_limited() {
-    let folder = tempfile::tempdir().unwrap();
-    let one = Member::init(folder.path());
+    let (folder, one) = one_member();
     let out = folder.path().join("out");
     let made = one.cli(&["join-token", "worker"]).json();
     let old = text_field(&made, "token");
     let good = text_field(&one.cli(&["token", "rotate", &text_field(&made, "id")]).json(), "token");
     let mut tries = 0;
-    let waiting = wait_until("the attempts are rate limited", || {
+    let waiting = wait_for("the attempts are rate limited", || {
         tries += 1;
         let ended = enroll(&one, &old, "w", &out);
         (ended.code != Some(1)).then_some(ended)
@@ -240,11 +214,8 @@ fn wrong_tokens_are_rate_limited() {
     waiting.assert_fails(3, &["too many join attempts", "try again in"]);
     assert!(!out.join("key.pem").exists());
     let page = one.metrics();
-    let count = |reason: &str| {
-        let line = format!("raft_kv_join_failures_total{{reason=\"{reason}\"}} ");
-        let found = page.lines().find_map(|found| found.strip_prefix(&line)).map(str::to_owned);
-        found.unwrap_or_else(|| panic!("no {reason} in {page}")).parse::<u64>().unwrap()
-    };
+    let count =
+        |reason: &str| metric::<u64>(&page, &format!("raft_kv_join_failures_total{{reason=\"{reason}\"}}"));
     assert_eq!(count("unknown"), tries - 1);
     assert_eq!((count("limited"), count("expired")), (1, 0));
     // The wrong tokens do not lock out a node at the same address that has a valid one.
@@ -252,37 +223,28 @@ fn wrong_tokens_are_rate_limited() {
     stop_and_check_output(one, &[old, good]);
 }
 
-/// Starts three members whose certificates are valid for `validity`. Returns them and the data
-/// directory of the third one.
-fn three_members(folder: &Path, validity: &str) -> (Vec<Member>, PathBuf) {
-    let start = |name: &str, more: &[&str]| {
-        let listen = free_address();
-        let place = ["--name", name, "--listen-addr", &listen, "--etcd-addr", "127.0.0.1:0"];
-        let words = [more, &place[..], &["--cert-validity", validity]].concat();
-        Member::start(&words, &folder.join(name)).unwrap_or_else(|ended| panic!("{ended:?}"))
-    };
-    let one = start("one", &["start"]);
-    let (token, addr) = (token_file(folder, &one.token()), one.addr.clone());
-    let two = start("two", &["start", "--token-file", &token, "--join", &addr]);
-    let third = start("three", &["start", "--token-file", &token, "--join", &addr]);
-    one.wait_for_voters(3);
-    let dir = third.data_dir.clone();
-    (vec![one, two, third], dir)
+/// Starts three members whose certificates are valid for `validity`.
+fn three_members(folder: &Path, validity: &str) -> Vec<Member> {
+    let options = ["--cert-validity", validity];
+    Member::init_with(folder, &options).grow(3, folder, &options)
 }
 
 /// Starts a member again with a token to readmit it.
 fn readmit_member(dir: &Path, token: &str, more: &[&str]) -> Result<Member, CommandOutput> {
-    start_with_token(&[&["start"], more].concat(), token, dir)
+    let mut start = command(&["start"]);
+    start.args(more).env(TOKEN, token);
+    Member::start_command(start, dir)
 }
 
 #[test]
 fn member_with_expired_certificate_returns() {
     let folder = tempfile::tempdir().unwrap();
-    let (mut members, dir) = three_members(folder.path(), "15s");
+    let mut members = three_members(folder.path(), "15s");
+    let dir = members[2].data_dir.clone();
     members[0].cli(&["put", "before", "1"]).json();
     let mut third = members.pop().unwrap();
     wait_until("the member has the key", || {
-        (third.cli(&["get", "before", "--serializable"]).json()["count"] == 1).then_some(())
+        third.cli(&["get", "before", "--serializable"]).json()["count"] == 1
     });
     third.running.kill();
     let ends = || {
@@ -290,21 +252,19 @@ fn member_with_expired_certificate_returns() {
         raft_kv_net::pki::certificate_validity(&own.chain[0]).unwrap().1
     };
     let ended = ends();
-    wait_until("the certificate expires", || (std::time::SystemTime::now() > ended).then_some(()));
+    wait_until("the certificate expires", || std::time::SystemTime::now() > ended);
     members[0].cli(&["put", "while", "2"]).json();
     // The member replaces its certificate itself. A token that can't be used does no harm.
-    let wrong = text_field(&members[0].cli(&["join-token", "worker"]).json(), "token");
-    let again =
-        readmit_member(&dir, &wrong, &["--cert-validity", "1h"]).unwrap_or_else(|ended| panic!("{ended:?}"));
+    let wrong = members[0].token_for("worker");
+    let again = readmit_member(&dir, &wrong, &["--cert-validity", "1h"]).unwrap();
     assert_eq!(again.id, third.id);
     assert_eq!(again.cli(&["get", "before"]).json()["count"], 1);
     assert_eq!(again.cli(&["get", "while"]).json()["count"], 1);
     assert!(ends() > ended);
     again.cli(&["put", "after", "3"]).json();
-    let listed = members[0].cli(&["member", "ls"]).json();
-    assert_eq!(listed["members"].as_array().unwrap().len(), 3);
+    assert_eq!(members[0].members().len(), 3);
     assert_eq!(again.running.stop().unwrap().code, Some(0));
-    let once_more = readmit_member(&dir, &wrong, &[]).unwrap_or_else(|ended| panic!("{ended:?}"));
+    let once_more = readmit_member(&dir, &wrong, &[]).unwrap();
     assert_eq!(once_more.id, third.id);
     stop_and_check_output(once_more, &[wrong]);
 }
@@ -312,7 +272,8 @@ fn member_with_expired_certificate_returns() {
 #[test]
 fn member_excluded_from_a_rotation_is_readmitted() {
     let folder = tempfile::tempdir().unwrap();
-    let (mut members, dir) = three_members(folder.path(), "1h");
+    let mut members = three_members(folder.path(), "1h");
+    let dir = members[2].data_dir.clone();
     members[0].cli(&["put", "before", "1"]).json();
     let mut third = members.pop().unwrap();
     third.running.kill();
@@ -325,8 +286,7 @@ fn member_excluded_from_a_rotation_is_readmitted() {
     let token = members[0].token();
     assert_ne!(token, stolen);
     let endpoints = ["--join", &members[1].addr];
-    let start =
-        |token: &str| readmit_member(&dir, token, &endpoints).unwrap_or_else(|ended| panic!("{ended:?}"));
+    let start = |token: &str| readmit_member(&dir, token, &endpoints).unwrap();
     // The old token pins a root that no member can prove any more.
     let mut again = start(&stolen);
     again.running.next_message("could not get another one with its token").unwrap();
@@ -337,7 +297,7 @@ fn member_excluded_from_a_rotation_is_readmitted() {
     // It tries again by itself.
     again.running.next_message("this member was readmitted").unwrap();
     assert_eq!(again.id, third.id);
-    wait_until("it serves", || (again.cli(&["get", "before"]).code == Some(0)).then_some(()));
+    wait_for_success("it serves", || again.cli(&["get", "before"]));
     assert_eq!(again.cli(&["get", "before"]).json()["count"], 1);
     again.cli(&["put", "after", "2"]).json();
     let node = members[0].cli(&["node", "inspect", &third.id]).json();
@@ -347,8 +307,7 @@ fn member_excluded_from_a_rotation_is_readmitted() {
 
 #[test]
 fn old_certificates_are_renewed_only_with_their_key() {
-    let folder = tempfile::tempdir().unwrap();
-    let one = Member::init(folder.path());
+    let (folder, one) = one_member();
     let token = text_field(&one.cli(&["token", "create", "client"]).json(), "token");
     let (own, other) = (folder.path().join("own"), folder.path().join("other"));
     enroll(&one, &token, "own", &own).json();
@@ -378,7 +337,7 @@ fn old_certificates_are_renewed_only_with_their_key() {
     // A service may start its member with a token every time. Here no other member can check it.
     let dir = one.data_dir.clone();
     stop_and_check_output(one, std::slice::from_ref(&token));
-    readmit_member(&dir, &token, &[]).unwrap_or_else(|ended| panic!("{ended:?}"));
+    readmit_member(&dir, &token, &[]).unwrap();
 }
 
 #[test]
@@ -397,8 +356,7 @@ fn cluster_tokens_are_generated_offline() {
 
 #[test]
 fn running_cluster_gets_new_cluster_tokens() {
-    let folder = tempfile::tempdir().unwrap();
-    let one = Member::init(folder.path());
+    let (folder, one) = one_member();
     let add = || {
         let token = ClusterToken::generate().to_string();
         let added = one.cli_with_input(&["token", "add", "--token-file", "-"], token.as_bytes());
@@ -407,14 +365,13 @@ fn running_cluster_gets_new_cluster_tokens() {
     };
     let (first, second) = (add(), add());
     let (two, out) = (folder.path().join("two"), folder.path().join("out"));
-    let refused = join(&one, &first, &two).map(|member| member.id).unwrap_err();
+    let refused = join(&one, &first, &two).unwrap_err();
     refused.assert_fails(1, &["unknown or was replaced"]);
-    let two = join(&one, &second, &two).unwrap_or_else(|ended| panic!("{ended:?}"));
+    let two = join(&one, &second, &two).unwrap();
     assert_eq!(two.cluster, one.cluster);
     one.wait_for_voters(2);
 
-    let rotated = one.cli(&["ca", "rotate", "--stolen", "--yes"]);
-    assert_eq!(rotated.code, Some(0), "{rotated:?}");
+    one.cli(&["ca", "rotate", "--stolen", "--yes"]).assert_success();
     enroll(&one, &second, "admin", &out).assert_fails(1, &["unknown or was replaced"]);
     let third = text_field(&one.cli(&["token", "rotate", "cluster"]).json(), "token");
     third.parse::<ClusterToken>().unwrap();

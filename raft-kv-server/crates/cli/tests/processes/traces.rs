@@ -23,7 +23,7 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::timeout;
 use tonic::transport::{Channel, Endpoint};
 
-use crate::network::connections::{PresentedCertificate, connect_tls, send};
+use crate::network::connections::{PresentedCertificate, accept_any_server, grpc_channel, send};
 use crate::process::{LIMIT, free_address};
 
 const KEY: &str = "a-secret-key";
@@ -80,12 +80,7 @@ fn certificate(node: &Node) -> PresentedCertificate {
 }
 
 async fn client(node: &Node, addr: SocketAddr) -> KvClient<Channel> {
-    let shown = certificate(node);
-    let connect = tower::service_fn(move |_: http::Uri| {
-        let shown = shown.clone();
-        async move { connect_tls(addr, Some(&shown), "h2").await.map(TokioIo::new) }
-    });
-    KvClient::new(Endpoint::from_static("http://raft-kv").connect_with_connector(connect).await.unwrap())
+    KvClient::new(grpc_channel(addr, accept_any_server(Some(&certificate(node)))).await)
 }
 
 fn put() -> PutRequest {

@@ -24,7 +24,8 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Streaming};
 
-use crate::process::{LIMIT, Member, free_address, raft_kv, token_file};
+use crate::client_files::ClientFiles;
+use crate::process::{Member, free_address, new_member, token_file, with_deadline};
 
 type Orch = Orchestrator<Client, SystemClock>;
 
@@ -55,15 +56,13 @@ impl FirstMember {
     /// Enrolls a worker. Returns its certificate and its ID.
     pub async fn worker(&self, name: &str) -> (Credentials, NodeId) {
         let token = self.node.client().join_token(Role::Worker).await.unwrap();
-        let token = token_file(self.folder.path(), &token);
-        let out = self.folder.path().join(name);
-        let addr = self.node.addr().to_owned();
-        let words =
-            ["enroll", "--token-file", &token, "--endpoints", &addr, "--name", name, "--json", "--out"];
-        let words: Vec<String> =
-            words.iter().map(|word| (*word).to_owned()).chain([out.to_str().unwrap().to_owned()]).collect();
-        tokio::task::spawn_blocking(move || raft_kv(&words).assert_success()).await.unwrap();
-        let own = read_credentials_in(&out).unwrap();
+        let files = ClientFiles(self.folder.path().join(name));
+        let (addr, name) = (self.node.addr().to_owned(), name.to_owned());
+        let enroll = move || {
+            files.enroll(&addr, &token, &name).assert_success();
+            files.credentials()
+        };
+        let own = tokio::task::spawn_blocking(enroll).await.unwrap();
         let id = Identity::from_cert(&own.chain[0]).unwrap().node;
         (own, id)
     }
@@ -90,10 +89,6 @@ fn status(state: TaskState) -> TaskStatus {
     TaskStatus::new(state, from_millis(7)).message("so")
 }
 
-pub async fn with_deadline<T>(what: &str, done: impl Future<Output = T>) -> T {
-    tokio::time::timeout(LIMIT, done).await.unwrap_or_else(|_| panic!("{what}: not within {LIMIT:?}"))
-}
-
 /// Processes updates until `done` returns true. Returns whether a complete update was among them.
 async fn process_until(what: &str, worker: &mut WorkerClient, done: impl Fn(&WorkerClient) -> bool) -> bool {
     let mut whole = false;
@@ -106,32 +101,22 @@ async fn process_until(what: &str, worker: &mut WorkerClient, done: impl Fn(&Wor
     whole
 }
 
-async fn add_member_to(first: &FirstMember, name: &'static str) -> Member {
-    let token = first.node.client().join_token(Role::Manager).await.unwrap();
-    let token = token_file(first.folder.path(), &token);
-    let (addr, data_dir) = (first.node.addr().to_owned(), first.folder.path().join(name));
-    let join = move || {
-        let listen = free_address();
-        let words = [
-            "start",
-            "--name",
-            name,
-            "--listen-addr",
-            &listen,
-            "--etcd-addr",
-            "127.0.0.1:0",
-            "--token-file",
-            &token,
-            "--join",
-            &addr,
-        ];
-        Member::start(&words, &data_dir).unwrap_or_else(|ended| panic!("{ended:?}"))
+/// Calls `holds` repeatedly until it returns true.
+async fn poll_until(what: &str, holds: impl AsyncFn() -> bool) {
+    let poll = async {
+        while !holds().await {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
     };
-    tokio::task::spawn_blocking(join).await.unwrap()
+    with_deadline(what, poll).await;
 }
 
-fn entry(member: &Member) -> String {
-    member.etcd_url.strip_prefix("https://").unwrap().to_owned()
+async fn add_member_to(first: &FirstMember, name: &str) -> Member {
+    let token = first.node.client().join_token(Role::Manager).await.unwrap();
+    let token = token_file(first.folder.path(), &token);
+    let join = new_member(name, &["--token-file", &token, "--join", first.node.addr()]);
+    let data_dir = first.folder.path().join(name);
+    tokio::task::spawn_blocking(move || Member::start_command(join, &data_dir).unwrap()).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -150,27 +135,15 @@ async fn worker_session_continues_after_leader_death() {
         }
     })
     .await;
-    with_deadline("all members are voters", async {
-        while first
-            .node
-            .client()
-            .members()
-            .await
-            .unwrap()
-            .1
-            .iter()
-            .filter(|member| member.role == MemberRole::Voter)
-            .count()
-            < 3
-        {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
+    poll_until("all members are voters", async || {
+        let (_, members) = first.node.client().members().await.unwrap();
+        members.iter().filter(|member| member.role == MemberRole::Voter).count() >= 3
     })
     .await;
     // The worker first connects to the member that is killed, and learns the other addresses later.
-    let mut worker = client(&[entry(&two)], &own);
+    let mut worker = client(&[two.etcd_addr().to_owned()], &own);
     process_until("all tasks", &mut worker, |worker| worker.tasks().len() == 30).await;
-    worker.set_endpoints(vec![entry(&two), entry(&three), first.entry()]);
+    worker.set_endpoints(vec![two.etcd_addr().to_owned(), three.etcd_addr().to_owned(), first.entry()]);
     let reporter = worker.reporter();
     two.running.kill();
     reporter.report("t00", status(TaskState::Running));
@@ -206,13 +179,9 @@ async fn tasks_of_a_failed_node_are_orphaned() {
     let (own, node) = first.worker("w").await;
     first.assign_task("a", node, Vec::new()).await;
     let is = async |state| {
-        let orch = &first.orch;
-        with_deadline("the node's state", async {
-            while orch.node(node).await.unwrap().is_none_or(|record| record.state != state) {
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        })
-        .await;
+        let has_state =
+            async || first.orch.node(node).await.unwrap().is_some_and(|record| record.state == state);
+        poll_until("the node's state", has_state).await;
     };
     let mut worker = client(&[first.entry()], &own);
     process_until("its task", &mut worker, |worker| worker.tasks().len() == 1).await;
@@ -220,12 +189,8 @@ async fn tasks_of_a_failed_node_are_orphaned() {
     assert_eq!(first.orch.node(node).await.unwrap().unwrap().name, "rack7");
     drop(worker);
     is(NodeState::Down).await;
-    with_deadline("its task is orphaned", async {
-        while first.orch.task("a").await.unwrap().unwrap().status.state != TaskState::Orphaned {
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
-    })
-    .await;
+    let state = async || first.orch.task("a").await.unwrap().unwrap().status.state;
+    poll_until("its task is orphaned", async || state().await == TaskState::Orphaned).await;
     let mut worker = client(&[first.entry()], &own);
     process_until("the worker receives the order to stop the task", &mut worker, |worker| {
         worker.tasks().get("a").is_some_and(|task| task.desired == TaskState::Shutdown)

@@ -59,9 +59,7 @@ impl FakeResponse {
     }
 }
 
-pub struct FakeServices(Arc<RecordingService>);
-
-pub struct RecordingService {
+pub struct FakeServices {
     response: FakeResponse,
     requests: Arc<Mutex<Vec<(String, Value)>>>,
     metadata: Mutex<BTreeMap<String, String>>,
@@ -70,43 +68,33 @@ pub struct RecordingService {
 }
 
 impl FakeServices {
-    pub fn responding(response: FakeResponse) -> Self {
+    pub fn responding(response: FakeResponse) -> Arc<Self> {
         let (requests, metadata, made) = Default::default();
-        Self(Arc::new(RecordingService {
-            response,
-            requests,
-            metadata,
-            made,
-            over: watch::Sender::new(false),
-        }))
-    }
-
-    pub fn service(&self) -> Arc<RecordingService> {
-        self.0.clone()
+        Arc::new(Self { response, requests, metadata, made, over: watch::Sender::new(false) })
     }
 
     /// The names and messages of all requests.
     pub fn requests(&self) -> Vec<(String, Value)> {
-        self.0.requests.lock().clone()
+        self.requests.lock().clone()
     }
 
     /// The metadata and the certificate of the requests.
     pub fn metadata_received(&self) -> BTreeMap<String, String> {
-        self.0.metadata.lock().clone()
+        self.metadata.lock().clone()
     }
 
     /// The number of messages sent on an endless stream.
     pub fn messages_sent(&self) -> usize {
-        *self.0.made.lock()
+        *self.made.lock()
     }
 
     /// Whether a request stream has ended.
     pub fn is_stream_closed(&self) -> bool {
-        *self.0.over.borrow()
+        *self.over.borrow()
     }
 
     pub async fn wait_until_closed(&self) {
-        self.0.over.subscribe().wait_for(|over| *over).await.expect("the sender exists");
+        self.over.subscribe().wait_for(|over| *over).await.expect("the sender exists");
     }
 }
 
@@ -116,7 +104,7 @@ fn made<A: DeserializeOwned>(value: Value) -> A {
     serde_json::from_value(value).expect("a response of this type")
 }
 
-impl RecordingService {
+impl FakeServices {
     fn record_metadata<T>(&self, request: &Request<T>) {
         let mut metadata = self.metadata.lock();
         for pair in request.metadata().iter() {
@@ -200,7 +188,7 @@ impl RecordingService {
 macro_rules! fake {
     ($service:path { $($method:ident($request:ty) -> $answer:ty;)* } $($more:tt)*) => {
         #[async_trait]
-        impl $service for RecordingService {
+        impl $service for FakeServices {
             $(async fn $method(&self, request: Request<$request>) -> Result<Response<$answer>, Status> {
                 self.answer(stringify!($method), request).await
             })*

@@ -4,6 +4,8 @@ mod etcd;
 mod fake_services;
 mod requests;
 
+use std::sync::Arc;
+
 use axum::body::Body;
 use axum::response::Response;
 pub use etcd::RealEtcd;
@@ -46,22 +48,21 @@ impl HttpResponse {
     }
 }
 
-pub async fn call_gateway(fakes: &FakeServices, request: Request<Body>) -> Response {
-    let fake = fakes.service();
+pub async fn call_gateway(fakes: &Arc<FakeServices>, request: Request<Body>) -> Response {
     let mut router = gateway::router([
-        gateway::kv(&fake),
-        gateway::watch(&fake),
-        gateway::lease(&fake),
-        gateway::cluster(&fake),
-        gateway::maintenance(&fake),
-        gateway::auth(&fake),
-        gateway::lock(&fake),
-        gateway::election(&fake),
+        gateway::kv(fakes),
+        gateway::watch(fakes),
+        gateway::lease(fakes),
+        gateway::cluster(fakes),
+        gateway::maintenance(fakes),
+        gateway::auth(fakes),
+        gateway::lock(fakes),
+        gateway::election(fakes),
     ]);
     router.call(request).await.expect("never fails")
 }
 
-pub async fn send_request(fakes: &FakeServices, request: Request<Body>) -> HttpResponse {
+pub async fn send_request(fakes: &Arc<FakeServices>, request: Request<Body>) -> HttpResponse {
     let response = call_gateway(fakes, request).await;
     let status = response.status().as_u16();
     let content_type = response.headers()["content-type"].to_str().expect("text").to_owned();
@@ -69,7 +70,7 @@ pub async fn send_request(fakes: &FakeServices, request: Request<Body>) -> HttpR
     HttpResponse { status, content_type, body }
 }
 
-pub async fn post(fakes: &FakeServices, path: &str, body: &str) -> HttpResponse {
+pub async fn post(fakes: &Arc<FakeServices>, path: &str, body: &str) -> HttpResponse {
     let request = Request::post(path).body(Body::from(body.to_owned())).expect("a request");
     send_request(fakes, request).await
 }

@@ -19,8 +19,11 @@ use tokio::sync::Semaphore;
 
 use super::capture::Protocol;
 use super::connections::{self, PresentedCertificate};
-use super::recorded_cluster::{RecordedCluster, VALUE, block_on, start_cluster};
-use crate::process::{Member, command, free_address, raft_kv, run, text_field, token_file, wait_until};
+use super::recorded_cluster::{RecordedCluster, VALUE};
+use crate::process::{
+    LIMIT, Member, block_on, free_address, new_member, path_str, raft_kv, text_field, token_file, wait_for,
+    wait_until,
+};
 
 /// The maximum number of concurrent handshakes.
 const MAX_HANDSHAKES: usize = 32;
@@ -71,7 +74,7 @@ fn ports(recorded: &RecordedCluster, member: usize) -> (SocketAddr, SocketAddr) 
     let (quic, tcp) = (hidden.quic.target_addr(), hidden.tcp.target_addr());
     let expect = BTreeSet::from([format!("tcp {tcp}"), format!("udp {quic}"), "unix monitoring".to_owned()]);
     wait_until("the member listens on these two ports only (add tests here for a new port)", || {
-        (listening_sockets(hidden.member.running.id()) == expect).then_some(())
+        listening_sockets(hidden.member.running.id()) == expect
     });
     (quic, tcp)
 }
@@ -132,7 +135,7 @@ fn invalid_messages() -> Vec<(&'static str, Vec<u8>)> {
 /// Sends `bytes` to the TCP port. The only permitted response is a TLS alert.
 fn check_tcp(tcp: SocketAddr, what: &str, bytes: &[u8]) {
     let mut stream = TcpStream::connect(tcp).unwrap();
-    stream.set_read_timeout(Some(crate::process::LIMIT)).unwrap();
+    stream.set_read_timeout(Some(LIMIT)).unwrap();
     // The server may already have closed the connection.
     let _ = stream.write_all(bytes);
     let _ = stream.shutdown(Shutdown::Write);
@@ -150,7 +153,7 @@ fn check_tcp(tcp: SocketAddr, what: &str, bytes: &[u8]) {
 /// QUIC version negotiation.
 fn check_udp(quic: SocketAddr) {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
-    socket.set_read_timeout(Some(crate::process::LIMIT)).unwrap();
+    socket.set_read_timeout(Some(LIMIT)).unwrap();
     socket.connect(quic).unwrap();
     for (_, bytes) in invalid_messages() {
         socket.send(&bytes).unwrap();
@@ -161,7 +164,7 @@ fn check_udp(quic: SocketAddr) {
     // A packet with an unknown QUIC version. Its response arrives after all others.
     let mut probe = vec![0xc0, 0x1a, 0x2a, 0x3a, 0x4a, 8, 1, 2, 3, 4, 5, 6, 7, 8, 8, 8, 7, 6, 5, 4, 3, 2, 1];
     probe.resize(1200, 0);
-    wait_until("the server sends a version negotiation", || {
+    wait_for("the server sends a version negotiation", || {
         socket.send(&probe).unwrap();
         let mut received = [0; 2048];
         loop {
@@ -254,7 +257,7 @@ fn certificates(
     recorded: &RecordedCluster,
     removed: &PresentedCertificate,
 ) -> Vec<(&'static str, Option<PresentedCertificate>, [bool; 5])> {
-    let root = recorded.root.as_ref().unwrap();
+    let root = &recorded.root;
     let of = |own: &Credentials| own.identity().unwrap();
     let files = |name: &str| raft_kv::read_credentials_in(&recorded.path(name)).unwrap();
     let (member, tester, worker) = (recorded.credentials(0), files("tester"), files("worker"));
@@ -386,10 +389,8 @@ fn check_certificates(
             let semaphore = permits.clone();
             let outcome = async move {
                 let _permit = semaphore.acquire().await;
-                connections::listener_serves(tcp, certificate.as_ref())
-                    .await
-                    .then_some(())
-                    .ok_or_else(String::new)
+                let serves = connections::listener_serves(tcp, certificate.as_ref()).await;
+                if serves { Ok(()) } else { Err(String::new()) }
             };
             all.push((what, "the client listener", expect[0], tokio::spawn(outcome)));
             for (purpose, name, expect) in [
@@ -420,7 +421,6 @@ fn check_certificates(
 #[test]
 fn ports_accept_only_tls_1_3_with_valid_certificates() {
     let mut recorded = RecordedCluster::new();
-    start_cluster(&mut recorded);
     recorded.cli(0, &["put", "k", VALUE], false);
     let out = recorded.path("gone").to_str().unwrap().to_owned();
     recorded.cli(0, &["cert", "issue", "gone", "--out", &out], false);
@@ -446,17 +446,11 @@ fn check_impostor(recorded: &mut RecordedCluster) {
     let now = SystemTime::now();
     let theirs = RootKey::generate(ClusterId(0xc1), now);
     let is = recorded.credentials(1).identity().unwrap();
-    let subject = |node, role, name: &str| Subject {
-        cluster: is.cluster,
-        node,
-        role,
-        name: name.into(),
-        hosts: vec![],
-    };
-    let true_root = recorded.root.as_ref().unwrap().cert_der().to_vec();
+    let true_root = recorded.root.cert_der().to_vec();
     let made = |node, role, name: &str| {
         let issuer = CertificateIssuer { root: &theirs, now, keys: Vec::new() };
-        let shown = issuer.issue(&subject(node, role, name));
+        let shown =
+            issuer.issue(&Subject { cluster: is.cluster, node, role, name: name.into(), hosts: vec![] });
         // The attacker's listener accepts every client, so only the connecting side can reject the
         // connection.
         let roots = vec![true_root.clone(), theirs.cert_der().to_vec()];
@@ -476,10 +470,8 @@ fn check_impostor(recorded: &mut RecordedCluster) {
         token_file(recorded.folder.path(), &token)
     };
     let (token, worker) = (token_of("manager"), token_of("worker"));
-    let files = ["cacert.pem", "cert.pem", "key.pem"].map(|name| recorded.path("tester").join(name));
-    let [cacert, cert, key] = files.map(|path| path.to_str().unwrap().to_owned());
-    let out = recorded.path("none").to_str().unwrap().to_owned();
-    let get = ["get", "k", "--json", "--endpoints", &at, "--cacert", &cacert, "--cert", &cert, "--key", &key];
+    let [files, out] = ["tester", "none"].map(|name| path_str(&recorded.path(name)).to_owned());
+    let get = ["get", "k", "--json", "--endpoints", &at, "--cert-dir", &files];
     let put = [&["put", "k", VALUE], &get[2..]].concat();
     let enrol =
         ["enroll", "--token-file", &worker, "--endpoints", &at, "--name", "w", "--out", &out, "--json"];
@@ -489,18 +481,8 @@ fn check_impostor(recorded: &mut RecordedCluster) {
         assert!(ended.code != Some(0) && ended.stderr.contains("certificate"), "{ended:?}");
         assert!(recorded.capture.recorded_bytes("impostor") > before + 1200, "the client has connected");
     }
-    let mut join =
-        command(&["start", "--name", "three", "--listen-addr", &free_address(), "--etcd-addr", "off"]);
-    join.args([
-        "--token-file",
-        &token,
-        "--join",
-        &at,
-        "--json",
-        "--data-dir",
-        recorded.path("three").to_str().unwrap(),
-    ]);
-    let ended = run(join, &[]);
+    let join = new_member("three", &["--etcd-addr", "off", "--token-file", &token, "--join", &at]);
+    let ended = Member::start_command(join, &recorded.path("three")).unwrap_err();
     assert!(ended.code != Some(0) && ended.stderr.contains("certificate"), "{ended:?}");
 
     // The other member, which tries to reach the killed one.
@@ -510,7 +492,7 @@ fn check_impostor(recorded: &mut RecordedCluster) {
     let real = lost.quic.target_addr();
     lost.quic.set_target(fake.local_addr());
     wait_until("the other member has connected", || {
-        (recorded.capture.recorded_bytes("quic of two") > before + 10_000).then_some(())
+        recorded.capture.recorded_bytes("quic of two") > before + 10_000
     });
     assert!(fake.connections().is_empty(), "{:?}", fake.connections());
     let came = runtime.block_on(async { tokio::time::timeout(Duration::ZERO, fake.accept()).await.is_ok() });
@@ -518,11 +500,8 @@ fn check_impostor(recorded: &mut RecordedCluster) {
     // A client that trusts the attacker's root can connect. This proves that the listener works and
     // the others rejected it.
     let own = made(NodeId(5), Role::Client, "friend");
-    let friend = runtime.block_on(MemberConnection::connect(
-        std::slice::from_ref(&at),
-        &own,
-        ConnectionPurpose::Client,
-    ));
+    let endpoints = [at];
+    let friend = runtime.block_on(MemberConnection::connect(&endpoints, &own, ConnectionPurpose::Client));
     assert!(friend.is_ok() && fake.connections().len() == 1, "{friend:?}");
     runtime.block_on(fake.close());
     lost.quic.set_target(real);

@@ -20,6 +20,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio::net::{TcpStream, ToSocketAddrs};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+use tonic::transport::{Channel, Endpoint};
 
 /// The certificate that a client presents: a chain, and a key that does not have to match it.
 #[derive(Clone, Debug)]
@@ -96,15 +97,6 @@ pub fn accept_any_server(shown: Option<&PresentedCertificate>) -> rustls::Client
 
 /// Opens a TLS connection to the client listener. With TLS 1.3 the client learns of a rejection
 /// only later.
-pub async fn connect_tls(
-    addr: SocketAddr,
-    shown: Option<&PresentedCertificate>,
-    alpn: &str,
-) -> std::io::Result<TlsStream<TcpStream>> {
-    connect(addr, accept_any_server(shown), &[alpn]).await
-}
-
-/// Opens a TLS connection with the given configuration.
 pub async fn connect(
     addr: impl ToSocketAddrs,
     mut config: rustls::ClientConfig,
@@ -115,6 +107,15 @@ pub async fn connect(
     TlsConnector::from(Arc::new(config)).connect(ServerName::try_from(TLS_NAME).unwrap(), stream).await
 }
 
+/// A gRPC connection to the client listener with the given configuration.
+pub async fn grpc_channel(addr: SocketAddr, config: rustls::ClientConfig) -> Channel {
+    let connector = tower::service_fn(move |_: http::Uri| {
+        let config = config.clone();
+        async move { connect(addr, config, &["h2"]).await.map(TokioIo::new) }
+    });
+    Endpoint::from_static("http://raft-kv").connect_with_connector(connector).await.unwrap()
+}
+
 /// Sends an HTTP/1.1 request to the client listener. Returns the status code and body of the
 /// response.
 pub async fn send(
@@ -122,9 +123,9 @@ pub async fn send(
     shown: Option<&PresentedCertificate>,
     request: Request<Full<Bytes>>,
 ) -> Result<(StatusCode, String), String> {
-    let text = |error: &dyn std::error::Error| error.to_string();
-    let stream = connect_tls(addr, shown, "http/1.1").await.map_err(|error| text(&error))?;
-    send_over(stream, request).await.map_err(|error| text(&error))
+    let stream =
+        connect(addr, accept_any_server(shown), &["http/1.1"]).await.map_err(|error| error.to_string())?;
+    send_over(stream, request).await.map_err(|error| error.to_string())
 }
 
 /// Sends an HTTP/1.1 request on an open connection. Returns the status code and body of the

@@ -6,13 +6,16 @@ use std::time::SystemTime;
 use raft_kv::{Client, ClusterId, Credentials, UnlockKey, credentials_unlocked};
 use raft_kv_formats::messages::{Request, Response};
 use raft_kv_net::pki::{Keyring, RootKey};
-use raft_kv_types::{CaRequest, CaResponse};
+use raft_kv_types::{CaRequest, CaResponse, DataKey};
 use serde_json::Value;
 use test_kit::run_until_done;
 
 use super::capture::{Capture, Protocol, Relay};
 use super::secret_scanner::Secrets;
-use crate::process::{self, CommandOutput, Member, command, free_address, run, text_field, token_file};
+use crate::custom_root::known_root;
+use crate::process::{
+    CommandOutput, Member, block_on, command, free_address, path_str, run, text_field, token_file,
+};
 
 const UNLOCK: &str = "RAFT_KV_UNLOCK_KEY";
 pub const KEY: &str = "marked-key-8f41c2";
@@ -20,9 +23,12 @@ pub const VALUE: &str = "marked-value-53d09b";
 pub const PASSWORDS: [&str; 3] =
     ["marked-password-1-e7a2", "marked-password-2-19cb", "marked-password-3-77de"];
 
-pub fn block_on<T>(work: impl Future<Output = T>) -> T {
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
-    runtime.block_on(async { tokio::time::timeout(process::LIMIT, work).await.expect("in time") })
+/// The data keys of a cluster, which only a member may request.
+pub async fn data_keys(client: &Client) -> Vec<DataKey> {
+    match client.call(Request::Trust(CaRequest::Keys)).await.unwrap() {
+        (_, Response::Trust(CaResponse::Keys(keys))) => keys.keys,
+        other => panic!("{other:?}"),
+    }
 }
 
 /// A member behind two relays, whose addresses it advertises.
@@ -46,10 +52,11 @@ pub struct RecordedCluster {
     pub shown: RecordedTexts,
     pub secrets: Secrets,
     /// The root certificate of the cluster with its key.
-    pub root: Option<RootKey>,
+    pub root: RootKey,
 }
 
 impl RecordedCluster {
+    /// Starts two members behind relays, and enrolls a client and a worker.
     pub fn new() -> Self {
         let mut secrets = Secrets::default();
         secrets.add("a key", KEY);
@@ -57,16 +64,23 @@ impl RecordedCluster {
         for password in PASSWORDS {
             secrets.add("a password", password);
         }
-        Self {
-            folder: tempfile::tempdir().unwrap(),
+        let folder = tempfile::tempdir().unwrap();
+        let (root, [cert, key]) = known_root(folder.path());
+        secrets.add_key("the first root's key", root.key_der());
+        let mut recorded = Self {
+            folder,
             capture: Capture::new(),
             members: Vec::new(),
             unlock: None,
             printed: Vec::new(),
             shown: Vec::new(),
             secrets,
-            root: None,
-        }
+            root,
+        };
+        let options = ["--ca-cert", &cert, "--ca-key", &key];
+        recorded.start("one", "quic of one", "client listener of one", &options);
+        add_nodes(&mut recorded);
+        recorded
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -74,17 +88,15 @@ impl RecordedCluster {
     }
 
     /// Starts a member behind relays, with all log levels enabled.
-    fn start(&mut self, name: &str, quic: &'static str, tcp: &'static str, words: &[&str]) {
+    fn start(&mut self, name: &str, quic: &'static str, tcp: &'static str, options: &[&str]) {
         let (listen, etcd) = (free_address(), free_address());
         let quic = self.capture.relay(Protocol::Udp, quic, listen.parse().unwrap());
         let tcp = self.capture.relay(Protocol::Tcp, tcp, etcd.parse().unwrap());
-        let mut command = command(&[words[0]]);
-        command.args(["--name", name, "--listen-addr", &listen, "--etcd-addr", &etcd]);
+        let mut command = command(&["start", "--name", name, "--listen-addr", &listen, "--etcd-addr", &etcd]);
         command.args(["--advertise-addr", &quic.addr.to_string()]);
-        command.args(["--advertise-etcd-addr", &tcp.addr.to_string()]).args(&words[1..]);
+        command.args(["--advertise-etcd-addr", &tcp.addr.to_string()]).args(options);
         command.env("RUST_LOG", "trace");
-        let member =
-            Member::start_command(command, &self.path(name)).unwrap_or_else(|ended| panic!("{ended:?}"));
+        let member = Member::start_command(command, &self.path(name)).unwrap();
         assert_eq!(
             (&member.addr, &member.etcd_url),
             (&quic.addr.to_string(), &format!("https://{}", tcp.addr))
@@ -119,11 +131,8 @@ impl RecordedCluster {
     /// Sends a command to a member through its relay, with the three certificate files in a
     /// directory.
     pub fn with_files(&mut self, member: usize, folder: &str, words: &[&str], input: &[u8]) -> Value {
-        let addr = self.members[member].quic.addr.to_string();
-        let file = |name: &str| self.path(folder).join(name).to_str().unwrap().to_owned();
-        let (cacert, cert, key) = (file("cacert.pem"), file("cert.pem"), file("key.pem"));
-        let at = ["--endpoints", &addr, "--cacert", &cacert, "--cert", &cert, "--key", &key];
-        self.run(words, &at, false, input).json()
+        let (addr, dir) = (self.members[member].quic.addr.to_string(), self.path(folder));
+        self.run(words, &["--endpoints", &addr, "--cert-dir", path_str(&dir)], false, input).json()
     }
 
     pub fn credentials(&self, member: usize) -> Credentials {
@@ -146,13 +155,7 @@ impl RecordedCluster {
     /// Adds the data keys to the secrets. A member may request them.
     pub fn record_data_keys(&mut self) -> Keyring {
         let (own, addr) = (self.credentials(0), self.members[0].quic.addr.to_string());
-        let keys = block_on(async {
-            let handle = Client::connect(&[addr], own).await.unwrap();
-            match handle.call(Request::Trust(CaRequest::Keys)).await.unwrap() {
-                (_, Response::Trust(CaResponse::Keys(keys))) => keys.keys,
-                other => panic!("{other:?}"),
-            }
-        });
+        let keys = block_on(async { data_keys(&Client::connect(&[addr], own).await.unwrap()).await });
         for key in &keys {
             self.secrets.add("a data key", *key.key);
         }
@@ -161,39 +164,12 @@ impl RecordedCluster {
     }
 }
 
-/// Creates a root certificate, so that the test knows its key.
-fn custom_root(folder: &Path) -> (RootKey, [String; 2]) {
-    let root = RootKey::generate(ClusterId(0xc1), SystemTime::now());
-    let pem = Credentials {
-        chain: vec![root.cert_der().to_vec()],
-        key: root.key_der().to_vec(),
-        roots: vec![root.cert_der().to_vec()],
-        ..Default::default()
-    }
-    .to_pem();
-    let files = [("root.pem", pem.cacert), ("root.key", pem.key)].map(|(name, text)| {
-        let path = folder.join(name);
-        std::fs::write(&path, text).unwrap();
-        path.to_str().unwrap().to_owned()
-    });
-    (root, files)
-}
-
-/// Starts two members behind relays, and enrolls a client and a worker.
-pub fn start_cluster(recorded: &mut RecordedCluster) {
-    let (root, [cert, key]) = custom_root(recorded.folder.path());
-    recorded.secrets.add_key("the first root's key", root.key_der());
-    recorded.root = Some(root);
-    recorded.start(
-        "one",
-        "quic of one",
-        "client listener of one",
-        &["start", "--ca-cert", &cert, "--ca-key", &key],
-    );
+/// Adds the second member, and enrolls a client and a worker.
+fn add_nodes(recorded: &mut RecordedCluster) {
     let token = text_field(&recorded.cli(0, &["join-token", "manager"], true), "token");
     let addr = recorded.members[0].quic.addr.to_string();
     let file = token_file(recorded.folder.path(), &token);
-    let words = ["start", "--token-file", &file, "--join", &addr];
+    let words = ["--token-file", &file, "--join", &addr];
     recorded.start("two", "quic of two", "client listener of two", &words);
     recorded.secrets.add_token("a manager's token", &token);
     for (role, name) in [("client", "tester"), ("worker", "worker")] {

@@ -26,9 +26,7 @@ impl Secrets {
 
     /// Adds the private scalar of a key in PKCS #8 format.
     pub fn add_key(&mut self, what: impl Into<String>, der: &[u8]) {
-        let mark = [0x02, 0x01, 0x01, 0x04, 0x20];
-        let at = der.windows(5).position(|part| part == mark).expect("an EC key") + 5;
-        self.add(what, &der[at..at + 32]);
+        self.add(what, private_scalar(der));
     }
 
     /// Adds the secret part of a join token, as text and as bytes.
@@ -63,6 +61,12 @@ impl Secrets {
         }
         scanner
     }
+}
+
+/// The private scalar of a P-256 key in PKCS #8 format: 32 bytes after a fixed prefix.
+pub fn private_scalar(der: &[u8]) -> Vec<u8> {
+    let at = der.windows(5).position(|part| part == [0x02, 0x01, 0x01, 0x04, 0x20]).expect("an EC key");
+    der[at + 5..at + 37].to_vec()
 }
 
 fn from_base32(text: &str) -> Vec<u8> {

@@ -16,8 +16,8 @@ use rcgen::{
 };
 use x509_parser::prelude::{FromDer, GeneralName, X509Certificate};
 
-use super::recorded_cluster::{RecordedCluster, block_on, start_cluster};
-use crate::process::text_field;
+use super::recorded_cluster::RecordedCluster;
+use crate::process::{block_on, text_field};
 
 type ParamsChange = Box<dyn Fn(&mut CertificateParams)>;
 
@@ -235,15 +235,14 @@ async fn send_with_retry(at: &[String], token: &JoinToken, bytes: Bytes) -> Resu
     }
 }
 
-fn assert_rejected(what: &str, outcome: &Result<Bytes, String>, part: &str) {
-    let why = outcome.as_ref().map(|_| "granted").unwrap_err();
+fn assert_rejected<T>(what: &str, outcome: &Result<T, impl ToString>, part: &str) {
+    let why = outcome.as_ref().err().unwrap_or_else(|| panic!("{what}: granted")).to_string();
     assert!(why.contains(part), "{what}: no {part:?} in {why}");
 }
 
 #[test]
 fn certificates_ignore_the_values_in_requests() {
     let mut recorded = RecordedCluster::new();
-    start_cluster(&mut recorded);
     let at = vec![recorded.members[0].quic.addr.to_string()];
     let cluster: ClusterId = recorded.members[0].member.cluster.parse().unwrap();
     let mut tokens = Vec::new();
@@ -266,11 +265,8 @@ fn certificates_ignore_the_values_in_requests() {
     assert_eq!(nodes(&mut recorded), before, "rejected requests create no node");
     check_certified_nodes(&recorded, cluster);
     // One more manager. Its certificate contains its advertised address and no other host.
-    let leaf = block_on(send_with_retry(
-        &at,
-        &tokens[2].1,
-        join_request(&tokens[2].1, "late", "127.0.0.9:1", excessive_manager_request(cluster)),
-    ));
+    let join = join_request(&tokens[2].1, "late", "127.0.0.9:1", excessive_manager_request(cluster));
+    let leaf = block_on(send_with_retry(&at, &tokens[2].1, join));
     let own = Bytes::from(recorded.credentials(0).chain[0].clone());
     let hosts =
         ["raft-kv", "[127, 0, 0, 9]", "localhost", "[127, 0, 0, 1]", &format!("{:?}", 1u128.to_be_bytes())];
@@ -296,19 +292,10 @@ fn excessive_manager_request(cluster: ClusterId) -> Vec<u8> {
 
 /// Enrolls a node with each signing request.
 async fn check_enrollments(at: &[String], cluster: ClusterId, role: Role, token: &JoinToken) {
-    let secret = token.secret.to_text();
-    let call = |request: Vec<u8>, name: &str| {
-        Request::Enroll(EnrollRequest {
-            secret: secret.clone().into(),
-            request: request.into(),
-            name: name.into(),
-        })
-        .to_bytes()
-    };
-    let plain = send(at, token, call(NodeKey::generate().request(), "plain")).await.unwrap();
+    let plain = send(at, token, enroll_request(token, NodeKey::generate().request(), "plain")).await.unwrap();
     for (number, SigningCase { what, request, refused }) in signing_cases(cluster).into_iter().enumerate() {
         let name = format!("asks-{role}-{number}");
-        let outcome = send_with_retry(at, token, call(request, &name)).await;
+        let outcome = send_with_retry(at, token, enroll_request(token, request, &name)).await;
         match refused {
             None => {
                 let leaf = outcome.unwrap_or_else(|why| panic!("{what}: {why}"));
@@ -322,31 +309,29 @@ async fn check_enrollments(at: &[String], cluster: ClusterId, role: Role, token:
 /// Invalid names, roles that the token does not allow, and requests that exceed every limit.
 async fn check_names_and_sizes(at: &[String], tokens: &[(Role, JoinToken)]) {
     let (client, manager) = (&tokens[0].1, &tokens[2].1);
-    let call = |token: &JoinToken, request: Vec<u8>, name: &str| {
-        let secret = token.secret.to_text().into();
-        Request::Enroll(EnrollRequest { secret, request: request.into(), name: name.into() }).to_bytes()
-    };
     let good = || NodeKey::generate().request();
     let long = "n".repeat(129);
     for name in
         ["", "../../etc", "a b", "a\0", "a,OU=manager", "é", "\u{202e}toor", &long, &"n".repeat(20_000)]
     {
-        let outcome = send_with_retry(at, client, call(client, good(), name)).await;
+        let outcome = send_with_retry(at, client, enroll_request(client, good(), name)).await;
         assert_rejected(&format!("the name {:.20?}", name), &outcome, "name");
     }
-    assert_rejected(
-        "a manager's token",
-        &send_with_retry(at, manager, call(manager, good(), "x")).await,
-        "for the role manager",
-    );
+    let outcome = send_with_retry(at, manager, enroll_request(manager, good(), "x")).await;
+    assert_rejected("a manager's token", &outcome, "for the role manager");
     // A frame of 1 MiB, which a member must not buffer for an unknown sender.
-    let outcome = send_with_retry(at, client, call(client, vec![0x30; 1024 * 1024], "huge")).await;
+    let outcome = send_with_retry(at, client, enroll_request(client, vec![0x30; 1024 * 1024], "huge")).await;
     assert!(outcome.is_err(), "a request of 1 MiB was accepted");
     // A name that is not valid UTF-8.
-    let mut bytes = call(client, good(), "name-in-bytes").to_vec();
+    let mut bytes = enroll_request(client, good(), "name-in-bytes").to_vec();
     let at_name = bytes.windows(13).position(|part| part == b"name-in-bytes").unwrap();
     bytes[at_name..at_name + 2].copy_from_slice(b"\xff\xfe");
     assert_rejected("no UTF-8", &send_with_retry(at, client, bytes.into()).await, "UTF-8");
+}
+
+fn enroll_request(token: &JoinToken, request: Vec<u8>, name: &str) -> Bytes {
+    let secret = token.secret.to_text().into();
+    Request::Enroll(EnrollRequest { secret, request: request.into(), name: name.into() }).to_bytes()
 }
 
 fn join_request(token: &JoinToken, name: &str, addr: &str, request: Vec<u8>) -> Bytes {
@@ -398,17 +383,12 @@ fn check_certified_nodes(recorded: &RecordedCluster, cluster: ClusterId) {
         let huge = [&request(|_| {})[..], &vec![0; 1024 * 1024]].concat();
         let more = SigningCase { what: "1 MiB", request: huge, refused: Some("too large") };
         for SigningCase { what, request, refused } in signing_cases(cluster).into_iter().chain([more]) {
-            let outcome = issue("for-other", request).await;
+            let name = "for-other";
+            let outcome = issue(name, request).await;
             match refused {
-                None => check_leaf(
-                    what,
-                    &outcome.unwrap(),
-                    cluster,
-                    Role::Client,
-                    "for-other",
-                    &["raft-kv"],
-                    &plain,
-                ),
+                None => {
+                    check_leaf(what, &outcome.unwrap(), cluster, Role::Client, name, &["raft-kv"], &plain)
+                }
                 Some(part) => assert_rejected(what, &outcome, part),
             }
         }
@@ -420,11 +400,7 @@ fn check_certified_nodes(recorded: &RecordedCluster, cluster: ClusterId) {
         let client = Client::connect(&at, tester.clone()).await.unwrap();
         let wanted = request(|_| {}).into();
         let other = client.issue_certificate("x", Role::Client, IssuedFor::Administrator, wanted).await;
-        assert_rejected(
-            "a client for an administrator",
-            &other.map(|_| Bytes::new()).map_err(|it| it.to_string()),
-            "needs an administrator",
-        );
+        assert_rejected("a client for an administrator", &other, "needs an administrator");
         let mut own = tester;
         for (what, change) in excessive_requests(cluster) {
             // Each renewal uses the latest certificate, because an older one can't be used to
@@ -442,7 +418,6 @@ fn check_certified_nodes(recorded: &RecordedCluster, cluster: ClusterId) {
         let client = Client::connect(&at, own).await.unwrap();
         for (what, request, part) in invalid_requests() {
             let outcome = client.trust(CaRequest::Renew { request: request.into() }).await;
-            let outcome = outcome.map(|_| Bytes::new()).map_err(|error| error.to_string());
             assert_rejected(what, &outcome, part);
         }
     });

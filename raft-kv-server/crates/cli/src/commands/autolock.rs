@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::args::{AutolockAction, AutolockArgs, UnlockArgs, UnlockKeyArgs, UnlockKeyCommand};
 use crate::connect::connect;
-use crate::failure::{Failure, Kind};
+use crate::failure::Failure;
 use crate::output::secret_output::SecretOutput;
 use crate::output::{Output, json};
 use crate::secret::{UNLOCK_KEY, read_unlock_key};

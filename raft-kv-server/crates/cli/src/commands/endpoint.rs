@@ -10,7 +10,7 @@ use crate::args::{ConnectArgs, EndpointArgs, EndpointCommand, parse_endpoints};
 use crate::commands::cluster::{InfoJson, info_json};
 use crate::commands::member;
 use crate::connect::{LEADER_TIMEOUT, MemberResponse, connect_each, connect_without_leader};
-use crate::failure::{Failure, Kind};
+use crate::failure::Failure;
 use crate::output::text::{Text, size, table};
 use crate::output::{Output, json, role_word};
 

@@ -1,6 +1,6 @@
 //! `history`, `diff` and `undo`: list changes with their authors, compare states, revert a change.
 
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsStr;
 use std::io::{self, IsTerminal, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::time::SystemTime;
@@ -15,7 +15,7 @@ use serde::Serialize;
 use crate::args::{DiffArgs, HistoryArgs, UndoArgs};
 use crate::bytes_arg::{BytesEncoding, escape, escape_hidden, to_hex};
 use crate::connect::connect;
-use crate::failure::{Failure, Kind};
+use crate::failure::Failure;
 use crate::output::json::{self, BytesField, Summary};
 use crate::output::text::{count, relative_time, timestamp};
 use crate::output::value_diff::{ChangeKind, MAX_PARTS, Part, parts_of};

@@ -1,7 +1,5 @@
 //! `node`: lists, shows, removes and readmits the nodes that have a certificate of this cluster.
 
-use std::time::SystemTime;
-
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{CaStatus, CertifiedNode, Client, IssuedFor, Member, MemberRole, NodeId, Role, RootDigest};
 use serde::Serialize;

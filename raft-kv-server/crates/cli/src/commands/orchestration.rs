@@ -23,7 +23,6 @@ use raft_kv_grpc::raftkv::{
     EndAlertRequest, SetDesiredRequest, UpdateNodeRequest, UpdateObjectRequest,
 };
 use serde::Serialize;
-use tonic::transport::Channel;
 
 use crate::args::{
     AlertArgs, AlertCommand, ConnectArgs, ContentArgs, StateArgs, StateCommand, TaskArgs, TaskCommand,

@@ -19,7 +19,7 @@ use crate::args::ConnectArgs;
 use crate::commands::member;
 use crate::commands::orchestration::all_alerts;
 use crate::connect::ask_members;
-use crate::failure::{Failure, Kind};
+use crate::failure::Failure;
 use crate::output::text::{Text, date, fields, table};
 use crate::output::{MembersStatus, Output, STALE_LIST, role_word};
 

@@ -11,7 +11,7 @@ use raft_kv::{
 use serde::Serialize;
 
 use crate::args::RecoverArgs;
-use crate::failure::{Failure, Kind};
+use crate::failure::Failure;
 use crate::output::printed_commands::data_dir_option;
 use crate::output::{Output, role_word};
 use crate::secret::read_unlock_key;

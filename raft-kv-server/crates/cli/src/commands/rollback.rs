@@ -1,7 +1,6 @@
 //! `rollback-point` and `rollback`: named revisions, and the return to one. The preview of a rollback
 //! comes from the cluster, like the rollback itself.
 
-use std::ffi::OsString;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -15,7 +14,7 @@ use serde::Serialize;
 use crate::args::{RollbackArgs, RollbackPointArgs, RollbackPointCommand};
 use crate::bytes_arg::escape;
 use crate::connect::connect;
-use crate::failure::{Failure, Kind};
+use crate::failure::Failure;
 use crate::output::Output;
 use crate::output::json::{self, BytesField, Summary};
 use crate::output::printed_commands::shell_word;

@@ -1,7 +1,7 @@
 //! `token`, `join-token` and `enroll`: manages join tokens, and enrolls clients and workers. Only
 //! commands that create a secret print it, alone on standard output, or write it to a file.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use raft_kv::limits::JOIN_TOKEN_VALIDITY;
 use raft_kv::unix_time::to_seconds;
@@ -16,7 +16,7 @@ use crate::commands::cert::{create_directory, environment, files_json, to_issued
 use crate::commands::member::join_endpoints;
 use crate::commands::node::role_text;
 use crate::connect::{connect, given_endpoints};
-use crate::failure::{Failure, Kind};
+use crate::failure::Failure;
 use crate::output::Output;
 use crate::output::json::{self, Summary};
 use crate::output::printed_commands::{enroll_command, join_command};

@@ -14,7 +14,7 @@ use super::changes::{MAX_CHANGES, author, differences, summary};
 use super::context::{Console, Fields, Shared};
 use super::html::{HISTORY, hidden, input, link};
 use crate::args::parse_past;
-use crate::failure::{Failure, Kind};
+use crate::failure::Failure;
 use crate::output::text::count;
 
 /// The most requests for one page. Each examines 10,000 changes.

@@ -12,7 +12,7 @@ use super::changes::revision_link;
 use super::context::{Console, Fields, Shared};
 use super::html::{KEYS, hidden, input, key_link, link, table, text};
 use crate::bytes_arg::{BytesEncoding, escape, escape_hidden};
-use crate::failure::{Failure, Kind};
+use crate::failure::Failure;
 use crate::output::lease_text;
 use crate::output::text::size;
 

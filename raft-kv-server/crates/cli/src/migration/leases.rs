@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 
 use super::reader::source_failure;
 use super::retry::retry;
-use crate::failure::{Failure, Kind};
+use crate::failure::Failure;
 use crate::output::progress::Progress;
 
 /// Maximum number of concurrent requests.

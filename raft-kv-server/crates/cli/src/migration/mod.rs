@@ -29,7 +29,7 @@ use verify::{Verified, verify};
 
 use crate::args::ImportArgs;
 use crate::connect::connect_for_long;
-use crate::failure::{Failure, Kind};
+use crate::failure::Failure;
 use crate::output::Output;
 use crate::output::progress::Progress;
 use crate::secret::SOURCE_PASSWORD;

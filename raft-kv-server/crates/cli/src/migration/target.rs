@@ -6,14 +6,14 @@ use std::time::Instant;
 use bytes::Bytes;
 use raft_kv::limits::MAX_TXN_OPS;
 use raft_kv::{
-    Client, Compare, CompareOp, CompareTarget, DeleteRequest, Error, KeyRange, PutRequest, RangeRequest,
-    Rejection, Revision, Txn, TxnOp,
+    Client, Compare, CompareOp, CompareTarget, Error, KeyRange, PutRequest, RangeRequest, Rejection,
+    Revision, Txn, TxnOp,
 };
 
 use super::leases::Leases;
 use super::reader::MARKER;
 use super::retry::{RETRY_PAUSE, RETRY_TIMEOUT, retry};
-use crate::failure::{Failure, Kind};
+use crate::failure::Failure;
 
 /// Maximum size of the keys and values in a transaction, in bytes. A larger operation gets its own
 /// transaction.

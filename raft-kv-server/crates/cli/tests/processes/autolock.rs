@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use memchr::memmem;
-use raft_kv::{AuthChange, Client, UnlockKey, credentials_unlocked, hash_password};
+use raft_kv::{AuthChange, UnlockKey, credentials_unlocked, hash_password};
 use raft_kv_net::pki::Keyring;
 use raft_kv_rocks::state::{StateDb, StateOptions};
 use raft_kv_store::{StateStore, StateView, Table, auth, read};

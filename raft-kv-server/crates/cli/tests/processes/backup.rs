@@ -1,9 +1,8 @@
 //! Backups, tested with the real binary: creation while members serve requests, verification, and
 //! restore as a new cluster. Processes are killed during creation and restore.
 
+use std::fs;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
-use std::{fs, thread};
 
 use crate::client_files::ClientFiles;
 use crate::process::{

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use raft_kv::{Client, KeyRange, PutRequest, WatchBatch, WatchRequest, read_credentials_in};
+use raft_kv::{Client, WatchBatch, WatchRequest, read_credentials_in};
 use serde_json::Value;
 
 use crate::client_files::ClientFiles;

@@ -2,8 +2,6 @@
 //! automatically, one does not, and one delays the rotation. Replaced certificates are rejected
 //! with instructions, and so are all old ones if the key was stolen.
 
-use std::path::{Path, PathBuf};
-
 use serde_json::Value;
 
 use crate::client_files::ClientFiles;

@@ -1,17 +1,14 @@
 //! The commands `state`, `task`, `worker` and `alert` against a real member, as users and scripts
 //! run them.
 
-use std::path::Path;
-
 use bytes::Bytes;
 use raft_kv::{Identity, enroll};
-use raft_kv_grpc::etcd_client::{EtcdEndpoint, channel, tls_config};
+use raft_kv_grpc::etcd_client::channel;
 use raft_kv_grpc::raftkv::alerts_client::AlertsClient;
 use raft_kv_grpc::raftkv::tasks_client::TasksClient;
 use raft_kv_grpc::raftkv::{AlertCause, CreateTaskRequest, RaiseAlertRequest, TaskRecord};
 use raft_kv_grpc::worker_client::WorkerClient;
 use serde_json::{Value, json};
-use tonic::transport::Channel;
 
 use crate::client_files::ClientFiles;
 use crate::process::{Member, block_on, cluster_of, one_member, raft_kv, wait_for, wait_until};

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::Path;
 
-use raft_kv::{Client, DeleteRequest, KeyRange, PutRequest, RangeRequest, Revision, credentials_of};
+use raft_kv::{DeleteRequest, KeyRange, RangeRequest, Revision};
 use raft_kv_types::crash::{Point, VARIABLE};
 
 use crate::process::{

@@ -2,14 +2,14 @@
 //! exactly as documented, and signers that fail or return wrong certificates.
 
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use raft_kv::{CaStatus, Client, Credentials, credentials_of, read_custom_root};
 use raft_kv_formats::messages::{Request, Response};
-use raft_kv_net::pki::{RootDigest, Sha256Digest, certificate_validity};
+use raft_kv_net::pki::{RootDigest, certificate_validity};
 use raft_kv_types::time::to_seconds;
 use raft_kv_types::{CaRequest, CaResponse};
 

@@ -3,7 +3,7 @@
 
 use http_body_util::{BodyExt, Full};
 use prost::Message;
-use raft_kv::{Config, Node, PutRequest};
+use raft_kv::{Config, Node};
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use raft_kv_grpc::etcdserverpb::range_request::{SortOrder, SortTarget};
 use raft_kv_grpc::etcdserverpb::{DeleteRangeRequest, RangeRequest};

@@ -3,11 +3,10 @@
 //! ID. Also tests the warnings before a certificate expires.
 
 use std::os::unix::fs::PermissionsExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use raft_kv::credentials_of;
-use serde_json::Value;
 
 use crate::client_files::ClientFiles;
 use crate::custom_root::CustomRoot;

@@ -12,7 +12,6 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::{Request, StatusCode};
 use http_body_util::Full;
-use hyper_util::rt::TokioIo;
 use raft_kv::{UnlockKey, credentials_unlocked};
 use raft_kv_grpc::etcdserverpb::auth_client::AuthClient;
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;

@@ -1,16 +1,16 @@
 //! Removed nodes, with real processes. Their open connections end on every member, and no listener
 //! accepts them again, even after the members restart.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{BufMut, Bytes};
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
-use raft_kv::{Client, Credentials, KeyRange, Watch, WatchRequest, read_credentials};
+use raft_kv::{Client, Credentials, KeyRange, Watch, WatchRequest};
 use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
 use raft_kv_grpc::etcdserverpb::{WatchCreateRequest, WatchRequest as EtcdWatch};
 use tokio::io::AsyncReadExt;

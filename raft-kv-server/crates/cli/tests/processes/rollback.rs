@@ -1,8 +1,6 @@
 //! Rollback points on the command line, with real processes: inspection, rollback and undo. Error
 //! messages must say what to do.
 
-use serde_json::Value;
-
 use crate::process::{Member, json_lines, one_member, text_field, wait_until};
 
 fn value(member: &Member, key: &str) -> Option<String> {

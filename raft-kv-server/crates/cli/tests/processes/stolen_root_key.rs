@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use raft_kv::{
-    Client, ClusterId, Credentials, Error, Identity, NodeId, NodeKey, PutRequest, Role, read_credentials_in,
-    readmit, renew_once, write_credentials,
+    Client, ClusterId, Credentials, Error, Identity, NodeId, NodeKey, Role, read_credentials_in, readmit,
+    renew_once, write_credentials,
 };
 use raft_kv_net::pki::{LEAF_VALIDITY, RootKey, Subject, issue};
 use raft_kv_net::{ConnectionPurpose, MemberConnection};

@@ -9,7 +9,7 @@ use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::orchestration::{
     NodeState, Object, ObjectKey, Orchestrator, SystemClock, Task, TaskState, TaskStatus,
 };
-use raft_kv::{Client, Config, Credentials, Identity, MemberRole, Node, NodeId, Role, read_credentials_in};
+use raft_kv::{Client, Config, Credentials, Identity, MemberRole, Node, NodeId, Role};
 use raft_kv_grpc::raftkv::manager_says::Says as FromManager;
 use raft_kv_grpc::raftkv::worker_client::WorkerClient as Stub;
 use raft_kv_grpc::raftkv::worker_says::Says;

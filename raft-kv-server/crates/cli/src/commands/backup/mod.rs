@@ -20,7 +20,7 @@ use self::object_storage::location;
 use self::summary::summary_text;
 use crate::args::{BackupArgs, BackupCommand, BackupCreateArgs, BackupRestoreArgs, BackupVerifyArgs};
 use crate::connect::connect;
-use crate::failure::{Failure, Kind};
+use crate::failure::Failure;
 use crate::output::printed_commands::data_dir_option;
 use crate::output::progress::{Measure, Progress};
 use crate::output::{Output, json};

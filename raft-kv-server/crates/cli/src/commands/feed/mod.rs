@@ -14,7 +14,7 @@ use self::webhook::Webhook;
 use crate::args::{FeedArgs, FeedCommand, FeedCreateArgs};
 use crate::bytes_arg::escape;
 use crate::connect::{connect, connect_for_long};
-use crate::failure::{Failure, Kind};
+use crate::failure::Failure;
 use crate::output::json::{self, BytesField, Summary};
 use crate::output::text::{count, table, text_or};
 use crate::output::{EventJson, Output, event_json, event_text};

@@ -1,9 +1,8 @@
 //! A small cluster behind relays. It records all printed output and all secrets.
 
-use std::path::{Path, PathBuf};
-use std::time::SystemTime;
+use std::path::PathBuf;
 
-use raft_kv::{Client, ClusterId, Credentials, UnlockKey, credentials_unlocked};
+use raft_kv::{Client, Credentials, UnlockKey, credentials_unlocked};
 use raft_kv_formats::messages::{Request, Response};
 use raft_kv_net::pki::{Keyring, RootKey};
 use raft_kv_types::{CaRequest, CaResponse, DataKey};

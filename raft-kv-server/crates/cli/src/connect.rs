@@ -201,7 +201,7 @@ pub fn channel_to<'a>(
     let (credentials, _) = load_credentials(&identity)?;
     let urls = urls.into_iter().filter(|url| !url.is_empty());
     let places = urls.map(|url| EtcdEndpoint::parse(url, true)).collect::<Result<Vec<_>, _>>();
-    let places = places.map_err(|why| Failure::rejected(why))?;
+    let places = places.map_err(Failure::rejected)?;
     if places.is_empty() {
         let why = "no member serves gRPC: all of them run with --etcd-addr off";
         return Err(Failure::rejected(why));

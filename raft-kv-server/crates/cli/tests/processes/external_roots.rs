@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use raft_kv::{CaStatus, Client, Credentials, credentials_of, read_custom_root};
 use raft_kv_formats::messages::{Request, Response};
-use raft_kv_net::pki::{RootDigest, certificate_validity};
+use raft_kv_net::pki::{RootDigest, Sha256Digest, certificate_validity};
 use raft_kv_types::time::to_seconds;
 use raft_kv_types::{CaRequest, CaResponse};
 

@@ -25,7 +25,8 @@ use tokio::runtime::Runtime;
 use tonic::transport::Channel;
 
 use crate::process::{
-    LIMIT, Member, Process, command_on, raft_kv, spawn, text_field, wait_for, wait_for_success, wait_until,
+    LIMIT, Member, Process, command_on, free_address, raft_kv, spawn, text_field, wait_for, wait_for_success,
+    wait_until,
 };
 
 const MARGIN: i64 = 1_000_000_000;

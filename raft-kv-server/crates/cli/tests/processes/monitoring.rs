@@ -5,6 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use raft_kv::credentials_of;
+use raft_kv::limits::MAX_PROBE_CONNECTIONS;
 use rustls::ClientConfig;
 
 use crate::network::connections::accept_any_server;

@@ -11,7 +11,7 @@ use hyper_util::rt::TokioExecutor;
 use tempfile::TempDir;
 
 use super::HttpResponse;
-use crate::process::{LIMIT, Process, spawn};
+use crate::process::{LIMIT, Process, free_address, spawn};
 
 pub struct RealEtcd {
     process: Process,

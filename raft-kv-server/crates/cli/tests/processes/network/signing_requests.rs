@@ -3,7 +3,7 @@
 //! cluster's own values, or an error with the reason.
 
 use bytes::Bytes;
-use raft_kv::limits::MAX_CSR_BYTES;
+use raft_kv::limits::{MAX_CSR_BYTES, MAX_JOIN_FRAME_BYTES};
 use raft_kv::{Client, ClusterId, Identity, IssuedFor, NodeKey, Role};
 use raft_kv_formats::messages::{JoinRequest, Request, Response, ServiceResult};
 use raft_kv_net::MemberConnection;

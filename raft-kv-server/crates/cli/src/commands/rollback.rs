@@ -390,9 +390,8 @@ mod tests {
     fn schedules_have_readable_times() {
         let now = SystemTime::now();
         assert_eq!(schedules_text(&[], now), Text::default());
-        let mut status = ScheduleStatus::default();
-        status.schedule = PointSchedule { name: "hourly".into(), every: Duration::from_secs(3600), keep: 24 };
-        status.last = Some(now - Duration::from_secs(120));
+        let schedule = PointSchedule { name: "hourly".into(), every: Duration::from_secs(3600), keep: 24 };
+        let status = ScheduleStatus { schedule, last: Some(now - Duration::from_secs(120)) };
         assert_eq!(
             schedules_text(&[status], now).render(false),
             "\nSCHEDULE  EVERY  KEEP  LAST\nhourly    1h     24    2 minutes ago\n"

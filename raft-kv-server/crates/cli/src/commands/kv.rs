@@ -17,7 +17,7 @@ use crate::args::{DeleteArgs, DeleteCommand, GetArgs, GetCommand, PutArgs, PutCo
 use crate::bytes_arg::{BytesEncoding, escape};
 use crate::commands::rollback;
 use crate::connect::{connect, connect_without_leader};
-use crate::failure::{Failure, Kind};
+use crate::failure::Failure;
 use crate::output::{KvJson, Output, kv_json, kvs_json, kvs_text};
 
 /// The longest text for the largest value: four characters for each byte, as in `\x00`.
@@ -224,6 +224,7 @@ mod tests {
 
     use super::*;
     use crate::args::{Cli, Command};
+    use crate::failure::Kind;
 
     fn check_get(line: &[&str], expect: Result<RangeRequest, &str>) {
         let words = ["raft-kv", "get"].iter().chain(line);

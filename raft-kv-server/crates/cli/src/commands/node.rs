@@ -7,7 +7,7 @@ use serde::Serialize;
 use crate::args::{NodeArgs, NodeCommand};
 use crate::bytes_arg::to_hex;
 use crate::connect::connect;
-use crate::failure::{Failure, Kind};
+use crate::failure::Failure;
 use crate::output::json::{self, Summary};
 use crate::output::text::{Text, both_times, fields, relative_time, short_digest, table, text_or, timestamp};
 use crate::output::{Output, role_word};
@@ -255,6 +255,7 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
+    use crate::failure::Kind;
     use crate::output::json::value as to_json;
 
     fn nodes() -> NodeList {

@@ -3,7 +3,6 @@
 
 use bytes::Bytes;
 use raft_kv::{Identity, enroll};
-use raft_kv_grpc::etcd_client::channel;
 use raft_kv_grpc::raftkv::alerts_client::AlertsClient;
 use raft_kv_grpc::raftkv::tasks_client::TasksClient;
 use raft_kv_grpc::raftkv::{AlertCause, CreateTaskRequest, RaiseAlertRequest, TaskRecord};

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::client_files::ClientFiles;
-use crate::process::{CommandOutput, Member, command, run};
+use crate::process::{CommandOutput, Member, run};
 
 pub struct Etcdctl {
     files: PathBuf,

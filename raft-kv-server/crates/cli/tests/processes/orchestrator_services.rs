@@ -6,7 +6,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_grpc::etcd_client::channel;
 use raft_kv_grpc::raftkv::alerts_client::AlertsClient;
 use raft_kv_grpc::raftkv::change::Change::{Create, CreateTask};
 use raft_kv_grpc::raftkv::list_tasks_request::By;

@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::args::{AutolockAction, AutolockArgs, UnlockArgs, UnlockKeyArgs, UnlockKeyCommand};
 use crate::connect::connect;
-use crate::failure::{Failure, Kind};
+use crate::failure::Failure;
 use crate::output::secret_output::SecretOutput;
 use crate::output::{Output, json};
 use crate::secret::{UNLOCK_KEY, read_unlock_key};
@@ -76,7 +76,7 @@ pub async fn unlock_key(args: &UnlockKeyArgs, output: &mut Output) -> Result<(),
     };
     if status.key.is_none() && to.out.is_some() {
         let why = "rejected: autolock is off, so there is no unlock key; `raft-kv autolock on` creates one";
-        return Err(Failure::new(Kind::Rejected, why));
+        return Err(Failure::rejected(why));
     }
     print(status, secret_output, output)
 }

@@ -11,7 +11,7 @@ use raft_kv::{
 use serde::Serialize;
 
 use crate::args::RecoverArgs;
-use crate::failure::{Failure, Kind};
+use crate::failure::Failure;
 use crate::output::printed_commands::data_dir_option;
 use crate::output::{Output, role_word};
 use crate::secret::read_unlock_key;
@@ -31,7 +31,7 @@ pub async fn run(args: RecoverArgs, output: &mut Output) -> Result<(), Failure> 
     output.print(|| as_json(&status, data_dir), || as_text(&status, data_dir, margin))?;
     match status {
         RecoverStatus::Possible(_) | RecoverStatus::Unfinished(_) if !args.dry_run => {
-            Err(Failure::new(Kind::Rejected, "nothing was changed; add --yes to perform the recovery"))
+            Err(Failure::rejected("nothing was changed; add --yes to perform the recovery"))
         }
         _ => Ok(()),
     }

@@ -14,7 +14,7 @@ use super::changes::{MAX_CHANGES, author, differences, summary};
 use super::context::{Console, Fields, Shared};
 use super::html::{HISTORY, hidden, input, link};
 use crate::args::parse_past;
-use crate::failure::{Failure, Kind};
+use crate::failure::Failure;
 use crate::output::text::count;
 
 /// The most requests for one page. Each examines 10,000 changes.
@@ -140,7 +140,7 @@ async fn change_content(console: &Console, fields: &Fields) -> Result<Markup, Fa
     page.changes.retain(|change| change.revision == revision);
     let Some(first) = page.changes.first() else {
         let why = if revision <= page.compacted { "was compacted" } else { "did not change these keys" };
-        return Err(Failure::new(Kind::NotFound, format!("revision {revision} {why}")));
+        return Err(Failure::not_found(format!("revision {revision} {why}")));
     };
     Ok(html! {
         h1 { "Revision " (revision) }

@@ -16,7 +16,7 @@ use tokio::task::JoinHandle;
 
 use super::reader::source_failure;
 use super::retry::retry;
-use crate::failure::{Failure, Kind};
+use crate::failure::Failure;
 use crate::output::progress::Progress;
 
 /// Maximum number of concurrent requests.
@@ -77,7 +77,7 @@ impl Leases {
         let ttl = if found.ttl < 0 { ENDED_TTL } else { found.granted_ttl.max(MIN_LEASE_TTL) };
         if id < 1 {
             let why = format!("the source has a lease with the ID {id}; only positive IDs are supported");
-            return Err(Failure::new(Kind::Rejected, why));
+            return Err(Failure::rejected(why));
         }
         match retry(|| self.target.lease_grant_with(id, Duration::from_secs(ttl.unsigned_abs()))).await {
             Ok(_) | Err(Error::Rejected(Rejection::LeaseExists { .. })) => {}

@@ -7,7 +7,6 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use http::{HeaderMap, Request, StatusCode};
 use http_body_util::Full;
-use hyper_util::rt::TokioIo;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::KeyValue;
 use opentelemetry_proto::tonic::trace::v1::{Span, Status};
@@ -21,9 +20,9 @@ use raft_kv_server::listener::ClientListener;
 use raft_kv_server::telemetry::traces::Tracer;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::time::timeout;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
-use crate::network::connections::{PresentedCertificate, connect_tls, send};
+use crate::network::connections::{PresentedCertificate, accept_any_server, grpc_channel, send};
 use crate::process::{LIMIT, free_address};
 
 const KEY: &str = "a-secret-key";
@@ -80,12 +79,7 @@ fn certificate(node: &Node) -> PresentedCertificate {
 }
 
 async fn client(node: &Node, addr: SocketAddr) -> KvClient<Channel> {
-    let shown = certificate(node);
-    let connect = tower::service_fn(move |_: http::Uri| {
-        let shown = shown.clone();
-        async move { connect_tls(addr, Some(&shown), "h2").await.map(TokioIo::new) }
-    });
-    KvClient::new(Endpoint::from_static("http://raft-kv").connect_with_connector(connect).await.unwrap())
+    KvClient::new(grpc_channel(addr, accept_any_server(Some(&certificate(node)))).await)
 }
 
 fn put() -> PutRequest {

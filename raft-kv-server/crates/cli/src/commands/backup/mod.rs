@@ -20,7 +20,7 @@ use self::object_storage::location;
 use self::summary::summary_text;
 use crate::args::{BackupArgs, BackupCommand, BackupCreateArgs, BackupRestoreArgs, BackupVerifyArgs};
 use crate::connect::connect;
-use crate::failure::{Failure, Kind};
+use crate::failure::Failure;
 use crate::output::printed_commands::data_dir_option;
 use crate::output::progress::{Measure, Progress};
 use crate::output::{Output, json};
@@ -38,7 +38,7 @@ pub async fn run(args: BackupArgs, output: &mut Output) -> Result<(), Failure> {
 }
 
 fn file_error(file: &Path, why: impl std::fmt::Display) -> Failure {
-    Failure::new(Kind::Rejected, format!("rejected: file {}: {why}", file.display()))
+    Failure::rejected(format!("rejected: file {}: {why}", file.display()))
 }
 
 fn key(file: &Path, output: &mut Output) -> Result<(), Failure> {

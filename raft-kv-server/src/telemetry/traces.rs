@@ -5,15 +5,20 @@
 //! are not delayed. Without a [`Tracer`], requests are not looked at.
 
 use std::convert::Infallible;
+use std::error::Error;
 use std::str::FromStr;
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, Uri};
 use opentelemetry::trace::{self, SpanContext, SpanId, SpanKind, TraceFlags, TraceId, TraceState};
 use opentelemetry::{InstrumentationScope, KeyValue};
+use opentelemetry_http::{HttpClient, HttpError};
 use opentelemetry_otlp::{Protocol, SpanExporter, WithExportConfig, WithHttpConfig};
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{SpanData, SpanEvents, SpanExporter as _, SpanLinks};
+use parking_lot::Mutex;
 use raft_kv::Node;
 use raft_kv::serving::{LogLimit, StageRecorder};
 use tokio::sync::mpsc;
@@ -209,16 +214,44 @@ impl Drop for RequestTrace {
     }
 }
 
+/// The exporter's HTTP client. It keeps the cause of a failure, which the exporter only calls a network error.
+#[derive(Clone, Debug)]
+struct CollectorClient {
+    http: reqwest::Client,
+    /// Why the last request got no response, if it got none.
+    last_failure: Arc<Mutex<Option<String>>>,
+}
+
+impl CollectorClient {
+    fn new() -> Self {
+        // Without TLS, the machine needs no CA certificates.
+        let http = reqwest::Client::builder().no_proxy().tls_certs_only([]).timeout(SEND_TIMEOUT).build();
+        let http = http.expect("a client without TLS needs nothing from the machine");
+        Self { http, last_failure: Arc::default() }
+    }
+}
+
+#[tonic::async_trait]
+impl HttpClient for CollectorClient {
+    async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
+        let response = self.http.send_bytes(request).await;
+        // Only the innermost error says why a connection has failed.
+        let error = response.as_ref().err().map(|error| &**error as &dyn Error);
+        let cause = std::iter::successors(error, |error| (*error).source()).last();
+        *self.last_failure.lock() = cause.map(ToString::to_string);
+        response
+    }
+}
+
 /// Sends finished traces until the last [`Tracer`] is gone. Those that finish while a message is under
 /// way share the next one.
 async fn send_traces(endpoint: TraceEndpoint, resource: Resource, mut traces: mpsc::Receiver<Vec<SpanData>>) {
     static FAILED: LogLimit = LogLimit::new();
     let endpoint = endpoint.0.to_string();
-    // Without TLS, the machine needs no CA certificates.
-    let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).timeout(SEND_TIMEOUT).build();
+    let client = CollectorClient::new();
     let exporter = SpanExporter::builder()
         .with_http()
-        .with_http_client(client.expect("a client without TLS needs nothing from the machine"))
+        .with_http_client(client.clone())
         .with_protocol(Protocol::HttpBinary)
         .with_endpoint(&endpoint);
     let mut exporter = match exporter.build() {
@@ -229,9 +262,10 @@ async fn send_traces(endpoint: TraceEndpoint, resource: Resource, mut traces: mp
     let mut batch = Vec::new();
     while traces.recv_many(&mut batch, MAX_BATCH_TRACES).await > 0 {
         let spans = batch.drain(..).flatten().collect();
-        if let Err(why) = exporter.export(spans).await
+        if let Err(error) = exporter.export(spans).await
             && let Some(omitted) = FAILED.admit()
         {
+            let why = client.last_failure.lock().take().unwrap_or_else(|| error.to_string());
             tracing::warn!(%endpoint, %why, omitted, "failed to send traces to the collector");
         }
     }
@@ -296,6 +330,14 @@ mod tests {
         }
         assert_eq!(traces.try_recv().unwrap().len(), 1);
         assert!(traces.try_recv().is_err());
+    }
+
+    #[tokio::test]
+    async fn the_cause_of_a_failure_is_kept() {
+        let client = CollectorClient::new();
+        client.send_bytes(Request::post("http://127.0.0.1:1").body(Bytes::new()).unwrap()).await.unwrap_err();
+        let cause = client.last_failure.lock().take().unwrap();
+        assert!(cause.contains("refused"), "{cause}");
     }
 
     #[test]

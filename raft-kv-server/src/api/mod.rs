@@ -26,8 +26,11 @@ const REASON: http::HeaderName = http::HeaderName::from_static("raft-kv-reason")
 /// Default interval of progress notifications for idle watchers that request them.
 const WATCH_PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 
+/// The result of a gRPC call.
+pub type RpcResult<T> = Result<tonic::Response<T>, Status>;
+
 /// What all services share: the member's client, its IDs, the budget for responses, metrics, and
-/// settings.
+/// settings. It implements the services that need nothing else.
 #[derive(Clone, Debug)]
 pub struct EtcdApi {
     client: LocalMember,
@@ -165,7 +168,6 @@ impl EtcdApi {
     /// # Errors
     /// `Unauthenticated` for an invalid token. `Unavailable` if the caller requires a leader
     /// (`hasleader`) and there is none.
-    #[allow(clippy::result_large_err)]
     pub fn client_of<T>(&self, request: &Request<T>) -> Result<LocalMember, Status> {
         self.client_of_sender(Sender::of(request))
     }
@@ -174,7 +176,6 @@ impl EtcdApi {
     ///
     /// # Errors
     /// As [`client_of`](Self::client_of).
-    #[allow(clippy::result_large_err)]
     pub fn client_of_sender(&self, sender: Sender<'_>) -> Result<LocalMember, Status> {
         let wants_leader = sender.headers.get("hasleader").is_some_and(|value| value == "true");
         if wants_leader && !self.has_leader() {
@@ -191,12 +192,10 @@ impl EtcdApi {
     ///
     /// # Errors
     /// `Unauthenticated` for an invalid token.
-    #[allow(clippy::result_large_err)]
     pub fn client_for(&self, identity: &CallerIdentity) -> Result<LocalMember, Status> {
         self.client_with(identity.token.as_deref(), identity.certificate.as_ref())
     }
 
-    #[allow(clippy::result_large_err)]
     fn client_with(
         &self,
         token: Option<&str>,
@@ -227,7 +226,6 @@ impl EtcdApi {
     }
 
     /// Rejects requests that a learner does not serve: all except serializable reads.
-    #[allow(clippy::result_large_err)]
     pub fn check_learner(&self, serializable: bool) -> Result<(), Status> {
         if !serializable && self.is_learner() {
             return Err(Status::failed_precondition(status::text::LEARNER));

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::Stream;
 use futures_util::future::{MapOk, TryFutureExt};
+use futures_util::stream::BoxStream;
 use http::{Request, Response};
 use http_body::{Frame, SizeHint};
 use http_body_util::Full;
@@ -314,6 +315,9 @@ pub struct BudgetedStream<S> {
     sent: SendTracker,
 }
 
+/// The responses of a call, each with its budget.
+pub type BudgetedResponses<T> = BudgetedStream<BoxStream<'static, (Result<T, tonic::Status>, BudgetPermit)>>;
+
 impl<S> BudgetedStream<S> {
     /// The underlying stream.
     pub fn get_ref(&self) -> &S {
@@ -323,6 +327,14 @@ impl<S> BudgetedStream<S> {
     /// The tracker for the body that sends the responses.
     pub fn tracker(&self) -> SendTracker {
         self.sent.clone()
+    }
+
+    /// The response of a call with this stream. It passes the tracker to the body.
+    pub fn into_response(self) -> tonic::Response<Self> {
+        let tracker = self.tracker();
+        let mut response = tonic::Response::new(self);
+        response.extensions_mut().insert(tracker);
+        response
     }
 }
 

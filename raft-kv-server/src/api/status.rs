@@ -47,8 +47,10 @@ pub fn status(error: Error) -> Status {
     }
 }
 
-fn rejected(rejection: Rejection) -> Status {
-    use Code::{DataLoss, FailedPrecondition, InvalidArgument, NotFound, OutOfRange, ResourceExhausted};
+/// The status that an etcd client expects for `rejection`.
+pub fn rejected(rejection: Rejection) -> Status {
+    use Code::*;
+    let with_own_text = |code| Status::new(code, rejection.to_string());
     let (code, text) = match &rejection {
         Rejection::EmptyKey => (InvalidArgument, text::EMPTY_KEY),
         Rejection::KeyTooLarge { .. }
@@ -89,37 +91,31 @@ fn rejected(rejection: Rejection) -> Status {
         }
         Rejection::AlarmActive { kind: AlarmKind::Corrupt } => (DataLoss, "etcdserver: corrupt cluster"),
         Rejection::Auth(why) => return auth(why),
-        Rejection::NotAllowed { .. } => (Code::PermissionDenied, "etcdserver: permission denied"),
-        Rejection::RequestSuperseded { .. } | Rejection::InvalidMemberChange { .. } => {
-            return Status::failed_precondition(rejection.to_string());
-        }
+        Rejection::NotAllowed { .. } => (PermissionDenied, "etcdserver: permission denied"),
+        Rejection::RequestSuperseded { .. }
+        | Rejection::InvalidMemberChange { .. }
+        | Rejection::InUse { .. }
+        | Rejection::InvalidTaskChange { .. } => return with_own_text(FailedPrecondition),
         Rejection::InvalidJoinToken { .. } | Rejection::CertificateRejected { .. } => {
-            return Status::unauthenticated(rejection.to_string());
+            return with_own_text(Unauthenticated);
         }
         Rejection::ResponseTooLarge { .. }
         | Rejection::InsufficientDiskSpace { .. }
         | Rejection::LimitExceeded { .. }
-        | Rejection::TooManySessions => {
-            return Status::resource_exhausted(rejection.to_string());
-        }
-        Rejection::ReservedPrefix => return Status::permission_denied(rejection.to_string()),
-        Rejection::VersionConflict { .. } | Rejection::UndoConflict { .. } | Rejection::Fenced { .. } => {
-            return Status::aborted(rejection.to_string());
-        }
-        Rejection::Exists { .. } | Rejection::NameTaken { .. } => {
-            return Status::already_exists(rejection.to_string());
-        }
-        Rejection::ObjectNotFound { .. } => return Status::not_found(rejection.to_string()),
-        Rejection::InUse { .. } | Rejection::InvalidTaskChange { .. } => {
-            return Status::failed_precondition(rejection.to_string());
-        }
-        Rejection::BatchTooLarge { .. } => return Status::invalid_argument(rejection.to_string()),
-        Rejection::SessionReplaced => return Status::aborted(rejection.to_string()),
-        Rejection::LeaseOutOfBounds { .. }
+        | Rejection::TooManySessions => return with_own_text(ResourceExhausted),
+        Rejection::ReservedPrefix => return with_own_text(PermissionDenied),
+        Rejection::VersionConflict { .. }
+        | Rejection::UndoConflict { .. }
+        | Rejection::Fenced { .. }
+        | Rejection::SessionReplaced => return with_own_text(Aborted),
+        Rejection::Exists { .. } | Rejection::NameTaken { .. } => return with_own_text(AlreadyExists),
+        Rejection::ObjectNotFound { .. } => return with_own_text(NotFound),
+        Rejection::BatchTooLarge { .. }
+        | Rejection::LeaseOutOfBounds { .. }
         | Rejection::NegativeLimit { .. }
         | Rejection::NegativeRevision { .. }
         | Rejection::Invalid { .. }
-        | Rejection::Malformed { .. } => return Status::invalid_argument(rejection.to_string()),
+        | Rejection::Malformed { .. } => return with_own_text(InvalidArgument),
     };
     Status::new(code, text)
 }

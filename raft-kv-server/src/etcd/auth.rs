@@ -17,13 +17,11 @@ use tokio::sync::Semaphore;
 use tonic::{Request, Response, Status};
 
 use super::convert::header;
-use crate::api::status::status;
-use crate::api::{CallerIdentity, EtcdApi};
+use crate::api::status::{rejected, status};
+use crate::api::{CallerIdentity, EtcdApi, RpcResult};
 
 /// Maximum number of passwords that are hashed at the same time; further ones wait.
 const MAX_HASHES: usize = 2;
-
-type RpcResult<T> = Result<Response<T>, Status>;
 
 /// The Auth service of a member.
 #[derive(Clone, Debug)]
@@ -65,10 +63,6 @@ impl AuthService {
         let hash = tokio::task::spawn_blocking(move || hash_password(&password)).await;
         hash.expect("hashing does not panic").map(|hash| Some(hash.into())).map_err(rejected)
     }
-}
-
-fn rejected(rejection: Rejection) -> Status {
-    status(Error::Rejected(rejection))
 }
 
 async fn run_query(

@@ -12,48 +12,31 @@ use raft_kv_grpc::etcdserverpb::{
 use tonic::{Request, Response, Status};
 
 use super::convert;
-use crate::api::EtcdApi;
 use crate::api::status::{status, text};
+use crate::api::{EtcdApi, RpcResult};
 
 const HOW_TO_ADD: &str = "new members join with a token: create it with `raft-kv join-token manager`, then \
     run `raft-kv start --join HOST:PORT --token-file FILE` on the new machine";
 
-/// The Cluster service of a member.
-#[derive(Clone, Debug)]
-pub struct ClusterService {
-    etcd: EtcdApi,
-}
-
-impl ClusterService {
-    /// Creates the service of the member that `etcd` belongs to.
-    pub fn new(etcd: EtcdApi) -> Self {
-        Self { etcd }
-    }
-
+impl EtcdApi {
     /// The client for a change of the members. Rejects callers without permission before any lookup,
     /// so that they do not learn which members exist.
     async fn manager<T>(&self, request: &Request<T>, change: AdminAction) -> Result<LocalMember, Status> {
-        let client = self.etcd.client_of(request)?;
+        let client = self.client_of(request)?;
         client.may_perform(change).await.map_err(status)?;
         Ok(client)
     }
 }
 
 #[tonic::async_trait]
-impl Cluster for ClusterService {
-    async fn member_add(
-        &self,
-        request: Request<MemberAddRequest>,
-    ) -> Result<Response<MemberAddResponse>, Status> {
+impl Cluster for EtcdApi {
+    async fn member_add(&self, request: Request<MemberAddRequest>) -> RpcResult<MemberAddResponse> {
         self.manager(&request, AdminAction::AddMember).await?;
         address(&request.get_ref().peer_ur_ls)?;
         Err(Status::failed_precondition(HOW_TO_ADD))
     }
 
-    async fn member_remove(
-        &self,
-        request: Request<MemberRemoveRequest>,
-    ) -> Result<Response<MemberRemoveResponse>, Status> {
+    async fn member_remove(&self, request: Request<MemberRemoveRequest>) -> RpcResult<MemberRemoveResponse> {
         // As in etcd, a member that responds is removed too. The request can't say whether that is
         // intended.
         let (id, force) = (NodeId(request.get_ref().id), true);
@@ -63,10 +46,7 @@ impl Cluster for ClusterService {
         Ok(Response::new(MemberRemoveResponse { header: convert::header_without_revision(header), members }))
     }
 
-    async fn member_update(
-        &self,
-        request: Request<MemberUpdateRequest>,
-    ) -> Result<Response<MemberUpdateResponse>, Status> {
+    async fn member_update(&self, request: Request<MemberUpdateRequest>) -> RpcResult<MemberUpdateResponse> {
         let (id, addr) = (NodeId(request.get_ref().id), request.get_ref().peer_ur_ls.concat());
         let wanted = MemberRecord { id, addr, ..MemberRecord::default() };
         let client = self.manager(&request, AdminAction::UpdateMember(wanted)).await?;
@@ -81,11 +61,8 @@ impl Cluster for ClusterService {
         Ok(Response::new(MemberUpdateResponse { header: convert::header_without_revision(header), members }))
     }
 
-    async fn member_list(
-        &self,
-        request: Request<MemberListRequest>,
-    ) -> Result<Response<MemberListResponse>, Status> {
-        let client = self.etcd.client_of(&request)?;
+    async fn member_list(&self, request: Request<MemberListRequest>) -> RpcResult<MemberListResponse> {
+        let client = self.client_of(&request)?;
         // Without a quorum, this list shows which members have to be brought back.
         let listed = if request.get_ref().linearizable {
             client.members().await
@@ -100,7 +77,7 @@ impl Cluster for ClusterService {
     async fn member_promote(
         &self,
         request: Request<MemberPromoteRequest>,
-    ) -> Result<Response<MemberPromoteResponse>, Status> {
+    ) -> RpcResult<MemberPromoteResponse> {
         let id = NodeId(request.get_ref().id);
         let client = self.manager(&request, AdminAction::PromoteMember(id)).await?;
         let (_, members) = client.members().await.map_err(status)?;
@@ -138,7 +115,6 @@ fn member(member: Member) -> pb::Member {
 }
 
 /// The address in a list of exactly one URL.
-#[allow(clippy::result_large_err)]
 fn address(urls: &[String]) -> Result<String, Status> {
     let bad = || Status::invalid_argument(text::BAD_URLS);
     let [url] = urls else { return Err(bad()) };

@@ -13,7 +13,7 @@ use raft_kv_grpc::etcdserverpb::{self as pb, ResponseHeader, request_op, respons
 use raft_kv_grpc::mvccpb;
 use tonic::Status;
 
-use crate::api::status::{status, text};
+use crate::api::status::{rejected, status, text};
 
 type Converted<T> = Result<T, Status>;
 
@@ -92,7 +92,7 @@ pub fn range_request(request: pb::RangeRequest) -> Converted<RangeRequest> {
         min_create_revision: request.min_create_revision,
         max_create_revision: request.max_create_revision,
     };
-    request.validate().map_err(|rejection| status(rejection.into()))?;
+    request.validate().map_err(rejected)?;
     Ok(request)
 }
 
@@ -106,7 +106,7 @@ pub fn put_request(request: pb::PutRequest) -> Converted<PutRequest> {
         ignore_value: request.ignore_value,
         ignore_lease: request.ignore_lease,
     };
-    request.validate().map_err(|rejection| status(rejection.into()))?;
+    request.validate().map_err(rejected)?;
     Ok(request)
 }
 
@@ -114,7 +114,7 @@ pub fn put_request(request: pb::PutRequest) -> Converted<PutRequest> {
 pub fn delete_request(request: pb::DeleteRangeRequest) -> Converted<DeleteRequest> {
     let range = KeyRange { key: request.key, end: request.range_end };
     let request = DeleteRequest { range, prev_kv: request.prev_kv };
-    request.validate().map_err(|rejection| status(rejection.into()))?;
+    request.validate().map_err(rejected)?;
     Ok(request)
 }
 

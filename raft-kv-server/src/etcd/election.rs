@@ -12,20 +12,7 @@ use tonic::{Request, Response, Status};
 
 use super::concurrency::{AuthorizedWait, failed};
 use super::convert;
-use crate::api::EtcdApi;
-
-/// The Election service of a member.
-#[derive(Clone, Debug)]
-pub struct ElectionService {
-    etcd: EtcdApi,
-}
-
-impl ElectionService {
-    /// Creates the service of the member that `etcd` belongs to.
-    pub fn new(etcd: EtcdApi) -> Self {
-        Self { etcd }
-    }
-}
+use crate::api::{EtcdApi, RpcResult};
 
 fn not_leader() -> Status {
     Status::unknown("election: not leader")
@@ -37,15 +24,12 @@ fn candidate_key(leader: Option<LeaderKey>) -> Result<CandidateKey, Status> {
 }
 
 #[tonic::async_trait]
-impl election_server::Election for ElectionService {
+impl election_server::Election for EtcdApi {
     type ObserveStream = ReceiverStream<Result<LeaderResponse, Status>>;
 
-    async fn campaign(
-        &self,
-        request: Request<CampaignRequest>,
-    ) -> Result<Response<CampaignResponse>, Status> {
-        let wait = AuthorizedWait::of(&self.etcd, &request);
-        let client = self.etcd.client_of(&request)?;
+    async fn campaign(&self, request: Request<CampaignRequest>) -> RpcResult<CampaignResponse> {
+        let wait = AuthorizedWait::of(self, &request);
+        let client = self.client_of(&request)?;
         let CampaignRequest { name, lease, value } = request.into_inner();
         let election = Election::new(client.clone(), &name);
         let candidate = election.join(lease, value.clone()).await.map_err(failed)?;
@@ -63,19 +47,16 @@ impl election_server::Election for ElectionService {
         }))
     }
 
-    async fn proclaim(
-        &self,
-        request: Request<ProclaimRequest>,
-    ) -> Result<Response<ProclaimResponse>, Status> {
-        let client = self.etcd.client_of(&request)?;
+    async fn proclaim(&self, request: Request<ProclaimRequest>) -> RpcResult<ProclaimResponse> {
+        let client = self.client_of(&request)?;
         let ProclaimRequest { leader, value } = request.into_inner();
         let proclaimed = candidate_key(leader)?.proclaim(&client, value).await.map_err(failed)?;
         let header = proclaimed.ok_or_else(not_leader)?;
         Ok(Response::new(ProclaimResponse { header: convert::header(header) }))
     }
 
-    async fn leader(&self, request: Request<LeaderRequest>) -> Result<Response<LeaderResponse>, Status> {
-        let client = self.etcd.client_of(&request)?;
+    async fn leader(&self, request: Request<LeaderRequest>) -> RpcResult<LeaderResponse> {
+        let client = self.client_of(&request)?;
         let election = Election::new(client, &request.into_inner().name);
         match election.leader().await.map_err(failed)? {
             (header, Some(kv)) => Ok(Response::new(leader_response(header, kv))),
@@ -83,12 +64,9 @@ impl election_server::Election for ElectionService {
         }
     }
 
-    async fn observe(
-        &self,
-        request: Request<LeaderRequest>,
-    ) -> Result<Response<Self::ObserveStream>, Status> {
-        let wait = AuthorizedWait::of(&self.etcd, &request);
-        let client = self.etcd.client_of(&request)?;
+    async fn observe(&self, request: Request<LeaderRequest>) -> RpcResult<Self::ObserveStream> {
+        let wait = AuthorizedWait::of(self, &request);
+        let client = self.client_of(&request)?;
         let election = Election::new(client, &request.into_inner().name);
         let (out, responses) = mpsc::channel(2);
         tokio::spawn(async move {
@@ -102,8 +80,8 @@ impl election_server::Election for ElectionService {
         Ok(Response::new(ReceiverStream::new(responses)))
     }
 
-    async fn resign(&self, request: Request<ResignRequest>) -> Result<Response<ResignResponse>, Status> {
-        let client = self.etcd.client_of(&request)?;
+    async fn resign(&self, request: Request<ResignRequest>) -> RpcResult<ResignResponse> {
+        let client = self.client_of(&request)?;
         let header = candidate_key(request.into_inner().leader)?.resign(&client).await.map_err(failed)?;
         Ok(Response::new(ResignResponse { header: convert::header(header) }))
     }

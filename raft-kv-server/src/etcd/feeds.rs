@@ -9,23 +9,10 @@ use tonic::{Request, Response, Status};
 
 use super::convert;
 use super::watch::leaderless;
-use crate::api::response_budget::{BudgetPermit, ResponseBudget};
+use crate::api::response_budget::{BudgetPermit, BudgetedResponses, ResponseBudget};
 use crate::api::status::status;
-use crate::api::{CallerIdentity, EtcdApi};
+use crate::api::{CallerIdentity, EtcdApi, RpcResult};
 use crate::etcd::feed_parts::{FeedPart, divide};
-
-/// The Feeds service of a member.
-#[derive(Clone, Debug)]
-pub struct FeedsService {
-    etcd: EtcdApi,
-}
-
-impl FeedsService {
-    /// Creates the service of the member that `etcd` belongs to.
-    pub fn new(etcd: EtcdApi) -> Self {
-        Self { etcd }
-    }
-}
 
 /// The responses of one call of `Read`.
 struct FeedStream {
@@ -66,12 +53,9 @@ fn message(feed: Feed, state: FeedState) -> pb::Feed {
 }
 
 #[tonic::async_trait]
-impl Feeds for FeedsService {
-    async fn create(
-        &self,
-        request: Request<pb::CreateFeedRequest>,
-    ) -> Result<Response<pb::CreateFeedResponse>, Status> {
-        let client = self.etcd.client_of(&request)?;
+impl Feeds for EtcdApi {
+    async fn create(&self, request: Request<pb::CreateFeedRequest>) -> RpcResult<pb::CreateFeedResponse> {
+        let client = self.client_of(&request)?;
         let pb::CreateFeedRequest { name, prefix, user, position, max_lag } = request.into_inner();
         let feed = Feed::new(name).prefix(prefix).user(user).position(position);
         let feed = if max_lag == 0 { feed } else { feed.max_lag(max_lag) };
@@ -81,20 +65,14 @@ impl Feeds for FeedsService {
         Ok(Response::new(pb::CreateFeedResponse { header: convert::header(header), feed }))
     }
 
-    async fn remove(
-        &self,
-        request: Request<pb::RemoveFeedRequest>,
-    ) -> Result<Response<pb::RemoveFeedResponse>, Status> {
-        let client = self.etcd.client_of(&request)?;
+    async fn remove(&self, request: Request<pb::RemoveFeedRequest>) -> RpcResult<pb::RemoveFeedResponse> {
+        let client = self.client_of(&request)?;
         let header = client.remove_feed(&request.into_inner().name).await.map_err(status)?;
         Ok(Response::new(pb::RemoveFeedResponse { header: convert::header(header) }))
     }
 
-    async fn list(
-        &self,
-        request: Request<pb::ListFeedsRequest>,
-    ) -> Result<Response<pb::ListFeedsResponse>, Status> {
-        let (header, list) = self.etcd.client_of(&request)?.feeds().await.map_err(status)?;
+    async fn list(&self, request: Request<pb::ListFeedsRequest>) -> RpcResult<pb::ListFeedsResponse> {
+        let (header, list) = self.client_of(&request)?.feeds().await.map_err(status)?;
         let message = |feed: Feed| {
             let state = feed.state(header.revision, list.compacted);
             message(feed, state)
@@ -103,16 +81,13 @@ impl Feeds for FeedsService {
         Ok(Response::new(pb::ListFeedsResponse { header: convert::header(header), feeds }))
     }
 
-    type ReadStream = BoxStream<'static, Result<pb::ReadFeedResponse, Status>>;
+    type ReadStream = BudgetedResponses<pb::ReadFeedResponse>;
 
-    async fn read(
-        &self,
-        request: Request<pb::ReadFeedRequest>,
-    ) -> Result<Response<Self::ReadStream>, Status> {
-        let (client, identity) = (self.etcd.client_of(&request)?, CallerIdentity::of(&request));
+    async fn read(&self, request: Request<pb::ReadFeedRequest>) -> RpcResult<Self::ReadStream> {
+        let (client, identity) = (self.client_of(&request)?, CallerIdentity::of(&request));
         let reader = client.read_feed(&request.into_inner().name).await.map_err(status)?;
-        let budget = self.etcd.budget_for(&client);
-        let (etcd, parts) = (self.etcd.clone(), Vec::new().into_iter());
+        let budget = self.budget_for(&client);
+        let (etcd, parts) = (self.clone(), Vec::new().into_iter());
         let feed = FeedStream { etcd, identity, budget: budget.clone(), reader, parts };
         let responses = stream::unfold(Some(feed), |feed| async move {
             let mut feed = feed?;
@@ -121,18 +96,14 @@ impl Feeds for FeedsService {
                 Err(status) => ((Err(status), BudgetPermit::default()), None),
             })
         });
-        let responses = budget.limit(responses.boxed());
-        let tracker = responses.tracker();
-        let mut response = Response::new(responses.boxed());
-        response.extensions_mut().insert(tracker);
-        Ok(response)
+        Ok(budget.limit(responses.boxed()).into_response())
     }
 
     async fn acknowledge(
         &self,
         request: Request<pb::AcknowledgeFeedRequest>,
-    ) -> Result<Response<pb::AcknowledgeFeedResponse>, Status> {
-        let client = self.etcd.client_of(&request)?;
+    ) -> RpcResult<pb::AcknowledgeFeedResponse> {
+        let client = self.client_of(&request)?;
         let pb::AcknowledgeFeedRequest { name, id, position } = request.into_inner();
         let mut feed = Feed::new(name);
         feed.id = id;

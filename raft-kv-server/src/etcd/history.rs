@@ -11,21 +11,8 @@ use raft_kv_grpc::raftkv::history_server::History;
 use tonic::{Request, Response, Status};
 
 use super::convert;
-use crate::api::EtcdApi;
 use crate::api::status::status;
-
-/// The History service of a member.
-#[derive(Clone, Debug)]
-pub struct HistoryService {
-    etcd: EtcdApi,
-}
-
-impl HistoryService {
-    /// Creates the service of the member that `etcd` belongs to.
-    pub fn new(etcd: EtcdApi) -> Self {
-        Self { etcd }
-    }
-}
+use crate::api::{EtcdApi, RpcResult};
 
 fn keys(key: Bytes, end: Bytes) -> KeyRange {
     if key.is_empty() && end.is_empty() { KeyRange::all() } else { KeyRange::span(key, end) }
@@ -80,12 +67,9 @@ fn changes(changes: Vec<KeyChange>) -> Vec<pb::KeyChange> {
 }
 
 #[tonic::async_trait]
-impl History for HistoryService {
-    async fn changes(
-        &self,
-        request: Request<pb::ChangesRequest>,
-    ) -> Result<Response<pb::ChangesResponse>, Status> {
-        let client = self.etcd.client_of(&request)?;
+impl History for EtcdApi {
+    async fn changes(&self, request: Request<pb::ChangesRequest>) -> RpcResult<pb::ChangesResponse> {
+        let client = self.client_of(&request)?;
         let asked = request.into_inner();
         let request = HistoryRequest::new(keys(asked.key, asked.range_end))
             .revision(asked.revision)
@@ -102,11 +86,8 @@ impl History for HistoryService {
         }))
     }
 
-    async fn diff(
-        &self,
-        request: Request<pb::HistoryDiffRequest>,
-    ) -> Result<Response<pb::HistoryDiffResponse>, Status> {
-        let client = self.etcd.client_of(&request)?;
+    async fn diff(&self, request: Request<pb::HistoryDiffRequest>) -> RpcResult<pb::HistoryDiffResponse> {
+        let client = self.client_of(&request)?;
         let asked = request.into_inner();
         let request = DiffRequest::new(moment(asked.from), moment(asked.to))
             .range(keys(asked.key, asked.range_end))
@@ -122,11 +103,8 @@ impl History for HistoryService {
         }))
     }
 
-    async fn preview_undo(
-        &self,
-        request: Request<pb::UndoRequest>,
-    ) -> Result<Response<pb::PreviewUndoResponse>, Status> {
-        let client = self.etcd.client_of(&request)?;
+    async fn preview_undo(&self, request: Request<pb::UndoRequest>) -> RpcResult<pb::PreviewUndoResponse> {
+        let client = self.client_of(&request)?;
         let (header, preview) = client.undo_preview(undo(request)).await.map_err(status)?;
         Ok(Response::new(pb::PreviewUndoResponse {
             header: convert::header(header),
@@ -139,8 +117,8 @@ impl History for HistoryService {
         }))
     }
 
-    async fn undo(&self, request: Request<pb::UndoRequest>) -> Result<Response<pb::UndoResponse>, Status> {
-        let client = self.etcd.client_of(&request)?;
+    async fn undo(&self, request: Request<pb::UndoRequest>) -> RpcResult<pb::UndoResponse> {
+        let client = self.client_of(&request)?;
         let (header, keys) = client.undo(undo(request)).await.map_err(status)?;
         Ok(Response::new(pb::UndoResponse { header: convert::header(header), keys }))
     }

@@ -2,7 +2,7 @@
 
 use std::pin::Pin;
 
-use futures_util::{Stream, stream};
+use futures_util::{Stream, StreamExt, stream};
 use raft_kv::limits::{RANGE_CHUNK_BYTES, SMALL_RESPONSE_BYTES};
 use raft_kv::{
     Error, Header, KeyCollector, KeyValue, LocalMember, RangeChunk, RangeResponse, RangeStream, Rejection,
@@ -17,9 +17,9 @@ use tonic::{Request, Response, Status};
 
 use super::convert;
 use super::large_range::LargeRange;
-use crate::api::response_budget::{BudgetPermit, ResponseBudget};
+use crate::api::response_budget::{BudgetPermit, BudgetedResponses, ResponseBudget};
 use crate::api::status::status;
-use crate::api::{EtcdApi, Sender};
+use crate::api::{EtcdApi, RpcResult, Sender};
 
 /// Encoded size of a key-value pair without its key and value, in bytes.
 const KEY_OVERHEAD: usize = 48;
@@ -171,7 +171,7 @@ fn txn_bytes(response: &raft_kv::TxnResponse) -> usize {
 
 #[tonic::async_trait]
 impl Kv for KvService {
-    async fn range(&self, request: Request<RangeRequest>) -> Result<Response<PbRangeResponse>, Status> {
+    async fn range(&self, request: Request<RangeRequest>) -> RpcResult<PbRangeResponse> {
         let (identity, request) = split(request);
         match self.range_for::<Vec<KeyValue>>(Sender::of(&identity), request, |kvs| kvs_bytes(kvs)).await? {
             RangeAnswer::Whole(header, response, permit) => {
@@ -185,12 +185,9 @@ impl Kv for KvService {
         }
     }
 
-    type RangeStreamStream = Pin<Box<dyn Stream<Item = Result<RangeStreamResponse, Status>> + Send>>;
+    type RangeStreamStream = BudgetedResponses<RangeStreamResponse>;
 
-    async fn range_stream(
-        &self,
-        request: Request<RangeRequest>,
-    ) -> Result<Response<Self::RangeStreamStream>, Status> {
+    async fn range_stream(&self, request: Request<RangeRequest>) -> RpcResult<Self::RangeStreamStream> {
         let (identity, request) = split(request);
         let request = convert::range_request(request)?;
         self.etcd.check_learner(request.serializable)?;
@@ -202,35 +199,25 @@ impl Kv for KvService {
             other => status(other),
         })?;
         let budget = self.etcd.budget_for(&client);
-        let chunks = budget.limit(Box::pin(chunks(range, budget.clone())));
-        let tracker = chunks.tracker();
-        let mut response: Response<Self::RangeStreamStream> = Response::new(Box::pin(chunks));
-        response.extensions_mut().insert(tracker);
-        Ok(response)
+        Ok(budget.limit(chunks(range, budget.clone()).boxed()).into_response())
     }
 
-    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+    async fn put(&self, request: Request<PutRequest>) -> RpcResult<PutResponse> {
         let (identity, request) = split(request);
         self.put_for(Sender::of(&identity), request).await.map(|done| self.with_permit(done))
     }
 
-    async fn delete_range(
-        &self,
-        request: Request<DeleteRangeRequest>,
-    ) -> Result<Response<DeleteRangeResponse>, Status> {
+    async fn delete_range(&self, request: Request<DeleteRangeRequest>) -> RpcResult<DeleteRangeResponse> {
         let (identity, request) = split(request);
         self.delete_for(Sender::of(&identity), request).await.map(|done| self.with_permit(done))
     }
 
-    async fn txn(&self, request: Request<TxnRequest>) -> Result<Response<TxnResponse>, Status> {
+    async fn txn(&self, request: Request<TxnRequest>) -> RpcResult<TxnResponse> {
         let (identity, request) = split(request);
         self.txn_for(Sender::of(&identity), request).await.map(|done| self.with_permit(done))
     }
 
-    async fn compact(
-        &self,
-        request: Request<CompactionRequest>,
-    ) -> Result<Response<CompactionResponse>, Status> {
+    async fn compact(&self, request: Request<CompactionRequest>) -> RpcResult<CompactionResponse> {
         let client = self.etcd.client_of(&request)?;
         self.etcd.check_learner(false)?;
         let CompactionRequest { revision, physical } = request.into_inner();

@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::convert;
 use crate::api::status::status;
-use crate::api::{CallerIdentity, EtcdApi};
+use crate::api::{CallerIdentity, EtcdApi, RpcResult};
 
 /// Maximum number of concurrent renewals of one stream. The responses keep the order of the
 /// requests.
@@ -24,27 +24,11 @@ const RENEWALS: usize = 64;
 /// Pause before a renewal is retried because the member was overloaded.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// The Lease service of a member.
-#[derive(Clone, Debug)]
-pub struct LeaseService {
-    etcd: EtcdApi,
-}
-
-impl LeaseService {
-    /// Creates the service of the member that `etcd` belongs to.
-    pub fn new(etcd: EtcdApi) -> Self {
-        Self { etcd }
-    }
-}
-
 #[tonic::async_trait]
-impl Lease for LeaseService {
-    async fn lease_grant(
-        &self,
-        request: Request<LeaseGrantRequest>,
-    ) -> Result<Response<LeaseGrantResponse>, Status> {
-        let client = self.etcd.client_of(&request)?;
-        self.etcd.check_learner(false)?;
+impl Lease for EtcdApi {
+    async fn lease_grant(&self, request: Request<LeaseGrantRequest>) -> RpcResult<LeaseGrantResponse> {
+        let client = self.client_of(&request)?;
+        self.check_learner(false)?;
         let request = request.into_inner();
         let ttl = Duration::from_secs(request.ttl.max(0).unsigned_abs());
         let (header, id, ttl) = client.lease_grant_with(request.id, ttl).await.map_err(status)?;
@@ -53,12 +37,9 @@ impl Lease for LeaseService {
         Ok(Response::new(LeaseGrantResponse { header: convert::header(header), id, ttl, error }))
     }
 
-    async fn lease_revoke(
-        &self,
-        request: Request<LeaseRevokeRequest>,
-    ) -> Result<Response<LeaseRevokeResponse>, Status> {
-        let client = self.etcd.client_of(&request)?;
-        self.etcd.check_learner(false)?;
+    async fn lease_revoke(&self, request: Request<LeaseRevokeRequest>) -> RpcResult<LeaseRevokeResponse> {
+        let client = self.client_of(&request)?;
+        self.check_learner(false)?;
         let header = client.lease_revoke(request.into_inner().id).await.map_err(status)?;
         Ok(Response::new(LeaseRevokeResponse { header: convert::header(header) }))
     }
@@ -68,11 +49,11 @@ impl Lease for LeaseService {
     async fn lease_keep_alive(
         &self,
         request: Request<Streaming<LeaseKeepAliveRequest>>,
-    ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
-        self.etcd.check_learner(false)?;
+    ) -> RpcResult<Self::LeaseKeepAliveStream> {
+        self.check_learner(false)?;
         // The stream may last for months, so the caller is identified again for each renewal.
         // Without a leader, a renewal waits for one.
-        let (etcd, identity) = (self.etcd.clone(), CallerIdentity::of(&request));
+        let (etcd, identity) = (self.clone(), CallerIdentity::of(&request));
         let client = move || etcd.client_for(&identity);
         Ok(Response::new(Box::pin(renewals(client, request.into_inner()))))
     }
@@ -80,9 +61,9 @@ impl Lease for LeaseService {
     async fn lease_time_to_live(
         &self,
         request: Request<LeaseTimeToLiveRequest>,
-    ) -> Result<Response<LeaseTimeToLiveResponse>, Status> {
-        let client = self.etcd.client_of(&request)?;
-        self.etcd.check_learner(false)?;
+    ) -> RpcResult<LeaseTimeToLiveResponse> {
+        let client = self.client_of(&request)?;
+        self.check_learner(false)?;
         let request = request.into_inner();
         let (header, lease) = client.lease_time_to_live(request.id, request.keys).await.map_err(status)?;
         Ok(Response::new(LeaseTimeToLiveResponse {
@@ -94,12 +75,9 @@ impl Lease for LeaseService {
         }))
     }
 
-    async fn lease_leases(
-        &self,
-        request: Request<LeaseLeasesRequest>,
-    ) -> Result<Response<LeaseLeasesResponse>, Status> {
-        let client = self.etcd.client_of(&request)?;
-        self.etcd.check_learner(false)?;
+    async fn lease_leases(&self, request: Request<LeaseLeasesRequest>) -> RpcResult<LeaseLeasesResponse> {
+        let client = self.client_of(&request)?;
+        self.check_learner(false)?;
         let (header, leases) = client.leases().await.map_err(status)?;
         let leases = leases.into_iter().map(|(id, _)| LeaseStatus { id }).collect();
         Ok(Response::new(LeaseLeasesResponse { header: convert::header(header), leases }))

@@ -8,26 +8,13 @@ use tonic::{Request, Response, Status};
 
 use super::concurrency::{AuthorizedWait, failed};
 use super::convert;
-use crate::api::EtcdApi;
-
-/// The Lock service of a member.
-#[derive(Clone, Debug)]
-pub struct LockService {
-    etcd: EtcdApi,
-}
-
-impl LockService {
-    /// Creates the service of the member that `etcd` belongs to.
-    pub fn new(etcd: EtcdApi) -> Self {
-        Self { etcd }
-    }
-}
+use crate::api::{EtcdApi, RpcResult};
 
 #[tonic::async_trait]
-impl Lock for LockService {
-    async fn lock(&self, request: Request<LockRequest>) -> Result<Response<LockResponse>, Status> {
-        let wait = AuthorizedWait::of(&self.etcd, &request);
-        let client = self.etcd.client_of(&request)?;
+impl Lock for EtcdApi {
+    async fn lock(&self, request: Request<LockRequest>) -> RpcResult<LockResponse> {
+        let wait = AuthorizedWait::of(self, &request);
+        let client = self.client_of(&request)?;
         let LockRequest { name, lease } = request.into_inner();
         let lock = Election::new(client, &name);
         let waiter = lock.join(lease, Bytes::new()).await.map_err(failed)?;
@@ -37,13 +24,13 @@ impl Lock for LockService {
         Ok(Response::new(LockResponse { header: convert::header(header), key }))
     }
 
-    async fn unlock(&self, request: Request<UnlockRequest>) -> Result<Response<UnlockResponse>, Status> {
-        let client = self.etcd.client_of(&request)?;
+    async fn unlock(&self, request: Request<UnlockRequest>) -> RpcResult<UnlockResponse> {
+        let client = self.client_of(&request)?;
         let key = request.into_inner().key;
         if key.is_empty() {
             return Err(Status::unknown("etcdserver: key is not provided"));
         }
-        let delete = DeleteRequest { range: KeyRange::key(key), prev_kv: false };
+        let delete = DeleteRequest::key(key);
         let (header, _) = client.delete_with(delete).await.map_err(failed)?;
         Ok(Response::new(UnlockResponse { header: convert::header(header) }))
     }

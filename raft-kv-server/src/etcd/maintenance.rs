@@ -17,33 +17,15 @@ use raft_kv_grpc::etcdserverpb::{
 use tonic::{Request, Response, Status};
 
 use super::convert;
-use crate::api::EtcdApi;
 use crate::api::status::{status, text};
+use crate::api::{EtcdApi, RpcResult};
 use crate::etcd::{ETCD_CLUSTER_VERSION, ETCD_VERSION};
 
 /// Size of a part of a snapshot, in bytes, as in etcd.
 const BLOB_BYTES: usize = 32 * 1024;
 
-/// The Maintenance service of a member.
-#[derive(Clone, Debug)]
-pub struct MaintenanceService {
-    etcd: EtcdApi,
-}
-
-impl MaintenanceService {
-    /// Creates the service of the member that `etcd` belongs to.
-    pub fn new(etcd: EtcdApi) -> Self {
-        Self { etcd }
-    }
-
-    async fn hash<T>(&self, request: &Request<T>, revision: i64) -> Result<(Header, StateHash), Status> {
-        self.etcd.client_of(request)?.hash_kv(revision).await.map_err(status)
-    }
-}
-
 /// The requested kind of alarm, or `None` for all kinds. An unknown number is rejected: treated as
 /// `None`, it would clear every alarm.
-#[allow(clippy::result_large_err)]
 fn kind(alarm: i32) -> Result<Option<AlarmKind>, Status> {
     match AlarmType::try_from(alarm) {
         Ok(AlarmType::Nospace) => Ok(Some(AlarmKind::NoSpace)),
@@ -70,11 +52,11 @@ fn alarms(raised: impl IntoIterator<Item = (NodeId, AlarmKind)>) -> Vec<AlarmMem
 }
 
 #[tonic::async_trait]
-impl Maintenance for MaintenanceService {
-    async fn alarm(&self, request: Request<AlarmRequest>) -> Result<Response<AlarmResponse>, Status> {
+impl Maintenance for EtcdApi {
+    async fn alarm(&self, request: Request<AlarmRequest>) -> RpcResult<AlarmResponse> {
         use alarm_request::AlarmAction as Action;
         use raft_kv::AlarmRequest as StoreAlarm;
-        let client = self.etcd.client_of(&request)?;
+        let client = self.client_of(&request)?;
         let request = request.into_inner();
         let (member, kind) = (NodeId(request.member_id), kind(request.alarm)?);
         let action = Action::try_from(request.action);
@@ -119,8 +101,8 @@ impl Maintenance for MaintenanceService {
         }
     }
 
-    async fn status(&self, request: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
-        let client = self.etcd.client_of(&request)?;
+    async fn status(&self, request: Request<StatusRequest>) -> RpcResult<StatusResponse> {
+        let client = self.client_of(&request)?;
         let (header, info) = client.info().await.map_err(status)?;
         let alarms = alarms(client.local_alarms().map_err(status)?);
         let mut errors: Vec<String> = Vec::new();
@@ -153,22 +135,20 @@ impl Maintenance for MaintenanceService {
         }))
     }
 
-    async fn defragment(
-        &self,
-        request: Request<DefragmentRequest>,
-    ) -> Result<Response<DefragmentResponse>, Status> {
-        self.etcd.client_of(&request)?.may_manage().await.map_err(status)?;
+    async fn defragment(&self, request: Request<DefragmentRequest>) -> RpcResult<DefragmentResponse> {
+        self.client_of(&request)?.may_manage().await.map_err(status)?;
         // There is nothing to defragment: free space is reused automatically.
         Ok(Response::new(DefragmentResponse::default()))
     }
 
-    async fn hash(&self, request: Request<HashRequest>) -> Result<Response<HashResponse>, Status> {
-        let (header, hash) = self.hash(&request, 0).await?;
+    async fn hash(&self, request: Request<HashRequest>) -> RpcResult<HashResponse> {
+        let (header, hash) = self.client_of(&request)?.hash_kv(0).await.map_err(status)?;
         Ok(Response::new(HashResponse { header: convert::header(header), hash: hash.hash }))
     }
 
-    async fn hash_kv(&self, request: Request<HashKvRequest>) -> Result<Response<HashKvResponse>, Status> {
-        let (header, hash) = self.hash(&request, request.get_ref().revision).await?;
+    async fn hash_kv(&self, request: Request<HashKvRequest>) -> RpcResult<HashKvResponse> {
+        let client = self.client_of(&request)?;
+        let (header, hash) = client.hash_kv(request.get_ref().revision).await.map_err(status)?;
         Ok(Response::new(HashKvResponse {
             header: convert::header(header),
             hash: hash.hash,
@@ -179,11 +159,8 @@ impl Maintenance for MaintenanceService {
 
     type SnapshotStream = Pin<Box<dyn Stream<Item = Result<SnapshotResponse, Status>> + Send>>;
 
-    async fn snapshot(
-        &self,
-        request: Request<SnapshotRequest>,
-    ) -> Result<Response<Self::SnapshotStream>, Status> {
-        let client = self.etcd.client_of(&request)?;
+    async fn snapshot(&self, request: Request<SnapshotRequest>) -> RpcResult<Self::SnapshotStream> {
+        let client = self.client_of(&request)?;
         let (header, snapshot) = client.snapshot().await.map_err(status)?;
         // As in etcd, the remaining size does not include the checksum at the end.
         let left = snapshot.len().saturating_sub(Snapshot::CHECKSUM_BYTES);
@@ -200,11 +177,8 @@ impl Maintenance for MaintenanceService {
         Ok(Response::new(Box::pin(parts)))
     }
 
-    async fn move_leader(
-        &self,
-        request: Request<MoveLeaderRequest>,
-    ) -> Result<Response<MoveLeaderResponse>, Status> {
-        let client = self.etcd.client_of(&request)?;
+    async fn move_leader(&self, request: Request<MoveLeaderRequest>) -> RpcResult<MoveLeaderResponse> {
+        let client = self.client_of(&request)?;
         let to = NodeId(request.into_inner().target_id);
         // Only administrators may learn which member is the leader.
         client.may_perform(AdminAction::MoveLeader(to)).await.map_err(status)?;
@@ -221,11 +195,8 @@ impl Maintenance for MaintenanceService {
         Ok(Response::new(MoveLeaderResponse::default()))
     }
 
-    async fn downgrade(
-        &self,
-        request: Request<DowngradeRequest>,
-    ) -> Result<Response<DowngradeResponse>, Status> {
-        self.etcd.client_of(&request)?.may_manage().await.map_err(status)?;
+    async fn downgrade(&self, request: Request<DowngradeRequest>) -> RpcResult<DowngradeResponse> {
+        self.client_of(&request)?.may_manage().await.map_err(status)?;
         Err(Status::failed_precondition("raft-kv does not support downgrades; nothing was changed"))
     }
 }

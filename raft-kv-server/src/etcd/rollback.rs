@@ -20,21 +20,8 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::convert;
-use crate::api::EtcdApi;
 use crate::api::status::status;
-
-/// The Rollback service of a member.
-#[derive(Clone, Debug)]
-pub struct RollbackService {
-    etcd: EtcdApi,
-}
-
-impl RollbackService {
-    /// Creates the service of the member that `etcd` belongs to.
-    pub fn new(etcd: EtcdApi) -> Self {
-        Self { etcd }
-    }
-}
+use crate::api::{EtcdApi, RpcResult};
 
 fn point(point: RollbackPoint) -> Point {
     let (schedule, rollback_to) = match point.origin {
@@ -101,12 +88,9 @@ async fn send_all(
 }
 
 #[tonic::async_trait]
-impl Rollback for RollbackService {
-    async fn create_point(
-        &self,
-        request: Request<CreatePointRequest>,
-    ) -> Result<Response<CreatePointResponse>, Status> {
-        let client = self.etcd.client_of(&request)?;
+impl Rollback for EtcdApi {
+    async fn create_point(&self, request: Request<CreatePointRequest>) -> RpcResult<CreatePointResponse> {
+        let client = self.client_of(&request)?;
         let CreatePointRequest { name, revision, expires, comment } = request.into_inner();
         let set = |number: i64| Some(number).filter(|number| *number != 0);
         let expires = set(expires).map(|millis| from_millis(millis.max(0)));
@@ -115,30 +99,21 @@ impl Rollback for RollbackService {
         Ok(Response::new(CreatePointResponse { header: convert::header(header), point: Some(point(made)) }))
     }
 
-    async fn list_points(
-        &self,
-        request: Request<ListPointsRequest>,
-    ) -> Result<Response<ListPointsResponse>, Status> {
-        let (header, list) = self.etcd.client_of(&request)?.points().await.map_err(status)?;
+    async fn list_points(&self, request: Request<ListPointsRequest>) -> RpcResult<ListPointsResponse> {
+        let (header, list) = self.client_of(&request)?.points().await.map_err(status)?;
         let points = list.points.into_iter().map(point).collect();
         let schedules = list.schedules.into_iter().map(schedule).collect();
         Ok(Response::new(ListPointsResponse { header: convert::header(header), points, schedules }))
     }
 
-    async fn remove_point(
-        &self,
-        request: Request<RemovePointRequest>,
-    ) -> Result<Response<RemovePointResponse>, Status> {
-        let client = self.etcd.client_of(&request)?;
+    async fn remove_point(&self, request: Request<RemovePointRequest>) -> RpcResult<RemovePointResponse> {
+        let client = self.client_of(&request)?;
         let (header, gone) = client.point_remove(&request.into_inner().name).await.map_err(status)?;
         Ok(Response::new(RemovePointResponse { header: convert::header(header), point: Some(point(gone)) }))
     }
 
-    async fn set_schedule(
-        &self,
-        request: Request<SetScheduleRequest>,
-    ) -> Result<Response<SetScheduleResponse>, Status> {
-        let client = self.etcd.client_of(&request)?;
+    async fn set_schedule(&self, request: Request<SetScheduleRequest>) -> RpcResult<SetScheduleResponse> {
+        let client = self.client_of(&request)?;
         let Schedule { name, every, keep, .. } = request.into_inner().schedule.unwrap_or_default();
         let schedule = PointSchedule { name, every: Duration::from_secs(every), keep };
         let header = client.point_schedule(schedule).await.map_err(status)?;
@@ -148,16 +123,16 @@ impl Rollback for RollbackService {
     async fn remove_schedule(
         &self,
         request: Request<RemoveScheduleRequest>,
-    ) -> Result<Response<RemoveScheduleResponse>, Status> {
-        let client = self.etcd.client_of(&request)?;
+    ) -> RpcResult<RemoveScheduleResponse> {
+        let client = self.client_of(&request)?;
         let header = client.point_unschedule(&request.into_inner().name).await.map_err(status)?;
         Ok(Response::new(RemoveScheduleResponse { header: convert::header(header) }))
     }
 
     type DiffStream = ReceiverStream<Result<DiffResponse, Status>>;
 
-    async fn diff(&self, request: Request<DiffRequest>) -> Result<Response<Self::DiffStream>, Status> {
-        let client = self.etcd.client_of(&request)?;
+    async fn diff(&self, request: Request<DiffRequest>) -> RpcResult<Self::DiffStream> {
+        let client = self.client_of(&request)?;
         let DiffRequest { point, prefix, count_only } = request.into_inner();
         let request = raft_kv::DiffRequest::since_point(point, given(prefix)).count_only(count_only);
         let (parts, taken) = mpsc::channel(1);
@@ -165,11 +140,8 @@ impl Rollback for RollbackService {
         Ok(Response::new(ReceiverStream::new(taken)))
     }
 
-    async fn roll_back(
-        &self,
-        request: Request<RollBackRequest>,
-    ) -> Result<Response<RollBackResponse>, Status> {
-        let client = self.etcd.client_of(&request)?;
+    async fn roll_back(&self, request: Request<RollBackRequest>) -> RpcResult<RollBackResponse> {
+        let client = self.client_of(&request)?;
         let RollBackRequest { point, prefix } = request.into_inner();
         let (header, done) = client.rollback(&point, given(prefix)).await.map_err(status)?;
         Ok(Response::new(RollBackResponse {

@@ -16,7 +16,7 @@ use http_body::Frame;
 use http_body_util::StreamBody;
 use prost::Message;
 use raft_kv::limits::{MAX_JSON_REQUEST_BYTES, REQUEST_READ_TIMEOUT};
-use raft_kv_grpc::json;
+use raft_kv_grpc::{codec, json};
 use serde::Serialize;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -25,10 +25,9 @@ use tonic_prost::ProstDecoder;
 
 use super::failure;
 use super::request::{FromJson, Messages, RequestHead, message};
+use crate::api::RpcResult;
 use crate::api::deadline::deadline_exceeded;
 use crate::api::response_budget::{self, Http1Connection, SendTracker};
-
-pub type CallResult<T> = Result<tonic::Response<T>, Status>;
 
 /// What happens to the service's request stream at the end of the request body.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -46,7 +45,7 @@ where
     Q: FromJson,
     A: Serialize + Send + 'static,
     F: Fn(Arc<S>, Request<Q>) -> U + Clone + Send + Sync + 'static,
-    U: Future<Output = CallResult<A>> + Send + 'static,
+    U: Future<Output = RpcResult<A>> + Send + 'static,
 {
     let service = service.clone();
     post(move |request: axum::extract::Request| async move {
@@ -75,7 +74,7 @@ where
     Q: FromJson,
     A: Serialize + Send + 'static,
     F: Fn(Arc<S>, Request<Q>) -> U + Clone + Send + Sync + 'static,
-    U: Future<Output = CallResult<T>> + Send + 'static,
+    U: Future<Output = RpcResult<T>> + Send + 'static,
     T: Stream<Item = Result<A, Status>> + Send + 'static,
 {
     let service = service.clone();
@@ -104,7 +103,7 @@ where
     Q: FromJson,
     A: Serialize + Send + 'static,
     F: Fn(Arc<S>, Request<Streaming<Q>>) -> U + Clone + Send + Sync + 'static,
-    U: Future<Output = CallResult<T>> + Send + 'static,
+    U: Future<Output = RpcResult<T>> + Send + 'static,
     T: Stream<Item = Result<A, Status>> + Send + 'static,
 {
     let service = service.clone();
@@ -154,7 +153,7 @@ fn requests<Q: FromJson>(
                 },
             };
             if let Some(message) = next {
-                let frame = Ok::<_, Infallible>(Frame::data(grpc_frame(&message)));
+                let frame = Ok::<_, Infallible>(Frame::data(codec::encode(&message)));
                 return Some((frame, (None, messages, Some(gone))));
             }
             if at_end == AtBodyEnd::Stay {
@@ -166,22 +165,12 @@ fn requests<Q: FromJson>(
     Streaming::new_request(ProstDecoder::<Q>::default(), StreamBody::new(frames), None, limit)
 }
 
-/// A gRPC frame: the flag for no compression, the length, and the message.
-fn grpc_frame<Q: Message>(message: &Q) -> Bytes {
-    let length = message.encoded_len();
-    let mut frame = BytesMut::with_capacity(5 + length);
-    frame.put_u8(0);
-    frame.put_u32(u32::try_from(length).expect("the JSON form is limited and longer"));
-    message.encode(&mut frame).expect("the buffer grows");
-    frame.freeze()
-}
-
 /// The responses, one line each, as fast as the client reads them. Over HTTP/1.1, each line is one
 /// chunk. As in etcd, the HTTP status depends on the first response, so the headers are sent with
 /// it.
 async fn streamed<A, T>(
     deadline: Option<Instant>,
-    call: impl Future<Output = CallResult<T>>,
+    call: impl Future<Output = RpcResult<T>>,
     here: Option<oneshot::Sender<Infallible>>,
     connection: Option<Arc<Http1Connection>>,
 ) -> Response
@@ -245,7 +234,6 @@ struct Line<'a, A> {
     result: &'a A,
 }
 
-#[allow(clippy::result_large_err)]
 fn line<A: Serialize>(response: &A) -> Result<Bytes, Status> {
     let mut line = serde_json::to_vec(&Line { result: response }).map_err(unwritable)?;
     line.push(b'\n');

@@ -38,7 +38,6 @@ pub struct RequestHead {
 
 impl RequestHead {
     /// Reads the headers of an HTTP request.
-    #[allow(clippy::result_large_err)]
     pub fn of(parts: Parts) -> Result<Self, Status> {
         let wrong = |text| Status::invalid_argument(format!("invalid grpc-timeout: {text}"));
         let timeout = deadline::timeout(&parts.headers).map_err(wrong)?;

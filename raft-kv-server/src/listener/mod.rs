@@ -84,18 +84,8 @@ pub struct ClientListener {
     addr: SocketAddr,
     stage: watch::Sender<ListenerState>,
     connections: ConnectionSlots,
-    listening: JoinHandle<()>,
-    background_tasks: BackgroundTasks,
-}
-
-/// Background tasks that run as long as the listener is open.
-#[derive(Debug)]
-struct BackgroundTasks(Vec<AbortHandle>);
-
-impl Drop for BackgroundTasks {
-    fn drop(&mut self) {
-        self.0.iter().for_each(AbortHandle::abort);
-    }
+    /// The tasks that run as long as the listener is open.
+    tasks: Vec<AbortHandle>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -147,11 +137,11 @@ impl ClientListener {
         let (stage, _) = watch::channel(ListenerState::Open);
         let max_connections = open_files::max_client_connections(open_files::raise_limit());
         let connections = ConnectionSlots::new(max_connections);
-        let mut background_tasks = vec![start_leader_tasks(&etcd, workers.clone())];
+        let mut tasks = vec![start_leader_tasks(&etcd, workers.clone())];
         let worker = WorkerService::new(etcd.own_client().client(), workers);
-        background_tasks.push(tokio::spawn(worker.clone().run()).abort_handle());
+        tasks.push(tokio::spawn(worker.clone().run()).abort_handle());
         let recent = pages::RecentMetrics::default();
-        background_tasks.push(tokio::spawn(recent.clone().collect(etcd.clone())).abort_handle());
+        tasks.push(tokio::spawn(recent.clone().collect(etcd.clone())).abort_handle());
         let grpc = routes::grpc(etcd.clone()).prepare().into_axum_router();
         let shared = Arc::new(ListenerContext {
             workers: Routes::new(Deadlines::new(worker.server())).prepare().into_axum_router(),
@@ -173,8 +163,8 @@ impl ClientListener {
             exhausted: Notify::new(),
             notified: Mutex::new(None),
         });
-        let listening = tokio::spawn(accept(shared, listener));
-        Ok(Self { addr, stage, connections, listening, background_tasks: BackgroundTasks(background_tasks) })
+        tasks.push(tokio::spawn(accept(shared, listener)).abort_handle());
+        Ok(Self { addr, stage, connections, tasks })
     }
 
     /// The address of the listener.
@@ -185,8 +175,7 @@ impl ClientListener {
     /// Stops accepting connections, asks connected clients to reconnect elsewhere, gives responses
     /// in progress a moment to finish, and then closes all connections.
     pub async fn close(self) {
-        self.listening.abort();
-        self.background_tasks.0.iter().for_each(AbortHandle::abort);
+        self.tasks.iter().for_each(AbortHandle::abort);
         self.stage.send_replace(ListenerState::Draining);
         let drained = async {
             while self.connections.used() > 0 {
@@ -200,7 +189,7 @@ impl ClientListener {
 
 impl Drop for ClientListener {
     fn drop(&mut self) {
-        self.listening.abort();
+        self.tasks.iter().for_each(AbortHandle::abort);
         self.stage.send_replace(ListenerState::Closed);
     }
 }

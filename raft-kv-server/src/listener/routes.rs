@@ -23,22 +23,10 @@ use crate::api::EtcdApi;
 use crate::api::deadline::Deadlines;
 use crate::api::response_budget::BudgetedService;
 use crate::etcd::auth::AuthService;
-use crate::etcd::cluster::ClusterService;
-use crate::etcd::election::ElectionService;
-use crate::etcd::feeds::FeedsService;
 use crate::etcd::health;
-use crate::etcd::history::HistoryService;
 use crate::etcd::kv::KvService;
 use crate::etcd::large_range::LargeRanges;
-use crate::etcd::lease::LeaseService;
-use crate::etcd::lock::LockService;
-use crate::etcd::maintenance::MaintenanceService;
-use crate::etcd::rollback::RollbackService;
-use crate::etcd::watch::WatchService;
 use crate::gateway;
-use crate::orchestrator::alerts::AlertsService;
-use crate::orchestrator::state::StateService;
-use crate::orchestrator::tasks::TasksService;
 
 macro_rules! sized {
     ($server:ident, $service:expr) => {
@@ -65,40 +53,40 @@ pub fn grpc(etcd: EtcdApi) -> Routes {
     let kv = LargeRanges::new(kv, etcd.budget().clone());
     Routes::new(Deadlines::new(health::service(etcd.own_client())))
         .add_service(Deadlines::new(BudgetedService(kv)))
-        .add_service(bounded!(WatchServer, WatchService::new(etcd.clone())))
-        .add_service(bounded!(LeaseServer, LeaseService::new(etcd.clone())))
-        .add_service(bounded!(ClusterServer, ClusterService::new(etcd.clone())))
-        .add_service(bounded!(MaintenanceServer, MaintenanceService::new(etcd.clone())))
+        .add_service(bounded!(WatchServer, etcd.clone()))
+        .add_service(bounded!(LeaseServer, etcd.clone()))
+        .add_service(bounded!(ClusterServer, etcd.clone()))
+        .add_service(bounded!(MaintenanceServer, etcd.clone()))
         .add_service(bounded!(AuthServer, AuthService::new(etcd.clone())))
-        .add_service(bounded!(LockServer, LockService::new(etcd.clone())))
-        .add_service(bounded!(StateServer, StateService::new(etcd.clone())))
-        .add_service(bounded!(TasksServer, TasksService::new(etcd.clone())))
-        .add_service(bounded!(AlertsServer, AlertsService::new(etcd.clone())))
-        .add_service(bounded!(RollbackServer, RollbackService::new(etcd.clone())))
-        .add_service(bounded!(HistoryServer, HistoryService::new(etcd.clone())))
-        .add_service(bounded!(FeedsServer, FeedsService::new(etcd.clone())))
-        .add_service(bounded!(ElectionServer, ElectionService::new(etcd)))
+        .add_service(bounded!(LockServer, etcd.clone()))
+        .add_service(bounded!(StateServer, etcd.clone()))
+        .add_service(bounded!(TasksServer, etcd.clone()))
+        .add_service(bounded!(AlertsServer, etcd.clone()))
+        .add_service(bounded!(RollbackServer, etcd.clone()))
+        .add_service(bounded!(HistoryServer, etcd.clone()))
+        .add_service(bounded!(FeedsServer, etcd.clone()))
+        .add_service(bounded!(ElectionServer, etcd))
         .add_service(Deadlines::new(reflection().build_v1().expect(readable)))
         .add_service(Deadlines::new(reflection().build_v1alpha().expect(readable)))
 }
 
 /// The JSON gateway for all services.
 pub(super) fn json(etcd: &EtcdApi) -> axum::Router {
-    let etcd = || etcd.clone();
+    let api = &Arc::new(etcd.clone());
     gateway::router([
-        gateway::kv(&Arc::new(KvService::new(etcd()))),
-        gateway::watch(&Arc::new(WatchService::new(etcd()))),
-        gateway::lease(&Arc::new(LeaseService::new(etcd()))),
-        gateway::cluster(&Arc::new(ClusterService::new(etcd()))),
-        gateway::maintenance(&Arc::new(MaintenanceService::new(etcd()))),
-        gateway::auth(&Arc::new(AuthService::new(etcd()))),
-        gateway::lock(&Arc::new(LockService::new(etcd()))),
-        gateway::election(&Arc::new(ElectionService::new(etcd()))),
-        gateway::rollback(&Arc::new(RollbackService::new(etcd()))),
-        gateway::feeds(&Arc::new(FeedsService::new(etcd()))),
-        gateway::history(&Arc::new(HistoryService::new(etcd()))),
-        gateway::state(&Arc::new(StateService::new(etcd()))),
-        gateway::tasks(&Arc::new(TasksService::new(etcd()))),
-        gateway::alerts(&Arc::new(AlertsService::new(etcd()))),
+        gateway::kv(&Arc::new(KvService::new(etcd.clone()))),
+        gateway::watch(api),
+        gateway::lease(api),
+        gateway::cluster(api),
+        gateway::maintenance(api),
+        gateway::auth(&Arc::new(AuthService::new(etcd.clone()))),
+        gateway::lock(api),
+        gateway::election(api),
+        gateway::rollback(api),
+        gateway::feeds(api),
+        gateway::history(api),
+        gateway::state(api),
+        gateway::tasks(api),
+        gateway::alerts(api),
     ])
 }

@@ -227,8 +227,7 @@ fn public_text(error: Error) -> String {
 
 /// The smallest possible read.
 async fn read(etcd: &EtcdApi, serializable: bool) -> Result<(), Error> {
-    let range = KeyRange::prefix("");
-    let request = RangeRequest { range, limit: 1, keys_only: true, serializable, ..RangeRequest::default() };
+    let request = RangeRequest { limit: 1, keys_only: true, serializable, ..RangeRequest::prefix("") };
     match etcd.own_client().client().with_timeout(CHECK_TIMEOUT).range(request).await {
         // A witness says so only after it has reached a quorum, if the read needs one.
         Ok(_) | Err(Error::NotDone(NotDone::Witness)) => Ok(()),

@@ -9,45 +9,29 @@ use raft_kv_grpc::raftkv::{
 };
 use tonic::{Request, Response, Status};
 
-use super::service::{self, status};
-use crate::api::EtcdApi;
-
-/// The Alerts service of a member.
-#[derive(Clone, Debug)]
-pub struct AlertsService {
-    etcd: EtcdApi,
-}
-
-impl AlertsService {
-    /// Creates the service of the member that `etcd` belongs to.
-    pub fn new(etcd: EtcdApi) -> Self {
-        Self { etcd }
-    }
-}
+use super::service::{self, rejected, status};
+use crate::api::{EtcdApi, RpcResult};
 
 #[tonic::async_trait]
-impl Alerts for AlertsService {
-    async fn raise(&self, request: Request<RaiseAlertRequest>) -> Result<Response<StateResponse>, Status> {
-        let alerts = service::alerting(&self.etcd, &request, request.get_ref().fence).await?;
+impl Alerts for EtcdApi {
+    async fn raise(&self, request: Request<RaiseAlertRequest>) -> RpcResult<StateResponse> {
+        let alerts = service::alerting(self, &request, request.get_ref().fence).await?;
         let RaiseAlertRequest { cause, subject, text, .. } = request.into_inner();
-        let cause = messages::to_cause(cause).map_err(|rejection| status(Error::from(rejection)))?;
+        let cause = messages::to_cause(cause).map_err(rejected)?;
         alerts.raise(cause, &subject, &text).await.map_err(status)?;
         Ok(Response::new(StateResponse {}))
     }
 
-    async fn end(&self, request: Request<EndAlertRequest>) -> Result<Response<StateResponse>, Status> {
-        let alerts = service::alerting(&self.etcd, &request, request.get_ref().fence).await?;
+    async fn end(&self, request: Request<EndAlertRequest>) -> RpcResult<StateResponse> {
+        let alerts = service::alerting(self, &request, request.get_ref().fence).await?;
         let EndAlertRequest { cause, subject, .. } = request.into_inner();
-        let cause = messages::to_cause(cause).map_err(|rejection| status(Error::from(rejection)))?;
+        let cause = messages::to_cause(cause).map_err(rejected)?;
         alerts.end(cause, &subject).await.map_err(status)?;
         Ok(Response::new(StateResponse {}))
     }
 
-    async fn list(
-        &self,
-        request: Request<ListAlertsRequest>,
-    ) -> Result<Response<ListAlertsResponse>, Status> {
-        let client = self.etcd.client_of(&request)?;
+    async fn list(&self, request: Request<ListAlertsRequest>) -> RpcResult<ListAlertsResponse> {
+        let client = self.client_of(&request)?;
         let all = request.into_inner().all;
         let alerts =
             raft_kv::orchestration::Alerts::new(client.client(), SystemClock).all().await.map_err(status)?;

@@ -6,7 +6,7 @@ use raft_kv::limits::MAX_KEYS_PER_LIST_STEP;
 use raft_kv::orchestration::{
     Alerts, ChangeStep, ChangeStream, Fence, FollowTarget, Orchestrator, Page, SystemClock,
 };
-use raft_kv::{Client, Error, Unknown};
+use raft_kv::{Client, Error, Rejection, Unknown};
 use raft_kv_grpc::orchestration_messages::with_error;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -28,8 +28,12 @@ pub fn status(error: Error) -> Status {
     with_error(crate::api::status::status(error.clone()), &error)
 }
 
+/// Like [`status`], for a rejection.
+pub fn rejected(rejection: Rejection) -> Status {
+    status(rejection.into())
+}
+
 /// For reads, with the caller's own permissions.
-#[allow(clippy::result_large_err)]
 pub fn reading<T>(etcd: &EtcdApi, request: &Request<T>) -> Result<ClusterOrchestrator, Status> {
     Ok(Orchestrator::new(etcd.client_of(request)?.into(), SystemClock))
 }

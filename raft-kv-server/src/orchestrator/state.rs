@@ -13,71 +13,45 @@ use raft_kv_grpc::raftkv::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::service::{self, status};
-use crate::api::EtcdApi;
-
-/// The State service of a member.
-#[derive(Clone, Debug)]
-pub struct StateService {
-    etcd: EtcdApi,
-}
-
-impl StateService {
-    /// Creates the service of the member that `etcd` belongs to.
-    pub fn new(etcd: EtcdApi) -> Self {
-        Self { etcd }
-    }
-}
-
-fn rejected(rejection: Rejection) -> Status {
-    status(Error::from(rejection))
-}
+use super::service::{self, rejected, status};
+use crate::api::{EtcdApi, RpcResult};
 
 fn object_response(object: raft_kv::orchestration::Object) -> Response<ObjectResponse> {
     Response::new(ObjectResponse { object: Some(messages::object(object)) })
 }
 
 #[tonic::async_trait]
-impl State for StateService {
-    async fn create(
-        &self,
-        request: Request<CreateObjectRequest>,
-    ) -> Result<Response<ObjectResponse>, Status> {
-        let orchestrator = service::changing(&self.etcd, &request, request.get_ref().fence).await?;
+impl State for EtcdApi {
+    async fn create(&self, request: Request<CreateObjectRequest>) -> RpcResult<ObjectResponse> {
+        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
         let object = messages::to_object(request.into_inner().object).map_err(rejected)?;
         orchestrator.create(object).await.map(object_response).map_err(status)
     }
 
-    async fn update(
-        &self,
-        request: Request<UpdateObjectRequest>,
-    ) -> Result<Response<ObjectResponse>, Status> {
-        let orchestrator = service::changing(&self.etcd, &request, request.get_ref().fence).await?;
+    async fn update(&self, request: Request<UpdateObjectRequest>) -> RpcResult<ObjectResponse> {
+        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
         let object = messages::to_object(request.into_inner().object).map_err(rejected)?;
         orchestrator.update(object).await.map(object_response).map_err(status)
     }
 
-    async fn delete(&self, request: Request<DeleteObjectRequest>) -> Result<Response<StateResponse>, Status> {
-        let orchestrator = service::changing(&self.etcd, &request, request.get_ref().fence).await?;
+    async fn delete(&self, request: Request<DeleteObjectRequest>) -> RpcResult<StateResponse> {
+        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
         let DeleteObjectRequest { key, version, .. } = request.into_inner();
         let key = messages::to_reference(messages::needed(key, "object's key").map_err(rejected)?);
         orchestrator.delete(&key, version).await.map_err(status)?;
         Ok(Response::new(StateResponse {}))
     }
 
-    async fn set_status(
-        &self,
-        request: Request<SetObjectStatusRequest>,
-    ) -> Result<Response<StateResponse>, Status> {
-        let orchestrator = service::changing(&self.etcd, &request, request.get_ref().fence).await?;
+    async fn set_status(&self, request: Request<SetObjectStatusRequest>) -> RpcResult<StateResponse> {
+        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
         let SetObjectStatusRequest { key, status: new_status, .. } = request.into_inner();
         let key = messages::to_reference(messages::needed(key, "object's key").map_err(rejected)?);
         orchestrator.set_status(&key, new_status).await.map_err(status)?;
         Ok(Response::new(StateResponse {}))
     }
 
-    async fn get(&self, request: Request<GetObjectRequest>) -> Result<Response<ObjectResponse>, Status> {
-        let orchestrator = service::reading(&self.etcd, &request)?;
+    async fn get(&self, request: Request<GetObjectRequest>) -> RpcResult<ObjectResponse> {
+        let orchestrator = service::reading(self, &request)?;
         let GetObjectRequest { kind, id, name } = request.into_inner();
         let found = match (id.is_empty(), name.is_empty()) {
             (false, true) => orchestrator.object(&ObjectKey { kind: kind.clone(), id: id.clone() }).await,
@@ -91,11 +65,8 @@ impl State for StateService {
             .ok_or_else(|| rejected(Rejection::ObjectNotFound { what }))
     }
 
-    async fn list(
-        &self,
-        request: Request<ListObjectsRequest>,
-    ) -> Result<Response<ListObjectsResponse>, Status> {
-        let orchestrator = service::reading(&self.etcd, &request)?;
+    async fn list(&self, request: Request<ListObjectsRequest>) -> RpcResult<ListObjectsResponse> {
+        let orchestrator = service::reading(self, &request)?;
         let ListObjectsRequest { kind, label, refers_to, after, limit } = request.into_inner();
         let by = match (label, refers_to) {
             (None, None) => ObjectBy::All,
@@ -116,8 +87,8 @@ impl State for StateService {
         }))
     }
 
-    async fn apply(&self, request: Request<ApplyRequest>) -> Result<Response<ApplyResponse>, Status> {
-        let orchestrator = service::changing(&self.etcd, &request, request.get_ref().fence).await?;
+    async fn apply(&self, request: Request<ApplyRequest>) -> RpcResult<ApplyResponse> {
+        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
         let changes = request.into_inner().changes.into_iter().map(messages::to_change);
         let changes = changes.collect::<Result<Vec<_>, _>>().map_err(rejected)?;
         let (revision, changed) = orchestrator.batch(changes).await.map_err(status)?;
@@ -127,11 +98,8 @@ impl State for StateService {
 
     type WatchStream = ReceiverStream<Result<ObjectsChanged, Status>>;
 
-    async fn watch(
-        &self,
-        request: Request<WatchObjectsRequest>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
-        let orchestrator = service::reading(&self.etcd, &request)?;
+    async fn watch(&self, request: Request<WatchObjectsRequest>) -> RpcResult<Self::WatchStream> {
+        let orchestrator = service::reading(self, &request)?;
         let WatchObjectsRequest { kind, after_revision } = request.into_inner();
         Ok(service::stream(
             &orchestrator,

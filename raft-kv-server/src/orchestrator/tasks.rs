@@ -15,25 +15,8 @@ use raft_kv_grpc::raftkv::{
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
-use super::service::{self, status};
-use crate::api::EtcdApi;
-
-/// The Tasks service of a member.
-#[derive(Clone, Debug)]
-pub struct TasksService {
-    etcd: EtcdApi,
-}
-
-impl TasksService {
-    /// Creates the service of the member that `etcd` belongs to.
-    pub fn new(etcd: EtcdApi) -> Self {
-        Self { etcd }
-    }
-}
-
-fn rejected(rejection: Rejection) -> Status {
-    status(Error::from(rejection))
-}
+use super::service::{self, rejected, status};
+use crate::api::{EtcdApi, RpcResult};
 
 fn task_response(task: Task) -> Response<TaskResponse> {
     Response::new(TaskResponse { task: Some(messages::task(task)) })
@@ -58,9 +41,9 @@ fn by(by: Option<By>) -> Result<TaskBy, Rejection> {
 }
 
 #[tonic::async_trait]
-impl Tasks for TasksService {
-    async fn create(&self, request: Request<CreateTaskRequest>) -> Result<Response<TaskResponse>, Status> {
-        let orchestrator = service::changing(&self.etcd, &request, request.get_ref().fence).await?;
+impl Tasks for EtcdApi {
+    async fn create(&self, request: Request<CreateTaskRequest>) -> RpcResult<TaskResponse> {
+        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
         let CreateTaskRequest { task, history, .. } = request.into_inner();
         let task = messages::to_task(task).map_err(rejected)?;
         let change = Change::CreateTask(task, history.map(|keep| keep as usize));
@@ -70,42 +53,36 @@ impl Tasks for TasksService {
         }
     }
 
-    async fn assign(&self, request: Request<AssignTaskRequest>) -> Result<Response<TaskResponse>, Status> {
-        let orchestrator = service::changing(&self.etcd, &request, request.get_ref().fence).await?;
+    async fn assign(&self, request: Request<AssignTaskRequest>) -> RpcResult<TaskResponse> {
+        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
         let AssignTaskRequest { id, node, .. } = request.into_inner();
         let node = messages::to_node(&node).map_err(rejected)?;
         orchestrator.assign(&id, node).await.map(task_response).map_err(status)
     }
 
-    async fn set_desired(
-        &self,
-        request: Request<SetDesiredRequest>,
-    ) -> Result<Response<TaskResponse>, Status> {
-        let orchestrator = service::changing(&self.etcd, &request, request.get_ref().fence).await?;
+    async fn set_desired(&self, request: Request<SetDesiredRequest>) -> RpcResult<TaskResponse> {
+        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
         let SetDesiredRequest { id, desired, .. } = request.into_inner();
         let desired = messages::to_state(desired).map_err(rejected)?;
         orchestrator.set_desired(&id, desired).await.map(task_response).map_err(status)
     }
 
-    async fn set_status(
-        &self,
-        request: Request<SetTaskStatusRequest>,
-    ) -> Result<Response<StateResponse>, Status> {
-        let orchestrator = service::changing(&self.etcd, &request, request.get_ref().fence).await?;
+    async fn set_status(&self, request: Request<SetTaskStatusRequest>) -> RpcResult<StateResponse> {
+        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
         let SetTaskStatusRequest { id, status: new_status, .. } = request.into_inner();
         let new_status = messages::to_status(new_status).map_err(rejected)?;
         orchestrator.set_task_status(&id, new_status).await.map_err(status)?;
         Ok(Response::new(StateResponse {}))
     }
 
-    async fn delete(&self, request: Request<DeleteTaskRequest>) -> Result<Response<StateResponse>, Status> {
-        let orchestrator = service::changing(&self.etcd, &request, request.get_ref().fence).await?;
+    async fn delete(&self, request: Request<DeleteTaskRequest>) -> RpcResult<StateResponse> {
+        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
         orchestrator.delete_task(&request.into_inner().id).await.map_err(status)?;
         Ok(Response::new(StateResponse {}))
     }
 
-    async fn get(&self, request: Request<GetTaskRequest>) -> Result<Response<TaskResponse>, Status> {
-        let orchestrator = service::reading(&self.etcd, &request)?;
+    async fn get(&self, request: Request<GetTaskRequest>) -> RpcResult<TaskResponse> {
+        let orchestrator = service::reading(self, &request)?;
         let id = request.into_inner().id;
         let found = orchestrator.task(&id).await.map_err(status)?;
         found
@@ -113,8 +90,8 @@ impl Tasks for TasksService {
             .ok_or_else(|| rejected(Rejection::ObjectNotFound { what: format!("task {id}") }))
     }
 
-    async fn list(&self, request: Request<ListTasksRequest>) -> Result<Response<ListTasksResponse>, Status> {
-        let orchestrator = service::reading(&self.etcd, &request)?;
+    async fn list(&self, request: Request<ListTasksRequest>) -> RpcResult<ListTasksResponse> {
+        let orchestrator = service::reading(self, &request)?;
         let ListTasksRequest { by: which, after, limit } = request.into_inner();
         let which = by(which).map_err(rejected)?;
         let listed = orchestrator.tasks(which, service::page(after, limit)).await.map_err(status)?;
@@ -127,24 +104,21 @@ impl Tasks for TasksService {
 
     type WatchStream = ReceiverStream<Result<TasksChanged, Status>>;
 
-    async fn watch(
-        &self,
-        request: Request<WatchTasksRequest>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
-        let orchestrator = service::reading(&self.etcd, &request)?;
+    async fn watch(&self, request: Request<WatchTasksRequest>) -> RpcResult<Self::WatchStream> {
+        let orchestrator = service::reading(self, &request)?;
         let after = request.into_inner().after_revision;
         Ok(service::stream(&orchestrator, FollowTarget::Tasks, after, messages::tasks_changed))
     }
 
-    async fn trim(&self, request: Request<TrimTasksRequest>) -> Result<Response<TrimTasksResponse>, Status> {
-        let orchestrator = service::changing(&self.etcd, &request, request.get_ref().fence).await?;
+    async fn trim(&self, request: Request<TrimTasksRequest>) -> RpcResult<TrimTasksResponse> {
+        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
         let TrimTasksRequest { service, slot, keep, .. } = request.into_inner();
         let removed = orchestrator.trim(&service, slot, keep as usize).await.map_err(status)?;
         Ok(Response::new(TrimTasksResponse { removed: removed as u64 }))
     }
 
-    async fn get_node(&self, request: Request<GetNodeRequest>) -> Result<Response<NodeResponse>, Status> {
-        let orchestrator = service::reading(&self.etcd, &request)?;
+    async fn get_node(&self, request: Request<GetNodeRequest>) -> RpcResult<NodeResponse> {
+        let orchestrator = service::reading(self, &request)?;
         let id = messages::to_node(&request.into_inner().id).map_err(rejected)?;
         let found = orchestrator.node(id).await.map_err(status)?;
         found
@@ -152,11 +126,8 @@ impl Tasks for TasksService {
             .ok_or_else(|| rejected(Rejection::ObjectNotFound { what: format!("node {id}") }))
     }
 
-    async fn list_nodes(
-        &self,
-        request: Request<ListNodesRequest>,
-    ) -> Result<Response<ListNodesResponse>, Status> {
-        let orchestrator = service::reading(&self.etcd, &request)?;
+    async fn list_nodes(&self, request: Request<ListNodesRequest>) -> RpcResult<ListNodesResponse> {
+        let orchestrator = service::reading(self, &request)?;
         let ListNodesRequest { after, limit } = request.into_inner();
         let listed = orchestrator.nodes(service::page(after, limit)).await.map_err(status)?;
         Ok(Response::new(ListNodesResponse {
@@ -166,20 +137,14 @@ impl Tasks for TasksService {
         }))
     }
 
-    async fn update_node(
-        &self,
-        request: Request<UpdateNodeRequest>,
-    ) -> Result<Response<NodeResponse>, Status> {
-        let orchestrator = service::changing(&self.etcd, &request, request.get_ref().fence).await?;
+    async fn update_node(&self, request: Request<UpdateNodeRequest>) -> RpcResult<NodeResponse> {
+        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
         let record = messages::to_node_record(request.into_inner().node).map_err(rejected)?;
         orchestrator.update_node(record).await.map(node_response).map_err(status)
     }
 
-    async fn delete_node(
-        &self,
-        request: Request<DeleteNodeRequest>,
-    ) -> Result<Response<StateResponse>, Status> {
-        let orchestrator = service::changing(&self.etcd, &request, request.get_ref().fence).await?;
+    async fn delete_node(&self, request: Request<DeleteNodeRequest>) -> RpcResult<StateResponse> {
+        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
         let id = messages::to_node(&request.into_inner().id).map_err(rejected)?;
         orchestrator.delete_node(id).await.map_err(status)?;
         Ok(Response::new(StateResponse {}))

@@ -20,6 +20,8 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::api::RpcResult;
+
 /// Maximum size of a message from a worker, in bytes.
 pub const MAX_WORKER_MESSAGE: usize = 1024 * 1024;
 /// Maximum number of messages per second in a session; further ones are delayed.
@@ -70,10 +72,7 @@ pub fn permission_denied() -> Status {
 impl Worker for WorkerService {
     type SessionStream = ReceiverStream<Result<ManagerSays, Status>>;
 
-    async fn session(
-        &self,
-        request: Request<Streaming<WorkerSays>>,
-    ) -> Result<Response<Self::SessionStream>, Status> {
+    async fn session(&self, request: Request<Streaming<WorkerSays>>) -> RpcResult<Self::SessionStream> {
         let identity = request.extensions().get().map(ClientCertificate::identity);
         let Some(Identity { node, .. }) = identity.filter(|identity| identity.role == Role::Worker) else {
             return Err(permission_denied());
@@ -120,8 +119,7 @@ async fn run_session(
     let mistake = || SessionEnd::Why(WorkerEndedWhy::WorkerEndedMistake);
     let open = match timeout(OPEN_TIMEOUT, requests.message()).await {
         Ok(Ok(Some(WorkerSays { says: Some(Says::Open(open)) }))) => open,
-        Ok(Ok(_)) => return Err(mistake()),
-        Ok(Err(_)) => return Err(mistake()),
+        Ok(_) => return Err(mistake()),
         Err(_) => return Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedSilent)),
     };
     let WorkerOpen { resume, description } = open;

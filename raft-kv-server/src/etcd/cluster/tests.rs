@@ -13,7 +13,7 @@ fn list(linearizable: bool) -> Request<MemberListRequest> {
 #[tokio::test]
 async fn member_list_is_linearizable_or_local() {
     let one = TestCluster::start().await;
-    let cluster = ClusterService::new(one.etcd.clone());
+    let cluster = &one.etcd;
     for linearizable in [true, false] {
         let listed = cluster.member_list(list(linearizable)).await.unwrap().into_inner();
         let header = listed.header.unwrap();
@@ -28,7 +28,7 @@ async fn member_list_is_linearizable_or_local() {
 #[tokio::test]
 async fn errors_equal_those_of_etcd() {
     let one = TestCluster::start().await;
-    let cluster = ClusterService::new(one.etcd.clone());
+    let cluster = &one.etcd;
     let me = one.node.id().0;
     let bad = etcd_error(Code::InvalidArgument, "given member URLs are invalid");
     for urls in [vec![], vec![""], vec!["h:1"], vec!["https://h"], vec!["ftp://h:1"], vec!["https://h:1/x"]] {
@@ -60,7 +60,7 @@ async fn errors_equal_those_of_etcd() {
 #[tokio::test]
 async fn member_list_works_without_a_leader() {
     let one = TestCluster::start().await;
-    let cluster = ClusterService::new(one.seen_as(false, RaftRole::Follower));
+    let cluster = one.seen_as(false, RaftRole::Follower);
     assert_eq!(cluster.member_list(list(false)).await.unwrap().into_inner().members.len(), 1);
     let mut asking = list(false);
     asking.metadata_mut().insert("hasleader", "true".parse().unwrap());
@@ -72,7 +72,7 @@ async fn member_list_works_without_a_leader() {
 async fn permissions_are_checked_before_the_member_id() {
     let one = TestCluster::start().await;
     let bob = one.enable_auth().await;
-    let cluster = ClusterService::new(one.etcd.clone());
+    let cluster = &one.etcd;
     let denied = etcd_error(Code::PermissionDenied, "permission denied");
     let peer_ur_ls = Vec::new();
     let add = MemberAddRequest { peer_ur_ls: peer_ur_ls.clone(), is_learner: false };

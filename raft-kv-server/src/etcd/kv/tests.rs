@@ -42,34 +42,37 @@ impl TestCluster {
         let (_, receiver) = tokio::sync::watch::channel(Leadership { term: 1, role, leader, ready: false });
         self.etcd.clone().with_leadership(receiver)
     }
-}
-
-impl TestCluster {
-    /// Enables authentication with the users `root` and `bob`. `bob` may read and write the keys
-    /// from `b` to `c`. Returns a certificate of `bob`.
-    pub(crate) async fn enable_auth(&self) -> ClientCertificate {
-        let (kind, range) = (PermissionKind::ReadWrite, KeyRange::span("b", "c"));
-        let user = |name: &str| AuthChange::UserAdd { name: name.into(), password: None };
-        let role = |name: &str| AuthChange::RoleAdd { role: name.into() };
-        let grant = |user: &str, role: &str| AuthChange::UserGrant { name: user.into(), role: role.into() };
-        for change in [
-            user("root"),
-            role("root"),
-            grant("root", "root"),
-            user("bob"),
-            role("b"),
-            AuthChange::RoleGrant { role: "b".into(), permission: Permission { kind, range } },
-            grant("bob", "b"),
-            AuthChange::enable(),
-        ] {
-            self.auth(change).await;
-        }
-        certificate_of(&self.node.client(), "bob").await
-    }
 
     pub(crate) async fn auth(&self, change: AuthChange) {
         self.node.local().auth_change(change).await.unwrap();
     }
+
+    /// See [`enable_auth`]. `bob` gets the keys from `b` to `c`.
+    pub(crate) async fn enable_auth(&self) -> ClientCertificate {
+        enable_auth(&self.node.client(), KeyRange::span("b", "c")).await
+    }
+}
+
+/// Enables authentication with the users `root` and `bob`. With his role `b`, `bob` may read and write the
+/// keys in `range`. Returns a certificate of `bob`.
+pub(crate) async fn enable_auth(client: &Client, range: KeyRange) -> ClientCertificate {
+    let kind = PermissionKind::ReadWrite;
+    let user = |name: &str| AuthChange::UserAdd { name: name.into(), password: None };
+    let role = |name: &str| AuthChange::RoleAdd { role: name.into() };
+    let grant = |user: &str, role: &str| AuthChange::UserGrant { name: user.into(), role: role.into() };
+    for change in [
+        user("root"),
+        role("root"),
+        grant("root", "root"),
+        user("bob"),
+        role("b"),
+        AuthChange::RoleGrant { role: "b".into(), permission: Permission { kind, range } },
+        grant("bob", "b"),
+        AuthChange::enable(),
+    ] {
+        client.auth_change(change).await.unwrap();
+    }
+    certificate_of(client, "bob").await
 }
 
 /// A new certificate that was issued for `user`.
@@ -93,7 +96,7 @@ pub(crate) fn by_member<T>(etcd: &EtcdApi, message: T) -> Request<T> {
 }
 
 /// The code and the text of a rejected call.
-pub(crate) fn rejection<T: std::fmt::Debug>(response: Result<Response<T>, Status>) -> (Code, String) {
+pub(crate) fn rejection<T: std::fmt::Debug>(response: Result<T, Status>) -> (Code, String) {
     let status = response.expect_err("the call is rejected");
     (status.code(), status.message().to_owned())
 }
@@ -161,23 +164,15 @@ async fn key_is_written_read_deleted_and_compacted() {
     assert_eq!((found.value.as_ref(), found.version), (&b"1"[..], 1));
 
     let future = pb::RangeRequest { revision: 9, ..get("k") };
-    let rejected = rejection(kv.range(Request::new(future)).await);
-    assert_eq!(rejected, etcd_error(Code::OutOfRange, "mvcc: required revision is a future revision"));
+    let in_future = etcd_error(Code::OutOfRange, "mvcc: required revision is a future revision");
+    assert_eq!(rejection(kv.range(Request::new(future)).await), in_future);
 
     let compaction = |revision| Request::new(pb::CompactionRequest { revision, physical: true });
+    let compacted = etcd_error(Code::OutOfRange, "mvcc: required revision has been compacted");
     kv.compact(compaction(3)).await.unwrap();
-    assert_eq!(
-        rejection(kv.compact(compaction(3)).await),
-        etcd_error(Code::OutOfRange, "mvcc: required revision has been compacted")
-    );
-    assert_eq!(
-        rejection(kv.compact(compaction(99)).await),
-        etcd_error(Code::OutOfRange, "mvcc: required revision is a future revision")
-    );
-    assert_eq!(
-        rejection(kv.range(Request::new(old)).await),
-        etcd_error(Code::OutOfRange, "mvcc: required revision has been compacted")
-    );
+    assert_eq!(rejection(kv.compact(compaction(3)).await), compacted);
+    assert_eq!(rejection(kv.compact(compaction(99)).await), in_future);
+    assert_eq!(rejection(kv.range(Request::new(old)).await), compacted);
 
     let delete =
         || Request::new(pb::DeleteRangeRequest { key: "k".into(), range_end: Bytes::new(), prev_kv: true });
@@ -192,14 +187,9 @@ async fn key_is_written_read_deleted_and_compacted() {
 async fn errors_equal_those_of_etcd() {
     let one = TestCluster::start().await;
     let kv = KvService::new(one.etcd.clone());
-    assert_eq!(
-        rejection(kv.put(put("", "1")).await),
-        etcd_error(Code::InvalidArgument, "key is not provided")
-    );
-    assert_eq!(
-        rejection(kv.range(Request::new(get(""))).await),
-        etcd_error(Code::InvalidArgument, "key is not provided")
-    );
+    let no_key = etcd_error(Code::InvalidArgument, "key is not provided");
+    assert_eq!(rejection(kv.put(put("", "1")).await), no_key);
+    assert_eq!(rejection(kv.range(Request::new(get(""))).await), no_key);
     let mut leased = put("k", "1");
     leased.get_mut().lease = 77;
     assert_eq!(rejection(kv.put(leased).await), etcd_error(Code::NotFound, "requested lease not found"));
@@ -358,16 +348,11 @@ async fn learner_serves_only_serializable_ranges() {
     let learner = KvService::new(one.seen_as(true, RaftRole::Learner));
     let serializable = Request::new(pb::RangeRequest { serializable: true, ..get("k") });
     learner.range(serializable).await.unwrap();
-    assert_eq!(
-        rejection(learner.range(Request::new(get("k"))).await),
-        etcd_error(Code::FailedPrecondition, "rpc not supported for learner")
-    );
-    assert_eq!(
-        rejection(learner.put(put("k", "1")).await),
-        etcd_error(Code::FailedPrecondition, "rpc not supported for learner")
-    );
+    let unsupported = etcd_error(Code::FailedPrecondition, "rpc not supported for learner");
+    assert_eq!(rejection(learner.range(Request::new(get("k"))).await), unsupported);
+    assert_eq!(rejection(learner.put(put("k", "1")).await), unsupported);
     let txn = learner.txn(Request::new(pb::TxnRequest::default())).await;
-    assert_eq!(rejection(txn), etcd_error(Code::FailedPrecondition, "rpc not supported for learner"));
+    assert_eq!(rejection(txn), unsupported);
 }
 
 /// etcd 3.7.4 returns the same results for these unknown relations and targets.

@@ -36,7 +36,7 @@ fn time_left(id: i64, keys: bool) -> Request<LeaseTimeToLiveRequest> {
 #[tokio::test]
 async fn lease_is_granted_queried_and_revoked_with_its_keys() {
     let one = TestCluster::start().await;
-    let leases = LeaseService::new(one.etcd.clone());
+    let leases = &one.etcd;
     let granted = leases.lease_grant(grant(7, 60)).await.unwrap().into_inner();
     assert_eq!((granted.id, granted.ttl, granted.header.unwrap().revision), (7, 60, 1), "no new revision");
     let chosen = leases.lease_grant(grant(0, 1)).await.unwrap().into_inner();
@@ -60,7 +60,7 @@ async fn lease_is_granted_queried_and_revoked_with_its_keys() {
 #[tokio::test]
 async fn errors_equal_those_of_etcd() {
     let one = TestCluster::start().await;
-    let leases = LeaseService::new(one.etcd.clone());
+    let leases = &one.etcd;
     leases.lease_grant(grant(7, 60)).await.unwrap();
     let again = rejection(leases.lease_grant(grant(7, 60)).await);
     assert_eq!(again, etcd_error(Code::FailedPrecondition, "lease already exists"));
@@ -68,7 +68,7 @@ async fn errors_equal_those_of_etcd() {
     assert_eq!(long, etcd_error(Code::OutOfRange, "too large lease TTL"));
     let unknown = rejection(leases.lease_revoke(revoke(9)).await);
     assert_eq!(unknown, etcd_error(Code::NotFound, "requested lease not found"));
-    let learner = LeaseService::new(one.seen_as(true, RaftRole::Learner));
+    let learner = one.seen_as(true, RaftRole::Learner);
     let rejected = rejection(learner.lease_grant(grant(10, 60)).await);
     assert_eq!(rejected, etcd_error(Code::FailedPrecondition, "rpc not supported for learner"));
 }
@@ -77,7 +77,7 @@ async fn errors_equal_those_of_etcd() {
 #[tokio::test]
 async fn renewals_keep_their_order_and_unknown_leases_have_no_ttl() {
     let one = TestCluster::start().await;
-    let leases = LeaseService::new(one.etcd.clone());
+    let leases = &one.etcd;
     for id in (2..=300).step_by(2) {
         leases.lease_grant(grant(id, 60 + id)).await.unwrap();
     }
@@ -106,7 +106,7 @@ async fn renewal_stream_ends_with_its_first_error() {
 #[tokio::test]
 async fn renewal_never_reports_a_revision_after_the_revocation() {
     let one = TestCluster::start().await;
-    let leases = LeaseService::new(one.etcd.clone());
+    let leases = &one.etcd;
     for id in 1..=20 {
         leases.lease_grant(grant(id, 60)).await.unwrap();
         attach(&one, "k", id).await;
@@ -126,7 +126,7 @@ async fn renewal_never_reports_a_revision_after_the_revocation() {
 #[tokio::test]
 async fn leases_are_listed_in_the_order_of_their_expiry() {
     let one = TestCluster::start().await;
-    let leases = LeaseService::new(one.etcd.clone());
+    let leases = &one.etcd;
     for (id, ttl) in [(1, 300), (2, 100), (3, 200)] {
         leases.lease_grant(grant(id, ttl)).await.unwrap();
     }
@@ -163,7 +163,7 @@ async fn renewed_by(
 #[tokio::test]
 async fn leases_of_others_are_protected() {
     let one = TestCluster::start().await;
-    let leases = LeaseService::new(one.etcd.clone());
+    let leases = &one.etcd;
     for (id, key) in [(1, "b1"), (2, "other")] {
         leases.lease_grant(grant(id, 60)).await.unwrap();
         attach(&one, key, id).await;

@@ -8,6 +8,7 @@ use aws_lc_rs::digest;
 use futures_util::StreamExt;
 use raft_kv::tls::ClientCertificate;
 use raft_kv::{FreeSpace, Identity, PutRequest, RaftRole, Role, Tuning, verify_backup};
+use raft_kv_grpc::etcdserverpb::alarm_request::AlarmAction as Action;
 use tonic::Code;
 
 use super::super::kv::tests::{TestCluster, by, by_member, certificate_of, etcd_error, rejection};
@@ -19,7 +20,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 #[tokio::test]
 async fn status_has_all_fields() {
     let one = TestCluster::start().await;
-    let maintenance = MaintenanceService::new(one.etcd.clone());
+    let maintenance = &one.etcd;
     let status = maintenance.status(Request::new(StatusRequest {})).await.unwrap().into_inner();
     assert_eq!((status.version.as_str(), status.leader), (ETCD_VERSION, one.node.id().0));
     assert!(status.raft_term > 0 && status.raft_applied_index > 0);
@@ -27,15 +28,14 @@ async fn status_has_all_fields() {
     assert!(!status.is_learner && status.errors.is_empty() && !status.storage_version.is_empty());
     assert_eq!(status.header.unwrap().revision, 1);
     assert_eq!((status.db_size, status.db_size_in_use, status.db_size_quota), (1, 0, 8 << 30));
-    let learner = MaintenanceService::new(one.seen_as(true, RaftRole::Learner));
+    let learner = one.seen_as(true, RaftRole::Learner);
     learner.status(Request::new(StatusRequest {})).await.unwrap();
 }
 
 #[tokio::test]
 async fn alarms_work_as_with_etcdctl() {
-    use alarm_request::AlarmAction as Action;
     let one = TestCluster::start().await;
-    let maintenance = MaintenanceService::new(one.etcd.clone());
+    let maintenance = &one.etcd;
     let me = one.node.id().0;
     let alarm_request = async |action: Action, member_id: u64, alarm: AlarmType| {
         let request = AlarmRequest { action: action as i32, member_id, alarm: alarm as i32 };
@@ -45,28 +45,26 @@ async fn alarms_work_as_with_etcdctl() {
     assert_eq!(alarm_request(Action::Get, 0, AlarmType::None).await, []);
     assert_eq!(alarm_request(Action::Activate, me, AlarmType::Nospace).await, [raised]);
     assert_eq!(alarm_request(Action::Get, 0, AlarmType::None).await, [raised]);
-    let put = PutRequest { key: "k".into(), ..PutRequest::default() };
-    let rejected = status(one.etcd.own_client().put_with(put.clone()).await.unwrap_err());
+    let rejected = status(one.etcd.own_client().put("k", "").await.unwrap_err());
     assert_eq!(rejected.message(), "etcdserver: mvcc: database space exceeded");
     let errors = maintenance.status(Request::new(StatusRequest {})).await.unwrap().into_inner().errors;
     assert_eq!(errors, [format!("memberID:{me} alarm:NOSPACE ")]);
     // `etcdctl alarm disarm` clears each of the listed alarms.
     assert_eq!(alarm_request(Action::Deactivate, me, AlarmType::Nospace).await, [raised]);
     assert_eq!(alarm_request(Action::Get, 0, AlarmType::None).await, []);
-    one.etcd.own_client().put_with(put).await.unwrap();
+    one.etcd.own_client().put("k", "").await.unwrap();
 }
 
 /// etcd clients see one NOSPACE alarm for both kinds, and disarming it clears both. If the disk
 /// space is still low, the member raises its alarm again.
 #[tokio::test]
 async fn low_disk_alarm_is_nospace() {
-    use alarm_request::AlarmAction as Action;
     use raft_kv::AlarmRequest as Asked;
     let free = Arc::new(AtomicU64::new(0));
     let seen = free.clone();
     let space = FreeSpace::Custom(Arc::new(move || seen.load(Ordering::Relaxed)));
     let one = TestCluster::start_with(Tuning::default().free_space(space)).await;
-    let (maintenance, me) = (MaintenanceService::new(one.etcd.clone()), one.node.id());
+    let (maintenance, me) = (one.etcd.clone(), one.node.id());
     let alarm_request = async |action: Action, alarm: AlarmType| {
         let request = AlarmRequest { action: action as i32, member_id: 0, alarm: alarm as i32 };
         maintenance.alarm(by_member(&one.etcd, request)).await.unwrap().into_inner().alarms
@@ -85,24 +83,22 @@ async fn low_disk_alarm_is_nospace() {
     assert_eq!(alarm_request(Action::Get, AlarmType::None).await, raised, "of both kinds");
     let errors = maintenance.status(Request::new(StatusRequest {})).await.unwrap().into_inner().errors;
     assert_eq!(errors, [format!("memberID:{} alarm:NOSPACE ", me.0)]);
-    let put = PutRequest { key: "k".into(), ..PutRequest::default() };
-    let rejected = status(own.put_with(put.clone()).await.unwrap_err());
+    let rejected = status(own.put("k", "").await.unwrap_err());
     let expect = etcd_error(Code::ResourceExhausted, "mvcc: database space exceeded");
     assert_eq!((rejected.code(), rejected.message().to_owned()), expect);
     assert_eq!(alarm_request(Action::Deactivate, AlarmType::Nospace).await, raised);
     wait_for_alarms(&raised).await;
-    assert!(own.put_with(put.clone()).await.is_err(), "the alarm is raised again");
+    assert!(own.put("k", "").await.is_err(), "the alarm is raised again");
     free.store(u64::MAX, Ordering::Relaxed);
     wait_for_alarms(&[]).await;
-    own.put_with(put).await.unwrap();
+    own.put("k", "").await.unwrap();
 }
 
 /// Treated as `None`, an unknown number would clear every alarm.
 #[tokio::test]
 async fn unknown_alarms_are_rejected() {
-    use alarm_request::AlarmAction as Action;
     let one = TestCluster::start().await;
-    let maintenance = MaintenanceService::new(one.etcd.clone());
+    let maintenance = &one.etcd;
     let me = one.node.id().0;
     let alarm_request = async |action: Action, alarm: i32| {
         let request = AlarmRequest { action: action as i32, member_id: 0, alarm };
@@ -128,11 +124,10 @@ async fn unknown_alarms_are_rejected() {
 /// Also without an alarm, so that the response does not depend on the alarms.
 #[tokio::test]
 async fn only_administrators_change_alarms() {
-    use alarm_request::AlarmAction as Action;
     let one = TestCluster::start().await;
     let bob = one.enable_auth().await;
     let root = certificate_of(&one.node.client(), "root").await;
-    let maintenance = MaintenanceService::new(one.etcd.clone());
+    let maintenance = &one.etcd;
     let request = |action: Action| AlarmRequest { action: action as i32, ..AlarmRequest::default() };
     for action in [Action::Activate, Action::Deactivate] {
         let denied = etcd_error(Code::PermissionDenied, "permission denied");
@@ -147,7 +142,7 @@ async fn only_administrators_change_alarms() {
 #[tokio::test]
 async fn other_maintenance_requests_succeed() {
     let one = TestCluster::start().await;
-    let maintenance = MaintenanceService::new(one.etcd.clone());
+    let maintenance = &one.etcd;
     let done = maintenance.defragment(by_member(&one.etcd, DefragmentRequest {})).await.unwrap().into_inner();
     assert_eq!(done.header, None);
     let hash = async |revision| {
@@ -155,13 +150,11 @@ async fn other_maintenance_requests_succeed() {
         maintenance.hash_kv(request).await.map(|response| response.into_inner().hash)
     };
     let empty = hash(0).await.unwrap();
-    let put = PutRequest { key: "k".into(), ..PutRequest::default() };
-    one.etcd.own_client().put_with(put).await.unwrap();
+    one.etcd.own_client().put("k", "").await.unwrap();
     assert_ne!(hash(0).await.unwrap(), empty);
     assert_eq!(hash(1).await.unwrap(), empty, "as of that revision");
     assert_eq!(hash(9).await.unwrap_err().code(), Code::OutOfRange);
-    let whole =
-        Maintenance::hash(&maintenance, by_member(&one.etcd, HashRequest {})).await.unwrap().into_inner();
+    let whole = maintenance.hash(by_member(&one.etcd, HashRequest {})).await.unwrap().into_inner();
     assert_eq!(whole.hash, hash(0).await.unwrap());
 
     let unknown = by_member(&one.etcd, MoveLeaderRequest { target_id: 99 });
@@ -171,9 +164,8 @@ async fn other_maintenance_requests_succeed() {
     assert_eq!(rejection(downgrade).0, Code::FailedPrecondition);
 }
 
-async fn copy(maintenance: &MaintenanceService) -> Vec<SnapshotResponse> {
-    let stream =
-        maintenance.snapshot(by_member(&maintenance.etcd, SnapshotRequest {})).await.unwrap().into_inner();
+async fn copy(maintenance: &EtcdApi) -> Vec<SnapshotResponse> {
+    let stream = maintenance.snapshot(by_member(maintenance, SnapshotRequest {})).await.unwrap().into_inner();
     stream.map(|part| part.unwrap()).collect().await
 }
 
@@ -190,10 +182,10 @@ async fn eventually_removed(one: &TestCluster) {
 }
 
 /// Starts a snapshot as soon as the member's certificate has less than two.
-async fn in_turn(maintenance: &MaintenanceService) -> <MaintenanceService as Maintenance>::SnapshotStream {
+async fn in_turn(maintenance: &EtcdApi) -> <EtcdApi as Maintenance>::SnapshotStream {
     let started = Instant::now();
     loop {
-        match maintenance.snapshot(by_member(&maintenance.etcd, SnapshotRequest {})).await {
+        match maintenance.snapshot(by_member(maintenance, SnapshotRequest {})).await {
             Ok(stream) => return stream.into_inner(),
             Err(status) => assert_eq!(status.code(), Code::ResourceExhausted),
         }
@@ -207,8 +199,7 @@ async fn large(one: &TestCluster) {
     for n in 0..4u8 {
         let value: Vec<u8> =
             (0..1u32 << 19).map(|at| (at.wrapping_mul(2_654_435_761) >> 13) as u8 ^ n).collect();
-        let put = PutRequest { key: vec![b'k', n].into(), value: value.into(), ..PutRequest::default() };
-        one.etcd.own_client().put_with(put).await.unwrap();
+        one.etcd.own_client().put([b'k', n], value).await.unwrap();
     }
 }
 
@@ -216,12 +207,10 @@ async fn large(one: &TestCluster) {
 async fn snapshot_is_a_backup_with_its_checksum() {
     let one = TestCluster::start().await;
     for n in 0..50 {
-        let (key, value) = (format!("k{n}").into(), vec![n; 4096].into());
-        let put = PutRequest { key, value, ..PutRequest::default() };
-        one.etcd.own_client().put_with(put).await.unwrap();
+        one.etcd.own_client().put(format!("k{n}"), vec![n; 4096]).await.unwrap();
     }
-    let maintenance = MaintenanceService::new(one.etcd.clone());
-    let parts = copy(&maintenance).await;
+    let maintenance = &one.etcd;
+    let parts = copy(maintenance).await;
     let (checksum, content) = parts.split_last().unwrap();
     let whole: Vec<u8> = content.iter().flat_map(|part| part.blob.to_vec()).collect();
     assert_eq!(whole.len() % 512, 0);
@@ -246,14 +235,14 @@ async fn snapshot_is_a_backup_with_its_checksum() {
 async fn aborted_snapshot_leaves_no_files() {
     let one = TestCluster::start().await;
     large(&one).await;
-    let maintenance = MaintenanceService::new(one.etcd.clone());
+    let maintenance = &one.etcd;
     for wait in [0, 300, 3_000] {
-        let snapshot = maintenance.snapshot(by_member(&maintenance.etcd, SnapshotRequest {}));
+        let snapshot = maintenance.snapshot(by_member(maintenance, SnapshotRequest {}));
         let _ = tokio::time::timeout(Duration::from_micros(wait), snapshot).await;
     }
     // With two new snapshots, all earlier ones have ended.
-    let mut first = in_turn(&maintenance).await;
-    let second = in_turn(&maintenance).await;
+    let mut first = in_turn(maintenance).await;
+    let second = in_turn(maintenance).await;
     first.next().await.unwrap().unwrap();
     assert_eq!(left_over(&one), 2, "only the two open snapshots");
     drop((first, second));
@@ -264,15 +253,14 @@ async fn aborted_snapshot_leaves_no_files() {
 async fn snapshots_of_one_caller_leave_some_to_others() {
     let one = TestCluster::start().await;
     large(&one).await;
-    let maintenance = MaintenanceService::new(one.etcd.clone());
-    let (first, _second) = (in_turn(&maintenance).await, in_turn(&maintenance).await);
-    let third =
-        maintenance.snapshot(by_member(&maintenance.etcd, SnapshotRequest {})).await.map(drop).unwrap_err();
+    let maintenance = &one.etcd;
+    let (first, _second) = (in_turn(maintenance).await, in_turn(maintenance).await);
+    let third = maintenance.snapshot(by_member(maintenance, SnapshotRequest {})).await.map(drop).unwrap_err();
     assert_eq!(third.code(), Code::ResourceExhausted);
     assert!(third.message().contains("its share of the backups"), "{third}");
     let identity = Identity { cluster: one.etcd.cluster(), node: NodeId(77), role: Role::Manager };
     let other = by(&ClientCertificate::new(identity), SnapshotRequest {});
     drop(maintenance.snapshot(other).await.expect("another caller gets one"));
     drop(first);
-    drop(in_turn(&maintenance).await);
+    drop(in_turn(maintenance).await);
 }

@@ -7,11 +7,6 @@ use tonic::Code;
 use super::super::kv::tests::{TestCluster, by_member, rejection};
 use super::*;
 
-async fn put(one: &TestCluster, key: &'static str, value: &'static str) {
-    let put = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
-    one.etcd.own_client().put_with(put).await.unwrap();
-}
-
 fn create(name: &str) -> Request<CreatePointRequest> {
     Request::new(CreatePointRequest { name: name.into(), comment: "c".into(), ..Default::default() })
 }
@@ -19,12 +14,12 @@ fn create(name: &str) -> Request<CreatePointRequest> {
 #[tokio::test]
 async fn point_is_created_compared_and_restored() {
     let one = TestCluster::start().await;
-    let service = RollbackService::new(one.etcd.clone());
-    put(&one, "a", "1").await;
+    let service = &one.etcd;
+    one.node.client().put("a", "1").await.unwrap();
     let made = service.create_point(create("p")).await.unwrap().into_inner().point.unwrap();
     assert_eq!((made.name.as_str(), made.revision, made.expires, made.comment.as_str()), ("p", 2, 0, "c"));
-    put(&one, "a", "2").await;
-    put(&one, "b", "2").await;
+    one.node.client().put("a", "2").await.unwrap();
+    one.node.client().put("b", "2").await.unwrap();
 
     let request = DiffRequest { point: "p".into(), ..Default::default() };
     let mut parts = service.diff(Request::new(request)).await.unwrap().into_inner();
@@ -59,8 +54,8 @@ async fn point_is_created_compared_and_restored() {
 #[tokio::test]
 async fn invalid_requests_create_nothing() {
     let one = TestCluster::start().await;
-    let service = RollbackService::new(one.etcd.clone());
-    put(&one, "a", "1").await;
+    let service = &one.etcd;
+    one.node.client().put("a", "1").await.unwrap();
     let spaces = rejection(service.create_point(create("two words")).await);
     assert_eq!(spaces.0, Code::InvalidArgument);
     let unknown = RollBackRequest { point: "never".into(), prefix: Default::default() };

@@ -21,7 +21,7 @@ use tokio_stream::Stream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::api::response_budget::BudgetedStream;
-use crate::api::{CallerIdentity, EtcdApi, status};
+use crate::api::{CallerIdentity, EtcdApi, RpcResult, status};
 
 /// Streams that require a leader end after this time without one: three election timeouts.
 const LEADER_TIMEOUT: Duration = limits::TICK.saturating_mul(3 * limits::ELECTION_TICKS as u32);
@@ -62,18 +62,7 @@ impl Stream for ResponseQueue {
     }
 }
 
-/// The Watch service of a member.
-#[derive(Clone, Debug)]
-pub struct WatchService {
-    etcd: EtcdApi,
-}
-
-impl WatchService {
-    /// Creates the service of the member that `etcd` belongs to.
-    pub fn new(etcd: EtcdApi) -> Self {
-        Self { etcd }
-    }
-
+impl EtcdApi {
     /// Serves one stream of requests for the caller `identity`, over any transport. With
     /// `needs_leader`, the stream ends when the cluster has had no leader for three election
     /// timeouts. Unlike in etcd, this also holds for a new stream, because clients list all keys
@@ -83,8 +72,7 @@ impl WatchService {
     /// # Errors
     /// `Unavailable` if the member has stopped. As in etcd, an invalid token is reported in the
     /// response to each create request.
-    #[allow(clippy::result_large_err)]
-    pub fn follow<S>(
+    pub fn watch_stream<S>(
         &self,
         identity: CallerIdentity,
         needs_leader: bool,
@@ -93,44 +81,37 @@ impl WatchService {
     where
         S: Stream<Item = Result<WatchRequest, Status>> + Send + 'static,
     {
-        let leadership = needs_leader.then(|| self.etcd.leadership.clone());
+        let leadership = needs_leader.then(|| self.leadership.clone());
         // Subscribe before the first permission check, so that no change is missed.
-        let auth_changes = Some(self.etcd.own_client().auth_changes());
-        let client = match self.etcd.client_for(&identity) {
+        let auth_changes = Some(self.own_client().auth_changes());
+        let client = match self.client_for(&identity) {
             Err(status) if status.code() == Code::Unauthenticated => {
-                self.etcd.client_as(Caller::Anonymous, identity.certificate.as_ref())
+                self.client_as(Caller::Anonymous, identity.certificate.as_ref())
             }
             found => found?,
         };
-        let budget = self.etcd.budget_for(&client);
+        let budget = self.budget_for(&client);
         let set = client.watch_set().map_err(status::status)?;
         let (out, responses) = mpsc::channel(QUEUED_RESPONSES);
-        let etcd = self.etcd.clone();
+        let etcd = self.clone();
         let (responses, demand) = ResponseQueue::new(responses);
         let out = stream::ResponseSink { responses: out, demand };
         let stream =
             stream::StreamTask::new(set, out, budget.clone(), Box::new(move || etcd.client_for(&identity)));
         let ends = stream::EndConditions { leaderless: leaderless(leadership), auth_changes };
-        tokio::spawn(stream.run(Box::pin(requests), ends, self.etcd.watch_progress_interval));
+        tokio::spawn(stream.run(Box::pin(requests), ends, self.watch_progress_interval));
         Ok(budget.limit(responses))
     }
 }
 
 #[tonic::async_trait]
-impl Watch for WatchService {
+impl Watch for EtcdApi {
     type WatchStream = WatchResponses;
 
-    async fn watch(
-        &self,
-        request: Request<Streaming<WatchRequest>>,
-    ) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> RpcResult<Self::WatchStream> {
         let needs_leader = request.metadata().get("hasleader").is_some_and(|value| value == "true");
         let identity = CallerIdentity::of(&request);
-        let responses = self.follow(identity, needs_leader, request.into_inner())?;
-        let tracker = responses.tracker();
-        let mut response = Response::new(responses);
-        response.extensions_mut().insert(tracker);
-        Ok(response)
+        Ok(self.watch_stream(identity, needs_leader, request.into_inner())?.into_response())
     }
 }
 

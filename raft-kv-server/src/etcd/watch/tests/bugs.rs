@@ -170,8 +170,7 @@ async fn xline_677_no_event_is_lost_during_watcher_creation() {
         let kv = member.kv.clone();
         async move {
             for _ in 0..200 {
-                let request = PutRequest { key: "a".into(), ..PutRequest::default() };
-                kv.put_with(request).await.unwrap();
+                kv.put("a", "").await.unwrap();
             }
         }
     });

@@ -9,17 +9,10 @@ use raft_kv_grpc::v3lockpb::{LockRequest, UnlockRequest};
 use tonic::{Code, Request};
 
 use super::*;
-use crate::etcd::election::ElectionService;
-use crate::etcd::kv::tests::{by, certificate_of};
-use crate::etcd::lock::LockService;
-
-fn failure<T: std::fmt::Debug>(outcome: Result<T, Status>) -> (Code, String) {
-    let status = outcome.unwrap_err();
-    (status.code(), status.message().to_owned())
-}
+use crate::etcd::kv::tests::{by, certificate_of, enable_auth, rejection};
 
 async fn keys(member: &TestMember, prefix: &str) -> usize {
-    let range = raft_kv::RangeRequest { range: KeyRange::prefix(prefix.to_owned()), ..Default::default() };
+    let range = raft_kv::RangeRequest::prefix(prefix.to_owned());
     member.kv.range(range).await.unwrap().1.kvs.len()
 }
 
@@ -34,7 +27,7 @@ async fn until_keys(member: &TestMember, prefix: &str, count: usize) {
 #[tokio::test]
 async fn lock_has_one_holder_at_a_time() {
     let member = TestMember::new().await;
-    let service = LockService::new(etcd(member.node.as_ref().unwrap()));
+    let service = &member.service;
     let lock = |lease| {
         let service = service.clone();
         async move { service.lock(Request::new(LockRequest { name: "l".into(), lease })).await }
@@ -59,20 +52,20 @@ async fn lock_has_one_holder_at_a_time() {
     member.kv.lease_revoke(2).await.unwrap();
     assert!(!third.is_finished() && !second.is_finished());
     service.unlock(Request::new(UnlockRequest { key: first.key })).await.unwrap();
-    assert_eq!(failure(second.await.unwrap()), (Code::Unknown, "mutex: session is expired".into()));
+    assert_eq!(rejection(second.await.unwrap()), (Code::Unknown, "mutex: session is expired".into()));
     assert_eq!(third.await.unwrap().unwrap().into_inner().key, "l/3");
     let unlocked = service.unlock(Request::new(UnlockRequest { key: Default::default() })).await;
-    assert_eq!(failure(unlocked), (Code::Unknown, "etcdserver: key is not provided".into()));
+    assert_eq!(rejection(unlocked), (Code::Unknown, "etcdserver: key is not provided".into()));
     // Without a lease, the service grants one.
     let own = service.lock(Request::new(LockRequest { name: "m".into(), lease: 0 })).await.unwrap();
     assert!(own.into_inner().key.starts_with(b"m/"));
-    assert_eq!(failure(lock(99).await).0, Code::Unknown);
+    assert_eq!(rejection(lock(99).await).0, Code::Unknown);
 }
 
 #[tokio::test]
 async fn election_has_one_leader() {
     let member = TestMember::new().await;
-    let service = ElectionService::new(etcd(member.node.as_ref().unwrap()));
+    let service = &member.service;
     let campaign = |lease, value: &'static str| {
         let service = service.clone();
         let request = CampaignRequest { name: "e".into(), lease, value: value.into() };
@@ -82,7 +75,7 @@ async fn election_has_one_leader() {
     for lease in [1, 2] {
         member.kv.lease_grant_with(lease, Duration::from_secs(60)).await.unwrap();
     }
-    assert_eq!(failure(service.leader(name()).await), (Code::Unknown, "election: no leader".into()));
+    assert_eq!(rejection(service.leader(name()).await), (Code::Unknown, "election: no leader".into()));
     let mut seen = service.observe(name()).await.unwrap().into_inner();
     let leader = campaign(1, "a").await.unwrap().into_inner().leader.unwrap();
     assert_eq!((leader.key.as_ref(), leader.lease), (&b"e/1"[..], 1));
@@ -101,61 +94,34 @@ async fn election_has_one_leader() {
     values.push(seen.next().await.unwrap().unwrap().kv.unwrap().value);
     assert_eq!(values, ["a", "b", "c"]);
     assert_eq!(other.await.unwrap().unwrap().into_inner().leader.unwrap().lease, 2);
-    assert_eq!(failure(proclaim(&leader, "x").await), (Code::Unknown, "election: not leader".into()));
+    assert_eq!(rejection(proclaim(&leader, "x").await), (Code::Unknown, "election: not leader".into()));
     // Resigning twice has no effect.
     service.resign(Request::new(ResignRequest { leader: Some(leader) })).await.unwrap();
     let missing = (Code::Unknown, "\"leader\" field must be provided".to_owned());
-    assert_eq!(failure(service.resign(Request::new(ResignRequest { leader: None })).await), missing);
+    assert_eq!(rejection(service.resign(Request::new(ResignRequest { leader: None })).await), missing);
     let request = ProclaimRequest { leader: None, value: "x".into() };
-    assert_eq!(failure(service.proclaim(Request::new(request)).await), missing);
+    assert_eq!(rejection(service.proclaim(Request::new(request)).await), missing);
     let now = service.leader(name()).await.unwrap().into_inner().kv.unwrap();
     assert_eq!(now.value, "c");
-}
-
-/// Enables authentication. `bob` may read and write the keys under `l/`. Returns his certificate.
-async fn with_bob(member: &TestMember) -> ClientCertificate {
-    let (kind, range) = (PermissionKind::ReadWrite, KeyRange::prefix("l/"));
-    let user = |name: &str| AuthChange::UserAdd { name: name.into(), password: None };
-    let grant = |name: &str, role: &str| AuthChange::UserGrant { name: name.into(), role: role.into() };
-    for change in [
-        user("root"),
-        AuthChange::RoleAdd { role: "root".into() },
-        grant("root", "root"),
-        user("bob"),
-        AuthChange::RoleAdd { role: "r".into() },
-        AuthChange::RoleGrant { role: "r".into(), permission: Permission { kind, range } },
-        grant("bob", "r"),
-        AuthChange::enable(),
-    ] {
-        member.kv.auth_change(change).await.unwrap();
-    }
-    certificate_of(&member.kv, "bob").await
 }
 
 /// A caller that waits for a long time must still have its permission at the end.
 #[tokio::test]
 async fn waiting_callers_are_checked_again_when_permissions_change() {
     let member = TestMember::new().await;
-    let bob = with_bob(&member).await;
-    let etcd = etcd(member.node.as_ref().unwrap());
-    let (locks, elections) = (LockService::new(etcd.clone()), ElectionService::new(etcd));
+    let bob = enable_auth(&member.kv, KeyRange::prefix("l/")).await;
+    let service = &member.service;
     for lease in [1, 2, 3] {
         member.kv.lease_grant_with(lease, Duration::from_secs(60)).await.unwrap();
     }
-    locks.lock(by(&bob, LockRequest { name: "l".into(), lease: 1 })).await.unwrap();
-    let lock = {
-        let locks = locks.clone();
-        let request = by(&bob, LockRequest { name: "l".into(), lease: 2 });
-        async move { locks.lock(request).await.map(drop) }
-    };
-    let campaign = {
-        let elections = elections.clone();
-        let request = by(&bob, CampaignRequest { name: "l".into(), lease: 3, value: "v".into() });
-        async move { elections.campaign(request).await.map(drop) }
-    };
-    let (lock, campaign) = (tokio::spawn(lock), tokio::spawn(campaign));
+    service.lock(by(&bob, LockRequest { name: "l".into(), lease: 1 })).await.unwrap();
+    let (etcd, request) = (service.clone(), by(&bob, LockRequest { name: "l".into(), lease: 2 }));
+    let lock = tokio::spawn(async move { etcd.lock(request).await.map(drop) });
+    let request = by(&bob, CampaignRequest { name: "l".into(), lease: 3, value: "v".into() });
+    let etcd = service.clone();
+    let campaign = tokio::spawn(async move { etcd.campaign(request).await.map(drop) });
     let name = LeaderRequest { name: "l".into() };
-    let mut observed = elections.observe(by(&bob, name)).await.unwrap().into_inner();
+    let mut observed = service.observe(by(&bob, name)).await.unwrap().into_inner();
     assert_eq!(observed.next().await.unwrap().unwrap().kv.unwrap().key, "l/1");
     // Changes that do not affect bob's permissions interrupt no wait, whenever they happen.
     for number in 0..30 {
@@ -163,14 +129,14 @@ async fn waiting_callers_are_checked_again_when_permissions_change() {
     }
     until_keys(&member, "l/", 3).await;
     assert!(!lock.is_finished() && !campaign.is_finished());
-    let revoke = AuthChange::UserRevoke { name: "bob".into(), role: "r".into() };
+    let revoke = AuthChange::UserRevoke { name: "bob".into(), role: "b".into() };
     member.kv.auth_change(revoke).await.unwrap();
     let denied = (Code::PermissionDenied, "etcdserver: permission denied".to_owned());
     let ended = async |waits: tokio::task::JoinHandle<Result<(), Status>>| {
         tokio::time::timeout(TIMEOUT, waits).await.expect("it ends").unwrap()
     };
-    assert_eq!(failure(ended(lock).await), denied);
-    assert_eq!(failure(ended(campaign).await), denied);
+    assert_eq!(rejection(ended(lock).await), denied);
+    assert_eq!(rejection(ended(campaign).await), denied);
     let last = tokio::time::timeout(TIMEOUT, observed.next()).await.expect("it ends").unwrap();
-    assert_eq!(failure(last), denied);
+    assert_eq!(rejection(last), denied);
 }

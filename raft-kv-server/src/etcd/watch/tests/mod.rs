@@ -23,7 +23,7 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
 
-use super::{WatchResponses, WatchService};
+use super::{EtcdApi, WatchResponses};
 use crate::api::{CallerIdentity, EtcdApi};
 
 /// Timeout of every wait.
@@ -33,7 +33,7 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 pub(crate) struct TestMember {
     pub(crate) node: Option<Node>,
     pub(crate) kv: LocalMember,
-    pub(crate) service: WatchService,
+    pub(crate) service: EtcdApi,
     folder: tempfile::TempDir,
 }
 
@@ -54,7 +54,7 @@ impl TestMember {
     pub(crate) async fn new() -> Self {
         let folder = tempfile::tempdir().unwrap();
         let node = Node::create(config(folder.path())).await.unwrap();
-        let service = WatchService::new(etcd(&node));
+        let service = etcd(&node);
         let member = Self { kv: node.local(), node: Some(node), service, folder };
         // The first write waits for the first leader.
         member.delete("nothing").await;
@@ -76,33 +76,28 @@ impl TestMember {
             }
             tokio::task::yield_now().await;
         };
-        let (kv, service) = (node.local(), WatchService::new(etcd(&node)));
+        let (kv, service) = (node.local(), etcd(&node));
         let member = Self { node: Some(node), kv, service, folder };
         member.delete("nothing").await;
         member
     }
 
     pub(crate) async fn put(&self, key: &str, value: &str) -> Revision {
-        let request = PutRequest {
-            key: key.to_owned().into(),
-            value: value.to_owned().into(),
-            ..PutRequest::default()
-        };
-        self.kv.put_with(request).await.unwrap().0.revision
+        self.kv.put(key, value).await.unwrap()
     }
 
     pub(crate) async fn delete(&self, key: &str) -> Revision {
-        let range = KeyRange::key(key.to_owned());
-        self.kv.delete_with(DeleteRequest { range, prev_kv: false }).await.unwrap().0.revision
+        self.kv.delete_with(DeleteRequest::key(key.to_owned())).await.unwrap().0.revision
+    }
+
+    async fn watchers(&self) -> u64 {
+        self.kv.info().await.unwrap().1.watchers
     }
 
     /// Puts several keys in one revision.
     async fn put_all(&self, keys: impl IntoIterator<Item = (String, Vec<u8>)>) -> Revision {
-        let op = |(key, value): (String, Vec<u8>)| {
-            TxnOp::Put(PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() })
-        };
-        let success = keys.into_iter().map(op).collect();
-        self.kv.txn(Txn { success, ..Txn::default() }).await.unwrap().0.revision
+        let puts = keys.into_iter().map(|(key, value)| TxnOp::put(key, value));
+        self.kv.txn(Txn::new().then(puts)).await.unwrap().0.revision
     }
 
     fn open(&self) -> TestStream {
@@ -112,7 +107,7 @@ impl TestMember {
     fn open_as(&self, identity: CallerIdentity) -> TestStream {
         let (requests, received) = mpsc::unbounded_channel();
         let received = UnboundedReceiverStream::new(received);
-        let responses = self.service.follow(identity, true, received).unwrap();
+        let responses = self.service.watch_stream(identity, true, received).unwrap();
         TestStream { requests: Some(requests), responses }
     }
 }

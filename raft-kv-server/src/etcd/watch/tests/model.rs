@@ -55,7 +55,7 @@ impl Run {
         }
         let op = |(key, put): (&String, &bool)| match put {
             true => TxnOp::Put(PutRequest { key: key.clone().into(), ..PutRequest::default() }),
-            false => TxnOp::Delete(DeleteRequest { range: KeyRange::key(key.clone()), prev_kv: false }),
+            false => TxnOp::Delete(DeleteRequest::key(key.clone())),
         };
         let request = Txn { success: ops.iter().map(op).collect(), ..Txn::default() };
         let (header, response) = self.member.kv.txn(request).await.unwrap();

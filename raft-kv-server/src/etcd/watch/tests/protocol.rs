@@ -149,8 +149,7 @@ async fn large_revisions_are_fragmented_on_request() {
         // above it.
         member.put_all(keys[start..start + 50].iter().map(|key| (key.clone(), vec![fill; 28_000]))).await;
     }
-    let range = KeyRange::prefix("large/");
-    member.kv.delete_with(DeleteRequest { range, prev_kv: false }).await.unwrap();
+    member.kv.delete_with(DeleteRequest::prefix("large/")).await.unwrap();
     let mut revisions = vec![Vec::new(); 3];
     let mut marked = 0;
     while revisions[before as usize].len() < 100
@@ -194,8 +193,7 @@ async fn progress_covers_all_watchers() {
 #[tokio::test]
 async fn idle_watchers_receive_progress() {
     let mut member = TestMember::new().await;
-    let etcd = etcd(member.node.as_ref().unwrap());
-    member.service = WatchService::new(etcd.with_watch_progress_interval(Duration::from_millis(1)));
+    member.service = member.service.clone().with_watch_progress_interval(Duration::from_millis(1));
     let mut client = member.open();
     client.created(watch("silent")).await;
     let id = client.created(WatchCreateRequest { progress_notify: true, ..watch("a") }).await;
@@ -220,17 +218,13 @@ async fn responses_continue_after_the_last_request() {
     assert_eq!(kind(&client.next().await), "created 0 at 1");
     member.put("a", "").await;
     assert_eq!(kind(&client.next().await), "0: +a@2");
-    assert_eq!(watchers(&member).await, 1);
+    assert_eq!(member.watchers().await, 1);
     drop(client);
     let deadline = tokio::time::Instant::now() + TIMEOUT;
-    while watchers(&member).await > 0 {
+    while member.watchers().await > 0 {
         assert!(tokio::time::Instant::now() < deadline, "a watcher outlives its stream");
         tokio::task::yield_now().await;
     }
-}
-
-async fn watchers(member: &TestMember) -> u64 {
-    member.kv.info().await.unwrap().1.watchers
 }
 
 #[tokio::test]

@@ -7,16 +7,13 @@ use prost::Message;
 use raft_kv::limits::MAX_KEY_BYTES;
 use raft_kv::tls::ClientCertificate;
 use raft_kv::{Error, Identity, NodeId, NotDone, Role};
+use raft_kv_grpc::codec;
 use raft_kv_grpc::etcdserverpb::watch_server::WatchServer;
 use tower::Service;
 
 use super::*;
 use crate::api::response_budget::{BudgetedService, ResponseBudget};
 use crate::etcd::kv::tests::by;
-
-async fn info_watchers(member: &TestMember) -> u64 {
-    member.kv.info().await.unwrap().1.watchers
-}
 
 #[tokio::test]
 async fn ten_thousand_watchers_share_one_stream() {
@@ -28,7 +25,7 @@ async fn ten_thousand_watchers_share_one_stream() {
     for number in 0..10_000 {
         assert_eq!(kind(&client.next().await), format!("created {number} at 1"));
     }
-    assert_eq!(info_watchers(&member).await, 10_000);
+    assert_eq!(member.watchers().await, 10_000);
     // A write that affects one watcher is sent only to that watcher.
     for (round, number) in [17, 9_999, 0, 5_000].into_iter().enumerate() {
         let key = format!("key/{number}");
@@ -44,7 +41,7 @@ async fn ten_thousand_watchers_share_one_stream() {
         assert_eq!(kind(&client.next().await), format!("canceled {number}, compacted 0"));
     }
     assert!(began.elapsed() < Duration::from_secs(10), "cancelling costs more than its own watcher");
-    assert_eq!(info_watchers(&member).await, 0);
+    assert_eq!(member.watchers().await, 0);
 }
 
 /// One caller can use half of a member's watchers. More are rejected one by one, so its other
@@ -61,7 +58,7 @@ async fn a_caller_leaves_watchers_to_others() {
     let mut next = 0;
     // Long keys count as many watchers.
     for key in [vec![b'k'; MAX_KEY_BYTES], vec![b'k']] {
-        let request = raft_kv::WatchRequest { range: KeyRange::key(key), ..Default::default() };
+        let request = raft_kv::WatchRequest::key(key);
         let error = loop {
             next += 1;
             if let Err(error) = rest.add(next, request.clone()) {
@@ -95,7 +92,7 @@ async fn thousand_streams_with_many_watchers() {
             assert_eq!(kind(&client.next().await), format!("created {number} at 1"));
         }
     }
-    assert_eq!(info_watchers(&member).await, 20_000);
+    assert_eq!(member.watchers().await, 20_000);
     member.put("key/7", "").await;
     for client in &mut clients {
         assert_eq!(kind(&client.next().await), "7: +key/7@2");
@@ -143,12 +140,11 @@ struct Wire {
 
 impl Wire {
     /// Watches all keys that start with `k`, through all layers of a connection.
-    async fn open(service: &WatchService) -> Self {
+    async fn open(service: &EtcdApi) -> Self {
         let create = RequestUnion::CreateRequest(watch_prefix("k"));
-        let message = WatchRequest { request_union: Some(create) }.encode_to_vec();
-        let frame = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
+        let frame = codec::encode(&WatchRequest { request_union: Some(create) });
         let (requests, received) = mpsc::unbounded_channel();
-        requests.send(Ok(http_body::Frame::data(frame.into()))).unwrap();
+        requests.send(Ok(http_body::Frame::data(frame))).unwrap();
         let body = http_body_util::StreamBody::new(UnboundedReceiverStream::new(received));
         let request = http::Request::post("/etcdserverpb.Watch/Watch")
             .header("content-type", "application/grpc")
@@ -175,7 +171,7 @@ async fn stalled_streams_stay_within_the_budget_and_block_no_others() {
     const WHOLE: usize = 4 * 1024 * 1024;
     let member = TestMember::new().await;
     let budget = ResponseBudget::of(WHOLE).with_stall(Duration::from_millis(300));
-    let service = WatchService::new(etcd(member.node.as_ref().unwrap()).with_budget(budget.clone()));
+    let service = etcd(member.node.as_ref().unwrap()).with_budget(budget.clone());
     let mut stalled = Vec::new();
     for _ in 0..STREAMS {
         stalled.push(Wire::open(&service).await);

@@ -10,7 +10,7 @@ use tonic::{Code, Request};
 
 use super::*;
 
-async fn connected(service: WatchService) -> WatchClient<Channel> {
+async fn connected(service: EtcdApi) -> WatchClient<Channel> {
     let (ours, theirs) = tokio::io::duplex(64 * 1024);
     let incoming = tokio_stream::once(Ok::<_, std::io::Error>(theirs));
     tokio::spawn(Server::builder().add_service(WatchServer::new(service)).serve_with_incoming(incoming));
@@ -50,7 +50,7 @@ async fn only_streams_that_require_a_leader_end_without_one() {
     let leader = |leader| Leadership { term: 1, role: RaftRole::Follower, leader, ready: false };
     let (sender, leadership) = channel::channel(leader(None));
     let etcd = EtcdApi::new(node.local(), node.cluster(), node.id()).with_leadership(leadership);
-    let mut client = connected(WatchService::new(etcd)).await;
+    let mut client = connected(etcd).await;
     let mut open = async |needs_leader| {
         let mut responses = client.watch(requests(watch("a"), needs_leader)).await.unwrap().into_inner();
         assert!(responses.message().await.unwrap().unwrap().created);

@@ -13,7 +13,7 @@ use raft_kv_formats::messages::BackupInfo;
 use raft_kv_net::pki::BackupKey;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::time::to_millis;
-use raft_kv_types::{KeyRange, Revision, RevisionEvents, WatchBatch, wire_struct};
+use raft_kv_types::{KeyRange, RangeRequest, Revision, RevisionEvents, WatchBatch, wire_struct};
 
 use super::location::{Location, invalid_backup};
 use super::summary::{BackupSummary, backup_error};
@@ -101,12 +101,8 @@ impl RevisionAssembler {
 }
 
 /// A request for an arbitrary key. Only the response's header is used.
-pub(crate) fn current_revision_request() -> raft_kv_types::RangeRequest {
-    raft_kv_types::RangeRequest {
-        range: KeyRange::key("raft-kv"),
-        count_only: true,
-        ..raft_kv_types::RangeRequest::default()
-    }
+pub(crate) fn current_revision_request() -> RangeRequest {
+    RangeRequest { count_only: true, ..RangeRequest::key("raft-kv") }
 }
 
 /// Reads a whole incremental backup and passes each revision to `take`.

@@ -43,14 +43,14 @@ use super::summary::{BackupSummary, backup_error};
 use crate::ca::data_keys::{TOKEN_KEY, UNLOCK_KEY};
 use crate::ca::external_signer::Signer;
 use crate::ca::initial::initial_authority;
-use crate::ca::issue::{CertificateSpec, LeafSigner, record_of, root_key};
+use crate::ca::issue::{CertificateSpec, LeafSigner, root_key, roots_of};
 use crate::ca::tokens::cluster_token_record;
 use crate::limits::{RECOVERY_REVISIONS, TOKEN_KEY_BYTES};
 use crate::member::addresses::hosts_of;
 use crate::member::client_endpoint::ClientEndpoint;
 use crate::member::config::{Config, log_options, state_options, validate_config};
 use crate::member::context::random;
-use crate::member::data_dir::{DataDir, RESTORING_FILE, log_files, save_credentials};
+use crate::member::data_dir::{DataDir, RESTORING_FILE, create_log, log_files, save_credentials};
 use crate::member::keystore::Keystore;
 use crate::member::start_error::StartError;
 
@@ -167,7 +167,7 @@ struct NewCluster {
     keys: SealingKeys,
     keyring: Keyring,
     authority: CertificateAuthority,
-    roots: Vec<Vec<u8>>,
+    roots: Vec<Bytes>,
     fresh: Option<(CertificateAuthority, DataKeyId)>,
     predecessors: Vec<ClusterId>,
 }
@@ -185,29 +185,17 @@ async fn make(
     check_raise(old_cluster.revision, plan.raise)?;
     let (cluster, node) = (ClusterId(random()), NodeId(random()));
     let new_cluster = new_cluster(config, cluster, old_cluster, keys)?;
-    let mut hosts = hosts_of(&addr, &client_endpoint.url());
-    hosts.extend(new_cluster.predecessors.iter().copied().map(predecessor_dns_name));
-    let key = NodeKey::generate();
-    let subject = Subject { cluster, node, role: Role::Manager, name: String::new(), hosts };
-    let leaf_signer =
-        LeafSigner { keyring: &new_cluster.keyring, external: signer, validity: config.tuning.leaf_validity };
-    let chain = leaf_signer.sign(&new_cluster.authority, &subject, &key.public(), &key.request()).await?;
-    let wanted = CertificateSpec {
-        node,
-        role: Role::Manager,
-        name: config.name.clone(),
-        issued_for: IssuedFor::Anyone,
-        hosts: Vec::new(),
-        token: String::new(),
-        replaces: None,
-    };
-    let record = record_of(&chain[0], &key.public(), &wanted, new_cluster.authority.digest)?;
     let member = MemberRecord {
         id: node,
         name: config.name.clone(),
         addr: addr.clone(),
         client_url: client_endpoint.url(),
     };
+    let leaf_signer =
+        LeafSigner { keyring: &new_cluster.keyring, external: signer, validity: config.tuning.leaf_validity };
+    let clusters = (cluster, &new_cluster.predecessors[..]);
+    let (credentials, record) =
+        leaf_signer.first_member(&new_cluster.authority, &new_cluster.roots, clusters, &member).await?;
     let mut token_key = Zeroizing::new([0; TOKEN_KEY_BYTES]);
     rand::rng().fill_bytes(token_key.as_mut());
     let token = plan.cluster_token.as_ref().map(|token| cluster_token_record(token, &new_cluster.keyring));
@@ -223,10 +211,7 @@ async fn make(
     };
     let RestoreResult { applied, revision, before: from, .. } = StateMachine::restore(&state, &restore)??;
     drop(state);
-    let hard = HardState { term: applied.term, vote: NodeId(0), commit: applied.index };
-    let identity = log::LogIdentity { cluster, node };
-    RaftLog::create(log_files(dir.path())?, log_options(&config.tuning), identity, applied, hard)?;
-    let credentials = Credentials::new(&key, &chain, &new_cluster.roots);
+    create_log(dir.path(), &config.tuning, log::LogIdentity { cluster, node }, applied)?;
     let locked = new_cluster.keys.unlock.is_some();
     let keystore = Keystore::create(dir.path(), new_cluster.keys, &credentials.key)?;
     save_credentials(dir, &keystore, &credentials)?;
@@ -360,7 +345,7 @@ fn new_cluster(
         let id = used + 1;
         let keyring = Keyring::from_keys(vec![DataKey::generate(id)], id)?;
         let authority = initial_authority(config, cluster, &keyring)?;
-        let (roots, fresh) = (vec![authority.root.to_vec()], Some((authority.clone(), id)));
+        let (roots, fresh) = (vec![authority.root.clone()], Some((authority.clone(), id)));
         let keys = keyring.handed();
         return Ok(NewCluster { keys, keyring, authority, roots, fresh, predecessors: Vec::new() });
     };
@@ -383,7 +368,7 @@ fn new_cluster(
             Some((sealing.version, DataKey { id: sealing.version, key: Zeroizing::new(key) }))
         }
     };
-    let roots = trusted.roots.iter().map(|root| root.root.to_vec()).collect();
+    let roots = roots_of(&trusted);
     predecessors.push(old_cluster.cluster);
     let keys = SealingKeys { active: sealing.active, unlock, ..keys };
     Ok(NewCluster { keys, keyring, authority, roots, fresh: None, predecessors })

@@ -26,6 +26,7 @@ use super::contents::{KEYS, STATE};
 use crate::limits::MAX_STATE_COPIES;
 use crate::member::clock::now_seconds;
 use crate::member::context::MemberContext;
+use crate::member::files::{failed, make_folder, unless_missing};
 
 /// Block size of the tar format. Headers have this size, and files are padded to a multiple of it.
 const TAR_UNIT: u64 = 512;
@@ -47,20 +48,8 @@ pub(crate) struct StateCopies {
 impl StateCopies {
     /// Creates the folder, after removing files that a previous process has left there.
     pub(crate) fn new(folder: PathBuf) -> Result<Self, StorageFailure> {
-        match fs::remove_dir_all(&folder) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                return Err(StorageFailure::io(
-                    folder.display().to_string(),
-                    "removing left-over files",
-                    &error,
-                ));
-            }
-            _ => {}
-        }
-        let mut private = fs::DirBuilder::new();
-        std::os::unix::fs::DirBuilderExt::mode(private.recursive(true), 0o700)
-            .create(&folder)
-            .map_err(|error| StorageFailure::io(folder.display().to_string(), "making the folder", &error))?;
+        unless_missing(fs::remove_dir_all(&folder)).map_err(failed(&folder, "removing left-over files"))?;
+        make_folder(&folder)?;
         Ok(Self { folder, shares: FairBudget::new(MAX_STATE_COPIES, 0), counter: AtomicU64::new(0) })
     }
 
@@ -151,8 +140,7 @@ fn make(
     if in_rollback {
         return Ok(None);
     }
-    let failed = |error: io::Error| StorageFailure::io(folder.path.display().to_string(), "reading", &error);
-    let files = files(&folder.path).map_err(failed)?;
+    let files = files(&folder.path).map_err(failed(&folder.path, "reading"))?;
     let size: u64 = files.iter().map(|(_, len)| tar_size(*len)).sum();
     let version = env!("CARGO_PKG_VERSION").to_owned();
     let (bytes, count) = (size + TAR_END, files.len() as u64);

@@ -31,12 +31,7 @@ impl Ca {
             return bad("this node has a newer certificate; use that one, or get a new one with `raft-kv \
                         cert issue` or a token");
         }
-        let named = !record.name.is_empty() || record.role != Role::Client;
-        let name = if named { record.name.clone() } else { record.id.to_string() };
-        let (node, role, issued_for) = (record.id, record.role, record.issued_for.clone());
-        let (hosts, token) = (Vec::new(), String::new());
-        let wanted = CertificateSpec { node, role, name, issued_for, hosts, token, replaces: Some(shown) };
-        self.issue_request(&wanted, request).await
+        self.issue_request(&CertificateSpec::next_of(record, shown), request).await
     }
 
     /// Records in the log why a node has no new certificate, once for each reason.

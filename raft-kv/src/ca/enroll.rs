@@ -44,8 +44,8 @@ impl Ca {
             Role::Manager => (Role::Client, IssuedFor::Administrator, String::new()),
             role => (role, token.issued_for.clone(), token.id.clone()),
         };
-        let (node, hosts) = (NodeId(random()), Vec::new());
-        let wanted = CertificateSpec { node, role, name, issued_for, hosts, token: id, replaces: None };
+        let node = NodeId(random());
+        let wanted = CertificateSpec { issued_for, token: id, ..CertificateSpec::new(node, role, name) };
         let issued = self.issue_request(&wanted, &request).await?;
         self.confirm_token(node, &token).await?;
         Ok(issued.into())
@@ -84,14 +84,10 @@ impl Ca {
             return Err(Rejection::InvalidJoinToken { why }.into());
         }
         pki::request_public_key(&request.request)?;
-        let member =
-            self.member.read(raft_kv_store::read::members)?.into_iter().find(|it| it.record.id == record.id);
-        let hosts = member.map_or_else(Vec::new, |it| hosts_of(&it.record.addr, &it.record.client_url));
-        let named = !record.name.is_empty() || record.role != Role::Client;
-        let name = if named { record.name.clone() } else { record.id.to_string() };
-        let (node, role, issued_for) = (record.id, record.role, record.issued_for);
-        let (id, replaces) = (token.id.clone(), Some(pki::key_digest_of(&request.old)?));
-        let wanted = CertificateSpec { node, role, name, issued_for, hosts, token: id, replaces };
+        let hosts =
+            self.member.recorded(record.id)?.map_or_else(Vec::new, |it| hosts_of(&it.addr, &it.client_url));
+        let next = CertificateSpec::next_of(&record, pki::key_digest_of(&request.old)?);
+        let wanted = CertificateSpec { hosts, token: token.id.clone(), ..next };
         // If the token is rotated in the meantime, the node is not removed: it was known before, by
         // its own key.
         let issued = self.issue_request(&wanted, &request.request).await?;

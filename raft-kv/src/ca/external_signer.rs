@@ -19,6 +19,7 @@ use raft_kv_net::pki::Subject;
 use raft_kv_net::{FairQueue, pki};
 use raft_kv_types::error::Rejection;
 use raft_kv_types::log_limit::LogLimit;
+use raft_kv_types::time::to_seconds;
 use raft_kv_types::{CertificateAuthority, NodeId, Role};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 use tokio::sync::oneshot;
@@ -85,10 +86,6 @@ fn quoted(text: &str) -> String {
     json + "\""
 }
 
-fn seconds(at: SystemTime) -> u64 {
-    at.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs())
-}
-
 impl Signer {
     /// Checks and stores the command.
     ///
@@ -129,8 +126,8 @@ impl Signer {
             ("hosts", format!("[{}]", names.join(","))),
             ("subject_alt_names", quoted(&alternative.join(","))),
             ("extended_key_usage", quoted(usages)),
-            ("not_before", seconds(from).to_string()),
-            ("not_after", seconds(until).to_string()),
+            ("not_before", to_seconds(from).to_string()),
+            ("not_after", to_seconds(until).to_string()),
             ("cluster", quoted(&subject.cluster.to_string())),
             ("node", quoted(&subject.node.to_string())),
             ("role", quoted(subject.role.as_str())),
@@ -161,8 +158,8 @@ impl Signer {
             ("csr_pem", quoted(&pem("CERTIFICATE REQUEST", request))),
             ("certificate_pem", quoted(&pem("CERTIFICATE", other))),
             ("issuer_pem", quoted(&pem("CERTIFICATE", signing_of(in_force)))),
-            ("not_before", seconds(from).to_string()),
-            ("not_after", seconds(until).to_string()),
+            ("not_before", to_seconds(from).to_string()),
+            ("not_after", to_seconds(until).to_string()),
         ]);
         let answer = self.ask(NodeId(0), document.into_bytes()).await?;
         Ok(answer_certificates(&answer)?.concat().into())

@@ -4,18 +4,21 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use raft_kv_net::pki::{Credentials, RootKey, Sha256Digest, Subject, certificate_serial, key_digest_of};
+use raft_kv_net::pki::{
+    Credentials, NodeKey, RootKey, Sha256Digest, Subject, certificate_serial, key_digest_of,
+};
 use raft_kv_net::{check_chain, pki};
 use raft_kv_store::Command;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
-    CaResponse, CertificateAuthority, CertifiedNode, IssuedFor, KeyDigest, NodeId, Role, RootDigest,
-    TrustChange, TrustState,
+    CaResponse, CertificateAuthority, CertifiedNode, ClusterId, IssuedFor, KeyDigest, MemberRecord, NodeId,
+    Role, RootDigest, TrustChange, TrustState,
 };
 
 use super::external_signer::{LeafRequest, Signer};
 use super::join_rate_limit::JoinRateLimiter;
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
+use crate::member::addresses::hosts_of;
 use crate::member::clock::now_seconds;
 use crate::member::context::MemberContext;
 
@@ -58,6 +61,22 @@ pub(crate) struct CertificateSpec {
     pub replaces: Option<KeyDigest>,
 }
 
+impl CertificateSpec {
+    /// The first certificate of a node, without rights, hosts or a token.
+    pub(crate) fn new(node: NodeId, role: Role, name: String) -> Self {
+        let (hosts, token) = (Vec::new(), String::new());
+        Self { node, role, name, issued_for: IssuedFor::Anyone, hosts, token, replaces: None }
+    }
+
+    /// The next certificate of a recorded node, which has shown the key `shown`.
+    pub(crate) fn next_of(record: &CertifiedNode, shown: KeyDigest) -> Self {
+        let named = !record.name.is_empty() || record.role != Role::Client;
+        let name = if named { record.name.clone() } else { record.id.to_string() };
+        let issued_for = record.issued_for.clone();
+        Self { issued_for, replaces: Some(shown), ..Self::new(record.id, record.role, name) }
+    }
+}
+
 /// An issued certificate.
 #[derive(Clone, Debug)]
 pub(crate) struct IssuedCertificate {
@@ -91,7 +110,7 @@ pub(crate) fn authority_of(
 }
 
 /// The log's record of a leaf certificate.
-pub(crate) fn record_of(
+fn record_of(
     leaf: &[u8],
     public_key: &[u8],
     wanted: &CertificateSpec,
@@ -164,6 +183,25 @@ impl LeafSigner<'_> {
         }
         let hosts = leaves.split_off(1);
         Ok([leaves, pki::certificates_above_leaf(authority, now)?, hosts].concat())
+    }
+
+    /// Makes a key and a certificate for a member that starts alone: the first of a cluster or of an epoch.
+    /// Returns its credentials, which trust `roots`, and the record for the state.
+    pub(crate) async fn first_member(
+        &self,
+        authority: &CertificateAuthority,
+        roots: &[Bytes],
+        (cluster, predecessors): (ClusterId, &[ClusterId]),
+        member: &MemberRecord,
+    ) -> Result<(Credentials, CertifiedNode), Error> {
+        let mut hosts = hosts_of(&member.addr, &member.client_url);
+        hosts.extend(predecessors.iter().copied().map(pki::predecessor_dns_name));
+        let subject = Subject { cluster, node: member.id, role: Role::Manager, name: String::new(), hosts };
+        let key = NodeKey::generate();
+        let chain = self.sign(authority, &subject, &key.public(), &key.request()).await?;
+        let wanted = CertificateSpec::new(member.id, Role::Manager, member.name.clone());
+        let record = record_of(&chain[0], &key.public(), &wanted, authority.digest)?;
+        Ok((Credentials::new(&key, &chain, roots), record))
     }
 
     async fn leaf(

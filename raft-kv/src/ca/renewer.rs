@@ -320,15 +320,8 @@ impl MemberRenewer {
     async fn renewed(&self, old: Credentials, hosts: Vec<String>, keep_key: bool) -> Result<(), Error> {
         let ca = &self.ca;
         let key = if keep_key { NodeKey::from_der(&old.key)? } else { NodeKey::generate() };
-        let wanted = CertificateSpec {
-            node: ca.member.me,
-            role: Role::Manager,
-            name: ca.member.name.clone(),
-            issued_for: IssuedFor::Anyone,
-            hosts,
-            token: String::new(),
-            replaces: Some(pki::key_digest_of(&old.chain[0])?),
-        };
+        let own = CertificateSpec::new(ca.member.me, Role::Manager, ca.member.name.clone());
+        let wanted = CertificateSpec { hosts, replaces: Some(pki::key_digest_of(&old.chain[0])?), ..own };
         let issued = ca.issue_request(&wanted, &key.request()).await?;
         let chain = issued.chain.iter().map(|cert| cert.to_vec()).collect();
         self.apply_credentials(Credentials { chain, key: key.der().to_vec(), ..old })

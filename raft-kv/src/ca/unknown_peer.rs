@@ -69,9 +69,7 @@ pub(crate) async fn vouch(
 impl MemberContext {
     /// The record of a member in this member's state, and the key of its newest certificate.
     pub(crate) fn find_member(&self, id: NodeId) -> Result<Option<(MemberRecord, KeyDigest)>, Error> {
-        let (members, node) = self
-            .read(|view| Ok((raft_kv_store::read::members(view)?, raft_kv_store::read::node(view, id)?)))?;
-        let found = members.into_iter().map(|member| member.record).find(|record| record.id == id);
+        let (found, node) = self.node_records(id)?;
         Ok(found.zip(node.map(|node| node.key)))
     }
 

@@ -31,20 +31,6 @@ use crate::backup::partial_file::check_encrypted;
 use crate::member::clock::{now_millis, now_seconds};
 use crate::member::start_error::StartError;
 
-impl Client {
-    /// The times of the revisions after `since`, as the history shows them. Returns pairs of a
-    /// revision and a time, in the order of the revisions. A revision that is left out has the time of
-    /// the next pair. One response has up to a thousand pairs; continue after the last one.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn revision_times(&self, since: Revision) -> Result<Vec<(Revision, SystemTime)>, Error> {
-        let request = call::RevisionTimes { since };
-        let (_, times) = self.send(request).await?;
-        Ok(times.into_iter().map(|(revision, at)| (revision, from_millis(at))).collect())
-    }
-}
-
 /// First pause after a failure. It doubles up to [`LONGEST_PAUSE`].
 const PAUSE: Duration = Duration::from_millis(500);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
@@ -267,7 +253,7 @@ impl Client {
         let (header, _) = self.range(current_revision_request()).await?;
         let known = KnownTimes { client: self, until: header.revision, page: VecDeque::new() };
         let start_revision = tail.entry.next();
-        let request = WatchRequest { range: KeyRange::all(), start_revision, ..WatchRequest::default() };
+        let request = WatchRequest { start_revision, ..WatchRequest::new(KeyRange::all()) };
         let mut watch = self.watch(request).await?;
         let every = plan.every.max(SHORTEST);
         let mut tick = interval_at(Instant::now() + every / 2, every);

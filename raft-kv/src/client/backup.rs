@@ -117,7 +117,7 @@ impl Client {
         if at == info.revision {
             return Ok(());
         }
-        let request = WatchRequest { range, start_revision: at + 1, ..WatchRequest::default() };
+        let request = WatchRequest { start_revision: at + 1, ..WatchRequest::new(range) };
         let mut watch = self.watch(request).await?;
         let (mut assembler, made) = (RevisionAssembler::default(), now_millis());
         while at < info.revision {

@@ -120,12 +120,11 @@ impl Client {
     /// # Errors
     /// Those of [`connect`](Self::connect), and [`Rejection::Invalid`] if a file can't be read.
     pub async fn connect_renewing(endpoints: &[String], dir: &Path) -> Result<Self, Error> {
-        let credentials = read_credentials_in(dir)?;
-        credentials.check_date(SystemTime::now(), RENEWAL_ADVICE)?;
-        let remote = Arc::new(RemoteConnection::connect(endpoints, credentials).await?);
-        renewal::start(&remote, dir.to_owned())?;
-        follow_members(&remote);
-        Ok(Self::new(ClientBackend::Remote(remote)))
+        let client = Self::connect(endpoints, read_credentials_in(dir)?).await?;
+        if let ClientBackend::Remote(remote) = &client.backend {
+            renewal::start(remote, dir.to_owned())?;
+        }
+        Ok(client)
     }
 
     /// Like [`connect`](Self::connect), with credentials that another process renews, such as those of a

@@ -83,7 +83,10 @@ impl Election {
         let key = Bytes::from([&self.keys.key[..], format!("{lease:x}").as_bytes()].concat());
         let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
         let mut key = CandidateKey { key, created: 0, lease };
-        let request = Txn { failure: vec![TxnOp::Range(key.get())], ..key.if_unchanged(TxnOp::Put(put)) };
+        let request = Txn {
+            failure: vec![TxnOp::Range(RangeRequest::key(key.key.clone()))],
+            ..key.if_unchanged(TxnOp::Put(put))
+        };
         let send = |member: LocalMember, request| async move { member.txn(request).await };
         let (header, mut response) = self.with_current_auth(request, send).await?;
         let earlier = match response.responses.pop() {
@@ -113,8 +116,7 @@ impl Election {
             if let Some(kv) = leader {
                 report(header, kv).await;
             }
-            let mut watch =
-                self.watch_after(header, WatchRequest { range, ..WatchRequest::default() }).await?;
+            let mut watch = self.watch_after(header, WatchRequest::new(range)).await?;
             'same_leader: while let Some(batch) = watch.next().await? {
                 let changes = match batch {
                     WatchBatch::Changes(changes) => changes,
@@ -136,7 +138,7 @@ impl Election {
     /// The request for the oldest or the newest key of a candidate.
     fn by_age(&self, sort_order: SortOrder) -> RangeRequest {
         let (range, sort_target) = (self.keys.clone(), SortTarget::Create);
-        RangeRequest { range, limit: 1, sort_order, sort_target, ..RangeRequest::default() }
+        RangeRequest { limit: 1, sort_order, sort_target, ..RangeRequest::new(range) }
     }
 
     async fn first_key(&self, request: RangeRequest) -> Result<(Header, Option<KeyValue>), Error> {
@@ -184,15 +186,8 @@ impl CandidateKey {
         Ok(client.txn(self.delete()).await?.0)
     }
 
-    fn get(&self) -> RangeRequest {
-        RangeRequest { range: KeyRange::key(self.key.clone()), ..RangeRequest::default() }
-    }
-
     fn delete(&self) -> Txn {
-        self.if_unchanged(TxnOp::Delete(DeleteRequest {
-            range: KeyRange::key(self.key.clone()),
-            prev_kv: false,
-        }))
+        self.if_unchanged(TxnOp::Delete(DeleteRequest::key(self.key.clone())))
     }
 
     /// Runs `op` if the key was created at `created`. With revision 0, the key must not exist.
@@ -211,13 +206,12 @@ impl Candidate {
         let newest = election.by_age(SortOrder::Descend);
         let next_older = RangeRequest { max_create_revision: key.created - 1, keys_only: true, ..newest };
         while let (header, Some(older)) = election.first_key(next_older.clone()).await? {
-            let deletes =
-                WatchRequest { range: KeyRange::key(older.key), no_put: true, ..Default::default() };
+            let deletes = WatchRequest { no_put: true, ..WatchRequest::key(older.key) };
             let mut watch = election.watch_after(header, deletes).await?;
             // Anything else is the deletion, or a compaction that may have hidden it.
             while let Some(WatchBatch::Progress(_)) = watch.next().await? {}
         }
-        let (header, own) = election.first_key(key.get()).await?;
+        let (header, own) = election.first_key(RangeRequest::key(key.key.clone())).await?;
         Ok(own.is_some_and(|kv| kv.create_revision == key.created).then_some(header))
     }
 

@@ -89,9 +89,11 @@ impl Client {
     pub async fn read_feed(&self, name: &str) -> Result<FeedReader, Error> {
         let feed = self.feed(name).await?;
         let start_revision = feed.position + 1;
-        let range = KeyRange::prefix(feed.prefix.clone());
-        let request =
-            WatchRequest { range, start_revision, progress_notify: true, ..WatchRequest::default() };
+        let request = WatchRequest {
+            start_revision,
+            progress_notify: true,
+            ..WatchRequest::prefix(feed.prefix.clone())
+        };
         Ok(FeedReader { watch: self.watch(request).await?, position: feed.position, feed, compacted: 0 })
     }
 }

@@ -1,13 +1,17 @@
 //! The client's methods for the history of keys: changes with their authors, differences, and undo.
 
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use raft_kv_formats::messages::call;
 use raft_kv_store::Command;
 use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
-use raft_kv_types::{DiffPage, DiffRequest, Header, HistoryPage, HistoryRequest, UndoPreview, UndoRequest};
+use raft_kv_types::time::from_millis;
+use raft_kv_types::{
+    DiffPage, DiffRequest, Header, HistoryPage, HistoryRequest, Revision, UndoPreview, UndoRequest,
+};
 
 use super::client::Client;
 
@@ -65,6 +69,18 @@ impl Client {
     /// that can't be read; see [`Error`].
     pub async fn diff(&self, request: DiffRequest) -> Result<(Header, DiffPage), Error> {
         self.send(call::Diff(request)).await
+    }
+
+    /// The times of the revisions after `since`, as the history shows them. Returns pairs of a
+    /// revision and a time, in the order of the revisions. A revision that is left out has the time of
+    /// the next pair. One response has up to a thousand pairs; continue after the last one.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn revision_times(&self, since: Revision) -> Result<Vec<(Revision, SystemTime)>, Error> {
+        let request = call::RevisionTimes { since };
+        let (_, times) = self.send(request).await?;
+        Ok(times.into_iter().map(|(revision, at)| (revision, from_millis(at))).collect())
     }
 
     /// What [`undo`](Self::undo) would do now, and which later changes conflict with it. Changes nothing.

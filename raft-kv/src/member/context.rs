@@ -13,7 +13,9 @@ use raft_kv_replica::request::{NodeRequest, NodeResponse};
 use raft_kv_store::count_cache::CountCache;
 use raft_kv_store::{CommandResponse, StateView};
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
-use raft_kv_types::{Alert, ClusterId, ConfChange, Header, Member, MemberRecord, NodeId, Revision};
+use raft_kv_types::{
+    Alert, CertifiedNode, ClusterId, ConfChange, Header, Member, MemberRecord, NodeId, Revision,
+};
 use rand::RngCore;
 
 use super::disk_monitor::DiskMonitor;
@@ -84,7 +86,7 @@ impl MemberContext {
     /// This member's name and addresses, as the cluster has recorded them. If it was started with a
     /// new address, that one counts until it is recorded.
     pub(crate) fn record(&self) -> Result<MemberRecord, Error> {
-        let recorded = self.recorded()?.filter(|_| self.announced.load(Ordering::Acquire));
+        let recorded = self.recorded(self.me)?.filter(|_| self.announced.load(Ordering::Acquire));
         Ok(recorded.unwrap_or_else(|| MemberRecord {
             id: self.me,
             name: self.name.clone(),
@@ -93,10 +95,22 @@ impl MemberContext {
         }))
     }
 
-    /// This member's record in its state.
-    pub(crate) fn recorded(&self) -> Result<Option<MemberRecord>, Error> {
+    /// The record of a member in this member's state.
+    pub(crate) fn recorded(&self, id: NodeId) -> Result<Option<MemberRecord>, Error> {
         let members = self.read(raft_kv_store::read::members)?;
-        Ok(members.into_iter().map(|member| member.record).find(|record| record.id == self.me))
+        Ok(members.into_iter().map(|member| member.record).find(|record| record.id == id))
+    }
+
+    /// The records of a node that this member has: as a member, and of its certificate.
+    pub(crate) fn node_records(
+        &self,
+        id: NodeId,
+    ) -> Result<(Option<MemberRecord>, Option<CertifiedNode>), Error> {
+        self.read(|view| {
+            let members = raft_kv_store::read::members(view)?;
+            let member = members.into_iter().map(|member| member.record).find(|record| record.id == id);
+            Ok((member, raft_kv_store::read::node(view, id)?))
+        })
     }
 
     /// Waits until this member has an up-to-date state, for as long as this takes.

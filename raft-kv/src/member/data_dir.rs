@@ -7,11 +7,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raft_kv_consensus::files::FolderFiles;
+use raft_kv_consensus::log::{LogIdentity, RaftLog};
 use raft_kv_formats::node_config::{NODE_FILE, NodeConfig, format, parse};
 use raft_kv_net::pki::Credentials;
 use raft_kv_net::write_private;
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{HardState, NodeId, SnapshotMeta};
 
+use super::config::{Tuning, log_options};
+use super::files::{failed, make_folder, unless_missing};
 use super::keyring_file::KEYRING_FILE;
 use super::keystore::Keystore;
 use super::metadata_copies;
@@ -97,10 +101,7 @@ impl DataDir {
     /// Locks the directory. Creates it if `make` is set.
     pub(crate) fn open(path: &Path, make: bool) -> Result<Self, StartError> {
         if is_unfinished(path) {
-            return Err(StartError::DataDir {
-                dir: path.display().to_string(),
-                why: interrupted_recovery(path),
-            });
+            return Err(StartError::data_dir(path, interrupted_recovery(path)));
         }
         Self::open_unchecked(path, make)
     }
@@ -111,7 +112,7 @@ impl DataDir {
     }
 
     fn open_unchecked(path: &Path, make: bool) -> Result<Self, StartError> {
-        let wrong = |why: String| StartError::DataDir { dir: path.display().to_string(), why };
+        let wrong = |why: String| StartError::data_dir(path, why);
         let here = Self::holds_member(path) || is_unfinished(path);
         if make {
             let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
@@ -142,7 +143,7 @@ impl DataDir {
     /// Opens a directory for inspection. Nothing is created. No member can start there while this
     /// value exists.
     pub(crate) fn inspect(path: &Path) -> Result<Self, StartError> {
-        let wrong = |why: String| StartError::DataDir { dir: path.display().to_string(), why };
+        let wrong = |why: String| StartError::data_dir(path, why);
         fs::read_dir(path)
             .map_err(|error| wrong(format!("it can't be read: {error}; {PERMISSION_ADVICE}")))?;
         let parts = [NODE_FILE, COPIES_FILE, KEYRING_FILE, "log", "state"];
@@ -178,7 +179,7 @@ impl DataDir {
     }
 
     fn wrong(&self, why: impl Into<String>) -> StartError {
-        StartError::DataDir { dir: self.path.display().to_string(), why: why.into() }
+        StartError::data_dir(&self.path, why)
     }
 
     /// Rejects a directory that holds a member, or other files with the names of a member's. Removes what
@@ -316,12 +317,8 @@ impl DataDir {
     fn remove(&self, name: &str) -> Result<(), StartError> {
         let path = self.join(name);
         let removed = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
-        match removed {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                Err(self.wrong(format!("`{name}` can't be removed: {error}; {PERMISSION_ADVICE}")))
-            }
-            _ => Ok(()),
-        }
+        unless_missing(removed)
+            .map_err(|error| self.wrong(format!("`{name}` can't be removed: {error}; {PERMISSION_ADVICE}")))
     }
 
     /// Reads the file `node`.
@@ -373,8 +370,18 @@ pub(crate) fn read_config_from(dir: &Path) -> Result<NodeConfig, String> {
 /// The files of the Raft log in `dir`.
 pub(crate) fn log_files(dir: &Path) -> Result<FolderFiles, StorageFailure> {
     let path = dir.join("log");
-    let failed = |error| StorageFailure::io(path.display().to_string(), "opening the folder", &error);
-    FolderFiles::open(&path).map_err(failed)
+    FolderFiles::open(&path).map_err(failed(&path, "opening the folder"))
+}
+
+/// Creates an empty Raft log in `dir`, for a state that has applied everything up to `applied`.
+pub(crate) fn create_log(
+    dir: &Path,
+    tuning: &Tuning,
+    identity: LogIdentity,
+    applied: SnapshotMeta,
+) -> Result<(), StorageFailure> {
+    let hard = HardState { term: applied.term, vote: NodeId(0), commit: applied.index };
+    RaftLog::create(log_files(dir)?, log_options(tuning), identity, applied, hard).map(drop)
 }
 
 /// Writes a new member's certificate.
@@ -383,9 +390,7 @@ pub(crate) fn save_credentials(
     keystore: &Keystore,
     credentials: &Credentials,
 ) -> Result<(), StartError> {
-    let path = dir.join("cert");
-    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&path);
-    made.map_err(|error| StorageFailure::io(path.display().to_string(), "making the folder", &error))?;
+    make_folder(&dir.join("cert"))?;
     Ok(keystore.save(credentials)?)
 }
 

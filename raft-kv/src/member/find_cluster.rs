@@ -157,8 +157,7 @@ pub(crate) mod tests {
 
     /// Whether a node trusts a member that it reaches directly, or through a man in the middle.
     fn ask(through_middle: bool) -> Result<(), Error> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(async {
+        crate::tests::support::block_on(async {
             let secret = ClusterToken::generate().secret();
             let member = serve(Server::Member(secret.clone()));
             let server = if through_middle { serve(Server::Middle(member)) } else { member };

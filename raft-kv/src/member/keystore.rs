@@ -21,6 +21,7 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{DataKey, DataKeyId, SealingKeys, wire_struct};
 use zeroize::Zeroizing;
 
+use super::files::{failed, unless_missing};
 use super::keyring_file::{KEYRING_FILE, KeyringFile, StoredMemberKey, with_checksum, without_checksum};
 use super::metadata_copies;
 use super::start_error::StartError;
@@ -55,10 +56,6 @@ pub(crate) struct Keystore {
     open: Mutex<OpenKeyring>,
 }
 
-fn storage(error: &std::io::Error, path: &Path, action: &'static str) -> StorageFailure {
-    StorageFailure::io(path.display().to_string(), action, error)
-}
-
 impl OpenKeyring {
     fn save(&self, dir: &Path) -> Result<(), StorageFailure> {
         let plain = Zeroizing::new(self.content.to_bytes().to_vec());
@@ -87,7 +84,7 @@ impl OpenKeyring {
 
 fn read(dir: &Path) -> Result<KeyringFile, StartError> {
     let path = dir.join(KEYRING_FILE);
-    let wrong = |why: String| StartError::DataDir { dir: dir.display().to_string(), why };
+    let wrong = |why: String| StartError::data_dir(dir, why);
     let bytes = fs::read(&path).map_err(|error| {
         wrong(format!(
             "its file `{KEYRING_FILE}` can't be read: {error}; the member can't start without it: \
@@ -116,9 +113,8 @@ impl Keystore {
     /// Creates the file of a new member.
     pub(crate) fn create(dir: &Path, keys: SealingKeys, node_key: &[u8]) -> Result<Self, StartError> {
         let keyring = Keyring::from_keys(keys.keys.clone(), keys.active)?;
-        let unlock = keys.unlock.as_ref().map(|(version, key)| (*version, key.key.clone()));
-        let (version, unlock) = match unlock {
-            Some((version, key)) => (version, UnlockKey::from_bytes(key.as_ref())),
+        let (version, unlock) = match &keys.unlock {
+            Some((version, key)) => (*version, UnlockKey::from_bytes(key.key.as_ref())),
             None => (0, None),
         };
         let member_key = DataKey::generate(0);
@@ -156,7 +152,7 @@ impl Keystore {
         let content = plain.and_then(|plain| KeyringContent::from_bytes(Bytes::copy_from_slice(&plain)).ok());
         let Some(content) = content else {
             let why = format!("its file `{KEYRING_FILE}` is damaged; {DAMAGED}");
-            return Err(StartError::DataDir { dir: dir.display().to_string(), why });
+            return Err(StartError::data_dir(dir, why));
         };
         let keyring = Keyring::from_keys(content.keys.keys.clone(), content.keys.active)?;
         let open = OpenKeyring { version: file.version, held: file.member_key, member_key, content };
@@ -233,10 +229,7 @@ impl Keystore {
         if unlock.is_none() {
             return Ok(());
         }
-        match fs::remove_file(&pem) {
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(storage(&error, &pem, "removing it")),
-            _ => Ok(()),
-        }
+        unless_missing(fs::remove_file(&pem)).map_err(failed(&pem, "removing it"))
     }
 
     /// The key for the next certificate request: one of an earlier request that may have been

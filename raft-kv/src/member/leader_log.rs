@@ -52,8 +52,7 @@ pub(crate) async fn log_leaders(member: Arc<MemberContext>) {
 
 /// The name of a member. One that has just joined does not know the names yet.
 fn name_of(member: &MemberContext, id: NodeId) -> Option<String> {
-    let members = member.read(raft_kv_store::read::members).unwrap_or_default();
-    members.into_iter().map(|member| member.record).find(|record| record.id == id).map(|record| record.name)
+    Some(member.recorded(id).ok()??.name)
 }
 
 fn write(member: &MemberContext, line: LeaderLine) {

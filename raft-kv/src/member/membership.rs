@@ -130,7 +130,7 @@ impl MemberContext {
 
     /// Records this member's addresses in the cluster if it was started with new ones.
     async fn announce_addresses(&self) -> Result<(), Error> {
-        let recorded = self.recorded()?.ok_or(Error::NotDone(NotDone::NoState))?;
+        let recorded = self.recorded(self.me)?.ok_or(Error::NotDone(NotDone::NoState))?;
         // Without a new address, the member keeps the one that `member update` has set.
         let announced = self.announced.load(Ordering::Acquire);
         let addr = if announced { recorded.addr.clone() } else { self.addr.clone() };

@@ -9,6 +9,7 @@ pub(crate) mod context;
 pub(crate) mod data_dir;
 pub(crate) mod disk_alarm;
 pub(crate) mod disk_monitor;
+pub(crate) mod files;
 pub(crate) mod find_cluster;
 pub(crate) mod find_members;
 pub(crate) mod freshness;

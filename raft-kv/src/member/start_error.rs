@@ -1,5 +1,7 @@
 //! Why a node did not start.
 
+use std::path::Path;
+
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
 
 /// Why a node did not start. Its data directory is unchanged.
@@ -33,6 +35,12 @@ pub enum StartError {
     /// The cluster did not accept the node, or the address can't be used.
     #[error("{0}")]
     Cluster(Error),
+}
+
+impl StartError {
+    pub(crate) fn data_dir(dir: &Path, why: impl Into<String>) -> Self {
+        Self::DataDir { dir: dir.display().to_string(), why: why.into() }
+    }
 }
 
 impl From<Error> for StartError {

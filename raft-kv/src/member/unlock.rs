@@ -24,7 +24,7 @@ const OPENED: &str = "opened";
 
 fn failed(dir: &Path, error: &std::io::Error) -> StartError {
     let why = format!("its socket `{SOCKET}` can't be used: {error}");
-    StartError::DataDir { dir: dir.display().to_string(), why }
+    StartError::data_dir(dir, why)
 }
 
 /// Opens the keyring in `dir`, as `unlocking` says. The directory must be locked by this process.
@@ -79,7 +79,7 @@ async fn wait(dir: &Path) -> Result<Keystore, StartError> {
 /// # Errors
 /// [`StartError`]: no member is waiting there, or the key is wrong.
 pub async fn unlock(data_dir: &Path, key: &UnlockKey) -> Result<(), StartError> {
-    let wrong = |why: String| StartError::DataDir { dir: data_dir.display().to_string(), why };
+    let wrong = |why: String| StartError::data_dir(data_dir, why);
     let not_waiting = |_: std::io::Error| {
         wrong("no member is waiting to be unlocked; it may be running already, or not started".into())
     };

@@ -59,13 +59,13 @@ async fn run_as_leader(local: LocalMember, settings: SessionSettings, term: u64)
 /// Waits until the cluster has had its first worker.
 async fn wait_for_first_worker(client: &Client) -> Result<(), Error> {
     let range = KeyRange::prefix(format!("{ORCHESTRATION_PREFIX}w/"));
-    let count = RangeRequest { range: range.clone(), count_only: true, ..RangeRequest::default() };
+    let count = RangeRequest { count_only: true, ..RangeRequest::new(range.clone()) };
     let (header, found) = client.range(count).await?;
     if found.count > 0 {
         return Ok(());
     }
     let start_revision = header.revision + 1;
-    let mut watch = client.watch(WatchRequest { range, start_revision, ..WatchRequest::default() }).await?;
+    let mut watch = client.watch(WatchRequest { start_revision, ..WatchRequest::new(range) }).await?;
     loop {
         match watch.next().await? {
             Some(WatchBatch::Changes(_) | WatchBatch::Part(_)) => return Ok(()),

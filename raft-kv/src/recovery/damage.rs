@@ -19,6 +19,7 @@ use raft_kv_types::error::{Error, StorageFailure};
 
 use crate::member::context::MemberContext;
 use crate::member::data_dir::{DAMAGE_FILE, DAMAGED_FOLDER, DataDir};
+use crate::member::files::{failed, make_folder, remove_folder, unless_missing};
 use crate::member::start_error::StartError;
 
 /// What is kept of a damaged member.
@@ -113,24 +114,11 @@ where
 /// earlier repair.
 pub(crate) fn keep_damaged_files(dir: &DataDir, damage: &StorageFailure) -> Result<(), StartError> {
     let aside = dir.join(DAMAGED_FOLDER);
-    let failed = |action: &'static str| {
-        let aside = aside.display().to_string();
-        move |error: std::io::Error| StorageFailure::io(aside, action, &error)
-    };
-    match fs::remove_dir_all(&aside) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            return Err(failed("removing it")(error).into());
-        }
-        _ => {}
-    }
-    fs::DirBuilder::new().mode(0o700).create(&aside).map_err(failed("making the folder"))?;
+    remove_folder(&aside)?;
+    make_folder(&aside)?;
     for name in KEPT_FOLDERS {
-        match fs::rename(dir.join(name), aside.join(name)) {
-            Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(failed("moving damaged files to it")(error).into());
-            }
-            _ => {}
-        }
+        let moved = fs::rename(dir.join(name), aside.join(name));
+        unless_missing(moved).map_err(failed(&aside, "moving damaged files to it"))?;
     }
     write_private(&aside.join("report"), format!("{}\n{}\n", damage.file, damage.why).as_bytes())?;
     Ok(())

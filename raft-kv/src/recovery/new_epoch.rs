@@ -32,12 +32,13 @@ use super::replace_directory;
 use super::replace_directory::StepHook;
 use super::report::{RecoverOptions, RecoverStatus, Recovery};
 use crate::ca::external_signer::Signer;
-use crate::ca::issue::{CertificateSpec, LeafSigner, record_of, roots_of};
+use crate::ca::issue::{CertificateSpec, LeafSigner, roots_of};
 use crate::limits::{MAX_RAISED_REVISION, RECOVERY_TERMS};
 use crate::member::addresses::{client_url, hosts_of};
 use crate::member::config::{log_options, state_options};
 use crate::member::context::random;
-use crate::member::data_dir::{DataDir, log_files, write_config_in};
+use crate::member::data_dir::{DataDir, create_log, log_files, write_config_in};
+use crate::member::files::{failed, make_folder};
 use crate::member::keyring_file::KEYRING_FILE;
 use crate::member::keystore::Keystore;
 use crate::member::start_error::StartError;
@@ -159,8 +160,7 @@ impl StoppedMember {
     ) -> Result<Self, StartError> {
         let node_config = dir.read_config()?;
         let keystore = Keystore::open(dir.path(), options.unlock.as_ref())?;
-        let wrong =
-            |why: &str| StartError::DataDir { dir: dir.path().display().to_string(), why: why.into() };
+        let wrong = |why: &str| StartError::data_dir(dir.path(), why);
         let Some(StateSummary { applied: state, members, witness, revision, epoch }) =
             seen.transpose()?.flatten()
         else {
@@ -284,7 +284,7 @@ async fn build(
     if state.view(read::is_partially_applied)? {
         let why = "a rollback is incomplete, and the log lacks the entry that completes it; recover \
                    another member, or restore a backup";
-        return Err(StartError::DataDir { dir: dir.path().display().to_string(), why: why.into() });
+        return Err(StartError::data_dir(dir.path(), why));
     }
     step("carried out")?;
     let me = MemberRecord {
@@ -329,29 +329,15 @@ async fn certify(
         let why = "the cluster's signing key is external; give the signer with --external-signer";
         return Err(Rejection::invalid("external signer", why).into());
     }
-    let key = NodeKey::generate();
-    let hosts = hosts_of(&me.addr, &me.client_url);
-    let wanted = CertificateSpec {
-        node: me.id,
-        role: Role::Manager,
-        name: me.name.clone(),
-        issued_for: IssuedFor::Anyone,
-        hosts: hosts.clone(),
-        token: String::new(),
-        replaces: None,
-    };
-    let cluster = found.node_config.cluster;
-    let subject = Subject { cluster, node: me.id, role: Role::Manager, name: String::new(), hosts };
     let keyring = found.keystore.keyring();
     let leaf_signer =
         LeafSigner { keyring: &keyring, external: signer.as_ref(), validity: options.tuning.leaf_validity };
-    let signed = leaf_signer.sign(authority, &subject, &key.public(), &key.request()).await;
-    let chain = signed.map_err(|error| match error {
+    let (roots, cluster) = (roots_of(&trusted), found.node_config.cluster);
+    let signed = leaf_signer.first_member(authority, &roots, (cluster, &[]), me).await;
+    let (credentials, node) = signed.map_err(|error| match error {
         Error::Rejected(rejection) => rejection,
         other => Rejection::CertificateRejected { why: other.to_string() },
     })?;
-    let node = record_of(&chain[0], &key.public(), &wanted, authority.digest)?;
-    let credentials = Credentials::new(&key, &chain, &roots_of(&trusted));
     credentials.check()?;
     Ok((credentials, node))
 }
@@ -366,14 +352,12 @@ fn write_member(
     options: &RecoverOptions,
 ) -> Result<(), StartError> {
     let old = dir.join(KEYRING_FILE);
-    let keyring = std::fs::read(&old)
-        .map_err(|error| StorageFailure::io(old.display().to_string(), "reading it", &error))?;
+    let keyring = std::fs::read(&old).map_err(failed(&old, "reading it"))?;
     write_private(&fresh.join(KEYRING_FILE), &keyring)?;
-    replace_directory::make_folder(&fresh.join("cert"))?;
+    make_folder(&fresh.join("cert"))?;
     Keystore::open(fresh, options.unlock.as_ref())?.save(credentials)?;
     let identity = log::LogIdentity { cluster: found.node_config.cluster, node: me.id };
-    let hard = HardState { term: boundary.term, vote: NodeId(0), commit: boundary.index };
-    RaftLog::create(log_files(fresh)?, log_options(&options.tuning), identity, boundary, hard)?;
+    create_log(fresh, &options.tuning, identity, boundary)?;
     let members = vec![(me.id, me.addr.clone())];
     let node_config = NodeConfig { node: me.id, members, ..found.node_config.clone() };
     Ok(write_config_in(fresh, &node_config)?)

@@ -18,6 +18,7 @@ use raft_kv_types::error::StorageFailure;
 
 use super::report::Recovery;
 use crate::member::data_dir::{DataDir, RECOVERED_FOLDER, RECOVERY_REPORT, is_unfinished};
+use crate::member::files::{failed, make_folder, remove_folder};
 use crate::member::keyring_file::KEYRING_FILE;
 use crate::member::metadata_copies::COPIES_FILE;
 use crate::member::start_error::StartError;
@@ -30,10 +31,6 @@ pub(crate) const BUILDING: &str = "recovering";
 /// The parts of a member's directory in the order of the moves. The copies come first, because they
 /// would restore the other files. The file `node` comes last.
 const PARTS: [&str; 6] = [COPIES_FILE, "log", "state", "cert", KEYRING_FILE, "node"];
-
-fn failed(path: &Path, action: &str) -> impl Fn(std::io::Error) -> StorageFailure {
-    move |error| StorageFailure::io(path.display().to_string(), action, &error)
-}
 
 /// The epoch whose content a folder with this name contains.
 pub(crate) fn epoch_of(name: &str) -> Option<u64> {
@@ -59,24 +56,11 @@ pub(crate) fn unfinished(dir: &DataDir) -> Result<Option<Recovery>, StartError> 
 /// Creates an empty folder for the new epoch. Removes what an earlier attempt left.
 pub(crate) fn begin(dir: &DataDir) -> Result<PathBuf, StorageFailure> {
     for left in [BUILDING, RECOVERED_FOLDER] {
-        remove(&dir.join(left))?;
+        remove_folder(&dir.join(left))?;
     }
     let fresh = dir.join(BUILDING);
     make_folder(&fresh)?;
     Ok(fresh)
-}
-
-fn remove(path: &Path) -> Result<(), StorageFailure> {
-    match fs::remove_dir_all(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(failed(path, "removing it")(error)),
-        _ => Ok(()),
-    }
-}
-
-/// Creates a folder with mode 0700 if it does not exist.
-pub(crate) fn make_folder(path: &Path) -> Result<(), StorageFailure> {
-    let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(path);
-    made.map_err(failed(path, "making the folder"))
 }
 
 /// An unused name for the folder with the old epoch's content.
@@ -122,7 +106,7 @@ pub(crate) fn finish(dir: &DataDir, recovery: &Recovery, step: &mut StepHook<'_>
     fs::remove_file(&report).map_err(failed(&report, "removing it"))?;
     sync(&decided)?;
     step("finished")?;
-    remove(&decided)?;
+    remove_folder(&decided)?;
     Ok(sync(dir.path())?)
 }
 

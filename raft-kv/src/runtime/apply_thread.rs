@@ -365,7 +365,7 @@ mod tests {
             assert_eq!(is_short(&entry), expect, "{text:.200}");
         };
         let put = |bytes: usize| PutRequest::new("k", vec![0_u8; bytes]);
-        let delete = |range| DeleteRequest { range, ..DeleteRequest::default() };
+        let delete = |range| DeleteRequest::new(range);
         let txn = |op| Command::Txn(Txn { success: vec![op], ..Txn::default() });
         check(vec![Command::Put(put(1000)); 4], true);
         check(vec![Command::Put(put(1)); 5], false);

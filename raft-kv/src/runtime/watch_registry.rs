@@ -137,7 +137,7 @@ mod tests {
     fn a_consumer_that_does_not_look_is_told_once() {
         let (registry, notifier) = (WatchRegistry::new(1), Arc::new(WatchNotifier::default()));
         for (id, key) in [(7, "a"), (8, "b")] {
-            let request = WatchRequest { range: KeyRange::key(key), ..WatchRequest::default() };
+            let request = WatchRequest::key(key);
             registry.lock().add(request, &notifier, id).unwrap();
         }
         for revision in 2..5 {

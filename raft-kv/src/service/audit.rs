@@ -84,7 +84,7 @@ impl AuditLine<'_> {
         };
         let Some(node) = node else { return };
         self.object = self.service.node_label(node, None);
-        if let Ok((_, Some(record))) = self.service.node_records(node)
+        if let Ok((_, Some(record))) = self.service.member.node_records(node)
             && self.caller == JOINING_NODE
         {
             // The records of clients do not name the cluster token.
@@ -233,7 +233,7 @@ impl Service {
     /// A node with its ID, for example `member node2 (a068a3c116c41a72)`. `acts_for` replaces what
     /// its certificate was issued for.
     fn node_label(&self, id: NodeId, acts_for: Option<&IssuedFor>) -> String {
-        let (issued_for, kind, name) = match self.node_records(id) {
+        let (issued_for, kind, name) = match self.member.node_records(id) {
             Ok((Some(member), _)) => (IssuedFor::Anyone, "member", member.name),
             Ok((None, Some(node))) => (node.issued_for, node.role.as_str(), node.name),
             Ok((None, None)) | Err(_) => (IssuedFor::Anyone, "node", String::new()),

@@ -27,7 +27,7 @@ use tracing_subscriber::layer::{Context, SubscriberExt};
 use crate::client::enroll;
 use crate::service::auth::hash_password;
 use crate::service::node::Node;
-use crate::tests::support::{config, eventually, logs};
+use crate::tests::support::{config, eventually, logs, wait_for_leader};
 
 /// A node that does not exist.
 const OTHER: NodeId = NodeId(77);
@@ -117,7 +117,7 @@ impl AuditLog {
 
 async fn member(dir: &Path) -> Node {
     let node = Node::create(config(dir, "one")).await.unwrap();
-    eventually("the member leads", || async { node.client().get("k").await.ok() }).await;
+    wait_for_leader(&node).await;
     node
 }
 
@@ -306,7 +306,7 @@ async fn administrators_enrolled_with_the_cluster_token_are_logged_with_it() {
     let (token, config) = (ClusterToken::generate().to_string(), config(dir.path(), "one"));
     let endpoints = [config.listen_addr.to_string()];
     let node = Node::start(config.join(token.clone(), endpoints.clone())).await.unwrap();
-    eventually("the member leads", || async { node.client().get("k").await.ok() }).await;
+    wait_for_leader(&node).await;
     log.take();
     let own = enroll(&token, &endpoints, "laptop").await.unwrap();
     let lines = log.take();

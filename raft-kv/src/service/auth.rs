@@ -195,7 +195,7 @@ impl Service {
 
     /// Rejects a caller that may not write these keys now.
     pub(crate) fn may_write(&self, caller: &Caller, range: &KeyRange) -> Result<(), Error> {
-        let delete = Command::Delete(DeleteRequest { range: range.clone(), prev_kv: false });
+        let delete = Command::Delete(DeleteRequest::new(range.clone()));
         Ok(self.member.read(|view| still_authorized(view, caller, &AccessRequest::Command(&delete)))??)
     }
 

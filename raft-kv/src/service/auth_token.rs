@@ -6,12 +6,13 @@
 //! deleted, or when authentication is disabled. Its content must not be used before the signature
 //! is checked.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use aws_lc_rs::hmac;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use raft_kv_types::codec::Wire;
+use raft_kv_types::time::to_seconds;
 use raft_kv_types::wire_struct;
 
 use crate::limits::{MAX_TOKEN_BYTES, TOKEN_VALIDITY};
@@ -29,7 +30,7 @@ pub(crate) struct Claims {
     /// The revision of users and roles at which the token was created.
     pub(crate) revision: u64,
     /// When it expires, in seconds since 1970.
-    pub(crate) ends: u64,
+    pub(crate) ends: i64,
 }
 wire_struct!(Claims { user, password_revision, revision, ends });
 
@@ -42,12 +43,8 @@ pub(crate) struct Token {
 }
 
 /// When a token created at `now` expires, in seconds since 1970.
-pub(crate) fn expiry_of_new_token(now: SystemTime) -> u64 {
-    seconds(now + TOKEN_VALIDITY)
-}
-
-fn seconds(at: SystemTime) -> u64 {
-    at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO).as_secs()
+pub(crate) fn expiry_of_new_token(now: SystemTime) -> i64 {
+    to_seconds(now + TOKEN_VALIDITY)
 }
 
 /// Encodes and signs a token.
@@ -73,12 +70,14 @@ impl Token {
     /// Checks the signature and the expiry.
     pub(crate) fn is_valid(&self, key: &[u8], now: SystemTime) -> bool {
         let key = hmac::Key::new(hmac::HMAC_SHA256, key);
-        hmac::verify(&key, &self.signed, &self.signature).is_ok() && seconds(now) < self.claims.ends
+        hmac::verify(&key, &self.signed, &self.signature).is_ok() && to_seconds(now) < self.claims.ends
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     const NOW: SystemTime = SystemTime::UNIX_EPOCH;

@@ -83,18 +83,6 @@ impl Service {
             .await
     }
 
-    /// The records of a node that this member has: as a member, and of its certificate.
-    pub(crate) fn node_records(
-        &self,
-        id: NodeId,
-    ) -> Result<(Option<MemberRecord>, Option<CertifiedNode>), Error> {
-        self.member.read(|view| {
-            let members = raft_kv_store::read::members(view)?;
-            let member = members.into_iter().map(|member| member.record).find(|record| record.id == id);
-            Ok((member, raft_kv_store::read::node(view, id)?))
-        })
-    }
-
     /// Adds the current header to a response of the certificate authority.
     pub(crate) fn ca_response(&self, response: CaResponse) -> ServiceResult {
         Ok((self.member.now()?, Response::Trust(response)))

@@ -115,7 +115,7 @@ mod tests {
             let puts = (from..from + 100).map(|number| TxnOp::Put(put(&format!("k/{number}"), "")));
             client.txn(Txn { success: puts.collect(), ..Txn::default() }).await.unwrap();
         }
-        let delete = DeleteRequest { range: KeyRange::prefix("k/"), prev_kv: false };
+        let delete = DeleteRequest::prefix("k/");
         client.delete_with(delete.clone()).await.unwrap();
         let txn = |ranges| Txn { success: vec![TxnOp::Delete(delete.clone()); ranges], ..Txn::default() };
         let refused = client.txn(txn(MAX_TXN_OPS)).await.unwrap_err();
@@ -137,7 +137,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let node = cluster(dir.path(), &["a"]).await.remove(0);
         node.client().put("k", "v").await.unwrap();
-        let delete = Command::Delete(DeleteRequest { range: KeyRange::all(), prev_kv: false });
+        let delete = Command::Delete(DeleteRequest::new(KeyRange::all()));
         let result = node.service().apply_costly(None, Origin::default(), delete, Duration::ZERO).await;
         assert!(matches!(result, Err(Error::NotDone(_))), "{result:?}");
         assert!(node.client().get("k").await.unwrap().is_some());

@@ -7,25 +7,27 @@ use raft_kv_consensus::log;
 use raft_kv_consensus::log::{OpenedLog, RaftLog};
 use raft_kv_formats::messages::{JoinRequest, Joined, call};
 use raft_kv_formats::node_config::NodeConfig;
-use raft_kv_net::pki::{ConnectionPurpose, Credentials, JoinSecret, NodeKey};
+use raft_kv_net::pki::{ClusterToken, ConnectionPurpose, Credentials, JoinSecret, Keyring, NodeKey};
 use raft_kv_net::{MemberConnection, check_listen_addr};
 use raft_kv_replica::replica::ReplicaIdentity;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::{Genesis, StateMachine, StateStore, witness};
-use raft_kv_types::error::{Error, StorageFailure};
+use raft_kv_types::error::{Error, Rejection, StorageFailure};
 use raft_kv_types::{
     CertificateAuthority, ClusterId, ConfState, HardState, IssuedFor, Member, MemberKind, MemberRecord,
     NodeId, Role, SnapshotMeta, TokenRecord,
 };
 
 use crate::ca::external_signer::Signer;
-use crate::ca::issue::{CertificateSpec, record_of};
+use crate::ca::initial::initial_authority;
+use crate::ca::issue::LeafSigner;
 use crate::ca::readmit::ReadmissionToken;
+use crate::ca::tokens::cluster_token_record;
 use crate::member::addresses::client_url;
 use crate::member::client_endpoint::ClientEndpoint;
 use crate::member::config::{Config, Tuning, log_options, state_options, validate_config};
 use crate::member::context::random;
-use crate::member::data_dir::{DataDir, log_files, save_credentials};
+use crate::member::data_dir::{DataDir, create_log, log_files, save_credentials};
 use crate::member::keystore::Keystore;
 use crate::member::outgoing::{JOIN_TIMEOUT, send_request};
 use crate::member::start_error::StartError;
@@ -81,86 +83,82 @@ impl NewMember {
         Ok((key, send_request(connecting, call::Join(request), JOIN_TIMEOUT).await?))
     }
 
+    /// The content of its file `node`, as long as it knows no other members.
+    pub(crate) fn node_config(&self, cluster: ClusterId, node: NodeId) -> NodeConfig {
+        NodeConfig {
+            cluster,
+            node,
+            name: self.config.name.clone(),
+            listen_addr: self.config.listen_addr,
+            advertise_addr: self.addr.clone(),
+            is_addr_set: self.is_addr_set,
+            client: self.client_endpoint.addresses.clone(),
+            members: vec![(node, self.addr.clone())],
+        }
+    }
+
+    /// Writes the data of a new cluster's first member. With `formation`, the cluster knows this cluster token,
+    /// and accepts changes when this number of members vote.
+    pub(crate) async fn create_cluster(
+        &self,
+        formation: Option<(&ClusterToken, usize)>,
+    ) -> Result<(NodeConfig, Keystore), StartError> {
+        let Self { config, dir, .. } = self;
+        if config.kind.is_some() {
+            let why =
+                "a read replica, a spare or a witness can't create a cluster; let it join one that exists";
+            return Err(Rejection::invalid("kind of member", why).into());
+        }
+        let (cluster, id, keyring) = (ClusterId(random()), NodeId(random()), Keyring::generate());
+        let authority = initial_authority(config, cluster, &keyring)?;
+        let client_url = self.client_endpoint.url();
+        let member = MemberRecord { id, name: config.name.clone(), addr: self.addr.clone(), client_url };
+        let (external, roots) = (self.signer.as_ref(), [authority.root.clone()]);
+        let leaf_signer = LeafSigner { keyring: &keyring, external, validity: config.tuning.leaf_validity };
+        let (credentials, node) =
+            leaf_signer.first_member(&authority, &roots, (cluster, &[]), &member).await?;
+        let (tokens, voters) = match formation {
+            Some((token, voters)) => (vec![cluster_token_record(token, &keyring)], voters as u64),
+            None => (Vec::new(), 1),
+        };
+        dir.begin_data()?;
+        let state = StateDb::open(&dir.join("state"), state_options(&config.tuning))?;
+        StateMachine::create(&state, &Genesis { cluster, member, authority, node, tokens, voters })?;
+        let conf = ConfState { voters: vec![id], ..ConfState::default() };
+        let identity = log::LogIdentity { cluster, node: id };
+        create_log(dir.path(), &config.tuning, identity, SnapshotMeta { index: 1, term: 1, conf })?;
+        drop(state);
+        let keystore = Keystore::create(dir.path(), keyring.handed(), &credentials.key)?;
+        save_credentials(dir, &keystore, &credentials)?;
+        let node_config = self.node_config(cluster, id);
+        dir.write_config(&node_config)?;
+        Ok((node_config, keystore))
+    }
+
     /// Without this member's own address: it can't join through itself.
     pub(crate) fn other_endpoints(&self, endpoints: &[String]) -> Vec<String> {
         endpoints.iter().filter(|endpoint| **endpoint != self.addr).cloned().collect()
     }
 }
 
-/// Name and addresses of a member, as configured.
-pub(crate) struct MemberSettings {
-    pub(crate) name: String,
-    pub(crate) listen_addr: SocketAddr,
-    pub(crate) advertise_addr: String,
-    pub(crate) is_addr_set: bool,
-    pub(crate) client: Option<(SocketAddr, String)>,
-}
-
-/// Writes the state and the log of a new cluster's first member. The cluster knows these tokens, and
-/// accepts changes as soon as it has this number of voters.
-pub(crate) fn create_first_member(
-    dir: &DataDir,
-    tuning: &Tuning,
-    cluster: ClusterId,
-    record: &MemberRecord,
-    authority: CertificateAuthority,
-    credentials: &Credentials,
-    (tokens, voters): (Vec<(String, TokenRecord)>, u64),
-) -> Result<(), StartError> {
-    let wanted = CertificateSpec {
-        node: record.id,
-        role: Role::Manager,
-        name: record.name.clone(),
-        issued_for: IssuedFor::Anyone,
-        hosts: Vec::new(),
-        token: String::new(),
-        replaces: None,
-    };
-    let public_key = NodeKey::from_der(&credentials.key)?.public();
-    let node = record_of(&credentials.chain[0], &public_key, &wanted, authority.digest)?;
-    let genesis = Genesis { cluster, member: record.clone(), authority, node, tokens, voters };
-    let state = StateDb::open(&dir.join("state"), state_options(tuning))?;
-    StateMachine::create(&state, &genesis)?;
-    let conf = ConfState { voters: vec![record.id], ..ConfState::default() };
-    let boundary = SnapshotMeta { index: 1, term: 1, conf };
-    let hard = HardState { term: 1, vote: NodeId(0), commit: 1 };
-    let identity = log::LogIdentity { cluster, node: record.id };
-    RaftLog::create(log_files(dir.path())?, log_options(tuning), identity, boundary, hard)?;
-    Ok(())
-}
-
 /// Stores the response to a join: the credentials, an empty log, and last the file `node`, which
-/// completes the member.
+/// completes the member. That file gets the name and the addresses of `settings`.
 pub(crate) fn store_joined_member(
     dir: &DataDir,
     tuning: &Tuning,
     key: &NodeKey,
     joined: Joined,
-    settings: MemberSettings,
+    settings: NodeConfig,
 ) -> Result<(NodeConfig, Keystore), StartError> {
     let credentials = Credentials::new(key, &joined.chain, &joined.roots);
     credentials.check()?;
     let keystore = Keystore::create(dir.path(), joined.keys, &credentials.key)?;
     save_credentials(dir, &keystore, &credentials)?;
     let identity = log::LogIdentity { cluster: joined.cluster, node: joined.node };
-    RaftLog::create(
-        log_files(dir.path())?,
-        log_options(tuning),
-        identity,
-        SnapshotMeta::default(),
-        HardState::default(),
-    )?;
+    create_log(dir.path(), tuning, identity, SnapshotMeta::default())?;
     let addr_of = |member: &Member| (member.record.id, member.record.addr.clone());
-    let node_config = NodeConfig {
-        cluster: joined.cluster,
-        node: joined.node,
-        name: settings.name,
-        listen_addr: settings.listen_addr,
-        advertise_addr: settings.advertise_addr,
-        is_addr_set: settings.is_addr_set,
-        client: settings.client,
-        members: joined.members.iter().map(addr_of).collect(),
-    };
+    let members = joined.members.iter().map(addr_of).collect();
+    let node_config = NodeConfig { cluster: joined.cluster, node: joined.node, members, ..settings };
     dir.write_config(&node_config)?;
     Ok((node_config, keystore))
 }
@@ -243,16 +241,10 @@ async fn rejoin(
     let joined = damage::retry(ask).await?;
     damage::keep_damaged_files(dir, &damage)?;
     dir.clear()?;
-    let settings = MemberSettings {
-        name: node.name,
-        listen_addr: node.listen_addr,
-        advertise_addr: node.advertise_addr,
-        is_addr_set: node.is_addr_set,
-        client: node.client,
-    };
-    let (node_config, keystore) = store_joined_member(dir, tuning, &key, joined, settings)?;
+    let old = node.node;
+    let (node_config, keystore) = store_joined_member(dir, tuning, &key, joined, node)?;
     tracing::warn!(
-        old = %node.node, new = %node_config.node,
+        %old, new = %node_config.node,
         "rejoined with a new id; the other members will send the state"
     );
     let credentials = keystore.load()?;

@@ -133,7 +133,8 @@ impl Service {
             }
             Request::LocalMembers => self.members(),
             Request::MemberPromote(id) => {
-                Box::pin(self.change_members(ConfChange::Promote(id), timeout)).await
+                let promoted = Box::pin(self.member.change_membership(ConfChange::Promote(id), timeout));
+                promoted.await.map(|(header, members)| (header, Response::Members(members)))
             }
             Request::MemberRemove { id, force } => {
                 let (header, members) = Box::pin(self.member.remove_member(id, force, timeout)).await?;
@@ -155,8 +156,8 @@ impl Service {
                     return Err(Rejection::invalid("role", why).into());
                 }
                 let issued_for = self.ca.check_issued_for(role, issued_for)?;
-                let (node, hosts, token) = (NodeId(random()), Vec::new(), String::new());
-                let wanted = CertificateSpec { node, role, name, issued_for, hosts, token, replaces: None };
+                let wanted =
+                    CertificateSpec { issued_for, ..CertificateSpec::new(NodeId(random()), role, name) };
                 let IssuedCertificate { chain, roots, .. } =
                     Box::pin(self.ca.issue_request(&wanted, &request)).await?;
                 Ok((self.member.now()?, Response::Certificate { chain, roots }))
@@ -356,11 +357,6 @@ impl Service {
             self.member.runtime.leases_by_expiry().await?.into_iter().zip(0..).collect();
         leases.sort_by_key(|(id, ttl)| (places.get(id).copied().unwrap_or(usize::MAX), *ttl, *id));
         Ok((header, Response::Leases(leases.into_iter().map(|(id, ttl)| (id, ttl.unsigned_abs())).collect())))
-    }
-
-    async fn change_members(&self, change: ConfChange, timeout: Duration) -> ServiceResult {
-        let (header, members) = self.member.change_membership(change, timeout).await?;
-        Ok((header, Response::Members(members)))
     }
 
     fn members(&self) -> ServiceResult {

@@ -38,7 +38,7 @@ pub(crate) async fn join(service: &Arc<Service>, from: IpAddr, request: JoinRequ
     let admitted =
         admit_member(service, &request.request, requested.clone(), request.kind, Some(token), None).await;
     if let Err(Error::Rejected(Rejection::MemberConflict { owner, .. })) = admitted
-        && let (Some(owner), _) = service.node_records(owner)?
+        && let (Some(owner), _) = service.member.node_records(owner)?
         && (&owner.name, &owner.addr) == (&requested.name, &requested.addr)
         && !service.member.responds(&owner).await
     {
@@ -187,8 +187,8 @@ async fn admit_member(
     // check below.
     service.member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
     let token_id = token.as_ref().map_or(String::new(), |token| token.id.clone());
-    let (role, issued_for) = (Role::Manager, IssuedFor::Anyone);
-    let wanted = CertificateSpec { node, role, name, issued_for, hosts, token: token_id, replaces: None };
+    let wanted =
+        CertificateSpec { hosts, token: token_id, ..CertificateSpec::new(node, Role::Manager, name) };
     service.member.read(|view| raft_kv_store::read::admit_change(view, &change))??;
     // Record the certificate before the member is added: other members may connect to it at once
     // and must trust it.

@@ -217,7 +217,7 @@ impl std::fmt::Debug for Node {
 /// # Errors
 /// [`StartError`]: the directory holds no member or can't be read.
 pub fn stored_config(data_dir: &Path) -> Result<NodeConfig, StartError> {
-    read_config_from(data_dir).map_err(|why| StartError::DataDir { dir: data_dir.display().to_string(), why })
+    read_config_from(data_dir).map_err(|why| StartError::data_dir(data_dir, why))
 }
 
 /// The credentials of a member on this machine, and the address at which processes on this machine

@@ -51,12 +51,8 @@ impl Service {
         };
         pki::request_public_key(request)?;
         self.member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
-        let (member, record) = self.member.read(|view| {
-            let members = raft_kv_store::read::members(view)?;
-            let member = members.iter().any(|member| member.record.id == identity.node);
-            Ok((member, raft_kv_store::read::node(view, identity.node)?))
-        })?;
-        if member {
+        let (member, record) = self.member.node_records(identity.node)?;
+        if member.is_some() {
             return rejected("a member renews its own certificate while it is running");
         }
         let Some(record) = record else {

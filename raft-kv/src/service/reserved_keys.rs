@@ -138,10 +138,7 @@ mod tests {
     fn other_keys_need_only_a_comparison() {
         let _has_nothing_else: fn(&Command) -> Result<(), Rejection> = check;
         let elsewhere = |number: usize| match number % 3 {
-            0 => TxnOp::Range(raft_kv_types::RangeRequest {
-                range: KeyRange::prefix("_rk/"),
-                ..Default::default()
-            }),
+            0 => TxnOp::Range(raft_kv_types::RangeRequest::prefix("_rk/")),
             1 => put("app/key"),
             _ => delete("app/", "app0"),
         };

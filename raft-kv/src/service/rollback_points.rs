@@ -61,7 +61,7 @@ impl Service {
         let name = match (&origin.caller, origin.node) {
             (Caller::User { name, .. }, _) => name.clone(),
             (_, Some(node)) if node != self.member.me => {
-                let (member, record) = self.node_records(node)?;
+                let (member, record) = self.member.node_records(node)?;
                 if member.is_none() {
                     id = format!(" ({node})");
                 }

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 
 use super::background_tasks::BackgroundTasks;
 use super::context::{AuditLimits, Service};
-use super::create_member::{MemberSettings, NewMember, create_first_member, open_parts, store_joined_member};
+use super::create_member::{NewMember, open_parts, store_joined_member};
 use super::form_cluster::{
     check_own_cluster, find_own_endpoint, form_cluster, join_cluster, voters_of_new_cluster,
     wait_until_formed,
@@ -57,19 +57,24 @@ use crate::member::{disk_alarm, membership, metadata_copies, transport};
 use crate::recovery::{damage, scrub};
 use crate::runtime::{NodeRuntime, PeerRuntime};
 
-/// A member whose data directory is complete, and what it was started with.
+/// What a member was started with.
 struct Startup {
     dir: DataDir,
-    node_config: NodeConfig,
     tuning: Tuning,
     client_endpoint: ClientEndpoint,
-    keystore: Keystore,
     signer: Option<Signer>,
     /// Addresses of other members, besides those that it remembers.
     endpoints: Vec<String>,
     readmission: Option<Readmission>,
     /// Replace the member's labels, unless there are none.
     labels: Labels,
+}
+
+impl Startup {
+    fn of_new_member(new: NewMember, readmission: Option<Readmission>) -> Self {
+        let NewMember { config: Config { tuning, labels, .. }, client_endpoint, signer, dir, .. } = new;
+        Self { dir, tuning, client_endpoint, signer, endpoints: Vec::new(), readmission, labels }
+    }
 }
 
 impl Node {
@@ -107,7 +112,7 @@ impl Node {
                 && stored.name != config.name
             {
                 let why = format!("it holds the member {}, not {}", stored.name, config.name);
-                return Err(StartError::DataDir { dir: config.data_dir.display().to_string(), why });
+                return Err(StartError::data_dir(&config.data_dir, why));
             }
             let (token, endpoints) = config.join.unzip();
             let overrides = Overrides {
@@ -156,7 +161,7 @@ impl Node {
             Some((key, joined)) => Self::run_joined(new, &key, joined, readmission).await,
             None => {
                 let voters = voters_of_new_cluster(endpoints.len());
-                Self::create_cluster(new, cluster_token.as_ref().map(|token| (token, voters))).await
+                Self::run_first(new, cluster_token.as_ref().map(|token| (token, voters))).await
             }
         }
     }
@@ -167,71 +172,15 @@ impl Node {
     /// # Errors
     /// [`StartError`]. Nothing is left behind that would prevent a second attempt.
     pub async fn create(config: Config) -> Result<Self, StartError> {
-        Self::create_cluster(NewMember::prepare(config)?, None).await
+        Self::run_first(NewMember::prepare(config)?, None).await
     }
 
-    /// Creates a cluster. With `formation`, it knows this cluster token, and accepts changes when this
-    /// number of members vote.
-    async fn create_cluster(
+    async fn run_first(
         new: NewMember,
         formation: Option<(&ClusterToken, usize)>,
     ) -> Result<Self, StartError> {
-        let NewMember { config, addr, is_addr_set, client_endpoint, signer, dir } = new;
-        if config.kind.is_some() {
-            let why =
-                "a read replica, a spare or a witness can't create a cluster; let it join one that exists";
-            return Err(Rejection::invalid("kind of member", why).into());
-        }
-        let (cluster, node) = (ClusterId(random()), NodeId(random()));
-        let (keyring, key) = (Keyring::generate(), NodeKey::generate());
-        let authority = initial_authority(&config, cluster, &keyring)?;
-        let hosts = hosts_of(&addr, &client_endpoint.url());
-        let subject = Subject { cluster, node, role: Role::Manager, name: String::new(), hosts };
-        let leaf_signer = LeafSigner {
-            keyring: &keyring,
-            external: signer.as_ref(),
-            validity: config.tuning.leaf_validity,
-        };
-        let chain = leaf_signer.sign(&authority, &subject, &key.public(), &key.request()).await?;
-        let credentials = Credentials::new(&key, &chain, &[&authority.root]);
-        let record = MemberRecord {
-            id: node,
-            name: config.name.clone(),
-            addr: addr.clone(),
-            client_url: client_endpoint.url(),
-        };
-        let start = match formation {
-            Some((token, voters)) => (vec![cluster_token_record(token, &keyring)], voters as u64),
-            None => (Vec::new(), 1),
-        };
-        dir.begin_data()?;
-        create_first_member(&dir, &config.tuning, cluster, &record, authority, &credentials, start)?;
-        let keystore = Keystore::create(dir.path(), keyring.handed(), &credentials.key)?;
-        save_credentials(&dir, &keystore, &credentials)?;
-        let node_config = NodeConfig {
-            cluster,
-            node,
-            name: config.name,
-            listen_addr: config.listen_addr,
-            advertise_addr: addr.clone(),
-            is_addr_set,
-            client: client_endpoint.addresses.clone(),
-            members: vec![(node, addr)],
-        };
-        dir.write_config(&node_config)?;
-        let (tuning, labels, endpoints, readmission) = (config.tuning, config.labels, Vec::new(), None);
-        let startup = Startup {
-            dir,
-            node_config,
-            tuning,
-            client_endpoint,
-            keystore,
-            signer,
-            endpoints,
-            readmission,
-            labels,
-        };
-        wait_until_formed(Self::run(startup).await?).await
+        let (node_config, keystore) = new.create_cluster(formation).await?;
+        wait_until_formed(Self::run(Startup::of_new_member(new, None), node_config, keystore).await?).await
     }
 
     /// Joins the cluster that `token` belongs to, through any of `endpoints` (`host:port`), and
@@ -259,30 +208,11 @@ impl Node {
         joined: Joined,
         readmission: Readmission,
     ) -> Result<Self, StartError> {
-        let NewMember { config, addr, is_addr_set, client_endpoint, signer, dir } = new;
-        let settings = MemberSettings {
-            name: config.name,
-            listen_addr: config.listen_addr,
-            advertise_addr: addr,
-            is_addr_set,
-            client: client_endpoint.addresses.clone(),
-        };
-        dir.begin_data()?;
-        let (node_config, keystore) = store_joined_member(&dir, &config.tuning, key, joined, settings)?;
-        let (tuning, labels, endpoints, readmission) =
-            (config.tuning, config.labels, Vec::new(), Some(readmission));
-        Self::run(Startup {
-            dir,
-            node_config,
-            tuning,
-            client_endpoint,
-            keystore,
-            signer,
-            endpoints,
-            readmission,
-            labels,
-        })
-        .await
+        let settings = new.node_config(joined.cluster, joined.node);
+        new.dir.begin_data()?;
+        let (node_config, keystore) =
+            store_joined_member(&new.dir, &new.config.tuning, key, joined, settings)?;
+        Self::run(Startup::of_new_member(new, Some(readmission)), node_config, keystore).await
     }
 
     /// Restarts a member from its data directory.
@@ -325,28 +255,16 @@ impl Node {
         node_config.client = client_endpoint.addresses.clone();
         dir.write_config(&node_config)?;
         let Overrides { endpoints, readmission, labels, .. } = overrides;
-        let startup = Startup {
-            dir,
-            node_config,
-            tuning,
-            client_endpoint,
-            keystore,
-            signer,
-            endpoints,
-            readmission,
-            labels,
-        };
-        wait_until_formed(Self::run(startup).await?).await
+        let startup = Startup { dir, tuning, client_endpoint, signer, endpoints, readmission, labels };
+        wait_until_formed(Self::run(startup, node_config, keystore).await?).await
     }
 
     /// Opens the log and the state, binds the socket, and starts the threads and tasks.
-    async fn run(startup: Startup) -> Result<Self, StartError> {
-        let Startup { dir, node_config: node, tuning, client_endpoint, keystore, signer, endpoints, .. } =
-            startup;
+    async fn run(startup: Startup, node: NodeConfig, keystore: Keystore) -> Result<Self, StartError> {
+        let Startup { dir, tuning, client_endpoint, signer, endpoints, readmission, labels } = startup;
         let credentials = keystore.load()?;
         check_identity(&dir, &node, &credentials)?;
-        let token = startup
-            .readmission
+        let token = readmission
             .map(|Readmission { token: text }| ReadmissionToken { text, endpoints: node.others(&endpoints) });
         let (parts, node, keystore) =
             open_parts(&dir, node, &tuning, credentials, keystore, &endpoints, token.as_ref()).await?;
@@ -416,8 +334,8 @@ impl Node {
         let addresses = transport.member_addresses();
         tasks.spawn("addresses", membership::update_addresses(member.clone(), path.clone(), node, addresses));
         spawn_maintenance_tasks(&mut tasks, &service, path, tuning);
-        if !startup.labels.is_empty() {
-            tasks.spawn("labels", membership::announce_labels(member, startup.labels));
+        if !labels.is_empty() {
+            tasks.spawn("labels", membership::announce_labels(member, labels));
         }
         let client_listener = Mutex::new(client_endpoint.listener);
         Ok(Self { service, endpoint, served, tasks, dir, client_listener })
@@ -489,7 +407,7 @@ fn check_identity(dir: &DataDir, node: &NodeConfig, credentials: &Credentials) -
                  cluster {}; one of them was copied from another member: restore the original",
             identity.node, identity.cluster, node.node, node.cluster
         );
-        return Err(StartError::DataDir { dir: dir.path().display().to_string(), why });
+        return Err(StartError::data_dir(dir.path(), why));
     }
     Ok(())
 }
@@ -510,11 +428,9 @@ fn admit_by_state(trust: &LiveTrust, state: &StateDb) {
 /// certificate alone.
 fn standing(state: &StateDb, identity: &pki::Identity) -> NodeStanding {
     let known = state.view(|view| {
-        if raft_kv_store::read::holds_state(view)? {
-            raft_kv_store::read::standing(view, identity.node).map(Some)
-        } else {
-            Ok(None)
-        }
+        raft_kv_store::read::holds_state(view)?
+            .then(|| raft_kv_store::read::standing(view, identity.node))
+            .transpose()
     });
     match known {
         Ok(Some(standing)) => standing,

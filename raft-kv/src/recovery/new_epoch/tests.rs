@@ -11,7 +11,7 @@ use super::*;
 use crate::member::config::{Config, Overrides};
 use crate::member::data_dir::is_unfinished;
 use crate::service::node::Node;
-use crate::tests::support::{cluster, config, eventually, put, tuning, value};
+use crate::tests::support::{cluster, config, eventually, open, put, tuning, value};
 
 fn options() -> RecoverOptions {
     RecoverOptions { tuning: tuning(), ..RecoverOptions::default() }
@@ -23,20 +23,20 @@ const KEYS: usize = 40;
 async fn survivor(dir: &Path) -> std::path::PathBuf {
     let nodes = cluster(dir, &["a", "b"]).await;
     for number in 0..KEYS {
-        nodes[0].client().put_with(put(&format!("k{number}"), "v")).await.unwrap();
+        nodes[0].client().put(format!("k{number}"), "v").await.unwrap();
     }
     drop(nodes);
     let image = dir.join("a");
-    eventually("the directory is free", || async { DataDir::open(&image, false).ok() }).await;
+    eventually("the directory is free", async || DataDir::open(&image, false).ok()).await;
     image
 }
 
 async fn serves_everything(dir: &Path, recovery: &Recovery) {
-    let node = Node::open(dir, Overrides::default(), tuning()).await.unwrap();
+    let node = open(dir).await;
     assert_eq!(node.id(), recovery.new_id);
     let (_, found) = node.client().range(RangeRequest::prefix("k")).await.unwrap();
     assert_eq!(found.count, KEYS as i64);
-    node.client().put_with(put("new", "v")).await.unwrap();
+    node.client().put("new", "v").await.unwrap();
     assert_eq!(value(&node.client(), "new").await.as_deref(), Some("v"));
     let (header, members) = node.client().members().await.unwrap();
     assert!(header.revision > recovery.new_revision && recovery.new_revision > recovery.kept_revision);
@@ -142,7 +142,7 @@ async fn damaged_log_is_discarded_only_on_request() {
         panic!()
     };
     assert_eq!((recovery.without_log, recovery.last.1, recovery.uncertain()), (true, recovery.applied, 0));
-    let node = Node::open(&dir, Overrides::default(), tuning()).await.unwrap();
+    let node = open(&dir).await;
     let (header, _) = node.client().put_with(put("new", "v")).await.unwrap();
     assert!(header.revision > recovery.new_revision);
     node.shutdown().await.unwrap();

@@ -1,0 +1,27 @@
+//! Folders in a data directory, with errors that name the path.
+
+use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+use std::{fs, io};
+
+use raft_kv_types::error::StorageFailure;
+
+/// Describes the error of `action` on `path`.
+pub(crate) fn failed(path: &Path, action: &str) -> impl Fn(io::Error) -> StorageFailure {
+    move |error| StorageFailure::io(path.display().to_string(), action, &error)
+}
+
+/// Accepts that there was nothing to remove or to move.
+pub(crate) fn unless_missing(done: io::Result<()>) -> io::Result<()> {
+    done.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) })
+}
+
+/// Creates a folder with mode 0700 if it does not exist.
+pub(crate) fn make_folder(path: &Path) -> Result<(), StorageFailure> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed(path, "making the folder"))
+}
+
+/// Removes a folder if it exists.
+pub(crate) fn remove_folder(path: &Path) -> Result<(), StorageFailure> {
+    unless_missing(fs::remove_dir_all(path)).map_err(failed(path, "removing it"))
+}

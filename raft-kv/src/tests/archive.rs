@@ -10,8 +10,8 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
-use super::backup::{all, open, replayed, writer};
-use super::support::{cluster, config, put};
+use super::backup::{all, replayed, writer};
+use super::support::{cluster, config, open, put};
 use crate::{
     ArchiveEvent, ArchivePlan, BackupKey, Client, FullReason, RestorePlan, RestoreTo, RestoredCluster,
     Revision, StartError, restore_backup, verify_archive,
@@ -101,6 +101,13 @@ impl Archiver {
     }
 }
 
+/// Returns the current time, once the clock has advanced by a millisecond.
+async fn last_millisecond() -> SystemTime {
+    let now = SystemTime::now();
+    until("a millisecond has passed", async || now.elapsed().unwrap() >= MILLISECOND).await;
+    now
+}
+
 async fn restored(
     dir: &Path,
     name: &str,
@@ -142,7 +149,7 @@ async fn every_revision_of_an_archive_can_be_restored() {
         writer.await.unwrap();
     }
     let client = nodes[0].client();
-    let last = client.put_with(put("last", "1")).await.unwrap().0.revision;
+    let last = client.put("last", "1").await.unwrap();
     archiver.archived(last).await;
     archiver.stop().await;
     let found = verify_archive(&folder, Some(&key)).unwrap();
@@ -180,28 +187,19 @@ async fn restoring_to_a_time_selects_the_right_revision() {
         .await;
     let mut moments = Vec::new();
     for number in 0..4 {
-        let revision = client.put_with(put("k", &number.to_string())).await.unwrap().0.revision;
+        let revision = client.put("k", number.to_string()).await.unwrap();
         archiver.archived(revision).await;
-        moments.push((SystemTime::now(), revision));
-        // Wait until the clock has advanced.
-        super::support::eventually("a millisecond has passed", || async {
-            (moments.last().unwrap().0.elapsed().unwrap() >= MILLISECOND).then_some(())
-        })
-        .await;
+        moments.push((last_millisecond().await, revision));
     }
     archiver.stop().await;
     // Without an archiver, the time of each revision comes from the history.
     for number in 4..7 {
-        let revision = client.put_with(put("k", &number.to_string())).await.unwrap().0.revision;
-        super::support::eventually("the member has recorded the time", || async {
-            (!client.revision_times(revision - 1).await.unwrap().is_empty()).then_some(())
+        let revision = client.put("k", number.to_string()).await.unwrap();
+        until("the member has recorded the time", async || {
+            !client.revision_times(revision - 1).await.unwrap().is_empty()
         })
         .await;
-        moments.push((SystemTime::now(), revision));
-        super::support::eventually("a millisecond has passed", || async {
-            (moments.last().unwrap().0.elapsed().unwrap() >= MILLISECOND).then_some(())
-        })
-        .await;
+        moments.push((last_millisecond().await, revision));
     }
     let mut archiver = Archiver::start(&client, &folder, plan);
     archiver.archived(moments.last().unwrap().1).await;
@@ -221,7 +219,7 @@ async fn history_compacted_before_archiving_is_reported_as_a_gap() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
     let (client, folder) = (nodes[0].client(), dir.path().join("archive"));
-    let write = |value: &'static str| async { client.put_with(put("k", value)).await.unwrap().0.revision };
+    let write = |value: &'static str| async { client.put("k", value).await.unwrap() };
     let mut archiver = Archiver::start(&client, &folder, plan(None));
     let before = write("1").await;
     archiver.archived(before).await;
@@ -272,7 +270,7 @@ async fn damaged_archives_are_detected_and_not_continued() {
     assert!(second.contains("another archiver"), "{second}");
     let mut files = Vec::new();
     for number in 0..4 {
-        let revision = client.put_with(put("k", &number.to_string())).await.unwrap().0.revision;
+        let revision = client.put("k", number.to_string()).await.unwrap();
         let file = archiver.until("a file is complete", |event| match event {
             ArchiveEvent::Changes { backup, file } => {
                 (backup.info.revision >= revision).then(|| (file.to_string(), revision))
@@ -327,7 +325,7 @@ async fn damaged_archives_are_detected_and_not_continued() {
     let secret = other.path().join("secret");
     let key = BackupKey::generate();
     let mut archiver = Archiver::start(&foreign[0].client(), &secret, plan(Some(&key)));
-    let revision = foreign[0].client().put_with(put("k", "v")).await.unwrap().0.revision;
+    let revision = foreign[0].client().put("k", "v").await.unwrap();
     archiver.archived(revision).await;
     archiver.stop().await;
     for wrong in [None, Some(BackupKey::generate())] {
@@ -360,7 +358,7 @@ async fn expired_backups_are_removed_in_complete_chains() {
         .await;
     stop.store(true, Ordering::Relaxed);
     writing.await.unwrap();
-    let last = client.put_with(put("last", "1")).await.unwrap().0.revision;
+    let last = client.put("last", "1").await.unwrap();
     archiver.archived(last).await;
     archiver.stop().await;
     let found = verify_archive(&folder, None).unwrap();

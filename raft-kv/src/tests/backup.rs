@@ -10,29 +10,20 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 
-use super::permissions::issued;
-use super::support::{cluster, config, eventually, put, tuning, value};
+use super::support::{cluster, config, connect, end, eventually, issued, open, put, tuning, value};
 use crate::{
     BackupKey, Client, Credentials, DeleteRequest, Error, EventKind, IssuedFor, KeyRange, KeyValue, Node,
     Overrides, RangeRequest, RestorePlan, RestoreTo, Revision, Role, StartError, WatchBatch, WatchRequest,
     restore_backup, verify_backup,
 };
 
-pub async fn open(dir: &Path) -> Node {
-    Node::open(dir, Overrides::default(), tuning()).await.unwrap()
-}
-
 fn plan(key: Option<&BackupKey>) -> RestorePlan {
     RestorePlan::default().key(key.cloned())
 }
 
-async fn connect(node: &Node, credentials: &Credentials) -> Result<Client, Error> {
-    Client::connect(&[node.addr().to_owned()], credentials.clone()).await
-}
-
 /// All keys with their metadata.
 pub async fn all(client: &Client) -> BTreeMap<Bytes, KeyValue> {
-    let request = RangeRequest { range: KeyRange::all(), ..RangeRequest::default() };
+    let request = RangeRequest::new(KeyRange::all());
     let mut stream = client.range_stream(request).await.unwrap();
     let mut found = BTreeMap::new();
     while let Some(chunk) = stream.next().await.unwrap() {
@@ -43,7 +34,7 @@ pub async fn all(client: &Client) -> BTreeMap<Bytes, KeyValue> {
 
 /// The keys at revision `to`, computed from the events of all revisions.
 pub async fn replayed(client: &Client, to: Revision) -> BTreeMap<Bytes, KeyValue> {
-    let request = WatchRequest { range: KeyRange::all(), start_revision: 1, ..WatchRequest::default() };
+    let request = WatchRequest { start_revision: 1, ..WatchRequest::new(KeyRange::all()) };
     let mut watch = client.watch(request).await.unwrap();
     let (mut keys, mut at) = (BTreeMap::new(), 1);
     while at < to {
@@ -72,11 +63,10 @@ pub fn writer(client: Client, number: u64, stop: Arc<AtomicBool>) -> tokio::task
         while !stop.load(Ordering::Relaxed) {
             let key = format!("{number}/{}", done * 7919 % 61);
             if done % 5 == 4 {
-                let range = KeyRange::key(key);
-                client.delete_with(DeleteRequest { range, prev_kv: false }).await.unwrap();
+                client.delete_with(DeleteRequest::key(key)).await.unwrap();
             } else {
                 let text = format!("{done} ").repeat(usize::try_from(done % 40).unwrap());
-                client.put_with(put(&key, &text)).await.unwrap();
+                client.put(&key, &text).await.unwrap();
             }
             done += 1;
         }
@@ -95,7 +85,7 @@ async fn a_backup_under_load_is_consistent() {
     let mut made = Vec::new();
     // Backups through members in this process, and one over QUIC.
     for (at, node) in nodes.iter().enumerate() {
-        let before = nodes[0].client().put_with(put("mark", &at.to_string())).await.unwrap().0.revision;
+        let before = nodes[0].client().put("mark", at.to_string()).await.unwrap();
         let file = dir.path().join(format!("{at}.backup"));
         let near = if at == 1 { connect(node, &asking).await.unwrap() } else { node.client() };
         let summary = near.backup(&file, None, false).await.unwrap();
@@ -122,7 +112,7 @@ async fn a_backup_under_load_is_consistent() {
         assert!(header.term > 1 << 20, "the term is a fencing token too");
         // Watches that start at an earlier revision are told that it was compacted.
         for start_revision in [1, summary.info.revision, restored.revision - 1] {
-            let request = WatchRequest { range: KeyRange::all(), start_revision, ..WatchRequest::default() };
+            let request = WatchRequest { start_revision, ..WatchRequest::new(KeyRange::all()) };
             let mut watch = node.client().watch(request).await.unwrap();
             let batch = watch.next().await.unwrap().unwrap();
             assert_eq!(batch, WatchBatch::Compacted(restored.revision), "from {start_revision}");
@@ -144,7 +134,7 @@ async fn an_encrypted_backup_keeps_the_root_and_known_clients() {
     let token = own.join_token(Role::Manager).await.unwrap();
     let id = |credentials: &Credentials| credentials.identity().unwrap().node;
     own.node_remove(id(&removed)).await.unwrap();
-    own.put_with(put("k", "v")).await.unwrap();
+    own.put("k", "v").await.unwrap();
     let (file, key) = (dir.path().join("backup"), BackupKey::generate());
     // A client needs an administrator's certificate for a backup, with or without the keys.
     let asking = connect(&nodes[0], &kept).await.unwrap();
@@ -168,7 +158,7 @@ async fn an_encrypted_backup_keeps_the_root_and_known_clients() {
     let node = open(&place.data_dir).await;
     let again = connect(&node, &kept).await.unwrap();
     assert_eq!(value(&again, "k").await.as_deref(), Some("v"));
-    again.put_with(put("k", "w")).await.unwrap();
+    again.put("k", "w").await.unwrap();
     for (who, credentials) in
         [("removed", &removed), ("late", &late), ("unknown", &unknown), ("member", &old_member)]
     {
@@ -185,7 +175,7 @@ async fn an_encrypted_backup_keeps_the_root_and_known_clients() {
     assert!(Node::join(joiner.clone(), &token, &endpoints).await.is_err());
     let token = node.client().join_token(Role::Manager).await.unwrap();
     let second = Node::join(joiner, &token, &endpoints).await.unwrap();
-    eventually("the new member has the state", || async {
+    eventually("the new member has the state", async || {
         (second.client().get("k").await.ok().flatten()?.value == "w").then_some(())
     })
     .await;
@@ -200,9 +190,7 @@ async fn an_encrypted_backup_keeps_the_root_and_known_clients() {
     let (old, new) = (kept.identity().unwrap(), renewed.identity().unwrap());
     assert_eq!((new.cluster, new.node), (restored.cluster, old.node));
     connect(&second, &renewed).await.unwrap();
-    for node in nodes.drain(..).chain([second, node]) {
-        let _ = node.shutdown().await;
-    }
+    end(nodes.drain(..).chain([second, node])).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -210,7 +198,7 @@ async fn damaged_backups_are_rejected_and_existing_data_is_kept() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
     for number in 0..40 {
-        nodes[0].client().put_with(put(&format!("k{number}"), &"x".repeat(2000))).await.unwrap();
+        nodes[0].client().put(format!("k{number}"), "x".repeat(2000)).await.unwrap();
     }
     let file = dir.path().join("backup");
     let client = nodes[0].client();
@@ -271,7 +259,7 @@ async fn a_locked_cluster_stays_locked_and_users_keep_their_passwords() {
     let (_, old_token) = client.authenticate("root", "secret").await.unwrap();
     let unlock = client.autolock(true).await.unwrap().key.unwrap();
     let unlock: crate::UnlockKey = unlock.0.parse().unwrap();
-    eventually("the keys are replaced", || async {
+    eventually("the keys are replaced", async || {
         let status = client.lock_status().await.ok()?;
         (status.settled && status.locked).then_some(())
     })
@@ -291,7 +279,7 @@ async fn a_locked_cluster_stays_locked_and_users_keep_their_passwords() {
         let overrides = Overrides::default().unlocking(UnlockMode::Key(unlock.clone()));
         let node = Node::open(&place.data_dir, overrides, tuning()).await.unwrap();
         let client = node.client();
-        eventually("the member leads", || async { client.put_with(put("k", "v")).await.ok() }).await;
+        eventually("the member leads", async || client.put("k", "v").await.ok()).await;
         assert_eq!(client.authenticate("root", "secret").await.is_ok(), key.is_some());
         let local = node.local();
         let asked = local.caller(Some(&old_token), None);
@@ -319,11 +307,11 @@ async fn incremental_backups_restore_every_revision() {
     let writers: Vec<_> = (0..2).map(|number| writer(client.clone(), number, stop.clone())).collect();
     let key = BackupKey::generate();
     // The first backup must not be empty.
-    client.put_with(put("mark", "0")).await.unwrap();
+    client.put("mark", "0").await.unwrap();
     let full = client.backup(&at("full"), Some(&key), false).await.unwrap();
     let mut files = vec![at("full")];
     for number in 1..4 {
-        client.put_with(put("mark", &number.to_string())).await.unwrap();
+        client.put("mark", number.to_string()).await.unwrap();
         let file = at(&format!("part-{number}"));
         let made = client.backup_since(files.last().unwrap(), &file, Some(&key), false).await.unwrap();
         let before = verify_backup(files.last().unwrap(), Some(&key)).unwrap();

@@ -2,6 +2,7 @@
 //! certificate. No call fails, and no event is lost or duplicated.
 
 use std::path::{Path, PathBuf};
+use std::slice::from_ref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -9,12 +10,15 @@ use std::time::Duration;
 use raft_kv_types::CaRequest;
 use tokio::task::JoinHandle;
 
-use super::permissions::issued;
-use super::support::{cluster, config, eventually, put, tuning};
+use super::load::Load;
+use super::support::{block_on, cluster, config, eventually, issued, put, shut_down, tuning};
 use crate::{
     Client, Credentials, Error, IssuedFor, KeyRange, Node, NodeKey, WatchBatch, WatchRequest,
     read_credentials_in, renew_once, write_credentials,
 };
+
+/// The pause of a writer after each write.
+const PAUSE: Duration = Duration::from_millis(5);
 
 /// Creates a client certificate in its own directory.
 async fn client(node: &Node, dir: &Path, name: &str) -> PathBuf {
@@ -31,88 +35,11 @@ fn addresses(nodes: &[Node]) -> Vec<String> {
 async fn rotated(client: &Client, deadline: u64, stolen: bool) {
     let old = client.ca_status().await.unwrap();
     client.trust(CaRequest::Rotate { new: None, deadline, stolen }).await.unwrap();
-    eventually("the rotation completes", || async {
+    eventually("the rotation completes", async || {
         let now = client.ca_status().await.ok()?;
         (now.rotation.is_none() && now.digests != old.digests).then_some(())
     })
     .await;
-}
-
-/// Writers and watchers that use one client. Each write has a unique number.
-struct Load {
-    end: Arc<AtomicBool>,
-    written: Arc<AtomicU64>,
-    writers: Vec<JoinHandle<Result<u64, Error>>>,
-    watchers: Vec<JoinHandle<Result<Vec<String>, Error>>>,
-}
-
-impl Load {
-    async fn start(client: &Client, writers: usize, watchers: usize) -> Self {
-        let (end, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let mut watching = Vec::new();
-        for _ in 0..watchers {
-            let range = KeyRange::prefix("load/");
-            let mut watch = client.watch(WatchRequest { range, ..WatchRequest::default() }).await.unwrap();
-            watching.push(tokio::spawn(async move {
-                let mut seen = Vec::new();
-                while let Some(batch) = watch.next().await? {
-                    let WatchBatch::Changes(changes) = batch else { continue };
-                    for event in changes.iter().flat_map(|change| &change.events) {
-                        if event.kv.key == "load/end" {
-                            return Ok(seen);
-                        }
-                        seen.push(String::from_utf8(event.kv.value.to_vec()).unwrap());
-                    }
-                }
-                Ok(seen)
-            }));
-        }
-        let write = |number: usize| {
-            let (client, end, written) = (client.clone(), end.clone(), written.clone());
-            tokio::spawn(async move {
-                let mut done = 0;
-                while !end.load(Ordering::Relaxed) {
-                    client.put_with(put("load/n", &format!("{number} {done}"))).await?;
-                    done += 1;
-                    written.fetch_add(1, Ordering::Relaxed);
-                    tokio::time::sleep(Duration::from_millis(5)).await;
-                }
-                Ok(done)
-            })
-        };
-        let writers = (0..writers).map(write).collect();
-        Self { end: end.clone(), written: written.clone(), writers, watchers: watching }
-    }
-
-    /// Waits for `writes` more writes, or until one fails.
-    async fn go_on(&self, writes: u64) {
-        let until = self.written.load(Ordering::Relaxed) + writes;
-        eventually("writes continue", || async {
-            let failed = self.writers.iter().any(JoinHandle::is_finished);
-            (failed || self.written.load(Ordering::Relaxed) >= until).then_some(())
-        })
-        .await;
-    }
-
-    /// Stops the load and returns the first problem.
-    async fn stop(self, own: &Client) -> Result<(), String> {
-        self.end.store(true, Ordering::Relaxed);
-        let mut written = Vec::new();
-        for (number, writer) in self.writers.into_iter().enumerate() {
-            let done = writer.await.unwrap().map_err(|error| format!("a write: {error}"))?;
-            written.extend((0..done).map(|at| format!("{number} {at}")));
-        }
-        written.sort();
-        own.put_with(put("load/end", "")).await.map_err(|error| error.to_string())?;
-        for watcher in self.watchers {
-            let mut seen = watcher.await.unwrap().map_err(|error| format!("a watch: {error}"))?;
-            seen.sort();
-            if seen != written {
-                return Err(format!("{} events of {} writes", seen.len(), written.len()));
-            }
-        }
-        if written.is_empty() { Err("nothing was written".into()) } else { Ok(()) }
-    }
 }
 
 async fn through_rotations(
@@ -125,7 +52,7 @@ async fn through_rotations(
     let nodes = cluster(dir.path(), names).await;
     let files = client(&nodes[0], dir.path(), "kept").await;
     let client = Client::connect_renewing(&addresses(&nodes), &files).await.unwrap();
-    let load = Load::start(&client, 3, 5).await;
+    let load = Load::start(&vec![client.clone(); 3], &vec![client.clone(); 5], PAUSE).await;
     for _ in 0..rotations {
         rotated(&nodes[0].client(), deadline, stolen).await;
     }
@@ -138,12 +65,10 @@ async fn through_rotations(
         assert!(renewals.renewed >= rotations, "{renewals:?}");
         // The files contain valid credentials.
         let again = Client::connect(&addresses(&nodes), read_credentials_in(&files).unwrap()).await.unwrap();
-        again.put_with(put("k", "v")).await.unwrap();
+        again.put("k", "v").await.unwrap();
     }
     drop(client);
-    for node in nodes {
-        node.shutdown().await.unwrap();
-    }
+    shut_down(nodes).await;
     result
 }
 
@@ -170,12 +95,10 @@ async fn clients_that_share_a_certificate_all_get_the_new_root() {
     // The cluster has seen one of the clients with the newest root. The connections of the others
     // may be closed during their first call.
     for program in &programs {
-        eventually("the client is admitted", || async { program.put_with(put("k", "v")).await.ok() }).await;
+        eventually("the client is admitted", async || program.put("k", "v").await.ok()).await;
     }
     drop(programs);
-    for node in nodes {
-        node.shutdown().await.unwrap();
-    }
+    shut_down(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -185,14 +108,10 @@ async fn a_watch_continues_on_another_member() {
     let files = client(&nodes[0], dir.path(), "kept").await;
     // The client is connected to the first endpoint.
     let client = Client::connect_renewing(&addresses(&nodes), &files).await.unwrap();
-    let watching = Load::start(&client, 0, 5).await;
-    let load = Load::start(&nodes[1].client(), 2, 0).await;
+    let load = Load::start(&vec![nodes[1].client(); 2], &vec![client.clone(); 5], PAUSE).await;
     tokio::time::timeout(Duration::from_secs(30), nodes.remove(0).shutdown()).await.unwrap().unwrap();
-    eventually("writes continue", || async { nodes[0].client().put_with(put("other", "v")).await.ok() })
-        .await;
-    let both =
-        Load { end: load.end, written: load.written, writers: load.writers, watchers: watching.watchers };
-    both.stop(&nodes[0].client()).await.unwrap();
+    eventually("writes continue", async || nodes[0].client().put("other", "v").await.ok()).await;
+    load.stop(&nodes[0].client()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -202,7 +121,7 @@ async fn a_certificate_is_renewed_in_time() {
     let node = Node::create(config(dir.path(), "a").tuning(tuning)).await.unwrap();
     let files = client(&node, dir.path(), "kept").await;
     let client = Client::connect_renewing(&[node.addr().to_owned()], &files).await.unwrap();
-    let load = Load::start(&client, 1, 1).await;
+    let load = Load::start(from_ref(&client), from_ref(&client), PAUSE).await;
     let mut renewals = client.renewals().unwrap();
     let done = tokio::time::timeout(Duration::from_secs(30), renewals.wait_for(|now| now.renewed >= 2));
     done.await.expect("the certificate is renewed in time").unwrap();
@@ -260,10 +179,8 @@ mod mutations {
     use super::*;
     use crate::mutation::{self, Mutation, with};
 
-    /// Runs the test on a single thread, so that the mutation affects the client and the server.
     fn run<R>(bug: Mutation, test: impl Future<Output = R>) -> R {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        with(Some(bug), || runtime.block_on(test))
+        with(Some(bug), || block_on(test))
     }
 
     #[test]

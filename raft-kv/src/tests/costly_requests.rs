@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::support::{cluster, put};
+use super::support::{cluster, committed, put, shut_down};
 use crate::{
     Client, Compare, CompareOp, CompareTarget, DeleteRequest, Error, KeyRange, Node, RangeRequest, Rejection,
     Txn, TxnOp, TxnOpResponse,
@@ -26,11 +26,7 @@ async fn cluster_with_keys(dir: &Path) -> Vec<Node> {
 }
 
 fn count(range: KeyRange) -> TxnOp {
-    TxnOp::Range(RangeRequest { range, count_only: true, ..RangeRequest::default() })
-}
-
-async fn committed(client: &Client) -> u64 {
-    client.info().await.unwrap().1.committed
+    TxnOp::Range(RangeRequest { count_only: true, ..RangeRequest::new(range) })
 }
 
 /// Eight clients send a transaction of 8 KB that counts all keys 120 times. Each is rejected before
@@ -57,7 +53,7 @@ async fn costly_transactions_do_not_enter_the_log() {
     let other = nodes[1].client();
     let mut puts = 0;
     while puts < 50 || callers.iter().any(|caller| !caller.is_finished()) {
-        other.put_with(put("other", &puts.to_string())).await.unwrap();
+        other.put("other", puts.to_string()).await.unwrap();
         puts += 1;
     }
     for caller in callers {
@@ -67,9 +63,7 @@ async fn costly_transactions_do_not_enter_the_log() {
     // The cluster itself may have added a few entries in the meantime.
     assert!(entries < puts + 30, "{entries} entries for {puts} puts");
     assert!(other.get("a").await.unwrap().is_none());
-    for node in nodes {
-        node.shutdown().await.unwrap();
-    }
+    shut_down(nodes).await;
 }
 
 /// Ranges, conditions over ranges and large deletes work as long as they are within the limits, on
@@ -97,10 +91,8 @@ async fn transactions_with_ranges_get_their_results() {
             .collect();
         assert_eq!((response.succeeded, counts), (true, vec![3000 + number as i64, 3001 + number as i64]));
     }
-    let all = DeleteRequest { range: KeyRange::prefix("k/"), ..DeleteRequest::default() };
+    let all = DeleteRequest::prefix("k/");
     let (_, deleted) = nodes[1].client().delete_with(all).await.unwrap();
     assert_eq!(deleted.deleted as usize, KEYS + 2);
-    for node in nodes {
-        node.shutdown().await.unwrap();
-    }
+    shut_down(nodes).await;
 }

@@ -11,11 +11,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use raft_kv_formats::messages::{JoinRequest, Request, Response, ServiceResult, WaitingMember};
 use raft_kv_net::MemberConnection;
-use raft_kv_net::pki::TokenClaim;
+use raft_kv_net::pki::{JoinSecret, TokenClaim};
 use raft_kv_types::codec::Wire;
 use test_kit::free_addr;
 
-use super::support::{cluster, config, eventually, logs, put, retried, tuning, value, voters};
+use super::support::{
+    cluster, config, end, eventually, free_space, logs, make_leader, put, retried, shut_down, tuning, until,
+    value, voters, wait_for_leader, wait_for_voters,
+};
 use crate::{
     Client, ClusterToken, Config, Credentials, Error, FreeSpace, Node, NodeId, NodeKey, Rejection,
     RestorePlan, Role, StartError, credentials_of, enroll, holds_member, readmit, restore_backup,
@@ -32,7 +35,7 @@ fn configs(dir: &Path, names: &[&str]) -> Vec<Config> {
 
 /// Starts a member as soon as its address is free.
 async fn started(config: &Config) -> Node {
-    retried(|| async {
+    retried(async || {
         let started = Node::start(config.clone()).await;
         assert!(
             started.as_ref().err().is_none_or(|error| error.to_string().contains("in use")),
@@ -45,23 +48,17 @@ async fn started(config: &Config) -> Node {
 
 async fn have_joined(nodes: &[&Node]) {
     let client = nodes[0].client();
-    eventually("all members vote", || async { (voters(&client).await == nodes.len()).then_some(()) }).await;
+    wait_for_voters(&client, nodes.len()).await;
     let ids: BTreeSet<NodeId> = nodes.iter().map(|node| node.id()).collect();
     let (_, members) = client.members().await.unwrap();
     assert_eq!(members.iter().map(|member| member.record.id).collect::<BTreeSet<_>>(), ids);
     assert!(nodes.iter().all(|node| node.cluster() == nodes[0].cluster()));
 }
 
-async fn end<const N: usize>(nodes: [Node; N]) {
-    for node in nodes {
-        node.shutdown().await.unwrap();
-    }
-}
-
 /// Waits until a member listens at the address of `config`.
 async fn listens(config: &Config) {
     let addr = config.listen_addr.to_string();
-    eventually("the member listens", || async { MemberConnection::unverified(&addr).await.ok() }).await;
+    eventually("the member listens", async || MemberConnection::unverified(&addr).await.ok()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -83,7 +80,7 @@ async fn members_form_one_cluster_in_any_start_order() {
         have_joined(&[&one, &two, &three]).await;
         let tokens = one.client().tokens().await.unwrap();
         assert_eq!((tokens.len(), tokens[0].0.as_str(), tokens[0].1.expires), (1, "cluster", None));
-        end([one, two, three]).await;
+        shut_down([one, two, three]).await;
     }
 }
 
@@ -93,7 +90,7 @@ async fn the_first_member_returns_with_an_empty_disk() {
     let configs = configs(dir.path(), &["a", "b", "c"]);
     let (a, b, c) = tokio::join!(started(&configs[0]), started(&configs[1]), started(&configs[2]));
     have_joined(&[&a, &b, &c]).await;
-    a.client().put_with(put("k", "v")).await.unwrap();
+    a.client().put("k", "v").await.unwrap();
     let old = a.id();
     a.shutdown().await.unwrap();
     fs::remove_dir_all(&configs[0].data_dir).unwrap();
@@ -102,13 +99,29 @@ async fn the_first_member_returns_with_an_empty_disk() {
     assert_ne!(a.id(), old);
     have_joined(&[&a, &b, &c]).await;
     assert_eq!(value(&a.client(), "k").await.as_deref(), Some("v"));
-    end([a, b, c]).await;
+    shut_down([a, b, c]).await;
 }
 
 /// Tells the first member of the list that the one at `position` has no data.
 async fn announce(config: &Config, position: u64, endpoints: &[String]) -> Result<Response, Error> {
     let first = config.listen_addr.to_string();
     announce_on(&MemberConnection::unverified(&first).await?, config, position, endpoints).await
+}
+
+/// Tells the first of three members, as soon as it listens, that the others have no data.
+async fn announce_others(first: &Config, list: &[String]) {
+    listens(first).await;
+    for position in [1, 2] {
+        // The member may close the connection before its response arrives.
+        let _ = announce(first, position, list).await;
+    }
+}
+
+/// The request with which the member `b` joins.
+fn join_request(secret: &JoinSecret, key: &NodeKey, addr: &str) -> Request {
+    let (secret, request) = (secret.to_text().into(), key.request().into());
+    let (name, addr, client_url) = ("b".into(), addr.into(), String::new());
+    Request::Join(JoinRequest { secret, request, name, addr, client_url, kind: None })
 }
 
 async fn announce_on(
@@ -144,7 +157,7 @@ async fn the_first_member_creates_no_cluster_without_the_others() {
         assert!(!holds_member(&first.data_dir), "the third member may have data");
         // That was the only obstacle. The member may close the connection before its response arrives.
         let _ = announce(first, 2, &list).await;
-        eventually("the cluster is created", || async { holds_member(&first.data_dir).then_some(()) }).await;
+        until("the cluster is created", async || holds_member(&first.data_dir)).await;
     };
     tokio::select! {
         started = &mut starting => panic!("it must not serve clients alone: {started:?}"),
@@ -163,7 +176,7 @@ async fn the_first_member_creates_no_cluster_without_the_others() {
     let mut write = pin!(write);
     let second = async {
         let b = started(&configs[1]).await;
-        eventually("it votes", || async { (voters(&b.client()).await == 2).then_some(()) }).await;
+        wait_for_voters(&b.client(), 2).await;
         b
     };
     let b = tokio::select! {
@@ -175,7 +188,7 @@ async fn the_first_member_creates_no_cluster_without_the_others() {
     let a = a.unwrap();
     have_joined(&[&a, &b, &c]).await;
     assert_eq!(value(&c.client(), "k").await.as_deref(), Some("v"));
-    end([a, b, c]).await;
+    shut_down([a, b, c]).await;
 }
 
 /// Regression test: it took the members that wait for it for ones that reject its certificate.
@@ -185,12 +198,8 @@ async fn the_first_member_stops_just_after_it_created_the_cluster() {
     let configs = configs(dir.path(), &["a", "b", "c"]);
     let (first, list) = (&configs[0], configs[0].join.clone().unwrap().1);
     let created = async {
-        listens(first).await;
-        for position in [1, 2] {
-            // The member may close the connection before its response arrives.
-            let _ = announce(first, position, &list).await;
-        }
-        eventually("the cluster is created", || async { holds_member(&first.data_dir).then_some(()) }).await;
+        announce_others(first, &list).await;
+        until("the cluster is created", async || holds_member(&first.data_dir)).await;
     };
     tokio::select! {
         started = Node::start(first.clone()) => panic!("it must not serve clients alone: {started:?}"),
@@ -199,7 +208,7 @@ async fn the_first_member_stops_just_after_it_created_the_cluster() {
     let again = retried(|| Node::start(first.clone()));
     let (a, b, c) = tokio::join!(again, started(&configs[1]), started(&configs[2]));
     have_joined(&[&a, &b, &c]).await;
-    end([a, b, c]).await;
+    shut_down([a, b, c]).await;
 }
 
 /// Regression test: such members waited forever for the data of the old cluster.
@@ -209,11 +218,7 @@ async fn members_without_data_leave_a_cluster_that_no_longer_exists() {
     let configs = configs(dir.path(), &["a", "b", "c"]);
     let (first, list) = (&configs[0], configs[0].join.clone().unwrap().1);
     let joined = async {
-        listens(first).await;
-        for position in [1, 2] {
-            // The member may close the connection before its response arrives.
-            let _ = announce(first, position, &list).await;
-        }
+        announce_others(first, &list).await;
         // Its disk has no space for the data.
         let full = tuning().free_space(FreeSpace::Custom(Arc::new(|| 0u64)));
         started(&configs[1].clone().tuning(full)).await
@@ -231,7 +236,7 @@ async fn members_without_data_leave_a_cluster_that_no_longer_exists() {
     };
     let (a, b, c) = tokio::join!(started(&empty), again, started(&configs[2]));
     have_joined(&[&a, &b, &c]).await;
-    end([a, b, c]).await;
+    shut_down([a, b, c]).await;
 }
 
 /// Regression test: members whose first certificates were not valid, because a clock was wrong, could not
@@ -245,14 +250,7 @@ async fn members_of_a_new_cluster_get_other_certificates() {
     let join = || async {
         let connection = MemberConnection::unverified(&list[0]).await.ok()?;
         announce_on(&connection, first, 1, &list).await.ok()?;
-        let request = Request::Join(JoinRequest {
-            secret: secret.to_text().into(),
-            request: key.request().into(),
-            name: "b".into(),
-            addr: list[1].clone(),
-            client_url: String::new(),
-            kind: None,
-        });
+        let request = join_request(&secret, &key, &list[1]);
         let answered = connection.call(request.to_bytes()).await.ok()?;
         match ServiceResult::from_bytes(answered).unwrap() {
             Ok((_, Response::Joined(joined))) => Some(joined),
@@ -260,11 +258,7 @@ async fn members_of_a_new_cluster_get_other_certificates() {
         }
     };
     let readmitted = async {
-        listens(first).await;
-        for position in [1, 2] {
-            // The member may close the connection before its response arrives.
-            let _ = announce(first, position, &list).await;
-        }
+        announce_others(first, &list).await;
         let joined = eventually("a member joins the new cluster", join).await;
         let credentials = Credentials::new(&key, &joined.chain, &joined.roots);
         readmit(&credentials, &token.0, &list[..1]).await.unwrap();
@@ -282,7 +276,7 @@ async fn members_with_a_wrong_cluster_token_are_rejected() {
     let one = configs(dir.path(), &["a"]).remove(0);
     let (token, list) = one.join.clone().unwrap();
     let a = started(&one).await;
-    eventually("the member leads", || async { a.client().get("k").await.ok() }).await;
+    wait_for_leader(&a).await;
     let two = config(dir.path(), "b");
     let wrong = ClusterToken::generate().to_string();
     for started in [
@@ -296,7 +290,7 @@ async fn members_with_a_wrong_cluster_token_are_rejected() {
     }
     let b = Node::join(two, &token.0, &list).await.unwrap();
     have_joined(&[&a, &b]).await;
-    end([b, a]).await;
+    shut_down([b, a]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -305,7 +299,7 @@ async fn the_cluster_token_enrolls_administrators() {
     let one = configs(dir.path(), &["a"]).remove(0);
     let (token, endpoints) = one.join.clone().unwrap();
     let a = started(&one).await;
-    eventually("the member leads", || async { a.client().get("k").await.ok() }).await;
+    wait_for_leader(&a).await;
     let client = Client::connect(&endpoints, enroll(&token.0, &endpoints, "x").await.unwrap()).await.unwrap();
     // Only administrators can list the tokens.
     assert_eq!(client.tokens().await.unwrap().len(), 1);
@@ -313,7 +307,7 @@ async fn the_cluster_token_enrolls_administrators() {
     let other = client.join_token(Role::Manager).await.unwrap();
     let refused = enroll(&other, &endpoints, "x").await;
     assert!(matches!(refused, Err(Error::Rejected(Rejection::InvalidJoinToken { .. }))), "{refused:?}");
-    end([a]).await;
+    shut_down([a]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -321,18 +315,11 @@ async fn a_member_that_was_started_again_while_it_joined_can_join() {
     let dir = tempfile::tempdir().unwrap();
     let one = configs(dir.path(), &["a"]).remove(0);
     let a = started(&one).await;
-    eventually("the member leads", || async { a.client().get("k").await.ok() }).await;
+    wait_for_leader(&a).await;
     let secret = one.join.unwrap().0.0.parse::<ClusterToken>().unwrap().secret();
     let addr = free_addr().unwrap().to_string();
     let join = || async {
-        let request = Request::Join(JoinRequest {
-            secret: secret.to_text().into(),
-            request: NodeKey::generate().request().into(),
-            name: "b".into(),
-            addr: addr.clone(),
-            client_url: String::new(),
-            kind: None,
-        });
+        let request = join_request(&secret, &NodeKey::generate(), &addr);
         let connection = MemberConnection::unverified(a.addr()).await.unwrap();
         ServiceResult::from_bytes(connection.call(request.to_bytes()).await.unwrap()).unwrap()
     };
@@ -344,7 +331,7 @@ async fn a_member_that_was_started_again_while_it_joined_can_join() {
     }
     let third = join().await;
     assert!(matches!(third, Ok((_, Response::Joined(_)))), "{third:?}");
-    end([a]).await;
+    shut_down([a]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -368,7 +355,7 @@ async fn a_member_waits_for_the_cluster_that_it_joins() {
     };
     let (b, a) = tokio::join!(started(&second), opened);
     have_joined(&[&a, &b]).await;
-    end([b, a]).await;
+    shut_down([b, a]).await;
 }
 
 /// Regression test: a member without data could not respond to a leader that had joined after it.
@@ -379,20 +366,13 @@ async fn a_new_member_gets_its_data_from_a_later_one() {
     let (token, endpoints) = (a.client().join_token(Role::Manager).await.unwrap(), [a.addr().to_owned()]);
     // It accepts no data yet.
     let free = Arc::new(AtomicU64::new(0));
-    let measured = free.clone();
-    let free_space = FreeSpace::Custom(Arc::new(move || measured.load(Ordering::Relaxed)));
-    let full = config(dir.path(), "b").tuning(tuning().free_space(free_space));
+    let full = config(dir.path(), "b").tuning(tuning().free_space(free_space(&free)));
     let b = Node::join(full, &token, &endpoints).await.unwrap();
     let c = Node::join(config(dir.path(), "c"), &token, &endpoints).await.unwrap();
-    let client = a.client();
-    eventually("the last member leads", || async {
-        let _ = client.move_leader(Some(c.id())).await;
-        (c.leadership().borrow().leader == Some(c.id())).then_some(())
-    })
-    .await;
+    make_leader(&a.client(), &c).await;
     free.store(1 << 40, Ordering::Relaxed);
     have_joined(&[&a, &b, &c]).await;
-    end([a, b, c]).await;
+    shut_down([a, b, c]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -419,7 +399,7 @@ async fn a_lost_voter_is_replaced_by_its_name_and_address() {
 
     let old = c.id();
     c.shutdown().await.unwrap();
-    eventually("the address is free", || async { std::net::UdpSocket::bind(&addr).ok() }).await;
+    eventually("the address is free", async || std::net::UdpSocket::bind(&addr).ok()).await;
     // With another address, it is another member.
     let refused = Node::join(same_name("d", &other_addr), &token, &endpoints).await;
     assert!(matches!(refused, Err(StartError::Rejected(Rejection::MemberConflict { .. }))), "{refused:?}");
@@ -429,10 +409,8 @@ async fn a_lost_voter_is_replaced_by_its_name_and_address() {
 
     // Without a quorum, nothing is changed.
     let old = c.id();
-    for node in [b, c] {
-        let _ = node.shutdown().await;
-    }
-    eventually("the address is free", || async { std::net::UdpSocket::bind(&addr).ok() }).await;
+    end([b, c]).await;
+    eventually("the address is free", async || std::net::UdpSocket::bind(&addr).ok()).await;
     let refused = Node::join(same_name("e", &addr), &token, &endpoints).await;
     assert!(
         matches!(refused, Err(StartError::Cluster(Error::NotDone(_) | Error::Unknown(_)))),
@@ -446,10 +424,10 @@ async fn a_lost_voter_is_replaced_by_its_name_and_address() {
 async fn members_join_a_restored_cluster_with_the_cluster_token() {
     let dir = tempfile::tempdir().unwrap();
     let old = started(&config(dir.path(), "old")).await;
-    eventually("a write succeeds", || async { old.client().put("k", "v").await.ok() }).await;
+    eventually("a write succeeds", async || old.client().put("k", "v").await.ok()).await;
     let file = dir.path().join("backup");
     old.client().backup(&file, None, false).await.unwrap();
-    end([old]).await;
+    shut_down([old]).await;
 
     let configs = configs(dir.path(), &["a", "b", "c"]);
     let token: ClusterToken = configs[1].join.as_ref().unwrap().0.0.parse().unwrap();
@@ -459,5 +437,5 @@ async fn members_join_a_restored_cluster_with_the_cluster_token() {
     let (a, b, c) = tokio::join!(started(&configs[0]), started(&configs[1]), started(&configs[2]));
     have_joined(&[&a, &b, &c]).await;
     assert_eq!(value(&a.client(), "k").await.as_deref(), Some("v"));
-    end([a, b, c]).await;
+    shut_down([a, b, c]).await;
 }

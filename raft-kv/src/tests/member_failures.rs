@@ -4,7 +4,9 @@ use std::fs;
 
 use test_kit::copy;
 
-use super::support::{cluster, config, eventually, put, tuning, value, voters};
+use super::support::{
+    cluster, config, eventually, join, make_leader, open, put, tuning, value, voters, wait_for_voters,
+};
 use crate::{Error, MemberRole, Node, Overrides, Role};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -22,7 +24,7 @@ async fn a_removed_member_stops_with_a_reason() {
     let Error::Stopped(why) = gone.stopped().await else { panic!("the member stops") };
     assert!(why.contains("removed"), "{why}");
     assert!(gone.shutdown().await.is_err());
-    nodes[0].client().put_with(put("k", "v")).await.unwrap();
+    nodes[0].client().put("k", "v").await.unwrap();
     // The certificate is rejected, also after a restart.
     match Node::open(&dir.path().join("c"), Overrides::default(), tuning()).await {
         Err(_) => {}
@@ -41,7 +43,7 @@ async fn the_leader_can_be_removed_and_the_last_voter_cannot() {
     let other = nodes.iter().find(|node| node.id() != leader).unwrap();
     let (_, members) = other.client().member_remove(leader, true).await.unwrap();
     assert_eq!(members.len(), 1);
-    other.client().put_with(put("k", "v")).await.unwrap();
+    other.client().put("k", "v").await.unwrap();
     let refused = other.client().member_remove(other.id(), false).await.unwrap_err().to_string();
     assert!(refused.contains("only voter"), "{refused}");
 }
@@ -53,9 +55,8 @@ async fn a_member_that_does_not_respond_is_removed_without_force() {
     let gone = nodes.pop().unwrap();
     let id = gone.id();
     gone.shutdown().await.unwrap();
-    let removed = eventually("the member is removed", || async {
-        nodes[0].client().member_remove(id, false).await.ok()
-    });
+    let removed =
+        eventually("the member is removed", async || nodes[0].client().member_remove(id, false).await.ok());
     assert_eq!(removed.await.1.len(), 2);
 }
 
@@ -66,18 +67,12 @@ async fn a_restarted_member_accepts_a_leader_that_joined_in_the_meantime() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
     nodes.pop().unwrap().shutdown().await.unwrap();
-    let token = nodes[0].client().join_token(Role::Manager).await.unwrap();
-    let endpoints = [nodes[0].addr().to_owned()];
-    let new = Node::join(config(dir.path(), "d"), &token, &endpoints).await.unwrap();
-    eventually("the member leads", || async {
-        let _ = nodes[0].client().move_leader(Some(new.id())).await;
-        (new.leadership().borrow().leader == Some(new.id())).then_some(())
-    })
-    .await;
-    new.client().put_with(put("k", "v")).await.unwrap();
-    let back = Node::open(&dir.path().join("c"), Overrides::default(), tuning()).await.unwrap();
+    let new = join(&nodes[0], config(dir.path(), "d")).await;
+    make_leader(&nodes[0].client(), &new).await;
+    new.client().put("k", "v").await.unwrap();
+    let back = open(&dir.path().join("c")).await;
     // If the member kept rejecting the unknown leader, it would never catch up.
-    eventually("the member has caught up", || async {
+    eventually("the member has caught up", async || {
         let found = back.client().get("k").await.ok().flatten();
         found.map(|kv| assert_eq!(kv.value, "v"))
     })
@@ -93,9 +88,9 @@ async fn a_member_with_a_truncated_log_rejoins_with_a_new_id() {
     let (old_id, folder, image) = (old.id(), dir.path().join("c"), dir.path().join("image"));
     old.shutdown().await.unwrap();
     copy(&folder, &image);
-    let back = Node::open(&folder, Overrides::default(), tuning()).await.unwrap();
+    let back = open(&folder).await;
     for number in 0..50 {
-        back.client().put_with(put(&format!("k{number}"), "v")).await.unwrap();
+        back.client().put(format!("k{number}"), "v").await.unwrap();
     }
     back.shutdown().await.unwrap();
     // Restore everything except the marker to an earlier state, so that acknowledged log entries
@@ -103,12 +98,9 @@ async fn a_member_with_a_truncated_log_rejoins_with_a_new_id() {
     fs::copy(folder.join("log/marker"), image.join("log/marker")).unwrap();
     fs::remove_dir_all(&folder).unwrap();
     fs::rename(&image, &folder).unwrap();
-    let new = Node::open(&folder, Overrides::default(), tuning()).await.unwrap();
+    let new = open(&folder).await;
     assert_ne!(new.id(), old_id, "it must not vote or acknowledge under its old id");
-    eventually("the member is a voter again", || async {
-        (voters(&nodes[0].client()).await == 3).then_some(())
-    })
-    .await;
+    wait_for_voters(&nodes[0].client(), 3).await;
     assert_eq!(value(&new.client(), "k49").await.as_deref(), Some("v"));
     let (_, members) = nodes[0].client().members().await.unwrap();
     assert!(members.iter().all(|member| member.record.id != old_id && member.role == MemberRole::Voter));
@@ -126,7 +118,7 @@ async fn an_interrupted_join_can_be_repeated() {
     // The directory is lost before or after the member became a voter. In both cases, the name can
     // be used again.
     drop(joined);
-    eventually("the address is free", || async { std::net::UdpSocket::bind(first.listen_addr).ok() }).await;
+    eventually("the address is free", async || std::net::UdpSocket::bind(first.listen_addr).ok()).await;
     let (_, members) = nodes[0].client().members().await.unwrap_or_default();
     if members.iter().any(|member| member.record.id == id && member.role == MemberRole::Learner) {
         fs::remove_dir_all(&first.data_dir).unwrap();

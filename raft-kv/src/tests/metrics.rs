@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::support::{cluster, eventually, put};
+use super::support::{cluster, eventually, put, until};
 use crate::{Histogram, Node};
 
 fn count(histogram: &Histogram) -> u64 {
@@ -23,33 +23,33 @@ async fn members_measure_writes_and_the_traffic_between_them() {
     let leader = nodes.remove(0);
     assert_eq!(leader.leadership().borrow().leader, Some(leader.id()));
     let before = steps(&leader).await;
-    leader.client().put_with(put("k", "v")).await.unwrap();
-    eventually("each step of the write is measured", || async {
+    leader.client().put("k", "v").await.unwrap();
+    until("each step of the write is measured", async || {
         let after = steps(&leader).await;
-        before.iter().zip(after).all(|(before, after)| *before < after).then_some(())
+        before.iter().zip(after).all(|(before, after)| *before < after)
     })
     .await;
 
     let mut others: Vec<_> = nodes.iter().map(Node::id).collect();
     others.sort_unstable();
-    eventually("traffic with both members is counted", || async {
+    until("traffic with both members is counted", async || {
         let peers = leader.local().metrics().await.unwrap().peers;
         assert_eq!(peers.iter().map(|peer| peer.member).collect::<Vec<_>>(), others);
         let all = peers.iter().all(|peer| {
             peer.connected && peer.sent_bytes > 0 && peer.received_bytes > 0 && count(&peer.round_trip) > 0
         });
-        all.then_some(())
+        all
     })
     .await;
 
     assert_eq!(leader.local().metrics().await.unwrap().proposals.failed, 0);
     drop(nodes);
     let client = leader.client().with_timeout(Duration::from_secs(1));
-    client.put_with(put("k", "w")).await.unwrap_err();
-    eventually("the write has failed, and messages to the others are dropped", || async {
+    client.put("k", "w").await.unwrap_err();
+    until("the write has failed, and messages to the others are dropped", async || {
         let metrics = leader.local().metrics().await.unwrap();
         let dropped = metrics.peers.iter().all(|peer| !peer.connected && peer.send_failures > 0);
-        (metrics.proposals.failed > 0 && metrics.proposals.pending == 0 && dropped).then_some(())
+        metrics.proposals.failed > 0 && metrics.proposals.pending == 0 && dropped
     })
     .await;
 }

@@ -6,6 +6,7 @@ mod backup;
 mod certificate_renewal;
 mod costly_requests;
 mod formation;
+mod load;
 mod member_failures;
 mod metrics;
 mod moved_members;

@@ -7,7 +7,7 @@ use raft_kv_net::pki::has_alternative_name;
 use raft_kv_types::CaRequest;
 use test_kit::free_addr;
 
-use super::support::{cluster, eventually, put, retried, tuning, value};
+use super::support::{cluster, end, eventually, put, retried, shut_down, tuning, until, value};
 use crate::{Client, MemberRecord, Node, NodeId, Overrides};
 
 /// The host of members that have moved. The others are at 127.0.0.1, which is in every certificate.
@@ -31,7 +31,7 @@ async fn record(client: &Client, id: NodeId) -> Option<MemberRecord> {
 /// the host.
 async fn recorded(client: &Client, node: &Node, addr: &str) {
     let host = addr.rsplit_once(':').unwrap().0;
-    eventually("the address is recorded", || async {
+    eventually("the address is recorded", async || {
         let known = record(client, node.id()).await?;
         let chain = node.trust().credentials().chain;
         let is_named = chain.iter().any(|cert| has_alternative_name(cert, host));
@@ -42,7 +42,7 @@ async fn recorded(client: &Client, node: &Node, addr: &str) {
 }
 
 async fn writable(client: &Client) {
-    eventually("the cluster accepts writes", || async { client.put_with(put("k", "v")).await.ok() }).await;
+    eventually("the cluster accepts writes", async || client.put("k", "v").await.ok()).await;
 }
 
 /// If the first member did not return, the cluster would lose its quorum with the second one.
@@ -60,9 +60,7 @@ async fn members_can_be_moved_one_by_one() {
         nodes.push(moved);
     }
     writable(&nodes[0].client()).await;
-    for node in nodes {
-        node.shutdown().await.unwrap();
-    }
+    shut_down(nodes).await;
 }
 
 /// Each member gets the new address of one other at most. They tell each other the rest.
@@ -70,11 +68,9 @@ async fn members_can_be_moved_one_by_one() {
 async fn all_members_can_be_moved_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
-    nodes[0].client().put_with(put("before", "v")).await.unwrap();
+    nodes[0].client().put("before", "v").await.unwrap();
     let places: Vec<PathBuf> = nodes.iter().map(|node| node.data_dir().to_owned()).collect();
-    for node in nodes {
-        node.shutdown().await.unwrap();
-    }
+    shut_down(nodes).await;
     let (mut nodes, mut previous) = (Vec::new(), Vec::new());
     for place in &places {
         let addr = new_addr();
@@ -90,12 +86,9 @@ async fn all_members_can_be_moved_at_once() {
 
     // The members remember the new addresses, even if a crash resets their state to an older one.
     for place in &places {
-        eventually("the addresses are stored", || async {
+        until("the addresses are stored", async || {
             let file = std::fs::read_to_string(place.join("node")).unwrap();
-            nodes
-                .iter()
-                .all(|node| file.contains(&format!("member = {} {}\n", node.id(), node.addr())))
-                .then_some(())
+            nodes.iter().all(|node| file.contains(&format!("member = {} {}\n", node.id(), node.addr())))
         })
         .await;
     }
@@ -105,18 +98,14 @@ async fn all_members_can_be_moved_at_once() {
         nodes.push(opened(place, &Overrides::default()).await);
     }
     writable(&nodes[0].client()).await;
-    for node in nodes {
-        node.shutdown().await.unwrap();
-    }
+    shut_down(nodes).await;
 }
 
 /// Moves two members while the third one is off. Returns them and the directory of the third.
 async fn moved_without_one(dir: &Path) -> (Node, Node, PathBuf) {
     let nodes = cluster(dir, &["a", "b", "c"]).await;
     let places: Vec<PathBuf> = nodes.iter().map(|node| node.data_dir().to_owned()).collect();
-    for node in nodes {
-        node.shutdown().await.unwrap();
-    }
+    shut_down(nodes).await;
     let a = opened(&places[0], &Overrides::default().listen_addr(new_addr())).await;
     let overrides = Overrides::default().listen_addr(new_addr()).endpoints(vec![a.addr().to_owned()]);
     let b = opened(&places[1], &overrides).await;
@@ -133,9 +122,7 @@ async fn member_that_was_off_while_the_others_moved_returns() {
     let (a, b, place) = moved_without_one(dir.path()).await;
     let c = opened(&place, &Overrides::default()).await;
     writable(&c.client()).await;
-    for node in [a, b, c] {
-        node.shutdown().await.unwrap();
-    }
+    shut_down([a, b, c]).await;
 }
 
 /// The third member knows neither the addresses nor the keys of the others.
@@ -145,16 +132,14 @@ async fn member_that_was_off_returns_with_one_address_after_a_rotation() {
     let (a, b, place) = moved_without_one(dir.path()).await;
     let client = a.client();
     client.trust(CaRequest::Rotate { new: None, deadline: 1, stolen: false }).await.unwrap();
-    eventually("the rotation completes", || async {
+    eventually("the rotation completes", async || {
         client.ca_status().await.ok()?.rotation.is_none().then_some(())
     })
     .await;
     let c = opened(&place, &Overrides::default().endpoints(vec![b.addr().to_owned()])).await;
     writable(&c.client()).await;
     drop(client);
-    for node in [a, b, c] {
-        node.shutdown().await.unwrap();
-    }
+    shut_down([a, b, c]).await;
 }
 
 /// The recorded addresses of the others are wrong. They send the key over connections to the right
@@ -172,17 +157,13 @@ async fn member_that_was_off_gets_the_new_data_key() {
         client.member_update(MemberRecord { addr: wrong.into(), ..known }).await.unwrap();
     }
     client.autolock(true).await.unwrap();
-    eventually("the data key is replaced", || async {
-        client.lock_status().await.ok()?.settled.then_some(())
-    })
-    .await;
+    eventually("the data key is replaced", async || client.lock_status().await.ok()?.settled.then_some(()))
+        .await;
     let (token, _) = client.tokens().await.unwrap().remove(0);
     let c = opened(&place, &Overrides::default()).await;
-    eventually("the member can decrypt a token", || async { c.client().token_text(&token).await.ok() }).await;
+    eventually("the member can decrypt a token", async || c.client().token_text(&token).await.ok()).await;
     drop(client);
-    for node in [a, b, c] {
-        node.shutdown().await.unwrap();
-    }
+    shut_down([a, b, c]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -213,7 +194,5 @@ async fn a_wrong_address_does_not_cut_a_member_off() {
     b.shutdown().await.unwrap();
     let b = opened(&place, &Overrides::default().advertise_addr(right.clone())).await;
     recorded(&c.client(), &b, &right).await;
-    for node in [b, c] {
-        let _ = node.shutdown().await;
-    }
+    end([b, c]).await;
 }

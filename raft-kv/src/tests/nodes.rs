@@ -21,10 +21,12 @@ use crate::member::data_dir::DataDir;
 use crate::member::find_cluster::connect_with_token;
 use crate::member::keystore::Keystore;
 use crate::member::metadata_copies::COPIES_FILE;
-use crate::service::create_member::{MemberSettings, NewMember, store_joined_member};
+use crate::service::create_member::{NewMember, store_joined_member};
 use crate::service::node::Node;
 use crate::tests::support;
-use crate::tests::support::{config, eventually, put, retried, tuning, voters};
+use crate::tests::support::{
+    block_on, config, connect, end, eventually, join, open, put, retried, tuning, until, voters,
+};
 
 /// The documented limit is one second. Loaded machines get more time.
 const SHORT_TIME: Duration = Duration::from_secs(5);
@@ -33,18 +35,10 @@ async fn cluster(dir: &Path) -> Vec<Node> {
     support::cluster(dir, &["manager-alpha", "manager-bravo", "manager-charlie"]).await
 }
 
-async fn end(nodes: Vec<Node>) {
-    for node in nodes {
-        let _ = node.shutdown().await;
-    }
-}
-
 /// Credentials of a node that is recorded in the cluster.
 async fn recorded_credentials(by: &Node, role: Role, name: &str) -> Credentials {
     let (key, id) = (NodeKey::generate(), NodeId(rand::random()));
-    let (name, hosts, token) = (name.to_owned(), Vec::new(), String::new());
-    let issued_for = IssuedFor::Anyone;
-    let wanted = CertificateSpec { node: id, role, name, issued_for, hosts, token, replaces: None };
+    let wanted = CertificateSpec::new(id, role, name.to_owned());
     let issued = by.service().ca.issue_request(&wanted, &key.request()).await.unwrap();
     Credentials::new(&key, &issued.chain, &issued.roots)
 }
@@ -55,13 +49,8 @@ async fn forged_credentials(by: &Node, role: Role, node: NodeId) -> Credentials 
     let trusted = by.service().member.read(raft_kv_store::read::trusted).unwrap();
     let (cluster, name) = (by.cluster(), if role == Role::Client { "thief".into() } else { String::new() });
     let subject = Subject { cluster, node, role, name, hosts: Vec::new() };
-    let chain = by
-        .service()
-        .ca
-        .leaf_signer()
-        .sign(trusted.active_root(), &subject, &key.public(), &key.request())
-        .await
-        .unwrap();
+    let signer = by.service().ca.leaf_signer();
+    let chain = signer.sign(trusted.active_root(), &subject, &key.public(), &key.request()).await.unwrap();
     Credentials::new(&key, &chain, &[&trusted.active_root().root])
 }
 
@@ -80,10 +69,10 @@ async fn renew_member(node: &Node) -> Credentials {
     let (old, before) = (trust.credentials(), record(node, node.id()).key);
     // A certificate that is not the one in its record.
     trust.swap(credentials_from(node, SystemTime::now())).unwrap();
-    eventually("the member has renewed its certificate", || async {
+    until("the member has renewed its certificate", async || {
         wake_renewers(node).await;
         let record = record(node, node.id());
-        (record.key != before && record.replaced.is_some()).then_some(())
+        record.key != before && record.replaced.is_some()
     })
     .await;
     old
@@ -130,8 +119,7 @@ fn lasting_requests() -> Vec<Request> {
 async fn previous_certificate_gets_nothing_that_lasts() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
-    let old = renew_member(&node).await;
-    let client = Client::connect(&[node.addr().to_owned()], old).await.unwrap();
+    let client = connect(&node, &renew_member(&node).await).await.unwrap();
     client.get("k").await.unwrap();
     for request in lasting_requests() {
         let answered = client.call(request.clone()).await;
@@ -142,7 +130,7 @@ async fn previous_certificate_gets_nothing_that_lasts() {
         );
         assert!(refused, "{request:?}: {answered:?}");
     }
-    end(vec![node]).await;
+    end([node]).await;
 }
 
 /// A member's previous certificate is still accepted, but must not get a token.
@@ -153,11 +141,10 @@ fn mutation_give_to_any_key_is_detected() {
         runtime.block_on(async {
             let dir = tempfile::tempdir().unwrap();
             let node = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
-            let old = renew_member(&node).await;
-            let client = Client::connect(&[node.addr().to_owned()], old).await.unwrap();
+            let client = connect(&node, &renew_member(&node).await).await.unwrap();
             let client = client.with_timeout(Duration::from_millis(300));
             let given = client.unlock_key().await.map(drop);
-            end(vec![node]).await;
+            end([node]).await;
             given
         })
     };
@@ -168,8 +155,7 @@ fn mutation_give_to_any_key_is_detected() {
 
 /// Renews the certificate of a client.
 async fn renew_client(node: &Node, old: &Credentials) -> Credentials {
-    let (client, key) =
-        (Client::connect(&[node.addr().to_owned()], old.clone()).await.unwrap(), NodeKey::generate());
+    let (client, key) = (connect(node, old).await.unwrap(), NodeKey::generate());
     let (_, reply) = client.trust(CaRequest::Renew { request: key.request().into() }).await.unwrap();
     let CaResponse::Certificate { chain, .. } = reply else { panic!("{reply:?}") };
     Credentials::new(&key, &chain, &old.roots)
@@ -195,12 +181,12 @@ async fn replaced_certificate_is_rejected_after_a_while() {
     // Members notice the first use by themselves.
     let newest = renew_client(&node, &new).await;
     dial(&node, &newest, ConnectionPurpose::Client).await.unwrap();
-    eventually("the first use is recorded", || async {
+    eventually("the first use is recorded", async || {
         wake_renewers(&node).await;
         record(&node, id_of(&new)).replaced
     })
     .await;
-    end(vec![node]).await;
+    end([node]).await;
 }
 
 /// Regression test: the returning member knows none of the keys that the others use now.
@@ -214,9 +200,9 @@ async fn member_accepts_certificates_that_were_renewed_while_it_was_off() {
             renew_member(node).await;
         }
     }
-    nodes[0].client().put_with(put("k", "v")).await.unwrap();
-    let back = Node::open(&dir.path().join("manager-charlie"), Overrides::default(), tuning()).await.unwrap();
-    eventually("the member has caught up", || async { back.client().get("k").await.ok().flatten() }).await;
+    nodes[0].client().put("k", "v").await.unwrap();
+    let back = open(&dir.path().join("manager-charlie")).await;
+    eventually("the member has caught up", async || back.client().get("k").await.ok().flatten()).await;
     nodes.push(back);
     end(nodes).await;
 }
@@ -239,12 +225,12 @@ async fn future_certificates_are_replaced(names: &[&str]) -> bool {
         nodes.push(node);
     }
     let own = nodes[0].client();
-    eventually("the cluster accepts writes", || async { own.put_with(put("k", "v")).await.ok() }).await;
+    eventually("the cluster accepts writes", async || own.put("k", "v").await.ok()).await;
     let is_valid = |node: &Node| node.trust().credentials().check_date(SystemTime::now(), "").is_ok();
     let all_valid = nodes.iter().all(is_valid);
     // The same while a member runs.
     nodes[0].trust().swap(credentials_from(&nodes[0], ahead)).unwrap();
-    eventually("the certificate is replaced", || async { is_valid(&nodes[0]).then_some(()) }).await;
+    until("the certificate is replaced", async || is_valid(&nodes[0])).await;
     end(nodes).await;
     all_valid
 }
@@ -256,11 +242,8 @@ async fn members_replace_certificates_that_are_not_valid_yet() {
 
 #[test]
 fn keeping_future_certificates_is_detected() {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let kept = crate::mutation::KeepFutureCertificate;
-    let replaced = crate::mutation::with(Some(kept), || {
-        runtime.block_on(future_certificates_are_replaced(&["manager-alpha"]))
-    });
+    let test = || block_on(future_certificates_are_replaced(&["manager-alpha"]));
+    let replaced = crate::mutation::with(Some(crate::mutation::KeepFutureCertificate), test);
     assert!(!replaced);
 }
 
@@ -270,7 +253,7 @@ async fn new_member_with_a_future_certificate_gets_another_one_with_its_token() 
     let dir = tempfile::tempdir().unwrap();
     let first = config(dir.path(), "manager-alpha");
     let alpha = Node::create(first.clone()).await.unwrap();
-    alpha.client().put_with(put("k", "v")).await.unwrap();
+    alpha.client().put("k", "v").await.unwrap();
     let text = alpha.client().join_token(Role::Manager).await.unwrap();
     let (token, endpoints) = (text.parse::<MemberToken>().unwrap(), [alpha.addr().to_owned()]);
     let new = NewMember::prepare(config(dir.path(), "manager-bravo")).unwrap();
@@ -289,23 +272,17 @@ async fn new_member_with_a_future_certificate_gets_another_one_with_its_token() 
     let ahead = SystemTime::now() + Duration::from_secs(100 * 86_400);
     let leaf = pki::issue(&root, &subject, &key.public(), ahead, pki::LEAF_VALIDITY, &mut rand::rng());
     let joined = Joined { chain: vec![leaf.unwrap().into()], ..joined };
-    let settings = MemberSettings {
-        name: new.config.name.clone(),
-        listen_addr: new.config.listen_addr,
-        advertise_addr: new.addr.clone(),
-        is_addr_set: false,
-        client: None,
-    };
+    let settings = new.node_config(joined.cluster, joined.node);
     store_joined_member(&new.dir, &tuning(), &key, joined, settings).unwrap();
     drop(new);
-    end(vec![alpha]).await;
+    end([alpha]).await;
 
     // It waits until another member responds.
     let overrides = Overrides::default().readmission(Readmission::new(text));
     let bravo = Node::open(&dir.path().join("manager-bravo"), overrides, tuning()).await.unwrap();
     let alpha = retried(|| Node::open(&first.data_dir, Overrides::default(), tuning())).await;
-    eventually("the member has its data", || async { bravo.client().get("k").await.ok().flatten() }).await;
-    end(vec![bravo, alpha]).await;
+    eventually("the member has its data", async || bravo.client().get("k").await.ok().flatten()).await;
+    end([bravo, alpha]).await;
 }
 
 fn id_of(credentials: &Credentials) -> NodeId {
@@ -338,15 +315,13 @@ async fn new_member_serves_watches() {
     let dir = tempfile::tempdir().unwrap();
     let first = Node::create(config(dir.path(), "manager-alpha")).await.unwrap();
     let (header, _) = first.client().put_with(put("k", "v")).await.unwrap();
-    let token = first.client().join_token(Role::Manager).await.unwrap();
-    let endpoints = vec![first.addr().to_owned()];
-    let second = Node::join(config(dir.path(), "manager-bravo"), &token, &endpoints).await.unwrap();
+    let second = join(&first, config(dir.path(), "manager-bravo")).await;
     // The second member has no state yet. The watch waits for it.
     let request = WatchRequest::key("k").from_revision(header.revision);
     let mut watch = second.client().with_timeout(Duration::from_secs(30)).watch(request).await.unwrap();
     let batch = tokio::time::timeout(Duration::from_secs(30), watch.next()).await.expect("it comes").unwrap();
     assert!(matches!(batch, Some(WatchBatch::Changes(changes)) if changes[0].events[0].kv.value == "v"));
-    end(vec![second, first]).await;
+    end([second, first]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -357,10 +332,10 @@ async fn removed_client_is_rejected_by_all_members() {
     let stays = recorded_credentials(&nodes[0], Role::Client, "stays").await;
     let mut open = Vec::new();
     for node in &nodes {
-        let client = Client::connect(&[node.addr().to_owned()], gone.clone()).await.unwrap();
+        let client = connect(node, &gone).await.unwrap();
         let watch = client.watch(WatchRequest::prefix("k")).await.unwrap();
         let idle = dial(node, &gone, ConnectionPurpose::Client).await.unwrap();
-        client.put_with(put("k", "v")).await.unwrap();
+        client.put("k", "v").await.unwrap();
         let other = dial(node, &stays, ConnectionPurpose::Client).await.unwrap();
         open.push((watch, idle, other));
     }
@@ -381,9 +356,9 @@ async fn removed_client_is_rejected_by_all_members() {
     // The certificate is also rejected after a restart.
     let (node, data) = (nodes.remove(0), dir.path().join("manager-alpha"));
     node.shutdown().await.unwrap();
-    let again = Node::open(&data, Overrides::default(), tuning()).await.unwrap();
+    let again = open(&data).await;
     assert_rejected(dial(&again, &gone, ConnectionPurpose::Client).await, "was removed");
-    eventually("the other client can connect", || async {
+    eventually("the other client can connect", async || {
         dial(&again, &stays, ConnectionPurpose::Client).await.ok()
     })
     .await;
@@ -608,9 +583,9 @@ async fn requests_of_one_node_leave_room_for_others() {
     let size = MAX_WAITING_BYTES / 64;
     let waiting: Vec<_> = std::iter::from_fn(|| requests.try_take(Some(flooding), size, false)).collect();
     assert!(waiting.len() <= 32, "more than half of what can wait");
-    let refused = from(flooding).put_with(put("key", "value")).await.unwrap_err();
+    let refused = from(flooding).put("key", "value").await.unwrap_err();
     assert_eq!(refused, Error::NotDone(NotDone::Busy));
-    from(other).put_with(put("key", "value")).await.unwrap();
+    from(other).put("key", "value").await.unwrap();
     drop(waiting);
     node.shutdown().await.unwrap();
 }
@@ -627,8 +602,8 @@ async fn open_watch_keeps_the_data_directory_locked() {
     let busy = DataDir::open(&place, false).unwrap_err().to_string();
     assert!(busy.contains("another process uses it"), "{busy}");
     drop(watch);
-    eventually("the directory is free", || async { DataDir::open(&place, false).ok() }).await;
-    Node::open(&place, Overrides::default(), tuning()).await.unwrap().shutdown().await.unwrap();
+    eventually("the directory is free", async || DataDir::open(&place, false).ok()).await;
+    open(&place).await.shutdown().await.unwrap();
 }
 
 /// RocksDB aborts a process that exits while a database is open.
@@ -636,12 +611,10 @@ async fn open_watch_keeps_the_data_directory_locked() {
 fn a_dropped_member_leaves_no_open_database() {
     let dir = tempfile::tempdir().unwrap();
     for name in ["a", "b", "c"] {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(async {
+        block_on(async {
             let node = Node::create(config(dir.path(), name)).await.unwrap();
-            node.client().put_with(put("key", "value")).await.unwrap();
+            node.client().put("key", "value").await.unwrap();
         });
-        drop(runtime);
         let taken = DataDir::open(&dir.path().join(name), false);
         assert!(taken.is_ok(), "{taken:?}");
     }
@@ -654,14 +627,14 @@ async fn shutdown_releases_the_data_directory() {
     let place = dir.path().join("manager-alpha");
     for _ in 0..3 {
         let client = node.client();
-        client.put_with(put("key", "value")).await.unwrap();
+        client.put("key", "value").await.unwrap();
         node.shutdown().await.unwrap();
         let asked = client.get("key").await;
         assert!(matches!(asked, Err(Error::NotDone(NotDone::ShuttingDown))), "{asked:?}");
         let taken = DataDir::open(&place, false);
         assert!(taken.is_ok(), "{taken:?}");
         drop(taken);
-        node = Node::open(&place, Overrides::default(), tuning()).await.unwrap();
+        node = open(&place).await;
     }
     node.shutdown().await.unwrap();
 }

@@ -70,23 +70,23 @@ async fn check_rollback_of_a_bad_deployment(client: &Client) {
 async fn check_raw_writes_are_rejected(node: &Node) {
     let identity = Identity { cluster: node.cluster(), node: node.id(), role: Role::Manager };
     let other = node.local().with_certificate(&ClientCertificate::new(identity));
-    let all = RangeRequest { range: KeyRange::prefix(ORCHESTRATION_PREFIX), ..RangeRequest::default() };
+    let all = RangeRequest::prefix(ORCHESTRATION_PREFIX);
     let before = other.range(all.clone()).await.unwrap().1;
     assert!(before.kvs.len() > 10);
-    other.watch(WatchRequest { range: all.range.clone(), ..WatchRequest::default() }).await.unwrap();
+    other.watch(WatchRequest::new(all.range.clone())).await.unwrap();
     let key = before.kvs[0].key.clone();
     let put = PutRequest { key: key.clone(), value: "x".into(), ..PutRequest::default() };
     let reserved = Error::Rejected(Rejection::ReservedPrefix);
     assert_eq!(other.put_with(put.clone()).await.unwrap_err(), reserved);
-    let delete = DeleteRequest { range: KeyRange::key(key), prev_kv: false };
+    let delete = DeleteRequest::key(key);
     assert_eq!(other.delete_with(delete.clone()).await.unwrap_err(), reserved);
     let inner = Txn { failure: vec![TxnOp::Put(put)], ..Txn::default() };
     let nested = Txn { success: vec![TxnOp::Txn(inner)], ..Txn::default() };
     assert_eq!(other.txn(nested).await.unwrap_err(), reserved);
-    let part = DeleteRequest { range: KeyRange::prefix("_rk/t"), prev_kv: false };
+    let part = DeleteRequest::prefix("_rk/t");
     assert_eq!(other.delete_with(part).await.unwrap_err(), reserved);
     assert_eq!(other.range(all).await.unwrap().1, before);
-    let all = DeleteRequest { range: KeyRange::all(), prev_kv: false };
+    let all = DeleteRequest::new(KeyRange::all());
     assert_eq!(other.delete_with(all).await.unwrap().1.deleted, before.count);
 }
 

@@ -7,7 +7,9 @@ use raft_kv_formats::messages::Request;
 use raft_kv_net::ClientCertificate;
 use raft_kv_store::Command;
 
-use super::support::{cluster, config, eventually, put, tuning, value};
+use super::support::{
+    cluster, config, eventually, issued, new_client, open, put, shut_down, tuning, value, wait_for_leader,
+};
 use crate::{
     AlarmKind, AlarmRequest, AuthChange, AuthQuery, AuthQueryResponse, AuthRejection, Caller, Client,
     Credentials, DeleteRequest, DiffRequest, Error, HistoryRequest, Identity, IssuedFor, KeyRange,
@@ -53,14 +55,6 @@ fn acting(node: &Node, token: Option<&str>, certificate: Option<&ClientCertifica
     local.acting_as(caller)
 }
 
-/// The credentials of a new client.
-pub async fn issued(node: &Node, name: &str, issued_for: IssuedFor) -> Credentials {
-    let (key, own) = (NodeKey::generate(), node.client());
-    let issued = own.issue_certificate(name, Role::Client, issued_for, key.request().into()).await;
-    let (chain, roots) = issued.unwrap();
-    Credentials::new(&key, &chain, &roots)
-}
-
 /// A certificate as a listener sees it.
 async fn certificate(node: &Node, issued_for: IssuedFor) -> ClientCertificate {
     ClientCertificate::new(issued(node, "tool", issued_for).await.identity().unwrap())
@@ -77,7 +71,7 @@ async fn a_token_works_on_all_members_until_the_password_changes() {
         Caller::Anonymous,
         "tokens are ignored before access control is enabled"
     );
-    acting(&nodes[0], None, None).put_with(put("a/x", "0")).await.unwrap();
+    acting(&nodes[0], None, None).put("a/x", "0").await.unwrap();
     enable(&own).await;
     for (name, password) in [("alice", "b"), ("alice", ""), ("bob", ""), ("nobody", "a")] {
         refused(own.authenticate(name, password).await, AuthRejection::Failed);
@@ -87,9 +81,9 @@ async fn a_token_works_on_all_members_until_the_password_changes() {
         for node in &nodes {
             // The token works immediately on all members.
             let alice = acting(node, Some(&token), None);
-            alice.put_with(put("a/x", "1")).await.unwrap();
+            alice.put("a/x", "1").await.unwrap();
             assert_eq!(value(&alice, "a/x").await.as_deref(), Some("1"));
-            refused(alice.put_with(put("b/x", "1")).await, AuthRejection::Denied);
+            refused(alice.put("b/x", "1").await, AuthRejection::Denied);
             refused(alice.get("b/x").await, AuthRejection::Denied);
             refused(alice.auth_query(AuthQuery::Users).await, AuthRejection::Denied);
             refused(alice.member_remove(nodes[2].id(), false).await, AuthRejection::Denied);
@@ -111,7 +105,7 @@ async fn a_token_works_on_all_members_until_the_password_changes() {
         for node in &nodes {
             // Members that have not applied the change yet must reject the token as well.
             let used = match node.local().caller(Some(&token), None) {
-                Ok(caller) => node.local().acting_as(caller).put_with(put("a/x", "2")).await.map(drop),
+                Ok(caller) => node.local().acting_as(caller).put("a/x", "2").await.map(drop),
                 Err(error) => Err(error),
             };
             let why = used.unwrap_err();
@@ -123,9 +117,9 @@ async fn a_token_works_on_all_members_until_the_password_changes() {
         let bob = certificate(node, IssuedFor::user("bob")).await;
         let stranger = certificate(node, IssuedFor::Anyone).await;
         let by = |certificate: &ClientCertificate| acting(node, None, Some(certificate));
-        by(&bob).put_with(put("b/x", "1")).await.unwrap();
-        refused(by(&bob).put_with(put("a/x", "1")).await, AuthRejection::Denied);
-        refused(by(&stranger).put_with(put("a/x", "1")).await, AuthRejection::NoUser);
+        by(&bob).put("b/x", "1").await.unwrap();
+        refused(by(&bob).put("a/x", "1").await, AuthRejection::Denied);
+        refused(by(&stranger).put("a/x", "1").await, AuthRejection::NoUser);
         refused(by(&stranger).get("a/x").await, AuthRejection::NoUser);
         refused(by(&stranger).members().await, AuthRejection::NoUser);
         let (_, status) = by(&stranger).auth_query(AuthQuery::Status).await.unwrap();
@@ -134,15 +128,8 @@ async fn a_token_works_on_all_members_until_the_password_changes() {
     let forged = own.caller(Some("raftkv1.AAAA.AAAA"), None);
     refused(forged, AuthRejection::InvalidToken);
     own.auth_change(AuthChange::Disable).await.unwrap();
-    acting(&nodes[0], None, None).put_with(put("a/x", "1")).await.unwrap();
-    for node in nodes {
-        node.shutdown().await.unwrap();
-    }
-}
-
-async fn by_certificate(node: &Node, name: &str, issued_for: IssuedFor) -> Client {
-    let credentials = issued(node, name, issued_for).await;
-    Client::connect(&[node.addr().to_owned()], credentials).await.unwrap()
+    acting(&nodes[0], None, None).put("a/x", "1").await.unwrap();
+    shut_down(nodes).await;
 }
 
 /// A client that can administer the cluster could give itself all permissions.
@@ -150,11 +137,11 @@ async fn by_certificate(node: &Node, name: &str, issued_for: IssuedFor) -> Clien
 async fn only_administrators_can_administer_the_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "a")).await.unwrap();
-    eventually("the member leads", || async { node.client().get("x").await.ok() }).await;
-    let plain = by_certificate(&node, "root", IssuedFor::Anyone).await;
-    let admin = by_certificate(&node, "admin", IssuedFor::Administrator).await;
+    wait_for_leader(&node).await;
+    let plain = new_client(&node, "root", IssuedFor::Anyone).await;
+    let admin = new_client(&node, "admin", IssuedFor::Administrator).await;
     for client in [&plain, &admin] {
-        client.put_with(put("k", "v")).await.unwrap();
+        client.put("k", "v").await.unwrap();
         client.members().await.unwrap();
         client.info().await.unwrap();
     }
@@ -165,8 +152,8 @@ async fn only_administrators_can_administer_the_cluster() {
     refused(plain.join_token(Role::Manager).await, AuthRejection::NotAdministrator);
     refused(plain.member_remove(node.id(), true).await, AuthRejection::NotAdministrator);
     refused(plain.raise_revision(100).await, AuthRejection::NotAdministrator);
-    node.client().put_with(put("_rk/o/x/1", "v")).await.unwrap();
-    let tasks_and_state = DeleteRequest { range: KeyRange::prefix("_rk/"), prev_kv: false };
+    node.client().put("_rk/o/x/1", "v").await.unwrap();
+    let tasks_and_state = DeleteRequest::prefix("_rk/");
     refused(plain.delete_with(tasks_and_state.clone()).await, AuthRejection::ReservedKeys);
     admin.delete_with(tasks_and_state).await.unwrap();
     admin.join_token(Role::Manager).await.unwrap();
@@ -179,8 +166,8 @@ async fn only_administrators_can_administer_the_cluster() {
     admin.auth_change(AuthChange::Disable).await.unwrap();
     // The rights come from the record of the node, so they survive a restart.
     node.shutdown().await.unwrap();
-    let node = Node::open(&dir.path().join("a"), Overrides::default(), tuning()).await.unwrap();
-    eventually("the administrator can connect again", || async { admin.join_token(Role::Worker).await.ok() })
+    let node = open(&dir.path().join("a")).await;
+    eventually("the administrator can connect again", async || admin.join_token(Role::Worker).await.ok())
         .await;
     refused(plain.join_token(Role::Worker).await, AuthRejection::NotAdministrator);
     node.shutdown().await.unwrap();
@@ -191,31 +178,30 @@ async fn a_certificate_acts_only_as_the_user_it_was_issued_for() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "a")).await.unwrap();
     let own = node.local();
-    eventually("the member leads", || async { own.get("x").await.ok() }).await;
+    eventually("the member leads", async || own.get("x").await.ok()).await;
     // Its name is that of a user who does not exist yet.
-    let stranger = by_certificate(&node, "bob", IssuedFor::Anyone).await;
+    let stranger = new_client(&node, "bob", IssuedFor::Anyone).await;
     let unknown =
         own.issue_certificate("bob", Role::Client, IssuedFor::user("bob"), Default::default()).await;
     assert!(matches!(unknown, Err(Error::Rejected(Rejection::ObjectNotFound { .. }))), "{unknown:?}");
-    stranger.put_with(put("a/x", "0")).await.unwrap();
-    let watch =
-        |prefix: &str| WatchRequest { range: KeyRange::prefix(prefix.to_owned()), ..Default::default() };
+    stranger.put("a/x", "0").await.unwrap();
+    let watch = |prefix: &str| WatchRequest::prefix(prefix.to_owned());
     let mut early = stranger.watch(watch("a/")).await.unwrap();
     let mut changes = own.auth_changes();
     changes.mark_unchanged();
     enable(&own).await;
     assert!(changes.has_changed().unwrap());
     // The watch was opened before access control was enabled. Now it must end.
-    own.put_with(put("a/x", "1")).await.unwrap();
+    own.put("a/x", "1").await.unwrap();
     let next = tokio::time::timeout(Duration::from_secs(10), early.next()).await.unwrap();
     refused(next, AuthRejection::NoUser);
-    let bob = by_certificate(&node, "tool", IssuedFor::user("bob")).await;
+    let bob = new_client(&node, "tool", IssuedFor::user("bob")).await;
     let mut allowed = bob.watch(watch("b/")).await.unwrap();
-    bob.put_with(put("b/x", "1")).await.unwrap();
+    bob.put("b/x", "1").await.unwrap();
     assert!(tokio::time::timeout(Duration::from_secs(10), allowed.next()).await.unwrap().unwrap().is_some());
-    refused(bob.put_with(put("a/x", "2")).await, AuthRejection::Denied);
+    refused(bob.put("a/x", "2").await, AuthRejection::Denied);
     refused(bob.get("a/x").await, AuthRejection::Denied);
-    refused(stranger.put_with(put("b/x", "2")).await, AuthRejection::NoUser);
+    refused(stranger.put("b/x", "2").await, AuthRejection::NoUser);
     refused(bob.watch(watch("a/")).await.map(drop), AuthRejection::Denied);
     let request = NodeKey::generate().request().into();
     let admin = bob.issue_certificate("x", Role::Client, IssuedFor::Administrator, request).await;
@@ -226,13 +212,13 @@ async fn a_certificate_acts_only_as_the_user_it_was_issued_for() {
         own.auth_change(change).await.unwrap();
     }
     refused(bob.get("b/x").await, AuthRejection::NoUser);
-    let next = by_certificate(&node, "tool", IssuedFor::user("bob")).await;
+    let next = new_client(&node, "tool", IssuedFor::user("bob")).await;
     assert_eq!(value(&next, "b/x").await.as_deref(), Some("1"));
     // The role root makes an administrator while access control is enabled.
-    let root = by_certificate(&node, "tool", IssuedFor::user("root")).await;
+    let root = new_client(&node, "tool", IssuedFor::user("root")).await;
     root.auth_change(AuthChange::Disable).await.unwrap();
     refused(root.auth_change(AuthChange::enable()).await, AuthRejection::NotAdministrator);
-    stranger.put_with(put("a/x", "2")).await.unwrap();
+    stranger.put("a/x", "2").await.unwrap();
     node.shutdown().await.unwrap();
 }
 
@@ -241,26 +227,26 @@ async fn a_certificate_acts_only_as_the_user_it_was_issued_for() {
 async fn a_certificate_of_the_client_ca_acts_as_the_user_that_it_names() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "a")).await.unwrap();
-    eventually("the member leads", || async { node.client().get("x").await.ok() }).await;
+    wait_for_leader(&node).await;
     let by = |name: &str| {
         let identity = Identity { cluster: node.cluster(), node: NodeId(77), role: Role::Client };
         let certificate = ClientCertificate::of_client_ca(identity, name.into());
         acting(&node, None, Some(&certificate)).with_certificate(&certificate)
     };
     for name in ["alice", "root", ""] {
-        by(name).put_with(put("b/x", "1")).await.unwrap();
+        by(name).put("b/x", "1").await.unwrap();
         by(name).members().await.unwrap();
         refused(by(name).join_token(Role::Manager).await, AuthRejection::NotAdministrator);
         refused(by(name).may_manage().await, AuthRejection::NotAdministrator);
         refused(by(name).may_orchestrate().await, AuthRejection::NotAdministrator);
-        let reserved = by(name).put_with(put("_rk/x", "1")).await.unwrap_err();
+        let reserved = by(name).put("_rk/x", "1").await.unwrap_err();
         assert_eq!(reserved, Error::from(Rejection::ReservedPrefix));
     }
     enable(&node.client()).await;
-    by("alice").put_with(put("a/x", "1")).await.unwrap();
+    by("alice").put("a/x", "1").await.unwrap();
     assert_eq!(value(&by("alice"), "a/x").await.as_deref(), Some("1"));
     by("alice").members().await.unwrap();
-    refused(by("alice").put_with(put("b/x", "1")).await, AuthRejection::Denied);
+    refused(by("alice").put("b/x", "1").await, AuthRejection::Denied);
     refused(by("alice").join_token(Role::Manager).await, AuthRejection::Denied);
     refused(by("nobody").get("a/x").await, AuthRejection::Denied);
     for name in ["root", ""] {
@@ -279,10 +265,10 @@ async fn alarms_and_member_records_can_be_changed_through_any_member() {
     let (_, raised) = two.alarm(AlarmRequest::Activate(alarm.0, alarm.1)).await.unwrap();
     assert_eq!(raised, [alarm]);
     let full = Error::from(Rejection::AlarmActive { kind: AlarmKind::NoSpace });
-    assert_eq!(one.put_with(put("k", "v")).await.unwrap_err(), full);
+    assert_eq!(one.put("k", "v").await.unwrap_err(), full);
     assert_eq!(one.alarm(AlarmRequest::List(Some(AlarmKind::Corrupt))).await.unwrap().1, []);
     assert_eq!(one.alarm(AlarmRequest::Deactivate(alarm.0, alarm.1)).await.unwrap().1, []);
-    one.put_with(put("k", "v")).await.unwrap();
+    one.put("k", "v").await.unwrap();
     two.alarm(AlarmRequest::Activate(alarm.0, AlarmKind::Corrupt)).await.unwrap();
     let corrupt = Error::from(Rejection::AlarmActive { kind: AlarmKind::Corrupt });
     assert_eq!(one.get("k").await.unwrap_err(), corrupt);
@@ -296,9 +282,7 @@ async fn alarms_and_member_records_can_be_changed_through_any_member() {
     assert!(members.iter().any(|member| member.record == record), "{members:?}");
     two.alarm(AlarmRequest::Deactivate(alarm.0, AlarmKind::Corrupt)).await.unwrap();
     assert_eq!(value(&one, "k").await.as_deref(), Some("v"));
-    for node in nodes {
-        node.shutdown().await.unwrap();
-    }
+    shut_down(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -310,22 +294,20 @@ async fn long_lived_clients_continue_after_user_changes() {
     let lease = own.lease_grant(Duration::from_secs(60)).await.unwrap();
     let bob = acting(&nodes[0], None, Some(&certificate(&nodes[0], IssuedFor::user("bob")).await));
     own.auth_change(AuthChange::RoleAdd { role: "later".into() }).await.unwrap();
-    refused(bob.put_with(put("b/x", "1")).await, AuthRejection::OldRevision);
+    refused(bob.put("b/x", "1").await, AuthRejection::OldRevision);
     bob.lease_keep_alive(lease).await.unwrap();
-    bob.refresh_caller().unwrap().put_with(put("b/x", "1")).await.unwrap();
-    refused(bob.refresh_caller().unwrap().put_with(put("a/x", "1")).await, AuthRejection::Denied);
+    bob.refresh_caller().unwrap().put("b/x", "1").await.unwrap();
+    refused(bob.refresh_caller().unwrap().put("a/x", "1").await, AuthRejection::Denied);
     own.auth_change(AuthChange::UserDelete { name: "bob".into() }).await.unwrap();
     refused(bob.lease_keep_alive(lease).await, AuthRejection::Denied);
-    refused(bob.refresh_caller().unwrap().put_with(put("b/x", "1")).await, AuthRejection::Denied);
+    refused(bob.refresh_caller().unwrap().put("b/x", "1").await, AuthRejection::Denied);
     // The caller is not the new user with the same name.
     for change in [user("bob", None), grant("bob", "rb")] {
         own.auth_change(change).await.unwrap();
     }
     refused(bob.lease_keep_alive(lease).await, AuthRejection::OldRevision);
-    refused(bob.refresh_caller().unwrap().put_with(put("b/x", "1")).await, AuthRejection::OldRevision);
-    for node in nodes {
-        node.shutdown().await.unwrap();
-    }
+    refused(bob.refresh_caller().unwrap().put("b/x", "1").await, AuthRejection::OldRevision);
+    shut_down(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

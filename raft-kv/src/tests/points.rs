@@ -13,7 +13,7 @@ use raft_kv_types::*;
 
 use crate::client::{Client, NewPoint, Watch, enroll};
 use crate::service::node::Node;
-use crate::tests::support::cluster;
+use crate::tests::support::{cluster, connect, end};
 
 /// Number of keys; more than a single step of a rollback processes.
 const KEYS: usize = 5000;
@@ -44,7 +44,7 @@ async fn change(node: &Node, change: PointChange) -> Result<PointChangeResponse,
 }
 
 async fn state(client: &Client) -> State {
-    let request = RangeRequest { range: KeyRange::prefix("key/"), ..RangeRequest::default() };
+    let request = RangeRequest::prefix("key/");
     let (_, response) = client.range(request).await.unwrap();
     response.kvs.into_iter().map(|kv| (kv.key, kv.value)).collect()
 }
@@ -107,7 +107,7 @@ async fn large_rollback_is_atomic_for_readers_and_watchers() {
     // Change some keys, delete some and add some.
     write(&near, (0..KEYS).filter(|number| number % 3 > 0).map(|number| put(number, 2)).collect()).await;
     let third = KeyRange::span(key(0), key(KEYS / 3));
-    near.delete_with(DeleteRequest { range: third, prev_kv: false }).await.unwrap();
+    near.delete_with(DeleteRequest::new(third)).await.unwrap();
     write(&near, (KEYS..KEYS + 1000).map(|number| put(number, 3)).collect()).await;
     let after = state(&near).await;
     let revision = nodes[0].service().member.read(raft_kv_store::read::current_revision).unwrap();
@@ -115,13 +115,9 @@ async fn large_rollback_is_atomic_for_readers_and_watchers() {
     let (_, token) =
         near.token_create(Role::Client, IssuedFor::Anyone, "watcher", None, Some(1)).await.unwrap();
     let credentials = enroll(&token, &[nodes[2].addr().to_owned()], "watcher").await.unwrap();
-    let far = Client::connect(&[nodes[2].addr().to_owned()], credentials).await.unwrap();
-    let request = WatchRequest {
-        range: KeyRange::all(),
-        start_revision: revision + 1,
-        prev_kv: true,
-        ..Default::default()
-    };
+    let far = connect(&nodes[2], &credentials).await.unwrap();
+    let request =
+        WatchRequest { start_revision: revision + 1, prev_kv: true, ..WatchRequest::new(KeyRange::all()) };
     let mut following = Vec::new();
     for client in [nodes[1].client(), far] {
         let watch = client.watch(request.clone()).await.unwrap();
@@ -165,9 +161,7 @@ async fn large_rollback_is_atomic_for_readers_and_watchers() {
         "{differ}"
     );
     assert!(state(&near).await == after, "undone");
-    for node in nodes {
-        let _ = node.shutdown().await;
-    }
+    end(nodes).await;
 }
 
 /// Clients choose their names.

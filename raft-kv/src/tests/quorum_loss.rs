@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 
 use raft_kv_net::{ConnectionPurpose, MemberConnection};
 
-use super::permissions::issued;
-use super::support::{cluster, config, eventually, put, retried, tuning, value, voters};
+use super::support::{
+    cluster, config, end, eventually, issued, put, retried, tuning, until, value, voters, wait_for_voters,
+};
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 use crate::{
     Client, Credentials, Error, IssuedFor, KeyRange, Node, NotDone, Overrides, RangeRequest, RecoverOptions,
@@ -62,10 +63,10 @@ async fn refused(endpoint: &str, credentials: Credentials, part: &str) {
 
 async fn compacted(client: &Client, revision: Revision) {
     let range = KeyRange::prefix("");
-    let request = RangeRequest { range: range.clone(), revision, ..RangeRequest::default() };
+    let request = RangeRequest { revision, ..RangeRequest::new(range.clone()) };
     let read = client.range(request).await.unwrap_err();
     assert!(matches!(read, Error::Rejected(Rejection::Compacted { .. })), "{revision}: {read}");
-    let request = WatchRequest { range, start_revision: revision, ..WatchRequest::default() };
+    let request = WatchRequest { start_revision: revision, ..WatchRequest::new(range) };
     let first = match client.watch(request).await {
         Ok(mut watch) => watch.next().await,
         Err(error) => Err(error),
@@ -106,7 +107,7 @@ async fn one_survivor_recovers_the_cluster() {
         .into_iter()
         .map(|name| tokio::spawn(write(nodes[0].client().with_timeout(TIMEOUT), name, stop.clone())))
         .collect();
-    eventually("writes are in progress", || async {
+    eventually("writes are in progress", async || {
         let found = nodes[0].client().get("x/20").await.ok().flatten();
         found.map(drop)
     })
@@ -155,8 +156,7 @@ async fn one_survivor_recovers_the_cluster() {
         let fresh = config(&dir.path().join("again"), name);
         joined.push(Node::join(fresh, &token, std::slice::from_ref(&addr)).await.unwrap());
     }
-    eventually("three members are voters again", || async { (voters(&client).await == 3).then_some(()) })
-        .await;
+    wait_for_voters(&client, 3).await;
     for (key, _) in &acknowledged {
         assert_eq!(value(&joined[1].client(), key).await.as_deref(), Some("v"), "{key}");
     }
@@ -164,9 +164,7 @@ async fn one_survivor_recovers_the_cluster() {
     let two = joined[0].client().with_timeout(TIMEOUT);
     let (header, _) = two.put_with(put("after", "it")).await.unwrap();
     assert!(header.revision > recovery.new_revision);
-    for node in joined {
-        let _ = node.shutdown().await;
-    }
+    end(joined).await;
 }
 
 /// The two lost members run again. They have a majority of the old epoch and serve their data. The
@@ -191,30 +189,26 @@ async fn check_old_members_are_excluded(client: &Client, addr: &str, dirs: [&Pat
     }
     assert_eq!(value(client, "theirs").await, None);
     assert_eq!(value(&theirs, "new").await, None);
-    client.put_with(put("ours", "alone")).await.unwrap();
+    client.put("ours", "alone").await.unwrap();
     assert_eq!(value(&theirs, "ours").await, None);
-    for node in old {
-        let _ = node.shutdown().await;
-    }
+    end(old).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_can_be_recovered_twice() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path(), &["a", "b"]).await;
-    nodes[0].client().put_with(put("k", "1")).await.unwrap();
+    nodes[0].client().put("k", "1").await.unwrap();
     let token = nodes[0].client().join_token(Role::Manager).await.unwrap();
     drop((nodes.pop(), nodes.pop()));
     let first = recovered(&dir.path().join("a")).await;
     let one = opened(&dir.path().join("a")).await;
     let endpoints = [one.addr().to_owned()];
     let two = Node::join(config(dir.path(), "c"), &token, &endpoints).await.unwrap();
-    eventually("two members are voters", || async { (voters(&one.client()).await == 2).then_some(()) }).await;
-    one.client().put_with(put("k", "2")).await.unwrap();
-    eventually("the new member has the value", || async {
-        (value(&two.client(), "k").await.as_deref() == Some("2")).then_some(())
-    })
-    .await;
+    wait_for_voters(&one.client(), 2).await;
+    one.client().put("k", "2").await.unwrap();
+    until("the new member has the value", async || value(&two.client(), "k").await.as_deref() == Some("2"))
+        .await;
     drop((one, two));
     // Recover the member that joined in the first recovery epoch, which starts the second one.
     let second = recovered(&dir.path().join("c")).await;

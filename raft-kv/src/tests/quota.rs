@@ -5,7 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::support::{cluster, config, eventually, logs, put, tuning, value, voters};
+use super::support::{
+    cluster, cluster_of, committed, config, eventually, free_space, logs, put, shut_down, tuning, value,
+    voters,
+};
 use crate::{
     AlarmKind, AlarmRequest, Client, Config, DeleteRequest, Error, FreeSpace, IdempotencyKey, KeyRange, Node,
     Overrides, PutRequest, Rejection, Role, Txn, TxnOp, Usage,
@@ -15,17 +18,13 @@ async fn usage(client: &Client) -> Usage {
     client.quota().await.unwrap().1
 }
 
-async fn committed(client: &Client) -> u64 {
-    client.info().await.unwrap().1.committed
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_over_the_quota_are_rejected_before_they_are_proposed() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b"]).await;
     let (one, two) = (nodes[0].client(), nodes[1].client());
     assert_eq!(usage(&one).await, Usage { bytes: 0, keys: 0, quota: Some(8 << 30) });
-    one.put_with(put("key", "12345")).await.unwrap();
+    one.put("key", "12345").await.unwrap();
     let set = two.quota_set(Some(10)).await.unwrap().1;
     assert_eq!(set, Usage { bytes: 8, keys: 1, quota: Some(10) });
     // Wait until this member has applied the change, so that nothing else is in progress when
@@ -37,7 +36,7 @@ async fn writes_over_the_quota_are_rejected_before_they_are_proposed() {
     let txn = Txn { failure: vec![], success: vec![TxnOp::Put(larger.clone())], ..Default::default() };
     for client in [&one, &two] {
         for _ in 0..10 {
-            assert_eq!(client.put_with(put("k2", "12")).await.unwrap_err(), full);
+            assert_eq!(client.put("k2", "12").await.unwrap_err(), full);
             assert_eq!(client.put_with(larger.clone()).await.unwrap_err(), full);
             assert_eq!(client.txn(txn.clone()).await.unwrap_err(), full);
         }
@@ -45,24 +44,22 @@ async fn writes_over_the_quota_are_rejected_before_they_are_proposed() {
     let after = (committed(&one).await, one.info().await.unwrap().0.revision);
     // There were 60 rejections. The cluster itself may have added a few entries in the meantime.
     assert!(after.0 - before.0 < 30 && after.1 == before.1, "{before:?} {after:?}");
-    one.put_with(put("key", "54321")).await.unwrap();
+    one.put("key", "54321").await.unwrap();
     // Space of a deleted key is available immediately, whichever member deleted it.
     for _ in 0..20 {
-        two.put_with(put("key", "1234567")).await.unwrap();
-        two.delete_with(DeleteRequest { range: KeyRange::key("key"), prev_kv: false }).await.unwrap();
-        one.put_with(put("key", "7654321")).await.unwrap();
-        one.delete_with(DeleteRequest { range: KeyRange::key("key"), prev_kv: false }).await.unwrap();
+        two.put("key", "1234567").await.unwrap();
+        two.delete("key").await.unwrap();
+        one.put("key", "7654321").await.unwrap();
+        one.delete("key").await.unwrap();
     }
     two.quota_set(None).await.unwrap();
-    one.put_with(put("key", &"x".repeat(100))).await.unwrap();
+    one.put("key", "x".repeat(100)).await.unwrap();
     assert_eq!(usage(&two).await, Usage { bytes: 103, keys: 1, quota: None });
     let (_, info) = two.info().await.unwrap();
     assert_eq!((info.usage.bytes, info.usage.quota, info.disk_low), (103, None, vec![]));
     let refused = one.quota_set(Some(0)).await.unwrap_err();
     assert!(matches!(refused, Error::Rejected(Rejection::Invalid { .. })), "{refused}");
-    for node in nodes {
-        node.shutdown().await.unwrap();
-    }
+    shut_down(nodes).await;
 }
 
 /// Concurrent writes are accepted exactly until the quota is reached.
@@ -73,7 +70,7 @@ async fn concurrent_writes_never_exceed_the_quota() {
     nodes[0].client().quota_set(Some(500)).await.unwrap();
     let ask = |n: usize| {
         let client = nodes[n % 2].client().with_timeout(Duration::from_secs(60));
-        tokio::spawn(async move { client.put_with(put(&format!("k{n:02}"), "1234567")).await })
+        tokio::spawn(async move { client.put(format!("k{n:02}"), "1234567").await })
     };
     let mut taken = 0;
     for asked in (0..100).map(ask).collect::<Vec<_>>() {
@@ -93,16 +90,12 @@ async fn concurrent_writes_never_exceed_the_quota() {
     let done = again().await.unwrap();
     nodes[1].client().quota_set(Some(1)).await.unwrap();
     assert_eq!(again().await.unwrap().0.revision, done.0.revision);
-    for node in nodes {
-        node.shutdown().await.unwrap();
-    }
+    shut_down(nodes).await;
 }
 
 /// A configuration with the simulated free disk space `free`.
 fn with_free_space(config: Config, free: &Arc<AtomicU64>) -> Config {
-    let free = free.clone();
-    let free_space = FreeSpace::Custom(Arc::new(move || free.load(Ordering::Relaxed)));
-    config.tuning(tuning().free_space(free_space).disk_reserve_bytes(8 << 20))
+    config.tuning(tuning().free_space(free_space(free)).disk_reserve_bytes(8 << 20))
 }
 
 async fn short(client: &Client, expect: usize) {
@@ -112,18 +105,14 @@ async fn short(client: &Client, expect: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn low_disk_space_blocks_writes_until_space_is_free() {
-    logs();
     let dir = tempfile::tempdir().unwrap();
     let plenty = 1 << 40;
     let free = [Arc::new(AtomicU64::new(plenty)), Arc::new(AtomicU64::new(plenty))];
-    let first = Node::create(with_free_space(config(dir.path(), "a"), &free[0])).await.unwrap();
-    let token = first.client().join_token(Role::Manager).await.unwrap();
-    let endpoints = vec![first.addr().to_owned()];
-    let second =
-        Node::join(with_free_space(config(dir.path(), "b"), &free[1]), &token, &endpoints).await.unwrap();
+    let configs =
+        [("a", 0), ("b", 1)].map(|(name, disk)| with_free_space(config(dir.path(), name), &free[disk]));
+    let [first, second] = cluster_of(configs).await.try_into().unwrap();
     let (one, two) = (first.client(), second.client());
-    eventually("both members are voters", || async { (voters(&one).await == 2).then_some(()) }).await;
-    one.put_with(put("k", "v")).await.unwrap();
+    one.put("k", "v").await.unwrap();
     let (ids, refused) =
         ([first.id(), second.id()], Error::from(Rejection::AlarmActive { kind: AlarmKind::DiskLow }));
 
@@ -133,12 +122,12 @@ async fn low_disk_space_blocks_writes_until_space_is_free() {
     assert_eq!(two.info().await.unwrap().1.disk_free, 1 << 20);
     for client in [&one, &two] {
         assert_eq!(client.alarm(AlarmRequest::List(None)).await.unwrap().1, [(ids[1], AlarmKind::DiskLow)]);
-        assert_eq!(client.put_with(put("k", "w")).await.unwrap_err(), refused);
+        assert_eq!(client.put("k", "w").await.unwrap_err(), refused);
         assert_eq!(client.lease_grant(Duration::from_secs(60)).await.unwrap_err(), refused);
     }
     // Reads work, and so do requests that free space.
     assert_eq!(value(&two, "k").await.as_deref(), Some("v"));
-    let gone = two.delete_with(DeleteRequest { range: KeyRange::key("k"), prev_kv: false }).await.unwrap();
+    let gone = two.delete_with(DeleteRequest::key("k")).await.unwrap();
     one.compact(gone.0.revision, true).await.unwrap();
 
     // Each member has its own alarm, and an alarm raised manually is only cleared manually.
@@ -154,37 +143,27 @@ async fn low_disk_space_blocks_writes_until_space_is_free() {
     short(&one, 0).await;
     assert_eq!(one.alarm(AlarmRequest::List(None)).await.unwrap().1, [(ids[0], AlarmKind::NoSpace)]);
     let by_hand = Error::from(Rejection::AlarmActive { kind: AlarmKind::NoSpace });
-    assert_eq!(two.put_with(put("k", "w")).await.unwrap_err(), by_hand);
+    assert_eq!(two.put("k", "w").await.unwrap_err(), by_hand);
     one.alarm(AlarmRequest::Deactivate(ids[0], AlarmKind::NoSpace)).await.unwrap();
-    two.put_with(put("k", "w")).await.unwrap();
-    for node in [first, second] {
-        node.shutdown().await.unwrap();
-    }
+    two.put("k", "w").await.unwrap();
+    shut_down([first, second]).await;
 }
 
 /// A stopped member does not fill its disk, and must not block writes while it is off.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_leader_clears_the_alarm_of_a_stopped_member() {
-    logs();
     let dir = tempfile::tempdir().unwrap();
     let free = [Arc::new(AtomicU64::new(1 << 40)), Arc::new(AtomicU64::new(1 << 40))];
-    let first = Node::create(with_free_space(config(dir.path(), "a"), &free[0])).await.unwrap();
-    let token = first.client().join_token(Role::Manager).await.unwrap();
-    let endpoints = vec![first.addr().to_owned()];
-    let others =
-        ["b", "c"].map(|name| with_free_space(config(dir.path(), name), &free[usize::from(name == "c")]));
-    let [second, third] = others;
-    let second = Node::join(second, &token, &endpoints).await.unwrap();
-    let place = third.data_dir.clone();
-    let third = Node::join(third, &token, &endpoints).await.unwrap();
-    let one = first.client().with_timeout(Duration::from_secs(60));
-    eventually("all members are voters", || async { (voters(&one).await == 3).then_some(()) }).await;
+    let disks = [("a", 0), ("b", 0), ("c", 1)];
+    let configs = disks.map(|(name, disk)| with_free_space(config(dir.path(), name), &free[disk]));
+    let [first, second, third] = cluster_of(configs).await.try_into().unwrap();
+    let (one, place) = (first.client().with_timeout(Duration::from_secs(60)), third.data_dir().to_owned());
     free[1].store(0, Ordering::Relaxed);
     short(&one, 1).await;
     third.shutdown().await.unwrap();
     let refused = Error::from(Rejection::AlarmActive { kind: AlarmKind::DiskLow });
     let goes_on = async {
-        while let Err(error) = one.put_with(put("k", "v")).await {
+        while let Err(error) = one.put("k", "v").await {
             assert_eq!(error, refused);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -196,8 +175,6 @@ async fn the_leader_clears_the_alarm_of_a_stopped_member() {
     let full = tuning().disk_reserve_bytes(u64::MAX).free_space(FreeSpace::Custom(Arc::new(|| 0)));
     let third = Node::open(&place, Overrides::default(), full).await.unwrap();
     short(&one, 1).await;
-    assert_eq!(one.put_with(put("k", "w")).await.unwrap_err(), refused);
-    for node in [third, second, first] {
-        node.shutdown().await.unwrap();
-    }
+    assert_eq!(one.put("k", "w").await.unwrap_err(), refused);
+    shut_down([third, second, first]).await;
 }

@@ -1,7 +1,7 @@
 //! Large range requests, streamed and in pages, with concurrent writes. They are sent to a member
 //! in this process and over the network.
 
-use super::support::{cluster, eventually, put};
+use super::support::{cluster, eventually, put, shut_down};
 use crate::{
     Client, DeleteRequest, Error, KeyRange, KeyValue, RangeChunk, RangeRequest, Rejection, SortOrder, Txn,
     TxnOp, credentials_of,
@@ -27,7 +27,7 @@ async fn fill(client: &Client) {
 }
 
 fn pods() -> RangeRequest {
-    RangeRequest { range: KeyRange::prefix("pods/"), ..RangeRequest::default() }
+    RangeRequest::prefix("pods/")
 }
 
 async fn local_and_remote_clients(name: &str) -> (tempfile::TempDir, crate::Node, [Client; 2]) {
@@ -47,10 +47,9 @@ async fn collect(client: &Client, request: RangeRequest, disturb: bool) -> Vec<R
     let mut chunks: Vec<RangeChunk> = Vec::new();
     while let Some(chunk) = stream.next().await.unwrap() {
         if disturb && chunks.len() < 3 {
-            client.put_with(put(&key_of(KEYS - 1 - chunks.len()), "later")).await.unwrap();
-            client.put_with(put(&format!("pods/new{}", chunks.len()), "later")).await.unwrap();
-            let range = KeyRange::key(key_of(KEYS - 10 - chunks.len()));
-            client.delete_with(DeleteRequest { range, ..DeleteRequest::default() }).await.unwrap();
+            client.put(&key_of(KEYS - 1 - chunks.len()), "later").await.unwrap();
+            client.put(format!("pods/new{}", chunks.len()), "later").await.unwrap();
+            client.delete_with(DeleteRequest::key(key_of(KEYS - 10 - chunks.len()))).await.unwrap();
         }
         chunks.push(chunk);
     }
@@ -121,7 +120,7 @@ async fn unsupported_and_compacted_streams_fail() {
         assert!(matches!(future, Some(Error::Rejected(Rejection::FutureRevision { .. }))), "{future:?}");
         let mut stream = client.range_stream(pods()).await.unwrap();
         let first = stream.next().await.unwrap().unwrap();
-        client.put_with(put("other", "v")).await.unwrap();
+        client.put("other", "v").await.unwrap();
         client.compact(first.header.revision + 1, false).await.unwrap();
         let ended = stream.next().await.err();
         assert!(matches!(ended, Some(Error::Rejected(Rejection::Compacted { .. }))), "{ended:?}");
@@ -137,13 +136,13 @@ async fn a_stream_handles_growing_values() {
     let (_dir, node, clients) = local_and_remote_clients("large").await;
     const LARGE: usize = 900 * 1024;
     for number in 0..80 {
-        clients[0].put_with(put(&format!("mixed/1/{number:03}"), &"x".repeat(LARGE))).await.unwrap();
+        clients[0].put(format!("mixed/1/{number:03}"), "x".repeat(LARGE)).await.unwrap();
     }
     for number in 0..200 {
-        clients[0].put_with(put(&format!("mixed/0/{number:03}"), "x")).await.unwrap();
+        clients[0].put(format!("mixed/0/{number:03}"), "x").await.unwrap();
     }
     for client in &clients {
-        let request = RangeRequest { range: KeyRange::prefix("mixed/"), ..RangeRequest::default() };
+        let request = RangeRequest::prefix("mixed/");
         let refused = client.range(request.clone()).await.err();
         assert!(matches!(refused, Some(Error::Rejected(Rejection::ResponseTooLarge { .. }))), "{refused:?}");
         let found = keys(collect(client, request, false).await);
@@ -167,9 +166,9 @@ async fn pages_count_the_remaining_keys() {
             found.extend(page.kvs);
             let newer = RangeRequest { count_only: true, ..pods() };
             let before = client.range(newer.clone()).await.unwrap().1.count;
-            client.put_with(put(&format!("pods/x{}", found.len()), "later")).await.unwrap();
-            client.put_with(put(&key_of(5), "again")).await.unwrap();
-            client.put_with(put("elsewhere", "later")).await.unwrap();
+            client.put(format!("pods/x{}", found.len()), "later").await.unwrap();
+            client.put(&key_of(5), "again").await.unwrap();
+            client.put("elsewhere", "later").await.unwrap();
             let after = client.range(newer).await.unwrap().1.count;
             assert!(after == before + 1 || after == before, "{before} {after}");
             if !page.more {
@@ -199,10 +198,10 @@ async fn all_members_have_the_same_checksum() {
     fill(&client).await;
     // This compacts one member immediately. The others may still have the old revisions.
     client.compact(30, true).await.unwrap();
-    let revision = client.put_with(put("last", "v")).await.unwrap().0.revision;
+    let revision = client.put("last", "v").await.unwrap();
     let mut found = Vec::new();
     for node in &nodes {
-        let hash = eventually("the last write and the compaction are applied", || async {
+        let hash = eventually("the last write and the compaction are applied", async || {
             let (_, hash) = node.client().hash_kv(revision).await.ok()?;
             (hash.compacted == 30).then_some(hash)
         });
@@ -213,7 +212,5 @@ async fn all_members_have_the_same_checksum() {
     assert_ne!(older.hash, found[0].hash);
     let refused = client.hash_kv(29).await.err();
     assert!(matches!(refused, Some(Error::Rejected(Rejection::Compacted { .. }))), "{refused:?}");
-    for node in nodes {
-        node.shutdown().await.unwrap();
-    }
+    shut_down(nodes).await;
 }

@@ -7,7 +7,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::support::{cluster, config, eventually, put, tuning, value, voters};
+use super::support::{
+    cluster, config, eventually, open, put, shut_down, tuning, until, value, voters, wait_for_leader,
+    wait_for_voters,
+};
 use crate::{
     Client, Error, KeyRange, Node, Overrides, RangeRequest, RestorePlan, Severity, StartError,
     check_data_dir, credentials_of, restore_backup,
@@ -56,9 +59,9 @@ fn segment(dir: &Path) -> PathBuf {
 
 /// Writes the same data for each test. Some of it ends up in tables, the rest in the log.
 async fn fill(node: &Node) {
-    eventually("the member leads", || async { node.client().get("x").await.ok() }).await;
+    wait_for_leader(node).await;
     for number in 0..50 {
-        node.client().put_with(put(&format!("key-{number:03}"), &"v".repeat(200))).await.unwrap();
+        node.client().put(format!("key-{number:03}"), "v".repeat(200)).await.unwrap();
     }
 }
 
@@ -135,7 +138,7 @@ async fn a_damaged_member_repairs_itself() {
     let mut member = nodes.remove(0);
     let dir = folder.path().join("a");
     for (what, damage, keeps_id) in DAMAGES {
-        nodes[0].client().put_with(put("last", what)).await.unwrap();
+        nodes[0].client().put("last", what).await.unwrap();
         let id = member.id();
         member.shutdown().await.unwrap();
         assert!(!check_data_dir(&dir, None).unwrap().is_damaged(), "before {what}");
@@ -147,11 +150,8 @@ async fn a_damaged_member_repairs_itself() {
             .unwrap_or_else(|error| panic!("{what}: {error}"));
         assert_eq!(member.id() == id, keeps_id, "{what}");
         assert_eq!(dir.join("damaged/report").exists(), dir.join("damaged").exists());
-        eventually("all members are voters", || async {
-            (voters(&nodes[0].client()).await == 3).then_some(())
-        })
-        .await;
-        eventually("the member has caught up", || async {
+        wait_for_voters(&nodes[0].client(), 3).await;
+        eventually("the member has caught up", async || {
             let found = member.client().get("last").await.ok().flatten();
             found.filter(|kv| kv.value == what)
         })
@@ -186,8 +186,8 @@ async fn the_data_of_a_single_member_is_never_deleted() {
         );
     }
     fs::write(&current, whole).unwrap();
-    let node = Node::open(&dir, Overrides::default(), tuning()).await.unwrap();
-    eventually("the member leads", || async { node.client().get("x").await.ok() }).await;
+    let node = open(&dir).await;
+    wait_for_leader(&node).await;
     assert_eq!(value(&node.client(), "key-049").await, Some("v".repeat(200)));
 }
 
@@ -197,9 +197,7 @@ async fn a_damaged_majority_waits_and_deletes_nothing() {
     let mut nodes = cluster(folder.path(), &["a", "b", "c"]).await;
     fill(&nodes[0]).await;
     let ids: Vec<_> = nodes.iter().map(Node::id).collect();
-    for node in nodes.drain(1..) {
-        node.shutdown().await.unwrap();
-    }
+    shut_down(nodes.drain(1..)).await;
     let (b, c) = (folder.path().join("b"), folder.path().join("c"));
     let (broken, whole) = (named(&b, "CURRENT"), fs::read(named(&b, "CURRENT")).unwrap());
     fs::write(&broken, "nonsense").unwrap();
@@ -220,8 +218,7 @@ async fn a_damaged_majority_waits_and_deletes_nothing() {
     let (b, c) = tokio::join!(opening(&b), opening(&c));
     let (b, c) = (b.unwrap(), c.unwrap());
     assert!(b.id() == ids[1] && c.id() != ids[2]);
-    eventually("all members are voters", || async { (voters(&nodes[0].client()).await == 3).then_some(()) })
-        .await;
+    wait_for_voters(&nodes[0].client(), 3).await;
     assert_eq!(value(&c.client(), "key-049").await, Some("v".repeat(200)));
 }
 
@@ -261,26 +258,19 @@ async fn damage_in_a_running_member_is_detected_and_never_served() {
     nodes.pop().unwrap().shutdown().await.unwrap();
     let mut member = Node::open(&dir, Overrides::default(), quick.clone()).await.unwrap();
     for (what, rot) in ROTS {
-        eventually("all files were read twice and are undamaged", || async {
-            (member.scrub_status().rounds > 1).then_some(())
-        })
-        .await;
+        until("all files were read twice and are undamaged", async || member.scrub_status().rounds > 1).await;
         let status = member.scrub_status();
         assert!(status.problems == 0 && status.bytes > 0 && status.ended.is_some(), "{what}: {status:?}");
         let id = member.id();
         let why = noticed(&member, || rot(&dir)).await;
         assert!(why.contains("offset") && member.is_damaged(), "{what}: {why}");
-        let range = KeyRange::prefix("key-001");
-        let request = RangeRequest { range, serializable: true, ..RangeRequest::default() };
+        let request = RangeRequest { serializable: true, ..RangeRequest::prefix("key-001") };
         assert!(member.client().range(request).await.is_err(), "{what}: the member serves no more requests");
         assert!(member.shutdown().await.is_err());
         assert!(dir.join("damage").exists(), "the damage is recorded for the next start");
         member = Node::open(&dir, Overrides::default(), quick.clone()).await.unwrap();
         assert!(member.id() != id && !dir.join("damage").exists(), "{what}");
-        eventually("all members are voters", || async {
-            (voters(&nodes[0].client()).await == 3).then_some(())
-        })
-        .await;
+        wait_for_voters(&nodes[0].client(), 3).await;
         assert_eq!(value(&member.client(), "key-049").await, Some("v".repeat(200)), "{what}");
         // Restart the member, so that its state is written to files again.
         member.shutdown().await.unwrap();
@@ -295,8 +285,8 @@ async fn a_backup_with_damaged_data_is_not_restored() {
     let node = Node::create(config(folder.path(), "a")).await.unwrap();
     fill(&node).await;
     node.shutdown().await.unwrap();
-    let node = Node::open(&dir, Overrides::default(), tuning()).await.unwrap();
-    eventually("the member leads", || async { node.client().get("x").await.ok() }).await;
+    let node = open(&dir).await;
+    wait_for_leader(&node).await;
     let (sound, rotten) = (folder.path().join("sound"), folder.path().join("rotten"));
     node.client().backup(&sound, None, false).await.unwrap();
     // The first block contains values. A backup copies the files without reading the values.
@@ -337,10 +327,9 @@ async fn a_member_recovers_while_clients_use_its_certificate() {
         })
         .collect();
     flip(&segment(&dir), 80, 1);
-    let member = Node::open(&dir, Overrides::default(), tuning()).await.unwrap();
+    let member = open(&dir).await;
     assert_ne!(member.id(), id);
-    eventually("all members are voters", || async { (voters(&nodes[0].client()).await == 3).then_some(()) })
-        .await;
+    wait_for_voters(&nodes[0].client(), 3).await;
     assert_eq!(value(&member.client(), "key-049").await, Some("v".repeat(200)));
     for asking in asking {
         asking.await.unwrap();

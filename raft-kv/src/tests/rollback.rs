@@ -5,16 +5,11 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 
-use super::support::{cluster, eventually, put, value};
+use super::support::{cluster, eventually, put, until, value};
 use crate::{
     Client, DeleteRequest, DiffRequest, Error, EventKind, KeyChange, KeyRange, NewPoint, PointSchedule,
     RangeRequest, Rejection, RevisionEvents, WatchBatch, WatchRequest,
 };
-
-async fn delete(client: &Client, key: &str) {
-    let range = KeyRange::key(key.to_owned());
-    client.delete_with(DeleteRequest { range, prev_kv: false }).await.unwrap();
-}
 
 /// All differences, requested with one key per page.
 async fn difference(client: &Client, point: &str, prefix: Option<Bytes>) -> Vec<KeyChange> {
@@ -48,7 +43,7 @@ async fn a_rollback_applies_on_all_members_and_can_be_undone() {
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
     let [one, two, three] = [0, 1, 2].map(|at| nodes[at].client());
     for (key, text) in [("k/changed", "old"), ("k/deleted", "old"), ("k/same", "same"), ("other", "old")] {
-        one.put_with(put(key, text)).await.unwrap();
+        one.put(key, text).await.unwrap();
     }
     let new = NewPoint::default().comment("before the mistake");
     let (_, point) = two.point_create("good", new).await.unwrap();
@@ -56,15 +51,14 @@ async fn a_rollback_applies_on_all_members_and_can_be_undone() {
     let listed = three.points().await.unwrap().1;
     assert_eq!(listed.points, std::slice::from_ref(&point));
 
-    one.put_with(put("k/changed", "new")).await.unwrap();
-    one.put_with(put("k/created", "new")).await.unwrap();
-    one.put_with(put("other", "new")).await.unwrap();
-    delete(&one, "k/deleted").await;
+    one.put("k/changed", "new").await.unwrap();
+    one.put("k/created", "new").await.unwrap();
+    one.put("other", "new").await.unwrap();
+    one.delete("k/deleted").await.unwrap();
     // Compaction keeps the revision of the rollback point, and no other revision of that time.
-    let current = one.put_with(put("k/same", "same")).await.unwrap().0.revision;
+    let current = one.put("k/same", "same").await.unwrap();
     one.compact(current, true).await.unwrap();
-    let at =
-        |revision| RangeRequest { range: KeyRange::key("k/deleted"), revision, ..RangeRequest::default() };
+    let at = |revision| RangeRequest { revision, ..RangeRequest::key("k/deleted") };
     for client in [&one, &two, &three] {
         let read = client.range(at(point.revision)).await.unwrap().1;
         assert_eq!(read.kvs[0].value, "old");
@@ -81,8 +75,7 @@ async fn a_rollback_applies_on_all_members_and_can_be_undone() {
     assert_eq!(keys(&difference(&three, "good", prefix.clone()).await), expected);
     assert_eq!(difference(&three, "good", None).await.len(), 4);
 
-    let range = KeyRange::prefix("");
-    let mut watch = three.watch(WatchRequest { range, ..WatchRequest::default() }).await.unwrap();
+    let mut watch = three.watch(WatchRequest::prefix("")).await.unwrap();
     let (header, done) = two.rollback("good", prefix).await.unwrap();
     assert_eq!((done.events, done.revision), (3, current + 1));
     assert_eq!(header.revision, done.revision);
@@ -126,7 +119,7 @@ async fn scheduled_points_are_created_and_expired_ones_removed() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b"]).await;
     let client = nodes[1].client();
-    client.put_with(put("k", "v")).await.unwrap();
+    client.put("k", "v").await.unwrap();
     let schedule = PointSchedule { name: "hourly".into(), every: Duration::from_secs(3600), keep: 2 };
     client.point_schedule(schedule).await.unwrap();
     let soon = SystemTime::now() + Duration::from_millis(1500);
@@ -135,9 +128,9 @@ async fn scheduled_points_are_created_and_expired_ones_removed() {
         let list = client.points().await.unwrap().1;
         list.points.into_iter().map(|point| point.name).collect::<Vec<_>>()
     };
-    eventually("the first scheduled point exists, and the other one has expired", || async {
+    until("the first scheduled point exists, and the other one has expired", async || {
         let names = names().await;
-        (names.len() == 1 && names[0].starts_with("hourly-")).then_some(())
+        names.len() == 1 && names[0].starts_with("hourly-")
     })
     .await;
     client.point_unschedule("hourly").await.unwrap();

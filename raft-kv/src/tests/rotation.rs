@@ -8,108 +8,33 @@ use std::time::{Duration, Instant};
 use raft_kv_formats::messages::{Request, Response};
 use raft_kv_types::{CaRequest, CaResponse};
 
-use super::permissions::issued;
-use super::support::{cluster, config, eventually, logs, put, tuning, value, voters};
+use super::load::Load;
+use super::support::{
+    cluster, cluster_with, config, connect, eventually, issued, logs, open, put, shut_down, tuning, until,
+    value, voters,
+};
 use crate::{
     CaStatus, Client, Credentials, Error, IssuedFor, KeyRange, Node, Overrides, Readmission, Role,
     WatchBatch, WatchRequest,
 };
 
-async fn ask(client: &Client, call: CaRequest) -> Result<CaResponse, Error> {
-    match client.call(Request::Trust(call)).await? {
-        (_, Response::Trust(reply)) => Ok(reply),
-        (_, other) => panic!("answered {other:?}"),
-    }
-}
-
-async fn status(client: &Client) -> CaStatus {
-    match ask(client, CaRequest::Status).await {
-        Ok(CaResponse::Status(status)) => status,
-        other => panic!("answered {other:?}"),
-    }
-}
-
 async fn rotate(client: &Client, deadline: u64, stolen: bool) {
-    ask(client, CaRequest::Rotate { new: None, deadline, stolen }).await.unwrap();
+    client.trust(CaRequest::Rotate { new: None, deadline, stolen }).await.unwrap();
 }
 
 async fn settled(client: &Client, old: &CaStatus) -> CaStatus {
-    eventually("the rotation completes", || async {
-        let now = status(client).await;
+    eventually("the rotation completes", async || {
+        let now = client.ca_status().await.unwrap();
         (now.rotation.is_none() && now.digests != old.digests).then_some(now)
     })
     .await
 }
 
-async fn shut_down(nodes: Vec<Node>) {
-    for node in nodes {
-        node.shutdown().await.unwrap();
-    }
-}
-
-/// Writers and watchers that run until they are stopped.
-struct Load {
-    end: Arc<AtomicBool>,
-    written: Arc<AtomicU64>,
-    writers: Vec<tokio::task::JoinHandle<u64>>,
-    watchers: Vec<tokio::task::JoinHandle<u64>>,
-}
-
-impl Load {
-    async fn start(nodes: &[Node]) -> Self {
-        let (end, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let mut watchers = Vec::new();
-        for node in nodes.iter().cycle().take(9) {
-            let range = KeyRange::prefix("load/");
-            let request = WatchRequest { range, start_revision: 0, ..WatchRequest::default() };
-            let mut watch = node.client().watch(request).await.unwrap();
-            watchers.push(tokio::spawn(async move {
-                let mut seen = 0;
-                loop {
-                    match watch.next().await.unwrap() {
-                        Some(WatchBatch::Changes(changes)) => {
-                            for change in changes {
-                                if change.events.iter().any(|event| event.kv.key == "load/end") {
-                                    return seen;
-                                }
-                                seen += change.events.len() as u64;
-                            }
-                        }
-                        Some(_) => {}
-                        None => panic!("a watch ended"),
-                    }
-                }
-            }));
-        }
-        let mut writers = Vec::new();
-        for (number, node) in nodes.iter().enumerate() {
-            let (client, end, written) = (node.client(), end.clone(), written.clone());
-            writers.push(tokio::spawn(async move {
-                let mut done = 0;
-                while !end.load(Ordering::Relaxed) {
-                    client.put_with(put(&format!("load/{number}"), "v")).await.expect("no write fails");
-                    done += 1;
-                    written.fetch_add(1, Ordering::Relaxed);
-                    tokio::time::sleep(Duration::from_millis(10)).await;
-                }
-                done
-            }));
-        }
-        Self { end, written, writers, watchers }
-    }
-
-    async fn stop(self, nodes: &[Node]) {
-        self.end.store(true, Ordering::Relaxed);
-        let mut written = 0;
-        for writer in self.writers {
-            written += writer.await.unwrap();
-        }
-        nodes[0].client().put_with(put("load/end", "")).await.unwrap();
-        for watcher in self.watchers {
-            assert_eq!(watcher.await.unwrap(), written, "events were lost or duplicated");
-        }
-        assert!(written > 0);
-    }
+/// Starts a writer on each member, and nine watchers.
+async fn start_load(nodes: &[Node]) -> Load {
+    let clients: Vec<Client> = nodes.iter().map(Node::client).collect();
+    let watchers: Vec<Client> = clients.iter().cycle().take(9).cloned().collect();
+    Load::start(&clients, &watchers, Duration::from_millis(10)).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -118,8 +43,8 @@ async fn a_root_is_replaced_under_load_and_nothing_fails() {
     let nodes = cluster(dir.path(), &["a", "b", "c"]).await;
     let client = nodes[0].client();
     let token = client.join_token(Role::Manager).await.unwrap();
-    let load = Load::start(&nodes).await;
-    let mut old = status(&client).await;
+    let load = start_load(&nodes).await;
+    let mut old = client.ca_status().await.unwrap();
     let old_credentials: Vec<Credentials> = nodes.iter().map(|node| node.trust().credentials()).collect();
     let mut longest = Duration::ZERO;
     for round in 0..3 {
@@ -132,15 +57,11 @@ async fn a_root_is_replaced_under_load_and_nothing_fails() {
         old = new;
     }
     eprintln!("the longest rotation took {longest:?}");
-    let before = load.written.load(Ordering::Relaxed);
-    eventually("writes continue", || async {
-        (load.written.load(Ordering::Relaxed) > before + 20).then_some(())
-    })
-    .await;
-    load.stop(&nodes).await;
+    load.go_on(21).await;
+    load.stop(&nodes[0].client()).await.unwrap();
     // The members' former certificates are rejected.
     for credentials in old_credentials {
-        let refused = Client::connect(&[nodes[1].addr().to_owned()], credentials).await;
+        let refused = connect(&nodes[1], &credentials).await;
         let refused = refused.map(drop).unwrap_err().to_string();
         assert!(refused.contains("root"), "{refused}");
     }
@@ -159,28 +80,23 @@ async fn a_rotation_can_be_aborted() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
     let client = nodes[0].client();
-    let old = status(&client).await;
+    let old = client.ca_status().await.unwrap();
     // One member is off, so that the rotation can't complete.
     let off = nodes.pop().unwrap();
     off.shutdown().await.unwrap();
-    let load = Load::start(&nodes).await;
+    let load = start_load(&nodes).await;
     rotate(&client, 0, false).await;
-    eventually("two members have new certificates", || async {
-        (status(&client).await.pending.len() == 1).then_some(())
-    })
-    .await;
-    let refused = ask(&client, CaRequest::Rotate { new: None, deadline: u64::MAX, stolen: false }).await;
+    until("two members have new certificates", async || client.ca_status().await.unwrap().pending.len() == 1)
+        .await;
+    let refused = client.trust(CaRequest::Rotate { new: None, deadline: u64::MAX, stolen: false }).await;
     assert!(refused.is_err());
-    ask(&client, CaRequest::Abort).await.unwrap();
-    eventually("the rotation is aborted", || async {
-        status(&client).await.rotation.is_none().then_some(())
-    })
-    .await;
-    let now = status(&client).await;
+    client.trust(CaRequest::Abort).await.unwrap();
+    until("the rotation is aborted", async || client.ca_status().await.unwrap().rotation.is_none()).await;
+    let now = client.ca_status().await.unwrap();
     assert_eq!(now.digests, old.digests);
-    load.stop(&nodes).await;
-    let back = Node::open(&dir.path().join("c"), Overrides::default(), tuning()).await.unwrap();
-    eventually("the member is running again", || async { value(&back.client(), "load/end").await }).await;
+    load.stop(&nodes[0].client()).await.unwrap();
+    let back = open(&dir.path().join("c")).await;
+    eventually("the member is running again", async || value(&back.client(), "load/end").await).await;
     nodes.push(back);
     shut_down(nodes).await;
 }
@@ -189,8 +105,8 @@ async fn a_rotation_can_be_aborted() {
 /// error.
 async fn write_through(nodes: &[Node], credentials: &Credentials) -> Result<(), Error> {
     for node in nodes {
-        let client = Client::connect(&[node.addr().to_owned()], credentials.clone()).await?;
-        client.put_with(put("k", "v")).await?;
+        let client = connect(node, credentials).await?;
+        client.put("k", "v").await?;
     }
     Ok(())
 }
@@ -203,7 +119,7 @@ async fn a_client_that_read_its_files_once_survives_three_rotations() {
     let own = nodes[0].client();
     let credentials = issued(&nodes[0], "static", IssuedFor::Anyone).await;
     for _ in 0..3 {
-        let old = status(&own).await;
+        let old = own.ca_status().await.unwrap();
         rotate(&own, 1, false).await;
         let new = settled(&own, &old).await;
         assert_eq!(new.digests.len(), 1, "only the new root is trusted");
@@ -212,14 +128,14 @@ async fn a_client_that_read_its_files_once_survives_three_rotations() {
     }
     // Also right after the start of a member, before it knows the newest state.
     nodes.pop().unwrap().shutdown().await.unwrap();
-    nodes.push(Node::open(&dir.path().join("c"), Overrides::default(), tuning()).await.unwrap());
+    nodes.push(open(&dir.path().join("c")).await);
     write_through(&nodes[2..], &credentials).await.unwrap();
 
-    let old = status(&own).await;
+    let old = own.ca_status().await.unwrap();
     rotate(&own, 1, true).await;
     let new = settled(&own, &old).await;
     assert!(new.nodes.iter().any(|node| node.name == "static" && new.is_excluded(node)), "{new:?}");
-    eventually("the client is rejected", || async {
+    eventually("the client is rejected", async || {
         let refused = write_through(&nodes[..1], &credentials).await.err()?;
         refused.to_string().contains("root").then_some(())
     })
@@ -236,18 +152,18 @@ async fn a_member_that_missed_rotations_returns_by_itself() {
     let id = off.id();
     off.shutdown().await.unwrap();
     for _ in 0..2 {
-        let old = status(&client).await;
+        let old = client.ca_status().await.unwrap();
         rotate(&client, 1, false).await;
         settled(&client, &old).await;
     }
-    client.put_with(put("k", "v")).await.unwrap();
-    nodes.push(Node::open(&dir.path().join("c"), Overrides::default(), tuning()).await.unwrap());
-    eventually("the member has a new certificate", || async {
-        let now = status(&client).await;
-        now.nodes.iter().any(|node| node.id == id && node.issuer == now.digests[0]).then_some(())
+    client.put("k", "v").await.unwrap();
+    nodes.push(open(&dir.path().join("c")).await);
+    until("the member has a new certificate", async || {
+        let now = client.ca_status().await.unwrap();
+        now.nodes.iter().any(|node| node.id == id && node.issuer == now.digests[0])
     })
     .await;
-    eventually("the member has all keys", || async { value(&nodes[2].client(), "k").await }).await;
+    eventually("the member has all keys", async || value(&nodes[2].client(), "k").await).await;
     shut_down(nodes).await;
 }
 
@@ -256,7 +172,7 @@ async fn with_a_stolen_key_a_quorum_is_enough() {
     let dir = tempfile::tempdir().unwrap();
     let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
     let client = nodes[0].client();
-    let old = status(&client).await;
+    let old = client.ca_status().await.unwrap();
     let off = nodes.pop().unwrap();
     let id = off.id();
     off.shutdown().await.unwrap();
@@ -265,47 +181,31 @@ async fn with_a_stolen_key_a_quorum_is_enough() {
     let late: Vec<_> =
         now.nodes.iter().filter(|node| node.issuer != now.digests[0]).map(|node| node.id).collect();
     assert_eq!(late, [id]);
-    client.put_with(put("k", "v")).await.unwrap();
+    client.put("k", "v").await.unwrap();
     shut_down(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_with_expired_certificates_restarts() {
     let dir = tempfile::tempdir().unwrap();
-    logs();
     let short = tuning().leaf_validity(Duration::from_secs(6));
-    let mut nodes = Vec::new();
-    for name in ["a", "b", "c"] {
-        let config = config(dir.path(), name).tuning(short.clone());
-        let node = match nodes.first() {
-            None => Node::create(config).await.unwrap(),
-            Some(first) => {
-                let first: &Node = first;
-                let token = first.client().join_token(Role::Manager).await.unwrap();
-                Node::join(config, &token, &[first.addr().to_owned()]).await.unwrap()
-            }
-        };
-        nodes.push(node);
-    }
-    let own = nodes[0].client();
-    eventually("all members are voters", || async { (voters(&own).await == 3).then_some(()) }).await;
-    let token = own.join_token(Role::Manager).await.unwrap();
-    drop(own);
+    let nodes = cluster_with(dir.path(), &["a", "b", "c"], &short).await;
+    let token = nodes[0].client().join_token(Role::Manager).await.unwrap();
     let first: Vec<Credentials> = nodes.iter().map(|node| node.trust().credentials()).collect();
-    let load = Load::start(&nodes).await;
-    eventually("all certificates are renewed", || async {
+    let load = start_load(&nodes).await;
+    until("all certificates are renewed", async || {
         let renewed =
             nodes.iter().zip(&first).all(|(node, old)| node.trust().credentials().chain != old.chain);
-        renewed.then_some(())
+        renewed
     })
     .await;
-    load.stop(&nodes).await;
+    load.stop(&nodes[0].client()).await.unwrap();
     let last: Vec<Credentials> = nodes.iter().map(|node| node.trust().credentials()).collect();
     shut_down(nodes).await;
-    eventually("all certificates have expired", || async {
+    until("all certificates have expired", async || {
         let now = std::time::SystemTime::now();
         let ended = |it: &Credentials| now > raft_kv_net::pki::certificate_validity(&it.chain[0]).unwrap().1;
-        last.iter().all(ended).then_some(())
+        last.iter().all(ended)
     })
     .await;
     let mut nodes = Vec::new();
@@ -315,9 +215,7 @@ async fn a_cluster_with_expired_certificates_restarts() {
         let overrides = Overrides::default().readmission(readmission);
         nodes.push(Node::open(&dir.path().join(name), overrides, short.clone()).await.unwrap());
     }
-    eventually("the cluster serves requests again", || async {
-        nodes[2].client().put_with(put("k", "v")).await.ok()
-    })
-    .await;
+    eventually("the cluster serves requests again", async || nodes[2].client().put("k", "v").await.ok())
+        .await;
     shut_down(nodes).await;
 }

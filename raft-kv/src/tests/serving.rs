@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::support::{cluster, config, eventually, put, tuning, value};
+use super::support::{cluster, config, eventually, open, put, shut_down, tuning, until, value};
 use crate::{Error, KeyRange, Node, NotDone, Overrides, PutRequest, RangeRequest, WatchBatch, WatchRequest};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -18,7 +18,7 @@ async fn every_member_of_a_cluster_serves_requests() {
     }
     let mut watch = nodes[2]
         .client()
-        .watch(WatchRequest { range: KeyRange::prefix("k"), start_revision: 2, ..WatchRequest::default() })
+        .watch(WatchRequest { start_revision: 2, ..WatchRequest::prefix("k") })
         .await
         .unwrap();
     let mut seen = Vec::new();
@@ -29,9 +29,7 @@ async fn every_member_of_a_cluster_serves_requests() {
         seen.extend(changes.iter().map(|change| change.revision));
     }
     assert_eq!(seen, [2, 3, 4]);
-    for node in nodes {
-        node.shutdown().await.unwrap();
-    }
+    shut_down(nodes).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -43,7 +41,7 @@ async fn a_clean_stop_of_the_leader_loses_no_write_and_a_restart_catches_up() {
         let (mut failed, mut longest) = (0, Duration::ZERO);
         for number in 0..200 {
             let began = Instant::now();
-            failed += usize::from(client.put_with(put(&format!("w{number}"), "v")).await.is_err());
+            failed += usize::from(client.put(format!("w{number}"), "v").await.is_err());
             longest = longest.max(began.elapsed());
         }
         (failed, longest)
@@ -54,13 +52,9 @@ async fn a_clean_stop_of_the_leader_loses_no_write_and_a_restart_catches_up() {
     gone.shutdown().await.unwrap();
     let (failed, longest) = writer.await.unwrap();
     assert_eq!(failed, 0, "no write fails when the leader stops cleanly (longest {longest:?})");
-    let back = Node::open(&dir.path().join("a"), Overrides::default(), tuning()).await.unwrap();
-    eventually("the member is running again", || async {
-        (value(&back.client(), "w199").await.is_some()).then_some(())
-    })
-    .await;
-    let request =
-        RangeRequest { range: KeyRange::prefix("w"), serializable: true, ..RangeRequest::default() };
+    let back = open(&dir.path().join("a")).await;
+    until("the member is running again", async || value(&back.client(), "w199").await.is_some()).await;
+    let request = RangeRequest { serializable: true, ..RangeRequest::prefix("w") };
     assert_eq!(back.client().range(request).await.unwrap().1.count, 200);
     back.shutdown().await.unwrap();
 }
@@ -70,7 +64,7 @@ async fn a_lease_expires_unless_it_is_renewed() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "a")).await.unwrap();
     let client = node.client();
-    eventually("the member leads", || async { client.get("x").await.ok() }).await;
+    eventually("the member leads", async || client.get("x").await.ok()).await;
     let (_, id, ttl) = client.lease_grant_with(0, Duration::from_secs(1)).await.unwrap();
     assert_eq!(ttl, Duration::from_secs(2));
     client.put_with(PutRequest { lease: id, ..put("leased", "v") }).await.unwrap();
@@ -81,7 +75,7 @@ async fn a_lease_expires_unless_it_is_renewed() {
     assert!(value(&client, "leased").await.is_some());
     let (_, status) = client.lease_time_to_live(id, true).await.unwrap();
     assert_eq!(status.keys, ["leased"]);
-    eventually("the key is gone", || async { value(&client, "leased").await.is_none().then_some(()) }).await;
+    until("the key is gone", async || value(&client, "leased").await.is_none()).await;
     assert!(client.lease_keep_alive(id).await.is_err());
     node.shutdown().await.unwrap();
 }
@@ -91,9 +85,9 @@ async fn a_watch_in_the_process_ends_with_its_node() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::create(config(dir.path(), "a")).await.unwrap();
     let client = node.client().with_timeout(Duration::MAX);
-    let request = WatchRequest { range: KeyRange::prefix("k"), ..WatchRequest::default() };
+    let request = WatchRequest::prefix("k");
     let mut watch = client.watch(request).await.unwrap();
-    client.put_with(put("k", "v")).await.unwrap();
+    client.put("k", "v").await.unwrap();
     assert!(matches!(watch.next().await, Ok(Some(WatchBatch::Changes(_)))));
     let follow = tokio::spawn(async move { watch.next().await });
     node.shutdown().await.unwrap();
@@ -102,5 +96,5 @@ async fn a_watch_in_the_process_ends_with_its_node() {
         .expect("the watch does not wait any longer")
         .unwrap();
     assert_eq!(ended.unwrap_err(), Error::NotDone(NotDone::ShuttingDown));
-    assert_eq!(client.put_with(put("k", "w")).await.unwrap_err(), Error::NotDone(NotDone::ShuttingDown));
+    assert_eq!(client.put("k", "w").await.unwrap_err(), Error::NotDone(NotDone::ShuttingDown));
 }

@@ -6,7 +6,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use super::support::{config, eventually, put, retried, tuning, value, voters};
+use super::support::{
+    cluster_with, config, eventually, free_space, join, make_leader, put, retried, tuning, until, value,
+    voters, wait_for_voters,
+};
 use crate::{
     Client, FreeSpace, LogRetention, Node, NodeId, Overrides, PutRequest, Role, TransferStatus, Tuning,
 };
@@ -24,24 +27,6 @@ fn short_log(snapshot_rate: u64) -> Tuning {
     tuning().log_retention(log_retention).snapshot_rate(snapshot_rate)
 }
 
-async fn grown(dir: &Path, names: &[&str], tuning: &Tuning) -> Vec<Node> {
-    super::support::logs();
-    let with = |name| config(dir, name).tuning(tuning.clone());
-    let first = Node::create(with(names[0])).await.unwrap();
-    let token = first.client().join_token(Role::Manager).await.unwrap();
-    let mut nodes = vec![first];
-    for name in &names[1..] {
-        let endpoints = vec![nodes[0].addr().to_owned()];
-        nodes.push(Node::join(with(name), &token, &endpoints).await.unwrap());
-    }
-    let count = names.len();
-    eventually("all members are voters", || async {
-        (voters(&nodes[0].client()).await == count).then_some(())
-    })
-    .await;
-    nodes
-}
-
 async fn fill(client: &Client, count: usize) {
     let mut seed = 88172645463325252u64;
     for number in 0..count {
@@ -52,9 +37,7 @@ async fn fill(client: &Client, count: usize) {
             seed ^= seed << 17;
             bytes.extend(seed.to_le_bytes());
         }
-        let key = format!("large{number:04}");
-        let request = PutRequest { key: key.into(), value: bytes.into(), ..PutRequest::default() };
-        client.put_with(request).await.unwrap();
+        client.put(format!("large{number:04}"), bytes).await.unwrap();
     }
 }
 
@@ -72,24 +55,22 @@ async fn sending(leader: &Node, to: NodeId) -> Option<TransferStatus> {
 async fn an_interrupted_snapshot_resumes() {
     let dir = tempfile::tempdir().unwrap();
     let slow = tuning().snapshot_rate(512 * 1024);
-    let nodes = grown(dir.path(), &["a"], &slow).await;
+    let nodes = cluster_with(dir.path(), &["a"], &slow).await;
     fill(&nodes[0].client(), 64).await;
-    let token = nodes[0].client().join_token(Role::Manager).await.unwrap();
-    let endpoints = [nodes[0].addr().to_owned()];
-    let new = Node::join(config(dir.path(), "b"), &token, &endpoints).await.unwrap();
+
+    let new = join(&nodes[0], config(dir.path(), "b")).await;
     let id = new.id();
     // The state has 4 MiB. A quarter arrives within two seconds, and the rest would take six more.
-    let broken = eventually("a quarter has arrived", || async {
+    let broken = eventually("a quarter has arrived", async || {
         sending(&nodes[0], id).await.filter(|transfer| transfer.percent() >= 25)
     })
     .await;
     assert!(broken.bytes >= 4 * 1024 * 1024, "{broken:?}");
     drop(new);
     let new = again(&dir.path().join("b"), &tuning()).await;
-    eventually("the member is a voter", || async { (voters(&nodes[0].client()).await == 2).then_some(()) })
-        .await;
+    wait_for_voters(&nodes[0].client(), 2).await;
     assert_eq!(value(&new.client(), "nothing").await, None);
-    assert!(new.client().get("large0063".to_owned()).await.unwrap().is_some());
+    assert!(new.client().get("large0063").await.unwrap().is_some());
     let counts = nodes[0].local().local_snapshots().unwrap();
     assert!(counts.reused > 0, "received data is not sent again: {counts:?}");
     // The chunk in progress may be sent twice, and so may the small files of the database.
@@ -101,13 +82,9 @@ async fn an_interrupted_snapshot_resumes() {
 async fn the_log_is_kept_within_limits_and_checkpoints_are_shared() {
     let dir = tempfile::tempdir().unwrap();
     let tuning = short_log(1024 * 1024);
-    let mut nodes = grown(dir.path(), &["a", "b", "c", "d", "e"], &tuning).await;
+    let mut nodes = cluster_with(dir.path(), &["a", "b", "c", "d", "e"], &tuning).await;
     let client = nodes[0].client();
-    eventually("member a leads", || async {
-        let _ = client.move_leader(Some(nodes[0].id())).await;
-        (nodes[0].leadership().borrow().leader == Some(nodes[0].id())).then_some(())
-    })
-    .await;
+    make_leader(&client, &nodes[0]).await;
     let first = nodes[0].local();
     let made = || first.local_snapshots().unwrap().made;
     // The member is only a little behind: the log is kept for it, although it does not respond.
@@ -115,12 +92,11 @@ async fn the_log_is_kept_within_limits_and_checkpoints_are_shared() {
     let late = nodes.pop().unwrap();
     late.shutdown().await.unwrap();
     for number in 0..10 {
-        client.put_with(put(&format!("little{number}"), "v")).await.unwrap();
+        client.put(format!("little{number}"), "v").await.unwrap();
     }
     nodes.push(again(&dir.path().join("e"), &tuning).await);
     let back = nodes[4].client();
-    eventually("the member has caught up", || async { back.get("little9".to_owned()).await.ok().flatten() })
-        .await;
+    eventually("the member has caught up", async || back.get("little9").await.ok().flatten()).await;
     drop(back);
     assert_eq!(made(), before, "no snapshot was needed");
     // The members are far behind: the log is not kept for members that do not respond.
@@ -129,13 +105,13 @@ async fn the_log_is_kept_within_limits_and_checkpoints_are_shared() {
     }
     fill(&client, 24).await;
     for number in 0..300 {
-        client.put_with(put(&format!("far{number}"), "v")).await.unwrap();
+        client.put(format!("far{number}"), "v").await.unwrap();
     }
     // The log is kept for a while, but not beyond the limit.
-    eventually("the log is truncated", || async {
-        client.put_with(put("after", "v")).await.unwrap();
+    until("the log is truncated", async || {
+        client.put("after", "v").await.unwrap();
         let (_, info) = client.info().await.unwrap();
-        (info.log_first + 200 > info.applied).then_some(())
+        info.log_first + 200 > info.applied
     })
     .await;
     let (before, term) = (made(), nodes[0].leadership().borrow().term);
@@ -143,10 +119,7 @@ async fn the_log_is_kept_within_limits_and_checkpoints_are_shared() {
     nodes.push(again(&dir.path().join("e"), &tuning).await);
     for node in &nodes[3..] {
         let client = node.client();
-        eventually("the member has caught up", || async {
-            client.get("far299".to_owned()).await.ok().flatten()
-        })
-        .await;
+        eventually("the member has caught up", async || client.get("far299").await.ok().flatten()).await;
         assert!(
             node.local().local_snapshots().unwrap().received > VALUE as u64 * 24,
             "the member received a snapshot"
@@ -170,17 +143,13 @@ async fn a_too_low_snapshot_rate_is_rejected() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_waits_for_free_disk_space() {
     let dir = tempfile::tempdir().unwrap();
-    let nodes = grown(dir.path(), &["a"], &tuning()).await;
+    let nodes = cluster_with(dir.path(), &["a"], &tuning()).await;
     fill(&nodes[0].client(), 64).await;
-    let token = nodes[0].client().join_token(Role::Manager).await.unwrap();
-    let endpoints = [nodes[0].addr().to_owned()];
+
     let free = Arc::new(AtomicU64::new(3 << 20));
-    let shared_free = free.clone();
-    let free_space = FreeSpace::Custom(Arc::new(move || shared_free.load(Ordering::Relaxed)));
-    let narrow = config(dir.path(), "b").tuning(tuning().free_space(free_space));
-    let new = Node::join(narrow, &token, &endpoints).await.unwrap();
+    let new = join(&nodes[0], config(dir.path(), "b").tuning(tuning().free_space(free_space(&free)))).await;
     // The state has 4 MiB.
-    eventually("the snapshot was offered and rejected", || async {
+    eventually("the snapshot was offered and rejected", async || {
         let counts = nodes[0].local().local_snapshots()?;
         (counts.made > 0 && counts.sending.is_empty()).then_some(())
     })
@@ -188,7 +157,6 @@ async fn a_snapshot_waits_for_free_disk_space() {
     assert_eq!(voters(&nodes[0].client()).await, 1);
     assert!(nodes[0].local().local_snapshots().unwrap().sent < 1 << 20, "no data was accepted");
     free.store(1 << 40, Ordering::Relaxed);
-    eventually("the member is a voter", || async { (voters(&nodes[0].client()).await == 2).then_some(()) })
-        .await;
-    assert!(new.client().get("large0063".to_owned()).await.unwrap().is_some());
+    wait_for_voters(&nodes[0].client(), 2).await;
+    assert!(new.client().get("large0063").await.unwrap().is_some());
 }

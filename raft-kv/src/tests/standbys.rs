@@ -3,8 +3,7 @@
 use std::path::Path;
 use std::time::Duration;
 
-use super::permissions::issued;
-use super::support::{cluster, config, eventually, retried, tuning, value};
+use super::support::{cluster, config, connect, eventually, issued, retried, tuning, until, value};
 use crate::limits::MIN_REPLACE_AFTER;
 use crate::{
     Client, Config, Error, IssuedFor, MemberKind, MemberRole, Node, NotDone, RangeRequest, Role,
@@ -19,7 +18,7 @@ fn in_zone(config: Config, zone: &str) -> Config {
 async fn join(first: &Node, config: Config) -> Node {
     let token = first.client().join_token(Role::Manager).await.unwrap();
     let node = Node::start(config.join(token, [first.addr()])).await.unwrap();
-    retried(|| async { node.client().members().await }).await;
+    retried(async || node.client().members().await).await;
     node
 }
 
@@ -30,7 +29,7 @@ async fn replica(first: &Node, dir: &Path, name: &str) -> Node {
 
 /// Waits until exactly these members vote.
 async fn voters_become(client: &Client, names: &[&str]) {
-    eventually("the voters are as expected", || async {
+    eventually("the voters are as expected", async || {
         let voters =
             client.members().await.ok()?.1.into_iter().filter(|member| member.role == MemberRole::Voter);
         let mut voters: Vec<String> = voters.map(|member| member.record.name).collect();
@@ -51,7 +50,7 @@ async fn replicas_serve_clients_until_they_are_too_far_behind() {
         // The watch must not begin before the previous round.
         value(&client, "k").await;
         let mut watch = client.watch(WatchRequest::prefix("k")).await.unwrap();
-        let revision = retried(|| async { voter.client().put("k", number.to_string()).await }).await;
+        let revision = retried(async || voter.client().put("k", number.to_string()).await).await;
         assert_eq!(value(&client, "k").await, Some(number.to_string()));
         let event = watch.next().await.unwrap().unwrap().events().next().unwrap();
         assert_eq!(event.kv.mod_revision, revision);
@@ -62,8 +61,7 @@ async fn replicas_serve_clients_until_they_are_too_far_behind() {
     }
     voters_become(&voter.client(), &["voter"]).await;
     voter.shutdown().await.unwrap();
-    let lagging =
-        eventually("reads are rejected", || async { replicas[0].client().range(local()).await.err() });
+    let lagging = eventually("reads are rejected", async || replicas[0].client().range(local()).await.err());
     assert_eq!(lagging.await, Error::NotDone(NotDone::Lagging { max_lag: Duration::from_secs(2) }));
 }
 
@@ -73,18 +71,17 @@ async fn a_client_prefers_its_zone_while_a_member_there_responds() {
     let voter = cluster(dir.path(), &["voter"]).await.remove(0);
     let near = replica(&voter, dir.path(), "near").await;
     let credentials = issued(&voter, "app", IssuedFor::Anyone).await;
-    let client = Client::connect(&[voter.addr().to_owned()], credentials).await.unwrap();
+    let client = connect(&voter, &credentials).await.unwrap();
     let responding = async || client.info().await.ok().map(|(header, _)| header.member);
     client.prefer_zone("nowhere").await.unwrap();
     assert_eq!(responding().await, Some(voter.id()));
-    eventually("the client has moved", || async {
+    eventually("the client has moved", async || {
         client.prefer_zone("far").await.ok()?;
         (responding().await == Some(near.id())).then_some(())
     })
     .await;
     near.shutdown().await.unwrap();
-    eventually("the client is back", || async { (responding().await == Some(voter.id())).then_some(()) })
-        .await;
+    until("the client is back", async || responding().await == Some(voter.id())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -101,7 +98,7 @@ async fn a_spare_stands_in_until_the_zone_is_back() {
     let _spare = join(&first, in_zone(spare, "b")).await;
     voters_become(&client, &["a", "b", "spare"]).await;
     let _third = retried(|| Node::start(third_config.clone())).await;
-    eventually("each zone has a voter", || async {
+    eventually("each zone has a voter", async || {
         let (placements, (_, members)) = (client.placements().await.ok()?, client.members().await.ok()?);
         let voters = members.iter().filter(|member| member.role == MemberRole::Voter);
         let mut zones: Vec<_> = voters.filter_map(|voter| placements.get(&voter.record.id)?.zone()).collect();

@@ -1,11 +1,18 @@
 //! Test clusters in this process. Each member has its own directory and port.
 
+use std::fmt::Display;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use raft_kv_net::pki::NodeKey;
 use test_kit::free_addr;
 
-use crate::{Client, Config, MemberRole, Node, PutRequest, Role, Tuning};
+use crate::{
+    Client, Config, Credentials, Error, FreeSpace, IssuedFor, MemberRole, Node, Overrides, PutRequest, Role,
+    Tuning,
+};
 
 pub fn tuning() -> Tuning {
     Tuning::default().log_segment_bytes(1024 * 1024)
@@ -17,11 +24,7 @@ pub fn config(dir: &Path, name: &str) -> Config {
 
 /// Repeats an attempt until it succeeds. For example, the directory and the port of a member are in use
 /// for a moment after its end.
-pub async fn retried<T, E, F>(mut attempt: impl FnMut() -> F) -> T
-where
-    E: std::fmt::Display,
-    F: Future<Output = Result<T, E>>,
-{
+pub async fn retried<T, E: Display>(mut attempt: impl AsyncFnMut() -> Result<T, E>) -> T {
     let deadline = Instant::now() + Duration::from_secs(60);
     loop {
         match attempt().await {
@@ -32,12 +35,42 @@ where
     }
 }
 
-pub async fn eventually<T, F: Future<Output = Option<T>>>(what: &str, mut check: impl FnMut() -> F) -> T {
-    retried(|| {
-        let checked = check();
-        async move { checked.await.ok_or_else(|| format!("not in time: {what}")) }
-    })
-    .await
+/// Waits until `check` returns a value.
+pub async fn eventually<T>(what: &str, mut check: impl AsyncFnMut() -> Option<T>) -> T {
+    retried(async || check().await.ok_or_else(|| format!("not in time: {what}"))).await
+}
+
+/// Waits until `check` is true.
+pub async fn until(what: &str, mut check: impl AsyncFnMut() -> bool) {
+    eventually(what, async || check().await.then_some(())).await;
+}
+
+/// Runs a test on this thread alone, so that a mutation affects all of its tasks.
+pub fn block_on<T>(test: impl Future<Output = T>) -> T {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(test)
+}
+
+pub async fn wait_for_voters(client: &Client, count: usize) {
+    until(&format!("{count} members vote"), async || voters(client).await == count).await;
+}
+
+/// Waits until the member serves a linearizable read.
+pub async fn wait_for_leader(node: &Node) {
+    retried(async || node.client().get("k").await).await;
+}
+
+/// Asks through `client` that `node` leads, until it does.
+pub async fn make_leader(client: &Client, node: &Node) {
+    let leads = async || {
+        let _ = client.move_leader(Some(node.id())).await;
+        node.leadership().borrow().leader == Some(node.id())
+    };
+    until("the member leads", leads).await;
+}
+
+/// The last log entry that is committed.
+pub async fn committed(client: &Client) -> u64 {
+    client.info().await.unwrap().1.committed
 }
 
 pub async fn voters(client: &Client) -> usize {
@@ -62,19 +95,73 @@ pub fn logs() {
         .try_init();
 }
 
+/// A simulated disk with `free` bytes of free space.
+pub fn free_space(free: &Arc<AtomicU64>) -> FreeSpace {
+    let free = free.clone();
+    FreeSpace::Custom(Arc::new(move || free.load(Ordering::Relaxed)))
+}
+
+/// Starts a cluster, and waits until all its members vote.
 pub async fn cluster(dir: &Path, names: &[&str]) -> Vec<Node> {
+    cluster_with(dir, names, &tuning()).await
+}
+
+pub async fn cluster_with(dir: &Path, names: &[&str], tuning: &Tuning) -> Vec<Node> {
+    cluster_of(names.iter().map(|name| config(dir, name).tuning(tuning.clone()))).await
+}
+
+pub async fn cluster_of(configs: impl IntoIterator<Item = Config>) -> Vec<Node> {
     logs();
-    let first = Node::create(config(dir, names[0])).await.unwrap();
-    let token = first.client().join_token(Role::Manager).await.unwrap();
+    let mut configs = configs.into_iter();
+    let first = Node::create(configs.next().unwrap()).await.unwrap();
+    let (token, endpoints) =
+        (first.client().join_token(Role::Manager).await.unwrap(), [first.addr().to_owned()]);
     let mut nodes = vec![first];
-    for name in &names[1..] {
-        let endpoints = vec![nodes[0].addr().to_owned()];
-        nodes.push(Node::join(config(dir, name), &token, &endpoints).await.unwrap());
+    for config in configs {
+        nodes.push(Node::join(config, &token, &endpoints).await.unwrap());
     }
-    let count = names.len();
-    eventually("all members are voters", || async {
-        (voters(&nodes[0].client()).await == count).then_some(())
-    })
-    .await;
+    wait_for_voters(&nodes[0].client(), nodes.len()).await;
     nodes
+}
+
+/// Adds a member to the cluster of `through`. Does not wait until it votes.
+pub async fn join(through: &Node, config: Config) -> Node {
+    let token = through.client().join_token(Role::Manager).await.unwrap();
+    Node::join(config, &token, &[through.addr().to_owned()]).await.unwrap()
+}
+
+/// Starts the member in `dir` again.
+pub async fn open(dir: &Path) -> Node {
+    Node::open(dir, Overrides::default(), tuning()).await.unwrap()
+}
+
+/// Shuts the members down in order. None of them may have failed.
+pub async fn shut_down(nodes: impl IntoIterator<Item = Node>) {
+    for node in nodes {
+        node.shutdown().await.unwrap();
+    }
+}
+
+/// Like [`shut_down`], for members that may have failed.
+pub async fn end(nodes: impl IntoIterator<Item = Node>) {
+    for node in nodes {
+        let _ = node.shutdown().await;
+    }
+}
+
+/// The credentials of a new client.
+pub async fn issued(node: &Node, name: &str, issued_for: IssuedFor) -> Credentials {
+    let (key, own) = (NodeKey::generate(), node.client());
+    let issued = own.issue_certificate(name, Role::Client, issued_for, key.request().into()).await;
+    let (chain, roots) = issued.unwrap();
+    Credentials::new(&key, &chain, &roots)
+}
+
+pub async fn connect(node: &Node, credentials: &Credentials) -> Result<Client, Error> {
+    Client::connect(&[node.addr().to_owned()], credentials.clone()).await
+}
+
+/// A new client with a certificate of its own, connected to `node`.
+pub async fn new_client(node: &Node, name: &str, issued_for: IssuedFor) -> Client {
+    connect(node, &issued(node, name, issued_for).await).await.unwrap()
 }

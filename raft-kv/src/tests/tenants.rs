@@ -2,16 +2,11 @@
 
 use std::time::Duration;
 
-use super::permissions::issued;
-use super::support::{cluster, retried};
+use super::support::{cluster, new_client, retried};
 use crate::{
     Client, DeleteRequest, Error, IssuedFor, KeyRange, NewPoint, Node, NotDone, RangeRequest, Rejection,
     Tenant, TenantLimits, Txn, TxnOp,
 };
-
-async fn connect(node: &Node, name: &str) -> Client {
-    Client::connect(&[node.addr().to_owned()], issued(node, name, IssuedFor::Anyone).await).await.unwrap()
-}
 
 /// Repeats a request until it exceeds the rate of `expected`. Returns the time to wait.
 async fn exhaust<T>(expected: &Tenant, request: impl AsyncFn() -> Result<T, Error>) -> Duration {
@@ -31,7 +26,11 @@ async fn exhaust<T>(expected: &Tenant, request: impl AsyncFn() -> Result<T, Erro
 async fn a_tenant_above_its_rate_waits_and_others_do_not() {
     let dir = tempfile::tempdir().unwrap();
     let node = cluster(dir.path(), &["one"]).await.remove(0);
-    let (app, other, own) = (connect(&node, "app").await, connect(&node, "other").await, node.client());
+    let (app, other, own) = (
+        new_client(&node, "app", IssuedFor::Anyone).await,
+        new_client(&node, "other", IssuedFor::Anyone).await,
+        node.client(),
+    );
     let (prefix, certificate) = (Tenant::Prefix("a/".into()), Tenant::Certificate("app".into()));
     assert!(
         app.limit_set(prefix.clone(), TenantLimits::default()).await.is_err() && app.tenants().await.is_err()
@@ -53,7 +52,11 @@ async fn a_tenant_above_its_rate_waits_and_others_do_not() {
 async fn empty_ranges_and_rollbacks_count_only_for_the_caller() {
     let dir = tempfile::tempdir().unwrap();
     let node = cluster(dir.path(), &["one"]).await.remove(0);
-    let (app, other, own) = (connect(&node, "app").await, connect(&node, "other").await, node.client());
+    let (app, other, own) = (
+        new_client(&node, "app", IssuedFor::Anyone).await,
+        new_client(&node, "other", IssuedFor::Anyone).await,
+        node.client(),
+    );
     let (certificate, slow) = (Tenant::Certificate("app".into()), TenantLimits::default().reads(1).writes(1));
     own.limit_set(Tenant::Prefix("a/".into()), slow).await.unwrap();
     own.limit_set(certificate.clone(), slow).await.unwrap();
@@ -73,7 +76,7 @@ async fn empty_ranges_and_rollbacks_count_only_for_the_caller() {
 async fn writes_above_a_limit_do_not_reach_the_log() {
     let dir = tempfile::tempdir().unwrap();
     let node = cluster(dir.path(), &["one"]).await.remove(0);
-    let (app, own) = (connect(&node, "app").await, node.client());
+    let (app, own) = (new_client(&node, "app", IssuedFor::Anyone).await, node.client());
     // More keys than one log entry counts.
     for batch in 0..40 {
         own.txn(Txn::new().then((0..125).map(|key| TxnOp::put(format!("a/{batch}/{key}"), ""))))
@@ -89,7 +92,7 @@ async fn writes_above_a_limit_do_not_reach_the_log() {
     assert_eq!(usage, [(5000, 0), (0, 1)]);
     let committed = async || own.info().await.unwrap().1.committed;
     // The member writes a few entries of its own.
-    retried(|| async {
+    retried(async || {
         let before = committed().await;
         for refused in [app.put("a/new", "").await.map(drop), app.lease_grant(ttl).await.map(drop)] {
             assert!(matches!(refused, Err(Error::Rejected(Rejection::LimitExceeded { .. }))), "{refused:?}");

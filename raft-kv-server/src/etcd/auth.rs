@@ -7,8 +7,8 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use raft_kv::serving::AdminAction;
 use raft_kv::{
-    AuthChange, AuthQuery, AuthQueryResponse, AuthRejection, Error, Header, KeyRange, LocalMember,
-    PasswordHash, Permission, PermissionKind as Kind, Rejection, hash_password,
+    AuthChange, AuthQuery, AuthQueryResponse, AuthRejection, Header, KeyRange, LocalMember, PasswordHash,
+    Permission, PermissionKind as Kind, Rejection, hash_password,
 };
 use raft_kv_grpc::authpb;
 use raft_kv_grpc::etcdserverpb::auth_server::Auth;

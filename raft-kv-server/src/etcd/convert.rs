@@ -13,7 +13,7 @@ use raft_kv_grpc::etcdserverpb::{self as pb, ResponseHeader, request_op, respons
 use raft_kv_grpc::mvccpb;
 use tonic::Status;
 
-use crate::api::status::{rejected, status, text};
+use crate::api::status::{rejected, text};
 
 type Converted<T> = Result<T, Status>;
 

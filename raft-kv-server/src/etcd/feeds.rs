@@ -1,6 +1,6 @@
 //! The Feeds service, raft-kv's addition to the etcd API: change feeds.
 
-use futures_util::stream::{self, BoxStream, StreamExt};
+use futures_util::stream::{self, StreamExt};
 use prost::Message;
 use raft_kv::{Feed, FeedReader, FeedState, KeyRange};
 use raft_kv_grpc::raftkv as pb;

@@ -8,7 +8,7 @@ use raft_kv::{
 };
 use raft_kv_grpc::raftkv as pb;
 use raft_kv_grpc::raftkv::history_server::History;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 use super::convert;
 use crate::api::status::status;

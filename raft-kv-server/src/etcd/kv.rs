@@ -1,7 +1,5 @@
 //! The KV service: keys, transactions and compaction.
 
-use std::pin::Pin;
-
 use futures_util::{Stream, StreamExt, stream};
 use raft_kv::limits::{RANGE_CHUNK_BYTES, SMALL_RESPONSE_BYTES};
 use raft_kv::{

@@ -6,7 +6,7 @@ use std::pin::Pin;
 use bytes::Bytes;
 use futures_util::{Stream, stream};
 use raft_kv::serving::AdminAction;
-use raft_kv::{AlarmKind, Error, Header, NodeId, Rejection, Snapshot, StateHash};
+use raft_kv::{AlarmKind, Error, Header, NodeId, Rejection, Snapshot};
 use raft_kv_grpc::etcdserverpb::maintenance_server::Maintenance;
 use raft_kv_grpc::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,

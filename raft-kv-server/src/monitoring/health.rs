@@ -14,7 +14,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use http::{StatusCode, header};
 use raft_kv::serving::LogLimit;
-use raft_kv::{AlarmKind, Error, KeyRange, NotDone, RangeRequest};
+use raft_kv::{AlarmKind, Error, NotDone, RangeRequest};
 use serde::Serialize;
 
 use super::shared_result::SharedResult;

@@ -1,13 +1,12 @@
 //! The Alerts service: alerts for operators.
 
-use raft_kv::Error;
 use raft_kv::orchestration::SystemClock;
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::alerts_server::Alerts;
 use raft_kv_grpc::raftkv::{
     EndAlertRequest, ListAlertsRequest, ListAlertsResponse, RaiseAlertRequest, StateResponse,
 };
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 use super::service::{self, rejected, status};
 use crate::api::{EtcdApi, RpcResult};

@@ -1,8 +1,8 @@
 //! The State service: an orchestrator's objects. The module `orchestration` of the crate `raft-kv`
 //! enforces the rules.
 
+use raft_kv::Rejection;
 use raft_kv::orchestration::{FollowTarget, ObjectBy, ObjectKey};
-use raft_kv::{Error, Rejection};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::state_server::State;
 use raft_kv_grpc::raftkv::{

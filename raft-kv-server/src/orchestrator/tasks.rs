@@ -1,8 +1,8 @@
 //! The Tasks service: an orchestrator's tasks and nodes. The module `orchestration` of the crate
 //! `raft-kv` enforces the rules.
 
+use raft_kv::Rejection;
 use raft_kv::orchestration::{Change, Changed, FollowTarget, NodeRecord, Task, TaskBy};
-use raft_kv::{Error, Rejection};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::list_tasks_request::By;
 use raft_kv_grpc::raftkv::tasks_server::Tasks;

@@ -13,7 +13,7 @@ use raft_kv_formats::messages::BackupInfo;
 use raft_kv_net::pki::BackupKey;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::time::to_millis;
-use raft_kv_types::{KeyRange, RangeRequest, Revision, RevisionEvents, WatchBatch, wire_struct};
+use raft_kv_types::{RangeRequest, Revision, RevisionEvents, WatchBatch, wire_struct};
 
 use super::location::{Location, invalid_backup};
 use super::summary::{BackupSummary, backup_error};

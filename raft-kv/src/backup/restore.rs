@@ -14,22 +14,18 @@ use std::path::Path;
 use bytes::Bytes;
 use raft_kv_consensus::check::Severity;
 use raft_kv_consensus::log;
-use raft_kv_consensus::log::RaftLog;
 use raft_kv_formats::backup::BackupError;
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_formats::node_config::NodeConfig;
-use raft_kv_net::pki::{
-    BackupKey, ClusterToken, Credentials, DataKeyCipher, Keyring, NodeKey, Subject, UnlockKey,
-    predecessor_dns_name,
-};
+use raft_kv_net::pki::{BackupKey, ClusterToken, DataKeyCipher, Keyring, UnlockKey};
 use raft_kv_net::write_private;
 use raft_kv_rocks::check::check_files;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::{RestoreOptions, RestoreResult, StateMachine, StateStore, check_raise};
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
-    CertificateAuthority, ClusterId, DataKey, DataKeyId, HardState, IssuedFor, MemberRecord, NodeId,
-    Revision, Role, SealingKeys, SealingState, TrustState, setters,
+    CertificateAuthority, ClusterId, DataKey, DataKeyId, MemberRecord, NodeId, Revision, SealingKeys,
+    SealingState, TrustState, setters,
 };
 use rand::RngCore;
 use serde::Serialize;
@@ -43,14 +39,13 @@ use super::summary::{BackupSummary, backup_error};
 use crate::ca::data_keys::{TOKEN_KEY, UNLOCK_KEY};
 use crate::ca::external_signer::Signer;
 use crate::ca::initial::initial_authority;
-use crate::ca::issue::{CertificateSpec, LeafSigner, root_key, roots_of};
+use crate::ca::issue::{LeafSigner, root_key, roots_of};
 use crate::ca::tokens::cluster_token_record;
 use crate::limits::{RECOVERY_REVISIONS, TOKEN_KEY_BYTES};
-use crate::member::addresses::hosts_of;
 use crate::member::client_endpoint::ClientEndpoint;
-use crate::member::config::{Config, log_options, state_options, validate_config};
+use crate::member::config::{Config, state_options, validate_config};
 use crate::member::context::random;
-use crate::member::data_dir::{DataDir, RESTORING_FILE, create_log, log_files, save_credentials};
+use crate::member::data_dir::{DataDir, RESTORING_FILE, create_log, save_credentials};
 use crate::member::keystore::Keystore;
 use crate::member::start_error::StartError;
 

@@ -7,7 +7,7 @@
 use raft_kv_net::pki;
 use raft_kv_net::pki::Sha256Digest;
 use raft_kv_types::error::{Error, Rejection};
-use raft_kv_types::{CaResponse, CertifiedNode, KeyDigest, Role, TrustChange};
+use raft_kv_types::{CaResponse, CertifiedNode, KeyDigest, TrustChange};
 
 use super::issue::{Ca, CertificateSpec, IssuedCertificate, roots_of};
 use crate::limits::MAX_NODE_ERROR_BYTES;

@@ -14,7 +14,7 @@ use raft_kv_rocks::state::StateDb;
 use raft_kv_store::StateStore;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
-    CertificateAuthority, CertifiedNode, IssuedFor, Role, RootDigest, RotationPhase, TrustChange, TrustState,
+    CertificateAuthority, CertifiedNode, Role, RootDigest, RotationPhase, TrustChange, TrustState,
 };
 use rand::Rng;
 

@@ -11,10 +11,9 @@ use std::pin::Pin;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use raft_kv_formats::messages::call;
 use raft_kv_net::pki::BackupKey;
 use raft_kv_types::error::Error;
-use raft_kv_types::time::{from_millis, from_seconds, to_millis};
+use raft_kv_types::time::{from_seconds, to_millis};
 use raft_kv_types::{Header, KeyRange, Revision, RevisionEvents, WatchBatch, WatchRequest};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, sleep_until};
 

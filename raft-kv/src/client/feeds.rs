@@ -5,8 +5,7 @@ use raft_kv_store::Command;
 use raft_kv_store::read::unknown_feed;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
-    Feed, FeedChange, FeedList, FeedState, Header, KeyRange, Revision, RevisionEvents, WatchBatch,
-    WatchRequest,
+    Feed, FeedChange, FeedList, FeedState, Header, Revision, RevisionEvents, WatchBatch, WatchRequest,
 };
 
 use super::client::Client;

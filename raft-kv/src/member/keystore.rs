@@ -8,7 +8,6 @@
 //! contain the unlock key.
 
 use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;

@@ -17,24 +17,24 @@ use raft_kv_consensus::files::FolderFiles;
 use raft_kv_consensus::log;
 use raft_kv_consensus::log::{LogInspection, RaftLog};
 use raft_kv_formats::node_config::NodeConfig;
-use raft_kv_net::pki::{Credentials, NodeKey, Subject};
+use raft_kv_net::pki::Credentials;
 use raft_kv_net::write_private;
 use raft_kv_rocks::checkpoint;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::{NewEpoch, StateMachine, StateStore, StateView, read};
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
 use raft_kv_types::{
-    CommittedPayload, ConfChange, ConfState, HardState, IssuedFor, Member, MemberRecord, MemberRole, NodeId,
-    Revision, Role, SnapshotMeta, witness_in,
+    CommittedPayload, ConfChange, ConfState, Member, MemberRecord, MemberRole, NodeId, Revision,
+    SnapshotMeta, witness_in,
 };
 
 use super::replace_directory;
 use super::replace_directory::StepHook;
 use super::report::{RecoverOptions, RecoverStatus, Recovery};
 use crate::ca::external_signer::Signer;
-use crate::ca::issue::{CertificateSpec, LeafSigner, roots_of};
+use crate::ca::issue::{LeafSigner, roots_of};
 use crate::limits::{MAX_RAISED_REVISION, RECOVERY_TERMS};
-use crate::member::addresses::{client_url, hosts_of};
+use crate::member::addresses::client_url;
 use crate::member::config::{log_options, state_options};
 use crate::member::context::random;
 use crate::member::data_dir::{DataDir, create_log, log_files, write_config_in};

@@ -8,8 +8,6 @@
 //! is never deleted.
 
 use std::fs;
-use std::io::ErrorKind;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use raft_kv_net::write_private;

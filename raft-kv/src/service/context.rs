@@ -12,7 +12,7 @@ use raft_kv_replica::request::NodeRequest;
 use raft_kv_store::{Command, CommandResponse, Origin};
 use raft_kv_types::error::Error;
 use raft_kv_types::log_limit::LogLimit;
-use raft_kv_types::{Annotation, CaResponse, Caller, CertifiedNode, Header, MemberRecord, NodeId};
+use raft_kv_types::{Annotation, CaResponse, Caller, Header, NodeId};
 
 use super::login_limiter::LoginLimiter;
 use super::rate_limits::TenantRates;

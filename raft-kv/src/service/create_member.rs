@@ -1,6 +1,5 @@
 //! Writes and opens a member's data: of a new cluster, after a join, and after damage.
 
-use std::net::SocketAddr;
 use std::time::SystemTime;
 
 use raft_kv_consensus::log;
@@ -13,10 +12,7 @@ use raft_kv_replica::replica::ReplicaIdentity;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::{Genesis, StateMachine, StateStore, witness};
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
-use raft_kv_types::{
-    CertificateAuthority, ClusterId, ConfState, HardState, IssuedFor, Member, MemberKind, MemberRecord,
-    NodeId, Role, SnapshotMeta, TokenRecord,
-};
+use raft_kv_types::{ClusterId, ConfState, Member, MemberKind, MemberRecord, NodeId, SnapshotMeta};
 
 use crate::ca::external_signer::Signer;
 use crate::ca::initial::initial_authority;

@@ -11,8 +11,7 @@ use raft_kv_net::RequestStream;
 use raft_kv_store::Command;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{
-    ConfChange, IssuedFor, Member, MemberKind, MemberRecord, MemberRole, NodeId, Placement, Role,
-    TrustChange, kind_in,
+    ConfChange, Member, MemberKind, MemberRecord, MemberRole, NodeId, Placement, Role, TrustChange, kind_in,
 };
 
 use super::context::Service;

@@ -26,11 +26,9 @@ async fn exhaust<T>(expected: &Tenant, request: impl AsyncFn() -> Result<T, Erro
 async fn a_tenant_above_its_rate_waits_and_others_do_not() {
     let dir = tempfile::tempdir().unwrap();
     let node = cluster(dir.path(), &["one"]).await.remove(0);
-    let (app, other, own) = (
-        new_client(&node, "app", IssuedFor::Anyone).await,
-        new_client(&node, "other", IssuedFor::Anyone).await,
-        node.client(),
-    );
+    let app = new_client(&node, "app", IssuedFor::Anyone).await;
+    let other = new_client(&node, "other", IssuedFor::Anyone).await;
+    let own = node.client();
     let (prefix, certificate) = (Tenant::Prefix("a/".into()), Tenant::Certificate("app".into()));
     assert!(
         app.limit_set(prefix.clone(), TenantLimits::default()).await.is_err() && app.tenants().await.is_err()
@@ -52,11 +50,9 @@ async fn a_tenant_above_its_rate_waits_and_others_do_not() {
 async fn empty_ranges_and_rollbacks_count_only_for_the_caller() {
     let dir = tempfile::tempdir().unwrap();
     let node = cluster(dir.path(), &["one"]).await.remove(0);
-    let (app, other, own) = (
-        new_client(&node, "app", IssuedFor::Anyone).await,
-        new_client(&node, "other", IssuedFor::Anyone).await,
-        node.client(),
-    );
+    let app = new_client(&node, "app", IssuedFor::Anyone).await;
+    let other = new_client(&node, "other", IssuedFor::Anyone).await;
+    let own = node.client();
     let (certificate, slow) = (Tenant::Certificate("app".into()), TenantLimits::default().reads(1).writes(1));
     own.limit_set(Tenant::Prefix("a/".into()), slow).await.unwrap();
     own.limit_set(certificate.clone(), slow).await.unwrap();

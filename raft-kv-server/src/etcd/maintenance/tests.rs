@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use aws_lc_rs::digest;
 use futures_util::StreamExt;
 use raft_kv::tls::ClientCertificate;
-use raft_kv::{FreeSpace, Identity, PutRequest, RaftRole, Role, Tuning, verify_backup};
+use raft_kv::{FreeSpace, Identity, RaftRole, Role, Tuning, verify_backup};
 use raft_kv_grpc::etcdserverpb::alarm_request::AlarmAction as Action;
 use tonic::Code;
 

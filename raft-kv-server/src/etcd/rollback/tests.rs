@@ -1,7 +1,6 @@
 //! Calls the service of a real member in this process, without a socket.
 
 use futures_util::StreamExt;
-use raft_kv::PutRequest;
 use tonic::Code;
 
 use super::super::kv::tests::{TestCluster, by_member, rejection};

@@ -18,7 +18,7 @@ use raft_kv_grpc::etcdserverpb::WatchRequest;
 use raft_kv_grpc::etcdserverpb::watch_server::Watch;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::Stream;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Code, Request, Status, Streaming};
 
 use crate::api::response_budget::BudgetedStream;
 use crate::api::{CallerIdentity, EtcdApi, RpcResult, status};

@@ -1,7 +1,6 @@
 //! Tests of locks and elections with a real member.
 
-use raft_kv::tls::ClientCertificate;
-use raft_kv::{AuthChange, Permission, PermissionKind};
+use raft_kv::AuthChange;
 use raft_kv_grpc::v3electionpb::election_server::Election;
 use raft_kv_grpc::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest};
 use raft_kv_grpc::v3lockpb::lock_server::Lock;
@@ -9,7 +8,7 @@ use raft_kv_grpc::v3lockpb::{LockRequest, UnlockRequest};
 use tonic::{Code, Request};
 
 use super::*;
-use crate::etcd::kv::tests::{by, certificate_of, enable_auth, rejection};
+use crate::etcd::kv::tests::{by, enable_auth, rejection};
 
 async fn keys(member: &TestMember, prefix: &str) -> usize {
     let range = raft_kv::RangeRequest::prefix(prefix.to_owned());

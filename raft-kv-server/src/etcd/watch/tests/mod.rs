@@ -23,7 +23,7 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Status;
 
-use super::{EtcdApi, WatchResponses};
+use super::WatchResponses;
 use crate::api::{CallerIdentity, EtcdApi};
 
 /// Timeout of every wait.

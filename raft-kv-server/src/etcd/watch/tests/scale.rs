@@ -3,7 +3,6 @@
 use std::time::Instant;
 
 use http_body_util::BodyExt;
-use prost::Message;
 use raft_kv::limits::MAX_KEY_BYTES;
 use raft_kv::tls::ClientCertificate;
 use raft_kv::{Error, Identity, NodeId, NotDone, Role};

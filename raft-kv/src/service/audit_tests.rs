@@ -27,7 +27,7 @@ use tracing_subscriber::layer::{Context, SubscriberExt};
 use crate::client::enroll;
 use crate::service::auth::hash_password;
 use crate::service::node::Node;
-use crate::tests::support::{config, eventually, logs, wait_for_leader};
+use crate::tests::support::{config, logs, wait_for_leader};
 
 /// A node that does not exist.
 const OTHER: NodeId = NodeId(77);

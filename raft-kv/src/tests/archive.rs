@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::backup::{all, replayed, writer};
-use super::support::{cluster, config, open, put};
+use super::support::{cluster, config, open, until};
 use crate::{
     ArchiveEvent, ArchivePlan, BackupKey, Client, FullReason, RestorePlan, RestoreTo, RestoredCluster,
     Revision, StartError, restore_backup, verify_archive,

@@ -3,18 +3,14 @@
 
 use std::path::{Path, PathBuf};
 use std::slice::from_ref;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use raft_kv_types::CaRequest;
-use tokio::task::JoinHandle;
 
 use super::load::Load;
-use super::support::{block_on, cluster, config, eventually, issued, put, shut_down, tuning};
+use super::support::{block_on, cluster, config, eventually, issued, shut_down, tuning};
 use crate::{
-    Client, Credentials, Error, IssuedFor, KeyRange, Node, NodeKey, WatchBatch, WatchRequest,
-    read_credentials_in, renew_once, write_credentials,
+    Client, Credentials, IssuedFor, Node, NodeKey, read_credentials_in, renew_once, write_credentials,
 };
 
 /// The pause of a writer after each write.

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use super::support::{cluster, committed, put, shut_down};
 use crate::{
-    Client, Compare, CompareOp, CompareTarget, DeleteRequest, Error, KeyRange, Node, RangeRequest, Rejection,
-    Txn, TxnOp, TxnOpResponse,
+    Compare, CompareOp, CompareTarget, DeleteRequest, Error, KeyRange, Node, RangeRequest, Rejection, Txn,
+    TxnOp, TxnOpResponse,
 };
 
 /// More keys than one transaction may read.

@@ -16,8 +16,8 @@ use raft_kv_types::codec::Wire;
 use test_kit::free_addr;
 
 use super::support::{
-    cluster, config, end, eventually, free_space, logs, make_leader, put, retried, shut_down, tuning, until,
-    value, voters, wait_for_leader, wait_for_voters,
+    cluster, config, end, eventually, free_space, logs, make_leader, retried, shut_down, tuning, until,
+    value, wait_for_leader, wait_for_voters,
 };
 use crate::{
     Client, ClusterToken, Config, Credentials, Error, FreeSpace, Node, NodeId, NodeKey, Rejection,

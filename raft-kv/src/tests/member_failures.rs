@@ -4,9 +4,7 @@ use std::fs;
 
 use test_kit::copy;
 
-use super::support::{
-    cluster, config, eventually, join, make_leader, open, put, tuning, value, voters, wait_for_voters,
-};
+use super::support::{cluster, config, eventually, join, make_leader, open, tuning, value, wait_for_voters};
 use crate::{Error, MemberRole, Node, Overrides, Role};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

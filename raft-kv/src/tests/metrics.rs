@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::support::{cluster, eventually, put, until};
+use super::support::{cluster, until};
 use crate::{Histogram, Node};
 
 fn count(histogram: &Histogram) -> u64 {
@@ -35,10 +35,9 @@ async fn members_measure_writes_and_the_traffic_between_them() {
     until("traffic with both members is counted", async || {
         let peers = leader.local().metrics().await.unwrap().peers;
         assert_eq!(peers.iter().map(|peer| peer.member).collect::<Vec<_>>(), others);
-        let all = peers.iter().all(|peer| {
+        peers.iter().all(|peer| {
             peer.connected && peer.sent_bytes > 0 && peer.received_bytes > 0 && count(&peer.round_trip) > 0
-        });
-        all
+        })
     })
     .await;
 

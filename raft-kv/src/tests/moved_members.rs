@@ -7,7 +7,7 @@ use raft_kv_net::pki::has_alternative_name;
 use raft_kv_types::CaRequest;
 use test_kit::free_addr;
 
-use super::support::{cluster, end, eventually, put, retried, shut_down, tuning, until, value};
+use super::support::{cluster, end, eventually, retried, shut_down, tuning, until, value};
 use crate::{Client, MemberRecord, Node, NodeId, Overrides};
 
 /// The host of members that have moved. The others are at 127.0.0.1, which is in every certificate.

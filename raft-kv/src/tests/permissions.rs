@@ -8,13 +8,13 @@ use raft_kv_net::ClientCertificate;
 use raft_kv_store::Command;
 
 use super::support::{
-    cluster, config, eventually, issued, new_client, open, put, shut_down, tuning, value, wait_for_leader,
+    cluster, config, eventually, issued, new_client, open, put, shut_down, value, wait_for_leader,
 };
 use crate::{
     AlarmKind, AlarmRequest, AuthChange, AuthQuery, AuthQueryResponse, AuthRejection, Caller, Client,
-    Credentials, DeleteRequest, DiffRequest, Error, HistoryRequest, Identity, IssuedFor, KeyRange,
-    LocalMember, MemberRecord, Moment, Node, NodeId, NodeKey, Overrides, Permission, PermissionKind,
-    Rejection, Role, TreeRequest, UndoRequest, WatchRequest, hash_password,
+    DeleteRequest, DiffRequest, Error, HistoryRequest, Identity, IssuedFor, KeyRange, LocalMember,
+    MemberRecord, Moment, Node, NodeId, NodeKey, Permission, PermissionKind, Rejection, Role, TreeRequest,
+    UndoRequest, WatchRequest, hash_password,
 };
 
 fn refused<T: std::fmt::Debug>(result: Result<T, Error>, expect: AuthRejection) {

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use raft_kv_net::{ConnectionPurpose, MemberConnection};
 
 use super::support::{
-    cluster, config, end, eventually, issued, put, retried, tuning, until, value, voters, wait_for_voters,
+    cluster, config, end, eventually, issued, put, retried, tuning, until, value, wait_for_voters,
 };
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 use crate::{

@@ -6,12 +6,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::support::{
-    cluster, cluster_of, committed, config, eventually, free_space, logs, put, shut_down, tuning, value,
-    voters,
+    cluster, cluster_of, committed, config, eventually, free_space, shut_down, tuning, value,
 };
 use crate::{
-    AlarmKind, AlarmRequest, Client, Config, DeleteRequest, Error, FreeSpace, IdempotencyKey, KeyRange, Node,
-    Overrides, PutRequest, Rejection, Role, Txn, TxnOp, Usage,
+    AlarmKind, AlarmRequest, Client, Config, DeleteRequest, Error, FreeSpace, IdempotencyKey, Node,
+    Overrides, PutRequest, Rejection, Txn, TxnOp, Usage,
 };
 
 async fn usage(client: &Client) -> Usage {

@@ -47,7 +47,7 @@ async fn collect(client: &Client, request: RangeRequest, disturb: bool) -> Vec<R
     let mut chunks: Vec<RangeChunk> = Vec::new();
     while let Some(chunk) = stream.next().await.unwrap() {
         if disturb && chunks.len() < 3 {
-            client.put(&key_of(KEYS - 1 - chunks.len()), "later").await.unwrap();
+            client.put(key_of(KEYS - 1 - chunks.len()), "later").await.unwrap();
             client.put(format!("pods/new{}", chunks.len()), "later").await.unwrap();
             client.delete_with(DeleteRequest::key(key_of(KEYS - 10 - chunks.len()))).await.unwrap();
         }
@@ -167,7 +167,7 @@ async fn pages_count_the_remaining_keys() {
             let newer = RangeRequest { count_only: true, ..pods() };
             let before = client.range(newer.clone()).await.unwrap().1.count;
             client.put(format!("pods/x{}", found.len()), "later").await.unwrap();
-            client.put(&key_of(5), "again").await.unwrap();
+            client.put(key_of(5), "again").await.unwrap();
             client.put("elsewhere", "later").await.unwrap();
             let after = client.range(newer).await.unwrap().1.count;
             assert!(after == before + 1 || after == before, "{before} {after}");

@@ -8,12 +8,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::support::{
-    cluster, config, eventually, open, put, shut_down, tuning, until, value, voters, wait_for_leader,
-    wait_for_voters,
+    cluster, config, eventually, open, shut_down, tuning, until, value, wait_for_leader, wait_for_voters,
 };
 use crate::{
-    Client, Error, KeyRange, Node, Overrides, RangeRequest, RestorePlan, Severity, StartError,
-    check_data_dir, credentials_of, restore_backup,
+    Client, Error, Node, Overrides, RangeRequest, RestorePlan, Severity, StartError, check_data_dir,
+    credentials_of, restore_backup,
 };
 
 /// Flips one bit of the file.

@@ -5,10 +5,10 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 
-use super::support::{cluster, eventually, put, until, value};
+use super::support::{cluster, until, value};
 use crate::{
-    Client, DeleteRequest, DiffRequest, Error, EventKind, KeyChange, KeyRange, NewPoint, PointSchedule,
-    RangeRequest, Rejection, RevisionEvents, WatchBatch, WatchRequest,
+    Client, DiffRequest, Error, EventKind, KeyChange, NewPoint, PointSchedule, RangeRequest, Rejection,
+    RevisionEvents, WatchBatch, WatchRequest,
 };
 
 /// All differences, requested with one key per page.

@@ -1,22 +1,15 @@
 //! Root rotation in a running cluster: no client is rejected, no data is lost, and the old root is
 //! not trusted afterwards. Nodes that miss a rotation keep their access, unless a key was stolen.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use raft_kv_formats::messages::{Request, Response};
-use raft_kv_types::{CaRequest, CaResponse};
+use raft_kv_types::CaRequest;
 
 use super::load::Load;
 use super::support::{
-    cluster, cluster_with, config, connect, eventually, issued, logs, open, put, shut_down, tuning, until,
-    value, voters,
+    cluster, cluster_with, config, connect, eventually, issued, open, shut_down, tuning, until, value,
 };
-use crate::{
-    CaStatus, Client, Credentials, Error, IssuedFor, KeyRange, Node, Overrides, Readmission, Role,
-    WatchBatch, WatchRequest,
-};
+use crate::{CaStatus, Client, Credentials, Error, IssuedFor, Node, Overrides, Readmission, Role};
 
 async fn rotate(client: &Client, deadline: u64, stolen: bool) {
     client.trust(CaRequest::Rotate { new: None, deadline, stolen }).await.unwrap();
@@ -194,9 +187,7 @@ async fn a_cluster_with_expired_certificates_restarts() {
     let first: Vec<Credentials> = nodes.iter().map(|node| node.trust().credentials()).collect();
     let load = start_load(&nodes).await;
     until("all certificates are renewed", async || {
-        let renewed =
-            nodes.iter().zip(&first).all(|(node, old)| node.trust().credentials().chain != old.chain);
-        renewed
+        nodes.iter().zip(&first).all(|(node, old)| node.trust().credentials().chain != old.chain)
     })
     .await;
     load.stop(&nodes[0].client()).await.unwrap();

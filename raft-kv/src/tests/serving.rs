@@ -2,8 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use super::support::{cluster, config, eventually, open, put, shut_down, tuning, until, value};
-use crate::{Error, KeyRange, Node, NotDone, Overrides, PutRequest, RangeRequest, WatchBatch, WatchRequest};
+use super::support::{cluster, config, eventually, open, put, shut_down, until, value};
+use crate::{Error, Node, NotDone, PutRequest, RangeRequest, WatchBatch, WatchRequest};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_member_of_a_cluster_serves_requests() {

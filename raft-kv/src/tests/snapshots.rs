@@ -7,12 +7,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::support::{
-    cluster_with, config, eventually, free_space, join, make_leader, put, retried, tuning, until, value,
-    voters, wait_for_voters,
+    cluster_with, config, eventually, free_space, join, make_leader, retried, tuning, until, value, voters,
+    wait_for_voters,
 };
-use crate::{
-    Client, FreeSpace, LogRetention, Node, NodeId, Overrides, PutRequest, Role, TransferStatus, Tuning,
-};
+use crate::{Client, LogRetention, Node, NodeId, Overrides, TransferStatus, Tuning};
 
 /// Size of each value in bytes. The values can't be compressed.
 const VALUE: usize = 64 * 1024;
@@ -57,7 +55,6 @@ async fn an_interrupted_snapshot_resumes() {
     let slow = tuning().snapshot_rate(512 * 1024);
     let nodes = cluster_with(dir.path(), &["a"], &slow).await;
     fill(&nodes[0].client(), 64).await;
-
     let new = join(&nodes[0], config(dir.path(), "b")).await;
     let id = new.id();
     // The state has 4 MiB. A quarter arrives within two seconds, and the rest would take six more.
@@ -145,7 +142,6 @@ async fn a_snapshot_waits_for_free_disk_space() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster_with(dir.path(), &["a"], &tuning()).await;
     fill(&nodes[0].client(), 64).await;
-
     let free = Arc::new(AtomicU64::new(3 << 20));
     let new = join(&nodes[0], config(dir.path(), "b").tuning(tuning().free_space(free_space(&free)))).await;
     // The state has 4 MiB.

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use super::support::{cluster, new_client, retried};
 use crate::{
-    Client, DeleteRequest, Error, IssuedFor, KeyRange, NewPoint, Node, NotDone, RangeRequest, Rejection,
-    Tenant, TenantLimits, Txn, TxnOp,
+    DeleteRequest, Error, IssuedFor, KeyRange, NewPoint, NotDone, RangeRequest, Rejection, Tenant,
+    TenantLimits, Txn, TxnOp,
 };
 
 /// Repeats a request until it exceeds the rate of `expected`. Returns the time to wait.

@@ -14,7 +14,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use http::{StatusCode, header};
 use raft_kv::serving::LogLimit;
-use raft_kv::{AlarmKind, Error, KeyRange, NotDone, RangeRequest};
+use raft_kv::{AlarmKind, Error, NotDone, RangeRequest};
 use serde::Serialize;
 
 use super::shared_result::SharedResult;
@@ -227,8 +227,7 @@ fn public_text(error: Error) -> String {
 
 /// The smallest possible read.
 async fn read(etcd: &EtcdApi, serializable: bool) -> Result<(), Error> {
-    let range = KeyRange::prefix("");
-    let request = RangeRequest { range, limit: 1, keys_only: true, serializable, ..RangeRequest::default() };
+    let request = RangeRequest { limit: 1, keys_only: true, serializable, ..RangeRequest::prefix("") };
     match etcd.own_client().client().with_timeout(CHECK_TIMEOUT).range(request).await {
         // A witness says so only after it has reached a quorum, if the read needs one.
         Ok(_) | Err(Error::NotDone(NotDone::Witness)) => Ok(()),

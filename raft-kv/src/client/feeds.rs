@@ -5,8 +5,7 @@ use raft_kv_store::Command;
 use raft_kv_store::read::unknown_feed;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
-    Feed, FeedChange, FeedList, FeedState, Header, KeyRange, Revision, RevisionEvents, WatchBatch,
-    WatchRequest,
+    Feed, FeedChange, FeedList, FeedState, Header, Revision, RevisionEvents, WatchBatch, WatchRequest,
 };
 
 use super::client::Client;
@@ -89,9 +88,11 @@ impl Client {
     pub async fn read_feed(&self, name: &str) -> Result<FeedReader, Error> {
         let feed = self.feed(name).await?;
         let start_revision = feed.position + 1;
-        let range = KeyRange::prefix(feed.prefix.clone());
-        let request =
-            WatchRequest { range, start_revision, progress_notify: true, ..WatchRequest::default() };
+        let request = WatchRequest {
+            start_revision,
+            progress_notify: true,
+            ..WatchRequest::prefix(feed.prefix.clone())
+        };
         Ok(FeedReader { watch: self.watch(request).await?, position: feed.position, feed, compacted: 0 })
     }
 }

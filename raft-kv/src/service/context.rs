@@ -12,7 +12,7 @@ use raft_kv_replica::request::NodeRequest;
 use raft_kv_store::{Command, CommandResponse, Origin};
 use raft_kv_types::error::Error;
 use raft_kv_types::log_limit::LogLimit;
-use raft_kv_types::{Annotation, CaResponse, Caller, CertifiedNode, Header, MemberRecord, NodeId};
+use raft_kv_types::{Annotation, CaResponse, Caller, Header, NodeId};
 
 use super::login_limiter::LoginLimiter;
 use super::rate_limits::TenantRates;
@@ -81,18 +81,6 @@ impl Service {
         self.member
             .apply(NodeRequest::Command { command, origin: origin.for_log(self.member.me) }, timeout)
             .await
-    }
-
-    /// The records of a node that this member has: as a member, and of its certificate.
-    pub(crate) fn node_records(
-        &self,
-        id: NodeId,
-    ) -> Result<(Option<MemberRecord>, Option<CertifiedNode>), Error> {
-        self.member.read(|view| {
-            let members = raft_kv_store::read::members(view)?;
-            let member = members.into_iter().map(|member| member.record).find(|record| record.id == id);
-            Ok((member, raft_kv_store::read::node(view, id)?))
-        })
     }
 
     /// Adds the current header to a response of the certificate authority.

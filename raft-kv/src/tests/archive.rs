@@ -219,7 +219,7 @@ async fn history_compacted_before_archiving_is_reported_as_a_gap() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
     let (client, folder) = (nodes[0].client(), dir.path().join("archive"));
-    let write = |value: &'static str| async { client.put("k", value).await.unwrap() };
+    let write = async |value: &str| client.put("k", value).await.unwrap();
     let mut archiver = Archiver::start(&client, &folder, plan(None));
     let before = write("1").await;
     archiver.archived(before).await;

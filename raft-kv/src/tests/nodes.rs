@@ -356,7 +356,7 @@ async fn removed_client_is_rejected_by_all_members() {
     // The certificate is also rejected after a restart.
     let (node, data) = (nodes.remove(0), dir.path().join("manager-alpha"));
     node.shutdown().await.unwrap();
-    let again = open(&data).await;
+    let again = support::open(&data).await;
     assert_rejected(dial(&again, &gone, ConnectionPurpose::Client).await, "was removed");
     eventually("the other client can connect", async || {
         dial(&again, &stays, ConnectionPurpose::Client).await.ok()

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::support::{
-    cluster, cluster_of, committed, config, eventually, free_space, shut_down, tuning, value,
+    cluster, cluster_of, committed, config, eventually, free_space, put, shut_down, tuning, value,
 };
 use crate::{
     AlarmKind, AlarmRequest, Client, Config, DeleteRequest, Error, FreeSpace, IdempotencyKey, Node,

@@ -129,7 +129,7 @@ impl WatchRegistry {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv_types::{Event, EventKind, KeyRange, KeyValue};
+    use raft_kv_types::{Event, EventKind, KeyValue};
 
     use super::*;
 

@@ -13,7 +13,6 @@ use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::*;
 
 use crate::ca::issue::{CertificateSpec, root_key};
-use crate::client::Client;
 use crate::limits::MAX_WAITING_BYTES;
 use crate::member::clock::now_seconds;
 use crate::member::config::{Overrides, Readmission};

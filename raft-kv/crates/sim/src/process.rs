@@ -1,6 +1,6 @@
 //! Processes the events of a member's process: calls of the replica, frames and log writes.
 //!
-//! It replaces `node/runtime` and makes no decisions of its own.
+//! It replaces `raft-kv/src/runtime` and makes no decisions of its own.
 
 use std::time::Duration;
 

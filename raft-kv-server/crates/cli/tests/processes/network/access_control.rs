@@ -26,7 +26,7 @@ use crate::process::{
 };
 
 /// The maximum number of concurrent handshakes.
-const MAX_HANDSHAKES: usize = 32;
+const MAX_HANDSHAKES: usize = 12;
 
 /// The sockets on which process `pid` listens, as the kernel reports them: `tcp ADDR`, `udp ADDR`,
 /// `unix NAME`.

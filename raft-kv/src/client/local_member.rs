@@ -12,8 +12,8 @@ use raft_kv_store::read::RangeMeasure;
 use raft_kv_types::error::Error;
 use raft_kv_types::{
     AlarmKind, AlarmRequest, Alert, AuthChange, CaRequest, CaRotation, Caller, Header, IssuedFor,
-    KeyCollector, KeyRange, KeyValue, Leadership, MemberRecord, NodeId, RangeRequest, RangeResponse,
-    Revision, Role, TenantStatus, TransferCounts,
+    KeyCollector, KeyRange, KeyValue, Leadership, MemberRecord, NodeId, RangeRequest, RangeResponse, Role,
+    TenantStatus, TransferCounts,
 };
 use tokio::sync::watch;
 
@@ -74,6 +74,10 @@ impl From<LocalMember> for Client {
     }
 }
 
+#[expect(
+    clippy::manual_async_fn,
+    reason = "a declared `Send` is not proved again by each caller; see `Opaque`"
+)]
 impl LocalMember {
     pub(super) fn new(here: WeakService) -> Self {
         let here = Opaque::new(here);

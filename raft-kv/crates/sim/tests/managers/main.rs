@@ -293,11 +293,36 @@ fn a_seed_gives_one_run() {
     assert_ne!(check(5), check(6));
 }
 
+/// Cuts off one leader after another, each until its successor has written. A write that was under way
+/// then reaches the successor. Random faults rarely have this timing.
+fn depose_leaders(count: usize) -> Result<(), String> {
+    let mut run = begin(0);
+    for _ in 0..count {
+        run.simulation.run_for(Duration::from_secs(1));
+        run.verdict()?;
+        let Some(leader) = run.simulation.leader() else { continue };
+        let others: Vec<MachineId> = (0..MANAGERS).filter(|it| *it != leader).collect();
+        run.simulation.split(&[leader], &others);
+        while run.simulation.leader().is_none_or(|now| now == leader) {
+            run.simulation.run_for(Duration::from_millis(50));
+        }
+        run.simulation.run_for(Duration::from_millis(200));
+        run.simulation.heal();
+    }
+    Ok(())
+}
+
+#[test]
+fn a_former_leader_changes_nothing() {
+    assert_eq!(depose_leaders(20), Ok(()));
+    let why = mutation::with(Some(mutation::IgnoreFence), || depose_leaders(200)).unwrap_err();
+    assert!(why.contains("wrote after term"), "{why}");
+}
+
 /// Each mutation must be detected within a number of seeds.
 #[test]
 fn mutations_are_detected() {
     for (bug, from, within) in [
-        (mutation::IgnoreFence, 27, 20),
         (mutation::SessionSkipsChange, 0, 20),
         (mutation::LeaderTaskOutlivesTerm, 0, 20),
         (mutation::StatusGoesBack, 2, 20),

@@ -297,13 +297,16 @@ fn a_seed_gives_one_run() {
 /// then reaches the successor. Random faults rarely have this timing.
 fn depose_leaders(count: usize) -> Result<(), String> {
     let mut run = begin(0);
+    run.simulation.run_for(Duration::from_secs(10));
     for _ in 0..count {
         run.simulation.run_for(Duration::from_secs(1));
         run.verdict()?;
         let Some(leader) = run.simulation.leader() else { continue };
         let others: Vec<MachineId> = (0..MANAGERS).filter(|it| *it != leader).collect();
         run.simulation.split(&[leader], &others);
+        let until = run.simulation.now() + SETTLE;
         while run.simulation.leader().is_none_or(|now| now == leader) {
+            assert!(run.simulation.now() < until, "no other leader was elected");
             run.simulation.run_for(Duration::from_millis(50));
         }
         run.simulation.run_for(Duration::from_millis(200));

@@ -154,6 +154,7 @@ impl Workers {
     async fn report(&self, rate: u64, seconds: u64) -> Value {
         let (all, began) = (rate * seconds, Instant::now());
         let mut asked = 0;
+        self.seen.lost.store(0, Ordering::Relaxed);
         while asked < all {
             // The first report is due immediately.
             let due = (began.elapsed().as_secs_f64() * rate as f64) as u64 + 1;

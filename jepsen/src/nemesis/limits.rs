@@ -65,6 +65,10 @@ fn forbid_files(context: &mut FaultContext, index: usize) -> Result<(), String> 
 /// Changes the soft limit, which can be raised again up to the hard limit.
 fn allow_files(context: &mut FaultContext, index: usize, count: Option<u64>) -> Result<(), String> {
     let pid = context.cluster.members()[index].pid().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
+    if pid.is_none() {
+        // Without an ID, the limit would be that of this process.
+        return count.map_or(Ok(()), |_| Err("can't limit open files: the member does not run".to_owned()));
+    }
     let all = rustix::process::getrlimit(Resource::Nofile);
     let limit = Rlimit { current: count.or(all.current), maximum: all.maximum };
     match prlimit(pid, Resource::Nofile, limit) {

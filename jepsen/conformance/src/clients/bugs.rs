@@ -248,23 +248,16 @@ impl BugScenarios {
             let pending_read = tokio::spawn(async move { get(&mut old, "b20418").await });
             let value = format!("new {round}");
             let written = Self::put_with_retry(&mut other, "b20418", &value).await;
-            let answered_early = pending_read.is_finished();
             self.cluster.cluster.resume(leader)?;
             written?;
-            let answer = pending_read.await.map_err(|error| error.to_string())?;
-            if let Ok(range) = answer
-                && !answered_early
+            // That read began before the write, so both values are allowed. A read that begins now
+            // must return the new value.
+            if let Ok(range) = get(&mut self.endpoint(leader).await?, "b20418").await
                 && range.kvs.first().is_none_or(|kv| kv.value != value.as_bytes())
             {
-                // The read began before the write, so both values are allowed. A read that begins
-                // now must return the new value.
-                let mut resumed = self.endpoint(leader).await?;
-                if let Ok(range) = get(&mut resumed, "b20418").await
-                    && range.kvs.first().is_none_or(|kv| kv.value != value.as_bytes())
-                {
-                    return Err(format!("#20418: a paused leader returned {:?}", range.kvs));
-                }
+                return Err(format!("#20418: a paused leader returned {:?}", range.kvs));
             }
+            drop(pending_read.await.map_err(|error| error.to_string())?);
         }
         Ok(())
     }

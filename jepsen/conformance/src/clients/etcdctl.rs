@@ -284,7 +284,7 @@ impl Session<'_> {
             ("watch w1 --rev=5", &[], &["PUT\nw1\na", "PUT\nw1\nb", "DELETE\nw1"]),
             ("watch w5", &["put w5 c"], &["PUT\nw5\nc"]),
             ("elect e me", &["put w9 d"], &["e/", "me"]),
-            ("elect -l e", &[], &[]),
+            ("elect -l e", &[], &["e/", "me"]),
             (&mirror, &["put w7 mirrored"], &[]),
         ];
         for (words, causes, expect) in follow {

@@ -158,8 +158,7 @@ fn as_text(status: &RecoverStatus, data_dir: &Path, margin: i64) -> String {
     }
     match status {
         RecoverStatus::Done(_) => text.push_str(&format!(
-            "\
-               last revision kept: {}, first new revision: {}\n  previous data: {}\n\
+            "  last revision kept: {}, first new revision: {}\n  previous data: {}\n\
              Run `raft-kv start{option}`, then join new members, each with an empty data \
              directory.\n",
             recovery.kept_revision,
@@ -167,8 +166,7 @@ fn as_text(status: &RecoverStatus, data_dir: &Path, margin: i64) -> String {
             data_dir.join(&recovery.set_aside).display(),
         )),
         RecoverStatus::Possible(_) => text.push_str(&format!(
-            "\
-               the revision would increase by {margin}; set --margin if the other members can have \
+            "  the revision would increase by {margin}; set --margin if the other members can have \
              created more revisions\n\
              Make sure that the other members are stopped and never start again: writes that only they \
              have are lost, and if a majority of them runs, two diverging clusters serve clients.\n",

@@ -30,11 +30,45 @@ pub async fn run(args: &WatchCommand, output: &mut Output) -> Result<(), Failure
         WatchRequest { range, start_revision, prev_kv: args.prev_kv, ..WatchRequest::default() };
     let mut left = args.events.unwrap_or(u64::MAX);
     let mut watch = client.watch(request.clone()).await?;
-    loop {
-        match print_events(&mut watch, &mut request.start_revision, &mut left, output).await {
-            Ok(()) => return Ok(()),
-            Err(failure) => watch = resume(&client, &request, failure).await?,
-        }
+    let mut position = Position { next: start_revision, ..Position::default() };
+    while let Err(failure) = print_events(&mut watch, &mut position, &mut left, output).await {
+        request.start_revision = position.resume();
+        watch = resume(&client, &request, failure).await?;
+    }
+    Ok(())
+}
+
+/// How far the events have been printed. A large revision arrives in parts, and a resumed watch gets it
+/// again from its first event.
+#[derive(Default)]
+struct Position {
+    /// The first revision that has not been printed completely.
+    next: Revision,
+    /// Number of its events that have been printed.
+    printed: usize,
+    /// Number of those that the current watch has yet to repeat.
+    repeated: usize,
+}
+
+impl Position {
+    /// Returns the revision from which a new watch continues.
+    fn resume(&mut self) -> Revision {
+        self.repeated = self.printed;
+        self.next
+    }
+
+    /// Notes `count` events of a revision. Returns how many of the first ones were printed before.
+    fn advance(&mut self, revision: Revision, count: usize, is_part: bool) -> usize {
+        let known = self.repeated.min(count);
+        *self = match is_part {
+            true => Self {
+                next: revision,
+                printed: self.printed + count - known,
+                repeated: self.repeated - known,
+            },
+            false => Self { next: revision + 1, ..Self::default() },
+        };
+        known
     }
 }
 
@@ -56,10 +90,10 @@ async fn current_revision(client: &Client, range: &KeyRange) -> Result<Revision,
     }
 }
 
-/// Prints events until `left` reaches zero. Keeps the revision to resume from in `next`.
+/// Prints events until `left` reaches zero.
 async fn print_events(
     watch: &mut Watch,
-    next: &mut Revision,
+    position: &mut Position,
     left: &mut u64,
     output: &mut Output,
 ) -> Result<(), Failure> {
@@ -68,26 +102,25 @@ async fn print_events(
             Some(WatchBatch::Changes(changes)) => (changes, false),
             Some(WatchBatch::Part(change)) => (vec![change], true),
             Some(WatchBatch::Progress(revision)) => {
-                *next = (revision + 1).max(*next);
+                position.next = (revision + 1).max(position.next);
                 continue;
             }
             Some(WatchBatch::Compacted(revision)) => {
                 output.print(|| Summary::WatchCompacted { r#type: "compacted", revision }, String::new)?;
-                return Err(Rejection::Compacted { requested: *next, compacted: revision }.into());
+                return Err(Rejection::Compacted { requested: position.next, compacted: revision }.into());
             }
             None => return Err(Failure::new(Kind::NotDone, "the member closed the watch")),
         };
         for change in changes {
             let revision = change.revision;
-            for event in &change.events {
+            let known = position.advance(revision, change.events.len(), is_part);
+            for event in &change.events[known..] {
                 output.print(|| event_json(revision, event), || event_text(revision, event))?;
                 *left -= 1;
                 if *left == 0 {
                     return Ok(());
                 }
             }
-            // The rest of a revision that arrives in several parts is still missing.
-            *next = if is_part { revision } else { revision + 1 };
         }
     }
 }
@@ -105,4 +138,21 @@ async fn resume(client: &Client, request: &WatchRequest, mut failure: Failure) -
     }
     failure.message.push_str(&format!("; resume with --from-revision {}", request.start_revision));
     Err(failure)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_revision_that_was_interrupted_is_printed_once() {
+        let mut position = Position { next: 3, ..Position::default() };
+        assert_eq!(position.advance(5, 10, true), 0);
+        assert_eq!(position.resume(), 5);
+        // Another member may cut the revision into other parts.
+        assert_eq!((position.advance(5, 6, true), position.advance(5, 6, true)), (6, 4));
+        assert_eq!(position.resume(), 5);
+        assert_eq!((position.advance(5, 20, false), position.advance(6, 20, false)), (12, 0));
+        assert_eq!(position.resume(), 7);
+    }
 }

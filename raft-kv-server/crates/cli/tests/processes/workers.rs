@@ -290,12 +290,10 @@ async fn hostile_worker_sessions_are_rejected_uniformly() {
     let (older, _) = RawSession::opened(&entry, &own, Bytes::new()).await;
     let (_newer, _) = RawSession::opened(&entry, &own, Bytes::new()).await;
     older.assert_ended(WorkerEndedWhy::WorkerEndedTaken).await;
-    let manager = raft_kv::credentials_of(first.node.data_dir());
-    if let Ok((manager, _)) = manager {
-        let mut stub = Stub::new(channel(&entry, &manager).await.unwrap());
-        let rejected = stub.session(tokio_stream::empty()).await.unwrap_err();
-        assert_eq!(rejected.code(), Code::PermissionDenied);
-    }
+    let (manager, _) = raft_kv::credentials_of(first.node.data_dir()).unwrap();
+    let mut stub = Stub::new(channel(&entry, &manager).await.unwrap());
+    let rejected = stub.session(tokio_stream::empty()).await.unwrap_err();
+    assert_eq!(rejected.code(), Code::PermissionDenied);
     first.end().await;
 }
 

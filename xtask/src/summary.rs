@@ -65,7 +65,13 @@ pub fn counted(command: &mut Command) -> Result<TestSummary, String> {
     for line in output.split(b'\n').map_while(Result::ok) {
         let line = String::from_utf8_lossy(&line);
         summary.add(TestSummary::parse(&line).unwrap_or_default());
-        println!("{line}");
+        // Most test programs have no test that a filter selects.
+        if !(line.is_empty()
+            || line == "running 0 tests"
+            || line.contains("ok. 0 passed; 0 failed; 0 ignored"))
+        {
+            println!("{line}");
+        }
     }
     if !child.wait().map_err(|error| error.to_string())?.success() {
         summary.failed = summary.failed.max(1);

@@ -144,7 +144,7 @@ impl FromStr for JoinToken {
 /// started with. [`Display`](fmt::Display) returns its text.
 ///
 /// ```
-/// use crate::pki::ClusterToken;
+/// use raft_kv_net::pki::ClusterToken;
 ///
 /// let token = ClusterToken::generate();
 /// assert_eq!(token.to_string().parse::<ClusterToken>()?, token);

@@ -289,8 +289,9 @@ fn managers_and_workers_survive_faults() {
 
 #[test]
 fn a_seed_gives_one_run() {
-    assert_eq!(check(5), check(5));
-    assert_ne!(check(5), check(6));
+    let first = check(5);
+    assert_eq!(first, check(5));
+    assert_ne!(first, check(6));
 }
 
 /// Cuts off one leader after another, each until its successor has written. A write that was under way

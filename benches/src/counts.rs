@@ -53,9 +53,9 @@ pub fn run(args: Args) -> Result<(), String> {
         return Ok(());
     };
     if args.keep {
-        return fs::write(file, written(&args.compiler, &counts)).map_err(|error| told(file, &error));
+        return fs::write(file, written(&args.compiler, &counts)).map_err(|error| file_error(file, &error));
     }
-    let saved = fs::read_to_string(file).map_err(|error| told(file, &error))?;
+    let saved = fs::read_to_string(file).map_err(|error| file_error(file, &error))?;
     let (text, grown) = compare(&saved, &args.compiler, &counts);
     print!("{text}");
     if grown == 0 {
@@ -68,7 +68,7 @@ pub fn run(args: Args) -> Result<(), String> {
     }
 }
 
-fn told(file: &Path, error: &std::io::Error) -> String {
+fn file_error(file: &Path, error: &std::io::Error) -> String {
     format!("{}: {error}", file.display())
 }
 

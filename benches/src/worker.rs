@@ -117,8 +117,8 @@ impl Worker {
                 message = hears.message() => {
                     match message?.ok_or("the stream ended")?.says {
                         Some(Answer::Update(update)) => self.take(update, &mut open),
-                        Some(Answer::Beat(told)) => beat = Duration::from_millis(told.milliseconds.into()),
-                        Some(Answer::Acknowledged(told)) => acknowledged(&mut open, &told.reported),
+                        Some(Answer::Beat(response)) => beat = Duration::from_millis(response.milliseconds.into()),
+                        Some(Answer::Acknowledged(response)) => acknowledged(&mut open, &response.reported),
                         Some(Answer::Ended(ended)) => return Err(format!("{:?}", ended.why()).into()),
                         None => {}
                     }

@@ -103,11 +103,11 @@ impl MachineAndModel {
             assert_eq!(*answer, expect, "{command:?}");
             events = made;
         }
-        let told: Vec<_> = changes.into_iter().map(|change| (change.revision, change.events)).collect();
+        let published: Vec<_> = changes.into_iter().map(|change| (change.revision, change.events)).collect();
         if events.is_empty() {
-            assert!(told.is_empty(), "{command:?} changes nothing, but made {told:?}");
+            assert!(published.is_empty(), "{command:?} changes nothing, but made {published:?}");
         } else {
-            assert_eq!(told, [(next, events)], "{command:?}");
+            assert_eq!(published, [(next, events)], "{command:?}");
             self.past.push(after);
         }
         assert_eq!(self.state_machine.machine.revision() + 1, self.past.len() as Revision);

@@ -239,9 +239,9 @@ fn exercise(keys: &TestStore, orch: &Orch) {
     let _ = done(orch.set_status(&object("o").key, "status".into()));
     if let Ok(Some(task)) = done(orch.task("t")) {
         let mine = task.node == Some(NODE);
-        let told = done(orch.report(NODE, vec![("t".into(), status(TaskState::Running))]));
-        let told = told.expect("a task that can be read accepts reports");
-        assert_eq!(told == [Reported::NotAssigned], !mine, "{told:?} of {task:?}");
+        let results = done(orch.report(NODE, vec![("t".into(), status(TaskState::Running))]));
+        let results = results.expect("a task that can be read accepts reports");
+        assert_eq!(results == [Reported::NotAssigned], !mine, "{results:?} of {task:?}");
         if let Ok(mut changed) = done(orch.set_desired("t", TaskState::Remove)) {
             let read = done(orch.task("t")).expect("the task was written").expect("the task was written");
             changed.version = read.version;

@@ -98,11 +98,11 @@ fn check_permission(
     asked: &AccessRequest,
     expect: bool,
 ) {
-    let told = state_machine.machine.store().view(|view| {
+    let decision = state_machine.machine.store().view(|view| {
         let revision = auth::status(view)?.revision;
         authorize(view, &Caller::User { name: "u".into(), revision }, asked)
     });
-    let may = match told.expect("the in-memory store does not fail") {
+    let may = match decision.expect("the in-memory store does not fail") {
         Ok(()) => true,
         Err(Rejection::Auth(AuthRejection::Denied)) => false,
         Err(other) => panic!("{asked:?}: {other}"),

@@ -122,14 +122,14 @@ async fn until(shared: &WatchProgress, so: impl Fn() -> bool, otherwise: &str) -
 }
 
 async fn listen(channel: Channel, shared: &WatchProgress) -> Result<(), String> {
-    let told = |status: Status| format!("a watch ended: {status}");
+    let ended_by = |status: Status| format!("a watch ended: {status}");
     let create = WatchCreateRequest { key: "watch".into(), range_end: "watci".into(), ..Default::default() };
     let (ask, asked) = mpsc::channel(1);
     let _ = ask.send(WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }).await;
     let stream = WatchClient::new(channel).watch(ReceiverStream::new(asked)).await;
-    let mut stream = stream.map_err(told)?.into_inner();
+    let mut stream = stream.map_err(ended_by)?.into_inner();
     let mut order = EventOrder::default();
-    while let Some(response) = stream.message().await.map_err(told)? {
+    while let Some(response) = stream.message().await.map_err(ended_by)? {
         if response.canceled {
             return Err(format!("a watch was cancelled: {}", response.cancel_reason));
         }

@@ -182,8 +182,9 @@ mod tests {
         upgrade(&mut cluster, 0, true);
         assert_eq!(levels(&cluster), [NEWEST + 1; 3]);
         let happened = upgrade(&mut cluster, 1, false);
-        let told = |event: &ClusterEvent| matches!(event, ClusterEvent::Stopped(1, StopReason::TooOld(_)));
-        assert!(happened.iter().any(told));
+        let is_too_old =
+            |event: &ClusterEvent| matches!(event, ClusterEvent::Stopped(1, StopReason::TooOld(_)));
+        assert!(happened.iter().any(is_too_old));
         upgrade(&mut cluster, 1, true);
         assert!(cluster.hosts()[1].runs());
     }

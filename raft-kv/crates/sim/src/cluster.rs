@@ -677,8 +677,11 @@ mod tests {
             ClusterEvent::Response(2, answered, result) if *answered == ticket => Some(result.clone()),
             _ => None,
         });
-        let told = answer.expect("the request was answered").expect("the request succeeded");
-        assert!(matches!(told, NodeResponse::Applied { revision: 2, answer: CommandResponse::Put(_), .. }));
+        let response = answer.expect("the request was answered").expect("the request succeeded");
+        assert!(matches!(
+            response,
+            NodeResponse::Applied { revision: 2, answer: CommandResponse::Put(_), .. }
+        ));
         let hashes: Vec<_> = (0..3).map(|host| cluster.state_hash(host).unwrap()).collect();
         assert!(hashes.iter().all(|hash| *hash == hashes[0]));
     }
@@ -705,7 +708,8 @@ mod tests {
         cluster.run_for(Duration::from_secs(10), &mut happened);
         cluster.network().heal();
         cluster.run_for(Duration::from_secs(15), &mut happened);
-        let told = |event: &ClusterEvent| matches!(event, ClusterEvent::Stopped(2, StopReason::Removed));
-        assert!(happened.iter().any(told), "{:#?}", cluster.trace().lines());
+        let is_removal =
+            |event: &ClusterEvent| matches!(event, ClusterEvent::Stopped(2, StopReason::Removed));
+        assert!(happened.iter().any(is_removal), "{:#?}", cluster.trace().lines());
     }
 }

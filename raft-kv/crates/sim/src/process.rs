@@ -166,9 +166,9 @@ impl Cluster {
         self.counts.partial_apply_stops += u64::from(self.has_partial_entry(host));
         let (pending_requests, lost) = self.hosts[host].kill(power, &mut self.streams.crashes);
         self.counts.batches_lost += lost as u64;
-        let told = if why == StopReason::Clean { Unknown::ShuttingDown } else { Unknown::ConnectionLost };
+        let unknown = if why == StopReason::Clean { Unknown::ShuttingDown } else { Unknown::ConnectionLost };
         for ticket in pending_requests {
-            self.answer(host, ticket, Err(Error::Unknown(told.clone())));
+            self.answer(host, ticket, Err(Error::Unknown(unknown.clone())));
         }
         self.happened.push(ClusterEvent::Stopped(host, why));
     }

@@ -178,7 +178,8 @@ impl RestoreRecovery {
         let mut successor = Successor::begin(seed ^ 1, ended, first, backup.at, handed)?;
         successor.run_and_check(&mut self.random, Vec::new())?;
         self.counts.add("requests completed after a restore", successor.done);
-        self.counts.add("watchers of a former cluster notified of the compaction", successor.told_compacted);
+        self.counts
+            .add("watchers of a former cluster notified of the compaction", successor.compactions_seen);
         Ok(())
     }
 
@@ -248,7 +249,8 @@ impl RestoreRecovery {
         machines.truncate(minority);
         successor.run_and_check(&mut self.random, machines)?;
         self.counts.add("requests completed in a new epoch", successor.done);
-        self.counts.add("watchers of a former cluster notified of the compaction", successor.told_compacted);
+        self.counts
+            .add("watchers of a former cluster notified of the compaction", successor.compactions_seen);
         self.counts.add("members of an old epoch rejected", successor.turned_away);
         Ok(())
     }
@@ -346,8 +348,8 @@ struct Successor {
     changes: ChangeHistory,
     base: Revision,
     acknowledged: BTreeMap<Ticket, Bytes>,
-    told: BTreeMap<Revision, Bytes>,
-    told_compacted: u64,
+    written: BTreeMap<Revision, Bytes>,
+    compactions_seen: u64,
     old: Vec<NodeId>,
     turned_away: u64,
     done: u64,
@@ -379,8 +381,8 @@ impl Successor {
             changes: ChangeHistory::after(base),
             base,
             acknowledged: BTreeMap::new(),
-            told: BTreeMap::new(),
-            told_compacted: 0,
+            written: BTreeMap::new(),
+            compactions_seen: 0,
             old,
             turned_away: 0,
             done: 0,
@@ -509,7 +511,7 @@ impl Successor {
         match result {
             Ok(NodeResponse::Applied { revision, answer: CommandResponse::Put(_), .. }) => {
                 self.done += 1;
-                self.told.insert(revision, value);
+                self.written.insert(revision, value);
                 if revision > self.base {
                     return Ok(());
                 }
@@ -537,7 +539,7 @@ impl Successor {
     fn watched(&mut self, batch: &WatchBatch) -> CheckResult {
         match batch {
             WatchBatch::Compacted(oldest) if *oldest >= self.base => {
-                self.told_compacted += 1;
+                self.compactions_seen += 1;
                 Ok(())
             }
             batch => violation(CHECK, format!("a watcher of the former cluster received {batch:?}")),
@@ -551,7 +553,7 @@ impl Successor {
         if hashes.iter().any(|hash| *hash != hashes[0]) {
             return violation(CHECK, format!("members have different states: {hashes:x?}"));
         }
-        for (revision, value) in &self.told {
+        for (revision, value) in &self.written {
             let wrote = self.changes.get(*revision).and_then(|change| change.events.first());
             if wrote.is_none_or(|event| event.kv.value != *value) {
                 return violation(

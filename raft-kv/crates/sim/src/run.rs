@@ -586,8 +586,8 @@ impl SeedRun {
     /// nothing, so a batch of seeds may have only a few of them.
     fn is_idle(&self) -> bool {
         let (ok, requests) = (self.ok(), self.workload.history.len() as u64);
-        let told: i64 = self.workload.watcher_revisions().iter().sum();
-        ok < 10 || ok * 10 < requests || self.invariants.changes.head() < 5 || told < 5
+        let watched: i64 = self.workload.watcher_revisions().iter().sum();
+        ok < 10 || ok * 10 < requests || self.invariants.changes.head() < 5 || watched < 5
     }
 
     fn report(&self, failure: Option<Violation>) -> RunReport {

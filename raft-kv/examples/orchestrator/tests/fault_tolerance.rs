@@ -207,12 +207,12 @@ services:
 
     // A task is reported as running before its first output appears.
     wait_for("all running tasks have written their IDs", || {
-        let told = fs::read_to_string(&starts).unwrap();
-        last.keys().all(|id| told.lines().any(|line| line == id)).then_some(())
+        let started_ids = fs::read_to_string(&starts).unwrap();
+        last.keys().all(|id| started_ids.lines().any(|line| line == id)).then_some(())
     });
-    let told: Vec<String> = fs::read_to_string(&starts).unwrap().lines().map(str::to_owned).collect();
-    let unique: BTreeSet<String> = told.iter().cloned().collect();
-    assert_eq!(told.len(), unique.len(), "a task was started twice: {told:?}");
+    let started_ids: Vec<String> = fs::read_to_string(&starts).unwrap().lines().map(str::to_owned).collect();
+    let unique: BTreeSet<String> = started_ids.iter().cloned().collect();
+    assert_eq!(started_ids.len(), unique.len(), "a task was started twice: {started_ids:?}");
     let rows = cluster.run(2, &["ps"]).unwrap();
     let once: Vec<&Value> = rows.iter().filter(|row| row["service"] == "main_once").collect();
     assert!(once.iter().any(|row| row["state"] == "complete" && row["exit_code"] == 0), "{once:?}");

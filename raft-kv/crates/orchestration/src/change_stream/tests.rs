@@ -53,14 +53,14 @@ struct Follower {
     follow: ChangeStream<TestStore, TestClock>,
     subject: FollowTarget,
     /// The last complete revision.
-    told: Revision,
+    last_revision: Revision,
     known: BTreeMap<String, (Revision, Option<TaskState>)>,
 }
 
 impl Follower {
     fn new(orch: &Orch, subject: FollowTarget) -> Self {
         let follow = orch.follow(subject.clone(), 0);
-        Self { follow, subject, told: 0, known: BTreeMap::new() }
+        Self { follow, subject, last_revision: 0, known: BTreeMap::new() }
     }
 
     fn again(&mut self, orch: &Orch, after: Revision) {
@@ -79,8 +79,8 @@ impl Follower {
         };
         match step {
             Ok(step) => {
-                assert!(step.more || step.revision >= self.told, "the revision never goes back");
-                self.told = step.revision;
+                assert!(step.more || step.revision >= self.last_revision, "the revision never goes back");
+                self.last_revision = step.revision;
                 let objects = step.objects.into_iter().map(|it| (it.key.id, (it.version, None)));
                 let tasks = step.tasks.into_iter().map(|it| (it.id, (it.version, Some(it.status.state))));
                 self.known.extend(objects.chain(tasks));
@@ -89,7 +89,7 @@ impl Follower {
                 self.known.retain(|id, _| !gone.contains(id));
             }
             Err(Error::Rejected(Rejection::Compacted { .. })) => {
-                self.told = 0;
+                self.last_revision = 0;
                 self.again(orch, 0);
             }
             Err(_) => {}
@@ -151,8 +151,8 @@ fn check(steps: &[Step]) -> bool {
                 match step {
                     Step::Take => drop(follower.take(&orch).await),
                     Step::Again => {
-                        let told = follower.told;
-                        follower.again(&orch, told);
+                        let last_revision = follower.last_revision;
+                        follower.again(&orch, last_revision);
                     }
                     _ => {}
                 }

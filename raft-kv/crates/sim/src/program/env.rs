@@ -89,12 +89,12 @@ impl Clock for ProgramClock {
 
     async fn sleep(&self, time: Duration) {
         let until = self.mailbox.now() + time;
-        let mut told = false;
+        let mut is_scheduled = false;
         std::future::poll_fn(|context| {
             if self.mailbox.now() >= until {
                 return Poll::Ready(());
             }
-            if !std::mem::replace(&mut told, true) {
+            if !std::mem::replace(&mut is_scheduled, true) {
                 self.mailbox.request(ProgramRequest::Wake(until, context.waker().clone()));
             }
             Poll::Pending

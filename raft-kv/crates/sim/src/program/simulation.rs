@@ -304,7 +304,7 @@ impl Simulation {
                     _ => 0,
                 };
                 let header = self.header(host, revision);
-                let _ = reply.send(result.map(|told| (header, told)));
+                let _ = reply.send(result.map(|response| (header, response)));
             }
             Some(PendingReply::Read(_, request, reply)) => {
                 let _ = reply.send(result.and_then(|_| self.read(host, &request)));

@@ -40,7 +40,7 @@ impl MemberStore {
     async fn change(&self, command: Command) -> Result<(Header, CommandResponse), Error> {
         match self.ask(NodeRequest::from(command)).await? {
             (header, NodeResponse::Applied { answer, .. }) => Ok((header, answer)),
-            (_, told) => unreachable!("a command was answered by {told:?}"),
+            (_, response) => unreachable!("a command was answered by {response:?}"),
         }
     }
 }

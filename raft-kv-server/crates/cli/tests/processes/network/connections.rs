@@ -155,7 +155,7 @@ pub async fn drive_connection<T>(connection: impl Future, answer: impl Future<Ou
     let mut answer = pin!(answer);
     tokio::select! {
         biased;
-        told = &mut answer => return told,
+        outcome = &mut answer => return outcome,
         _ = connection => {}
     }
     answer.await
@@ -223,6 +223,6 @@ pub async fn quic_accepts(
         connection.close(0u8.into(), b"");
         if word.is_empty() { Err("the server sent no confirmation".to_owned()) } else { Ok(()) }
     };
-    let told = tokio::time::timeout(Duration::from_secs(30), dial).await;
-    told.unwrap_or_else(|_| panic!("the port neither accepts nor rejects the connection"))
+    let outcome = tokio::time::timeout(Duration::from_secs(30), dial).await;
+    outcome.unwrap_or_else(|_| panic!("the port neither accepts nor rejects the connection"))
 }

@@ -32,17 +32,17 @@
 //! a project.
 
 // This crate connects the inner crates in `crates/` to threads, disk and network. Each module imports
-// only from those above it:
+// only from those below it:
 //
-//   runtime        the threads around the replica: Raft, log, apply, snapshots
-//   member         the running member: configuration, data directory, keys, proposals and reads
-//   ca             issues and renews certificates, checks tokens, rotates the root
-//   backup         backups, archives and restores
-//   recovery       repair after disk damage, and new epochs after the loss of a quorum
-//   service        permissions and handlers of all requests; `Node`, which runs a member
-//   client         `Client` and `LocalMember`
-//   orchestration  the typed layer of that crate, on a `Client`
 //   tests          several members in one process
+//   orchestration  the typed layer of that crate, on a `Client`
+//   client         `Client` and `LocalMember`
+//   service        permissions and handlers of all requests; `Node`, which runs a member
+//   recovery       repair after disk damage, and new epochs after the loss of a quorum
+//   backup         backups, archives and restores
+//   ca             issues and renews certificates, checks tokens, rotates the root
+//   member         the running member: configuration, data directory, keys, proposals and reads
+//   runtime        the threads around the replica: Raft, log, apply, snapshots
 //
 // Invariants: a request takes the same path and passes the same checks, whether it comes from this
 // process or over QUIC. An error says whether the request was rejected, not done, or has an unknown

@@ -27,8 +27,8 @@ pub(super) const FAULTS: &[Fault] = &[
     PROCESSOR,
     Fault {
         name: "low-memory",
-        about: "one member can allocate 1 MiB more memory; beyond that the kernel kills it",
-        inject: Each(|context, index| context.cluster.limit(index, LimitedResource::Memory(1 << 20))),
+        about: "one member can allocate 256 KiB more memory; beyond that the kernel kills it",
+        inject: Each(|context, index| context.cluster.limit(index, LimitedResource::Memory(256 << 10))),
         ..PROCESSOR
     },
     Fault {

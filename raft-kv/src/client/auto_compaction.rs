@@ -56,7 +56,8 @@ impl CompactionSchedule {
                 while self.seen.get(1).is_some_and(is_old) {
                     self.seen.pop_front();
                 }
-                (self.seen.front().copied().filter(is_old)?.1, 1)
+                // The first revision has no changes.
+                (self.seen.front().copied().filter(|seen| is_old(seen) && seen.1 > 1)?.1, 1)
             }
             HistoryRetention::Revisions(count) => (newest - count, (count / 10).max(1)),
         };

@@ -1,8 +1,8 @@
 //! Requests that workers may send over QUIC. A worker gets its own certificate and record, and
 //! nothing that identifies a manager.
 //!
-//! Every response to a worker passes through [`filter_response`]. Its match is exhaustive, so each
-//! new response must be allowed or denied here.
+//! Every response to a worker passes through [`filter_response`]. A new response is denied until
+//! it is allowed here.
 
 use std::time::SystemTime;
 

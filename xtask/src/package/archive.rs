@@ -16,7 +16,7 @@ const FILES: &[(&str, &str)] = &[
     ("LICENSE", "usr/share/doc/raft-kv/copyright"),
     ("THIRD-PARTY-LICENSES", "usr/share/doc/raft-kv/THIRD-PARTY-LICENSES"),
     ("docs", "usr/share/doc/raft-kv/docs"),
-    ("raft-kv-server/deploy/monitoring", "usr/share/doc/raft-kv/monitoring"),
+    ("monitoring", "usr/share/doc/raft-kv/monitoring"),
     ("completions/raft-kv.bash", "usr/share/bash-completion/completions/raft-kv"),
     ("completions/_raft-kv", "usr/share/zsh/vendor-completions/_raft-kv"),
     ("completions/raft-kv.fish", "usr/share/fish/vendor_completions.d/raft-kv.fish"),

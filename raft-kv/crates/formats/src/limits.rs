@@ -1,4 +1,4 @@
-//! The limits that this crate enforces, and those of the crates below it.
+//! The limits of the crates below this one.
 
 pub use raft_kv_net::limits::*;
 pub use raft_kv_store::limits::*;

@@ -11,6 +11,7 @@
 //! | `fence`, `leadership` | control loops that run on the leader only |
 //! | [`session`] | the connection of a worker: its tasks, and its reports |
 //! | `store` | the traits [`KeyValueStore`] and [`Clock`] |
+//! | `limits`, `mutation` | this crate's limits and deliberate bugs |
 //!
 //! # Invariants
 //!

@@ -25,7 +25,7 @@
 //! - A member makes no promise before it knows that its data directory is not an old copy.
 //!
 //! # What it must not know
-//! Sockets, threads, RocksDB, and the clock: the time is an argument.
+//! Sockets, threads, RocksDB, and the clock: the time is an argument. Only the limits on log lines read it.
 
 mod admission;
 pub mod apply;

@@ -44,13 +44,15 @@
 //! | `program` | [`Simulation`]: your own managers and workers in the cluster |
 //! | `run` | one seed: formation, faults, recovery, final checks |
 //! | `cluster`, `scheduler`, `network` | the hosts, the virtual clock and the links |
-//! | `member`, `process`, `apply`, `join`, `trust` | a member: the production replica, log and store |
+//! | `member`, `process`, `apply`, `reads`, `watch_delivery` | a member: the production replica, log and store |
+//! | `join`, `trust`, `certificates`, `standbys`, `builds`, `space_tasks` | its joins, certificates, kind, version and alarms |
 //! | `workload`, `requests`, `*_clients`, `operator` | what clients and operators do |
-//! | `faults`, `fault_kinds`, `*_faults`, `bitrot` | what goes wrong |
+//! | `faults`, `fault_kinds`, `*_faults`, `bitrot`, `targeted_crashes` | what goes wrong |
+//! | `restore_recovery`, `disk_image` | a new cluster from a backup or from one disk |
 //! | [`checks`], `invariants` | one property in each file, and what passes events to them |
-//! | `mutations` | the deliberate bugs that a run must detect |
+//! | `mutations`, `coverage` | the deliberate bugs that a run must detect, and counts of what happened |
 //!
-//! A seed always gives the same trace, byte for byte. The crate must not know real time, threads,
+//! A seed always gives the same trace, byte for byte. The library must not know real time, threads,
 //! sockets or RocksDB. It turns on the feature `test-hooks`, so it is only for tests.
 
 mod apply;

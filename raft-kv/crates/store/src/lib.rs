@@ -12,6 +12,7 @@
 //! | `members` | the members' records, the cluster version, and how a cluster begins |
 //! | `quota` | the quota, tenants and alarms |
 //! | [`tables`] | the ordered store below all this, and the format of its records |
+//! | `bench` | a state machine in memory, for tests |
 //! | [`limits`], [`mod@mutation`] | this crate's limits and deliberate bugs |
 //!
 //! A new command needs a variant of [`Command`], a row in `command/rules.rs` and a handler in

@@ -8,6 +8,11 @@ pub use raft_kv_types::limits::*;
 
 /// Maximum nesting depth of transactions.
 pub const MAX_TXN_DEPTH: usize = 8;
+/// Maximum number of ranges in a transaction. One without nested transactions never has more.
+///
+/// The search for keys takes time even if there are none, because keys that were deleted lately are
+/// skipped one by one.
+pub const MAX_TXN_RANGES: usize = 3 * MAX_TXN_OPS;
 /// Maximum number of keys that the conditions and ranges of one transaction may read, if the
 /// transaction goes through the log. Every [`VALUE_READ_BYTES`] of a value count as another key.
 ///

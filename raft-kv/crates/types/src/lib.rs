@@ -8,7 +8,7 @@
 //! | `member`, `placement`, `leadership`, `log`, `transfer` | members, and Raft's entries and configurations |
 //! | `quota`, `tenant`, `alert` | limits on space, and alerts |
 //! | [`error`] | errors, grouped by what the caller should do next |
-//! | [`codec`], [`time`] | the binary format of frames, entries and records |
+//! | [`codec`], [`time`] | the binary format of frames, entries and records, and times as numbers |
 //! | [`histogram`], [`log_limit`], [`rate_limiter`] | counters and limits for frequent events |
 //! | [`limits`], [`mutation`], [`crash`] | shared limits, and the hooks for tests |
 //!

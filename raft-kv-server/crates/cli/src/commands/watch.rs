@@ -60,15 +60,23 @@ impl Position {
     /// Notes `count` events of a revision. Returns how many of the first ones were printed before.
     fn advance(&mut self, revision: Revision, count: usize, is_part: bool) -> usize {
         let known = self.repeated.min(count);
-        *self = match is_part {
-            true => Self {
+        if is_part {
+            *self = Self {
                 next: revision,
                 printed: self.printed + count - known,
                 repeated: self.repeated - known,
-            },
-            false => Self { next: revision + 1, ..Self::default() },
-        };
+            };
+        } else {
+            self.complete(revision);
+        }
         known
+    }
+
+    /// Notes that all events up to this revision have arrived.
+    fn complete(&mut self, revision: Revision) {
+        if revision >= self.next {
+            *self = Self { next: revision + 1, ..Self::default() };
+        }
     }
 }
 
@@ -102,7 +110,7 @@ async fn print_events(
             Some(WatchBatch::Changes(changes)) => (changes, false),
             Some(WatchBatch::Part(change)) => (vec![change], true),
             Some(WatchBatch::Progress(revision)) => {
-                position.next = (revision + 1).max(position.next);
+                position.complete(revision);
                 continue;
             }
             Some(WatchBatch::Compacted(revision)) => {
@@ -154,5 +162,9 @@ mod tests {
         assert_eq!(position.resume(), 5);
         assert_eq!((position.advance(5, 20, false), position.advance(6, 20, false)), (12, 0));
         assert_eq!(position.resume(), 7);
+        // A revision ends with a progress notification if its last part has no event for this watch.
+        position.advance(7, 10, true);
+        position.complete(7);
+        assert_eq!((position.resume(), position.advance(8, 20, false)), (8, 0));
     }
 }

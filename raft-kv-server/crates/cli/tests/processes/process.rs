@@ -73,7 +73,7 @@ pub fn kill_when(command: Command, now: impl Fn() -> bool) {
     let (mut running, end) = (spawn(command), Instant::now() + LIMIT);
     while !now() && running.is_running() {
         assert!(Instant::now() < end, "the command neither ends nor gets to the point where it is killed");
-        std::thread::sleep(Duration::from_micros(200));
+        std::thread::yield_now();
     }
     running.kill();
 }

@@ -39,7 +39,7 @@ fn check(page: &str, text: &str) {
     assert!(
         found == text,
         "docs/src/reference/{page} is outdated, first in {first:?}; write it with \
-        `UPDATE_EXPECTED=1 cargo xtask test --only workspace`"
+        `UPDATE_EXPECTED=1 cargo xtask test --filter reference_pages`"
     );
 }
 

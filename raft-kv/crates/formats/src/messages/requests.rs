@@ -1,7 +1,8 @@
 //! The table of all requests to a member: for each its tag, its fields, its response and its policy.
 //!
 //! A new request needs a row here, a handler in `service/dispatch.rs` of the crate `raft-kv`, and a method
-//! of the client. Tests fail until it also has a sample and, if it is audited, a name in the audit log.
+//! of the client. A new type of response goes into `responses.rs`. Tests fail until the request is also in
+//! `sample_requests.rs`, in the tests of `policy.rs` and `messages.rs`, and, if it is audited, in the audit log.
 
 use bytes::Bytes;
 use raft_kv_store::CommandResponse;

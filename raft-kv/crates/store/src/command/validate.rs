@@ -13,16 +13,11 @@ use crate::command::Command;
 use crate::kv::txn_conflicts::check_overlaps;
 use crate::limits::{
     MAX_AUTH_NAME_BYTES, MAX_LEASE_TTL, MAX_LEASES_PER_EXPIRY, MAX_RAISED_REVISION, MAX_REASON_BYTES,
-    MAX_REQUEST_BYTES, MAX_TXN_DEPTH, MAX_TXN_OPS, MIN_LEASE_TTL,
+    MAX_REQUEST_BYTES, MAX_TXN_DEPTH, MAX_TXN_OPS, MAX_TXN_RANGES, MIN_LEASE_TTL,
 };
 
 /// The overhead of an operation in a transaction, in bytes, besides its keys and values.
 const OP_OVERHEAD: usize = 16;
-/// Maximum number of ranges in a transaction. One without nested transactions never has more.
-///
-/// The search for keys takes time even if there are none, because keys that were deleted lately are
-/// skipped one by one.
-const MAX_TXN_RANGES: usize = 3 * MAX_TXN_OPS;
 
 /// Rejects a command that exceeds a limit.
 pub fn validate(command: &Command) -> Result<(), Rejection> {

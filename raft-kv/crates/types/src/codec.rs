@@ -68,6 +68,7 @@ impl Reader {
     }
 
     /// The number of bytes left.
+    #[inline]
     pub fn remaining(&self) -> usize {
         self.rest.len()
     }
@@ -78,6 +79,7 @@ impl Reader {
     }
 
     /// Takes exactly `len` bytes, or returns an error for `what`.
+    #[inline]
     pub fn take(&mut self, len: usize, what: &'static str) -> Result<Bytes, Malformed> {
         if len > self.rest.len() {
             return malformed(what);
@@ -94,6 +96,7 @@ impl Reader {
     }
 
     /// Runs `inner` one level deeper, or returns an error if that exceeds [`MAX_DEPTH`].
+    #[inline]
     pub fn nested<T>(
         &mut self,
         inner: impl FnOnce(&mut Self) -> Result<T, Malformed>,
@@ -111,9 +114,11 @@ impl Reader {
 macro_rules! wire_int {
     ($($int:ty),*) => {$(
         impl Wire for $int {
+            #[inline]
             fn encode(&self, out: &mut BytesMut) {
                 out.put_slice(&self.to_le_bytes());
             }
+            #[inline]
             fn decode(input: &mut Reader) -> Result<Self, Malformed> {
                 input.array(concat!("a ", stringify!($int), " is cut short")).map(Self::from_le_bytes)
             }
@@ -123,9 +128,11 @@ macro_rules! wire_int {
 wire_int!(u8, u16, u32, u64, i64);
 
 impl Wire for bool {
+    #[inline]
     fn encode(&self, out: &mut BytesMut) {
         out.put_u8(u8::from(*self));
     }
+    #[inline]
     fn decode(input: &mut Reader) -> Result<Self, Malformed> {
         match u8::decode(input)? {
             0 => Ok(false),
@@ -135,6 +142,7 @@ impl Wire for bool {
     }
 }
 
+#[inline]
 fn put_bytes(bytes: &[u8], out: &mut BytesMut) {
     let len = u32::try_from(bytes.len()).expect("byte strings are bounded far below 4 GiB");
     out.put_u32_le(len);
@@ -142,9 +150,11 @@ fn put_bytes(bytes: &[u8], out: &mut BytesMut) {
 }
 
 impl Wire for Bytes {
+    #[inline]
     fn encode(&self, out: &mut BytesMut) {
         put_bytes(self, out);
     }
+    #[inline]
     fn decode(input: &mut Reader) -> Result<Self, Malformed> {
         let len = u32::decode(input)? as usize;
         input.take(len, "a byte string is cut short")
@@ -280,6 +290,7 @@ macro_rules! wire_struct {
             fn encode(&self, out: &mut bytes::BytesMut) {
                 $($crate::wire_struct!(@encode &self.$field, out $(, $form)?);)*
             }
+            #[inline]
             fn decode(input: &mut $crate::codec::Reader) -> Result<Self, $crate::codec::Malformed> {
                 Ok(Self { $($field: $crate::wire_struct!(@decode input $(, $form)?)?),* })
             }

@@ -48,6 +48,7 @@ impl Wire for Origin {
         annotation.iter().for_each(|annotation| annotation.encode(out));
     }
 
+    #[inline]
     fn decode(input: &mut Reader) -> Result<Self, Malformed> {
         fn field<T: Wire>(bits: u8, bit: u8, input: &mut Reader) -> Result<Option<T>, Malformed> {
             (bits >> bit & 1 == 1).then(|| T::decode(input)).transpose()

@@ -8,7 +8,7 @@ use std::process::Command;
 use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use raft_kv::{Client, Credentials, UnlockKey, credentials_of, credentials_unlocked};
 use raft_kv_net::pki::TLS_NAME;

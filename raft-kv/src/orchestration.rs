@@ -6,7 +6,7 @@
 //! together with its indexes or not at all. The state machine below knows nothing of these types.
 //!
 //! Everything is generic over a [`KeyValueStore`] and a [`Clock`]. In a manager's process these are a
-//! [`Client`](crate::Client) and the system clock; in the simulator they are a simulated
+//! [`Client`] and the system clock; in the simulator they are a simulated
 //! client and simulated time. The code must never read a clock, generate a random number or wait in
 //! any other way.
 //!

@@ -26,7 +26,7 @@ const KEY_OVERHEAD: usize = 48;
 #[derive(Clone, Debug)]
 pub struct KvService {
     etcd: EtcdApi,
-    /// Whether [`super::large_range`] sends the responses that are too large to hold in memory.
+    /// Whether `large_range.rs` sends the responses that are too large to hold in memory.
     sends_large_ranges: bool,
 }
 
@@ -36,7 +36,7 @@ impl KvService {
         Self { etcd, sends_large_ranges: false }
     }
 
-    /// The service behind [`super::large_range`], which sends the responses that are too large
+    /// The service behind `large_range.rs`, which sends the responses that are too large
     /// here.
     #[must_use]
     pub fn with_large_ranges(mut self) -> Self {

@@ -283,7 +283,7 @@ impl UndoRequest {
 }
 
 /// What an undo would do. Each list ends after about
-/// [`MAX_DIFF_PAGE_BYTES`](crate::limits::MAX_DIFF_PAGE_BYTES); the counts are complete.
+/// `MAX_DIFF_PAGE_BYTES`; the counts are complete.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct UndoPreview {
     /// The current revision, which the preview is based on.

@@ -20,7 +20,7 @@ pub enum MemberKind {
     /// voter becomes a spare.
     Spare {
         /// How long the voter must be gone; at least
-        /// [`MIN_REPLACE_AFTER`](crate::limits::MIN_REPLACE_AFTER).
+        /// `MIN_REPLACE_AFTER`.
         replace_after: Duration,
     },
     /// A voter without keys and values. It never leads, and serves no clients. A cluster has at most one.

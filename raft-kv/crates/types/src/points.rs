@@ -136,7 +136,7 @@ pub enum PointOrigin {
         name: String,
     },
     /// By a rollback, just before it started. Rolling back to this point undoes it. The newest
-    /// [`MAX_UNDO_POINTS`](crate::limits::MAX_UNDO_POINTS) of these points of each author are kept.
+    /// `MAX_UNDO_POINTS` of these points of each author are kept.
     Rollback {
         /// The name of the point that the rollback restored.
         to: String,

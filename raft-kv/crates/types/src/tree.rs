@@ -29,7 +29,7 @@ pub struct TreeEntry {
     pub keys: u64,
     /// The size of these keys and their values, in bytes.
     pub bytes: u64,
-    /// Whether the folder has more than [`MAX_COUNTED_FOLDER_KEYS`](crate::limits::MAX_COUNTED_FOLDER_KEYS)
+    /// Whether the folder has more than `MAX_COUNTED_FOLDER_KEYS`
     /// keys, so that the rest was not counted.
     pub has_more: bool,
 }

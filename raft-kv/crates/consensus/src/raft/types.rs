@@ -28,7 +28,7 @@ pub struct RaftOptions {
 /// An event at a member.
 #[derive(Debug)]
 pub enum RaftInput<P> {
-    /// [`crate::limits::TICK`] has passed.
+    /// `limits::TICK` has passed.
     Tick,
     /// Messages, each with the peer that the transport has verified as its sender. A message for
     /// which [`is_snapshot`](PeerMessage::is_snapshot) holds is passed in only after its files are

@@ -160,7 +160,7 @@ impl<S: StateStore> StateMachine<S> {
     /// Applies entries in order and writes the results to the store.
     ///
     /// Most entries share one batch, which also records the applied index. An entry whose command
-    /// [must be applied alone](Command::must_apply_alone) has its own batches, and only the last
+    /// [must be applied alone](crate::Command::must_apply_alone) has its own batches, and only the last
     /// one records the index. After a crash in between, applying the same entry again continues
     /// where it stopped. Nothing may be published before this function returns.
     ///

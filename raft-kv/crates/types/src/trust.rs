@@ -357,7 +357,7 @@ pub enum NodeStanding {
     Unknown,
 }
 
-/// The ID of the [cluster token](raft_kv_net::pki::ClusterToken).
+/// The ID of the cluster token.
 pub const CLUSTER_TOKEN_ID: &str = "cluster";
 
 /// A join token as the cluster stores it.

@@ -64,14 +64,14 @@ fn at(name: &str, revision: Revision) -> PointChange {
 fn a_point_is_listed_as_it_was_created() {
     let mut bench = Bench::new();
     bench.put("k", "v").unwrap();
-    let asked = creation("before-upgrade", Some(900), 100, "ann", "who knows");
+    let asked = creation("before-upgrade", Some(900), 100, "ann", "just in case");
     let made = RollbackPoint {
         name: "before-upgrade".into(),
         revision: 2,
         created: from_millis(100),
         expires: Some(from_millis(900)),
         author: "ann".into(),
-        comment: "who knows".into(),
+        comment: "just in case".into(),
         origin: PointOrigin::Request,
     };
     assert_eq!(change(&mut bench, asked), Ok(PointChangeResponse::Created(made.clone())));

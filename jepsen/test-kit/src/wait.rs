@@ -9,9 +9,8 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 /// The time limit of a single step. It is long because a busy machine is slow.
 pub const LIMIT: Duration = Duration::from_secs(60);
-/// The bounds of the pause between two looks. Within them it is four times as long as a look takes: one
-/// that starts a process would otherwise use the processor that the members need.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(250));
+/// The pause between two looks is as long as a look takes, but not outside these bounds.
+const PAUSE: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(30));
 
 static INTERRUPTED: LazyLock<Arc<AtomicBool>> = LazyLock::new(Arc::default);
 
@@ -59,6 +58,6 @@ pub(crate) fn poll<T>(limit: Duration, mut look: impl FnMut() -> Option<T>) -> O
         if found.is_some() || began.elapsed() > limit {
             return found;
         }
-        thread::sleep((4 * looked.elapsed()).clamp(PAUSE.0, PAUSE.1));
+        thread::sleep(looked.elapsed().clamp(PAUSE.0, PAUSE.1));
     }
 }

@@ -20,6 +20,8 @@ use crate::service::watch::LocalWatch;
 
 /// How long a broken watch looks for a member that serves it.
 const TIMEOUT: Duration = Duration::from_secs(30);
+/// A member that has kept a watch open for this long has served it, even if there was no event.
+const SERVED: Duration = Duration::from_secs(1);
 /// Pause after a member that accepted the watch and closed it at once.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -51,8 +53,7 @@ impl Watch {
             request,
             stream: None,
             certificates,
-            broken: None,
-            tries: 0,
+            outage: Outage::default(),
             delivered: (0, 0),
             duplicates: 0,
         };
@@ -88,14 +89,32 @@ struct RemoteWatch {
     /// `None` while there is no connection.
     stream: Option<OpenStream>,
     certificates: watch::Receiver<u64>,
-    /// Since when there has been no connection.
-    broken: Option<Instant>,
-    /// Connection attempts since the last response.
-    tries: u32,
+    outage: Outage,
     /// The partly delivered revision, and the number of its events that were delivered.
     delivered: (Revision, usize),
     /// How many events of that revision this connection delivers again.
     duplicates: usize,
+}
+
+/// The time in which no member serves a watch.
+#[derive(Default)]
+struct Outage {
+    since: Option<Instant>,
+    /// Connection attempts in this time.
+    tries: u32,
+    /// When the last attempt succeeded. The member may still close the watch at once.
+    accepted: Option<Instant>,
+}
+
+impl Outage {
+    /// Counts an attempt to connect, and returns its deadline.
+    fn attempt(&mut self, now: Instant) -> Instant {
+        if self.accepted.take().is_some_and(|accepted| now >= accepted + SERVED) {
+            *self = Self::default();
+        }
+        self.tries += 1;
+        *self.since.get_or_insert(now) + TIMEOUT
+    }
 }
 
 impl RemoteWatch {
@@ -117,14 +136,14 @@ impl RemoteWatch {
 
     /// Opens the watch again. Cancel safe.
     async fn resume(&mut self) -> Result<(), Error> {
-        let since = *self.broken.get_or_insert_with(Instant::now);
-        if self.tries > 1 {
+        let deadline = self.outage.attempt(Instant::now());
+        if self.outage.tries > 2 {
             tokio::time::sleep(PAUSE).await;
         }
-        self.tries += 1;
-        let begun = self.begin(since + TIMEOUT).await;
-        if begun.is_err() {
-            self.broken = None;
+        let begun = self.begin(deadline).await;
+        match begun {
+            Ok(()) => self.outage.accepted = Some(Instant::now()),
+            Err(_) => self.outage.since = None,
         }
         begun
     }
@@ -154,7 +173,7 @@ impl RemoteWatch {
             };
             match answered {
                 Ok((_, Response::Watch(batch))) => {
-                    (self.broken, self.tries) = (None, 0);
+                    self.outage = Outage::default();
                     let Some(batch) = remove_delivered(batch, self.delivered.0, &mut self.duplicates) else {
                         continue;
                     };
@@ -246,6 +265,18 @@ mod tests {
         let left: Vec<_> =
             batches.into_iter().filter_map(|batch| remove_delivered(batch, 5, &mut duplicates)).collect();
         assert_eq!(left, expect);
+    }
+
+    #[test]
+    fn each_outage_of_a_watch_without_events_has_the_full_time() {
+        let (mut outage, start) = (Outage::default(), Instant::now());
+        assert_eq!(outage.attempt(start), start + TIMEOUT);
+        // A member that closes the watch at once does not end the outage.
+        outage.accepted = Some(start);
+        assert_eq!(outage.attempt(start + PAUSE), start + TIMEOUT);
+        outage.accepted = Some(start + PAUSE);
+        let later = start + 2 * TIMEOUT;
+        assert_eq!((outage.attempt(later), outage.tries), (later + TIMEOUT, 1));
     }
 
     #[test]

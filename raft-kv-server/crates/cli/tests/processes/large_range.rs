@@ -38,7 +38,8 @@ fn key(at: usize) -> String {
 }
 
 fn value(at: usize) -> Vec<u8> {
-    (0..VALUE_BYTES).map(|byte| (byte * (at + 1)) as u8).collect()
+    let period: Vec<u8> = (0..256).map(|byte| (byte * (at + 1)) as u8).collect();
+    period.repeat(VALUE_BYTES / period.len())
 }
 
 fn all() -> RangeRequest {

@@ -261,7 +261,7 @@ fn exercise(keys: &TestStore, orch: &Orch) {
     if let Ok(mut session) = opened {
         let _ = run(session.next());
     }
-    if let Ok(fence) = done(Fence::acquire(keys, 3)) {
+    if let Ok(fence) = done(Fence::acquire(keys, "test", 3)) {
         let _ = done(orch.fenced(fence).delete_task("t"));
     }
     let _ = done(orch.batch(vec![Change::Update(object("o")), Change::Delete(object("o").key, 1)]));

@@ -136,6 +136,8 @@ pub use raft_kv_types::{
     SortTarget, TreeEntry, TreePage, TreeRequest, Txn, TxnOp, TxnOpResponse, TxnResponse, WatchBatch,
     WatchRequest,
 };
+// The classes of state.
+pub use raft_kv_types::{KeptCounts, KeptKey, StateClass};
 // Read replicas, spares, witnesses and zones.
 pub use raft_kv_types::{Labels, MemberKind, Placement, Placements, ZONE_LABEL};
 // The limits of tenants.

@@ -43,7 +43,7 @@
 //! use raft_kv::orchestration::{Orchestrator, SystemClock, run_while_leader};
 //!
 //! let client = node.client();
-//! run_while_leader(node.leadership(), client.clone(), SystemClock, |leader| {
+//! run_while_leader(node.leadership(), client.clone(), SystemClock, "scheduler", |leader| {
 //!     let orchestrator = Orchestrator::new(client.clone(), SystemClock).fenced(leader.fence);
 //!     async move {
 //!         // Read, decide, and write with `orchestrator`.

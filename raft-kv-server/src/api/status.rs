@@ -107,6 +107,7 @@ pub fn rejected(rejection: Rejection) -> Status {
         Rejection::VersionConflict { .. }
         | Rejection::UndoConflict { .. }
         | Rejection::Fenced { .. }
+        | Rejection::FenceClosed { .. }
         | Rejection::SessionReplaced => return with_own_text(Aborted),
         Rejection::Exists { .. } | Rejection::NameTaken { .. } => return with_own_text(AlreadyExists),
         Rejection::ObjectNotFound { .. } => return with_own_text(NotFound),

@@ -270,5 +270,18 @@ fn within(responses: Vec<TxnOpResponse>, at: &mut Revision, after: Revision) -> 
     responses.into_iter().map(|response| pb::ResponseOp { response: Some(one(response)) }).collect()
 }
 
+/// The numbers of the keys that a rollback or an undo leaves as they are.
+pub fn kept_counts(counts: raft_kv::KeptCounts) -> Option<raft_kv_grpc::raftkv::KeptCounts> {
+    let raft_kv::KeptCounts { leased, observed, control } = counts;
+    Some(raft_kv_grpc::raftkv::KeptCounts { leased, observed, control })
+}
+
+/// These keys.
+pub fn kept_keys(keys: Vec<raft_kv::KeptKey>) -> Vec<raft_kv_grpc::raftkv::KeptKey> {
+    let message =
+        |raft_kv::KeptKey { key, class }| raft_kv_grpc::raftkv::KeptKey { key, class: class.name().into() };
+    keys.into_iter().map(message).collect()
+}
+
 #[cfg(test)]
 mod tests;

@@ -111,7 +111,8 @@ impl History for EtcdApi {
             author: preview.by.map(author),
             keys: preview.keys,
             changes: changes(preview.changes),
-            keys_without_lease: preview.keys_without_lease,
+            kept_keys: convert::kept_counts(preview.kept_keys),
+            kept: convert::kept_keys(preview.kept),
             conflicting_keys: preview.conflicting_keys,
             conflicts: changes(preview.conflicts),
         }))

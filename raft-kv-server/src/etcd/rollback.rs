@@ -61,6 +61,8 @@ fn part(header: Header, page: DiffPage) -> DiffResponse {
         changed: page.counts.changed,
         deleted: page.counts.deleted,
         compared: page.counts.compared,
+        kept_keys: convert::kept_counts(page.counts.kept),
+        kept: convert::kept_keys(page.kept),
     }
 }
 
@@ -151,6 +153,7 @@ impl Rollback for EtcdApi {
             compared: done.compared,
             events: done.events,
             undo: done.undo.unwrap_or_default(),
+            kept_keys: convert::kept_counts(done.kept),
         }))
     }
 }

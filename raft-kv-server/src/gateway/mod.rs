@@ -208,6 +208,7 @@ pub fn state<S: State>(state: &Arc<S>) -> Vec<Route> {
         ("raftkv/state/get", one_response!(state.get)),
         ("raftkv/state/list", one_response!(state.list)),
         ("raftkv/state/apply", one_response!(state.apply)),
+        ("raftkv/fence/acquire", one_response!(state.acquire_fence)),
         ("raftkv/state/watch", response_stream!(state.watch)),
     ]
 }

@@ -14,7 +14,7 @@ use crate::api::{EtcdApi, RpcResult};
 #[tonic::async_trait]
 impl Alerts for EtcdApi {
     async fn raise(&self, request: Request<RaiseAlertRequest>) -> RpcResult<StateResponse> {
-        let alerts = service::alerting(self, &request, request.get_ref().fence).await?;
+        let alerts = service::alerting(self, &request).await?;
         let RaiseAlertRequest { cause, subject, text, .. } = request.into_inner();
         let cause = messages::to_cause(cause).map_err(rejected)?;
         alerts.raise(cause, &subject, &text).await.map_err(status)?;
@@ -22,7 +22,7 @@ impl Alerts for EtcdApi {
     }
 
     async fn end(&self, request: Request<EndAlertRequest>) -> RpcResult<StateResponse> {
-        let alerts = service::alerting(self, &request, request.get_ref().fence).await?;
+        let alerts = service::alerting(self, &request).await?;
         let EndAlertRequest { cause, subject, .. } = request.into_inner();
         let cause = messages::to_cause(cause).map_err(rejected)?;
         alerts.end(cause, &subject).await.map_err(status)?;

@@ -38,46 +38,76 @@ pub fn reading<T>(etcd: &EtcdApi, request: &Request<T>) -> Result<ClusterOrchest
     Ok(Orchestrator::new(etcd.client_of(request)?.into(), SystemClock))
 }
 
-/// For changes. Checks the caller's permission, and then writes with the member's own permissions.
-/// Nobody can write these keys directly. If `fence` is not 0, the changes are rejected
-/// once a later fence was taken.
-pub async fn changing<T>(
+/// A request that changes tasks or state.
+pub trait Fenced {
+    /// The name of its fence, and its term; 0 for no fence.
+    fn fence(&self) -> (&str, u64);
+}
+
+macro_rules! fenced {
+    ($($request:ident)*) => {$(
+        impl Fenced for raft_kv_grpc::raftkv::$request {
+            fn fence(&self) -> (&str, u64) {
+                (&self.fence_name, self.fence)
+            }
+        }
+    )*};
+}
+fenced! {
+    CreateObjectRequest UpdateObjectRequest DeleteObjectRequest SetObjectStatusRequest ApplyRequest
+    CreateTaskRequest AssignTaskRequest SetDesiredRequest SetTaskStatusRequest DeleteTaskRequest
+    TrimTasksRequest UpdateNodeRequest DeleteNodeRequest RaiseAlertRequest EndAlertRequest
+}
+
+/// For changes. Checks the caller's permission, and then writes with the member's own permissions and
+/// the request's fence. Nobody can write these keys directly.
+pub async fn changing<T: Fenced>(
     etcd: &EtcdApi,
     request: &Request<T>,
-    fence: u64,
 ) -> Result<ClusterOrchestrator, Status> {
     let own = allowed(etcd, request).await?;
     let orchestrator = Orchestrator::new(own.clone(), SystemClock);
-    match taken(&own, fence).await? {
+    match fence_of(&own, request.get_ref().fence()).await.map_err(status)? {
         Some(fence) => Ok(orchestrator.fenced(fence)),
         None => Ok(orchestrator),
     }
 }
 
 /// The stored alerts, for changes.
-pub async fn alerting<T>(
+pub async fn alerting<T: Fenced>(
     etcd: &EtcdApi,
     request: &Request<T>,
-    fence: u64,
 ) -> Result<Alerts<Client, SystemClock>, Status> {
     let own = allowed(etcd, request).await?;
     let alerts = Alerts::new(own.clone(), SystemClock);
-    match taken(&own, fence).await? {
+    match fence_of(&own, request.get_ref().fence()).await.map_err(status)? {
         Some(fence) => Ok(alerts.fenced(fence)),
         None => Ok(alerts),
     }
 }
 
-async fn allowed<T>(etcd: &EtcdApi, request: &Request<T>) -> Result<Client, Status> {
+/// A client with the member's own permissions, if the caller may change tasks and state.
+pub async fn allowed<T>(etcd: &EtcdApi, request: &Request<T>) -> Result<Client, Status> {
     let caller = etcd.client_of(request)?;
     caller.may_orchestrate().await.map_err(status)?;
     Ok(caller.unrestricted())
 }
 
-async fn taken(own: &Client, fence: u64) -> Result<Option<Fence>, Status> {
-    match fence {
-        0 => Ok(None),
-        term => Fence::acquire(own, term).await.map(Some).map_err(status),
+/// The name of a fence, for which a message has the empty text if it names none.
+pub fn fence_name(given: &str) -> &str {
+    if given.is_empty() { "default" } else { given }
+}
+
+async fn fence_of(own: &Client, given: (&str, u64)) -> Result<Option<Fence>, Error> {
+    if given == ("", 0) {
+        return Ok(None);
+    }
+    let (name, term) = (fence_name(given.0), given.1);
+    match Fence::for_write(own, name, term).await? {
+        // The fence may have been acquired in a part of the past that this cluster has lost.
+        None if own.info().await?.1.epoch > 1 => Err(Rejection::FenceClosed { held: 0 }.into()),
+        None => Fence::acquire(own, name, term).await.map(Some),
+        fence => Ok(fence),
     }
 }
 

@@ -2,13 +2,13 @@
 //! enforces the rules.
 
 use raft_kv::Rejection;
-use raft_kv::orchestration::{FollowTarget, ObjectBy, ObjectKey};
+use raft_kv::orchestration::{Fence, FollowTarget, ObjectBy, ObjectKey};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::state_server::State;
 use raft_kv_grpc::raftkv::{
-    ApplyRequest, ApplyResponse, CreateObjectRequest, DeleteObjectRequest, GetObjectRequest,
-    ListObjectsRequest, ListObjectsResponse, ObjectResponse, ObjectsChanged, SetObjectStatusRequest,
-    StateResponse, UpdateObjectRequest, WatchObjectsRequest,
+    AcquireFenceRequest, ApplyRequest, ApplyResponse, CreateObjectRequest, DeleteObjectRequest,
+    GetObjectRequest, ListObjectsRequest, ListObjectsResponse, ObjectResponse, ObjectsChanged,
+    SetObjectStatusRequest, StateResponse, UpdateObjectRequest, WatchObjectsRequest,
 };
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
@@ -23,19 +23,19 @@ fn object_response(object: raft_kv::orchestration::Object) -> Response<ObjectRes
 #[tonic::async_trait]
 impl State for EtcdApi {
     async fn create(&self, request: Request<CreateObjectRequest>) -> RpcResult<ObjectResponse> {
-        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
+        let orchestrator = service::changing(self, &request).await?;
         let object = messages::to_object(request.into_inner().object).map_err(rejected)?;
         orchestrator.create(object).await.map(object_response).map_err(status)
     }
 
     async fn update(&self, request: Request<UpdateObjectRequest>) -> RpcResult<ObjectResponse> {
-        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
+        let orchestrator = service::changing(self, &request).await?;
         let object = messages::to_object(request.into_inner().object).map_err(rejected)?;
         orchestrator.update(object).await.map(object_response).map_err(status)
     }
 
     async fn delete(&self, request: Request<DeleteObjectRequest>) -> RpcResult<StateResponse> {
-        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
+        let orchestrator = service::changing(self, &request).await?;
         let DeleteObjectRequest { key, version, .. } = request.into_inner();
         let key = messages::to_reference(messages::needed(key, "object's key").map_err(rejected)?);
         orchestrator.delete(&key, version).await.map_err(status)?;
@@ -43,7 +43,7 @@ impl State for EtcdApi {
     }
 
     async fn set_status(&self, request: Request<SetObjectStatusRequest>) -> RpcResult<StateResponse> {
-        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
+        let orchestrator = service::changing(self, &request).await?;
         let SetObjectStatusRequest { key, status: new_status, .. } = request.into_inner();
         let key = messages::to_reference(messages::needed(key, "object's key").map_err(rejected)?);
         orchestrator.set_status(&key, new_status).await.map_err(status)?;
@@ -88,12 +88,19 @@ impl State for EtcdApi {
     }
 
     async fn apply(&self, request: Request<ApplyRequest>) -> RpcResult<ApplyResponse> {
-        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
+        let orchestrator = service::changing(self, &request).await?;
         let changes = request.into_inner().changes.into_iter().map(messages::to_change);
         let changes = changes.collect::<Result<Vec<_>, _>>().map_err(rejected)?;
         let (revision, changed) = orchestrator.batch(changes).await.map_err(status)?;
         let changed = changed.into_iter().map(messages::changed).collect();
         Ok(Response::new(ApplyResponse { revision, changed }))
+    }
+
+    async fn acquire_fence(&self, request: Request<AcquireFenceRequest>) -> RpcResult<StateResponse> {
+        let own = service::allowed(self, &request).await?;
+        let AcquireFenceRequest { name, term } = request.into_inner();
+        Fence::acquire(&own, service::fence_name(&name), term).await.map_err(status)?;
+        Ok(Response::new(StateResponse {}))
     }
 
     type WatchStream = ReceiverStream<Result<ObjectsChanged, Status>>;

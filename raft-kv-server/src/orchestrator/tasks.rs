@@ -43,7 +43,7 @@ fn by(by: Option<By>) -> Result<TaskBy, Rejection> {
 #[tonic::async_trait]
 impl Tasks for EtcdApi {
     async fn create(&self, request: Request<CreateTaskRequest>) -> RpcResult<TaskResponse> {
-        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
+        let orchestrator = service::changing(self, &request).await?;
         let CreateTaskRequest { task, history, .. } = request.into_inner();
         let task = messages::to_task(task).map_err(rejected)?;
         let change = Change::CreateTask(task, history.map(|keep| keep as usize));
@@ -54,21 +54,21 @@ impl Tasks for EtcdApi {
     }
 
     async fn assign(&self, request: Request<AssignTaskRequest>) -> RpcResult<TaskResponse> {
-        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
+        let orchestrator = service::changing(self, &request).await?;
         let AssignTaskRequest { id, node, .. } = request.into_inner();
         let node = messages::to_node(&node).map_err(rejected)?;
         orchestrator.assign(&id, node).await.map(task_response).map_err(status)
     }
 
     async fn set_desired(&self, request: Request<SetDesiredRequest>) -> RpcResult<TaskResponse> {
-        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
+        let orchestrator = service::changing(self, &request).await?;
         let SetDesiredRequest { id, desired, .. } = request.into_inner();
         let desired = messages::to_state(desired).map_err(rejected)?;
         orchestrator.set_desired(&id, desired).await.map(task_response).map_err(status)
     }
 
     async fn set_status(&self, request: Request<SetTaskStatusRequest>) -> RpcResult<StateResponse> {
-        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
+        let orchestrator = service::changing(self, &request).await?;
         let SetTaskStatusRequest { id, status: new_status, .. } = request.into_inner();
         let new_status = messages::to_status(new_status).map_err(rejected)?;
         orchestrator.set_task_status(&id, new_status).await.map_err(status)?;
@@ -76,7 +76,7 @@ impl Tasks for EtcdApi {
     }
 
     async fn delete(&self, request: Request<DeleteTaskRequest>) -> RpcResult<StateResponse> {
-        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
+        let orchestrator = service::changing(self, &request).await?;
         orchestrator.delete_task(&request.into_inner().id).await.map_err(status)?;
         Ok(Response::new(StateResponse {}))
     }
@@ -111,7 +111,7 @@ impl Tasks for EtcdApi {
     }
 
     async fn trim(&self, request: Request<TrimTasksRequest>) -> RpcResult<TrimTasksResponse> {
-        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
+        let orchestrator = service::changing(self, &request).await?;
         let TrimTasksRequest { service, slot, keep, .. } = request.into_inner();
         let removed = orchestrator.trim(&service, slot, keep as usize).await.map_err(status)?;
         Ok(Response::new(TrimTasksResponse { removed: removed as u64 }))
@@ -138,13 +138,13 @@ impl Tasks for EtcdApi {
     }
 
     async fn update_node(&self, request: Request<UpdateNodeRequest>) -> RpcResult<NodeResponse> {
-        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
+        let orchestrator = service::changing(self, &request).await?;
         let record = messages::to_node_record(request.into_inner().node).map_err(rejected)?;
         orchestrator.update_node(record).await.map(node_response).map_err(status)
     }
 
     async fn delete_node(&self, request: Request<DeleteNodeRequest>) -> RpcResult<StateResponse> {
-        let orchestrator = service::changing(self, &request, request.get_ref().fence).await?;
+        let orchestrator = service::changing(self, &request).await?;
         let id = messages::to_node(&request.into_inner().id).map_err(rejected)?;
         orchestrator.delete_node(id).await.map_err(status)?;
         Ok(Response::new(StateResponse {}))

@@ -95,13 +95,16 @@ impl Client {
         self.command(Command::Point(PointChange::RemoveSchedule { name: name.to_owned() })).await
     }
 
-    /// Restores all keys, or those that begin with `prefix`, to their values at a point. This
-    /// creates one new revision whose events are exactly the
-    /// [differences](crate::DiffRequest::since_point). The duration depends on
-    /// the amount of changes since the point.
+    /// Restores data and objects, or those that begin with `prefix`, to their values at a point. Keys with
+    /// a lease, tasks, workers, alerts, cursors and fences stay as they are, and are counted in the result.
+    ///
+    /// This creates one new revision whose events are exactly the
+    /// [differences](crate::DiffRequest::since_point). The duration depends on the amount of changes
+    /// since the point.
     ///
     /// # Errors
-    /// [`Rejection::Invalid`] for an unknown point, [`Rejection::Auth`] without permission to read
+    /// [`Rejection::ObjectNotFound`] for an unknown point, [`Rejection::Invalid`] for a prefix that covers
+    /// only some objects, [`Rejection::Auth`] without permission to read
     /// and write the range; see [`Error`].
     pub async fn rollback(
         &self,

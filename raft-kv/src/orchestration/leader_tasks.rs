@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use raft_kv_orchestration::session::{SessionSettings, monitor_nodes};
-use raft_kv_orchestration::{Fence, Orchestrator};
+use raft_kv_orchestration::{Orchestrator, acquire_store_fence};
 
 use super::SystemClock;
 use super::alert_reconciler::{keep_alerts, reconcile_alerts};
@@ -45,8 +45,8 @@ async fn run_as_leader(local: LocalMember, settings: SessionSettings, term: u64)
             never = keep_alerts(&local) => match never {},
         }
         local.change_unstored_alerts(Vec::clear);
-        let fence = Fence::acquire(&local.client(), term).await?;
-        let orchestrator = Orchestrator::new(local.client(), SystemClock).fenced(fence);
+        let fence = acquire_store_fence(&local.client(), term).await?;
+        let orchestrator = Orchestrator::new(local.client(), SystemClock).fenced(fence.clone());
         tokio::select! {
             never = monitor_nodes(orchestrator.clone(), settings) => never,
             never = reconcile_alerts(local, orchestrator, fence) => never,

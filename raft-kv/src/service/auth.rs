@@ -130,7 +130,9 @@ impl Service {
     ) -> Result<(), Error> {
         let RequestPolicy { permission, authorize_on, .. } = call.policy();
         let caller = &origin.caller;
-        if let (Some(_), Request::Command { command, .. }) = (origin.node, call)
+        // A client of the etcd API may have no certificate.
+        if let Request::Command { command, .. } = call
+            && (origin.node.is_some() || *caller != Caller::Internal)
             && let Err(rejection) = reserved_keys::check(command)
         {
             // Invalid arguments are reported before missing permissions, as in etcd.

@@ -45,7 +45,7 @@ impl Service {
     ) -> ServiceResult {
         let undo = Command::Undo(request.clone());
         let preview = self.read_latest(origin, timeout, move |view, caller| {
-            let preview = || read::undo_preview(view, caller, &request);
+            let preview = || read::undo_preview(view, &request);
             read_authorized(view, caller, &AccessRequest::Command(&undo), true, preview)
         });
         preview.await.map(|(header, preview)| (header, Response::UndoPreview(Box::new(preview))))

@@ -34,7 +34,7 @@ fn task(slot: u64) -> Task {
 }
 
 async fn check_rollback_of_a_bad_deployment(client: &Client) {
-    let fence = Fence::acquire(client, 1).await.unwrap();
+    let fence = Fence::acquire(client, "test", 1).await.unwrap();
     let orchestrator = Orchestrator::new(client.clone(), SystemClock).fenced(fence);
     let good = orchestrator.create(service("v1")).await.unwrap();
     assert_eq!(orchestrator.object(&good.key).await.unwrap().unwrap(), good);
@@ -56,7 +56,7 @@ async fn check_rollback_of_a_bad_deployment(client: &Client) {
         [Reported::Committed, Reported::NotAssigned]
     );
 
-    client.rollback("v1", Some(Bytes::from_static(b"_rk/o"))).await.unwrap();
+    client.rollback("v1", None).await.unwrap();
     let back = orchestrator.object_named("service", "web").await.unwrap().unwrap();
     assert_eq!((back.spec.as_ref(), back.labels), (b"v1".as_slice(), service("v1").labels));
     assert!(back.version > bad.version);
@@ -87,7 +87,10 @@ async fn check_raw_writes_are_rejected(node: &Node) {
     assert_eq!(other.delete_with(part).await.unwrap_err(), reserved);
     assert_eq!(other.range(all).await.unwrap().1, before);
     let all = DeleteRequest::new(KeyRange::all());
-    assert_eq!(other.delete_with(all).await.unwrap().1.deleted, before.count);
+    assert_eq!(other.delete_with(all).await.unwrap().1.deleted, before.count - 1, "the fence stays");
+    // A client of the etcd API needs no certificate.
+    let anonymous = node.local().acting_as(crate::Caller::Anonymous);
+    assert_eq!(anonymous.put("_rk/t/1", "x").await.unwrap_err(), reserved);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -232,7 +232,18 @@ pub fn to_node_record(node: Option<NodeInfo>) -> Read<NodeRecord> {
 /// # Errors
 /// [`Rejection::Invalid`] if a part is missing or invalid.
 pub fn to_change(change: crate::raftkv::Change) -> Read<Change> {
-    Ok(match needed(change.change, "change")? {
+    let change = needed(change.change, "change")?;
+    let fence = match &change {
+        change::Change::Delete(delete) => delete.fence,
+        change::Change::CreateTask(create) => create.fence,
+        change::Change::Assign(assign) => assign.fence,
+        change::Change::SetDesired(set) => set.fence,
+        change::Change::Create(_) | change::Change::Update(_) | change::Change::DeleteTask(_) => 0,
+    };
+    if fence != 0 {
+        return Err(Rejection::invalid("fence", "a change in a batch has none; set that of the whole batch"));
+    }
+    Ok(match change {
         change::Change::Create(object) => Change::Create(to_object(Some(object))?),
         change::Change::Update(object) => Change::Update(to_object(Some(object))?),
         change::Change::Delete(delete) => {

@@ -75,7 +75,7 @@ pub struct Info {
     pub scrub: ScrubStatus,
     /// The first entry in its log. Members that need an older one get a snapshot.
     pub log_first: Index,
-    /// The cluster's epoch: it starts at 1 and each recovery increases it by one.
+    /// The cluster's epoch: it starts at 1 and each recovery or restore increases it by one.
     pub epoch: u64,
     /// The progress of the other members if this member leads; empty otherwise.
     #[serde(skip)]

@@ -10,16 +10,14 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
-use raft_kv_types::{Alert, AlertKind, Compare, KeyRange, KeyValue, RangeRequest, Txn, TxnOp, TxnOpResponse};
+use raft_kv_types::{Alert, AlertKind, Compare, KeyValue, RangeRequest, Txn, TxnOp, TxnOpResponse};
 
 use crate::limits::{MAX_ALERT_TEXT_BYTES, MAX_ALERTS, MAX_SUBJECT_BYTES};
 use crate::store::{Clock, KeyValueStore};
-use crate::{Fence, fence, mutation};
+use crate::{Fence, fence, layout, mutation};
 
 /// Maximum number of attempts if other writers interfere.
 const MAX_ATTEMPTS: usize = 8;
-
-const PREFIX: &str = "_rk/e/";
 
 /// The alerts of a cluster.
 ///
@@ -132,7 +130,7 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
 
     /// Returns the stored alerts. Values that can't be decoded are ignored.
     async fn stored(&self, serializable: bool) -> Result<Vec<(KeyValue, Alert)>, Error> {
-        let range = KeyRange::prefix(PREFIX);
+        let range = layout::alerts();
         let request = RangeRequest { range, serializable, ..Default::default() };
         let (_, found) = self.store.range(request).await?;
         let read = |kv: KeyValue| Alert::from_bytes(kv.value.clone()).ok().map(|alert| (kv, alert));
@@ -145,7 +143,7 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
         subject: &str,
         change: impl Fn(Option<&Alert>) -> Option<Alert>,
     ) -> Result<(), Error> {
-        let key = key_of(kind, subject);
+        let key = layout::alert(kind, subject);
         for _ in 0..MAX_ATTEMPTS {
             let stored = self.stored(false).await?;
             let old = stored.iter().find(|(kv, _)| kv.key == key);
@@ -156,7 +154,7 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
             let inner =
                 Txn::new().when([unchanged]).then([TxnOp::put(key.clone(), new.to_bytes())]).then(deletes);
             // The outer transaction distinguishes a stale fence from an interfering write.
-            let done = fence::commit(&self.store, self.fence, TxnOp::Txn(inner)).await?;
+            let done = fence::commit(&self.store, self.fence.as_ref(), TxnOp::Txn(inner)).await?;
             let [TxnOpResponse::Txn(inner)] = &done.responses[..] else { continue };
             if inner.succeeded {
                 return Ok(());
@@ -181,11 +179,6 @@ fn bounded(field: &str, given: &str, max: usize) -> Result<(), Error> {
     }
     let why = format!("it has {} bytes, the limit is {max}; use a shorter text", given.len());
     Err(Rejection::Invalid { field: field.into(), why }.into())
-}
-
-fn key_of(kind: AlertKind, subject: &str) -> Bytes {
-    let subject = subject.replace('%', "%25").replace('/', "%2F");
-    format!("{PREFIX}{}/{subject}", kind.as_str()).into()
 }
 
 #[cfg(test)]
@@ -265,8 +258,8 @@ mod tests {
         let long = "x".repeat(MAX_ALERT_TEXT_BYTES + 1);
         assert!(alerts.raise(AlertKind::NoCapacity, &long, "").await.is_err());
         assert!(alerts.raise(AlertKind::NoCapacity, "a", &long).await.is_err());
-        let stale = alerts.clone().fenced(Fence::acquire(&world, 1).await.unwrap());
-        Fence::acquire(&world, 2).await.unwrap();
+        let stale = alerts.clone().fenced(Fence::acquire(&world, "test", 1).await.unwrap());
+        Fence::acquire(&world, "test", 2).await.unwrap();
         let refused = stale.raise(AlertKind::NoCapacity, "a", "").await;
         assert!(
             matches!(refused, Err(Error::Rejected(Rejection::Fenced { term: 1, held: 2 }))),

@@ -38,7 +38,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// Errors of the store.
     pub async fn counts(&self) -> Result<ObjectCounts, Error> {
         let mut counts = ObjectCounts::default();
-        let mut from = layout::below(&["o"]);
+        let mut from = layout::all_objects();
         let end = from.upper().unwrap_or_default();
         while counts.objects.len() < MAX_COUNTED_KINDS {
             let first = RangeRequest::new(from.clone()).at_revision(counts.revision).limit(1).keys_only();

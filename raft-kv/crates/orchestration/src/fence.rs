@@ -1,68 +1,129 @@
-//! A fencing token for leaders. A leader acquires it at the start of its term and compares it in
+//! Fencing tokens for leaders. A leader acquires its fence at the start of its term and compares it in
 //! each transaction, so that writes of a former leader are rejected however late they arrive.
+//!
+//! The state machine never lowers or deletes a fence, and closes all of them in a restore or a recovery.
 
+use bytes::Bytes;
+use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
-use raft_kv_types::{Compare, RangeRequest, Revision, Txn, TxnOp, TxnResponse};
+use raft_kv_types::{Compare, FenceRecord, RangeRequest, Revision, Txn, TxnOp, TxnResponse};
 
-use crate::layout;
 use crate::limits::MAX_ORCHESTRATION_ATTEMPTS;
 use crate::store::KeyValueStore;
+use crate::{layout, rules};
 
-/// A leader's fencing token. It is valid until a later leader acquires its own.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+/// A leader's fencing token. It is valid until a later leader acquires the fence with the same name, or
+/// until the cluster is restored or recovered. Fences with different names are independent.
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fence {
     /// The leader's term.
     pub term: u64,
+    key: Bytes,
     revision: Revision,
 }
 
 impl Fence {
-    /// Acquires the fence for `term`. A second call for the same term returns the same fence.
+    /// Acquires the fence `name` for `term`, a number above 0 that grows with each leader. A second call
+    /// for the same term returns the same fence. Use one name for each election.
     ///
     /// # Errors
-    /// [`Rejection::Fenced`] if a later term has acquired the fence, and errors of the store.
-    pub async fn acquire<S: KeyValueStore>(store: &S, term: u64) -> Result<Self, Error> {
-        for _ in 0..MAX_ORCHESTRATION_ATTEMPTS {
-            let (held, revision) = held(store).await?;
-            if held == term && revision != 0 {
-                return Ok(Self { term, revision });
-            }
-            if held > term {
-                return Err(Rejection::Fenced { term, held }.into());
-            }
-            let put = TxnOp::put(layout::fence(), term.to_le_bytes().to_vec());
-            let (header, answer) = store.txn(Txn::new().when([at(revision)]).then([put])).await?;
-            if answer.succeeded {
-                return Ok(Self { term, revision: header.revision });
-            }
-        }
-        Err(Error::NotDone(NotDone::Busy))
+    /// [`Rejection::Fenced`] if a later term has acquired the fence; [`Rejection::FenceClosed`] if this term
+    /// or a later one had it before a restore or a recovery; [`Rejection::Invalid`] for the term 0, or a
+    /// name that is empty or too long; errors of the store.
+    pub async fn acquire<S: KeyValueStore>(store: &S, name: &str, term: u64) -> Result<Self, Error> {
+        let key = key_of(name, term)?;
+        let found = held(store, &key).await?;
+        raise(store, key, term, found).await
     }
 
-    /// A condition that holds until a later leader acquires the fence. Add it to the leader's own
-    /// transactions.
+    /// Like [`acquire`](Self::acquire), for a term that only accompanies a write. Such a write may be older
+    /// than a restore, so it never opens a closed fence. Returns `None` if nobody has acquired the fence.
+    ///
+    /// # Errors
+    /// As [`acquire`](Self::acquire), but [`Rejection::FenceClosed`] for every term.
+    pub async fn for_write<S: KeyValueStore>(
+        store: &S,
+        name: &str,
+        term: u64,
+    ) -> Result<Option<Self>, Error> {
+        let key = key_of(name, term)?;
+        match held(store, &key).await? {
+            (_, 0) => Ok(None),
+            (FenceRecord { term: held, is_closed: true }, _) => Err(Rejection::FenceClosed { held }.into()),
+            found => raise(store, key, term, found).await.map(Some),
+        }
+    }
+
+    /// A condition that holds as long as the fence is valid. Add it to the leader's own transactions.
     pub fn compare(&self) -> Compare {
-        at(self.revision)
+        Compare::mod_revision(self.key.clone()).equals(self.revision)
     }
 
-    /// Fails if a later leader has acquired the fence.
-    pub(crate) async fn check<S: KeyValueStore>(self, store: &S) -> Result<(), Error> {
-        let (held, revision) = held(store).await?;
-        if revision == self.revision {
-            Ok(())
-        } else {
-            Err(Rejection::Fenced { term: self.term, held }.into())
-        }
+    /// Fails if the fence is no longer valid.
+    pub(crate) async fn check<S: KeyValueStore>(&self, store: &S) -> Result<(), Error> {
+        let (record, revision) = held(store, &self.key).await?;
+        if revision == self.revision { Ok(()) } else { Err(outdated(self.term, record)) }
     }
 }
 
-/// Executes `op`, unless a later leader has acquired the fence.
+/// Acquires the fence of the store's own loops for a term of Raft. It has no name, so no manager shares it.
+///
+/// # Errors
+/// As [`Fence::acquire`].
+pub async fn acquire_store_fence<S: KeyValueStore>(store: &S, term: u64) -> Result<Fence, Error> {
+    let key = layout::store_fence();
+    let found = held(store, &key).await?;
+    raise(store, key, term, found).await
+}
+
+fn key_of(name: &str, term: u64) -> Result<Bytes, Rejection> {
+    rules::check_name("fence name", name)?;
+    if term == 0 {
+        return Err(Rejection::invalid("term", "it is 0; use a number that grows with each leader"));
+    }
+    Ok(layout::fence(name))
+}
+
+/// Raises the fence to `term`. `found` is the result of [`held`].
+async fn raise<S: KeyValueStore>(
+    store: &S,
+    key: Bytes,
+    term: u64,
+    mut found: (FenceRecord, Revision),
+) -> Result<Fence, Error> {
+    let own = FenceRecord { term, is_closed: false };
+    for _ in 0..MAX_ORCHESTRATION_ATTEMPTS {
+        let (record, revision) = found;
+        if record == own && revision != 0 {
+            return Ok(Fence { term, key, revision });
+        }
+        if record.term >= term && revision != 0 {
+            return Err(outdated(term, record));
+        }
+        let unchanged = Compare::mod_revision(key.clone()).equals(revision);
+        let put = TxnOp::put(key.clone(), own.to_bytes());
+        let (header, answer) = store.txn(Txn::new().when([unchanged]).then([put])).await?;
+        if answer.succeeded {
+            return Ok(Fence { term, key, revision: header.revision });
+        }
+        found = held(store, &key).await?;
+    }
+    Err(Error::NotDone(NotDone::Busy))
+}
+
+/// Why a fence of `term` is invalid. Only a restore or a recovery can lose a term.
+fn outdated(term: u64, FenceRecord { term: held, is_closed }: FenceRecord) -> Error {
+    if is_closed || held <= term { Rejection::FenceClosed { held } } else { Rejection::Fenced { term, held } }
+        .into()
+}
+
+/// Executes `op`, unless the fence is no longer valid.
 pub(crate) async fn commit<S: KeyValueStore>(
     store: &S,
-    fence: Option<Fence>,
+    fence: Option<&Fence>,
     op: TxnOp,
 ) -> Result<TxnResponse, Error> {
-    let (_, done) = store.txn(Txn::new().when(fence.as_ref().map(Fence::compare)).then([op])).await?;
+    let (_, done) = store.txn(Txn::new().when(fence.map(Fence::compare)).then([op])).await?;
     if done.succeeded {
         return Ok(done);
     }
@@ -70,16 +131,10 @@ pub(crate) async fn commit<S: KeyValueStore>(
     Err(Error::NotDone(NotDone::Busy))
 }
 
-fn at(revision: Revision) -> Compare {
-    Compare::mod_revision(layout::fence()).equals(revision)
-}
-
-/// Returns the newest term and the revision that acquired it; zeros if there is none.
-async fn held<S: KeyValueStore>(store: &S) -> Result<(u64, Revision), Error> {
-    let (_, found) = store.range(RangeRequest::key(layout::fence())).await?;
-    let Some(kv) = found.kvs.first() else { return Ok((0, 0)) };
-    let Ok(term) = <[u8; 8]>::try_from(kv.value.as_ref()) else {
-        return Err(Rejection::Malformed { what: raft_kv_types::readable(&kv.key) }.into());
-    };
-    Ok((u64::from_le_bytes(term), kv.mod_revision))
+/// Returns the record of a fence and the revision that wrote it; zeros if there is none.
+async fn held<S: KeyValueStore>(store: &S, key: &Bytes) -> Result<(FenceRecord, Revision), Error> {
+    let (_, found) = store.range(RangeRequest::key(key.clone())).await?;
+    let Some(kv) = found.kvs.first() else { return Ok(Default::default()) };
+    let malformed = |_| Rejection::Malformed { what: raft_kv_types::readable(key) };
+    Ok((FenceRecord::from_bytes(kv.value.clone()).map_err(malformed)?, kv.mod_revision))
 }

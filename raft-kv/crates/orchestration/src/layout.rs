@@ -6,26 +6,24 @@
 //! another list.
 
 use bytes::Bytes;
-use raft_kv_types::{KeyRange, NodeId};
+use raft_kv_types::{AlertKind, KeyFamily, KeyRange, NodeId};
 
 use crate::limits::ORCHESTRATION_PREFIX;
 use crate::types::{ObjectKey, TaskState};
 
-/// Builds the key of these parts.
-pub fn key(parts: &[&str]) -> Bytes {
-    let mut out = String::from(ORCHESTRATION_PREFIX);
-    for (at, part) in parts.iter().enumerate() {
-        if at > 0 {
-            out.push('/');
-        }
+/// Builds the key of a family with these further parts. The family gives the key its class.
+pub fn key(family: KeyFamily, parts: &[&str]) -> Bytes {
+    let mut out = [ORCHESTRATION_PREFIX, family.name()].concat();
+    for part in parts {
+        out.push('/');
         escape(part, &mut out);
     }
     out.into()
 }
 
 /// The range of all keys that start with these parts and have more.
-pub fn below(parts: &[&str]) -> KeyRange {
-    let mut start = key(parts).to_vec();
+pub fn below(family: KeyFamily, parts: &[&str]) -> KeyRange {
+    let mut start = key(family, parts).to_vec();
     start.push(b'/');
     KeyRange::prefix(start)
 }
@@ -40,9 +38,9 @@ pub fn last_part(key: &[u8]) -> Option<String> {
     parts(key)?.pop()
 }
 
-/// The node in the second of `len` parts, if the first one is `first`.
-fn node_in(key: &[u8], first: &str, len: usize) -> Option<NodeId> {
-    let parts = parts(key).filter(|parts| parts.len() == len && parts[0] == first)?;
+/// The node in the second of `len` parts, if the key is of `family`.
+fn node_in(key: &[u8], family: KeyFamily, len: usize) -> Option<NodeId> {
+    let parts = parts(key).filter(|parts| parts.len() == len && parts[0] == family.name())?;
     u64::from_str_radix(&parts[1], 16).ok().map(NodeId)
 }
 
@@ -67,8 +65,8 @@ fn unescape(part: &str) -> Option<String> {
 }
 
 /// Builds the prefix for a label. It is already escaped, so it can't be built with [`key`].
-fn labelled(parts: &[&str], label: &(String, String)) -> String {
-    let mut out = String::from_utf8_lossy(&key(parts)).into_owned();
+fn labelled(family: KeyFamily, parts: &[&str], label: &(String, String)) -> String {
+    let mut out = String::from_utf8_lossy(&key(family, parts)).into_owned();
     out.push('/');
     escape(&label.0, &mut out);
     out.push('=');
@@ -83,117 +81,130 @@ fn with_last(mut start: String, last: &str) -> Bytes {
 }
 
 pub fn object(of: &ObjectKey) -> Bytes {
-    key(&["o", &of.kind, &of.id])
+    key(KeyFamily::Object, &[&of.kind, &of.id])
 }
 pub fn objects(kind: &str) -> KeyRange {
-    below(&["o", kind])
+    below(KeyFamily::Object, &[kind])
 }
 pub fn all_objects() -> KeyRange {
-    below(&["o"])
+    below(KeyFamily::Object, &[])
 }
 pub fn object_key_of(key: &[u8]) -> Option<ObjectKey> {
-    let mut parts = parts(key).filter(|parts| parts.len() == 3 && parts[0] == "o")?;
+    let mut parts = parts(key).filter(|parts| parts.len() == 3 && parts[0] == KeyFamily::Object.name())?;
     let id = parts.pop()?;
     Some(ObjectKey { kind: parts.pop()?, id })
 }
 pub fn object_status(of: &ObjectKey) -> Bytes {
-    key(&["x", &of.kind, &of.id])
+    key(KeyFamily::ObjectStatus, &[&of.kind, &of.id])
 }
 /// Index from an object's name to its ID.
 pub fn object_name(kind: &str, name: &str) -> Bytes {
-    key(&["oi", "n", kind, name])
+    key(KeyFamily::ObjectIndex, &["n", kind, name])
 }
 /// Index of objects by label.
 pub fn object_label(of: &ObjectKey, label: &(String, String)) -> Bytes {
-    with_last(labelled(&["oi", "l", &of.kind], label), &of.id)
+    with_last(labelled(KeyFamily::ObjectIndex, &["l", &of.kind], label), &of.id)
 }
 pub fn objects_labelled(kind: &str, label: &(String, String)) -> KeyRange {
-    KeyRange::prefix(labelled(&["oi", "l", kind], label))
+    KeyRange::prefix(labelled(KeyFamily::ObjectIndex, &["l", kind], label))
 }
 /// Index of objects by reference.
 pub fn object_ref(of: &ObjectKey, to: &ObjectKey) -> Bytes {
-    key(&["oi", "r", &to.kind, &to.id, &of.kind, &of.id])
+    key(KeyFamily::ObjectIndex, &["r", &to.kind, &to.id, &of.kind, &of.id])
 }
 pub fn referring(to: &ObjectKey) -> KeyRange {
-    below(&["oi", "r", &to.kind, &to.id])
+    below(KeyFamily::ObjectIndex, &["r", &to.kind, &to.id])
 }
 /// The objects of one kind that refer to an object.
 pub fn referring_of_kind(to: &ObjectKey, kind: &str) -> KeyRange {
-    below(&["oi", "r", &to.kind, &to.id, kind])
+    below(KeyFamily::ObjectIndex, &["r", &to.kind, &to.id, kind])
 }
 
 pub fn task(id: &str) -> Bytes {
-    key(&["t", id])
+    key(KeyFamily::Task, &[id])
 }
 pub fn tasks() -> KeyRange {
-    below(&["t"])
+    below(KeyFamily::Task, &[])
 }
 pub fn statuses() -> KeyRange {
-    below(&["s"])
+    below(KeyFamily::TaskStatus, &[])
 }
 pub fn task_status(id: &str) -> Bytes {
-    key(&["s", id])
+    key(KeyFamily::TaskStatus, &[id])
 }
 /// Index of tasks by node.
 pub fn task_by_node(node: NodeId, id: &str) -> Bytes {
-    key(&["tn", &node.to_string(), id])
+    key(KeyFamily::TaskByNode, &[&node.to_string(), id])
 }
 pub fn tasks_of_node(node: NodeId) -> KeyRange {
-    below(&["tn", &node.to_string()])
+    below(KeyFamily::TaskByNode, &[&node.to_string()])
 }
 pub fn tasks_by_node() -> KeyRange {
-    below(&["tn"])
+    below(KeyFamily::TaskByNode, &[])
 }
 /// The node in a key of the index by node.
 pub fn task_node_of(key: &[u8]) -> Option<NodeId> {
-    node_in(key, "tn", 3)
+    node_in(key, KeyFamily::TaskByNode, 3)
 }
 /// Index of tasks by service and slot.
 pub fn task_by_slot(service: &str, slot: u64, id: &str) -> Bytes {
-    key(&["ts", service, &format!("{slot:016x}"), id])
+    key(KeyFamily::TaskBySlot, &[service, &format!("{slot:016x}"), id])
 }
 pub fn tasks_of_slot(service: &str, slot: u64) -> KeyRange {
-    below(&["ts", service, &format!("{slot:016x}")])
+    below(KeyFamily::TaskBySlot, &[service, &format!("{slot:016x}")])
 }
 pub fn tasks_of_service(service: &str) -> KeyRange {
-    below(&["ts", service])
+    below(KeyFamily::TaskBySlot, &[service])
 }
 /// Index of tasks by desired state.
 pub fn task_by_desired(desired: TaskState, id: &str) -> Bytes {
-    key(&["td", &format!("{:03}", desired.number()), id])
+    key(KeyFamily::TaskByDesired, &[&format!("{:03}", desired.number()), id])
 }
 pub fn tasks_desired(desired: TaskState) -> KeyRange {
-    below(&["td", &format!("{:03}", desired.number())])
+    below(KeyFamily::TaskByDesired, &[&format!("{:03}", desired.number())])
 }
 /// Index of tasks by label.
 pub fn task_by_label(label: &(String, String), id: &str) -> Bytes {
-    with_last(labelled(&["tl"], label), id)
+    with_last(labelled(KeyFamily::TaskByLabel, &[], label), id)
 }
 pub fn tasks_labelled(label: &(String, String)) -> KeyRange {
-    KeyRange::prefix(labelled(&["tl"], label))
+    KeyRange::prefix(labelled(KeyFamily::TaskByLabel, &[], label))
 }
 
 pub fn node(node: NodeId) -> Bytes {
-    key(&["w", &node.to_string()])
+    key(KeyFamily::Worker, &[&node.to_string()])
 }
 pub fn nodes() -> KeyRange {
-    below(&["w"])
+    below(KeyFamily::Worker, &[])
 }
 /// Exists while a node is connected.
 pub fn alive(node: NodeId) -> Bytes {
-    key(&["a", &node.to_string()])
+    key(KeyFamily::Session, &[&node.to_string()])
 }
 pub fn all_alive() -> KeyRange {
-    below(&["a"])
+    below(KeyFamily::Session, &[])
 }
 pub fn alive_node_of(key: &[u8]) -> Option<NodeId> {
-    node_in(key, "a", 2)
+    node_in(key, KeyFamily::Session, 2)
+}
+pub fn alert(kind: AlertKind, subject: &str) -> Bytes {
+    key(KeyFamily::Alert, &[kind.as_str(), subject])
+}
+pub fn alerts() -> KeyRange {
+    below(KeyFamily::Alert, &[])
 }
 /// The key for session tokens.
 pub fn token_key() -> Bytes {
-    key(&["k"])
+    key(KeyFamily::SessionKey, &[])
 }
-/// The leader's fence.
-pub fn fence() -> Bytes {
-    key(&["f"])
+pub fn fence(name: &str) -> Bytes {
+    key(KeyFamily::Fence, &[name])
+}
+/// The fence of the store's own loops.
+pub fn store_fence() -> Bytes {
+    key(KeyFamily::Fence, &[])
+}
+/// The progress of a queue.
+pub fn cursor(queue: &str) -> Bytes {
+    key(KeyFamily::Cursor, &[queue])
 }

@@ -19,7 +19,7 @@ use crate::{Fence, mutation};
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// Arguments for the control loops of a leading member.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct LeaderContext {
     /// The leader's term.
     pub term: Term,
@@ -27,8 +27,8 @@ pub struct LeaderContext {
     pub fence: Fence,
 }
 
-/// Runs `duties` while this member leads and is ready, with the term and a fence for it. The
-/// returned future is dropped as soon as `leadership` reports a change, and started again when the
+/// Runs `duties` while this member leads and is ready, with the term and the fence `name` for it.
+/// Use a name that no other election uses. The returned future is dropped as soon as `leadership` reports a change, and started again when the
 /// member leads again. Returns when the sender of `leadership` is dropped, which happens when the
 /// node stops.
 ///
@@ -41,6 +41,7 @@ pub async fn run_while_leader<S, C, F, Fut>(
     mut leadership: watch::Receiver<Leadership>,
     store: S,
     clock: C,
+    name: &str,
     duties: F,
 ) where
     S: KeyValueStore,
@@ -63,7 +64,7 @@ pub async fn run_while_leader<S, C, F, Fut>(
         let stopped = tokio::select! {
             biased;
             stopped = over => stopped,
-            never = lead(&store, &clock, term, &duties) => match never {},
+            never = lead(&store, &clock, name, term, &duties) => match never {},
         };
         if stopped {
             return;
@@ -73,7 +74,7 @@ pub async fn run_while_leader<S, C, F, Fut>(
 
 /// Acquires the fence and runs the control loops. If the fence can't be acquired, the attempt is
 /// repeated until this member learns that it no longer leads.
-async fn lead<S, C, F, Fut>(store: &S, clock: &C, term: Term, duties: &F) -> Infallible
+async fn lead<S, C, F, Fut>(store: &S, clock: &C, name: &str, term: Term, duties: &F) -> Infallible
 where
     S: KeyValueStore,
     C: Clock,
@@ -81,7 +82,7 @@ where
     Fut: Future,
 {
     loop {
-        if let Ok(fence) = Fence::acquire(store, term).await {
+        if let Ok(fence) = Fence::acquire(store, name, term).await {
             duties(LeaderContext { term, fence }).await;
         }
         clock.sleep(PAUSE).await;
@@ -140,7 +141,7 @@ mod tests {
     ) -> (Running, tokio::task::JoinHandle<()>) {
         let running = Running::default();
         let counter = running.clone();
-        let duties = run_while_leader(leadership, store, TestClock::new(), move |_| {
+        let duties = run_while_leader(leadership, store, TestClock::new(), "test", move |_| {
             let run = counter.begin();
             async move {
                 std::future::pending::<()>().await;
@@ -185,12 +186,17 @@ mod tests {
         let (sender, receiver) = watch::channel(says(3, true));
         let runs = Arc::new(AtomicUsize::new(0));
         let begun = runs.clone();
-        let task =
-            tokio::spawn(run_while_leader(receiver, TestStore::new(), TestClock::new(), move |duty| {
+        let task = tokio::spawn(run_while_leader(
+            receiver,
+            TestStore::new(),
+            TestClock::new(),
+            "test",
+            move |duty| {
                 assert_eq!((duty.term, duty.fence.term), (3, 3));
                 begun.fetch_add(1, Ordering::SeqCst);
                 std::future::ready(())
-            }));
+            },
+        ));
         while runs.load(Ordering::SeqCst) < 3 {
             tokio::time::sleep(PAUSE).await;
         }
@@ -230,7 +236,7 @@ mod tests {
         // Former leaders keep their fence, as if they never learned of the new one.
         let mut duties: Vec<LeaderContext> = Vec::new();
         for term in 1..=20 {
-            let fence = Fence::acquire(&store, term).await.unwrap();
+            let fence = Fence::acquire(&store, "test", term).await.unwrap();
             duties.push(LeaderContext { term, fence });
             for duty in &duties {
                 let taken = write(&store, duty).await;
@@ -240,7 +246,7 @@ mod tests {
             assert_eq!(last_term(&store).await, term);
             for old in 0..term {
                 assert!(
-                    Fence::acquire(&store, old).await.is_err(),
+                    Fence::acquire(&store, "test", old).await.is_err(),
                     "term {old} acquired the fence of term {term}"
                 );
             }

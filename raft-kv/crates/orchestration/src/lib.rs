@@ -54,7 +54,7 @@ mod types;
 pub use alerts::Alerts;
 pub use change_stream::{ChangeStep, ChangeStream, FollowTarget};
 pub use counts::ObjectCounts;
-pub use fence::Fence;
+pub use fence::{Fence, acquire_store_fence};
 pub use leadership::{LeaderContext, run_while_leader};
 pub use objects::ObjectBy;
 pub use orchestrator::{Change, Changed, Orchestrator};

@@ -150,13 +150,13 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     pub(crate) async fn commit(&self, txn: TxnBuilder<'_, S>) -> Result<Option<Revision>, Error> {
         let revision = txn.revision();
         if txn.is_empty() {
-            if let Some(fence) = self.fence {
+            if let Some(fence) = &self.fence {
                 fence.check(&self.store).await?;
             }
             return Ok(Some(revision));
         }
-        let fence = self.fence.filter(|_| !crate::mutation!(IgnoreFence));
-        let request = txn.request(fence.as_ref().map(Fence::compare))?;
+        let fence = self.fence.as_ref().filter(|_| !crate::mutation!(IgnoreFence));
+        let request = txn.request(fence.map(Fence::compare))?;
         let (header, answer) = self.store.txn(request).await?;
         if answer.succeeded {
             return Ok(Some(header.revision));

@@ -12,7 +12,7 @@ use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{KeyRange, RangeRequest, Revision, RevisionEvents, TxnOp, WatchBatch, WatchRequest};
 
 use crate::store::{KeyValueStore, WatchStream};
-use crate::{Fence, fence, mutation};
+use crate::{Fence, fence, layout, mutation};
 
 /// Maximum number of keys in one read.
 const PAGE: i64 = 1_000;
@@ -61,12 +61,11 @@ impl<S: KeyValueStore> Queue<S> {
     /// Creates a queue for the keys that start with `prefix`. The cursor is stored under `name`,
     /// which must be unique among all queues.
     pub fn new(store: S, name: &str, prefix: impl Into<Bytes>) -> Self {
-        let name = name.replace('%', "%25").replace('/', "%2F");
         Self {
             store,
             fence: None,
             prefix: prefix.into(),
-            cursor_key: format!("_rk/q/{name}").into(),
+            cursor_key: layout::cursor(name),
             saved: None,
             seen: None,
             events: None,
@@ -126,7 +125,7 @@ impl<S: KeyValueStore> Queue<S> {
             return Ok(());
         }
         let put = TxnOp::put(self.cursor_key.clone(), cursor.to_be_bytes().to_vec());
-        fence::commit(&self.store, self.fence, put).await?;
+        fence::commit(&self.store, self.fence.as_ref(), put).await?;
         self.saved = Some(cursor);
         Ok(())
     }

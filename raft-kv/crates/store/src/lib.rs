@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `command` | the commands with their origins, their limits, and the table of their rules |
 //! | `machine`, `apply` | how entries become batches of writes |
-//! | `kv`, `lease` | keys with their versions, transactions, and leases |
+//! | `kv`, `lease` | keys with their versions, transactions, fences, and leases |
 //! | `history` | authors, differences, undo, feeds, rollback points, and compaction |
 //! | [`watch`] | which events each watcher receives |
 //! | [`auth`] | users, roles and permissions |
@@ -23,6 +23,7 @@
 //! - A rejected command changes nothing. A batch is written completely or not at all.
 //! - The node and the caller of a command are checked when it is applied, whatever was checked before.
 //! - Behavior depends on the cluster version in the state, never on the version of the build.
+//! - Every record has a class, and `StateClass::effect` decides what an operation does with it.
 //! - Only [`StateMachine`] writes to the tables. Invalid stored bytes are reported as damage.
 //!
 //! # What it must not know
@@ -67,6 +68,7 @@ pub use members::{check_one_witness, check_room, cluster_version, newer_build, w
 pub use quota::tenant_usage::{TenantId, TenantRecord, Tenants};
 pub(crate) use raft_kv_types::is_mutated as mutation;
 pub use tables::cow_map::CowMap;
+pub use tables::format::{class_of, class_of_table};
 #[cfg(any(test, feature = "test-hooks"))]
 pub use tables::memory::MemoryStore;
 pub use tables::{StateBatch, StateStore, StateView, Table};

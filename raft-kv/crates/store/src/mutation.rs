@@ -87,8 +87,20 @@ raft_kv_types::mutations! {
     PinOffByOne,
     /// A rollback keeps keys that were created after the point.
     KeepCreatedSince,
-    /// A rollback attaches keys to leases that have expired.
-    RestoreEndedLease,
+    /// A rollback or an undo changes keys that have or had a lease.
+    RollBackLeasedKeys,
+    /// A rollback or an undo changes tasks, workers and alerts.
+    RollBackObservedState,
+    /// A rollback or an undo changes fences and cursors.
+    RollBackControlState,
+    /// A delete of a range removes fences and cursors.
+    DeleteControlState,
+    /// A put can lower a fence.
+    LowerFence,
+    /// Fences stay valid after a restore or a recovery.
+    RestoreKeepsFences,
+    /// Writes of fences, workers and alerts are rejected while space is lacking.
+    LimitEssentialKeys,
     /// The record of a revision lacks a delete.
     LoseDelete,
     /// Reads see the completed part of a rollback that is in progress.
@@ -103,8 +115,6 @@ raft_kv_types::mutations! {
     UndoIgnoresConflicts,
     /// An undo needs only permission to read.
     UndoByReader,
-    /// An undo attaches a key to a lease that its caller could not use.
-    UndoAttachesToAnyLease,
     /// A rollback that was interrupted starts counting its records from 0 again.
     RecountRollback,
     /// When a rollback point is removed, its changed keys are not moved to the previous point.

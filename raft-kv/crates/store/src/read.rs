@@ -270,14 +270,10 @@ pub fn diff(view: &dyn StateView, request: &DiffRequest) -> StateResult<DiffPage
     split_rejection(history::diff::diff(view, request))
 }
 
-/// Returns what an undo of `caller` would do now. Rejected like the undo itself, except for conflicts and lack of
+/// Returns what an undo would do now. Rejected like the undo itself, except for conflicts and lack of
 /// space.
-pub fn undo_preview(
-    view: &dyn StateView,
-    caller: &Caller,
-    request: &UndoRequest,
-) -> StateResult<UndoPreview> {
-    split_rejection(undo::preview(view, caller, request))
+pub fn undo_preview(view: &dyn StateView, request: &UndoRequest) -> StateResult<UndoPreview> {
+    split_rejection(undo::preview(view, request))
 }
 
 /// Whether an entry is partially applied, because a crash interrupted it. It continues once the

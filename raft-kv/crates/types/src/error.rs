@@ -478,6 +478,15 @@ pub enum Rejection {
         /// Newest known term.
         held: u64,
     },
+    /// A write under a fence from before a restore or a recovery.
+    #[error(
+        "the cluster was restored or recovered, which makes all earlier fences invalid; elect a leader with \
+        a term above {held}, and let it acquire the fence (`Fence::acquire`, or `fence/acquire` in JSON)"
+    )]
+    FenceClosed {
+        /// Newest known term; 0 if there is none.
+        held: u64,
+    },
     /// A batch of changes is too large for one transaction.
     #[error("the batch has {len} {what}, the limit is {max}; split it")]
     BatchTooLarge {
@@ -564,7 +573,7 @@ wire_enum!(Rejection {
     45 => ReservedPrefix, 46 => VersionConflict { what, given, stored }, 47 => Exists { what },
     48 => ObjectNotFound { what }, 49 => NameTaken { kind, name }, 50 => InUse { what, by },
     51 => InvalidTaskChange { task, why }, 52 => Fenced { term, held }, 53 => BatchTooLarge { what, len, max },
-    55 => SessionReplaced, 56 => TooManySessions, 57 => UndoConflict { key, changed, keys },
+    54 => FenceClosed { held }, 55 => SessionReplaced, 56 => TooManySessions, 57 => UndoConflict { key, changed, keys },
     58 => LimitExceeded { tenant, what, limit },
 });
 
@@ -633,6 +642,7 @@ impl Rejection {
             | Self::InUse { .. }
             | Self::InvalidTaskChange { .. }
             | Self::Fenced { .. }
+            | Self::FenceClosed { .. }
             | Self::BatchTooLarge { .. }
             | Self::NotAllowed { .. }
             | Self::MemberNotFound { .. }

@@ -6,7 +6,9 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use serde::Serialize;
 
-use crate::{KeyRange, KeyValue, NodeId, Revision, point_range, setters, wire_enum, wire_struct};
+use crate::{
+    KeptCounts, KeptKey, KeyRange, KeyValue, NodeId, Revision, point_range, setters, wire_enum, wire_struct,
+};
 
 /// How the author of a change was identified.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
@@ -189,12 +191,12 @@ pub struct DiffRequest {
     pub page: Option<Bytes>,
     /// Return only the counts, without keys and values.
     pub count_only: bool,
-    /// If the lease that a key had in the earlier state has ended, do not compare the key's leases.
-    pub ignore_ended_leases: bool,
+    /// List only what a rollback would change, and the other differences as [kept](DiffPage::kept).
+    pub for_rollback: bool,
 }
-wire_struct!(DiffRequest { range, from, to, limit, page, count_only, ignore_ended_leases });
+wire_struct!(DiffRequest { range, from, to, limit, page, count_only, for_rollback });
 
-setters!(DiffRequest { range: KeyRange, limit: u64, page: impl Into<Option<Bytes>>, count_only: bool });
+setters!(DiffRequest { range: KeyRange, limit: u64, page: impl Into<Option<Bytes>>, count_only: bool, for_rollback: bool });
 
 impl DiffRequest {
     /// Requests the first page of the differences of all keys.
@@ -206,7 +208,7 @@ impl DiffRequest {
     /// of those with a prefix. The rollback creates exactly one event for each.
     pub fn since_point(point: impl Into<String>, prefix: Option<Bytes>) -> Self {
         let request = Self::new(Moment::Point(point.into()), Moment::Now);
-        Self { range: point_range(prefix.as_ref()), ignore_ended_leases: true, ..request }
+        Self { range: point_range(prefix.as_ref()), for_rollback: true, ..request }
     }
 }
 
@@ -220,12 +222,14 @@ pub struct DiffPage {
     /// Keys with another value or lease, each once. They are in ascending order if a rollback point has the
     /// earlier revision. The list may be empty although more pages follow.
     pub changes: Vec<KeyChange>,
+    /// With [`DiffRequest::for_rollback`]: the keys that differ, but that a rollback leaves as they are.
+    pub kept: Vec<KeptKey>,
     /// The counts for this page. The sum over all pages is the total.
     pub counts: DiffCounts,
     /// Where the next page continues; `None` on the last page.
     pub next: Option<Bytes>,
 }
-wire_struct!(DiffPage { from, to, changes, counts, next });
+wire_struct!(DiffPage { from, to, changes, kept, counts, next });
 
 /// How many keys differ between two states, by kind of change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
@@ -239,8 +243,10 @@ pub struct DiffCounts {
     /// Keys that were compared. This can exceed the number of differences, because a key may have
     /// been changed back.
     pub compared: u64,
+    /// Keys that differ, but that a rollback leaves as they are. The other counts do not include them.
+    pub kept: KeptCounts,
 }
-wire_struct!(DiffCounts { created, changed, deleted, compared });
+wire_struct!(DiffCounts { created, changed, deleted, compared, kept });
 
 impl DiffCounts {
     /// The sum of both counts.
@@ -251,6 +257,7 @@ impl DiffCounts {
             changed: self.changed + other.changed,
             deleted: self.deleted + other.deleted,
             compared: self.compared + other.compared,
+            kept: self.kept.plus(other.kept),
         }
     }
 
@@ -294,11 +301,13 @@ pub struct UndoPreview {
     pub keys: u64,
     /// These changes, from the current values to the restored ones. They have no revision yet.
     pub changes: Vec<KeyChange>,
-    /// The number of these keys that had a lease and would get none, so that they never expire.
-    pub keys_without_lease: u64,
+    /// How many keys of the revision differ, but would stay as they are.
+    pub kept_keys: KeptCounts,
+    /// These keys.
+    pub kept: Vec<KeptKey>,
     /// The number of keys with later changes that the undo would overwrite.
     pub conflicting_keys: u64,
     /// These later changes, from the values of the revision to the current ones.
     pub conflicts: Vec<KeyChange>,
 }
-wire_struct!(UndoPreview { revision, by, keys, changes, keys_without_lease, conflicting_keys, conflicts });
+wire_struct!(UndoPreview { revision, by, keys, changes, kept_keys, kept, conflicting_keys, conflicts });

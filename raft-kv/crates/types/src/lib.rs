@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `kv`, `requests`, `tree`, [`validate`] | keys and the requests for them, with builders and limits |
 //! | `history`, `points`, `feed` | authors, differences, undo, rollback points and feeds |
+//! | `state_class` | the classes of state, and what each operation does with them |
 //! | `auth`, `trust`, `sealing` | users, the certificate authority, and data keys |
 //! | `member`, `placement`, `leadership`, `log`, `transfer` | members, and Raft's entries and configurations |
 //! | `quota`, `tenant`, `alert` | limits on space, and alerts |
@@ -48,6 +49,7 @@ pub mod rate_limiter;
 mod requests;
 mod sealing;
 mod setters;
+mod state_class;
 mod tenant;
 pub mod time;
 mod transfer;
@@ -68,6 +70,7 @@ pub use points::*;
 pub use quota::*;
 pub use requests::CompareField;
 pub use sealing::*;
+pub use state_class::*;
 pub use tenant::*;
 pub use transfer::*;
 pub use tree::*;

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use serde::Serialize;
 
-use crate::{KeyRange, Revision, wire_enum, wire_struct};
+use crate::{KeptCounts, KeyRange, Revision, wire_enum, wire_struct};
 
 /// The prefix of rollback points that are created by rollbacks. Clients cannot use it.
 pub const UNDO_PREFIX: &str = "before-rollback-";
@@ -58,8 +58,8 @@ pub enum PointChange {
         /// The time at the leader, in milliseconds since 1970.
         now: i64,
     },
-    /// Restores the keys as they were at a point. This creates one revision, whose events are
-    /// exactly the differences. Users, members, certificates and tokens are not changed.
+    /// Restores data and desired state as they were at a point; see [`StateClass`](crate::StateClass). This
+    /// creates one revision, whose events are exactly the differences.
     Rollback {
         /// The point's name.
         point: String,
@@ -192,13 +192,15 @@ pub struct RollbackResult {
     pub revision: Revision,
     /// The number of keys compared: all that changed since the point.
     pub compared: u64,
-    /// The number of events, one for each key that differed. If it is 0, the rollback created
+    /// The number of events, one for each key that was restored. If it is 0, the rollback created
     /// neither a revision nor a point.
     pub events: u64,
+    /// The keys that differed, but were left as they are.
+    pub kept: KeptCounts,
     /// The name of the point that undoes the rollback, if anything differed.
     pub undo: Option<String>,
 }
-wire_struct!(RollbackResult { to, revision, compared, events, undo });
+wire_struct!(RollbackResult { to, revision, compared, events, kept, undo });
 
 /// All rollback points and schedules.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]

@@ -60,17 +60,22 @@ pub async fn run(args: ManagerArgs, data_dir: PathBuf) -> Result<(), BoxError> {
     let listener = ClientListener::open_with(listener, &node, workers)?;
     let layer = Orchestrator::new(node.client(), SystemClock);
     let commands = tokio::spawn(control::serve(control::listen(&data_dir)?, layer.clone()));
-    let leader_task =
-        tokio::spawn(run_while_leader(node.leadership(), node.client(), SystemClock, move |duty| {
-            let layer = layer.fenced(duty.fence);
-            let queue = Queue::new(layer.store().clone(), "orchestrator", "_rk/").fenced(duty.fence);
+    let leader_task = tokio::spawn(run_while_leader(
+        node.leadership(),
+        node.client(),
+        SystemClock,
+        "orchestrator",
+        move |duty| {
+            let layer = layer.fenced(duty.fence.clone());
+            let queue = Queue::new(layer.store().clone(), "orchestrator", "_rk/").fenced(duty.fence.clone());
             let alerts = Alerts::new(layer.store().clone(), SystemClock).fenced(duty.fence);
             async move {
                 if let Err(error) = run_as_leader(&layer, queue, &alerts).await {
                     tracing::info!(%error, "the leader's loop is restarted");
                 }
             }
-        }));
+        },
+    ));
     // The same line that `raft-kv start --json` prints, because programs that start members read it.
     let line = json!({
         "event": "serving",

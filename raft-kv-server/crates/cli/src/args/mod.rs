@@ -146,7 +146,7 @@ pub enum Command {
     Ca(CaArgs),
     /// Create, list and remove rollback points: named revisions that stay readable
     RollbackPoint(RollbackPointArgs),
-    /// Roll keys back to a rollback point, without downtime and as one new revision
+    /// Roll data and objects back to a rollback point, without downtime and as one new revision
     Rollback(RollbackArgs),
     /// Manage the desired state of an orchestrator: versioned objects of any kind
     State(StateArgs),

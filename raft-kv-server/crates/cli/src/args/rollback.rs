@@ -73,7 +73,7 @@ pub struct RollbackArgs {
     #[arg(long, value_name = "PREFIX")]
     pub prefix: Option<OsString>,
     /// Only show which keys the rollback would change, with their current values and the values that
-    /// they would get
+    /// they would get, and which ones it would keep
     #[arg(long)]
     pub dry_run: bool,
     #[command(flatten)]

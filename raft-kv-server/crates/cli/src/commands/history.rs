@@ -7,8 +7,8 @@ use std::time::SystemTime;
 
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{
-    Attribution, Author, AuthorKind, DiffCounts, DiffRequest, HistoryRequest, KeyChange, KeyRange, KeyValue,
-    NodeId, Revision, UndoPreview, UndoRequest,
+    Attribution, Author, AuthorKind, DiffCounts, DiffRequest, HistoryRequest, KeptCounts, KeyChange,
+    KeyRange, KeyValue, NodeId, Revision, UndoPreview, UndoRequest,
 };
 use serde::Serialize;
 
@@ -17,6 +17,7 @@ use crate::bytes_arg::{BytesEncoding, escape, escape_hidden, to_hex};
 use crate::connect::connect;
 use crate::failure::Failure;
 use crate::output::json::{self, BytesField, Summary};
+use crate::output::kept_keys::{KeptJson, kept_json, kept_summary, kept_text};
 use crate::output::text::{count, relative_time, timestamp};
 use crate::output::value_diff::{ChangeKind, MAX_PARTS, Part, parts_of};
 use crate::output::{Output, lease_json};
@@ -149,19 +150,20 @@ pub async fn undo(args: &UndoArgs, output: &mut Output) -> Result<(), Failure> {
         }
         // Changes that nobody has seen yet are still conflicts.
         request.overwrite_until = preview.revision;
-    } else if preview.keys_without_lease > 0 {
-        output.advise(lease_warning(&preview).trim_end());
     }
     let (header, keys) = client.undo(request).await?;
     let made = header.revision;
     output.print(
-        || Summary::Undone { undone: revision, keys, revision: made },
-        || match keys {
-            0 => format!("the keys are already as before revision {revision}; nothing was changed\n"),
-            _ => format!(
-                "revision {made} has restored {}; undo with `raft-kv undo {made}`\n",
-                count(keys, "key")
-            ),
+        || Summary::Undone { undone: revision, keys, revision: made, kept_keys: preview.kept_keys },
+        || {
+            kept_summary("kept", preview.kept_keys)
+                + &match keys {
+                    0 => format!("the keys are already as before revision {revision}; nothing was changed\n"),
+                    _ => format!(
+                        "revision {made} has restored {}; undo with `raft-kv undo {made}`\n",
+                        count(keys, "key")
+                    ),
+                }
         },
     )
 }
@@ -183,32 +185,25 @@ struct PreviewJson<'a> {
     changes: Vec<ChangeJson<'a>>,
     conflicting_keys: u64,
     conflicts: Vec<ChangeJson<'a>>,
-    keys_without_lease: u64,
+    kept_keys: KeptCounts,
+    kept: Vec<KeptJson>,
 }
 
 fn preview_json(undone: Revision, preview: &UndoPreview) -> PreviewJson<'_> {
-    let UndoPreview { keys, conflicting_keys, keys_without_lease, .. } = *preview;
+    let UndoPreview { keys, conflicting_keys, kept_keys, .. } = *preview;
     let [changes, conflicts] =
         [&preview.changes, &preview.conflicts].map(|list| list.iter().map(change_json).collect());
     let author = preview.by.as_ref().map(author_json);
-    PreviewJson { undone, author, keys, changes, conflicting_keys, conflicts, keys_without_lease }
+    let kept = preview.kept.iter().map(kept_json).collect();
+    PreviewJson { undone, author, keys, changes, conflicting_keys, conflicts, kept_keys, kept }
 }
 
 fn preview_text(revision: Revision, preview: &UndoPreview) -> String {
     let mut text = format!("undo of {}", heading(revision, preview.by.as_ref()));
     text.extend(preview.changes.iter().map(|change| change_text(change, "  ")));
     text += &rest(preview.keys, &preview.changes);
-    text + &lease_warning(preview) + &conflicts_text(preview)
-}
-
-fn lease_warning(preview: &UndoPreview) -> String {
-    match preview.keys_without_lease {
-        0 => String::new(),
-        keys => format!(
-            "warning: {} had a lease that can't be used any more, and will not expire\n",
-            count(keys, "key")
-        ),
-    }
+    text.extend(preview.kept.iter().map(|kept| format!("  {}", kept_text(kept))));
+    text + &kept_summary("would keep", preview.kept_keys) + &conflicts_text(preview)
 }
 
 fn conflicts_text(preview: &UndoPreview) -> String {

@@ -62,7 +62,8 @@ pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure>
             let spec = spec_of(content)?.unwrap_or_default();
             let mut object = Object::new(ObjectKey::new(kind, id), name, spec);
             object.labels.clone_from(&content.label);
-            let request = CreateObjectRequest { object: Some(messages::object(object)), fence: 0 };
+            let request =
+                CreateObjectRequest { object: Some(messages::object(object)), ..Default::default() };
             let made = services().await?.create(request).await.map_err(service_error)?.into_inner();
             print_object(made.object, "created", output)
         }
@@ -74,7 +75,8 @@ pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure>
             if !content.label.is_empty() {
                 object.labels.clone_from(&content.label);
             }
-            let request = UpdateObjectRequest { object: Some(messages::object(object)), fence: 0 };
+            let request =
+                UpdateObjectRequest { object: Some(messages::object(object)), ..Default::default() };
             let made = services().await?.update(request).await.map_err(service_error)?.into_inner();
             print_object(made.object, "updated", output)
         }
@@ -82,7 +84,7 @@ pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure>
             let object = find(&orchestrator, kind, name).await?;
             let version = version.unwrap_or(object.version);
             let key = Some(messages::reference(object.key.clone()));
-            let request = DeleteObjectRequest { key, version, fence: 0 };
+            let request = DeleteObjectRequest { key, version, ..Default::default() };
             services().await?.delete(request).await.map_err(service_error)?;
             output.print(
                 || Summary::ObjectRemoved { kind: &object.key.kind, id: &object.key.id, removed: true },
@@ -200,7 +202,7 @@ pub async fn task(args: &TaskArgs, output: &mut Output) -> Result<(), Failure> {
             output.print(|| task_json(&task), || tasks_text(std::slice::from_ref(&task)))
         }
         TaskCommand::Desired { id, state } => {
-            let request = SetDesiredRequest { id: id.clone(), desired: state.number(), fence: 0 };
+            let request = SetDesiredRequest { id: id.clone(), desired: state.number(), ..Default::default() };
             let task = services().await?.set_desired(request).await.map_err(service_error)?.into_inner().task;
             let task = messages::to_task(task)?;
             output.print(
@@ -209,13 +211,13 @@ pub async fn task(args: &TaskArgs, output: &mut Output) -> Result<(), Failure> {
             )
         }
         TaskCommand::Assign { id, node } => {
-            let request = AssignTaskRequest { id: id.clone(), node: node.to_string(), fence: 0 };
+            let request = AssignTaskRequest { id: id.clone(), node: node.to_string(), ..Default::default() };
             let task = services().await?.assign(request).await.map_err(service_error)?.into_inner().task;
             let task = messages::to_task(task)?;
             output.print(|| task_json(&task), || format!("task {id} assigned to node {node}\n"))
         }
         TaskCommand::Rm { id } => {
-            let request = DeleteTaskRequest { id: id.clone(), fence: 0 };
+            let request = DeleteTaskRequest { id: id.clone(), ..Default::default() };
             services().await?.delete(request).await.map_err(service_error)?;
             output.print(|| Summary::Removed { id, removed: true }, || format!("task {id} removed\n"))
         }
@@ -304,12 +306,13 @@ pub async fn worker(args: &WorkerArgs, output: &mut Output) -> Result<(), Failur
             if !label.is_empty() {
                 record.labels.clone_from(label);
             }
-            let request = UpdateNodeRequest { node: Some(messages::node(record.clone())), fence: 0 };
+            let request =
+                UpdateNodeRequest { node: Some(messages::node(record.clone())), ..Default::default() };
             services().await?.update_node(request).await.map_err(service_error)?;
             output.print(|| node_json(&record), || format!("worker {node} updated\n"))
         }
         WorkerCommand::Rm { node } => {
-            let request = DeleteNodeRequest { id: node.to_string(), fence: 0 };
+            let request = DeleteNodeRequest { id: node.to_string(), ..Default::default() };
             services().await?.delete_node(request).await.map_err(service_error)?;
             let id = &node.to_string();
             output.print(|| Summary::Removed { id, removed: true }, || format!("worker {id} removed\n"))
@@ -409,8 +412,11 @@ pub async fn alert(args: &AlertArgs, output: &mut Output) -> Result<(), Failure>
                 return Err(Failure::not_found(why));
             }
             let channel = grpc_channel(&args.connect, &client).await?;
-            let request =
-                EndAlertRequest { cause: messages::cause(*cause).into(), subject: subject.clone(), fence: 0 };
+            let request = EndAlertRequest {
+                cause: messages::cause(*cause).into(),
+                subject: subject.clone(),
+                ..Default::default()
+            };
             AlertsClient::new(channel).end(request).await.map_err(service_error)?;
             output.print(
                 || Summary::AlertEnded { cause: word, subject, ended: true },

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{
-    Client, DiffCounts, DiffRequest, KeyChange, KeyValue, NewPoint, PointOrigin, PointSchedule,
+    Client, DiffCounts, DiffPage, DiffRequest, KeyChange, KeyValue, NewPoint, PointOrigin, PointSchedule,
     RollbackPoint, RollbackResult, ScheduleStatus,
 };
 use serde::Serialize;
@@ -17,6 +17,7 @@ use crate::connect::connect;
 use crate::failure::Failure;
 use crate::output::Output;
 use crate::output::json::{self, BytesField, Summary};
+use crate::output::kept_keys::{kept_json, kept_summary, kept_text};
 use crate::output::printed_commands::shell_word;
 use crate::output::progress::{Measure, Progress};
 use crate::output::text::{Text, both_times, exact, fields, relative_time, table, text_or};
@@ -114,7 +115,7 @@ pub async fn run(args: &RollbackArgs, output: &mut Output) -> Result<(), Failure
     let (_, done) = Progress::new(output.json()).during("rollback", Measure::Time, rollback).await?;
     output.print(
         || RollbackJson { point: &args.point, done: &done },
-        || match &done.undo {
+        || kept_summary("kept", done.kept) + &match &done.undo {
             Some(undo) => format!(
                 "rolled back {} keys to revision {}, as revision {}; undo with `raft-kv rollback {}`\n",
                 done.events,
@@ -122,7 +123,7 @@ pub async fn run(args: &RollbackArgs, output: &mut Output) -> Result<(), Failure
                 done.revision,
                 shell_word(undo)
             ),
-            None => format!("no difference to revision {}; nothing was changed\n", done.to),
+            None => format!("nothing to roll back to revision {}; nothing was changed\n", done.to),
         },
     )
 }
@@ -143,17 +144,17 @@ impl<'a> DiffPages<'a> {
         Self { client, request: Some(request), counts: DiffCounts::default(), revisions: (0, 0) }
     }
 
-    async fn next(&mut self) -> Result<Option<Vec<KeyChange>>, Failure> {
+    async fn next(&mut self) -> Result<Option<DiffPage>, Failure> {
         let Some(request) = self.request.take() else { return Ok(None) };
-        let (_, page) = self.client.diff(request.clone()).await?;
+        let (_, mut page) = self.client.diff(request.clone()).await?;
         self.counts = self.counts.plus(page.counts);
         self.revisions = (page.from, page.to);
-        self.request = page.next.map(|next| request.page(next));
-        Ok(Some(page.changes))
+        self.request = page.next.take().map(|next| request.page(next));
+        Ok(Some(page))
     }
 }
 
-/// Shows what a rollback would change. All changes have its direction, from now to the rollback point.
+/// Shows what a rollback would change and keep. All changes have its direction, from now to the rollback point.
 async fn preview(
     client: &Client,
     point: &str,
@@ -161,21 +162,24 @@ async fn preview(
     output: &mut Output,
 ) -> Result<(), Failure> {
     let mut pages = DiffPages::new(client, point, prefix, false);
-    while let Some(differences) = pages.next().await? {
-        for difference in &differences {
+    while let Some(page) = pages.next().await? {
+        for difference in &page.changes {
             output.print(|| difference_json(difference), || difference_text(difference))?;
+        }
+        for kept in &page.kept {
+            output.print(|| kept_json(kept), || kept_text(kept))?;
         }
     }
     let (to, from) = pages.revisions;
-    let DiffCounts { created, changed, deleted, compared } = pages.counts;
+    let DiffCounts { created, changed, deleted, kept, .. } = pages.counts;
     output.print(
         || PreviewJson {
-            counts: DiffCounts { created: deleted, changed, deleted: created, compared },
+            counts: DiffCounts { created: deleted, changed, deleted: created, ..pages.counts },
             from,
             to,
         },
         || {
-            format!(
+            kept_summary("would keep", kept) + &format!(
                 "would create {deleted}, change {changed} and delete {created} to return to revision {to}; \
                  nothing was changed\n"
             )
@@ -346,6 +350,7 @@ fn point_text(point: &RollbackPoint, counts: &DiffCounts, now: SystemTime) -> Te
         ("by", text_or(&origin(point), "-")),
         ("comment", text_or(&point.comment, "-")),
         ("since", format!("{created} created, {changed} changed, {deleted} deleted")),
+        ("a rollback keeps", text_or(&counts.kept.to_string(), "-")),
     ])
 }
 

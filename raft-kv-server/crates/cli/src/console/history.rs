@@ -8,7 +8,9 @@ use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as PAGE_ENCODING;
 use bytes::Bytes;
 use maud::{Markup, html};
-use raft_kv::{DiffRequest, HistoryPage, HistoryRequest, KeyRange, Moment, NewPoint, Revision, UndoRequest};
+use raft_kv::{
+    DiffRequest, HistoryPage, HistoryRequest, KeptCounts, KeyRange, Moment, NewPoint, Revision, UndoRequest,
+};
 
 use super::changes::{MAX_CHANGES, author, differences, summary};
 use super::context::{Console, Fields, Shared};
@@ -172,9 +174,7 @@ async fn undo_content(console: &Console, fields: &Fields) -> Result<Markup, Fail
             p.notice.unsettled { (count(preview.conflicting_keys, "key")) " changed again. The undo overwrites these changes:" }
             (differences(&preview.conflicts, preview.conflicting_keys, true))
         }
-        @if preview.keys_without_lease > 0 {
-            p.notice.unsettled { (count(preview.keys_without_lease, "key")) " had a lease that can't be used any more, and will not expire." }
-        }
+        (kept_notice(preview.kept_keys))
         @if preview.keys == 0 {
             p { "The keys are already as before this revision." }
         } @else {
@@ -188,6 +188,10 @@ async fn undo_content(console: &Console, fields: &Fields) -> Result<Markup, Fail
             (differences(&preview.changes, preview.keys, false))
         }
     })
+}
+
+fn kept_notice(kept: KeptCounts) -> Markup {
+    html! { @if kept.total() > 0 { p.notice { "These stay as they are: " (kept) "." } } }
 }
 
 pub async fn undo(console: Shared, body: Bytes) -> Response {
@@ -217,11 +221,14 @@ async fn rollback_content(console: &Console, fields: &Fields) -> Result<Markup, 
         Scope { key: "", prefix: fields.text(prefix), range: KeyRange::prefix(fields.bytes(prefix)?) };
     let revision = fields.revision("revision")?;
     let request = DiffRequest::new(Moment::Now, Moment::Revision(revision.saturating_sub(1)))
-        .range(scope.range.clone());
+        .range(scope.range.clone())
+        .for_rollback(true);
     let (mut changes, mut keys, mut next, mut seen) = (Vec::new(), 0, None, 0);
+    let mut kept = KeptCounts::default();
     for _ in 0..MAX_REQUESTS {
         let (_, page) = console.client.diff(request.clone().page(next)).await?;
         keys += page.changes.len() as u64;
+        kept = kept.plus(page.counts.kept);
         changes.extend(page.changes.into_iter().take(MAX_CHANGES - changes.len()));
         (next, seen) = (page.next, page.from);
         if next.is_none() {
@@ -233,6 +240,7 @@ async fn rollback_content(console: &Console, fields: &Fields) -> Result<Markup, 
     Ok(html! {
         h1 { "Roll back " (scope.name()) }
         p { "This reverts revision " (revision) " and all later changes of these keys." }
+        (kept_notice(kept))
         @if is_changing {
             p.notice.unsettled {
                 "These keys changed after the last preview, so nothing was rolled back. If you confirm again, \
@@ -245,7 +253,7 @@ async fn rollback_content(console: &Console, fields: &Fields) -> Result<Markup, 
             @if !is_changing { (hidden("seen", seen)) }
             .bar { (input("Prefix", "prefix", scope.prefix, "all keys")) button { "Preview" } }
             @if keys == 0 && next.is_none() {
-                p { "The keys are already as before this revision." }
+                p { "There is nothing to roll back." }
             } @else {
                 h2 { "This changes " @if next.is_some() { "at least " } (count(keys, "key")) }
                 .bar {
@@ -263,7 +271,8 @@ async fn has_changed(console: &Console, scope: &Scope<'_>, seen: Revision) -> Re
     if seen == 0 {
         return Ok(false);
     }
-    let request = DiffRequest::new(Moment::Revision(seen), Moment::Now).range(scope.range.clone()).limit(1);
+    let request = DiffRequest::new(Moment::Revision(seen), Moment::Now).range(scope.range.clone());
+    let request = request.for_rollback(true).limit(1);
     let (_, page) = console.client.diff(request).await?;
     Ok(!page.changes.is_empty() || page.next.is_some())
 }

@@ -19,6 +19,7 @@ use std::sync::Arc;
 
 use leases::Leases;
 use raft_kv::Revision;
+use raft_kv::limits::ORCHESTRATION_PREFIX;
 use raft_kv_grpc::etcd_client::{EtcdClient, EtcdEndpoint, tls_config};
 use raft_kv_grpc::etcdserverpb::RangeRequest;
 use reader::{ReadError, Reader, Store, source_failure};
@@ -108,6 +109,14 @@ impl Migration {
         let source = source_client(args)?;
         let client = connect_for_long(&args.connect).await?;
         let (_, source_cluster) = head(&source).await?;
+        let raft_kv::KeyRange { key, end: range_end } = raft_kv::KeyRange::prefix(ORCHESTRATION_PREFIX);
+        let reserved = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
+        if source.range(reserved).await.map_err(|status| source_failure(&status))?.count > 0 {
+            return Err(Failure::rejected(format!(
+                "the source has keys with the prefix {ORCHESTRATION_PREFIX}, which is reserved for tasks and \
+                 state; rename them there, or use `raft-kv backup` if the source is a cluster of raft-kv"
+            )));
+        }
         let target = Target::begin(client.clone(), source_cluster, args.overwrite).await?;
         let leases = Arc::new(Leases::new(source.clone(), client));
         let progress = Progress::new(output.json());

@@ -4,6 +4,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
+use raft_kv::limits::ORCHESTRATION_PREFIX;
 use raft_kv::{Client, Error, KeyRange, RangeRequest, Rejection, Revision};
 use raft_kv_grpc::etcd_client::EtcdClient;
 use raft_kv_grpc::{etcdserverpb, mvccpb};
@@ -73,7 +74,7 @@ pub fn source_failure(status: &Status) -> Failure {
     Failure::new(kind, format!("error from the source: {} ({code})", status.message()))
 }
 
-/// Reads keys in order, without the record of the migration.
+/// Reads keys in order, without the record of the migration, and without the target's tasks and state.
 pub struct Reader {
     store: Store,
     revision: Revision,
@@ -108,7 +109,9 @@ impl Reader {
             let fitting = (PAGE_BYTES * items.len()).checked_div(bytes).unwrap_or(0);
             self.limit =
                 i64::try_from(fitting).unwrap_or(MAX_LIMIT).clamp(1, (self.limit * 4).min(MAX_LIMIT));
-            self.read.extend(items.into_iter().filter(|item| item.key != MARKER));
+            let is_target = matches!(self.store, Store::Target(_));
+            let is_kept = |key: &[u8]| is_target && key.starts_with(ORCHESTRATION_PREFIX.as_bytes());
+            self.read.extend(items.into_iter().filter(|item| item.key != MARKER && !is_kept(&item.key)));
         }
         Ok(self.read.front())
     }

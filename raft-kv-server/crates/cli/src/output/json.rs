@@ -40,7 +40,7 @@ pub enum Summary<'a> {
     Scheduled { name: &'a str, every: u64, keep: u32 },
     Setting { name: &'a str, value: Option<&'a str>, source: &'a str },
     Token { id: &'a str, role: Role, token: Option<&'a str>, command: &'a str },
-    Undone { undone: Revision, keys: u64, revision: Revision },
+    Undone { undone: Revision, keys: u64, revision: Revision, kept_keys: raft_kv::KeptCounts },
     Unscheduled { name: &'a str, ended: bool },
     Version { client: &'a str, member: Option<&'a str>, cluster_version: Option<ClusterVersion> },
     WatchCompacted { r#type: &'a str, revision: Revision },

@@ -2,6 +2,7 @@
 //! exactly once, and flushed. Bytes that are not UTF-8 are marked as such.
 
 pub mod json;
+pub mod kept_keys;
 pub mod printed_commands;
 pub mod progress;
 pub mod secret_output;

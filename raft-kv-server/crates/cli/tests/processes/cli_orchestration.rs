@@ -53,7 +53,7 @@ fn task_and_alert_commands_follow_the_rules() {
         let create = CreateTaskRequest { task: Some(task), ..Default::default() };
         let made = TasksClient::new(channel.clone()).create(create).await.unwrap().into_inner().task.unwrap();
         let (cause, subject) = (AlertCause::AlertNoCapacity.into(), "web".to_owned());
-        let raise = RaiseAlertRequest { cause, subject, text: "no node fits".into(), fence: 0 };
+        let raise = RaiseAlertRequest { cause, subject, text: "no node fits".into(), ..Default::default() };
         AlertsClient::new(channel).raise(raise).await.unwrap();
         made.id
     });

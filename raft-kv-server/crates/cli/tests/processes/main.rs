@@ -25,6 +25,7 @@ mod etcdctl;
 mod external_roots;
 mod failing_disk;
 mod feeds;
+mod fences;
 mod gateway;
 mod gateway_fixtures;
 mod history;

@@ -72,17 +72,18 @@ fn objects_have_versions_and_atomic_batches() {
     let (folder, member) = one_member();
     run(async {
         let mut state = StateClient::new(administrator(&member, folder.path()).channel(&[&member]));
-        let create = |object| CreateObjectRequest { object: Some(object), fence: 0 };
+        let create = |object| CreateObjectRequest { object: Some(object), ..Default::default() };
         let made = state.create(create(object("1", "web"))).await.unwrap().into_inner().object.unwrap();
         assert!(made.version > 0 && made.created > 0, "{made:?}");
         assert_code(state.create(create(object("1", "other"))).await, Code::AlreadyExists, "exists");
         assert_code(state.create(create(object("2", "web"))).await, Code::AlreadyExists, "web");
-        let update = |object| UpdateObjectRequest { object: Some(object), fence: 0 };
+        let update = |object| UpdateObjectRequest { object: Some(object), ..Default::default() };
         let newer = StateObject { spec: Bytes::from_static(b"image: web:2"), ..made.clone() };
         let newer = state.update(update(newer)).await.unwrap().into_inner().object.unwrap();
         assert!(newer.version > made.version);
         assert_code(state.update(update(made.clone())).await, Code::Aborted, "changed");
-        let status = SetObjectStatusRequest { key: Some(key("1")), status: "fine".into(), fence: 0 };
+        let status =
+            SetObjectStatusRequest { key: Some(key("1")), status: "fine".into(), ..Default::default() };
         state.set_status(status).await.unwrap();
         let by_name = GetObjectRequest { kind: "service".into(), name: "web".into(), ..Default::default() };
         let got = state.get(by_name).await.unwrap().into_inner().object.unwrap();
@@ -97,7 +98,7 @@ fn objects_have_versions_and_atomic_batches() {
         let change = |change| Change { change: Some(change) };
         let batch = |second| ApplyRequest {
             changes: vec![change(Create(object("3", "db"))), change(second)],
-            fence: 0,
+            ..Default::default()
         };
         assert_code(state.apply(batch(Create(object("4", "web")))).await, Code::AlreadyExists, "web");
         let by_id = GetObjectRequest { kind: "service".into(), id: "3".into(), ..Default::default() };
@@ -116,7 +117,7 @@ fn objects_have_versions_and_atomic_batches() {
         let second = state.list(rest).await.unwrap().into_inner();
         assert_eq!((first.objects.len(), second.objects.len()), (1, 1));
         assert_eq!(first.revision, second.revision);
-        let gone = DeleteObjectRequest { key: Some(key("1")), version: made.version, fence: 0 };
+        let gone = DeleteObjectRequest { key: Some(key("1")), version: made.version, ..Default::default() };
         assert_code(state.delete(gone.clone()).await, Code::Aborted, "changed");
         state.delete(DeleteObjectRequest { version: newer.version, ..gone }).await.unwrap();
     });
@@ -130,7 +131,8 @@ fn tasks_follow_their_rules_over_grpc() {
         let (mut tasks, mut alerts) = (TasksClient::new(channel.clone()), AlertsClient::new(channel));
         let made = tasks.create(create_task("", 1)).await.unwrap().into_inner().task.unwrap();
         assert_eq!(made.id.len(), 25);
-        let assign = |node: &str| AssignTaskRequest { id: made.id.clone(), node: node.into(), fence: 0 };
+        let assign =
+            |node: &str| AssignTaskRequest { id: made.id.clone(), node: node.into(), ..Default::default() };
         assert_code(tasks.assign(assign("no node")).await, Code::InvalidArgument, "hexadecimal");
         let placed = tasks.assign(assign("7")).await.unwrap().into_inner().task.unwrap();
         assert_eq!((placed.node.as_str(), placed.status.unwrap().state), ("0000000000000007", 192));
@@ -139,11 +141,12 @@ fn tasks_follow_their_rules_over_grpc() {
         let say = |state| SetTaskStatusRequest {
             id: made.id.clone(),
             status: Some(TaskState { state, ..Default::default() }),
-            fence: 0,
+            ..Default::default()
         };
         assert_code(tasks.set_status(say(512)).await, Code::FailedPrecondition, "");
         assert_code(tasks.set_status(say(513)).await, Code::InvalidArgument, "unknown state");
-        let desired = |number| SetDesiredRequest { id: made.id.clone(), desired: number, fence: 0 };
+        let desired =
+            |number| SetDesiredRequest { id: made.id.clone(), desired: number, ..Default::default() };
         tasks.set_desired(desired(640)).await.unwrap();
         assert_code(tasks.set_desired(desired(512)).await, Code::FailedPrecondition, "");
         let of = |by| ListTasksRequest { by: Some(by), ..Default::default() };
@@ -154,23 +157,28 @@ fn tasks_follow_their_rules_over_grpc() {
         assert!(tasks.list(of(By::Desired(512))).await.unwrap().into_inner().tasks.is_empty());
 
         // After a leader with a higher term has written, writes with a lower fence are rejected.
-        let fenced = |fence| SetDesiredRequest { id: made.id.clone(), desired: 800, fence };
+        let fenced =
+            |fence| SetDesiredRequest { id: made.id.clone(), desired: 800, fence, ..Default::default() };
         tasks.create(CreateTaskRequest { fence: 5, ..create_task("t2", 2) }).await.unwrap();
         assert_code(tasks.set_desired(fenced(4)).await, Code::Aborted, "term 4");
         tasks.set_desired(fenced(5)).await.unwrap();
-        let trim = TrimTasksRequest { service: "web".into(), slot: 1, keep: 0, fence: 5 };
+        let trim = TrimTasksRequest { service: "web".into(), slot: 1, fence: 5, ..Default::default() };
         assert_eq!(tasks.trim(trim).await.unwrap().into_inner().removed, 0, "it has not ended");
-        tasks.delete(DeleteTaskRequest { id: made.id.clone(), fence: 0 }).await.unwrap();
+        tasks.delete(DeleteTaskRequest { id: made.id.clone(), ..Default::default() }).await.unwrap();
         assert_code(tasks.get(GetTaskRequest { id: made.id.clone() }).await, Code::NotFound, "task");
 
         let (cause, subject) = (AlertCause::AlertNoCapacity.into(), "web".to_owned());
-        let raise =
-            RaiseAlertRequest { cause, subject: subject.clone(), text: "no node fits".into(), fence: 0 };
+        let raise = RaiseAlertRequest {
+            cause,
+            subject: subject.clone(),
+            text: "no node fits".into(),
+            ..Default::default()
+        };
         alerts.raise(raise.clone()).await.unwrap();
         alerts.raise(raise).await.unwrap();
         let listed = alerts.list(ListAlertsRequest { all: false }).await.unwrap().into_inner().alerts;
         assert_eq!(listed.iter().map(|alert| (alert.count, alert.ended)).collect::<Vec<_>>(), [(2, 0)]);
-        alerts.end(EndAlertRequest { cause, subject, fence: 0 }).await.unwrap();
+        alerts.end(EndAlertRequest { cause, subject, ..Default::default() }).await.unwrap();
         assert!(alerts.list(ListAlertsRequest { all: false }).await.unwrap().into_inner().alerts.is_empty());
         assert_eq!(alerts.list(ListAlertsRequest { all: true }).await.unwrap().into_inner().alerts.len(), 1);
         let other = RaiseAlertRequest { cause: 99, subject: "x".into(), ..Default::default() };
@@ -235,7 +243,7 @@ fn watches_are_complete_after_leader_death() {
             repeat(Code::AlreadyExists, async || tasks.create(create_task(&id, number)).await).await;
             expect.insert(id.clone(), 512);
             if number % 3 == 0 {
-                let gone = DeleteTaskRequest { id: id.clone(), fence: 0 };
+                let gone = DeleteTaskRequest { id: id.clone(), ..Default::default() };
                 repeat(Code::NotFound, async || tasks.delete(gone.clone()).await).await;
                 expect.remove(&id);
             }
@@ -254,11 +262,11 @@ fn watches_are_complete_after_leader_death() {
         let mut steps = state.watch(watch).await.unwrap().into_inner();
         let empty = steps.message().await.unwrap().unwrap();
         assert!(empty.objects.is_empty() && !empty.more && empty.revision > 0);
-        let create = CreateObjectRequest { object: Some(object("1", "web")), fence: 0 };
+        let create = CreateObjectRequest { object: Some(object("1", "web")), ..Default::default() };
         let made = state.create(create).await.unwrap().into_inner().object.unwrap();
         let step = steps.message().await.unwrap().unwrap();
         assert_eq!((step.revision, step.objects[0].version), (made.version, made.version));
-        let gone = DeleteObjectRequest { key: Some(key("1")), version: made.version, fence: 0 };
+        let gone = DeleteObjectRequest { key: Some(key("1")), version: made.version, ..Default::default() };
         state.delete(gone).await.unwrap();
         assert_eq!(steps.message().await.unwrap().unwrap().removed, [key("1")]);
     });

@@ -1,5 +1,5 @@
 //! The generated pages in `docs/src/reference`: the command line from the help texts, the metrics of
-//! a real member, and the errors and limits from the source of the crate `raft-kv`. Each test
+//! a real member, and the errors, limits and classes of state from the source of the crate `raft-kv`. Each test
 //! compares a page with what it generates. With `UPDATE_EXPECTED=1` it writes the page.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,6 +9,7 @@ use raft_kv_cli::failure::Failure;
 use raft_kv_server::api::status::status;
 use raft_kv_server::telemetry::metrics::Metrics;
 use raft_kv_types::codec::Wire;
+use raft_kv_types::{Effect, KeyFamily, Operation, StateClass};
 
 use crate::process::{cluster_of, raft_kv};
 
@@ -58,6 +59,32 @@ fn escaped(text: &str) -> String {
         _ => part.to_owned(),
     });
     parts.collect::<Vec<_>>().join("`")
+}
+
+#[test]
+fn classes_of_state() {
+    let code = |name: &str| format!("`{name}`");
+    let classes = StateClass::ALL.iter().map(|class| {
+        let families = KeyFamily::ALL.iter().filter(|family| family.class() == *class);
+        let keys: Vec<_> = families.map(|family| code(&format!("_rk/{}", family.name()))).collect();
+        [class.name().to_owned(), class.description().to_owned(), keys.join(" ")]
+    });
+    let names: Vec<_> = StateClass::ALL.iter().map(|class| class.name()).collect();
+    let mut cells = format!("| operation | {} |\n|{}\n", names.join(" | "), "---|".repeat(names.len() + 1));
+    for operation in Operation::ALL {
+        let effects: Vec<_> = StateClass::ALL.iter().map(|class| class.effect(*operation).name()).collect();
+        cells += &format!("| {} | {} |\n", operation.name(), effects.join(" | "));
+    }
+    let effects = Effect::ALL.iter().map(|effect| [effect.name(), effect.description()].map(str::to_owned));
+    let notes = Operation::ALL.iter().map(|it| [it.name(), it.description()].map(str::to_owned));
+    let page = format!(
+        "# Classes of state\n\nAll that a cluster replicates has one of these classes.\n\n{}\n\
+         ## What each operation does\n\n{cells}\n{}\n{}",
+        table(["class", "content", "reserved keys"], classes),
+        table(["cell", "meaning"], effects),
+        table(["operation", "note"], notes),
+    );
+    check("state.md", &page);
 }
 
 #[test]

@@ -66,6 +66,30 @@ fn rollback_and_its_undo_restore_keys() {
     member.cli(&["rollback-point", "show", "v1"]).assert_fails(6, &["v1"]);
 }
 
+/// One client has held a lock at the point, and another one holds it now.
+#[test]
+fn a_rollback_keeps_locks_and_says_so() {
+    let (_folder, member) = one_member();
+    let lock = |key: &str| {
+        let lease = text_field(&member.cli(&["lease", "grant", "600"]).json(), "id");
+        member.cli(&["put", key, "", "--lease", &lease]).assert_success();
+        lease
+    };
+    let former = lock("job/former");
+    member.cli(&["rollback-point", "create", "p"]).assert_success();
+    member.cli(&["lease", "revoke", &former]).assert_success();
+    lock("job/holder");
+    member.put("config", "broken");
+    let preview = member.cli_text(&["rollback", "p", "--dry-run"]).stdout;
+    let expected = "- config\tbroken\n= job/former\t(leased)\n= job/holder\t(leased)\n\
+                    would keep unchanged: 2 keys with a lease\n";
+    assert!(preview.starts_with(expected), "{preview}");
+    let done = member.cli_text(&["rollback", "p"]).stdout;
+    assert!(done.starts_with("kept unchanged: 2 keys with a lease\nrolled back 1 "), "{done}");
+    let keys = ["config", "job/former", "job/holder"];
+    assert_eq!(keys.map(|key| value(&member, key).is_some()), [false, false, true]);
+}
+
 #[test]
 fn schedules_create_points_and_invalid_arguments_are_rejected() {
     let (_folder, member) = one_member();

@@ -182,14 +182,14 @@ async fn a_new_leader_continues_from_the_saved_cursor() {
 #[tokio::test]
 async fn the_cursor_of_a_former_leader_is_rejected() {
     let mut manager = Manager::new();
-    let old = Fence::acquire(&manager.store, 1).await.unwrap();
+    let old = Fence::acquire(&manager.store, "test", 1).await.unwrap();
     manager.queue = Queue::new(manager.store.clone(), "test", PREFIX).fenced(old);
     manager.drain().await;
     manager.queue.save().await.unwrap();
     let stored = KeyRange::key("_rk/q/test");
     let before = manager.stored(stored.clone()).await;
     assert_eq!(before.len(), 1);
-    Fence::acquire(&manager.store, 2).await.unwrap();
+    Fence::acquire(&manager.store, "test", 2).await.unwrap();
     manager.step(Step::Put(1)).await;
     manager.drain().await;
     let refused = manager.queue.save().await;

@@ -63,19 +63,22 @@ fn generated_ids_are_unique() {
 fn check_former_leader_changes_nothing() {
     let (world, orch) = orchestrator();
     run(orch.describe_node(NodeId(1), "n".into(), Bytes::new())).unwrap();
-    let old = run(Fence::acquire(&world, 3)).unwrap();
-    assert_eq!(run(Fence::acquire(&world, 3)).unwrap(), old);
+    let old = run(Fence::acquire(&world, "test", 3)).unwrap();
+    assert_eq!(run(Fence::acquire(&world, "test", 3)).unwrap(), old);
     let stale = orch.fenced(old);
     run(stale.create(object("a", "a"))).unwrap();
-    let new = run(Fence::acquire(&world, 4)).unwrap();
+    let new = run(Fence::acquire(&world, "test", 4)).unwrap();
     let fenced = Error::Rejected(Rejection::Fenced { term: 3, held: 4 });
-    assert_eq!(run(Fence::acquire(&world, 3)), Err(fenced.clone()));
+    assert_eq!(run(Fence::acquire(&world, "test", 3)), Err(fenced.clone()));
     let before = world.revision();
     assert_eq!(run(stale.create(object("b", "b"))).unwrap_err(), fenced);
     assert_eq!(run(stale.create_task(task("t", "a", 1, None))).unwrap_err(), fenced);
     assert_eq!(run(stale.set_status(&key("service", "a"), "x".into())).unwrap_err(), fenced);
     assert_eq!(run(stale.set_node_state(NodeId(1), NodeState::Down)).unwrap_err(), fenced);
     assert_eq!(world.revision(), before);
+    // Another election has a fence of its own, and so has the store.
+    run(Fence::acquire(&world, "other", 500)).unwrap();
+    run(crate::acquire_store_fence(&world, 1)).unwrap();
     run(orch.fenced(new).create(object("b", "b"))).unwrap();
 }
 
@@ -254,9 +257,9 @@ proptest! {
         one in prop::collection::vec(".{0,4}", 1..4),
         two in prop::collection::vec("[a/%=]{0,3}", 1..4),
     ) {
-        let made = |parts: &[String]| layout::key(&parts.iter().map(String::as_str).collect::<Vec<_>>());
+        let made = |parts: &[String]| layout::key(raft_kv_types::KeyFamily::Task, &parts.iter().map(String::as_str).collect::<Vec<_>>());
         for parts in [&one, &two] {
-            prop_assert_eq!(layout::parts(&made(parts)), Some(parts.clone()));
+            prop_assert_eq!(layout::parts(&made(parts)), Some([&["t".to_owned()], &parts[..]].concat()));
         }
         prop_assert_eq!(made(&one) == made(&two), one == two);
     }

@@ -415,9 +415,8 @@ fn check(rounds: &[Round]) -> Result<(), TestCaseError> {
                 at_point = Some(before.clone());
             }
             Round::Rollback => {
-                let prefix = Some(Bytes::from_static(b"_rk/o"));
                 let change =
-                    PointChange::Rollback { point: "p".into(), prefix, author: String::new(), now: 1 };
+                    PointChange::Rollback { point: "p".into(), prefix: None, author: String::new(), now: 1 };
                 let rolled = point(&world, change);
                 prop_assert_eq!(rolled.is_ok(), at_point.is_some());
                 let now = read_state(&world).map_err(fail)?;

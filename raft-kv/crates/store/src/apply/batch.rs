@@ -11,8 +11,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
-    Caller, ClusterVersion, ConfState, Event, EventKind, KeyValue, LeaseId, NodeId, Revision, RevisionEvents,
-    SnapshotMeta, Tenant,
+    ClusterVersion, ConfState, Event, EventKind, KeyValue, LeaseId, NodeId, Revision, RevisionEvents,
+    SnapshotMeta, Tenant, Term,
 };
 
 use super::overlay::Overlay;
@@ -152,8 +152,8 @@ pub struct ApplyBatch<'a> {
     pub prefix_usage: PrefixUsage,
     /// The tenants of the current command's caller, if it grants a lease.
     pub lease_holders: Vec<(Tenant, TenantRecord)>,
-    /// The caller of the current command, if it is an undo.
-    pub undo_caller: Caller,
+    /// The term of the current entry.
+    pub term: Term,
     /// The authors in the current entry.
     pub authors: EntryAuthors,
     /// Events of the revision in progress. Empty between commands.
@@ -202,7 +202,7 @@ impl<'a> ApplyBatch<'a> {
             tenants: state.tenants.clone(),
             prefix_usage: PrefixUsage::default(),
             lease_holders: Vec::new(),
-            undo_caller: Caller::Internal,
+            term: state.applied.term,
             authors: EntryAuthors::default(),
             events: Vec::new(),
             changes: Vec::new(),

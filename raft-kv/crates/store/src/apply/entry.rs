@@ -44,8 +44,9 @@ pub fn apply_entry(
                 return Ok(Some(MultiBatchEntry { index: entry.index, term: entry.term, time, proposal }));
             }
             batch.authors.begin(time);
+            batch.term = entry.term;
             for proposal in proposals {
-                let outcome = apply_proposal(batch, &proposal, entry.term)?;
+                let outcome = apply_proposal(batch, &proposal)?;
                 batch.output.outcomes.push(outcome);
             }
         }
@@ -64,14 +65,9 @@ pub fn apply_entry(
     Ok(None)
 }
 
-fn apply_proposal(
-    batch: &mut ApplyBatch,
-    proposal: &Proposal,
-    term: Term,
-) -> Result<ProposalResult, StorageFailure> {
+fn apply_proposal(batch: &mut ApplyBatch, proposal: &Proposal) -> Result<ProposalResult, StorageFailure> {
     let Proposal { request, origin, command } = proposal;
     if let Command::Undo(_) = command {
-        batch.undo_caller = origin.caller.clone();
         // It reads the record of a revision, which may belong to the same entry.
         batch.write_log();
     }
@@ -88,20 +84,16 @@ fn apply_proposal(
         None => ReadResults::Ignored,
     };
     let result = match origin.idempotency_key {
-        Some(_) => apply_repeatable(batch, command, term),
-        None => apply_command(batch, command, term),
+        Some(_) => apply_repeatable(batch, command),
+        None => apply_command(batch, command),
     };
     finish_proposal(batch, proposal, split_rejection(result)?)
 }
 
 /// Executes a command whose response is stored for retries.
-fn apply_repeatable(
-    batch: &mut ApplyBatch,
-    command: &Command,
-    term: Term,
-) -> Result<CommandResponse, ApplyError> {
+fn apply_repeatable(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse, ApplyError> {
     validate_repeatable(command)?;
-    let response = apply_command(batch, command, term)?;
+    let response = apply_command(batch, command)?;
     idempotency::check_response(&response)?;
     Ok(response)
 }
@@ -195,20 +187,18 @@ fn finish_proposal(
 }
 
 /// Executes a command. If it returns an error, the caller must revert its changes.
-pub fn apply_command(
-    batch: &mut ApplyBatch,
-    command: &Command,
-    term: Term,
-) -> Result<CommandResponse, ApplyError> {
+pub fn apply_command(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse, ApplyError> {
     validate(command)?;
     alarm::check(batch, command)?;
-    let response = execute(batch, command, term)?;
-    quota::check(batch, command)?;
-    tenants::check(batch)?;
+    let response = execute(batch, command)?;
+    if alarm::needs_space(command) {
+        quota::check(batch, command)?;
+        tenants::check(batch)?;
+    }
     Ok(response)
 }
 
-fn execute(batch: &mut ApplyBatch, command: &Command, term: Term) -> Result<CommandResponse, ApplyError> {
+fn execute(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse, ApplyError> {
     let budget = &mut RequestBudget::new();
     match command {
         Command::Put(request) => {
@@ -220,7 +210,7 @@ fn execute(batch: &mut ApplyBatch, command: &Command, term: Term) -> Result<Comm
         Command::Compact { revision } => compact::compact(batch, *revision),
         Command::LeaseGrant { id, ttl } => lease::changes::grant(batch, *id, *ttl),
         Command::LeaseRevoke { id } => lease::changes::revoke(batch, *id),
-        Command::LeaseExpire { ids, term: decided } => lease::changes::expire(batch, ids, *decided, term),
+        Command::LeaseExpire { ids, term: decided } => lease::changes::expire(batch, ids, *decided),
         Command::MemberUpdate(record) => members::changes::update(batch, record),
         Command::MemberLabels { id, labels } => members::changes::set_labels(batch, *id, labels),
         Command::Tenant(change) => tenants::change(batch, change),

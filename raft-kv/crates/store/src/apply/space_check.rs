@@ -32,7 +32,7 @@ pub fn check_space(view: &dyn StateView, origin: &Origin, command: &Command) -> 
         Command::Point(_) => {
             validate(command).map_err(ApplyError::from).and_then(|()| alarm::check(&mut batch, command))
         }
-        command => apply_command(&mut batch, command, state.applied.term).map(drop),
+        command => apply_command(&mut batch, command).map(drop),
     };
     match done {
         Err(ApplyError::Rejected(

@@ -5,20 +5,21 @@
 //! state; see `service/reserved_keys`.
 
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{KeyRange, PointChange, Revision, Txn, TxnOp, point_range};
+use raft_kv_types::{DESIRED_PREFIX, KeyRange, PointChange, Txn, TxnOp, point_range};
 
 use super::key_range_set::KeyRangeSet;
 use crate::command::Command;
 use crate::history::points;
+use crate::kv::is_deleted;
 use crate::kv::versions::versions;
 use crate::lease;
 use crate::limits::ORCHESTRATION_PREFIX;
 use crate::tables::StateView;
 
-/// Whether a command could delete reserved keys or roll them back. Looks at one key for each range.
+/// Whether a command could delete reserved keys or roll them back. Looks at few keys for each range.
 pub fn removes_reserved(view: &dyn StateView, command: &Command) -> Result<bool, StorageFailure> {
     match command {
-        Command::Delete(request) => exists(view, &request.range, None),
+        Command::Delete(request) => deletes(view, &request.range),
         Command::Txn(request) => txn(view, request),
         Command::LeaseRevoke { id } => {
             let reserved = KeyRange::prefix(ORCHESTRATION_PREFIX);
@@ -26,13 +27,17 @@ pub fn removes_reserved(view: &dyn StateView, command: &Command) -> Result<bool,
             Ok(!lease::is_within(view, *id, &KeyRangeSet::of(others.iter()))?)
         }
         Command::Point(PointChange::Rollback { point, prefix, .. }) => {
-            let range = point_range(prefix.as_ref());
-            if exists(view, &range, None)? {
+            let Some(desired) = within(&point_range(prefix.as_ref()), DESIRED_PREFIX) else {
+                return Ok(false);
+            };
+            let exists =
+                |at| Ok::<_, StorageFailure>(versions(view, &desired, at).next().transpose()?.is_some());
+            if exists(None)? {
                 return Ok(true);
             }
             // A rollback could also restore keys that were deleted since the point.
             match points::point(view, point)? {
-                Some(point) => exists(view, &range, Some(point.revision)),
+                Some(point) => exists(Some(point.revision)),
                 None => Ok(false),
             }
         }
@@ -44,7 +49,7 @@ pub fn removes_reserved(view: &dyn StateView, command: &Command) -> Result<bool,
 fn txn(view: &dyn StateView, request: &Txn) -> Result<bool, StorageFailure> {
     for op in request.success.iter().chain(&request.failure) {
         let removes = match op {
-            TxnOp::Delete(request) => exists(view, &request.range, None)?,
+            TxnOp::Delete(request) => deletes(view, &request.range)?,
             TxnOp::Txn(nested) => txn(view, nested)?,
             TxnOp::Range(_) | TxnOp::Put(_) => false,
         };
@@ -55,13 +60,25 @@ fn txn(view: &dyn StateView, request: &Txn) -> Result<bool, StorageFailure> {
     Ok(false)
 }
 
-/// Whether the range contains a reserved key at the revision `at`, or now for `None`.
-fn exists(view: &dyn StateView, range: &KeyRange, at: Option<Revision>) -> Result<bool, StorageFailure> {
-    let reserved = KeyRange::prefix(ORCHESTRATION_PREFIX);
-    let from = range.key.clone().max(reserved.key);
+/// Whether a delete of the range removes a reserved key.
+fn deletes(view: &dyn StateView, range: &KeyRange) -> Result<bool, StorageFailure> {
+    let Some(reserved) = within(range, ORCHESTRATION_PREFIX) else { return Ok(false) };
+    for pair in versions(view, &reserved, None) {
+        let (key, version) = pair?;
+        if is_deleted(range, &key, &version) {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
+/// The keys of `range` that have `prefix`, if there can be any.
+fn within(range: &KeyRange, prefix: &'static str) -> Option<KeyRange> {
+    let all = KeyRange::prefix(prefix);
+    let from = range.key.clone().max(all.key);
     let to = match range.upper() {
-        Some(upper) => upper.min(reserved.end),
-        None => reserved.end,
+        Some(upper) => upper.min(all.end),
+        None => all.end,
     };
-    Ok(from < to && versions(view, &KeyRange::span(from, to), at).next().transpose()?.is_some())
+    (from < to).then(|| KeyRange::span(from, to))
 }

@@ -6,16 +6,14 @@
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{DiffCounts, DiffPage, DiffRequest, KeyChange, Moment, Revision, wire_struct};
+use raft_kv_types::{DiffCounts, DiffPage, DiffRequest, KeptKey, KeyChange, Moment, Revision, wire_struct};
 
 use super::authors::AuthorReader;
 use super::key_history::{
     ChangedKeys, PageBuilder, Position, Revisions, decode_page, invalid_page, is_after, revision_at,
     validate_keys, with_value,
 };
-use super::points::{
-    ChangedSince, KeptChange, differing, differing_exactly, kept_changes, known, pin_exists,
-};
+use super::points::{ChangedSince, KeptChange, differing, kept_changes, known, pin_exists, validate_prefix};
 use crate::apply::error::ApplyError;
 use crate::kv::range::check_revision;
 use crate::kv::versions::{last_change, version_at};
@@ -55,6 +53,9 @@ wire_struct!(DiffPosition { from, to, after, next });
 /// Returns one page of differences.
 pub fn diff(view: &dyn StateView, request: &DiffRequest) -> Result<DiffPage, ApplyError> {
     validate_keys(&request.range)?;
+    if request.for_rollback {
+        validate_prefix(&request.range.key)?;
+    }
     let revisions @ Revisions { compacted, current } = Revisions::load(view)?;
     let mut position = match &request.page {
         Some(page) => decode_page(page)?,
@@ -95,12 +96,12 @@ pub fn diff(view: &dyn StateView, request: &DiffRequest) -> Result<DiffPage, App
         }
         None => differences.add_from_records(&mut position.next)?,
     };
-    let (mut changes, mut counts) = (differences.page.changes, differences.counts);
+    let Differences { page: PageBuilder { mut changes, kept, .. }, mut counts, .. } = differences;
     if from > to {
         std::mem::swap(&mut counts.created, &mut counts.deleted);
         changes.iter_mut().for_each(|change| std::mem::swap(&mut change.old, &mut change.new));
     }
-    Ok(DiffPage { from, to, changes, counts, next: has_more.then(|| position.to_bytes()) })
+    Ok(DiffPage { from, to, changes, kept, counts, next: has_more.then(|| position.to_bytes()) })
 }
 
 /// A page of differences between two revisions.
@@ -156,15 +157,19 @@ impl Differences<'_> {
     /// Adds `key` if it differs.
     fn add(&mut self, key: Bytes) -> Result<(), StorageFailure> {
         self.counts.compared += 1;
-        let found = match self.request.ignore_ended_leases {
-            true => differing(self.view, &key, self.earlier, Some(self.later))?,
-            false => differing_exactly(self.view, &key, self.earlier, self.later)?,
-        };
-        let Some(found) = found else {
+        let Some(found) = differing(self.view, &key, self.earlier, Some(self.later))? else {
             let version = version_at(self.view, &key, Some(self.later))?;
             self.page.count_read(version.map_or(0, |version| version.value_len()));
             return Ok(());
         };
+        if self.request.for_rollback && !found.is_rolled_back() {
+            self.counts.kept.add(found.class);
+            self.page.count_read(found.now.map_or(0, |version| version.value_len()));
+            if !self.request.count_only {
+                self.page.push_kept(KeptKey { key, class: found.class });
+            }
+            return Ok(());
+        }
         match (&found.then, &found.now) {
             (None, _) => self.counts.created += 1,
             (_, None) => self.counts.deleted += 1,

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
-    Attribution, HistoryPage, HistoryRequest, KeyChange, KeyRange, KeyValue, Revision, wire_struct,
+    Attribution, HistoryPage, HistoryRequest, KeptKey, KeyChange, KeyRange, KeyValue, Revision, wire_struct,
 };
 
 use super::authors::{AuthorReader, record_of};
@@ -127,6 +127,7 @@ impl<'a> ChangedKeys<'a> {
 /// The changes of a page, and whether it has room for more.
 pub struct PageBuilder {
     pub changes: Vec<KeyChange>,
+    pub kept: Vec<KeptKey>,
     pub limit: u64,
     bytes: usize,
     steps: u64,
@@ -135,7 +136,8 @@ pub struct PageBuilder {
 impl PageBuilder {
     /// A page with at most `limit` changes, or as many as fit for 0.
     pub fn new(limit: u64) -> Self {
-        Self { changes: Vec::new(), limit: if limit == 0 { u64::MAX } else { limit }, bytes: 0, steps: 0 }
+        let limit = if limit == 0 { u64::MAX } else { limit };
+        Self { changes: Vec::new(), kept: Vec::new(), limit, bytes: 0, steps: 0 }
     }
 
     /// Whether another change can be examined.
@@ -158,6 +160,11 @@ impl PageBuilder {
         });
         self.bytes += CHANGE_OVERHEAD + change.key.len() + size(&change.old) + size(&change.new) + texts;
         self.changes.push(change);
+    }
+
+    pub fn push_kept(&mut self, kept: KeptKey) {
+        self.bytes += CHANGE_OVERHEAD + kept.key.len();
+        self.kept.push(kept);
     }
 }
 

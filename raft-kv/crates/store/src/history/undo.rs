@@ -3,21 +3,21 @@
 //! It never overwrites a later change unless the request allows it. The preview and the undo use the
 //! same plan, so they can't disagree.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{Caller, KeyChange, Revision, UndoPreview, UndoRequest, readable};
+use raft_kv_types::{
+    DESIRED_PREFIX, Effect, KeptCounts, KeptKey, KeyChange, Operation, Revision, UndoPreview, UndoRequest,
+    readable,
+};
 
 use super::authors::AuthorReader;
 use super::key_history::{CHANGES_PER_READ, ChangedKeys, PageBuilder, Revisions, validate_keys, with_value};
-use super::points::{Differing, differing, differing_exactly, restore_key, restored_lease};
+use super::points::{Differing, differing, restore_key};
 use crate::apply::batch::ApplyBatch;
-use crate::apply::error::{ApplyError, split_rejection};
-use crate::auth::{AccessRequest, Authorizer};
+use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::kv::versions::{last_change, version_at};
-use crate::limits::{DELETE_KEY_BYTES, MAX_DELETE_BYTES, ORCHESTRATION_PREFIX, VALUE_READ_BYTES};
+use crate::limits::{DELETE_KEY_BYTES, MAX_DELETE_BYTES, VALUE_READ_BYTES};
 use crate::mutation;
 use crate::tables::StateView;
 
@@ -31,6 +31,16 @@ struct UndoStep {
     versions: Differing,
     /// The revision of a later change that the request does not allow to be overwritten.
     conflict: Option<Revision>,
+}
+
+/// What an undo does.
+struct UndoPlan {
+    steps: Vec<UndoStep>,
+    /// The keys that differ, but stay as they are.
+    kept: Vec<KeptKey>,
+    kept_keys: KeptCounts,
+    /// The keys that were read, where every [`VALUE_READ_BYTES`] of a value count as another.
+    cost: u64,
 }
 
 /// Rejects a request with invalid values.
@@ -61,12 +71,11 @@ fn changed_keys(view: &dyn StateView, request: &UndoRequest) -> Result<(Vec<Byte
     Ok((keys, searched / CHANGES_PER_READ))
 }
 
-/// The keys to write, and the cost in keys, where every [`VALUE_READ_BYTES`] of a value count as another.
 fn plan(
     view: &dyn StateView,
     Revisions { compacted, current }: Revisions,
     request: &UndoRequest,
-) -> Result<(Vec<UndoStep>, u64), ApplyError> {
+) -> Result<UndoPlan, ApplyError> {
     let &UndoRequest { revision, overwrite_until, .. } = request;
     if revision > current {
         return Err(Rejection::FutureRevision { requested: revision, current }.into());
@@ -83,15 +92,8 @@ fn plan(
             format!("change of these keys in revision {revision}; `raft-kv history` lists their changes");
         return Err(Rejection::ObjectNotFound { what }.into());
     }
-    let (mut steps, mut bytes) = (Vec::new(), 0);
+    let (mut steps, mut kept, mut kept_keys, mut bytes) = (Vec::new(), Vec::new(), KeptCounts::default(), 0);
     for key in keys {
-        if key.starts_with(ORCHESTRATION_PREFIX.as_bytes()) {
-            let why = format!(
-                "it changed tasks or state, which depend on each other; roll back the prefix \
-                {ORCHESTRATION_PREFIX} instead, or undo only the other keys"
-            );
-            return Err(Rejection::invalid("revision", why).into());
-        }
         let len =
             |at| Ok::<_, StorageFailure>(version_at(view, &key, Some(at))?.map_or(0, |it| it.value_len()));
         let values = len(revision - 1)? + len(current)?;
@@ -105,46 +107,46 @@ fn plan(
             return Err(Rejection::invalid("revision", why).into());
         }
         let Some(versions) = differing(view, &key, revision - 1, Some(current))? else { continue };
+        match versions.effect(Operation::Undo) {
+            Effect::Reverted => {}
+            Effect::Rejected => {
+                let why = format!(
+                    "it changed objects, which depend on each other; roll back the prefix {DESIRED_PREFIX} \
+                    instead, or undo only the other keys"
+                );
+                return Err(Rejection::invalid("revision", why).into());
+            }
+            _ => {
+                kept_keys.add(versions.class);
+                kept.push(KeptKey { key, class: versions.class });
+                continue;
+            }
+        }
         // Later changes that have canceled each other out are no conflict.
-        let later = match differing_exactly(view, &key, revision, current)? {
+        let later = match differing(view, &key, revision, Some(current))? {
             Some(_) => last_change(view, &key, revision.max(overwrite_until), current)?,
             None => None,
         };
         steps.push(UndoStep { key, versions, conflict: later.filter(|_| !mutation!(UndoIgnoresConflicts)) });
     }
-    Ok((steps, cost))
-}
-
-/// Removes the leases that have ended from the versions to restore, and those to which the caller may not
-/// attach keys. Returns the number of these versions.
-fn remove_leases(view: &dyn StateView, caller: &Caller, steps: &mut [UndoStep]) -> Result<u64, ApplyError> {
-    let (authorizer, mut usable, mut removed) = (Authorizer::of(view, caller)?, BTreeMap::new(), 0);
-    for then in steps.iter_mut().filter_map(|step| step.versions.then.as_mut()).filter(|then| then.lease != 0)
-    {
-        let is_usable = match usable.get(&then.lease) {
-            Some(known) => *known,
-            None => {
-                let allowed =
-                    split_rejection(authorizer.check(view, &AccessRequest::LeaseRenewal(then.lease)))?;
-                restored_lease(view, then)? != 0 && (allowed.is_ok() || mutation!(UndoAttachesToAnyLease))
-            }
-        };
-        usable.insert(then.lease, is_usable);
-        if !is_usable {
-            (then.lease, removed) = (0, removed + 1);
-        }
+    if steps.is_empty() && !kept.is_empty() {
+        let why = format!(
+            "nothing of it can be undone, because an undo restores only data ({kept_keys}); write new values \
+            instead"
+        );
+        return Err(Rejection::invalid("revision", why).into());
     }
-    Ok(removed)
+    Ok(UndoPlan { steps, kept, kept_keys, cost })
 }
 
 /// The number of keys that an undo reads, where every [`VALUE_READ_BYTES`] of a value count as another.
 pub fn cost(view: &dyn StateView, request: &UndoRequest) -> Result<u64, ApplyError> {
-    Ok(plan(view, Revisions::load(view)?, request)?.1)
+    Ok(plan(view, Revisions::load(view)?, request)?.cost)
 }
 
 /// Executes a validated undo.
 pub fn undo(batch: &mut ApplyBatch, request: &UndoRequest) -> Result<CommandResponse, ApplyError> {
-    let (mut steps, _) = plan(batch.view(), Revisions::new(batch.compacted, batch.revision), request)?;
+    let steps = plan(batch.view(), Revisions::new(batch.compacted, batch.revision), request)?.steps;
     let mut conflicts = steps.iter().filter_map(|step| Some((&step.key, step.conflict?)));
     if let Some((key, changed)) = conflicts.next() {
         return Err(Rejection::UndoConflict {
@@ -154,7 +156,6 @@ pub fn undo(batch: &mut ApplyBatch, request: &UndoRequest) -> Result<CommandResp
         }
         .into());
     }
-    remove_leases(batch.view(), &batch.undo_caller, &mut steps)?;
     let keys = steps.len() as u64;
     for UndoStep { key, versions, .. } in steps {
         restore_key(batch, key, versions)?;
@@ -163,19 +164,20 @@ pub fn undo(batch: &mut ApplyBatch, request: &UndoRequest) -> Result<CommandResp
 }
 
 /// Returns what an undo would do now.
-pub fn preview(
-    view: &dyn StateView,
-    caller: &Caller,
-    request: &UndoRequest,
-) -> Result<UndoPreview, ApplyError> {
+pub fn preview(view: &dyn StateView, request: &UndoRequest) -> Result<UndoPreview, ApplyError> {
     validate(request)?;
     let revisions = Revisions::load(view)?;
-    let (mut steps, _) = plan(view, revisions, request)?;
-    let keys_without_lease = remove_leases(view, caller, &mut steps)?;
+    let UndoPlan { steps, kept, kept_keys, .. } = plan(view, revisions, request)?;
+    let mut listed = PageBuilder::new(0);
+    for key in kept {
+        if listed.take_step() {
+            listed.push_kept(key);
+        }
+    }
     let (keys, mut conflicting_keys) = (steps.len() as u64, 0);
     let (mut changes, mut conflicts) = (PageBuilder::new(0), PageBuilder::new(0));
     let mut authors = AuthorReader::new(view);
-    for UndoStep { key, versions: Differing { then, now }, conflict } in steps {
+    for UndoStep { key, versions: Differing { then, now, .. }, conflict } in steps {
         conflicting_keys += u64::from(conflict.is_some());
         if let Some(revision) = conflict.filter(|_| conflicts.take_step()) {
             let old = with_value(view, &key, version_at(view, &key, Some(request.revision))?)?;
@@ -192,7 +194,8 @@ pub fn preview(
         by: authors.of(request.revision)?,
         keys,
         changes: changes.changes,
-        keys_without_lease,
+        kept_keys,
+        kept: listed.kept,
         conflicting_keys,
         conflicts: conflicts.changes,
     })

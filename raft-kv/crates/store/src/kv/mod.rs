@@ -1,6 +1,7 @@
 //! The key space: the versions of keys, ranges, writes, transactions and checksums, as in etcd.
 
 pub mod count_cache;
+pub(crate) mod fences;
 pub(crate) mod hash;
 pub(crate) mod range;
 pub(crate) mod tree;
@@ -10,4 +11,4 @@ pub(crate) mod value_reader;
 pub(crate) mod versions;
 mod writes;
 
-pub use writes::{check_put, delete, put, search_deletes};
+pub use writes::{check_put, delete, is_deleted, put, search_deletes};

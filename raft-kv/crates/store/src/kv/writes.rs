@@ -4,8 +4,11 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::Rejection;
-use raft_kv_types::{DeleteRequest, DeleteResponse, PutRequest, PutResponse};
+use raft_kv_types::{
+    DeleteRequest, DeleteResponse, Effect, KeyRange, Operation, PutRequest, PutResponse, StateClass,
+};
 
+use super::fences;
 use super::versions::versions;
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
@@ -14,8 +17,11 @@ use crate::tables::StateView;
 use crate::tables::format::VersionRecord;
 use crate::{lease, mutation};
 
-/// Rejects a put whose lease or key does not exist.
+/// Rejects a put whose lease or key does not exist, or that would damage a fence.
 pub fn check_put(batch: &ApplyBatch, request: &PutRequest) -> Result<(), ApplyError> {
+    if fences::is_fence(&request.key) {
+        return fences::check_raise(batch, request);
+    }
     if request.lease != 0 && !lease::exists(batch.view(), request.lease)? {
         return Err(Rejection::LeaseNotFound { id: request.lease }.into());
     }
@@ -62,6 +68,13 @@ pub fn put(
     Ok(PutResponse { prev })
 }
 
+/// Whether a delete of `range` removes this key in it.
+pub fn is_deleted(range: &KeyRange, key: &[u8], version: &VersionRecord) -> bool {
+    range.is_single()
+        || StateClass::of_key(key, version.lease).effect(Operation::DeleteRange) == Effect::Deleted
+        || mutation!(DeleteControlState)
+}
+
 /// Passes each key that a delete removes to `found`. Rejected if they do not fit in memory at once,
 /// or if the response would be too large.
 pub fn search_deletes(
@@ -70,10 +83,16 @@ pub fn search_deletes(
     budget: &mut RequestBudget,
     found: &mut dyn FnMut(Bytes, VersionRecord),
 ) -> Result<(), ApplyError> {
+    if request.range.is_single() && fences::is_fence(&request.range.key) {
+        return Err(Rejection::invalid("key", "it holds a fence, and fences are never deleted").into());
+    }
     budget.take_search(&request.range)?;
     for pair in versions(view, &request.range, None) {
         let (key, stored) = pair?;
         budget.take_delete(key.len(), stored.value_len())?;
+        if !is_deleted(&request.range, &key, &stored) {
+            continue;
+        }
         if request.prev_kv {
             budget.take_previous(key.len(), stored.value_len())?;
         }
@@ -82,7 +101,7 @@ pub fn search_deletes(
     Ok(())
 }
 
-/// Deletes all keys in the range. A rejection comes before the first change.
+/// Deletes the keys in the range. A rejection comes before the first change.
 pub fn delete(
     batch: &mut ApplyBatch,
     request: &DeleteRequest,

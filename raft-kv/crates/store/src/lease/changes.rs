@@ -36,15 +36,10 @@ pub fn revoke(batch: &mut ApplyBatch, id: LeaseId) -> Result<CommandResponse, Ap
     Ok(CommandResponse::Done)
 }
 
-/// Ends the leases that the leader of term `decided` found expired. `applied` is the term of the
-/// entry. It ends as many as may be deleted at once, but at least one; the leader proposes the
-/// others again.
-pub fn expire(
-    batch: &mut ApplyBatch,
-    ids: &[LeaseId],
-    decided: Term,
-    applied: Term,
-) -> Result<CommandResponse, ApplyError> {
+/// Ends the leases that the leader of term `decided` found expired. It ends as many as may be deleted at
+/// once, but at least one; the leader proposes the others again.
+pub fn expire(batch: &mut ApplyBatch, ids: &[LeaseId], decided: Term) -> Result<CommandResponse, ApplyError> {
+    let applied = batch.term;
     if decided != applied && !mutation!(AcceptStaleExpiry) {
         return Err(Rejection::StaleLeader { decided, applied }.into());
     }

@@ -2,12 +2,11 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{KeyRange, LeaseId, NodeId};
+use raft_kv_types::{LeaseId, NodeId};
 
 use crate::apply::error::ApplyError;
 use crate::apply::overlay::Overlay;
 use crate::auth::KeyRangeSet;
-use crate::history::points;
 use crate::limits::{DELETE_KEY_BYTES, MAX_DELETE_BYTES};
 use crate::tables::format::{LeaseRecord, attached_key, decode, from_lease_key, lease_key, load};
 use crate::tables::{StateView, Table};
@@ -48,16 +47,12 @@ pub fn attached<'a>(
 
 /// Returns the keys that are attached to the lease, in ascending order.
 pub fn keys(view: &dyn StateView, id: LeaseId) -> Result<Vec<Bytes>, StorageFailure> {
-    let keys = attached(view, id, b"").collect::<Result<_, StorageFailure>>()?;
-    if points::has_partial_entry(view)? { points::keys_of_lease(view, id, keys) } else { Ok(keys) }
+    attached(view, id, b"").collect()
 }
 
 /// Whether `ranges` contains all keys that are attached to the lease. Looks at one key for each of
 /// the ranges, because a lease can have very many keys.
 pub fn is_within(view: &dyn StateView, id: LeaseId, ranges: &KeyRangeSet) -> Result<bool, StorageFailure> {
-    if points::has_partial_entry(view)? {
-        return Ok(keys(view, id)?.into_iter().all(|key| ranges.cover(&KeyRange::key(key))));
-    }
     ranges.cover_all(|from| attached(view, id, from).next().transpose())
 }
 

@@ -16,6 +16,7 @@ use super::{changes, runs};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::split_rejection;
 use crate::history::points;
+use crate::kv::fences;
 use crate::machine::PreparedBatch;
 use crate::quota::alarm;
 use crate::tables::format::{load, member_key, meta};
@@ -39,7 +40,7 @@ pub struct NewEpoch {
     pub last_committed: Revision,
 }
 
-/// Returns the epoch of the cluster. It starts at 1 and increases with each recovery.
+/// Returns the epoch of the cluster. It starts at 1 and increases with each recovery and each restore.
 pub fn epoch(view: &dyn StateView) -> Result<u64, StorageFailure> {
     Ok(load(view, Table::Meta, meta::EPOCH)?.unwrap_or(1))
 }
@@ -91,16 +92,23 @@ fn remove_members(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
     trust::revoke_remaining_managers(batch)
 }
 
-fn start_epoch(batch: &mut ApplyBatch, new: &NewEpoch) -> Result<(), StorageFailure> {
+/// Records the next epoch, which begins with one member and waits for no others.
+pub(super) fn advance(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
     let epoch = epoch(batch.view())? + 1;
     batch.overlay.put(Table::Meta, bytes::Bytes::from_static(meta::EPOCH), &epoch);
     batch.overlay.remove(Table::Meta, meta::FORMING);
+    Ok(())
+}
+
+fn start_epoch(batch: &mut ApplyBatch, new: &NewEpoch) -> Result<(), StorageFailure> {
+    advance(batch)?;
     batch.overlay.put(Table::Members, member_key(new.member.id), &new.member);
     trust::store_epoch_member(batch, &new.node)?;
     batch.conf = ConfState { voters: vec![new.member.id], ..ConfState::default() };
     let forgotten = split_rejection(points::remove_after(batch, new.last_committed))?;
     forgotten.expect("listed points exist");
     if !mutation!(RecoverReusesRevisions) {
+        fences::close_all(batch, new.revision)?;
         batch.revision = new.revision;
     }
     batch.compacted = batch.revision;

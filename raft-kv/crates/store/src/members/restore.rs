@@ -14,10 +14,11 @@ use raft_kv_types::{
 };
 
 use super::genesis::RestoreOptions;
-use super::{changes, runs};
+use super::{changes, epoch, runs};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::{ApplyError, StateResult, split_rejection};
 use crate::history::{points, raise_revision};
+use crate::kv::fences;
 use crate::limits::MAX_RAISED_REVISION;
 use crate::machine::PreparedBatch;
 use crate::quota::{active_alarms, alarm};
@@ -132,6 +133,7 @@ impl<S: StateStore> StateMachine<S> {
                 let mut batch = machine.new_batch(view);
                 replace_cluster(&mut batch, plan)?;
                 if !mutation!(RestoreKeepsRevision) {
+                    fences::close_all(&mut batch, before + plan.raise)?;
                     raise_revision::raise(&mut batch, before + plan.raise)?;
                 }
                 let SnapshotMeta { index, term, .. } = machine.applied();
@@ -163,7 +165,7 @@ fn replace_cluster(batch: &mut ApplyBatch, plan: &RestoreOptions) -> Result<(), 
         ID"
     );
     batch.overlay.put(Table::Meta, bytes::Bytes::from_static(meta::CLUSTER), &plan.cluster);
-    batch.overlay.remove(Table::Meta, meta::FORMING);
+    epoch::advance(batch)?;
     let members: BTreeSet<NodeId> = read::members(batch.view())?.iter().map(|it| it.record.id).collect();
     let (from, to) = (member_key(NodeId(0)), members_end());
     let keys: Vec<_> = batch

@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{NodeId, witness_in};
+use raft_kv_types::{Effect, NodeId, Operation, StateClass, witness_in};
 
 use super::placements::placements;
 use crate::command::Command;
@@ -15,7 +15,7 @@ use crate::command::proposal::EntryData;
 use crate::history::compact::{CompactionProgress, NEVER};
 use crate::mutation;
 use crate::quota::live_usage::LiveUsage;
-use crate::tables::format::meta;
+use crate::tables::format::{class_of, class_of_table, meta};
 use crate::tables::{StateBatch, StateView, Table};
 
 /// Whether a witness applies this command.
@@ -41,15 +41,11 @@ pub fn reduce_state(view: &dyn StateView) -> Result<StateBatch, StorageFailure> 
         (meta::QUOTA, None::<u64>.to_bytes()),
     ];
     let mut writes = Vec::from(without_keys.map(|(key, value)| (Table::Meta, key.into(), Some(value))));
-    for key in
-        [meta::CLUSTER_VERSION, meta::APPLIED, meta::CLUSTER, meta::EPOCH, meta::FORMING, meta::ERASE_TO]
-    {
-        writes.extend(view.get(Table::Meta, key)?.map(|value| (Table::Meta, key.into(), Some(value))));
-    }
-    for table in [Table::Members, Table::Trust] {
+    let is_copied = |class: StateClass| class.effect(Operation::WitnessSnapshot) == Effect::Copied;
+    for table in Table::ALL.into_iter().filter(|table| class_of_table(*table).is_none_or(is_copied)) {
         for pair in view.scan(table, b"", None) {
             let (key, value) = pair?;
-            writes.push((table, key, Some(value)));
+            writes.extend(is_copied(class_of(table, &key)).then_some((table, key, Some(value))));
         }
     }
     Ok(StateBatch { writes })

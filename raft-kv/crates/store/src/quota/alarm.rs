@@ -9,12 +9,13 @@
 //! can always be deactivated.
 
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{AlarmKind, AlarmRequest, MemberRecord, NodeId, Txn, TxnOp};
+use raft_kv_types::{AlarmKind, AlarmRequest, KeyFamily, MemberRecord, NodeId, PutRequest, Txn, TxnOp};
 
 use super::active_alarms::{ActiveAlarms, KEY, alarms};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::{Command, CommandResponse};
+use crate::mutation;
 use crate::tables::Table;
 use crate::tables::format::{load, member_key};
 
@@ -80,18 +81,24 @@ pub fn check_growth(batch: &ApplyBatch) -> Result<(), ApplyError> {
     }
 }
 
-/// Whether the command may use space that later commands do not free automatically.
+/// Whether the command may use space that later commands do not free automatically. [Essential
+/// keys](KeyFamily::is_essential) need none.
 pub fn needs_space(command: &Command) -> bool {
     match command {
+        Command::Put(request) => is_ordinary(request),
         Command::Txn(request) => puts(request),
         _ => command.rules().may_need_space,
     }
 }
 
-/// Whether the transaction contains a put in any branch.
+fn is_ordinary(request: &PutRequest) -> bool {
+    !KeyFamily::of(&request.key).is_some_and(|family| family.is_essential() && !mutation!(LimitEssentialKeys))
+}
+
+/// Whether the transaction contains a put of an ordinary key in any branch.
 fn puts(request: &Txn) -> bool {
     request.success.iter().chain(&request.failure).any(|op| match op {
-        TxnOp::Put(_) => true,
+        TxnOp::Put(request) => is_ordinary(request),
         TxnOp::Txn(nested) => puts(nested),
         TxnOp::Range(_) | TxnOp::Delete(_) => false,
     })

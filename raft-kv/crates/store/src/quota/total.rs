@@ -38,10 +38,11 @@ pub fn check(batch: &ApplyBatch, command: &Command) -> Result<(), ApplyError> {
 /// Rejects a rollback before it begins if it would increase the usage above the quota, or increase
 /// it at all while disk space is low. [`alarm::check`] has passed.
 pub fn check_rollback(batch: &ApplyBatch, change: &PointChange) -> Result<(), ApplyError> {
-    let PointChange::Rollback { prefix, .. } = change else { return Ok(()) };
+    let PointChange::Rollback { .. } = change else { return Ok(()) };
     let (used, quota) = (batch.used, batch.quota.unwrap_or(u64::MAX));
-    // Usually the largest state that any point can restore fits, so nothing else must be checked.
-    let most = if prefix.is_none() { used.peak } else { used.peak.saturating_add(used.bytes) };
+    // Usually the largest state that any point can restore fits beside the keys that stay, so nothing
+    // else must be checked.
+    let most = used.peak.saturating_add(used.bytes);
     let disk = alarm::check_growth(batch);
     if most <= quota && disk.is_ok() {
         return Ok(());

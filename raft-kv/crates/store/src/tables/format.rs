@@ -10,7 +10,8 @@ use raft_kv_types::codec::{Malformed, Reader, Wire, malformed};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::time::from_millis;
 use raft_kv_types::{
-    Attribution, Author, EventKind, KeyValue, KeyValueRef, LeaseId, NodeId, Revision, wire_enum, wire_struct,
+    Attribution, Author, EventKind, KeyValue, KeyValueRef, LeaseId, NodeId, Revision, StateClass, wire_enum,
+    wire_struct,
 };
 
 use crate::tables::{STORE, StateView, Table};
@@ -22,41 +23,83 @@ use crate::tables::{STORE, StateView, Table};
 /// superseded. All members must use the same limit, because they must write the same records.
 pub const MAX_INLINE_BYTES: usize = 512;
 
-/// The keys of [`Table::Meta`].
-pub mod meta {
+/// Declares the module `meta`. Each record must name its class.
+macro_rules! meta_keys {
+    ($($(#[$doc:meta])* $name:ident: $class:ident = $key:literal;)*) => {
+        /// The keys of [`Table::Meta`]. One that ends with a slash is the prefix of several records.
+        pub mod meta {
+            use raft_kv_types::StateClass;
+
+            $($(#[$doc])* pub const $name: &[u8] = $key;)*
+
+            /// All of them, with their classes.
+            pub const ALL: &[(&[u8], StateClass)] = &[$(($name, StateClass::$class)),*];
+        }
+    };
+}
+
+meta_keys! {
     /// The [cluster version](crate::members::cluster_version).
-    pub const CLUSTER_VERSION: &[u8] = b"version";
+    CLUSTER_VERSION: Membership = b"version";
     /// The last applied index with its term and the membership at that entry.
-    pub const APPLIED: &[u8] = b"applied";
+    APPLIED: Membership = b"applied";
     /// The current revision.
-    pub const REVISION: &[u8] = b"revision";
+    REVISION: History = b"revision";
     /// The oldest readable revision, or -1 before the first compaction.
-    pub const COMPACTED: &[u8] = b"compacted";
+    COMPACTED: History = b"compacted";
     /// How far this member has physically removed compacted versions. Differs between members.
-    pub const COLLECTED: &[u8] = b"collected";
+    COLLECTED: History = b"collected";
     /// The cluster's ID.
-    pub const CLUSTER: &[u8] = b"cluster";
+    CLUSTER: Membership = b"cluster";
     /// The number of clients in [`super::Table::Retries`], and the counter that orders them by use.
-    pub const RETRY_CLIENTS: &[u8] = b"retries";
+    RETRY_CLIENTS: Control = b"retries";
     /// The size of the live keys; see [`crate::quota::live_usage::LiveUsage`].
-    pub const USED: &[u8] = b"used";
+    USED: UserData = b"used";
     /// The quota for live keys and values.
-    pub const QUOTA: &[u8] = b"quota";
+    QUOTA: Settings = b"quota";
     /// All change feeds; absent until the first one is created.
-    pub const FEEDS: &[u8] = b"feeds";
+    FEEDS: Settings = b"feeds";
     /// All tenants; absent until the first one is added.
-    pub const TENANTS: &[u8] = b"tenants";
+    TENANTS: Settings = b"tenants";
     /// Followed by the ID of a tenant: its usage.
-    pub const TENANT_USAGE: &[u8] = b"tenants/";
-    /// The recovery epoch of the cluster; absent in the first one.
-    pub const EPOCH: &[u8] = b"epoch";
+    TENANT_USAGE: UserData = b"tenants/";
+    /// The epoch of the cluster, which each restore and recovery increases; absent in the first one.
+    EPOCH: Membership = b"epoch";
     /// The number of voters with which a new cluster begins to accept changes; absent since then.
-    pub const FORMING: &[u8] = b"forming";
+    FORMING: Membership = b"forming";
     /// The last entry that may contain secrets sealed with a retired data key; absent if there was
     /// none. May differ between members that grouped entries differently.
-    pub const ERASE_TO: &[u8] = b"erase";
+    ERASE_TO: Security = b"erase";
     /// The progress of an entry that needs several batches; absent between entries.
-    pub const PARTIAL_ENTRY: &[u8] = b"partial";
+    PARTIAL_ENTRY: History = b"partial";
+}
+
+/// The prefix of the schedules in [`Table::Points`].
+pub const SCHEDULES: &[u8] = b"schedule/";
+
+/// The class of all records of a table; `None` if they differ. The tables with the current versions of
+/// keys count as data: [`StateClass::of_key`] tells their keys apart.
+pub fn class_of_table(table: Table) -> Option<StateClass> {
+    match table {
+        Table::Live | Table::Values => Some(StateClass::UserData),
+        Table::Past | Table::Log | Table::Changed => Some(StateClass::History),
+        Table::Lease | Table::Attached => Some(StateClass::Leased),
+        Table::Members => Some(StateClass::Membership),
+        Table::Trust => Some(StateClass::Security),
+        Table::Retries => Some(StateClass::Control),
+        Table::Meta | Table::Points => None,
+    }
+}
+
+/// The class of a record. See [`class_of_table`] for the versions of keys.
+pub fn class_of(table: Table, key: &[u8]) -> StateClass {
+    let is_named = |name: &[u8]| key == name || (name.ends_with(b"/") && key.starts_with(name));
+    let own = match table {
+        Table::Meta => meta::ALL.iter().find(|(name, _)| is_named(name)).map(|(_, class)| *class),
+        Table::Points => is_named(SCHEDULES).then_some(StateClass::Settings),
+        _ => class_of_table(table),
+    };
+    own.unwrap_or(StateClass::History)
 }
 
 /// The record of a version in [`Table::Live`]. It contains all fields of [`KeyValue`] except the

@@ -31,7 +31,7 @@ fn before() -> Bench {
     bench
 }
 
-fn new_epoch(bench: &Bench, last_committed: Revision) -> NewEpoch {
+pub fn new_epoch(bench: &Bench, last_committed: Revision) -> NewEpoch {
     NewEpoch {
         member: MemberRecord { id: NEW, ..genesis().member },
         node: CertifiedNode {

@@ -129,27 +129,26 @@ fn the_history_of_a_key_does_not_read_other_keys() {
 }
 
 #[test]
-fn an_undo_restores_leases_that_still_exist() {
+fn an_undo_keeps_leased_keys_and_tasks_and_names_them() {
     let mut bench = Bench::new();
-    let grants = [1, 2].map(|id| Command::LeaseGrant { id, ttl: 10 });
-    apply(&mut bench, grants.into_iter().chain([put_leased("a", 1), put_leased("b", 2)]));
-    apply(&mut bench, [delete(KeyRange::all()), Command::LeaseRevoke { id: 2 }]);
-    let preview = bench
-        .view(|view| read::undo_preview(view, &Caller::Internal, &UndoRequest::new(4)))
-        .unwrap()
-        .unwrap();
-    assert_eq!(preview.keys_without_lease, 1);
-    let leases: Vec<_> = preview.changes.iter().map(|change| change.new.as_ref().unwrap().lease).collect();
-    assert_eq!((leases, bench.ask(undo(4))), (vec![1, 0], Ok(CommandResponse::Undone { keys: 2 })));
-    bench.ask(Command::LeaseRevoke { id: 1 }).unwrap();
-    assert_eq!((bench.get("a", 0), bench.get("b", 0).map(|kv| kv.lease)), (None, Some(0)));
+    let grant = Command::LeaseGrant { id: 1, ttl: 10 };
+    apply(&mut bench, [grant, put_leased("a", 1), put("b", ""), put("_rk/t/1", ""), delete(KeyRange::all())]);
+    let preview = bench.view(|view| read::undo_preview(view, &UndoRequest::new(5))).unwrap().unwrap();
+    assert_eq!(preview.kept_keys, KeptCounts { leased: 1, observed: 1, control: 0 });
+    let mut kept = Vec::from_iter(preview.kept.iter().map(|kept| readable(&kept.key)));
+    kept.sort();
+    assert_eq!(kept, ["_rk/t/1", "a"]);
+    assert_eq!((preview.keys, bench.ask(undo(5))), (1, Ok(CommandResponse::Undone { keys: 1 })));
+    assert_eq!(["a", "b", "_rk/t/1"].map(|key| bench.get(key, 0).is_some()), [false, true, false]);
+    let nothing = bench.ask(undo_key(5, "a")).unwrap_err();
+    assert!(nothing.to_string().contains("1 key with a lease"), "{nothing}");
 }
 
 #[test]
-fn an_undo_respects_the_quota_and_leaves_tasks_alone() {
+fn an_undo_respects_the_quota_and_leaves_objects_alone() {
     let mut bench = Bench::new();
-    apply(&mut bench, [put("a", "long value"), put("_rk/t", "1"), delete(KeyRange::all())]);
-    assert!(bench.ask(undo(4)).unwrap_err().to_string().contains("tasks or state"));
+    apply(&mut bench, [put("a", "long value"), put("_rk/o/x/1", "1"), delete(KeyRange::all())]);
+    assert!(bench.ask(undo(4)).unwrap_err().to_string().contains("roll back the prefix _rk/o"));
     let only_a = Command::Undo(UndoRequest::new(4).range(KeyRange::key("a")));
     bench.ask(Command::Quota { bytes: Some(5) }).unwrap();
     assert!(matches!(bench.ask(only_a.clone()), Err(Rejection::QuotaExceeded { .. })));
@@ -186,25 +185,9 @@ fn undo_needs_write_permission() -> bool {
     outcomes[3..].iter().all(|outcome| outcome.result == Err(Rejection::Auth(AuthRejection::Denied)))
 }
 
-/// Whether a key stays away from its old lease, which now has a key of another user. Otherwise that user
-/// could no longer renew it.
-fn undo_respects_leases_of_others() -> bool {
-    let mut bench = with_user();
-    let grant = Command::LeaseGrant { id: 1, ttl: 10 };
-    let undo = by(&bench, "u", undo_key(3, "a"));
-    apply(
-        &mut bench,
-        [grant, put_leased("a", 1), delete(KeyRange::key("a")), put_leased("b", 1)]
-            .map(Proposal::from)
-            .into_iter()
-            .chain([undo]),
-    );
-    bench.get("a", 0).unwrap().lease == 0
-}
-
 #[test]
-fn an_undo_needs_permission_for_its_range_and_for_leases() {
-    assert!(undo_needs_write_permission() && undo_respects_leases_of_others());
+fn an_undo_needs_permission_for_its_range() {
+    assert!(undo_needs_write_permission());
 }
 
 #[test]
@@ -215,7 +198,7 @@ fn a_new_lease_is_a_change_also_after_the_old_one_has_ended() {
         &mut bench,
         grants.into_iter().chain([put_leased("a", 1), put_leased("a", 2), Command::LeaseRevoke { id: 1 }]),
     );
-    assert!(matches!(bench.ask(undo(2)), Err(Rejection::UndoConflict { changed: 3, .. })));
+    assert!(bench.ask(undo(2)).is_err() && bench.get("a", 0).is_some());
     assert_eq!(diff(&bench, DiffRequest::new(Moment::Revision(2), Moment::Now)).unwrap().len(), 1);
 }
 
@@ -503,5 +486,4 @@ fn mutations_are_detected() {
         assert!((0..300).any(fails), "{mutation:?}");
     }
     assert!(!with(Some(mutation::UndoByReader), undo_needs_write_permission));
-    assert!(!with(Some(mutation::UndoAttachesToAnyLease), undo_respects_leases_of_others));
 }

@@ -19,6 +19,7 @@ mod ranges;
 mod restore;
 mod rotation;
 mod sealing;
+mod state_classes;
 mod tenants;
 mod tokens;
 mod trust;

@@ -101,7 +101,7 @@ fn each_mutation_of_points_is_detected() {
         mutation::CompactIgnoresPoints,
         mutation::PinOffByOne,
         mutation::KeepCreatedSince,
-        mutation::RestoreEndedLease,
+        mutation::RollBackLeasedKeys,
         mutation::LoseDelete,
         mutation::ReadHalfRollback,
         mutation::RecountRollback,

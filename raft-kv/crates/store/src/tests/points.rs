@@ -75,6 +75,8 @@ fn weighted(happens: impl Strategy<Value = Action>) -> impl Strategy<Value = Vec
     prop::collection::vec(happens, 1..70)
 }
 
+/// A key with its new value and lease; `None` if it is deleted.
+type Write = (Bytes, Option<(Bytes, LeaseId)>);
 type State = BTreeMap<Bytes, KeyValue>;
 
 /// The complete history.
@@ -113,7 +115,7 @@ impl PointsModel {
     }
 
     /// Creates a revision with these puts and deletes, if there are any.
-    fn make(&mut self, wanted: Vec<(Bytes, Option<(Bytes, LeaseId)>)>) -> u64 {
+    fn make(&mut self, wanted: Vec<Write>) -> u64 {
         let (mut state, next) = (self.now().clone(), self.revision + 1);
         let mut events = Vec::new();
         for (key, value) in wanted {
@@ -140,29 +142,22 @@ impl PointsModel {
         many
     }
 
-    /// The changes, by key, that a rollback to the state `then` makes.
-    fn differences(&self, then: &State, prefix: &[u8]) -> Vec<(Bytes, Option<(Bytes, LeaseId)>)> {
+    /// The changes, by key, that a rollback to the state `then` makes, and the keys that it keeps.
+    fn differences(&self, then: &State, prefix: &[u8]) -> (Vec<Write>, KeptCounts) {
         let mut keys: Vec<&Bytes> = then.keys().chain(self.now().keys()).collect();
         keys.sort();
         keys.dedup();
-        let mut wanted = Vec::new();
+        let (mut wanted, mut kept) = (Vec::new(), KeptCounts::default());
         for key in keys.into_iter().filter(|key| key.starts_with(prefix)) {
-            let lives = |id: LeaseId| if self.leases.contains(&id) { id } else { 0 };
-            match (then.get(key), self.now().get(key)) {
-                (None, Some(_)) => wanted.push((key.clone(), None)),
-                (Some(then), None) => {
-                    wanted.push((key.clone(), Some((then.value.clone(), lives(then.lease)))))
-                }
-                (Some(then), Some(now)) => {
-                    let gone = then.lease != 0 && lives(then.lease) == 0;
-                    if then.value != now.value || (then.lease != now.lease && !gone) {
-                        wanted.push((key.clone(), Some((then.value.clone(), lives(then.lease)))));
-                    }
-                }
-                (None, None) => unreachable!(),
+            let [then, now] =
+                [then, self.now()].map(|state| state.get(key).map(|kv| (kv.value.clone(), kv.lease)));
+            if then != now && then.iter().chain(&now).any(|(_, lease)| *lease != 0) {
+                kept.leased += 1;
+            } else if then != now {
+                wanted.push((key.clone(), then));
             }
         }
-        wanted
+        (wanted, kept)
     }
 
     fn end_lease(&mut self, id: LeaseId) {
@@ -281,7 +276,7 @@ impl PointsTest {
         };
         let before = self.naive.revision;
         let then = self.naive.states[&to].clone();
-        let wanted = self.naive.differences(&then, prefix.as_ref().map_or(b"", |prefix| prefix));
+        let (wanted, kept) = self.naive.differences(&then, prefix.as_ref().map_or(b"", |prefix| prefix));
         self.check_diff(name, prefix.clone(), &then, &wanted)?;
         let (result, applied) = self.run(rollback(name, prefix, self.count))?;
         let Ok(CommandResponse::Point(PointChangeResponse::RolledBack(done))) = result else {
@@ -294,6 +289,7 @@ impl PointsTest {
             revision: self.naive.revision,
             compared: done.compared,
             events,
+            kept,
             undo: undo.clone(),
         };
         same("the rollback's answer", &done, &expected)?;
@@ -318,13 +314,7 @@ impl PointsTest {
     }
 
     /// The preview of a rollback equals its result.
-    fn check_diff(
-        &self,
-        name: &str,
-        prefix: Option<Bytes>,
-        then: &State,
-        wanted: &[(Bytes, Option<(Bytes, LeaseId)>)],
-    ) -> Verdict {
+    fn check_diff(&self, name: &str, prefix: Option<Bytes>, then: &State, wanted: &[Write]) -> Verdict {
         let mut found = Vec::new();
         let mut counts = DiffCounts::default();
         let limit = self.count as u64 % 4;

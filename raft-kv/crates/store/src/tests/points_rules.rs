@@ -258,13 +258,16 @@ fn a_rollback_without_differences_creates_nothing() {
         bench.put("a", value).unwrap();
     }
     let done = back(bench, "p", None);
-    assert_eq!(done, RollbackResult { to: 2, revision: 4, compared: 1, events: 0, undo: None });
+    assert_eq!(done, RollbackResult { to: 2, revision: 4, compared: 1, ..Default::default() });
     assert_eq!((bench.machine.revision(), names(bench)), (4, vec!["p".to_owned()]));
     bench.put("a", "3").unwrap();
     bench.put("b", "1").unwrap();
     let done = back(bench, "p", Some("b"));
     let undo = Some("before-rollback-7".to_owned());
-    assert_eq!(done, RollbackResult { to: 2, revision: 7, compared: 1, events: 1, undo });
+    assert_eq!(
+        done,
+        RollbackResult { to: 2, revision: 7, compared: 1, events: 1, undo, ..Default::default() }
+    );
     let expected = PointOrigin::Rollback { to: "p".into(), revision: 7 };
     let made = point(bench, "before-rollback-7").unwrap();
     assert_eq!((made.revision, made.origin, made.author.as_str()), (6, expected, "ann"));
@@ -315,29 +318,6 @@ fn a_rollback_is_applied_alone_and_once() {
     let unknown_node = from_node(NodeId(77), rollback("p", None, 1));
     assert!(bench.ask(unknown_node).is_err());
     assert_eq!(bench.get("a", 0).unwrap().value, "5");
-}
-
-/// A key is restored with its lease if the lease still exists and has capacity, otherwise without
-/// it.
-#[test]
-fn a_full_lease_is_not_restored() {
-    let bench = &mut Bench::new();
-    bench.ask(Command::LeaseGrant { id: 1, ttl: 60 }).unwrap();
-    bench.ask(put_leased("k", 1)).unwrap();
-    check(bench, named("p"), Ok(()));
-    bench.ask(delete(KeyRange::key("k"))).unwrap();
-    let big = "x".repeat(MAX_VALUE_BYTES);
-    let mut number = 0;
-    let leased =
-        |key: &str, value: &str| Command::Put(PutRequest::new(bytes(key), bytes(value)).with_lease(1));
-    while bench.ask(leased(&format!("big{number}"), &big)).is_ok() {
-        number += 1;
-    }
-    let room = MAX_DELETE_BYTES as u64 - bench.view(|view| lease::held(view, 1)).unwrap();
-    let filler = "y".repeat(usize::try_from(room).unwrap() - DELETE_KEY_BYTES - 6);
-    bench.ask(leased("filler", &filler)).unwrap();
-    back(bench, "p", Some("k"));
-    assert_eq!(bench.get("k", 0).unwrap().lease, 0);
 }
 
 /// The removal of compacted versions must not depend on when a point was created. A point can be

@@ -5,7 +5,7 @@ use super::*;
 
 const NEW: NodeId = NodeId(70);
 
-fn plan(fresh: bool) -> RestoreOptions {
+pub fn plan(fresh: bool) -> RestoreOptions {
     let node = CertifiedNode {
         expires: until(9000),
         ..CertifiedNode::new(NEW, Role::Manager, "new", RootDigest([1; 32]))

@@ -257,6 +257,7 @@ fn clients_cannot_remove_tasks_and_state() {
         bench.ask(Command::LeaseGrant { id: lease, ttl: 60 }).unwrap();
         bench.ask(put_leased(key, lease)).unwrap();
     }
+    bench.put("_rk/o/service/1", "v").unwrap();
     bench.ask(points::create("with", None, 1)).unwrap();
     let everything = DeleteRequest::new(KeyRange::all());
     let inner = Txn { failure: vec![TxnOp::Delete(everything)], ..Txn::default() };

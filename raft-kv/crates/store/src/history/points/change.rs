@@ -1,7 +1,7 @@
 //! Validates changes of rollback points, and executes those that fit into one batch.
 
 use raft_kv_types::error::Rejection;
-use raft_kv_types::{PointChange, PointChangeResponse, PointSchedule, Revision, UNDO_PREFIX};
+use raft_kv_types::{DESIRED_PREFIX, PointChange, PointChangeResponse, PointSchedule, Revision, UNDO_PREFIX};
 
 use super::records::list;
 use super::{edit, schedule};
@@ -102,13 +102,26 @@ pub fn validate(change: &PointChange) -> Result<(), Rejection> {
         }
         PointChange::Tidy { now } => time("time", *now),
         PointChange::Rollback { prefix, author, now, .. } => {
-            key_len(prefix.as_ref().map_or(b"", |prefix| prefix))?;
+            validate_prefix(prefix.as_ref().map_or(b"", |prefix| prefix))?;
             person(author)?;
             time("time", *now)
         }
         // Unknown names are detected when the command is executed.
         PointChange::Remove { .. } | PointChange::RemoveSchedule { .. } => Ok(()),
     }
+}
+
+/// Rejects the prefix of a rollback if it would separate objects from their indexes, or from each other.
+pub fn validate_prefix(prefix: &[u8]) -> Result<(), Rejection> {
+    key_len(prefix)?;
+    if prefix.strip_prefix(DESIRED_PREFIX.as_bytes()).is_some_and(|rest| !rest.is_empty()) {
+        let why = format!(
+            "it covers only a part of the objects and their indexes, which depend on each other; use the \
+            prefix {DESIRED_PREFIX}"
+        );
+        return Err(Rejection::invalid("prefix", why));
+    }
+    Ok(())
 }
 
 /// Names must not contain spaces, so that they can be used on the command line and in tables.

@@ -1,53 +1,51 @@
 //! Compares the versions of a key at two revisions.
 //!
-//! A rollback and the preview of it use the same function, so each key that differs here becomes
+//! A rollback and the preview of it use the same functions, so each key that the preview lists becomes
 //! exactly one event of the rollback.
 
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{LeaseId, Revision};
+use raft_kv_types::{Effect, Operation, Revision, StateClass};
 
 use crate::kv::versions::{superseded_at, version_at};
-use crate::lease;
+use crate::mutation;
 use crate::tables::StateView;
 use crate::tables::format::VersionRecord;
 
-/// A key that differs, with its version at the point and the later one.
+/// The version of a key at a point, and a later one.
 pub struct Differing {
     /// The version at the point.
     pub then: Option<VersionRecord>,
     /// The version at the later revision.
     pub now: Option<VersionRecord>,
+    /// The class of the key. It is leased if either version is: the old one must not outlive its lease, and
+    /// the new one belongs to a holder that is still there.
+    pub class: StateClass,
 }
 
-/// Compares `key` at the revision `now`, or the current one for `None`, with its state at `pin`.
-///
-/// Two versions are equal if both exist with the same value and lease. A lease of the old version
-/// that has ended is ignored.
-pub fn differing(
+impl Differing {
+    /// What a rollback or an undo does with the key.
+    pub fn effect(&self, operation: Operation) -> Effect {
+        match self.class {
+            StateClass::Leased if mutation!(RollBackLeasedKeys) => Effect::Reverted,
+            StateClass::Observed if mutation!(RollBackObservedState) => Effect::Reverted,
+            StateClass::Control if mutation!(RollBackControlState) => Effect::Reverted,
+            class => class.effect(operation),
+        }
+    }
+
+    /// Whether a rollback restores the key.
+    pub fn is_rolled_back(&self) -> bool {
+        self.effect(Operation::Rollback) == Effect::Reverted
+    }
+}
+
+/// Both versions of `key`, if it was written between `pin` and the revision `now`, or the current one for
+/// `None`. Reads no values.
+pub fn rewritten(
     view: &dyn StateView,
     key: &[u8],
     pin: Revision,
     now: Option<Revision>,
-) -> Result<Option<Differing>, StorageFailure> {
-    compare(view, key, pin, now, |then, now| same_lease(view, then, now))
-}
-
-/// Like [`differing`], but every other lease is a difference, also if the old one has ended.
-pub fn differing_exactly(
-    view: &dyn StateView,
-    key: &[u8],
-    pin: Revision,
-    now: Revision,
-) -> Result<Option<Differing>, StorageFailure> {
-    compare(view, key, pin, Some(now), |then, now| Ok(then.lease == now.lease))
-}
-
-fn compare(
-    view: &dyn StateView,
-    key: &[u8],
-    pin: Revision,
-    now: Option<Revision>,
-    same_lease: impl Fn(&VersionRecord, &VersionRecord) -> Result<bool, StorageFailure>,
 ) -> Result<Option<Differing>, StorageFailure> {
     let now = version_at(view, key, now)?;
     if now.as_ref().is_some_and(|now| now.mod_revision <= pin) {
@@ -55,34 +53,24 @@ fn compare(
     }
     // The version at `now` is newer than the point, so the one at the point was superseded.
     let then = superseded_at(view, key, pin)?.map(|(_, past)| past.stored);
-    let same = match (&then, &now) {
-        (None, None) => true,
-        (Some(then), Some(now)) => same_lease(then, now)? && same_value(view, key, then, now)?,
-        _ => false,
-    };
-    Ok((!same).then_some(Differing { then, now }))
+    let lease = then.iter().chain(&now).map(|version| version.lease).find(|lease| *lease != 0);
+    let class = StateClass::of_key(key, lease.unwrap_or(0));
+    Ok((then.is_some() || now.is_some()).then_some(Differing { then, now, class }))
 }
 
-/// The lease that a restored version is attached to: its own if that still exists, otherwise none.
-pub fn restored_lease(view: &dyn StateView, then: &VersionRecord) -> Result<LeaseId, StorageFailure> {
-    let lives = lease::exists(view, then.lease)? || (crate::mutation!(RestoreEndedLease) && then.lease != 0);
-    Ok(if lives { then.lease } else { 0 })
-}
-
-/// A lease that has ended since is not a difference, because it cannot be restored.
-fn same_lease(
-    view: &dyn StateView,
-    then: &VersionRecord,
-    now: &VersionRecord,
-) -> Result<bool, StorageFailure> {
-    Ok(then.lease == now.lease || (then.lease != 0 && restored_lease(view, then)? == 0))
-}
-
-fn same_value(
+/// Like [`rewritten`], but `None` also if both versions have the same value and lease.
+pub fn differing(
     view: &dyn StateView,
     key: &[u8],
-    then: &VersionRecord,
-    now: &VersionRecord,
-) -> Result<bool, StorageFailure> {
-    Ok(then.value_len() == now.value_len() && then.value(view, key)? == now.value(view, key)?)
+    pin: Revision,
+    now: Option<Revision>,
+) -> Result<Option<Differing>, StorageFailure> {
+    let found = rewritten(view, key, pin, now)?;
+    if let Some(Differing { then: Some(then), now: Some(now), .. }) = &found
+        && (then.lease, then.value_len()) == (now.lease, now.value_len())
+        && then.value(view, key)? == now.value(view, key)?
+    {
+        return Ok(None);
+    }
+    Ok(found)
 }

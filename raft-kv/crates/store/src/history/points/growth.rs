@@ -4,6 +4,7 @@ use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{PointChange, point_range};
 
+use super::compare::{Differing, rewritten};
 use super::records::{known, point};
 use super::segments::ChangedSince;
 use crate::apply::error::ApplyError;
@@ -24,11 +25,8 @@ pub fn growth(view: &dyn StateView, change: &PointChange) -> Result<i128, Storag
     let mut grown = 0;
     for key in ChangedSince::new(view, point.revision, &point_range(prefix.as_ref()), None)? {
         let key = key?;
-        let now = version_at(view, &key, None)?;
-        if now.as_ref().is_some_and(|now| now.mod_revision <= point.revision) {
-            continue;
-        }
-        let then = superseded_at(view, &key, point.revision)?.map(|(_, past)| past.stored);
+        let found = rewritten(view, &key, point.revision, None)?.filter(Differing::is_rolled_back);
+        let Some(Differing { then, now, .. }) = found else { continue };
         let size =
             |version: Option<VersionRecord>| version.map_or(0, |it| (key.len() + it.value_len()) as i128);
         grown += size(then) - size(now);

@@ -16,11 +16,11 @@ mod rollback;
 mod schedule;
 mod segments;
 
-pub use change::{change, remove_after, remove_all, validate};
-pub use compare::{Differing, differing, differing_exactly, restored_lease};
+pub use change::{change, remove_after, remove_all, validate, validate_prefix};
+pub use compare::{Differing, differing};
 pub use growth::{check_client_rollback, growth};
 pub use kept_changes::{KeptChange, keep, kept_changes};
-pub use partial_entry::{has_partial_entry, keys_of_lease, partial_entry};
+pub use partial_entry::{has_partial_entry, partial_entry};
 pub use records::{check_client_limit, known, list, pin_exists, pinned, pins, point, schedules};
 pub use rollback::{restore_key, step};
 pub use schedule::{PointsDue, due};

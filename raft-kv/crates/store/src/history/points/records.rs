@@ -7,12 +7,11 @@ use raft_kv_types::{PointOrigin, Revision, RollbackPoint, ScheduleStatus};
 use crate::apply::error::ApplyError;
 use crate::limits::{MAX_CLIENT_POINTS, MAX_POINTS};
 use crate::mutation;
-use crate::tables::format::{damaged, decode, from_ordered, load, ordered};
+use crate::tables::format::{SCHEDULES, damaged, decode, from_ordered, load, ordered};
 use crate::tables::{StateView, Table};
 
 const NAMED: &[u8] = b"name/";
 const PINS: &[u8] = b"pin/";
-const SCHEDULES: &[u8] = b"schedule/";
 
 pub(super) fn named_key(name: &str) -> Bytes {
     [NAMED, name.as_bytes()].concat().into()

@@ -17,7 +17,7 @@ use raft_kv_types::{
     point_range, undo_point_name,
 };
 
-use super::compare::{Differing, differing, restored_lease};
+use super::compare::{Differing, differing};
 use super::edit::{admit, place, put_undo};
 use super::partial_entry::{PartialEntry, partial_entry};
 use super::records::{known, pin_exists, pins};
@@ -26,9 +26,9 @@ use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::limits::ROLLBACK_STEP_BYTES;
+use crate::mutation;
 use crate::tables::Table;
 use crate::tables::format::{VersionRecord, log_key, logged_changes, meta};
-use crate::{lease, mutation};
 
 /// Executes one step of the entry `index`. Returns `None` if more steps follow; the progress has
 /// then been written. Only the first step can reject the command, and a rejected command has
@@ -96,8 +96,10 @@ fn rollback_step(
     for (at, key) in keys.into_iter().enumerate() {
         partial_entry.place = key.clone();
         partial_entry.compared += 1;
-        if let Some(found) = differing(batch.view(), &key, point.revision, None)? {
-            bytes += restore_key(batch, key, found)?;
+        match differing(batch.view(), &key, point.revision, None)? {
+            Some(found) if found.is_rolled_back() => bytes += restore_key(batch, key, found)?,
+            Some(found) => partial_entry.kept.add(found.class),
+            None => {}
         }
         if bytes >= ROLLBACK_STEP_BYTES && at + 1 < many {
             more = true;
@@ -117,6 +119,7 @@ fn rollback_step(
         revision: before,
         compared: partial_entry.compared,
         events: partial_entry.events,
+        kept: partial_entry.kept,
         undo: None,
     };
     if partial_entry.events == 0 {
@@ -156,24 +159,14 @@ fn next_keys(changed: ChangedSince, most: usize) -> Result<(Vec<Bytes>, bool), S
     Ok((keys, false))
 }
 
-/// Restores a key, and returns how many bytes this processed.
+/// Restores a key that has no lease, and returns how many bytes this processed.
 pub fn restore_key(batch: &mut ApplyBatch, key: Bytes, found: Differing) -> Result<usize, ApplyError> {
     let len = |version: &Option<VersionRecord>| version.as_ref().map_or(0, VersionRecord::value_len);
     let bytes = key.len() + len(&found.then) + len(&found.now);
     match (found.then, found.now) {
         (Some(then), now) => {
             let value = then.value(batch.view(), &key)?;
-            let mut lease = restored_lease(batch.view(), &then)?;
-            if lease != 0 && !mutation!(RestoreEndedLease) {
-                let same = now.as_ref().filter(|now| now.lease == lease).map(VersionRecord::value_len);
-                match lease::check_lease_size(batch.view(), lease, &key, value.len(), same) {
-                    // Restoring the key is more important than its lease, so it is restored without
-                    // one.
-                    Err(ApplyError::Rejected(_)) => lease = 0,
-                    other => other?,
-                }
-            }
-            batch.put(key, value, lease, now)?;
+            batch.put(key, value, 0, now)?;
         }
         (None, Some(_)) if mutation!(KeepCreatedSince) => {}
         (None, Some(now)) => drop(batch.delete(key, now)?),

@@ -1,0 +1,28 @@
+//! The keys that a rollback or an undo leaves as they are.
+
+use raft_kv::{KeptCounts, KeptKey};
+use serde::Serialize;
+
+use super::json::{self, BytesField};
+use crate::bytes_arg::escape;
+
+#[derive(Serialize)]
+pub struct KeptJson {
+    change: &'static str,
+    #[serde(flatten)]
+    key: BytesField,
+    class: &'static str,
+}
+
+pub fn kept_json(kept: &KeptKey) -> KeptJson {
+    KeptJson { change: "kept", key: json::bytes("key", &kept.key), class: kept.class.name() }
+}
+
+pub fn kept_text(kept: &KeptKey) -> String {
+    format!("= {}\t({})\n", escape(&kept.key), kept.class.name())
+}
+
+/// A line that begins with `verb` and counts the keys; nothing if there are none.
+pub fn kept_summary(verb: &str, counts: KeptCounts) -> String {
+    if counts.total() == 0 { String::new() } else { format!("{verb} unchanged: {counts}\n") }
+}

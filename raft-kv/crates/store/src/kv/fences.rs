@@ -1,0 +1,66 @@
+//! The rules for the keys of fences. They hold for every writer, also in a member's own process.
+//!
+//! A fence only rises, and is never deleted. That of the store's own loops never exceeds Raft's term,
+//! so the leader can always acquire it.
+
+use raft_kv_types::codec::Wire;
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::{FenceRecord, KeyFamily, KeyRange, PutRequest, Revision};
+
+use super::versions::versions;
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::ApplyError;
+use crate::mutation;
+use crate::tables::format::{VersionRecord, decode};
+use crate::tables::{StateView, Table};
+
+/// The key of the store's own fence, with which those of all others begin.
+const STORE_FENCE: &[u8] = b"_rk/f";
+
+/// Whether `key` holds a fence.
+#[inline]
+pub fn is_fence(key: &[u8]) -> bool {
+    key.starts_with(STORE_FENCE) && KeyFamily::of(key) == Some(KeyFamily::Fence)
+}
+
+fn held(view: &dyn StateView, key: &[u8], version: &VersionRecord) -> Result<FenceRecord, StorageFailure> {
+    decode(Table::Live, version.value(view, key)?)
+}
+
+/// Rejects a put of a fence's key, unless it raises the fence.
+pub fn check_raise(batch: &ApplyBatch, request: &PutRequest) -> Result<(), ApplyError> {
+    let is_allowed = |new: &FenceRecord| {
+        let is_plain = request.lease == 0 && !request.ignore_value;
+        is_plain && !new.is_closed && (request.key != STORE_FENCE || new.term <= batch.term)
+    };
+    let Some(new) = FenceRecord::from_bytes(request.value.clone()).ok().filter(is_allowed) else {
+        return Err(
+            Rejection::invalid("key", "it holds a fence; change it only with `Fence::acquire`").into()
+        );
+    };
+    match batch.live(&request.key)?.map(|version| held(batch.view(), &request.key, &version)).transpose()? {
+        Some(old) if old.term >= new.term && !mutation!(LowerFence) => {
+            Err(Rejection::Fenced { term: new.term, held: old.term }.into())
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Closes all fences in `revision`, which no earlier cluster has used and which becomes the current one.
+/// Changes nothing if there are no fences.
+pub fn close_all(batch: &mut ApplyBatch, revision: Revision) -> Result<(), StorageFailure> {
+    let all = KeyRange::prefix(STORE_FENCE);
+    let mut fences = versions(batch.view(), &all, None).collect::<Result<Vec<_>, _>>()?;
+    fences.retain(|(key, _)| is_fence(key) && !mutation!(RestoreKeepsFences));
+    if fences.is_empty() {
+        return Ok(());
+    }
+    batch.revision = revision - 1;
+    for (key, version) in fences {
+        let closed = FenceRecord { is_closed: true, ..held(batch.view(), &key, &version)? };
+        batch.put(key, closed.to_bytes(), 0, Some(version))?;
+    }
+    batch.seal();
+    batch.write_log();
+    Ok(())
+}

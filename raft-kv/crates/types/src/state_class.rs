@@ -1,0 +1,351 @@
+//! The classes of replicated state, and the table of what each operation does with each class.
+//!
+//! A new class, operation or family of keys does not compile until it has its cells here. Operations
+//! that select state ask this table, and a test of the store compares the others with it. The page
+//! docs/src/reference/state.md is generated from it.
+
+use bytes::Bytes;
+use serde::Serialize;
+
+use crate::limits::ORCHESTRATION_PREFIX;
+use crate::{LeaseId, wire_enum, wire_struct};
+
+/// Declares an enum whose variants have a name, and the list of all variants.
+macro_rules! listed {
+    ($(#[$meta:meta])* $name:ident { $(#[doc = $doc:literal] $variant:ident = $text:literal,)* }) => {
+        $(#[$meta])*
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+        pub enum $name {
+            $(#[doc = $doc] $variant,)*
+        }
+
+        impl $name {
+            /// All of them, in the order of their declaration.
+            pub const ALL: &[Self] = &[$(Self::$variant),*];
+
+            /// The name, as people see it.
+            pub fn name(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $text,)*
+                }
+            }
+
+            /// A sentence that describes it.
+            pub fn description(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $doc.trim_start(),)*
+                }
+            }
+        }
+    };
+}
+
+listed! {
+    /// What a piece of replicated state is for. This decides what operations do with it.
+    StateClass {
+        /// Keys without a lease, outside `_rk/`.
+        UserData = "data",
+        /// What people want: the objects of an orchestrator, with their indexes.
+        Desired = "desired",
+        /// What has happened: tasks, the status of tasks and objects, workers, and alerts.
+        Observed = "observed",
+        /// Leases and their keys, such as locks, elections and the sessions of workers.
+        Leased = "leased",
+        /// Fences, the cursors of queues, the key for session tokens, and the responses kept for retries.
+        Control = "control",
+        /// Roots, nodes, revocations, join tokens, data keys, users, passwords and roles.
+        Security = "security",
+        /// The cluster's ID and version, and its members with their alarms.
+        Membership = "membership",
+        /// The quota, the retention, the limits of tenants, feeds, and schedules of rollback points.
+        Settings = "settings",
+        /// Older versions of keys, their authors, and rollback points.
+        History = "history",
+    }
+}
+wire_enum!(StateClass {
+    1 => UserData, 2 => Desired, 3 => Observed, 4 => Leased, 5 => Control, 6 => Security, 7 => Membership,
+    8 => Settings, 9 => History,
+});
+
+listed! {
+    /// Something that is done with the replicated state as a whole, or with a part of any class.
+    Operation {
+        /// A key counts as leased if it has a lease now, or had one at the rollback point.
+        Rollback = "rollback",
+        /// Objects depend on each other, so they can only be rolled back together.
+        Undo = "undo",
+        /// Over the network, a range must contain all keys below `_rk/` or none. Leases themselves stay.
+        DeleteRange = "delete of a range",
+        /// What rollback points and feeds still need is kept.
+        Compaction = "compaction",
+        /// Writes of control keys, workers, sessions and alerts are never rejected for lack of space.
+        Limits = "quota and limits",
+        /// It shows changes of keys. Other changes make no revision.
+        History = "history and diff",
+        /// As for the history.
+        Watch = "watch",
+        /// As for the history.
+        Feed = "feed",
+        /// Secrets can only be restored with the backup's key.
+        Backup = "backup",
+        /// Every revision is archived, but only full backups contain rollback points.
+        Archive = "archive",
+        /// Leases get their full time to live. Fences must be acquired again.
+        Restore = "restore",
+        /// As for a restore, but rollback points stay if their revision was certainly committed.
+        Recover = "recover",
+        /// The source must have no keys below `_rk/`, and those of the target stay.
+        Import = "import and mirror",
+        /// A witness holds only what it needs to vote.
+        WitnessSnapshot = "a witness's snapshot",
+    }
+}
+
+listed! {
+    /// What an [`Operation`] does with a [`StateClass`].
+    Effect {
+        /// It returns to an earlier state.
+        Reverted = "reverted",
+        /// It stays as it is.
+        Kept = "kept",
+        /// The operation fails, and changes nothing.
+        Rejected = "rejected",
+        /// It is removed.
+        Deleted = "deleted",
+        /// Its keys count towards the limits.
+        Counted = "counted",
+        /// The changes of its keys are reported.
+        Shown = "shown",
+        /// The copy contains it.
+        Copied = "copied",
+        /// It stays, but no fence of the past is valid.
+        Closed = "closed",
+        /// That of the new cluster takes its place.
+        Replaced = "replaced",
+        /// The operation does not see it.
+        Omitted = "–",
+    }
+}
+
+impl StateClass {
+    /// The class of a key that is attached to `lease`; 0 for none.
+    pub fn of_key(key: &[u8], lease: LeaseId) -> Self {
+        match key.starts_with(ORCHESTRATION_PREFIX.as_bytes()) {
+            _ if lease != 0 => Self::Leased,
+            false => Self::UserData,
+            // A manager's process can write other reserved keys. To leave them alone is the safe choice.
+            true => KeyFamily::of(key).map_or(Self::Observed, KeyFamily::class),
+        }
+    }
+
+    /// What `operation` does with this class.
+    pub fn effect(self, operation: Operation) -> Effect {
+        use Effect::*;
+        #[rustfmt::skip]
+        let [data, desired, observed, leased, control, security, membership, settings, history] = match operation {
+            Operation::Rollback        => [Reverted, Reverted, Kept,    Kept,    Kept,    Kept,    Kept,     Kept,    Kept],
+            Operation::Undo            => [Reverted, Rejected, Kept,    Kept,    Kept,    Kept,    Kept,     Kept,    Kept],
+            Operation::DeleteRange     => [Deleted,  Deleted,  Deleted, Deleted, Kept,    Kept,    Kept,     Kept,    Kept],
+            Operation::Compaction      => [Kept,     Kept,     Kept,    Kept,    Kept,    Kept,    Kept,     Kept,    Deleted],
+            Operation::Limits          => [Counted,  Counted,  Counted, Counted, Counted, Omitted, Omitted,  Omitted, Omitted],
+            Operation::History         => [Shown,    Shown,    Shown,   Shown,   Shown,   Omitted, Omitted,  Omitted, Shown],
+            Operation::Watch           => [Shown,    Shown,    Shown,   Shown,   Shown,   Omitted, Omitted,  Omitted, Shown],
+            Operation::Feed            => [Shown,    Shown,    Shown,   Shown,   Shown,   Omitted, Omitted,  Omitted, Shown],
+            Operation::Backup          => [Copied,   Copied,   Copied,  Copied,  Copied,  Copied,  Copied,   Copied,  Copied],
+            Operation::Archive         => [Copied,   Copied,   Copied,  Copied,  Copied,  Copied,  Copied,   Copied,  Copied],
+            Operation::Restore         => [Kept,     Kept,     Kept,    Kept,    Closed,  Kept,    Replaced, Kept,    Deleted],
+            Operation::Recover         => [Kept,     Kept,     Kept,    Kept,    Closed,  Kept,    Replaced, Kept,    Deleted],
+            Operation::Import          => [Copied,   Kept,     Kept,    Copied,  Kept,    Kept,    Kept,     Kept,    Deleted],
+            Operation::WitnessSnapshot => [Omitted,  Omitted,  Omitted, Omitted, Omitted, Copied,  Copied,   Omitted, Omitted],
+        };
+        match self {
+            Self::UserData => data,
+            Self::Desired => desired,
+            Self::Observed => observed,
+            Self::Leased => leased,
+            Self::Control => control,
+            Self::Security => security,
+            Self::Membership => membership,
+            Self::Settings => settings,
+            Self::History => history,
+        }
+    }
+}
+
+listed! {
+    /// The reserved keys that have the same first part after [`ORCHESTRATION_PREFIX`]. The name is that part.
+    KeyFamily {
+        /// Objects.
+        Object = "o",
+        /// Objects by name, label and reference.
+        ObjectIndex = "oi",
+        /// The status of objects.
+        ObjectStatus = "x",
+        /// Tasks.
+        Task = "t",
+        /// The status of tasks.
+        TaskStatus = "s",
+        /// Tasks by node.
+        TaskByNode = "tn",
+        /// Tasks by service and slot.
+        TaskBySlot = "ts",
+        /// Tasks by desired state.
+        TaskByDesired = "td",
+        /// Tasks by label.
+        TaskByLabel = "tl",
+        /// The records of workers.
+        Worker = "w",
+        /// The workers that have a session.
+        Session = "a",
+        /// Alerts.
+        Alert = "e",
+        /// Fences. The one without a name belongs to the store's own loops.
+        Fence = "f",
+        /// The key that encrypts session tokens.
+        SessionKey = "k",
+        /// The cursors of queues.
+        Cursor = "q",
+    }
+}
+
+/// The common prefix of the keys of [`StateClass::Desired`], and of no others.
+pub const DESIRED_PREFIX: &str = "_rk/o";
+
+impl KeyFamily {
+    /// The family of a reserved key; `None` for all other keys.
+    #[inline]
+    pub fn of(key: &[u8]) -> Option<Self> {
+        let first = key.strip_prefix(ORCHESTRATION_PREFIX.as_bytes())?.split(|byte| *byte == b'/').next()?;
+        Self::ALL.iter().copied().find(|family| family.name().as_bytes() == first)
+    }
+
+    /// The class of its keys.
+    pub fn class(self) -> StateClass {
+        match self {
+            Self::Object | Self::ObjectIndex => StateClass::Desired,
+            Self::ObjectStatus
+            | Self::Task
+            | Self::TaskStatus
+            | Self::TaskByNode
+            | Self::TaskBySlot
+            | Self::TaskByDesired
+            | Self::TaskByLabel
+            | Self::Worker
+            | Self::Alert => StateClass::Observed,
+            Self::Session => StateClass::Leased,
+            Self::Fence | Self::SessionKey | Self::Cursor => StateClass::Control,
+        }
+    }
+
+    /// Whether its keys can be written while space is lacking. They are few and small, and without them a
+    /// full cluster could neither change its leading manager nor report a dead worker.
+    pub fn is_essential(self) -> bool {
+        self.class() == StateClass::Control || matches!(self, Self::Worker | Self::Session | Self::Alert)
+    }
+}
+
+/// The value of a key of [`KeyFamily::Fence`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct FenceRecord {
+    /// The highest term that has acquired the fence. It never falls.
+    pub term: u64,
+    /// Whether the cluster was restored or recovered since. Higher terms may have been lost then.
+    pub is_closed: bool,
+}
+wire_struct!(FenceRecord { term, is_closed });
+
+/// A key that differs, and that a rollback or an undo leaves as it is.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct KeptKey {
+    /// The key.
+    pub key: Bytes,
+    /// The reason: [`StateClass::Leased`], [`StateClass::Observed`] or [`StateClass::Control`].
+    pub class: StateClass,
+}
+wire_struct!(KeptKey { key, class });
+
+/// How many keys differ that a rollback or an undo leaves as they are, by class.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize)]
+pub struct KeptCounts {
+    /// See [`StateClass::Leased`].
+    pub leased: u64,
+    /// See [`StateClass::Observed`].
+    pub observed: u64,
+    /// See [`StateClass::Control`].
+    pub control: u64,
+}
+wire_struct!(KeptCounts { leased, observed, control });
+
+impl KeptCounts {
+    /// Counts one key of `class`.
+    ///
+    /// # Panics
+    /// If no key of this class is ever kept.
+    pub fn add(&mut self, class: StateClass) {
+        match class {
+            StateClass::Leased => self.leased += 1,
+            StateClass::Observed => self.observed += 1,
+            StateClass::Control => self.control += 1,
+            other => unreachable!("no key of the class {other:?} is kept"),
+        }
+    }
+
+    /// The sum of both counts.
+    #[must_use]
+    pub fn plus(self, other: Self) -> Self {
+        Self {
+            leased: self.leased + other.leased,
+            observed: self.observed + other.observed,
+            control: self.control + other.control,
+        }
+    }
+
+    /// The number of all these keys.
+    pub fn total(self) -> u64 {
+        self.leased + self.observed + self.control
+    }
+}
+
+impl std::fmt::Display for KeptCounts {
+    /// As in "1 key with a lease; 4 keys of tasks, workers or alerts".
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let parts = [
+            (self.leased, "with a lease"),
+            (self.observed, "of tasks, workers or alerts"),
+            (self.control, "of fences or cursors"),
+        ];
+        let parts = parts.into_iter().filter(|(keys, _)| *keys > 0);
+        let parts =
+            parts.map(|(keys, what)| format!("{keys} key{} {what}", if keys == 1 { "" } else { "s" }));
+        f.write_str(&parts.collect::<Vec<_>>().join("; "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_have_the_class_of_their_family_unless_they_are_leased() {
+        for (key, lease, class) in [
+            ("app/a", 0, StateClass::UserData),
+            ("_rk", 0, StateClass::UserData),
+            ("app/a", 7, StateClass::Leased),
+            ("_rk/o/service/1", 0, StateClass::Desired),
+            ("_rk/other", 0, StateClass::Observed),
+            ("_rk/f", 0, StateClass::Control),
+            ("_rk/f/scheduler", 0, StateClass::Control),
+        ] {
+            assert_eq!(StateClass::of_key(key.as_bytes(), lease), class, "{key}");
+        }
+    }
+
+    #[test]
+    fn one_prefix_covers_the_desired_state() {
+        for family in KeyFamily::ALL {
+            let is_covered = format!("{ORCHESTRATION_PREFIX}{}", family.name()).starts_with(DESIRED_PREFIX);
+            assert_eq!(is_covered, family.class() == StateClass::Desired, "{family:?}");
+        }
+    }
+}

@@ -1,7 +1,6 @@
 //! The typed layer on a real member: objects, tasks, and the rollback of a bad deployment. Other
 //! nodes can read all of it, but can't change it with raw key-value requests.
 
-use bytes::Bytes;
 use raft_kv_net::ClientCertificate;
 use raft_kv_net::pki::Identity;
 use raft_kv_orchestration::{

@@ -222,6 +222,7 @@ fn a_closed_fence_has_a_revision_that_no_leader_knows() {
     let (mut bench, _) = changed_twice(StateClass::Control);
     let restored = StateMachine::restore(bench.machine.store(), &restore::plan(false)).unwrap().unwrap();
     bench.reopen();
+    bench.term = restored.applied.term;
     assert_eq!(bench.get(FENCE, 0).unwrap().mod_revision, restored.revision);
     assert_eq!(bench.view(read::epoch).unwrap(), 2);
     assert!(bench.ask(fence(FENCE, 2)).is_err() && bench.ask(fence(FENCE, 3)).is_ok());

@@ -95,6 +95,8 @@ pub enum Function {
     Draft,
     /// Restores keys to their state at a rollback point.
     Rollback,
+    /// Restores the keys that one revision changed.
+    Undo,
     /// An operator removes the member with the ID `value`: `workload/membership`.
     Remove,
     /// A member joins; its ID is `value`.
@@ -195,6 +197,9 @@ pub struct Event {
     /// The revision that wrote the value which was read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub found_at: Option<i64>,
+    /// The lease of the key that a watcher received.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<i64>,
     /// The elements of the set, or the members that a fault affects.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub elements: Vec<SharedStr>,
@@ -219,6 +224,11 @@ pub struct Event {
     /// Data that only the workload's own checker interprets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<Detail>,
+}
+
+/// A key or a value as the history shows it. Bytes that are no text are escaped, and so stay different.
+pub fn text_of(bytes: &[u8]) -> String {
+    std::str::from_utf8(bytes).map_or_else(|_| bytes.escape_ascii().to_string(), str::to_owned)
 }
 
 /// Parses a history with one JSON event per line.
@@ -296,6 +306,11 @@ impl Event {
         let operator =
             matches!(self.f, F::Remove | F::Join | F::Backup | F::Restore | F::Evict | F::Visit | F::Token);
         self.kind == Kind::Ok && !look && !operator
+    }
+
+    /// Whether it belongs to a rollback or an undo without a prefix.
+    pub fn restores_all_keys(&self) -> bool {
+        matches!(self.f, Function::Rollback | Function::Undo) && self.key.as_deref() == Some("")
     }
 
     /// Deserializes `detail`.

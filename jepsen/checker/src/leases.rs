@@ -4,6 +4,7 @@
 //! - All its keys are deleted in one revision.
 //! - While a leader serves, they are deleted within a bounded time after expiry.
 //! - An expired lease never comes back.
+//! - No key of any workload comes back without the lease that it was written with.
 //!
 //! All times are from this process's monotonic clock.
 
@@ -37,7 +38,7 @@ pub fn check(history: &History) -> Verdict {
         let of = looks.entry(operation.invoke.key.as_deref()).or_default();
         of.extend(operation.done().map(|end| (operation.invoke, end)));
     }
-    let log = ChangeLog::of(history.events, LEASED);
+    let log = ChangeLog::of(history.events, "");
     for (id, lease) in &mut leases {
         for (invoke, end) in [Some(*id), None].iter().filter_map(|of| looks.get(of)).flatten() {
             lease.look(id, invoke, end);
@@ -45,7 +46,7 @@ pub fn check(history: &History) -> Verdict {
         lease.follow(&log);
     }
     let served = LeaderPeriods::of(history.events);
-    let (mut violations, mut ended, mut renewals) = (Vec::new(), 0, 0);
+    let (mut violations, mut ended, mut renewals) = (without_their_lease(&log), 0, 0);
     for (id, lease) in &leases {
         ended += usize::from(lease.gone.is_some());
         renewals += lease.renewals.len();
@@ -53,6 +54,22 @@ pub fn check(history: &History) -> Verdict {
     }
     let checked = format!("{} leases with {renewals} renewals, {ended} of them expired", leases.len());
     Verdict { property, checked, violations }
+}
+
+/// Finds values that were written with a lease, and later without one. No client does that.
+fn without_their_lease(log: &ChangeLog) -> Vec<String> {
+    let first = |key| {
+        let mut leased = BTreeSet::new();
+        let found = log.versions(key).iter().filter(|version| version.value.is_some()).find(|version| {
+            leased.extend((version.lease != 0).then_some(version.value));
+            version.lease == 0 && leased.contains(&version.value)
+        })?;
+        Some(format!(
+            "event {}: revision {} wrote {key} again, without its lease",
+            found.event, found.revision
+        ))
+    };
+    log.keys().filter_map(first).collect()
 }
 
 /// What the history shows of one lease.
@@ -195,7 +212,7 @@ impl LeaderPeriods {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::expect;
+    use crate::{expect, observed, observed_leased};
 
     /// One event: (time in tenths of a second, process, type, f, other fields).
     type Line<'a> = (u64, i64, &'a str, &'a str, &'a str);
@@ -268,6 +285,14 @@ mod tests {
         let new = (60, 3, "ok", "read", r#""revision":2,"term":2"#);
         let begin = (60, 3, "invoke", "read", r#""key":"x""#);
         after_grant(&[&serving[..24], &[begin, new], &serving[24..]].concat(), None);
+    }
+
+    #[test]
+    fn no_key_returns_without_its_lease() {
+        let after = |last| [observed_leased("k", "1", 2), observed("k", None, 3), last];
+        expect(check, &after(observed_leased("k", "1", 4)), None);
+        expect(check, &after(observed("k", Some("2"), 4)), None);
+        expect(check, &after(observed("k", Some("1"), 4)), Some("wrote k again, without its lease"));
     }
 
     #[test]

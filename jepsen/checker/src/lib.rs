@@ -5,6 +5,7 @@
 
 pub mod backup;
 pub mod bank;
+pub mod classes;
 pub mod cycles;
 pub mod durability;
 pub mod history;
@@ -50,7 +51,7 @@ static ALL: [Check; 16] = [
     (&[Function::Hash], replicas::check),
     (&[Function::Probe], recovery::check),
     (&[Function::Members], membership::check),
-    (&[Function::Rollback], rollback::check),
+    (&[Function::Rollback, Function::Undo], rollback::check),
     (&[Function::Restore, Function::Backup], backup::check),
     (&[Function::Evict, Function::Token, Function::Break], trust::check),
 ];
@@ -118,6 +119,12 @@ pub fn events_of(lines: &[impl AsRef<str>]) -> Vec<Event> {
 pub(crate) fn observed(key: &str, value: Option<&str>, revision: i64) -> String {
     let value = value.map_or_else(String::new, |value| format!(r#""value":"{value}","#));
     format!(r#""process":8,"type":"ok","f":"watch","key":"{key}",{value}"revision":{revision}"#)
+}
+
+/// The event of a watcher that received a put with the lease 7.
+#[cfg(test)]
+pub(crate) fn observed_leased(key: &str, value: &str, revision: i64) -> String {
+    observed(key, Some(value), revision) + r#","lease":7"#
 }
 
 /// Runs `check` and expects a violation that contains `expect`, or none.

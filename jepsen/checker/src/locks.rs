@@ -9,7 +9,7 @@ use std::collections::HashMap;
 
 use crate::Verdict;
 use crate::history::{Event, Function, History, Operation};
-use crate::log::ChangeLog;
+use crate::log::{ChangeLog, Version};
 use crate::workloads::{FENCED_LOCK, UNFENCED_LOCK, guarded_key, lock_key};
 
 /// Checks the fenced lock.
@@ -35,9 +35,15 @@ pub fn canary(history: &History) -> Verdict {
 fn check_lock(history: &History, prefix: &str, property: &'static str) -> Verdict {
     let (name, guarded) = (lock_key(prefix), guarded_key(prefix));
     let log = ChangeLog::of(history.events, prefix);
-    let observed =
-        log.versions(&guarded).iter().filter_map(|version| Some((version.value?, version.revision)));
-    let observed: HashMap<&str, i64> = observed.collect();
+    // Of the versions with the same value, the first one remains.
+    let observed = log.versions(&guarded).iter().rev();
+    let observed: HashMap<&str, i64> =
+        observed.filter_map(|version| Some((version.value?, version.revision))).collect();
+    // Rollbacks and undos of all keys delete the register or repeat a value, and need no lock.
+    let restores = history.events.iter().any(Event::restores_all_keys);
+    let is_first = |version: &Version| version.value.is_some_and(|value| observed[value] == version.revision);
+    let writes: Vec<&Version> =
+        log.versions(&guarded).iter().filter(|it| !restores || is_first(it)).collect();
     let mut violations = Vec::new();
     let (mut holders, mut rejected) = (0, 0);
     for operation in &history.operations {
@@ -55,7 +61,7 @@ fn check_lock(history: &History, prefix: &str, property: &'static str) -> Verdic
     }
     // This includes writes whose client did not learn the outcome.
     let mut highest = 0;
-    for write in log.versions(&guarded) {
+    for write in &writes {
         let token = write.value.and_then(|value| value.split(' ').next()?.parse().ok()).unwrap_or(0);
         let holder = log.at(&name, write.revision).map(|lock| lock.create);
         if holder != Some(token) || token < highest {
@@ -67,7 +73,7 @@ fn check_lock(history: &History, prefix: &str, property: &'static str) -> Verdic
         }
         highest = highest.max(token);
     }
-    let writes = log.versions(&guarded).len();
+    let writes = writes.len();
     let checked = format!("{writes} writes by {holders} holders; {rejected} were rejected");
     Verdict { property, checked, violations }
 }
@@ -110,6 +116,14 @@ mod tests {
         check_with(&[(2, 3), (2, 6)], &[], Some("from holder 2 while 5 held it"));
         check_with(&[(2, 4)], &[], Some("while no client held it"));
         check_with(&[(5, 6), (2, 7)], &[], Some("5 had already written"));
+    }
+
+    #[test]
+    fn a_rollback_of_all_keys_may_repeat_a_write() {
+        let rollback = [r#""process":1,"type":"invoke","f":"rollback","key":"""#];
+        check_with(&[(2, 3), (5, 6), (2, 7)], &rollback, None);
+        check_with(&[(5, 6), (2, 7)], &rollback, Some("5 had already written"));
+        check_with(&[(2, 3), (5, 6), (2, 7)], &[], Some("5 had already written"));
     }
 
     #[test]

@@ -16,6 +16,8 @@ pub struct Version<'a> {
     pub version: i64,
     /// `None` if it was deleted.
     pub value: Option<&'a str>,
+    /// Its lease; 0 for none.
+    pub lease: i64,
     /// When a watcher first received this change, in nanoseconds.
     pub observed: u64,
     /// The index of that event.
@@ -42,13 +44,13 @@ impl<'a> ChangeLog<'a> {
             }
         }
         let mut log = Self::default();
-        for ((revision, key), Event { index: event, time: observed, value, .. }) in observed {
-            let (value, observed, event) = (value.as_deref(), *observed, *event);
+        for ((revision, key), Event { index: event, time: observed, value, lease, .. }) in observed {
+            let (value, lease, observed, event) = (value.as_deref(), lease.unwrap_or(0), *observed, *event);
             let versions = log.keys.entry(key).or_default();
             let before = versions.last().filter(|version| version.value.is_some());
             let create = before.map_or(revision, |version| version.create);
             let version = if value.is_some() { before.map_or(0, |version| version.version) + 1 } else { 0 };
-            versions.push(Version { revision, create, version, value, observed, event });
+            versions.push(Version { revision, create, version, value, lease, observed, event });
             log.revisions.entry(revision).or_default().push(key);
         }
         log

@@ -1,59 +1,69 @@
-//! Checks that a rollback creates one revision that changes exactly the keys below its prefix which
-//! differ from the rollback point. The watch events show what it changed.
+//! Checks that a rollback or an undo creates one revision that changes exactly the keys below its
+//! prefix which differ, and which it may restore. The watch events show what it changed.
+//!
+//! A rollback restores data and desired state. An undo restores only data, and overwrites no later
+//! change. Both leave a key alone that has a lease, or had one in the version to restore.
 
 use std::collections::BTreeMap;
 
 use crate::Verdict;
+use crate::classes::KeyClass;
 use crate::history::{Event, Function, History};
 use crate::log::ChangeLog;
 use crate::workloads::RollbackDetail;
 
-/// Sorts after every key that begins with a prefix.
-const BEHIND: char = '~';
-
 /// Runs the check.
 pub fn check(history: &History) -> Verdict {
     let log = ChangeLog::of(history.events, "");
-    let (mut violations, mut done, mut keys) = (Vec::new(), 0, 0);
-    for event in history.done(Function::Rollback) {
-        done += 1;
-        match check_rollback(&log, event) {
-            Ok(changed) => keys += changed,
+    let (mut violations, mut keys, mut kept) = (Vec::new(), 0, 0);
+    for event in history.done(Function::Rollback).chain(history.done(Function::Undo)) {
+        match check_one(&log, event) {
+            Ok(counts) => (keys, kept) = (keys + counts.0, kept + counts.1),
             Err(why) => violations.push(format!("{}: {why}", event.name())),
         }
     }
-    let checked = format!("{done} rollbacks of {keys} keys");
-    Verdict { property: "rollbacks change exactly what differs", checked, violations }
+    let [rollbacks, undos] = [Function::Rollback, Function::Undo].map(|f| history.done(f).count());
+    let checked =
+        format!("{rollbacks} rollbacks and {undos} undos, which restored {keys} keys and kept {kept}");
+    Verdict { property: "rollbacks and undos restore exactly what they may", checked, violations }
 }
 
-/// Checks one rollback; returns how many keys it changed.
-fn check_rollback(log: &ChangeLog, event: &Event) -> Result<usize, String> {
+/// Checks one rollback or undo. Returns how many keys it changed, and how many it left different.
+fn check_one(log: &ChangeLog, event: &Event) -> Result<(usize, usize), String> {
     let RollbackDetail { to, events } = event.detail()?;
-    let revision = event.revision.ok_or("the rollback has no revision")?;
-    let prefix = event.key.as_deref().unwrap_or_default();
-    // A rollback without differences creates no revision, so the newest revision is compared.
+    let revision = event.revision.ok_or("it has no revision")?;
+    let (prefix, is_undo) = (event.key.as_deref().unwrap_or_default(), event.f == Function::Undo);
+    // Without differences no revision is created, so the newest revision is compared.
     let before = if events == 0 { revision } else { revision - 1 };
-    let at = |revision| -> BTreeMap<&str, &str> {
-        let keys = log.range(prefix, &format!("{prefix}{BEHIND}"), revision).into_iter();
-        keys.filter_map(|(key, version)| Some((key, version.value?))).collect()
-    };
-    let (then, now) = (at(to), at(before));
-    let mut differ: BTreeMap<&str, Option<&str>> = BTreeMap::new();
-    differ
-        .extend(then.iter().filter(|(key, value)| now.get(*key) != Some(value)).map(|(k, v)| (*k, Some(*v))));
-    differ.extend(now.keys().filter(|key| !then.contains_key(*key)).map(|key| (*key, None)));
+    let keys: Vec<&str> =
+        if is_undo { log.changes(to + 1).into_keys().collect() } else { log.keys().collect() };
+    let (mut differ, mut kept) = (BTreeMap::new(), 0);
+    for key in keys.into_iter().filter(|key| key.starts_with(prefix)) {
+        let value = |revision| log.at(key, revision).and_then(|version| version.value);
+        let lease = [to, before].iter().find_map(|at| log.at(key, *at).filter(|version| version.lease != 0));
+        match KeyClass::of(key, lease.map_or(0, |version| version.lease)) {
+            KeyClass::Desired if is_undo => return Err(format!("it undid a change of the object {key}")),
+            _ if value(to) == value(before) => {}
+            KeyClass::Data if is_undo && value(to + 1) != value(before) => {
+                return Err(format!("it overwrote a later change of {key}"));
+            }
+            KeyClass::Data | KeyClass::Desired => drop(differ.insert(key, value(to))),
+            KeyClass::Observed | KeyClass::Leased | KeyClass::Control => kept += 1,
+        }
+    }
     if events == 0 {
         return match differ.keys().next() {
-            None => Ok(0),
+            None => Ok((0, kept)),
             Some(key) => Err(format!("it found no difference at {revision}, but {key} differs from {to}")),
         };
     }
     let observed = log.changes(revision);
     if let Some(key) = differ.keys().chain(observed.keys()).find(|key| differ.get(*key) != observed.get(*key))
     {
-        let (was, is) = (differ.get(key), observed.get(key));
+        let expected = differ.get(key).map_or("stay".to_owned(), |value| format!("become {value:?}"));
         return Err(format!(
-            "revision {revision} rolls {prefix} back to {to}: {key} should become {was:?}, but watchers received {is:?}"
+            "revision {revision} returns {prefix:?} to {to}: {key} should {expected}, but watchers received {:?}",
+            observed.get(key)
         ));
     }
     if usize::try_from(events) != Ok(observed.len()) {
@@ -62,12 +72,12 @@ fn check_rollback(log: &ChangeLog, event: &Event) -> Result<usize, String> {
             observed.len()
         ));
     }
-    Ok(observed.len())
+    Ok((observed.len(), kept))
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::{expect, observed};
+    use crate::{expect, observed, observed_leased};
 
     fn check(changes: &[(&str, Option<&str>)], events: i64, violation: Option<&str>) {
         let before =
@@ -89,9 +99,52 @@ mod tests {
         check(&good, 3, None);
         check(&good, 2, Some("reported 2"));
         check(&good[..2], 2, Some("z/c should become"));
-        check(&[&good[..], &[("y", None)]].concat(), 4, Some("y should become None"));
+        check(&[&good[..], &[("y", None)]].concat(), 4, Some("y should stay"));
         check(&[("z/a", Some("3")), good[1], good[2]], 3, Some("z/a should become"));
         check(&[], 0, Some("found no difference"));
+    }
+
+    /// Revision 9 returns all keys to revision 2. `before` are the changes up to then.
+    fn check_all(f: &str, before: &[String], changes: &[(&str, Option<&str>)], violation: Option<&str>) {
+        let mut lines = before.to_vec();
+        lines.extend(changes.iter().map(|(key, value)| observed(key, *value, 9)));
+        let detail = format!(r#"{{"to":2,"events":{}}}"#, changes.len());
+        lines.push(format!(r#""process":1,"type":"ok","f":"{f}","key":"","revision":9,"detail":{detail}"#));
+        expect(super::check, &lines, violation);
+    }
+
+    #[test]
+    fn leased_keys_tasks_and_fences_stay() {
+        let plain = |key, value, revision| observed(key, Some(value), revision);
+        for (key, then, now) in [
+            ("released", observed_leased("released", "1", 2), observed("released", None, 3)),
+            ("held", plain("held", "1", 2), observed_leased("held", "2", 3)),
+            ("_rk/s/t", plain("_rk/s/t", "1", 2), plain("_rk/s/t", "2", 3)),
+            ("_rk/f/m", plain("_rk/f/m", "1", 2), plain("_rk/f/m", "2", 3)),
+        ] {
+            let before = [then, now, plain("a", "2", 3)];
+            for f in ["rollback", "undo"] {
+                check_all(f, &before, &[("a", None)], None);
+                check_all(f, &before, &[("a", None), (key, Some("1"))], Some(&format!("{key} should stay")));
+            }
+        }
+    }
+
+    #[test]
+    fn only_a_rollback_restores_objects() {
+        let before = [observed("_rk/o/s/1", Some("1"), 3), observed("_rk/oi/n/s/1", Some("1"), 3)];
+        let both = [("_rk/o/s/1", None), ("_rk/oi/n/s/1", None)];
+        check_all("rollback", &before, &both, None);
+        check_all("rollback", &before, &both[..1], Some("_rk/oi/n/s/1 should become None"));
+        check_all("undo", &before, &both, Some("undid a change of the object"));
+    }
+
+    #[test]
+    fn an_undo_keeps_later_changes() {
+        let before = |later| [observed("a", Some("1"), 3), observed(later, Some("2"), 4)];
+        check_all("undo", &before("b"), &[("a", None)], None);
+        check_all("undo", &before("b"), &[("a", None), ("b", None)], Some("b should stay"));
+        check_all("undo", &before("a"), &[("a", None)], Some("overwrote a later change of a"));
     }
 
     #[test]

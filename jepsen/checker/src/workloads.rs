@@ -41,10 +41,10 @@ pub fn guarded_key(prefix: &str) -> String {
 /// A key of the restored cluster: key, value, create revision, modification revision and version.
 pub type RestoredKey = (String, String, i64, i64, i64);
 
-/// The result of a rollback.
+/// The result of a rollback or an undo.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RollbackDetail {
-    /// The revision that was restored.
+    /// The revision that was restored. For an undo, it is the one before the undone revision.
     pub to: i64,
     /// Number of changed keys.
     pub events: i64,

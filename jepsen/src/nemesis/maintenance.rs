@@ -12,7 +12,7 @@ use super::Action::{Each, Once};
 use super::{Fault, FaultContext, Impact, Targets};
 use crate::checker::workloads::RestoredKey;
 use crate::cluster::DedicatedResources;
-use crate::history::{Detail, Event, Function};
+use crate::history::{Detail, Event, Function, text_of};
 
 const COMPACT: Fault = Fault {
     name: "compact",
@@ -126,7 +126,7 @@ fn restore(context: &mut FaultContext) -> Result<(), String> {
 /// Converts a JSON key. Invalid UTF-8 is replaced in the same way as in watch events.
 fn row(kv: &Value) -> Result<RestoredKey, String> {
     let text = |name: &str| match kv[format!("{name}_base64")].as_str() {
-        Some(bytes) => Some(String::from_utf8_lossy(&STANDARD.decode(bytes).ok()?).into_owned()),
+        Some(bytes) => Some(text_of(&STANDARD.decode(bytes).ok()?)),
         None => kv[name].as_str().map(str::to_owned),
     };
     let number = |name: &str| kv[name].as_i64();
@@ -199,7 +199,7 @@ mod tests {
         let kv = serde_json::json!({"key":"a","value":"b","create_revision":2,"mod_revision":4,"version":3});
         assert_eq!(row(&kv), Ok(("a".to_owned(), "b".to_owned(), 2, 4, 3)));
         let kv = serde_json::json!({"key":"a","value_base64":"Yf8=","create_revision":2,"mod_revision":4,"version":3});
-        assert_eq!(row(&kv).unwrap().1, String::from_utf8_lossy(b"a\xff"));
+        assert_eq!(row(&kv).unwrap().1, text_of(b"a\xff"));
         assert!(row(&serde_json::json!({"key":"a"})).is_err());
     }
 }

@@ -24,7 +24,7 @@ pub use clients::RunningClients;
 pub use definition::{BoxFuture, FinalCheck, RunSize, Runner, Workload};
 
 /// Every workload, in the order of `--help`.
-pub static ALL: [&Workload; 14] = [
+pub static ALL: [&Workload; 15] = [
     &register::WORKLOAD,
     &append::WORKLOAD,
     &set::WORKLOAD,
@@ -38,6 +38,7 @@ pub static ALL: [&Workload; 14] = [
     &probe::WORKLOAD,
     &replicas::WORKLOAD,
     &rollback::WORKLOAD,
+    &rollback::OF_ALL_KEYS,
     &membership::WORKLOAD,
 ];
 

@@ -1,13 +1,14 @@
-//! Writes and deletes a few keys, and sometimes rolls them back to a rollback point.
+//! Writes and deletes a few keys, some of them with a lease. Sometimes it undoes a change, or rolls the
+//! keys back to a rollback point. The workload `rollback-all` does the same to the keys of all others.
 //!
-//! `draft` has no detail. `rollback` has the prefix as `key` and, at the end, the revision that it
-//! created and a [`RollbackDetail`].
+//! `draft` has no detail. `rollback` and `undo` have the prefix as `key` and, at the end, the revision
+//! that they created and a [`RollbackDetail`].
 
 use std::time::{Duration, SystemTime};
 
-use raft_kv::{Client, DeleteRequest, Error, NewPoint, PutRequest, Unknown};
+use raft_kv::{Client, DeleteRequest, Error, KeyRange, NewPoint, PutRequest, UndoRequest, Unknown};
 use rand::Rng;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{RecordingClient, Runner, Workload};
 use crate::checker::workloads::RollbackDetail;
@@ -16,10 +17,24 @@ use crate::history::{Detail, Event, Function};
 /// See the module documentation.
 pub static WORKLOAD: Workload = Workload {
     name: "rollback",
-    about: "Rollbacks of a few keys, and their undo",
+    about: "Rollbacks and undos of a few keys",
     prefix: PREFIX,
     runner: Runner::Clients(|client| Box::pin(run(client))),
-    minimum: |run| vec![(Function::Draft, run.seconds), (Function::Rollback, run.seconds / 10)],
+    minimum: |run| {
+        let rare = run.seconds / 10;
+        vec![(Function::Draft, run.seconds), (Function::Rollback, rare), (Function::Undo, rare)]
+    },
+    final_check: None,
+};
+
+/// Rollbacks and undos without a prefix. The checks of registers, lists, sets, ranges and accounts do not
+/// expect their keys to return.
+pub static OF_ALL_KEYS: Workload = Workload {
+    name: "rollback-all",
+    about: "Rollbacks and undos of all keys; not with register, append, set, ranges or bank",
+    prefix: "",
+    runner: Runner::Single(|state| Box::pin(run_on_all(state.client(0, false)))),
+    minimum: |run| vec![(Function::Rollback, run.seconds / 10)],
     final_check: None,
 };
 
@@ -35,6 +50,14 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// Rollback points expire after this time, in case their client did not get a
 /// response.
 const LIFE: Duration = Duration::from_secs(60);
+/// TTL of the lease of a key.
+const TTL: Duration = Duration::from_secs(2);
+/// Number of undos between creating a rollback point and rolling all keys back, and the pause before
+/// each. In that time locks change their holders, and tasks their states.
+const UNDOS: u32 = 8;
+const PAUSE: Duration = Duration::from_millis(150);
+/// An undo of all keys chooses one of this many revisions, the newest ones.
+const RECENT: i64 = 10;
 
 async fn run(mut client: RecordingClient) {
     let mut count = 0;
@@ -47,22 +70,47 @@ async fn run(mut client: RecordingClient) {
                 return;
             }
             let value = format!("{}-{count}-{write}", client.process());
-            draft(&mut client, value).await;
+            let written = draft(&mut client, value).await;
             client.think().await;
+            if let Some(revision) = written.filter(|_| client.rng().random_bool(0.2)) {
+                undo(&mut client, revision, FEW).await;
+            }
         }
         if !made {
             continue;
         }
-        let undo = back(&mut client, point.clone()).await;
-        if let Some(undo) = undo.filter(|_| client.rng().random_bool(0.5)) {
+        let before = back(&mut client, &point, FEW).await;
+        if let Some(before) = before.filter(|_| client.rng().random_bool(0.5)) {
             let value = format!("{}-{count}-undone", client.process());
             draft(&mut client, value).await;
-            back(&mut client, undo).await;
+            back(&mut client, &before, FEW).await;
         }
-        if let Some(connection) = client.connection().await {
-            // If this fails, the point expires.
-            let _ = connection.point_remove(&point).await;
+        remove(&mut client, &point).await;
+    }
+}
+
+async fn run_on_all(mut client: RecordingClient) {
+    let mut count = 0;
+    while !client.is_over() {
+        count += 1;
+        let point = format!("jepsen-all-{count}");
+        let made = make(&mut client, &point).await;
+        for _ in 0..UNDOS {
+            sleep(PAUSE).await;
+            let revision = client.state().recorder.last_revision() - client.rng().random_range(0..RECENT);
+            undo(&mut client, revision, "").await;
         }
+        if made {
+            back(&mut client, &point, "").await;
+            remove(&mut client, &point).await;
+        }
+    }
+}
+
+async fn remove(client: &mut RecordingClient, point: &str) {
+    if let Some(connection) = client.connection().await {
+        // If this fails, the point expires.
+        let _ = connection.point_remove(point).await;
     }
 }
 
@@ -72,33 +120,44 @@ async fn make(client: &mut RecordingClient, point: &str) -> bool {
     connection.point_create(point, NewPoint::default().expires(expires)).await.is_ok()
 }
 
-async fn draft(client: &mut RecordingClient, value: String) {
+/// Returns the revision of the change.
+async fn draft(client: &mut RecordingClient, value: String) -> Option<i64> {
     let key = format!("{FEW}{:02}", client.rng().random_range(0..KEYS));
-    let delete = client.rng().random_bool(0.3);
+    let (delete, leased) = (client.rng().random_bool(0.3), client.rng().random_bool(0.1));
     let invoke = Event::new(Function::Draft).with_key(key.as_str());
     let operation = async |connection: Client| {
         if delete {
             return Ok((connection.delete_with(DeleteRequest::key(key)).await?.0, ()));
         }
-        Ok((connection.put_with(PutRequest::new(key, value)).await?.0, ()))
+        let lease = if leased { connection.lease_grant(TTL).await? } else { 0 };
+        Ok((connection.put_with(PutRequest::new(key, value).with_lease(lease)).await?.0, ()))
     };
-    client.operate(invoke, operation, |_, ()| {}).await;
+    client.operate(invoke, operation, |_, ()| {}).await?.revision
+}
+
+fn detail(to: i64, events: u64) -> Option<Detail> {
+    Some(Detail::new(&RollbackDetail { to, events: events.cast_signed() }))
+}
+
+async fn undo(client: &mut RecordingClient, revision: i64, prefix: &'static str) {
+    let request = UndoRequest::new(revision).range(KeyRange::prefix(prefix));
+    let answer = |end: &mut Event, keys| end.detail = detail(revision - 1, keys);
+    let invoke = Event::new(Function::Undo).with_key(prefix);
+    client.operate(invoke, async |connection: Client| connection.undo(request).await, answer).await;
 }
 
 /// Returns the rollback point that undoes it.
-async fn back(client: &mut RecordingClient, point: String) -> Option<String> {
-    let invoke = Event::new(Function::Rollback).with_key(FEW);
-    let mut undo = None;
+async fn back(client: &mut RecordingClient, point: &str, prefix: &'static str) -> Option<String> {
+    let invoke = Event::new(Function::Rollback).with_key(prefix);
+    let mut before = None;
     let operation = async |connection: Client| {
-        let done = timeout(TIMEOUT, connection.rollback(&point, Some(FEW.into()))).await;
-        done.unwrap_or(Err(Error::Unknown(Unknown::Deadline)))
+        let done = timeout(TIMEOUT, connection.rollback(point, (!prefix.is_empty()).then(|| prefix.into())));
+        done.await.unwrap_or(Err(Error::Unknown(Unknown::Deadline)))
     };
     let answer = |end: &mut Event, done: raft_kv::RollbackResult| {
-        end.revision = Some(done.revision);
-        let events = i64::try_from(done.events).unwrap_or(i64::MAX);
-        end.detail = Some(Detail::new(&RollbackDetail { to: done.to, events }));
-        undo = done.undo;
+        (end.revision, end.detail) = (Some(done.revision), detail(done.to, done.events));
+        before = done.undo;
     };
     client.operate(invoke, operation, answer).await;
-    undo
+    before
 }

@@ -8,7 +8,7 @@ use raft_kv::{Client, EventKind, KeyRange, RevisionEvents, WatchBatch, WatchRequ
 use tokio::time::{sleep, timeout};
 
 use super::{RunState, Runner, Workload};
-use crate::history::{Event, Function, Kind};
+use crate::history::{Event, Function, Kind, text_of};
 
 /// See the module documentation.
 pub static WORKLOAD: Workload = Workload {
@@ -114,12 +114,12 @@ async fn run(mut watcher: Watcher) {
 
 fn tell(state: &RunState, event: &Event, change: &RevisionEvents) {
     for one in &change.events {
-        let value = || String::from_utf8_lossy(&one.kv.value).into();
         state.recorder.record(Event {
             kind: Kind::Ok,
-            key: Some(String::from_utf8_lossy(&one.kv.key).into()),
+            key: Some(text_of(&one.kv.key).into()),
             // A deleted key has no value.
-            value: (one.kind == EventKind::Put).then(value),
+            value: (one.kind == EventKind::Put).then(|| text_of(&one.kv.value).into()),
+            lease: (one.kv.lease != 0).then_some(one.kv.lease),
             found_at: Some(one.kv.mod_revision),
             revision: Some(change.revision),
             ..event.clone()

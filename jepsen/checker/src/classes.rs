@@ -1,0 +1,33 @@
+//! The classes of keys, as the documentation defines them. They are repeated here, so that a mistake
+//! in the store's own table is found.
+
+/// The key of the store's own fence, with which those of all others begin.
+pub const FENCES: &str = "_rk/f";
+
+/// What a key is for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum KeyClass {
+    /// A key of a user.
+    Data,
+    /// An object of an orchestrator, or an index of objects.
+    Desired,
+    /// Tasks, workers and alerts.
+    Observed,
+    /// Any key with a lease.
+    Leased,
+    /// Fences, cursors and the session key.
+    Control,
+}
+
+impl KeyClass {
+    /// The class of a key that is attached to `lease`; 0 for none.
+    pub fn of(key: &str, lease: i64) -> Self {
+        match key.strip_prefix("_rk/").and_then(|rest| rest.split('/').next()) {
+            _ if lease != 0 => Self::Leased,
+            None => Self::Data,
+            Some("o" | "oi") => Self::Desired,
+            Some("f" | "k" | "q") => Self::Control,
+            Some(_) => Self::Observed,
+        }
+    }
+}

@@ -4,6 +4,7 @@ mod directory;
 mod operator;
 mod replacement;
 mod resources;
+mod restored;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,15 +13,19 @@ use std::time::Duration;
 
 pub use directory::MemberDirectory;
 use raft_kv::Client;
+pub use restored::RestoredCluster;
 use test_kit::{LIMIT, Process, Signal, await_voters, free_addr, string_field};
 
 use crate::clock::Clock;
 use crate::disk::Disk;
 use crate::limits::CgroupLimit;
-use crate::network::{Network, PORT};
+use crate::network::{ETCD_PORT, Network, PORT};
 
 /// The environment variable with a join token.
 const TOKEN: &str = "RAFT_KV_TOKEN";
+
+/// With these options, a silent worker is down within one fault.
+const SHORT_HEARTBEAT: &[&str] = &["--worker-heartbeat", "1s"];
 
 /// One member of the cluster.
 #[derive(Debug, Default)]
@@ -78,6 +83,8 @@ pub struct Cluster {
     members: Vec<Member>,
     /// Whether members listen for etcd clients.
     etcd: bool,
+    /// Options of `raft-kv start` for every start of a member.
+    options: &'static [&'static str],
     /// What each member has to itself.
     resources: DedicatedResources,
     /// Set if each member has its own network namespace.
@@ -122,10 +129,11 @@ impl Cluster {
     /// # Errors
     /// A member did not start. The error includes the end of its log.
     pub fn start(binary: &Path, dir: &Path, nodes: usize) -> Result<Self, String> {
-        Self::start_cluster(binary, dir, nodes, false, DedicatedResources::default())
+        Self::start_cluster(binary, dir, nodes, false, &[], DedicatedResources::NONE)
     }
 
-    /// Like [`start`](Self::start), with the dedicated resources that the planned faults need.
+    /// Like [`start_with_etcd`](Self::start_with_etcd), with the dedicated resources that the planned
+    /// faults need. Workers send a heartbeat every second.
     ///
     /// # Errors
     /// See [`start`](Self::start). Also fails if the machine lacks a resource.
@@ -135,7 +143,7 @@ impl Cluster {
         nodes: usize,
         resources: DedicatedResources,
     ) -> Result<Self, String> {
-        Self::start_cluster(binary, dir, nodes, false, resources)
+        Self::start_cluster(binary, dir, nodes, true, SHORT_HEARTBEAT, resources)
     }
 
     /// Like [`start`](Self::start), with an etcd client listener on every member, each on its own
@@ -144,7 +152,7 @@ impl Cluster {
     /// # Errors
     /// See [`start`](Self::start).
     pub fn start_with_etcd(binary: &Path, dir: &Path, nodes: usize) -> Result<Self, String> {
-        Self::start_cluster(binary, dir, nodes, true, DedicatedResources::default())
+        Self::start_cluster(binary, dir, nodes, true, &[], DedicatedResources::NONE)
     }
 
     fn start_cluster(
@@ -152,6 +160,7 @@ impl Cluster {
         dir: &Path,
         nodes: usize,
         etcd: bool,
+        options: &'static [&'static str],
         resources: DedicatedResources,
     ) -> Result<Self, String> {
         if !binary.is_file() {
@@ -164,6 +173,7 @@ impl Cluster {
             dir: dir.to_owned(),
             members: Vec::new(),
             etcd,
+            options,
             resources,
             network,
             directory: None,
@@ -173,7 +183,7 @@ impl Cluster {
         let first = cluster.add(&[], "")?;
         cluster.await_serving(first)?;
         // Workloads also use rollback points, checksums and tasks.
-        let files = cluster.client_files();
+        let files = cluster.directory().client_files();
         cluster.run_json(0, &["cert", "issue", "jepsen", "--admin", "--out", &files.to_string_lossy()])?;
         if nodes > 1 {
             let token = cluster.join_token(0)?;
@@ -237,12 +247,8 @@ impl Cluster {
         if let Some(directory) = &self.directory {
             return directory.clone();
         }
-        let members = self.members.iter().map(|m| (m.name.clone(), m.addr.clone(), m.id.clone()));
-        MemberDirectory::new(&self.client_files(), members)
-    }
-
-    fn client_files(&self) -> PathBuf {
-        self.dir.join("client")
+        let members = self.members.iter().map(|m| [&m.name, &m.addr, &m.etcd_addr, &m.id].map(String::clone));
+        MemberDirectory::new(&self.binary, &self.dir, members)
     }
 
     /// A client connected to these members; the first one is preferred.
@@ -386,11 +392,13 @@ impl Cluster {
     fn add(&mut self, options: &[&str], token: &str) -> Result<usize, String> {
         let index = self.members.len();
         let name = format!("n{}", index + 1);
-        let addr = match &mut self.network {
-            Some(network) => format!("{}:{PORT}", network.member_address(index)?),
-            None => free_addr()?.to_string(),
+        let host = self.network.as_mut().map(|network| network.member_address(index)).transpose()?;
+        let address = |port: u16| match &host {
+            Some(host) => Ok(format!("{host}:{port}")),
+            None => free_addr().map(|addr| addr.to_string()),
         };
-        let etcd_addr = if self.etcd { free_addr()?.to_string() } else { "off".to_owned() };
+        let addr = address(PORT)?;
+        let etcd_addr = if self.etcd { address(ETCD_PORT)? } else { "off".to_owned() };
         let file = |suffix: &str| self.dir.join(format!("{name}{suffix}"));
         let disk = self.resources.disks.then(|| Disk::new(&file(".ext4"), &file("-disk"))).transpose()?;
         let clock = self.resources.clocks.then(|| Clock::new(&file(".clock"))).transpose()?;
@@ -422,7 +430,7 @@ impl Cluster {
         if member.is_running() {
             return Err(format!("{} is already running", member.name));
         }
-        command.arg("--json").arg("--data-dir").arg(&member.data_dir);
+        command.args(self.options).arg("--json").arg("--data-dir").arg(&member.data_dir);
         member.process = Some(Process::start_in(&self.dir, &member.name, &command)?);
         Ok(())
     }

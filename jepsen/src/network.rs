@@ -17,6 +17,8 @@ use crate::link_conditions::{Link, LinkConditions};
 
 /// The port of every member; each has its own address.
 pub const PORT: u16 = 2380;
+/// Its port for gRPC.
+pub const ETCD_PORT: u16 = 2379;
 /// A MAC address that no interface has.
 const UNREACHABLE_MAC: &str = "02:00:00:00:00:01";
 /// The MAC address of the bridge. Packets sent to it are routed by this process's network

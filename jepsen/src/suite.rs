@@ -75,6 +75,14 @@ pub const SUITES: &[Suite] = &[
         workload: "register,set,rollback",
     },
     Suite {
+        name: "features",
+        about: "locks, tasks, workers, fences, a feed and an archive meet rollbacks of all keys, and restores",
+        nodes: "3",
+        witness: false,
+        nemesis: "kill,kill-leader,kill-all,pause-leader,isolate-leader,rotate-ca,rotate-tokens,evict,compact",
+        workload: "lease,lock,tasks,workers,managers,rollback,rollback-all,feed,archive",
+    },
+    Suite {
         name: "witness",
         about: "two members and a witness crash, lose power, or can't reach each other",
         nodes: "2",

@@ -1,13 +1,15 @@
 //! Checks that a cluster restored from a backup has exactly the keys of the backup's revision,
-//! according to the watchers of the original cluster. A backup must also contain everything
-//! acknowledged before it was requested.
+//! according to the watchers of the original cluster. They keep their leases, and end with them. Only the
+//! fences change, because they are closed. A backup must also contain everything acknowledged before it
+//! was requested.
 
 use std::collections::BTreeMap;
 
 use crate::Verdict;
+use crate::classes::{FENCES, KeyClass};
 use crate::history::{Event, Function, History};
 use crate::log::ChangeLog;
-use crate::workloads::RestoredKey;
+use crate::workloads::RestoreDetail;
 
 /// Runs the check.
 pub fn check(history: &History) -> Verdict {
@@ -37,35 +39,46 @@ pub fn check(history: &History) -> Verdict {
 
 /// Compares one restored cluster with the original; returns its number of keys.
 fn check_restore(log: &ChangeLog, event: &Event) -> Result<usize, String> {
-    let rows: Vec<RestoredKey> = event.detail()?;
+    if let Some(error) = &event.error {
+        return Err(format!("the restore failed: {error}"));
+    }
+    let RestoreDetail { keys, outliving, .. } = event.detail()?;
     let revision = event.found_at.ok_or("the backup has no revision")?;
-    let is: BTreeMap<&str, _> = rows
+    let is: BTreeMap<&str, _> = keys
         .iter()
-        .map(|(key, value, create, at, version)| (key.as_str(), (value.as_str(), *create, *at, *version)))
-        .collect();
-    let was: BTreeMap<&str, _> = log
-        .keys()
-        .filter_map(|key| {
-            log.at(key, revision)
-                .map(|it| (key, (it.value.unwrap_or_default(), it.create, it.revision, it.version)))
+        .map(|(key, value, create, at, version, lease)| {
+            (key.as_str(), (value.as_str(), *create, *at, *version, *lease))
         })
         .collect();
-    match was.keys().chain(is.keys()).find(|key| was.get(*key) != is.get(*key)) {
-        None => Ok(rows.len()),
-        Some(key) => Err(format!(
-            "{key} was {:?} at revision {revision}, but was restored as {:?}",
-            was.get(key),
-            is.get(key)
-        )),
+    let original = |key| {
+        let it = log.at(key, revision)?;
+        Some((key, (it.value?, it.create, it.revision, it.version, it.lease)))
+    };
+    let was: BTreeMap<&str, _> = log.keys().filter_map(original).collect();
+    let is_right = |key: &str| match (was.get(key), is.get(key)) {
+        (Some(was), Some(is)) if key.starts_with(FENCES) => is.2 > revision && is.0 != was.0,
+        (was, is) => was == is,
+    };
+    if let Some(key) = was.keys().chain(is.keys()).find(|key| !is_right(key)) {
+        let (was, is) = (was.get(key), is.get(key));
+        let class = KeyClass::of(key, was.or(is).map_or(0, |it| it.4));
+        return Err(format!(
+            "{class:?}: {key} was {was:?} at revision {revision}, but was restored as {is:?}"
+        ));
+    }
+    match outliving.first() {
+        Some(key) => Err(format!("{key} has outlived its lease in the restored cluster")),
+        None => Ok(keys.len()),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use crate::{expect, observed};
+    use crate::{expect, observed, observed_leased};
 
     fn check(rows: &str, violation: Option<&str>) {
-        let restore = format!(r#""process":1,"type":"ok","f":"restore","found_at":4,"detail":[{rows}]"#);
+        let restore =
+            format!(r#""process":1,"type":"ok","f":"restore","found_at":4,"detail":{{"keys":[{rows}]}}"#);
         let lines = [
             observed("a", Some("1"), 2),
             observed("b", Some("2"), 3),
@@ -78,10 +91,31 @@ mod tests {
 
     #[test]
     fn a_restored_backup_has_the_original_keys() {
-        check(r#"["a","3",2,4,2],["b","2",3,3,1]"#, None);
-        check(r#"["b","2",3,3,1]"#, Some("restored as None"));
-        check(r#"["a","1",2,2,1],["b","2",3,3,1]"#, Some("a was"));
-        check(r#"["a","3",2,4,2],["b","2",3,3,1],["c","",4,4,1]"#, Some("c was None"));
+        check(r#"["a","3",2,4,2,0],["b","2",3,3,1,0]"#, None);
+        check(r#"["b","2",3,3,1,0]"#, Some("restored as None"));
+        check(r#"["a","1",2,2,1,0],["b","2",3,3,1,0]"#, Some("a was"));
+        check(r#"["a","3",2,4,2,0],["b","2",3,3,1,0],["c","",4,4,1,0]"#, Some("c was None"));
+    }
+
+    #[test]
+    fn leases_are_kept_and_fences_are_closed() {
+        let check = |fence: &str, lease: i64, outliving: &str, violation| {
+            let keys = format!(r#"[["_rk/f/m",{fence},0],["k","1",3,3,1,{lease}]]"#);
+            let detail = format!(r#"{{"keys":{keys},"outliving":[{outliving}]}}"#);
+            let restore = format!(r#""process":1,"type":"ok","f":"restore","found_at":3,"detail":{detail}"#);
+            let lines = [observed("_rk/f/m", Some("open"), 2), observed_leased("k", "1", 3), restore];
+            expect(super::check, &lines, violation);
+        };
+        let closed = r#""closed",2,1000,2"#;
+        check(closed, 7, "", None);
+        check(closed, 0, "", Some("Leased: k was"));
+        check(closed, 7, r#""k""#, Some("k has outlived its lease"));
+        check(r#""open",2,2,1"#, 7, "", Some("Control: _rk/f/m was"));
+        expect(
+            super::check,
+            &[r#""process":1,"type":"ok","f":"restore","error":"gap""#],
+            Some("failed: gap"),
+        );
     }
 
     #[test]

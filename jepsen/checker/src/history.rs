@@ -85,8 +85,20 @@ pub enum Function {
     Report,
     /// Reads a task.
     Look,
+    /// Sets the desired state of a task that is complete.
+    Retire,
     /// Lists all tasks.
     Tasks,
+    /// A worker sends its last heartbeat: `workload/workers`.
+    Silence,
+    /// Reads whether that worker is reported as down.
+    Presence,
+    /// A manager waits until it has won its election: `workload/managers`.
+    Campaign,
+    /// A manager changes an object under its fence.
+    Fenced,
+    /// A consumer of a feed runs until it is killed: `workload/feed`.
+    Consume,
     /// Writes a small key through one specific member: `workload/probe`.
     Probe,
     /// Requests the checksum of one member's keys: `workload/replicas`.
@@ -105,8 +117,10 @@ pub enum Function {
     Members,
     /// An operator creates a backup, whose revision is `revision`: `nemesis/maintenance`.
     Backup,
-    /// Reads all keys of a cluster restored from that backup.
+    /// Reads all keys of a cluster restored from that backup, or from an archive.
     Restore,
+    /// Reads roots, nodes, tokens, users and settings: `workload/records`.
+    Records,
     /// An operator evicts the client named `value`: `nemesis/trust`.
     Evict,
     /// A request of that client.
@@ -302,7 +316,7 @@ impl Event {
     /// commands don't count.
     pub fn is_operation_done(&self) -> bool {
         use Function as F;
-        let look = matches!(self.f, F::Watch | F::FinalRead | F::Hash | F::Members);
+        let look = matches!(self.f, F::Watch | F::FinalRead | F::Hash | F::Members | F::Consume);
         let operator =
             matches!(self.f, F::Remove | F::Join | F::Backup | F::Restore | F::Evict | F::Visit | F::Token);
         self.kind == Kind::Ok && !look && !operator

@@ -15,7 +15,7 @@ use crate::history::{Event, Function, History, Kind, Operation};
 use crate::log::ChangeLog;
 use crate::workloads::LEASED;
 
-const SECOND: u64 = 1_000_000_000;
+pub(crate) const SECOND: u64 = 1_000_000_000;
 /// Maximum time for which keys may outlive the TTL. A lost expiry is proposed again after 5 s.
 const MAX_DELAY: u64 = 8 * SECOND;
 /// If no operation was done for this long, no leader was serving.
@@ -181,11 +181,11 @@ impl<'a> LeaseHistory<'a> {
 }
 
 /// For each time at which a response proves a leader, the time since when that leader has served.
-struct LeaderPeriods(Vec<(u64, u64)>);
+pub(crate) struct LeaderPeriods(Vec<(u64, u64)>);
 
 impl LeaderPeriods {
     /// A response with a revision and a term proves that a leader was serving.
-    fn of(history: &[Event]) -> Self {
+    pub(crate) fn of(history: &[Event]) -> Self {
         let (mut term, mut since, mut served) = (0, 0, Vec::new());
         for event in history.iter().filter(|event| event.kind == Kind::Ok && event.f != Function::Watch) {
             let (Some(_), Some(of)) = (event.revision, event.term) else { continue };
@@ -200,7 +200,7 @@ impl LeaderPeriods {
 
     /// The time since when the leader has served that was active at `time`; `time` itself if there
     /// was none.
-    fn since(&self, time: u64) -> u64 {
+    pub(crate) fn since(&self, time: u64) -> u64 {
         let before = self.0.partition_point(|(at, _)| *at <= time);
         match self.0[..before].last() {
             Some((at, since)) if time <= at + SILENCE => *since,

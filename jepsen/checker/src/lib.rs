@@ -3,11 +3,14 @@
 //!
 //! This crate knows nothing of raft-kv: it shares no bug with it, and the fuzz targets can use it.
 
+pub mod archive;
 pub mod backup;
 pub mod bank;
 pub mod classes;
 pub mod cycles;
 pub mod durability;
+pub mod feeds;
+pub mod fences;
 pub mod history;
 pub mod interning;
 pub mod leases;
@@ -24,6 +27,7 @@ pub mod tasks;
 pub mod trust;
 mod verdict;
 pub mod watches;
+pub mod workers;
 pub mod workloads;
 
 use std::collections::BTreeSet;
@@ -37,7 +41,7 @@ use crate::history::{Event, Function, History, Kind};
 type Check = (&'static [Function], fn(&History) -> Verdict);
 
 /// Every checker except coverage, which needs the plan of the run.
-static ALL: [Check; 16] = [
+static ALL: [Check; 20] = [
     (&[Function::Read, Function::Write, Function::Cas, Function::Add], revision_order::check),
     (&[Function::Read, Function::Write, Function::Cas, Function::Add], linear::check),
     (&[Function::Txn], cycles::check),
@@ -48,11 +52,15 @@ static ALL: [Check; 16] = [
     (&[Function::Grant], leases::check),
     (&[Function::Guarded], locks::check),
     (&[Function::Make], tasks::check),
+    (&[Function::Silence], workers::check),
+    (&[Function::Campaign], fences::check),
+    (&[Function::Consume], feeds::check),
     (&[Function::Hash], replicas::check),
     (&[Function::Probe], recovery::check),
     (&[Function::Members], membership::check),
     (&[Function::Rollback, Function::Undo], rollback::check),
     (&[Function::Restore, Function::Backup], backup::check),
+    (&[Function::Records], archive::check),
     (&[Function::Evict, Function::Token, Function::Break], trust::check),
 ];
 

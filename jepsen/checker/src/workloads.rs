@@ -1,5 +1,7 @@
 //! What the workloads and their checkers agree on: the keys, and the details of events.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 
 /// The key prefix of the workload `register`.
@@ -16,6 +18,8 @@ pub const FENCED_LOCK: &str = "k/";
 pub const UNFENCED_LOCK: &str = "u/";
 /// The key prefix of the workload `bank`.
 pub const BANK: &str = "b/";
+/// The prefix of the candidates' keys in the workload `managers`.
+pub const ELECTION: &str = "m/";
 /// Number of accounts.
 pub const ACCOUNTS: u32 = 8;
 /// The sum of all balances.
@@ -38,8 +42,44 @@ pub fn guarded_key(prefix: &str) -> String {
     format!("{prefix}guarded")
 }
 
-/// A key of the restored cluster: key, value, create revision, modification revision and version.
-pub type RestoredKey = (String, String, i64, i64, i64);
+/// A key of the restored cluster: key, value, create revision, modification revision, version and lease.
+pub type RestoredKey = (String, String, i64, i64, i64, i64);
+
+/// The state of a cluster that is no key: roots, nodes, tokens, users and settings. Each entry has a name
+/// such as `token ID`, which is never used again, and a description.
+pub type Records = BTreeMap<String, String>;
+
+/// What a restored cluster contains.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RestoreDetail {
+    /// Its keys at the start.
+    pub keys: Vec<RestoredKey>,
+    /// The keys with a lease that still existed long after that.
+    pub outliving: Vec<String>,
+    /// More, if it was restored from an archive.
+    pub archive: Option<ArchiveDetail>,
+}
+
+/// A cluster that was restored from an archive, beside the original.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ArchiveDetail {
+    /// A revision of the original from before the time to restore, and one from after it; `None` for the end.
+    pub between: (i64, Option<i64>),
+    /// The records of the original at that time.
+    pub then: Records,
+    /// Those at the end of the archive.
+    pub last: Records,
+    /// Those of the restored cluster; `None` if the restore said that it does not know those of that time.
+    pub restored: Option<Records>,
+    /// The later revocations that the restore named.
+    pub named: Vec<String>,
+    /// Whether it was asked to undo them.
+    pub is_undone: bool,
+    /// Whether a manager of the original could write before it had acquired its fence again, and after it.
+    pub writes: Option<(bool, bool)>,
+}
 
 /// The result of a rollback or an undo.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -48,6 +88,18 @@ pub struct RollbackDetail {
     pub to: i64,
     /// Number of changed keys.
     pub events: i64,
+}
+
+/// A change in a feed: revision, key and value, which is `None` for a deletion.
+pub type DeliveredChange = (i64, String, Option<String>);
+
+/// What one consumer of a feed has received.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ConsumerDetail {
+    /// The revision after which the feed was created.
+    pub after: i64,
+    /// The changes, in the order of their delivery.
+    pub changes: Vec<DeliveredChange>,
 }
 
 /// One step of a change.

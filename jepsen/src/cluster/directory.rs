@@ -4,27 +4,59 @@
 //! certificate is renewed in its files.
 
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use raft_kv::{Client, NodeId};
+use raft_kv::{Client, NodeId, read_credentials_in};
+use raft_kv_grpc::worker_client::channel;
+use tonic::transport::Channel;
 
 /// See the module documentation.
 #[derive(Clone, Debug)]
 pub struct MemberDirectory {
-    /// The directory with the clients' certificate, key and trusted roots.
-    files: PathBuf,
-    /// Names and addresses (`host:port`).
-    members: Vec<(String, String)>,
+    /// The program `raft-kv`.
+    binary: PathBuf,
+    /// The directory with the files of members and clients.
+    dir: PathBuf,
+    /// Names, addresses (`host:port`), and addresses for gRPC.
+    members: Vec<(String, String, String)>,
     /// Node IDs in hexadecimal; empty while a member is removed.
     ids: Arc<RwLock<Vec<String>>>,
 }
 
 impl MemberDirectory {
-    /// Creates it from the name, address and ID of each member.
-    pub(super) fn new(files: &Path, members: impl Iterator<Item = (String, String, String)>) -> Self {
-        let (known, ids) = members.map(|(name, addr, id)| ((name, addr), id)).unzip();
-        Self { files: files.to_owned(), members: known, ids: Arc::new(RwLock::new(ids)) }
+    /// Creates it from the name, the two addresses and the ID of each member.
+    pub(super) fn new(binary: &Path, dir: &Path, members: impl Iterator<Item = [String; 4]>) -> Self {
+        let (members, ids) = members.map(|[name, addr, grpc, id]| ((name, addr, grpc), id)).unzip();
+        // Commands run in another directory.
+        let [binary, dir] = [binary, dir].map(|path| path.canonicalize().unwrap_or_else(|_| path.to_owned()));
+        Self { binary, dir, members, ids: Arc::new(RwLock::new(ids)) }
+    }
+
+    /// The directory with the files of members and clients.
+    pub fn dir(&self) -> &Path {
+        &self.dir
+    }
+
+    /// The directory with the clients' certificate, key and trusted roots.
+    pub fn client_files(&self) -> PathBuf {
+        self.dir.join("client")
+    }
+
+    /// A `raft-kv` command that prints JSON, and runs in [`dir`](Self::dir).
+    pub fn command(&self, words: &[&str]) -> Command {
+        let mut command = Command::new(&self.binary);
+        command.args(words).arg("--json").current_dir(&self.dir);
+        command
+    }
+
+    /// Like [`command`](Self::command), for a client that prefers the member `first`.
+    pub fn client_command(&self, words: &[&str], first: usize) -> Command {
+        let endpoints = self.endpoints(&self.all_from(first)).join(",");
+        let mut command = self.command(words);
+        command.args(["--endpoints", &endpoints, "--cert-dir"]).arg(self.client_files());
+        command
     }
 
     /// Number of members.
@@ -67,7 +99,7 @@ impl MemberDirectory {
     /// # Errors
     /// No member answers.
     pub async fn connect(&self, members: &[usize]) -> Result<Client, String> {
-        self.connect_as(&self.files, members).await
+        self.connect_as(&self.client_files(), members).await
     }
 
     /// Like [`connect`](Self::connect), with the certificate in another directory.
@@ -75,8 +107,20 @@ impl MemberDirectory {
     /// # Errors
     /// No member answers, or the client is rejected.
     pub async fn connect_as(&self, files: &Path, members: &[usize]) -> Result<Client, String> {
-        let endpoints: Vec<String> = members.iter().map(|&index| self.members[index].1.clone()).collect();
-        Client::connect_renewing(&endpoints, files).await.map_err(|error| error.to_string())
+        Client::connect_renewing(&self.endpoints(members), files).await.map_err(|error| error.to_string())
+    }
+
+    /// A gRPC channel to one member, with the certificate that is in `files` now.
+    ///
+    /// # Errors
+    /// The member does not answer, or the client is rejected.
+    pub async fn channel_as(&self, files: &Path, member: usize) -> Result<Channel, String> {
+        let credentials = read_credentials_in(files).map_err(|error| error.to_string())?;
+        channel(&self.members[member].2, &credentials).await
+    }
+
+    fn endpoints(&self, members: &[usize]) -> Vec<String> {
+        members.iter().map(|&index| self.members[index].1.clone()).collect()
     }
 }
 
@@ -86,8 +130,9 @@ mod tests {
 
     #[test]
     fn clones_share_changes_of_ids() {
-        let members = [1, 2].map(|id| (format!("n{id}"), String::new(), NodeId(id).to_string()));
-        let directory = MemberDirectory::new(Path::new(""), members.into_iter());
+        let members =
+            [1, 2].map(|id| [format!("n{id}"), String::new(), String::new(), NodeId(id).to_string()]);
+        let directory = MemberDirectory::new(Path::new(""), Path::new(""), members.into_iter());
         let clone = directory.clone();
         assert_eq!(clone.find(NodeId(2)), Some(1));
         directory.set_id(1, "");

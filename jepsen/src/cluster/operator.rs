@@ -35,7 +35,9 @@ impl Cluster {
     /// # Errors
     /// The command failed.
     pub fn run_json(&self, index: usize, words: &[&str]) -> Result<Value, CommandOutput> {
-        self.run_json_with(index, &self.members[index].data_dir, words)
+        let mut command = self.command(index, &self.binary, words);
+        command.arg("--json").arg("--data-dir").arg(&self.members[index].data_dir);
+        run_until_done(|| finished(&command)).result()
     }
 
     /// Like [`run_json`](Self::run_json), on the first member that runs.
@@ -46,18 +48,7 @@ impl Cluster {
         Ok(self.run_json(self.running_except(&[])?, words)?)
     }
 
-    /// Like [`run_json`](Self::run_json), with another data directory.
-    ///
-    /// # Errors
-    /// The command failed.
-    pub fn run_json_with(&self, index: usize, data: &Path, words: &[&str]) -> Result<Value, CommandOutput> {
-        let mut command = self.command(index, &self.binary, words);
-        command.arg("--json").arg("--data-dir").arg(data);
-        run_until_done(|| finished(&command)).result()
-    }
-
-    /// Starts a `raft-kv` command in a member's namespace without waiting for its end. It may be a
-    /// member of another, existing cluster.
+    /// Starts a `raft-kv` command in a member's namespace without waiting for its end.
     ///
     /// # Errors
     /// The process can't be started.

@@ -4,15 +4,13 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use base64::Engine;
-use base64::engine::general_purpose::STANDARD;
 use serde_json::Value;
+use tokio::runtime::Handle;
 
 use super::Action::{Each, Once};
 use super::{Fault, FaultContext, Impact, Targets};
-use crate::checker::workloads::RestoredKey;
-use crate::cluster::DedicatedResources;
-use crate::history::{Detail, Event, Function, text_of};
+use crate::cluster::{DedicatedResources, RestoredCluster};
+use crate::history::{Detail, Event, Function};
 
 const COMPACT: Fault = Fault {
     name: "compact",
@@ -82,7 +80,7 @@ fn compact(context: &mut FaultContext) -> Result<(), String> {
 }
 
 fn file(context: &FaultContext) -> PathBuf {
-    context.cluster.dir().join("backup.rkb")
+    context.state.directory.dir().join("backup.rkb")
 }
 
 fn back_up(context: &mut FaultContext) -> Result<(), String> {
@@ -103,38 +101,13 @@ fn back_up(context: &mut FaultContext) -> Result<(), String> {
 /// Restores the backup into a new cluster and reads all of its keys.
 fn restore(context: &mut FaultContext) -> Result<(), String> {
     let file = file(context).display().to_string();
-    let data = context.cluster.dir().join("restored");
-    let place = data.display().to_string();
-    let _ = std::fs::remove_dir_all(&data);
-    context.record_action(Event::new(Function::Restore), |cluster, end| {
-        let via = cluster.running_except(&[])?;
-        let addr = test_kit::free_addr()?.to_string();
-        let words = ["backup", "restore", &file, "--data-dir", &place, "--name", "restored", "--json"];
-        let words = [&words[..], &["--listen-addr", &addr, "--etcd-addr", "off"]].concat();
-        let output = cluster.run_standalone(via, &words)?;
-        let made: Value = serde_json::from_str(&output).map_err(|error| error.to_string())?;
-        let _member = cluster.spawn_command(via, &data, &["start"])?;
-        let found = cluster.run_json_with(via, &data, &["get", "", "--prefix"])?;
-        let rows = found["kvs"].as_array().ok_or_else(|| format!("no keys in {found}"))?;
-        let rows: Vec<RestoredKey> = rows.iter().map(row).collect::<Result<_, _>>()?;
-        end.found_at = made["from_revision"].as_i64();
-        end.detail = Some(Detail::new(&rows));
+    let (directory, runtime) = (&context.state.directory, Handle::current());
+    context.record_action(Event::new(Function::Restore), |_, end| {
+        let restored = RestoredCluster::start(directory, "from-backup", &[&file])?;
+        end.found_at = restored.source_revision();
+        end.detail = Some(Detail::new(&runtime.block_on(restored.keys())?));
         Ok(())
     })
-}
-
-/// Converts a JSON key. Invalid UTF-8 is replaced in the same way as in watch events.
-fn row(kv: &Value) -> Result<RestoredKey, String> {
-    let text = |name: &str| match kv[format!("{name}_base64")].as_str() {
-        Some(bytes) => Some(text_of(&STANDARD.decode(bytes).ok()?)),
-        None => kv[name].as_str().map(str::to_owned),
-    };
-    let number = |name: &str| kv[name].as_i64();
-    let row = || {
-        let revisions = (number("create_revision")?, number("mod_revision")?, number("version")?);
-        Some((text("key")?, text("value")?, revisions.0, revisions.1, revisions.2))
-    };
-    row().ok_or_else(|| format!("{kv} is not a key"))
 }
 
 /// Members keep their logs for an unavailable member, unless secrets in them are encrypted with a
@@ -188,18 +161,4 @@ fn await_snapshot(context: &mut FaultContext, index: usize) -> Result<(), String
 
 fn quota(context: &FaultContext, bytes: &str) -> Result<(), String> {
     context.cluster.run_on_any(&["quota", "set", bytes]).map(drop)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn incomplete_rows_are_rejected() {
-        let kv = serde_json::json!({"key":"a","value":"b","create_revision":2,"mod_revision":4,"version":3});
-        assert_eq!(row(&kv), Ok(("a".to_owned(), "b".to_owned(), 2, 4, 3)));
-        let kv = serde_json::json!({"key":"a","value_base64":"Yf8=","create_revision":2,"mod_revision":4,"version":3});
-        assert_eq!(row(&kv).unwrap().1, text_of(b"a\xff"));
-        assert!(row(&serde_json::json!({"key":"a"})).is_err());
-    }
 }

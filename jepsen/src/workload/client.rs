@@ -7,20 +7,25 @@ use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use raft_kv::{Client, Error, Header, PutRequest};
+use raft_kv::{Client, Error, Header, PutRequest, Unknown};
+use raft_kv_grpc::orchestration_messages::to_error;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use tokio::time::{sleep, timeout};
+use tonic::transport::Channel;
+use tonic::{Response, Status};
 
 use crate::cluster::MemberDirectory;
 use crate::history::{Event, Kind, Recorder};
 
 /// Time limit of one operation.
-const TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(2);
 /// Pause of a client that reached no member.
 const PAUSE: Duration = Duration::from_millis(50);
 /// Pause before a member is asked again in a final check.
 const AGAIN: Duration = Duration::from_millis(100);
+/// See [`RunState::overtime`].
+const OVERTIME: Duration = Duration::from_secs(30);
 
 /// State shared by all clients of a run. Clones refer to the same run.
 #[derive(Clone)]
@@ -57,9 +62,23 @@ impl RunState {
         self.over.load(Ordering::Relaxed)
     }
 
+    /// Returns a function that says whether the time is up in which clients can complete what they have
+    /// begun. That time has no faults, and begins when they have to stop.
+    pub fn overtime(&self) -> impl FnMut() -> bool + use<> {
+        let (state, mut since) = (self.clone(), None);
+        move || state.is_over() && since.get_or_insert_with(Instant::now).elapsed() > OVERTIME
+    }
+
     /// A new process number for the history.
     pub fn process(&self) -> i64 {
         self.processes.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// Records an operation of a new process whose time does not matter, after it was done.
+    pub fn record_done(&self, end: Event) {
+        let process = self.process();
+        self.recorder.record(Event { process, ..Event::new(end.f) });
+        self.recorder.record(Event { process, kind: Kind::Ok, ..end });
     }
 
     /// Records that a watcher received everything before `next`.
@@ -112,7 +131,8 @@ impl RunState {
     pub fn client(&self, home: usize, only: bool) -> RecordingClient {
         let process = self.process();
         let rng = ChaCha8Rng::seed_from_u64(self.seed ^ ((process as u64 + 1) << 32));
-        RecordingClient { state: self.clone(), process, home, only, timeout: TIMEOUT, connection: None, rng }
+        let (state, connection, channel) = (self.clone(), None, None);
+        RecordingClient { state, process, home, only, timeout: TIMEOUT, connection, channel, rng }
     }
 }
 
@@ -124,6 +144,7 @@ pub struct RecordingClient {
     only: bool,
     timeout: Duration,
     connection: Option<Client>,
+    channel: Option<Channel>,
     rng: ChaCha8Rng,
 }
 
@@ -179,6 +200,26 @@ impl RecordingClient {
         self.connection.clone()
     }
 
+    /// Its gRPC channel, which is kept until the next error; `None` if the member that it tried does not
+    /// answer.
+    pub async fn channel(&mut self) -> Option<Channel> {
+        if self.channel.is_none() {
+            let (member, directory) = (self.any_member(), &self.state.directory);
+            let connected =
+                timeout(self.timeout, directory.channel_as(&directory.client_files(), member)).await;
+            self.channel = connected.ok().and_then(Result::ok);
+        }
+        if self.channel.is_none() {
+            sleep(PAUSE).await;
+        }
+        self.channel.clone()
+    }
+
+    /// A random one of the members that it may use.
+    pub fn any_member(&mut self) -> usize {
+        if self.only { self.home } else { self.rng.random_range(0..self.state.directory.len()) }
+    }
+
     /// Runs a put as one operation. Returns its end event if it was done.
     pub async fn put(&mut self, invoke: Event, request: PutRequest) -> Option<Event> {
         self.operate(invoke, async |connection| connection.put_with(request).await, |_, _| {}).await
@@ -217,7 +258,7 @@ impl RecordingClient {
                 end.error = Some(error.to_string());
                 if !matches!(error, Error::Rejected(_)) {
                     // The next operation connects again.
-                    self.connection = None;
+                    (self.connection, self.channel) = (None, None);
                 }
             }
         }
@@ -232,6 +273,18 @@ impl RecordingClient {
     }
 }
 
+/// Waits for the response to a gRPC call.
+///
+/// # Errors
+/// The error of the store, if the response names it. All other failures have an unknown outcome.
+pub async fn grpc<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Error> {
+    match timeout(TIMEOUT, call).await {
+        Ok(Ok(response)) => Ok(response.into_inner()),
+        Ok(Err(status)) => Err(to_error(&status).unwrap_or(Error::Unknown(Unknown::ConnectionLost))),
+        Err(_) => Err(Error::Unknown(Unknown::Deadline)),
+    }
+}
+
 /// The outcome of an operation that returned this error.
 fn kind_of(error: &Error) -> Kind {
     match error {
@@ -242,7 +295,7 @@ fn kind_of(error: &Error) -> Kind {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv::{NotDone, Rejection, Unknown};
+    use raft_kv::{NotDone, Rejection};
 
     use super::*;
 

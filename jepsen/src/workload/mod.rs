@@ -2,29 +2,34 @@
 //! checked by a file in `jepsen/checker`.
 
 pub mod append;
+pub mod archive;
 pub mod bank;
 mod client;
 mod clients;
 mod definition;
+pub mod feed;
 pub mod lease;
 pub mod lock;
+pub mod managers;
 pub mod membership;
 pub mod probe;
 pub mod ranges;
+mod records;
 pub mod register;
 pub mod replicas;
 pub mod rollback;
+mod session;
 pub mod set;
 pub mod tasks;
-mod typed_layer;
 pub mod watch;
+pub mod workers;
 
 pub use client::{RecordingClient, RunState};
 pub use clients::RunningClients;
 pub use definition::{BoxFuture, FinalCheck, RunSize, Runner, Workload};
 
 /// Every workload, in the order of `--help`.
-pub static ALL: [&Workload; 15] = [
+pub static ALL: [&Workload; 19] = [
     &register::WORKLOAD,
     &append::WORKLOAD,
     &set::WORKLOAD,
@@ -35,6 +40,10 @@ pub static ALL: [&Workload; 15] = [
     &lock::WORKLOAD,
     &lock::UNFENCED,
     &tasks::WORKLOAD,
+    &workers::WORKLOAD,
+    &managers::WORKLOAD,
+    &feed::WORKLOAD,
+    &archive::WORKLOAD,
     &probe::WORKLOAD,
     &replicas::WORKLOAD,
     &rollback::WORKLOAD,

@@ -1,6 +1,6 @@
-//! The life cycle of an orchestrator's tasks, through the typed layer: created, claimed by one of
-//! several nodes, and reported on until they are complete. Each client is both a manager and a
-//! node. Sometimes a node reports on a task of another node, which must be rejected.
+//! The life cycle of an orchestrator's tasks, over gRPC: created, claimed by one of several nodes,
+//! and reported on in its session until they are complete. Each client is both a manager and a
+//! worker. Sometimes a node reports on a task of another node, which must be rejected.
 //!
 //! Each operation has the task as `key`. `claim` and `report` have the node as `value`. The detail
 //! of `report` is the number of the state and, at the end, whether the report was accepted. A
@@ -8,16 +8,18 @@
 //! lists all tasks at the end, maps IDs to (node, state).
 
 use std::collections::BTreeMap;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use raft_kv::orchestration::{
-    Orchestrator, Page, Reported, SystemClock, Task, TaskBy, TaskState, TaskStatus,
-};
-use raft_kv::{Client, Error, Header, NodeId};
+use raft_kv::orchestration::{Orchestrator, Page, SystemClock, Task, TaskBy, TaskState};
+use raft_kv::{Client, Header};
+use raft_kv_grpc::orchestration_messages as messages;
+use raft_kv_grpc::raftkv::tasks_client::TasksClient;
+use raft_kv_grpc::raftkv::{AssignTaskRequest, CreateTaskRequest, SetDesiredRequest};
 use rand::Rng;
-use tokio::time::{Instant, sleep};
+use rand::seq::IteratorRandom;
 
-use super::typed_layer::PrefixedStore;
+use super::client::grpc;
+use super::session::Worker;
 use super::{RecordingClient, RunState, Runner, Workload};
 use crate::history::{Detail, Event, Function};
 
@@ -25,7 +27,7 @@ use crate::history::{Detail, Event, Function};
 pub static WORKLOAD: Workload = Workload {
     name: "tasks",
     about: "Orchestrator tasks: created, claimed by one node, and reported on until complete",
-    prefix: "q/",
+    prefix: "_rk/t/",
     runner: Runner::Clients(|client| Box::pin(run(client))),
     minimum: |run| {
         vec![(Function::Make, run.seconds / 2), (Function::Report, run.seconds), (Function::Tasks, 1)]
@@ -36,55 +38,68 @@ pub static WORKLOAD: Workload = Workload {
 /// The states that a node reports, in order.
 const LIFE: [TaskState; 4] =
     [TaskState::Accepted, TaskState::Starting, TaskState::Running, TaskState::Complete];
-/// Number of tasks that a node considers for a claim.
-const OPEN: usize = 16;
 
-type TestOrchestrator = Orchestrator<PrefixedStore, SystemClock>;
-
-fn orchestrator(connection: Client) -> TestOrchestrator {
-    Orchestrator::new(PrefixedStore(connection), SystemClock)
+fn orchestrator(connection: Client) -> Orchestrator<Client, SystemClock> {
+    Orchestrator::new(connection, SystemClock)
 }
 
-/// The tasks of a node, each with the position of its next state in `LIFE`.
-type OwnedTasks = BTreeMap<String, usize>;
-
-/// Works until the run is over.
+/// Works until the run is over, and then until no task is left for this node.
 async fn run(mut client: RecordingClient) {
-    // The client stays the same node when it continues as another process.
-    let node = NodeId(client.process().unsigned_abs() + 1);
-    let (mut own, mut count) = (OwnedTasks::new(), 0);
-    while !client.is_over() {
-        let idle = own.is_empty() && !claim(&mut client, node, &mut own).await;
-        if idle || client.rng().random_bool(0.1) {
+    let Some(mut worker) = Worker::enroll(&mut client).await else { return };
+    let (node, mut count, mut is_late) = (Some(worker.id), 0, client.state().overtime());
+    while !is_late() {
+        client.think().await;
+        let is_over = client.is_over();
+        let Some(open) = open_tasks(&mut client).await else { continue };
+        // The node may own a task whose claim had an unknown outcome.
+        if let Some(task) = open.iter().find(|task| task.node == node) {
+            execute(&mut client, &mut worker, task).await;
+        } else if let Some(task) = open.iter().filter(|task| task.node.is_none()).choose(client.rng()) {
+            claim(&mut client, &task.id, worker.id.to_string()).await;
+        } else if is_over {
+            return;
+        } else {
             count += 1;
-            make(&mut client, format!("{node}-{count}")).await;
+            make(&mut client, format!("{}-{count}", worker.id)).await;
         }
-        let next = own.iter().next().map(|(id, step)| (id.clone(), *step));
-        if let Some((id, step)) = next {
-            if client.rng().random_bool(0.2) {
-                look(&mut client, &id).await;
-            }
-            if client.rng().random_bool(0.05) {
-                report(&mut client, &id, NodeId(node.0 + 1_000_000), LIFE[step]).await;
-            }
-            // A report with an unknown outcome is repeated.
-            if report(&mut client, &id, node, LIFE[step]).await {
-                own.insert(id.clone(), step + 1);
-            }
-            if own.get(&id) == Some(&LIFE.len()) {
-                own.remove(&id);
-                retire(&mut client, &id).await;
-            }
+        let foreign = open.iter().find(|task| task.node.is_some() && task.node != node);
+        if let Some(task) = foreign.filter(|_| client.rng().random_bool(0.05)) {
+            report(&mut client, &mut worker, &task.id, TaskState::Running).await;
+        }
+    }
+}
+
+async fn open_tasks(client: &mut RecordingClient) -> Option<Vec<Task>> {
+    let orchestrator = orchestrator(client.connection().await?);
+    Some(orchestrator.tasks(TaskBy::Desired(TaskState::Running), Page::all()).await.ok()?.items)
+}
+
+/// Reports the remaining states of a task. After a failure, the task is found again.
+async fn execute(client: &mut RecordingClient, worker: &mut Worker, task: &Task) {
+    for state in LIFE.into_iter().filter(|state| *state >= task.status.state) {
+        if !report(client, worker, &task.id, state).await {
+            return;
         }
         client.think().await;
+        if client.rng().random_bool(0.2) {
+            look(client, &task.id).await;
+        }
+    }
+    if let Some(channel) = client.channel().await {
+        let (id, desired) = (task.id.clone(), TaskState::Complete.number());
+        let request = SetDesiredRequest { id, desired, ..Default::default() };
+        let operation =
+            async |_| Ok((Header::default(), grpc(TasksClient::new(channel).set_desired(request)).await?));
+        client.operate(Event::new(Function::Retire).with_key(task.id.as_str()), operation, |_, _| {}).await;
     }
 }
 
 async fn make(client: &mut RecordingClient, id: String) {
-    let task = Task::new("s", 1, "").id(&id);
-    let operation =
-        async |connection: Client| Ok((Header::default(), orchestrator(connection).create_task(task).await?));
-    client.operate(Event::new(Function::Make).with_key(id.as_str()), operation, |_, _| {}).await;
+    let Some(channel) = client.channel().await else { return };
+    let task = Some(messages::task(Task::new("s", 1, "").id(&id)));
+    let request = CreateTaskRequest { task, ..Default::default() };
+    let operation = async |_| Ok((Header::default(), grpc(TasksClient::new(channel).create(request)).await?));
+    client.operate(Event::new(Function::Make).with_key(id), operation, |_, _| {}).await;
 }
 
 /// The number of a state, in order.
@@ -92,41 +107,19 @@ fn number(state: TaskState) -> usize {
     TaskState::ALL.iter().position(|known| *known == state).expect("every state is listed")
 }
 
-/// Claims a task, and returns whether there was one. Another node may have been faster.
-async fn claim(client: &mut RecordingClient, node: NodeId, own: &mut OwnedTasks) -> bool {
-    let Some(connection) = client.connection().await else { return false };
-    let open = orchestrator(connection).tasks(TaskBy::Desired(TaskState::Running), Page::first(OPEN)).await;
-    let open: Vec<Task> = open.map(|listed| listed.items).unwrap_or_default();
-    // The node may own a task whose claim had an unknown outcome.
-    let mine = open.iter().find(|task| task.node == Some(node));
-    if let Some(task) = mine {
-        let step = LIFE.iter().position(|state| *state >= task.status.state).unwrap_or(0);
-        own.insert(task.id.clone(), step);
-        return true;
-    }
-    let free: Vec<&Task> = open.iter().filter(|task| task.node.is_none()).collect();
-    if free.is_empty() {
-        return false;
-    }
-    let id = free[client.rng().random_range(0..free.len())].id.clone();
-    let operation =
-        async |connection: Client| Ok((Header::default(), orchestrator(connection).assign(&id, node).await?));
-    let invoke = Event::new(Function::Claim).with_key(id.as_str()).with_value(node.to_string());
-    if client.operate(invoke, operation, |_, _| {}).await.is_some() {
-        own.insert(id.clone(), 0);
-    }
-    true
+/// Another node may be faster.
+async fn claim(client: &mut RecordingClient, id: &str, node: String) {
+    let Some(channel) = client.channel().await else { return };
+    let invoke = Event::new(Function::Claim).with_key(id).with_value(node.as_str());
+    let request = AssignTaskRequest { id: id.to_owned(), node, ..Default::default() };
+    let operation = async |_| Ok((Header::default(), grpc(TasksClient::new(channel).assign(request)).await?));
+    client.operate(invoke, operation, |_, _| {}).await;
 }
 
 /// Whether the report was accepted.
-async fn report(client: &mut RecordingClient, id: &str, node: NodeId, state: TaskState) -> bool {
-    let operation = async |connection: Client| {
-        let results = orchestrator(connection)
-            .report(node, vec![(id.to_owned(), TaskStatus::new(state, SystemTime::now()))])
-            .await?;
-        Ok((Header::default(), results == [Reported::Committed]))
-    };
-    let invoke = Event::new(Function::Report).with_key(id).with_value(node.to_string());
+async fn report(client: &mut RecordingClient, worker: &mut Worker, id: &str, state: TaskState) -> bool {
+    let invoke = Event::new(Function::Report).with_key(id).with_value(worker.id.to_string());
+    let operation = async |_| Ok((Header::default(), worker.report(id, state).await?));
     let mut is_taken = false;
     let answer = |end: &mut Event, taken: bool| {
         is_taken = taken;
@@ -146,47 +139,13 @@ async fn look(client: &mut RecordingClient, id: &str) {
     client.operate(Event::new(Function::Look).with_key(id), operation, answer).await;
 }
 
-/// Marks the task as finished, so that it is not listed any more. If this fails, the task will be
-/// found again as complete.
-async fn retire(client: &mut RecordingClient, id: &str) {
-    if let Some(connection) = client.connection().await {
-        let _ = orchestrator(connection).set_desired(id, TaskState::Complete).await;
-    }
-}
-
-/// Assigns and completes every remaining task, and lists all tasks.
 async fn finish(state: RunState, limit: Duration) -> Result<(), String> {
-    let mut client = state.client(0, false);
-    let began = Instant::now();
-    loop {
-        if let Some(connection) = client.connection().await
-            && complete(&orchestrator(connection)).await.is_ok()
-            && list(&mut client).await
-        {
-            return Ok(());
-        }
-        if began.elapsed() > limit {
-            return Err(format!("tasks can't be completed {} s after the last fault", limit.as_secs()));
-        }
-        sleep(Duration::from_millis(100)).await;
-    }
+    state
+        .check_each("all tasks", limit, |state, member| list(state.client(member, true).with_timeout(limit)))
+        .await
 }
 
-async fn complete(orchestrator: &TestOrchestrator) -> Result<(), Error> {
-    for task in orchestrator.tasks(TaskBy::Desired(TaskState::Running), Page::all()).await?.items {
-        let node = match task.node {
-            Some(node) => node,
-            None => orchestrator.assign(&task.id, NodeId(1)).await?.node.unwrap_or(NodeId(1)),
-        };
-        orchestrator
-            .report(node, vec![(task.id.clone(), TaskStatus::new(TaskState::Complete, SystemTime::now()))])
-            .await?;
-        orchestrator.set_desired(&task.id, TaskState::Complete).await?;
-    }
-    Ok(())
-}
-
-async fn list(client: &mut RecordingClient) -> bool {
+async fn list(mut client: RecordingClient) -> bool {
     let operation = async |connection: Client| {
         let listed = orchestrator(connection).tasks(TaskBy::All, Page::all()).await?;
         Ok((Header::default(), listed.items))

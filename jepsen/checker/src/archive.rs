@@ -1,0 +1,127 @@
+//! Checks what a cluster holds besides its keys, which [`backup`](super::backup) compares:
+//!
+//! - A root, node, token or user that was revoked never returns to the original cluster.
+//! - A cluster that is restored from an archive has the revision and the records of that time.
+//! - What was revoked later is named, and stays revoked unless the operator has asked otherwise.
+//! - Managers keep their certificates, but have to acquire their fence again.
+
+use std::collections::BTreeSet;
+
+use crate::Verdict;
+use crate::history::{Event, Function, History};
+use crate::workloads::{ArchiveDetail, Records, RestoreDetail};
+
+/// Runs the check.
+pub fn check(history: &History) -> Verdict {
+    let mut violations = Vec::new();
+    let (mut before, mut revoked) = (Records::new(), BTreeSet::new());
+    for event in history.done(Function::Records) {
+        let now: Records = event.detail().unwrap_or_default();
+        let back = now.keys().filter(|name| revoked.remove(*name));
+        violations.extend(back.map(|name| format!("{}: {name} was revoked, and has returned", event.name())));
+        revoked.extend(before.into_keys().filter(|name| !now.contains_key(name)));
+        before = now;
+    }
+    let (mut restores, mut later) = (0, 0);
+    for event in history.done(Function::Restore) {
+        let Ok(RestoreDetail { archive: Some(archive), .. }) = event.detail() else { continue };
+        (restores, later) = (restores + 1, later + archive.named.len());
+        violations.extend(differences(event, &archive).iter().map(|why| format!("{}: {why}", event.name())));
+    }
+    if revoked.is_empty() || later == 0 {
+        violations.push("nothing was revoked after the time of a restore, which proves nothing".to_owned());
+    }
+    let checked =
+        format!("{} revocations; {restores} restores, which named {later} later ones", revoked.len());
+    Verdict {
+        property: "an archive restores the whole cluster, and nothing revoked returns",
+        checked,
+        violations,
+    }
+}
+
+fn differences(event: &Event, archive: &ArchiveDetail) -> Vec<String> {
+    let ArchiveDetail { between: (from, to), then, last, named, is_undone, .. } = archive;
+    let (mut found, revision) = (Vec::new(), event.found_at.unwrap_or(0));
+    if revision < *from || to.is_some_and(|to| revision > to) {
+        found.push(format!("it has revision {revision}, but that time was after {from} and before {to:?}"));
+    }
+    match archive.writes {
+        Some((true, _)) => found.push("a fence of the original cluster is still valid".to_owned()),
+        Some((_, false)) => found.push("a manager can't acquire its fence again".to_owned()),
+        _ => {}
+    }
+    let Some(restored) = &archive.restored else { return found };
+    for name in then.keys().chain(restored.keys()).collect::<BTreeSet<_>>() {
+        let (was, is) = (then.get(name), restored.get(name));
+        let is_revoked = was.is_some() && !last.contains_key(name);
+        let id = name.split_once(' ').map_or(name.as_str(), |(_, id)| id);
+        if is_revoked && !named.iter().any(|revocation| revocation.contains(id)) {
+            found.push(format!("{name} was revoked later, but the restore does not say so"));
+        }
+        match is_revoked && !is_undone {
+            true if is.is_some() => found.push(format!("{name} was revoked later, and has returned")),
+            false if was != is => found.push(format!("{name} was {was:?}, but was restored as {is:?}")),
+            _ => {}
+        }
+    }
+    found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::expect;
+
+    fn records(names: &[&str]) -> Records {
+        names.iter().map(|name| ((*name).to_owned(), String::new())).collect()
+    }
+
+    fn reading(names: &[&str]) -> String {
+        format!(r#""process":1,"type":"ok","f":"records","detail":{}"#, serde_json::json!(records(names)))
+    }
+
+    /// Revision 5 is restored. The token of that time was revoked later. `change` makes a mistake.
+    fn lines(change: fn(&mut ArchiveDetail)) -> Vec<String> {
+        let (then, last) = (["quota", "token t1"], ["quota", "token t2"]);
+        let mut archive = ArchiveDetail {
+            between: (4, Some(6)),
+            then: records(&then),
+            last: records(&last),
+            restored: Some(records(&["quota"])),
+            named: vec!["join token t1 was revoked".to_owned()],
+            is_undone: false,
+            writes: Some((false, true)),
+        };
+        change(&mut archive);
+        let detail = serde_json::json!({"archive": archive});
+        let restore = format!(r#""process":1,"type":"ok","f":"restore","found_at":5,"detail":{detail}"#);
+        vec![reading(&then), reading(&last), restore]
+    }
+
+    #[test]
+    fn a_restored_cluster_has_the_state_of_that_time() {
+        expect(check, &lines(|_| {}), None);
+        expect(check, &lines(|it| it.between.0 = 6), Some("it has revision 5"));
+        expect(check, &lines(|it| it.between.1 = Some(4)), Some("it has revision 5"));
+        expect(check, &lines(|it| it.restored = Some(records(&[]))), Some("quota was Some"));
+        expect(check, &lines(|it| it.restored = Some(it.last.clone())), Some("token t2 was None"));
+        expect(check, &lines(|it| drop(it.then.insert("quota".into(), "1".into()))), Some("quota was"));
+        expect(check, &lines(|it| it.writes = Some((true, true))), Some("still valid"));
+        expect(check, &lines(|it| it.writes = Some((false, false))), Some("can't acquire"));
+    }
+
+    #[test]
+    fn nothing_revoked_returns() {
+        let returned = Some("token t1 was revoked later, and has returned");
+        expect(check, &lines(|it| it.restored = Some(it.then.clone())), returned);
+        expect(check, &lines(|it| (it.restored, it.is_undone) = (Some(it.then.clone()), true)), None);
+        expect(check, &lines(|it| it.named[0].clear()), Some("does not say so"));
+        expect(
+            check,
+            &[lines(|_| {}), vec![reading(&["token t1"])]].concat(),
+            Some("t1 was revoked, and has"),
+        );
+        expect(check, &lines(|_| {})[..2], Some("proves nothing"));
+    }
+}

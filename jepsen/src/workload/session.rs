@@ -1,0 +1,126 @@
+//! A worker with a certificate of its own, and its session. Unlike the client in `raft-kv-grpc` it sends
+//! nothing by itself, and shows the result of each report.
+
+use std::path::PathBuf;
+use std::time::SystemTime;
+
+use raft_kv::orchestration::{TaskState, TaskStatus};
+use raft_kv::{Client, Credentials, Error, IssuedFor, NodeId, NodeKey, Role, Unknown, write_credentials};
+use raft_kv_grpc::raftkv::worker_client::WorkerClient;
+use raft_kv_grpc::raftkv::worker_says::Says;
+use raft_kv_grpc::raftkv::{
+    ManagerSays, WorkerDescription, WorkerHeartbeat, WorkerOpen, WorkerReport, WorkerReported, WorkerSays,
+    manager_says,
+};
+use raft_kv_grpc::worker_messages::status;
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
+use tokio::time::timeout;
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::Streaming;
+
+use super::RecordingClient;
+use super::client::TIMEOUT;
+use crate::cluster::MemberDirectory;
+
+/// See the module documentation.
+pub struct Worker {
+    /// The ID in its certificate.
+    pub id: NodeId,
+    directory: MemberDirectory,
+    files: PathBuf,
+    /// The member that has its session, or gets the next one.
+    member: usize,
+    session: Option<(UnboundedSender<WorkerSays>, Streaming<ManagerSays>)>,
+    /// Renews the certificate, so that no rotation of the CA has to wait.
+    _renewal: Client,
+}
+
+impl Worker {
+    /// Gets the certificate of a new worker; `None` if the run is over before.
+    pub async fn enroll(client: &mut RecordingClient) -> Option<Self> {
+        let directory = client.state().directory.clone();
+        let name = format!("worker-{}", client.process());
+        let (files, member, mut id) = (directory.dir().join(&name), client.home(), None);
+        std::fs::create_dir(&files).expect("the directory of the run can be written");
+        while !client.is_over() {
+            client.think().await;
+            let Some(id) = id else {
+                let Some(credentials) = certificate(client, &name).await else { continue };
+                write_credentials(&files, &credentials).expect("the directory of the run can be written");
+                id = Some(credentials.identity().expect("the cluster issues valid certificates").node);
+                continue;
+            };
+            if let Ok(_renewal) = directory.connect_as(&files, &directory.all_from(member)).await {
+                return Some(Self { id, directory, files, member, session: None, _renewal });
+            }
+        }
+        None
+    }
+
+    /// Sends a heartbeat and waits for a response.
+    pub async fn heartbeat(&mut self) -> Result<(), Error> {
+        self.exchange(None, |says| matches!(says, manager_says::Says::Beat(_)).then_some(())).await
+    }
+
+    /// Reports the state of a task, and returns whether it was accepted.
+    pub async fn report(&mut self, id: &str, state: TaskState) -> Result<bool, Error> {
+        let statuses = vec![status(id.to_owned(), TaskStatus::new(state, SystemTime::now()))];
+        let result = |says| match says {
+            manager_says::Says::Acknowledged(done) => {
+                Some(done.reported == [i32::from(WorkerReported::Taken)])
+            }
+            _ => None,
+        };
+        self.exchange(Some(Says::Report(WorkerReport { number: 1, statuses })), result).await
+    }
+
+    /// Closes the connection without a word, as a crash does.
+    pub fn disconnect(&mut self) {
+        (self.session, self.member) = (None, (self.member + 1) % self.directory.len());
+    }
+
+    /// Sends a heartbeat and `request`, and waits for the message that `response` selects.
+    async fn exchange<T>(
+        &mut self,
+        request: Option<Says>,
+        response: impl Fn(manager_says::Says) -> Option<T>,
+    ) -> Result<T, Error> {
+        let attempt = async {
+            if self.session.is_none() {
+                self.open().await?;
+            }
+            let (outgoing, incoming) = self.session.as_mut()?;
+            for says in [Says::Heartbeat(WorkerHeartbeat {})].into_iter().chain(request) {
+                outgoing.send(WorkerSays { says: Some(says) }).ok()?;
+            }
+            loop {
+                if let Some(found) = incoming.message().await.ok()??.says.and_then(&response) {
+                    return Some(found);
+                }
+            }
+        };
+        let found = timeout(TIMEOUT, attempt).await.ok().flatten();
+        if found.is_none() {
+            self.disconnect();
+        }
+        found.ok_or(Error::Unknown(Unknown::ConnectionLost))
+    }
+
+    async fn open(&mut self) -> Option<()> {
+        let mut stub = WorkerClient::new(self.directory.channel_as(&self.files, self.member).await.ok()?);
+        let (outgoing, receiver) = unbounded_channel();
+        let description = WorkerDescription { name: self.id.to_string(), ..Default::default() };
+        let open = WorkerOpen { description: Some(description), ..Default::default() };
+        outgoing.send(WorkerSays { says: Some(Says::Open(open)) }).ok()?;
+        let incoming = stub.session(UnboundedReceiverStream::new(receiver)).await.ok()?.into_inner();
+        self.session = Some((outgoing, incoming));
+        Some(())
+    }
+}
+
+async fn certificate(client: &mut RecordingClient, name: &str) -> Option<Credentials> {
+    let (connection, key) = (client.connection().await?, NodeKey::generate());
+    let issued = connection.issue_certificate(name, Role::Worker, IssuedFor::Anyone, key.request().into());
+    let (chain, roots) = issued.await.ok()?;
+    Some(Credentials::new(&key, &chain, &roots))
+}

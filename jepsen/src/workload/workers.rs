@@ -1,0 +1,77 @@
+//! Workers that fall silent. Each opens a session, closes its connection, and waits
+//! until the cluster reports it as down, with an alert. Then it returns.
+//!
+//! Both operations have the worker as `key`. `silence` is its last heartbeat. In `presence`, `swapped`
+//! is true if the worker was reported.
+
+use std::time::Duration;
+
+use raft_kv::orchestration::{AlertKind, Alerts, NodeState, Orchestrator, SystemClock};
+use raft_kv::{Client, Error, Header, NodeId, RangeRequest};
+use tokio::time::sleep;
+
+use super::session::Worker;
+use super::{RecordingClient, Runner, Workload};
+use crate::history::{Event, Function};
+
+/// See the module documentation.
+pub static WORKLOAD: Workload = Workload {
+    name: "workers",
+    about: "Workers that fall silent, and must be reported as down",
+    prefix: "_rk/w/",
+    runner: Runner::Clients(|client| Box::pin(run(client))),
+    minimum: |_| vec![(Function::Silence, 1)],
+    final_check: None,
+};
+
+/// Interval between two heartbeats or reads.
+const PAUSE: Duration = Duration::from_millis(300);
+
+async fn run(mut client: RecordingClient) {
+    let Some(mut worker) = Worker::enroll(&mut client).await else { return };
+    let (id, mut is_late) = (worker.id, client.state().overtime());
+    while !client.is_over() {
+        sleep(PAUSE).await;
+        if !is_back(&mut client, &mut worker).await {
+            continue;
+        }
+        let operation = async |_| Ok((Header::default(), worker.heartbeat().await?));
+        if client
+            .operate(Event::new(Function::Silence).with_key(id.to_string()), operation, |_, ()| {})
+            .await
+            .is_none()
+        {
+            continue;
+        }
+        worker.disconnect();
+        while !is_late() && !is_reported(&mut client, id).await {
+            sleep(PAUSE).await;
+        }
+    }
+}
+
+/// Sends a heartbeat. Returns whether nothing is left of the worker's last silence.
+async fn is_back(client: &mut RecordingClient, worker: &mut Worker) -> bool {
+    let Some(connection) = client.connection().await else { return false };
+    worker.heartbeat().await.is_ok()
+        && matches!(presence(connection, worker.id).await, Ok((NodeState::Ready | NodeState::Unknown, false)))
+}
+
+async fn is_reported(client: &mut RecordingClient, id: NodeId) -> bool {
+    let operation = async |connection: Client| {
+        // Its header shows the checker that a leader serves.
+        let (header, _) = connection.range(RangeRequest::key("presence")).await?;
+        Ok((header, presence(connection, id).await? == (NodeState::Down, true)))
+    };
+    let invoke = Event::new(Function::Presence).with_key(id.to_string());
+    let end = client.operate(invoke, operation, |end, is_reported| end.swapped = Some(is_reported)).await;
+    end.is_some_and(|end| end.swapped == Some(true))
+}
+
+/// The state of a worker, and whether an alert says that it is down.
+async fn presence(connection: Client, id: NodeId) -> Result<(NodeState, bool), Error> {
+    let record = Orchestrator::new(connection.clone(), SystemClock).node(id).await?;
+    let (alerts, subject) = (Alerts::new(connection, SystemClock).all().await?, id.to_string());
+    let mut active = alerts.iter().filter(|alert| alert.kind == AlertKind::NodeDown && alert.ended.is_none());
+    Ok((record.map_or(NodeState::Unknown, |it| it.state), active.any(|alert| alert.subject == subject)))
+}

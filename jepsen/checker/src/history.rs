@@ -85,8 +85,20 @@ pub enum Function {
     Report,
     /// Reads a task.
     Look,
+    /// Sets the desired state of a task that is complete.
+    Retire,
     /// Lists all tasks.
     Tasks,
+    /// A worker sends its last heartbeat: `workload/workers`.
+    Silence,
+    /// Reads whether that worker is reported as down.
+    Presence,
+    /// A manager waits until it has won its election: `workload/managers`.
+    Campaign,
+    /// A manager changes an object under its fence.
+    Fenced,
+    /// A consumer of a feed runs until it is killed: `workload/feed`.
+    Consume,
     /// Writes a small key through one specific member: `workload/probe`.
     Probe,
     /// Requests the checksum of one member's keys: `workload/replicas`.
@@ -95,6 +107,8 @@ pub enum Function {
     Draft,
     /// Restores keys to their state at a rollback point.
     Rollback,
+    /// Restores the keys that one revision changed.
+    Undo,
     /// An operator removes the member with the ID `value`: `workload/membership`.
     Remove,
     /// A member joins; its ID is `value`.
@@ -103,8 +117,10 @@ pub enum Function {
     Members,
     /// An operator creates a backup, whose revision is `revision`: `nemesis/maintenance`.
     Backup,
-    /// Reads all keys of a cluster restored from that backup.
+    /// Reads all keys of a cluster restored from that backup, or from an archive.
     Restore,
+    /// Reads roots, nodes, tokens, users and settings: `workload/records`.
+    Records,
     /// An operator evicts the client named `value`: `nemesis/trust`.
     Evict,
     /// A request of that client.
@@ -195,6 +211,9 @@ pub struct Event {
     /// The revision that wrote the value which was read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub found_at: Option<i64>,
+    /// The lease of the key that a watcher received.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<i64>,
     /// The elements of the set, or the members that a fault affects.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub elements: Vec<SharedStr>,
@@ -219,6 +238,11 @@ pub struct Event {
     /// Data that only the workload's own checker interprets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub detail: Option<Detail>,
+}
+
+/// A key or a value as the history shows it. Bytes that are no text are escaped, and so stay different.
+pub fn text_of(bytes: &[u8]) -> String {
+    std::str::from_utf8(bytes).map_or_else(|_| bytes.escape_ascii().to_string(), str::to_owned)
 }
 
 /// Parses a history with one JSON event per line.
@@ -292,10 +316,15 @@ impl Event {
     /// commands don't count.
     pub fn is_operation_done(&self) -> bool {
         use Function as F;
-        let look = matches!(self.f, F::Watch | F::FinalRead | F::Hash | F::Members);
+        let look = matches!(self.f, F::Watch | F::FinalRead | F::Hash | F::Members | F::Consume);
         let operator =
             matches!(self.f, F::Remove | F::Join | F::Backup | F::Restore | F::Evict | F::Visit | F::Token);
         self.kind == Kind::Ok && !look && !operator
+    }
+
+    /// Whether it belongs to a rollback or an undo without a prefix.
+    pub fn restores_all_keys(&self) -> bool {
+        matches!(self.f, Function::Rollback | Function::Undo) && self.key.as_deref() == Some("")
     }
 
     /// Deserializes `detail`.

@@ -3,10 +3,14 @@
 //!
 //! This crate knows nothing of raft-kv: it shares no bug with it, and the fuzz targets can use it.
 
+pub mod archive;
 pub mod backup;
 pub mod bank;
+pub mod classes;
 pub mod cycles;
 pub mod durability;
+pub mod feeds;
+pub mod fences;
 pub mod history;
 pub mod interning;
 pub mod leases;
@@ -23,6 +27,7 @@ pub mod tasks;
 pub mod trust;
 mod verdict;
 pub mod watches;
+pub mod workers;
 pub mod workloads;
 
 use std::collections::BTreeSet;
@@ -36,7 +41,7 @@ use crate::history::{Event, Function, History, Kind};
 type Check = (&'static [Function], fn(&History) -> Verdict);
 
 /// Every checker except coverage, which needs the plan of the run.
-static ALL: [Check; 16] = [
+static ALL: [Check; 20] = [
     (&[Function::Read, Function::Write, Function::Cas, Function::Add], revision_order::check),
     (&[Function::Read, Function::Write, Function::Cas, Function::Add], linear::check),
     (&[Function::Txn], cycles::check),
@@ -47,11 +52,15 @@ static ALL: [Check; 16] = [
     (&[Function::Grant], leases::check),
     (&[Function::Guarded], locks::check),
     (&[Function::Make], tasks::check),
+    (&[Function::Silence], workers::check),
+    (&[Function::Campaign], fences::check),
+    (&[Function::Consume], feeds::check),
     (&[Function::Hash], replicas::check),
     (&[Function::Probe], recovery::check),
     (&[Function::Members], membership::check),
-    (&[Function::Rollback], rollback::check),
+    (&[Function::Rollback, Function::Undo], rollback::check),
     (&[Function::Restore, Function::Backup], backup::check),
+    (&[Function::Records], archive::check),
     (&[Function::Evict, Function::Token, Function::Break], trust::check),
 ];
 
@@ -118,6 +127,12 @@ pub fn events_of(lines: &[impl AsRef<str>]) -> Vec<Event> {
 pub(crate) fn observed(key: &str, value: Option<&str>, revision: i64) -> String {
     let value = value.map_or_else(String::new, |value| format!(r#""value":"{value}","#));
     format!(r#""process":8,"type":"ok","f":"watch","key":"{key}",{value}"revision":{revision}"#)
+}
+
+/// The event of a watcher that received a put with the lease 7.
+#[cfg(test)]
+pub(crate) fn observed_leased(key: &str, value: &str, revision: i64) -> String {
+    observed(key, Some(value), revision) + r#","lease":7"#
 }
 
 /// Runs `check` and expects a violation that contains `expect`, or none.

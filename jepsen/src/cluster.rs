@@ -407,6 +407,8 @@ impl Cluster {
         let mut command = self.command(index, self.build_of(index), &["start"]);
         command.args(options).env(TOKEN, token).args(["--name", &member.name]);
         command.args(["--listen-addr", &member.addr, "--etcd-addr", &member.etcd_addr]);
+        // As with etcd, only the workloads compact the history.
+        command.arg("--auto-compaction-retention=off");
         self.launch(index, command)
     }
 

@@ -82,8 +82,6 @@ pub use client::{Candidate, CandidateKey, Election};
 pub use client::{Client, LocalMember, RangeStream, Watch};
 // Change feeds.
 pub use client::{FeedBatch, FeedReader};
-// History and undo.
-pub use client::{HistoryRetention, auto_compact};
 pub use client::{NewRotation, RenewalStatus, enroll, readmit, readmit_in, renew_once};
 pub use member::addresses::check_advertised;
 pub use member::config::{Config, ExternalSigner, FreeSpace, Overrides, Readmission, Tuning, UnlockMode};
@@ -136,6 +134,8 @@ pub use raft_kv_types::{
     SortTarget, TreeEntry, TreePage, TreeRequest, Txn, TxnOp, TxnOpResponse, TxnResponse, WatchBatch,
     WatchRequest,
 };
+// The limits on the history.
+pub use raft_kv_types::{HistoryBytes, HistoryUsage, Retention};
 // Read replicas, spares, witnesses and zones.
 pub use raft_kv_types::{Labels, MemberKind, Placement, Placements, ZONE_LABEL};
 // The limits of tenants.

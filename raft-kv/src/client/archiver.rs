@@ -333,7 +333,9 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
         let changes = match self.assembler.take(batch) {
             Assembled::Whole(changes) => changes,
             Assembled::Gone => {
-                return Ok(Some(gap("the next revisions were compacted before they were archived", false)));
+                let why = "the next revisions were compacted before they were archived; if this repeats, keep \
+                           more history with `raft-kv quota history`";
+                return Ok(Some(gap(why, false)));
             }
             Assembled::TooLarge => {
                 return Ok(Some(gap(

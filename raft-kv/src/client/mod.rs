@@ -2,7 +2,6 @@
 
 mod archiver;
 mod auth;
-mod auto_compaction;
 mod backup;
 mod backup_content;
 mod certificates;
@@ -26,7 +25,6 @@ mod tenants;
 mod watch;
 mod weak_service;
 
-pub use auto_compaction::{HistoryRetention, auto_compact};
 pub use certificates::NewRotation;
 pub use client::Client;
 pub use election::{Candidate, CandidateKey, Election};

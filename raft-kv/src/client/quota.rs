@@ -1,10 +1,10 @@
-//! The client's methods for the quota.
+//! The client's methods for the quota and for the limits on the history.
 
 use raft_kv_formats::messages::call;
 use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
-use raft_kv_types::{Header, QuotaRequest, Usage};
+use raft_kv_types::{Header, HistoryUsage, QuotaRequest, Retention, Usage};
 
 use super::client::Client;
 
@@ -33,5 +33,29 @@ impl Client {
     /// [`Rejection::Invalid`] for 0, and see [`Error`].
     pub async fn quota_set(&self, bytes: Option<u64>) -> Result<(Header, Usage), Error> {
         self.send(call::Quota(QuotaRequest::Set(bytes))).await
+    }
+
+    /// The size of the history, and its limits.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn retention(&self) -> Result<(Header, HistoryUsage), Error> {
+        self.send(call::Retention(None)).await
+    }
+
+    /// Sets the limits on the history. What exceeds them is compacted at once.
+    ///
+    /// ```no_run
+    /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
+    /// let month = std::time::Duration::from_secs(30 * 24 * 3600);
+    /// client.retention_set(raft_kv::Retention::default().age(month)).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`Rejection::Invalid`] for a limit that is too small, and see [`Error`].
+    pub async fn retention_set(&self, retention: Retention) -> Result<(Header, HistoryUsage), Error> {
+        self.send(call::Retention(Some(retention))).await
     }
 }

@@ -13,7 +13,7 @@ use raft_kv_replica::flush_schedule::LogRetention;
 use raft_kv_rocks::state::StateOptions;
 use raft_kv_store::{validate_kind, validate_labels};
 use raft_kv_types::error::Rejection;
-use raft_kv_types::{CustomRoot, Labels, MemberKind, SecretString, setters};
+use raft_kv_types::{CustomRoot, Labels, MemberKind, Retention, SecretString, setters};
 
 use super::addresses::advertised;
 use super::start_error::StartError;
@@ -165,6 +165,10 @@ pub struct Tuning {
     /// Rejects serializable reads while the member may lack writes that were acknowledged longer ago than
     /// this; at least [`limits::MIN_MAX_LAG`]. Not stored: set it at each start.
     pub max_lag: Option<Duration>,
+    /// Limits on the history, for a program that takes them from its options as etcd does. They become the
+    /// cluster's if this is its first member with any, or if they differ from those of its last start. Other
+    /// programs use [`Client::retention_set`](crate::Client::retention_set).
+    pub retention: Option<Retention>,
 }
 
 setters!(Tuning {
@@ -178,6 +182,7 @@ setters!(Tuning {
     snapshot_rate: u64,
     log_retention: LogRetention,
     max_lag: impl Into<Option<Duration>>,
+    retention: impl Into<Option<Retention>>,
 });
 
 impl Tuning {
@@ -205,7 +210,7 @@ impl Tuning {
             let why = format!("{lag:?} is too short; use at least {:?}", limits::MIN_MAX_LAG);
             return Err(Rejection::invalid("maximum lag", why));
         }
-        Ok(())
+        self.retention.as_ref().map_or(Ok(()), Retention::validate)
     }
 }
 
@@ -222,6 +227,7 @@ impl Default for Tuning {
             snapshot_rate: 0,
             log_retention: LogRetention::default(),
             max_lag: None,
+            retention: None,
         }
     }
 }

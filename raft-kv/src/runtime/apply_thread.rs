@@ -36,6 +36,11 @@ const MAX_MESSAGES: usize = 256;
 const MAX_ENTRIES: usize = 1024;
 /// How long the thread sleeps when nothing arrives. Only an entry can make more versions obsolete.
 const IDLE: Duration = Duration::from_secs(3600);
+/// While entries keep arriving, one step of removing old versions follows this many changes. A change leaves
+/// up to four records to remove, so the removal keeps up with any writer.
+const CHANGES_PER_COLLECTION: usize = raft_kv_store::limits::COMPACT_STEP_KEYS / 4;
+/// The most such steps before the next entries are applied.
+const MAX_COLLECTIONS: usize = 100;
 /// The most entries that the Raft thread applies itself at once, the most proposals and keys in each of
 /// them, and their size in bytes. The values of the keys may have to be read from the disk.
 const MAX_DIRECT_ENTRIES: usize = 4;
@@ -109,7 +114,13 @@ impl ApplyQueue {
         if let Some(mut stage) = self.stage.try_lock()
             && !stage.state.is_flush_due()
         {
-            return stage.apply(entries);
+            let compacted = stage.applier.compacted();
+            stage.apply(entries)?;
+            if stage.applier.compacted() != compacted {
+                // The history has reached its limit. This wakes the thread, which removes the old versions.
+                let _ = self.to_thread.send(ApplyThreadMessage::Work(ApplyWork::Entries(Vec::new())));
+            }
+            return Ok(());
         }
         self.send(ApplyThreadMessage::Work(ApplyWork::Entries(entries)));
         Ok(())
@@ -165,6 +176,8 @@ pub(super) struct ApplyStage {
     /// Whether the last entries took longer than [`MAX_DIRECT_TIME`].
     pub(super) slow: Arc<AtomicBool>,
     pub(super) durations: Histogram,
+    /// The number of changes that the removal of old versions has not made up for.
+    pub(super) uncollected_changes: usize,
 }
 
 impl ApplyStage {
@@ -223,6 +236,11 @@ impl ApplyStage {
             }
         }
         self.apply(entries)?;
+        for _ in 0..(self.uncollected_changes / CHANGES_PER_COLLECTION).min(MAX_COLLECTIONS) {
+            if !self.collect()? {
+                break;
+            }
+        }
         Ok(Some(true))
     }
 
@@ -266,7 +284,12 @@ impl ApplyStage {
     }
 
     /// Reports what is in the store to watchers, then to the Raft thread.
-    fn report(&self, mut report: ApplyReport, changes: Vec<RevisionEvents>) -> Result<(), StorageFailure> {
+    fn report(
+        &mut self,
+        mut report: ApplyReport,
+        changes: Vec<RevisionEvents>,
+    ) -> Result<(), StorageFailure> {
+        self.uncollected_changes += changes.iter().map(|change| change.events.len()).sum::<usize>();
         if report.raised {
             // Watchers read their events from the store, or learn that these are compacted.
             self.watches.replaced(report.revision);
@@ -342,6 +365,8 @@ impl ApplyStage {
 
     fn collect(&mut self) -> Result<bool, StorageFailure> {
         let more = self.applier.collect()?;
+        self.uncollected_changes =
+            if more { self.uncollected_changes.saturating_sub(CHANGES_PER_COLLECTION) } else { 0 };
         if let Some(compacted) = self.applier.compacted().filter(|_| !more) {
             self.collected.send_if_modified(|known| std::mem::replace(known, compacted) != compacted);
         }

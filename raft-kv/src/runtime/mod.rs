@@ -170,6 +170,7 @@ impl NodeRuntime {
             flush: None,
             slow: Arc::default(),
             durations: durations.apply.clone(),
+            uncollected_changes: 0,
         }));
         let raft_thread = raft_thread::RaftThread {
             replica,

@@ -11,8 +11,8 @@ use raft_kv_types::error::{AuthRejection, Error};
 use raft_kv_types::log_limit::LogLimit;
 use raft_kv_types::{
     AlarmRequest, AuthChange, AuthQuery, CLUSTER_TOKEN_ID, CaRequest, CaResponse, Caller, FeedChange,
-    IssuedFor, KeyRange, MemberKind, NodeId, PointChange, QuotaRequest, Role, TenantChange, TenantLimits,
-    readable,
+    HistoryBytes, IssuedFor, KeyRange, MemberKind, NodeId, PointChange, QuotaRequest, Retention, Role,
+    TenantChange, TenantLimits, readable,
 };
 use tracing::Level;
 
@@ -307,6 +307,18 @@ impl Service {
             Request::Quota(QuotaRequest::Show) => ("quota-show", none()),
             Request::Quota(QuotaRequest::Set(bytes)) => {
                 ("quota-set", bytes.map_or_else(|| "none".into(), |bytes| bytes.to_string()))
+            }
+            Request::Retention(None) => ("retention-show", none()),
+            Request::Retention(Some(Retention { age, revisions, bytes })) => {
+                let limit =
+                    |limit: Option<u64>| limit.map_or_else(|| "off".into(), |limit| limit.to_string());
+                let (seconds, revisions) = (limit(age.map(|age| age.as_secs())), limit(*revisions));
+                let bytes = match *bytes {
+                    HistoryBytes::Auto => "auto".into(),
+                    HistoryBytes::AtMost(bytes) => limit(Some(bytes)),
+                    HistoryBytes::Unlimited => limit(None),
+                };
+                ("retention-set", format!("seconds {seconds}, revisions {revisions}, bytes {bytes}"))
             }
             Request::Backup { keys } => ("backup", if *keys { "with data keys".into() } else { none() }),
             Request::Trust(request) => self.ca_action(request),

@@ -174,6 +174,7 @@ impl Service {
             Request::Alarm(request) => Box::pin(self.alarm(origin, request, timeout)).await,
             Request::HashKv(revision) => Box::pin(self.hash_kv(origin, revision, timeout)).await,
             Request::MemberUpdate(record) => Box::pin(self.member_update(origin, record, timeout)).await,
+            Request::Retention(new) => Box::pin(self.retention(origin, new, timeout)).await,
             Request::Quota(call) => Box::pin(self.quota(origin, call, timeout)).await,
             Request::RaiseRevision(to) => {
                 let raise = Command::RaiseRevision { to };

@@ -24,7 +24,7 @@ use super::form_cluster::{
 use super::login_limiter::LoginLimiter;
 use super::node::Node;
 use super::rate_limits::TenantRates;
-use super::{rollback_points, server};
+use super::{retention, rollback_points, server};
 use crate::backup::state_copy::StateCopies;
 use crate::ca::data_keys::maintain_data_keys;
 use crate::ca::external_signer::Signer;
@@ -363,6 +363,7 @@ fn spawn_maintenance_tasks(tasks: &mut BackgroundTasks, service: &Service, dir: 
     tasks.spawn("partial snapshot", remove_partial_snapshot_later(member.runtime.incoming(), 0));
     tasks.spawn("data keys", maintain_data_keys(service.ca.clone()));
     tasks.spawn("rollback schedules", rollback_points::run_schedules(member.clone()));
+    tasks.spawn("retention", retention::enforce(member.clone(), tuning.retention));
     tasks.spawn("freshness", member.freshness.clone().monitor(member.runtime.clone()));
     tasks.spawn("disk alarm", disk_alarm::monitor(member.clone()));
     tasks.spawn("damage", damage::guard(member.clone(), dir.clone()));

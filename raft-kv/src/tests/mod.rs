@@ -18,6 +18,7 @@ mod quorum_loss;
 mod quota;
 mod ranges;
 mod repair;
+mod retention;
 mod rollback;
 mod rotation;
 mod serving;

@@ -70,9 +70,6 @@ pub async fn start(settings: Settings, output: &mut Output) -> Result<(), Failur
     let node = started?;
     client_tls.keep_current(node.trust());
     warn_of_ignored_settings(&node, &settings).await;
-    if let Some(keep) = settings.auto_compaction_retention {
-        tokio::spawn(raft_kv::auto_compact(node.local(), keep));
-    }
     let etcd = etcd_api(&node, &settings);
     let listener = open_listener(&node, etcd.clone(), &settings)?;
     monitoring.serve(&node, etcd);
@@ -168,6 +165,7 @@ fn tuning(settings: &Settings) -> Tuning {
         .scrub_bytes_per_second(settings.scrub_rate)
         .scrub_every(settings.scrub_interval)
         .max_lag(settings.max_lag)
+        .retention(settings.auto_compaction_retention)
 }
 
 /// The settings that replace what an existing member remembers.

@@ -5,7 +5,7 @@
 //! | `command` | the commands with their origins, their limits, and the table of their rules |
 //! | `machine`, `apply` | how entries become batches of writes |
 //! | `kv`, `lease` | keys with their versions, transactions, and leases |
-//! | `history` | authors, differences, undo, feeds, rollback points, and compaction |
+//! | `history` | authors, differences, undo, feeds, rollback points, retention and compaction |
 //! | [`watch`] | which events each watcher receives |
 //! | [`auth`] | users, roles and permissions |
 //! | `trust` | roots, nodes, join tokens and data keys |
@@ -55,7 +55,7 @@ pub use command::FutureValue;
 pub use command::field_limits::{kind as validate_kind, labels as validate_labels};
 pub use command::proposal::{EntryData, Origin, Proposal, ProposalResult};
 pub use command::validate::{validate, validate_repeatable, validate_txn};
-pub use command::{Command, CommandResponse};
+pub use command::{Command, CommandResponse, RetentionChange};
 pub use kv::count_cache;
 pub use lease::LeaseChange;
 pub use machine::{ApplyProgress, StateMachine};

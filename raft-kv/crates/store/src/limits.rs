@@ -123,6 +123,8 @@ pub const DEFAULT_QUOTA_BYTES: u64 = 8 * 1024 * 1024 * 1024;
 
 /// Maximum number of old versions that one compaction step removes between two batches of entries.
 pub const COMPACT_STEP_KEYS: usize = 1000;
+/// Size that each change counts in the history besides the replaced value and twice its key, in bytes.
+pub const HISTORY_CHANGE_BYTES: usize = 128;
 /// Maximum number of rollback points, not counting those created by rollbacks. Computing a
 /// difference opens one scan for each.
 pub const MAX_POINTS: usize = 512;

@@ -14,8 +14,8 @@ use raft_kv_types::{
 
 use crate::apply::batch::{AppliedState, ApplyBatch};
 use crate::apply::{MultiBatchEntry, apply_entry, apply_step};
-use crate::history::compact;
 use crate::history::compact::CompactionProgress;
+use crate::history::{compact, retention};
 use crate::limits::{APPLY_BATCH_RECORDS, DEFAULT_QUOTA_BYTES, ROLLBACK_STEP_KEYS, VALUE_READ_BYTES};
 use crate::members::cluster_version;
 use crate::quota::live_usage::LiveUsage;
@@ -282,12 +282,13 @@ impl<S: StateStore> StateMachine<S> {
         for entry in entries {
             assert_eq!(entry.index, index + 1, "entries directly follow the applied index");
             assert!(entry.term >= term, "terms never decrease along the log");
-            let place = (entry.index, entry.term);
+            let (place, history_before) = ((entry.index, entry.term), batch.used.history);
             multi_batch = apply_entry(&mut batch, entry)?;
             if multi_batch.is_some() {
                 break;
             }
             batch.write_log();
+            retention::limit_size(&mut batch, history_before)?;
             (index, term) = place;
             // A long value counts like several records.
             if batch.overlay.len() + batch.value_bytes / VALUE_READ_BYTES >= APPLY_BATCH_RECORDS {
@@ -303,6 +304,7 @@ impl<S: StateStore> StateMachine<S> {
         Ok(match apply_step(&mut batch, multi_batch)? {
             None => EntryStep::More(batch.into_writes()),
             Some(outcome) => {
+                retention::limit_size(&mut batch, self.state.used.history)?;
                 batch.output.outcomes.push(outcome);
                 EntryStep::Last(Box::new(PreparedBatch::of(batch, multi_batch.index, multi_batch.term)))
             }
@@ -372,6 +374,7 @@ impl PreparedBatch {
             pins: batch.pins.clone(),
             used: batch.used,
             quota: batch.quota,
+            retention: batch.retention,
             tenants: batch.tenants.clone(),
             cluster_version: batch.cluster_version,
         };

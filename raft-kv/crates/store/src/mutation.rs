@@ -133,6 +133,10 @@ raft_kv_types::mutations! {
     RestoreKeepsRevision,
     /// Compaction removes changes that a feed has not acknowledged.
     CompactIgnoresFeeds,
+    /// The history grows beyond the limit on its size.
+    IgnoreHistorySize,
+    /// The history ages by the time that a former leader reports.
+    CountTimeTwice,
     /// The reader of a removed feed moves the position of a new feed with the same name.
     AcknowledgeReplacedFeed,
     /// A user can move the position of the feeds of others.

@@ -6,7 +6,7 @@
 //! | `history`, `points`, `feed` | authors, differences, undo, rollback points and feeds |
 //! | `auth`, `trust`, `sealing` | users, the certificate authority, and data keys |
 //! | `member`, `placement`, `leadership`, `log`, `transfer` | members, and Raft's entries and configurations |
-//! | `quota`, `tenant`, `alert` | limits on space, and alerts |
+//! | `quota`, `retention`, `tenant`, `alert` | limits on space, and alerts |
 //! | [`error`] | errors, grouped by what the caller should do next |
 //! | [`codec`], [`time`] | the binary format of frames, entries and records, and times as numbers |
 //! | [`histogram`], [`log_limit`], [`rate_limiter`] | counters and limits for frequent events |
@@ -46,6 +46,7 @@ mod points;
 mod quota;
 pub mod rate_limiter;
 mod requests;
+mod retention;
 mod sealing;
 mod setters;
 mod tenant;
@@ -67,6 +68,7 @@ pub use placement::*;
 pub use points::*;
 pub use quota::*;
 pub use requests::CompareField;
+pub use retention::*;
 pub use sealing::*;
 pub use tenant::*;
 pub use transfer::*;

@@ -52,6 +52,12 @@ pub const MAX_AUTH_NAME_BYTES: usize = 256;
 /// Number of revisions by which a change feed may lag before compaction ignores it, unless the feed has
 /// another limit.
 pub const DEFAULT_FEED_MAX_LAG: i64 = 1_000_000;
+/// How long a new cluster keeps its history.
+pub const DEFAULT_HISTORY_AGE: Duration = Duration::from_secs(7 * 24 * 3600);
+/// Smallest limit on the size of the history, in bytes.
+pub const MIN_HISTORY_BYTES: u64 = 8 * 1024 * 1024;
+/// Largest limit on the size of the history while it follows the quota, in bytes.
+pub const MAX_AUTO_HISTORY_BYTES: u64 = 1024 * 1024 * 1024;
 
 // Tasks and state
 

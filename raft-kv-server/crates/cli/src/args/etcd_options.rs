@@ -33,7 +33,10 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
     (&["key-file"], Setting("etcd-key")),
     (&["trusted-ca-file", "client-cert-auth"], Setting("client-ca")),
     (&["listen-metrics-urls"], Setting("metrics-addr, metrics-tls")),
-    (&["auto-compaction-mode", "auto-compaction-retention"], Setting("auto-compaction-retention")),
+    (
+        &["auto-compaction-mode", "auto-compaction-retention"],
+        Setting("the limits of the cluster that `raft-kv quota history` shows"),
+    ),
     (&["watch-progress-notify-interval"], Setting("watch-progress-notify-interval")),
     (&["log-level", "log-format"], Setting("log, json")),
     (

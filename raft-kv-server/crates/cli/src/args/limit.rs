@@ -81,7 +81,7 @@ pub(super) fn limit(text: &str, number: fn(&str) -> Result<u64, String>) -> Resu
     }
 }
 
-fn parse_count(text: &str) -> Result<u64, String> {
+pub(super) fn parse_count(text: &str) -> Result<u64, String> {
     text.parse().map_err(|_| "expected a whole number".into())
 }
 

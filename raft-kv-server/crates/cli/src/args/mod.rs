@@ -156,7 +156,7 @@ pub enum Command {
     Worker(WorkerArgs),
     /// List and end alerts
     Alert(AlertArgs),
-    /// Show or set the quota for keys and values
+    /// Show or set the quota for keys and values, and how much history is kept
     Quota(QuotaArgs),
     /// Set and remove the limits of a prefix, user or certificate
     Limit(LimitArgs),

@@ -1,9 +1,10 @@
 //! The options of `quota`.
 
 use clap::{Args, Subcommand};
+use raft_kv::HistoryBytes;
 
-use super::limit::limit;
-use super::{ConnectArgs, Limit, parse_size};
+use super::limit::{limit, parse_count};
+use super::{ConnectArgs, Limit, parse_period, parse_size};
 
 #[derive(Args, Debug)]
 pub struct QuotaArgs {
@@ -23,4 +24,36 @@ pub enum QuotaCommand {
         #[arg(value_name = "SIZE|off", value_parser = |text: &str| limit(text, parse_size))]
         quota: Limit,
     },
+    /// Show the size of the history and its limits, or set some of them. What exceeds any limit is
+    /// compacted at once
+    History(HistoryLimitArgs),
+}
+
+#[derive(Args, Debug)]
+pub struct HistoryLimitArgs {
+    /// How long changes are kept, such as 12h or 30d
+    #[arg(long, value_name = "TIME|off", value_parser = parse_age)]
+    pub age: Option<Limit>,
+    /// Number of revisions that are kept
+    #[arg(long, value_name = "N|off", value_parser = |text: &str| limit(text, parse_count))]
+    pub revisions: Option<Limit>,
+    /// Size of the history, at least 8MiB; `auto` for as much as the quota, up to 1GiB
+    #[arg(long, value_name = "SIZE|auto|off", value_parser = parse_history_bytes)]
+    pub bytes: Option<HistoryBytes>,
+}
+
+/// Parses an age to seconds. A bare number is rejected, because it means hours in etcd.
+fn parse_age(text: &str) -> Result<Limit, String> {
+    limit(text, |text| match text.parse::<u64>() {
+        Ok(_) => Err("expected a time with a unit, such as 12h or 30d".to_owned()),
+        Err(_) => parse_period(text).map(|age| age.as_secs()),
+    })
+}
+
+fn parse_history_bytes(text: &str) -> Result<HistoryBytes, String> {
+    if text == "auto" {
+        return Ok(HistoryBytes::Auto);
+    }
+    let Limit(bytes) = limit(text, parse_size).map_err(|why| format!("{why} or `auto`"))?;
+    Ok(bytes.map_or(HistoryBytes::Unlimited, HistoryBytes::AtMost))
 }

@@ -20,7 +20,7 @@ use clap::{ArgAction, Args, Subcommand};
 use raft_kv::limits::{
     MIN_MAX_LAG, MIN_REPLACE_AFTER, MIN_SNAPSHOT_RATE, WORKER_HEARTBEAT_INTERVALS, WORKER_ORPHAN_TIMEOUTS,
 };
-use raft_kv::{HistoryRetention, Rejection, check_name, validate_labels};
+use raft_kv::{Rejection, Retention, check_name, validate_labels};
 use tracing_subscriber::EnvFilter;
 
 use super::{
@@ -147,10 +147,6 @@ pub struct Settings {
     /// Interval of progress notifications to idle watches of etcd clients, at least 100ms
     #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "10m")]
     pub watch_progress_notify_interval: Duration,
-    /// Compact the history of keys regularly and keep this much of it, such as `1h` or `1000
-    /// revisions`. Should be the same on all members [default: keep everything]
-    #[arg(long, value_name = "TIME", value_parser = parse_retention)]
-    pub auto_compaction_retention: Option<HistoryRetention>,
     /// Filter for log messages, such as `debug` or `warn,raft_kv=debug` [env: RUST_LOG] [default:
     /// information about this member, and errors of its libraries]
     #[arg(long, value_name = "FILTER", value_parser = parse_log_filter)]
@@ -158,6 +154,9 @@ pub struct Settings {
     /// Validity of the certificates that this member issues
     #[arg(long, value_name = "TIME", value_parser = parse_period, hide = true)]
     pub cert_validity: Option<Duration>,
+    /// The limits on the history that the options of `raft-kv etcd` ask for
+    #[arg(long, value_name = "TIME", value_parser = parse_retention, hide = true)]
+    pub auto_compaction_retention: Option<Retention>,
 }
 
 /// The name and the addresses of a member. Its data directory remembers them.

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use raft_kv::HistoryRetention;
+use raft_kv::Retention;
 
 /// Parses a duration such as `5m`, `1m30s` or `500ms`.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
@@ -20,15 +20,17 @@ pub fn parse_period(text: &str) -> Result<Duration, String> {
     is_valid.then_some(period).ok_or_else(|| "expected at least 1s, such as 90s, 10m, 2h or 1d".to_owned())
 }
 
-/// Parses how much history is kept: a duration, or a number of revisions. A bare number is rejected: in
-/// etcd, it means hours or revisions, and never seconds.
-pub fn parse_retention(text: &str) -> Result<HistoryRetention, String> {
+/// Parses how much history is kept: a duration, a number of revisions, or `off` for everything. A bare number
+/// is rejected: in etcd, it means hours or revisions, and never seconds.
+pub fn parse_retention(text: &str) -> Result<Retention, String> {
+    let all = Retention::UNLIMITED;
     let parsed = match text.strip_suffix("revisions") {
         Some(count) => {
-            count.trim_end().parse().ok().filter(|count: &i64| *count > 0).map(HistoryRetention::Revisions)
+            count.trim_end().parse().ok().filter(|count| *count > 0).map(|count: u64| all.revisions(count))
         }
+        None if text == "off" => Some(all),
         None if text.parse::<u64>().is_ok() => None,
-        None => parse_period(text).ok().map(HistoryRetention::Age),
+        None => parse_period(text).ok().map(|age| all.age(Duration::from_secs(age.as_secs()))),
     };
     parsed.ok_or_else(|| "expected a time such as `1h`, or a number such as `1000 revisions`".to_owned())
 }
@@ -70,8 +72,9 @@ mod tests {
 
     #[test]
     fn history_is_limited_by_age_or_length() {
-        assert_eq!(parse_retention("1h"), Ok(HistoryRetention::Age(Duration::from_secs(3600))));
-        assert_eq!(parse_retention("1000 revisions"), Ok(HistoryRetention::Revisions(1000)));
+        assert_eq!(parse_retention("1h"), Ok(Retention::UNLIMITED.age(Duration::from_secs(3600))));
+        assert_eq!(parse_retention("off"), Ok(Retention::UNLIMITED));
+        assert_eq!(parse_retention("1000 revisions"), Ok(Retention::UNLIMITED.revisions(1000)));
         for wrong in ["", "8", "0 revisions", "-5 revisions", "revisions", "1000 revision"] {
             parse_retention(wrong).unwrap_err();
         }

@@ -10,8 +10,8 @@ use std::time::Duration;
 use raft_kv::orchestration::{ObjectCounts, Orchestrator, SystemClock};
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{
-    CaStatus, CertifiedNode, Client, ClusterVersion, ClusterVersions, Error, Follower, Info, Member, NodeId,
-    Role,
+    CaStatus, CertifiedNode, Client, ClusterVersion, ClusterVersions, Error, Follower, HistoryUsage, Info,
+    Member, NodeId, Role,
 };
 use serde::Serialize;
 
@@ -20,6 +20,7 @@ use crate::commands::member;
 use crate::commands::orchestration::all_alerts;
 use crate::connect::ask_members;
 use crate::failure::Failure;
+use crate::output::retention::{HistoryUsageJson, history_json, history_text};
 use crate::output::text::{Text, date, fields, table};
 use crate::output::{MembersStatus, Output, STALE_LIST, role_word};
 
@@ -32,6 +33,7 @@ pub struct Overview {
     status: MembersStatus,
     followers: BTreeMap<NodeId, Follower>,
     trust: Option<CaStatus>,
+    history: Option<HistoryUsage>,
     points: Option<usize>,
     counts: Option<ObjectCounts>,
     alerts: Option<usize>,
@@ -45,6 +47,7 @@ struct OverviewJson<'a, I> {
     members: Vec<MemberLagJson<'a>>,
     stale: bool,
     rotation: Option<RotationJson>,
+    history: Option<HistoryUsageJson>,
     points: Option<usize>,
     alerts: Option<usize>,
     cluster_version: Option<ClusterVersion>,
@@ -101,9 +104,10 @@ impl Overview {
             let infos = ask_members(args, info, &members).await.unwrap_or_default();
             (members, stale, infos)
         };
-        let ((members, stale, infos), trust, points, counts, alerts, versions) = tokio::join!(
+        let ((members, stale, infos), trust, history, points, counts, alerts, versions) = tokio::join!(
             load_members,
             optional(has_leader, client.ca_status()),
+            optional(has_leader, client.retention()),
             optional(has_leader, client.points()),
             optional(has_leader, orchestrator.counts()),
             optional(has_leader, all_alerts(args, client)),
@@ -121,6 +125,7 @@ impl Overview {
             },
             followers: followers.into_iter().map(|follower| (follower.member, follower)).collect(),
             trust,
+            history: history.map(|(_, usage)| usage),
             points: points.map(|(_, list)| list.points.len()),
             counts,
             alerts: alerts.map(|all| all.iter().filter(|alert| alert.ended.is_none()).count()),
@@ -160,6 +165,7 @@ impl Overview {
                     pending: trust.pending.len(),
                 })
             }),
+            history: self.history.as_ref().map(history_json),
             points: self.points,
             alerts: self.alerts,
             cluster_version: self.versions.map(|versions| versions.cluster),
@@ -183,6 +189,7 @@ impl Overview {
             };
             rows.push(("rotation", rotation));
         }
+        rows.extend(self.history.map(|usage| ("history", history_text(&usage))));
         rows.extend(self.points.map(|points| ("points", points.to_string())));
         if let Some(alerts) = self.alerts.filter(|alerts| *alerts > 0) {
             rows.push(("alerts", format!("{alerts} ACTIVE; `raft-kv alert ls` lists them")));

@@ -267,14 +267,12 @@ impl StartCommand<'_> {
     }
 
     fn add_compaction(&mut self) {
-        let Some(keep) = self.options.get("auto-compaction-retention").map(|keep| keep.trim()) else {
-            return;
-        };
+        let keep = self.options.get("auto-compaction-retention").map_or("0", |keep| keep.trim());
         let mode = self.options.get("auto-compaction-mode").map_or("periodic", String::as_str);
         let is_number = keep.bytes().all(|byte| byte.is_ascii_digit());
         let is_off = keep.trim_matches('0').is_empty() || parse_duration(keep) == Ok(Duration::ZERO);
         let keep = match mode {
-            _ if is_off => return,
+            _ if is_off => "off".to_owned(),
             "revision" => format!("{keep} revisions"),
             // In etcd, numbers are hours.
             _ if is_number => format!("{keep}h"),

@@ -4,6 +4,7 @@
 pub mod json;
 pub mod printed_commands;
 pub mod progress;
+pub mod retention;
 pub mod secret_output;
 pub mod text;
 pub mod value_diff;

@@ -46,6 +46,30 @@ fn quota_is_reported_and_enforced_with_tools() {
     member.cli(&["put", "other", "value"]).assert_success();
 }
 
+#[test]
+fn limits_on_the_history_belong_to_the_cluster() {
+    let (_folder, mut member) = one_member();
+    let limits = |member: &Member, options: &[&str]| {
+        let shown = member.cli(&[&["quota", "history"], options].concat()).json();
+        ["max_age", "max_revisions", "max_bytes"].map(|limit| shown[limit].as_u64())
+    };
+    assert_eq!(limits(&member, &[]), [Some(7 * 24 * 3600), None, Some(1 << 30)]);
+    member.cli(&["quota", "history", "--bytes", "1MiB"]).assert_fails(1, &["at least 8 MiB"]);
+    member.cli(&["quota", "history", "--age", "8"]).assert_fails(2, &["with a unit"]);
+    for value in ["1", "2", "3"] {
+        member.cli(&["put", "key", value]).assert_success();
+    }
+    assert_eq!(limits(&member, &["--revisions", "1", "--age", "off"]), [None, Some(1), Some(1 << 30)]);
+    let info = member.cli(&["info"]).json();
+    assert!(info["compacted"].as_i64().unwrap() >= 3, "{info}");
+
+    // These are the options that `raft-kv etcd` passes.
+    for (option, expect) in [("off", [None; 3]), ("2h", [Some(7200), None, None])] {
+        member = Member::start(&["start", "--auto-compaction-retention", option], &member.stop()).unwrap();
+        wait_until("the option has set the limits", || limits(&member, &[]) == expect);
+    }
+}
+
 /// The size of the small disk in MiB. A member keeps at least two log segments free, a fifth of
 /// this size.
 const DISK_MIB: usize = 160;

@@ -193,6 +193,8 @@ mod tests {
         ("Backup", Allowed::Admins),
         ("Quota(Show", Allowed::Users),
         ("Quota(Set", Allowed::Admins),
+        ("Retention(None", Allowed::Users),
+        ("Retention(Some", Allowed::Admins),
         ("RevisionTimes", Allowed::Users),
         ("ClusterVersions", Allowed::Users),
         ("MemberAddresses", Allowed::Members),

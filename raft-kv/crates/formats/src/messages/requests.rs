@@ -9,11 +9,11 @@ use raft_kv_store::CommandResponse;
 use raft_kv_store::auth::AccessRequest::{self, Admin, Everything, LeaseKeys, LeaseRenewal, Named, Open};
 use raft_kv_types::{
     AlarmKind, AlarmRequest, Alert, AuthChange, AuthQuery, AuthQueryResponse, CaRequest, CaResponse,
-    DiffPage, DiffRequest, EnrollRequest, FeedList, HistoryPage, HistoryRequest, IdempotencyKey, IssuedFor,
-    LeaseId, LeaseStatus, Member, MemberKind, MemberRecord, NodeId, Placements, PointList, QuotaRequest,
-    RangeRequest, RangeResponse, ReadmitRequest, Revision, Role, SecretString, StateHash, TenantChange,
-    TenantStatus, TreePage, TreeRequest, Txn, TxnResponse, UndoPreview, UndoRequest, Usage, WatchBatch,
-    WatchRequest, wire_enum, wire_struct,
+    DiffPage, DiffRequest, EnrollRequest, FeedList, HistoryPage, HistoryRequest, HistoryUsage,
+    IdempotencyKey, IssuedFor, LeaseId, LeaseStatus, Member, MemberKind, MemberRecord, NodeId, Placements,
+    PointList, QuotaRequest, RangeRequest, RangeResponse, ReadmitRequest, Retention, Revision, Role,
+    SecretString, StateHash, TenantChange, TenantStatus, TreePage, TreeRequest, Txn, TxnResponse,
+    UndoPreview, UndoRequest, Usage, WatchBatch, WatchRequest, wire_enum, wire_struct,
 };
 use tracing::Level;
 
@@ -161,6 +161,11 @@ requests! {
     30 => Quota(request: QuotaRequest) -> Usage = match request {
         QuotaRequest::Show => read(Named, UpToDate),
         QuotaRequest::Set(_) => write(Admin, Current),
+    };
+    /// Reads the limits on the history and its size, or sets the limits first.
+    31 => Retention(new: Option<Retention>) -> HistoryUsage = match new {
+        None => read(Named, UpToDate),
+        Some(_) => write(Admin, Current),
     };
     /// The times of the revisions after `since`, as their authors are recorded.
     33 => RevisionTimes { since: Revision } -> Vec<(Revision, i64)> = read(Named, Current);

@@ -8,10 +8,10 @@ use raft_kv_types::error::Error;
 use raft_kv_types::time::serialize_seconds;
 use raft_kv_types::{
     AlarmKind, Alert, AuthQueryResponse, AutolockStatus, CaResponse, CaStatus, ClusterId, DeleteResponse,
-    DiffPage, Feed, FeedList, Header, HistoryPage, Index, LeaseId, LeaseStatus, Member, NodeId, Placements,
-    PointChangeResponse, PointList, PutResponse, RangeResponse, Revision, RollbackPoint, RollbackResult,
-    SealingKeys, SecretString, StateHash, TenantStatus, Term, TokenRecord, TreePage, TxnResponse,
-    UndoPreview, Usage, WatchBatch, wire_enum, wire_struct,
+    DiffPage, Feed, FeedList, Header, HistoryPage, HistoryUsage, Index, LeaseId, LeaseStatus, Member, NodeId,
+    Placements, PointChangeResponse, PointList, PutResponse, RangeResponse, Revision, RollbackPoint,
+    RollbackResult, SealingKeys, SecretString, StateHash, TenantStatus, Term, TokenRecord, TreePage,
+    TxnResponse, UndoPreview, Usage, WatchBatch, wire_enum, wire_struct,
 };
 use serde::Serialize;
 
@@ -75,6 +75,7 @@ responses! {
     17 => Points(list: PointList),
     18 => Backup(part: BackupPart),
     19 => Usage(usage: Usage),
+    40 => HistoryUsage(usage: HistoryUsage),
     /// The revision up to which a compaction has removed the history.
     20 => Compacted(revision: Revision),
     /// Revisions and their times, in milliseconds since 1970. The revisions ascend.

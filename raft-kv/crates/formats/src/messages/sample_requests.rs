@@ -7,7 +7,8 @@ use raft_kv_store::Command;
 use raft_kv_types::{
     AlarmKind, AlarmRequest, AuthChange, AuthQuery, CaRequest, DiffRequest, EnrollRequest, HistoryRequest,
     IdempotencyKey, IssuedFor, KeyRange, MemberKind, MemberRecord, Moment, NodeId, PutRequest, QuotaRequest,
-    RangeRequest, ReadmitRequest, Role, Tenant, TenantChange, TreeRequest, Txn, UndoRequest, WatchRequest,
+    RangeRequest, ReadmitRequest, Retention, Role, Tenant, TenantChange, TreeRequest, Txn, UndoRequest,
+    WatchRequest,
 };
 
 use super::requests::{JoinRequest, Request, WaitingMember};
@@ -109,6 +110,8 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         Request::Backup { keys: true },
         Request::Quota(QuotaRequest::Show),
         Request::Quota(QuotaRequest::Set(None)),
+        Request::Retention(None),
+        Request::Retention(Some(Retention::default())),
         Request::RevisionTimes { since: 0 },
         Request::ClusterVersions,
         Request::MemberAddresses(vec![(other, "127.0.0.1:9".into())]),

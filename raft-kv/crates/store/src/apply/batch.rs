@@ -11,8 +11,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
-    Caller, ClusterVersion, ConfState, Event, EventKind, KeyValue, LeaseId, NodeId, Revision, RevisionEvents,
-    SnapshotMeta, Tenant,
+    Caller, ClusterVersion, ConfState, Event, EventKind, KeyValue, LeaseId, NodeId, Retention, Revision,
+    RevisionEvents, SnapshotMeta, Tenant,
 };
 
 use super::overlay::Overlay;
@@ -20,6 +20,7 @@ use crate::auth::Authorizer;
 use crate::command::proposal::ProposalResult;
 use crate::history::authors::EntryAuthors;
 use crate::history::points;
+use crate::history::retention_record::RetentionRecord;
 use crate::lease::LeaseChange;
 use crate::quota::active_alarms::ActiveAlarms;
 use crate::quota::live_usage::LiveUsage;
@@ -93,6 +94,8 @@ pub struct AppliedState {
     pub used: LiveUsage,
     /// The quota for live keys and values, in bytes.
     pub quota: Option<u64>,
+    /// The limits on the history.
+    pub retention: Retention,
     /// The tenants with their limits.
     pub tenants: Arc<Tenants>,
     /// The cluster version.
@@ -109,6 +112,7 @@ impl AppliedState {
             pins: Arc::new(points::pins(view)?),
             used: load_meta(view, meta::USED)?,
             quota: load_meta(view, meta::QUOTA)?,
+            retention: RetentionRecord::load(view)?.retention,
             tenants: Arc::new(Tenants::load(view)?),
             cluster_version: load_meta(view, meta::CLUSTER_VERSION)?,
         })
@@ -146,6 +150,8 @@ pub struct ApplyBatch<'a> {
     pub used_before: LiveUsage,
     /// The quota for live keys and values, in bytes.
     pub quota: Option<u64>,
+    /// The limits on the history.
+    pub retention: Retention,
     /// The tenants with their limits.
     pub tenants: Arc<Tenants>,
     /// The usage of the prefixes among them, which is stored at the end of the batch.
@@ -164,6 +170,8 @@ pub struct ApplyBatch<'a> {
     logged: Vec<ChangeRecord>,
     /// The last of these revisions.
     logged_to: Revision,
+    /// [`LiveUsage::history`] before the first of them.
+    history_before_logged: u64,
     /// The size of the values that this batch has written and replaced. They stay in memory.
     pub value_bytes: usize,
     /// The results of this batch.
@@ -199,6 +207,7 @@ impl<'a> ApplyBatch<'a> {
             used: state.used,
             used_before: state.used,
             quota: state.quota,
+            retention: state.retention,
             tenants: state.tenants.clone(),
             prefix_usage: PrefixUsage::default(),
             lease_holders: Vec::new(),
@@ -208,6 +217,7 @@ impl<'a> ApplyBatch<'a> {
             changes: Vec::new(),
             logged: Vec::new(),
             logged_to: state.revision,
+            history_before_logged: 0,
             value_bytes: 0,
             output: ApplyOutput::default(),
             authorizers: BTreeMap::new(),
@@ -306,6 +316,7 @@ impl<'a> ApplyBatch<'a> {
 
     /// Combines the changes since the last call into one revision, if there are any.
     pub fn seal(&mut self) {
+        let history_before = self.used_before.history;
         self.used.settle();
         self.used_before = self.used;
         self.prefix_usage.settle();
@@ -317,8 +328,9 @@ impl<'a> ApplyBatch<'a> {
             // The revision was raised since then.
             self.write_log();
         }
-        if let Some(last) = self.logged.last_mut() {
-            last.ends_revision = true;
+        match self.logged.last_mut() {
+            Some(last) => last.ends_revision = true,
+            None => self.history_before_logged = history_before,
         }
         self.logged.append(&mut self.changes);
         self.authors.note_revision();
@@ -334,7 +346,7 @@ impl<'a> ApplyBatch<'a> {
     /// each entry, because all members must write the same records.
     pub fn write_log(&mut self) {
         if !self.logged.is_empty() {
-            let record = LogRecord::encode(&self.logged, &self.authors.take());
+            let record = LogRecord::encode(self.history_before_logged, &self.logged, &self.authors.take());
             self.overlay.write(Table::Log, log_key(self.logged_to, 0), Some(record));
             self.logged.clear();
         }
@@ -361,7 +373,8 @@ impl<'a> ApplyBatch<'a> {
         }
         let revision = self.next();
         self.authors.note_revision();
-        let record = LogRecord::encode(&std::mem::take(&mut self.changes), &self.authors.take());
+        let changes = std::mem::take(&mut self.changes);
+        let record = LogRecord::encode(self.used_before.history, &changes, &self.authors.take());
         self.overlay.write(Table::Log, log_key(revision, part), Some(record));
         let many = events.len() as u64;
         if !of_many {
@@ -397,6 +410,7 @@ impl<'a> ApplyBatch<'a> {
     /// Adds a change to the record of the revision. Also records that the key changed after the newest
     /// rollback point, unless that is recorded already.
     fn note_changed(&mut self, kind: EventKind, key: &Bytes, before: Option<&VersionRecord>) {
+        self.used.add_history(key, before.map_or(0, VersionRecord::value_len));
         self.changes.push(ChangeRecord {
             kind,
             key: key.clone(),

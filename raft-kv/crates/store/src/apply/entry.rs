@@ -11,7 +11,7 @@ use super::request_budget::RequestBudget;
 use crate::command::proposal::{EntryData, Proposal, ProposalResult};
 use crate::command::validate::{validate, validate_repeatable};
 use crate::command::{Command, CommandResponse};
-use crate::history::{compact, points, raise_revision, undo};
+use crate::history::{compact, points, raise_revision, retention, undo};
 use crate::kv::txn;
 #[cfg(any(test, feature = "test-hooks"))]
 use crate::members::next_version;
@@ -244,6 +244,7 @@ fn execute(batch: &mut ApplyBatch, command: &Command, term: Term) -> Result<Comm
         Command::Auth(change) => auth::change(batch, change),
         Command::Alarm(request) => alarm::change(batch, request),
         Command::Quota { bytes } => Ok(quota::set(batch, *bytes)),
+        Command::Retention(change) => retention::change(batch, change, term),
         Command::Undo(request) => undo::undo(batch, request),
         Command::Feed(change) => crate::history::feeds::change(batch, change),
     }

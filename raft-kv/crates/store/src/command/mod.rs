@@ -7,11 +7,14 @@ mod rules;
 pub(crate) mod size;
 pub mod validate;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use raft_kv_types::{
     AlarmRequest, AuthChange, ClusterVersion, DeleteRequest, DeleteResponse, Feed, FeedChange, KeyAccess,
     Labels, LeaseId, Member, MemberRecord, MemberRun, NodeId, PointChange, PointChangeResponse, PutRequest,
-    PutResponse, Revision, TenantChange, Term, TrustChange, Txn, TxnResponse, UndoRequest, wire_enum,
+    PutResponse, Retention, Revision, TenantChange, Term, TrustChange, Txn, TxnResponse, UndoRequest,
+    wire_enum,
 };
 
 /// A command that changes the state machine. It has the same result on every member. The tags are
@@ -66,6 +69,8 @@ pub enum Command {
         /// The maximum size of the live keys and values, in bytes; at least 1. `None` for no quota.
         bytes: Option<u64>,
     },
+    /// Changes or enforces the limits on the history.
+    Retention(RetentionChange),
     /// Raises the revision to at least `to`, without events, and discards the history. See
     /// `raise_revision`.
     RaiseRevision {
@@ -114,10 +119,35 @@ wire_enum!(Command {
     11 => Auth(change), 12 => Alarm(request),
     14 => Trust(change),  16 => Point(change), 19 => Quota { bytes }, 20 => RaiseRevision { to },
     21 => RecordRun { id, run }, 22 => RaiseClusterVersion { to, counted },
-    23 => Undo(request),  25 => Feed(change),
+    23 => Undo(request), 24 => Retention(change), 25 => Feed(change),
     26 => MemberLabels { id, labels }, 27 => Tenant(change),
     #[cfg(any(test, feature = "test-hooks"))]
     255 => FutureCommand { mark },
+});
+
+/// A command about the limits on the history. Each one also compacts what exceeds them.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum RetentionChange {
+    /// Sets the limits.
+    Set(Retention),
+    /// Notes what the options of a member ask for. That sets the limits only if it is the first member with
+    /// such options, or if its options have changed. So members with different ones do not take turns.
+    Options {
+        /// The name of the member.
+        member: String,
+        /// What they ask for.
+        retention: Retention,
+    },
+    /// Lets the history age. Proposed by the leader.
+    Enforce {
+        /// The term of the leader. The time does not count in an entry of another one.
+        term: Term,
+        /// The time since its last such command was applied, or else since it began to lead.
+        elapsed: Duration,
+    },
+}
+wire_enum!(RetentionChange {
+    1 => Set(retention), 2 => Options { member, retention }, 3 => Enforce { term, elapsed as micros },
 });
 
 /// The response of the state machine to a [`Command`].

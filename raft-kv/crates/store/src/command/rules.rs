@@ -3,7 +3,7 @@
 
 use raft_kv_types::{ClusterVersion, FeedChange, PointChange};
 
-use super::Command;
+use super::{Command, RetentionChange};
 
 /// Who may send a command, and when it is accepted.
 #[derive(Clone, Copy)]
@@ -50,6 +50,10 @@ impl Command {
             Self::Point(_) | Self::LeaseExpire { .. } | Self::RaiseRevision { .. } => {
                 CommandRules { is_administrative: true, ..KEYS }
             }
+            Self::Retention(RetentionChange::Enforce { .. }) => {
+                CommandRules { needs_intact_state: true, ..SETTINGS }
+            }
+            Self::Retention(_) => SETTINGS,
             Self::Feed(FeedChange::Acknowledge { .. }) => PLAIN,
             // A feed makes the cluster keep history.
             Self::Feed(_) | Self::Quota { .. } | Self::Tenant(_) => SETTINGS,

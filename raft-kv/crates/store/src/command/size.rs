@@ -7,8 +7,8 @@ use raft_kv_types::{
     PasswordHash, PointChange, PutRequest, TrustChange, Txn, TxnOp,
 };
 
-use super::Command;
 use super::proposal::Origin;
+use super::{Command, RetentionChange};
 
 impl Origin {
     /// An estimate of what the origin adds to the [size](Command::size) of its command, in bytes.
@@ -42,6 +42,7 @@ impl Command {
                     labels.iter().map(|(name, value)| name.len() + value.len() + 8).sum()
                 }
                 Self::Tenant(change) => change.tenant().name().len(),
+                Self::Retention(RetentionChange::Options { member, .. }) => member.len(),
                 Self::Undo(request) => range_size(&request.range),
                 Self::RaiseClusterVersion { counted, .. } => counted.len() * size_of::<(NodeId, MemberRun)>(),
                 #[cfg(any(test, feature = "test-hooks"))]
@@ -51,6 +52,7 @@ impl Command {
                 | Self::LeaseRevoke { .. }
                 | Self::Alarm(_)
                 | Self::Quota { .. }
+                | Self::Retention(_)
                 | Self::Noop
                 | Self::RecordRun { .. }
                 | Self::RaiseRevision { .. } => 0,

@@ -47,6 +47,9 @@ pub fn validate(command: &Command) -> Result<(), Rejection> {
         Command::Point(change) => crate::history::points::validate(change),
         Command::Feed(change) => crate::history::feeds::validate(change),
         Command::Undo(request) => crate::history::undo::validate(request),
+        Command::Retention(RetentionChange::Set(retention) | RetentionChange::Options { retention, .. }) => {
+            retention.validate()
+        }
         Command::Quota { bytes: Some(0) } => {
             Err(Rejection::invalid("quota", "it is 0; use at least 1 byte, or none for no quota"))
         }
@@ -59,6 +62,7 @@ pub fn validate(command: &Command) -> Result<(), Rejection> {
         | Command::LeaseExpire { .. }
         | Command::Alarm(_)
         | Command::Quota { .. }
+        | Command::Retention(RetentionChange::Enforce { .. })
         | Command::RecordRun { .. }
         | Command::RaiseClusterVersion { .. }
         | Command::Noop => Ok(()),

@@ -50,10 +50,16 @@ pub fn compact(batch: &mut ApplyBatch, revision: Revision) -> Result<CommandResp
     if revision > batch.revision {
         return Err(Rejection::FutureRevision { requested: revision, current: batch.revision }.into());
     }
-    let limit = compaction_limit(batch)?.unwrap_or(revision);
+    compact_to(batch, revision)?;
+    Ok(CommandResponse::Done)
+}
+
+/// Moves the compacted revision forward to an existing revision, as far as feeds allow.
+pub fn compact_to(batch: &mut ApplyBatch, revision: Revision) -> Result<(), StorageFailure> {
+    let limit = compaction_limit(batch.view(), batch.revision, batch.compacted)?.unwrap_or(revision);
     batch.compacted = revision.min(limit).max(batch.compacted);
     batch.overlay.put(Table::Meta, meta::COMPACTED, &batch.compacted);
-    Ok(CommandResponse::Done)
+    Ok(())
 }
 
 /// Returns the next batch of removals, and whether there are more. Returns `None` if nothing is

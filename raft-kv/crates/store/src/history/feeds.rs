@@ -14,8 +14,8 @@ use crate::command::CommandResponse;
 use crate::command::field_limits::text;
 use crate::limits::{MAX_AUTH_NAME_BYTES, MAX_FEED_PREFIX_BYTES, MAX_FEEDS, MAX_NAME_BYTES};
 use crate::mutation;
-use crate::tables::Table;
 use crate::tables::format::meta;
+use crate::tables::{StateView, Table};
 
 /// Rejects a change that exceeds a limit.
 pub fn validate(change: &FeedChange) -> Result<(), Rejection> {
@@ -88,9 +88,13 @@ pub fn change(batch: &mut ApplyBatch, change: &FeedChange) -> Result<CommandResp
 }
 
 /// The highest revision up to which feeds let the history be compacted, if they limit it.
-pub fn compaction_limit(batch: &ApplyBatch) -> Result<Option<Revision>, StorageFailure> {
+pub fn compaction_limit(
+    view: &dyn StateView,
+    revision: Revision,
+    compacted: Revision,
+) -> Result<Option<Revision>, StorageFailure> {
     let holds = |feed: &Feed| {
-        feed.state(batch.revision, batch.compacted) == FeedState::Healthy && !mutation!(CompactIgnoresFeeds)
+        feed.state(revision, compacted) == FeedState::Healthy && !mutation!(CompactIgnoresFeeds)
     };
-    Ok(feeds(batch.view())?.into_iter().filter(holds).map(|feed| feed.position).min())
+    Ok(feeds(view)?.into_iter().filter(holds).map(|feed| feed.position).min())
 }

@@ -10,6 +10,8 @@ pub(crate) mod feeds;
 pub(crate) mod key_history;
 pub(crate) mod points;
 pub(crate) mod raise_revision;
+pub(crate) mod retention;
+pub(crate) mod retention_record;
 pub(crate) mod undo;
 
 pub use events::{history, keys_changed};

@@ -53,8 +53,10 @@ pub fn hash(view: &dyn StateView) -> Result<u64, StorageFailure> {
     for key in [meta::USED, meta::QUOTA] {
         rest.add(&view.get(Table::Meta, key)?.unwrap_or_default());
     }
-    if let Some(feeds) = view.get(Table::Meta, meta::FEEDS)? {
-        rest.add(&feeds);
+    for key in [meta::FEEDS, meta::RETENTION, meta::REVISION_AGES] {
+        if let Some(record) = view.get(Table::Meta, key)? {
+            rest.add(&record);
+        }
     }
     for pair in view.scan(Table::Meta, meta::TENANTS, KeyRange::prefix(meta::TENANTS).upper().as_deref()) {
         rest.add(&pair?.1);

@@ -7,6 +7,7 @@
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Usage, wire_struct};
 
+use crate::limits::HISTORY_CHANGE_BYTES;
 use crate::mutation;
 use crate::tables::format::{VersionRecord, damaged, decode, load_meta, meta};
 use crate::tables::{StateView, Table};
@@ -20,8 +21,10 @@ pub struct LiveUsage {
     pub keys: u64,
     /// The largest value of `bytes` at any revision that a rollback point can restore.
     pub peak: u64,
+    /// The size of all history that there has ever been, in bytes. Compaction does not reduce it.
+    pub history: u64,
 }
-wire_struct!(LiveUsage { bytes, keys, peak });
+wire_struct!(LiveUsage { bytes, keys, peak, history });
 
 impl LiveUsage {
     /// Returns the usage together with the quota.
@@ -51,6 +54,12 @@ impl LiveUsage {
         self.keys = less(self.keys, 1)?;
         self.bytes = less(self.bytes, key.len() + value)?;
         Ok(())
+    }
+
+    /// Counts a change of `key` for the history. `replaced` is the size of its previous value.
+    pub fn add_history(&mut self, key: &[u8], replaced: usize) {
+        // The key is in the record of the change, and in that of the previous version.
+        self.history += (2 * key.len() + replaced + HISTORY_CHANGE_BYTES) as u64;
     }
 
     /// Updates the peak after a revision has been completed.

@@ -42,6 +42,10 @@ pub mod meta {
     pub const USED: &[u8] = b"used";
     /// The quota for live keys and values.
     pub const QUOTA: &[u8] = b"quota";
+    /// The limits on the history; absent until they are first set.
+    pub const RETENTION: &[u8] = b"retention";
+    /// The ages of some revisions; absent until a leader first reports the time.
+    pub const REVISION_AGES: &[u8] = b"ages";
     /// All change feeds; absent until the first one is created.
     pub const FEEDS: &[u8] = b"feeds";
     /// All tenants; absent until the first one is added.
@@ -273,20 +277,30 @@ pub struct LogRecord {
 }
 
 impl LogRecord {
-    /// Encodes the value of a record.
-    pub fn encode(changes: &Vec<ChangeRecord>, authors: &Option<RecordAuthors>) -> Bytes {
-        let len: usize = changes.iter().map(|change| change.key.len() + 14).sum();
+    /// Encodes the value of a record; see [`history_before`](Self::history_before).
+    pub fn encode(
+        history_before: u64,
+        changes: &Vec<ChangeRecord>,
+        authors: &Option<RecordAuthors>,
+    ) -> Bytes {
+        let len = 8 + changes.iter().map(|change| change.key.len() + 14).sum::<usize>();
         let mut out =
             BytesMut::with_capacity(len + authors.as_ref().map_or(5, |all| 64 * (all.authors.len() + 1)));
+        history_before.encode(&mut out);
         changes.encode(&mut out);
         authors.encode(&mut out);
         out.freeze()
     }
 
+    /// The size of all history before the first revision in the record with this value.
+    pub fn history_before(value: Bytes) -> Result<u64, StorageFailure> {
+        u64::decode(&mut Reader::new(value)).map_err(|error| damaged(Table::Log, error.what))
+    }
+
     /// Decodes the record with this key and value.
     pub fn decode(key: &[u8], value: Bytes) -> Result<Self, StorageFailure> {
         let (last, _) = split_log(key)?;
-        let (logged, authors) = decode::<(Vec<ChangeRecord>, _)>(Table::Log, value)?;
+        let (_, (logged, authors)) = decode::<(u64, (Vec<ChangeRecord>, _))>(Table::Log, value)?;
         let mut revision = last - logged.iter().filter(|change| change.ends_revision).count() as Revision;
         let with_revision = |change: ChangeRecord| {
             let at = revision;

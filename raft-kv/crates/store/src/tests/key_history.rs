@@ -108,7 +108,7 @@ fn authors_need_few_bytes_under_load() {
     let size_of_authors = |(key, value): (Bytes, Bytes)| {
         let changes =
             format::logged_changes(&key, value.clone()).unwrap().into_iter().map(|(_, change)| change);
-        value.len() - format::LogRecord::encode(&changes.collect(), &None).len()
+        value.len() - format::LogRecord::encode(0, &changes.collect(), &None).len()
     };
     let size = bench.view(|view| {
         view.scan(Table::Log, b"", None).map(|pair| size_of_authors(pair.unwrap())).sum::<usize>()

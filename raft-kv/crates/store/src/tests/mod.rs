@@ -17,6 +17,7 @@ mod quota;
 mod random;
 mod ranges;
 mod restore;
+mod retention;
 mod rotation;
 mod sealing;
 mod tenants;

@@ -134,6 +134,7 @@ impl Model {
             Command::Auth(_) | Command::Alarm(_) => {
                 unreachable!("users, roles and alarms have tests of their own")
             }
+            Command::Retention(_) => unreachable!("retention has tests of its own"),
             Command::Noop => Ok(CommandResponse::Done),
             Command::FutureCommand { .. } => unreachable!("only the simulator has another build"),
             Command::RaiseClusterVersion { .. } => unreachable!("cluster versions have tests of their own"),

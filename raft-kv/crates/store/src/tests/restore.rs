@@ -189,3 +189,11 @@ fn the_number_of_former_clusters_is_limited() {
     let known = bench.view(|view| read::predecessors(view)).unwrap();
     assert_eq!((known.len(), known.last()), (crate::limits::MAX_PREDECESSORS, Some(&ClusterId(218))));
 }
+
+#[test]
+fn the_limits_on_the_history_stay() {
+    let (mut bench, retention) = (before(), Retention::UNLIMITED.revisions(77));
+    bench.ask(Command::Retention(RetentionChange::Set(retention))).unwrap();
+    let usage = restored(bench, &plan(false)).0.view(read::history_usage).unwrap();
+    assert_eq!((usage.retention, usage.bytes), (retention, 0));
+}

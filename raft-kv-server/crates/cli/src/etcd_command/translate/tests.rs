@@ -61,6 +61,7 @@ fn manifest_of_kubeadm_works() {
         --etcd-cert=/etc/kubernetes/pki/etcd/server.crt
         --etcd-key=/etc/kubernetes/pki/etcd/server.key
         --client-ca=/etc/kubernetes/pki/etcd/ca.crt
+        --auto-compaction-retention=off
         --watch-progress-notify-interval=5s";
     check(&words(KUBEADM), NEW, expect);
     check(&words(KUBEADM), EXISTING, expect);

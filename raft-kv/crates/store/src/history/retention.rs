@@ -1,0 +1,228 @@
+//! Compacts the history when it exceeds the cluster's [`Retention`].
+//!
+//! **Size.** Every change adds to a counter, and every record of the log notes the counter before it. So the
+//! size of the history after any revision takes one read. The limit is enforced while entries are
+//! applied, so no writer can outrun it.
+//!
+//! **Age.** The times of revisions are not used, because a wrong system clock must not delete history early.
+//! Leaders report the time that has passed on their monotonic clocks, and the state adds it up. A restart or
+//! another leader only loses the time since the last report.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{FeedState, HistoryUsage, Retention, Revision, Term, wire_struct};
+
+use super::compact::compact_to;
+use super::feed_list::feeds;
+use super::feeds::compaction_limit;
+use super::points::pins;
+use super::retention_record::RetentionRecord;
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::ApplyError;
+use crate::command::{CommandResponse, RetentionChange};
+use crate::quota::live_usage::LiveUsage;
+use crate::tables::format::{LogRecord, load, load_meta, log_key, meta};
+use crate::tables::{StateView, Table};
+use crate::{members, mutation};
+
+/// The size is checked whenever the history has grown by this fraction of its limit.
+const SIZE_STEPS: u64 = 16;
+/// The age is known for about this many revisions.
+const AGE_STEPS: u32 = 20;
+/// Leaders report the time this often within the age that is kept, and at least at the longest interval.
+const REPORTS_PER_AGE: u32 = 100;
+const LONGEST_REPORT_INTERVAL: Duration = Duration::from_secs(600);
+
+/// A revision, and how long it has existed at least.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct RevisionAge {
+    revision: Revision,
+    age: Duration,
+}
+wire_struct!(RevisionAge { revision, age as micros });
+
+/// Returns the known ages, the oldest revision first.
+fn ages(view: &dyn StateView) -> Result<Vec<RevisionAge>, StorageFailure> {
+    Ok(load(view, Table::Meta, meta::REVISION_AGES)?.unwrap_or_default())
+}
+
+/// Applies a validated change in an entry of `term`, and compacts what exceeds the limits afterwards.
+pub fn change(
+    batch: &mut ApplyBatch,
+    change: &RetentionChange,
+    term: Term,
+) -> Result<CommandResponse, ApplyError> {
+    let mut record = RetentionRecord::load(batch.view())?;
+    match change {
+        RetentionChange::Set(retention) => record.retention = *retention,
+        RetentionChange::Options { member, retention } => {
+            let is_first = record.options.is_empty();
+            let members = members::records(batch.view())?;
+            record.options.retain(|name, _| members.iter().any(|member| member.name == *name));
+            let before = record.options.insert(member.clone(), *retention);
+            if is_first || before.is_some_and(|before| before != *retention) {
+                record.retention = *retention;
+            }
+        }
+        // Another leader may have reported the same time.
+        RetentionChange::Enforce { term: measured, .. }
+            if *measured != term && !mutation!(CountTimeTwice) => {}
+        RetentionChange::Enforce { elapsed, .. } => add_time(batch, *elapsed)?,
+    }
+    if !matches!(change, RetentionChange::Enforce { .. }) {
+        batch.retention = record.retention;
+        batch.overlay.put(Table::Meta, meta::RETENTION, &record);
+    }
+    let target = History::of(batch).oldest_to_keep()?;
+    compact_beyond(batch, target)?;
+    Ok(CommandResponse::Done)
+}
+
+fn add_time(batch: &mut ApplyBatch, elapsed: Duration) -> Result<(), StorageFailure> {
+    let Some(max_age) = batch.retention.age else { return Ok(()) };
+    let mut ages = ages(batch.view())?;
+    ages.retain(|known| known.revision > batch.compacted);
+    ages.iter_mut().for_each(|known| known.age = known.age.saturating_add(elapsed));
+    // The newest of those that are too old stays, because a feed may delay its compaction.
+    let too_old = ages.partition_point(|known| known.age >= max_age);
+    ages.drain(..too_old.saturating_sub(1));
+    if ages.last().is_none_or(|last| last.revision < batch.revision && last.age >= max_age / AGE_STEPS) {
+        ages.push(RevisionAge { revision: batch.revision, age: Duration::ZERO });
+    }
+    batch.overlay.put(Table::Meta, meta::REVISION_AGES, &ages);
+    Ok(())
+}
+
+/// Enforces the limit on the size after an entry. `before` is [`LiveUsage::history`] before it.
+pub fn limit_size(batch: &mut ApplyBatch, before: u64) -> Result<(), StorageFailure> {
+    let Some(max_bytes) = batch.retention.max_bytes(batch.quota) else { return Ok(()) };
+    let step = max_bytes / SIZE_STEPS;
+    if before / step == batch.used.history / step || mutation!(IgnoreHistorySize) {
+        return Ok(());
+    }
+    let target = History::of(batch).oldest_within(max_bytes)?;
+    compact_beyond(batch, target)
+}
+
+/// Compacts up to `target` if that removes anything. The first revision has no changes.
+fn compact_beyond(batch: &mut ApplyBatch, target: Revision) -> Result<(), StorageFailure> {
+    if target > batch.compacted.max(1) { compact_to(batch, target) } else { Ok(()) }
+}
+
+/// Returns the size of the history and its limits.
+pub fn history_usage(view: &dyn StateView) -> Result<HistoryUsage, StorageFailure> {
+    let history = History::load(view)?;
+    let History { retention, quota, revision, compacted, .. } = history;
+    let target = history.oldest_to_keep()?;
+    let mut holding = feeds(view)?;
+    holding.retain(|feed| {
+        feed.position.max(compacted).max(1) < target && feed.state(revision, compacted) == FeedState::Healthy
+    });
+    Ok(HistoryUsage {
+        bytes: history.bytes_after(compacted)?,
+        retention,
+        max_bytes: retention.max_bytes(quota),
+        holding_feeds: holding.len() as u64,
+        holding_points: pins(view)?.partition_point(|pin| *pin < compacted) as u64,
+    })
+}
+
+/// Whether the leader should report that `elapsed` has passed since its last report.
+pub fn is_time_report_due(view: &dyn StateView, elapsed: Duration) -> Result<bool, StorageFailure> {
+    let History { retention, revision, compacted, .. } = History::load(view)?;
+    let interval = retention.age.map(|age| (age / REPORTS_PER_AGE).min(LONGEST_REPORT_INTERVAL));
+    // The first revision has no changes.
+    Ok(revision > compacted.max(1) && interval.is_some_and(|interval| elapsed >= interval))
+}
+
+/// Whether the history is well beyond a limit, and no feed prevents its compaction.
+pub fn is_compaction_due(view: &dyn StateView) -> Result<bool, StorageFailure> {
+    let history = History::load(view)?;
+    let History { retention, quota, revision, compacted, .. } = history;
+    let length = u64::try_from(revision - compacted.max(0)).unwrap_or(0);
+    let is_long = retention.revisions.is_some_and(|most| length >= most.saturating_add((most / 10).max(1)));
+    let bytes = history.bytes_after(compacted)?;
+    if !is_long && retention.max_bytes(quota).is_none_or(|most| bytes <= most) {
+        return Ok(false);
+    }
+    let limit = compaction_limit(view, revision, compacted)?;
+    Ok(history.oldest_to_keep()?.min(limit.unwrap_or(revision)) > compacted.max(1))
+}
+
+/// The history in one state.
+#[derive(Clone, Copy)]
+struct History<'a> {
+    view: &'a dyn StateView,
+    retention: Retention,
+    quota: Option<u64>,
+    revision: Revision,
+    compacted: Revision,
+    /// See [`LiveUsage::history`].
+    total: u64,
+}
+
+impl<'a> History<'a> {
+    fn of(batch: &'a ApplyBatch) -> Self {
+        let ApplyBatch { retention, quota, revision, compacted, used, .. } = *batch;
+        Self { view: batch.view(), retention, quota, revision, compacted, total: used.history }
+    }
+
+    fn load(view: &'a dyn StateView) -> Result<Self, StorageFailure> {
+        Ok(Self {
+            view,
+            retention: RetentionRecord::load(view)?.retention,
+            quota: load_meta(view, meta::QUOTA)?,
+            revision: load_meta(view, meta::REVISION)?,
+            compacted: load_meta(view, meta::COMPACTED)?,
+            total: load_meta::<LiveUsage>(view, meta::USED)?.history,
+        })
+    }
+
+    /// The revision up to which the limits ask for a compaction. It may already be compacted.
+    fn oldest_to_keep(&self) -> Result<Revision, StorageFailure> {
+        let mut oldest = self.compacted;
+        if let Some(max_bytes) = self.retention.max_bytes(self.quota) {
+            oldest = self.oldest_within(max_bytes)?;
+        }
+        if let Some(count) = self.retention.revisions {
+            oldest = oldest.max(self.revision.saturating_sub_unsigned(count));
+        }
+        if let Some(max_age) = self.retention.age
+            && let Some(too_old) = ages(self.view)?.iter().rfind(|known| known.age >= max_age)
+        {
+            oldest = oldest.max(too_old.revision);
+        }
+        Ok(oldest)
+    }
+
+    /// The revision up to which the limit on the size asks for a compaction. A record is only given up when
+    /// the newer ones nearly fill the limit. So the largest revision stays readable as long as any other.
+    fn oldest_within(&self, max_bytes: u64) -> Result<Revision, StorageFailure> {
+        let keep = max_bytes - max_bytes / SIZE_STEPS;
+        let (mut enough, mut too_little) = (self.compacted.max(0), self.revision);
+        if self.bytes_after(enough)? < keep {
+            return Ok(self.compacted);
+        }
+        while too_little - enough > 1 {
+            let middle = enough + (too_little - enough) / 2;
+            if self.bytes_after(middle)? >= keep { enough = middle } else { too_little = middle }
+        }
+        // That revision may be in the middle of its record.
+        let record =
+            self.record_after(enough)?.map(|(key, value)| LogRecord::decode(&key, value)).transpose()?;
+        let first = record.and_then(|record| Some(record.changes.first()?.0));
+        Ok(first.map_or(self.compacted, |first| self.compacted.max(first - 1)))
+    }
+
+    /// The size of the records with changes after `revision`, and of the versions that these replaced.
+    fn bytes_after(&self, revision: Revision) -> Result<u64, StorageFailure> {
+        let Some((_, record)) = self.record_after(revision)? else { return Ok(0) };
+        Ok(self.total.saturating_sub(LogRecord::history_before(record)?))
+    }
+
+    fn record_after(&self, revision: Revision) -> Result<Option<(Bytes, Bytes)>, StorageFailure> {
+        self.view.scan(Table::Log, &log_key(revision + 1, 0), None).next().transpose()
+    }
+}

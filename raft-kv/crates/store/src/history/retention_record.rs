@@ -1,0 +1,26 @@
+//! Reads the stored limits on the history. `retention.rs` changes and enforces them.
+
+use std::collections::BTreeMap;
+
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{Retention, wire_struct};
+
+use crate::tables::format::{load, meta};
+use crate::tables::{StateView, Table};
+
+/// The stored setting.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct RetentionRecord {
+    /// What applies.
+    pub retention: Retention,
+    /// What the options of members asked for at their last start, by their names.
+    pub options: BTreeMap<String, Retention>,
+}
+wire_struct!(RetentionRecord { retention, options });
+
+impl RetentionRecord {
+    /// Reads it from the store.
+    pub fn load(view: &dyn StateView) -> Result<Self, StorageFailure> {
+        Ok(load(view, Table::Meta, meta::RETENTION)?.unwrap_or_default())
+    }
+}

@@ -1,0 +1,202 @@
+//! The limits on the history: its size, its length and its age.
+
+use std::time::Duration;
+
+use super::mutations::check;
+use super::*;
+use crate::limits::MIN_HISTORY_BYTES;
+
+const MIB: usize = 1 << 20;
+
+fn set(retention: Retention) -> Command {
+    Command::Retention(RetentionChange::Set(retention))
+}
+
+fn passed(term: Term, seconds: u64) -> Command {
+    Command::Retention(RetentionChange::Enforce { term, elapsed: Duration::from_secs(seconds) })
+}
+
+fn put_bytes(key: &str, len: usize) -> Command {
+    Command::Put(PutRequest::new(bytes(key), vec![7; len]))
+}
+
+fn usage(bench: &Bench) -> HistoryUsage {
+    bench.view(read::history_usage).unwrap()
+}
+
+fn is_due(bench: &Bench) -> bool {
+    bench.view(read::is_compaction_due).unwrap()
+}
+
+/// A cluster with a quota of 1 MiB and the default limits on its history.
+fn with_small_quota() -> Bench {
+    let mut bench = Bench::new();
+    bench.ask(Command::Quota { bytes: Some(MIB as u64) }).unwrap();
+    bench
+}
+
+fn stored_value_bytes(bench: &mut Bench) -> usize {
+    bench.collect_all();
+    bench.view(|view| view.scan(Table::Values, b"", None).map(|pair| pair.unwrap().1.len()).sum())
+}
+
+#[test]
+fn one_key_under_a_small_quota_has_a_small_history() {
+    let mut bench = with_small_quota();
+    for round in 0..100 {
+        bench.ask(put_bytes("k", MIB / 4)).unwrap();
+        if round % 7 == 0 {
+            bench.reopen();
+        }
+        let (stored, counted) = (stored_value_bytes(&mut bench), usage(&bench).bytes);
+        assert!(stored <= 8 * MIB + MIB / 2, "{stored} bytes in round {round}");
+        assert!(round < 32 || stored >= 7 * MIB, "{stored} bytes in round {round}");
+        assert_eq!(counted as usize / (MIB / 4), stored / (MIB / 4) - 1, "all but the live value count");
+    }
+    assert_eq!(usage(&bench).max_bytes, Some(MIN_HISTORY_BYTES));
+}
+
+#[test]
+fn members_compact_alike_however_they_group_entries() {
+    let entries: Vec<Vec<Command>> = (0..30)
+        .map(|round| vec![put_bytes("k", MIB / 2), put_bytes("rejected", MIB), put_bytes("small", round)])
+        .collect();
+    let (mut at_once, mut one_by_one) = (with_small_quota(), with_small_quota());
+    at_once.entries(&entries);
+    for entry in entries {
+        one_by_one.entries(&[entry]);
+        one_by_one.collect_all();
+    }
+    assert!(at_once.machine.compacted() > 20);
+    assert_eq!((at_once.hash(), usage(&at_once)), (one_by_one.hash(), usage(&one_by_one)));
+}
+
+#[test]
+fn a_revision_larger_than_the_limit_stays_until_others_fill_it() {
+    let mut bench = Bench::new();
+    bench.ask(set(Retention::default().bytes(HistoryBytes::AtMost(MIN_HISTORY_BYTES)))).unwrap();
+    for key in 0..10 {
+        bench.ask(put_bytes(&format!("large{key}"), MIB)).unwrap();
+    }
+    bench.ask(Command::Delete(DeleteRequest::new(KeyRange::prefix("large")))).unwrap();
+    let before = bench.machine.revision() - 1;
+    for _ in 0..8 {
+        bench.ask(put_bytes("k", MIB)).unwrap();
+        bench.collect_all();
+        assert!(bench.get("large0", before).is_some() && !is_due(&bench));
+    }
+    bench.ask(put_bytes("k", MIB)).unwrap();
+    assert!(bench.machine.compacted() > before);
+}
+
+#[test]
+fn feeds_and_points_keep_more_and_are_reported() {
+    let mut bench = with_small_quota();
+    bench.ask(put_bytes("k", 600)).unwrap();
+    let point = PointChange::Create {
+        name: "p".into(),
+        comment: String::new(),
+        author: "a".into(),
+        at: None,
+        expires: None,
+        now: 1,
+    };
+    bench.ask(Command::Point(point)).unwrap();
+    bench.ask(put_bytes("k", 1)).unwrap();
+    bench.ask(Command::Feed(FeedChange::Create(Feed::new("f")))).unwrap();
+    for _ in 0..24 {
+        bench.ask(put_bytes("k", MIB / 2)).unwrap();
+    }
+    let held = usage(&bench);
+    assert_eq!((bench.machine.compacted(), held.holding_feeds, held.holding_points), (3, 1, 1));
+    assert!(held.bytes > MIN_HISTORY_BYTES && !is_due(&bench));
+
+    bench.ask(Command::Feed(FeedChange::Remove { name: "f".into() })).unwrap();
+    assert!(is_due(&bench), "the leader continues without a write");
+    bench.ask(passed(1, 0)).unwrap();
+    assert!(usage(&bench).bytes <= MIN_HISTORY_BYTES && !is_due(&bench));
+    bench.collect_all();
+    assert_eq!(bench.get("k", 2).unwrap().value.len(), 600);
+}
+
+#[test]
+fn the_given_number_of_revisions_is_kept() {
+    let mut bench = Bench::new();
+    bench.ask(set(Retention::UNLIMITED.revisions(20))).unwrap();
+    for revision in 2..=60 {
+        bench.put("k", "v").unwrap();
+        assert_eq!(is_due(&bench), revision >= 22 && revision % 2 == 0, "{revision}");
+        if is_due(&bench) {
+            bench.ask(passed(1, 0)).unwrap();
+            assert_eq!(bench.machine.compacted(), revision - 20);
+        }
+    }
+}
+
+#[test]
+fn the_age_adds_up_over_leaders_and_restarts() {
+    let mut bench = Bench::new();
+    bench.ask(set(Retention::UNLIMITED.age(Duration::from_secs(100)))).unwrap();
+    let is_report_due = |bench: &Bench, millis| {
+        bench.view(|view| read::is_time_report_due(view, Duration::from_millis(millis))).unwrap()
+    };
+    assert!(!is_report_due(&bench, 5000), "there is no history");
+    // Each leader writes one revision and reports one second.
+    for term in 2..300 {
+        bench.reopen();
+        bench.term = term;
+        bench.put("k", "v").unwrap();
+        assert!(is_report_due(&bench, 1000) && !is_report_due(&bench, 999));
+        bench.ask(passed(term, 1)).unwrap();
+        bench.ask(passed(term - 1, 1000)).unwrap();
+        let (revision, compacted) = (bench.machine.revision(), bench.machine.compacted());
+        let kept = if revision < 102 { -1..=-1 } else { revision - 105..=revision - 100 };
+        assert!(kept.contains(&compacted), "{compacted} at {revision}");
+    }
+    for _ in 0..2 {
+        bench.ask(passed(bench.term, 100)).unwrap();
+    }
+    assert_eq!(usage(&bench).bytes, 0);
+    assert!(!is_report_due(&bench, 5000), "an idle cluster stops to report");
+}
+
+#[test]
+fn options_of_members_count_only_when_they_change() {
+    let mut bench = Bench::new();
+    let mut check = |change: RetentionChange, expect: u64| {
+        bench.ask(Command::Retention(change)).unwrap();
+        assert_eq!(usage(&bench).retention.revisions, Some(expect));
+    };
+    let keep = |count: u64| Retention::UNLIMITED.revisions(count);
+    let start =
+        |member: &str, count| RetentionChange::Options { member: member.into(), retention: keep(count) };
+    check(start("one", 1), 1);
+    check(start("new", 2), 1);
+    check(RetentionChange::Set(keep(3)), 3);
+    check(start("one", 1), 3);
+    check(start("one", 4), 4);
+}
+
+#[test]
+fn small_limits_are_rejected_and_others_work_during_an_alarm() {
+    let (mut bench, all) = (Bench::new(), Retention::UNLIMITED);
+    let small = HistoryBytes::AtMost(MIN_HISTORY_BYTES - 1);
+    for wrong in [all.age(Duration::ZERO), all.revisions(0), all.bytes(small)] {
+        assert!(matches!(bench.ask(set(wrong)), Err(Rejection::Invalid { .. })), "{wrong:?}");
+    }
+    for _ in 0..3 {
+        bench.put("k", "v").unwrap();
+    }
+    bench.ask(Command::Alarm(AlarmRequest::Activate(VOTER, AlarmKind::NoSpace))).unwrap();
+    bench.ask(set(all.revisions(u64::MAX).age(Duration::MAX / 2))).unwrap();
+    bench.ask(passed(1, u64::MAX)).unwrap();
+    assert_eq!(bench.machine.compacted(), -1);
+    bench.ask(set(all.revisions(1))).unwrap();
+    assert_eq!(bench.machine.compacted(), 3);
+}
+
+#[test]
+fn each_mutation_of_retention_is_detected() {
+    check(crate::mutation::IgnoreHistorySize, one_key_under_a_small_quota_has_a_small_history);
+    check(crate::mutation::CountTimeTwice, the_age_adds_up_over_leaders_and_restarts);
+}

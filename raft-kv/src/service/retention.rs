@@ -1,0 +1,107 @@
+//! The limits on the history on this member: its requests, and the leader's part in enforcing them. The
+//! store's `history/retention.rs` decides what is compacted.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use raft_kv_formats::messages::{Response, ServiceResult};
+use raft_kv_store::read::{RetentionRecord, history_usage, is_compaction_due, is_time_report_due};
+use raft_kv_store::{Command, RetentionChange};
+use raft_kv_types::error::Error;
+use raft_kv_types::{Retention, Term};
+
+use super::context::{RequestOrigin, Service};
+use crate::limits::DEFAULT_REQUEST_TIMEOUT;
+use crate::member::context::MemberContext;
+
+/// Interval between two checks of the leader.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Shortest time between two compactions for the number of revisions, so that readers can keep up.
+const COMPACTION_PAUSE: Duration = Duration::from_secs(10);
+
+/// Tells the cluster about this member's `options`. Then, as the leader, lets the history age and compacts
+/// it. Runs until the node ends.
+pub(crate) async fn enforce(member: Arc<MemberContext>, mut options: Option<Retention>) {
+    let (mut last_report, mut has_warned) = (None, false);
+    loop {
+        let result = match options {
+            Some(wanted) => report_options(&member, wanted).await.map(|()| options = None),
+            None => report_time(&member, &mut last_report).await,
+        };
+        match result {
+            Ok(()) => has_warned = false,
+            Err(Error::Stopped(_)) => return,
+            Err(_) if has_warned => {}
+            Err(error) => {
+                tracing::warn!(%error, "failed to apply the limits on the history; retrying");
+                has_warned = true;
+            }
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+async fn report_options(member: &MemberContext, retention: Retention) -> Result<(), Error> {
+    member.caught_up().await?;
+    if member.runtime.is_witness() == Some(true) {
+        return Ok(());
+    }
+    let (name, before) = (member.record()?.name, member.read(RetentionRecord::load)?);
+    if before.options.get(&name) != Some(&retention) {
+        let change = RetentionChange::Options { member: name, retention };
+        member.apply(Command::Retention(change), DEFAULT_REQUEST_TIMEOUT).await?;
+    }
+    let now = member.read(RetentionRecord::load)?.retention;
+    if now != retention {
+        tracing::warn!(
+            "the cluster has other limits on its history than the options of this member ask for; show and \
+             change them with `raft-kv quota history`"
+        );
+    } else if now != before.retention {
+        tracing::info!("the options of this member have set the cluster's limits on its history");
+    }
+    Ok(())
+}
+
+/// `last_report` has the term in which this member leads, and the time up to which the history has aged.
+async fn report_time(member: &MemberContext, last_report: &mut Option<(Term, Instant)>) -> Result<(), Error> {
+    let leadership = member.runtime.current_leadership();
+    if leadership.leader != Some(member.me) || !leadership.ready || member.check_has_keys().is_err() {
+        return Ok(());
+    }
+    let term = leadership.term;
+    let Some((_, since)) = last_report.filter(|(reported, _)| *reported == term) else {
+        *last_report = Some((term, Instant::now()));
+        return Ok(());
+    };
+    let elapsed = since.elapsed();
+    let is_due = member.read(|view| {
+        Ok(is_time_report_due(view, elapsed)? || (elapsed >= COMPACTION_PAUSE && is_compaction_due(view)?))
+    })?;
+    if !is_due {
+        return Ok(());
+    }
+    let change = RetentionChange::Enforce { term, elapsed };
+    let applied = member.apply(Command::Retention(change), DEFAULT_REQUEST_TIMEOUT).await;
+    // Even after a failure, the time may have been counted.
+    *last_report = Some((term, Instant::now()));
+    applied.map(drop)
+}
+
+impl Service {
+    /// Sets the limits on the history if there are `new` ones. Returns them with its size.
+    pub(crate) async fn retention(
+        &self,
+        origin: &RequestOrigin,
+        new: Option<Retention>,
+        timeout: Duration,
+    ) -> ServiceResult {
+        match new {
+            None => self.member.barrier(timeout).await?,
+            Some(new) => {
+                self.apply(origin, Command::Retention(RetentionChange::Set(new)), timeout).await?;
+            }
+        }
+        Ok((self.member.now()?, Response::HistoryUsage(self.member.read(history_usage)?)))
+    }
+}

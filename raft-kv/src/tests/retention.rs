@@ -1,0 +1,42 @@
+//! The limits on the history in a running cluster, whose program does nothing to enforce them.
+
+use std::time::Duration;
+
+use raft_kv_store::{StateView, Table};
+
+use super::support::{cluster, make_leader, shut_down, until};
+use crate::Retention;
+use crate::limits::MIN_HISTORY_BYTES;
+
+/// The values are so short that the Raft thread usually applies them itself.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_key_under_a_small_quota_does_not_fill_the_store() {
+    const VALUE_BYTES: usize = 15_000;
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let client = nodes[0].client();
+    assert_eq!(client.retention().await.unwrap().1.retention, Retention::default());
+    client.quota_set(Some(1 << 20)).await.unwrap();
+    for _ in 0..700 {
+        client.put("key", vec![7; VALUE_BYTES]).await.unwrap();
+    }
+    let most = MIN_HISTORY_BYTES as usize + 4 * VALUE_BYTES;
+    assert!(client.retention().await.unwrap().1.bytes as usize <= most);
+    let values = |view: &dyn StateView| Ok(view.scan(Table::Values, b"", None).count());
+    let is_removed = async || nodes[0].service().member.read(values).unwrap() * VALUE_BYTES <= most;
+    until("the old values are removed", is_removed).await;
+    shut_down(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_new_leader_compacts_old_revisions() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a", "b"]).await;
+    let client = nodes[0].client();
+    client.put("key", "value").await.unwrap();
+    let (header, _) = client.retention_set(Retention::default().age(Duration::from_secs(1))).await.unwrap();
+    make_leader(&client, &nodes[1]).await;
+    let is_compacted = async || client.info().await.unwrap().1.compacted >= header.revision;
+    until("the history is compacted", is_compacted).await;
+    shut_down(nodes).await;
+}

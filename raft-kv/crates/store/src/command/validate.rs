@@ -9,7 +9,7 @@ use raft_kv_types::{Annotation, Caller, CompareTarget, KeyRange, LeaseId, Txn, T
 
 use super::field_limits::{member, text};
 use super::proposal::Origin;
-use crate::command::Command;
+use crate::command::{Command, RetentionChange};
 use crate::kv::txn_conflicts::check_overlaps;
 use crate::limits::{
     MAX_AUTH_NAME_BYTES, MAX_LEASE_TTL, MAX_LEASES_PER_EXPIRY, MAX_RAISED_REVISION, MAX_REASON_BYTES,

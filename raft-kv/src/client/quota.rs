@@ -40,7 +40,7 @@ impl Client {
     /// # Errors
     /// See [`Error`].
     pub async fn retention(&self) -> Result<(Header, HistoryUsage), Error> {
-        self.send(call::Retention(None)).await
+        self.send(call::HistoryLimits(None)).await
     }
 
     /// Sets the limits on the history. What exceeds them is compacted at once.
@@ -56,6 +56,6 @@ impl Client {
     /// # Errors
     /// [`Rejection::Invalid`] for a limit that is too small, and see [`Error`].
     pub async fn retention_set(&self, retention: Retention) -> Result<(Header, HistoryUsage), Error> {
-        self.send(call::Retention(Some(retention))).await
+        self.send(call::HistoryLimits(Some(retention))).await
     }
 }

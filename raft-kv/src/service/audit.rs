@@ -308,8 +308,8 @@ impl Service {
             Request::Quota(QuotaRequest::Set(bytes)) => {
                 ("quota-set", bytes.map_or_else(|| "none".into(), |bytes| bytes.to_string()))
             }
-            Request::Retention(None) => ("retention-show", none()),
-            Request::Retention(Some(Retention { age, revisions, bytes })) => {
+            Request::HistoryLimits(None) => ("retention-show", none()),
+            Request::HistoryLimits(Some(Retention { age, revisions, bytes })) => {
                 let limit =
                     |limit: Option<u64>| limit.map_or_else(|| "off".into(), |limit| limit.to_string());
                 let (seconds, revisions) = (limit(age.map(|age| age.as_secs())), limit(*revisions));

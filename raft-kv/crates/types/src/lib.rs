@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `kv`, `requests`, `tree`, [`validate`] | keys and the requests for them, with builders and limits |
 //! | `history`, `points`, `feed` | authors, differences, undo, rollback points and feeds |
+//! | `state_class` | the classes of state, and what each operation does with them |
 //! | `auth`, `trust`, `sealing` | users, the certificate authority, and data keys |
 //! | `member`, `placement`, `leadership`, `log`, `transfer` | members, and Raft's entries and configurations |
 //! | `quota`, `retention`, `tenant`, `alert` | limits on space, and alerts |
@@ -49,6 +50,7 @@ mod requests;
 mod retention;
 mod sealing;
 mod setters;
+mod state_class;
 mod tenant;
 pub mod time;
 mod transfer;
@@ -70,6 +72,7 @@ pub use quota::*;
 pub use requests::CompareField;
 pub use retention::*;
 pub use sealing::*;
+pub use state_class::*;
 pub use tenant::*;
 pub use transfer::*;
 pub use tree::*;

@@ -163,7 +163,7 @@ requests! {
         QuotaRequest::Set(_) => write(Admin, Current),
     };
     /// Reads the limits on the history and its size, or sets the limits first.
-    31 => Retention(new: Option<Retention>) -> HistoryUsage = match new {
+    31 => HistoryLimits(new: Option<Retention>) -> HistoryUsage = match new {
         None => read(Named, UpToDate),
         Some(_) => write(Admin, Current),
     };

@@ -20,6 +20,7 @@ mod restore;
 mod retention;
 mod rotation;
 mod sealing;
+mod state_classes;
 mod tenants;
 mod tokens;
 mod trust;

@@ -95,7 +95,7 @@ pub use member::unlock::{is_locked, unlock};
 pub use object_store;
 pub use raft_kv_consensus::check::{Problem, Severity};
 pub use raft_kv_consensus::log::LogSummary;
-pub use raft_kv_formats::info::{ClusterVersions, Follower, Info, ScrubStatus};
+pub use raft_kv_formats::info::{BackgroundFailure, ClusterVersions, Follower, Info, ScrubStatus};
 pub use raft_kv_formats::messages::BackupInfo;
 // Checks that a program can make before it starts a member or sends a request.
 pub use raft_kv_formats::node_config::{NodeConfig, check_addr, check_name};
@@ -165,13 +165,15 @@ pub mod tls {
 }
 
 /// Parts for a program that serves its own API on a [`LocalMember`]: fair shares of memory and
-/// connections, limits for handshakes and log lines, the stages of a request for traces, and sockets
-/// in the data directory.
+/// connections, limits for handshakes and log lines, the stages of a request for traces, sockets in
+/// the data directory, and background tasks whose failures are reported.
 pub mod serving {
     pub use raft_kv_net::{BudgetShare, FairBudget, FairQueue, KnownSources, Turn, run_handshake, source_of};
     pub use raft_kv_types::log_limit::LogLimit;
 
     pub use crate::client::AdminAction;
+    pub use crate::member::background_tasks::{BackgroundTasks, NextRound, RoundResult};
     pub use crate::member::local_socket;
+    pub use crate::member::task_health::TaskError;
     pub use crate::runtime::stages::{Stage, StageRecorder};
 }

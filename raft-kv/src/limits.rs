@@ -116,6 +116,15 @@ pub const WORKER_HEARTBEAT_INTERVALS: (Duration, Duration) =
 pub const WORKER_ORPHAN_TIMEOUTS: (Duration, Duration) =
     (Duration::from_secs(1), Duration::from_secs(365 * 24 * 3600));
 
+// Background tasks
+
+/// A background task whose rounds have failed for this long is reported as failing.
+pub const TASK_FAILURE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A background task is also reported as failing if one round takes longer than this.
+pub const TASK_ROUND_TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum length of the reported error of a background task, in bytes.
+pub const MAX_TASK_ERROR_BYTES: usize = 512;
+
 // Requests in progress
 
 /// Maximum size of the requests in progress of all workers, in bytes. Workers do not use the budget

@@ -35,4 +35,6 @@ raft_kv_types::mutations! {
     KeepFutureCertificate,
     /// The first member of a list creates a cluster although others may have data.
     CreateWithoutOthers,
+    /// The errors of a background task do not affect its health.
+    IgnoreTaskErrors,
 }

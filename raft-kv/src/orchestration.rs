@@ -90,7 +90,7 @@ mod system_clock;
 
 use std::time::Duration;
 
-pub use leader_tasks::run_leader_tasks;
+pub use leader_tasks::start_leader_tasks;
 pub use raft_kv_orchestration::{
     Alert, AlertKind, Alerts, Availability, Change, ChangeStep, ChangeStream, Changed, Clock, Fence,
     FollowTarget, KeyValueStore, Labels, LeaderContext, ListPage, NodeRecord, NodeState, Object, ObjectBy,

@@ -5,8 +5,11 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, SystemTime};
 
+use futures_util::FutureExt;
+use raft_kv::serving::{NextRound, RoundResult, TaskError};
 use raft_kv::tls::EtcdClientTls;
-use raft_kv::{LiveTrust, Rejection};
+use raft_kv::{LiveTrust, Node, Rejection};
+use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 
 /// How often the files are read.
@@ -82,7 +85,7 @@ impl FileSet {
         Ok(true)
     }
 
-    /// Like [`read`](Self::read), but logs a problem when it begins.
+    /// Like [`read`](Self::read), but keeps the problem.
     fn read_again(&mut self) -> bool {
         let (changed, problem) = match self.read() {
             Ok(changed) => (changed, None),
@@ -91,15 +94,6 @@ impl FileSet {
         let settings = self.settings;
         if changed {
             tracing::info!(settings, "the new certificates are in use");
-        }
-        if let Some(why) = &problem
-            && self.problem != problem
-        {
-            tracing::warn!(
-                settings,
-                why,
-                "the new certificates can't be used; the previous ones stay in use"
-            );
         }
         self.problem = problem;
         changed
@@ -141,21 +135,29 @@ impl ClientTlsFiles {
         })
     }
 
-    /// Uses the certificates for the listener of `trust`, and reads the files again until the process
-    /// ends.
-    pub fn keep_current(mut self, trust: LiveTrust) {
+    /// Uses the certificates for the listener of `node`, and reads the files again until it ends. Call
+    /// this within a tokio runtime.
+    pub fn keep_current(mut self, node: &Node) {
         if self.0.is_empty() {
             return;
         }
+        let (trust, (sender, problems)) = (node.trust(), mpsc::channel(1));
         trust.set_etcd_client_tls(self.tls());
         // A file can be on the network, and block for as long as that fails. The process can end without
         // this thread, but not without those of the runtime.
         thread::spawn(move || {
-            loop {
+            while sender.blocking_send(self.problem()).is_ok() {
                 thread::sleep(READ_INTERVAL);
                 self.read_again(&trust);
             }
         });
+        let mut tasks = node.local().background_tasks();
+        tasks.repeat("certificate-files", problems, |problems| next_problem(problems).boxed());
+        tasks.detach();
+    }
+
+    fn problem(&self) -> Option<String> {
+        self.0.iter().find_map(|set| Some(format!("{}: {}", set.settings, set.problem.as_ref()?)))
     }
 
     /// Reads the files again, and uses what has changed.
@@ -164,6 +166,14 @@ impl ClientTlsFiles {
         if changed.contains(&true) {
             trust.set_etcd_client_tls(self.tls());
         }
+    }
+}
+
+/// Waits until the files were read again.
+async fn next_problem(problems: &mut mpsc::Receiver<Option<String>>) -> RoundResult {
+    match problems.recv().await.expect("the thread does not panic") {
+        Some(why) => Err(TaskError::Other(format!("{why}; the previous certificates stay in use"))),
+        None => Ok(NextRound::now()),
     }
 }
 

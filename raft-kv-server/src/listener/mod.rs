@@ -30,15 +30,13 @@ use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use parking_lot::Mutex;
-use raft_kv::orchestration::run_leader_tasks;
 use raft_kv::orchestration::session::SessionSettings;
-use raft_kv::serving::{BudgetShare, FairBudget, KnownSources, LogLimit};
+use raft_kv::serving::{BackgroundTasks, BudgetShare, FairBudget, KnownSources, LogLimit};
 use raft_kv::tls::{HandshakeError, HttpsPeer, REPLACED, UNKNOWN_ROOT};
 use raft_kv::{Leadership, LiveTrust, Node, NodeId, Role, limits};
 use raft_kv_grpc::write_coalescing::{CoalescingStream, InFlight};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, watch};
-use tokio::task::AbortHandle;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tonic::Status;
@@ -85,7 +83,7 @@ pub struct ClientListener {
     stage: watch::Sender<ListenerState>,
     connections: ConnectionSlots,
     /// The tasks that run as long as the listener is open.
-    tasks: Vec<AbortHandle>,
+    tasks: BackgroundTasks,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -137,11 +135,11 @@ impl ClientListener {
         let (stage, _) = watch::channel(ListenerState::Open);
         let max_connections = open_files::max_client_connections(open_files::raise_limit());
         let connections = ConnectionSlots::new(max_connections);
-        let mut tasks = vec![start_leader_tasks(&etcd, workers.clone())];
+        let mut tasks = start_leader_tasks(&etcd, workers.clone());
         let worker = WorkerService::new(etcd.own_client().client(), workers);
-        tasks.push(tokio::spawn(worker.clone().run()).abort_handle());
+        tasks.repeat("worker-sessions", worker.clone(), |worker| worker.notify_sessions().boxed());
         let recent = pages::RecentMetrics::default();
-        tasks.push(tokio::spawn(recent.clone().collect(etcd.clone())).abort_handle());
+        recent.collect(&mut tasks, etcd.clone());
         let grpc = routes::grpc(etcd.clone()).prepare().into_axum_router();
         let shared = Arc::new(ListenerContext {
             workers: Routes::new(Deadlines::new(worker.server())).prepare().into_axum_router(),
@@ -163,7 +161,7 @@ impl ClientListener {
             exhausted: Notify::new(),
             notified: Mutex::new(None),
         });
-        tasks.push(tokio::spawn(accept(shared, listener)).abort_handle());
+        tasks.serve("client-listener", accept(shared, listener));
         Ok(Self { addr, stage, connections, tasks })
     }
 
@@ -174,8 +172,8 @@ impl ClientListener {
 
     /// Stops accepting connections, asks connected clients to reconnect elsewhere, gives responses
     /// in progress a moment to finish, and then closes all connections.
-    pub async fn close(self) {
-        self.tasks.iter().for_each(AbortHandle::abort);
+    pub async fn close(mut self) {
+        self.tasks.abort();
         self.stage.send_replace(ListenerState::Draining);
         let drained = async {
             while self.connections.used() > 0 {
@@ -189,7 +187,7 @@ impl ClientListener {
 
 impl Drop for ClientListener {
     fn drop(&mut self) {
-        self.tasks.iter().for_each(AbortHandle::abort);
+        self.tasks.abort();
         self.stage.send_replace(ListenerState::Closed);
     }
 }
@@ -271,11 +269,12 @@ impl ListenerContext {
 }
 
 /// Starts what a member does besides serving clients, which a [`ClientListener`] includes: it counts
-/// its leaders, and does the leader's work while it leads. Both end with the member. The returned
-/// handle ends the second one earlier. Call this within a tokio runtime.
-pub fn start_leader_tasks(etcd: &EtcdApi, workers: SessionSettings) -> AbortHandle {
-    tokio::spawn(count_leaders(etcd.metrics().clone(), etcd.own_client().leadership()));
-    tokio::spawn(run_leader_tasks(etcd.own_client().clone(), workers)).abort_handle()
+/// its leaders, and does the leader's work while it leads. Call this within a tokio runtime.
+pub fn start_leader_tasks(etcd: &EtcdApi, workers: SessionSettings) -> BackgroundTasks {
+    let (local, mut tasks) = (etcd.own_client(), etcd.own_client().background_tasks());
+    tasks.serve("leader-count", count_leaders(etcd.metrics().clone(), local.leadership()));
+    raft_kv::orchestration::start_leader_tasks(&mut tasks, local, workers);
+    tasks
 }
 
 /// Counts the leaders until the member stops. One that is elected again counts again.

@@ -5,7 +5,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use futures_util::FutureExt;
 use parking_lot::Mutex;
+use raft_kv::serving::{BackgroundTasks, NextRound, RoundResult};
 use raft_kv::unix_time::to_seconds;
 use serde::{Deserialize, Serialize};
 
@@ -60,25 +62,24 @@ impl RecentMetrics {
         serde_json::to_string(&samples).expect("samples contain only numbers")
     }
 
-    /// Adds samples until it is cancelled.
-    pub async fn collect(self, etcd: EtcdApi) {
-        let mut before: Option<Totals> = None;
-        loop {
-            if let (Ok((_, info)), Ok(metrics)) =
-                (etcd.own_client().info().await, etcd.own_client().metrics().await)
-            {
-                let (requests, syncs) =
-                    (etcd.metrics().rpcs.unary_durations(), metrics.stages.log_sync.buckets().into());
-                let now = Totals { at: Instant::now(), revision: info.revision, requests, syncs };
-                if let Some(before) = &before {
-                    let (time, memory) =
-                        (to_seconds(SystemTime::now()), resident_bytes().unwrap_or_default());
-                    self.add(Sample { time, memory, disk: info.state_bytes, ..now.since(before) });
-                }
-                before = Some(now);
-            }
-            tokio::time::sleep(SAMPLE_INTERVAL).await;
+    /// Starts the task that adds the samples.
+    pub fn collect(&self, tasks: &mut BackgroundTasks, etcd: EtcdApi) {
+        tasks.repeat("recent-metrics", (self.clone(), etcd, None), |(recent, etcd, before)| {
+            recent.sample(etcd, before).boxed()
+        });
+    }
+
+    async fn sample(&self, etcd: &EtcdApi, before: &mut Option<Totals>) -> RoundResult {
+        let (_, info) = etcd.own_client().info().await?;
+        let syncs = etcd.own_client().metrics().await?.stages.log_sync.buckets().into();
+        let requests = etcd.metrics().rpcs.unary_durations();
+        let now = Totals { at: Instant::now(), revision: info.revision, requests, syncs };
+        if let Some(before) = before {
+            let (time, memory) = (to_seconds(SystemTime::now()), resident_bytes().unwrap_or_default());
+            self.add(Sample { time, memory, disk: info.state_bytes, ..now.since(before) });
         }
+        *before = Some(now);
+        Ok(NextRound::after(SAMPLE_INTERVAL))
     }
 
     fn add(&self, sample: Sample) {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use raft_kv::orchestration::session::{self, Dispatcher, SessionHandle, SessionSettings, TOKEN_BYTES};
 use raft_kv::orchestration::{Orchestrator, SystemClock};
+use raft_kv::serving::{NextRound, RoundResult};
 use raft_kv::tls::ClientCertificate;
 use raft_kv::{Client, Error, Identity, NodeId, Role};
 use raft_kv_grpc::raftkv::manager_says::Says as ManagerMessage;
@@ -49,9 +50,9 @@ impl WorkerService {
         Self { dispatcher: Dispatcher::new(Orchestrator::new(client, SystemClock), settings) }
     }
 
-    /// Wakes sessions when their data changes. It never completes.
-    pub async fn run(self) {
-        match self.dispatcher.run().await {}
+    /// A round of the background task that wakes sessions when their data changes.
+    pub(crate) async fn notify_sessions(&self) -> RoundResult {
+        Ok(NextRound::when(self.dispatcher.watch().await?))
     }
 
     /// The gRPC server of the service.

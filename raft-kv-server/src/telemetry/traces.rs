@@ -67,7 +67,9 @@ impl Tracer {
             KeyValue::new("raft_kv.member.name", node.name().to_owned()),
         ]);
         let (finished, traces) = mpsc::channel(MAX_WAITING_TRACES);
-        tokio::spawn(send_traces(endpoint, resource.build(), traces));
+        let mut tasks = node.local().background_tasks();
+        tasks.serve("traces", send_traces(endpoint, resource.build(), traces));
+        tasks.detach();
         Self { ratio, finished }
     }
 

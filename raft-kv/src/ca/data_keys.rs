@@ -2,7 +2,6 @@
 //! old ones, and locks its disk if autolock is on. The leader also advances the replacement of data
 //! keys, whose rules are in the store's `trust/sealing`.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use raft_kv_formats::messages::call;
@@ -17,6 +16,7 @@ use zeroize::Zeroizing;
 
 use super::issue::{CA_KEY, Ca, TOKEN_SECRET};
 use crate::limits::MAX_RESEALED_SECRETS_PER_CHANGE;
+use crate::member::background_tasks::{NextRound, RoundResult};
 use crate::member::clock::now_seconds;
 use crate::member::keystore::Keystore;
 use crate::member::outgoing::{send_request, unexpected};
@@ -49,29 +49,15 @@ fn encryption_context(place: &SecretLocation) -> String {
     }
 }
 
-/// Keeps the data keys up to date until the node ends.
-pub(crate) async fn maintain_data_keys(ca: Arc<Ca>) {
-    let mut changes = ca.member.runtime.trust_changes();
-    loop {
-        changes.mark_unchanged();
-        let busy = match ca.update_data_keys().await {
-            Ok(busy) => busy,
-            Err(Error::Stopped(_)) => return,
-            Err(error) => {
-                tracing::debug!(%error, "failed to update the data keys; retrying");
-                true
-            }
-        };
-        let pause = if busy { BUSY_INTERVAL } else { IDLE_INTERVAL };
-        if let Ok(Err(_)) = tokio::time::timeout(pause, changes.changed()).await {
-            return;
-        }
-    }
-}
-
 impl Ca {
-    /// Does everything that is due. Returns whether a change is in progress.
-    async fn update_data_keys(&self) -> Result<bool, Error> {
+    /// Does everything that is due.
+    pub(crate) async fn update_data_keys(&self) -> RoundResult {
+        let mut changes = self.member.runtime.trust_changes();
+        changes.mark_unchanged();
+        // A member that has just joined needs its keys as soon as it has a state.
+        if let Err(Error::NotDone(NotDone::NoState)) = self.member.now() {
+            return Ok(NextRound::on_change(changes, BUSY_INTERVAL));
+        }
         let sealing = self.member.read(raft_kv_store::read::sealing)?;
         let missing = |id: DataKeyId| !self.member.keyring.holds(id);
         if missing(sealing.active) || sealing.old.is_some_and(missing) {
@@ -98,7 +84,7 @@ impl Ca {
         if self.member.leads() {
             self.advance_key_replacement().await?;
         }
-        Ok(!sealing.is_settled())
+        Ok(NextRound::on_change(changes, if sealing.is_settled() { IDLE_INTERVAL } else { BUSY_INTERVAL }))
     }
 
     /// Changes this member's keystore. The member stops if that fails.

@@ -21,8 +21,9 @@ use rand::Rng;
 use super::external_signer::Signer;
 use super::issue::{Ca, CertificateSpec, LeafSigner};
 use super::readmit::{LOST_CLUSTER, ReadmissionToken};
-use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_NODE_ERROR_BYTES, MAX_VERIFIED_NODES_PER_CHANGE};
+use crate::limits::{MAX_NODE_ERROR_BYTES, MAX_VERIFIED_NODES_PER_CHANGE};
 use crate::member::addresses::{client_url, hosts_of};
+use crate::member::background_tasks::{NextRound, RoundResult};
 use crate::member::clock::now_seconds;
 use crate::member::config::Tuning;
 use crate::member::context::CATCH_UP_PAUSE;
@@ -49,7 +50,8 @@ pub(crate) fn due(from: SystemTime, until: SystemTime) -> SystemTime {
     from + life.mul_f64(rand::rng().random_range(0.5..0.8))
 }
 
-struct MemberRenewer {
+/// The background task for certificates.
+pub(crate) struct MemberRenewer {
     ca: Arc<Ca>,
     endpoint: Endpoint,
     token: Option<ReadmissionToken>,
@@ -58,78 +60,68 @@ struct MemberRenewer {
     /// The pause after the next failure, and the end of the current one.
     pause: Duration,
     not_before: tokio::time::Instant,
+    /// The same for requests with the token.
+    readmit_pause: Duration,
+    readmit_not_before: tokio::time::Instant,
     /// The hosts of the last renewal. An external signer may omit some of them.
     hosts: Vec<String>,
     /// When the last warning about the expiring certificate was logged.
     warned: Option<tokio::time::Instant>,
-    /// Why the last renewal failed; empty after a success.
-    failure: String,
-}
-
-/// Runs until the node ends.
-pub(crate) async fn renew_certificate(ca: Arc<Ca>, endpoint: Endpoint, token: Option<ReadmissionToken>) {
-    let mut changes = ca.member.runtime.trust_changes();
-    let (pause, not_before) = (FIRST_PAUSE, tokio::time::Instant::now());
-    let due = (Vec::new(), SystemTime::UNIX_EPOCH);
-    let (hosts, warned, failure) = (Vec::new(), None, String::new());
-    let mut renewer = MemberRenewer { ca, endpoint, token, due, pause, not_before, hosts, warned, failure };
-    // Wait for an up-to-date state. An old one contains outdated roots.
-    if renewer.wait_until_caught_up().await.is_err() {
-        return;
-    }
-    loop {
-        changes.mark_unchanged();
-        let rotating = match renewer.check().await {
-            Ok(rotating) => rotating,
-            Err(Error::Stopped(_)) => return,
-            Err(error) => {
-                tracing::warn!(
-                    %error,
-                    "failed to update this member's certificate or trusted roots; retrying"
-                );
-                true
-            }
-        };
-        let pause = if rotating { ROTATION_INTERVAL } else { IDLE_INTERVAL };
-        if let Ok(Err(_)) = tokio::time::timeout(pause, changes.changed()).await {
-            return;
-        }
-    }
+    /// Why the last attempt to get a certificate failed, unless one has succeeded since or none is needed.
+    failure: Option<Error>,
+    /// Whether the state has been up to date. An old one contains outdated roots.
+    is_caught_up: bool,
 }
 
 impl MemberRenewer {
-    async fn wait_until_caught_up(&mut self) -> Result<(), Error> {
-        let mut pause = CATCH_UP_PAUSE;
-        loop {
-            if let Err(error) = self.replace_invalid().await {
-                tracing::warn!(%error, "failed to replace this member's certificate, which is not valid now");
+    pub(crate) fn new(ca: Arc<Ca>, endpoint: Endpoint, token: Option<ReadmissionToken>) -> Self {
+        let (pause, not_before) = (FIRST_PAUSE, tokio::time::Instant::now());
+        let due = (Vec::new(), SystemTime::UNIX_EPOCH);
+        let (hosts, warned, failure) = (Vec::new(), None, None);
+        let (readmit_pause, readmit_not_before) = (CATCH_UP_PAUSE, not_before);
+        Self { ca, endpoint, token, due, pause, not_before, readmit_pause, readmit_not_before, hosts, warned, failure, is_caught_up: false }
+    }
+
+    /// Does everything that is due. While a failed attempt is not repeated yet, its error is returned again.
+    pub(crate) async fn round(&mut self) -> RoundResult {
+        let mut changes = self.ca.member.runtime.trust_changes();
+        changes.mark_unchanged();
+        self.replace_invalid().await;
+        self.is_caught_up = self.is_caught_up || self.ca.member.catches_up().await;
+        let pause = if self.is_caught_up {
+            self.check().await?
+        } else {
+            self.return_to_cluster().await;
+            CATCH_UP_PAUSE
+        };
+        match &self.failure {
+            Some(error) => Err(error.clone().into()),
+            None => Ok(NextRound::on_change(changes, pause)),
+        }
+    }
+
+    /// Uses the token of a member that does not get an up-to-date state.
+    async fn return_to_cluster(&mut self) {
+        let (Some(token), member) = (&self.token, &self.ca.member) else { return };
+        if tokio::time::Instant::now() < self.readmit_not_before {
+            return;
+        }
+        // A member without data has never voted or stored an entry, so it can leave without harm.
+        if matches!(member.now(), Err(Error::NotDone(_))) && token.finds_no_cluster().await {
+            return member.runtime.fail(Error::Stopped(LOST_CLUSTER.into()));
+        }
+        match self.return_with_token().await {
+            Ok(()) => self.readmit_pause = CATCH_UP_PAUSE,
+            Err(error) => {
+                tracing::warn!(
+                    %error,
+                    "the other members do not accept this member's certificate, and it could not get another \
+                     one with its token; retrying"
+                );
+                self.readmit_pause = (self.readmit_pause * 2).min(MAX_PAUSE);
+                self.readmit_not_before = tokio::time::Instant::now() + self.readmit_pause;
+                self.failure = Some(error);
             }
-            match self.ca.member.barrier(DEFAULT_REQUEST_TIMEOUT).await {
-                Ok(()) if self.ca.member.now().is_ok() => return Ok(()),
-                Err(error @ Error::Stopped(_)) => return Err(error),
-                _ => {}
-            }
-            // A member without data has never voted or stored an entry, so it can leave without harm.
-            if let Some(token) = &self.token
-                && matches!(self.ca.member.now(), Err(Error::NotDone(_)))
-                && token.finds_no_cluster().await
-            {
-                let lost = Error::Stopped(LOST_CLUSTER.into());
-                self.ca.member.runtime.fail(lost.clone());
-                return Err(lost);
-            }
-            pause = match self.return_with_token().await {
-                Ok(()) => CATCH_UP_PAUSE,
-                Err(error) => {
-                    tracing::warn!(
-                        %error,
-                        "the other members do not accept this member's certificate, and it could not get \
-                         another one with its token; retrying"
-                    );
-                    (pause * 2).min(MAX_PAUSE)
-                }
-            };
-            tokio::time::sleep(pause).await;
         }
     }
 
@@ -150,9 +142,8 @@ impl MemberRenewer {
         Ok(())
     }
 
-    /// Does everything that is due. Returns whether a CA rotation is in progress.
-    async fn check(&mut self) -> Result<bool, Error> {
-        self.replace_invalid().await?;
+    /// Follows the state. Returns the pause before the next check.
+    async fn check(&mut self) -> Result<Duration, Error> {
         let trusted = self.ca.member.read(raft_kv_store::read::trusted)?;
         self.update_roots(&trusted)?;
         self.renew(&trusted).await?;
@@ -163,19 +154,19 @@ impl MemberRenewer {
             self.ca.advance_rotation().await?;
         }
         self.confirm_new_keys().await?;
-        Ok(trusted.rotation.is_some())
+        Ok(if trusted.rotation.is_some() { ROTATION_INTERVAL } else { IDLE_INTERVAL })
     }
 
     /// Issues a new certificate for this member's key if the current one is not valid now. It has
     /// expired, or the clock was ahead when it was issued. The other members reject it, so this
     /// does not need a quorum. The new certificate is then renewed as usual.
-    async fn replace_invalid(&mut self) -> Result<(), Error> {
+    async fn replace_invalid(&mut self) {
         let member = &self.ca.member;
         let credentials = member.trust.credentials();
         // Without data, it has no signing key.
         let is_possible = member.now().is_ok() && tokio::time::Instant::now() >= self.not_before;
         if is_valid_now(&credentials) || !is_possible {
-            return Ok(());
+            return;
         }
         let replaced = async {
             let (trusted, predecessors) = member.read(|view| {
@@ -186,16 +177,18 @@ impl MemberRenewer {
             let new = reissued(credentials, hosts, trusted.issuing_root(), &self.ca.leaf_signer()).await?;
             self.apply_credentials(new)
         };
-        let replaced = replaced.await;
-        match &replaced {
-            Ok(()) => tracing::warn!("replaced this member's certificate, which was not valid at this time"),
-            Err(_) => self.back_off(),
+        match replaced.await {
+            Ok(()) => {
+                self.failure = None;
+                tracing::warn!("replaced this member's certificate, which was not valid at this time");
+            }
+            Err(error) => self.back_off(error),
         }
-        replaced
     }
 
     /// Delays the next attempt after a failure.
-    fn back_off(&mut self) {
+    fn back_off(&mut self, error: Error) {
+        self.failure = Some(error);
         self.not_before = tokio::time::Instant::now() + self.pause;
         self.pause = (self.pause * 2).min(MAX_PAUSE);
     }
@@ -260,10 +253,14 @@ impl MemberRenewer {
             self.update_chain(&credentials, authority)?;
         }
         let due = SystemTime::now() >= self.due.1;
-        if due && !self.failure.is_empty() {
+        if due {
             self.warn_of_expiry(&leaf)?;
         }
-        if (moved || introducing) && !due && !renamed || tokio::time::Instant::now() < self.not_before {
+        if (moved || introducing) && !due && !renamed {
+            self.failure.take_if(|_| is_valid_now(&credentials));
+            return Ok(());
+        }
+        if tokio::time::Instant::now() < self.not_before {
             return Ok(());
         }
         tracing::debug!(?moved, ?introducing, ?due, ?renamed, "renewing");
@@ -272,21 +269,20 @@ impl MemberRenewer {
             Ok(()) => {
                 self.hosts = hosts;
                 self.pause = FIRST_PAUSE;
-                self.failure.clear();
+                self.failure = None;
                 tracing::info!(root = %wanted, "renewed this member's certificate");
-                Ok(())
             }
             Err(error) => {
-                self.back_off();
                 // A character has at most four bytes.
                 let text: String = error.to_string().chars().take(MAX_NODE_ERROR_BYTES / 4).collect();
-                self.failure.clone_from(&text);
-                // Record the error, so that operators who wait for the rotation can see it.
+                self.back_off(error);
+                // Record the error, so that operators who wait for the rotation can see it. If that fails, the
+                // first error is still the one to report.
                 let _ =
                     self.ca.propose_trust(TrustChange::Failed { id: self.ca.member.me, error: text }).await;
-                Err(error)
             }
         }
+        Ok(())
     }
 
     /// Updates the certificates that are sent after the leaf, which `authority` has issued. Those
@@ -303,6 +299,7 @@ impl MemberRenewer {
     /// Logs a warning, once in [`WARN_PAUSE`], if the certificate expires soon and its renewal
     /// fails.
     fn warn_of_expiry(&mut self, leaf: &[u8]) -> Result<(), Error> {
+        let Some(why) = &self.failure else { return Ok(()) };
         let (now, (from, until)) = (SystemTime::now(), pki::certificate_validity(leaf)?);
         let lately = self.warned.is_some_and(|at| at.elapsed() < WARN_PAUSE);
         if pki::is_renewal_due(from, until, now) && !lately {
@@ -310,7 +307,7 @@ impl MemberRenewer {
             let left = until.duration_since(now).unwrap_or_default().as_secs();
             tracing::warn!(
                 minutes_left = left / 60,
-                why = self.failure,
+                %why,
                 "this member's certificate expires soon and could not be renewed yet"
             );
         }

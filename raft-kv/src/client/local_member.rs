@@ -4,6 +4,7 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
+use raft_kv_formats::info::BackgroundFailure;
 use raft_kv_formats::messages::Request;
 use raft_kv_net::ClientCertificate;
 use raft_kv_store::auth::refreshed;
@@ -20,6 +21,7 @@ use tokio::sync::watch;
 use super::client::{Client, ClientBackend};
 use super::opaque::Opaque;
 use super::weak_service::WeakService;
+use crate::member::background_tasks::BackgroundTasks;
 use crate::member::metrics::MemberMetrics;
 use crate::service::context::RequestOrigin;
 use crate::service::node::Node;
@@ -339,6 +341,24 @@ impl LocalMember {
     /// [`NotDone::ShuttingDown`](raft_kv_types::error::NotDone::ShuttingDown), [`Error::Stopped`].
     pub async fn metrics(&self) -> Result<MemberMetrics, Error> {
         self.here.service()?.member.metrics().await
+    }
+
+    /// An empty set of background tasks, whose failures this member reports like those of its own.
+    pub fn background_tasks(&self) -> BackgroundTasks {
+        BackgroundTasks::new(self.here.tasks.clone())
+    }
+
+    /// The failing background tasks of another member.
+    pub(crate) async fn failures_of(&self, id: NodeId) -> Result<Vec<BackgroundFailure>, Error> {
+        self.here.service()?.member.failures_of(id).await
+    }
+
+    /// The [`unstored_alerts`](Client::unstored_alerts) of the leader. The caller's permissions are not checked.
+    ///
+    /// # Errors
+    /// There is no leader, or it does not respond; see [`Error`].
+    pub fn unstored_alerts_of_leader(&self) -> impl Future<Output = Result<Vec<Alert>, Error>> + Send {
+        async move { self.here.service()?.member.alerts_of_leader().await }
     }
 
     /// Changes the alerts that [`unstored_alerts`](Client::unstored_alerts) returns, unless the member has

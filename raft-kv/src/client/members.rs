@@ -88,8 +88,8 @@ impl Client {
         Ok(self.send(call::ClusterVersions).await?.1)
     }
 
-    /// The alerts that the responding member keeps in memory: those of a cluster without workers, if it
-    /// leads. Requires an administrator.
+    /// The alerts that the responding member keeps in memory: if it leads, those of a cluster without
+    /// workers, and those that it could not store. Requires an administrator.
     ///
     /// # Errors
     /// See [`Error`].

@@ -7,6 +7,7 @@ use raft_kv_types::Leadership;
 use raft_kv_types::error::{Error, NotDone};
 use tokio::sync::watch;
 
+use crate::member::background_tasks::TaskRegistry;
 use crate::service::context::Service;
 
 /// Reference to a member that may have ended.
@@ -15,6 +16,7 @@ pub(crate) struct WeakService {
     ended: watch::Receiver<Option<Error>>,
     leadership: watch::Receiver<Leadership>,
     auth_changes: watch::Receiver<u64>,
+    pub(super) tasks: Arc<TaskRegistry>,
 }
 
 impl WeakService {
@@ -25,6 +27,7 @@ impl WeakService {
             ended: runtime.ended(),
             leadership: runtime.leadership(),
             auth_changes: runtime.auth_changes(),
+            tasks: service.member.tasks.clone(),
         }
     }
 

@@ -18,6 +18,7 @@ use raft_kv_types::{
 };
 use rand::RngCore;
 
+use super::background_tasks::TaskRegistry;
 use super::disk_monitor::DiskMonitor;
 use super::freshness::Freshness;
 use super::keystore::Keystore;
@@ -61,7 +62,9 @@ pub(crate) struct MemberContext {
     pub(crate) freshness: Arc<Freshness>,
     /// Snapshots sent and received.
     pub(crate) transfers: Arc<SnapshotTransfers>,
-    /// The alerts of a cluster that stores none, if this member leads it.
+    /// The health of its background tasks.
+    pub(crate) tasks: Arc<TaskRegistry>,
+    /// If this member leads: the alerts of a cluster that stores none, or those that could not be stored.
     pub(crate) unstored_alerts: Mutex<Vec<Alert>>,
 }
 
@@ -113,15 +116,10 @@ impl MemberContext {
         })
     }
 
-    /// Waits until this member has an up-to-date state, for as long as this takes.
-    pub(crate) async fn caught_up(&self) -> Result<(), Error> {
-        loop {
-            match self.barrier(DEFAULT_REQUEST_TIMEOUT).await {
-                Ok(()) if self.now().is_ok() => return Ok(()),
-                Err(error @ Error::Stopped(_)) => return Err(error),
-                _ => tokio::time::sleep(CATCH_UP_PAUSE).await,
-            }
-        }
+    /// Whether this member gets an up-to-date state within the timeout of a request. It is no error if it
+    /// does not: it may have no quorum, or receive a large snapshot.
+    pub(crate) async fn catches_up(&self) -> bool {
+        self.barrier(DEFAULT_REQUEST_TIMEOUT).await.is_ok() && self.now().is_ok()
     }
 
     /// Waits until this member's state includes every write that was acknowledged before the call.

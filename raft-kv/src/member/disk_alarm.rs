@@ -14,46 +14,35 @@ use raft_kv_store::Command;
 use raft_kv_types::error::Error;
 use raft_kv_types::{AlarmKind, AlarmRequest, NodeId};
 
+use super::background_tasks::{NextRound, RoundResult};
 use super::context::MemberContext;
 use super::disk_monitor::DiskStatus;
-use crate::limits::{
-    DEFAULT_REQUEST_TIMEOUT, DISK_ALARM_TIMEOUT, DISK_CHECK_INTERVAL, LOW_DISK_CHECK_INTERVAL,
-};
+use super::task_health::TaskError;
+use crate::limits::{DEFAULT_REQUEST_TIMEOUT, DISK_ALARM_TIMEOUT};
 
-/// Monitors this member's disk and, as the leader, the alarms of members that are down. Runs until
-/// the node ends.
-pub(crate) async fn monitor(member: Arc<MemberContext>) {
-    let mut last_active = LastActive::default();
-    let mut pause = LOW_DISK_CHECK_INTERVAL;
-    loop {
-        tokio::time::sleep(pause).await;
-        let disk = member.disk.clone();
+/// The background task that monitors this member's disk and, on the leader, the alarms of members that are
+/// down.
+pub(crate) struct DiskAlarm {
+    member: Arc<MemberContext>,
+    last_active: LastActive,
+}
+
+impl DiskAlarm {
+    pub(crate) fn new(member: Arc<MemberContext>) -> Self {
+        Self { member, last_active: LastActive::default() }
+    }
+
+    pub(crate) async fn round(&mut self) -> RoundResult {
+        let disk = self.member.disk.clone();
         // A file system that hangs must not block other tasks.
         let status =
             tokio::task::spawn_blocking(move || disk.measure()).await.expect("the check does not panic");
-        pause = match status {
-            Ok(status) => {
-                match member.update_alarm(status).await {
-                    Err(Error::Stopped(_)) => return,
-                    Err(error) => tracing::debug!(
-                        %error,
-                        "failed to update the alarm for low disk space; retrying"
-                    ),
-                    Ok(()) => {}
-                }
-                status.pause()
-            }
-            Err(error) => {
-                tracing::warn!(
-                    %error, folder = %member.disk.folder.display(),
-                    "failed to read the free disk space"
-                );
-                DISK_CHECK_INTERVAL
-            }
-        };
-        if let Err(error) = member.clear_alarms_of_inactive(&mut last_active).await {
-            tracing::debug!(%error, "failed to clear alarms of members that are down; retrying");
-        }
+        let cleared = self.member.clear_alarms_of_inactive(&mut self.last_active).await;
+        let status = status
+            .map_err(|error| TaskError::Other(format!("the free disk space can't be read: {error}")))?;
+        self.member.update_alarm(status).await?;
+        cleared?;
+        Ok(NextRound::after(status.pause()))
     }
 }
 

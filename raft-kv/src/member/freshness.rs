@@ -4,12 +4,12 @@
 //! regularly waits like a linearizable read. Its state then has every write that was acknowledged before it
 //! began to wait.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use raft_kv_types::error::{Error, NotDone};
 
+use super::background_tasks::{NextRound, RoundResult};
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 use crate::runtime::NodeRuntime;
 
@@ -34,17 +34,12 @@ impl Freshness {
         if is_fresh { Ok(()) } else { Err(Error::NotDone(NotDone::Lagging { max_lag })) }
     }
 
-    /// Checks the member of `runtime` regularly. Runs until the node ends.
-    pub(crate) async fn monitor(self: Arc<Self>, runtime: Arc<NodeRuntime>) {
-        let Some(max_lag) = self.max_lag else { return };
-        loop {
-            let began = Instant::now();
-            match runtime.barrier(DEFAULT_REQUEST_TIMEOUT).await {
-                Ok(()) => *self.complete_at.lock() = Some(began),
-                Err(Error::Stopped(_)) => return,
-                Err(_) => {}
-            }
-            tokio::time::sleep((max_lag / CHECKS_PER_LAG).saturating_sub(began.elapsed())).await;
-        }
+    /// Finds out whether the state of `runtime` is complete now.
+    pub(crate) async fn renew(&self, runtime: &NodeRuntime) -> RoundResult {
+        let Some(max_lag) = self.max_lag else { return Ok(NextRound::never()) };
+        let began = Instant::now();
+        runtime.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
+        *self.complete_at.lock() = Some(began);
+        Ok(NextRound::after((max_lag / CHECKS_PER_LAG).saturating_sub(began.elapsed())))
     }
 }

@@ -12,6 +12,7 @@ use raft_kv_consensus::raft::RaftStatus;
 use raft_kv_types::log_limit::LogLimit;
 use raft_kv_types::{Leadership, NodeId, RaftRole, Term};
 
+use super::background_tasks::{NextRound, RoundResult};
 use super::context::MemberContext;
 use super::disk_alarm::LastActive;
 use super::membership::LEADERLESS_TIMEOUT;
@@ -20,21 +21,31 @@ use super::membership::LEADERLESS_TIMEOUT;
 /// them respond, so a whole second could always hit the moment after that.
 const CHECK_INTERVAL: Duration = Duration::from_millis(700);
 
-/// Runs until the node ends.
-pub(crate) async fn log_leaders(member: Arc<MemberContext>) {
-    let mut leadership = member.runtime.leadership();
-    let (mut log, mut responses) = (LeaderLog::new(), ResponseLog::new());
-    loop {
+/// The background task that writes these lines.
+pub(crate) struct LeaderLogger {
+    member: Arc<MemberContext>,
+    log: LeaderLog,
+    responses: ResponseLog,
+}
+
+impl LeaderLogger {
+    pub(crate) fn new(member: Arc<MemberContext>) -> Self {
+        Self { member, log: LeaderLog::new(), responses: ResponseLog::new() }
+    }
+
+    pub(crate) async fn round(&mut self) -> RoundResult {
+        let Self { member, log, responses } = self;
+        let mut leadership = member.runtime.leadership();
         let current = *leadership.borrow_and_update();
         if let Some(line) = log.next_line(&current, Instant::now()) {
-            write(&member, line);
+            write(member, line);
         }
         // Only the leader knows the progress of others.
-        let Ok((RaftStatus { progress, .. }, _)) = member.runtime.status().await else { return };
+        let (RaftStatus { progress, .. }, _) = member.runtime.status().await?;
         let others: Vec<NodeId> = progress.keys().copied().collect();
         let active = others.iter().copied().filter(|id| progress[id].recent_active).collect::<Vec<_>>();
         for (id, responds) in responses.next_lines(Instant::now(), &others, &active) {
-            let name = name_of(&member, id);
+            let name = name_of(member, id);
             if responds {
                 tracing::info!(member = %id, name, "a member responds again");
             } else {
@@ -44,9 +55,7 @@ pub(crate) async fn log_leaders(member: Arc<MemberContext>) {
                 );
             }
         }
-        if let Ok(Err(_)) = tokio::time::timeout(CHECK_INTERVAL, leadership.changed()).await {
-            return;
-        }
+        Ok(NextRound::on_change(leadership, CHECK_INTERVAL))
     }
 }
 

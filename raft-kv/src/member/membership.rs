@@ -16,9 +16,11 @@ use rand::Rng;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::context::MemberContext;
+use super::background_tasks::{NextRound, RoundResult};
+use super::context::{CATCH_UP_PAUSE, MemberContext};
 use super::data_dir::write_config_in;
 use super::outgoing::send_request;
+use super::task_health::TaskError;
 use super::transport::{MemberTransport, removed_message};
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 
@@ -27,10 +29,6 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a member is without a leader before it logs that, and asks whether it was removed. An
 /// election takes less, even if a first attempt fails.
 pub(super) const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause before a failed announcement of an address is repeated.
-const ANNOUNCE_PAUSE: Duration = Duration::from_millis(200);
-/// The same for labels, which may have to wait for the upgrade of other members.
-const LABELS_PAUSE: Duration = Duration::from_secs(1);
 
 /// Detects that this member was removed while it was away. The other members reject its connections
 /// and say so.
@@ -136,67 +134,82 @@ impl MemberContext {
         let addr = if announced { recorded.addr.clone() } else { self.addr.clone() };
         let record = MemberRecord { addr, client_url: self.client_url.clone(), ..recorded.clone() };
         if record != recorded {
+            // This is repeated, and a rejection here adds nothing to the log.
+            self.read(|view| raft_kv_store::read::admit_update(view, &record))??;
             tracing::info!(addr = record.addr, client_url = record.client_url, "announcing new addresses");
             self.apply(Command::MemberUpdate(record), DEFAULT_REQUEST_TIMEOUT).await?;
         }
         self.announced.store(true, Ordering::Release);
         Ok(())
     }
+
+    /// Records this member's labels in the cluster.
+    pub(crate) async fn announce_labels(&self, labels: &Labels) -> RoundResult {
+        if !self.catches_up().await {
+            return Ok(NextRound::after(CATCH_UP_PAUSE));
+        }
+        let recorded = self.read(raft_kv_store::read::placements)?.remove(&self.me).unwrap_or_default();
+        if recorded.labels != *labels {
+            let command = Command::MemberLabels { id: self.me, labels: labels.clone() };
+            self.apply(command, DEFAULT_REQUEST_TIMEOUT).await?;
+        }
+        Ok(NextRound::never())
+    }
 }
 
-/// Announces this member's new addresses. Then it keeps the addresses in the file `node` up to date.
-/// A member with a damaged state finds the others there. Its own address is stored as well, because
-/// `member update` can change it. Runs until the node ends.
-pub(crate) async fn update_addresses(
+/// The background task that announces this member's new addresses, and then keeps the addresses in the file
+/// `node` up to date. A member with a damaged state finds the others there. Its own address is stored as well,
+/// because `member update` can change it.
+pub(crate) struct AddressUpdater {
     member: Arc<MemberContext>,
     dir: PathBuf,
-    mut node: NodeConfig,
-    mut members: watch::Receiver<Vec<(NodeId, String)>>,
-) {
-    // An older state may contain addresses that were replaced since, also in the file.
-    if member.caught_up().await.is_err() {
-        return;
-    }
-    while let Err(error) = member.announce_addresses().await {
-        match error {
-            Error::Stopped(_) => return,
-            Error::Rejected(rejection) => {
-                tracing::error!(%rejection, "the cluster rejected this member's new address");
-                break;
-            }
-            error => tracing::warn!(%error, "failed to announce this member's new address; retrying"),
-        }
-        tokio::time::sleep(ANNOUNCE_PAUSE).await;
-    }
-    loop {
-        let now = members.borrow_and_update().clone();
-        if !now.is_empty() && now != node.members {
-            node.set_members(now);
-            let (dir, node) = (dir.clone(), node.clone());
-            match tokio::task::spawn_blocking(move || write_config_in(&dir, &node)).await {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::error!(%error, "failed to store the members' addresses"),
-                Err(_) => return,
-            }
-        }
-        if members.changed().await.is_err() {
-            return;
-        }
-    }
+    /// The content of the file.
+    node: NodeConfig,
+    members: watch::Receiver<Vec<(NodeId, String)>>,
+    is_announced: bool,
 }
 
-/// Records this member's labels in the cluster.
-pub(crate) async fn announce_labels(member: Arc<MemberContext>, labels: Labels) {
-    let announce = async || {
-        member.caught_up().await?;
-        let recorded = member.read(raft_kv_store::read::placements)?.remove(&member.me).unwrap_or_default();
-        if recorded.labels != labels {
-            let command = Command::MemberLabels { id: member.me, labels: labels.clone() };
-            member.apply(command, DEFAULT_REQUEST_TIMEOUT).await?;
+impl AddressUpdater {
+    pub(crate) fn new(
+        member: Arc<MemberContext>,
+        dir: PathBuf,
+        node: NodeConfig,
+        members: watch::Receiver<Vec<(NodeId, String)>>,
+    ) -> Self {
+        Self { member, dir, node, members, is_announced: false }
+    }
+
+    pub(crate) async fn round(&mut self) -> RoundResult {
+        let mut rejected = None;
+        if !self.is_announced {
+            // An older state may contain addresses that were replaced since, also in the file.
+            if !self.member.catches_up().await {
+                return Ok(NextRound::after(CATCH_UP_PAUSE));
+            }
+            match self.member.announce_addresses().await {
+                Ok(()) => self.is_announced = true,
+                Err(Error::Rejected(rejection)) => rejected = Some(rejection),
+                Err(error) => return Err(error.into()),
+            }
         }
+        self.store().await?;
+        match rejected {
+            Some(why) => Err(TaskError::Other(format!("the cluster rejects this member's new address: {why}"))),
+            None => Ok(NextRound::on_change(self.members.clone(), Duration::MAX)),
+        }
+    }
+
+    async fn store(&mut self) -> Result<(), TaskError> {
+        let members = self.members.borrow_and_update().clone();
+        if members.is_empty() || members == self.node.members {
+            return Ok(());
+        }
+        let (dir, mut node) = (self.dir.clone(), self.node.clone());
+        node.set_members(members);
+        let write = tokio::task::spawn_blocking(move || write_config_in(&dir, &node).map(|()| node));
+        let written = write.await.expect("writing a file does not panic");
+        self.node = written
+            .map_err(|error| TaskError::Other(format!("the members' addresses can't be stored: {error}")))?;
         Ok(())
-    };
-    while matches!(announce().await, Err(Error::NotDone(_) | Error::Unknown(_))) {
-        tokio::time::sleep(LABELS_PAUSE).await;
     }
 }

@@ -30,6 +30,8 @@ pub struct MemberMetrics {
     pub points: Vec<SystemTime>,
     /// Whether the data directory still contains damaged data that was replaced.
     pub damaged_data: bool,
+    /// The name of each background task, and whether it is failing.
+    pub background_tasks: Vec<(&'static str, bool)>,
 }
 
 impl MemberContext {
@@ -51,6 +53,7 @@ impl MemberContext {
             ca_expires,
             points: points.into_iter().map(|point| point.created).collect(),
             damaged_data,
+            background_tasks: self.tasks.health().iter().map(|(name, it)| (*name, it.is_some())).collect(),
         })
     }
 }

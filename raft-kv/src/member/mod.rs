@@ -2,6 +2,8 @@
 //! to the other members.
 
 pub(crate) mod addresses;
+pub(crate) mod alerts;
+pub(crate) mod background_tasks;
 pub(crate) mod client_endpoint;
 pub(crate) mod clock;
 pub(crate) mod config;
@@ -25,6 +27,7 @@ pub(crate) mod outgoing;
 pub(crate) mod read_limiter;
 pub(crate) mod receive_snapshot;
 pub(crate) mod start_error;
+pub(crate) mod task_health;
 pub(crate) mod transport;
 pub(crate) mod unlock;
 mod witness_checkpoint;

@@ -4,22 +4,25 @@
 //! In a cluster with workers they are stored, so that no alert is lost when the leader changes. The
 //! number of stored alerts is limited, however many nodes are down. In a cluster that never had a
 //! worker, only clients create revisions: the leader keeps its alerts in memory, and clients ask it for
-//! them.
+//! them. It does the same with alerts that the store rejects, for example because the quota is reached.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
+use futures_util::future::join_all;
 use raft_kv_orchestration::{Alert, AlertKind, Alerts, Fence, NodeState, Orchestrator, Page};
 
 use super::SystemClock;
 use crate::limits::{
-    ALERT_CHECK_INTERVAL, MAX_ALERTS, MAX_KEYS_PER_LIST_STEP, MAX_SEPARATE_NODE_ALERTS, MEMBER_LAG_ENTRIES,
+    MAX_ALERTS, MAX_KEYS_PER_LIST_STEP, MAX_SEPARATE_NODE_ALERTS, MEMBER_LAG_ENTRIES, TASK_ROUND_TIMEOUT,
 };
-use crate::{CaStatus, Client, Error, Follower, LocalMember, NodeId, Role, Usage};
+use crate::member::alerts::{ALERTS_TASK, task_alert};
+use crate::{
+    BackgroundFailure, CaStatus, Client, Error, Follower, Info, LocalMember, Member, NodeId, NotDone, Role, Usage,
+};
 
 /// The kinds of alerts that are raised here. The orchestrator raises all others.
-const KINDS: [AlertKind; 7] = [
+const KINDS: [AlertKind; 8] = [
     AlertKind::NodeDown,
     AlertKind::MemberDown,
     AlertKind::MemberLagging,
@@ -27,6 +30,7 @@ const KINDS: [AlertKind; 7] = [
     AlertKind::CaRotationBlocked,
     AlertKind::DiskLow,
     AlertKind::QuotaNearlyReached,
+    AlertKind::BackgroundTaskFailing,
 ];
 /// A follower counts as not responding only if it was inactive at the beginning and at the end of
 /// this time: the leader resets this information regularly.
@@ -39,14 +43,109 @@ type ClusterOrchestrator = Orchestrator<Client, SystemClock>;
 /// The alerts that should be active: their kind and subject, with the text.
 type ActiveAlerts = BTreeMap<(AlertKind, String), String>;
 
-/// Checks the causes every [`ALERT_CHECK_INTERVAL`], and keeps the alerts in memory.
-pub async fn keep_alerts(leader: &LocalMember) -> Infallible {
-    loop {
-        // Without a quorum, nothing is known about the others, and the last alerts remain.
-        if let Ok(active) = cluster_alerts(leader).await {
-            leader.change_unstored_alerts(|alerts| update(alerts, active, SystemTime::now()));
+/// Checks the causes of alerts on the leader. Only the leader knows which members respond.
+pub struct AlertReconciler {
+    leader: LocalMember,
+    /// When each follower last said which of its background tasks are failing, and what it said.
+    reports: BTreeMap<NodeId, (Instant, Vec<BackgroundFailure>)>,
+}
+
+impl AlertReconciler {
+    pub fn new(leader: LocalMember) -> Self {
+        Self { leader, reports: BTreeMap::new() }
+    }
+
+    /// Discards what this member knew as the leader.
+    pub fn forget(&mut self) {
+        self.reports.clear();
+        self.leader.change_unstored_alerts(Vec::clear);
+    }
+
+    /// Updates the alerts in memory. After an error, the last ones remain.
+    pub async fn keep_in_memory(&mut self) -> Result<(), Error> {
+        let active = self.cluster_alerts().await?;
+        self.leader.change_unstored_alerts(|alerts| update(alerts, active, SystemTime::now()));
+        Ok(())
+    }
+
+    /// Updates the stored alerts. After an error, those that are missing there are kept in memory.
+    pub async fn store(&mut self, fence: impl Future<Output = Result<Fence, Error>>) -> Result<(), Error> {
+        let mut active = down_nodes(&Orchestrator::new(self.leader.client(), SystemClock)).await?;
+        active.extend(self.cluster_alerts().await?);
+        let alerts = Alerts::new(self.leader.client(), SystemClock);
+        let stored = async { alerts.clone().fenced(fence.await?).settle(&KINDS, &active).await }.await;
+        if stored.is_ok() {
+            active.clear();
+        } else {
+            for alert in alerts.all().await?.into_iter().filter(|alert| alert.ended.is_none()) {
+                active.remove(&(alert.kind, alert.subject));
+            }
         }
-        tokio::time::sleep(ALERT_CHECK_INTERVAL).await;
+        self.leader.change_unstored_alerts(|alerts| {
+            update(alerts, active, SystemTime::now());
+            alerts.retain(|alert| alert.ended.is_none());
+        });
+        stored
+    }
+
+    /// All alerts except those about workers.
+    async fn cluster_alerts(&mut self) -> Result<ActiveAlerts, Error> {
+        let before = self.leader.info().await?.1.followers;
+        if before.iter().any(|follower| !follower.active) {
+            tokio::time::sleep(SILENCE).await;
+        }
+        let info = self.leader.info().await?.1;
+        let members = self.leader.members().await?.1;
+        let is_down = |follower: &Follower| {
+            !follower.active && before.iter().any(|it| it.member == follower.member && !it.active)
+        };
+        let (down, up): (Vec<Follower>, Vec<Follower>) = info.followers.iter().copied().partition(is_down);
+        let mut active = member_alerts(&info, &members, &down, &up);
+        self.ask_for_failures(&up).await;
+        active.extend(self.task_alerts(&info, &members));
+        let status = self.leader.ca_status().await?;
+        active.extend(expiring_certificates(&status));
+        active.extend(expiring_ca(&status));
+        if status.is_blocked() {
+            let pending = status.pending.len();
+            let text = format!("a CA rotation waits for {pending} nodes; `raft-kv ca status` lists them");
+            active.insert((AlertKind::CaRotationBlocked, "cluster".to_owned()), text);
+        }
+        Ok(active)
+    }
+
+    /// Updates the reports of the followers that are up. Without a response, the last report remains, until
+    /// the lack of responses is a failure itself.
+    async fn ask_for_failures(&mut self, up: &[Follower]) {
+        let ids: Vec<NodeId> = up.iter().map(|follower| follower.member).collect();
+        self.reports.retain(|id, _| ids.contains(id));
+        let asked: Vec<_> = ids.iter().map(|id| self.leader.failures_of(*id)).collect();
+        let responses = join_all(asked).await;
+        for (id, response) in ids.into_iter().zip(responses) {
+            let report = self.reports.entry(id).or_insert((Instant::now(), Vec::new()));
+            match response {
+                Ok(failures) => *report = (Instant::now(), failures),
+                Err(Error::NotDone(NotDone::NoState)) => *report = (Instant::now(), Vec::new()),
+                Err(error) if report.0.elapsed() >= TASK_ROUND_TIMEOUT => {
+                    let why = format!("it does not respond to the requests of the leader: {error}");
+                    let since = SystemTime::now() - report.0.elapsed();
+                    report.1 = vec![BackgroundFailure { task: "member-listener".into(), why, since }];
+                }
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// The alerts for failing background tasks. The leader adds that for this task when it is asked.
+    fn task_alerts(&self, info: &Info, members: &[Member]) -> ActiveAlerts {
+        let own = info.background_failures.iter().filter(|failure| failure.task != ALERTS_TASK);
+        let others = self.reports.iter().flat_map(|(id, (_, all))| all.iter().map(|failure| (*id, failure)));
+        let each = own.map(|failure| (info.member, failure)).chain(others).map(|(id, failure)| {
+            let Alert { subject, text, .. } = task_alert(id, name_in(members, id), failure);
+            (subject, text)
+        });
+        let see = "background tasks are failing; `raft-kv info` lists them";
+        combine(AlertKind::BackgroundTaskFailing, each.collect(), "members", see)
     }
 }
 
@@ -63,39 +162,6 @@ fn update(alerts: &mut Vec<Alert>, mut active: ActiveAlerts, now: SystemTime) {
     alerts.extend(active.into_iter().map(|((kind, subject), text)| Alert::new(kind, subject, text, now)));
     alerts.sort_by_key(|alert| (alert.ended.is_none(), alert.last));
     alerts.drain(..alerts.len().saturating_sub(MAX_ALERTS));
-}
-
-/// Checks the causes every [`ALERT_CHECK_INTERVAL`], and stores the alerts.
-///
-/// # Errors
-/// The errors of the store. An outdated fence means that another member is the leader. The caller
-/// starts this function again with the next fence.
-pub async fn reconcile_alerts(
-    local: LocalMember,
-    orchestrator: ClusterOrchestrator,
-    fence: Fence,
-) -> Result<Infallible, Error> {
-    let alerts = Alerts::new(local.client(), SystemClock).fenced(fence);
-    loop {
-        let mut active = down_nodes(&orchestrator).await?;
-        active.extend(cluster_alerts(&local).await?);
-        alerts.settle(&KINDS, &active).await?;
-        tokio::time::sleep(ALERT_CHECK_INTERVAL).await;
-    }
-}
-
-/// All alerts except those about workers. Only the leader knows which members respond.
-async fn cluster_alerts(leader: &Client) -> Result<ActiveAlerts, Error> {
-    let mut active = member_alerts(leader).await?;
-    let status = leader.ca_status().await?;
-    active.extend(expiring_certificates(&status));
-    active.extend(expiring_ca(&status));
-    if status.is_blocked() {
-        let text =
-            format!("a CA rotation waits for {} nodes; `raft-kv ca status` lists them", status.pending.len());
-        active.insert((AlertKind::CaRotationBlocked, "cluster".to_owned()), text);
-    }
-    Ok(active)
 }
 
 /// One alert for each subject, or a single alert if there are too many.
@@ -124,29 +190,16 @@ fn named(name: &str, id: NodeId) -> String {
     if name.is_empty() { id.to_string() } else { format!("{name} ({id})") }
 }
 
-async fn member_alerts(leader: &Client) -> Result<ActiveAlerts, Error> {
-    let before = leader.info().await?.1.followers;
-    if before.iter().any(|follower| !follower.active) {
-        tokio::time::sleep(SILENCE).await;
-    }
-    let info = leader.info().await?.1;
-    let members = leader.members().await?.1;
-    let name = |id: NodeId| {
-        let member = members.iter().find(|member| member.record.id == id);
-        named(member.map_or("", |member| member.record.name.as_str()), id)
-    };
-    let is_down = |follower: &Follower| {
-        !follower.active && before.iter().any(|it| it.member == follower.member && !it.active)
-    };
-    let (mut down, mut lagging) = (Vec::new(), Vec::new());
-    for follower in &info.followers {
-        let (id, name) = (follower.member.to_string(), name(follower.member));
-        if is_down(follower) {
-            down.push((id, format!("member {name} does not respond to the leader")));
-        } else if follower.lag > MEMBER_LAG_ENTRIES {
-            lagging.push((id, format!("member {name} is {} entries behind", follower.lag)));
-        }
-    }
+fn name_in(members: &[Member], id: NodeId) -> &str {
+    members.iter().find(|member| member.record.id == id).map_or("", |member| &member.record.name)
+}
+
+fn member_alerts(info: &Info, members: &[Member], down: &[Follower], up: &[Follower]) -> ActiveAlerts {
+    let name = |id: NodeId| named(name_in(members, id), id);
+    let about = |id: NodeId, what: &str| (id.to_string(), format!("member {} {what}", name(id)));
+    let down = down.iter().map(|it| about(it.member, "does not respond to the leader")).collect();
+    let lagging = up.iter().filter(|it| it.lag > MEMBER_LAG_ENTRIES);
+    let lagging = lagging.map(|it| about(it.member, &format!("is {} entries behind", it.lag))).collect();
     let full = |id: &NodeId| format!("the disk of member {} is nearly full: writes are rejected", name(*id));
     let full = info.disk_low.iter().map(|id| (id.to_string(), full(id))).collect();
     let mut active = quota_alert(info.usage);
@@ -157,7 +210,7 @@ async fn member_alerts(leader: &Client) -> Result<ActiveAlerts, Error> {
     ] {
         active.extend(combine(kind, each, "members", &format!("{summary}; `raft-kv info` lists them")));
     }
-    Ok(active)
+    active
 }
 
 /// An alert if more than 80 % of the quota are used.

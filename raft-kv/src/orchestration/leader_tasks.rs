@@ -1,77 +1,114 @@
-//! Runs the leader's tasks for alerts and worker nodes while this member is the leader. In a cluster
-//! without workers it writes nothing, so that only clients create revisions.
+//! The background tasks for alerts and worker nodes, which work while this member is the leader. In a
+//! cluster without workers they write nothing, so that only clients create revisions.
 
 use std::time::Duration;
 
-use raft_kv_orchestration::session::{SessionSettings, monitor_nodes};
+use futures_util::FutureExt;
+use raft_kv_orchestration::session::{NodeMonitor, SessionSettings};
 use raft_kv_orchestration::{Fence, Orchestrator};
 
 use super::SystemClock;
-use super::alert_reconciler::{keep_alerts, reconcile_alerts};
-use crate::limits::ORCHESTRATION_PREFIX;
-use crate::{
-    Client, Error, KeyRange, LocalMember, NotDone, RaftRole, RangeRequest, WatchBatch, WatchRequest,
-};
+use super::alert_reconciler::AlertReconciler;
+use crate::limits::{ALERT_CHECK_INTERVAL, ORCHESTRATION_PREFIX};
+use crate::member::alerts::ALERTS_TASK;
+use crate::member::background_tasks::{BackgroundTasks, NextRound, RoundResult};
+use crate::{Client, Error, KeyRange, LocalMember, RaftRole, RangeRequest, Revision, Term, WatchRequest};
 
-/// Pause before the tasks are started again after an error.
-const RETRY_PAUSE: Duration = Duration::from_millis(500);
+/// Starts the tasks that do the leader's work whenever this member leads: they mark workers without heartbeats
+/// as down, and raise and end the alerts about the cluster.
+pub fn start_leader_tasks(tasks: &mut BackgroundTasks, local: &LocalMember, settings: SessionSettings) {
+    let alerts = (local.clone(), AlertReconciler::new(local.clone()));
+    tasks.repeat(ALERTS_TASK, alerts, |(local, reconciler)| check_alerts(local, reconciler).boxed());
+    let workers = WorkerMonitor { local: local.clone(), settings, monitor: None };
+    tasks.repeat("worker-monitor", workers, |workers| workers.round().boxed());
+}
 
-/// Does the leader's work whenever this member leads: it marks workers without heartbeats as down, and
-/// raises and ends the alerts about the cluster. Returns when the member stops.
-pub async fn run_leader_tasks(local: LocalMember, settings: SessionSettings) {
+/// Runs the round that `work` returns for this member's term, if it leads, and cancels it when that changes.
+async fn as_leader<F: Future<Output = Result<NextRound, Error>>>(
+    local: &LocalMember,
+    work: impl FnOnce(Term) -> F,
+) -> RoundResult {
     let mut leadership = local.leadership();
-    loop {
-        let now = *leadership.borrow_and_update();
-        if now.role == RaftRole::Leader {
-            let duty = run_as_leader(local.clone(), settings.clone(), now.term);
-            tokio::select! {
-                () = duty => tokio::time::sleep(RETRY_PAUSE).await,
-                changed = leadership.changed() => if changed.is_err() { return },
-            }
-        } else {
-            local.change_unstored_alerts(Vec::clear);
-            if leadership.changed().await.is_err() {
-                return;
-            }
-        }
+    let now = *leadership.borrow_and_update();
+    if now.role != RaftRole::Leader {
+        return Ok(NextRound::on_change(leadership, Duration::MAX));
+    }
+    tokio::select! {
+        biased;
+        Ok(()) = leadership.changed() => Ok(NextRound::now()),
+        next = work(now.term) => Ok(next?),
     }
 }
 
-/// Runs until an error occurs: another member has become the leader, or the store does not respond.
-async fn run_as_leader(local: LocalMember, settings: SessionSettings, term: u64) {
-    let ended = async {
-        tokio::select! {
-            first = wait_for_first_worker(&local) => first?,
-            never = keep_alerts(&local) => match never {},
+async fn check_alerts(local: &LocalMember, reconciler: &mut AlertReconciler) -> RoundResult {
+    let mut leadership = local.leadership();
+    if leadership.borrow_and_update().role != RaftRole::Leader {
+        reconciler.forget();
+    }
+    let check = |term| async move {
+        match without_workers_at(local).await? {
+            Some(_) => reconciler.keep_in_memory().await?,
+            None => reconciler.store(acquire_fence(local, term)).await?,
         }
-        local.change_unstored_alerts(Vec::clear);
-        let fence = Fence::acquire(&local.client(), term).await?;
-        let orchestrator = Orchestrator::new(local.client(), SystemClock).fenced(fence);
-        tokio::select! {
-            never = monitor_nodes(orchestrator.clone(), settings) => never,
-            never = reconcile_alerts(local, orchestrator, fence) => never,
-        }
+        Ok(NextRound::on_change(leadership, ALERT_CHECK_INTERVAL))
     };
-    let Err(error) = ended.await;
-    tracing::debug!(%error, "the leader's tasks for worker nodes ended");
+    as_leader(local, check).await
 }
 
-/// Waits until the cluster has had its first worker.
-async fn wait_for_first_worker(client: &Client) -> Result<(), Error> {
-    let range = KeyRange::prefix(format!("{ORCHESTRATION_PREFIX}w/"));
-    let count = RangeRequest { count_only: true, ..RangeRequest::new(range.clone()) };
-    let (header, found) = client.range(count).await?;
-    if found.count > 0 {
-        return Ok(());
+struct WorkerMonitor {
+    local: LocalMember,
+    settings: SessionSettings,
+    /// The monitor after a successful step, and the term of its fence.
+    monitor: Option<(Term, NodeMonitor<Client, SystemClock>)>,
+}
+
+impl WorkerMonitor {
+    async fn round(&mut self) -> RoundResult {
+        let (local, settings, kept) = (&self.local, &self.settings, &mut self.monitor);
+        let previous = kept.take();
+        let step = |term| async move {
+            let mut monitor = match previous {
+                Some((fenced, monitor)) if fenced == term => monitor,
+                _ => {
+                    if let Some(revision) = without_workers_at(local).await? {
+                        return wait_for_worker(local, revision).await;
+                    }
+                    let fence = acquire_fence(local, term).await?;
+                    let orchestrator = Orchestrator::new(local.client(), SystemClock).fenced(fence);
+                    NodeMonitor::new(orchestrator, settings.clone())
+                }
+            };
+            monitor.step().await?;
+            *kept = Some((term, monitor));
+            Ok(NextRound::now())
+        };
+        as_leader(local, step).await
     }
-    let start_revision = header.revision + 1;
-    let mut watch = client.watch(WatchRequest { start_revision, ..WatchRequest::new(range) }).await?;
-    loop {
-        match watch.next().await? {
-            Some(WatchBatch::Changes(_) | WatchBatch::Part(_)) => return Ok(()),
-            Some(WatchBatch::Progress(_)) => {}
-            // The history is incomplete: start again with a new lookup.
-            Some(WatchBatch::Compacted(_)) | None => return Err(Error::NotDone(NotDone::Busy)),
+}
+
+/// The fence of both tasks.
+async fn acquire_fence(client: &Client, term: Term) -> Result<Fence, Error> {
+    Fence::acquire(client, term).await
+}
+
+fn workers() -> KeyRange {
+    KeyRange::prefix(format!("{ORCHESTRATION_PREFIX}w/"))
+}
+
+/// The current revision, if the cluster has no workers.
+async fn without_workers_at(client: &Client) -> Result<Option<Revision>, Error> {
+    let (header, found) = client.range(RangeRequest { count_only: true, ..RangeRequest::new(workers()) }).await?;
+    Ok((found.count == 0).then_some(header.revision))
+}
+
+/// The next round begins when a worker may have been added after `revision`, or the leader has changed.
+async fn wait_for_worker(local: &LocalMember, revision: Revision) -> Result<NextRound, Error> {
+    let mut leadership = local.leadership();
+    let mut watch = local.watch(WatchRequest::new(workers()).from_revision(revision + 1)).await?;
+    Ok(NextRound::when(async move {
+        tokio::select! {
+            batch = watch.next() => batch.map(drop),
+            _ = leadership.wait_for(|now| now.role != RaftRole::Leader) => Ok(()),
         }
-    }
+    }))
 }

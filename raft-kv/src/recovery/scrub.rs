@@ -7,12 +7,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime};
 
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use raft_kv_consensus::check::Problem;
 use raft_kv_formats::info::ScrubStatus;
 use raft_kv_rocks::scrub::{ScrubControl, ScrubRound};
 use raft_kv_types::error::StorageFailure;
 
+use crate::limits::TASK_ROUND_TIMEOUT;
+use crate::member::background_tasks::{BackgroundTasks, NextRound, RoundResult};
 use crate::member::config::Tuning;
 use crate::member::context::MemberContext;
 
@@ -30,25 +33,42 @@ impl Drop for StopOnDrop {
     }
 }
 
-/// Reads the whole disk repeatedly. Runs until the node ends or damage is found.
-pub(crate) async fn run(
+/// Starts the background task that reads the whole disk repeatedly, until damage is found.
+pub(crate) fn start(
+    tasks: &mut BackgroundTasks,
     member: Arc<MemberContext>,
     status: Arc<Mutex<ScrubStatus>>,
     dir: PathBuf,
     tuning: Tuning,
 ) {
-    if tuning.scrub_bytes_per_second == 0 {
-        return;
+    if tuning.scrub_bytes_per_second > 0 {
+        // The rate is chosen so that a round fits into the interval.
+        let limit = tuning.scrub_every.saturating_mul(2).saturating_add(TASK_ROUND_TIMEOUT);
+        let first_pause = Some(MAX_FIRST_PAUSE.min(tuning.scrub_every));
+        let scrub = Scrub { member, status, dir, tuning, first_pause };
+        tasks.repeat_within(limit, "scrub", scrub, |scrub| scrub.run().boxed());
     }
-    let mut pause = MAX_FIRST_PAUSE.min(tuning.scrub_every);
-    loop {
-        tokio::time::sleep(pause.max(MIN_PAUSE)).await;
-        let began = Instant::now();
-        match round(&member, &status, &dir, &tuning).await {
-            Ok(None) => {}
-            Ok(Some(damage)) | Err(damage) => return member.runtime.state().mark_failed(damage),
+}
+
+struct Scrub {
+    member: Arc<MemberContext>,
+    status: Arc<Mutex<ScrubStatus>>,
+    dir: PathBuf,
+    tuning: Tuning,
+    first_pause: Option<Duration>,
+}
+
+impl Scrub {
+    async fn run(&mut self) -> RoundResult {
+        if let Some(pause) = self.first_pause.take() {
+            return Ok(NextRound::after(pause.max(MIN_PAUSE)));
         }
-        pause = tuning.scrub_every.saturating_sub(began.elapsed());
+        let began = Instant::now();
+        if let Ok(Some(damage)) | Err(damage) = round(&self.member, &self.status, &self.dir, &self.tuning).await {
+            self.member.runtime.state().mark_failed(damage);
+            return Ok(NextRound::never());
+        }
+        Ok(NextRound::after(self.tuning.scrub_every.saturating_sub(began.elapsed()).max(MIN_PAUSE)))
     }
 }
 
@@ -70,9 +90,8 @@ async fn round(
     let stop = StopOnDrop(shared.clone());
     let round = ScrubRound { state, files, log, rate };
     let running = shared.clone();
-    let Ok(Some(mut found)) = tokio::task::spawn_blocking(move || round.run(&running)).await else {
-        return Ok(None);
-    };
+    let found = tokio::task::spawn_blocking(move || round.run(&running)).await;
+    let Some(mut found) = found.expect("the scrub does not panic") else { return Ok(None) };
     drop(stop);
     // Ignore problems in SST files that were deleted during the round.
     let (_, files) = member.runtime.state().sst_files()?;

@@ -143,9 +143,7 @@ impl Service {
             Request::Info => Box::pin(self.info()).await,
             Request::RevisionTimes { since } => Box::pin(self.revision_times(origin, since, timeout)).await,
             Request::ClusterVersions => self.cluster_versions(),
-            Request::UnstoredAlerts => {
-                Ok((self.member.now()?, Response::Alerts(self.member.unstored_alerts.lock().clone())))
-            }
+            Request::UnstoredAlerts => Ok((self.member.now()?, Response::Alerts(self.member.alerts_in_memory()))),
             Request::IssueCertificate { name, role, issued_for, request } => {
                 self.member.barrier(timeout).await?;
                 check_name(&name)?;
@@ -421,6 +419,7 @@ impl Service {
             log_first: status.first_index,
             epoch,
             followers: followers(&status),
+            background_failures: self.member.tasks.failures(),
         };
         Ok((self.member.header(revision), Response::Info(Box::new(info))))
     }

@@ -5,7 +5,6 @@ pub(crate) mod audit;
 mod audit_tests;
 pub(crate) mod auth;
 pub(crate) mod auth_token;
-mod background_tasks;
 pub(crate) mod backup;
 pub(crate) mod ca_requests;
 pub(crate) mod connection;

@@ -17,10 +17,10 @@ use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::{ClusterId, Leadership, NodeId, NodeStanding};
 use tokio::sync::watch;
 
-use super::background_tasks::BackgroundTasks;
 use super::context::Service;
 use crate::ca::readmit::LOST_CLUSTER;
 use crate::limits;
+use crate::member::background_tasks::BackgroundTasks;
 use crate::member::config::{Tuning, state_options};
 use crate::member::data_dir::{DataDir, read_config_from};
 use crate::member::keystore::Keystore;
@@ -197,7 +197,7 @@ async fn wait_for(timeout: Duration, done: impl Fn() -> bool) {
 impl Drop for Node {
     fn drop(&mut self) {
         // Before the failure, so that no task reacts to it.
-        drop(std::mem::take(&mut self.tasks));
+        self.tasks.abort();
         // After a shutdown this has no effect.
         self.service.member.runtime.fail(Error::NotDone(NotDone::ShuttingDown));
     }

@@ -1,7 +1,6 @@
 //! Rollback points on this member. The leader creates scheduled points and removes expired ones.
 //! The store's `history/points` defines what a point and a rollback are.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use raft_kv_formats::messages::{Response, ServiceResult};
@@ -12,44 +11,32 @@ use raft_kv_types::{Caller, PointChange, PointList};
 
 use super::context::{RequestOrigin, Service};
 use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_POINT_NAME_BYTES, MAX_POINTS};
+use crate::member::background_tasks::{NextRound, RoundResult};
 use crate::member::clock::now_millis;
 use crate::member::context::MemberContext;
+use crate::member::task_health::TaskError;
 
 /// Interval between checks for scheduled and expired points.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// As the leader: creates scheduled points and removes expired ones. Runs until the node ends. Two
-/// leaders doing this at the same time do no harm.
-pub(crate) async fn run_schedules(member: Arc<MemberContext>) {
-    let mut warned: Vec<String> = Vec::new();
-    loop {
-        tokio::time::sleep(CHECK_INTERVAL).await;
-        if !member.leads() || member.now().is_err() {
-            continue;
-        }
+/// As the leader: creates scheduled points and removes expired ones. Two leaders doing this at the same time
+/// do no harm.
+pub(crate) async fn run_schedules(member: &MemberContext) -> RoundResult {
+    if member.leads() {
         let now = now_millis();
-        let PointsDue { needs_tidy, blocked } = match member.read(|view| points_due(view, now)) {
-            Ok(read) => read,
-            Err(Error::Stopped(_)) => return,
-            Err(_) => continue,
-        };
-        if blocked != warned {
-            if !blocked.is_empty() {
-                tracing::warn!(
-                    schedules = blocked.join(", "),
-                    "cannot create scheduled rollback points, because there are already {MAX_POINTS}; remove \
-                    some with `raft-kv rollback-point rm`"
-                );
-            }
-            warned = blocked;
-        }
+        let PointsDue { needs_tidy, blocked } = member.read(|view| points_due(view, now))?;
         if needs_tidy {
-            let tidy = Command::Point(PointChange::Tidy { now });
-            if let Err(error) = member.apply(tidy, DEFAULT_REQUEST_TIMEOUT).await {
-                tracing::debug!(%error, "failed to create scheduled rollback points; retrying");
-            }
+            member.apply(Command::Point(PointChange::Tidy { now }), DEFAULT_REQUEST_TIMEOUT).await?;
+        }
+        if !blocked.is_empty() {
+            return Err(TaskError::Other(format!(
+                "there are already {MAX_POINTS} rollback points; remove some with `raft-kv rollback-point rm`, \
+                 so that these schedules can create theirs: {}",
+                blocked.join(", ")
+            )));
         }
     }
+    Ok(NextRound::after(CHECK_INTERVAL))
 }
 
 impl Service {

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+use futures_util::FutureExt;
 use parking_lot::Mutex;
 use raft_kv_formats::messages::Joined;
 use raft_kv_formats::node_config::NodeConfig;
@@ -14,7 +15,6 @@ use raft_kv_store::StateStore;
 use raft_kv_types::{Labels, NodeStanding};
 use tokio::sync::mpsc;
 
-use super::background_tasks::BackgroundTasks;
 use super::context::{AuditLimits, Service};
 use super::create_member::{NewMember, open_parts, store_joined_member};
 use super::form_cluster::{
@@ -26,15 +26,15 @@ use super::node::Node;
 use super::rate_limits::TenantRates;
 use super::{rollback_points, server};
 use crate::backup::state_copy::StateCopies;
-use crate::ca::data_keys::maintain_data_keys;
 use crate::ca::external_signer::Signer;
 use crate::ca::issue::Ca;
 use crate::ca::join_rate_limit::JoinRateLimiter;
 use crate::ca::readmit::ReadmissionToken;
-use crate::ca::renewer::{renew_certificate, renew_invalid, replaced_roots};
+use crate::ca::renewer::{MemberRenewer, renew_invalid, replaced_roots};
 use crate::ca::unknown_peer::vouch;
 use crate::limits;
 use crate::member::addresses::advertised;
+use crate::member::background_tasks::{BackgroundTasks, TaskRegistry};
 use crate::member::client_endpoint::ClientEndpoint;
 use crate::member::config::{Config, Overrides, Readmission, Tuning};
 use crate::member::context::MemberContext;
@@ -44,13 +44,15 @@ use crate::member::find_cluster::connect_with_token;
 use crate::member::find_members::find_members;
 use crate::member::freshness::Freshness;
 use crate::member::keystore::Keystore;
-use crate::member::leader_log::log_leaders;
+use crate::member::leader_log::LeaderLogger;
 use crate::member::other_members::OtherMembers;
 use crate::member::receive_snapshot::{forward_frames, remove_partial_snapshot_later};
 use crate::member::start_error::StartError;
 use crate::member::transport::MemberTransport;
 use crate::member::unlock::open_keystore;
-use crate::member::{disk_alarm, membership, metadata_copies, transport};
+use crate::member::disk_alarm::DiskAlarm;
+use crate::member::membership::AddressUpdater;
+use crate::member::{membership, metadata_copies, transport};
 use crate::recovery::{damage, scrub};
 use crate::runtime::{NodeRuntime, PeerRuntime};
 
@@ -287,6 +289,7 @@ impl Node {
         // the addresses in the state are useless.
         transport.others.learn_addresses(None, node.members.clone());
         let member = Arc::new(MemberContext {
+            tasks: Arc::new(TaskRegistry::new(&runtime)),
             runtime,
             cluster: node.cluster,
             me: node.node,
@@ -322,17 +325,18 @@ impl Node {
         let served = FairQueue::new(limits::MAX_CONCURRENT_REQUESTS, limits::MAX_CONCURRENT_REQUESTS / 2);
         let served = Arc::new(served);
 
-        let (mut tasks, path) = (BackgroundTasks::default(), dir.path().to_path_buf());
+        let (mut tasks, path) = (BackgroundTasks::new(member.tasks.clone()), dir.path().to_path_buf());
         let frames = forward_frames(Arc::downgrade(&member), incoming);
-        tasks.spawn_on(endpoint.peer_runtime(), "frames of members", frames);
-        tasks.spawn("listener", server::accept(service.clone(), endpoint.clone(), peers, served.clone()));
-        tasks.spawn("certificate renewal", renew_certificate(ca.clone(), endpoint.clone(), token));
+        tasks.serve_on(endpoint.peer_runtime(), "member-messages", frames);
+        tasks.serve("member-listener", server::accept(service.clone(), endpoint.clone(), peers, served.clone()));
+        let renewer = MemberRenewer::new(ca.clone(), endpoint.clone(), token);
+        tasks.repeat("certificates", renewer, |renewer| renewer.round().boxed());
         spawn_membership_tasks(&mut tasks, &member, &transport, &endpoint, endpoints);
-        let addresses = transport.member_addresses();
-        tasks.spawn("addresses", membership::update_addresses(member.clone(), path.clone(), node, addresses));
+        let updater = AddressUpdater::new(member.clone(), path.clone(), node, transport.member_addresses());
+        tasks.repeat("addresses", updater, |updater| updater.round().boxed());
         spawn_maintenance_tasks(&mut tasks, &service, path, tuning);
         if !labels.is_empty() {
-            tasks.spawn("labels", membership::announce_labels(member, labels));
+            tasks.repeat("labels", (member, labels), |(member, labels)| member.announce_labels(labels).boxed());
         }
         let client_listener = Mutex::new(client_endpoint.listener);
         Ok(Self { service, endpoint, served, tasks, dir, client_listener })
@@ -349,24 +353,24 @@ fn spawn_membership_tasks(
 ) {
     let removal =
         membership::detect_removal(member.clone(), transport.clone(), endpoint.clone(), endpoints.clone());
-    tasks.spawn("own removal", removal);
+    tasks.serve("own-removal", removal);
     let search = find_members(member.clone(), transport.others.clone(), endpoint.clone(), endpoints.clone());
-    tasks.spawn("search for members", search);
-    tasks.spawn("unknown peers", vouch(member.clone(), transport.clone(), endpoints));
-    tasks.spawn("eviction", transport::evict(member.clone(), endpoint.clone()));
-    tasks.spawn("log of leaders", log_leaders(member.clone()));
+    tasks.serve("member-search", search);
+    tasks.serve("unknown-members", vouch(member.clone(), transport.clone(), endpoints));
+    tasks.serve("eviction", transport::evict(member.clone(), endpoint.clone()));
+    tasks.repeat("leader-log", LeaderLogger::new(member.clone()), |logger| logger.round().boxed());
 }
 
 /// The tasks that look after the state and the disk.
 fn spawn_maintenance_tasks(tasks: &mut BackgroundTasks, service: &Service, dir: PathBuf, tuning: Tuning) {
     let member = &service.member;
-    tasks.spawn("partial snapshot", remove_partial_snapshot_later(member.runtime.incoming(), 0));
-    tasks.spawn("data keys", maintain_data_keys(service.ca.clone()));
-    tasks.spawn("rollback schedules", rollback_points::run_schedules(member.clone()));
-    tasks.spawn("freshness", member.freshness.clone().monitor(member.runtime.clone()));
-    tasks.spawn("disk alarm", disk_alarm::monitor(member.clone()));
-    tasks.spawn("damage", damage::guard(member.clone(), dir.clone()));
-    tasks.spawn("scrub", scrub::run(member.clone(), service.scrub_status.clone(), dir, tuning));
+    tasks.repeat("data-keys", service.ca.clone(), |ca| ca.update_data_keys().boxed());
+    tasks.repeat("rollback-points", member.clone(), |member| rollback_points::run_schedules(member).boxed());
+    tasks.repeat("freshness", member.clone(), |member| member.freshness.renew(&member.runtime).boxed());
+    tasks.repeat("disk-space", DiskAlarm::new(member.clone()), |alarm| alarm.round().boxed());
+    tasks.serve("damage", damage::guard(member.clone(), dir.clone()));
+    scrub::start(tasks, member.clone(), service.scrub_status.clone(), dir, tuning);
+    tokio::spawn(remove_partial_snapshot_later(member.runtime.incoming(), 0));
 }
 
 fn new_service(

@@ -68,7 +68,7 @@ pub async fn start(settings: Settings, output: &mut Output) -> Result<(), Failur
     };
     let Some(started) = started else { return Ok(()) };
     let node = started?;
-    client_tls.keep_current(node.trust());
+    client_tls.keep_current(&node);
     warn_of_ignored_settings(&node, &settings).await;
     if let Some(keep) = settings.auto_compaction_retention {
         tokio::spawn(raft_kv::auto_compact(node.local(), keep));
@@ -264,7 +264,7 @@ fn open_listener(node: &Node, etcd: EtcdApi, settings: &Settings) -> Result<Opti
         .heartbeat(settings.worker_heartbeat)
         .orphan_after(settings.worker_orphan_after);
     let Some(socket) = node.client_listener() else {
-        start_leader_tasks(&etcd, workers);
+        start_leader_tasks(&etcd, workers).detach();
         return Ok(None);
     };
     let opened = ClientListener::open_for(socket, etcd, node.trust(), workers);

@@ -292,6 +292,7 @@ pub fn to_cause(cause: i32) -> Read<AlertKind> {
         Ok(AlertCause::AlertMemberDown) => AlertKind::MemberDown,
         Ok(AlertCause::AlertCaRotationBlocked) => AlertKind::CaRotationBlocked,
         Ok(AlertCause::AlertQuotaNearlyReached) => AlertKind::QuotaNearlyReached,
+        Ok(AlertCause::AlertBackgroundTaskFailing) => AlertKind::BackgroundTaskFailing,
         Err(_) => return Err(Rejection::invalid("cause", format!("unknown value {cause}"))),
     })
 }
@@ -307,6 +308,7 @@ pub fn cause(kind: AlertKind) -> AlertCause {
         AlertKind::MemberDown => AlertCause::AlertMemberDown,
         AlertKind::CaRotationBlocked => AlertCause::AlertCaRotationBlocked,
         AlertKind::QuotaNearlyReached => AlertCause::AlertQuotaNearlyReached,
+        AlertKind::BackgroundTaskFailing => AlertCause::AlertBackgroundTaskFailing,
     }
 }
 

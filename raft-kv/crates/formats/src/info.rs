@@ -80,6 +80,8 @@ pub struct Info {
     /// The progress of the other members if this member leads; empty otherwise.
     #[serde(skip)]
     pub followers: Vec<Follower>,
+    /// Its background tasks that are failing.
+    pub background_failures: Vec<BackgroundFailure>,
 }
 wire_struct!(Info + Default {
     cluster,
@@ -109,7 +111,21 @@ wire_struct!(Info + Default {
     log_first,
     epoch,
     followers,
+    background_failures,
 });
+
+/// A background task of a member that fails again and again, or makes no progress.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
+pub struct BackgroundFailure {
+    /// The name of the task.
+    pub task: String,
+    /// Its latest error.
+    pub why: String,
+    /// When the problem began.
+    #[serde(serialize_with = "serialize_seconds")]
+    pub since: SystemTime,
+}
+wire_struct!(BackgroundFailure { task, why, since as seconds });
 
 /// The progress of a member, as the leader knows it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]

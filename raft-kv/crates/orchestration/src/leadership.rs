@@ -80,9 +80,18 @@ where
     F: Fn(LeaderContext) -> Fut,
     Fut: Future,
 {
+    let mut logged = None;
     loop {
-        if let Ok(fence) = Fence::acquire(store, term).await {
-            duties(LeaderContext { term, fence }).await;
+        match Fence::acquire(store, term).await {
+            Ok(fence) => {
+                logged = None;
+                duties(LeaderContext { term, fence }).await;
+            }
+            Err(error) if logged.as_ref() == Some(&error) => {}
+            Err(error) => {
+                tracing::warn!(term, %error, "the control loops wait for their fence; retrying");
+                logged = Some(error);
+            }
         }
         clock.sleep(PAUSE).await;
     }

@@ -23,15 +23,17 @@ pub enum AlertKind {
     CaRotationBlocked,
     /// The keys and values have nearly reached the quota.
     QuotaNearlyReached,
+    /// A background task of a member fails again and again, or makes no progress.
+    BackgroundTaskFailing,
 }
 wire_enum!(AlertKind {
     0 => NoCapacity, 1 => NodeDown, 2 => MemberLagging, 3 => CertificateExpires, 4 => DiskLow,
-    5 => MemberDown, 6 => CaRotationBlocked, 7 => QuotaNearlyReached,
+    5 => MemberDown, 6 => CaRotationBlocked, 7 => QuotaNearlyReached, 8 => BackgroundTaskFailing,
 });
 
 impl AlertKind {
     /// All kinds.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::NoCapacity,
         Self::NodeDown,
         Self::MemberLagging,
@@ -40,6 +42,7 @@ impl AlertKind {
         Self::MemberDown,
         Self::CaRotationBlocked,
         Self::QuotaNearlyReached,
+        Self::BackgroundTaskFailing,
     ];
 
     /// The name on command lines.
@@ -53,6 +56,7 @@ impl AlertKind {
             Self::MemberDown => "member-down",
             Self::CaRotationBlocked => "ca-rotation-blocked",
             Self::QuotaNearlyReached => "quota-nearly-reached",
+            Self::BackgroundTaskFailing => "background-task-failing",
         }
     }
 }

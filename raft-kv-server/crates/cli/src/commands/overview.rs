@@ -10,7 +10,7 @@ use std::time::Duration;
 use raft_kv::orchestration::{ObjectCounts, Orchestrator, SystemClock};
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{
-    CaStatus, CertifiedNode, Client, ClusterVersion, ClusterVersions, Error, Follower, Info, Member, NodeId,
+    BackgroundFailure, CaStatus, CertifiedNode, Client, ClusterVersion, ClusterVersions, Error, Follower, Info, Member, NodeId,
     Role,
 };
 use serde::Serialize;
@@ -20,7 +20,7 @@ use crate::commands::member;
 use crate::commands::orchestration::all_alerts;
 use crate::connect::ask_members;
 use crate::failure::Failure;
-use crate::output::text::{Text, date, fields, table};
+use crate::output::text::{Text, date, fields, table, timestamp};
 use crate::output::{MembersStatus, Output, STALE_LIST, role_word};
 
 /// Timeout of each part.
@@ -36,6 +36,8 @@ pub struct Overview {
     counts: Option<ObjectCounts>,
     alerts: Option<usize>,
     versions: Option<ClusterVersions>,
+    /// The name and the failing background tasks of each member that has responded.
+    failures: BTreeMap<NodeId, (String, Vec<BackgroundFailure>)>,
 }
 
 #[derive(Serialize)]
@@ -62,6 +64,7 @@ struct MemberLagJson<'a> {
     active: Option<bool>,
     responds: Option<bool>,
     certificate_expires: Option<i64>,
+    background_failures: Option<&'a [BackgroundFailure]>,
 }
 
 #[derive(Serialize)]
@@ -112,7 +115,9 @@ impl Overview {
         // Only the leader knows the progress of the others.
         let leads = infos.iter().find(|info| info.leader == Some(info.member));
         let followers = leads.map(|info| info.followers.clone()).unwrap_or_default();
+        let failures = |info: &Info| (info.member, (info.name.clone(), info.background_failures.clone()));
         Self {
+            failures: infos.iter().chain([info]).map(failures).collect(),
             status: MembersStatus {
                 leader: info.leader,
                 responses: Some(infos),
@@ -148,6 +153,7 @@ impl Overview {
                     .node(member.record.id)
                     .and_then(|node| node.expires)
                     .map(to_seconds),
+                background_failures: self.failures.get(&member.record.id).map(|(_, all)| all.as_slice()),
             }
         };
         OverviewJson {
@@ -186,6 +192,11 @@ impl Overview {
         rows.extend(self.points.map(|points| ("points", points.to_string())));
         if let Some(alerts) = self.alerts.filter(|alerts| *alerts > 0) {
             rows.push(("alerts", format!("{alerts} ACTIVE; `raft-kv alert ls` lists them")));
+        }
+        for (member, failures) in self.failures.values() {
+            rows.extend(failures.iter().map(|BackgroundFailure { task, why, since }| {
+                ("background", format!("{task} on {member} is FAILING since {}: {why}", timestamp(*since)))
+            }));
         }
         rows.extend(self.counts.iter().flat_map(count_rows));
         rows

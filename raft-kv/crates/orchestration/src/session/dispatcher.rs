@@ -83,26 +83,36 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
         Ok(session)
     }
 
-    /// Notifies sessions of changes while it is polled.
+    /// Notifies sessions of changes while it is polled. Errors are logged, and the work is started again.
     pub async fn run(&self) -> Infallible {
         loop {
-            // An error loses no change: after the watches are open again, all sessions check their
-            // state.
-            let _ = self.follow().await;
+            if let Err(error) = async { self.watch().await?.await }.await {
+                tracing::warn!(%error, "the sessions of workers are not notified of changes; retrying");
+            }
             self.0.orchestrator.clock().sleep(self.0.settings.retry_delay).await;
         }
     }
 
-    async fn follow(&self) -> Result<(), Error> {
+    /// One attempt of [`run`](Self::run): opens the watches, and returns the future that notifies sessions until
+    /// one of them ends. Call it again then. No change is lost, because all sessions check their state.
+    ///
+    /// # Errors
+    /// Errors of the store.
+    pub async fn watch(&self) -> Result<impl Future<Output = Result<(), Error>> + Send + use<S, C>, Error> {
         let store = self.0.orchestrator.store();
-        let mut tasks = store.watch(WatchRequest::new(layout::tasks_by_node())).await?;
-        let mut objects = store.watch(WatchRequest::new(layout::all_objects())).await?;
-        let mut alive = store.watch(WatchRequest::new(layout::all_alive())).await?;
+        let tasks = store.watch(WatchRequest::new(layout::tasks_by_node())).await?;
+        let objects = store.watch(WatchRequest::new(layout::all_objects())).await?;
+        let alive = store.watch(WatchRequest::new(layout::all_alive())).await?;
         self.0.registry.all_changed();
         // Another member may have taken over a session while no watch was open.
         for kv in &store.range(RangeRequest::new(layout::all_alive())).await?.1.kvs {
             self.recorded(kv);
         }
+        Ok(self.clone().follow([alive, objects, tasks]))
+    }
+
+    async fn follow(self, watches: [S::Watch; 3]) -> Result<(), Error> {
+        let [mut alive, mut objects, mut tasks] = watches;
         loop {
             // The most frequent events come last, so that they can't delay the others.
             let batch = tokio::select! {

@@ -24,7 +24,7 @@ mod write_limiter;
 pub(crate) mod tests;
 
 pub use dispatcher::Dispatcher;
-pub use node_monitor::monitor_nodes;
+pub use node_monitor::{NodeMonitor, monitor_nodes};
 pub use token::TOKEN_BYTES;
 pub use types::{AssignedTask, RequiredObject, SessionSettings, SessionUpdate};
 pub use worker_session::{Session, SessionHandle};

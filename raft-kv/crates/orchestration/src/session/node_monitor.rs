@@ -9,7 +9,7 @@ use std::convert::Infallible;
 use std::time::SystemTime;
 
 use raft_kv_types::error::{Error, Rejection};
-use raft_kv_types::{EventKind, NodeId, RangeRequest, Revision, WatchBatch, WatchRequest};
+use raft_kv_types::{EventKind, NodeId, RangeRequest, WatchBatch, WatchRequest};
 
 use super::types::SessionSettings;
 use crate::store::{Clock, KeyValueStore, WatchStream};
@@ -30,48 +30,80 @@ pub async fn monitor_nodes<S: KeyValueStore, C: Clock>(
     orchestrator: Orchestrator<S, C>,
     settings: SessionSettings,
 ) -> Result<Infallible, Error> {
+    let mut monitor = NodeMonitor::new(orchestrator, settings);
     loop {
-        let mut monitor = NodeMonitor::look(&orchestrator, &settings).await?;
-        monitor.follow().await?;
+        monitor.step().await?;
     }
 }
 
-struct NodeMonitor<'a, S: KeyValueStore, C> {
-    orchestrator: &'a Orchestrator<S, C>,
-    settings: &'a SessionSettings,
+/// The work of [`monitor_nodes`] in short steps, so that the caller can tell that it makes progress.
+pub struct NodeMonitor<S: KeyValueStore, C> {
+    orchestrator: Orchestrator<S, C>,
+    settings: SessionSettings,
     /// Nodes that are down, with the time since when.
     down: BTreeMap<NodeId, SystemTime>,
     ready: BTreeSet<NodeId>,
     /// Nodes that were down for so long that their tasks were given up.
     orphaned: BTreeSet<NodeId>,
-    from: Revision,
+    /// The watch of the liveness keys, if the fields above are up to date with it.
+    alive: Option<S::Watch>,
 }
 
-impl<'a, S: KeyValueStore, C: Clock> NodeMonitor<'a, S, C> {
-    /// Reads the stored node states and corrects them according to the existing liveness keys.
-    async fn look(
-        orchestrator: &'a Orchestrator<S, C>,
-        settings: &'a SessionSettings,
-    ) -> Result<Self, Error> {
+impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
+    /// A monitor that has read nothing yet.
+    pub fn new(orchestrator: Orchestrator<S, C>, settings: SessionSettings) -> Self {
+        let (down, ready, orphaned) = Default::default();
+        Self { orchestrator, settings, down, ready, orphaned, alive: None }
+    }
+
+    /// Handles the next changes, or waits for [`SessionSettings::tick`]. After a step that has failed or was
+    /// cancelled, the next one reads everything again.
+    ///
+    /// # Errors
+    /// Those of [`monitor_nodes`].
+    pub async fn step(&mut self) -> Result<(), Error> {
+        let mut alive = match self.alive.take() {
+            Some(alive) => alive,
+            None => self.look().await?,
+        };
+        let tick = self.orchestrator.clock().sleep(self.settings.tick);
+        let changes = tokio::select! {
+            biased;
+            batch = alive.next() => match batch? {
+                Some(WatchBatch::Changes(changes)) => changes,
+                Some(WatchBatch::Part(change)) => vec![change],
+                Some(WatchBatch::Progress(_)) => Vec::new(),
+                Some(WatchBatch::Compacted(_)) | None => return Ok(()),
+            },
+            () = tick => Vec::new(),
+        };
+        for event in changes.into_iter().flat_map(|change| change.events) {
+            let Some(node) = layout::alive_node_of(&event.kv.key) else { continue };
+            match event.kind {
+                EventKind::Put => self.node_connected(node).await?,
+                EventKind::Delete => self.node_disconnected(node).await?,
+            }
+        }
+        self.orphan_tasks().await?;
+        self.alive = Some(alive);
+        Ok(())
+    }
+
+    /// Reads the stored node states and corrects them according to the existing liveness keys. Returns the
+    /// watch for later changes of these keys.
+    async fn look(&mut self) -> Result<S::Watch, Error> {
+        (self.down, self.ready, self.orphaned) = Default::default();
         let request = RangeRequest::new(layout::all_alive()).keys_only();
-        let (header, found) = orchestrator.store().range(request).await?;
+        let (header, found) = self.orchestrator.store().range(request).await?;
         let there: BTreeSet<NodeId> =
             found.kvs.iter().filter_map(|kv| layout::alive_node_of(&kv.key)).collect();
-        let mut monitor = Self {
-            orchestrator,
-            settings,
-            down: BTreeMap::new(),
-            ready: BTreeSet::new(),
-            orphaned: BTreeSet::new(),
-            from: header.revision + 1,
-        };
         let mut page = Page::first(PAGE);
         loop {
-            let listed = orchestrator.nodes(page).await?;
+            let listed = self.orchestrator.nodes(page).await?;
             for record in listed.items {
                 match record.state {
-                    NodeState::Ready => drop(monitor.ready.insert(record.id)),
-                    NodeState::Down => drop(monitor.down.insert(record.id, record.since)),
+                    NodeState::Ready => drop(self.ready.insert(record.id)),
+                    NodeState::Down => drop(self.down.insert(record.id, record.since)),
                     NodeState::Unknown => {}
                 }
             }
@@ -79,44 +111,14 @@ impl<'a, S: KeyValueStore, C: Clock> NodeMonitor<'a, S, C> {
             page = Page { after: Some(next), limit: PAGE };
         }
         for node in &there {
-            monitor.node_connected(*node).await?;
+            self.node_connected(*node).await?;
         }
-        let gone: Vec<NodeId> = monitor.ready.difference(&there).copied().collect();
+        let gone: Vec<NodeId> = self.ready.difference(&there).copied().collect();
         for node in gone {
-            monitor.node_disconnected(node).await?;
+            self.node_disconnected(node).await?;
         }
-        Ok(monitor)
-    }
-
-    /// Handles changes until the watch ends, for example because of compaction.
-    async fn follow(&mut self) -> Result<(), Error> {
-        let request = WatchRequest::new(layout::all_alive()).from_revision(self.from);
-        let mut alive = self.orchestrator.store().watch(request).await?;
-        loop {
-            let tick = self.orchestrator.clock().sleep(self.settings.tick);
-            let batch = tokio::select! {
-                biased;
-                batch = alive.next() => batch?,
-                () = tick => {
-                    self.orphan_tasks().await?;
-                    continue;
-                }
-            };
-            let changes = match batch {
-                Some(WatchBatch::Changes(changes)) => changes,
-                Some(WatchBatch::Part(change)) => vec![change],
-                Some(WatchBatch::Progress(_)) => continue,
-                Some(WatchBatch::Compacted(_)) | None => return Ok(()),
-            };
-            for event in changes.into_iter().flat_map(|change| change.events) {
-                let Some(node) = layout::alive_node_of(&event.kv.key) else { continue };
-                match event.kind {
-                    EventKind::Put => self.node_connected(node).await?,
-                    EventKind::Delete => self.node_disconnected(node).await?,
-                }
-            }
-            self.orphan_tasks().await?;
-        }
+        let request = WatchRequest::new(layout::all_alive()).from_revision(header.revision + 1);
+        self.orchestrator.store().watch(request).await
     }
 
     async fn node_connected(&mut self, node: NodeId) -> Result<(), Error> {
@@ -137,7 +139,7 @@ impl<'a, S: KeyValueStore, C: Clock> NodeMonitor<'a, S, C> {
     }
 
     /// Returns the time of the last state change; `None` if the node has no record.
-    async fn write(&self, node: NodeId, state: NodeState) -> Result<Option<SystemTime>, Error> {
+    async fn write(&mut self, node: NodeId, state: NodeState) -> Result<Option<SystemTime>, Error> {
         match self.orchestrator.set_node_state(node, state).await {
             Ok(record) => Ok(Some(record.since)),
             Err(error) => ignore_missing(error).map(|()| None),
@@ -170,7 +172,7 @@ impl<'a, S: KeyValueStore, C: Clock> NodeMonitor<'a, S, C> {
         Ok(())
     }
 
-    async fn orphan(&self, task: &Task, now: SystemTime) -> Result<(), Error> {
+    async fn orphan(&mut self, task: &Task, now: SystemTime) -> Result<(), Error> {
         if task.status.state.is_final() {
             return Ok(());
         }

@@ -1,0 +1,54 @@
+//! What the alerts need from a member: those in its memory, and requests to the other members.
+
+use std::time::Duration;
+
+use raft_kv_formats::info::BackgroundFailure;
+use raft_kv_formats::messages::{Call, call};
+use raft_kv_types::error::{Error, NotDone};
+use raft_kv_types::{Alert, AlertKind, NodeId};
+
+use super::context::MemberContext;
+use super::outgoing::send_request;
+
+/// The name of the background task that raises alerts.
+pub(crate) const ALERTS_TASK: &str = "alerts";
+/// Timeout for asking another member.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The alert for a failing task of the member `id`, which is called `name`.
+pub(crate) fn task_alert(id: NodeId, name: &str, failure: &BackgroundFailure) -> Alert {
+    let BackgroundFailure { task, why, since } = failure;
+    let text = format!("the background task {task} of member {name} is failing: {why}");
+    Alert::new(AlertKind::BackgroundTaskFailing, format!("{id}/{task}"), text, *since)
+}
+
+impl MemberContext {
+    /// The alerts that are not stored. The task that raises alerts can't be relied on to report its own
+    /// failure, so that one is added here.
+    pub(crate) fn alerts_in_memory(&self) -> Vec<Alert> {
+        let mut alerts = self.unstored_alerts.lock().clone();
+        let own = self.tasks.health().remove(ALERTS_TASK).flatten();
+        alerts.extend(own.map(|failure| task_alert(self.me, &self.name, &failure)));
+        alerts
+    }
+
+    /// The alerts in the memory of the leader.
+    pub(crate) async fn alerts_of_leader(&self) -> Result<Vec<Alert>, Error> {
+        match self.runtime.current_leadership().leader {
+            None => Err(Error::NotDone(NotDone::NoLeader)),
+            Some(leader) if leader == self.me => Ok(self.alerts_in_memory()),
+            Some(leader) => self.ask_member(leader, call::UnstoredAlerts).await,
+        }
+    }
+
+    /// The failing background tasks of another member.
+    pub(crate) async fn failures_of(&self, id: NodeId) -> Result<Vec<BackgroundFailure>, Error> {
+        Ok(self.ask_member(id, call::Info).await?.background_failures)
+    }
+
+    async fn ask_member<C: Call>(&self, id: NodeId, request: C) -> Result<C::Response, Error> {
+        let others = self.others.upgrade().ok_or(Error::NotDone(NotDone::ShuttingDown))?;
+        let record = self.recorded(id)?.ok_or(Error::NotDone(NotDone::NoState))?;
+        send_request(others.dialer(&record.addr, id), request, TIMEOUT).await
+    }
+}

@@ -1,0 +1,260 @@
+//! Runs the background tasks of a member. Each has a name and a health state, which the log, `info`, the
+//! alerts and the metrics show.
+//!
+//! A task must not handle errors that it can't solve: it returns them, and is run again. A task that panics
+//! stops the member, because a member with a bug must not continue with a part of its tasks.
+
+use std::collections::BTreeMap;
+use std::panic::AssertUnwindSafe;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, Instant};
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use parking_lot::Mutex;
+use raft_kv_formats::info::BackgroundFailure;
+use raft_kv_types::Leadership;
+use raft_kv_types::error::Error;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+
+use super::task_health::{TaskError, TaskHealth};
+use crate::limits::{TASK_FAILURE_TIMEOUT, TASK_ROUND_TIMEOUT};
+use crate::runtime::NodeRuntime;
+
+/// The pause after an error. It doubles up to [`MAX_PAUSE`].
+const FIRST_PAUSE: Duration = Duration::from_millis(50);
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+
+/// What a round of a background task returns.
+pub type RoundResult = Result<NextRound, TaskError>;
+
+/// When the next round of a task begins. The task is idle until then, however long that takes.
+pub struct NextRound(Option<BoxFuture<'static, Result<(), Error>>>);
+
+impl NextRound {
+    /// At once.
+    pub fn now() -> Self {
+        Self::when(async { Ok(()) })
+    }
+
+    /// After a pause.
+    pub fn after(pause: Duration) -> Self {
+        Self::when(sleep(pause).map(Ok))
+    }
+
+    /// When `changes` has a value that it has not seen, and after `pause` at the latest.
+    pub fn on_change<T: Send + Sync + 'static>(mut changes: watch::Receiver<T>, pause: Duration) -> Self {
+        Self::when(async move {
+            tokio::select! {
+                Ok(()) = changes.changed() => {}
+                () = sleep(pause) => {}
+            }
+            Ok(())
+        })
+    }
+
+    /// When `event` completes. Its error counts like that of a round.
+    pub fn when(event: impl Future<Output = Result<(), Error>> + Send + 'static) -> Self {
+        Self(Some(event.boxed()))
+    }
+
+    /// Never: the work is done.
+    pub fn never() -> Self {
+        Self(None)
+    }
+}
+
+/// The health of all background tasks of a member. It does not keep the member alive.
+pub(crate) struct TaskRegistry {
+    runtime: Weak<NodeRuntime>,
+    leadership: watch::Receiver<Leadership>,
+    ended: watch::Receiver<Option<Error>>,
+    tasks: Mutex<Vec<Weak<Mutex<TaskHealth>>>>,
+}
+
+impl TaskRegistry {
+    pub(crate) fn new(runtime: &Arc<NodeRuntime>) -> Self {
+        let (leadership, ended) = (runtime.leadership(), runtime.ended());
+        Self { runtime: Arc::downgrade(runtime), leadership, ended, tasks: Mutex::default() }
+    }
+
+    /// The running tasks by name, each with its failure if it is failing.
+    pub(crate) fn health(&self) -> BTreeMap<&'static str, Option<BackgroundFailure>> {
+        let mut all = BTreeMap::new();
+        for task in self.tasks.lock().iter().filter_map(Weak::upgrade) {
+            // Two listeners have tasks with the same names.
+            let task = task.lock();
+            let failure: &mut Option<_> = all.entry(task.name).or_default();
+            *failure = failure.take().or_else(|| task.failure.clone());
+        }
+        all
+    }
+
+    /// The failures of the tasks that are failing.
+    pub(crate) fn failures(&self) -> Vec<BackgroundFailure> {
+        self.health().into_values().flatten().collect()
+    }
+
+    /// Lists a task for as long as the result exists.
+    fn add(&self, name: &'static str) -> Arc<Mutex<TaskHealth>> {
+        let health = Arc::new(Mutex::new(TaskHealth::new(name)));
+        let mut tasks = self.tasks.lock();
+        tasks.retain(|task| task.strong_count() > 0);
+        tasks.push(Arc::downgrade(&health));
+        health
+    }
+
+    async fn member_ended(&self) {
+        // An error means that the member is gone.
+        let _ = self.ended.clone().wait_for(Option::is_some).await;
+    }
+}
+
+/// Some background tasks of a member, from
+/// [`LocalMember::background_tasks`](crate::LocalMember::background_tasks). They are aborted on drop.
+///
+/// Names appear in metrics, so they consist of lowercase letters and `-`.
+#[must_use = "the tasks are aborted on drop"]
+pub struct BackgroundTasks {
+    registry: Arc<TaskRegistry>,
+    running: JoinSet<()>,
+}
+
+impl BackgroundTasks {
+    pub(crate) fn new(registry: Arc<TaskRegistry>) -> Self {
+        Self { registry, running: JoinSet::new() }
+    }
+
+    /// Calls `round` with `state` again and again until the member ends, the first time at once. After an
+    /// error, the next round begins within a second.
+    ///
+    /// The task is failing if its rounds have failed for [`TASK_FAILURE_TIMEOUT`], or if one takes longer than
+    /// [`TASK_ROUND_TIMEOUT`]. Errors do not count if their cause is that there is no leader.
+    pub fn repeat<S: Send + 'static>(
+        &mut self,
+        name: &'static str,
+        state: S,
+        round: fn(&mut S) -> BoxFuture<'_, RoundResult>,
+    ) {
+        self.repeat_within(TASK_ROUND_TIMEOUT, name, state, round);
+    }
+
+    /// Like [`repeat`](Self::repeat), for rounds that may take up to `limit`.
+    pub(crate) fn repeat_within<S: Send + 'static>(
+        &mut self,
+        limit: Duration,
+        name: &'static str,
+        mut state: S,
+        round: fn(&mut S) -> BoxFuture<'_, RoundResult>,
+    ) {
+        let (registry, health) = (self.registry.clone(), self.registry.add(name));
+        self.start(&Handle::current(), name, async move {
+            let rounds = async {
+                let mut pause = FIRST_PAUSE;
+                loop {
+                    let error = match report_delay(round(&mut state), limit, &health).await {
+                        Ok(NextRound(next)) => {
+                            health.lock().record_success();
+                            pause = FIRST_PAUSE;
+                            let Some(next) = next else { return };
+                            let Err(error) = next.await else { continue };
+                            error.into()
+                        }
+                        Err(error) => error,
+                    };
+                    let mut leadership = registry.leadership.clone();
+                    let has_leader = leadership.borrow_and_update().leader.is_some();
+                    health.lock().record_error(&error, has_leader, Instant::now());
+                    tokio::select! {
+                        Ok(()) = leadership.changed() => {}
+                        () = sleep(pause) => {}
+                    }
+                    pause = MAX_PAUSE.min(pause * 2);
+                }
+            };
+            tokio::select! {
+                biased;
+                () = registry.member_ended() => {}
+                () = rounds => {}
+            }
+        });
+    }
+
+    /// Runs a task that only reacts to events and has no errors of its own, such as a listener. It is failing if
+    /// it ends while the member continues.
+    pub fn serve(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        self.serve_on(&Handle::current(), name, task);
+    }
+
+    pub(crate) fn serve_on(
+        &mut self,
+        runtime: &Handle,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
+        let (registry, health) = (self.registry.clone(), self.registry.add(name));
+        self.start(runtime, name, async move {
+            task.await;
+            // Some tasks end just before the member does.
+            if timeout(TASK_FAILURE_TIMEOUT, registry.member_ended()).await.is_err() {
+                let why = "it has ended; look for the reason in the log, and restart the member";
+                health.lock().fail(why, TASK_FAILURE_TIMEOUT);
+                registry.member_ended().await;
+            }
+        });
+    }
+
+    fn start(&mut self, runtime: &Handle, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        let member = self.registry.runtime.clone();
+        let guarded = async move {
+            if AssertUnwindSafe(task).catch_unwind().await.is_err()
+                && let Some(member) = member.upgrade()
+            {
+                tracing::error!(task = name, "a background task has panicked; stopping this member");
+                member.fail(Error::Stopped(format!(
+                    "internal error in the background task {name}; start the member again, and report the \
+                     panic in its log"
+                )));
+            }
+        };
+        self.running.spawn_on(guarded, runtime);
+    }
+
+    /// Lets the tasks run on without this value.
+    pub fn detach(mut self) {
+        self.running.detach_all();
+    }
+
+    /// Aborts all tasks.
+    pub fn abort(&mut self) {
+        self.running.abort_all();
+    }
+
+    /// Aborts all tasks and waits for them, because a task keeps the state open until it has ended.
+    pub(crate) async fn stop(&mut self) {
+        self.running.shutdown().await;
+    }
+}
+
+impl std::fmt::Debug for BackgroundTasks {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("BackgroundTasks").field("running", &self.running.len()).finish_non_exhaustive()
+    }
+}
+
+/// Completes a round, and marks its task as failing if that takes longer than `limit`. The round is not
+/// cancelled: a second one would most likely wait for the same disk or thread.
+async fn report_delay(
+    mut round: BoxFuture<'_, RoundResult>,
+    limit: Duration,
+    health: &Mutex<TaskHealth>,
+) -> RoundResult {
+    if let Ok(result) = timeout(limit, &mut round).await {
+        return result;
+    }
+    health.lock().fail("it makes no progress; check the disk of the member, or restart it", limit);
+    round.await
+}

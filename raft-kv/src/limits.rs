@@ -25,6 +25,11 @@ pub const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 pub const MAX_WATCHERS: usize = 200_000;
 /// Size of the part of a watcher's key and range end that counts as one more watcher, in bytes.
 pub const WATCHER_KEY_BYTES: usize = 1024;
+/// Maximum number of changes in one batch of a feed.
+pub const MAX_FEED_BATCH_EVENTS: usize = 500;
+/// Maximum size of the keys and values in one batch of a feed, in bytes, unless it has a single change. gRPC
+/// clients and web servers usually limit a message to one or a few megabytes.
+pub const MAX_FEED_BATCH_BYTES: usize = 256 * 1024;
 /// Maximum number of concurrent reads of history for watchers on one node. Each holds about
 /// [`WATCH_BATCH_BYTES`].
 pub const MAX_WATCH_READS: usize = 8;

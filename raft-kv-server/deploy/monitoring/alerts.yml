@@ -110,6 +110,18 @@ groups:
             directory to end this alert.
           runbook: docs/src/operate/repair.md#what-you-should-do
 
+      - alert: RaftKvBackgroundTaskFailing
+        expr: raft_kv_background_task_failing == 1
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: A background task of a member fails or makes no progress.
+          description: >-
+            The task {{ $labels.task }} of {{ $labels.instance }} does not do its work. `raft-kv info`
+            and the log of the member say why.
+          runbook: docs/src/operate/troubleshooting.md#a-background-task-is-failing
+
       - alert: RaftKvCertificateExpires
         expr: max by (job, namespace) (raft_kv_alerts{cause="certificate-expires"}) > 0
         for: 10m

@@ -1,18 +1,26 @@
 //! The Feeds service, raft-kv's addition to the etcd API: change feeds.
 
+use std::time::Duration;
+
 use futures_util::stream::{self, StreamExt};
 use prost::Message;
-use raft_kv::{Feed, FeedReader, FeedState, KeyRange};
+use raft_kv::{Attribution, Event, Feed, FeedReader, FeedState, KeyRange, Revision};
 use raft_kv_grpc::raftkv as pb;
 use raft_kv_grpc::raftkv::feeds_server::Feeds;
 use tonic::{Request, Response, Status};
 
 use super::convert;
+use super::history::author;
 use super::watch::leaderless;
 use crate::api::response_budget::{BudgetPermit, BudgetedResponses, ResponseBudget};
 use crate::api::status::status;
 use crate::api::{CallerIdentity, EtcdApi, RpcResult};
-use crate::etcd::feed_parts::{FeedPart, divide};
+
+/// How long changes are collected while the last response is not acknowledged. Otherwise the buffers of the
+/// connection would fill with small responses, which a slow consumer processes one by one.
+const COLLECT_TIME: Duration = Duration::from_secs(1);
+/// How often the position of the feed is read in that time.
+const POSITION_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The responses of one call of `Read`.
 struct FeedStream {
@@ -20,31 +28,48 @@ struct FeedStream {
     identity: CallerIdentity,
     budget: ResponseBudget,
     reader: FeedReader,
-    /// The rest of the last batch.
-    parts: std::vec::IntoIter<FeedPart>,
+    /// The position of the last response.
+    sent: Revision,
 }
 
 impl FeedStream {
     /// The next response, with its budget. Fails if the caller has lost its permission, or if this member has
     /// lost its leader and so gets no more changes.
     async fn next(&mut self) -> Result<(pb::ReadFeedResponse, BudgetPermit), Status> {
-        let FeedPart { events, position } = loop {
-            if let Some(part) = self.parts.next() {
-                break part;
-            }
+        let id = self.reader.feed().id;
+        let batch = async {
             tokio::select! {
-                batch = self.reader.next() => self.parts = divide(batch.map_err(status)?).into_iter(),
-                status = leaderless(Some(self.etcd.leadership.clone())) => return Err(status),
+                () = self.reader.fill() => {}
+                _ = tokio::time::timeout(COLLECT_TIME, acknowledged(&self.etcd, id, self.sent)) => {}
             }
+            self.reader.next().await
         };
+        let batch = tokio::select! {
+            batch = batch => batch.map_err(status)?,
+            status = leaderless(Some(self.etcd.leadership.clone())) => return Err(status),
+        };
+        self.sent = batch.position;
         let feed = self.reader.feed();
         let range = KeyRange::prefix(feed.prefix.clone());
         self.etcd.client_for(&self.identity)?.may_watch(&range).map_err(status)?;
-        let events = events.into_iter().map(convert::event).collect();
-        let response = pb::ReadFeedResponse { id: feed.id, position, events };
+        let events = batch.events().map(|(change, by)| event(change, by)).collect();
+        let response = pb::ReadFeedResponse { id, position: batch.position, events };
         let permit = self.budget.take(response.encoded_len()).await;
         Ok((response, permit))
     }
+}
+
+/// Waits until the feed with this ID has reached `position`, or this member no longer knows it.
+async fn acknowledged(etcd: &EtcdApi, id: u64, position: Revision) {
+    let is_behind = |feed: &Feed| feed.id == id && feed.position < position;
+    while etcd.own_client().local_feeds().is_ok_and(|feeds| feeds.iter().any(is_behind)) {
+        tokio::time::sleep(POSITION_CHECK_INTERVAL).await;
+    }
+}
+
+fn event(event: &Event, by: Option<&Attribution>) -> pb::FeedEvent {
+    let converted = convert::event(event.clone());
+    pb::FeedEvent { r#type: converted.r#type, kv: converted.kv, author: by.cloned().map(author) }
 }
 
 fn message(feed: Feed, state: FeedState) -> pb::Feed {
@@ -87,8 +112,7 @@ impl Feeds for EtcdApi {
         let (client, identity) = (self.client_of(&request)?, CallerIdentity::of(&request));
         let reader = client.read_feed(&request.into_inner().name).await.map_err(status)?;
         let budget = self.budget_for(&client);
-        let (etcd, parts) = (self.clone(), Vec::new().into_iter());
-        let feed = FeedStream { etcd, identity, budget: budget.clone(), reader, parts };
+        let feed = FeedStream { etcd: self.clone(), identity, budget: budget.clone(), reader, sent: 0 };
         let responses = stream::unfold(Some(feed), |feed| async move {
             let mut feed = feed?;
             Some(match feed.next().await {

@@ -36,7 +36,7 @@ fn undo(request: Request<pb::UndoRequest>) -> UndoRequest {
     UndoRequest::new(revision).range(keys(key, range_end)).overwrite_until(overwrite_until)
 }
 
-fn author(Attribution { author, time }: Attribution) -> pb::Author {
+pub(super) fn author(Attribution { author, time }: Attribution) -> pb::Author {
     let kind = match author.kind {
         AuthorKind::Member => pb::author::Kind::Member,
         AuthorKind::Client => pb::author::Kind::Client,

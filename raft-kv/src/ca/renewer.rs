@@ -79,7 +79,20 @@ impl MemberRenewer {
         let due = (Vec::new(), SystemTime::UNIX_EPOCH);
         let (hosts, warned, failure) = (Vec::new(), None, None);
         let (readmit_pause, readmit_not_before) = (CATCH_UP_PAUSE, not_before);
-        Self { ca, endpoint, token, due, pause, not_before, readmit_pause, readmit_not_before, hosts, warned, failure, is_caught_up: false }
+        Self {
+            ca,
+            endpoint,
+            token,
+            due,
+            pause,
+            not_before,
+            readmit_pause,
+            readmit_not_before,
+            hosts,
+            warned,
+            failure,
+            is_caught_up: false,
+        }
     }
 
     /// Does everything that is due. While a failed attempt is not repeated yet, its error is returned again.
@@ -111,7 +124,10 @@ impl MemberRenewer {
             return member.runtime.fail(Error::Stopped(LOST_CLUSTER.into()));
         }
         match self.return_with_token().await {
-            Ok(()) => self.readmit_pause = CATCH_UP_PAUSE,
+            Ok(()) => {
+                self.readmit_pause = CATCH_UP_PAUSE;
+                self.failure.take_if(|_| is_valid_now(&member.trust.credentials()));
+            }
             Err(error) => {
                 tracing::warn!(
                     %error,

@@ -337,7 +337,9 @@ impl Client {
                 .range_stream_as(&self.origin, request, self.timeout)
                 .await
                 .map(RangeStream::local),
-            ClientBackend::Remote(remote) => RangeStream::remote(remote.clone(), request, self.timeout).await,
+            ClientBackend::Remote(remote) => {
+                RangeStream::remote(remote.clone(), request, authors, self.timeout).await
+            }
         }
     }
 
@@ -428,11 +430,17 @@ impl Client {
     /// # Errors
     /// [`Rejection::EmptyRange`], [`Rejection::NegativeRevision`], and see [`Error`].
     pub async fn watch(&self, request: WatchRequest) -> Result<Watch, Error> {
+        self.open_watch(request, false).await
+    }
+
+    pub(super) async fn open_watch(&self, request: WatchRequest, authors: bool) -> Result<Watch, Error> {
         match self.backend() {
             ClientBackend::Local(here) => {
-                here.service()?.watch_as(&self.origin, request, self.timeout).await.map(Watch::local)
+                here.service()?.watch_as(&self.origin, request, authors, self.timeout).await.map(Watch::local)
             }
-            ClientBackend::Remote(remote) => Watch::remote(remote.clone(), request, self.timeout).await,
+            ClientBackend::Remote(remote) => {
+                Watch::remote(remote.clone(), request, authors, self.timeout).await
+            }
         }
     }
 }

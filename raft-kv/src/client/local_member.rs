@@ -12,7 +12,7 @@ use raft_kv_store::read;
 use raft_kv_store::read::RangeMeasure;
 use raft_kv_types::error::Error;
 use raft_kv_types::{
-    AlarmKind, AlarmRequest, Alert, AuthChange, CaRequest, CaRotation, Caller, Header, IssuedFor,
+    AlarmKind, AlarmRequest, Alert, AuthChange, CaRequest, CaRotation, Caller, Feed, Header, IssuedFor,
     KeyCollector, KeyRange, KeyValue, Leadership, MemberRecord, NodeId, RangeRequest, RangeResponse, Role,
     TenantStatus, TransferCounts,
 };
@@ -318,6 +318,14 @@ impl LocalMember {
     /// [`NotDone::NoState`](raft_kv_types::error::NotDone::NoState), [`Error::Stopped`].
     pub fn local_tenants(&self) -> Result<Vec<TenantStatus>, Error> {
         self.here.service()?.member.read(read::tenants)
+    }
+
+    /// The feeds in this member's state, without contacting other members.
+    ///
+    /// # Errors
+    /// [`NotDone::NoState`](raft_kv_types::error::NotDone::NoState), [`Error::Stopped`].
+    pub fn local_feeds(&self) -> Result<Vec<Feed>, Error> {
+        self.here.service()?.member.read(read::feeds)
     }
 
     /// The CA rotation in progress as this member knows it, and the number of pending nodes. Reads

@@ -7,7 +7,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_kv_formats::messages::{Request, Response};
+use raft_kv_formats::messages::{AuthoredBatch, Request, Response};
 use raft_kv_net::MemberConnection;
 use raft_kv_types::error::{Error, Rejection, Unknown};
 use raft_kv_types::{Revision, RevisionEvents, WatchBatch, WatchRequest};
@@ -43,12 +43,14 @@ impl Watch {
     pub(crate) async fn remote(
         remote: Arc<RemoteConnection>,
         request: WatchRequest,
+        authors: bool,
         timeout: Duration,
     ) -> Result<Self, Error> {
         let certificates = remote.certificates();
         let mut remote_watch = RemoteWatch {
             remote,
             request,
+            authors,
             stream: None,
             certificates,
             broken: None,
@@ -68,15 +70,20 @@ impl Watch {
     /// The node in this process has stopped. For a member elsewhere: no member served the watch for
     /// 30 seconds (the next call tries for another 30), or a member rejected it.
     pub async fn next(&mut self) -> Result<Option<WatchBatch>, Error> {
+        Ok(self.next_with_authors().await?.map(|next| next.batch))
+    }
+
+    /// Like [`next`](Self::next), with the authors if the watch was opened with them.
+    pub(super) async fn next_with_authors(&mut self) -> Result<Option<AuthoredBatch>, Error> {
         if self.ended {
             return Ok(None);
         }
-        let batch = match &mut self.source {
+        let next = match &mut self.source {
             WatchSource::Local(watch) => watch.next().await?,
             WatchSource::Remote(watch) => watch.next().await?,
         };
-        self.ended = matches!(batch, WatchBatch::Compacted(_));
-        Ok(Some(batch))
+        self.ended = matches!(next.batch, WatchBatch::Compacted(_));
+        Ok(Some(next))
     }
 }
 
@@ -85,6 +92,7 @@ struct RemoteWatch {
     remote: Arc<RemoteConnection>,
     /// Its start revision is the first one that has not been delivered completely.
     request: WatchRequest,
+    authors: bool,
     /// `None` while there is no connection.
     stream: Option<OpenStream>,
     certificates: watch::Receiver<u64>,
@@ -101,7 +109,8 @@ struct RemoteWatch {
 impl RemoteWatch {
     async fn begin(&mut self, deadline: Instant) -> Result<(), Error> {
         self.certificates.mark_unchanged();
-        let opened = self.remote.open(&Request::Watch(self.request.clone()), deadline).await?;
+        let request = Request::Watch { request: self.request.clone(), authors: self.authors };
+        let opened = self.remote.open(&request, deadline).await?;
         if !matches!(opened.first, Response::Done) {
             let what = format!("unexpected response to a watch: {:?}", opened.first);
             return Err(Rejection::Malformed { what }.into());
@@ -130,7 +139,7 @@ impl RemoteWatch {
     }
 
     /// Cancel safe.
-    async fn next(&mut self) -> Result<WatchBatch, Error> {
+    async fn next(&mut self) -> Result<AuthoredBatch, Error> {
         loop {
             let Some(opened) = &mut self.stream else {
                 self.resume().await?;
@@ -153,13 +162,13 @@ impl RemoteWatch {
                 Ok(None) | Err(_) => Err(Error::Unknown(Unknown::ConnectionLost)),
             };
             match answered {
-                Ok((_, Response::Watch(batch))) => {
+                Ok((_, Response::Watch(AuthoredBatch { batch, authors }))) => {
                     (self.broken, self.tries) = (None, 0);
                     let Some(batch) = remove_delivered(batch, self.delivered.0, &mut self.duplicates) else {
                         continue;
                     };
                     self.note(&batch);
-                    return Ok(batch);
+                    return Ok(AuthoredBatch { batch, authors });
                 }
                 Ok((_, other)) => {
                     let what = format!("unexpected response to a watch: {other:?}");

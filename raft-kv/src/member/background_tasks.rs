@@ -207,7 +207,12 @@ impl BackgroundTasks {
         });
     }
 
-    fn start(&mut self, runtime: &Handle, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+    fn start(
+        &mut self,
+        runtime: &Handle,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
         let member = self.registry.runtime.clone();
         let guarded = async move {
             if AssertUnwindSafe(task).catch_unwind().await.is_err()

@@ -194,7 +194,9 @@ impl AddressUpdater {
         }
         self.store().await?;
         match rejected {
-            Some(why) => Err(TaskError::Other(format!("the cluster rejects this member's new address: {why}"))),
+            Some(why) => {
+                Err(TaskError::Other(format!("the cluster rejects this member's new address: {why}")))
+            }
             None => Ok(NextRound::on_change(self.members.clone(), Duration::MAX)),
         }
     }

@@ -87,7 +87,8 @@ impl TaskHealth {
             return;
         }
         tracing::warn!(task = self.name, why, "a background task is failing");
-        self.failure = Some(BackgroundFailure { task: self.name.into(), why, since: SystemTime::now() - age });
+        self.failure =
+            Some(BackgroundFailure { task: self.name.into(), why, since: SystemTime::now() - age });
     }
 }
 

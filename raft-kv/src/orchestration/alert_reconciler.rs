@@ -18,7 +18,8 @@ use crate::limits::{
 };
 use crate::member::alerts::{ALERTS_TASK, task_alert};
 use crate::{
-    BackgroundFailure, CaStatus, Client, Error, Follower, Info, LocalMember, Member, NodeId, NotDone, Role, Usage,
+    BackgroundFailure, CaStatus, Client, Error, Follower, Info, LocalMember, Member, NodeId, NotDone, Role,
+    Usage,
 };
 
 /// The kinds of alerts that are raised here. The orchestrator raises all others.
@@ -258,7 +259,22 @@ mod tests {
     use raft_kv_types::time::from_seconds;
 
     use super::*;
-    use crate::{CertifiedNode, RootDigest};
+    use crate::tests::support::{cluster, shut_down};
+    use crate::{CertifiedNode, Rejection, RootDigest};
+
+    #[tokio::test]
+    async fn alerts_that_the_store_rejects_are_kept_in_memory() {
+        let dir = tempfile::tempdir().unwrap();
+        let nodes = cluster(dir.path(), &["a"]).await;
+        let (local, mut reconciler) = (nodes[0].local(), AlertReconciler::new(nodes[0].local()));
+        local.put("k", "v".repeat(900)).await.unwrap();
+        local.set_quota(Some(1000)).await.unwrap();
+        let rejected = Error::Rejected(Rejection::EmptyKey);
+        assert_eq!(reconciler.store(std::future::ready(Err(rejected.clone()))).await, Err(rejected));
+        let kinds: Vec<_> = local.unstored_alerts().await.unwrap().iter().map(|alert| alert.kind).collect();
+        assert_eq!(kinds, [AlertKind::QuotaNearlyReached]);
+        shut_down(nodes).await;
+    }
 
     #[test]
     fn alerts_in_memory_keep_the_times_at_which_they_began_and_ended() {

@@ -41,18 +41,20 @@ async fn as_leader<F: Future<Output = Result<NextRound, Error>>>(
 }
 
 async fn check_alerts(local: &LocalMember, reconciler: &mut AlertReconciler) -> RoundResult {
-    let mut leadership = local.leadership();
-    if leadership.borrow_and_update().role != RaftRole::Leader {
-        reconciler.forget();
-    }
+    let (mut leadership, checking) = (local.leadership(), &mut *reconciler);
+    leadership.mark_unchanged();
     let check = |term| async move {
         match without_workers_at(local).await? {
-            Some(_) => reconciler.keep_in_memory().await?,
-            None => reconciler.store(acquire_fence(local, term)).await?,
+            Some(_) => checking.keep_in_memory().await?,
+            None => checking.store(acquire_fence(local, term)).await?,
         }
         Ok(NextRound::on_change(leadership, ALERT_CHECK_INTERVAL))
     };
-    as_leader(local, check).await
+    let next = as_leader(local, check).await;
+    if local.leadership().borrow().role != RaftRole::Leader {
+        reconciler.forget();
+    }
+    next
 }
 
 struct WorkerMonitor {
@@ -97,7 +99,8 @@ fn workers() -> KeyRange {
 
 /// The current revision, if the cluster has no workers.
 async fn without_workers_at(client: &Client) -> Result<Option<Revision>, Error> {
-    let (header, found) = client.range(RangeRequest { count_only: true, ..RangeRequest::new(workers()) }).await?;
+    let (header, found) =
+        client.range(RangeRequest { count_only: true, ..RangeRequest::new(workers()) }).await?;
     Ok((found.count == 0).then_some(header.revision))
 }
 

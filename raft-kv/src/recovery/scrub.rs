@@ -64,7 +64,9 @@ impl Scrub {
             return Ok(NextRound::after(pause.max(MIN_PAUSE)));
         }
         let began = Instant::now();
-        if let Ok(Some(damage)) | Err(damage) = round(&self.member, &self.status, &self.dir, &self.tuning).await {
+        if let Ok(Some(damage)) | Err(damage) =
+            round(&self.member, &self.status, &self.dir, &self.tuning).await
+        {
             self.member.runtime.state().mark_failed(damage);
             return Ok(NextRound::never());
         }

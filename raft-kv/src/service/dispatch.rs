@@ -143,7 +143,9 @@ impl Service {
             Request::Info => Box::pin(self.info()).await,
             Request::RevisionTimes { since } => Box::pin(self.revision_times(origin, since, timeout)).await,
             Request::ClusterVersions => self.cluster_versions(),
-            Request::UnstoredAlerts => Ok((self.member.now()?, Response::Alerts(self.member.alerts_in_memory()))),
+            Request::UnstoredAlerts => {
+                Ok((self.member.now()?, Response::Alerts(self.member.alerts_in_memory())))
+            }
             Request::IssueCertificate { name, role, issued_for, request } => {
                 self.member.barrier(timeout).await?;
                 check_name(&name)?;
@@ -201,7 +203,7 @@ impl Service {
             Request::ChangeTenant(change) => Box::pin(self.change_tenants(origin, change, timeout)).await,
             Request::Trust(call) => Box::pin(self.trust_call(call, timeout)).await,
             Request::Backup { .. }
-            | Request::Watch(_)
+            | Request::Watch { .. }
             | Request::Join(_)
             | Request::Rejoin { .. }
             | Request::Enroll(_)

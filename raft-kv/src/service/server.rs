@@ -103,9 +103,9 @@ async fn serve_request(
         Ok(Request::Trust(CaRequest::Status)) if worker_access::is_worker(stream.identity) => {
             service.own_status(&stream).await
         }
-        Ok(Request::Watch(request)) => {
+        Ok(Request::Watch { request, authors }) => {
             drop(served);
-            return serve_watch(&service, stream, request).await;
+            return serve_watch(&service, stream, request, authors).await;
         }
         Ok(Request::Trust(CaRequest::Watch)) => {
             drop(served);
@@ -151,7 +151,12 @@ async fn carry_out(service: &Service, stream: &RequestStream, call: Request) -> 
     service.call_as(&origin, call, DEFAULT_REQUEST_TIMEOUT).await
 }
 
-async fn serve_watch(service: &Arc<Service>, mut stream: RequestStream, request: WatchRequest) {
+async fn serve_watch(
+    service: &Arc<Service>,
+    mut stream: RequestStream,
+    request: WatchRequest,
+    authors: bool,
+) {
     let (mut changes, range) = (service.member.runtime.auth_changes(), request.range.clone());
     changes.mark_unchanged();
     let begun = async {
@@ -159,7 +164,7 @@ async fn serve_watch(service: &Arc<Service>, mut stream: RequestStream, request:
         // Read the header before the watch starts. Continuing after its revision then misses no
         // event.
         let header = service.member.now()?;
-        Ok((header, service.watch_as(&origin, request, DEFAULT_REQUEST_TIMEOUT).await?))
+        Ok((header, service.watch_as(&origin, request, authors, DEFAULT_REQUEST_TIMEOUT).await?))
     };
     let (header, mut watch) = match begun.await {
         Ok(begun) => begun,
@@ -185,12 +190,12 @@ async fn serve_watch(service: &Arc<Service>, mut stream: RequestStream, request:
             () = &mut stopped => return,
             batch = watch.next() => batch,
         };
+        let is_compacted = matches!(&batch, Ok(next) if matches!(next.batch, WatchBatch::Compacted(_)));
         let answered: ServiceResult = match batch {
             Ok(batch) => service.member.now().map(|header| (header, Response::Watch(batch))),
             Err(error) => Err(error),
         };
-        let last = matches!(answered, Err(_) | Ok((_, Response::Watch(WatchBatch::Compacted(_)))));
-        if last {
+        if is_compacted || answered.is_err() {
             return send_response(&mut stream, answered).await;
         }
         if stream.send(answered.to_bytes()).await.is_err() {

@@ -39,19 +39,19 @@ use crate::member::client_endpoint::ClientEndpoint;
 use crate::member::config::{Config, Overrides, Readmission, Tuning};
 use crate::member::context::MemberContext;
 use crate::member::data_dir::{DataDir, holds_member, read_config_from};
+use crate::member::disk_alarm::DiskAlarm;
 use crate::member::disk_monitor::DiskMonitor;
 use crate::member::find_cluster::connect_with_token;
 use crate::member::find_members::find_members;
 use crate::member::freshness::Freshness;
 use crate::member::keystore::Keystore;
 use crate::member::leader_log::LeaderLogger;
+use crate::member::membership::AddressUpdater;
 use crate::member::other_members::OtherMembers;
 use crate::member::receive_snapshot::{forward_frames, remove_partial_snapshot_later};
 use crate::member::start_error::StartError;
 use crate::member::transport::MemberTransport;
 use crate::member::unlock::open_keystore;
-use crate::member::disk_alarm::DiskAlarm;
-use crate::member::membership::AddressUpdater;
 use crate::member::{membership, metadata_copies, transport};
 use crate::recovery::{damage, scrub};
 use crate::runtime::{NodeRuntime, PeerRuntime};
@@ -328,7 +328,10 @@ impl Node {
         let (mut tasks, path) = (BackgroundTasks::new(member.tasks.clone()), dir.path().to_path_buf());
         let frames = forward_frames(Arc::downgrade(&member), incoming);
         tasks.serve_on(endpoint.peer_runtime(), "member-messages", frames);
-        tasks.serve("member-listener", server::accept(service.clone(), endpoint.clone(), peers, served.clone()));
+        tasks.serve(
+            "member-listener",
+            server::accept(service.clone(), endpoint.clone(), peers, served.clone()),
+        );
         let renewer = MemberRenewer::new(ca.clone(), endpoint.clone(), token);
         tasks.repeat("certificates", renewer, |renewer| renewer.round().boxed());
         spawn_membership_tasks(&mut tasks, &member, &transport, &endpoint, endpoints);
@@ -336,7 +339,9 @@ impl Node {
         tasks.repeat("addresses", updater, |updater| updater.round().boxed());
         spawn_maintenance_tasks(&mut tasks, &service, path, tuning);
         if !labels.is_empty() {
-            tasks.repeat("labels", (member, labels), |(member, labels)| member.announce_labels(labels).boxed());
+            tasks.repeat("labels", (member, labels), |(member, labels)| {
+                member.announce_labels(labels).boxed()
+            });
         }
         let client_listener = Mutex::new(client_endpoint.listener);
         Ok(Self { service, endpoint, served, tasks, dir, client_listener })

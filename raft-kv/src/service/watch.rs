@@ -1,14 +1,20 @@
 //! A single watch on this member.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
+use raft_kv_formats::messages::AuthoredBatch;
+use raft_kv_store::{StateView, read};
 use raft_kv_types::error::{Error, NotDone};
-use raft_kv_types::{Revision, WatchBatch, WatchRequest};
+use raft_kv_types::{NodeId, Revision, WatchBatch, WatchRequest};
 use tokio::time::Instant;
 
 use super::context::{RequestOrigin, Service};
 use super::watch_set::WatchSet;
+use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_FEED_BATCH_EVENTS};
+use crate::member::read_limiter::read_state;
+use crate::runtime::NodeRuntime;
 
 /// Interval of progress notifications to an idle watch that requested them.
 const WATCH_PROGRESS: Duration = Duration::from_secs(600);
@@ -26,11 +32,70 @@ pub(crate) struct LocalWatch {
     notify: bool,
     /// The revision of the last notification.
     notified: Revision,
+    /// Set if authors were requested.
+    authors: Option<AuthorLookup>,
+}
+
+/// Adds the authors to the batches of a watch. They are read from the state, because the recent changes in
+/// memory have none.
+struct AuthorLookup {
+    runtime: Arc<NodeRuntime>,
+    caller: Option<NodeId>,
+    /// The batches that wait for their authors.
+    waiting: VecDeque<WatchBatch>,
+}
+
+impl AuthorLookup {
+    /// Adds a batch. A long one is divided, because its authors can be much larger than its changes.
+    fn push(&mut self, batch: WatchBatch) {
+        match batch {
+            WatchBatch::Changes(changes) if changes.len() > MAX_FEED_BATCH_EVENTS => {
+                let parts = changes.chunks(MAX_FEED_BATCH_EVENTS);
+                self.waiting.extend(parts.map(|part| WatchBatch::Changes(part.to_vec())));
+            }
+            batch => self.waiting.push_back(batch),
+        }
+    }
+
+    /// Takes the first batch, if there is one. Cancel safe.
+    async fn pop(&mut self) -> Result<Option<AuthoredBatch>, Error> {
+        let revisions: Vec<Revision> = match self.waiting.front() {
+            Some(WatchBatch::Changes(changes)) => changes.iter().map(|change| change.revision).collect(),
+            Some(WatchBatch::Part(part)) => vec![part.revision],
+            _ => return Ok(self.waiting.pop_front().map(AuthoredBatch::from)),
+        };
+        let first = revisions.first().copied();
+        let read = move |view: &dyn StateView| {
+            Ok(Ok((read::compacted(view)?, read::attributions(view, &revisions)?)))
+        };
+        let (compacted, authors) =
+            read_state(&self.runtime, self.caller, DEFAULT_REQUEST_TIMEOUT, read).await?;
+        // The changes were read before a compaction, which may have removed their authors.
+        if first.is_some_and(|first| first < compacted && !authors.contains_key(&first)) {
+            return Ok(Some(WatchBatch::Compacted(compacted).into()));
+        }
+        Ok(self.waiting.pop_front().map(|batch| AuthoredBatch { batch, authors }))
+    }
 }
 
 impl LocalWatch {
-    /// The next batch. None follows [`WatchBatch::Compacted`]. Cancel safe.
-    pub(crate) async fn next(&mut self) -> Result<WatchBatch, Error> {
+    /// The next batch. Do not call it again after [`WatchBatch::Compacted`]. Cancel safe.
+    pub(crate) async fn next(&mut self) -> Result<AuthoredBatch, Error> {
+        loop {
+            if let Some(lookup) = &mut self.authors
+                && let Some(batch) = lookup.pop().await?
+            {
+                return Ok(batch);
+            }
+            let batch = self.next_changes().await?;
+            match &mut self.authors {
+                Some(lookup) => lookup.push(batch),
+                None => return Ok(batch.into()),
+            }
+        }
+    }
+
+    async fn next_changes(&mut self) -> Result<WatchBatch, Error> {
         if !self.notify {
             return Ok(self.set.next().await?.1);
         }
@@ -55,6 +120,7 @@ impl Service {
         self: &Arc<Self>,
         origin: &RequestOrigin,
         request: WatchRequest,
+        with_authors: bool,
         timeout: Duration,
     ) -> Result<LocalWatch, Error> {
         // A member that has just joined, or that is installing a snapshot, has no state yet. Wait
@@ -65,6 +131,11 @@ impl Service {
         let mut set = self.watch_set(&self.resolve_origin(origin, timeout).await?)?;
         let notify = request.progress_notify;
         set.add(0, request)?;
-        Ok(LocalWatch { set, notify, notified: 0 })
+        let authors = with_authors.then(|| AuthorLookup {
+            runtime: self.member.runtime.clone(),
+            caller: origin.node,
+            waiting: VecDeque::new(),
+        });
+        Ok(LocalWatch { set, notify, notified: 0, authors })
     }
 }

@@ -2,9 +2,11 @@
 //! `RUST_LOG=info` to see their logs.
 
 mod archive;
+mod background_tasks;
 mod backup;
 mod certificate_renewal;
 mod costly_requests;
+mod feeds;
 mod formation;
 mod load;
 mod member_failures;

@@ -75,6 +75,18 @@ tests:
           - labels: ALERTS{alertname="RaftKvMemberBehind", alertstate="firing", job="x", instance="a", severity="warning"}
             value: 1
 
+  - name: a background task is failing
+    interval: 1m
+    input_series:
+      - {series: 'raft_kv_background_task_failing{instance="a", task="alerts"}', values: 1x5}
+      - {series: 'raft_kv_background_task_failing{instance="b", task="alerts"}', values: 1 1 0x3}
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 5m
+        exp_samples:
+          - labels: ALERTS{alertname="RaftKvBackgroundTaskFailing", alertstate="firing", instance="a", task="alerts", severity="warning"}
+            value: 1
+
   - name: a member remains a learner
     interval: 5m
     input_series:

@@ -8,7 +8,7 @@ mod responses;
 pub mod sample_requests;
 
 pub use requests::{Call, JoinRequest, Request, WaitingMember, call};
-pub use responses::{BackupInfo, BackupPart, FromResponse, Joined, Response, ServiceResult};
+pub use responses::{AuthoredBatch, BackupInfo, BackupPart, FromResponse, Joined, Response, ServiceResult};
 
 #[cfg(test)]
 mod tests {
@@ -61,9 +61,9 @@ mod tests {
             })),
             Response::Token("t".into()),
             Response::Certificate { chain, roots },
-            Response::Watch(WatchBatch::Compacted(7)),
-            Response::Watch(WatchBatch::Progress(7)),
-            Response::Watch(WatchBatch::Changes(vec![])),
+            Response::Watch(WatchBatch::Compacted(7).into()),
+            Response::Watch(WatchBatch::Progress(7).into()),
+            Response::Watch(WatchBatch::Changes(vec![]).into()),
             Response::Joined(joined),
             Response::Backup(BackupPart::Begin(BackupInfo { version: "1".into(), ..BackupInfo::default() })),
             Response::Backup(BackupPart::Data(Bytes::from_static(b"part"))),

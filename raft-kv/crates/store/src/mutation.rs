@@ -133,6 +133,8 @@ raft_kv_types::mutations! {
     RestoreKeepsRevision,
     /// Compaction removes changes that a feed has not acknowledged.
     CompactIgnoresFeeds,
+    /// An acknowledgement moves a feed that has expired.
+    AcknowledgeExpiredFeed,
     /// The reader of a removed feed moves the position of a new feed with the same name.
     AcknowledgeReplacedFeed,
     /// A user can move the position of the feeds of others.

@@ -17,7 +17,7 @@ pub use crate::apply::idempotency::is_repeated;
 pub use crate::apply::limited_view::read_limited;
 pub use crate::apply::space_check::check_space;
 use crate::command::validate::validate_txn;
-pub use crate::history::authors::revision_times;
+pub use crate::history::authors::{attributions, revision_times};
 pub use crate::history::diff::DiffPosition;
 pub use crate::history::feed_list::{feeds, unknown_feed};
 pub use crate::history::keys_changed;

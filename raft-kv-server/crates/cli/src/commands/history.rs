@@ -282,7 +282,7 @@ fn change_text(change: &KeyChange, indent: &str) -> String {
 }
 
 #[derive(Serialize)]
-struct AuthorJson<'a> {
+pub(super) struct AuthorJson<'a> {
     kind: AuthorKind,
     user: Option<&'a str>,
     name: Option<&'a str>,
@@ -292,7 +292,7 @@ struct AuthorJson<'a> {
     reason: Option<&'a str>,
 }
 
-fn author_json(Attribution { author, time }: &Attribution) -> AuthorJson<'_> {
+pub(super) fn author_json(Attribution { author, time }: &Attribution) -> AuthorJson<'_> {
     let [user, name, reason] =
         [&author.user, &author.name, &author.reason].map(|text| json::unless_empty(text));
     let Author { kind, node, member, .. } = *author;

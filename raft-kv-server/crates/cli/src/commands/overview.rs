@@ -10,8 +10,8 @@ use std::time::Duration;
 use raft_kv::orchestration::{ObjectCounts, Orchestrator, SystemClock};
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{
-    BackgroundFailure, CaStatus, CertifiedNode, Client, ClusterVersion, ClusterVersions, Error, Follower, Info, Member, NodeId,
-    Role,
+    BackgroundFailure, CaStatus, CertifiedNode, Client, ClusterVersion, ClusterVersions, Error, Follower,
+    Info, Member, NodeId, Role,
 };
 use serde::Serialize;
 

@@ -3,6 +3,7 @@
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
 use std::sync::{Arc, mpsc};
+use std::time::Instant;
 
 use raft_kv::Credentials;
 use raft_kv_net::pki::TLS_NAME;
@@ -10,8 +11,8 @@ use serde_json::{Value, json};
 
 use crate::client_files::ClientFiles;
 use crate::process::{
-    LIMIT, Member, Process, cluster_of, command, command_on, connect, endpoints_of, one_member, path_str,
-    spawn, tls_config_for, wait_until, with_client,
+    LIMIT, Member, Process, cluster_of, command, command_on, connect, endpoints_of, json_lines, one_member,
+    path_str, spawn, tls_config_for, wait_until, with_client,
 };
 
 /// The objects in the response of the JSON gateway.
@@ -152,6 +153,7 @@ fn only_the_user_of_a_feed_reads_it() {
 struct Posted {
     head: String,
     revisions: Vec<i64>,
+    body: Value,
     status: mpsc::Sender<u16>,
 }
 
@@ -173,7 +175,7 @@ fn webhook() -> (String, mpsc::Receiver<Posted>) {
             let events = body["events"].as_array().unwrap().iter();
             let revisions = events.map(|event| event["revision"].as_i64().unwrap()).collect();
             let (status, chosen) = mpsc::channel();
-            if posted.send(Posted { head, revisions, status }).is_err() {
+            if posted.send(Posted { head, revisions, body, status }).is_err() {
                 return;
             }
             if let Ok(status) = chosen.recv() {
@@ -234,6 +236,53 @@ fn webhook_gets_every_change_in_order() {
         let listed = members[0].cli(&["feed", "ls"]);
         listed.code == Some(0) && listed.json()["feeds"][0]["position"] == later[1]
     });
+}
+
+#[test]
+fn webhook_gets_the_waiting_changes_together_and_with_their_authors() {
+    const CHANGES: usize = 100;
+    let (_folder, member) = one_member();
+    let (url, requests) = webhook();
+    let next = || requests.recv_timeout(LIMIT).expect("the webhook is called");
+    member.cli(&["feed", "create", "f"]).json();
+    let _sender = start(&member, &["send", "f", &url]);
+    member.cli(&["put", "first", "v", "--reason", "ticket 7"]).json();
+    let mut request = next();
+    let author = &request.body["events"][0]["author"];
+    assert_eq!(author["reason"], "ticket 7");
+    assert_eq!(*author, json_lines(&member.cli(&["history", "first"]))[0]["author"]);
+
+    // The webhook is slow: it responds after all these changes.
+    with_client(&member.data_dir, None, async |client| {
+        for _ in 0..CHANGES {
+            client.put("k", "v").await.unwrap();
+        }
+    });
+    let mut sizes = Vec::new();
+    while sizes.iter().sum::<usize>() < CHANGES {
+        request.status.send(204).unwrap();
+        request = next();
+        sizes.push(request.revisions.len());
+    }
+    assert!(sizes.len() <= 5, "{sizes:?}");
+}
+
+#[test]
+fn stream_collects_changes_until_its_last_response_is_acknowledged() {
+    let (_folder, member) = one_member();
+    member.cli(&["feed", "create", "f"]).json();
+    member.cli(&["put", "first", "v", "--reason", "ticket 7"]).json();
+    let begun = Instant::now();
+    let mut stream = post(&member, "raftkv/feed/read", &json!({ "name": "f" }));
+    assert_eq!(stream.next().unwrap()["result"]["events"][0]["author"]["reason"], "ticket 7");
+    let last = with_client(&member.data_dir, None, async |client| {
+        for _ in 0..50 {
+            client.put("k", "v").await.unwrap();
+        }
+        json!(client.put("k", "v").await.unwrap().to_string())
+    });
+    let further = stream.position(|response| response["result"]["position"] == last).unwrap();
+    assert!(further as u64 <= begun.elapsed().as_secs(), "more than one response a second: {further}");
 }
 
 #[test]

@@ -7,6 +7,7 @@
 mod archive;
 mod auth_service;
 mod autolock;
+mod background_tasks;
 mod backup;
 mod bad_certificates;
 mod bad_data_dirs;

@@ -1,5 +1,6 @@
 //! The responses of a member, and how a caller gets the content that it expects.
 
+use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use bytes::Bytes;
@@ -7,11 +8,11 @@ use raft_kv_store::CommandResponse;
 use raft_kv_types::error::Error;
 use raft_kv_types::time::serialize_seconds;
 use raft_kv_types::{
-    AlarmKind, Alert, AuthQueryResponse, AutolockStatus, CaResponse, CaStatus, ClusterId, DeleteResponse,
-    DiffPage, Feed, FeedList, Header, HistoryPage, Index, LeaseId, LeaseStatus, Member, NodeId, Placements,
-    PointChangeResponse, PointList, PutResponse, RangeResponse, Revision, RollbackPoint, RollbackResult,
-    SealingKeys, SecretString, StateHash, TenantStatus, Term, TokenRecord, TreePage, TxnResponse,
-    UndoPreview, Usage, WatchBatch, wire_enum, wire_struct,
+    AlarmKind, Alert, Attribution, AuthQueryResponse, AutolockStatus, CaResponse, CaStatus, ClusterId,
+    DeleteResponse, DiffPage, Feed, FeedList, Header, HistoryPage, Index, LeaseId, LeaseStatus, Member,
+    NodeId, Placements, PointChangeResponse, PointList, PutResponse, RangeResponse, Revision, RollbackPoint,
+    RollbackResult, SealingKeys, SecretString, StateHash, TenantStatus, Term, TokenRecord, TreePage,
+    TxnResponse, UndoPreview, Usage, WatchBatch, wire_enum, wire_struct,
 };
 use serde::Serialize;
 
@@ -65,7 +66,7 @@ responses! {
     9 => Token(token: SecretString),
     /// A certificate chain, leaf first, and the roots to trust (DER).
     10 => Certificate { chain: Vec<Bytes>, roots: Vec<Bytes> },
-    11 => Watch(batch: WatchBatch),
+    11 => Watch(batch: AuthoredBatch),
     12 => Joined(joined: Joined),
     13 => Auth(response: AuthQueryResponse),
     14 => Hash(hash: StateHash),
@@ -124,6 +125,22 @@ impl FromResponse for Response {
 
 /// A response as it is sent: its header and content, or the error.
 pub type ServiceResult = Result<(Header, Response), Error>;
+
+/// One message of a watch.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct AuthoredBatch {
+    /// The changes.
+    pub batch: WatchBatch,
+    /// The author and the time of their revisions, if they were requested.
+    pub authors: BTreeMap<Revision, Attribution>,
+}
+wire_struct!(AuthoredBatch { batch, authors });
+
+impl From<WatchBatch> for AuthoredBatch {
+    fn from(batch: WatchBatch) -> Self {
+        Self { batch, authors: BTreeMap::new() }
+    }
+}
 
 /// One message of a backup stream.
 #[derive(Clone, PartialEq, Eq, Debug)]

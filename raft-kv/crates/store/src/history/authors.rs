@@ -109,6 +109,22 @@ pub fn record_of(view: &dyn StateView, revision: Revision) -> Result<Option<LogR
     Ok(record.filter(|record| !record.changes_of(revision).is_empty()))
 }
 
+/// The authors and times of ascending revisions. Those without a record are left out.
+pub fn attributions(
+    view: &dyn StateView,
+    revisions: &[Revision],
+) -> Result<BTreeMap<Revision, Attribution>, StorageFailure> {
+    let (mut found, mut record) = (BTreeMap::new(), None::<LogRecord>);
+    for &revision in revisions {
+        if record.as_ref().is_none_or(|record| record.changes_of(revision).is_empty()) {
+            record = record_of(view, revision)?;
+        }
+        found
+            .extend(record.as_ref().and_then(|record| record.attribution(revision)).map(|by| (revision, by)));
+    }
+    Ok(found)
+}
+
 /// The next revisions after `since` that end a record, each with its time in milliseconds since 1970.
 /// All revisions in a record have the same time.
 pub fn revision_times(view: &dyn StateView, since: Revision) -> Result<Vec<(Revision, i64)>, StorageFailure> {

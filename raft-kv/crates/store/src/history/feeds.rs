@@ -79,12 +79,29 @@ pub fn change(batch: &mut ApplyBatch, change: &FeedChange) -> Result<CommandResp
                 let what = format!("feed {name:?} with the ID {id:016x}; it was replaced, so read it again");
                 return Err(Rejection::ObjectNotFound { what }.into());
             }
+            // Otherwise the feed would look as if it had missed nothing.
+            let is_expired = all[at].state(batch.revision, batch.compacted) == FeedState::Expired;
+            if is_expired && !mutation!(AcknowledgeExpiredFeed) {
+                let (requested, compacted) = (all[at].position + 1, batch.compacted);
+                return Err(Rejection::Compacted { requested, compacted }.into());
+            }
             all[at].position = all[at].position.max(existing(*position)?);
             CommandResponse::Done
         }
     };
     batch.overlay.put(Table::Meta, meta::FEEDS, &all);
     Ok(response)
+}
+
+/// Lets all feeds expire after a restore or a recovery has compacted the whole history. Their consumers may
+/// have seen changes that are now lost, however little the revision was raised.
+pub fn expire_all(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
+    let mut all = feeds(batch.view())?;
+    if !all.is_empty() {
+        all.iter_mut().for_each(|feed| feed.position = feed.position.min(batch.compacted - 2));
+        batch.overlay.put(Table::Meta, meta::FEEDS, &all);
+    }
+    Ok(())
 }
 
 /// The highest revision up to which feeds let the history be compacted, if they limit it.

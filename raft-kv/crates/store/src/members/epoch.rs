@@ -105,5 +105,5 @@ fn start_epoch(batch: &mut ApplyBatch, new: &NewEpoch) -> Result<(), StorageFail
     }
     batch.compacted = batch.revision;
     batch.overlay.put(Table::Meta, bytes::Bytes::from_static(meta::COMPACTED), &batch.compacted);
-    Ok(())
+    crate::history::feeds::expire_all(batch)
 }

@@ -133,6 +133,7 @@ impl<S: StateStore> StateMachine<S> {
                 replace_cluster(&mut batch, plan)?;
                 if !mutation!(RestoreKeepsRevision) {
                     raise_revision::raise(&mut batch, before + plan.raise)?;
+                    crate::history::feeds::expire_all(&mut batch)?;
                 }
                 let SnapshotMeta { index, term, .. } = machine.applied();
                 let restored = RestoreResult {

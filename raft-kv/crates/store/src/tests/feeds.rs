@@ -45,7 +45,7 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 /// Compares positions and the compacted revision with a model, and checks that each feed can read all its
-/// changes until it has exceeded its limit.
+/// changes and their authors until it has exceeded its limit.
 fn run(steps: &[Step]) -> Result<(), String> {
     let mut bench = Bench::new();
     let (mut revision, mut compacted): (Revision, Revision) = (1, -1);
@@ -70,7 +70,9 @@ fn run(steps: &[Step]) -> Result<(), String> {
                 (bench.ask(remove(&feed.to_string())).is_ok(), model.remove(&feed.to_string()).is_some())
             }
             Step::Acknowledge { feed, back } => {
-                let known = model.get_mut(&feed.to_string()).filter(|_| at(back) <= revision);
+                let known = model
+                    .get_mut(&feed.to_string())
+                    .filter(|(position, _)| at(back) <= revision && position + 1 >= compacted);
                 let is_valid = known.map(|(position, _)| *position = at(back).max(*position)).is_some();
                 (bench.ask(acknowledge(&feed.to_string(), 0, at(back))).is_ok(), is_valid)
             }
@@ -99,6 +101,11 @@ fn run(steps: &[Step]) -> Result<(), String> {
             let is_expired = feed.state(revision, compacted) == FeedState::Expired;
             if changes.ok() != (!is_expired).then_some(revision - feed.position) {
                 return Err(format!("{step:?}: wrong changes for {feed:?}"));
+            }
+            let waiting: Vec<Revision> = (feed.position + 1..=revision).collect();
+            let authors = bench.view(|view| read::attributions(view, &waiting)).unwrap();
+            if !is_expired && authors.len() != waiting.len() {
+                return Err(format!("{step:?}: authors are missing for {feed:?}"));
             }
         }
     }
@@ -180,6 +187,11 @@ fn mutations_of_feeds_are_detected() {
         [Step::Create { feed: 0, back: 0, max_lag: 5 }, Step::Put, Step::Put, Step::Compact { back: 0 }];
     assert_eq!(run(&steps), Ok(()));
     assert!(with(Some(mutation::CompactIgnoresFeeds), || run(&steps)).is_err());
+    let create = Step::Create { feed: 0, back: 0, max_lag: 1 };
+    let steps =
+        [create, Step::Put, Step::Put, Step::Compact { back: 0 }, Step::Acknowledge { feed: 0, back: 0 }];
+    assert_eq!(run(&steps), Ok(()));
+    assert!(with(Some(mutation::AcknowledgeExpiredFeed), || run(&steps)).is_err());
     assert!(!with(Some(mutation::AcknowledgeReplacedFeed), reader_of_a_replaced_feed_is_rejected));
     assert!(!with(Some(mutation::AcknowledgeAnyFeed), feeds_of_others_are_protected));
 }

@@ -80,6 +80,15 @@ pub fn revoked_nodes_stay_revoked() {
     assert_eq!(tokens, [("new".to_owned(), token(Role::Manager))], "the original cluster has another one");
 }
 
+#[test]
+fn feeds_expire_however_little_the_revision_is_raised() {
+    let mut bench = before();
+    bench.ask(Command::Feed(FeedChange::Create(Feed::new("f")))).unwrap();
+    let (bench, restored) = restored(bench, &RestoreOptions { raise: 1, ..plan(false) });
+    let feeds = bench.view(read::feeds).unwrap();
+    assert_eq!(feeds[0].state(restored.revision, bench.machine.compacted()), FeedState::Expired);
+}
+
 /// The revision and the term are raised, and no earlier revision is readable.
 #[test]
 pub fn the_revision_goes_up_and_history_is_gone() {

@@ -6,17 +6,17 @@ mod webhook;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv::{Client, Error, Event, Feed, Rejection, Revision};
-use raft_kv_server::etcd::feed_parts::{FeedPart, divide};
+use raft_kv::{Attribution, Client, Error, Event, Feed, FeedBatch, Rejection, Revision};
 use serde::Serialize;
 
 use self::webhook::Webhook;
 use crate::args::{FeedArgs, FeedCommand, FeedCreateArgs};
 use crate::bytes_arg::escape;
+use crate::commands::history::{AuthorJson, author_json};
 use crate::connect::{connect, connect_for_long};
 use crate::failure::Failure;
 use crate::output::json::{self, BytesField, Summary};
-use crate::output::text::{count, table, text_or};
+use crate::output::text::{count, table, text_or, timestamp};
 use crate::output::{EventJson, Output, event_json, event_text};
 use crate::secret::WEBHOOK_SECRET;
 use crate::signals::Signals;
@@ -30,10 +30,9 @@ pub async fn run(args: &FeedArgs, output: &mut Output) -> Result<(), Failure> {
         FeedCommand::Create(feed) => create(&connect(&args.connect).await?, feed, output).await,
         FeedCommand::Ls => list(&connect(&args.connect).await?, output).await,
         FeedCommand::Read { name, no_ack } => {
-            let print = async |part: &FeedPart| {
-                part.events.iter().try_for_each(|event| {
-                    let revision = event.kv.mod_revision;
-                    output.print(|| event_json(revision, event), || event_text(revision, event))
+            let print = async |batch: &FeedBatch| {
+                batch.events().try_for_each(|(event, by)| {
+                    output.print(|| change_json(event, by), || change_text(event, by))
                 })
             };
             follow(args, name, !no_ack, print).await
@@ -41,11 +40,11 @@ pub async fn run(args: &FeedArgs, output: &mut Output) -> Result<(), Failure> {
         FeedCommand::Send { name, url, secret_file } => {
             let secret = WEBHOOK_SECRET.read(secret_file.as_deref())?;
             let webhook = Webhook::new(url, secret.as_deref().map(String::as_str))?;
-            follow(args, name, true, async |part: &FeedPart| send(&webhook, name, part, output).await).await
+            follow(args, name, true, async |batch: &FeedBatch| send(&webhook, name, batch, output).await)
+                .await
         }
         FeedCommand::Ack { name, revision } => {
             let client = connect(&args.connect).await?;
-            // An acknowledgement would hide that the feed has expired.
             let feed = client.feed(name).await.map_err(|error| explain(name, error))?;
             client.acknowledge(&feed, *revision).await?;
             let position = feed.position.max(*revision);
@@ -132,7 +131,7 @@ async fn follow(
     args: &FeedArgs,
     name: &str,
     acknowledges: bool,
-    mut deliver: impl AsyncFnMut(&FeedPart) -> Result<(), Failure>,
+    mut deliver: impl AsyncFnMut(&FeedBatch) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let mut signals = Signals::new()?;
     let follow = async {
@@ -141,11 +140,10 @@ async fn follow(
         let feed = reader.feed().clone();
         loop {
             let batch = persist(async || reader.next().await).await.map_err(|error| explain(name, error))?;
-            for part in divide(batch) {
-                deliver(&part).await?;
-                if acknowledges {
-                    persist(async || client.acknowledge(&feed, part.position).await).await?;
-                }
+            deliver(&batch).await?;
+            if acknowledges {
+                let acknowledged = persist(async || client.acknowledge(&feed, batch.position).await).await;
+                acknowledged.map_err(|error| explain(name, error))?;
             }
         }
     };
@@ -181,21 +179,39 @@ async fn back_off(pause: &mut Duration) {
 }
 
 #[derive(Serialize)]
+struct ChangeJson<'a> {
+    #[serde(flatten)]
+    event: EventJson,
+    author: Option<AuthorJson<'a>>,
+}
+
+fn change_json<'a>(event: &Event, by: Option<&'a Attribution>) -> ChangeJson<'a> {
+    ChangeJson { event: event_json(event.kv.mod_revision, event), author: by.map(author_json) }
+}
+
+/// The line of `watch`, with the author as a further column.
+fn change_text(event: &Event, by: Option<&Attribution>) -> String {
+    let line = event_text(event.kv.mod_revision, event);
+    let Some(Attribution { author, time }) = by else { return line };
+    let reason = if author.reason.is_empty() { String::new() } else { format!(": {}", author.reason) };
+    let by = escape(format!("{author}{reason}").as_bytes());
+    format!("{}\t# {} by {by}\n", line.trim_end_matches('\n'), timestamp(*time))
+}
+
+#[derive(Serialize)]
 struct WebhookBody<'a> {
     feed: &'a str,
     position: Revision,
-    events: &'a [EventJson],
+    events: &'a [ChangeJson<'a>],
 }
 
-/// Posts the events of a part until the webhook accepts them.
-async fn send(webhook: &Webhook, name: &str, part: &FeedPart, output: &mut Output) -> Result<(), Failure> {
-    let revision = |event: &Event| event.kv.mod_revision;
-    let Some((from, to)) = part.events.first().map(revision).zip(part.events.last().map(revision)) else {
-        return Ok(());
-    };
-    let events: Vec<_> = part.events.iter().map(|event| event_json(revision(event), event)).collect();
+/// Posts the events of a batch until the webhook accepts them.
+async fn send(webhook: &Webhook, name: &str, batch: &FeedBatch, output: &mut Output) -> Result<(), Failure> {
+    let (Some(first), Some(last)) = (batch.changes.first(), batch.changes.last()) else { return Ok(()) };
+    let (from, to) = (first.revision, last.revision);
+    let events: Vec<_> = batch.events().map(|(event, by)| change_json(event, by)).collect();
     let body = Bytes::from(
-        json::value(WebhookBody { feed: name, position: part.position, events: &events }).to_string(),
+        json::value(WebhookBody { feed: name, position: batch.position, events: &events }).to_string(),
     );
     let mut pause = PAUSE;
     while let Err(why) = webhook.post(body.clone()).await {

@@ -1,0 +1,41 @@
+//! A background task that keeps failing shows in the log, `info`, the alerts and the metrics.
+
+use serde_json::json;
+
+use crate::process::{Member, one_member, path_str, wait_for, wait_until};
+
+#[test]
+fn failing_task_of_a_follower_is_reported_until_it_works_again() {
+    let (folder, leader) = one_member();
+    let file = folder.path().join("client-ca.pem");
+    let root = raft_kv::credentials_of(&leader.data_dir).unwrap().0.to_pem().cacert;
+    std::fs::write(&file, &root).unwrap();
+    let mut follower = leader.add_member_with("two", folder.path(), &["--client-ca", path_str(&file)]);
+    leader.wait_for_voters(2);
+    let alerts = || leader.cli(&["alert", "ls"]).json()["alerts"].as_array().cloned().unwrap_or_default();
+    let metric = |member: &Member, value: u8| {
+        member
+            .metrics()
+            .contains(&format!("raft_kv_background_task_failing{{task=\"certificate-files\"}} {value}"))
+    };
+    assert!(metric(&follower, 0));
+
+    std::fs::remove_file(&file).unwrap();
+    let alert = wait_for("there is an alert", || {
+        alerts().into_iter().find(|alert| alert["cause"] == "background-task-failing")
+    });
+    assert_eq!(alert["subject"], json!(format!("{}/certificate-files", follower.id)));
+    assert!(metric(&follower, 1));
+    wait_until("info shows it", || {
+        leader.cli_text(&["info"]).stdout.contains("certificate-files on two is FAILING")
+    });
+    wait_until("there is a warning", || {
+        let mut lines = std::iter::from_fn(|| follower.running.stderr.next_line());
+        lines.any(|line| {
+            line.contains("WARN") && line.contains("is failing") && line.contains("client-ca.pem")
+        })
+    });
+
+    std::fs::write(&file, &root).unwrap();
+    wait_until("the alert ends", || alerts().is_empty() && metric(&follower, 0));
+}

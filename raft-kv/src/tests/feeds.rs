@@ -10,7 +10,7 @@ async fn a_rollback_in_several_steps_is_delivered_completely() {
     let nodes = cluster(dir.path(), &["a"]).await;
     let client = nodes[0].client();
     let keys: Vec<String> =
-        (0..ROLLBACK_STEP_KEYS as usize + 10).map(|number| format!("k/{number}")).collect();
+        (0..ROLLBACK_STEP_KEYS + 10).map(|number| format!("k/{number}")).collect();
     for some in keys.chunks(MAX_TXN_OPS) {
         client.txn(Txn::new().then(some.iter().map(|key| TxnOp::put(key.clone(), "v")))).await.unwrap();
     }

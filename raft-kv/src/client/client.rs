@@ -337,9 +337,7 @@ impl Client {
                 .range_stream_as(&self.origin, request, self.timeout)
                 .await
                 .map(RangeStream::local),
-            ClientBackend::Remote(remote) => {
-                RangeStream::remote(remote.clone(), request, authors, self.timeout).await
-            }
+            ClientBackend::Remote(remote) => RangeStream::remote(remote.clone(), request, self.timeout).await,
         }
     }
 

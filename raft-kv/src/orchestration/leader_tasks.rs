@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use raft_kv_orchestration::session::{NodeMonitor, SessionSettings};
-use raft_kv_orchestration::{Fence, Orchestrator};
+use raft_kv_orchestration::{Orchestrator, acquire_store_fence};
 
 use super::SystemClock;
 use super::alert_reconciler::AlertReconciler;
@@ -46,7 +46,7 @@ async fn check_alerts(local: &LocalMember, reconciler: &mut AlertReconciler) -> 
     let check = |term| async move {
         match without_workers_at(local).await? {
             Some(_) => checking.keep_in_memory().await?,
-            None => checking.store(acquire_fence(local, term)).await?,
+            None => checking.store(acquire_store_fence::<Client>(local, term)).await?,
         }
         Ok(NextRound::on_change(leadership, ALERT_CHECK_INTERVAL))
     };
@@ -75,7 +75,7 @@ impl WorkerMonitor {
                     if let Some(revision) = without_workers_at(local).await? {
                         return wait_for_worker(local, revision).await;
                     }
-                    let fence = acquire_fence(local, term).await?;
+                    let fence = acquire_store_fence::<Client>(local, term).await?;
                     let orchestrator = Orchestrator::new(local.client(), SystemClock).fenced(fence);
                     NodeMonitor::new(orchestrator, settings.clone())
                 }
@@ -86,11 +86,6 @@ impl WorkerMonitor {
         };
         as_leader(local, step).await
     }
-}
-
-/// The fence of both tasks.
-async fn acquire_fence(client: &Client, term: Term) -> Result<Fence, Error> {
-    Fence::acquire(client, term).await
 }
 
 fn workers() -> KeyRange {

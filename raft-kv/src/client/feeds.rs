@@ -230,8 +230,11 @@ impl WaitingChanges {
         let (mut changes, mut authors) = (Vec::<RevisionEvents>::new(), BTreeMap::new());
         let mut bytes = 0;
         for count in 0..MAX_FEED_BATCH_EVENTS {
-            let fits = |event: &mut Event| count == 0 || bytes + bytes_of(event) <= MAX_FEED_BATCH_BYTES;
-            let Some(event) = self.events.pop_front_if(fits) else { break };
+            let fits = |event: &Event| count == 0 || bytes + bytes_of(event) <= MAX_FEED_BATCH_BYTES;
+            if !self.events.front().is_some_and(fits) {
+                break;
+            }
+            let event = self.events.pop_front().expect("it was just seen");
             bytes += bytes_of(&event);
             let revision = event.kv.mod_revision;
             match changes.last_mut().filter(|change| change.revision == revision) {

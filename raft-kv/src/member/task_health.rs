@@ -81,7 +81,8 @@ impl TaskHealth {
 
     /// Marks the task as failing. The problem has existed for `age`.
     pub(super) fn fail(&mut self, why: &str, age: Duration) {
-        let why = why[..why.floor_char_boundary(MAX_TASK_ERROR_BYTES)].to_owned();
+        let fits = |(at, char): &(usize, char)| at + char.len_utf8() <= MAX_TASK_ERROR_BYTES;
+        let why: String = why.char_indices().take_while(fits).map(|(_, char)| char).collect();
         if let Some(failure) = &mut self.failure {
             failure.why = why;
             return;

@@ -144,7 +144,7 @@ impl Service {
             Request::RevisionTimes { since } => Box::pin(self.revision_times(origin, since, timeout)).await,
             Request::ClusterVersions => self.cluster_versions(),
             Request::UnstoredAlerts => {
-                Ok((self.member.now()?, Response::Alerts(self.member.unstored_alerts.lock().clone())))
+                Ok((self.member.now()?, Response::Alerts(self.member.alerts_in_memory())))
             }
             Request::IssueCertificate { name, role, issued_for, request } => {
                 self.member.barrier(timeout).await?;
@@ -204,7 +204,7 @@ impl Service {
             Request::ChangeTenant(change) => Box::pin(self.change_tenants(origin, change, timeout)).await,
             Request::Trust(call) => Box::pin(self.trust_call(call, timeout)).await,
             Request::Backup { .. }
-            | Request::Watch(_)
+            | Request::Watch { .. }
             | Request::Join(_)
             | Request::Rejoin { .. }
             | Request::Enroll(_)
@@ -422,6 +422,7 @@ impl Service {
             log_first: status.first_index,
             epoch,
             followers: followers(&status),
+            background_failures: self.member.tasks.failures(),
         };
         Ok((self.member.header(revision), Response::Info(Box::new(info))))
     }

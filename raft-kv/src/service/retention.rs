@@ -12,6 +12,7 @@ use raft_kv_types::{Retention, Term};
 
 use super::context::{RequestOrigin, Service};
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
+use crate::member::background_tasks::{NextRound, RoundResult};
 use crate::member::context::MemberContext;
 
 /// Interval between two checks of the leader.
@@ -19,30 +20,31 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Shortest time between two compactions for the number of revisions, so that readers can keep up.
 const COMPACTION_PAUSE: Duration = Duration::from_secs(10);
 
-/// Tells the cluster about this member's `options`. Then, as the leader, lets the history age and compacts
-/// it. Runs until the node ends.
-pub(crate) async fn enforce(member: Arc<MemberContext>, mut options: Option<Retention>) {
-    let (mut last_report, mut has_warned) = (None, false);
-    loop {
-        let result = match options {
-            Some(wanted) => report_options(&member, wanted).await.map(|()| options = None),
-            None => report_time(&member, &mut last_report).await,
-        };
-        match result {
-            Ok(()) => has_warned = false,
-            Err(Error::Stopped(_)) => return,
-            Err(_) if has_warned => {}
-            Err(error) => {
-                tracing::warn!(%error, "failed to apply the limits on the history; retrying");
-                has_warned = true;
-            }
+/// Tells the cluster about this member's options. Then, as the leader, lets the history age and compacts it.
+pub(super) struct RetentionTask {
+    member: Arc<MemberContext>,
+    /// What the options ask for, until the cluster knows it.
+    options: Option<Retention>,
+    last_report: Option<(Term, Instant)>,
+}
+
+impl RetentionTask {
+    pub(super) fn new(member: Arc<MemberContext>, options: Option<Retention>) -> Self {
+        Self { member, options, last_report: None }
+    }
+
+    pub(super) async fn round(&mut self) -> RoundResult {
+        if let Some(wanted) = self.options {
+            report_options(&self.member, wanted).await?;
+            self.options = None;
         }
-        tokio::time::sleep(CHECK_INTERVAL).await;
+        report_time(&self.member, &mut self.last_report).await?;
+        Ok(NextRound::after(CHECK_INTERVAL))
     }
 }
 
 async fn report_options(member: &MemberContext, retention: Retention) -> Result<(), Error> {
-    member.caught_up().await?;
+    member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
     if member.runtime.is_witness() == Some(true) {
         return Ok(());
     }
@@ -83,8 +85,10 @@ async fn report_time(member: &MemberContext, last_report: &mut Option<(Term, Ins
     }
     let change = RetentionChange::Enforce { term, elapsed };
     let applied = member.apply(Command::Retention(change), DEFAULT_REQUEST_TIMEOUT).await;
-    // Even after a failure, the time may have been counted.
-    *last_report = Some((term, Instant::now()));
+    // If the outcome is unknown, the time may have been counted.
+    if !matches!(applied, Err(Error::Rejected(_) | Error::NotDone(_))) {
+        *last_report = Some((term, Instant::now()));
+    }
     applied.map(drop)
 }
 

@@ -147,6 +147,8 @@ raft_kv_types::mutations! {
     IgnoreHistorySize,
     /// The history ages by the time that a former leader reports.
     CountTimeTwice,
+    /// An acknowledgement moves a feed that has expired.
+    AcknowledgeExpiredFeed,
     /// The reader of a removed feed moves the position of a new feed with the same name.
     AcknowledgeReplacedFeed,
     /// A user can move the position of the feeds of others.

@@ -135,6 +135,7 @@ impl<S: StateStore> StateMachine<S> {
                 if !mutation!(RestoreKeepsRevision) {
                     fences::close_all(&mut batch, before + plan.raise)?;
                     raise_revision::raise(&mut batch, before + plan.raise)?;
+                    crate::history::feeds::expire_all(&mut batch)?;
                 }
                 let SnapshotMeta { index, term, .. } = machine.applied();
                 let restored = RestoreResult {

@@ -234,7 +234,7 @@ fn execute(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse,
         Command::Auth(change) => auth::change(batch, change),
         Command::Alarm(request) => alarm::change(batch, request),
         Command::Quota { bytes } => Ok(quota::set(batch, *bytes)),
-        Command::Retention(change) => retention::change(batch, change, term),
+        Command::Retention(change) => retention::change(batch, change),
         Command::Undo(request) => undo::undo(batch, request),
         Command::Feed(change) => crate::history::feeds::change(batch, change),
     }

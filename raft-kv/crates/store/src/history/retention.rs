@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{FeedState, HistoryUsage, Retention, Revision, Term, wire_struct};
+use raft_kv_types::{FeedState, HistoryUsage, Retention, Revision, wire_struct};
 
 use super::compact::compact_to;
 use super::feed_list::feeds;
@@ -48,12 +48,8 @@ fn ages(view: &dyn StateView) -> Result<Vec<RevisionAge>, StorageFailure> {
     Ok(load(view, Table::Meta, meta::REVISION_AGES)?.unwrap_or_default())
 }
 
-/// Applies a validated change in an entry of `term`, and compacts what exceeds the limits afterwards.
-pub fn change(
-    batch: &mut ApplyBatch,
-    change: &RetentionChange,
-    term: Term,
-) -> Result<CommandResponse, ApplyError> {
+/// Applies a validated change, and compacts what exceeds the limits afterwards.
+pub fn change(batch: &mut ApplyBatch, change: &RetentionChange) -> Result<CommandResponse, ApplyError> {
     let mut record = RetentionRecord::load(batch.view())?;
     match change {
         RetentionChange::Set(retention) => record.retention = *retention,
@@ -68,7 +64,7 @@ pub fn change(
         }
         // Another leader may have reported the same time.
         RetentionChange::Enforce { term: measured, .. }
-            if *measured != term && !mutation!(CountTimeTwice) => {}
+            if *measured != batch.term && !mutation!(CountTimeTwice) => {}
         RetentionChange::Enforce { elapsed, .. } => add_time(batch, *elapsed)?,
     }
     if !matches!(change, RetentionChange::Enforce { .. }) {

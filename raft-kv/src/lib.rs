@@ -82,8 +82,6 @@ pub use client::{Candidate, CandidateKey, Election};
 pub use client::{Client, LocalMember, RangeStream, Watch};
 // Change feeds.
 pub use client::{FeedBatch, FeedReader};
-// History and undo.
-pub use client::{HistoryRetention, auto_compact};
 pub use client::{NewRotation, RenewalStatus, enroll, readmit, readmit_in, renew_once};
 pub use member::addresses::check_advertised;
 pub use member::config::{Config, ExternalSigner, FreeSpace, Overrides, Readmission, Tuning, UnlockMode};
@@ -95,7 +93,7 @@ pub use member::unlock::{is_locked, unlock};
 pub use object_store;
 pub use raft_kv_consensus::check::{Problem, Severity};
 pub use raft_kv_consensus::log::LogSummary;
-pub use raft_kv_formats::info::{ClusterVersions, Follower, Info, ScrubStatus};
+pub use raft_kv_formats::info::{BackgroundFailure, ClusterVersions, Follower, Info, ScrubStatus};
 pub use raft_kv_formats::messages::BackupInfo;
 // Checks that a program can make before it starts a member or sends a request.
 pub use raft_kv_formats::node_config::{NodeConfig, check_addr, check_name};
@@ -136,6 +134,8 @@ pub use raft_kv_types::{
     SortTarget, TreeEntry, TreePage, TreeRequest, Txn, TxnOp, TxnOpResponse, TxnResponse, WatchBatch,
     WatchRequest,
 };
+// The limits on the history.
+pub use raft_kv_types::{HistoryBytes, HistoryUsage, Retention};
 // The classes of state.
 pub use raft_kv_types::{KeptCounts, KeptKey, StateClass};
 // Read replicas, spares, witnesses and zones.
@@ -167,13 +167,15 @@ pub mod tls {
 }
 
 /// Parts for a program that serves its own API on a [`LocalMember`]: fair shares of memory and
-/// connections, limits for handshakes and log lines, the stages of a request for traces, and sockets
-/// in the data directory.
+/// connections, limits for handshakes and log lines, the stages of a request for traces, sockets in
+/// the data directory, and background tasks whose failures are reported.
 pub mod serving {
     pub use raft_kv_net::{BudgetShare, FairBudget, FairQueue, KnownSources, Turn, run_handshake, source_of};
     pub use raft_kv_types::log_limit::LogLimit;
 
     pub use crate::client::AdminAction;
+    pub use crate::member::background_tasks::{BackgroundTasks, NextRound, RoundResult};
     pub use crate::member::local_socket;
+    pub use crate::member::task_health::TaskError;
     pub use crate::runtime::stages::{Stage, StageRecorder};
 }

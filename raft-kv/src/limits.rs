@@ -25,6 +25,11 @@ pub const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 pub const MAX_WATCHERS: usize = 200_000;
 /// Size of the part of a watcher's key and range end that counts as one more watcher, in bytes.
 pub const WATCHER_KEY_BYTES: usize = 1024;
+/// Maximum number of changes in one batch of a feed.
+pub const MAX_FEED_BATCH_EVENTS: usize = 500;
+/// Maximum size of the keys and values in one batch of a feed, in bytes, unless it has a single change. gRPC
+/// clients and web servers usually limit a message to one or a few megabytes.
+pub const MAX_FEED_BATCH_BYTES: usize = 256 * 1024;
 /// Maximum number of concurrent reads of history for watchers on one node. Each holds about
 /// [`WATCH_BATCH_BYTES`].
 pub const MAX_WATCH_READS: usize = 8;
@@ -115,6 +120,15 @@ pub const WORKER_HEARTBEAT_INTERVALS: (Duration, Duration) =
 /// Shortest and longest time after which the tasks of an unreachable node are considered lost.
 pub const WORKER_ORPHAN_TIMEOUTS: (Duration, Duration) =
     (Duration::from_secs(1), Duration::from_secs(365 * 24 * 3600));
+
+// Background tasks
+
+/// A background task whose rounds have failed for this long is reported as failing.
+pub const TASK_FAILURE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A background task is also reported as failing if one round takes longer than this.
+pub const TASK_ROUND_TIMEOUT: Duration = Duration::from_secs(120);
+/// Maximum length of the reported error of a background task, in bytes.
+pub const MAX_TASK_ERROR_BYTES: usize = 512;
 
 // Requests in progress
 

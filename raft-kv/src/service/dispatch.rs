@@ -144,7 +144,7 @@ impl Service {
             Request::RevisionTimes { since } => Box::pin(self.revision_times(origin, since, timeout)).await,
             Request::ClusterVersions => self.cluster_versions(),
             Request::UnstoredAlerts => {
-                Ok((self.member.now()?, Response::Alerts(self.member.unstored_alerts.lock().clone())))
+                Ok((self.member.now()?, Response::Alerts(self.member.alerts_in_memory())))
             }
             Request::IssueCertificate { name, role, issued_for, request } => {
                 self.member.barrier(timeout).await?;
@@ -174,6 +174,7 @@ impl Service {
             Request::Alarm(request) => Box::pin(self.alarm(origin, request, timeout)).await,
             Request::HashKv(revision) => Box::pin(self.hash_kv(origin, revision, timeout)).await,
             Request::MemberUpdate(record) => Box::pin(self.member_update(origin, record, timeout)).await,
+            Request::HistoryLimits(new) => Box::pin(self.retention(origin, new, timeout)).await,
             Request::Quota(call) => Box::pin(self.quota(origin, call, timeout)).await,
             Request::RaiseRevision(to) => {
                 let raise = Command::RaiseRevision { to };
@@ -203,7 +204,7 @@ impl Service {
             Request::ChangeTenant(change) => Box::pin(self.change_tenants(origin, change, timeout)).await,
             Request::Trust(call) => Box::pin(self.trust_call(call, timeout)).await,
             Request::Backup { .. }
-            | Request::Watch(_)
+            | Request::Watch { .. }
             | Request::Join(_)
             | Request::Rejoin { .. }
             | Request::Enroll(_)
@@ -421,6 +422,7 @@ impl Service {
             log_first: status.first_index,
             epoch,
             followers: followers(&status),
+            background_failures: self.member.tasks.failures(),
         };
         Ok((self.member.header(revision), Response::Info(Box::new(info))))
     }

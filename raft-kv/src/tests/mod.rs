@@ -2,9 +2,11 @@
 //! `RUST_LOG=info` to see their logs.
 
 mod archive;
+mod background_tasks;
 mod backup;
 mod certificate_renewal;
 mod costly_requests;
+mod feeds;
 mod formation;
 mod load;
 mod member_failures;
@@ -18,6 +20,7 @@ mod quorum_loss;
 mod quota;
 mod ranges;
 mod repair;
+mod retention;
 mod rollback;
 mod rotation;
 mod serving;

@@ -68,11 +68,8 @@ pub async fn start(settings: Settings, output: &mut Output) -> Result<(), Failur
     };
     let Some(started) = started else { return Ok(()) };
     let node = started?;
-    client_tls.keep_current(node.trust());
+    client_tls.keep_current(&node);
     warn_of_ignored_settings(&node, &settings).await;
-    if let Some(keep) = settings.auto_compaction_retention {
-        tokio::spawn(raft_kv::auto_compact(node.local(), keep));
-    }
     let etcd = etcd_api(&node, &settings);
     let listener = open_listener(&node, etcd.clone(), &settings)?;
     monitoring.serve(&node, etcd);
@@ -168,6 +165,7 @@ fn tuning(settings: &Settings) -> Tuning {
         .scrub_bytes_per_second(settings.scrub_rate)
         .scrub_every(settings.scrub_interval)
         .max_lag(settings.max_lag)
+        .retention(settings.auto_compaction_retention)
 }
 
 /// The settings that replace what an existing member remembers.
@@ -264,7 +262,7 @@ fn open_listener(node: &Node, etcd: EtcdApi, settings: &Settings) -> Result<Opti
         .heartbeat(settings.worker_heartbeat)
         .orphan_after(settings.worker_orphan_after);
     let Some(socket) = node.client_listener() else {
-        start_leader_tasks(&etcd, workers);
+        start_leader_tasks(&etcd, workers).detach();
         return Ok(None);
     };
     let opened = ClientListener::open_for(socket, etcd, node.trust(), workers);

@@ -10,8 +10,8 @@ use std::time::Duration;
 use raft_kv::orchestration::{ObjectCounts, Orchestrator, SystemClock};
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{
-    CaStatus, CertifiedNode, Client, ClusterVersion, ClusterVersions, Error, Follower, Info, Member, NodeId,
-    Role,
+    BackgroundFailure, CaStatus, CertifiedNode, Client, ClusterVersion, ClusterVersions, Error, Follower,
+    HistoryUsage, Info, Member, NodeId, Role,
 };
 use serde::Serialize;
 
@@ -20,7 +20,8 @@ use crate::commands::member;
 use crate::commands::orchestration::all_alerts;
 use crate::connect::ask_members;
 use crate::failure::Failure;
-use crate::output::text::{Text, date, fields, table};
+use crate::output::retention::{HistoryUsageJson, history_json, history_text};
+use crate::output::text::{Text, date, fields, table, timestamp};
 use crate::output::{MembersStatus, Output, STALE_LIST, role_word};
 
 /// Timeout of each part.
@@ -32,10 +33,13 @@ pub struct Overview {
     status: MembersStatus,
     followers: BTreeMap<NodeId, Follower>,
     trust: Option<CaStatus>,
+    history: Option<HistoryUsage>,
     points: Option<usize>,
     counts: Option<ObjectCounts>,
     alerts: Option<usize>,
     versions: Option<ClusterVersions>,
+    /// The name and the failing background tasks of each member that has responded.
+    failures: BTreeMap<NodeId, (String, Vec<BackgroundFailure>)>,
 }
 
 #[derive(Serialize)]
@@ -45,6 +49,7 @@ struct OverviewJson<'a, I> {
     members: Vec<MemberLagJson<'a>>,
     stale: bool,
     rotation: Option<RotationJson>,
+    history: Option<HistoryUsageJson>,
     points: Option<usize>,
     alerts: Option<usize>,
     cluster_version: Option<ClusterVersion>,
@@ -62,6 +67,7 @@ struct MemberLagJson<'a> {
     active: Option<bool>,
     responds: Option<bool>,
     certificate_expires: Option<i64>,
+    background_failures: Option<&'a [BackgroundFailure]>,
 }
 
 #[derive(Serialize)]
@@ -101,9 +107,10 @@ impl Overview {
             let infos = ask_members(args, info, &members).await.unwrap_or_default();
             (members, stale, infos)
         };
-        let ((members, stale, infos), trust, points, counts, alerts, versions) = tokio::join!(
+        let ((members, stale, infos), trust, history, points, counts, alerts, versions) = tokio::join!(
             load_members,
             optional(has_leader, client.ca_status()),
+            optional(has_leader, client.retention()),
             optional(has_leader, client.points()),
             optional(has_leader, orchestrator.counts()),
             optional(has_leader, all_alerts(args, client)),
@@ -112,7 +119,9 @@ impl Overview {
         // Only the leader knows the progress of the others.
         let leads = infos.iter().find(|info| info.leader == Some(info.member));
         let followers = leads.map(|info| info.followers.clone()).unwrap_or_default();
+        let failures = |info: &Info| (info.member, (info.name.clone(), info.background_failures.clone()));
         Self {
+            failures: infos.iter().chain([info]).map(failures).collect(),
             status: MembersStatus {
                 leader: info.leader,
                 responses: Some(infos),
@@ -121,6 +130,7 @@ impl Overview {
             },
             followers: followers.into_iter().map(|follower| (follower.member, follower)).collect(),
             trust,
+            history: history.map(|(_, usage)| usage),
             points: points.map(|(_, list)| list.points.len()),
             counts,
             alerts: alerts.map(|all| all.iter().filter(|alert| alert.ended.is_none()).count()),
@@ -148,6 +158,7 @@ impl Overview {
                     .node(member.record.id)
                     .and_then(|node| node.expires)
                     .map(to_seconds),
+                background_failures: self.failures.get(&member.record.id).map(|(_, all)| all.as_slice()),
             }
         };
         OverviewJson {
@@ -160,6 +171,7 @@ impl Overview {
                     pending: trust.pending.len(),
                 })
             }),
+            history: self.history.as_ref().map(history_json),
             points: self.points,
             alerts: self.alerts,
             cluster_version: self.versions.map(|versions| versions.cluster),
@@ -183,9 +195,15 @@ impl Overview {
             };
             rows.push(("rotation", rotation));
         }
+        rows.extend(self.history.map(|usage| ("history", history_text(&usage))));
         rows.extend(self.points.map(|points| ("points", points.to_string())));
         if let Some(alerts) = self.alerts.filter(|alerts| *alerts > 0) {
             rows.push(("alerts", format!("{alerts} ACTIVE; `raft-kv alert ls` lists them")));
+        }
+        for (member, failures) in self.failures.values() {
+            rows.extend(failures.iter().map(|BackgroundFailure { task, why, since }| {
+                ("background", format!("{task} on {member} is FAILING since {}: {why}", timestamp(*since)))
+            }));
         }
         rows.extend(self.counts.iter().flat_map(count_rows));
         rows

@@ -193,6 +193,8 @@ mod tests {
         ("Backup", Allowed::Admins),
         ("Quota(Show", Allowed::Users),
         ("Quota(Set", Allowed::Admins),
+        ("HistoryLimits(None", Allowed::Users),
+        ("HistoryLimits(Some", Allowed::Admins),
         ("RevisionTimes", Allowed::Users),
         ("ClusterVersions", Allowed::Users),
         ("MemberAddresses", Allowed::Members),

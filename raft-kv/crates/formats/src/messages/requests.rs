@@ -9,18 +9,18 @@ use raft_kv_store::CommandResponse;
 use raft_kv_store::auth::AccessRequest::{self, Admin, Everything, LeaseKeys, LeaseRenewal, Named, Open};
 use raft_kv_types::{
     AlarmKind, AlarmRequest, Alert, AuthChange, AuthQuery, AuthQueryResponse, CaRequest, CaResponse,
-    DiffPage, DiffRequest, EnrollRequest, FeedList, HistoryPage, HistoryRequest, IdempotencyKey, IssuedFor,
-    LeaseId, LeaseStatus, Member, MemberKind, MemberRecord, NodeId, Placements, PointList, QuotaRequest,
-    RangeRequest, RangeResponse, ReadmitRequest, Revision, Role, SecretString, StateHash, TenantChange,
-    TenantStatus, TreePage, TreeRequest, Txn, TxnResponse, UndoPreview, UndoRequest, Usage, WatchBatch,
-    WatchRequest, wire_enum, wire_struct,
+    DiffPage, DiffRequest, EnrollRequest, FeedList, HistoryPage, HistoryRequest, HistoryUsage,
+    IdempotencyKey, IssuedFor, LeaseId, LeaseStatus, Member, MemberKind, MemberRecord, NodeId, Placements,
+    PointList, QuotaRequest, RangeRequest, RangeResponse, ReadmitRequest, Retention, Revision, Role,
+    SecretString, StateHash, TenantChange, TenantStatus, TreePage, TreeRequest, Txn, TxnResponse,
+    UndoPreview, UndoRequest, Usage, WatchRequest, wire_enum, wire_struct,
 };
 use tracing::Level;
 
 use super::policy::AuthorizeOn::{Current, Served, UpToDate};
 use super::policy::ServedBy::{Connection, JoinConnection};
 use super::policy::{RequestPolicy, read, repeatable_write, write};
-use super::responses::{BackupPart, FromResponse, Joined, Response};
+use super::responses::{AuthoredBatch, BackupPart, FromResponse, Joined, Response};
 use crate::info::{ClusterVersions, Info};
 
 /// A request whose type names its response. The types are in [`call`].
@@ -114,8 +114,8 @@ requests! {
         -> (Vec<Bytes>, Vec<Bytes>) = write(Admin, UpToDate).current_certificate().on_witness();
     /// Moves leadership to a member, or to the most up-to-date one.
     14 => MoveLeader(to: Option<NodeId>) -> () = write(Admin, UpToDate).changes_members();
-    /// Watches keys. The response is a stream.
-    15 => Watch(request: WatchRequest) -> WatchBatch =
+    /// Watches keys. The response is a stream, with the authors of the changes if `authors` is set.
+    15 => Watch { request: WatchRequest, authors: bool } -> AuthoredBatch =
         read(AccessRequest::Watch(&request.range), Current).served_by(Connection);
     /// A new member joins the cluster with a token instead of a certificate.
     16 => Join(request: JoinRequest) -> Joined = write(Admin, Current).served_by(JoinConnection).on_witness();
@@ -161,6 +161,11 @@ requests! {
     30 => Quota(request: QuotaRequest) -> Usage = match request {
         QuotaRequest::Show => read(Named, UpToDate),
         QuotaRequest::Set(_) => write(Admin, Current),
+    };
+    /// Reads the limits on the history and its size, or sets the limits first.
+    31 => HistoryLimits(new: Option<Retention>) -> HistoryUsage = match new {
+        None => read(Named, UpToDate),
+        Some(_) => write(Admin, Current),
     };
     /// The times of the revisions after `since`, as their authors are recorded.
     33 => RevisionTimes { since: Revision } -> Vec<(Revision, i64)> = read(Named, Current);

@@ -7,7 +7,8 @@ use raft_kv_store::Command;
 use raft_kv_types::{
     AlarmKind, AlarmRequest, AuthChange, AuthQuery, CaRequest, DiffRequest, EnrollRequest, HistoryRequest,
     IdempotencyKey, IssuedFor, KeyRange, MemberKind, MemberRecord, Moment, NodeId, PutRequest, QuotaRequest,
-    RangeRequest, ReadmitRequest, Role, Tenant, TenantChange, TreeRequest, Txn, UndoRequest, WatchRequest,
+    RangeRequest, ReadmitRequest, Retention, Role, Tenant, TenantChange, TreeRequest, Txn, UndoRequest,
+    WatchRequest,
 };
 
 use super::requests::{JoinRequest, Request, WaitingMember};
@@ -82,7 +83,7 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         },
         Request::MoveLeader(None),
         Request::MoveLeader(Some(other)),
-        Request::Watch(WatchRequest::new(KeyRange::all()).from_revision(1)),
+        Request::Watch { request: WatchRequest::new(KeyRange::all()).from_revision(1), authors: true },
         Request::Join(join.clone()),
         Request::Join(JoinRequest { kind: Some(MemberKind::Replica), ..join }),
         Request::Rejoin { request, name: name.clone(), addr, client_url },
@@ -109,6 +110,8 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         Request::Backup { keys: true },
         Request::Quota(QuotaRequest::Show),
         Request::Quota(QuotaRequest::Set(None)),
+        Request::HistoryLimits(None),
+        Request::HistoryLimits(Some(Retention::default())),
         Request::RevisionTimes { since: 0 },
         Request::ClusterVersions,
         Request::MemberAddresses(vec![(other, "127.0.0.1:9".into())]),

@@ -14,8 +14,8 @@ use crate::command::CommandResponse;
 use crate::command::field_limits::text;
 use crate::limits::{MAX_AUTH_NAME_BYTES, MAX_FEED_PREFIX_BYTES, MAX_FEEDS, MAX_NAME_BYTES};
 use crate::mutation;
-use crate::tables::Table;
 use crate::tables::format::meta;
+use crate::tables::{StateView, Table};
 
 /// Rejects a change that exceeds a limit.
 pub fn validate(change: &FeedChange) -> Result<(), Rejection> {
@@ -79,6 +79,12 @@ pub fn change(batch: &mut ApplyBatch, change: &FeedChange) -> Result<CommandResp
                 let what = format!("feed {name:?} with the ID {id:016x}; it was replaced, so read it again");
                 return Err(Rejection::ObjectNotFound { what }.into());
             }
+            // Otherwise the feed would look as if it had missed nothing.
+            let is_expired = all[at].state(batch.revision, batch.compacted) == FeedState::Expired;
+            if is_expired && !mutation!(AcknowledgeExpiredFeed) {
+                let (requested, compacted) = (all[at].position + 1, batch.compacted);
+                return Err(Rejection::Compacted { requested, compacted }.into());
+            }
             all[at].position = all[at].position.max(existing(*position)?);
             CommandResponse::Done
         }
@@ -87,10 +93,25 @@ pub fn change(batch: &mut ApplyBatch, change: &FeedChange) -> Result<CommandResp
     Ok(response)
 }
 
+/// Lets all feeds expire after a restore or a recovery has compacted the whole history. Their consumers may
+/// have seen changes that are now lost, however little the revision was raised.
+pub fn expire_all(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
+    let mut all = feeds(batch.view())?;
+    if !all.is_empty() {
+        all.iter_mut().for_each(|feed| feed.position = feed.position.min(batch.compacted - 2));
+        batch.overlay.put(Table::Meta, meta::FEEDS, &all);
+    }
+    Ok(())
+}
+
 /// The highest revision up to which feeds let the history be compacted, if they limit it.
-pub fn compaction_limit(batch: &ApplyBatch) -> Result<Option<Revision>, StorageFailure> {
+pub fn compaction_limit(
+    view: &dyn StateView,
+    revision: Revision,
+    compacted: Revision,
+) -> Result<Option<Revision>, StorageFailure> {
     let holds = |feed: &Feed| {
-        feed.state(batch.revision, batch.compacted) == FeedState::Healthy && !mutation!(CompactIgnoresFeeds)
+        feed.state(revision, compacted) == FeedState::Healthy && !mutation!(CompactIgnoresFeeds)
     };
-    Ok(feeds(batch.view())?.into_iter().filter(holds).map(|feed| feed.position).min())
+    Ok(feeds(view)?.into_iter().filter(holds).map(|feed| feed.position).min())
 }

@@ -80,6 +80,15 @@ pub fn revoked_nodes_stay_revoked() {
     assert_eq!(tokens, [("new".to_owned(), token(Role::Manager))], "the original cluster has another one");
 }
 
+#[test]
+fn feeds_expire_however_little_the_revision_is_raised() {
+    let mut bench = before();
+    bench.ask(Command::Feed(FeedChange::Create(Feed::new("f")))).unwrap();
+    let (bench, restored) = restored(bench, &RestoreOptions { raise: 1, ..plan(false) });
+    let feeds = bench.view(read::feeds).unwrap();
+    assert_eq!(feeds[0].state(restored.revision, bench.machine.compacted()), FeedState::Expired);
+}
+
 /// The revision and the term are raised, and no earlier revision is readable.
 #[test]
 pub fn the_revision_goes_up_and_history_is_gone() {
@@ -188,4 +197,12 @@ fn the_number_of_former_clusters_is_limited() {
     }
     let known = bench.view(|view| read::predecessors(view)).unwrap();
     assert_eq!((known.len(), known.last()), (crate::limits::MAX_PREDECESSORS, Some(&ClusterId(218))));
+}
+
+#[test]
+fn the_limits_on_the_history_stay() {
+    let (mut bench, retention) = (before(), Retention::UNLIMITED.revisions(77));
+    bench.ask(Command::Retention(RetentionChange::Set(retention))).unwrap();
+    let usage = restored(bench, &plan(false)).0.view(read::history_usage).unwrap();
+    assert_eq!((usage.retention, usage.bytes), (retention, 0));
 }

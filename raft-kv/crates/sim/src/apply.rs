@@ -11,9 +11,9 @@ use raft_kv_replica::apply::{ApplyInProgress, ApplyWork};
 use raft_kv_replica::replica::ReplicaInput;
 use raft_kv_replica::wire::PeerFrame;
 use raft_kv_store::watch::{WatchHub, WatcherId};
-use raft_kv_store::{CommandResponse, MemoryStore, StateStore, StateView, read};
+use raft_kv_store::{MemoryStore, StateStore, StateView, read};
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{NodeId, PointChangeResponse, Revision, RevisionEvents, SnapshotMeta};
+use raft_kv_types::{NodeId, Revision, RevisionEvents, SnapshotMeta};
 use rand::Rng;
 
 use crate::HostId;
@@ -117,15 +117,6 @@ impl Cluster {
         let outcomes = partially_applied.done().outcomes.clone();
         let (report, mut changes) = process.applier.finish(partially_applied)?;
         let incarnation = process.incarnation;
-        let rolled = |outcome: &raft_kv_store::ProposalResult| {
-            matches!(outcome.result, Ok(CommandResponse::Point(PointChangeResponse::RolledBack(_))))
-        };
-        let living = if outcomes.iter().any(rolled) {
-            let leases = process.applier.store().view(read::leases)?;
-            Some(leases.into_iter().map(|(id, _)| id).collect())
-        } else {
-            None
-        };
         let mut woken = Vec::new();
         let mut done = 0;
         for &revision in &report.large {
@@ -150,7 +141,6 @@ impl Cluster {
             changes,
             leases: report.leases.clone(),
             outcomes,
-            living,
             installed: false,
         });
         if report.trust {
@@ -194,7 +184,6 @@ impl Cluster {
             changes: Vec::new(),
             leases: Vec::new(),
             outcomes: Vec::new(),
-            living: None,
             installed: true,
         });
         self.trust_changed(host);

@@ -19,8 +19,8 @@ use raft_kv_store::watch::WatcherId;
 use raft_kv_store::{Genesis, LeaseChange, StateStore, StateView, read};
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 use raft_kv_types::{
-    ClusterId, CommittedEntry, Index, IssuedFor, Leadership, LeaseId, MemberKind, MemberRecord, NodeId,
-    Revision, RevisionEvents, Role, SealedSecret, SnapshotMeta, Term, TokenRecord, TrustState, WatchBatch,
+    ClusterId, CommittedEntry, Index, IssuedFor, Leadership, MemberKind, MemberRecord, NodeId, Revision,
+    RevisionEvents, Role, SealedSecret, SnapshotMeta, Term, TokenRecord, TrustState, WatchBatch,
     WatchRequest, setters,
 };
 use rand::{Rng, RngCore};
@@ -127,8 +127,6 @@ pub enum ClusterEvent {
         leases: Vec<LeaseChange>,
         /// The outcome of each request, in order.
         outcomes: Vec<raft_kv_store::ProposalResult>,
-        /// The existing leases, if the entry was a rollback.
-        living: Option<Vec<LeaseId>>,
         /// Whether a snapshot was installed.
         installed: bool,
     },

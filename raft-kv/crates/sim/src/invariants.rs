@@ -101,8 +101,8 @@ impl InvariantChecks {
                 self.scan(cluster, *host)
             }
             ClusterEvent::Committed(host, entries) => self.committed(cluster, *host, entries),
-            ClusterEvent::Applied { host, at, revision, changes, leases, outcomes, living, .. } => {
-                self.points.applied(at.index, outcomes, living.as_ref())?;
+            ClusterEvent::Applied { host, at, revision, changes, leases, outcomes, .. } => {
+                self.points.applied(at.index, outcomes)?;
                 self.space.applied(at.index, outcomes, changes)?;
                 self.permissions.applied(outcomes, changes)?;
                 self.undos.applied(outcomes);

@@ -22,7 +22,7 @@
 //! let counted = terms.clone();
 //! let mut simulation = Simulation::new(7, ClusterOptions::default(), move |env| {
 //!     let counted = counted.clone();
-//!     run_while_leader(env.leadership(), env.store(), env.clock(), move |_duty| {
+//!     run_while_leader(env.leadership(), env.store(), env.clock(), "scheduler", move |_duty| {
 //!         counted.fetch_add(1, Ordering::Relaxed);
 //!         std::future::pending::<()>()
 //!     })

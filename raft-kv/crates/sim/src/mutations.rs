@@ -46,7 +46,7 @@ pub const FOUND_BY_SIMULATION: &[Mutation] = &[
     mutation::CompactIgnoresPoints,
     mutation::PinOffByOne,
     mutation::KeepCreatedSince,
-    mutation::RestoreEndedLease,
+    mutation::RollBackLeasedKeys,
     mutation::LoseDelete,
     mutation::ReadHalfRollback,
     mutation::RecountRollback,

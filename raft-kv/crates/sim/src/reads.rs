@@ -54,13 +54,12 @@ impl Workload {
         let Moment::Point(name) = &request.from else { unreachable!("clients compare with points") };
         let found = cluster.read(host, |view| {
             let (page, named) = (read::diff(view, request)?, read::point(view, name)?);
-            Ok((page, named, read::applied(view)?, read::leases(view)?))
+            Ok((page, named, read::applied(view)?))
         });
         Ok(match found.ok() {
-            Some((Ok(page), _, applied, leases)) => {
+            Some((Ok(page), _, applied)) => {
                 self.point_clients.record_page(request, &page);
-                let living = leases.into_iter().map(|(id, _)| id).collect();
-                OperationOutcome::Page { index: applied.index, page, living }
+                OperationOutcome::Page { index: applied.index, page }
             }
             Some((Err(rejection), Some(point), ..)) if request.page.is_none() => {
                 let detail = format!("the differences from {point:?} were rejected: {rejection}");

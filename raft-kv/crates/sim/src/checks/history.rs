@@ -41,14 +41,12 @@ pub enum OperationOutcome {
         /// The points and schedules.
         list: PointList,
     },
-    /// A page of differences, with the leases that existed in the state.
+    /// A page of differences.
     Page {
         /// The applied index of the state.
         index: Index,
         /// The page.
         page: DiffPage,
-        /// The leases.
-        living: Vec<LeaseId>,
     },
     /// A lease was renewed.
     Renewed,

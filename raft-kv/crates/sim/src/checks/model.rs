@@ -6,9 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use raft_kv_store::{Command, CommandResponse};
 use raft_kv_types::{
-    Compare, CompareOp, CompareTarget, DeleteRequest, DeleteResponse, Event, EventKind, KeyChange, KeyRange,
-    KeyValue, LeaseId, PutRequest, PutResponse, RangeRequest, RangeResponse, Revision, RevisionEvents, Txn,
-    TxnOp, TxnOpResponse, TxnResponse,
+    Compare, CompareOp, CompareTarget, DeleteRequest, DeleteResponse, Event, EventKind, KeptCounts, KeptKey,
+    KeyChange, KeyRange, KeyValue, LeaseId, PutRequest, PutResponse, RangeRequest, RangeResponse, Revision,
+    RevisionEvents, StateClass, Txn, TxnOp, TxnOpResponse, TxnResponse,
 };
 
 /// The keys at one revision.
@@ -90,7 +90,9 @@ impl KeyValueModel {
         revision: Revision,
         events: &mut Vec<Event>,
     ) -> DeleteResponse {
-        let prevs: Vec<KeyValue> = self.within(&request.range).cloned().collect();
+        let goes =
+            |kv: &&KeyValue| request.range.is_single() || class(&kv.key, [Some(kv)]) != StateClass::Control;
+        let prevs: Vec<KeyValue> = self.within(&request.range).filter(goes).cloned().collect();
         events.extend(prevs.iter().filter_map(|prev| self.remove(&prev.key, revision)));
         let deleted = prevs.len() as i64;
         DeleteResponse { deleted, prevs: if request.prev_kv { prevs } else { Vec::new() } }
@@ -166,53 +168,74 @@ impl KeyValueModel {
     }
 }
 
-/// The differences between an older state and a newer one, by key. `living` are the leases that
-/// exist.
+/// The class of a key with these versions. It is decided without the product's table, which is under test.
+pub fn class<'a>(key: &[u8], versions: impl IntoIterator<Item = Option<&'a KeyValue>>) -> StateClass {
+    match key.strip_prefix(b"_rk/") {
+        _ if versions.into_iter().flatten().any(|kv| kv.lease != 0) => StateClass::Leased,
+        None => StateClass::UserData,
+        Some([b'o', ..]) => StateClass::Desired,
+        Some([b'f' | b'k' | b'q', ..]) => StateClass::Control,
+        Some(_) => StateClass::Observed,
+    }
+}
+
+/// Whether two versions of a key have another value or lease, or only one of them exists.
+pub fn differ(one: Option<&KeyValue>, other: Option<&KeyValue>) -> bool {
+    one.map(|kv| (&kv.value, kv.lease)) != other.map(|kv| (&kv.value, kv.lease))
+}
+
+/// The differences between an older state and a newer one, by key: those that a rollback reverts, and those
+/// that it keeps.
 pub fn difference(
     then: &KeyValueModel,
     now: &KeyValueModel,
     range: &KeyRange,
-    living: &BTreeSet<LeaseId>,
-) -> Vec<KeyChange> {
+) -> (Vec<KeyChange>, Vec<KeptKey>) {
     let keys: BTreeSet<&Bytes> = then.within(range).chain(now.within(range)).map(|kv| &kv.key).collect();
-    let differs = |key: &&Bytes| match (then.get(key), now.get(key)) {
-        (Some(then), Some(now)) => {
-            let ended = then.lease != 0 && !living.contains(&then.lease);
-            then.mod_revision != now.mod_revision
-                && (then.value != now.value || (then.lease != now.lease && !ended))
+    let (mut reverted, mut kept) = (Vec::new(), Vec::new());
+    for key in keys.into_iter().filter(|key| differ(then.get(key), now.get(key))).cloned() {
+        let (old, new) = (then.get(&key), now.get(&key));
+        match class(&key, [old, new]) {
+            StateClass::UserData | StateClass::Desired => {
+                reverted.push(KeyChange {
+                    key,
+                    old: old.cloned(),
+                    new: new.cloned(),
+                    ..KeyChange::default()
+                });
+            }
+            class => kept.push(KeptKey { key, class }),
         }
-        _ => true,
-    };
-    let pair = |key: &Bytes| KeyChange {
-        key: key.clone(),
-        old: then.get(key).cloned(),
-        new: now.get(key).cloned(),
-        ..KeyChange::default()
-    };
-    keys.into_iter().filter(differs).map(pair).collect()
+    }
+    (reverted, kept)
+}
+
+/// The number of these keys, by class.
+pub fn count(kept: &[KeptKey]) -> KeptCounts {
+    let of = |class| kept.iter().filter(|key| key.class == class).count() as u64;
+    KeptCounts {
+        leased: of(StateClass::Leased),
+        observed: of(StateClass::Observed),
+        control: of(StateClass::Control),
+    }
 }
 
 impl KeyValueModel {
-    /// Restores the keys of a range to an older state, in one revision.
+    /// Rolls a range back to an older state, in one revision. Returns its events, and how many keys it kept.
     pub fn roll_back(
         &mut self,
         then: &KeyValueModel,
         range: &KeyRange,
-        living: &BTreeSet<LeaseId>,
         revision: Revision,
-    ) -> Vec<Event> {
-        let mut events = Vec::new();
-        for KeyChange { key, old: then, .. } in difference(then, self, range, living) {
+    ) -> (Vec<Event>, KeptCounts) {
+        let (mut events, (reverted, kept)) = (Vec::new(), difference(then, self, range));
+        for KeyChange { key, old: then, .. } in reverted {
             match then {
-                Some(then) => {
-                    let lease = if living.contains(&then.lease) { then.lease } else { 0 };
-                    let request = PutRequest { key, value: then.value, lease, ..PutRequest::default() };
-                    self.put(&request, revision, &mut events);
-                }
+                Some(then) => drop(self.put(&PutRequest::new(key, then.value), revision, &mut events)),
                 None => events.extend(self.remove(&key, revision)),
             }
         }
-        events
+        (events, count(&kept))
     }
 }
 
@@ -261,35 +284,33 @@ mod tests {
     }
 
     #[test]
-    fn rollback_changes_only_differences() {
+    fn rollback_reverts_only_data_and_desired_state() {
         let mut model = KeyValueModel::default();
         let on_lease = |key, value| PutRequest { lease: 7, ..put(key, value) };
-        for (revision, request) in
-            [(2, put("a", "1")), (3, put("b", "1")), (4, on_lease("c", "1")), (5, put("d", "1"))]
-        {
-            model.command(&Command::Put(request), revision).unwrap();
+        for request in [put("a", "1"), put("b", "1"), on_lease("c", "1"), put("d", "1")] {
+            model.command(&Command::Put(request), 2).unwrap();
         }
         let then = model.clone();
-        let gone = DeleteRequest::key("b");
-        model.command(&Command::Put(put("a", "2")), 6).unwrap();
-        model.command(&Command::Delete(gone), 7).unwrap();
-        model.command(&Command::Put(put("c", "1")), 8).unwrap();
-        model.command(&Command::Put(put("d", "1")), 9).unwrap();
-        model.command(&Command::Put(put("e", "1")), 10).unwrap();
-        let check = |range: KeyRange, living: &[LeaseId], expect: &[&str]| {
+        model.command(&Command::Delete(DeleteRequest::key("b")), 3).unwrap();
+        let reserved = ["_rk/o/web", "_rk/s/1", "_rk/f"].map(|key| put(key, "1"));
+        let others = [put("a", "2"), put("c", "1"), put("d", "1"), put("e", "1"), on_lease("f", "1")];
+        for request in reserved.into_iter().chain(others) {
+            model.command(&Command::Put(request), 4).unwrap();
+        }
+        let check = |range: KeyRange, expect: &[&str], expect_kept: KeptCounts| {
             let mut after = model.clone();
-            let living = living.iter().copied().collect();
-            let events = after.roll_back(&then, &range, &living, 11);
+            let (events, kept) = after.roll_back(&then, &range, 5);
             let actual: Vec<String> = events
                 .iter()
-                .map(|event| format!("{:?} {} {}", event.kind, event.kv.key.escape_ascii(), event.kv.lease))
+                .map(|event| format!("{:?} {}", event.kind, event.kv.key.escape_ascii()))
                 .collect();
             assert_eq!(actual, expect);
-            assert_eq!(difference(&then, &after, &range, &living), Vec::new(), "no differences remain");
+            assert_eq!(kept, expect_kept);
+            assert_eq!(difference(&then, &after, &range).0, Vec::new(), "no differences remain");
         };
-        check(KeyRange::all(), &[7], &["Put a 0", "Put b 0", "Put c 7", "Delete e 0"]);
-        check(KeyRange::all(), &[], &["Put a 0", "Put b 0", "Delete e 0"]);
-        check(KeyRange::prefix("b"), &[], &["Put b 0"]);
+        let kept = KeptCounts { leased: 2, observed: 1, control: 1 };
+        check(KeyRange::all(), &["Delete _rk/o/web", "Put a", "Put b", "Delete e"], kept);
+        check(KeyRange::prefix("b"), &["Put b"], KeptCounts::default());
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //!
 //! [`super::revision_order`] checks how rollbacks change keys, with the records of this check.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,7 +13,7 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::{from_millis, to_millis};
 use raft_kv_types::{
-    IdempotencyKey, Index, LeaseId, PointChange, PointChangeResponse, PointList, PointOrigin, PointSchedule,
+    IdempotencyKey, Index, PointChange, PointChangeResponse, PointList, PointOrigin, PointSchedule,
     RequestId, Revision, RollbackPoint, RollbackResult, ScheduleStatus, UNDO_PREFIX, undo_point_name,
 };
 use time::OffsetDateTime;
@@ -33,8 +33,6 @@ pub struct RollbackRecord {
     pub change: PointChange,
     /// The response.
     pub done: RollbackResult,
-    /// The leases that existed at that time.
-    pub living: BTreeSet<LeaseId>,
 }
 
 impl RollbackRecord {
@@ -81,12 +79,7 @@ impl PointCheck {
     }
 
     /// A member has applied entries up to `at`, with these outcomes.
-    pub fn applied(
-        &mut self,
-        at: Index,
-        outcomes: &[ProposalResult],
-        living: Option<&Vec<LeaseId>>,
-    ) -> CheckResult {
+    pub fn applied(&mut self, at: Index, outcomes: &[ProposalResult]) -> CheckResult {
         for outcome in outcomes {
             let Some(pending) = self.requests.get_mut(&outcome.request) else { continue };
             match &pending.outcome {
@@ -116,7 +109,7 @@ impl PointCheck {
                 _ => {}
             }
             let (index, once, change) = (pending.index, pending.once, pending.change.clone());
-            self.record_outcome(index, once, change, outcome, living)?;
+            self.record_outcome(index, once, change, outcome)?;
         }
         self.front = self.front.max(at);
         Ok(())
@@ -128,7 +121,6 @@ impl PointCheck {
         once: Option<IdempotencyKey>,
         change: PointChange,
         outcome: &ProposalResult,
-        living: Option<&Vec<LeaseId>>,
     ) -> CheckResult {
         if let Some(once) = once {
             let actual = (outcome.revision, outcome.result.clone());
@@ -163,8 +155,7 @@ impl PointCheck {
         if let Ok(CommandResponse::Point(reply)) = &outcome.result {
             self.take_on(&change, reply, outcome.revision);
             if let PointChangeResponse::RolledBack(done) = reply {
-                let living = living.into_iter().flatten().copied().collect();
-                self.rolled.push(RollbackRecord { index, change, done: done.clone(), living });
+                self.rolled.push(RollbackRecord { index, change, done: done.clone() });
             }
             self.lists.insert(index, self.list());
         }
@@ -401,7 +392,7 @@ mod tests {
         undo: Option<&str>,
     ) -> Result<CommandResponse, Rejection> {
         let undo = undo.map(str::to_owned);
-        let done = RollbackResult { to, revision, compared: events, events, undo };
+        let done = RollbackResult { to, revision, compared: events, events, kept: Default::default(), undo };
         Ok(CommandResponse::Point(PointChangeResponse::RolledBack(done)))
     }
 
@@ -415,10 +406,10 @@ mod tests {
             let command = Command::Point(change.clone());
             points.committed(10 + position as Index, &raft_kv_store::Proposal { request, ..command.into() });
             let outcome = ProposalResult { request, revision: *revision, result: result.clone() };
-            let seen = points.applied(10 + position as Index, std::slice::from_ref(&outcome), None);
+            let seen = points.applied(10 + position as Index, std::slice::from_ref(&outcome));
             seen.map_err(|violation| violation.detail)?;
             // Every other member reports the same outcome.
-            let again = points.applied(10 + position as Index, &[outcome], None);
+            let again = points.applied(10 + position as Index, &[outcome]);
             again.map_err(|violation| violation.detail)?;
         }
         Ok(points)

@@ -19,7 +19,7 @@ use raft_kv_types::{
 
 use super::changes::{ChangeHistory, FIRST};
 use super::history::{Operation, OperationInput, OperationOutcome};
-use super::model::{KeyValueModel, difference, values};
+use super::model::{KeyValueModel, count, difference, values};
 use super::points::{PointCheck, RollbackRecord};
 use super::undo::UndoCheck;
 use super::{CheckResult, Violation, violation};
@@ -233,10 +233,8 @@ fn replay(
     }
     for rolled in points.rolled.iter().filter(|rolled| rolled.done.events == 0) {
         let mut model = state(&states, rolled.done.revision)?.clone();
-        let events = model.roll_back(state(&states, rolled.done.to)?, &range(rolled), &rolled.living, 1);
-        if !events.is_empty() {
-            return fail(format!("{rolled:?} made no events, expected {events:?}"));
-        }
+        let nothing = RevisionEvents { revision: rolled.done.revision, events: Vec::new() };
+        roll_back(rolled, &states, &mut model, &nothing)?;
     }
     Ok(states)
 }
@@ -266,12 +264,13 @@ fn roll_back(
     change: &RevisionEvents,
 ) -> CheckResult {
     let then = state(states, rolled.done.to)?;
-    let events = model.roll_back(then, &range(rolled), &rolled.living, change.revision);
+    let (events, kept) = model.roll_back(then, &range(rolled), change.revision);
     if events != change.events {
         return fail(format!("{rolled:?} made {change:?}, expected {events:?}"));
     }
-    if rolled.done.events != events.len() as u64 || rolled.done.compared < rolled.done.events {
-        return fail(format!("{rolled:?} reports wrong counts, it made {} events", events.len()));
+    let (done, made) = (&rolled.done, events.len() as u64);
+    if (done.events, done.kept) != (made, kept) || done.compared < made + kept.total() {
+        return fail(format!("{rolled:?} reports wrong counts, it made {made} events and kept {kept:?}"));
     }
     Ok(())
 }
@@ -279,7 +278,7 @@ fn roll_back(
 /// Checks that every page of differences contains what a rollback would change.
 fn differences(history: &[Operation], points: &PointCheck, states: &[KeyValueModel]) -> CheckResult {
     for operation in history {
-        let (OperationInput::Diff(input), OperationOutcome::Page { index, page, living }) =
+        let (OperationInput::Diff(input), OperationOutcome::Page { index, page }) =
             (&operation.input, &operation.outcome)
         else {
             continue;
@@ -294,29 +293,35 @@ fn differences(history: &[Operation], points: &PointCheck, states: &[KeyValueMod
         if !points.at(*index).points.iter().any(|point| point.revision == page.from && is_compared(point)) {
             return fail(format!("{operation:?} does not match its rollback point"));
         }
-        let living = living.iter().copied().collect();
         let (then, now) = (state(states, page.from)?, state(states, page.to)?);
-        let mut expected = difference(then, now, &input.range, &living);
-        expected.retain(|it| start.as_ref().is_none_or(|start| Some(&it.key) > start.after.as_ref()));
-        expected.retain(|it| end.as_ref().is_none_or(|end| Some(&it.key) <= end.after.as_ref()));
+        let (mut expected, mut kept) = difference(then, now, &input.range);
+        let is_on_page = |key: &Bytes| {
+            start.as_ref().is_none_or(|start| Some(key) > start.after.as_ref())
+                && end.as_ref().is_none_or(|end| Some(key) <= end.after.as_ref())
+        };
+        expected.retain(|it| is_on_page(&it.key));
+        kept.retain(|it| is_on_page(&it.key));
         let many = |of: fn(&KeyChange) -> bool| expected.iter().filter(|it| of(it)).count() as u64;
         let counts = DiffCounts {
             created: many(|it| it.old.is_none()),
             changed: many(|it| it.old.is_some() && it.new.is_some()),
             deleted: many(|it| it.new.is_none()),
             compared: page.counts.compared,
+            kept: count(&kept),
         };
         if input.count_only {
             expected.clear();
+            kept.clear();
         }
         let fits = input.limit == 0 || counts.differing() <= input.limit;
         let without_author = |it: &KeyChange| KeyChange { revision: 0, by: None, ..it.clone() };
         if !page.changes.iter().map(without_author).eq(expected.iter().cloned())
+            || page.kept != kept
             || page.counts != counts
             || counts.compared < counts.differing()
             || !fits
         {
-            return fail(format!("{operation:?}: expected {expected:?}, {counts:?}"));
+            return fail(format!("{operation:?}: expected {expected:?}, {kept:?}, {counts:?}"));
         }
     }
     Ok(())
@@ -429,9 +434,7 @@ impl Deletes {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
-    use raft_kv_types::{DeleteRequest, PutRequest, PutResponse, RangeRequest, RollbackResult};
+    use raft_kv_types::{DeleteRequest, KeptCounts, PutRequest, PutResponse, RangeRequest, RollbackResult};
 
     use super::*;
 
@@ -504,7 +507,7 @@ mod tests {
             model.command(&Command::Put(put), change.revision).unwrap();
             states.push(model.clone());
         }
-        let mut events = model.roll_back(&states[1], &KeyRange::all(), &BTreeSet::new(), 4);
+        let (mut events, _) = model.roll_back(&states[1], &KeyRange::all(), 4);
         if lost {
             events[0].kv.value = "b".into();
         }
@@ -516,7 +519,7 @@ mod tests {
         let operation = Operation { invoked: MS(9), returned: Some(MS(30)), input, outcome };
         let (a, b) =
             (put("a", (0, Some(5)), super::tests::done(2)), put("b", (6, Some(8)), super::tests::done(3)));
-        let rolled = RollbackRecord { index: 9, change, done, living: BTreeSet::new() };
+        let rolled = RollbackRecord { index: 9, change, done };
         let mut points = PointCheck::default();
         points.rolled.push(rolled);
         super::check(&[a, b, operation], &changes, &points, &UndoCheck::default())
@@ -524,11 +527,14 @@ mod tests {
 
     #[test]
     fn rollback_must_restore_old_values() {
-        let done = RollbackResult { to: 2, revision: 4, compared: 1, events: 1, undo: Some("u".into()) };
+        let (kept, undo) = (KeptCounts::default(), Some("u".into()));
+        let done = RollbackResult { to: 2, revision: 4, compared: 1, events: 1, kept, undo };
         rolled_back(done.clone(), false).unwrap();
         assert!(rolled_back(done.clone(), true).is_err(), "another value was restored");
         let miscounted = RollbackResult { compared: 2, events: 2, ..done.clone() };
         assert!(rolled_back(miscounted, false).is_err(), "another number of events was reported");
+        let kept = RollbackResult { compared: 2, kept: KeptCounts { leased: 1, ..kept }, ..done.clone() };
+        assert!(rolled_back(kept, false).is_err(), "another number of kept keys was reported");
         assert!(
             rolled_back(RollbackResult { to: 3, ..done }, false).is_err(),
             "another revision was restored"

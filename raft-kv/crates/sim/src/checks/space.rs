@@ -2,7 +2,8 @@
 //! change of keys. It checks that:
 //!
 //! - no command raises the size of the live keys above the quota
-//! - no command that needs no space is rejected for lack of space
+//! - no command that needs no space is rejected for lack of space; the keys that report dead workers and
+//!   change the leading manager need none
 //! - no command takes space while the disk space of a voter is low
 //! - no write raises the bytes or keys of a prefix above its limits, and no put within them is rejected
 //!
@@ -195,7 +196,8 @@ impl SpaceCheck {
             return violation(CHECK, detail);
         }
         let Some(quota) = self.quota else { return Ok(()) };
-        let grown = made.is_some() && self.live > before && self.live > quota;
+        let grown =
+            made.is_some() && (takes_space(command) || rolls_up) && self.live > before && self.live > quota;
         let leased = matches!(command, Command::LeaseGrant { .. }) && self.live >= quota;
         if grown || leased {
             let detail = format!(
@@ -323,7 +325,9 @@ fn exceeds(limits: &TenantLimits, before: [u64; 2], after: [u64; 2]) -> bool {
 fn takes_space(command: &Command) -> bool {
     fn puts(request: &Txn) -> bool {
         request.success.iter().chain(&request.failure).any(|op| match op {
-            TxnOp::Put(_) => true,
+            TxnOp::Put(put) => {
+                !matches!(put.key.strip_prefix(b"_rk/"), Some([b'f' | b'k' | b'q' | b'w' | b'a' | b'e', ..]))
+            }
             TxnOp::Txn(nested) => puts(nested),
             _ => false,
         })

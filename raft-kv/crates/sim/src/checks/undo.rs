@@ -1,14 +1,14 @@
-//! Undo. It must restore the values before its revision and change nothing else. It must never overwrite
-//! a later change that its request does not allow it to.
+//! Undo. It must restore a user's data as it was before its revision, and change nothing else. It must never
+//! overwrite a later change that its request does not allow it to.
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
 use raft_kv_store::{Command, CommandResponse, Proposal, ProposalResult};
 use raft_kv_types::error::Rejection;
-use raft_kv_types::{Event, EventKind, KeyValue, RequestId, Revision, UndoRequest};
+use raft_kv_types::{Event, EventKind, KeyValue, RequestId, Revision, StateClass, UndoRequest};
 
 use super::changes::ChangeHistory;
+use super::model::{class, differ};
 use super::{CheckResult, violation};
 
 const CHECK: &str = "undo";
@@ -24,10 +24,6 @@ pub struct UndoCheck {
 
 fn version_after(event: &Event) -> Option<&KeyValue> {
     (event.kind == EventKind::Put).then_some(&event.kv)
-}
-
-fn value(version: Option<&KeyValue>) -> Option<&Bytes> {
-    version.map(|version| &version.value)
 }
 
 impl UndoCheck {
@@ -68,29 +64,37 @@ fn check(request: &UndoRequest, outcome: &ProposalResult, changes: &ChangeHistor
         Ok(_) => return fail("its revision has another number of changes"),
         Err(_) => return Ok(()),
     };
-    let (mut has_later_changes, mut restored) = (false, 0);
+    let (mut has_later_changes, mut has_kept_keys, mut restored) = (false, false, 0);
     for undone in events_of(request.revision).iter().filter(|event| request.range.contains(&event.kv.key)) {
         let of_key = |event: &&Event| event.kv.key == undone.kv.key;
         let last =
             (request.revision..=before).rev().find_map(|revision| events_of(revision).iter().find(of_key));
         let Some(last) = last else { return fail("it precedes the revision that it undoes") };
+        let (then, now) = (undone.prev.as_ref(), version_after(last));
+        match class(&undone.kv.key, [then, now]) {
+            _ if !differ(then, now) => continue,
+            StateClass::UserData => {}
+            StateClass::Desired => return fail("it must be rejected, because it changed objects"),
+            _ => {
+                has_kept_keys = true;
+                continue;
+            }
+        }
         let is_later = last.kv.mod_revision > request.revision.max(request.overwrite_until);
         has_later_changes |= is_later;
         if outcome.result.is_err() {
             continue;
         }
-        let written = made.iter().find(of_key);
-        restored += usize::from(written.is_some());
-        if value(version_after(written.unwrap_or(last))) != value(undone.prev.as_ref()) {
+        if made.iter().find(of_key).is_none_or(|written| differ(version_after(written), then)) {
             return fail(&format!("{undone:?} was not reverted"));
         }
-        let lease = written.map_or(0, |written| written.kv.lease);
-        if lease != 0 && undone.prev.as_ref().is_none_or(|prev| prev.lease != lease) {
-            return fail(&format!("{written:?} has another lease than before"));
-        }
-        if written.is_some() && is_later && value(version_after(last)) != value(version_after(undone)) {
+        restored += 1;
+        if is_later && differ(now, version_after(undone)) {
             return fail(&format!("it has overwritten {last:?}"));
         }
+    }
+    if outcome.result.is_ok() && restored == 0 && has_kept_keys {
+        return fail("it must be rejected, because it can restore nothing");
     }
     if restored != made.len() {
         return fail(&format!("it made {made:?}, which includes other keys"));
@@ -107,12 +111,18 @@ mod tests {
 
     /// Revisions 2 to 4 write `a`. Revision 5 undoes one of them and writes `value`.
     fn check_undo(request: UndoRequest, value: &'static str) -> CheckResult {
+        check_undo_with_lease(request, value, 0)
+    }
+
+    /// The same, and the version of revision `leased` has a lease.
+    fn check_undo_with_lease(request: UndoRequest, value: &'static str, leased: Revision) -> CheckResult {
         let (mut changes, mut prev) = (ChangeHistory::default(), None);
         for revision in 2..=5 {
             let mut change = change(revision, &["a"]);
             if revision == 5 {
                 change.events[0].kv.value = value.into();
             }
+            change.events[0].kv.lease = i64::from(revision == leased);
             change.events[0].prev = prev.replace(change.events[0].kv.clone());
             changes.made(&change, Duration::ZERO).unwrap();
         }
@@ -126,5 +136,7 @@ mod tests {
         check_undo(UndoRequest::new(3).overwrite_until(4), "a2").unwrap();
         assert!(check_undo(UndoRequest::new(4), "a2").is_err(), "another value");
         assert!(check_undo(UndoRequest::new(3), "a2").is_err(), "a later change is lost");
+        assert!(check_undo_with_lease(UndoRequest::new(4), "a3", 3).is_err(), "a key outlives its lease");
+        assert!(check_undo_with_lease(UndoRequest::new(4), "a3", 4).is_err(), "a holder loses its key");
     }
 }

@@ -63,9 +63,9 @@ pub async fn manager(env: ProgramEnv, record: Record) {
         }
     });
     let leadership = env.leadership();
-    let duties = run_while_leader(env.leadership(), env.store(), env.clock(), |duty| {
+    let duties = run_while_leader(env.leadership(), env.store(), env.clock(), "scheduler", |duty| {
         let (orchestrator, leadership, record) =
-            (orchestrator.fenced(duty.fence), leadership.clone(), record.clone());
+            (orchestrator.fenced(duty.fence.clone()), leadership.clone(), record.clone());
         async move {
             let still_leads = move || {
                 let now = *leadership.borrow();
@@ -77,8 +77,8 @@ pub async fn manager(env: ProgramEnv, record: Record) {
             tokio::select! {
                 biased;
                 _ = monitor_nodes(orchestrator.clone(), settings()) => {}
-                _ = place_tasks(&orchestrator, duty, &still_leads) => {}
-                _ = sign(&orchestrator, duty, &still_leads) => {}
+                _ = place_tasks(&orchestrator, &duty, &still_leads) => {}
+                _ = sign(&orchestrator, &duty, &still_leads) => {}
             }
         }
     });
@@ -88,9 +88,10 @@ pub async fn manager(env: ProgramEnv, record: Record) {
 // ---- the leader ----
 
 /// Keeps one running task for each slot of each service.
-async fn place_tasks(orch: &Orch, duty: LeaderContext, still_leads: impl Fn()) -> Result<(), Error> {
-    let queue =
-        |name, prefix: &'static str| Queue::new(orch.store().clone(), name, prefix).fenced(duty.fence);
+async fn place_tasks(orch: &Orch, duty: &LeaderContext, still_leads: impl Fn()) -> Result<(), Error> {
+    let queue = |name, prefix: &'static str| {
+        Queue::new(orch.store().clone(), name, prefix).fenced(duty.fence.clone())
+    };
     let (mut services, mut statuses, mut nodes) =
         (queue("services", "_rk/o/service/"), queue("statuses", "_rk/s/"), queue("nodes", "_rk/w/"));
     let mut looks = 0;
@@ -128,7 +129,7 @@ async fn place_tasks(orch: &Orch, duty: LeaderContext, still_leads: impl Fn()) -
 }
 
 /// Writes its term repeatedly.
-async fn sign(orch: &Orch, duty: LeaderContext, still_leads: impl Fn()) -> Result<(), Error> {
+async fn sign(orch: &Orch, duty: &LeaderContext, still_leads: impl Fn()) -> Result<(), Error> {
     let leader = ObjectKey { kind: "leader".into(), id: "1".into() };
     if orch.object(&leader).await?.is_none() {
         match orch.create(Object::new(leader.clone(), "1", "0")).await {

@@ -91,7 +91,7 @@ impl KeyValueModel {
         events: &mut Vec<Event>,
     ) -> DeleteResponse {
         let goes =
-            |kv: &&KeyValue| request.range.is_single() || class(&kv.key, [Some(kv)]) != StateClass::Control;
+            |kv: &&KeyValue| request.range.is_single() || class(&kv.key, [Some(*kv)]) != StateClass::Control;
         let prevs: Vec<KeyValue> = self.within(&request.range).filter(goes).cloned().collect();
         events.extend(prevs.iter().filter_map(|prev| self.remove(&prev.key, revision)));
         let deleted = prevs.len() as i64;

@@ -39,6 +39,7 @@ use raft_kv_replica::replica::{Replica, ReplicaIdentity, ReplicaInput};
 use raft_kv_replica::request::{NodeRequest, NodeResponse};
 use raft_kv_replica::wire::PeerFrame;
 use raft_kv_rocks::state::StateDb;
+use raft_kv_store::archive::Journal;
 use raft_kv_store::{StateStore, StateView, Tenants};
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::{Leadership, LeaseId, NodeId, Revision, SpaceStatus, StaleDirectory};
@@ -76,6 +77,7 @@ pub struct NodeRuntime {
     waiting_reads: WaitingReads,
     inbox_bytes: Arc<AtomicUsize>,
     state: StateDb,
+    journal: Journal,
     watches: Arc<WatchRegistry>,
     leadership: watch::Receiver<Leadership>,
     ended: watch::Receiver<Option<Error>>,
@@ -125,7 +127,7 @@ impl NodeRuntime {
         let incoming = Arc::new(IncomingSnapshot::new(&folder)?);
         let checkpoints = snapshots::CheckpointStore::new(&folder)?;
         let applier = Applier::open(state.clone(), identity.me, identity.boot)?;
-        let start = applier.start()?;
+        let (start, journal) = (applier.start()?, applier.journal().clone());
         if let Some(members) = &start.members {
             transport.members(members);
         }
@@ -205,6 +207,7 @@ impl NodeRuntime {
             waiting_reads: WaitingReads::default(),
             inbox_bytes,
             state,
+            journal,
             watches,
             leadership,
             ended,
@@ -288,6 +291,11 @@ impl NodeRuntime {
             Some(Err(failed)) => Err(Error::Stopped(failed.to_string())),
             None => Ok(None),
         }
+    }
+
+    /// The recent changes that archivers need besides those of keys.
+    pub fn journal(&self) -> &Journal {
+        &self.journal
     }
 
     /// The store of the state machine.

@@ -313,7 +313,7 @@ impl Service {
             return Err(AuthRejection::NotEnabled.into());
         }
         let password_revision = user.as_ref().map_or(0, |user| user.password_revision);
-        let hash = self.decrypt_password_hash(&name, user.and_then(|user| user.password))?;
+        let hash = self.decrypt_password_hash(&name, user.and_then(|user| user.usable_password()))?;
         let is_correct = move || {
             let known = hash.is_some();
             let hash = hash.as_deref().unwrap_or(DUMMY_PASSWORD_HASH);

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use raft_kv_store::archive::Journal;
 use raft_kv_store::{ApplyProgress, LeaseChange, ProposalResult, StateMachine, StateStore, Tenants};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{
@@ -82,6 +83,7 @@ pub struct Applier<S: StateStore> {
     me: NodeId,
     boot: u64,
     step_keys: usize,
+    journal: Journal,
 }
 
 /// Committed entries that are being applied.
@@ -101,9 +103,16 @@ impl ApplyInProgress {
 impl<S: StateStore> Applier<S> {
     /// Opens the state in `store`, which may be empty if the member has just joined.
     pub fn open(store: S, me: NodeId, boot: u64) -> Result<Self, StorageFailure> {
-        let machine = StateMachine::open(store.clone())?.map(|machine| machine.with_clients(me, boot));
+        let journal = Journal::default();
+        let machine = StateMachine::open(store.clone())?
+            .map(|machine| machine.with_clients(me, boot).with_journal(journal.clone()));
         let space_low = machine.is_some() && store.view(raft_kv_store::read::is_space_low)?;
-        Ok(Self { store, machine, space_low, me, boot, step_keys: ROLLBACK_STEP_KEYS })
+        Ok(Self { store, machine, space_low, me, boot, step_keys: ROLLBACK_STEP_KEYS, journal })
+    }
+
+    /// The recent changes that archivers need besides those of keys.
+    pub fn journal(&self) -> &Journal {
+        &self.journal
     }
 
     /// Sets how many keys one step of a rollback looks at. All members of a cluster must have the
@@ -260,8 +269,12 @@ impl<S: StateStore> Applier<S> {
     /// Opens the state again after a received snapshot that ends at `meta` has replaced it.
     pub fn installed(&mut self, meta: &SnapshotMeta) -> Result<ApplyReport, StorageFailure> {
         let machine = StateMachine::open(self.store.clone())?;
-        self.machine =
-            machine.map(|machine| machine.with_steps(self.step_keys).with_clients(self.me, self.boot));
+        self.machine = machine.map(|machine| {
+            machine
+                .with_steps(self.step_keys)
+                .with_clients(self.me, self.boot)
+                .with_journal(self.journal.clone())
+        });
         self.space_low = self.store.view(raft_kv_store::read::is_space_low)?;
         let at = self.applied();
         if at.index != meta.index || at.term != meta.term {

@@ -11,6 +11,7 @@
 //! | `trust` | roots, nodes, join tokens and data keys |
 //! | `members` | the members' records, the cluster version, and how a cluster begins |
 //! | `quota` | the quota, tenants and alarms |
+//! | [`archive`] | what an archive holds besides keys, and how a state is rebuilt from it |
 //! | [`tables`] | the ordered store below all this, and the format of its records |
 //! | `bench` | a state machine in memory, for tests |
 //! | [`limits`], [`mod@mutation`] | this crate's limits and deliberate bugs |
@@ -30,6 +31,7 @@
 //! Clocks, randomness, the order of hashes, threads, Raft's messages, the network, and RocksDB.
 
 mod apply;
+pub mod archive;
 pub mod auth;
 #[cfg(any(test, feature = "test-hooks"))]
 pub mod bench;

@@ -186,6 +186,9 @@ pub const MAX_DIFF_PAGE_BYTES: usize = 1024 * 1024;
 /// The highest revision that the store can be raised to. It leaves as many revisions above it for
 /// later writes.
 pub const MAX_RAISED_REVISION: i64 = 1 << 62;
+/// Maximum size of the recent changes of leases, nodes, users and settings that a member keeps in memory for
+/// archivers, in bytes. An archiver that is further behind gets all these records instead.
+pub const MAX_JOURNAL_BYTES: usize = 16 * 1024 * 1024;
 
 // The Raft log and its clock
 

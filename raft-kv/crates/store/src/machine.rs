@@ -14,12 +14,15 @@ use raft_kv_types::{
 
 use crate::apply::batch::{AppliedState, ApplyBatch};
 use crate::apply::{MultiBatchEntry, apply_entry, apply_step};
+use crate::archive::journal::Journal;
+use crate::archive::records::{Position, RecordChanges};
 use crate::history::compact;
 use crate::history::compact::CompactionProgress;
+use crate::lease::LeaseChange;
 use crate::limits::{APPLY_BATCH_RECORDS, DEFAULT_QUOTA_BYTES, ROLLBACK_STEP_KEYS, VALUE_READ_BYTES};
 use crate::members::cluster_version;
 use crate::quota::live_usage::LiveUsage;
-use crate::tables::format::{member_key, meta};
+use crate::tables::format::{lease_key, member_key, meta};
 use crate::{ApplyOutput, Genesis, StateBatch, StateStore, StateView, Table, Tenants, read, trust};
 
 /// The state machine on top of its store.
@@ -38,6 +41,7 @@ pub struct StateMachine<S: StateStore> {
     /// Whether there may be old versions to remove. If not, [`collect`](Self::collect) does not
     /// search for them.
     garbage: bool,
+    journal: Option<Journal>,
 }
 
 impl<S: StateStore> StateMachine<S> {
@@ -97,6 +101,7 @@ impl<S: StateStore> StateMachine<S> {
             step_keys: ROLLBACK_STEP_KEYS,
             clients: None,
             garbage: true,
+            journal: None,
         }))
     }
 
@@ -114,6 +119,14 @@ impl<S: StateStore> StateMachine<S> {
     #[must_use]
     pub fn with_clients(mut self, member: NodeId, boot: u64) -> Self {
         self.clients = Some((member, boot));
+        self
+    }
+
+    /// Records the changes of archived records in `journal`, which begins again.
+    #[must_use]
+    pub fn with_journal(mut self, journal: Journal) -> Self {
+        journal.reset(self.state.applied.index);
+        self.journal = Some(journal);
         self
     }
 
@@ -221,7 +234,10 @@ impl<S: StateStore> StateMachine<S> {
         prepared: PreparedBatch,
         all: &mut ApplyOutput,
     ) -> Result<(), StorageFailure> {
-        let PreparedBatch { writes, state, revoked, output } = prepared;
+        let PreparedBatch { writes, state, revoked, output, records } = prepared;
+        if let Some(journal) = &self.journal {
+            journal.extend(records, state.applied.index);
+        }
         self.store.write(writes)?;
         if revoked && !crate::mutation!(SkipRevocationFlush) {
             // After a restart, a member decides by its stored state which nodes to accept until it
@@ -277,24 +293,25 @@ impl<S: StateStore> StateMachine<S> {
         entries: &mut dyn Iterator<Item = CommittedEntry>,
     ) -> Result<(PreparedBatch, Option<MultiBatchEntry>), StorageFailure> {
         let mut batch = self.new_batch(view);
-        let mut multi_batch = None;
+        let (mut multi_batch, mut records) = (None, Vec::new());
         let (mut index, mut term) = (self.state.applied.index, self.state.applied.term);
         for entry in entries {
             assert_eq!(entry.index, index + 1, "entries directly follow the applied index");
             assert!(entry.term >= term, "terms never decrease along the log");
-            let place = (entry.index, entry.term);
+            let (place, leases) = ((entry.index, entry.term), batch.output.leases.len());
             multi_batch = apply_entry(&mut batch, entry)?;
             if multi_batch.is_some() {
                 break;
             }
             batch.write_log();
             (index, term) = place;
+            records.extend(record_changes(&mut batch, index, leases)?);
             // A long value counts like several records.
             if batch.overlay.len() + batch.value_bytes / VALUE_READ_BYTES >= APPLY_BATCH_RECORDS {
                 break;
             }
         }
-        Ok((PreparedBatch::of(batch, index, term), multi_batch))
+        Ok((PreparedBatch { records, ..PreparedBatch::of(batch, index, term) }, multi_batch))
     }
 
     /// Executes the next step of an entry that needs its own batches.
@@ -304,10 +321,35 @@ impl<S: StateStore> StateMachine<S> {
             None => EntryStep::More(batch.into_writes()),
             Some(outcome) => {
                 batch.output.outcomes.push(outcome);
-                EntryStep::Last(Box::new(PreparedBatch::of(batch, multi_batch.index, multi_batch.term)))
+                let records = Vec::from_iter(record_changes(&mut batch, multi_batch.index, 0)?);
+                let prepared = PreparedBatch::of(batch, multi_batch.index, multi_batch.term);
+                EntryStep::Last(Box::new(PreparedBatch { records, ..prepared }))
             }
         })
     }
+}
+
+/// The archived records that the entry `index` has changed, if any. Earlier entries of the batch have made
+/// the first `leases` changes of leases.
+fn record_changes(
+    batch: &mut ApplyBatch,
+    index: Index,
+    leases: usize,
+) -> Result<Option<RecordChanges>, StorageFailure> {
+    let mut places = batch.overlay.take_archived();
+    for LeaseChange::Granted { id, .. } | LeaseChange::Ended { id } in &batch.output.leases[leases..] {
+        places.push((Table::Lease, lease_key(*id)));
+    }
+    if places.is_empty() {
+        return Ok(None);
+    }
+    let with_value = |place: (Table, Bytes)| batch.view().get(place.0, &place.1).map(|value| (place, value));
+    Ok(Some(RecordChanges {
+        position: Position { revision: batch.revision, index },
+        time: batch.authors.time().unwrap_or_default(),
+        is_complete: false,
+        writes: places.into_iter().map(with_value).collect::<Result<_, _>>()?,
+    }))
 }
 
 /// Entries that are being applied batch by batch.
@@ -352,6 +394,8 @@ pub(crate) struct PreparedBatch {
     pub(crate) writes: StateBatch,
     pub(crate) state: AppliedState,
     revoked: bool,
+    /// For the journal.
+    records: Vec<RecordChanges>,
     output: ApplyOutput,
 }
 
@@ -378,6 +422,7 @@ impl PreparedBatch {
         Self {
             state,
             revoked: batch.revoked,
+            records: Vec::new(),
             output: std::mem::take(&mut batch.output),
             writes: batch.into_writes(),
         }

@@ -141,6 +141,14 @@ raft_kv_types::mutations! {
     RestoreForgetsRevocations,
     /// A restored cluster continues at the revision of the backup.
     RestoreKeepsRevision,
+    /// Roots, nodes, tokens and users are not archived.
+    ArchiveOmitsSecurity,
+    /// An archiver gets only the changes that a member still knows, although it needs earlier ones.
+    JournalHidesLoss,
+    /// An archived key is restored without its lease if the archive does not know that.
+    ReplayDropsLease,
+    /// A restore to an earlier time undoes the revocations that it reports as kept.
+    RestoreUndoesRevocations,
     /// Compaction removes changes that a feed has not acknowledged.
     CompactIgnoresFeeds,
     /// The reader of a removed feed moves the position of a new feed with the same name.

@@ -10,6 +10,7 @@ use bytes::{Bytes, BytesMut};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::StorageFailure;
 
+use crate::archive::records::is_archived;
 use crate::tables::format::MAX_INLINE_BYTES;
 use crate::tables::{Pairs, StateBatch, StateView, Table, with_changes};
 
@@ -26,6 +27,8 @@ pub struct Overlay<'a> {
     undo: Vec<(Table, Bytes, Option<Option<Bytes>>)>,
     /// Where records are encoded, so that each one needs a single allocation.
     buffer: BytesMut,
+    /// The archived records that were written since they were last [taken](Self::take_archived).
+    archived: Vec<(Table, Bytes)>,
 }
 
 impl<'a> Overlay<'a> {
@@ -36,6 +39,7 @@ impl<'a> Overlay<'a> {
             pending: Default::default(),
             undo: Vec::new(),
             buffer: BytesMut::with_capacity(RECORD_BYTES),
+            archived: Vec::new(),
         }
     }
 
@@ -57,6 +61,10 @@ impl<'a> Overlay<'a> {
 
     /// Sets a value, or removes the key for `None`.
     pub fn write(&mut self, table: Table, key: Bytes, value: Option<Bytes>) {
+        // Each put changes the record of its lease, although only a grant and an end are news.
+        if table != Table::Lease && is_archived(table, &key) {
+            self.archived.push((table, key.clone()));
+        }
         let before = self.pending[table as usize].insert(key.clone(), value);
         self.undo.push((table, key, before));
     }
@@ -71,6 +79,11 @@ impl<'a> Overlay<'a> {
     /// Removes a record.
     pub fn remove(&mut self, table: Table, key: impl Into<Bytes>) {
         self.write(table, key.into(), None);
+    }
+
+    /// The archived records except leases that were written since the last call, even if that was reverted.
+    pub fn take_archived(&mut self) -> Vec<(Table, Bytes)> {
+        std::mem::take(&mut self.archived)
     }
 
     /// The number of pending writes.

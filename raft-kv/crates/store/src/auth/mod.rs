@@ -19,4 +19,4 @@ pub use change::{change, validate};
 pub(crate) use key_range_set::KeyRangeSet;
 pub use query::query;
 pub use records::{AuthStatus, UserRecord, status, user};
-pub(crate) use records::{status_key, user_key, users};
+pub(crate) use records::{names, role, status_key, user_key, users};

@@ -47,7 +47,7 @@ impl Default for AuthStatus {
 #[derive(Clone, PartialEq, Eq)]
 pub struct UserRecord {
     /// The sealed bcrypt hash of the password. `None` for a user that authenticates only by
-    /// certificate.
+    /// certificate, and empty if a restore has removed it.
     pub password: Option<SealedSecret>,
     /// The revision of users and roles that added the user. A user who was deleted and added again
     /// is another one.
@@ -61,6 +61,16 @@ pub struct UserRecord {
 wire_struct!(UserRecord { password, created, password_revision, roles });
 
 impl UserRecord {
+    /// The hash that a login is checked against, if there is one.
+    pub fn usable_password(&self) -> Option<SealedSecret> {
+        self.password.clone().filter(|hash| !hash.0.is_empty())
+    }
+
+    /// The same user, who can't log in until a password is set.
+    pub(crate) fn without_password(self) -> Self {
+        Self { password: self.password.map(|_| SealedSecret::default()), ..self }
+    }
+
     /// Whether the user has all permissions.
     pub fn is_root(&self) -> bool {
         self.roles.iter().any(|role| role == ROOT)

@@ -34,6 +34,11 @@ impl EntryAuthors {
         self.known.clear();
     }
 
+    /// The time of the last entry that has one.
+    pub fn time(&self) -> Option<i64> {
+        self.time
+    }
+
     /// Makes the sender of `proposal` the author of the next revisions. `read_node` returns the record of a
     /// node.
     pub fn identify(

@@ -36,7 +36,7 @@ pub struct RestoreOptions {
     pub node: CertifiedNode,
     /// The new key that signs users' tokens. Tokens of the original cluster become invalid.
     pub token_key: SealedSecret,
-    /// Join tokens with their IDs. Those of the original cluster are removed.
+    /// Join tokens with their IDs. Those for members of the original cluster are removed.
     pub tokens: Vec<(String, TokenRecord)>,
     /// A new root and data key if the secrets in the copy cannot be decrypted; otherwise `None`.
     pub fresh: Option<(CertificateAuthority, DataKeyId)>,

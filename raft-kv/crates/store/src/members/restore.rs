@@ -1,7 +1,7 @@
 //! Turns a copy of a state into the initial state of another cluster with one member.
 //!
-//! Keys, leases, users and revoked nodes are kept. Members, rollback points, alarms and join tokens
-//! are removed. The revision and the term are raised above everything that the original cluster may
+//! Keys, leases, users and revoked nodes are kept. Members, rollback points, alarms and the tokens
+//! of members are removed. The revision and the term are raised above everything that the original cluster may
 //! have used. As in [`raise`](crate::history::raise_revision), the history is discarded, so clients that
 //! continue from an older revision are told that it was compacted and start again. The new cluster
 //! must never accept a node that the copy had revoked, nor a member of the original cluster.
@@ -9,9 +9,7 @@
 use std::collections::BTreeSet;
 
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{
-    ClusterId, ConfState, Event, EventKind, NodeId, Placements, Revision, RevisionEvents, SnapshotMeta,
-};
+use raft_kv_types::{ClusterId, ConfState, NodeId, Placements, Revision, SnapshotMeta};
 
 use super::genesis::RestoreOptions;
 use super::{changes, epoch, runs};
@@ -24,7 +22,7 @@ use crate::machine::PreparedBatch;
 use crate::quota::{active_alarms, alarm};
 use crate::tables::format::{load_meta, member_key, members_end, meta};
 use crate::tables::{STORE, StateStore, Table};
-use crate::{ApplyOutput, StateMachine, auth, mutation, read, trust};
+use crate::{StateMachine, auth, mutation, read, trust};
 
 /// How many terms the original cluster may have used after the copy was made. The fencing tokens of
 /// the new cluster must be higher.
@@ -43,66 +41,6 @@ pub struct RestoreResult {
     pub before: Revision,
     /// The cluster that the copy came from.
     pub predecessor: ClusterId,
-}
-
-/// An error for archived changes that do not follow the state or do not reproduce it. They must be
-/// damaged.
-fn unusable_change(why: impl Into<String>) -> ApplyError {
-    ApplyError::Storage(StorageFailure::damaged("changes", why))
-}
-
-impl<S: StateStore> StateMachine<S> {
-    /// Applies the next revision again from its events, as watchers received them. Afterwards the
-    /// keys equal those at that revision, except that a key without an existing lease is not
-    /// attached to one. Nothing is flushed.
-    ///
-    /// # Errors
-    /// [`StorageFailure`] if it is not the next revision or the result would differ from the
-    /// original one.
-    pub fn replay(&mut self, change: &RevisionEvents) -> Result<(), StorageFailure> {
-        let prepared = self.store.view(|view| {
-            let redone = split_rejection((|| {
-                let mut batch = self.new_batch(view);
-                if points::has_partial_entry(view)?
-                    || change.revision != batch.next()
-                    || change.events.is_empty()
-                {
-                    return Err(unusable_change(format!(
-                        "revision {} does not follow revision {}",
-                        change.revision, batch.revision
-                    )));
-                }
-                for event in &change.events {
-                    replay_event(&mut batch, event)?;
-                }
-                batch.seal();
-                Ok(PreparedBatch::of(batch, self.state.applied.index, self.state.applied.term))
-            })())?;
-            Ok::<_, StorageFailure>(redone.expect("no command is executed that could be rejected"))
-        })?;
-        self.write_batch(prepared, &mut ApplyOutput::default())
-    }
-}
-
-fn replay_event(batch: &mut ApplyBatch, event: &Event) -> Result<(), ApplyError> {
-    let Event { kind, kv, .. } = event;
-    let before = batch.live(&kv.key)?;
-    match (kind, before) {
-        (EventKind::Delete, Some(before)) => {
-            batch.delete(kv.key.clone(), before)?;
-            Ok(())
-        }
-        (EventKind::Delete, None) => Err(unusable_change("a deleted key does not exist")),
-        (EventKind::Put, before) => {
-            let lease = if read::lease(batch.view(), kv.lease)?.is_some() { kv.lease } else { 0 };
-            batch.put(kv.key.clone(), kv.value.clone(), lease, before)?;
-            let made = batch.live(&kv.key)?.map(|now| (now.create_revision, now.mod_revision, now.version));
-            match made == Some((kv.create_revision, kv.mod_revision, kv.version)) {
-                true => Ok(()),
-                false => Err(unusable_change("the revisions of a key would differ from the original ones")),
-            }
-        }
-    }
 }
 
 /// Rejects a raise that is not positive or leaves too few revisions.
@@ -198,9 +136,8 @@ fn users(batch: &mut ApplyBatch, plan: &RestoreOptions) -> Result<(), StorageFai
         status.token_key = plan.token_key.clone();
     }
     if plan.fresh.is_some() {
-        for (name, mut record) in auth::users(batch.view())? {
-            record.password = None;
-            batch.overlay.put(Table::Trust, auth::user_key(&name), &record);
+        for (name, record) in auth::users(batch.view())? {
+            batch.overlay.put(Table::Trust, auth::user_key(&name), &record.without_password());
         }
     }
     batch.overlay.put(Table::Trust, auth::status_key(), &status);

@@ -4,6 +4,7 @@
 //! limit. Of a rollback, only the bytes are checked, and only for users. Rates depend on time, so each member
 //! enforces them by itself, in `service/rate_limits.rs`.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -18,7 +19,7 @@ use crate::command::proposal::Origin;
 use crate::command::{Command, CommandResponse};
 use crate::history::points::growth;
 use crate::limits::{MAX_AUTH_NAME_BYTES, MAX_TENANT_PREFIX_BYTES, MAX_TENANTS, TENANT_COUNT_STEPS};
-use crate::tables::format::{VersionRecord, decode, load, meta};
+use crate::tables::format::{LeaseRecord, VersionRecord, decode, load, meta};
 use crate::tables::{StateView, Table};
 use crate::{mutation, trust};
 
@@ -96,6 +97,40 @@ fn set(
     }
     batch.overlay.put(Table::Meta, usage_key(id), &used);
     batch.prefix_usage.forget(id);
+    Ok(())
+}
+
+/// Continues with the tenants of an archive, and counts all keys of the new ones.
+pub fn replace(batch: &mut ApplyBatch, new: Tenants) -> Result<(), StorageFailure> {
+    let has = |tenants: &Tenants, id| tenants.all.iter().any(|(_, record)| record.id == id);
+    for (_, old) in batch.tenants.all.iter().filter(|(_, old)| !has(&new, old.id)) {
+        batch.overlay.remove(Table::Meta, usage_key(old.id));
+    }
+    for (tenant, TenantRecord { id, .. }) in &new.all {
+        let prefix = if let Tenant::Prefix(prefix) = tenant { Some(prefix) } else { None };
+        let known = load(batch.view(), Table::Meta, &usage_key(*id))?;
+        let mut used = known.unwrap_or(TenantUsage { uncounted: prefix.cloned(), ..TenantUsage::default() });
+        if let Some(prefix) = prefix {
+            count_more(batch.view(), prefix, &mut used, usize::MAX)?;
+        }
+        batch.overlay.put(Table::Meta, usage_key(*id), &used);
+    }
+    batch.tenants = Arc::new(new);
+    Ok(())
+}
+
+/// Counts the leases of all tenants again, after an archive has added and removed some.
+pub fn recount_leases(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
+    let mut leases = BTreeMap::<TenantId, u64>::new();
+    for pair in batch.view().scan(Table::Lease, b"", None) {
+        for id in decode::<LeaseRecord>(Table::Lease, pair?.1)?.tenants {
+            *leases.entry(id).or_default() += 1;
+        }
+    }
+    for (_, TenantRecord { id, .. }) in &batch.tenants.all {
+        let used = TenantUsage { leases: leases.remove(id).unwrap_or(0), ..usage(batch.view(), *id)? };
+        batch.overlay.put(Table::Meta, usage_key(*id), &used);
+    }
     Ok(())
 }
 

@@ -1,6 +1,7 @@
 //! Tests of the state machine: a simple reference model, the special cases of etcd, and mutations.
 
 mod alarms;
+mod archive;
 mod cluster_versions;
 mod costs;
 mod epoch;

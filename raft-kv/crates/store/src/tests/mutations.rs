@@ -125,4 +125,9 @@ fn each_mutation_of_epochs_is_detected() {
 fn each_mutation_of_restores_is_detected() {
     check(mutation::RestoreForgetsRevocations, restore::revoked_nodes_stay_revoked);
     check(mutation::RestoreKeepsRevision, restore::the_revision_goes_up_and_history_is_gone);
+    for bug in [mutation::ArchiveOmitsSecurity, mutation::JournalHidesLoss] {
+        check(bug, super::archive::a_restored_state_equals_the_original_class_by_class);
+    }
+    check(mutation::ReplayDropsLease, super::archive::a_key_keeps_a_lease_that_the_archive_does_not_know);
+    check(mutation::RestoreUndoesRevocations, super::archive::later_revocations_are_named_and_kept);
 }

@@ -104,53 +104,6 @@ pub fn the_revision_goes_up_and_history_is_gone() {
     assert_eq!(&found.kvs[0].value[..], b"new");
 }
 
-/// Applying the events of all revisions again reproduces the keys, including deletes and revisions
-/// with several keys.
-#[test]
-fn replayed_changes_reproduce_the_keys() {
-    let (mut one, mut other) = (Bench::new(), Bench::new());
-    let key = |number: u64| KeyRange::key(format!("k{}", number % 7));
-    let put = |number: u64, lease| {
-        let (key, value) = (key(number).key, bytes(&"v".repeat(usize::try_from(number % 9 * 80).unwrap())));
-        PutRequest { key, value, lease, ..PutRequest::default() }
-    };
-    one.ask(Command::LeaseGrant { id: 5, ttl: 60 }).unwrap();
-    let delete = |range| DeleteRequest { range, prev_kv: false };
-    let mut changes = Vec::new();
-    for number in 0..200 {
-        let command = match number % 9 {
-            3 => Command::Delete(delete(key(number * 5))),
-            5 => Command::Delete(delete(KeyRange::prefix("k"))),
-            7 => Command::Put(put(number, 5)),
-            8 => Command::Txn(Txn {
-                success: vec![TxnOp::Put(put(number, 0)), TxnOp::Delete(delete(key(number + 1)))],
-                ..Txn::default()
-            }),
-            _ => Command::Put(put(number * 3, 0)),
-        };
-        changes.extend(one.entries(&[vec![command]]).changes);
-    }
-    for change in &changes {
-        other.machine.replay(change).unwrap();
-    }
-    assert_eq!(one.machine.revision(), other.machine.revision());
-    let all = |bench: &Bench| {
-        let request = RangeRequest::new(KeyRange::all());
-        let mut found = bench.view(|view| read::range(view, &request)).unwrap().unwrap().1.kvs;
-        // The lease does not exist where the changes are applied again.
-        found.iter_mut().for_each(|kv| kv.lease = 0);
-        found
-    };
-    assert_eq!(all(&one), all(&other));
-    // A revision cannot be repeated, skipped or invented.
-    let last = changes.last().unwrap().clone();
-    let skipped = RevisionEvents { revision: last.revision + 2, ..last.clone() };
-    let foreign = RevisionEvents { revision: last.revision + 1, ..last.clone() };
-    for wrong in [last, skipped, foreign] {
-        assert!(other.machine.replay(&wrong).is_err(), "{wrong:?}");
-    }
-}
-
 #[test]
 fn without_the_data_keys_the_old_trust_state_is_replaced() {
     let (bench, _) = restored(before(), &plan(true));
@@ -161,6 +114,31 @@ fn without_the_data_keys_the_old_trust_state_is_replaced() {
     });
     assert_eq!((trusted.roots, sealing.active, sealing.unlock), (vec![authority(9)], 5, None));
     assert_eq!(predecessors, []);
+}
+
+#[test]
+fn only_the_tokens_of_clients_and_workers_are_kept() {
+    for (fresh, expect) in [(false, &["new", "worker"][..]), (true, &["new"])] {
+        let mut bench = Bench::new();
+        let token = TokenRecord { secret: users::sealed("s"), ..token(Role::Worker) };
+        bench.trust(TrustChange::TokenCreate { id: "worker".into(), token, now: 10 }).unwrap();
+        let tokens = restored(bench, &plan(fresh)).0.view(read::tokens).unwrap();
+        assert_eq!(tokens.iter().map(|(id, _)| id).collect::<Vec<_>>(), expect);
+    }
+}
+
+#[test]
+fn a_password_that_was_not_restored_can_be_set_again() {
+    let password = Some(PasswordHash::Sealed(users::sealed("old")));
+    let mut bench = Bench::new();
+    bench.auth_ok([AuthChange::UserAdd { name: "u".into(), password }]);
+    let (mut bench, _) = restored(bench, &plan(true));
+    let usable = |bench: &Bench| bench.view(|view| auth::user(view, "u")).unwrap().unwrap().usable_password();
+    assert_eq!(usable(&bench), None);
+    let new = SealedSecret([&SealedSecret::head(5)[..], b"new"].concat().into());
+    let password = Some(PasswordHash::Sealed(new.clone()));
+    bench.auth_ok([AuthChange::UserPassword { name: "u".into(), password }]);
+    assert_eq!(usable(&bench), Some(new));
 }
 
 #[test]

@@ -24,7 +24,7 @@ pub use records::{
 pub use restore::predecessors;
 pub(crate) use restore::restore;
 pub use rotation::{RotationAction, rotation_action};
-pub(crate) use sealing::check_key;
 #[cfg(test)]
 pub use sealing::secrets;
 pub use sealing::{DataKeyAction, seal_step, sealing};
+pub(crate) use sealing::{SEALING, check_key};

@@ -1,8 +1,8 @@
 //! The trust state of a cluster that is restored from a copy.
 //!
-//! Revoked nodes stay revoked, members of the original cluster are revoked, and its join tokens are
-//! removed. If the root is kept, clients and workers keep their certificates. These name the
-//! original cluster, which is therefore remembered for them.
+//! Revoked nodes stay revoked, members of the original cluster are revoked, and so are the tokens with
+//! which they could return. If the root is kept, clients and workers keep their join tokens and their
+//! certificates. These name the original cluster, which is therefore remembered for them.
 
 use std::collections::BTreeSet;
 
@@ -35,8 +35,10 @@ pub fn restore(
     plan: &RestoreOptions,
     gone: &BTreeSet<NodeId>,
 ) -> Result<(), StorageFailure> {
-    for (id, _) in tokens(batch.view())? {
-        batch.overlay.remove(Table::Trust, token_key(&id));
+    for (id, token) in tokens(batch.view())? {
+        if token.role == Role::Manager || plan.fresh.is_some() {
+            batch.overlay.remove(Table::Trust, token_key(&id));
+        }
     }
     for (id, token) in &plan.tokens {
         batch.overlay.put(Table::Trust, token_key(id), token);

@@ -21,7 +21,8 @@ use crate::tables::format::{load, load_meta, meta};
 use crate::tables::{StateView, Table};
 use crate::{auth, members, mutation};
 
-const SEALING: &[u8] = b"sealing";
+/// The key of the record with the numbers of the data keys.
+pub const SEALING: &[u8] = b"sealing";
 
 /// The leader's next step in a rotation of data keys.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -1,0 +1,142 @@
+//! The records that are archived although they are no keys. Their class selects them, so a new kind of
+//! record is archived without a change here.
+
+use std::collections::BTreeMap;
+
+use bytes::{Bytes, BytesMut};
+use raft_kv_types::codec::{Malformed, Reader, Wire, malformed};
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{Index, Revision, SnapshotMeta, StateClass, wire_struct};
+
+use crate::mutation;
+use crate::tables::format::{class_of, class_of_table, load_meta, meta};
+use crate::tables::{Pairs, StateView, Table};
+
+/// A place in the changes of a cluster. A revision alone is too coarse, because the records that are no
+/// keys change without one.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+pub struct Position {
+    /// The keys have the changes up to this revision.
+    pub revision: Revision,
+    /// The other records have the changes up to this log entry.
+    pub index: Index,
+}
+wire_struct!(Position { revision, index });
+
+impl Position {
+    /// The position of a state.
+    pub fn of(view: &dyn StateView) -> Result<Self, StorageFailure> {
+        let applied: SnapshotMeta = load_meta(view, meta::APPLIED)?;
+        Ok(Self { revision: load_meta(view, meta::REVISION)?, index: applied.index })
+    }
+}
+
+fn is_archived_class(class: StateClass) -> bool {
+    match class {
+        StateClass::Leased | StateClass::Membership | StateClass::Settings => true,
+        StateClass::Security => !mutation!(ArchiveOmitsSecurity),
+        // These follow from the events of keys, except for the responses that are stored for retries.
+        StateClass::UserData
+        | StateClass::Desired
+        | StateClass::Observed
+        | StateClass::Control
+        | StateClass::History => false,
+    }
+}
+
+/// Whether a record is archived as it is stored.
+#[inline]
+pub fn is_archived(table: Table, key: &[u8]) -> bool {
+    match table {
+        // It follows from the events of keys.
+        Table::Attached => false,
+        // Places in the log, which a restored cluster does not have.
+        Table::Meta if key == meta::APPLIED || key == meta::ERASE_TO => false,
+        _ => is_archived_class(class_of(table, key)),
+    }
+}
+
+impl Wire for Table {
+    fn encode(&self, out: &mut BytesMut) {
+        (*self as u8).encode(out);
+    }
+    fn decode(input: &mut Reader) -> Result<Self, Malformed> {
+        let table = Self::ALL.get(usize::from(u8::decode(input)?));
+        table.map_or_else(|| malformed("unknown table"), |table| Ok(*table))
+    }
+}
+
+/// The archived records that one log entry has changed, or all of them.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct RecordChanges {
+    /// The entry, and the revision after it.
+    pub position: Position,
+    /// The time of the entry in milliseconds since 1970; 0 if it has none.
+    pub time: i64,
+    /// Whether these are all records. Others are removed, and it is not known when each one changed.
+    pub is_complete: bool,
+    /// The new values by table and key; `None` for a record that was removed.
+    pub writes: BTreeMap<(Table, Bytes), Option<Bytes>>,
+}
+wire_struct!(RecordChanges { position, time, is_complete, writes });
+
+impl RecordChanges {
+    /// All archived records of a state.
+    pub fn complete(view: &dyn StateView) -> Result<Self, StorageFailure> {
+        let mut writes = BTreeMap::new();
+        for table in Table::ALL {
+            if table == Table::Attached || !class_of_table(table).is_none_or(is_archived_class) {
+                continue;
+            }
+            for pair in view.scan(table, b"", None) {
+                let (key, value) = pair?;
+                if is_archived(table, &key) {
+                    writes.insert((table, key), Some(value));
+                }
+            }
+        }
+        Ok(Self { position: Position::of(view)?, time: 0, is_complete: true, writes })
+    }
+}
+
+/// The archived records of a state, in memory. As a view it has no keys.
+#[derive(Clone, Debug)]
+pub struct Records(RecordChanges);
+
+impl Records {
+    /// Those of a state.
+    pub fn of(view: &dyn StateView) -> Result<Self, StorageFailure> {
+        RecordChanges::complete(view).map(Self)
+    }
+
+    /// Applies changes, unless it has them already.
+    pub fn apply(&mut self, changes: RecordChanges) {
+        if changes.position.index <= self.0.position.index {
+            return;
+        }
+        if changes.is_complete {
+            self.0.writes.clear();
+        }
+        self.0.position = changes.position;
+        for (place, value) in changes.writes {
+            match value {
+                Some(_) => self.0.writes.insert(place, value),
+                None => self.0.writes.remove(&place),
+            };
+        }
+    }
+}
+
+impl StateView for Records {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Bytes>, StorageFailure> {
+        Ok(self.0.writes.get(&(table, Bytes::copy_from_slice(key))).cloned().flatten())
+    }
+
+    fn scan<'a>(&'a self, table: Table, from: &[u8], to: Option<&[u8]>) -> Pairs<'a> {
+        let to = to.map(Bytes::copy_from_slice);
+        let rest = self.0.writes.range((table, Bytes::copy_from_slice(from))..);
+        let within =
+            rest.take_while(move |((of, key), _)| *of == table && to.as_ref().is_none_or(|to| key < to));
+        Box::new(within.filter_map(|((_, key), value)| Some(Ok((key.clone(), value.clone()?)))))
+    }
+}

@@ -31,6 +31,10 @@ raft_kv_types::mutations! {
     /// Archive files before the newest full backup are removed although they are still within the
     /// retention period.
     ArchiveForgetsChain,
+    /// An archive whose last files were removed counts as complete.
+    IgnoreShortenedArchive,
+    /// A restore to a time after the end of the backups gets their last state.
+    RestoreBeyondEnd,
     /// A member keeps a certificate that is not valid yet.
     KeepFutureCertificate,
     /// The first member of a list creates a cluster although others may have data.

@@ -1,8 +1,8 @@
-//! Incremental backups: the changes of keys since another backup, in the same file format. A
-//! restore applies them on top of the full backup, completely or up to a revision or time.
+//! Incremental backups: all changes since another backup, in the same file format. A restore applies
+//! them on top of the full backup, completely or up to a revision or time.
 //!
-//! Each file contains whole revisions and all revisions of its range. Users, leases and nodes are
-//! restored from the full backup.
+//! Each file contains whole revisions and all revisions of its range. Between them are the changes of
+//! leases, nodes, users and settings.
 
 use std::io::Read;
 use std::time::SystemTime;
@@ -11,27 +11,43 @@ use bytes::{BufMut, Bytes, BytesMut};
 use raft_kv_formats::backup::{BackupError, BackupReader};
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_net::pki::BackupKey;
+use raft_kv_store::archive::{Position, RecordChanges};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::time::to_millis;
-use raft_kv_types::{RangeRequest, Revision, RevisionEvents, WatchBatch, wire_struct};
+use raft_kv_types::{RangeRequest, Revision, RevisionEvents, SealingKeys, WatchBatch, wire_enum};
+use time::OffsetDateTime;
 
 use super::location::{Location, invalid_backup};
 use super::summary::{BackupSummary, backup_error};
 use crate::member::start_error::StartError;
+use crate::mutation;
 
 /// Larger revisions are not supported in incremental backups. Only rollbacks of very many keys
 /// create such revisions.
 const MAX_REVISION_BYTES: usize = 256 * 1024 * 1024;
 
-/// A revision as stored in a file.
+/// One item of a file.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct StoredRevision {
-    /// A time at which it existed, in milliseconds since 1970.
-    pub(crate) at: i64,
-    /// The changes of the revision.
-    pub(crate) change: RevisionEvents,
+pub(crate) enum StoredChange {
+    /// A revision, with a time at which it existed in milliseconds since 1970.
+    Revision { at: i64, events: RevisionEvents },
+    /// Changes of the records that are no keys.
+    Records(RecordChanges),
+    /// The data keys for the secrets in these records. Only in encrypted files.
+    Keys(SealingKeys),
 }
-wire_struct!(StoredRevision { at, change });
+wire_enum!(StoredChange { 1 => Revision { at, events }, 2 => Records(changes), 3 => Keys(keys) });
+
+impl StoredChange {
+    /// Encodes it with its length.
+    pub(crate) fn block(&self) -> Bytes {
+        let item = self.to_bytes();
+        let mut block = BytesMut::with_capacity(4 + item.len());
+        block.put_u32_le(u32::try_from(item.len()).expect("revisions and responses are bounded"));
+        block.put_slice(&item);
+        block.freeze()
+    }
+}
 
 /// Opens a backup of any kind.
 pub(crate) fn open_backup(
@@ -39,15 +55,6 @@ pub(crate) fn open_backup(
     key: Option<&BackupKey>,
 ) -> Result<BackupReader<Box<dyn Read>>, StartError> {
     BackupReader::new(file.open()?, key).map_err(|fault| backup_error(fault, file))
-}
-
-/// Encodes a revision with its length.
-pub(crate) fn encode_revision(kept: &StoredRevision) -> Bytes {
-    let kept = kept.to_bytes();
-    let mut block = BytesMut::with_capacity(4 + kept.len());
-    block.put_u32_le(u32::try_from(kept.len()).expect("a revision is bounded"));
-    block.put_slice(&kept);
-    block.freeze()
 }
 
 /// Joins revisions that arrive in parts.
@@ -105,52 +112,75 @@ pub(crate) fn current_revision_request() -> RangeRequest {
     RangeRequest { count_only: true, ..RangeRequest::key("raft-kv") }
 }
 
-/// Reads a whole incremental backup and passes each revision to `take`.
-///
-/// # Errors
-/// Those of [`read_all`](super::contents::read_all), and errors of `take`.
-pub(crate) fn read_changes(
-    file: &Location,
-    key: Option<&BackupKey>,
-    mut take: impl FnMut(&BackupInfo, StoredRevision) -> Result<(), StartError>,
-) -> Result<BackupSummary, StartError> {
-    let mut opener = open_backup(file, key)?;
-    let (info, encrypted) = (opener.info().clone(), opener.encrypted());
-    let damaged = |why: &str| backup_error(BackupError::Damaged { offset: 0, why: why.into() }, file);
-    if info.since == 0 {
-        return Err(invalid_backup(file, "it is a full backup, not an incremental one"));
-    }
-    let mut at = info.since;
-    while at < info.revision {
-        let Some(frame) = frame(&mut opener) else {
-            return Err(match opener.take_error() {
-                Some(fault) => backup_error(fault, file),
-                None => damaged("its content ends before its last revision"),
-            });
-        };
-        let kept =
-            StoredRevision::from_bytes(frame).map_err(|_| damaged("a revision in it can't be read"))?;
-        if kept.change.revision != at + 1 {
-            return Err(damaged("a revision is missing in it"));
-        }
-        at += 1;
-        take(&info, kept)?;
-    }
-    let totals = opener.finish().map_err(|fault| backup_error(fault, file))?;
-    Ok(BackupSummary { info, encrypted, file_bytes: totals.file, digest: totals.digest })
+/// Reads an incremental backup. The errors are those of [`read_all`](super::contents::read_all).
+pub(crate) struct ChangesReader<'a> {
+    file: &'a Location,
+    reader: BackupReader<Box<dyn Read>>,
+    /// The last revision that was read.
+    revision: Revision,
 }
 
-fn frame(opener: &mut impl Read) -> Option<Bytes> {
-    let mut len = [0; 4];
-    opener.read_exact(&mut len).ok()?;
-    let len = u32::from_le_bytes(len) as usize;
-    if len > 2 * MAX_REVISION_BYTES {
-        return None;
+impl<'a> ChangesReader<'a> {
+    pub(crate) fn open(file: &'a Location, key: Option<&BackupKey>) -> Result<Self, StartError> {
+        let reader = open_backup(file, key)?;
+        match reader.info().since {
+            0 => Err(invalid_backup(file, "it is a full backup, not an incremental one")),
+            revision => Ok(Self { file, reader, revision }),
+        }
     }
-    // Allocates no more than the file contains, whatever length it claims.
-    let mut frame = Vec::new();
-    opener.take(len as u64).read_to_end(&mut frame).ok()?;
-    (frame.len() == len).then(|| frame.into())
+
+    pub(crate) fn info(&self) -> &BackupInfo {
+        self.reader.info()
+    }
+
+    fn damaged(&mut self, why: &str) -> StartError {
+        let fault = self.reader.take_error().unwrap_or(BackupError::Damaged { offset: 0, why: why.into() });
+        backup_error(fault, self.file)
+    }
+
+    /// Reads up to `len` bytes. It allocates no more than the file contains, whatever length that claims.
+    fn read(&mut self, len: usize) -> Result<Vec<u8>, StartError> {
+        let mut bytes = Vec::new();
+        match (&mut self.reader).take(len as u64).read_to_end(&mut bytes) {
+            Ok(_) => Ok(bytes),
+            Err(_) => Err(self.damaged("its content can't be read")),
+        }
+    }
+
+    /// The next item; `None` at the end.
+    pub(crate) fn next(&mut self) -> Result<Option<StoredChange>, StartError> {
+        let len = self.read(4)?;
+        if len.is_empty() {
+            return match self.revision == self.info().revision {
+                true => Ok(None),
+                false => Err(self.damaged("its content does not end with its last revision")),
+            };
+        }
+        let len = len.try_into().map_or(0, u32::from_le_bytes) as usize;
+        let item = StoredChange::from_bytes(self.read(len.min(2 * MAX_REVISION_BYTES))?.into());
+        let item = item.map_err(|_| self.damaged("a change in it can't be read"))?;
+        if let StoredChange::Revision { events, .. } = &item {
+            self.revision += 1;
+            if events.revision != self.revision {
+                return Err(self.damaged("a revision is missing in it"));
+            }
+        }
+        Ok(Some(item))
+    }
+
+    /// Checks the end of the file, after the last item.
+    pub(crate) fn finish(self) -> Result<BackupSummary, StartError> {
+        let (info, encrypted) = (self.info().clone(), self.reader.encrypted());
+        let totals = self.reader.finish().map_err(|fault| backup_error(fault, self.file))?;
+        Ok(BackupSummary { info, encrypted, file_bytes: totals.file, digest: totals.digest })
+    }
+}
+
+/// A time in milliseconds since 1970, as a restore accepts it: 2026-11-22T10:00:00.250Z.
+pub(crate) fn time_text(millis: i64) -> String {
+    let Ok(at) = OffsetDateTime::from_unix_timestamp(millis / 1000) else { return millis.to_string() };
+    let (hour, minute, second) = at.to_hms();
+    format!("{}T{hour:02}:{minute:02}:{second:02}.{:03}Z", at.date(), millis % 1000)
 }
 
 /// The point that a restore goes to.
@@ -160,20 +190,20 @@ pub enum RestoreTo {
     /// The end of the files.
     #[default]
     End,
-    /// This revision.
+    /// The last moment at which the cluster had this revision.
     Revision(Revision),
     /// The state at this time, in whole milliseconds. It has no changes that were made later, and all
-    /// changes that were known to the backup's creator by then.
+    /// changes that were known to the backup's creator by then. It must not be after the end of the files.
     Time(SystemTime),
 }
 
 impl RestoreTo {
-    /// Whether a revision is to be applied.
-    pub(crate) fn includes(self, kept: &StoredRevision) -> bool {
+    /// Whether a change is to be applied that was made at this revision and time.
+    pub(crate) fn includes(self, revision: Revision, at: i64) -> bool {
         match self {
             Self::End => true,
-            Self::Revision(to) => kept.change.revision <= to,
-            Self::Time(to) => kept.at <= to_millis(to),
+            Self::Revision(to) => revision <= to,
+            Self::Time(to) => at <= to_millis(to),
         }
     }
 
@@ -182,7 +212,7 @@ impl RestoreTo {
         let newer = match self {
             Self::End => false,
             Self::Revision(to) => info.revision > to,
-            Self::Time(to) => info.made > to,
+            Self::Time(to) => to_millis(info.made) > to_millis(to),
         };
         if newer {
             Err(invalid_backup(file, "it is newer than the requested point; use an older backup"))
@@ -191,15 +221,26 @@ impl RestoreTo {
         }
     }
 
-    /// Rejects this point if the files end before it.
-    pub(crate) fn check_reached(self, file: &Location, revision: Revision) -> Result<(), StartError> {
-        match self {
+    /// Rejects this point if the files end before it, at this revision and time.
+    pub(crate) fn check_reached(
+        self,
+        file: &Location,
+        revision: Revision,
+        at: i64,
+    ) -> Result<(), StartError> {
+        let why = match self {
             Self::Revision(to) if revision < to => {
-                let why = format!("the backups end at revision {revision}, before revision {to}");
-                Err(invalid_backup(file, why))
+                format!("the backups end at revision {revision}, before revision {to}")
             }
-            _ => Ok(()),
-        }
+            Self::Time(to) if at < to_millis(to) && !mutation!(RestoreBeyondEnd) => format!(
+                "it ends at {} with revision {revision}, and lacks any changes between then and {}; choose an \
+                 earlier time, or leave out --to to restore its end",
+                time_text(at),
+                time_text(to_millis(to))
+            ),
+            _ => return Ok(()),
+        };
+        Err(invalid_backup(file, why))
     }
 }
 
@@ -218,15 +259,15 @@ pub(crate) fn check_follows(
     file: &Location,
     info: &BackupInfo,
     base: &BackupInfo,
-    reached: Revision,
+    reached: Position,
 ) -> Result<(), StartError> {
     let why = if info.cluster != base.cluster {
         "it belongs to another cluster".to_owned()
-    } else if info.since > reached {
+    } else if info.start() > reached {
         format!(
-            "it continues after revision {}, but the previous backups end at revision {reached}; one is \
-             missing",
-            info.since
+            "it continues after revision {} and log entry {}, but the previous backups end at revision {} and \
+             entry {}; one is missing",
+            info.since, info.since_index, reached.revision, reached.index
         )
     } else {
         return Ok(());

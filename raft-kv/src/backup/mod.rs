@@ -11,6 +11,7 @@ pub(crate) mod incremental;
 pub(crate) mod location;
 pub(crate) mod object;
 pub(crate) mod partial_file;
+mod replay;
 pub(crate) mod restore;
 pub(crate) mod state_copy;
 pub(crate) mod summary;

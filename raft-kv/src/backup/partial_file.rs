@@ -66,7 +66,7 @@ pub(crate) fn check_encrypted(location: &Location, key: Option<&BackupKey>) -> R
     Ok(())
 }
 
-fn exists(file: &Location) -> Result<bool, StartError> {
+pub(crate) fn exists(file: &Location) -> Result<bool, StartError> {
     match file {
         Location::Path(path) => Ok(fs::symlink_metadata(path).is_ok()),
         Location::Object(object) => object.exists(),

@@ -10,19 +10,21 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use raft_kv_consensus::check::Severity;
 use raft_kv_consensus::log;
 use raft_kv_formats::backup::BackupError;
-use raft_kv_formats::messages::BackupInfo;
 use raft_kv_formats::node_config::NodeConfig;
 use raft_kv_net::pki::{BackupKey, ClusterToken, DataKeyCipher, Keyring, UnlockKey};
 use raft_kv_net::write_private;
 use raft_kv_rocks::check::check_files;
 use raft_kv_rocks::state::StateDb;
+use raft_kv_store::archive::Records;
 use raft_kv_store::{RestoreOptions, RestoreResult, StateMachine, StateStore, check_raise};
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::time::{from_millis, serialize_seconds};
 use raft_kv_types::{
     CertificateAuthority, ClusterId, DataKey, DataKeyId, MemberRecord, NodeId, Revision, SealingKeys,
     SealingState, TrustState, setters,
@@ -33,8 +35,9 @@ use zeroize::Zeroizing;
 
 use super::archive::read::{SelectedFiles, select_files};
 use super::contents::read_all;
-use super::incremental::{RestoreTo, check_chain, check_follows, read_changes};
+use super::incremental::RestoreTo;
 use super::location::{Location, blocking};
+use super::replay::{LaterState, Replayed};
 use super::summary::{BackupSummary, backup_error};
 use crate::ca::data_keys::{TOKEN_KEY, UNLOCK_KEY};
 use crate::ca::external_signer::Signer;
@@ -43,9 +46,10 @@ use crate::ca::issue::{LeafSigner, root_key, roots_of};
 use crate::ca::tokens::cluster_token_record;
 use crate::limits::{RECOVERY_REVISIONS, TOKEN_KEY_BYTES};
 use crate::member::client_endpoint::ClientEndpoint;
-use crate::member::config::{Config, state_options, validate_config};
+use crate::member::config::{Config, Tuning, state_options, validate_config};
 use crate::member::context::random;
 use crate::member::data_dir::{DataDir, RESTORING_FILE, create_log, save_credentials};
+use crate::member::files::{make_folder, remove_folder};
 use crate::member::keystore::Keystore;
 use crate::member::start_error::StartError;
 
@@ -63,6 +67,9 @@ pub struct RestorePlan {
     pub changes: Vec<Location>,
     /// The point up to which they are applied.
     pub to: RestoreTo,
+    /// Whether what was revoked after that point is valid again. Otherwise the revocations that the backups
+    /// know of are kept, and the restore is rejected if one can't be.
+    pub undo_revocations: bool,
     /// Nodes that were removed after the backup was made. Their certificates are revoked.
     pub without: Vec<NodeId>,
     /// The cluster token with which other members can join.
@@ -74,6 +81,7 @@ setters!(RestorePlan {
     raise: Revision,
     changes: Vec<Location>,
     to: RestoreTo,
+    undo_revocations: bool,
     without: Vec<NodeId>,
     cluster_token: impl Into<Option<ClusterToken>>,
 });
@@ -85,6 +93,7 @@ impl Default for RestorePlan {
             raise: RECOVERY_REVISIONS,
             changes: Vec::new(),
             to: RestoreTo::End,
+            undo_revocations: false,
             without: Vec::new(),
             cluster_token: None,
         }
@@ -107,6 +116,19 @@ pub struct RestoredCluster {
     /// The revision of the old cluster that was restored.
     #[serde(rename = "from_revision")]
     pub from: Revision,
+    /// The time of the old cluster that was restored.
+    #[serde(serialize_with = "serialize_seconds")]
+    pub time: SystemTime,
+    /// The earlier time that its leases, nodes, users and settings are from, if the backups do not say when
+    /// these changed after it.
+    #[serde(serialize_with = "serialize_seconds")]
+    pub records_time: Option<SystemTime>,
+    /// What was revoked after that time, as far as the backups know, and stays revoked.
+    pub kept_revocations: Vec<String>,
+    /// What was revoked after that time and is valid again; see [`RestorePlan::undo_revocations`].
+    pub undone_revocations: Vec<String>,
+    /// The names of the change feeds. They have expired, because the history is not restored.
+    pub expired_feeds: Vec<String>,
     /// Its current revision. Older ones can't be read.
     pub revision: Revision,
     /// Whether the root CA was kept. If so, clients and workers keep their certificates.
@@ -121,18 +143,18 @@ pub struct RestoredCluster {
 ///
 /// If the backup is encrypted, the cluster's root CA and secrets are kept. Otherwise the cluster
 /// gets a new root CA (or that in [`Config::custom_root`]), all nodes need new certificates, and
-/// users have no passwords until new ones are set. Join tokens are removed in both cases, and the
-/// cluster token is replaced by that of `plan`.
+/// users have no passwords until new ones are set. Join tokens for members are removed in both cases,
+/// and the cluster token is replaced by that of `plan`.
 ///
 /// # Errors
-/// [`StartError`]: the backup is damaged, not a backup, or made with another key; the directory is
-/// not empty; an address is in use; or the object storage fails. No member is left behind.
+/// [`StartError`]: the backup is damaged, not a backup, or made with another key; it does not reach
+/// the requested point, or a later revocation would be undone; the directory is not empty; an address is in use; or the object storage fails. No member is left behind.
 pub async fn restore_backup(
     config: Config,
     file: impl Into<Location>,
     plan: &RestorePlan,
 ) -> Result<RestoredCluster, StartError> {
-    let files = select_files(file.into(), &plan.changes, plan.to).await?;
+    let files = select_files(file.into(), &plan.changes, plan.to, plan.key.as_ref()).await?;
     let addr = validate_config(&config)?;
     let client_endpoint = ClientEndpoint::for_new_member(&config, &addr)?;
     let signer = config.external_signer.as_ref().map(Signer::new).transpose()?;
@@ -174,8 +196,10 @@ async fn make(
     (files, plan): (SelectedFiles, &RestorePlan),
     signer: Option<&Signer>,
 ) -> Result<RestoredCluster, StartError> {
-    let (backup, keys, state) = extract_state(dir, config, &files.full, plan.key.as_ref()).await?;
-    let state = apply_changes(state, (files, &backup.info), plan).await?;
+    let (root, tuning, owned) = (dir.join("state"), config.tuning.clone(), plan.clone());
+    let Rebuilt { backup, state, keys, time, records_time, revocations } =
+        blocking(move || rebuild(&root, &tuning, &files, &owned)).await?;
+    let feeds = state.view(raft_kv_store::read::feeds)?;
     let old_cluster = read_old_cluster(&state)?;
     check_raise(old_cluster.revision, plan.raise)?;
     let (cluster, node) = (ClusterId(random()), NodeId(random()));
@@ -221,89 +245,97 @@ async fn make(
         members: vec![(node, addr.clone())],
     })?;
     let kept_root = new_cluster.fresh.is_none();
-    Ok(RestoredCluster { backup, cluster, node, addr, from, revision, kept_root, locked })
+    let (kept_revocations, undone_revocations) =
+        if plan.undo_revocations { (Vec::new(), revocations) } else { (revocations, Vec::new()) };
+    Ok(RestoredCluster {
+        backup,
+        cluster,
+        node,
+        addr,
+        from,
+        time,
+        records_time,
+        kept_revocations,
+        undone_revocations,
+        expired_feeds: feeds.into_iter().map(|feed| feed.name).collect(),
+        revision,
+        kept_root,
+        locked,
+    })
 }
 
-/// Extracts the state from the backup into the directory and checks all of it.
-async fn extract_state(
-    dir: &DataDir,
-    config: &Config,
+/// The state of the old cluster at the point that is restored.
+struct Rebuilt {
+    backup: BackupSummary,
+    state: StateDb,
+    /// The data keys of all files, if the full backup has them.
+    keys: Option<SealingKeys>,
+    time: SystemTime,
+    records_time: Option<SystemTime>,
+    /// The later revocations, which are kept or undone as the plan says.
+    revocations: Vec<String>,
+}
+
+fn rebuild(
+    root: &Path,
+    tuning: &Tuning,
+    files: &SelectedFiles,
+    plan: &RestorePlan,
+) -> Result<Rebuilt, StartError> {
+    let key = plan.key.as_ref();
+    let mut later = LaterState::default();
+    // This comes first, so that the disk needs room for only one state.
+    if let Some((full, changes)) = files.newest.as_ref().filter(|(full, _)| *full != files.full) {
+        make_folder(root)?;
+        let records = extract_state(&root.join("newest"), tuning, full, key)
+            .and_then(|(backup, _, state)| Ok((backup.info, state.view(Records::of)?)));
+        remove_folder(root)?;
+        later = LaterState::read(records, changes, key)?;
+    }
+    let (backup, mut keys, state) = extract_state(root, tuning, &files.full, key)?;
+    if let Some((_, changes)) = files.newest.as_ref().filter(|(full, _)| *full == files.full) {
+        later = LaterState::read(Ok((backup.info.clone(), state.view(Records::of)?)), changes, key)?;
+    }
+    later.unreadable = later.unreadable.or(files.shortened.clone());
+    let mut replayed = Replayed::new(state.clone(), (files, &backup.info), plan.to, key)?;
+    if let Some(keys) = &mut keys {
+        keys.keys.append(&mut replayed.keys);
+    }
+    let (time, records_time) = (from_millis(replayed.time), replayed.records_time.map(from_millis));
+    let revocations = replayed.finish(later, keys.is_some(), plan.undo_revocations)?;
+    Ok(Rebuilt { backup, state, keys, time, records_time, revocations })
+}
+
+/// Extracts the state from the backup into the folder `root` and checks all of it.
+fn extract_state(
+    root: &Path,
+    tuning: &Tuning,
     file: &Location,
     key: Option<&BackupKey>,
 ) -> Result<(BackupSummary, Option<SealingKeys>, StateDb), StartError> {
-    let (root, from, key) = (dir.join("state"), file.to_owned(), key.cloned());
-    let tuning = config.tuning.clone();
-    let unpack = move || {
-        let folder = StateDb::empty_generation(&root)?;
-        let extract = |name: &str, _: u64, content: &mut dyn Read| write(&folder.join(name), content);
-        let (summary, keys) = read_all(&from, key.as_ref(), extract)?;
-        let state = StateDb::open(&root, state_options(&tuning))?;
-        // The backup may contain corruption from the disk of the member that made it.
-        let damaged = check_files(&state.sst_files()?.1, &mut |_| true).unwrap_or_default();
-        let all = state.view(|view| -> Result<(), StorageFailure> {
-            if let Some(problem) = damaged.iter().find(|problem| problem.severity >= Severity::Unseen) {
-                return Err(problem.clone().into());
-            }
-            let (applied, revision) =
-                (raft_kv_store::read::applied(view)?, raft_kv_store::read::current_revision(view)?);
-            let info = &summary.info;
-            match (applied.index, applied.term, revision) == (info.index, info.term, info.revision) {
-                true => Ok(()),
-                false => Err(StorageFailure::damaged("state", "it does not match the backup's header")),
-            }
-        });
-        all.map_err(|failed| {
-            let why = format!("the state in it can't be read: {failed}");
-            backup_error(BackupError::Damaged { offset: 0, why }, &from)
-        })?;
-        Ok((summary, keys, state))
-    };
-    blocking(unpack).await
-}
-
-/// Applies the incremental backups up to the point in the plan.
-async fn apply_changes(
-    state: StateDb,
-    (files, info): (SelectedFiles, &BackupInfo),
-    plan: &RestorePlan,
-) -> Result<StateDb, StartError> {
-    let (info, plan) = (info.clone(), plan.clone());
-    let redo = move || {
-        plan.to.check_base(&files.full, &info)?;
-        let opened = StateMachine::open(state.clone())?;
-        let mut machine =
-            opened.ok_or_else(|| StorageFailure::damaged("state", "the backup contains no state"))?;
-        // The revision that the files reach, including changes that are not applied.
-        let mut reached = info.revision;
-        let mut before = Bytes::new();
-        for changes in &files.changes {
-            let of = read_changes(changes, plan.key.as_ref(), |of, kept| {
-                check_follows(changes, of, &info, reached)?;
-                // After a change that is too late, none follows directly, even if clocks have gone back.
-                let revision = kept.change.revision;
-                if revision == machine.revision() + 1
-                    && (revision <= files.certain || plan.to.includes(&kept))
-                {
-                    machine.replay(&kept.change).map_err(|failed| {
-                        let why = format!("its changes do not match the backup: {}", failed.why);
-                        backup_error(BackupError::Damaged { offset: 0, why }, changes)
-                    })?;
-                }
-                Ok(())
-            })?;
-            // Check files without changes as well.
-            check_follows(changes, &of.info, &info, reached)?;
-            if files.is_chain {
-                check_chain(changes, &of.info, &before)?;
-            }
-            before = of.digest;
-            reached = reached.max(of.info.revision);
+    let folder = StateDb::empty_generation(root)?;
+    let extract = |name: &str, _: u64, content: &mut dyn Read| write(&folder.join(name), content);
+    let (summary, keys) = read_all(file, key, extract)?;
+    let state = StateDb::open(root, state_options(tuning))?;
+    // The backup may contain corruption from the disk of the member that made it.
+    let damaged = check_files(&state.sst_files()?.1, &mut |_| true).unwrap_or_default();
+    let all = state.view(|view| -> Result<(), StorageFailure> {
+        if let Some(problem) = damaged.iter().find(|problem| problem.severity >= Severity::Unseen) {
+            return Err(problem.clone().into());
         }
-        plan.to.check_reached(&files.full, machine.revision())?;
-        drop(machine);
-        Ok(state)
-    };
-    blocking(redo).await
+        let (applied, revision) =
+            (raft_kv_store::read::applied(view)?, raft_kv_store::read::current_revision(view)?);
+        let info = &summary.info;
+        match (applied.index, applied.term, revision) == (info.index, info.term, info.revision) {
+            true => Ok(()),
+            false => Err(StorageFailure::damaged("state", "it does not match the backup's header")),
+        }
+    });
+    all.map_err(|failed| {
+        let why = format!("the state in it can't be read: {failed}");
+        backup_error(BackupError::Damaged { offset: 0, why }, file)
+    })?;
+    Ok((summary, keys, state))
 }
 
 fn write(path: &Path, content: &mut dyn Read) -> Result<(), StorageFailure> {
@@ -335,7 +367,7 @@ fn new_cluster(
     keys: Option<SealingKeys>,
 ) -> Result<NewCluster, StartError> {
     let OldCluster { sealing, trusted, mut predecessors, .. } = old_cluster;
-    let Some(keys) = keys else {
+    let Some(mut keys) = keys else {
         let used = sealing.next.as_ref().map_or(sealing.active, |next| next.id.max(sealing.active));
         let id = used + 1;
         let keyring = Keyring::from_keys(vec![DataKey::generate(id)], id)?;
@@ -348,6 +380,16 @@ fn new_cluster(
         let why = "the cluster keeps the root CA of the backup; replace it with `raft-kv ca rotate` after \
                    the start";
         return Err(Rejection::invalid("root", why).into());
+    }
+    // Keys that were retired by then, or made later, stay off the new member's disk.
+    let needed = || sealing.old.into_iter().chain([sealing.active]);
+    let next = sealing.next.as_ref().map(|next| next.id);
+    keys.keys.retain(|key| needed().chain(next).any(|id| id == key.id));
+    keys.keys.sort_by_key(|key| key.id);
+    keys.keys.dedup_by_key(|key| key.id);
+    if keys.keys.iter().all(|key| key.id != sealing.active) {
+        let why = "the data key of that point was replaced before it was archived; choose an earlier or a later one";
+        return Err(Rejection::invalid("restore", why).into());
     }
     let keyring = Keyring::from_keys(keys.keys.clone(), sealing.active)?;
     let authority = trusted.issuing_root().clone();

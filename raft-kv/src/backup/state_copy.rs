@@ -11,20 +11,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_net::{BudgetShare, FairBudget};
 use raft_kv_rocks::checkpoint::inspect_checkpoint;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
-use raft_kv_types::time::from_seconds;
+use raft_kv_types::time::from_millis;
 use raft_kv_types::{ClusterId, NodeId, SealingKeys};
 use zeroize::Zeroizing;
 
 use super::contents::{KEYS, STATE};
 use crate::limits::MAX_STATE_COPIES;
-use crate::member::clock::now_seconds;
+use crate::member::clock::now_millis;
 use crate::member::context::MemberContext;
 use crate::member::files::{failed, make_folder, unless_missing};
 
@@ -72,8 +71,6 @@ impl StateCopies {
             let number = self.counter.fetch_add(1, Ordering::Relaxed);
             let folder = CopyFolder { path: self.folder.join(number.to_string()), _share: share };
             let (state, cluster, member) = (of.runtime.state().clone(), of.cluster, of.me);
-            // Include the keys from before and after the checkpoint, because a key may be replaced
-            // in the meantime.
             let before = of.keyring.handed();
             // The task owns the folder and the share, so that a cancelled caller frees neither
             // while files are being written.
@@ -84,7 +81,7 @@ impl StateCopies {
             match made {
                 Some(mut copy) => {
                     if keys {
-                        copy.add_keys(before, of.keyring.handed());
+                        copy.add_keys(&all_keys(before, of.keyring.handed()));
                     }
                     return Ok(copy);
                 }
@@ -144,7 +141,7 @@ fn make(
     let size: u64 = files.iter().map(|(_, len)| tar_size(*len)).sum();
     let version = env!("CARGO_PKG_VERSION").to_owned();
     let (bytes, count) = (size + TAR_END, files.len() as u64);
-    let made = from_seconds(now_seconds());
+    let made = from_millis(now_millis());
     let info = BackupInfo {
         cluster,
         member,
@@ -155,9 +152,7 @@ fn make(
         version,
         bytes,
         files: count,
-        since: 0,
-        keys: false,
-        follows: Bytes::new(),
+        ..BackupInfo::default()
     };
     Ok(Some(StateCopy { info, folder, keys: None, files }))
 }
@@ -180,13 +175,17 @@ fn files(folder: &Path) -> io::Result<Vec<(String, u64)>> {
     Ok(files)
 }
 
+/// The data keys from before and after a read of the state, because one may be replaced in between.
+pub(crate) fn all_keys(before: SealingKeys, after: SealingKeys) -> SealingKeys {
+    let mut all = before.keys;
+    all.extend(after.keys);
+    all.sort_by_key(|key| key.id);
+    all.dedup_by_key(|key| key.id);
+    SealingKeys { keys: all, active: after.active, unlock: None }
+}
+
 impl StateCopy {
-    fn add_keys(&mut self, before: SealingKeys, after: SealingKeys) {
-        let mut all = before.keys;
-        all.extend(after.keys);
-        all.sort_by_key(|key| key.id);
-        all.dedup_by_key(|key| key.id);
-        let keys = SealingKeys { keys: all, active: after.active, unlock: None };
+    fn add_keys(&mut self, keys: &SealingKeys) {
         let keys = Zeroizing::new(keys.to_bytes().to_vec());
         self.info.bytes += tar_size(keys.len() as u64);
         self.info.keys = true;

@@ -6,7 +6,7 @@ use raft_kv_net::pki::BackupKey;
 use raft_kv_types::error::StorageFailure;
 
 use super::contents::read_all;
-use super::incremental::{open_backup, read_changes};
+use super::incremental::{ChangesReader, open_backup};
 use super::location::Location;
 use super::summary::BackupSummary;
 use crate::member::start_error::StartError;
@@ -24,7 +24,9 @@ pub fn verify_backup(
 ) -> Result<BackupSummary, StartError> {
     let file = &file.into();
     if open_backup(file, key)?.info().since > 0 {
-        return read_changes(file, key, |_, _| Ok(()));
+        let mut reader = ChangesReader::open(file, key)?;
+        while reader.next()?.is_some() {}
+        return reader.finish();
     }
     let to_nowhere = |_: &str, _: u64, content: &mut dyn Read| {
         io::copy(content, &mut io::sink())

@@ -4,30 +4,32 @@
 //!
 //! Files get their final name only after they are complete and durable. The files are the only
 //! state, so after any failure the archiver starts again from the folder. It must never continue
-//! after a revision that is not in a file.
+//! after a revision that is not in a file, and never write keys without first asking for the other
+//! changes up to them: a revocation would be missing that came before them.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
+use raft_kv_formats::messages::BackupInfo;
 use raft_kv_net::pki::BackupKey;
-use raft_kv_types::error::Error;
-use raft_kv_types::time::{from_seconds, to_millis};
-use raft_kv_types::{Header, KeyRange, Revision, RevisionEvents, WatchBatch, WatchRequest};
-use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, sleep_until};
+use raft_kv_store::archive::Position;
+use raft_kv_types::time::from_seconds;
+use raft_kv_types::{ClusterId, KeyRange, Revision, WatchBatch, WatchRequest};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
 
 use super::backup::write_full;
+use super::backup_changes::{KnownTimes, Target};
 use super::client::Client;
+use super::watch::Watch;
 use crate::backup::archive::catalog::{ArchiveFile, Catalog};
 use crate::backup::archive::folder::{ArchiveFolder, ArchiveTail, WrittenFull, create_partial_file};
 use crate::backup::archive::plan::{ArchiveEvent, ArchivePlan, ArchiveStatus, FullReason};
-use crate::backup::incremental::{
-    Assembled, RevisionAssembler, StoredRevision, current_revision_request, encode_revision,
-};
+use crate::backup::incremental::{Assembled, RevisionAssembler, StoredChange, current_revision_request};
 use crate::backup::location::{Location, invalid_backup};
 use crate::backup::partial_file::check_encrypted;
-use crate::member::clock::{now_millis, now_seconds};
+use crate::member::clock::now_seconds;
 use crate::member::start_error::StartError;
 
 /// First pause after a failure. It doubles up to [`LONGEST_PAUSE`].
@@ -35,47 +37,17 @@ const PAUSE: Duration = Duration::from_millis(500);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 /// Minimum time between two files, unless the size limit is reached.
 const SHORTEST: Duration = Duration::from_millis(10);
+/// How long an archiver that is stopped tries to archive the last changes.
+const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Changes that are not in a file yet.
+/// Revisions that are not in a file yet.
 #[derive(Default)]
 struct PendingChanges {
-    blocks: Vec<Bytes>,
+    /// Each with its time and its block.
+    revisions: Vec<(Revision, i64, Bytes)>,
     bytes: u64,
-    to: Revision,
     /// When the first of them arrived.
     since: Option<Instant>,
-}
-
-impl PendingChanges {
-    fn add(&mut self, change: RevisionEvents, at: i64) {
-        self.to = change.revision;
-        let block = encode_revision(&StoredRevision { at, change });
-        self.bytes += block.len() as u64;
-        self.blocks.push(block);
-        self.since.get_or_insert_with(Instant::now);
-    }
-}
-
-/// Times of revisions that were committed before the archiver saw them.
-struct KnownTimes<'a> {
-    client: &'a Client,
-    /// The last such revision.
-    until: Revision,
-    page: VecDeque<(Revision, SystemTime)>,
-}
-
-impl KnownTimes<'_> {
-    /// The time of a revision: as the history shows it, or else the current time.
-    async fn at(&mut self, revision: Revision) -> Result<i64, Error> {
-        while self.page.front().is_some_and(|(known, _)| *known < revision) {
-            self.page.pop_front();
-        }
-        if self.page.is_empty() && revision <= self.until {
-            self.page = self.client.revision_times(revision - 1).await?.into();
-        }
-        let now = now_millis();
-        Ok(self.page.front().map_or(now, |(_, at)| now.min(to_millis(*at))))
-    }
 }
 
 /// Why the archiver stopped to follow the changes.
@@ -186,7 +158,7 @@ impl Client {
                         // Never continue an unreadable file.
                         on_event(&ArchiveEvent::Failed { why: failed.to_string() });
                         let why = "the last file is damaged and can't be continued".into();
-                        on_event(&ArchiveEvent::Gap { after: entry.to, why });
+                        on_event(&ArchiveEvent::Gap { after: entry.to.revision, why });
                         reason = FullReason::Gap;
                         choices.extend(archive.catalog.next_full(entry));
                         continue;
@@ -198,12 +170,15 @@ impl Client {
                     full = self.full(archive, plan, reason, on_event) => full?,
                 },
             };
+            if !*begun && let Some(why) = archive.lost_end(plan.key.as_ref()).await? {
+                on_event(&ArchiveEvent::Failed { why: format!("the archive was shortened: {why}") });
+            }
             *begun = true;
-            match self.follow(archive, plan, &mut tail, stop.as_mut(), on_event).await? {
+            match self.follow(archive, plan, (header.cluster, &mut tail), stop.as_mut(), on_event).await? {
                 StopReason::Stopped => return Ok(()),
                 StopReason::Gap { why, whole } => {
                     let next = archive.catalog.next_full(tail.entry).filter(|_| !whole);
-                    on_event(&ArchiveEvent::Gap { after: tail.entry.to, why });
+                    on_event(&ArchiveEvent::Gap { after: tail.entry.to.revision, why });
                     reason = FullReason::Gap;
                     choices.extend(next);
                 }
@@ -243,14 +218,14 @@ impl Client {
         &self,
         archive: &mut ArchiveFolder,
         plan: &ArchivePlan,
-        tail: &mut ArchiveTail,
+        (cluster, tail): (ClusterId, &mut ArchiveTail),
         mut stop: Pin<&mut S>,
         on_event: &mut impl FnMut(&ArchiveEvent),
     ) -> Result<StopReason, StartError> {
         archive.prune(plan, on_event).await;
         // A full backup may have taken a while, so get the current revision.
         let (header, _) = self.range(current_revision_request()).await?;
-        let known = KnownTimes { client: self, until: header.revision, page: VecDeque::new() };
+        let known = KnownTimes::new(self, header.revision);
         let start_revision = tail.entry.next();
         let request = WatchRequest { start_revision, ..WatchRequest::new(KeyRange::all()) };
         let mut watch = self.watch(request).await?;
@@ -259,73 +234,160 @@ impl Client {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let folder = archive.folder.clone();
         let (mut making, mut retry): (Option<FullBackupTask<'_>>, _) = (None, Instant::now());
-        let (assembler, waiting) = (RevisionAssembler::default(), PendingChanges::default());
-        let mut session = ArchiveSession { archive, plan, tail, header, assembler, waiting, known, on_event };
-        let ended = loop {
-            let due = session.waiting.since.map(|since| since + every);
-            let paused = tokio::select! {
-                () = stop.as_mut() => Some(StopReason::Stopped),
-                batch = watch.next() => match batch {
-                    Ok(batch) => session.take(batch).await?,
-                    Err(error) => break Err(error.into()),
-                },
-                () = at(due) => {
-                    session.close().await?;
-                    None
+        let mut session = ArchiveSession {
+            client: self,
+            cluster,
+            archive,
+            plan,
+            tail,
+            assembler: RevisionAssembler::default(),
+            waiting: PendingChanges::default(),
+            known,
+            target: None,
+            full: None,
+            on_event,
+        };
+        loop {
+            tokio::select! {
+                () = stop.as_mut() => break,
+                batch = watch.next() => {
+                    if let Some(gap) = session.take(batch?).await? {
+                        // Write the changes before the gap.
+                        session.close().await?;
+                        return Ok(gap);
+                    }
                 }
                 full = finished(&mut making) => {
                     making = None;
-                    if !session.full(full).await? {
-                        retry = Instant::now() + LONGEST_PAUSE;
+                    match full {
+                        Ok(written) => {
+                            session.full = Some(written);
+                            session.look().await?;
+                        }
+                        Err(error) => {
+                            (session.on_event)(&ArchiveEvent::Failed { why: format!("the full backup failed: {error}") });
+                            retry = Instant::now() + LONGEST_PAUSE;
+                        }
                     }
-                    None
                 }
                 _ = tick.tick() => {
-                    let revision = match self.range(current_revision_request()).await {
-                        Ok((now, _)) => now.revision,
-                        Err(error) => break Err(error.into()),
-                    };
-                    let revision = session.look(revision).await;
+                    session.look().await?;
+                    session.report().await;
                     if making.is_none()
+                        && session.full.is_none()
                         && Instant::now() >= retry
-                        && session.archive.full_is_due(plan, revision).await?
+                        && session.archive.full_is_due(plan, session.tail.entry.to).await?
                     {
                         making = Some(Box::pin(self.write_full(&folder, plan.key.as_ref())));
                     }
-                    None
                 }
-            };
-            if let Some(pause) = paused {
-                break Ok(pause);
             }
+        }
+        let why = match timeout(STOP_TIMEOUT, session.catch_up(&mut watch)).await {
+            Ok(Ok(())) => return Ok(StopReason::Stopped),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("that took more than {} s", STOP_TIMEOUT.as_secs()),
         };
-        // Write the changes that have arrived, whatever else has failed.
-        session.close().await?;
-        ended
+        (session.on_event)(&ArchiveEvent::Failed {
+            why: format!("the last changes were not archived: {why}"),
+        });
+        Ok(StopReason::Stopped)
     }
 }
 
 /// The state of the archiver while it follows the changes.
 struct ArchiveSession<'a, F> {
+    client: &'a Client,
+    cluster: ClusterId,
     archive: &'a mut ArchiveFolder,
     plan: &'a ArchivePlan,
     tail: &'a mut ArchiveTail,
-    header: Header,
     assembler: RevisionAssembler,
     waiting: PendingChanges,
     known: KnownTimes<'a>,
+    /// The state at which the next file ends, unless it gets too large. No waiting revision is after it.
+    target: Option<Target>,
+    /// A full backup that gets its name when the changes that lead to it are in a file.
+    full: Option<WrittenFull>,
     on_event: &'a mut F,
 }
 
 impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
-    /// Writes the pending changes to a file, if there are any.
-    async fn close(&mut self) -> Result<(), StartError> {
-        let PendingChanges { blocks, to, .. } = std::mem::take(&mut self.waiting);
-        if blocks.is_empty() {
-            return Ok(());
+    /// The last revision that has arrived, and the earliest time of the next one.
+    fn last(&self) -> (Revision, i64) {
+        let archived = (self.tail.entry.to.revision, self.archive.dated);
+        self.waiting.revisions.last().map_or(archived, |(revision, at, _)| (*revision, *at))
+    }
+
+    fn has_reached_target(&self) -> bool {
+        self.target.as_ref().is_some_and(|target| target.position.revision == self.last().0)
+    }
+
+    /// Takes the target. If there is none, it is the current state of the cluster.
+    async fn take_target(&mut self) -> Result<Target, StartError> {
+        if let Some(target) = self.target.take() {
+            return Ok(target);
         }
-        let by = (&self.header, self.plan.key.as_ref());
-        self.archive.close(self.tail, (to, blocks), by, self.on_event).await
+        let mut target =
+            self.client.target(self.cluster, self.tail.entry.to, self.plan.key.is_some()).await?;
+        target.time = target.time.max(self.last().1);
+        Ok(target)
+    }
+
+    /// Archives the current state of the cluster: now, or as soon as its revisions have arrived.
+    async fn look(&mut self) -> Result<(), StartError> {
+        self.target = Some(self.take_target().await?);
+        if self.has_reached_target() { self.close().await } else { Ok(()) }
+    }
+
+    /// Archives all changes up to now, unless there is a gap before them.
+    async fn catch_up(&mut self, watch: &mut Watch) -> Result<(), StartError> {
+        // The first target may be an earlier one.
+        for _ in 0..=usize::from(self.target.is_some()) {
+            self.look().await?;
+            while self.target.is_some() {
+                if self.take(watch.next().await?).await?.is_some() {
+                    return self.close().await;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the waiting revisions to a file, with the other changes among them. Without any changes, it
+    /// only records that the archiver is alive.
+    async fn close(&mut self) -> Result<(), StartError> {
+        let mut target = self.take_target().await?;
+        let ((revision, at), since, key) = (self.last(), self.tail.entry.to, self.plan.key.as_ref());
+        let revisions = std::mem::take(&mut self.waiting).revisions;
+        let has_changes = !revisions.is_empty() || target.has_records();
+        let mut blocks = Vec::from_iter(target.keys());
+        for (revision, at, block) in revisions {
+            blocks.extend(target.records_before(revision, at));
+            blocks.push(block);
+        }
+        if revision < target.position.revision {
+            let info = target.info(since, Position { revision, index: target.taken }, at);
+            self.target = Some(target);
+            return match revision > since.revision {
+                true => self.archive.close(self.tail, (info, blocks), key, self.on_event).await,
+                false => Ok(()),
+            };
+        }
+        blocks.extend(target.last_records());
+        let full = self.full.take_if(|full| full.entry.to <= target.position);
+        if has_changes || full.as_ref().is_some_and(|full| full.entry.to > since) {
+            let info = target.info(since, target.position, target.time);
+            self.archive.close(self.tail, (info, blocks), key, self.on_event).await?;
+        } else {
+            let last =
+                BackupInfo { follows: self.tail.digest.clone(), ..target.info(since, since, target.time) };
+            self.archive.record_alive(last, key).await?;
+        }
+        if let Some(full) = full {
+            self.archive.name_full(full, (FullReason::Due, key), self.on_event).await?;
+        }
+        Ok(())
     }
 
     /// Adds changes that the cluster has committed.
@@ -342,41 +404,27 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
                 )));
             }
         };
-        for change in changes {
-            let at = self.archive.date(self.known.at(change.revision).await?);
-            self.waiting.add(change, at);
-            if self.waiting.bytes >= self.plan.every_bytes {
+        for events in changes {
+            let (revision, latest) = (events.revision, self.target.as_ref().map_or(i64::MAX, |it| it.time));
+            let at = self.known.at(revision).await?.min(latest).max(self.last().1);
+            let block = StoredChange::Revision { at, events }.block();
+            self.waiting.bytes += block.len() as u64;
+            self.waiting.revisions.push((revision, at, block));
+            self.waiting.since.get_or_insert_with(Instant::now);
+            if self.has_reached_target() || self.waiting.bytes >= self.plan.every_bytes {
                 self.close().await?;
             }
         }
         Ok(None)
     }
 
-    /// Completes a scheduled full backup. Returns whether it succeeded.
-    async fn full(&mut self, full: Result<WrittenFull, StartError>) -> Result<bool, StartError> {
-        match full {
-            Ok(written) => {
-                // Write the changes that lead to it first.
-                self.close().await?;
-                self.archive
-                    .name_full(written, (FullReason::Due, self.plan.key.as_ref()), self.on_event)
-                    .await?;
-                Ok(true)
-            }
-            Err(error) => {
-                (self.on_event)(&ArchiveEvent::Failed { why: format!("the full backup failed: {error}") });
-                Ok(false)
-            }
-        }
-    }
-
-    /// Reports the progress and removes obsolete files. Returns the newest known revision.
-    async fn look(&mut self, revision: Revision) -> Revision {
+    /// Reports the progress and removes obsolete files.
+    async fn report(&mut self) {
         let lag = self.waiting.since.map_or(Duration::ZERO, |since| since.elapsed());
-        let (archived, revision) = (self.tail.entry.to, revision.max(self.waiting.to));
+        let revision = self.target.as_ref().map_or(self.last().0, |target| target.position.revision);
+        let archived = self.tail.entry.to.revision;
         (self.on_event)(&ArchiveEvent::Status(ArchiveStatus { archived, revision, lag }));
         self.archive.prune(self.plan, self.on_event).await;
-        revision
     }
 }
 
@@ -385,13 +433,6 @@ type FullBackupTask<'a> = Pin<Box<dyn Future<Output = Result<WrittenFull, StartE
 
 fn gap(why: &str, whole: bool) -> StopReason {
     StopReason::Gap { why: why.into(), whole }
-}
-
-async fn at(when: Option<Instant>) {
-    match when {
-        Some(when) => sleep_until(when).await,
-        None => std::future::pending().await,
-    }
 }
 
 async fn finished(making: &mut Option<FullBackupTask<'_>>) -> Result<WrittenFull, StartError> {

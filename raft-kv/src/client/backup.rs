@@ -4,20 +4,17 @@
 use bytes::Bytes;
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_net::pki::BackupKey;
-use raft_kv_types::time::from_seconds;
-use raft_kv_types::{KeyRange, WatchRequest};
+use raft_kv_types::{KeyRange, Revision, WatchRequest};
 use tokio::sync::mpsc;
 
+use super::backup_changes::{KnownTimes, Target};
 use super::backup_content::BackupContent;
 use super::client::Client;
 use crate::backup::archive::catalog::Catalog;
-use crate::backup::incremental::{
-    Assembled, RevisionAssembler, StoredRevision, current_revision_request, encode_revision, open_backup,
-};
+use crate::backup::incremental::{Assembled, RevisionAssembler, StoredChange, open_backup};
 use crate::backup::location::{Location, blocking, invalid_backup};
 use crate::backup::partial_file::{PartialFile, check_encrypted};
 use crate::backup::summary::BackupSummary;
-use crate::member::clock::{now_millis, now_seconds};
 use crate::member::start_error::StartError;
 
 /// Number of blocks in the queue of the writer.
@@ -64,9 +61,8 @@ impl Client {
         Ok(summary)
     }
 
-    /// Writes the changes of keys since the backup in `base` to `file`. `base` is a full or an
-    /// incremental backup. Otherwise like [`backup`](Self::backup). Requires permission to read all
-    /// keys.
+    /// Writes all changes since the backup in `base` to `file`. `base` is a full or an incremental
+    /// backup. Otherwise like [`backup`](Self::backup).
     ///
     /// # Errors
     /// Those of [`backup`](Self::backup). [`StartError::Rejected`] also if `base` belongs to
@@ -83,44 +79,31 @@ impl Client {
         let (opened, owned) = (base.clone(), key.cloned());
         let since =
             blocking(move || open_backup(&opened, owned.as_ref()).map(|it| it.info().clone())).await?;
-        // A linearizable read, so that every acknowledged write is included.
-        let (header, _) = self.range(current_revision_request()).await?;
-        if header.cluster != since.cluster || header.revision < since.revision {
-            return Err(invalid_backup(
-                base,
-                "it belongs to another cluster; after a restore, start with a full backup",
-            ));
-        }
-        let info = BackupInfo {
-            cluster: header.cluster,
-            member: header.member,
-            revision: header.revision,
-            term: header.term,
-            made: from_seconds(now_seconds()),
-            version: env!("CARGO_PKG_VERSION").into(),
-            since: since.revision,
-            ..BackupInfo::default()
-        };
-        let send = |blocks| self.changes(&info, base, blocks);
-        let (part, summary) = write(part, info.clone(), key, send).await?;
+        let target = self.target(since.cluster, since.position(), key.is_some()).await?;
+        let info = target.info(since.position(), target.position, target.time);
+        let send = |blocks| self.changes(target, (since.revision, base), blocks);
+        let (part, summary) = write(part, info, key, send).await?;
         blocking(|| part.finish()).await?;
         Ok(summary)
     }
 
+    /// Sends the changes from the revision `at` of the backup `base` to `target`.
     async fn changes(
         &self,
-        info: &BackupInfo,
-        base: &Location,
+        mut target: Target,
+        (mut at, base): (Revision, &Location),
         blocks: mpsc::Sender<Bytes>,
     ) -> Result<(), StartError> {
-        let (mut at, range) = (info.since, KeyRange::all());
-        if at == info.revision {
-            return Ok(());
+        // If the writer has ended, it returns the reason.
+        let send = |block| async { drop(blocks.send(block).await) };
+        if let Some(keys) = target.keys() {
+            send(keys).await;
         }
-        let request = WatchRequest { start_revision: at + 1, ..WatchRequest::new(range) };
+        let last = target.position.revision;
+        let request = WatchRequest { start_revision: at + 1, ..WatchRequest::new(KeyRange::all()) };
         let mut watch = self.watch(request).await?;
-        let (mut assembler, made) = (RevisionAssembler::default(), now_millis());
-        while at < info.revision {
+        let (mut assembler, mut known) = (RevisionAssembler::default(), KnownTimes::new(self, last));
+        while at < last && !blocks.is_closed() {
             let whole = match assembler.take(watch.next().await?) {
                 Assembled::Whole(whole) => whole,
                 Assembled::Gone => {
@@ -136,13 +119,17 @@ impl Client {
                     ));
                 }
             };
-            for change in whole.into_iter().filter(|change| change.revision <= info.revision) {
-                at = change.revision;
-                if blocks.send(encode_revision(&StoredRevision { at: made, change })).await.is_err() {
-                    // The writer returns the reason.
-                    return Ok(());
+            for events in whole.into_iter().filter(|events| events.revision <= last) {
+                at = events.revision;
+                let time = known.at(at).await?.min(target.time);
+                for block in target.records_before(at, time) {
+                    send(block).await;
                 }
+                send(StoredChange::Revision { at: time, events }.block()).await;
             }
+        }
+        for block in target.last_records() {
+            send(block).await;
         }
         Ok(())
     }

@@ -4,6 +4,7 @@ mod archiver;
 mod auth;
 mod auto_compaction;
 mod backup;
+mod backup_changes;
 mod backup_content;
 mod certificates;
 #[allow(clippy::module_inception)]

@@ -309,6 +309,9 @@ impl Service {
                 ("quota-set", bytes.map_or_else(|| "none".into(), |bytes| bytes.to_string()))
             }
             Request::Backup { keys } => ("backup", if *keys { "with data keys".into() } else { none() }),
+            Request::ArchivedRecords { keys, .. } => {
+                ("backup-changes", if *keys { "with data keys".into() } else { none() })
+            }
             Request::Trust(request) => self.ca_action(request),
             // The other requests have no line. A test checks that.
             _ => ("request", none()),

@@ -7,8 +7,11 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use raft_kv_formats::backup::BlockWriter;
-use raft_kv_formats::messages::{BackupInfo, BackupPart, Request, Response, ServiceResult};
+use raft_kv_formats::messages::{ArchivedRecords, BackupInfo, BackupPart, Request, Response, ServiceResult};
 use raft_kv_net::RequestStream;
+use raft_kv_store::StateView;
+use raft_kv_store::archive::Position;
+use raft_kv_types::Index;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone};
 use tokio::sync::mpsc;
@@ -16,8 +19,9 @@ use tokio::time::timeout;
 
 use super::connection::{origin, send_response};
 use super::context::{RequestOrigin, Service};
-use crate::backup::state_copy::StateCopy;
+use crate::backup::state_copy::{StateCopy, all_keys};
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
+use crate::member::read_limiter::read_large;
 
 /// Size of a response in bytes.
 const BLOCK: usize = 256 * 1024;
@@ -47,6 +51,30 @@ impl Service {
         let started = started.await;
         audit.end(&started);
         started
+    }
+
+    /// Serves a [`Request::ArchivedRecords`].
+    pub(crate) async fn archived_records(
+        &self,
+        origin: &RequestOrigin,
+        since: Index,
+        with_keys: bool,
+        timeout: Duration,
+    ) -> ServiceResult {
+        self.member.barrier(timeout).await?;
+        let (journal, before) = (self.member.runtime.journal().clone(), self.member.keyring.handed());
+        let read = move |view: &dyn StateView| {
+            Ok(Ok((Position::of(view)?, journal.since(view, since)?, raft_kv_store::read::sealing(view)?)))
+        };
+        let (position, changes, sealing) =
+            read_large(&self.member.runtime, origin.node, timeout, read).await?;
+        let keys = with_keys.then(|| all_keys(before, self.member.keyring.handed()));
+        // A member that was away gets a new key only after it has applied the rotation.
+        if keys.as_ref().is_some_and(|keys| keys.keys.iter().all(|key| key.id != sealing.active)) {
+            return Err(Error::NotDone(NotDone::Busy));
+        }
+        let records = ArchivedRecords { position, changes, keys };
+        Ok((self.member.header(position.revision), Response::ArchivedRecords(records)))
     }
 }
 

@@ -142,6 +142,9 @@ impl Service {
             }
             Request::Info => Box::pin(self.info()).await,
             Request::RevisionTimes { since } => Box::pin(self.revision_times(origin, since, timeout)).await,
+            Request::ArchivedRecords { since, keys } => {
+                Box::pin(self.archived_records(origin, since, keys, timeout)).await
+            }
             Request::ClusterVersions => self.cluster_versions(),
             Request::UnstoredAlerts => {
                 Ok((self.member.now()?, Response::Alerts(self.member.unstored_alerts.lock().clone())))

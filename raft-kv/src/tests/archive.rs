@@ -11,10 +11,10 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::backup::{all, replayed, writer};
-use super::support::{cluster, config, open, until};
+use super::support::{cluster, config, issued, open, until};
 use crate::{
-    ArchiveEvent, ArchivePlan, BackupKey, Client, FullReason, RestorePlan, RestoreTo, RestoredCluster,
-    Revision, StartError, restore_backup, verify_archive,
+    ArchiveEvent, ArchivePlan, AuthChange, BackupKey, Client, Feed, FullReason, IssuedFor, RestorePlan,
+    RestoreTo, RestoredCluster, Revision, StartError, restore_backup, verify_archive,
 };
 
 /// Timeout for each step.
@@ -215,6 +215,49 @@ async fn restoring_to_a_time_selects_the_right_revision() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn changes_without_a_revision_are_restored_and_later_revocations_are_kept() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let (client, folder, key) = (nodes[0].client(), dir.path().join("archive"), BackupKey::generate());
+    let mut archiver = Archiver::start(&client, &folder, plan(Some(&key)));
+    archiver.full(FullReason::First).await;
+    let begins = verify_archive(&folder, Some(&key)).unwrap().begins;
+    client.auth_change(AuthChange::UserAdd { name: "early".into(), password: None }).await.unwrap();
+    client.create_feed(Feed::new("early")).await.unwrap();
+    client.quota_set(Some(1 << 20)).await.unwrap();
+    let node = issued(&nodes[0], "stolen", IssuedFor::Anyone).await.identity().unwrap().node;
+    // Only the record that the archiver is alive makes the archive grow in time.
+    let idle = SystemTime::now().max(begins);
+    until("the archive covers an idle time", async || {
+        verify_archive(&folder, Some(&key)).unwrap().ends > idle
+    })
+    .await;
+    let moment = last_millisecond().await;
+    client.auth_change(AuthChange::UserDelete { name: "early".into() }).await.unwrap();
+    client.node_remove(node).await.unwrap();
+    client.create_feed(Feed::new("late")).await.unwrap();
+    client.quota_set(None).await.unwrap();
+    archiver.stop().await;
+    // These revocations are then known only from a later full backup.
+    let mut archiver = Archiver::start(&client, &folder, plan(Some(&key)).full_every(Duration::ZERO));
+    archiver.full(FullReason::Due).await;
+    archiver.stop().await;
+    let (made, data_dir) =
+        restored(dir.path(), "then", &folder, RestoreTo::Time(moment), Some(&key)).await.unwrap();
+    let revoked = [format!("client \"stolen\" ({node}) was removed"), "user \"early\" was deleted".into()];
+    assert_eq!(
+        (&made.kept_revocations[..], &made.expired_feeds[..]),
+        (&revoked[..], &["early".to_owned()][..])
+    );
+    let then = open(&data_dir).await;
+    assert_eq!(then.client().quota().await.unwrap().1.quota, Some(1 << 20));
+    assert!(then.client().node_remove(node).await.is_err(), "it is removed already");
+    then.shutdown().await.unwrap();
+    let (made, _) = restored(dir.path(), "end", &folder, RestoreTo::End, Some(&key)).await.unwrap();
+    assert_eq!((made.kept_revocations.len(), made.expired_feeds.len()), (0, 2));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn history_compacted_before_archiving_is_reported_as_a_gap() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
@@ -298,24 +341,48 @@ async fn damaged_archives_are_detected_and_not_continued() {
     let to = RestoreTo::Revision(files[1].1);
     let refused = restored(dir.path(), "bent", &folder, to, None).await.unwrap_err().to_string();
     assert!(refused.contains("damaged"), "{refused}");
-    // Earlier files can still be used.
+    // Earlier files can still be used, but the damaged one may have had a revocation.
     let to = RestoreTo::Revision(files[0].1);
-    assert_eq!(restored(dir.path(), "before", &folder, to, None).await.unwrap().0.from, files[0].1);
+    let refused = restored(dir.path(), "before", &folder, to, None).await.unwrap_err().to_string();
+    assert!(refused.contains("--undo-revocations"), "{refused}");
+    let anyway = RestorePlan::default().to(to).undo_revocations(true);
+    assert_eq!(
+        restore_backup(config(dir.path(), "before"), &folder, &anyway).await.unwrap().from,
+        files[0].1
+    );
+    let is_shortened = async || {
+        let refused =
+            restored(dir.path(), "short", &folder, RestoreTo::End, None).await.unwrap_err().to_string();
+        assert!(refused.contains("was shortened"), "{refused}");
+    };
     fs::remove_file(&files[1].0).unwrap();
     check("are missing before it");
+    is_shortened().await;
     // A copy of another file under this name.
     fs::write(&files[1].0, fs::read(&files[2].0).unwrap()).unwrap();
     check("does not match its name");
     fs::write(&files[1].0, &whole).unwrap();
     verify_archive(&folder, None).unwrap();
+    let names = fs::read_dir(&folder).unwrap().map(|file| file.unwrap().path());
+    let newest = names
+        .filter(|file| file.file_name().unwrap().to_string_lossy().starts_with("changes-"))
+        .max()
+        .unwrap();
+    for file in [&newest, &folder.join("alive.rkb")] {
+        let content = fs::read(file).unwrap();
+        fs::remove_file(file).unwrap();
+        check("was shortened");
+        is_shortened().await;
+        fs::write(file, content).unwrap();
+    }
     // If the last file is damaged, a new chain starts after it.
-    let last = fs::read(&files[3].0).unwrap();
-    fs::write(&files[3].0, &last[..last.len() - 1]).unwrap();
+    let last = fs::read(&newest).unwrap();
+    fs::write(&newest, &last[..last.len() - 1]).unwrap();
     let mut archiver = Archiver::start(&client, &folder, plan(None));
     archiver.full(FullReason::Gap).await;
     archiver.stop().await;
     check("at byte");
-    fs::write(&files[3].0, &last).unwrap();
+    fs::write(&newest, &last).unwrap();
     verify_archive(&folder, None).unwrap();
     // An archive of another cluster, and an archive with another key.
     let other = tempfile::tempdir().unwrap();

@@ -168,7 +168,7 @@ async fn an_encrypted_backup_keeps_the_root_and_known_clients() {
         assert!(matches!(found, Err(Error::Rejected(_))), "{who}: {found:?}");
     }
     assert_eq!(value(&nodes[0].client(), "k").await.as_deref(), Some("v"), "the old cluster is unchanged");
-    // Tokens of the old cluster are not valid.
+    // Tokens for members of the old cluster are not valid.
     let endpoints = [node.addr().to_owned()];
     let joiner = config(dir.path(), "joiner");
     assert!(Node::join(joiner.clone(), &token, &endpoints).await.is_err());
@@ -296,6 +296,35 @@ async fn a_locked_cluster_stays_locked_and_users_keep_their_passwords() {
         .unwrap();
 }
 
+/// The full backup has none of the data keys that the secrets are sealed with in the end.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_incremental_backup_has_the_data_keys_and_changes_without_a_revision() {
+    use crate::{AuthChange, UnlockMode, hash_password};
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let (client, key) = (nodes[0].client(), BackupKey::generate());
+    let (full, changes) = (dir.path().join("full"), dir.path().join("changes"));
+    client.backup(&full, Some(&key), false).await.unwrap();
+    let (name, password) = (String::from("root"), Some(hash_password("secret").unwrap().into()));
+    client.auth_change(AuthChange::UserAdd { name: name.clone(), password }).await.unwrap();
+    client.auth_change(AuthChange::UserGrant { name: name.clone(), role: name }).await.unwrap();
+    client.auth_change(AuthChange::enable()).await.unwrap();
+    let unlock = client.autolock(true).await.unwrap().key.unwrap().0.parse().unwrap();
+    eventually("the keys are replaced", async || {
+        let status = client.lock_status().await.ok()?;
+        (status.settled && status.locked).then_some(())
+    })
+    .await;
+    client.backup_since(&full, &changes, Some(&key), false).await.unwrap();
+    let (place, plan) = (config(dir.path(), "new"), plan(Some(&key)).changes(vec![(&changes).into()]));
+    assert!(restore_backup(place.clone(), &full, &plan).await.unwrap().locked);
+    let overrides = Overrides::default().unlocking(UnlockMode::Key(unlock));
+    let node = Node::open(&place.data_dir, overrides, tuning()).await.unwrap();
+    eventually("the member leads", async || node.client().put("k", "v").await.ok()).await;
+    node.client().authenticate("root", "secret").await.unwrap();
+    end(nodes.into_iter().chain([node])).await;
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn incremental_backups_restore_every_revision() {
     let dir = tempfile::tempdir().unwrap();
@@ -331,7 +360,6 @@ async fn incremental_backups_restore_every_revision() {
         ("end", RestoreTo::End, last),
         ("middle", RestoreTo::Revision(middle), middle),
         ("base", RestoreTo::Revision(full.info.revision), full.info.revision),
-        ("late", RestoreTo::Time(SystemTime::now() + Duration::from_secs(3600)), last),
     ] {
         let place = config(dir.path(), name);
         let plan = plan(Some(&key)).changes(changes.iter().map(Into::into).collect()).to(to);
@@ -347,6 +375,7 @@ async fn incremental_backups_restore_every_revision() {
         (vec![files[2].clone()], RestoreTo::End, "is missing"),
         (vec![files[0].clone()], RestoreTo::End, "full backup"),
         (changes.clone(), RestoreTo::Revision(last + 1), "end at revision"),
+        (changes.clone(), RestoreTo::Time(SystemTime::now() + Duration::from_secs(3600)), "ends at"),
         (changes.clone(), RestoreTo::Revision(1), "newer than"),
         (changes.clone(), RestoreTo::Time(SystemTime::UNIX_EPOCH), "newer than"),
     ] {

@@ -8,7 +8,7 @@ mod responses;
 pub mod sample_requests;
 
 pub use requests::{Call, JoinRequest, Request, WaitingMember, call};
-pub use responses::{BackupInfo, BackupPart, FromResponse, Joined, Response, ServiceResult};
+pub use responses::{ArchivedRecords, BackupInfo, BackupPart, FromResponse, Joined, Response, ServiceResult};
 
 #[cfg(test)]
 mod tests {
@@ -67,6 +67,7 @@ mod tests {
             Response::Joined(joined),
             Response::Backup(BackupPart::Begin(BackupInfo { version: "1".into(), ..BackupInfo::default() })),
             Response::Backup(BackupPart::Data(Bytes::from_static(b"part"))),
+            Response::ArchivedRecords(ArchivedRecords::default()),
             Response::RevisionTimes(vec![(3, 4), (5, 6)]),
             Response::ClusterVersions(ClusterVersions { cluster: 5, member: 6 }),
             Response::MemberAddresses(vec![(NodeId(1), "h:1".into())]),
@@ -107,7 +108,7 @@ mod tests {
             tags
         };
         let mut requests = requests();
-        assert_eq!(tags(0, &requests), Vec::from_iter((1..=11).chain(13..=30).chain(33..=46)));
+        assert_eq!(tags(0, &requests), Vec::from_iter((1..=11).chain(13..=31).chain(33..=46)));
         requests.retain(|request| matches!(request, Request::Trust(_)));
         assert_eq!(tags(1, &requests), Vec::from_iter((1..=9).chain(12..=16).chain(30..=34)));
     }

@@ -9,12 +9,13 @@
 //! revisions where they do.
 
 use raft_kv_formats::messages::BackupInfo;
+use raft_kv_store::archive::Position;
 use raft_kv_types::Revision;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::{from_seconds, to_millis, to_seconds};
 use time::OffsetDateTime;
 
-use crate::backup::incremental::RestoreTo;
+use crate::backup::incremental::{RestoreTo, time_text};
 use crate::backup::location::Location;
 use crate::member::start_error::StartError;
 use crate::mutation;
@@ -22,16 +23,16 @@ use crate::mutation;
 /// The extension of all file names.
 const SUFFIX: &str = ".rkb";
 
-/// A file of an archive, as described by its name. Ordered by the end revision, which is the order
+/// A file of an archive, as described by its name. Ordered by its end, which is the order
 /// of creation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub(crate) struct ArchiveFile {
-    /// Its last revision.
-    pub(crate) to: Revision,
-    /// The revision that an incremental backup starts after; 0 for a full backup.
-    pub(crate) since: Revision,
+    /// Where it ends.
+    pub(crate) to: Position,
+    /// What an incremental backup starts after; zero for a full backup.
+    pub(crate) since: Position,
     /// In seconds since 1970: for a full backup, when it was complete; for an incremental one, the
-    /// time of its last change.
+    /// time up to which it has all changes.
     pub(crate) made: i64,
     /// A random number for objects, so that no archiver ever overwrites one.
     pub(crate) tag: Option<u64>,
@@ -40,7 +41,7 @@ pub(crate) struct ArchiveFile {
 impl ArchiveFile {
     /// The file for a backup with this description.
     pub(crate) fn of(info: &BackupInfo, tag: Option<u64>) -> Self {
-        Self { to: info.revision, since: info.since, made: to_seconds(info.made), tag }
+        Self { to: info.position(), since: info.start(), made: to_seconds(info.made), tag }
     }
 
     /// A new file in `folder`.
@@ -50,12 +51,12 @@ impl ArchiveFile {
     }
 
     pub(crate) fn is_full(self) -> bool {
-        self.since == 0
+        self.since.revision == 0
     }
 
     /// The first revision after this file, with which the next file starts.
     pub(crate) fn next(self) -> Revision {
-        self.to + 1 + Revision::from(mutation!(ArchiveSkipsRevision))
+        self.to.revision + 1 + Revision::from(mutation!(ArchiveSkipsRevision))
     }
 
     /// The file name. Names sort by revision.
@@ -63,10 +64,12 @@ impl ArchiveFile {
         let Self { to, since, made, tag } = self;
         let made = format_time(made);
         let tag = tag.map_or(String::new(), |tag| format!(".{tag:016x}"));
+        let [since, to] =
+            [since, to].map(|Position { revision, index }| format!("{revision:020}_{index:020}"));
         if self.is_full() {
-            format!("full-{to:020}-{made}{tag}{SUFFIX}")
+            format!("full-{to}-{made}{tag}{SUFFIX}")
         } else {
-            format!("changes-{since:020}-{to:020}-{made}{tag}{SUFFIX}")
+            format!("changes-{since}-{to}-{made}{tag}{SUFFIX}")
         }
     }
 
@@ -79,9 +82,11 @@ impl ArchiveFile {
         };
         let words: Vec<&str> = stem.split('-').collect();
         let entry = match words[..] {
-            ["full", to, made] => Self { to: number(to)?, since: 0, made: seconds(made)?, tag },
+            ["full", to, made] => {
+                Self { to: position(to)?, since: Position::default(), made: seconds(made)?, tag }
+            }
             ["changes", since, to, made] => {
-                Self { to: number(to)?, since: number(since)?, made: seconds(made)?, tag }
+                Self { to: position(to)?, since: position(since)?, made: seconds(made)?, tag }
             }
             _ => return None,
         };
@@ -89,8 +94,9 @@ impl ArchiveFile {
     }
 }
 
-fn number(text: &str) -> Option<Revision> {
-    text.parse().ok().filter(|number| *number > 0)
+fn position(text: &str) -> Option<Position> {
+    let (revision, index) = text.split_once('_')?;
+    Some(Position { revision: revision.parse().ok().filter(|it| *it > 0)?, index: index.parse().ok()? })
 }
 
 /// Formats a time as in file names: 20261122T100000Z.
@@ -125,8 +131,8 @@ fn seconds(text: &str) -> Option<i64> {
 pub(crate) struct RestoreFiles {
     pub(crate) full: ArchiveFile,
     pub(crate) changes: Vec<ArchiveFile>,
-    /// The revisions up to this one existed at the requested time, whatever times a file has for them.
-    pub(crate) certain: Revision,
+    /// The changes up to here existed at the requested time, whatever times a file has for them.
+    pub(crate) certain: Position,
 }
 
 /// The files of an archive, oldest first.
@@ -210,14 +216,31 @@ impl Catalog {
         let mut gaps = Vec::new();
         let mut end: Option<ArchiveFile> = None;
         for full in &self.fulls {
-            if let Some(before) = end.filter(|end| end.to < full.to) {
-                gaps.push((before, *full));
-            } else if end.is_some() {
-                continue;
+            match end {
+                Some(end) if end.to >= full.to => continue,
+                Some(end) if end.to.revision < full.to.revision => gaps.push((end, *full)),
+                _ => {}
             }
             end = Some(self.run(*full).last().copied().unwrap_or(*full));
         }
         gaps
+    }
+
+    /// Checks that the newest full backup and the changes after it reach the last file, and the end that
+    /// the archiver has `recorded`. Otherwise returns what is missing.
+    pub(crate) fn check_end(&self, recorded: Position) -> Result<(), String> {
+        let Some(full) = self.newest_full().filter(|_| !mutation!(IgnoreShortenedArchive)) else {
+            return Ok(());
+        };
+        let reached = self.run(full).last().unwrap_or(&full).to;
+        let expected = self.changes.last().map_or(recorded, |last| last.to.max(recorded));
+        if reached >= expected {
+            return Ok(());
+        }
+        Err(format!(
+            "files are missing after revision {} and log entry {}; it should reach revision {} and entry {}",
+            reached.revision, reached.index, expected.revision, expected.index
+        ))
     }
 
     /// The files needed to restore `to`.
@@ -228,7 +251,7 @@ impl Catalog {
         let refused = |why: String| Err(Rejection::invalid("archive", why));
         let within = |full: &&ArchiveFile| match to {
             RestoreTo::End => true,
-            RestoreTo::Revision(to) => full.to <= to,
+            RestoreTo::Revision(to) => full.to.revision <= to,
             RestoreTo::Time(to) => full.made.saturating_mul(1000) <= to_millis(to),
         };
         let Some(full) = self.fulls.iter().rev().find(within).copied() else {
@@ -236,30 +259,31 @@ impl Catalog {
                 None => refused("it contains no full backup".into()),
                 Some(first) => refused(format!(
                     "it starts with revision {} of {}; the requested point is older",
-                    first.to,
-                    format_time(first.made)
+                    first.to.revision,
+                    time_text(first.made * 1000)
                 )),
             };
         };
         let run = self.run(full);
         let end = run.last().copied().unwrap_or(full);
-        let next = self.fulls.iter().find(|next| next.to > end.to);
+        let next = self.fulls.iter().find(|next| next.to.revision > end.to.revision);
         match (to, next) {
-            (RestoreTo::Revision(to), _) if to > end.to => {
-                let next =
-                    next.map_or(String::new(), |next| format!(", and continues with revision {}", next.to));
+            (RestoreTo::Revision(to), _) if to > end.to.revision => {
+                let next = next.map_or(String::new(), |next| {
+                    format!(", and continues with revision {}", next.to.revision)
+                });
                 return refused(format!(
                     "it ends at revision {}{next}; it does not contain revision {to}",
-                    end.to
+                    end.to.revision
                 ));
             }
             (RestoreTo::Time(to), Some(next)) if to >= from_seconds(end.made.saturating_add(1)) => {
                 return refused(format!(
                     "it has a gap from {} to {}, because the changes were compacted before they were \
-                     archived; choose one of these two times, or a revision up to {}",
-                    format_time(end.made),
-                    format_time(next.made),
-                    end.to
+                     archived, or files were removed; choose one of these two times, or a revision up to {}",
+                    time_text(end.made * 1000),
+                    time_text(next.made * 1000),
+                    end.to.revision
                 ));
             }
             _ => {}
@@ -271,9 +295,10 @@ impl Catalog {
             run.iter().rfind(is_early).map_or(full.to, |file| file.to)
         };
         let (count, certain) = match to {
-            RestoreTo::End => (run.len(), 0),
-            RestoreTo::Revision(to) if to == full.to => (0, 0),
-            RestoreTo::Revision(to) => (run.partition_point(|file| file.to < to) + 1, 0),
+            RestoreTo::End => (run.len(), full.to),
+            RestoreTo::Revision(to) => {
+                (run.iter().rposition(|file| file.since.revision <= to).map_or(0, |at| at + 1), full.to)
+            }
             RestoreTo::Time(to) => {
                 let reached = last_made_by(to_millis(to));
                 let count = run.iter().rposition(|file| file.since <= reached).map_or(0, |at| at + 1);

@@ -4,7 +4,7 @@
 //! the file that replaces them was read and verified.
 //!
 //! A folder is locked. Object storage has no lock that would stop a paused archiver from writing later.
-//! There, archivers can't harm each other instead: each file has a unique name, and all of them agree on
+//! There, archivers can't harm each other instead: each backup has a unique name, and all of them agree on
 //! which files are obsolete.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
@@ -17,12 +17,14 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_net::pki::BackupKey;
+use raft_kv_store::archive::Position;
+use raft_kv_types::ClusterId;
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::time::from_seconds;
-use raft_kv_types::{ClusterId, Header, Revision};
+use raft_kv_types::time::{from_millis, to_millis};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
+use super::alive::{self, ALIVE, Listing};
 use super::catalog::{ArchiveFile, Catalog};
 use super::plan::{ArchiveEvent, ArchivePlan, FullReason};
 use crate::backup::location::{Location, blocking, sync_parent};
@@ -57,9 +59,9 @@ pub(crate) struct WrittenFull {
 pub(crate) struct ArchiveFolder {
     pub(crate) folder: Location,
     pub(crate) catalog: Catalog,
-    /// The time of the last revision, in milliseconds since 1970. Times never decrease, even if
-    /// clocks go back.
-    dated: i64,
+    /// The time up to which it has all changes, in milliseconds since 1970. No later change gets an earlier
+    /// time, even if clocks go back.
+    pub(crate) dated: i64,
     /// The full backup that is being verified, so that older files can be removed.
     check: Option<(ArchiveFile, JoinHandle<Result<BackupSummary, StartError>>)>,
     /// The last full backup that was found to be damaged.
@@ -157,11 +159,22 @@ impl ArchiveFolder {
         self.dated.max(now_millis())
     }
 
-    /// The time to record for a revision that existed at `at`; never before that of the previous
-    /// revision.
-    pub(crate) fn date(&mut self, at: i64) -> i64 {
-        self.dated = self.dated.max(at);
-        self.dated
+    /// Why the archive has lost its end, if it has.
+    pub(crate) async fn lost_end(&self, key: Option<&BackupKey>) -> Result<Option<String>, StartError> {
+        let (folder, key) = (self.folder.clone(), key.cloned());
+        let Listing { catalog, end } = blocking(move || Listing::read(&folder, key.as_ref())).await?;
+        Ok(end.err().filter(|_| !catalog.is_empty()))
+    }
+
+    /// Records that the archive ends where `last` ends, and that nothing else had changed at its time.
+    pub(crate) async fn record_alive(
+        &mut self,
+        last: BackupInfo,
+        key: Option<&BackupKey>,
+    ) -> Result<(), StartError> {
+        self.dated = self.dated.max(to_millis(last.made));
+        let key = key.cloned();
+        self.change(move |folder| alive::write(create_partial_file(folder, ALIVE)?, last, key.as_ref())).await
     }
 
     /// Reads and verifies `entry`, so that the next incremental backup can continue it.
@@ -186,31 +199,20 @@ impl ArchiveFolder {
         Ok(ArchiveTail { entry, digest: found.digest })
     }
 
-    /// Writes the pending changes to a file.
+    /// Writes the next file with changes.
     pub(crate) async fn close(
         &mut self,
         tail: &mut ArchiveTail,
-        (to, blocks): (Revision, Vec<Bytes>),
-        (header, key): (&Header, Option<&BackupKey>),
+        (info, blocks): (BackupInfo, Vec<Bytes>),
+        key: Option<&BackupKey>,
         on_event: &mut impl FnMut(&ArchiveEvent),
     ) -> Result<(), StartError> {
-        let info = BackupInfo {
-            cluster: header.cluster,
-            member: header.member,
-            term: header.term,
-            revision: to,
-            since: tail.entry.to,
-            // All later revisions get later times.
-            made: from_seconds(self.dated / 1000),
-            version: env!("CARGO_PKG_VERSION").into(),
-            follows: tail.digest.clone(),
-            ..BackupInfo::default()
-        };
-        let key = key.cloned();
+        let (info, owned) = (BackupInfo { follows: tail.digest.clone(), ..info }, key.cloned());
         let (entry, backup) =
-            self.change(move |folder| write_changes(folder, info, key.as_ref(), blocks)).await?;
+            self.change(move |folder| write_changes(folder, info, owned.as_ref(), blocks)).await?;
         self.catalog.add(entry);
         *tail = ArchiveTail { entry, digest: backup.digest.clone() };
+        self.record_alive(BackupInfo { follows: tail.digest.clone(), ..backup.info.clone() }, key).await?;
         on_event(&ArchiveEvent::Changes { file: Catalog::file(&self.folder, entry), backup });
         Ok(())
     }
@@ -255,7 +257,7 @@ impl ArchiveFolder {
         let (fulls, changes): (Vec<_>, Vec<_>) = obsolete.iter().copied().partition(|entry| entry.is_full());
         self.remove(fulls).await?;
         self.remove(changes).await?;
-        on_event(&ArchiveEvent::Removed { files: obsolete.len(), from: kept.to });
+        on_event(&ArchiveEvent::Removed { files: obsolete.len(), from: kept.to.revision });
         Ok(())
     }
 
@@ -273,6 +275,16 @@ impl ArchiveFolder {
         (reason, key): (FullReason, Option<&BackupKey>),
         on_event: &mut impl FnMut(&ArchiveEvent),
     ) -> Result<ArchiveTail, StartError> {
+        // Its time is rounded up, and the changes after it must not get that one.
+        let last = BackupInfo {
+            made: from_millis(self.dated),
+            follows: backup.digest.clone(),
+            ..backup.info.clone()
+        };
+        if reason == FullReason::First {
+            // No crash may leave backups without this file, because that means that files were removed.
+            self.record_alive(BackupInfo { revision: 1, index: 0, ..last.clone() }, key).await?;
+        }
         self.change(|_| part.finish()).await?;
         raft_kv_types::crash_point!(ArchiveFullNamed);
         self.catalog.add(entry);
@@ -286,22 +298,26 @@ impl ArchiveFolder {
                 return Err(error);
             }
         }
+        // The changes have passed a full backup that was due.
+        if reason != FullReason::Due {
+            self.record_alive(last, key).await?;
+        }
         let digest = backup.digest.clone();
         on_event(&ArchiveEvent::Full { file: Catalog::file(&self.folder, entry), backup, reason });
         Ok(ArchiveTail { entry, digest })
     }
 
-    /// Whether a full backup is due and there are new revisions.
+    /// Whether a full backup is due, and there are changes since the last one up to `reached`.
     pub(crate) async fn full_is_due(
         &mut self,
         plan: &ArchivePlan,
-        revision: Revision,
+        reached: Position,
     ) -> Result<bool, StartError> {
         let now = self.now() / 1000;
         let every = i64::try_from(plan.full_every.as_secs()).unwrap_or(i64::MAX);
         let is_due = |catalog: &Catalog| {
             let newest = catalog.newest_full();
-            newest.is_none_or(|full| full.to < revision && now >= full.made.saturating_add(every))
+            newest.is_none_or(|full| full.to < reached && now >= full.made.saturating_add(every))
         };
         // Another archiver may have made it.
         if is_due(&self.catalog) {
@@ -387,13 +403,14 @@ mod tests {
             let (release, released) = std::sync::mpsc::channel::<()>();
             tokio::task::spawn_blocking(move || released.recv());
             let mut archive = ArchiveFolder::open(folder.path().into()).unwrap();
-            let entry = ArchiveFile { to: 1, since: 0, made: 0, tag: None };
+            let entry = ArchiveFile::of(&BackupInfo { revision: 1, ..BackupInfo::default() }, None);
             let mut tail = ArchiveTail { entry, digest: Bytes::new() };
-            let (header, mut on_event) = (Header::default(), |_: &ArchiveEvent| ());
-            let changes = (2, vec![Bytes::from("change")]);
+            let mut on_event = |_: &ArchiveEvent| ();
+            let changes =
+                (BackupInfo { since: 1, revision: 2, ..BackupInfo::default() }, vec![Bytes::from("change")]);
             tokio::select! {
                 biased;
-                _ = archive.close(&mut tail, changes, (&header, None), &mut on_event) => unreachable!(),
+                _ = archive.close(&mut tail, changes, None, &mut on_event) => unreachable!(),
                 () = std::future::ready(()) => {}
             }
             drop((archive, release));

@@ -3,8 +3,9 @@
 //! files are ordinary [backups](super).
 //!
 //! The archiver keeps no other state. After a restart or a crash it continues where the files end.
-//! If revisions are missing, the archive must say so.
+//! If changes are missing, the archive must say so.
 
+mod alive;
 pub(crate) mod catalog;
 pub(crate) mod folder;
 pub(crate) mod plan;

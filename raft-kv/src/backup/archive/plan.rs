@@ -14,8 +14,8 @@ use crate::backup::summary::BackupSummary;
 pub struct ArchivePlan {
     /// The encryption key, if the files are to be encrypted.
     pub key: Option<BackupKey>,
-    /// Maximum time until a committed revision is written to a file. Also the interval of
-    /// [`ArchiveEvent::Status`].
+    /// Maximum time until a change is written to a file. Also the interval at which the archiver records
+    /// that it is alive, and of [`ArchiveEvent::Status`].
     pub every: Duration,
     /// Maximum size of a file in bytes before compression. It limits the memory use, and the loss
     /// if the cluster is destroyed.

@@ -5,12 +5,15 @@ use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use bytes::Bytes;
+use raft_kv_formats::messages::BackupInfo;
 use raft_kv_net::pki::BackupKey;
+use raft_kv_store::archive::Position;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_seconds, serialize_seconds};
 use raft_kv_types::{ClusterId, Revision};
 use serde::Serialize;
 
+use super::alive::Listing;
 use super::catalog::{ArchiveFile, Catalog, RestoreFiles};
 use crate::backup::incremental::RestoreTo;
 use crate::backup::location::{Location, blocking};
@@ -39,7 +42,7 @@ pub struct ArchiveSummary {
     /// The time of the first revision.
     #[serde(serialize_with = "serialize_seconds")]
     pub begins: SystemTime,
-    /// The time of the last revision.
+    /// The last time that can be restored.
     #[serde(serialize_with = "serialize_seconds")]
     pub ends: SystemTime,
     /// Ranges in which no revision can be restored.
@@ -66,15 +69,26 @@ fn refused(folder: &Location, why: impl Into<String>) -> StartError {
     Rejection::invalid(format!("archive {folder}"), why).into()
 }
 
-fn read(folder: &Location) -> Result<Catalog, StartError> {
-    let catalog = Catalog::read(folder).map_err(|error| match error {
+fn read(folder: &Location, key: Option<&BackupKey>) -> Result<Listing, StartError> {
+    let listing = Listing::read(folder, key).map_err(|error| match error {
         StartError::Storage(failed) => refused(folder, failed.why),
         other => other,
     })?;
-    if catalog.is_empty() {
+    if listing.catalog.is_empty() {
         return Err(refused(folder, "no backup and no archive was found there"));
     }
-    Ok(catalog)
+    Ok(listing)
+}
+
+fn shortened(folder: &Location, why: &str) -> StartError {
+    StorageFailure {
+        file: folder.to_string(),
+        why: format!("the archive was shortened: {why}"),
+        next: "get the files from another copy, or restart the archiver; to restore what is left, use \
+               --to-revision or --to"
+            .into(),
+    }
+    .into()
 }
 
 fn damaged(folder: &Location, entry: ArchiveFile, why: impl std::fmt::Display) -> StartError {
@@ -88,8 +102,8 @@ fn damaged(folder: &Location, entry: ArchiveFile, why: impl std::fmt::Display) -
     .into()
 }
 
-/// Reads and verifies every file of the archive in `folder`, and checks that no revision is missing
-/// between them. Changes nothing. The archiver may run and remove files at the same time. It
+/// Reads and verifies every file of the archive in `folder`, and checks that none is missing
+/// between them or at the end. Changes nothing. The archiver may run and remove files at the same time. It
 /// blocks, so async code must call it with `spawn_blocking`.
 ///
 /// # Errors
@@ -102,10 +116,10 @@ pub fn verify_archive(
 ) -> Result<ArchiveSummary, StartError> {
     let folder = &folder.into();
     loop {
-        let catalog = read(folder)?;
-        let found = verified(folder, &catalog, key);
+        let listing = read(folder, key)?;
+        let found = verified(folder, &listing, key);
         // Repeat if the archiver has removed files in the meantime.
-        if found.is_ok() || !catalog.lacks(&read(folder)?) {
+        if found.is_ok() || !listing.catalog.lacks(&Catalog::read(folder)?) {
             return found;
         }
     }
@@ -113,7 +127,7 @@ pub fn verify_archive(
 
 fn verified(
     folder: &Location,
-    catalog: &Catalog,
+    Listing { catalog, end }: &Listing,
     key: Option<&BackupKey>,
 ) -> Result<ArchiveSummary, StartError> {
     let Some(first) = catalog.fulls.first().copied() else {
@@ -124,8 +138,8 @@ fn verified(
     };
     let mut cluster = None;
     let mut file_bytes = 0;
-    // The digests of the files by their last revision.
-    let mut ends: BTreeMap<Revision, Vec<Bytes>> = BTreeMap::new();
+    // The digests of the files by their ends.
+    let mut ends: BTreeMap<Position, Vec<Bytes>> = BTreeMap::new();
     let mut look = |entry: ArchiveFile| {
         let found = verify_backup(Catalog::file(folder, entry), key)?;
         let info = &found.info;
@@ -147,7 +161,7 @@ fn verified(
         if entry.since > first.to {
             match ends.range(..=entry.since).next_back() {
                 Some((last, _)) if *last < entry.since => {
-                    let why = format!("revisions {} to {} are missing before it", last + 1, entry.since);
+                    let why = format!("changes since revision {} are missing before it", last.revision);
                     return Err(damaged(folder, *entry, why));
                 }
                 Some((_, digests)) if digests.contains(&found.info.follows) => {}
@@ -156,11 +170,12 @@ fn verified(
         }
         ends.entry(entry.to).or_default().push(found.digest);
     }
+    let alive = end.as_ref().map_err(|why| shortened(folder, why))?;
     let last = catalog.changes.last().into_iter().chain(catalog.fulls.last()).max().copied().unwrap_or(first);
     let gap = |(after, before): (ArchiveFile, ArchiveFile)| ArchiveGap {
-        after: after.to,
+        after: after.to.revision,
         after_made: from_seconds(after.made),
-        before: before.to,
+        before: before.to.revision,
         before_made: from_seconds(before.made),
     };
     Ok(ArchiveSummary {
@@ -168,24 +183,32 @@ fn verified(
         fulls: catalog.fulls.len() as u64,
         changes: catalog.changes.len() as u64,
         file_bytes,
-        from: first.to,
-        to: last.to,
+        from: first.to.revision,
+        to: last.to.revision,
         begins: from_seconds(first.made),
         // The time of a full backup is rounded up, so changes right after it can have an earlier one.
-        ends: from_seconds(last.made.max(first.made)),
+        ends: from_seconds(last.made.max(first.made)).max(alive.made),
         gaps: catalog.gaps().into_iter().map(gap).collect(),
     })
 }
 
 /// The files that a restore reads.
 pub(crate) struct SelectedFiles {
+    /// The archive or the backup, as the user has named it.
+    pub(crate) named: Location,
     pub(crate) full: Location,
     pub(crate) changes: Vec<Location>,
     /// Whether each incremental backup continues the one before it. This is not so if several archivers
     /// may have written them.
     pub(crate) is_chain: bool,
     /// See [`RestoreFiles::certain`].
-    pub(crate) certain: Revision,
+    pub(crate) certain: Position,
+    /// Where and when the archiver last saw the cluster.
+    pub(crate) alive: Option<BackupInfo>,
+    /// The full and the incremental backups that lead to the end, if the restore stops earlier.
+    pub(crate) newest: Option<(Location, Vec<Location>)>,
+    /// Why that is not the end that the archive once had.
+    pub(crate) shortened: Option<String>,
 }
 
 /// Selects the files for a restore to `to`. If `file` is not the folder of an archive, these are `file`
@@ -193,24 +216,47 @@ pub(crate) struct SelectedFiles {
 ///
 /// # Errors
 /// [`StartError::Rejected`]: the folder is not an archive, or does not contain the requested point.
+/// [`StartError::Storage`] if that is its end, and the last files are missing.
 pub(crate) async fn select_files(
     file: Location,
     changes: &[Location],
     to: RestoreTo,
+    key: Option<&BackupKey>,
 ) -> Result<SelectedFiles, StartError> {
+    let stops_early = to != RestoreTo::End;
     if !file.is_folder().await? {
-        return Ok(SelectedFiles { full: file, changes: changes.into(), is_chain: true, certain: 0 });
+        return Ok(SelectedFiles {
+            newest: stops_early.then(|| (file.clone(), changes.into())),
+            named: file.clone(),
+            full: file,
+            changes: changes.into(),
+            is_chain: true,
+            certain: Position::default(),
+            alive: None,
+            shortened: None,
+        });
     }
-    let folder = file.clone();
-    let catalog = blocking(move || read(&folder)).await?;
+    let (folder, key) = (file.clone(), key.cloned());
+    let Listing { catalog, end } = blocking(move || read(&folder, key.as_ref())).await?;
     if !changes.is_empty() {
         return Err(refused(&file, "an archive includes its incremental backups; do not give others"));
     }
-    let RestoreFiles { full, changes, certain } = catalog.files_for(to)?;
+    let (selected, newest) = (catalog.files_for(to)?, catalog.files_for(RestoreTo::End)?);
+    if let (false, Err(why)) = (stops_early, &end) {
+        return Err(shortened(&file, why));
+    }
+    let locate = |RestoreFiles { full, changes, .. }: &RestoreFiles| {
+        (Catalog::file(&file, *full), changes.iter().map(|entry| Catalog::file(&file, *entry)).collect())
+    };
+    let (full, changes) = locate(&selected);
     Ok(SelectedFiles {
-        full: Catalog::file(&file, full),
-        certain,
-        is_chain: changes.iter().all(|entry| entry.tag.is_none()),
-        changes: changes.into_iter().map(|entry| Catalog::file(&file, entry)).collect(),
+        full,
+        changes,
+        is_chain: selected.changes.iter().all(|entry| entry.tag.is_none()),
+        certain: selected.certain,
+        newest: stops_early.then(|| locate(&newest)),
+        shortened: end.as_ref().err().map(|why| format!("the archive was shortened: {why}")),
+        alive: end.ok(),
+        named: file,
     })
 }

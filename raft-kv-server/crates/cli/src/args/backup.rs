@@ -118,12 +118,17 @@ pub struct BackupRestoreArgs {
     /// repeated, in order
     #[arg(long, value_name = "FILE")]
     pub then: Vec<PathBuf>,
-    /// Point in time to restore with --then or from an archive, such as 2026-11-22T10:00Z
+    /// Point in time to restore with --then or from an archive, such as 2026-11-22T10:00Z; must not be after
+    /// their end
     #[arg(long, value_name = "TIME", value_parser = parse_moment, conflicts_with = "to_revision")]
     pub to: Option<SystemTime>,
     /// Last revision of the old cluster to restore with --then or from an archive
     #[arg(long, value_name = "REVISION")]
     pub to_revision: Option<Revision>,
+    /// With --to or --to-revision: make valid again what was revoked later, such as a replaced root or a
+    /// deleted user [default: keep these revocations, or fail if one can't be kept]
+    #[arg(long)]
+    pub undo_revocations: bool,
     /// Number to add to the revision; must be larger than the number of writes since the backup
     /// [default: 1000000000]
     #[arg(long, value_name = "N")]

@@ -9,6 +9,7 @@ use std::process::Command;
 use raft_kv_types::crash::VARIABLE;
 use serde_json::{Value, json};
 
+use crate::client_files::ClientFiles;
 use crate::process::{
     CommandOutput, LIMIT, Member, Process, cli_on, command_on, free_address, one_member, path_str, raft_kv,
     run, spawn, text_field,
@@ -98,6 +99,48 @@ fn long_commands_use_the_renewed_certificate_of_their_member() {
 }
 
 #[test]
+fn a_restored_lock_has_its_lease_and_no_time_after_the_end_is_restored() {
+    let (folder, member) = one_member();
+    let (dir, new) = (folder.path().join("archive"), folder.path().join("new"));
+    let mut archiver = spawn(archive(&dir, &member, &[]));
+    wait_for_event(&mut archiver, |event| event["event"] == "full");
+    let lease = text_field(&member.cli(&["lease", "grant", "10m"]).json(), "id");
+    member.cli(&["put", "lock", "held", "--lease", &lease]).assert_success();
+    wait_until_archived(&mut archiver, member.revision());
+    archiver.kill();
+    restore(&dir, &new, &["--to", "2999-01-01"]).assert_fails(1, &["ends at 2", "leave out --to"]);
+    assert_eq!(restore(&dir, &new, &[]).json()["time"], verify(&dir)["ends"]);
+    let restored = Member::restart(&new);
+    assert_eq!(restored.value("lock"), "held");
+    restored.cli(&["lease", "revoke", &lease]).assert_success();
+    restored.cli(&["get", "lock"]).assert_fails(6, &[]);
+}
+
+#[test]
+fn a_replaced_root_returns_only_on_request() {
+    let (folder, member) = one_member();
+    let [dir, key, new, old] = ["archive", "key", "new", "old"].map(|name| folder.path().join(name));
+    raft_kv(&["backup", "key", path_str(&key)]).assert_success();
+    let with_key = ["--key-file", path_str(&key)];
+    let mut archiver = spawn(archive(&dir, &member, &with_key));
+    wait_for_event(&mut archiver, |event| event["event"] == "full");
+    let before = member.put("k", "1").to_string();
+    member.put("k", "2");
+    member.cli(&["ca", "rotate", "--stolen", "--yes"]).assert_success();
+    let client = ClientFiles::issue(&member, "late", folder.path(), &[]);
+    wait_until_archived(&mut archiver, member.put("k", "3"));
+    archiver.kill();
+    restore(&dir, &new, &with_key).assert_success();
+    let restored = Member::restart(&new);
+    // The client knows only the new root, and the full backup knows neither of them.
+    assert_eq!(client.cli(&restored.addr, &["get", "k"]).json()["kvs"][0]["value"], "3");
+    let earlier = [&with_key[..], &["--to-revision", &before]].concat();
+    restore(&dir, &old, &earlier).assert_fails(1, &["root", "was replaced", "--undo-revocations"]);
+    let undone = restore(&dir, &old, &[&earlier[..], &["--undo-revocations"]].concat()).json();
+    assert!(undone["undone_revocations"][0].as_str().unwrap().starts_with("root"), "{undone}");
+}
+
+#[test]
 fn archive_survives_killed_members_and_archiver() {
     let folder = tempfile::tempdir().unwrap();
     let (dir, new) = (folder.path().join("archive"), folder.path().join("new"));
@@ -136,7 +179,6 @@ fn archive_survives_killed_members_and_archiver() {
     for revision in [from, one, two, three, four] {
         check_restore(&dir, &new, revision, &written);
     }
-    restore(&dir, &folder.path().join("late"), &["--to", "2999-01-01"]).assert_success();
     restore(&dir, &folder.path().join("none"), &["--to", "1999-01-01"]).assert_fails(1, &["older"]);
     restore(&dir, &folder.path().join("none"), &["--to-revision", "999"])
         .assert_fails(1, &["does not contain revision 999"]);

@@ -129,7 +129,8 @@ fn incremental_backups_restore_an_earlier_revision() {
     assert_eq!(ended.json()["from_revision"], good);
     let new = Member::restart(&dir);
     assert_eq!((new.value("a"), new.value("b")), ("2".into(), "2".into()));
-    let (ended, dir) = restored("all", &["--to", "2999-01-01"]);
+    restored("all", &["--to", "2999-01-01"]).0.assert_fails(1, &["ends at"]);
+    let (ended, dir) = restored("all", &[]);
     assert_eq!(ended.json()["from_revision"], good + 1);
     Member::restart(&dir).cli(&["get", "a"]).assert_fails(6, &[]);
     restored("early", &["--to", "1999-01-01T10:00Z"]).0.assert_fails(1, &["newer than"]);
@@ -162,7 +163,7 @@ fn backup_without_a_key_contains_no_secrets() {
         restore_args(&file, &dir, &listen).into_iter().filter(|word| *word != "--json").collect();
     let said = raft_kv(&people);
     said.assert_success();
-    for part in ["the root is new", "raft-kv start --data-dir"] {
+    for part in ["it has the state of 2", "the root is new", "raft-kv start --data-dir"] {
         assert!(said.stdout.contains(part), "{said:?}");
     }
     let new = Member::restart(&dir);

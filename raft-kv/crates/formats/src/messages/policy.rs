@@ -191,6 +191,7 @@ mod tests {
         ("Tenants", Allowed::Admins),
         ("ChangeTenant", Allowed::Admins),
         ("Backup", Allowed::Admins),
+        ("ArchivedRecords", Allowed::Admins),
         ("Quota(Show", Allowed::Users),
         ("Quota(Set", Allowed::Admins),
         ("RevisionTimes", Allowed::Users),

@@ -20,7 +20,7 @@ use tracing::Level;
 use super::policy::AuthorizeOn::{Current, Served, UpToDate};
 use super::policy::ServedBy::{Connection, JoinConnection};
 use super::policy::{RequestPolicy, read, repeatable_write, write};
-use super::responses::{BackupPart, FromResponse, Joined, Response};
+use super::responses::{ArchivedRecords, BackupPart, FromResponse, Joined, Response};
 use crate::info::{ClusterVersions, Info};
 
 /// A request whose type names its response. The types are in [`call`].
@@ -161,6 +161,12 @@ requests! {
     30 => Quota(request: QuotaRequest) -> Usage = match request {
         QuotaRequest::Show => read(Named, UpToDate),
         QuotaRequest::Set(_) => write(Admin, Current),
+    };
+    /// The changes of leases, nodes, users and settings after the log entry `since`, for an incremental
+    /// backup. With `keys`, also the data encryption keys.
+    31 => ArchivedRecords { since: raft_kv_types::Index, keys: bool } -> ArchivedRecords = {
+        let records = read(Admin, UpToDate);
+        if *keys { records.current_certificate() } else { records }
     };
     /// The times of the revisions after `since`, as their authors are recorded.
     33 => RevisionTimes { since: Revision } -> Vec<(Revision, i64)> = read(Named, Current);

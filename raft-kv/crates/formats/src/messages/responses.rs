@@ -4,6 +4,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use raft_kv_store::CommandResponse;
+use raft_kv_store::archive::{Position, RecordChanges};
 use raft_kv_types::error::Error;
 use raft_kv_types::time::serialize_seconds;
 use raft_kv_types::{
@@ -94,6 +95,7 @@ responses! {
     30 => Placements(placements: Placements),
     31 => Tenants(tenants: Vec<TenantStatus>),
     32 => UndoPreview(preview: Box<UndoPreview>),
+    33 => ArchivedRecords(records: ArchivedRecords),
 }
 
 // The results of commands and of requests to the certificate authority are one level deeper.
@@ -135,6 +137,18 @@ pub enum BackupPart {
 }
 wire_enum!(BackupPart { 1 => Begin(info), 2 => Data(bytes) });
 
+/// What an incremental backup holds besides the events of keys.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct ArchivedRecords {
+    /// The state that they were read from.
+    pub position: Position,
+    /// The changes that lead to it, in order.
+    pub changes: Vec<RecordChanges>,
+    /// The data encryption keys of that state, if they were requested.
+    pub keys: Option<SealingKeys>,
+}
+wire_struct!(ArchivedRecords { position, changes, keys });
+
 /// Description of a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct BackupInfo {
@@ -160,6 +174,12 @@ pub struct BackupInfo {
     pub files: u64,
     /// The revision that an incremental backup starts after; 0 for a full backup.
     pub since: Revision,
+    /// The log entry that an incremental backup starts after.
+    #[serde(skip)]
+    pub since_index: Index,
+    /// Whether an incremental backup lacks the times at which leases, nodes, users and settings changed.
+    #[serde(skip)]
+    pub is_approximate: bool,
     /// Whether it includes the data encryption keys of the cluster's secrets.
     pub keys: bool,
     /// In an archive: the SHA-256 of the previous file; empty elsewhere.
@@ -172,14 +192,28 @@ wire_struct!(BackupInfo + Default {
     revision,
     index,
     term,
-    made as seconds,
+    made as millis,
     version,
     bytes,
     files,
     since,
+    since_index,
+    is_approximate,
     keys,
     follows
 });
+
+impl BackupInfo {
+    /// Where it ends.
+    pub fn position(&self) -> Position {
+        Position { revision: self.revision, index: self.index }
+    }
+
+    /// What an incremental backup starts after.
+    pub fn start(&self) -> Position {
+        Position { revision: self.since, index: self.since_index }
+    }
+}
 
 /// The response to a joining member.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -107,6 +107,8 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         Request::Points,
         Request::Backup { keys: false },
         Request::Backup { keys: true },
+        Request::ArchivedRecords { since: 1, keys: false },
+        Request::ArchivedRecords { since: 1, keys: true },
         Request::Quota(QuotaRequest::Show),
         Request::Quota(QuotaRequest::Set(None)),
         Request::RevisionTimes { since: 0 },

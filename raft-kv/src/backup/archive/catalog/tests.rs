@@ -9,21 +9,30 @@ use raft_kv_types::time::from_millis;
 
 use super::*;
 
+/// A position in a cluster in which each log entry makes one revision.
+fn position(revision: Revision) -> Position {
+    Position { revision, index: revision.unsigned_abs() }
+}
+
+fn entry(since: Revision, to: Revision, made: i64, tag: Option<u64>) -> ArchiveFile {
+    ArchiveFile { to: position(to), since: position(since), made, tag }
+}
+
 #[test]
 fn file_names_round_trip() {
-    let full = ArchiveFile { to: 7, since: 0, made: 1_795_341_600, tag: None };
-    let changes = ArchiveFile { to: 1_000_000_007, since: 7, made: 1_795_341_601, tag: None };
-    assert_eq!(full.name(), "full-00000000000000000007-20261122T100000Z.rkb");
+    let full = entry(0, 7, 1_795_341_600, None);
+    let changes = entry(7, 1_000_000_007, 1_795_341_601, None);
+    assert_eq!(full.name(), "full-00000000000000000007_00000000000000000007-20261122T100000Z.rkb");
     for entry in [full, changes, ArchiveFile { made: MAX_TIME, tag: Some(7), ..full }] {
         assert_eq!(ArchiveFile::parse(&entry.name()), Some(entry));
     }
     for foreign in [
         "full-7-20261122T100000Z.rkb",
-        "full-00000000000000000000-20261122T100000Z.rkb",
-        "changes-00000000000000000007-00000000000000000007-20261122T100000Z.rkb",
-        "full-00000000000000000007-20261322T100000Z.rkb",
-        "full-00000000000000000007-2026112\u{e4}100000Z.rkb",
-        "full-00000000000000000007-20261122T100000Z.7.rkb",
+        "full-00000000000000000000_00000000000000000000-20261122T100000Z.rkb",
+        "changes-00000000000000000007_00000000000000000007-00000000000000000007_00000000000000000007-20261122T100000Z.rkb",
+        "full-00000000000000000007_00000000000000000007-20261322T100000Z.rkb",
+        "full-00000000000000000007_00000000000000000007-2026112\u{e4}100000Z.rkb",
+        "full-00000000000000000007_00000000000000000007-20261122T100000Z.7.rkb",
         "full.part",
         "archive.lock",
         "",
@@ -34,7 +43,7 @@ fn file_names_round_trip() {
 
 #[test]
 fn another_archiver_closes_a_gap() {
-    let file = |since, to, tag| ArchiveFile { to, since, made: to, tag: Some(tag) };
+    let file = |since, to, tag| entry(since, to, to, Some(tag));
     let mut catalog = Catalog::of([file(0, 10, 1), file(10, 12, 1), file(0, 20, 1), file(20, 25, 1)]);
     assert_eq!(catalog.gaps().len(), 1);
     catalog.add(file(10, 30, 2));
@@ -45,21 +54,24 @@ fn another_archiver_closes_a_gap() {
 
 #[test]
 fn late_times_of_a_paused_archiver_are_ignored() {
-    let file = |since, to, made, tag| ArchiveFile { to, since, made, tag: Some(tag) };
+    let file = |since, to, made, tag| entry(since, to, made, Some(tag));
     let prompt = [file(0, 10, 100, 1), file(10, 20, 110, 1), file(20, 30, 120, 1), file(30, 40, 130, 1)];
     let catalog = Catalog::of(prompt.into_iter().chain([file(10, 15, 900, 2), file(15, 50, 901, 2)]));
     let files = catalog.files_for(RestoreTo::Time(from_seconds(125))).unwrap();
-    assert!(files.certain == 30 && prompt[1..].iter().all(|file| files.changes.contains(file)), "{files:?}");
+    assert!(
+        files.certain == position(30) && prompt[1..].iter().all(|file| files.changes.contains(file)),
+        "{files:?}"
+    );
 }
 
 #[test]
 fn files_are_selected_by_revision_and_time() {
-    let full = |to, made| ArchiveFile { to, since: 0, made, tag: None };
-    let changes = |since, to, made| ArchiveFile { to, since, made, tag: None };
+    let full = |to, made| entry(0, to, made, None);
+    let changes = |since, to, made| entry(since, to, made, None);
     // There is a gap after revision 20.
     let catalog = Catalog::of([full(10, 100), changes(10, 15, 110), changes(15, 20, 120), full(40, 200)]);
     let check = |to: RestoreTo, expect: Result<(Revision, usize), &str>| {
-        let found = catalog.files_for(to).map(|lead| (lead.full.to, lead.changes.len()));
+        let found = catalog.files_for(to).map(|lead| (lead.full.to.revision, lead.changes.len()));
         match (found, expect) {
             (Ok(found), Ok(expect)) => assert_eq!(found, expect, "{to:?}"),
             (Err(rejection), Err(part)) => {
@@ -69,7 +81,7 @@ fn files_are_selected_by_revision_and_time() {
         }
     };
     check(RestoreTo::Revision(9), Err("starts with revision 10"));
-    check(RestoreTo::Revision(10), Ok((10, 0)));
+    check(RestoreTo::Revision(10), Ok((10, 1)));
     check(RestoreTo::Revision(11), Ok((10, 1)));
     check(RestoreTo::Revision(16), Ok((10, 2)));
     check(RestoreTo::Revision(20), Ok((10, 2)));
@@ -88,6 +100,35 @@ fn files_are_selected_by_revision_and_time() {
     assert_eq!(Catalog::default().files_for(RestoreTo::End).unwrap_err().to_string(), {
         Rejection::invalid("archive", "it contains no full backup").to_string()
     });
+}
+
+/// Whether it is noticed if any file of changes is removed, also one without a revision.
+fn removed_files_are_noticed() -> bool {
+    let idle = Position { revision: 15, index: 17 };
+    let files = [
+        entry(0, 10, 100, None),
+        entry(10, 15, 110, None),
+        ArchiveFile { to: idle, ..entry(15, 0, 120, None) },
+        ArchiveFile { since: idle, ..entry(0, 20, 130, None) },
+    ];
+    assert_eq!(Catalog::of(files).check_end(position(20)), Ok(()));
+    files[1..].iter().all(|removed| {
+        Catalog::of(files.into_iter().filter(|file| file != removed)).check_end(position(20)).is_err()
+    })
+}
+
+fn a_time_after_the_end_is_rejected() -> bool {
+    let reaches = |to| RestoreTo::Time(from_millis(to)).check_reached(&"archive".into(), 7, 1250);
+    assert!(reaches(1250).is_ok());
+    reaches(1251).is_err_and(|error| error.to_string().contains("ends at 1970-01-01T00:00:01.250Z"))
+}
+
+#[test]
+fn the_end_of_an_archive_is_checked_and_its_mutations_are_detected() {
+    use crate::mutation::{self, with};
+    assert!(removed_files_are_noticed() && a_time_after_the_end_is_rejected());
+    assert!(!with(Some(mutation::IgnoreShortenedArchive), removed_files_are_noticed));
+    assert!(!with(Some(mutation::RestoreBeyondEnd), a_time_after_the_end_is_rejected));
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -134,7 +175,7 @@ struct ArchiverModel {
 
 impl ArchiverModel {
     fn full(&mut self) {
-        let full = ArchiveFile { to: self.revision, since: 0, made: self.clock, tag: None };
+        let full = entry(0, self.revision, self.clock, None);
         self.catalog.add(full);
         self.tail.get_or_insert(full);
     }
@@ -143,12 +184,12 @@ impl ArchiverModel {
     /// compacted.
     fn settle(&mut self) {
         while let Some(tail) = self.tail {
-            if tail.to + 1 >= self.compacted || tail.to == self.revision {
+            if tail.to.revision + 1 >= self.compacted || tail.to.revision == self.revision {
                 return;
             }
             self.tail = self.catalog.next_full(tail);
-            let next = self.tail.map_or(self.revision, |next| next.to);
-            self.missing.extend(tail.to + 1..next);
+            let next = self.tail.map_or(self.revision, |next| next.to.revision);
+            self.missing.extend(tail.to.revision + 1..next);
         }
         self.full();
     }
@@ -161,7 +202,7 @@ impl ArchiverModel {
                 self.settle();
                 let since = self.tail.unwrap().next() - 1;
                 if since < self.revision {
-                    let changes = ArchiveFile { to: self.revision, since, made: self.clock, tag: None };
+                    let changes = entry(since, self.revision, self.clock, None);
                     self.dated.extend((since + 1..=self.revision).map(|at| (at, self.clock * 1000)));
                     self.catalog.add(changes);
                     self.tail = Some(changes);
@@ -194,7 +235,12 @@ impl ArchiverModel {
     fn restorable_times(&self, since: i64) -> BTreeSet<(i64, Revision)> {
         let led = |at: i64| {
             let lead = self.catalog.files_for(RestoreTo::Time(from_seconds(at))).ok()?;
-            Some((at, lead.changes.last().map_or(lead.full.to, |last| last.to.max(lead.full.to))))
+            Some((
+                at,
+                lead.changes
+                    .last()
+                    .map_or(lead.full.to.revision, |last| last.to.revision.max(lead.full.to.revision)),
+            ))
         };
         (since.max(0)..=self.clock).filter_map(led).collect()
     }
@@ -203,22 +249,22 @@ impl ArchiverModel {
     fn check(&self) -> Result<(), String> {
         let Some(first) = self.catalog.fulls.first() else { return Ok(()) };
         let last = self.catalog.changes.last().into_iter().chain(self.catalog.fulls.last()).max().unwrap();
-        for to in first.to..=last.to {
+        for to in first.to.revision..=last.to.revision {
             let lead = self.catalog.files_for(RestoreTo::Revision(to));
             // Revisions that are not archived yet have no file, but an older full backup may
             // include them.
-            if self.missing.contains(&to) || self.tail.is_some_and(|tail| tail.to < to) {
+            if self.missing.contains(&to) || self.tail.is_some_and(|tail| tail.to.revision < to) {
                 continue;
             }
             let lead = lead.map_err(|rejection| format!("revision {to}: {rejection}"))?;
-            let mut reached = lead.full.to;
+            let mut reached = lead.full.to.revision;
             for changes in &lead.changes {
-                if changes.since > reached {
+                if changes.since.revision > reached {
                     return Err(format!("{changes:?} does not continue after {reached}"));
                 }
-                reached = reached.max(changes.to);
+                reached = reached.max(changes.to.revision);
             }
-            if lead.full.to > to || reached < to {
+            if lead.full.to.revision > to || reached < to {
                 return Err(format!("wrong files for revision {to}: {lead:?}"));
             }
         }
@@ -227,7 +273,10 @@ impl ArchiverModel {
         }
         for at in first.made..=self.clock {
             let Ok(lead) = self.catalog.files_for(RestoreTo::Time(from_seconds(at))) else { continue };
-            let reached = lead.changes.last().map_or(lead.full.to, |last| last.to.max(lead.full.to));
+            let reached = lead
+                .changes
+                .last()
+                .map_or(lead.full.to.revision, |last| last.to.revision.max(lead.full.to.revision));
             let expect = self.dated.iter().filter(|(_, dated)| **dated <= at * 1000).map(|(at, _)| *at).max();
             if lead.full.made > at || expect.is_some_and(|expect| reached < expect) {
                 return Err(format!("second {at}, revision {expect:?}: {lead:?}"));

@@ -13,6 +13,7 @@ use serde::Serialize;
 use tokio::task::spawn_blocking;
 
 use super::object_storage::location;
+use super::summary::changes_text;
 use crate::args::{ArchiveScheduleArgs, BackupArchiveArgs};
 use crate::connect::connect_for_long;
 use crate::failure::Failure;
@@ -183,12 +184,9 @@ fn event_text(event: &ArchiveEvent) -> String {
             backup.info.revision,
             size(backup.file_bytes)
         ),
-        ArchiveEvent::Changes { file, backup } => format!(
-            "revisions {} to {}: {file}, {}",
-            backup.info.since + 1,
-            backup.info.revision,
-            size(backup.file_bytes)
-        ),
+        ArchiveEvent::Changes { file, backup } => {
+            format!("{}: {file}, {}", changes_text(&backup.info), size(backup.file_bytes))
+        }
         ArchiveEvent::Removed { files, from } => {
             format!("{files} files removed; the archive now starts at revision {from}")
         }

@@ -23,6 +23,7 @@ use crate::connect::connect;
 use crate::failure::Failure;
 use crate::output::printed_commands::data_dir_option;
 use crate::output::progress::{Measure, Progress};
+use crate::output::text::timestamp;
 use crate::output::{Output, json};
 use crate::secret::{JOIN_TOKEN, read_backup_key};
 use crate::serve;
@@ -107,7 +108,13 @@ async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(),
     let token = JOIN_TOKEN.read(args.token_file.as_deref())?;
     let token = token.map(|token| token.parse::<ClusterToken>()).transpose()?;
     let changes = args.then.iter().map(|file| location(file)).collect::<Result<_, _>>()?;
-    let plan = plan.raise(raise).without(args.without).changes(changes).to(to).cluster_token(token);
+    let plan = plan
+        .raise(raise)
+        .without(args.without)
+        .changes(changes)
+        .to(to)
+        .undo_revocations(args.undo_revocations)
+        .cluster_token(token);
     let custom_root = args.ca_cert.as_deref();
     let custom_root =
         custom_root.map(|cert| read_custom_root(cert, args.ca_key.as_deref(), None)).transpose()?;
@@ -116,26 +123,41 @@ async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(),
     let made = Progress::new(output.json()).during("restore", Measure::Written, restore).await?;
     output.print(
         || RestoredJson { made: &made, data_dir: args.data_dir.display().to_string() },
-        || {
-            let trust = if made.kept_root {
-                "the cluster keeps its root: the certificates of clients and workers stay valid, but \
-                 not the join tokens"
-            } else {
-                "the backup does not include the key to the cluster's secrets: the root is new, every node \
-                 needs a new certificate, and users have no password until one is set"
-            };
-            let unlock = if made.locked { "; it requires the cluster's unlock key" } else { "" };
-            format!(
-                "\
-                 created member {} of the new cluster {} from revision {}; its revision is {}\n\
-                 {trust}\n\
-                 start it with `raft-kv start{}`{unlock}\n",
-                made.node,
-                made.cluster,
-                made.from,
-                made.revision,
-                data_dir_option(&args.data_dir)
-            )
-        },
+        || restored_text(&made, &args.data_dir),
     )
+}
+
+fn restored_text(made: &RestoredCluster, data_dir: &Path) -> String {
+    let RestoredCluster { node, cluster, from, revision, .. } = made;
+    let mut lines = vec![
+        format!(
+            "created member {node} of the new cluster {cluster} from revision {from}; its revision is {revision}"
+        ),
+        format!("it has the state of {}", timestamp(made.time)),
+    ];
+    lines.extend(made.records_time.map(|time| {
+        format!(
+            "warning: leases, nodes, users and settings are those of {}; the backups do not say when they \
+             changed after that",
+            timestamp(time)
+        )
+    }));
+    lines.push(String::from(if made.kept_root {
+        "the cluster keeps the root of that time: the certificates and join tokens that clients and workers had \
+         then stay valid, but not those of members"
+    } else {
+        "the backup does not include the key to the cluster's secrets: the root is new, every node needs a new \
+         certificate, and users have no password until one is set"
+    }));
+    lines.extend(made.kept_revocations.iter().map(|what| format!("later revocation kept: {what}")));
+    lines.extend(
+        made.undone_revocations.iter().map(|what| format!("warning: later revocation undone: {what}")),
+    );
+    if !made.expired_feeds.is_empty() {
+        let names = made.expired_feeds.join(", ");
+        lines.push(format!("these feeds have expired, because the history is not restored: {names}"));
+    }
+    let unlock = if made.locked { "; it requires the cluster's unlock key" } else { "" };
+    lines.push(format!("start it with `raft-kv start{}`{unlock}\n", data_dir_option(data_dir)));
+    lines.join("\n")
 }

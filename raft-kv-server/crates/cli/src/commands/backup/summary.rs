@@ -1,16 +1,23 @@
 //! The description of a backup, as JSON and as text.
 
-use raft_kv::{BackupSummary, Location};
+use raft_kv::{BackupInfo, BackupSummary, Location};
 
 use crate::output::text::{Text, fields, size, timestamp};
+
+/// What an incremental backup contains.
+pub(super) fn changes_text(info: &BackupInfo) -> String {
+    match info.since == info.revision {
+        true => format!("no keys after revision {}", info.since),
+        false => format!("revisions {} to {}", info.since + 1, info.revision),
+    }
+}
 
 pub(super) fn summary_text(file: &Location, summary: &BackupSummary) -> Text {
     let (info, bytes) = (&summary.info, size(summary.file_bytes));
     let cluster = ("cluster", info.cluster.to_string());
     let created = ("created", format!("{}, by version {}", timestamp(info.made), info.version));
     let rows = if info.since > 0 {
-        let changes = format!("revisions {} to {}", info.since + 1, info.revision);
-        vec![cluster, ("changes", changes), created, ("size", bytes)]
+        vec![cluster, ("changes", changes_text(info)), created, ("size", bytes)]
     } else {
         let size = format!("{bytes}, {} of content in {} files", size(info.bytes), info.files);
         let (member, revision) = (info.member.to_string(), info.revision.to_string());

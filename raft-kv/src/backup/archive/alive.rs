@@ -1,0 +1,60 @@
+//! The file in which an archiver records that it is alive: where the archive ends, and the last time at
+//! which the cluster had no other changes. So a restore can tell an idle cluster from a stopped archiver,
+//! and notices if the last files were removed.
+//!
+//! It is an incremental backup without changes, and is replaced each time. It must never name a position
+//! that no file has reached.
+
+use bytes::Bytes;
+use raft_kv_formats::messages::BackupInfo;
+use raft_kv_net::pki::BackupKey;
+
+use super::catalog::Catalog;
+use crate::backup::location::Location;
+use crate::backup::partial_file::{PartialFile, exists};
+use crate::backup::verify::verify_backup;
+use crate::member::start_error::StartError;
+
+/// It is the first name in alphabetical order, so a copy of the archive has all the files that it names.
+pub(crate) const ALIVE: &str = "alive.rkb";
+
+/// Records that the archive ends where `last` ends, and at its time.
+pub(crate) fn write(part: PartialFile, last: BackupInfo, key: Option<&BackupKey>) -> Result<(), StartError> {
+    let BackupInfo { cluster, revision, index, made, version, follows, .. } = last;
+    let (since, since_index) = (revision, index);
+    let info = BackupInfo {
+        cluster,
+        revision,
+        index,
+        since,
+        since_index,
+        made,
+        version,
+        follows,
+        ..BackupInfo::default()
+    };
+    part.write(info, key, [Bytes::new()])?.0.finish()
+}
+
+/// The files of an archive, and where they should end.
+pub(crate) struct Listing {
+    pub(crate) catalog: Catalog,
+    /// What the archiver recorded last, or why the end of the archive is lost.
+    pub(crate) end: Result<BackupInfo, String>,
+}
+
+impl Listing {
+    pub(crate) fn read(folder: &Location, key: Option<&BackupKey>) -> Result<Self, StartError> {
+        // It is read first, because the archiver writes it last.
+        let file = folder.join(ALIVE);
+        let recorded = match exists(&file)?.then(|| verify_backup(&file, key)) {
+            None => Err(format!("the file {ALIVE}, which records its end, is missing")),
+            Some(Ok(found)) => Ok(found.info),
+            Some(Err(StartError::Storage(failed))) => Err(format!("{ALIVE}: {}", failed.why)),
+            Some(Err(error)) => return Err(error),
+        };
+        let catalog = Catalog::read(folder)?;
+        let end = recorded.and_then(|info| catalog.check_end(info.position()).map(|()| info));
+        Ok(Self { catalog, end })
+    }
+}

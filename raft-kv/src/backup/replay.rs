@@ -1,0 +1,221 @@
+//! Brings the state of a full backup to the point that a restore goes to, and deals with the revocations
+//! that the backups know of after that point.
+//!
+//! It never stops before the requested point without an error, and never undoes a known revocation unless
+//! it was asked to.
+
+use bytes::Bytes;
+use raft_kv_formats::backup::BackupError;
+use raft_kv_formats::messages::BackupInfo;
+use raft_kv_net::pki::BackupKey;
+use raft_kv_rocks::state::StateDb;
+use raft_kv_store::StateStore;
+use raft_kv_store::archive::{Position, Records, Replay, later_revocations};
+use raft_kv_types::DataKey;
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::time::to_millis;
+
+use super::archive::read::SelectedFiles;
+use super::incremental::{ChangesReader, RestoreTo, StoredChange, check_chain, check_follows};
+use super::location::Location;
+use super::summary::backup_error;
+use crate::member::start_error::StartError;
+
+/// A state with the changes up to the requested point.
+pub(crate) struct Replayed {
+    state: StateDb,
+    replay: Replay<StateDb>,
+    /// All that the files have up to here is applied.
+    applied: Position,
+    /// The end of the files that were read, and the digest of the last one.
+    read: (Position, Bytes),
+    /// The time up to which these have all changes, in milliseconds since 1970.
+    ends: i64,
+    /// The time that the state has reached.
+    pub(crate) time: i64,
+    /// The time of the records that are no keys, if they may have changed between it and `time`.
+    pub(crate) records_time: Option<i64>,
+    /// The data keys in the incremental backups.
+    pub(crate) keys: Vec<DataKey>,
+}
+
+impl Replayed {
+    /// Applies the incremental backups to `state`, which is that of the full backup `base`.
+    pub(crate) fn new(
+        state: StateDb,
+        (files, base): (&SelectedFiles, &BackupInfo),
+        to: RestoreTo,
+        key: Option<&BackupKey>,
+    ) -> Result<Self, StartError> {
+        to.check_base(&files.full, base)?;
+        let (applied, time) = (base.position(), to_millis(base.made));
+        let mut this = Self {
+            replay: Replay::open(state.clone())?,
+            state,
+            applied,
+            read: (applied, Bytes::new()),
+            ends: time,
+            time,
+            records_time: None,
+            keys: Vec::new(),
+        };
+        for file in &files.changes {
+            match this.apply(file, (files, base), to, key) {
+                Ok(()) => {}
+                // The keys are complete. The search for later revocations reports the file.
+                Err(StartError::Storage(_)) if to == RestoreTo::Revision(this.replay.position().revision) => {
+                    break;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        if let Some(alive) = files.alive.as_ref().filter(|alive| alive.position() <= this.applied) {
+            this.ends = this.ends.max(to_millis(alive.made));
+        }
+        to.check_reached(&files.named, this.replay.position().revision, this.ends)?;
+        match to {
+            RestoreTo::End => this.time = this.ends,
+            RestoreTo::Time(to) => this.time = to_millis(to),
+            RestoreTo::Revision(_) => {}
+        }
+        Ok(this)
+    }
+
+    fn apply(
+        &mut self,
+        file: &Location,
+        (files, base): (&SelectedFiles, &BackupInfo),
+        to: RestoreTo,
+        key: Option<&BackupKey>,
+    ) -> Result<(), StartError> {
+        let mut reader = ChangesReader::open(file, key)?;
+        let info = reader.info().clone();
+        check_follows(file, &info, base, self.read.0)?;
+        if files.is_chain {
+            check_chain(file, &info, &self.read.1)?;
+        }
+        let unfit = |failed: StorageFailure| {
+            let why = format!("its changes do not match the backup: {}", failed.why);
+            backup_error(BackupError::Damaged { offset: 0, why }, file)
+        };
+        // After a change that is too late, none is applied, even if clocks have gone back.
+        let mut applies = info.start() <= self.applied;
+        let is_new = applies && info.position() > self.applied;
+        if is_new && info.is_approximate {
+            self.records_time.get_or_insert(self.ends);
+        }
+        if applies {
+            self.ends = self.ends.max(to_millis(info.made));
+        }
+        while let Some(change) = reader.next()? {
+            let has = self.replay.position();
+            match change {
+                StoredChange::Keys(keys) => self.keys.extend(keys.keys),
+                StoredChange::Revision { at, events } if events.revision > has.revision => {
+                    applies &= events.revision <= files.certain.revision || to.includes(events.revision, at);
+                    if applies {
+                        self.replay.revision(&events).map_err(unfit)?;
+                        self.time = self.time.max(at);
+                    }
+                }
+                StoredChange::Records(changes) if changes.position.index > has.index => {
+                    let position = changes.position;
+                    applies &= position <= files.certain || to.includes(position.revision, changes.time);
+                    if applies {
+                        self.replay.records(&changes).map_err(unfit)?;
+                        self.time = self.time.max(changes.time);
+                        self.records_time = self.records_time.filter(|_| !changes.is_complete);
+                    } else {
+                        self.replay.learn_leases(&changes).map_err(unfit)?;
+                    }
+                }
+                // The full backup or the file of another archiver had it.
+                StoredChange::Revision { .. } | StoredChange::Records(_) => {}
+            }
+        }
+        self.read = (self.read.0.max(info.position()), reader.finish()?.digest);
+        if is_new && applies {
+            self.applied = info.position();
+            self.records_time = self.records_time.filter(|_| info.is_approximate);
+        }
+        Ok(())
+    }
+
+    /// Keeps the revocations in `later`, or undoes all of them if `undo` is set, and completes the state.
+    /// Returns what they were.
+    ///
+    /// # Errors
+    /// [`StartError::Rejected`] without `undo` if one can't be kept, or if some may be unknown.
+    pub(crate) fn finish(
+        mut self,
+        later: LaterState,
+        with_secrets: bool,
+        undo: bool,
+    ) -> Result<Vec<String>, StartError> {
+        let found = match &later.records {
+            Some(records) => self.state.view(|view| later_revocations(view, records, with_secrets))?,
+            None => Vec::new(),
+        };
+        let (mut kept, mut lost) = (Vec::new(), Vec::new());
+        for revocation in found {
+            match !undo && self.replay.keep(&revocation)? {
+                true => kept.push(revocation.when_kept()),
+                false => lost.push(revocation.what),
+            }
+        }
+        lost.extend(later.unreadable.map(|why| format!("there may be others that can't be read ({why})")));
+        if undo || lost.is_empty() {
+            self.replay.finish()?;
+            return Ok(if undo { lost } else { kept });
+        }
+        let others =
+            if kept.is_empty() { String::new() } else { format!(", and also these: {}", kept.join("; ")) };
+        let why = format!(
+            "it would undo later revocations: {}. Restore a later point, or add --undo-revocations to undo \
+             them{others}",
+            lost.join("; ")
+        );
+        Err(Rejection::invalid("restore", why).into())
+    }
+}
+
+/// The newest state that the backups know of.
+#[derive(Default)]
+pub(crate) struct LaterState {
+    /// Its records; `None` if it is the state that is restored, or if they can't be read.
+    pub(crate) records: Option<Records>,
+    /// Why there may be an even newer one.
+    pub(crate) unreadable: Option<String>,
+}
+
+impl LaterState {
+    /// Reads it from the records of a full backup and the incremental backups after it.
+    pub(crate) fn read(
+        full: Result<(BackupInfo, Records), StartError>,
+        changes: &[Location],
+        key: Option<&BackupKey>,
+    ) -> Result<Self, StartError> {
+        let mut records = None;
+        let read = || {
+            let (base, of_base) = full?;
+            let (records, mut reached) = (records.insert(of_base), base.position());
+            for file in changes {
+                let mut reader = ChangesReader::open(file, key)?;
+                check_follows(file, reader.info(), &base, reached)?;
+                while let Some(change) = reader.next()? {
+                    if let StoredChange::Records(changes) = change {
+                        records.apply(changes);
+                    }
+                }
+                reached = reached.max(reader.finish()?.info.position());
+            }
+            Ok(())
+        };
+        let unreadable = match read() {
+            Ok(()) => None,
+            Err(StartError::Storage(failed)) => Some(format!("{}: {}", failed.file, failed.why)),
+            Err(error) => return Err(error),
+        };
+        Ok(Self { records, unreadable })
+    }
+}

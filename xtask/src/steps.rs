@@ -113,6 +113,9 @@ const ALL: &[Step] = &[
     }),
     Step("documentation site", &[], |run| passed(docs::build(run.workspace))),
     Step("simulator, 500 seeds", &[], |run| counted(&mut sim::command(run.workspace, &["--seeds", "500"])?)),
+    Step("simulator with all features together, 300 seeds", &[], |run| {
+        counted(&mut sim::command(run.workspace, &["--seeds", "300", "--together"])?)
+    }),
     Step("every mutation of the simulator", &[], |run| {
         counted(&mut sim::command(run.workspace, &["--mutation"])?)
     }),

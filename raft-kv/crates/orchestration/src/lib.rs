@@ -63,6 +63,8 @@ pub use queue::{Queue, QueueItem};
 pub(crate) use raft_kv_types::is_mutated as mutation;
 pub use raft_kv_types::{Alert, AlertKind};
 pub use store::{Clock, KeyValueStore, WatchStream};
+#[cfg(feature = "test-hooks")]
+pub use stored::node_of;
 pub use tasks::{Reported, TaskBy};
 pub use types::{
     Availability, Labels, NodeRecord, NodeState, Object, ObjectKey, Task, TaskState, TaskStatus,

@@ -25,6 +25,8 @@ raft_kv_types::mutations! {
     MixReportResponses,
     /// A manager's background tasks continue after their member has lost leadership.
     LeaderTaskOutlivesTerm,
+    /// A new leader does not report the workers whose sessions have ended before it began.
+    MonitorSkipsEndedSessions,
     /// The leader never resolves an alert.
     AlertNeverEnds,
     /// A key that changes while it is being processed is not processed again.

@@ -3,17 +3,67 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use raft_kv_orchestration::{NodeState, TaskState};
 use raft_kv_types::error::Rejection;
+use raft_kv_types::{Event, EventKind, KeyFamily, KeyRange};
 
 use crate::checks::history::{Operation, OperationOutcome};
 use crate::checks::points::RollbackRecord;
+use crate::checks::progress::task_state;
+use crate::checks::workers::has_state;
 use crate::fault_kinds::Fault;
+use crate::invariants::InvariantChecks;
+use crate::managers::LOCK_PREFIX;
 use crate::run::SeedRun;
+use crate::scheduler::Counts;
 
 /// A fault may have effects for this long, for example a stopped process or a missing leader.
 const AFTERMATH: Duration = Duration::from_millis(1500);
 /// A request that takes longer was delayed. Without faults, none takes this long.
 const DELAYED: Duration = Duration::from_millis(300);
+
+/// The counters that show that features have met in runs with [all of them together](crate::RunOptions::together).
+pub const MEETINGS: [&str; 14] = [
+    "rollbacks across the release of a lock",
+    "rollbacks across the end of a task",
+    "rollbacks across the rise of a fence",
+    "rollbacks across the death of a worker",
+    "rollbacks across the change of an object",
+    "undos of the release of a lock",
+    "undos of the end of a task",
+    "undos of the rise of a fence",
+    "undos of the change of an object",
+    "feeds resumed behind a requested compaction",
+    "archive steps with all records",
+    "nodes revoked",
+    "later revocations kept in a restore",
+    "fences acquired again after a restore",
+];
+
+type IsWanted = fn(&Event) -> bool;
+
+/// Changes for which rollbacks and undos have rules of their own, with the names of both counters.
+const PROTECTED_CHANGES: [(&str, &str, IsWanted); 5] = [
+    ("rollbacks across the release of a lock", "undos of the release of a lock", |event| {
+        event.kv.key.starts_with(LOCK_PREFIX.as_bytes()) && event.kind == EventKind::Delete
+    }),
+    ("rollbacks across the end of a task", "undos of the end of a task", |event| {
+        is_of(event, KeyFamily::TaskStatus) && task_state(event).is_some_and(TaskState::is_final)
+    }),
+    ("rollbacks across the rise of a fence", "undos of the rise of a fence", |event| {
+        is_of(event, KeyFamily::Fence)
+    }),
+    ("rollbacks across the death of a worker", "undos of the death of a worker", |event| {
+        is_of(event, KeyFamily::Worker) && has_state(event, NodeState::Down)
+    }),
+    ("rollbacks across the change of an object", "undos of the change of an object", |event| {
+        is_of(event, KeyFamily::Object)
+    }),
+];
+
+fn is_of(event: &Event, family: KeyFamily) -> bool {
+    KeyFamily::of(&event.kv.key) == Some(family)
+}
 
 /// For each kind of fault, how many overlapped a request that failed or was delayed.
 fn effective_faults(spans: &[(Fault, Duration, Duration)], history: &[Operation]) -> BTreeMap<Fault, u64> {
@@ -41,6 +91,25 @@ impl SeedRun {
     /// For each kind of fault, how many had an effect on requests.
     pub(crate) fn effective_fault_counts(&self) -> BTreeMap<Fault, u64> {
         effective_faults(&self.nemesis.spans, &self.workload.history)
+    }
+
+    /// How often a rollback or an undo met each of the [`PROTECTED_CHANGES`].
+    pub(crate) fn meetings(&self) -> Counts {
+        let InvariantChecks { changes, points, undos, .. } = &self.invariants;
+        let mut counts = Counts::default();
+        let has = |range: &KeyRange, revision, is_wanted: IsWanted| {
+            let events = changes.get(revision).into_iter().flat_map(|change| &change.events);
+            events.filter(|event| range.contains(&event.kv.key)).any(is_wanted)
+        };
+        for (rollbacks, undone, is_wanted) in PROTECTED_CHANGES {
+            for rolled in &points.rolled {
+                let (mut across, range) = (rolled.done.to + 1..=rolled.done.revision, rolled.range());
+                counts.add(rollbacks, u64::from(across.any(|revision| has(&range, revision, is_wanted))));
+            }
+            let undos = undos.executed().filter(|undo| has(&undo.range, undo.revision, is_wanted));
+            counts.add(undone, undos.count() as u64);
+        }
+        counts
     }
 
     /// Counters that show what was done, and the effects of faults.
@@ -94,6 +163,7 @@ impl SeedRun {
             ("members readmitted", cluster.readmitted),
             ("members notified that their leader's process is gone", cluster.exit_reports),
             ("members notified of this although it was running", cluster.false_exit_reports),
+            ("nodes revoked", self.invariants.revocations.revoked.len() as u64),
             // Rollbacks.
             ("rollbacks done", many(|it| it.done.events > 0)),
             ("rollbacks undone", many(|it| it.done.events > 0 && it.is_undo())),

@@ -20,6 +20,7 @@ use crate::checks::elections::ElectionCheck;
 use crate::checks::logs::LogCheck;
 use crate::checks::permissions::PermissionCheck;
 use crate::checks::points::PointCheck;
+use crate::checks::revocations::RevocationCheck;
 use crate::checks::space::SpaceCheck;
 use crate::checks::standbys::StandbyCheck;
 use crate::checks::states::StateCheck;
@@ -28,6 +29,7 @@ use crate::checks::undo::UndoCheck;
 use crate::checks::witness::WitnessCheck;
 use crate::checks::{CheckResult, Violation, promises};
 use crate::cluster::{COMPARE_EVERY, Cluster, ClusterEvent};
+use crate::key_invariants::KeyInvariants;
 use crate::{HostId, Promise};
 
 /// The state of all checks.
@@ -49,6 +51,8 @@ pub(crate) struct InvariantChecks {
     pub(crate) cluster_versions: ClusterVersionCheck,
     pub(crate) permissions: PermissionCheck,
     pub(crate) undos: UndoCheck,
+    pub(crate) revocations: RevocationCheck,
+    pub(crate) keys: KeyInvariants,
     authors: AuthorCheck,
     standbys: StandbyCheck,
     witness: WitnessCheck,
@@ -106,6 +110,7 @@ impl InvariantChecks {
                 self.space.applied(at.index, outcomes, changes)?;
                 self.permissions.applied(outcomes, changes)?;
                 self.undos.applied(outcomes);
+                self.revocations.applied(outcomes);
                 self.authors.applied(outcomes);
                 for outcome in outcomes {
                     self.cluster_versions.record_outcome(&outcome.request, outcome.result.is_ok())?;
@@ -242,6 +247,7 @@ impl InvariantChecks {
             self.points.committed(entry.index, &proposal);
             self.space.committed(entry.index, &proposal);
             self.permissions.committed(&proposal);
+            self.revocations.committed(entry.index, &proposal);
             match proposal.command {
                 Command::RaiseClusterVersion { to, counted } => {
                     self.cluster_versions.record_proposal(proposal.request, to, &counted)
@@ -257,10 +263,11 @@ impl InvariantChecks {
         let member = &cluster.hosts()[host];
         let (Some(at), Some(trusted)) = (member.applied(), cluster.trusted(host)) else { return Ok(()) };
         let nodes = member.store().view(read::nodes).map_err(storage_failure)?;
+        self.revocations.check(at.index, |id| member.read(|view| read::standing(view, id)))?;
         self.trust.holds(at.index, &trusted, &nodes, &at.conf)
     }
 
-    /// Checks which members accept each other's certificates now.
+    /// Checks which members accept each other's certificates now, and which workers count as ready.
     pub(crate) fn probe(&mut self, cluster: &Cluster) -> CheckResult {
         let now = cluster.now();
         let (mut places, mut members): (Vec<HostId>, Vec<MemberTrust>) = (Vec::new(), Vec::new());
@@ -295,6 +302,7 @@ impl InvariantChecks {
             self.trust.open(now, ends, true, end(ends.0), &shown.1)?;
             self.trust.open(now, ends, false, end(ends.1), &shown.0)?;
         }
+        self.keys.probe(cluster)?;
         self.check_waiting_rotation(cluster)
     }
 
@@ -360,8 +368,11 @@ impl InvariantChecks {
         leases: &[LeaseChange],
     ) -> CheckResult {
         for change in changes {
-            self.changes.made(change, cluster.now())?;
+            if self.changes.made(change, cluster.now())? {
+                self.keys.changed(&change.events)?;
+            }
         }
+        self.keys.leases_changed(leases)?;
         for lease in leases {
             if let LeaseChange::Ended { id } = lease {
                 self.ended.push((*id, self.expiring.contains(id)));
@@ -383,6 +394,7 @@ impl InvariantChecks {
                 return Err(Violation::new("members converge", detail));
             }
         }
+        self.keys.at_end()?;
         self.undos.check(&self.changes)?;
         self.check_history(cluster)
     }

@@ -47,15 +47,17 @@
 //! | `member`, `process`, `apply`, `reads`, `watch_delivery` | a member: the production replica, log and store |
 //! | `join`, `trust`, `certificates`, `standbys`, `builds`, `space_tasks` | its joins, certificates, kind, version and alarms |
 //! | `workload`, `requests`, `*_clients`, `operator` | what clients and operators do |
+//! | `managers`, `feed_reader`, `archiver` | an orchestrator, a feed and an archive beside them |
 //! | `faults`, `fault_kinds`, `*_faults`, `bitrot`, `targeted_crashes` | what goes wrong |
 //! | `restore_recovery`, `disk_image` | a new cluster from a backup or from one disk |
-//! | [`checks`], `invariants` | one property in each file, and what passes events to them |
+//! | [`checks`], `*invariants` | one property in each file, and what passes events to them |
 //! | `mutations`, `coverage` | the deliberate bugs that a run must detect, and counts of what happened |
 //!
 //! A seed always gives the same trace, byte for byte. The library must not know real time, threads,
 //! sockets or RocksDB. It turns on the feature `test-hooks`, so it is only for tests.
 
 mod apply;
+mod archiver;
 mod bitrot;
 mod builds;
 mod certificates;
@@ -66,10 +68,13 @@ mod disk_faults;
 mod disk_image;
 mod fault_kinds;
 mod faults;
+mod feed_reader;
 mod invariants;
 mod join;
+mod key_invariants;
 pub mod limits;
 mod link_faults;
+mod managers;
 mod member;
 pub mod mutation;
 mod mutations;
@@ -93,8 +98,9 @@ mod workload;
 
 pub use certificates::{SimCertificate, SimCredentials, TrustSettings, authority};
 pub use cluster::{COMPARE_EVERY, Cluster, ClusterCounts, ClusterEvent, ClusterOptions, WatchKey};
+pub use coverage::MEETINGS;
 pub use member::{Host, Promise, Speed, StopReason};
-pub use mutations::{FOUND_BY_SIMULATION, is_about_rotations, mutation_named};
+pub use mutations::{FOUND_BY_SIMULATION, is_about_rotations, mutation_named, needs_all_features};
 pub use network::{Network, NetworkCounts, NetworkOptions};
 pub use program::{
     Connection, Disconnected, MachineId, MemberEvents, MemberStore, MessageSender, ProgramClock, ProgramEnv,

@@ -10,13 +10,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use raft_kv_sim::{
-    FOUND_BY_SIMULATION, RunOptions, RunReport, is_about_rotations, mutation_named, quiet_panics, run,
+    FOUND_BY_SIMULATION, MEETINGS, RunOptions, RunReport, is_about_rotations, mutation_named,
+    needs_all_features, quiet_panics, run,
 };
 
 const USAGE: &str =
     "usage: sim --seeds N [--start S] [--bug NAME] [--threads T] [--seconds S] [--intensity F]
-           [--rotate] [--check-determinism PERCENT] [--keep-going] [--json] [--verbose]
-       sim --seed X [--trace] [--bug NAME] [--seconds S] [--intensity F] [--rotate]
+           [--rotate] [--together] [--check-determinism PERCENT] [--keep-going] [--json] [--verbose]
+       sim --seed X [--trace] [--bug NAME] [--seconds S] [--intensity F] [--rotate] [--together]
        sim --mutation [--seeds N] [--start S]     every mutation must be found within N seeds (2000)";
 
 /// Number of seeds to try before a mutation counts as not found.
@@ -66,6 +67,7 @@ fn parse() -> Result<Arguments, String> {
             }
             "--trace" => parsed.options.text = true,
             "--rotate" => parsed.options.rotate = true,
+            "--together" => parsed.options.together = true,
             "--mutation" => parsed.mutation = true,
             "--keep-going" => parsed.keep_going = true,
             "--json" => parsed.json = true,
@@ -99,7 +101,8 @@ fn main() -> ExitCode {
 fn replay_line(report: &RunReport, options: &RunOptions) -> String {
     let mutation = options.mutation.map(|mutation| format!(" --bug {mutation:?}")).unwrap_or_default();
     let rotate = if options.rotate { " --rotate" } else { "" };
-    format!("cargo xtask sim --seed {}{mutation}{rotate}", report.seed)
+    let together = if options.together { " --together" } else { "" };
+    format!("cargo xtask sim --seed {}{mutation}{rotate}{together}", report.seed)
 }
 
 fn one(seed: u64, arguments: &Arguments) -> bool {
@@ -249,7 +252,8 @@ fn find_rare_event(total: &Total, arguments: &Arguments) -> Option<String> {
     ];
     let seldom = |what: &&&str| arguments.options.rotate && SELDOM.contains(*what);
     let too_few = |what: &&&str| total.counts.get(**what).is_none_or(|count| *count < total.seeds / 100);
-    let missing = MUST.iter().filter(|what| !seldom(what)).find(too_few);
+    let together = MEETINGS.iter().filter(|_| arguments.options.together);
+    let missing = MUST.iter().chain(together).filter(|what| !seldom(what)).find(too_few);
     let elections = (total.elections < total.seeds * 3).then(|| "elections".to_owned());
     // A type of fault that never has an effect tests nothing.
     let faults = total.counts.iter().filter_map(|(what, count)| Some((what.strip_prefix("fault: ")?, count)));
@@ -392,7 +396,8 @@ fn mutation(arguments: &Arguments) -> bool {
     for mutation in FOUND_BY_SIMULATION {
         let began = Instant::now();
         let rotate = arguments.options.rotate || is_about_rotations(*mutation);
-        let options = RunOptions { mutation: Some(*mutation), rotate, ..arguments.options };
+        let together = arguments.options.together || needs_all_features(*mutation);
+        let options = RunOptions { mutation: Some(*mutation), rotate, together, ..arguments.options };
         let total = sweep(arguments, options, arguments.start, seeds, false);
         let first = total.failed.iter().min_by_key(|report| report.seed);
         match first.and_then(|report| Some((report, report.failure.as_ref()?))) {

@@ -82,6 +82,18 @@ pub const FOUND_BY_SIMULATION: &[Mutation] = &[
     mutation::WitnessAheadOfVoters,
     mutation::CountKeysTwice,
     mutation::SkipTenantLimitsOnApply,
+    mutation::RollBackObservedState,
+    mutation::RollBackControlState,
+    mutation::DeleteControlState,
+    mutation::RestoreKeepsFences,
+    mutation::LimitEssentialKeys,
+    mutation::MonitorSkipsEndedSessions,
+    mutation::CompactIgnoresFeeds,
+    mutation::ForgetRevocation,
+    mutation::ArchiveOmitsSecurity,
+    mutation::JournalHidesLoss,
+    mutation::ReplayDropsLease,
+    mutation::RestoreUndoesRevocations,
 ];
 
 /// Whether the mutation concerns CA rotations. Runs that concentrate on rotations detect it sooner.
@@ -95,6 +107,25 @@ pub fn is_about_rotations(mutation: Mutation) -> bool {
             | mutation::SkipCrossSigning
             | mutation::StartOutdatedRotation
             | mutation::VerifyByRoot
+    )
+}
+
+/// Whether only runs with [all features together](crate::RunOptions::together) detect the mutation.
+pub fn needs_all_features(mutation: Mutation) -> bool {
+    matches!(
+        mutation,
+        mutation::RollBackObservedState
+            | mutation::RollBackControlState
+            | mutation::DeleteControlState
+            | mutation::RestoreKeepsFences
+            | mutation::LimitEssentialKeys
+            | mutation::MonitorSkipsEndedSessions
+            | mutation::CompactIgnoresFeeds
+            | mutation::ForgetRevocation
+            | mutation::ArchiveOmitsSecurity
+            | mutation::JournalHidesLoss
+            | mutation::ReplayDropsLease
+            | mutation::RestoreUndoesRevocations
     )
 }
 

@@ -1,5 +1,5 @@
 //! What operators do with the cluster's CA. They rotate it, sometimes because a key was stolen,
-//! abort rotations, and start another rotation on top. Clients disappear, members stay off during a
+//! abort rotations, and start another rotation on top. Clients disappear or are revoked, members stay off during a
 //! rotation, and excluded members are readmitted. Leaders crash at each step.
 //!
 //! The cluster must remain able to recover: no member may be excluded while another one may be
@@ -8,13 +8,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use raft_kv_store::{Command, read};
+use raft_kv_types::time::to_seconds_or_max;
+use raft_kv_types::{CertifiedNode, Role, TrustChange, UndoRequest};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
 use crate::HostId;
+use crate::certificates::NINETY_DAYS;
 use crate::cluster::Cluster;
 use crate::fault_kinds::Fault;
 use crate::faults::{Nemesis, RunTimer};
+use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 use crate::scheduler::{Counts, pick, stream};
 
 /// Interval between the decisions of operators.
@@ -101,6 +106,31 @@ impl Operator {
                 nemesis.record_fault(fault, cluster.now(), cluster.now());
                 self.counts.add("rotations requested", 1);
             }
+        }
+    }
+
+    /// Undoes one of the newest revisions, whoever has made it. Sometimes also admits or revokes a client.
+    pub(crate) fn interfere(&mut self, cluster: &mut Cluster) {
+        let Some(host) =
+            pick(&mut self.random, &cluster.running_hosts()).filter(|host| !cluster.is_witness(*host))
+        else {
+            return;
+        };
+        let newest = cluster.read(host, read::current_revision).unwrap_or_default();
+        let undo = UndoRequest::new((newest - self.random.random_range(0..4)).max(2));
+        cluster.ask(host, Command::Undo(undo).into(), DEFAULT_REQUEST_TIMEOUT);
+        if self.random.random_bool(0.2) {
+            Self::revoke_client(cluster, host);
+        }
+    }
+
+    /// Revokes a client whose certificate outlasts the run, or admits one if there is none.
+    fn revoke_client(cluster: &mut Cluster, host: HostId) {
+        let (nodes, now) = (cluster.read(host, read::nodes).unwrap_or_default(), cluster.wall(host));
+        let lasts = |node: &&CertifiedNode| to_seconds_or_max(node.expires) > now + NINETY_DAYS / 2;
+        match nodes.iter().filter(lasts).find(|node| node.role == Role::Client) {
+            Some(node) => cluster.request_trust_change(host, TrustChange::NodeRemove { id: node.id, now }),
+            None => cluster.lose_client(host, NINETY_DAYS),
         }
     }
 

@@ -9,6 +9,8 @@
 //! - reject every node that the copy rejects, and every former member
 //! - report *compacted* to watchers of the former cluster
 //! - serve requests
+//! - accept no fence of the past, but let managers acquire new ones
+//! - end the leases and report the workers that it has inherited
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,8 +25,8 @@ use raft_kv_store::{
 };
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
 use raft_kv_types::{
-    ClusterId, EventKind, KeyRange, KeyValue, MemberRecord, NodeId, NodeStanding, PutRequest, RangeRequest,
-    Revision, RevisionEvents, Role, SealedSecret, TenantChange, WatchBatch, WatchRequest,
+    ClusterId, Event, EventKind, KeyRange, KeyValue, MemberRecord, NodeId, NodeStanding, PutRequest,
+    RangeRequest, Revision, RevisionEvents, Role, SealedSecret, TenantChange, WatchBatch, WatchRequest,
 };
 use rand::seq::SliceRandom;
 use rand::{Rng, RngCore};
@@ -35,9 +37,11 @@ use crate::certificates::{SimCertificate, SimCredentials, TrustSettings, authori
 use crate::checks::changes::{ChangeHistory, FIRST};
 use crate::checks::elections::ElectionCheck;
 use crate::checks::states::StateCheck;
-use crate::checks::{CheckResult, Violation, violation};
-use crate::cluster::{COMPARE_EVERY, Cluster, ClusterEvent, ClusterOptions};
+use crate::checks::{CheckResult, Violation, restores, violation};
+use crate::cluster::{COMPARE_EVERY, Cluster, ClusterEvent, ClusterOptions, WatchKey};
+use crate::key_invariants::KeyInvariants;
 use crate::limits::{RECOVERY_REVISIONS, RECOVERY_TERMS};
+use crate::managers::Managers;
 use crate::member::{FirstMember, Host, StopReason, StoppedHost};
 use crate::scheduler::{Counts, stream};
 
@@ -51,8 +55,8 @@ const FRESH: u64 = 1 << 40;
 
 /// A copy of a member's state.
 pub(crate) struct StateBackup {
-    store: MemoryStore,
-    at: Duration,
+    pub(crate) store: MemoryStore,
+    pub(crate) at: Duration,
 }
 
 /// The data of all hosts at one moment. One of them survives.
@@ -67,15 +71,17 @@ pub(crate) struct QuorumLoss {
 /// The data that was copied during a run, for the clusters that follow it.
 pub(crate) struct RestoreRecovery {
     random: ChaCha8Rng,
+    /// Whether an orchestrator runs in the new clusters.
+    has_managers: bool,
     pub(crate) backup: Option<StateBackup>,
     pub(crate) lost: Option<QuorumLoss>,
     pub(crate) counts: Counts,
 }
 
 impl RestoreRecovery {
-    pub(crate) fn new(seed: u64) -> Self {
+    pub(crate) fn new(seed: u64, has_managers: bool) -> Self {
         let random = stream(seed, "afterlife");
-        Self { random, backup: None, lost: None, counts: Counts::default() }
+        Self { random, has_managers, backup: None, lost: None, counts: Counts::default() }
     }
 
     /// Chooses when a backup is made and when the quorum is lost. Each happens in two of five runs.
@@ -144,7 +150,7 @@ impl RestoreRecovery {
         let store = &backup.store;
         let (before, rejected) = (read_store(store, read::current_revision)?, rejected(store, ended)?);
         same_keys(store, 0, changes, before)?;
-        let members = read_store(store, read::members)?;
+        let (original, members) = (store.snapshot(), read_store(store, read::members)?);
         let record = self.record("r0");
         let fresh = self.random.random_bool(0.3).then(|| authority(FRESH, None));
         let trusted = read_store(store, read::trusted)?;
@@ -169,14 +175,15 @@ impl RestoreRecovery {
             Err(rejection) => return violation(CHECK, format!("the backup cannot be restored: {rejection}")),
         };
         self.counts.add("backups restored", 1);
-        same_keys(store, 0, changes, before)?;
+        restores::check_successor(&original, store)?;
         let handed = changes.head();
         check_rejected(store, rejected.into_iter().chain(members.iter().map(|it| it.record.id)))?;
         let credentials = credentials(store, certificate, ended.wall(0))?;
         let first =
             FirstMember { cluster, record, credentials, store: store.clone(), boundary: restored.applied };
         let mut successor = Successor::begin(seed ^ 1, ended, first, backup.at, handed)?;
-        successor.run_and_check(&mut self.random, Vec::new())?;
+        successor.run_and_check(&mut self.random, Vec::new(), self.has_managers)?;
+        self.counts.add("fences acquired again after a restore", successor.reopened_fences());
         self.counts.add("requests completed after a restore", successor.done);
         self.counts
             .add("watchers of a former cluster notified of the compaction", successor.compactions_seen);
@@ -230,7 +237,9 @@ impl RestoreRecovery {
             revision: kept + RECOVERY_REVISIONS,
             last_committed: sure,
         };
+        let original = one.store.snapshot();
         let boundary = machine.begin_epoch(&epoch).map_err(storage_failure)?;
+        restores::check_successor(&original, &one.store)?;
         check_rejected(&one.store, rejected.into_iter().chain(members.iter().map(|it| it.record.id)))?;
         // The new epoch rejects members that the survivor never knew, without notifying them.
         // Operators must wipe such hosts.
@@ -247,7 +256,8 @@ impl RestoreRecovery {
         machines.retain(|machine| machine.member && machine.credentials.is_some());
         machines.shuffle(&mut self.random);
         machines.truncate(minority);
-        successor.run_and_check(&mut self.random, machines)?;
+        successor.run_and_check(&mut self.random, machines, self.has_managers)?;
+        self.counts.add("fences acquired again in a new epoch", successor.reopened_fences());
         self.counts.add("requests completed in a new epoch", successor.done);
         self.counts
             .add("watchers of a former cluster notified of the compaction", successor.compactions_seen);
@@ -271,7 +281,7 @@ fn credentials(
 }
 
 /// Whether a member has an undamaged state without a partially applied rollback.
-fn has_complete_state(cluster: &Cluster, host: HostId) -> bool {
+pub(crate) fn has_complete_state(cluster: &Cluster, host: HostId) -> bool {
     let member = &cluster.hosts()[host];
     let whole =
         read_store(member.store(), |view| Ok(read::holds_state(view)? && !read::is_partially_applied(view)?));
@@ -346,6 +356,12 @@ struct Successor {
     elections: ElectionCheck,
     states: StateCheck,
     changes: ChangeHistory,
+    keys: KeyInvariants,
+    managers: Option<Managers>,
+    /// The watcher that resumes at a revision of the former cluster.
+    watcher: Option<WatchKey>,
+    /// The keys of the fences that it began with.
+    closed_fences: Vec<Bytes>,
     base: Revision,
     acknowledged: BTreeMap<Ticket, Bytes>,
     written: BTreeMap<Revision, Bytes>,
@@ -373,12 +389,19 @@ impl Successor {
             return violation(CHECK, detail);
         }
         let options = ClusterOptions { text: false, standbys: Vec::new(), ..ended.options.clone() };
-        let old = ended.ids().collect();
+        let (old, mut keys) = (ended.ids().collect(), KeyInvariants::default());
+        let inherited =
+            restores::keys(&first.store).into_iter().map(|kv| Event { kind: EventKind::Put, kv, prev: None });
+        keys.changed(&inherited.collect::<Vec<_>>())?;
         Ok(Self {
             cluster: Cluster::successor(seed, options, first, ended.now().max(at)),
             elections: ElectionCheck::default(),
             states: StateCheck::default(),
             changes: ChangeHistory::after(base),
+            closed_fences: keys.progress.fences.keys().cloned().collect(),
+            keys,
+            managers: None,
+            watcher: None,
             base,
             acknowledged: BTreeMap::new(),
             written: BTreeMap::new(),
@@ -389,8 +412,14 @@ impl Successor {
         })
     }
 
-    fn run_and_check(&mut self, random: &mut ChaCha8Rng, back: Vec<StoppedHost>) -> CheckResult {
+    fn run_and_check(
+        &mut self,
+        random: &mut ChaCha8Rng,
+        back: Vec<StoppedHost>,
+        has_managers: bool,
+    ) -> CheckResult {
         let begun = self.cluster.now();
+        self.managers = has_managers.then(|| Managers::new(&self.cluster));
         for (place, gone) in back.into_iter().enumerate() {
             self.cluster.replace_host(place + 1, gone);
         }
@@ -398,8 +427,7 @@ impl Successor {
         // A watcher resumes at a revision of the former cluster.
         let start_revision = random.random_range(FIRST..=self.base);
         let request = WatchRequest::new(KeyRange::all()).from_revision(start_revision);
-        let watched = self.cluster.watch(0, request);
-        assert!(watched.is_none_or(|it| it.is_ok()), "the watch request is valid");
+        self.watcher = self.cluster.watch(0, request).map(|key| key.expect("the watch request is valid"));
         let mut number = 0;
         while self.cluster.now() < begun + DISTURBED {
             let host = random.random_range(0..self.cluster.hosts().len());
@@ -411,9 +439,14 @@ impl Successor {
             let pause = Duration::from_millis(random.random_range(10..300));
             self.run(self.cluster.now() + pause)?;
         }
+        self.managers.iter().for_each(Managers::end);
         let hosts = self.cluster.hosts().len();
         while self.cluster.now() < begun + TIMEOUT {
-            if self.cluster.voters() == hosts && self.done > 0 && self.converged() {
+            if self.cluster.voters() == hosts
+                && self.done > 0
+                && self.converged()
+                && self.keys.at_end().is_ok()
+            {
                 return self.end();
             }
             number += 1;
@@ -422,6 +455,7 @@ impl Successor {
             }
             self.run(self.cluster.now() + Duration::from_millis(500))?;
         }
+        self.keys.at_end()?;
         let at = |member: &Host| (member.id(), member.runs(), member.applied().map(|at| at.index));
         let members: Vec<_> = self.cluster.hosts().iter().map(at).collect();
         let voters = self.cluster.voters();
@@ -431,6 +465,10 @@ impl Successor {
             self.done
         );
         violation(CHECK, detail)
+    }
+
+    fn reopened_fences(&self) -> u64 {
+        self.closed_fences.iter().filter(|key| !self.keys.progress.fences[*key].is_closed).count() as u64
     }
 
     fn put(&mut self, host: HostId, number: u64, random: &mut ChaCha8Rng) {
@@ -456,10 +494,13 @@ impl Successor {
         while self.cluster.next_at().is_some_and(|at| at <= until) {
             self.cluster.step(&mut happened);
             for event in happened.drain(..) {
+                if let Some(managers) = &mut self.managers {
+                    managers.take(&mut self.cluster, &event);
+                }
                 self.check_event(event)?;
             }
         }
-        Ok(())
+        self.keys.probe(&self.cluster)
     }
 
     fn check_event(&mut self, event: ClusterEvent) -> CheckResult {
@@ -475,7 +516,7 @@ impl Successor {
                     return self.elections.leads(leadership.term, id);
                 }
             }
-            ClusterEvent::Applied { host, at, revision, changes, .. } => {
+            ClusterEvent::Applied { host, at, revision, changes, leases, .. } => {
                 if self.old.contains(&self.cluster.hosts()[host].id()) {
                     return Ok(());
                 }
@@ -484,11 +525,15 @@ impl Successor {
                     let hash = self.cluster.state_hash(host).map_err(storage_failure)?;
                     self.states.hash(host, at.index, hash)?;
                 }
-                let now = self.cluster.now();
-                return changes.iter().try_for_each(|change| self.changes.made(change, now));
+                for change in &changes {
+                    if self.changes.made(change, self.cluster.now())? {
+                        self.keys.changed(&change.events)?;
+                    }
+                }
+                return self.keys.leases_changed(&leases);
             }
             ClusterEvent::Response(_, ticket, result) => return self.answered(ticket, result),
-            ClusterEvent::Watched(_, batch) => return self.watched(&batch),
+            ClusterEvent::Watched(key, batch) if Some(key) == self.watcher => return self.watched(&batch),
             _ => {}
         }
         Ok(())

@@ -13,26 +13,29 @@ use raft_kv_replica::flush_schedule::LogRetention;
 use raft_kv_replica::request::{NodeRequest, Ticket};
 use raft_kv_store::{RotationAction, newer_build, read};
 use raft_kv_types::time::to_seconds;
-use raft_kv_types::{MemberKind, PutRequest};
+use raft_kv_types::{MemberKind, PutRequest, Revision};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 
+use crate::archiver::Archiver;
 use crate::builds::Upgrader;
 use crate::checks::history::{Operation, OperationOutcome};
 use crate::checks::{CheckResult, Violation, promises, revision_order};
 use crate::cluster::{Cluster, ClusterEvent, ClusterOptions};
 use crate::fault_kinds::Fault;
 use crate::faults::{Nemesis, RunTimer};
+use crate::feed_reader::FeedReader;
 use crate::invariants::InvariantChecks;
+use crate::managers::Managers;
 use crate::member::{Speed, StopReason};
 use crate::mutation::Mutation;
 use crate::network::NetworkOptions;
 use crate::operator::Operator;
 use crate::point_clients::PointParams;
-use crate::restore_recovery::RestoreRecovery;
+use crate::restore_recovery::{RestoreRecovery, StateBackup};
 use crate::scheduler::{Counts, stream};
 use crate::workload::{Workload, WorkloadParams, WorkloadTimer};
-use crate::{HostId, builds, limits, mutation, operator, standbys};
+use crate::{HostId, archiver, builds, feed_reader, limits, mutation, operator, standbys};
 
 /// Options of a run.
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -47,11 +50,20 @@ pub struct RunOptions {
     pub text: bool,
     /// Whether the run concentrates on CA rotations.
     pub rotate: bool,
+    /// Whether all features run together: also an orchestrator, a feed, an archive and revocations.
+    pub together: bool,
 }
 
 impl Default for RunOptions {
     fn default() -> Self {
-        Self { faults: Duration::from_secs(30), intensity: 1.0, mutation: None, text: false, rotate: false }
+        Self {
+            faults: Duration::from_secs(30),
+            intensity: 1.0,
+            mutation: None,
+            text: false,
+            rotate: false,
+            together: false,
+        }
     }
 }
 
@@ -158,6 +170,9 @@ pub(crate) struct SeedRun {
     pub(crate) upgrader: Upgrader,
     pub(crate) invariants: InvariantChecks,
     pub(crate) restore_recovery: RestoreRecovery,
+    managers: Option<Managers>,
+    feed: FeedReader,
+    archiver: Archiver,
     standby_random: ChaCha8Rng,
     workload_timers: Vec<WorkloadTimer>,
     run_timers: BTreeMap<u64, RunTimer>,
@@ -216,7 +231,10 @@ fn choose_options(seed: u64, text: bool) -> (ClusterOptions, WorkloadParams, Poi
 
 impl SeedRun {
     fn new(seed: u64, options: &RunOptions) -> Self {
-        let (setting, params, points, drift) = choose_options(seed, options.text);
+        let (setting, params, mut points, drift) = choose_options(seed, options.text);
+        if options.together {
+            points.share = points.share.max(0.15);
+        }
         let hosts = setting.hosts;
         let normal_network = setting.network;
         let mut cluster = Cluster::new(seed, setting);
@@ -231,13 +249,16 @@ impl SeedRun {
         Self {
             seed,
             options: *options,
+            managers: options.together.then(|| Managers::new(&cluster)),
+            feed: FeedReader::new(seed),
+            archiver: Archiver::new(seed),
             cluster,
             workload,
             nemesis,
             operator: Operator::new(seed, options.rotate),
             upgrader: Upgrader::new(seed),
             invariants: InvariantChecks::default(),
-            restore_recovery: RestoreRecovery::new(seed),
+            restore_recovery: RestoreRecovery::new(seed, options.together),
             standby_random: stream(seed, "zones"),
             workload_timers,
             run_timers: BTreeMap::new(),
@@ -259,8 +280,13 @@ impl SeedRun {
         self.start_timer(Duration::ZERO, RunTimer::Next);
         self.start_timer(Duration::ZERO, RunTimer::Operator);
         self.start_timer(Duration::ZERO, RunTimer::Builds);
-        if !self.cluster.options.standbys.is_empty() {
+        if !self.cluster.options.standbys.is_empty() || self.options.together {
             self.start_timer(Duration::ZERO, RunTimer::Standbys);
+        }
+        if self.options.together {
+            for timer in [RunTimer::Feed, RunTimer::Archive, RunTimer::Interfere] {
+                self.start_timer(Duration::ZERO, timer);
+            }
         }
         let (backup, loss) = self.restore_recovery.draw(self.options.faults);
         backup.into_iter().for_each(|delay| self.start_timer(delay, RunTimer::Backup));
@@ -274,6 +300,10 @@ impl SeedRun {
             healed => healed?,
         }
         self.finish()?;
+        let (newest, revoked) = (self.cluster.hosts()[0].store(), &self.invariants.revocations.revoked);
+        if let Some(store) = self.archiver.restore(newest, revoked)? {
+            self.restore_recovery.backup = Some(StateBackup { store, at: self.cluster.now() });
+        }
         self.restore_recovery.run_successors(self.seed, &self.cluster, &self.invariants.changes)
     }
 
@@ -376,6 +406,7 @@ impl SeedRun {
     fn finish(&mut self) -> CheckResult {
         let healed = self.cluster.now();
         self.workload.stop_requests();
+        self.managers.iter().for_each(Managers::end);
         self.run_until(healed + QUIET, |_| false)?;
         self.run_until(healed + QUIET + Duration::from_secs(20), |seed_run| seed_run.has_converged())?;
         let rotten = self.cluster.hosts().iter().position(|host| host.has_damaged_state());
@@ -384,7 +415,7 @@ impl SeedRun {
             return Err(Violation::new("damage is found", detail));
         }
         self.invariants.at_end(&self.cluster)?;
-        let (head, slowest) = (self.invariants.changes.head(), self.workload.slowest_watcher());
+        let (head, slowest) = (self.invariants.changes.head(), self.slowest_watcher());
         if slowest < head {
             return blocked(&format!("a watcher is at revision {slowest}, the store at {head}"));
         }
@@ -399,12 +430,16 @@ impl SeedRun {
         revision_order::check(&self.workload.history, changes, points, undos)
     }
 
+    /// The revision up to which all watchers and the consumer of the feed have received everything.
+    fn slowest_watcher(&self) -> Revision {
+        self.workload.slowest_watcher().min(self.feed.received.unwrap_or(Revision::MAX))
+    }
+
     fn has_converged(&self) -> bool {
         let indexes: Vec<_> =
             self.cluster.hosts().iter().map(|host| host.applied().map(|at| at.index)).collect();
         let same = indexes.iter().all(|index| index.is_some() && *index == indexes[0]);
-        same && self.workload.slowest_watcher() >= self.invariants.changes.head()
-            && self.workload.waiting() == 0
+        same && self.slowest_watcher() >= self.invariants.changes.head() && self.workload.waiting() == 0
     }
 
     fn start_timer(&mut self, delay: Duration, timer: RunTimer) {
@@ -456,6 +491,9 @@ impl SeedRun {
                 if let Some((delay, timer)) = self.nemesis.at(&self.cluster, &event) {
                     self.start_timer(delay, timer);
                 }
+                if let Some(managers) = &mut self.managers {
+                    managers.take(&mut self.cluster, &event);
+                }
                 self.handle_event(event)?;
             }
         }
@@ -478,7 +516,10 @@ impl SeedRun {
             ClusterEvent::Response(host, ticket, result) => {
                 self.workload.answered(&mut self.cluster, host, ticket, result)
             }
-            ClusterEvent::Watched(key, batch) => self.workload.watched(key, &batch, &self.invariants.changes),
+            ClusterEvent::Watched(key, batch) => {
+                self.feed.watched(key, &batch, &self.invariants.changes)?;
+                self.workload.watched(key, &batch, &self.invariants.changes)
+            }
             ClusterEvent::Timer(token) => self.timer_expired(token),
             ClusterEvent::Stopped(host, why) => self.stopped(host, &why),
             ClusterEvent::PartiallyApplied(host) => {
@@ -532,6 +573,18 @@ impl SeedRun {
             RunTimer::Standbys if !self.healthy => {
                 self.start_timer(standbys::INTERVAL, timer);
                 standbys::operate(&mut self.cluster, &mut self.standby_random);
+            }
+            RunTimer::Feed => {
+                self.start_timer(feed_reader::INTERVAL, timer);
+                self.feed.step(&mut self.cluster, self.workload.compacted, !self.healthy)?;
+            }
+            RunTimer::Archive => {
+                self.start_timer(archiver::INTERVAL, timer);
+                self.archiver.step(&self.cluster)?;
+            }
+            RunTimer::Interfere if !self.healthy => {
+                self.start_timer(operator::INTERVAL, timer);
+                self.operator.interfere(&mut self.cluster);
             }
             RunTimer::Builds => {
                 self.start_timer(builds::INTERVAL, timer);
@@ -599,8 +652,17 @@ impl SeedRun {
             counts.insert(format!("mattered: {fault:?}"), count);
         }
         let (clients, recovery) = (&self.workload.point_clients, &self.restore_recovery);
-        let parts =
-            [&self.stops, &recovery.counts, &self.upgrader.counts, &self.operator.counts, &clients.counts];
+        let meetings = self.meetings();
+        let parts = [
+            &self.stops,
+            &recovery.counts,
+            &self.upgrader.counts,
+            &self.operator.counts,
+            &clients.counts,
+            &self.feed.counts,
+            &self.archiver.counts,
+            &meetings,
+        ];
         for (what, count) in parts.into_iter().flat_map(|part| part.0.clone()).chain(self.event_counts()) {
             *counts.entry(what.to_owned()).or_default() += count;
         }
@@ -650,6 +712,8 @@ mod tests {
         let (one, two) = (run(1, &options), run(1, &options));
         assert_eq!(one.failure, None);
         assert_eq!(one, two);
+        let together = RunOptions { together: true, ..options };
+        assert_eq!(run(1, &together), run(1, &together));
     }
 
     #[test]

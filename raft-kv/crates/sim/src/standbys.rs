@@ -1,6 +1,6 @@
 //! Clusters with read replicas, spares and witnesses: which hosts have them, and what operators do there.
 //!
-//! In these runs, operators also limit the bytes and keys of a prefix.
+//! In these runs, and in those with all features together, operators also limit the bytes and keys of a prefix.
 
 use std::time::Duration;
 

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use raft_kv_sim::mutation::{self, Mutation};
-use raft_kv_sim::{FOUND_BY_SIMULATION, RunOptions, RunReport, quiet_panics, run};
+use raft_kv_sim::{FOUND_BY_SIMULATION, MEETINGS, RunOptions, RunReport, quiet_panics, run};
 
 /// Runs a seed that must pass.
 fn check(seed: u64, options: &RunOptions) -> RunReport {
@@ -116,5 +116,42 @@ fn mutations_are_found() {
         let options = RunOptions { mutation: Some(mutation), ..RunOptions::default() };
         let found = (0..20).find(|seed| run(*seed, &options).failure.is_some());
         assert!(found.is_some(), "{mutation:?} was not detected in 20 seeds");
+    }
+}
+
+/// Runs as many seeds as it takes until each meeting has occurred.
+#[test]
+fn all_features_meet_and_keep_their_promises() {
+    let mut missing = Vec::from(MEETINGS);
+    for seed in 0..40 {
+        let report = run(seed, &RunOptions { together: true, ..RunOptions::default() });
+        assert_eq!(report.failure, None, "replay: cargo xtask sim --seed {seed} --together");
+        missing.retain(|what| !report.counts.contains_key(*what));
+        if missing.is_empty() {
+            return;
+        }
+    }
+    panic!("there were no {missing:?}");
+}
+
+#[test]
+fn each_invariant_over_all_features_detects_a_mutation() {
+    quiet_panics();
+    for (mutation, check) in [
+        (mutation::RollBackLeasedKeys, "no key outlives its lease"),
+        (mutation::RollBackObservedState, "a task's state never goes back"),
+        (mutation::RollBackControlState, "a fence never falls"),
+        (mutation::RestoreKeepsFences, "earlier fences are invalid"),
+        (mutation::MonitorSkipsEndedSessions, "a dead worker is reported in time"),
+        (mutation::ForgetRevocation, "nothing revoked returns"),
+        (mutation::RestoreUndoesRevocations, "nothing revoked returns"),
+        (mutation::ArchiveOmitsSecurity, "a restored cluster equals the original"),
+        (mutation::CompactIgnoresFeeds, "a feed misses nothing"),
+    ] {
+        let faults = Duration::from_secs(15);
+        let options =
+            RunOptions { together: true, mutation: Some(mutation), faults, ..RunOptions::default() };
+        let is_found = |seed| run(seed, &options).failure.is_some_and(|it| it.check == check);
+        assert!((0..40).any(is_found), "{check:?} did not detect {mutation:?} in 40 seeds");
     }
 }

@@ -82,7 +82,7 @@ impl<'a, S: KeyValueStore, C: Clock> NodeMonitor<'a, S, C> {
             monitor.node_connected(*node).await?;
         }
         let gone: Vec<NodeId> = monitor.ready.difference(&there).copied().collect();
-        for node in gone {
+        for node in gone.into_iter().filter(|_| !crate::mutation!(MonitorSkipsEndedSessions)) {
             monitor.node_disconnected(node).await?;
         }
         Ok(monitor)

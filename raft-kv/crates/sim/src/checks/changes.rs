@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raft_kv_types::{Revision, RevisionEvents};
 
-use super::{CheckResult, violation};
+use super::{Violation, violation};
 
 /// The first revision with changes.
 pub const FIRST: Revision = 2;
@@ -29,17 +29,17 @@ impl ChangeHistory {
         Self { before, all: Vec::new() }
     }
 
-    /// A member applied this change.
-    pub fn made(&mut self, change: &RevisionEvents, now: Duration) -> CheckResult {
+    /// A member applied this change. Returns whether it is the first one that did.
+    pub fn made(&mut self, change: &RevisionEvents, now: Duration) -> Result<bool, Violation> {
         if change.events.is_empty() {
             return violation("revisions", format!("revision {} changed nothing", change.revision));
         }
         if change.revision == self.head() + 1 {
             self.all.push((change.clone(), now));
-            return Ok(());
+            return Ok(true);
         }
         match self.get(change.revision) {
-            Some(known) if known == change => Ok(()),
+            Some(known) if known == change => Ok(false),
             Some(known) => violation(
                 "equal states",
                 format!("revision {} is {known:?} at one member, {change:?} at another", change.revision),

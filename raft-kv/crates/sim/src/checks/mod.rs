@@ -7,13 +7,17 @@ pub mod cluster_versions;
 pub mod commits;
 pub mod elections;
 pub mod history;
+pub mod leased_keys;
 pub mod leases;
 pub mod logs;
 pub mod model;
 pub mod permissions;
 pub mod points;
+pub mod progress;
 pub mod promises;
+pub mod restores;
 pub mod revision_order;
+pub mod revocations;
 pub mod space;
 pub mod standbys;
 pub mod states;
@@ -21,6 +25,7 @@ pub mod trust;
 pub mod undo;
 pub mod watches;
 pub mod witness;
+pub mod workers;
 
 /// A violated invariant.
 #[derive(Clone, PartialEq, Eq, Debug)]

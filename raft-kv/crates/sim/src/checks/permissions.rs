@@ -11,9 +11,10 @@ use raft_kv_store::{Command, Proposal, ProposalResult};
 use raft_kv_types::error::{AuthRejection, Rejection};
 use raft_kv_types::{
     AuthChange, Caller, DeleteRequest, EventKind, KeyRange, LeaseId, Permission, PermissionKind, PointChange,
-    PutRequest, RequestId, Revision, RevisionEvents, Txn, TxnOp, point_range,
+    PutRequest, RequestId, Revision, RevisionEvents, StateClass, Txn, TxnOp, point_range,
 };
 
+use super::model::class;
 use super::{CheckResult, violation};
 
 const CHECK: &str = "users can do exactly what their roles allow";
@@ -37,6 +38,8 @@ pub struct PermissionCheck {
     /// The revision up to which changes of keys were processed, and the lease of each key.
     revision: Revision,
     leases: BTreeMap<Bytes, LeaseId>,
+    /// Whether there was ever desired state, which a rollback point may have kept.
+    had_objects: bool,
     /// Number of user requests that were allowed while authentication was enabled.
     pub allowed: u64,
     /// Number of user requests that were denied while authentication was enabled.
@@ -66,6 +69,7 @@ impl PermissionCheck {
     fn follow(&mut self, change: &RevisionEvents) {
         self.revision = change.revision;
         for event in &change.events {
+            self.had_objects |= class(&event.kv.key, []) == StateClass::Desired;
             match event.kind {
                 EventKind::Put => self.leases.insert(event.kv.key.clone(), event.kv.lease),
                 EventKind::Delete => self.leases.remove(&event.kv.key),
@@ -82,6 +86,9 @@ impl PermissionCheck {
         }
         let Caller::User { name, revision } = &proposal.origin.caller else { return Ok(()) };
         let expected = match self.model.users.get(name) {
+            _ if !self.model.enabled && self.changes_reserved(command, actual) => {
+                Some(AuthRejection::ReservedKeys)
+            }
             _ if !self.model.enabled => is_administrative(command).then_some(AuthRejection::NotAdministrator),
             // The first auth revision is 1.
             _ if *revision != self.changes + 1 => Some(AuthRejection::OldRevision),
@@ -106,6 +113,22 @@ impl PermissionCheck {
             *(if expected.is_some() { &mut self.denied } else { &mut self.allowed }) += 1;
         }
         Ok(())
+    }
+
+    /// Whether a command would change the keys of an orchestrator. If only a rollback point may have such
+    /// keys, the actual outcome decides.
+    fn changes_reserved(&self, command: &Command, actual: &Result<(), Rejection>) -> bool {
+        let mut reserved = self.leases.keys().filter(|key| class(key, []) != StateClass::UserData);
+        match command {
+            Command::Delete(request) => {
+                reserved.any(|key| request.range.contains(key) && class(key, []) != StateClass::Control)
+            }
+            Command::Point(PointChange::Rollback { prefix: None, .. }) => {
+                reserved.any(|key| class(key, []) == StateClass::Desired)
+                    || (self.had_objects && *actual == Err(Rejection::Auth(AuthRejection::ReservedKeys)))
+            }
+            _ => false,
+        }
     }
 
     fn may(&self, name: &str, command: &Command) -> bool {

@@ -13,8 +13,9 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::{from_millis, to_millis};
 use raft_kv_types::{
-    IdempotencyKey, Index, PointChange, PointChangeResponse, PointList, PointOrigin, PointSchedule,
-    RequestId, Revision, RollbackPoint, RollbackResult, ScheduleStatus, UNDO_PREFIX, undo_point_name,
+    IdempotencyKey, Index, KeyRange, PointChange, PointChangeResponse, PointList, PointOrigin, PointSchedule,
+    RequestId, Revision, RollbackPoint, RollbackResult, ScheduleStatus, UNDO_PREFIX, point_range,
+    undo_point_name,
 };
 use time::OffsetDateTime;
 
@@ -36,6 +37,14 @@ pub struct RollbackRecord {
 }
 
 impl RollbackRecord {
+    /// The keys that it covers.
+    pub fn range(&self) -> KeyRange {
+        let PointChange::Rollback { prefix, .. } = &self.change else {
+            unreachable!("the change is a rollback")
+        };
+        point_range(prefix.as_ref())
+    }
+
     /// Whether it undoes another rollback.
     pub fn is_undo(&self) -> bool {
         matches!(&self.change, PointChange::Rollback { point, .. } if point.starts_with(UNDO_PREFIX))

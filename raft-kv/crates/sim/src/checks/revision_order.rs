@@ -13,8 +13,8 @@ use raft_kv_store::read::DiffPosition;
 use raft_kv_store::{Command, CommandResponse};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::{
-    DiffCounts, EventKind, KeyChange, KeyRange, Moment, PointChange, PointChangeResponse, Revision,
-    RevisionEvents, RollbackPoint, TxnOpResponse, TxnResponse, point_range,
+    DiffCounts, EventKind, KeyChange, Moment, PointChangeResponse, Revision, RevisionEvents, RollbackPoint,
+    TxnOpResponse, TxnResponse,
 };
 
 use super::changes::{ChangeHistory, FIRST};
@@ -141,7 +141,7 @@ fn writers(
         writers.iter().map(|(revision, position)| (*position, *revision)).collect();
     // The values that a rollback or an undo restores were written by earlier requests.
     let restores = |revision| points.made(revision).is_some() || undos.made.contains_key(&revision);
-    for change in changes.iter().filter(|change| !restores(change.revision)) {
+    for change in changes.iter().filter(|change| !restores(change.revision) && !is_by_programs(change)) {
         let put = change.events.iter().find(|event| event.kind == EventKind::Put);
         let Some(event) = put else { continue };
         let Some(&position) = authors.get(&event.kv.value) else {
@@ -175,6 +175,11 @@ fn writers(
         }
     }
     Ok(writers)
+}
+
+/// Whether a change is only about the keys of programs, whose requests are not in the history.
+fn is_by_programs(change: &RevisionEvents) -> bool {
+    change.events.iter().all(|event| !event.kv.key.starts_with(b"k"))
 }
 
 fn fail<T>(detail: String) -> Result<T, Violation> {
@@ -224,6 +229,11 @@ fn replay(
                 }
             }
             (None, Some(position)) => write(&history[*position], &mut model, change)?,
+            (None, None) if is_by_programs(change) => {
+                if !model.repeat(change) {
+                    return fail(format!("{change:?} does not follow from the keys before it"));
+                }
+            }
             (None, None) => {
                 deletes.explain(history, &mut model, change, changes.time(at).unwrap_or_default())?;
             }
@@ -248,13 +258,6 @@ fn state(states: &[KeyValueModel], revision: Revision) -> Result<&KeyValueModel,
     }
 }
 
-fn range(rolled: &RollbackRecord) -> KeyRange {
-    let PointChange::Rollback { prefix, .. } = &rolled.change else {
-        unreachable!("the change is a rollback")
-    };
-    point_range(prefix.as_ref())
-}
-
 /// Checks that a rollback made exactly the expected changes, with one event each, and reported them
 /// correctly.
 fn roll_back(
@@ -264,7 +267,7 @@ fn roll_back(
     change: &RevisionEvents,
 ) -> CheckResult {
     let then = state(states, rolled.done.to)?;
-    let (events, kept) = model.roll_back(then, &range(rolled), change.revision);
+    let (events, kept) = model.roll_back(then, &rolled.range(), change.revision);
     if events != change.events {
         return fail(format!("{rolled:?} made {change:?}, expected {events:?}"));
     }
@@ -434,7 +437,10 @@ impl Deletes {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv_types::{DeleteRequest, KeptCounts, PutRequest, PutResponse, RangeRequest, RollbackResult};
+    use raft_kv_types::{
+        DeleteRequest, KeptCounts, KeyRange, PointChange, PutRequest, PutResponse, RangeRequest,
+        RollbackResult,
+    };
 
     use super::*;
 

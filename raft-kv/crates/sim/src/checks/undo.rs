@@ -45,6 +45,14 @@ impl UndoCheck {
         }
     }
 
+    /// The undos that the state machine has examined, also if it has rejected them.
+    pub fn executed(&self) -> impl Iterator<Item = &UndoRequest> {
+        let is_examined = |outcome: &ProposalResult| {
+            matches!(outcome.result, Ok(_) | Err(Rejection::Invalid { .. } | Rejection::UndoConflict { .. }))
+        };
+        self.results.iter().filter(move |(_, outcome)| is_examined(outcome)).map(|(request, _)| request)
+    }
+
     /// Checks all results against the changes that were made.
     pub fn check(&self, changes: &ChangeHistory) -> CheckResult {
         self.results.iter().try_for_each(|(request, outcome)| check(request, outcome, changes))

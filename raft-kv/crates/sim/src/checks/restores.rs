@@ -1,0 +1,134 @@
+//! A restored cluster equals the original at that time, class by class. Only its fences are closed, and it
+//! has other members and no history.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use bytes::Bytes;
+use raft_kv_store::{MemoryStore, StateStore, Table, class_of, read};
+use raft_kv_types::codec::Wire;
+use raft_kv_types::{FenceRecord, KeyFamily, KeyRange, KeyValue, RangeRequest, StateClass};
+
+use super::model::class;
+use super::{CheckResult, violation};
+
+/// The name of the check.
+pub const CHECK: &str = "a restored cluster equals the original";
+
+/// All keys of a state.
+pub fn keys(store: &MemoryStore) -> Vec<KeyValue> {
+    let found = store.view(|view| read::range(view, &RangeRequest::new(KeyRange::all())));
+    found.expect("the in-memory store does not fail").expect("the current revision is readable").1.kvs
+}
+
+fn is_fence(kv: &KeyValue) -> bool {
+    KeyFamily::of(&kv.key) == Some(KeyFamily::Fence)
+}
+
+/// The keys except for fences, and the other records, by class.
+fn by_class(store: &MemoryStore) -> BTreeMap<StateClass, BTreeSet<(Table, Bytes, Bytes)>> {
+    let mut all = BTreeMap::<_, BTreeSet<_>>::new();
+    for kv in keys(store).into_iter().filter(|kv| !is_fence(kv)) {
+        all.entry(class(&kv.key, [Some(&kv)])).or_default().insert((
+            Table::Live,
+            kv.key.clone(),
+            kv.to_bytes(),
+        ));
+    }
+    store.view(|view| {
+        for table in Table::ALL.into_iter().filter(|table| !matches!(table, Table::Live | Table::Values)) {
+            for (key, value) in view.scan(table, b"", None).map(|pair| pair.expect("it is in memory")) {
+                let value = match (table, &key[..]) {
+                    // Places in the log and the responses to its requests mean nothing in another cluster.
+                    (Table::Retries, _) | (Table::Meta, b"applied" | b"erase" | b"retries") => continue,
+                    // A prefix is counted step by step. `compare` checks the result against the keys.
+                    (Table::Meta, key) if key.starts_with(b"tenants/") => continue,
+                    // The record also has sizes of the history.
+                    (Table::Meta, b"used") => read::usage(view).expect("it is in memory").to_bytes(),
+                    _ => value,
+                };
+                all.entry(class_of(table, &key)).or_default().insert((table, key, value));
+            }
+        }
+    });
+    all
+}
+
+fn compare(original: &MemoryStore, restored: &MemoryStore, except: &[StateClass]) -> CheckResult {
+    if let Some(tenant) = restored.view(read::miscounted_tenant).expect("it is in memory") {
+        return violation(CHECK, format!("it has a wrong usage of the {tenant}"));
+    }
+    let (mut original, mut restored) = (by_class(original), by_class(restored));
+    for class in StateClass::ALL.iter().filter(|class| !except.contains(class)) {
+        let [one, other] = [&mut original, &mut restored].map(|all| all.remove(class).unwrap_or_default());
+        if one != other {
+            let (lost, added): (Vec<_>, Vec<_>) =
+                (one.difference(&other).collect(), other.difference(&one).collect());
+            return violation(CHECK, format!("of the class {class:?}, it lacks {lost:?}, and has {added:?}"));
+        }
+    }
+    Ok(())
+}
+
+fn fences(store: &MemoryStore) -> Vec<KeyValue> {
+    keys(store).into_iter().filter(is_fence).collect()
+}
+
+/// Checks a state that was rebuilt from an archive.
+pub fn check_replayed(original: &MemoryStore, replayed: &MemoryStore) -> CheckResult {
+    let (one, other) = (fences(original), fences(replayed));
+    if one != other {
+        return violation(CHECK, format!("it has the fences {other:?} instead of {one:?}"));
+    }
+    compare(original, replayed, &[StateClass::History])
+}
+
+/// Checks the first state of a cluster that was restored or recovered from `original`. Its security differs,
+/// because it rejects the former members.
+pub fn check_successor(original: &MemoryStore, successor: &MemoryStore) -> CheckResult {
+    let (before, after) = (fences(original), fences(successor));
+    let record = |kv: &KeyValue| FenceRecord::from_bytes(kv.value.clone()).ok();
+    // The writes of a leader compare the revision of its fence.
+    let is_closed = |(old, new): (&KeyValue, &KeyValue)| {
+        let closed = record(old).map(|old| FenceRecord { is_closed: true, ..old });
+        old.key == new.key && new.mod_revision > old.mod_revision && record(new) == closed
+    };
+    if before.len() != after.len() || !before.iter().zip(&after).all(is_closed) {
+        return violation(
+            "earlier fences are invalid",
+            format!("the fences {before:?} have become {after:?}"),
+        );
+    }
+    compare(original, successor, &[StateClass::History, StateClass::Membership, StateClass::Security])
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv_store::Command;
+    use raft_kv_store::bench::Bench;
+    use raft_kv_types::PutRequest;
+
+    use super::*;
+
+    fn state(commands: &[Command]) -> MemoryStore {
+        let mut bench = Bench::new();
+        commands.iter().for_each(|command| drop(bench.ask(command.clone()).unwrap()));
+        bench.machine.store().snapshot()
+    }
+
+    #[test]
+    fn a_difference_in_any_class_is_found() {
+        let fence = FenceRecord { term: 1, is_closed: false }.to_bytes();
+        let all = [
+            Command::Put(PutRequest::new("a", "1")),
+            Command::Put(PutRequest::new("_rk/f/a", fence)),
+            Command::LeaseGrant { id: 7, ttl: 10 },
+            Command::Quota { bytes: Some(1000) },
+        ];
+        check_replayed(&state(&all), &state(&all)).unwrap();
+        for len in 1..=all.len() {
+            assert!(check_replayed(&state(&all[..len]), &state(&all[..len - 1])).is_err(), "{len}");
+        }
+        check_successor(&state(&all[..1]), &state(&all[..1])).unwrap();
+        assert!(check_successor(&state(&all), &state(&all)).is_err(), "the fence is still valid");
+    }
+}

@@ -1,0 +1,67 @@
+//! Nothing revoked returns: from the entry that removes a node, every state rejects it.
+//! [`super::trust`] checks the same for roots, and [`super::permissions`] for permissions.
+
+use std::collections::BTreeMap;
+
+use raft_kv_store::{Command, Proposal, ProposalResult};
+use raft_kv_types::{Index, NodeId, NodeStanding, RequestId, TrustChange};
+
+use super::{CheckResult, violation};
+
+/// The removals of nodes. Their certificates must outlast the run, because a revocation ends with them.
+#[derive(Debug, Default)]
+pub struct RevocationCheck {
+    requests: BTreeMap<RequestId, (NodeId, Index)>,
+    /// The entry that has revoked each node.
+    pub revoked: BTreeMap<NodeId, Index>,
+}
+
+impl RevocationCheck {
+    /// An entry was committed for the first time.
+    pub fn committed(&mut self, index: Index, proposal: &Proposal) {
+        if let Command::Trust(TrustChange::NodeRemove { id, .. }) = proposal.command {
+            self.requests.insert(proposal.request, (id, index));
+        }
+    }
+
+    /// A member has applied entries with these outcomes.
+    pub fn applied(&mut self, outcomes: &[ProposalResult]) {
+        let done = outcomes.iter().filter(|outcome| outcome.result.is_ok());
+        self.revoked.extend(done.filter_map(|outcome| self.requests.remove(&outcome.request)));
+    }
+
+    /// Checks a state that includes the entries up to `at`.
+    pub fn check(&self, at: Index, standing: impl Fn(NodeId) -> NodeStanding) -> CheckResult {
+        for (id, index) in self.revoked.iter().filter(|(_, index)| **index <= at) {
+            let found = standing(*id);
+            if found != NodeStanding::Removed {
+                let detail = format!("{id} was revoked in entry {index}, and is {found:?} after entry {at}");
+                return violation("nothing revoked returns", detail);
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv_store::CommandResponse;
+
+    use super::*;
+
+    #[test]
+    fn a_node_is_rejected_from_its_removal_on() {
+        let mut check = RevocationCheck::default();
+        let proposal = Proposal::from(Command::Trust(TrustChange::NodeRemove { id: NodeId(1), now: 0 }));
+        check.committed(5, &proposal);
+        check.check(5, |_| NodeStanding::Unknown).unwrap();
+        check.applied(&[ProposalResult {
+            request: proposal.request,
+            revision: 1,
+            result: Ok(CommandResponse::Done),
+        }]);
+        check.check(4, |_| NodeStanding::Unknown).unwrap();
+        check.check(5, |_| NodeStanding::Removed).unwrap();
+        assert!(check.check(5, |_| NodeStanding::Unknown).is_err());
+    }
+}

@@ -281,6 +281,7 @@ macro_rules! wire_struct {
     };
     (@default) => { Default::default() };
     (@default seconds) => { std::time::SystemTime::UNIX_EPOCH };
+    (@default millis) => { std::time::SystemTime::UNIX_EPOCH };
     (@encode $value:expr, $out:ident) => { $crate::codec::Wire::encode($value, $out) };
     (@encode $value:expr, $out:ident, $form:ident) => { $crate::time::$form::encode($value, $out) };
     (@decode $input:ident) => { $crate::codec::Wire::decode($input) };

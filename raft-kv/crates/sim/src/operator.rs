@@ -109,7 +109,7 @@ impl Operator {
         }
     }
 
-    /// Undoes one of the newest revisions, whoever has made it. Sometimes also admits or revokes a client.
+    /// Undoes one of the newest revisions, whoever has made it. Also admits and revokes clients.
     pub(crate) fn interfere(&mut self, cluster: &mut Cluster) {
         let Some(host) =
             pick(&mut self.random, &cluster.running_hosts()).filter(|host| !cluster.is_witness(*host))
@@ -119,16 +119,15 @@ impl Operator {
         let newest = cluster.read(host, read::current_revision).unwrap_or_default();
         let undo = UndoRequest::new((newest - self.random.random_range(0..4)).max(2));
         cluster.ask(host, Command::Undo(undo).into(), DEFAULT_REQUEST_TIMEOUT);
-        if self.random.random_bool(0.2) {
-            Self::revoke_client(cluster, host);
-        }
+        self.revoke_client(cluster, host);
     }
 
-    /// Revokes a client whose certificate outlasts the run, or admits one if there is none.
-    fn revoke_client(cluster: &mut Cluster, host: HostId) {
+    /// Sometimes revokes a client whose certificate outlasts the run, or admits one if there is none.
+    fn revoke_client(&mut self, cluster: &mut Cluster, host: HostId) {
         let (nodes, now) = (cluster.read(host, read::nodes).unwrap_or_default(), cluster.wall(host));
         let lasts = |node: &&CertifiedNode| to_seconds_or_max(node.expires) > now + NINETY_DAYS / 2;
         match nodes.iter().filter(lasts).find(|node| node.role == Role::Client) {
+            Some(_) if self.random.random_bool(0.75) => {}
             Some(node) => cluster.request_trust_change(host, TrustChange::NodeRemove { id: node.id, now }),
             None => cluster.lose_client(host, NINETY_DAYS),
         }

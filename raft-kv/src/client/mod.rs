@@ -3,6 +3,7 @@
 mod archiver;
 mod auth;
 mod backup;
+mod backup_changes;
 mod backup_content;
 mod certificates;
 #[allow(clippy::module_inception)]

@@ -321,6 +321,9 @@ impl Service {
                 ("retention-set", format!("seconds {seconds}, revisions {revisions}, bytes {bytes}"))
             }
             Request::Backup { keys } => ("backup", if *keys { "with data keys".into() } else { none() }),
+            Request::ArchivedRecords { keys, .. } => {
+                ("backup-changes", if *keys { "with data keys".into() } else { none() })
+            }
             Request::Trust(request) => self.ca_action(request),
             // The other requests have no line. A test checks that.
             _ => ("request", none()),

@@ -8,7 +8,9 @@ mod responses;
 pub mod sample_requests;
 
 pub use requests::{Call, JoinRequest, Request, WaitingMember, call};
-pub use responses::{AuthoredBatch, BackupInfo, BackupPart, FromResponse, Joined, Response, ServiceResult};
+pub use responses::{
+    ArchivedRecords, AuthoredBatch, BackupInfo, BackupPart, FromResponse, Joined, Response, ServiceResult,
+};
 
 #[cfg(test)]
 mod tests {
@@ -67,6 +69,7 @@ mod tests {
             Response::Joined(joined),
             Response::Backup(BackupPart::Begin(BackupInfo { version: "1".into(), ..BackupInfo::default() })),
             Response::Backup(BackupPart::Data(Bytes::from_static(b"part"))),
+            Response::ArchivedRecords(ArchivedRecords::default()),
             Response::RevisionTimes(vec![(3, 4), (5, 6)]),
             Response::ClusterVersions(ClusterVersions { cluster: 5, member: 6 }),
             Response::MemberAddresses(vec![(NodeId(1), "h:1".into())]),

@@ -79,7 +79,7 @@ listed! {
         DeleteRange = "delete of a range",
         /// What rollback points and feeds still need is kept.
         Compaction = "compaction",
-        /// Writes of control keys, workers, sessions and alerts are never rejected for lack of space.
+        /// Control keys, workers and alerts are never rejected for lack of space; a new session's lease can be.
         Limits = "quota and limits",
         /// It shows changes of keys. Other changes make no revision.
         History = "history and diff",
@@ -89,7 +89,7 @@ listed! {
         Feed = "feed",
         /// Secrets can only be restored with the backup's key.
         Backup = "backup",
-        /// Every revision is archived, but only full backups contain rollback points.
+        /// Only full backups contain rollback points and the responses kept for retries.
         Archive = "archive",
         /// Leases get their full time to live. Fences must be acquired again.
         Restore = "restore",

@@ -20,7 +20,7 @@ use tracing::Level;
 use super::policy::AuthorizeOn::{Current, Served, UpToDate};
 use super::policy::ServedBy::{Connection, JoinConnection};
 use super::policy::{RequestPolicy, read, repeatable_write, write};
-use super::responses::{AuthoredBatch, BackupPart, FromResponse, Joined, Response};
+use super::responses::{ArchivedRecords, AuthoredBatch, BackupPart, FromResponse, Joined, Response};
 use crate::info::{ClusterVersions, Info};
 
 /// A request whose type names its response. The types are in [`call`].
@@ -163,9 +163,15 @@ requests! {
         QuotaRequest::Set(_) => write(Admin, Current),
     };
     /// Reads the limits on the history and its size, or sets the limits first.
-    31 => HistoryLimits(new: Option<Retention>) -> HistoryUsage = match new {
+    32 => HistoryLimits(new: Option<Retention>) -> HistoryUsage = match new {
         None => read(Named, UpToDate),
         Some(_) => write(Admin, Current),
+    };
+    /// The changes of leases, nodes, users and settings after the log entry `since`, for an incremental
+    /// backup. With `keys`, also the data encryption keys.
+    31 => ArchivedRecords { since: raft_kv_types::Index, keys: bool } -> ArchivedRecords = {
+        let records = read(Admin, UpToDate);
+        if *keys { records.current_certificate() } else { records }
     };
     /// The times of the revisions after `since`, as their authors are recorded.
     33 => RevisionTimes { since: Revision } -> Vec<(Revision, i64)> = read(Named, Current);

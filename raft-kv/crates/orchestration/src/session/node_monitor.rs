@@ -42,6 +42,8 @@ pub struct NodeMonitor<S: KeyValueStore, C> {
     settings: SessionSettings,
     /// Nodes that are down, with the time since when.
     down: BTreeMap<NodeId, SystemTime>,
+    /// Nodes whose first session no monitor has seen, with the time since when. It may have ended already.
+    unknown: BTreeMap<NodeId, SystemTime>,
     ready: BTreeSet<NodeId>,
     /// Nodes that were down for so long that their tasks were given up.
     orphaned: BTreeSet<NodeId>,
@@ -52,8 +54,8 @@ pub struct NodeMonitor<S: KeyValueStore, C> {
 impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
     /// A monitor that has read nothing yet.
     pub fn new(orchestrator: Orchestrator<S, C>, settings: SessionSettings) -> Self {
-        let (down, ready, orphaned) = Default::default();
-        Self { orchestrator, settings, down, ready, orphaned, alive: None }
+        let (down, unknown, ready, orphaned) = Default::default();
+        Self { orchestrator, settings, down, unknown, ready, orphaned, alive: None }
     }
 
     /// Handles the next changes, or waits for [`SessionSettings::tick`]. After a step that has failed or was
@@ -92,7 +94,7 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
     /// Reads the stored node states and corrects them according to the existing liveness keys. Returns the
     /// watch for later changes of these keys.
     async fn look(&mut self) -> Result<S::Watch, Error> {
-        (self.down, self.ready, self.orphaned) = Default::default();
+        (self.down, self.unknown, self.ready, self.orphaned) = Default::default();
         let request = RangeRequest::new(layout::all_alive()).keys_only();
         let (header, found) = self.orchestrator.store().range(request).await?;
         let there: BTreeSet<NodeId> =
@@ -104,7 +106,7 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
                 match record.state {
                     NodeState::Ready => drop(self.ready.insert(record.id)),
                     NodeState::Down => drop(self.down.insert(record.id, record.since)),
-                    NodeState::Unknown => {}
+                    NodeState::Unknown => drop(self.unknown.insert(record.id, record.since)),
                 }
             }
             let Some(next) = listed.next else { break };
@@ -114,7 +116,7 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
             self.node_connected(*node).await?;
         }
         let gone: Vec<NodeId> = self.ready.difference(&there).copied().collect();
-        for node in gone {
+        for node in gone.into_iter().filter(|_| !crate::mutation!(MonitorSkipsEndedSessions)) {
             self.node_disconnected(node).await?;
         }
         let request = WatchRequest::new(layout::all_alive()).from_revision(header.revision + 1);
@@ -123,6 +125,7 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
 
     async fn node_connected(&mut self, node: NodeId) -> Result<(), Error> {
         self.orphaned.remove(&node);
+        self.unknown.remove(&node);
         self.down.remove(&node);
         if !self.ready.contains(&node) && self.write(node, NodeState::Ready).await?.is_some() {
             self.ready.insert(node);
@@ -132,6 +135,7 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
 
     async fn node_disconnected(&mut self, node: NodeId) -> Result<(), Error> {
         self.ready.remove(&node);
+        self.unknown.remove(&node);
         if let Some(since) = self.write(node, NodeState::Down).await? {
             self.down.insert(node, since);
         }
@@ -146,9 +150,17 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
         }
     }
 
-    /// Gives up the tasks of nodes that are down for too long.
+    /// Marks unknown nodes as down once their session would have ended, and gives up the tasks of nodes that
+    /// are down for too long.
     async fn orphan_tasks(&mut self) -> Result<(), Error> {
         let now = self.orchestrator.clock().now();
+        let is_late =
+            |since: SystemTime| now.duration_since(since).unwrap_or_default() >= self.settings.ttl();
+        let late: Vec<NodeId> =
+            self.unknown.iter().filter(|(_, since)| is_late(**since)).map(|(id, _)| *id).collect();
+        for node in late {
+            self.node_disconnected(node).await?;
+        }
         let overdue =
             |since: SystemTime| now.duration_since(since).unwrap_or_default() >= self.settings.orphan_after;
         let overdue: Vec<NodeId> = self

@@ -10,8 +10,7 @@ use raft_kv_types::{DESIRED_PREFIX, KeyRange, PointChange, Txn, TxnOp, point_ran
 use super::key_range_set::KeyRangeSet;
 use crate::command::Command;
 use crate::history::points;
-use crate::kv::is_deleted;
-use crate::kv::versions::versions;
+use crate::kv::versions::{is_deleted, versions};
 use crate::lease;
 use crate::limits::ORCHESTRATION_PREFIX;
 use crate::tables::StateView;

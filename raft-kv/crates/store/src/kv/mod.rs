@@ -11,4 +11,4 @@ pub(crate) mod value_reader;
 pub(crate) mod versions;
 mod writes;
 
-pub use writes::{check_put, delete, is_deleted, put, search_deletes};
+pub use writes::{check_put, delete, put, search_deletes};

@@ -10,7 +10,7 @@ use std::ops::ControlFlow;
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{KeyRange, Revision};
+use raft_kv_types::{Effect, KeyRange, Operation, Revision, StateClass};
 
 use crate::mutation;
 use crate::tables::format::{
@@ -226,4 +226,11 @@ impl Iterator for PastVersions<'_> {
             }
         }
     }
+}
+
+/// Whether a delete of `range` removes this key in it.
+pub fn is_deleted(range: &KeyRange, key: &[u8], version: &VersionRecord) -> bool {
+    range.is_single()
+        || StateClass::of_key(key, version.lease).effect(Operation::DeleteRange) == Effect::Deleted
+        || mutation!(DeleteControlState)
 }

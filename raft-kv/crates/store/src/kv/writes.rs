@@ -4,12 +4,10 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::Rejection;
-use raft_kv_types::{
-    DeleteRequest, DeleteResponse, Effect, KeyRange, Operation, PutRequest, PutResponse, StateClass,
-};
+use raft_kv_types::{DeleteRequest, DeleteResponse, PutRequest, PutResponse};
 
 use super::fences;
-use super::versions::versions;
+use super::versions::{is_deleted, versions};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::apply::request_budget::RequestBudget;
@@ -66,13 +64,6 @@ pub fn put(
         budget.take_previous(prev.key.len(), prev.value.len())?;
     }
     Ok(PutResponse { prev })
-}
-
-/// Whether a delete of `range` removes this key in it.
-pub fn is_deleted(range: &KeyRange, key: &[u8], version: &VersionRecord) -> bool {
-    range.is_single()
-        || StateClass::of_key(key, version.lease).effect(Operation::DeleteRange) == Effect::Deleted
-        || mutation!(DeleteControlState)
 }
 
 /// Passes each key that a delete removes to `found`. Rejected if they do not fit in memory at once,

@@ -502,6 +502,17 @@ async fn node_states_are_recorded_and_lost_tasks_orphaned() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_worker_that_died_before_any_monitor_saw_it_is_reported() {
+    let (world, orch) = orchestrator();
+    let _session = member(&orch).open(NODE, None).await.unwrap();
+    world.expire_leases();
+    let duty = tokio::spawn(monitor_nodes(orch.clone(), SessionSettings::default()));
+    tokio::time::sleep(3 * SessionSettings::default().ttl()).await;
+    assert_eq!(orch.node(NODE).await.unwrap().unwrap().state, NodeState::Down);
+    duty.abort();
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_worker_cannot_fill_the_history() {
     let (world, orch) = orchestrator();
     give(&orch, "a", NODE, &[]).await;

@@ -285,12 +285,8 @@ fn table_contains_every_error() {
     // This check finds variants without a row above. A new variant without an arm in `status` does
     // not compile.
     let auth = 31;
-    let rejections = (1..=33)
-        .chain([40, 41])
-        .chain(45..=53)
-        .chain(55..=58)
-        .filter(|tag| *tag != auth)
-        .map(|tag| vec![1, tag]);
+    let rejections =
+        (1..=33).chain([40, 41]).chain(45..=58).filter(|tag| *tag != auth).map(|tag| vec![1, tag]);
     let all = rejections
         .chain((1..=21).map(|tag| vec![1, auth, tag]))
         .chain((1..=9).chain(20..=24).map(|tag| vec![2, tag]))

@@ -162,16 +162,16 @@ requests! {
         QuotaRequest::Show => read(Named, UpToDate),
         QuotaRequest::Set(_) => write(Admin, Current),
     };
-    /// Reads the limits on the history and its size, or sets the limits first.
-    32 => HistoryLimits(new: Option<Retention>) -> HistoryUsage = match new {
-        None => read(Named, UpToDate),
-        Some(_) => write(Admin, Current),
-    };
     /// The changes of leases, nodes, users and settings after the log entry `since`, for an incremental
     /// backup. With `keys`, also the data encryption keys.
     31 => ArchivedRecords { since: raft_kv_types::Index, keys: bool } -> ArchivedRecords = {
         let records = read(Admin, UpToDate);
         if *keys { records.current_certificate() } else { records }
+    };
+    /// Reads the limits on the history and its size, or sets the limits first.
+    32 => HistoryLimits(new: Option<Retention>) -> HistoryUsage = match new {
+        None => read(Named, UpToDate),
+        Some(_) => write(Admin, Current),
     };
     /// The times of the revisions after `since`, as their authors are recorded.
     33 => RevisionTimes { since: Revision } -> Vec<(Revision, i64)> = read(Named, Current);

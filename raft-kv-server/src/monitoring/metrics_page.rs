@@ -189,7 +189,7 @@ fn member(registry: &mut Registry, info: &Info) {
         registry.register(name, help, Labeled(vec![([(label, value.to_owned())], ConstGauge::new(1))]));
     }
     gauge(registry, "raft_kv_raft_term", "The current Raft term", info.term);
-    let help = "The epoch of the cluster: 1, plus one for each recovery from quorum loss";
+    let help = "The epoch of the cluster: 1, plus one for each restore or recovery from quorum loss";
     gauge(registry, "raft_kv_epoch", help, info.epoch);
     let help = "Expiry time of this member's certificate, in seconds since 1970";
     gauge(

@@ -135,14 +135,19 @@ impl Administrator {
         Process::start_in(directory.dir(), "archiver", &directory.client_command(&words, member))
     }
 
-    /// Whether `backup verify` says that the archive has the revisions of a mark.
+    /// Whether `backup verify` says that the archive has the revisions and the time of a mark.
     fn has_time(&self, mark: &Mark) -> Result<bool, String> {
         let verify = self.client.state().directory.command(&[&["backup", "verify"], &ARCHIVE[..]].concat());
         let found = block_in_place(|| test_kit::run(&verify, &[]))?.result()?;
         let (from, to) = (Some(mark.between.0), mark.between.1);
         let mut gaps = found["gaps"].as_array().into_iter().flatten();
-        let is_in_gap = gaps.any(|gap| gap["after"].as_i64() <= to && from <= gap["before"].as_i64());
-        Ok(found["from_revision"].as_i64() < from && !is_in_gap)
+        // The time of a full backup is rounded up, so it can be later than a mark with a higher revision.
+        let time = mark.time.map(|time| OffsetDateTime::from(time).unix_timestamp());
+        let is_in_gap = gaps.any(|gap| {
+            gap["after"].as_i64() <= to
+                && (from <= gap["before"].as_i64() || time < gap["before_made"].as_i64())
+        });
+        Ok(found["from_revision"].as_i64() < from && found["begins"].as_i64() <= time && !is_in_gap)
     }
 
     /// Returns whether all changes were made.

@@ -62,8 +62,9 @@ impl Replayed {
         for file in &files.changes {
             match this.apply(file, (files, base), to, key) {
                 Ok(()) => {}
-                // The keys are complete. The search for later revocations reports the file.
+                // The keys are complete, but the file may hold other changes before the next revision.
                 Err(StartError::Storage(_)) if to == RestoreTo::Revision(this.replay.position().revision) => {
+                    this.records_time.get_or_insert(this.time);
                     break;
                 }
                 Err(error) => return Err(error),

@@ -85,7 +85,7 @@ fn shortened(folder: &Location, why: &str) -> StartError {
         file: folder.to_string(),
         why: format!("the archive was shortened: {why}"),
         next: "get the files from another copy, or restart the archiver; to restore what is left, use \
-               --to-revision or --to"
+               --to-revision or --to, with --undo-revocations"
             .into(),
     }
     .into()

@@ -57,10 +57,11 @@ pub fn check(history: &History) -> Verdict {
 fn check_winner(candidates: &ChangeLog, won: &Event) -> Result<(), String> {
     let (term, revision): (i64, _) = (won.detail()?, won.revision.unwrap_or(0));
     match candidates.keys().filter_map(|key| Some(candidates.at(key, revision)?.create)).min() {
-        Some(oldest) if oldest == term => Ok(()),
-        oldest => {
+        oldest @ Some(older) if older < term => {
             Err(format!("{}: {term} won at revision {revision}, but the oldest was {oldest:?}", won.name()))
         }
+        // The winner's own lease may have ended by then.
+        _ => Ok(()),
     }
 }
 

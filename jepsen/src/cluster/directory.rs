@@ -119,7 +119,8 @@ impl MemberDirectory {
         channel(&self.members[member].2, &credentials).await
     }
 
-    fn endpoints(&self, members: &[usize]) -> Vec<String> {
+    /// The addresses of these members.
+    pub(crate) fn endpoints(&self, members: &[usize]) -> Vec<String> {
         members.iter().map(|&index| self.members[index].1.clone()).collect()
     }
 }

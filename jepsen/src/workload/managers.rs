@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use raft_kv::orchestration::{Object, ObjectKey, Orchestrator, SystemClock};
-use raft_kv::{Client, Error, Header, Rejection};
+use raft_kv::{Client, Error, Header, RangeRequest, Rejection};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::change::Change;
 use raft_kv_grpc::raftkv::state_client::StateClient;
@@ -60,10 +60,11 @@ async fn campaign(client: &mut RecordingClient, lease: i64) -> Option<u64> {
     let mut election = ElectionClient::new(client.channel().await?);
     let request =
         CampaignRequest { name: ELECTION.trim_end_matches('/').into(), lease, ..Default::default() };
-    let operation = async |_| {
+    let operation = async |connection: Client| {
         let won = grpc(election.campaign(request)).await?;
-        let revision = won.header.unwrap_or_default().revision;
-        Ok((Header { revision, ..Header::default() }, won.leader.unwrap_or_default().rev))
+        // As in etcd, the response has the revision of the candidacy, and not that of the victory.
+        let (header, _) = connection.range(RangeRequest::key(ELECTION)).await?;
+        Ok((header, won.leader.unwrap_or_default().rev))
     };
     let answer = |end: &mut Event, term| end.detail = Some(Detail::new(&term));
     client.operate(Event::new(Function::Campaign), operation, answer).await?.detail().ok()

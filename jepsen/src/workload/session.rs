@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use raft_kv::orchestration::{TaskState, TaskStatus};
-use raft_kv::{Client, Credentials, Error, IssuedFor, NodeId, NodeKey, Role, Unknown, write_credentials};
+use raft_kv::{Client, Credentials, Error, NodeId, Role, Unknown, write_credentials};
 use raft_kv_grpc::raftkv::worker_client::WorkerClient;
 use raft_kv_grpc::raftkv::worker_says::Says;
 use raft_kv_grpc::raftkv::{
@@ -119,8 +119,7 @@ impl Worker {
 }
 
 async fn certificate(client: &mut RecordingClient, name: &str) -> Option<Credentials> {
-    let (connection, key) = (client.connection().await?, NodeKey::generate());
-    let issued = connection.issue_certificate(name, Role::Worker, IssuedFor::Anyone, key.request().into());
-    let (chain, roots) = issued.await.ok()?;
-    Some(Credentials::new(&key, &chain, &roots))
+    let token = client.connection().await?.join_token(Role::Worker).await.ok()?;
+    let directory = client.state().directory.clone();
+    raft_kv::enroll(&token, &directory.endpoints(&directory.all_from(client.home())), name).await.ok()
 }

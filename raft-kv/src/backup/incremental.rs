@@ -234,7 +234,8 @@ impl RestoreTo {
             }
             Self::Time(to) if at < to_millis(to) && !mutation!(RestoreBeyondEnd) => format!(
                 "it ends at {} with revision {revision}, and lacks any changes between then and {}; choose an \
-                 earlier time, or leave out --to to restore its end",
+                 earlier time, or leave out --to to restore its end. `raft-kv backup verify` shows if files \
+                 are missing",
                 time_text(at),
                 time_text(to_millis(to))
             ),

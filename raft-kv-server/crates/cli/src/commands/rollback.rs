@@ -20,7 +20,7 @@ use crate::output::json::{self, BytesField, Summary};
 use crate::output::kept_keys::{kept_json, kept_summary, kept_text};
 use crate::output::printed_commands::shell_word;
 use crate::output::progress::{Measure, Progress};
-use crate::output::text::{Text, both_times, exact, fields, relative_time, table, text_or};
+use crate::output::text::{Text, both_times, count, exact, fields, relative_time, table, text_or};
 
 /// Schedules whose names imply their interval.
 const NAMED_INTERVALS: [(&str, Duration); 3] = [
@@ -115,15 +115,18 @@ pub async fn run(args: &RollbackArgs, output: &mut Output) -> Result<(), Failure
     let (_, done) = Progress::new(output.json()).during("rollback", Measure::Time, rollback).await?;
     output.print(
         || RollbackJson { point: &args.point, done: &done },
-        || kept_summary("kept", done.kept) + &match &done.undo {
-            Some(undo) => format!(
-                "rolled back {} keys to revision {}, as revision {}; undo with `raft-kv rollback {}`\n",
-                done.events,
-                done.to,
-                done.revision,
-                shell_word(undo)
-            ),
-            None => format!("nothing to roll back to revision {}; nothing was changed\n", done.to),
+        || {
+            kept_summary("kept", done.kept)
+                + &match &done.undo {
+                    Some(undo) => format!(
+                        "rolled back {} to revision {}, as revision {}; undo with `raft-kv rollback {}`\n",
+                        count(done.events, "key"),
+                        done.to,
+                        done.revision,
+                        shell_word(undo)
+                    ),
+                    None => format!("nothing to roll back to revision {}; nothing was changed\n", done.to),
+                }
         },
     )
 }

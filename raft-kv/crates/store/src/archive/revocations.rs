@@ -120,6 +120,7 @@ fn nodes_and_tokens(then: &dyn StateView, later: &dyn StateView, found: Found) -
         let what = match trust::token(later, &id)? {
             None => "was revoked or used up",
             Some(new) if new.created != old.created || is_other(&new.secret) => "was replaced",
+            Some(new) if new.uses == Some(0) => "was used up",
             Some(_) => continue,
         };
         found(format!("join token {id:?} {what}"), Remedy::RemoveToken(id));

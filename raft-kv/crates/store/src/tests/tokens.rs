@@ -59,6 +59,20 @@ pub fn the_uses_of_a_token_are_limited() {
     check(&mut bench, issue_under(1, 2, Role::Worker, "t", 5, true), Err("no uses left"));
 }
 
+#[test]
+fn a_restore_treats_a_token_that_was_used_up_as_revoked() {
+    let [mut then, mut later] = [Bench::new(), Bench::new()];
+    for bench in [&mut then, &mut later] {
+        check(bench, create("t", Role::Worker, 100, Some(1), 1), Ok(()));
+    }
+    check(&mut later, enroll(2, Role::Worker, "t", 2), Ok(()));
+    let found = then.view(|then| later.view(|later| crate::archive::later_revocations(then, later, true)));
+    assert_eq!(
+        Vec::from_iter(found.unwrap().into_iter().map(|it| it.what)),
+        ["join token \"t\" was used up"]
+    );
+}
+
 /// Only the secret changes.
 #[test]
 pub fn a_rotated_token_has_another_secret() {

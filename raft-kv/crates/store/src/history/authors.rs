@@ -119,13 +119,9 @@ pub fn attributions(
     view: &dyn StateView,
     revisions: &[Revision],
 ) -> Result<BTreeMap<Revision, Attribution>, StorageFailure> {
-    let (mut found, mut record) = (BTreeMap::new(), None::<LogRecord>);
+    let (mut found, mut authors) = (BTreeMap::new(), AuthorReader::new(view));
     for &revision in revisions {
-        if record.as_ref().is_none_or(|record| record.changes_of(revision).is_empty()) {
-            record = record_of(view, revision)?;
-        }
-        found
-            .extend(record.as_ref().and_then(|record| record.attribution(revision)).map(|by| (revision, by)));
+        found.extend(authors.of(revision)?.map(|by| (revision, by)));
     }
     Ok(found)
 }
@@ -148,11 +144,13 @@ pub fn revision_times(view: &dyn StateView, since: Revision) -> Result<Vec<(Revi
 pub struct AuthorReader<'a> {
     view: &'a dyn StateView,
     known: BTreeMap<Revision, Option<Attribution>>,
+    /// The record that was read last. It often has the next revisions, too.
+    record: Option<LogRecord>,
 }
 
 impl<'a> AuthorReader<'a> {
     pub fn new(view: &'a dyn StateView) -> Self {
-        Self { view, known: BTreeMap::new() }
+        Self { view, known: BTreeMap::new(), record: None }
     }
 
     /// The author and time of a revision that is not compacted, if they were recorded.
@@ -160,7 +158,10 @@ impl<'a> AuthorReader<'a> {
         if let Some(known) = self.known.get(&revision) {
             return Ok(known.clone());
         }
-        let found = record_of(self.view, revision)?.and_then(|record| record.attribution(revision));
+        if self.record.as_ref().is_none_or(|record| record.changes_of(revision).is_empty()) {
+            self.record = record_of(self.view, revision)?;
+        }
+        let found = self.record.as_ref().and_then(|record| record.attribution(revision));
         self.known.insert(revision, found.clone());
         Ok(found)
     }

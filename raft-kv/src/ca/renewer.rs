@@ -292,7 +292,7 @@ impl MemberRenewer {
                 // A character has at most four bytes.
                 let text: String = error.to_string().chars().take(MAX_NODE_ERROR_BYTES / 4).collect();
                 self.back_off(error);
-                // Record the error, so that operators who wait for the rotation can see it. If that fails, the
+                // Record the error, so that the status of the rotation shows it. If that fails, the
                 // first error is still the one to report.
                 let _ =
                     self.ca.propose_trust(TrustChange::Failed { id: self.ca.member.me, error: text }).await;

@@ -66,7 +66,7 @@ impl UserRecord {
         self.password.clone().filter(|hash| !hash.0.is_empty())
     }
 
-    /// The same user, who can't log in until a password is set.
+    /// The record without its password. Logins fail until a new one is set.
     pub(crate) fn without_password(self) -> Self {
         Self { password: self.password.map(|_| SealedSecret::default()), ..self }
     }

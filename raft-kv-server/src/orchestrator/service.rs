@@ -103,11 +103,12 @@ async fn fence_of(own: &Client, given: (&str, u64)) -> Result<Option<Fence>, Err
         return Ok(None);
     }
     let (name, term) = (fence_name(given.0), given.1);
-    match Fence::for_write(own, name, term).await? {
-        // The fence may have been acquired in a part of the past that this cluster has lost.
-        None if own.info().await?.1.epoch > 1 => Err(Rejection::FenceClosed { held: 0 }.into()),
-        None => Fence::acquire(own, name, term).await.map(Some),
-        fence => Ok(fence),
+    match Fence::held_by(own, name, term).await {
+        // After a restore or a recovery, a higher term may be one of the past that this cluster has lost.
+        Err(Error::Rejected(Rejection::FenceClosed { .. })) if own.info().await?.1.epoch == 1 => {
+            Fence::acquire(own, name, term).await.map(Some)
+        }
+        held => held.map(Some),
     }
 }
 

@@ -182,7 +182,7 @@ fn table() -> Vec<(Error, Code, &'static str)> {
             "etcdserver: authentication failed, invalid user ID or password",
         ),
         (AuthRejection::NotAdministrator, PermissionDenied, "[this request needs an administrator"),
-        (AuthRejection::ReservedKeys, PermissionDenied, "[this request would also change the keys"),
+        (AuthRejection::ReservedKeys, PermissionDenied, "[this request also covers the keys"),
     ];
     let not_done = [
         (NotDone::NoLeader, Unavailable, "etcdserver: no leader"),

@@ -31,26 +31,20 @@ impl Fence {
     /// or a later one had it before a restore or a recovery; [`Rejection::Invalid`] for the term 0, or a
     /// name that is empty or too long; errors of the store.
     pub async fn acquire<S: KeyValueStore>(store: &S, name: &str, term: u64) -> Result<Self, Error> {
-        let key = key_of(name, term)?;
-        let found = held(store, &key).await?;
-        raise(store, key, term, found).await
+        raise(store, key_of(name, term)?, term).await
     }
 
-    /// Like [`acquire`](Self::acquire), for a term that only accompanies a write. Such a write may be older
-    /// than a restore, so it never opens a closed fence. Returns `None` if nobody has acquired the fence.
+    /// Returns the fence `name` if `term` has acquired it and still holds it. Changes nothing.
     ///
     /// # Errors
-    /// As [`acquire`](Self::acquire), but [`Rejection::FenceClosed`] for every term.
-    pub async fn for_write<S: KeyValueStore>(
-        store: &S,
-        name: &str,
-        term: u64,
-    ) -> Result<Option<Self>, Error> {
+    /// As [`acquire`](Self::acquire), but [`Rejection::FenceClosed`] also for a term that has not acquired it.
+    pub async fn held_by<S: KeyValueStore>(store: &S, name: &str, term: u64) -> Result<Self, Error> {
         let key = key_of(name, term)?;
         match held(store, &key).await? {
-            (_, 0) => Ok(None),
-            (FenceRecord { term: held, is_closed: true }, _) => Err(Rejection::FenceClosed { held }.into()),
-            found => raise(store, key, term, found).await.map(Some),
+            (record, revision) if record.term == term && !record.is_closed => {
+                Ok(Self { term, key, revision })
+            }
+            (record, _) => Err(outdated(term, record)),
         }
     }
 
@@ -71,9 +65,7 @@ impl Fence {
 /// # Errors
 /// As [`Fence::acquire`].
 pub async fn acquire_store_fence<S: KeyValueStore>(store: &S, term: u64) -> Result<Fence, Error> {
-    let key = layout::store_fence();
-    let found = held(store, &key).await?;
-    raise(store, key, term, found).await
+    raise(store, layout::store_fence(), term).await
 }
 
 fn key_of(name: &str, term: u64) -> Result<Bytes, Rejection> {
@@ -84,16 +76,11 @@ fn key_of(name: &str, term: u64) -> Result<Bytes, Rejection> {
     Ok(layout::fence(name))
 }
 
-/// Raises the fence to `term`. `found` is the result of [`held`].
-async fn raise<S: KeyValueStore>(
-    store: &S,
-    key: Bytes,
-    term: u64,
-    mut found: (FenceRecord, Revision),
-) -> Result<Fence, Error> {
+/// Raises the fence to `term`.
+async fn raise<S: KeyValueStore>(store: &S, key: Bytes, term: u64) -> Result<Fence, Error> {
     let own = FenceRecord { term, is_closed: false };
     for _ in 0..MAX_ORCHESTRATION_ATTEMPTS {
-        let (record, revision) = found;
+        let (record, revision) = held(store, &key).await?;
         if record == own && revision != 0 {
             return Ok(Fence { term, key, revision });
         }
@@ -106,7 +93,6 @@ async fn raise<S: KeyValueStore>(
         if answer.succeeded {
             return Ok(Fence { term, key, revision: header.revision });
         }
-        found = held(store, &key).await?;
     }
     Err(Error::NotDone(NotDone::Busy))
 }

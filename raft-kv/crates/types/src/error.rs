@@ -481,7 +481,8 @@ pub enum Rejection {
     /// A write under a fence from before a restore or a recovery.
     #[error(
         "the cluster was restored or recovered, which makes all earlier fences invalid; elect a leader with \
-        a term above {held}, and let it acquire the fence (`Fence::acquire`, or `fence/acquire` in JSON)"
+        a term above all that were ever used (this cluster knows of {held}), and let it acquire the fence \
+        (`Fence::acquire`, or `fence/acquire` in JSON)"
     )]
     FenceClosed {
         /// Newest known term; 0 if there is none.
@@ -733,7 +734,7 @@ pub enum AuthRejection {
     NotAdministrator,
     /// The request could change tasks and state, and authentication is disabled.
     #[error(
-        "this request would also change the keys with the prefix \"_rk/\", which are reserved for tasks and \
+        "this request also covers the keys with the prefix \"_rk/\", which are reserved for tasks and \
         state: choose a prefix without them, or send it as an administrator (`--data-dir` of a member, or a \
         certificate that was issued with `--admin`)"
     )]

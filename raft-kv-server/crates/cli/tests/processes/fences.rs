@@ -92,7 +92,10 @@ fn a_fence_never_falls_and_is_invalid_after_a_restore() {
     for (name, term) in [("", 6), ("", 7), ("later", 1)] {
         assert_aborted(manager.write(&member, name, term), "restored or recovered");
     }
-    assert_aborted(manager.acquire(&member, "", 6), "above 6");
+    assert_aborted(manager.acquire(&member, "", 6), "knows of 6");
+    // The term 9 stands for one that the backup has missed. A write with it must not displace the new leader.
+    manager.acquire(&member, "", 8).unwrap();
+    assert_aborted(manager.write(&member, "", 9), "restored or recovered");
     for (name, term) in [("", 8), ("later", 2)] {
         manager.acquire(&member, name, term).unwrap();
         manager.write(&member, name, term).unwrap();

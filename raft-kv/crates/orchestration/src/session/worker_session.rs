@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use raft_kv_types::error::{Error, NotDone, Rejection};
-use raft_kv_types::{LeaseId, NodeId};
+use raft_kv_types::{LeaseId, NodeId, RangeRequest};
 use tokio::sync::watch;
 
 use super::dispatcher_state::{DispatcherInner, NOTHING};
@@ -16,7 +16,7 @@ use super::types::{SessionSettings, SessionUpdate};
 use super::worker_state::WorkerState;
 use crate::store::{Clock, KeyValueStore};
 use crate::types::TaskStatus;
-use crate::{Reported, rules};
+use crate::{Reported, layout, rules};
 
 /// What the stored status of a task costs in the [`WriteLimiter`](super::write_limiter::WriteLimiter)
 /// besides its texts.
@@ -212,8 +212,8 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
     /// that come too early have no effect.
     ///
     /// # Errors
-    /// [`Rejection::SessionReplaced`] after a newer session of the node was opened, and errors of
-    /// the store.
+    /// [`Rejection::SessionReplaced`] after a newer session of the node was opened,
+    /// [`Rejection::ObjectNotFound`] if the session's key was deleted, and errors of the store.
     pub async fn heartbeat(&self) -> Result<Duration, Error> {
         self.still_newest()?;
         let SessionContext { inner, node, id, lease, .. } = &*self.0;
@@ -229,7 +229,7 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
             return Ok(beat);
         }
         let held = match orchestrator.store().lease_keep_alive(held).await {
-            Ok(()) => held,
+            Ok(()) => self.check_recorded().await.map(|()| held)?,
             Err(Error::Rejected(Rejection::LeaseNotFound { .. })) => {
                 inner.mark_connected(*node, *id, false).await?.ok_or(Rejection::SessionReplaced)?
             }
@@ -238,6 +238,19 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
         *lease.lock() = SessionLease { lease: held, renewed: now };
         self.store_description().await?;
         Ok(beat)
+    }
+
+    /// Fails if a delete of all reserved keys has removed the node's records, but not their lease. The worker
+    /// then opens a new session, and describes itself again.
+    async fn check_recorded(&self) -> Result<(), Error> {
+        let request = RangeRequest::key(layout::alive(self.0.node)).keys_only().serializable();
+        match self.0.inner.orchestrator.store().range(request).await?.1.kvs.is_empty() {
+            true => {
+                Err(Rejection::ObjectNotFound { what: "record of this session; it was deleted".into() }
+                    .into())
+            }
+            false => Ok(()),
+        }
     }
 
     /// Stores status reports for the node's tasks and returns one result for each. They are

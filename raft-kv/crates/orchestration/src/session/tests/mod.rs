@@ -10,14 +10,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use proptest::prelude::*;
-use raft_kv_types::NodeId;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::time::from_millis;
+use raft_kv_types::{DeleteRequest, NodeId, Txn, TxnOp};
 use test_store::{TestClock, TestStore};
 
 use super::{
     AssignedTask, Dispatcher, RequiredObject, Session, SessionSettings, SessionUpdate, monitor_nodes,
 };
+use crate::store::KeyValueStore;
 use crate::types::{NodeState, Object, ObjectKey, Task, TaskState, TaskStatus};
 use crate::{Orchestrator, Reported};
 
@@ -439,6 +440,21 @@ async fn a_newer_session_on_another_member_takes_over() {
     tokio::time::sleep(Duration::from_secs(5)).await;
     assert!(new.handle().heartbeat().await.is_ok());
     task.abort();
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_session_whose_records_were_deleted_ends_and_the_next_one_restores_them() {
+    let (world, orch) = orchestrator();
+    let dispatcher = member(&orch);
+    let session = dispatcher.open(NODE, None).await.unwrap();
+    world.txn(Txn::new().then([TxnOp::Delete(DeleteRequest::prefix("_rk/"))])).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let ended = session.handle().heartbeat().await;
+    assert!(matches!(ended, Err(Error::Rejected(Rejection::ObjectNotFound { .. }))), "{ended:?}");
+    let session = dispatcher.open(NODE, None).await.unwrap();
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    session.handle().heartbeat().await.unwrap();
+    assert!(orch.node(NODE).await.unwrap().is_some());
 }
 
 #[tokio::test(start_paused = true)]

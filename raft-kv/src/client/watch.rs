@@ -2,7 +2,8 @@
 //!
 //! A watch over QUIC resumes on another connection if its connection breaks, its member shuts down
 //! or the certificate is replaced. It continues after the last event that it delivered, without
-//! duplicates or gaps. If the history in between was compacted, it reports that.
+//! duplicates or gaps. If the history in between was compacted, it reports that. It always asks for
+//! progress notifications, so that its position keeps up with compaction while its keys do not change.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -128,7 +129,8 @@ impl Outage {
 impl RemoteWatch {
     async fn begin(&mut self, deadline: Instant) -> Result<(), Error> {
         self.certificates.mark_unchanged();
-        let request = Request::Watch { request: self.request.clone(), authors: self.authors };
+        let request = WatchRequest { progress_notify: true, ..self.request.clone() };
+        let request = Request::Watch { request, authors: self.authors };
         let opened = self.remote.open(&request, deadline).await?;
         if !matches!(opened.first, Response::Done) {
             let what = format!("unexpected response to a watch: {:?}", opened.first);
@@ -186,8 +188,12 @@ impl RemoteWatch {
                     let Some(batch) = remove_delivered(batch, self.delivered.0, &mut self.duplicates) else {
                         continue;
                     };
+                    let ends_parts = self.delivered.0 == self.request.start_revision;
                     self.note(&batch);
-                    return Ok(AuthoredBatch { batch, authors });
+                    if self.request.progress_notify || ends_parts || !matches!(batch, WatchBatch::Progress(_))
+                    {
+                        return Ok(AuthoredBatch { batch, authors });
+                    }
                 }
                 Ok((_, other)) => {
                     let what = format!("unexpected response to a watch: {other:?}");
@@ -244,6 +250,17 @@ fn remove_delivered(batch: WatchBatch, revision: Revision, duplicates: &mut usiz
             })
         }
         WatchBatch::Progress(_) | WatchBatch::Compacted(_) => Some(batch),
+    }
+}
+
+#[cfg(test)]
+impl Watch {
+    /// The revision at which a watch over QUIC would resume.
+    pub(crate) fn resumes_at(&self) -> Option<Revision> {
+        match &self.source {
+            WatchSource::Local(_) => None,
+            WatchSource::Remote(watch) => Some(watch.request.start_revision),
+        }
     }
 }
 

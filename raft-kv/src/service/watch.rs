@@ -18,8 +18,8 @@ use crate::runtime::NodeRuntime;
 
 /// Interval of progress notifications to an idle watch that requested them.
 const WATCH_PROGRESS: Duration = Duration::from_secs(600);
-/// It gets one earlier after this many revisions of other keys, so that its client can store a position that
-/// is not compacted soon.
+/// It gets one earlier after this many revisions of other keys, or when its last one is in the older half of
+/// the history. So its client has a position that is not compacted soon.
 const PROGRESS_REVISIONS: Revision = 1000;
 /// How often these revisions are counted.
 const PROGRESS_CHECK: Duration = Duration::from_secs(1);
@@ -32,6 +32,10 @@ pub(crate) struct LocalWatch {
     notify: bool,
     /// The revision of the last notification.
     notified: Revision,
+    /// Since when nothing was delivered, and when to look next whether a notification is due. They are kept
+    /// here, because calls can be cancelled.
+    idle_since: Instant,
+    next_check: Instant,
     /// Set if authors were requested.
     authors: Option<AuthorLookup>,
 }
@@ -99,18 +103,30 @@ impl LocalWatch {
         if !self.notify {
             return Ok(self.set.next().await?.1);
         }
-        let due = Instant::now() + WATCH_PROGRESS;
-        loop {
-            if let Ok(next) = tokio::time::timeout(PROGRESS_CHECK, self.set.next()).await {
-                return Ok(next?.1);
+        let batch = loop {
+            if let Ok(next) = tokio::time::timeout_at(self.next_check, self.set.next()).await {
+                break next?.1;
             }
+            self.next_check = Instant::now() + PROGRESS_CHECK;
             if let Some(revision) = self.set.progress()
-                && (revision - self.notified >= PROGRESS_REVISIONS || Instant::now() >= due)
+                && self.is_progress_due(revision)?
             {
                 self.notified = revision;
-                return Ok(WatchBatch::Progress(revision));
+                break WatchBatch::Progress(revision);
             }
+        };
+        self.idle_since = Instant::now();
+        self.next_check = self.idle_since + PROGRESS_CHECK;
+        Ok(batch)
+    }
+
+    fn is_progress_due(&self, revision: Revision) -> Result<bool, Error> {
+        let behind = revision - self.notified;
+        if behind >= PROGRESS_REVISIONS || self.idle_since.elapsed() >= WATCH_PROGRESS {
+            return Ok(true);
         }
+        let compacted = if behind > 0 { self.set.compacted()? } else { 0 };
+        Ok(compacted > 0 && self.notified - compacted < behind)
     }
 }
 
@@ -136,6 +152,14 @@ impl Service {
             caller: origin.node,
             waiting: VecDeque::new(),
         });
-        Ok(LocalWatch { set, notify, notified: 0, authors })
+        let idle_since = Instant::now();
+        Ok(LocalWatch {
+            set,
+            notify,
+            notified: 0,
+            idle_since,
+            next_check: idle_since + PROGRESS_CHECK,
+            authors,
+        })
     }
 }

@@ -111,8 +111,7 @@ impl WatchSet {
             return Err(Error::NotDone(NotDone::limit_reached("watches of this member")));
         };
         // A compacted revision is rejected even if the ring still holds it.
-        let compacted =
-            if request.start_revision > 0 { member.read(raft_kv_store::read::compacted)? } else { 0 };
+        let compacted = if request.start_revision > 0 { self.compacted()? } else { 0 };
         let mut inner = member.runtime.watches().lock();
         inner.hub.compacted(compacted);
         let watcher = inner.add(request, &self.notifier, id)?;
@@ -122,6 +121,11 @@ impl WatchSet {
         }
         self.watchers.insert(id, SetWatcher { id: watcher, no_progress_before, _share: share });
         Ok(member.header(inner.hub.head()))
+    }
+
+    /// The oldest revision that can be watched; 0 if nothing was compacted.
+    pub(super) fn compacted(&self) -> Result<Revision, Error> {
+        self.service.member.read(raft_kv_store::read::compacted)
     }
 
     /// Checks whether the set's caller may watch these keys now.

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use raft_kv_store::{StateView, Table};
 
-use super::support::{cluster, make_leader, shut_down, until};
-use crate::Retention;
+use super::support::{cluster, make_leader, new_client, shut_down, until};
 use crate::limits::MIN_HISTORY_BYTES;
+use crate::{IssuedFor, KeyRange, Retention, WatchRequest};
 
 /// The values are so short that the Raft thread usually applies them itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -38,5 +38,26 @@ async fn a_new_leader_compacts_old_revisions() {
     make_leader(&client, &nodes[1]).await;
     let is_compacted = async || client.info().await.unwrap().1.compacted >= header.revision;
     until("the history is compacted", is_compacted).await;
+    shut_down(nodes).await;
+}
+
+/// Otherwise its next reconnection would end it, although it has missed nothing.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_position_of_an_idle_watch_keeps_up_with_compaction() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let client = new_client(&nodes[0], "watcher", IssuedFor::Anyone).await;
+    let mut watch = client.watch(WatchRequest::new(KeyRange::prefix("quiet"))).await.unwrap();
+    for value in ["1", "2", "3"] {
+        client.put("other", value).await.unwrap();
+    }
+    let revision = client.info().await.unwrap().0.revision;
+    nodes[0].client().compact(revision).await.unwrap();
+    until("the position has moved", async || {
+        let next = tokio::time::timeout(Duration::from_millis(50), watch.next()).await;
+        assert!(next.is_err(), "no progress was requested: {next:?}");
+        watch.resumes_at() > Some(revision)
+    })
+    .await;
     shut_down(nodes).await;
 }

@@ -126,7 +126,7 @@ impl KeyValueStore for TestStore {
         Ok(NoEvents)
     }
 
-    async fn lease_grant(&self, _: Duration) -> Result<LeaseId, Error> {
+    async fn session_lease_grant(&self, _: Duration) -> Result<LeaseId, Error> {
         Ok(1)
     }
 

@@ -97,7 +97,9 @@ pub use raft_kv_orchestration::{
     ObjectCounts, ObjectKey, Orchestrator, Page, Queue, QueueItem, Reported, Task, TaskBy, TaskState,
     TaskStatus, WatchStream, run_while_leader, session,
 };
+use raft_kv_store::Command;
 use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::time::lease_seconds;
 use raft_kv_types::{
     Header, LeaseId, RangeRequest, RangeResponse, Txn, TxnResponse, WatchBatch, WatchRequest,
 };
@@ -120,8 +122,10 @@ impl KeyValueStore for Client {
         Client::watch(self, request).await
     }
 
-    async fn lease_grant(&self, ttl: Duration) -> Result<LeaseId, Error> {
-        Client::lease_grant(self, ttl).await
+    async fn session_lease_grant(&self, ttl: Duration) -> Result<LeaseId, Error> {
+        let grant = Command::SessionLeaseGrant { id: 0, ttl: lease_seconds(ttl) };
+        let (_, (id, _)) = self.command_for::<(LeaseId, i64)>(grant).await?;
+        Ok(id)
     }
 
     async fn lease_keep_alive(&self, id: LeaseId) -> Result<(), Error> {

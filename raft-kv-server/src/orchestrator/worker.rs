@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use raft_kv::orchestration::session::{self, Dispatcher, SessionHandle, SessionSettings, TOKEN_BYTES};
 use raft_kv::orchestration::{Orchestrator, SystemClock};
-use raft_kv::serving::{NextRound, RoundResult};
+use raft_kv::serving::{LogLimit, NextRound, RoundResult};
 use raft_kv::tls::ClientCertificate;
-use raft_kv::{Client, Error, Identity, NodeId, Role};
+use raft_kv::{Client, Error, Identity, NodeId, Rejection, Role};
 use raft_kv_grpc::raftkv::manager_says::Says as ManagerMessage;
 use raft_kv_grpc::raftkv::worker_says::Says;
 use raft_kv_grpc::raftkv::worker_server::{Worker, WorkerServer};
@@ -90,13 +90,24 @@ async fn serve(dispatcher: Sessions, node: NodeId, requests: Streaming<WorkerSay
         Ok(()) => return,
         Err(SessionEnd::Why(why)) => why,
         Err(SessionEnd::Failed(error)) => {
-            tracing::debug!(%node, %error, "a worker session ended");
+            log_failure(node, &error);
             worker_messages::why(&error)
         }
     };
     let ended = ManagerMessage::Ended(WorkerEnded { why: why.into() });
     // Do not wait for a worker that does not read.
     let _ = messages.try_send(Ok(ManagerSays { says: Some(ended) }));
+}
+
+/// Logs why a session could not be opened or continued, because the worker is not told the error.
+fn log_failure(node: NodeId, error: &Error) {
+    static FAILED: LogLimit = LogLimit::new();
+    if matches!(error, Error::Rejected(Rejection::SessionReplaced)) {
+        tracing::debug!(%node, "a worker has opened a newer session");
+    } else if let Some(omitted) = FAILED.admit() {
+        // As text, which is escaped: the error can quote the worker.
+        tracing::warn!(%node, error = error.to_string(), omitted, "the session of a worker failed");
+    }
 }
 
 enum SessionEnd {

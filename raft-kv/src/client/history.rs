@@ -86,7 +86,7 @@ impl Client {
     /// What [`undo`](Self::undo) would do now, and which later changes conflict with it. Changes nothing.
     ///
     /// # Errors
-    /// Those of [`undo`](Self::undo), except for conflicts and lack of space.
+    /// Those of [`undo`](Self::undo), except for conflicts.
     pub async fn undo_preview(&self, request: UndoRequest) -> Result<(Header, UndoPreview), Error> {
         self.send(call::UndoPreview(request)).await.map(|(header, preview)| (header, *preview))
     }

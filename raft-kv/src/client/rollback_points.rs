@@ -116,4 +116,14 @@ impl Client {
         let change = PointChange::Rollback { point, prefix, author, now };
         client.command_for(Command::Point(change)).await
     }
+
+    /// Checks that [`rollback`](Self::rollback) would be accepted now. Changes nothing.
+    ///
+    /// # Errors
+    /// Those of [`rollback`](Self::rollback), also for lack of space.
+    pub async fn rollback_check(&self, point: &str, prefix: Option<Bytes>) -> Result<Header, Error> {
+        let client = self.clone().with_timeout(ROLLBACK_TIMEOUT);
+        let (header, ()) = client.send(call::RollbackCheck { point: point.to_owned(), prefix }).await?;
+        Ok(header)
+    }
 }

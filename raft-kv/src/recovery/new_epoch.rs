@@ -54,10 +54,11 @@ pub fn survey_recovery(data_dir: &Path, options: &RecoverOptions) -> Result<Reco
     }
     let seen = checkpoint::inspect(&dir.join("state"), read_summary)?;
     let found = StoppedMember::look(&dir, seen, options)?;
-    Ok(match found.alone {
-        true => RecoverStatus::Alone(found.recovery),
-        false => RecoverStatus::Possible(found.recovery),
-    })
+    if found.alone {
+        return Ok(RecoverStatus::Alone(found.recovery));
+    }
+    external_signer(found.is_key_external, options)?;
+    Ok(RecoverStatus::Possible(found.recovery))
 }
 
 /// Creates a new epoch of the cluster with only the member in `data_dir`, or completes an
@@ -81,7 +82,7 @@ pub fn survey_recovery(data_dir: &Path, options: &RecoverOptions) -> Result<Reco
 ///
 /// # Errors
 /// [`StartError`]: those of [`survey_recovery`]. Also if no certificate can be issued, because the
-/// signing key is external or encrypted with a data key that this member does not have. The
+/// signer fails or the key is encrypted with a data key that this member does not have. The
 /// directory is unchanged, or a repeated call completes the recovery.
 pub async fn recover_from_quorum_loss(
     data_dir: &Path,
@@ -99,9 +100,6 @@ async fn recover_in_steps(
     if let Some(unfinished) = replace_directory::unfinished(&dir)? {
         replace_directory::finish(&dir, &unfinished, step)?;
         return Ok(RecoverStatus::Done(unfinished));
-    }
-    if options.revisions < 1 {
-        return Err(Rejection::invalid("revisions", "it must be at least 1").into());
     }
     let path = dir.join("state");
     let state = match path.exists() {
@@ -126,6 +124,7 @@ struct StateSummary {
     witness: Option<NodeId>,
     revision: Revision,
     epoch: u64,
+    is_key_external: bool,
 }
 
 /// Returns `None` if the member has no state yet.
@@ -139,6 +138,7 @@ fn read_summary(view: &dyn StateView) -> Result<Option<StateSummary>, StorageFai
         witness: witness_in(&read::placements(view)?),
         revision: read::current_revision(view)?,
         epoch: read::epoch(view)?,
+        is_key_external: read::trusted(view)?.issuing_root().key.is_none(),
     }))
 }
 
@@ -149,6 +149,8 @@ struct StoppedMember {
     log: LogInspection<FolderFiles>,
     /// Whether this member is a quorum by itself and has its complete log.
     alone: bool,
+    /// Whether the key that signs certificates is external, according to the state.
+    is_key_external: bool,
     recovery: Recovery,
 }
 
@@ -161,7 +163,7 @@ impl StoppedMember {
         let node_config = dir.read_config()?;
         let keystore = Keystore::open(dir.path(), options.unlock.as_ref())?;
         let wrong = |why: &str| StartError::data_dir(dir.path(), why);
-        let Some(StateSummary { applied: state, members, witness, revision, epoch }) =
+        let Some(StateSummary { applied: state, members, witness, revision, epoch, is_key_external }) =
             seen.transpose()?.flatten()
         else {
             return Err(wrong("this member has no state yet; recover another member, or restore a backup"));
@@ -171,6 +173,7 @@ impl StoppedMember {
                 "this member is a witness, which has no keys; recover another member, or restore a backup",
             ));
         }
+        raised(revision, options)?;
         let log = look_at_log(dir, &node_config, &state, options)?;
         let (conf, members) = follow(&log, &state, members)?;
         let quorum = conf.voters == [node_config.node] && !conf.is_joint();
@@ -195,7 +198,7 @@ impl StoppedMember {
             new_revision: 0,
             set_aside: String::new(),
         };
-        Ok(Self { node_config, keystore, log, alone, recovery })
+        Ok(Self { node_config, keystore, log, alone, is_key_external, recovery })
     }
 }
 
@@ -295,10 +298,7 @@ async fn build(
     };
     let (credentials, node) = certify(&found, &state, &me, options).await?;
     let kept = machine.revision();
-    let revision = kept.checked_add(options.revisions).filter(|to| *to <= MAX_RAISED_REVISION);
-    let revision = revision.ok_or_else(|| {
-        Rejection::invalid("revisions", format!("the revision {kept} can't be raised by this much"))
-    })?;
+    let revision = raised(kept, options)?;
     let term = found.log.hard.term.max(found.log.last.term).saturating_add(RECOVERY_TERMS);
     let epoch = NewEpoch { member: me.clone(), node, term, revision, last_committed: sure };
     let boundary = machine.begin_epoch(&epoch)?;
@@ -315,6 +315,26 @@ async fn build(
     })
 }
 
+/// The first revision of the new epoch, if `kept` is the last one of the old epoch.
+fn raised(kept: Revision, options: &RecoverOptions) -> Result<Revision, Rejection> {
+    if options.revisions < 1 {
+        return Err(Rejection::invalid("revisions", "it must be at least 1"));
+    }
+    let revision = kept.checked_add(options.revisions).filter(|to| *to <= MAX_RAISED_REVISION);
+    revision.ok_or_else(|| {
+        Rejection::invalid("revisions", format!("the revision {kept} can't be raised by this much"))
+    })
+}
+
+/// The signer of the options. Fails if there is none although the cluster needs one.
+fn external_signer(is_needed: bool, options: &RecoverOptions) -> Result<Option<Signer>, StartError> {
+    if is_needed && options.external_signer.is_none() {
+        let why = "the cluster's signing key is external; give the signer with --external-signer";
+        return Err(Rejection::invalid("external signer", why).into());
+    }
+    Ok(options.external_signer.as_ref().map(Signer::new).transpose()?)
+}
+
 /// Issues a certificate for the member's new ID.
 async fn certify(
     found: &StoppedMember,
@@ -324,11 +344,7 @@ async fn certify(
 ) -> Result<(Credentials, raft_kv_types::CertifiedNode), StartError> {
     let trusted = state.view(read::trusted)?;
     let authority = trusted.issuing_root();
-    let signer = options.external_signer.as_ref().map(Signer::new).transpose()?;
-    if authority.key.is_none() && signer.is_none() {
-        let why = "the cluster's signing key is external; give the signer with --external-signer";
-        return Err(Rejection::invalid("external signer", why).into());
-    }
+    let signer = external_signer(authority.key.is_none(), options)?;
     let keyring = found.keystore.keyring();
     let leaf_signer =
         LeafSigner { keyring: &keyring, external: signer.as_ref(), validity: options.tuning.leaf_validity };

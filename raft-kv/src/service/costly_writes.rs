@@ -91,7 +91,7 @@ impl Service {
     }
 }
 
-fn too_many_skipped() -> Rejection {
+pub(super) fn too_many_skipped() -> Rejection {
     let why = "too many keys were deleted from them recently, which every member would have to skip; use \
                fewer or smaller ranges, or try again in a minute";
     Rejection::invalid("ranges", why)

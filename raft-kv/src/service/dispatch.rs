@@ -44,7 +44,10 @@ impl Service {
             _ => None,
         };
         // Choose the ID first: the checks of the request report a missing one as an error.
-        if let Request::Command { command: Command::LeaseGrant { id, .. }, .. } = &mut call
+        if let Request::Command {
+            command: Command::LeaseGrant { id, .. } | Command::SessionLeaseGrant { id, .. },
+            ..
+        } = &mut call
             && *id == 0
         {
             *id = random::<u64>() as i64 & i64::MAX | 1;
@@ -194,6 +197,9 @@ impl Service {
             Request::History(request) => Box::pin(self.history(origin, request, timeout)).await,
             Request::Diff(request) => Box::pin(self.diff(origin, request, timeout)).await,
             Request::UndoPreview(request) => Box::pin(self.undo_preview(origin, request, timeout)).await,
+            Request::RollbackCheck { point, prefix } => {
+                Box::pin(self.rollback_check(origin, point, prefix, timeout)).await
+            }
             Request::Tree(request) => Box::pin(self.tree(origin, request, timeout)).await,
             Request::Feeds => Box::pin(self.feeds(origin, timeout)).await,
             Request::Placements => Ok((
@@ -270,6 +276,7 @@ impl Service {
             | Command::Delete(_)
             | Command::Txn(_)
             | Command::LeaseGrant { .. }
+            | Command::SessionLeaseGrant { .. }
             | Command::LeaseRevoke { .. }
             | Command::Undo(_)
             | Command::Feed(_)

@@ -1,14 +1,18 @@
-//! Reads the history of keys on this member.
+//! Reads the history of keys on this member, and makes the dry runs of undo and rollback.
 
 use std::time::Duration;
 
+use bytes::Bytes;
 use raft_kv_formats::messages::{Response, ServiceResult};
 use raft_kv_store::auth::AccessRequest;
-use raft_kv_store::{Command, read};
-use raft_kv_types::{DiffRequest, HistoryRequest, UndoRequest};
+use raft_kv_store::{Command, Origin, StateResult, StateView, read};
+use raft_kv_types::{DiffRequest, HistoryRequest, PointChange, UndoRequest};
 
 use super::auth::read_authorized;
 use super::context::{RequestOrigin, Service};
+use super::costly_writes::too_many_skipped;
+use crate::limits::ROLLBACK_TIMEOUT;
+use crate::member::clock::now_millis;
 
 impl Service {
     pub(super) async fn history(
@@ -43,11 +47,46 @@ impl Service {
         request: UndoRequest,
         timeout: Duration,
     ) -> ServiceResult {
-        let undo = Command::Undo(request.clone());
+        let (undo, logged) = (Command::Undo(request.clone()), origin.for_log(self.member.me));
         let preview = self.read_latest(origin, timeout, move |view, caller| {
-            let preview = || read::undo_preview(view, &request);
-            read_authorized(view, caller, &AccessRequest::Command(&undo), true, preview)
+            read_authorized(view, caller, &AccessRequest::Command(&undo), true, || {
+                let preview = match read::undo_preview(view, &request)? {
+                    Ok(preview) => preview,
+                    rejected => return Ok(rejected),
+                };
+                // The preview lists the conflicts, and the caller decides about them.
+                let forced = Command::Undo(request.clone().overwrite_until(preview.revision));
+                Ok(dry_run(view, &logged, &forced)?.map(|()| preview))
+            })
         });
         preview.await.map(|(header, preview)| (header, Response::UndoPreview(Box::new(preview))))
+    }
+
+    pub(super) async fn rollback_check(
+        &self,
+        origin: &RequestOrigin,
+        point: String,
+        prefix: Option<Bytes>,
+        timeout: Duration,
+    ) -> ServiceResult {
+        let (author, now) = (self.author(origin)?, now_millis());
+        let rollback = Command::Point(PointChange::Rollback { point, prefix, author, now });
+        // Invalid arguments are reported first, as when the command is applied.
+        raft_kv_store::validate(&rollback)?;
+        let logged = origin.for_log(self.member.me);
+        let checked = self.read_latest(origin, timeout.max(ROLLBACK_TIMEOUT), move |view, caller| {
+            let check = || dry_run(view, &logged, &rollback);
+            read_authorized(view, caller, &AccessRequest::Command(&rollback), true, check)
+        });
+        checked.await.map(|(header, ())| (header, Response::Done))
+    }
+}
+
+/// Returns the rejection that an authorized command would get, before it is proposed or when it is applied.
+fn dry_run(view: &dyn StateView, origin: &Origin, command: &Command) -> StateResult<()> {
+    match read::check_cost(view, &origin.caller, command)? {
+        Ok(Some(_)) => read::dry_run(view, origin, command),
+        Ok(None) => Ok(Err(too_many_skipped())),
+        Err(rejection) => Ok(Err(rejection)),
     }
 }

@@ -13,12 +13,13 @@ use raft_kv_types::{KeyRange, Txn, TxnOp};
 use crate::limits::ORCHESTRATION_PREFIX;
 use crate::mutation;
 
-/// Rejects a command that could write some of the reserved keys.
+/// Rejects a command that could write some of the reserved keys, or grants the lease of one.
 pub fn check(command: &Command) -> Result<(), Rejection> {
     let writes = match command {
         Command::Put(put) => is_reserved(&put.key),
         Command::Delete(delete) => covers_partially(&delete.range),
         Command::Txn(txn) => txn_writes(txn),
+        Command::SessionLeaseGrant { .. } => true,
         _ => false,
     };
     if writes && !mutation!(OpenReservedPrefix) { Err(Rejection::ReservedPrefix) } else { Ok(()) }
@@ -120,6 +121,7 @@ mod tests {
                 assert_eq!(check(&command), Err(Rejection::ReservedPrefix), "{command:?}");
             }
         }
+        assert_eq!(check(&Command::SessionLeaseGrant { id: 1, ttl: 9 }), Err(Rejection::ReservedPrefix));
         for op in open.into_iter().chain(empty) {
             for command in all_ways(&op) {
                 assert_eq!(check(&command), Ok(()), "{command:?}");

@@ -13,8 +13,8 @@ use super::support::{
 use crate::{
     AlarmKind, AlarmRequest, AuthChange, AuthQuery, AuthQueryResponse, AuthRejection, Caller, Client,
     DeleteRequest, DiffRequest, Error, HistoryRequest, Identity, IssuedFor, KeyRange, LocalMember,
-    MemberRecord, Moment, Node, NodeId, NodeKey, Permission, PermissionKind, Rejection, Role, TreeRequest,
-    UndoRequest, WatchRequest, hash_password,
+    MemberRecord, Moment, NewPoint, Node, NodeId, NodeKey, Permission, PermissionKind, Rejection, Role,
+    TreeRequest, UndoRequest, WatchRequest, hash_password,
 };
 
 fn refused<T: std::fmt::Debug>(result: Result<T, Error>, expect: AuthRejection) {
@@ -329,6 +329,9 @@ async fn the_history_shows_only_what_a_user_may_read() {
         refused(alice.undo_preview(undo.clone()).await, AuthRejection::Denied);
         refused(alice.undo(undo).await, AuthRejection::Denied);
     }
+    own.point_create("p", NewPoint::default()).await.unwrap();
+    refused(alice.rollback_check("p", None).await, AuthRejection::Denied);
+    alice.rollback_check("p", Some("a/".into())).await.unwrap();
     refused(alice.tree(TreeRequest::default()).await, AuthRejection::Denied);
     assert_eq!(alice.tree(TreeRequest::default().prefix("a/")).await.unwrap().1.entries.len(), 1);
     assert_eq!(alice.diff(diff(KeyRange::prefix("a/"))).await.unwrap().1.changes.len(), 1);

@@ -8,9 +8,10 @@ use std::time::Duration;
 use super::support::{
     cluster, cluster_of, committed, config, eventually, free_space, put, shut_down, tuning, value,
 };
+use crate::orchestration::KeyValueStore;
 use crate::{
-    AlarmKind, AlarmRequest, Client, Config, DeleteRequest, Error, FreeSpace, IdempotencyKey, Node,
-    Overrides, PutRequest, Rejection, Txn, TxnOp, Usage,
+    AlarmKind, AlarmRequest, Client, Config, DeleteRequest, Error, FreeSpace, IdempotencyKey, NewPoint, Node,
+    Overrides, PutRequest, Rejection, Txn, TxnOp, UndoRequest, Usage,
 };
 
 async fn usage(client: &Client) -> Usage {
@@ -112,6 +113,7 @@ async fn low_disk_space_blocks_writes_until_space_is_free() {
     let [first, second] = cluster_of(configs).await.try_into().unwrap();
     let (one, two) = (first.client(), second.client());
     one.put("k", "v").await.unwrap();
+    one.point_create("p", NewPoint::default()).await.unwrap();
     let (ids, refused) =
         ([first.id(), second.id()], Error::from(Rejection::AlarmActive { kind: AlarmKind::DiskLow }));
 
@@ -123,10 +125,13 @@ async fn low_disk_space_blocks_writes_until_space_is_free() {
         assert_eq!(client.alarm(AlarmRequest::List(None)).await.unwrap().1, [(ids[1], AlarmKind::DiskLow)]);
         assert_eq!(client.put("k", "w").await.unwrap_err(), refused);
         assert_eq!(client.lease_grant(Duration::from_secs(60)).await.unwrap_err(), refused);
+        client.session_lease_grant(Duration::from_secs(60)).await.unwrap();
     }
     // Reads work, and so do requests that free space.
     assert_eq!(value(&two, "k").await.as_deref(), Some("v"));
     let gone = two.delete_with(DeleteRequest::key("k")).await.unwrap();
+    assert_eq!(one.undo_preview(UndoRequest::new(gone.0.revision)).await.unwrap_err(), refused);
+    assert_eq!(one.rollback_check("p", None).await.unwrap_err(), refused);
     one.compact(gone.0.revision, true).await.unwrap();
 
     // Each member has its own alarm, and an alarm raised manually is only cleared manually.

@@ -63,6 +63,11 @@ fn table() -> Vec<(Error, Code, &'static str)> {
         (Rejection::StaleLeader { decided: 1, applied: 2 }, Unavailable, "etcdserver: leader changed"),
         (Rejection::SessionReplaced, Aborted, "[this session was replaced"),
         (Rejection::TooManySessions, ResourceExhausted, "[this member has the maximum"),
+        (
+            Rejection::TooManyNames { what: "fences".into(), max: 5 },
+            ResourceExhausted,
+            "[the cluster already has 5",
+        ),
         (Rejection::ReservedPrefix, PermissionDenied, "[keys with the prefix \"_rk/\""),
         (Rejection::VersionConflict { what: "a".into(), given: 1, stored: 2 }, Aborted, "[a was changed"),
         (
@@ -286,7 +291,7 @@ fn table_contains_every_error() {
     // not compile.
     let auth = 31;
     let rejections =
-        (1..=33).chain([40, 41]).chain(45..=58).filter(|tag| *tag != auth).map(|tag| vec![1, tag]);
+        (1..=33).chain([40, 41]).chain(45..=59).filter(|tag| *tag != auth).map(|tag| vec![1, tag]);
     let all = rejections
         .chain((1..=21).map(|tag| vec![1, auth, tag]))
         .chain((1..=9).chain(20..=24).map(|tag| vec![2, tag]))

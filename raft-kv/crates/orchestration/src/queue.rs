@@ -118,7 +118,8 @@ impl<S: KeyValueStore> Queue<S> {
     /// progress. Call this from time to time: the next leader repeats everything processed since.
     ///
     /// # Errors
-    /// Errors of the store; [`Rejection::Fenced`] if a later leader has acquired the fence.
+    /// Errors of the store; [`Rejection::Fenced`] if a later leader has acquired the fence;
+    /// [`Rejection::TooManyNames`].
     pub async fn save(&mut self) -> Result<(), Error> {
         let Some(cursor) = self.cursor() else { return Ok(()) };
         if self.saved == Some(cursor) {

@@ -29,8 +29,8 @@ pub trait KeyValueStore: Clone + Send + Sync + 'static {
     /// Watches keys.
     fn watch(&self, request: WatchRequest) -> impl Future<Output = Result<Self::Watch, Error>> + Send;
 
-    /// Grants a lease. The store chooses the ID.
-    fn lease_grant(&self, ttl: Duration) -> impl Future<Output = Result<LeaseId, Error>> + Send;
+    /// Grants the lease of a worker's session, also while space is lacking. The store chooses the ID.
+    fn session_lease_grant(&self, ttl: Duration) -> impl Future<Output = Result<LeaseId, Error>> + Send;
 
     /// Renews a lease. Returns [`Rejection::LeaseNotFound`](raft_kv_types::error::Rejection::LeaseNotFound) if
     /// it has ended.

@@ -16,7 +16,7 @@ pub struct LogRetention {
     pub flush_bytes: usize,
     /// The longest time before unflushed entries are flushed.
     pub flush_after: Duration,
-    /// Log entries kept behind the flushed state, for followers that lag slightly.
+    /// Log entries kept behind the flushed state, for followers that lag slightly. The quota limits their size.
     pub keep_for_followers: Index,
     /// The most entries kept for a follower that is far behind but responds.
     pub keep_at_most: Index,
@@ -48,6 +48,8 @@ impl Default for LogRetention {
 #[derive(Debug, Default)]
 pub(crate) struct FlushSchedule {
     pub(crate) retention: LogRetention,
+    /// The quota of the applied state.
+    pub(crate) quota: Option<u64>,
     unflushed_bytes: usize,
     last_flush: Duration,
     pub(crate) running: Option<Flush>,

@@ -31,6 +31,9 @@ pub const WITNESS_WAIT: Duration = Duration::from_millis(300);
 
 // Quota and disk space
 
+/// The Raft log keeps at most as many bytes as the quota for members that are off, or this many if the
+/// quota is smaller.
+pub const MIN_KEPT_LOG_BYTES: u64 = 8 * 1024 * 1024;
 /// How often a member checks its free disk space.
 pub const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a member checks its free disk space when it is close to the reserve.

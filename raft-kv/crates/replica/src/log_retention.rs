@@ -11,6 +11,7 @@ use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Index, SnapshotMeta};
 
 use crate::flush_schedule::{Flush, LogRetention};
+use crate::limits::MIN_KEPT_LOG_BYTES;
 use crate::mutation;
 use crate::replica::{Replica, ReplicaOutput};
 
@@ -62,7 +63,11 @@ impl<L: LogView> Replica<L> {
             self.flushes.retention;
         // Entries sealed with a retired key are not kept for members that might return.
         let keep = if self.must_erase() { 0 } else { keep_for_followers };
-        let mut unneeded = flushed.saturating_sub(keep);
+        let beyond = |bytes| self.core.log().first_within(bytes).saturating_sub(1).min(flushed);
+        // A member that has missed more than the quota is served as well by a snapshot. Followers that respond
+        // get more: they may be catching up from a snapshot, and would need the next one.
+        let quota = self.flushes.quota.unwrap_or(u64::MAX).max(MIN_KEPT_LOG_BYTES);
+        let mut unneeded = flushed.saturating_sub(keep).max(beyond(quota));
         for (id, progress) in self.core.status().progress {
             if progress.recent_active || self.responders.heard_within(now, id, ACTIVE_FOLLOWER_WINDOW) {
                 unneeded = unneeded.min(progress.matched);
@@ -72,7 +77,6 @@ impl<L: LogView> Replica<L> {
             unneeded = unneeded.min(checkpoint);
         }
         // The limits apply to everyone.
-        let over_bytes = self.core.log().first_within(keep_at_most_bytes).saturating_sub(1).min(flushed);
-        unneeded.max(flushed.saturating_sub(keep_at_most)).max(over_bytes)
+        unneeded.max(flushed.saturating_sub(keep_at_most)).max(beyond(keep_at_most_bytes))
     }
 }

@@ -248,6 +248,7 @@ impl<L: LogView> Replica<L> {
         self.supported_versions.cluster = self.supported_versions.cluster.max(report.cluster_version);
         self.apply_lag = self.apply_lag.saturating_sub(report.bytes);
         self.flushes.applied(report.bytes, report.flush_due);
+        self.flushes.quota = report.space.usage.quota;
         for outcome in report.outcomes {
             self.answer(outcome, out);
         }

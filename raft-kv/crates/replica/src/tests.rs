@@ -723,6 +723,11 @@ fn the_log_is_kept_only_for_responding_followers_and_within_limits() {
     (0..300).for_each(|_| cluster.tick());
     write(&mut cluster, 30, 1);
     assert!((5..9).contains(&kept(&cluster).1), "no follower needs more: {:?}", kept(&cluster));
+    // Their size follows the quota, but is at least 8 MiB.
+    cluster.members.get_mut(&leader).unwrap().replica.flushes.retention.keep_for_followers = 50;
+    cluster.request(leader, vec![Command::Quota { bytes: Some(2_000_000) }.into()]);
+    write(&mut cluster, 12, 1_000_000);
+    assert!((8..=10).contains(&kept(&cluster).1), "eight entries fit: {:?}", kept(&cluster));
 }
 
 /// The runtime of an idle member delays ticks, to wake up less often.

@@ -36,6 +36,8 @@ pub const SKIPPED_KEYS_PER_READ: u64 = 16;
 pub const MAX_TXN_SKIPPED_KEYS: u64 = MAX_TXN_READ_KEYS * SKIPPED_KEYS_PER_READ;
 /// Maximum number of earlier deleted keys that any other delete, or the end of a lease, may skip.
 pub const MAX_DELETE_SKIPPED_KEYS: u64 = 5_000_000;
+/// Maximum number of fences, and also of queues with a stored cursor.
+pub const MAX_FENCES: usize = 1_000;
 /// Maximum number of clients whose last response is kept for retries.
 pub const MAX_RETRY_CLIENTS: u64 = 10_000;
 /// Maximum size of a response that is kept for retries, in bytes. A request with a larger response

@@ -99,7 +99,7 @@ raft_kv_types::mutations! {
     LowerFence,
     /// Fences stay valid after a restore or a recovery.
     RestoreKeepsFences,
-    /// Writes of fences, workers and alerts are rejected while space is lacking.
+    /// Writes of fences, workers, alerts and existing tasks are rejected while space is lacking.
     LimitEssentialKeys,
     /// The record of a revision lacks a delete.
     LoseDelete,

@@ -15,7 +15,7 @@ pub use crate::apply::cost_check::{check_cost, depends_on_keys};
 use crate::apply::error::{ApplyError, StateResult, split_rejection};
 pub use crate::apply::idempotency::is_repeated;
 pub use crate::apply::limited_view::read_limited;
-pub use crate::apply::space_check::check_space;
+pub use crate::apply::space_check::{check_space, dry_run};
 use crate::command::validate::validate_txn;
 pub use crate::history::authors::{attributions, revision_times};
 pub use crate::history::diff::DiffPosition;

@@ -79,7 +79,7 @@ listed! {
         DeleteRange = "delete of a range",
         /// What rollback points and feeds still need is kept.
         Compaction = "compaction",
-        /// Control keys, workers and alerts are never rejected for lack of space; a new session's lease can be.
+        /// Lack of space never stops control keys, alerts, workers, their sessions, or changes of existing tasks.
         Limits = "quota and limits",
         /// It shows changes of keys. Other changes make no revision.
         History = "history and diff",
@@ -238,10 +238,18 @@ impl KeyFamily {
         }
     }
 
-    /// Whether its keys can be written while space is lacking. They are few and small, and without them a
-    /// full cluster could neither change its leading manager nor report a dead worker.
+    /// Whether its keys can be written while space is lacking. Without them a full cluster could neither
+    /// change its leading manager, nor keep track of its workers, nor stop their tasks. Their size is limited,
+    /// and so is their number: by a limit of their own, or by that of the workers or tasks.
     pub fn is_essential(self) -> bool {
-        self.class() == StateClass::Control || matches!(self, Self::Worker | Self::Session | Self::Alert)
+        match self {
+            Self::Fence | Self::SessionKey | Self::Cursor => true,
+            Self::Worker | Self::Session | Self::Alert => true,
+            Self::Task | Self::TaskStatus | Self::TaskByNode | Self::TaskByDesired => true,
+            // They are written when a task is created, and only then. So new tasks need space.
+            Self::TaskBySlot | Self::TaskByLabel => false,
+            Self::Object | Self::ObjectIndex | Self::ObjectStatus => false,
+        }
     }
 }
 

@@ -108,6 +108,7 @@ pub async fn run(args: &RollbackArgs, output: &mut Output) -> Result<(), Failure
     let prefix = Some(args.encoding.parse_prefix(args.prefix.as_ref())?).filter(|prefix| !prefix.is_empty());
     let client = connect(&args.connect).await?;
     if args.dry_run {
+        client.rollback_check(&args.point, prefix.clone()).await?;
         return preview(&client, &args.point, prefix, output).await;
     }
     let client = args.reason.of(client);

@@ -52,15 +52,16 @@ fn the_fences_of_managers_and_of_the_store_are_independent() {
     files.enroll(&member.addr, &member.token_for("worker"), "worker").assert_success();
     // The store's loops acquire their fence for a higher term of Raft.
     let member = Member::start(&start, &member.stop()).unwrap();
+    member.cli(&["quota", "set", "1"]).assert_success();
     block_on(async {
         let entries = vec![member.etcd_addr().to_owned()];
         let mut worker = WorkerClient::new(entries, &files.credentials(), "worker", Bytes::new()).unwrap();
         worker.next().await.unwrap();
     });
-    member.cli(&["quota", "set", "1"]).assert_success();
-    wait_until("the dead worker is reported, although the quota is exceeded", || {
-        member.cli_text(&["alert", "ls"]).stdout.contains("node-down")
-    });
+    wait_until(
+        "the worker has had a session and is reported as dead, although the quota is exceeded",
+        || member.cli_text(&["alert", "ls"]).stdout.contains("node-down"),
+    );
     member.cli(&["quota", "set", "off"]).assert_success();
     manager.write(&member, "low", 1).unwrap();
     manager.write(&member, "default", 500).unwrap();

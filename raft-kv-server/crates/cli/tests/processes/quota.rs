@@ -47,6 +47,20 @@ fn quota_is_reported_and_enforced_with_tools() {
 }
 
 #[test]
+fn a_dry_run_is_rejected_like_the_real_command() {
+    let (_folder, member) = one_member();
+    member.put("key", "a long value");
+    member.cli(&["rollback-point", "create", "p"]).assert_success();
+    let shortened = member.put("key", "short").to_string();
+    member.cli(&["quota", "set", "10"]).assert_success();
+    for words in [["rollback", "p"], ["undo", &shortened]] {
+        for option in [&["--dry-run"][..], &[]] {
+            member.cli(&[&words[..], option].concat()).assert_fails(1, &["the quota of 10"]);
+        }
+    }
+}
+
+#[test]
 fn limits_on_the_history_belong_to_the_cluster() {
     let (_folder, mut member) = one_member();
     let limits = |member: &Member, options: &[&str]| {

@@ -67,7 +67,9 @@ fn recovery_reports_its_result_and_excludes_old_members() {
         assert!(text.stdout.contains(part), "{text:?}");
     }
     assert_eq!(fs::read(dir.join("node")).unwrap(), before);
-    recover(&dir, &["--yes", "--margin", "0"]).assert_fails(1, &["at least 1"]);
+    for mode in ["--yes", "--dry-run"] {
+        recover(&dir, &[mode, "--margin", "0"]).assert_fails(1, &["at least 1"]);
+    }
     recover(&dir, &["--yes", "--dry-run"]).assert_fails(2, &["cannot be used with"]);
     recover(folder.path(), &["--yes"]).assert_fails(1, &["it holds no member"]);
 

@@ -185,6 +185,7 @@ mod tests {
         ("History", Allowed::All),
         ("Diff", Allowed::All),
         ("UndoPreview", Allowed::All),
+        ("RollbackCheck", Allowed::All),
         ("Tree", Allowed::All),
         ("Feeds", Allowed::Users),
         ("Placements", Allowed::Users),

@@ -206,6 +206,8 @@ requests! {
     45 => ChangeTenant(change: TenantChange) -> Vec<TenantStatus> = write(Admin, Current);
     /// What an undo would do. The handler checks the permissions that the undo needs.
     46 => UndoPreview(request: UndoRequest) -> Box<UndoPreview> = read(Open, Served);
+    /// Whether a rollback would be accepted. The handler checks the permissions that the rollback needs.
+    47 => RollbackCheck { point: String, prefix: Option<Bytes> } -> () = read(Open, Served);
 }
 
 fn auth_policy(query: &AuthQuery) -> RequestPolicy<'_> {

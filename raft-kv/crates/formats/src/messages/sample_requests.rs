@@ -131,6 +131,7 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         Request::Tenants,
         Request::ChangeTenant(TenantChange::Remove(Tenant::User("u".into()))),
         Request::UndoPreview(UndoRequest::new(2)),
+        Request::RollbackCheck { point: "p".into(), prefix: None },
     ]);
     all
 }

@@ -61,7 +61,7 @@ impl<S: KeyValueStore, C: Clock> DispatcherInner<S, C> {
         takes_over: bool,
     ) -> Result<Option<LeaseId>, Error> {
         let store = self.orchestrator.store();
-        let lease = store.lease_grant(self.settings.ttl()).await?;
+        let lease = store.session_lease_grant(self.settings.ttl()).await?;
         let key = layout::alive(node);
         let put = Txn::new().then([TxnOp::Put(PutRequest::new(key.clone(), to_name(id)).with_lease(lease))]);
         let request = if takes_over {

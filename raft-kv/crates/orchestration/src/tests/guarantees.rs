@@ -2,8 +2,10 @@
 
 use bytes::Bytes;
 use proptest::prelude::*;
+use raft_kv_store::Command;
+use raft_kv_store::bench::VOTER;
 use raft_kv_types::error::{Error, Rejection};
-use raft_kv_types::{KeyValue, NodeId};
+use raft_kv_types::{AlarmKind, AlarmRequest, KeyValue, NodeId};
 
 use super::invariants::read_state;
 use super::machine_store::{MachineStore, run};
@@ -11,7 +13,7 @@ use super::{Orch, key, labels, object, orchestrator, status, task};
 use crate::limits::{MAX_LABELS, MAX_REFS, MAX_SPEC_BYTES, MAX_STATUS_TEXT_BYTES, TASK_ID_LEN};
 use crate::mutation::{self, with};
 use crate::stored::{node_of, object_of, task_of};
-use crate::types::{Availability, NodeState, Object, TaskState};
+use crate::types::{Availability, NodeState, Object, Task, TaskState};
 use crate::{Change, Changed, Fence, ObjectBy, Page, Reported, TaskBy, layout};
 
 fn calls<T>(world: &MachineStore, call: impl Future<Output = T>) -> (T, (usize, usize)) {
@@ -46,6 +48,22 @@ fn an_assignment_costs_one_read_and_one_transaction() {
     assert_eq!(run(orch.task("t")).unwrap().unwrap(), made);
     let (again, cost) = calls(&world, orch.assign("t", NodeId(5)));
     assert_eq!((again.unwrap(), cost), (made, (1, 0)));
+}
+
+#[test]
+fn a_full_cluster_changes_its_tasks_but_creates_none() {
+    let (world, orch) = orchestrator();
+    let labeled = Task { labels: labels(&[("tier", "front")]), ..task("t", "web", 1, None) };
+    run(orch.create_task(labeled)).unwrap();
+    world.ask(Command::Quota { bytes: Some(1) });
+    world.ask(Command::Alarm(AlarmRequest::Activate(VOTER, AlarmKind::NoSpace)));
+    run(orch.assign("t", NodeId(5))).unwrap();
+    let report = vec![("t".to_owned(), status(TaskState::Running))];
+    assert_eq!(run(orch.report(NodeId(5), report)).unwrap(), [Reported::Committed]);
+    run(orch.set_desired("t", TaskState::Shutdown)).unwrap();
+    run(orch.set_task_status("t", status(TaskState::Orphaned))).unwrap();
+    let full = Error::from(Rejection::AlarmActive { kind: AlarmKind::NoSpace });
+    assert_eq!(run(orch.create_task(task("new", "web", 2, None))).unwrap_err(), full);
 }
 
 #[test]

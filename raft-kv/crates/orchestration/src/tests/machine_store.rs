@@ -80,7 +80,7 @@ impl KeyValueStore for MachineStore {
         Ok(EmptyWatch)
     }
 
-    async fn lease_grant(&self, _: Duration) -> Result<LeaseId, Error> {
+    async fn session_lease_grant(&self, _: Duration) -> Result<LeaseId, Error> {
         unreachable!("the typed layer uses no leases")
     }
 

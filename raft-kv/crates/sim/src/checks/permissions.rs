@@ -192,6 +192,7 @@ fn is_administrative(command: &Command) -> bool {
             | Command::Txn(_)
             | Command::Compact { .. }
             | Command::LeaseGrant { .. }
+            | Command::SessionLeaseGrant { .. }
             | Command::LeaseRevoke { .. }
             | Command::Undo(_)
             | Command::Noop

@@ -326,7 +326,10 @@ fn takes_space(command: &Command) -> bool {
     fn puts(request: &Txn) -> bool {
         request.success.iter().chain(&request.failure).any(|op| match op {
             TxnOp::Put(put) => {
-                !matches!(put.key.strip_prefix(b"_rk/"), Some([b'f' | b'k' | b'q' | b'w' | b'a' | b'e', ..]))
+                let essential = ["f", "k", "q", "w", "a", "e", "t", "s", "tn", "td"].map(str::as_bytes);
+                let family =
+                    put.key.strip_prefix(b"_rk/").and_then(|rest| rest.split(|it| *it == b'/').next());
+                !family.is_some_and(|family| essential.contains(&family))
             }
             TxnOp::Txn(nested) => puts(nested),
             _ => false,

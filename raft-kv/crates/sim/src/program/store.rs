@@ -43,6 +43,22 @@ impl MemberStore {
             (_, response) => unreachable!("a command was answered by {response:?}"),
         }
     }
+
+    /// Grants a lease, as any client can.
+    ///
+    /// # Errors
+    /// Those of a client.
+    pub async fn lease_grant(&self, ttl: Duration) -> Result<LeaseId, Error> {
+        self.grant(|id| Command::LeaseGrant { id, ttl: lease_seconds(ttl) }).await
+    }
+
+    async fn grant(&self, command: impl FnOnce(LeaseId) -> Command) -> Result<LeaseId, Error> {
+        let id = self.mailbox.chance(|random| (random.next_u64() >> 1) as LeaseId | 1);
+        match self.change(command(id)).await? {
+            (_, CommandResponse::Lease { id, .. }) => Ok(id),
+            (_, answer) => unreachable!("a grant was answered by {answer:?}"),
+        }
+    }
 }
 
 impl KeyValueStore for MemberStore {
@@ -65,12 +81,8 @@ impl KeyValueStore for MemberStore {
         Ok(MemberEvents { mailbox: self.mailbox.clone(), key, batches })
     }
 
-    async fn lease_grant(&self, ttl: Duration) -> Result<LeaseId, Error> {
-        let id = self.mailbox.chance(|random| (random.next_u64() >> 1) as LeaseId | 1);
-        match self.change(Command::LeaseGrant { id, ttl: lease_seconds(ttl) }).await? {
-            (_, CommandResponse::Lease { id, .. }) => Ok(id),
-            (_, answer) => unreachable!("a grant was answered by {answer:?}"),
-        }
+    async fn session_lease_grant(&self, ttl: Duration) -> Result<LeaseId, Error> {
+        self.grant(|id| Command::SessionLeaseGrant { id, ttl: lease_seconds(ttl) }).await
     }
 
     async fn lease_keep_alive(&self, id: LeaseId) -> Result<(), Error> {

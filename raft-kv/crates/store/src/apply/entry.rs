@@ -8,7 +8,7 @@ use super::batch::{ApplyBatch, ReadResults};
 use super::error::{ApplyError, split_rejection};
 use super::idempotency;
 use super::request_budget::RequestBudget;
-use crate::command::proposal::{EntryData, Proposal, ProposalResult};
+use crate::command::proposal::{EntryData, Origin, Proposal, ProposalResult};
 use crate::command::validate::{validate, validate_repeatable};
 use crate::command::{Command, CommandResponse};
 use crate::history::{compact, points, raise_revision, retention, undo};
@@ -117,13 +117,7 @@ pub fn apply_step(
     let Command::Point(change) = command else { unreachable!("no other command needs several batches") };
     let step = |batch: &mut ApplyBatch| {
         if first {
-            validate(command)?;
-            alarm::check(batch, command)?;
-            quota::check_rollback(batch, change)?;
-            // No tenant may keep an administrator from repairing the keys.
-            if !origin.caller.is_unrestricted() {
-                tenants::check_rollback(batch, change)?;
-            }
+            check_point_change(batch, origin, command)?;
         }
         batch.may_change_points = true;
         points::step(batch, change, *index)
@@ -135,6 +129,23 @@ pub fn apply_step(
     };
     assert!(first || result.is_ok(), "a partially applied command is never rejected");
     finish_proposal(batch, proposal, result).map(Some)
+}
+
+/// Rejects a [`Command::Point`] before it begins if it is invalid, or if there is no space for it.
+pub fn check_point_change(
+    batch: &mut ApplyBatch,
+    origin: &Origin,
+    command: &Command,
+) -> Result<(), ApplyError> {
+    let Command::Point(change) = command else { unreachable!("the caller passes only changes of points") };
+    validate(command)?;
+    alarm::check(batch, command)?;
+    quota::check_rollback(batch, change)?;
+    // No tenant may keep an administrator from repairing the keys.
+    if !origin.caller.is_unrestricted() {
+        tenants::check_rollback(batch, change)?;
+    }
+    Ok(())
 }
 
 /// Returns the result of a proposal that is not executed: its node or caller is rejected, or it is
@@ -208,7 +219,9 @@ fn execute(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse,
         Command::Delete(request) => Ok(CommandResponse::Delete(kv::delete(batch, request, budget)?)),
         Command::Txn(request) => txn::txn(batch, request, budget),
         Command::Compact { revision } => compact::compact(batch, *revision),
-        Command::LeaseGrant { id, ttl } => lease::changes::grant(batch, *id, *ttl),
+        Command::LeaseGrant { id, ttl } | Command::SessionLeaseGrant { id, ttl } => {
+            lease::changes::grant(batch, *id, *ttl)
+        }
         Command::LeaseRevoke { id } => lease::changes::revoke(batch, *id),
         Command::LeaseExpire { ids, term: decided } => lease::changes::expire(batch, ids, *decided),
         Command::MemberUpdate(record) => members::changes::update(batch, record),

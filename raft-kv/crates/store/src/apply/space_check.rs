@@ -1,15 +1,14 @@
-//! Checks before a command is proposed whether there is space for it.
+//! Checks before a command is proposed whether there is space for it, and makes dry runs.
 
+use raft_kv_types::PointChange;
 use raft_kv_types::error::Rejection;
 
 use super::batch::{AppliedState, ApplyBatch};
-use super::entry::apply_command;
-use super::error::{ApplyError, StateResult};
+use super::entry::{apply_command, check_point_change};
+use super::error::{ApplyError, StateResult, split_rejection};
 use crate::command::Command;
 use crate::command::proposal::Origin;
-use crate::command::validate::validate;
-use crate::history::points::has_partial_entry;
-use crate::quota::alarm;
+use crate::history::points::{has_partial_entry, known};
 use crate::quota::alarm::needs_space;
 use crate::quota::tenants::lease_holders;
 use crate::tables::StateView;
@@ -20,27 +19,38 @@ use crate::tables::StateView;
 /// If the state includes all writes that were confirmed earlier, the result can be returned to the
 /// client instead of proposing the command.
 pub fn check_space(view: &dyn StateView, origin: &Origin, command: &Command) -> StateResult<()> {
-    // During a partially applied entry, the records are newer than the stored usage.
-    if !needs_space(command) || has_partial_entry(view)? {
+    if !needs_space(command) {
         return Ok(Ok(()));
     }
-    let state = AppliedState::load(view)?;
-    let mut batch = ApplyBatch::new(view, &state);
-    batch.lease_holders = lease_holders(view, &state.tenants, origin, command)?;
-    let done = match command {
-        // The versions that a new point keeps do not count as live bytes.
-        Command::Point(_) => {
-            validate(command).map_err(ApplyError::from).and_then(|()| alarm::check(&mut batch, command))
-        }
-        command => apply_command(&mut batch, command).map(drop),
-    };
-    match done {
+    match try_command(view, origin, command) {
         Err(ApplyError::Rejected(
             rejection @ (Rejection::QuotaExceeded { .. }
             | Rejection::LimitExceeded { .. }
             | Rejection::AlarmActive { .. }),
         )) => Ok(Err(rejection)),
         Err(ApplyError::Storage(failed)) => Err(failed),
-        Ok(_) | Err(ApplyError::Rejected(_)) => Ok(Ok(())),
+        Ok(()) | Err(ApplyError::Rejected(_)) => Ok(Ok(())),
     }
+}
+
+/// Returns the rejection that an undo or a rollback of an authorized caller would get when it is applied.
+pub fn dry_run(view: &dyn StateView, origin: &Origin, command: &Command) -> StateResult<()> {
+    split_rejection(try_command(view, origin, command))
+}
+
+/// Makes the checks of the actual execution, on a batch that is never written.
+fn try_command(view: &dyn StateView, origin: &Origin, command: &Command) -> Result<(), ApplyError> {
+    // During a partially applied entry, the records are newer than the stored usage.
+    if has_partial_entry(view)? {
+        return Ok(());
+    }
+    let state = AppliedState::load(view)?;
+    let mut batch = ApplyBatch::new(view, &state);
+    batch.lease_holders = lease_holders(view, &state.tenants, origin, command)?;
+    let Command::Point(change) = command else { return apply_command(&mut batch, command).map(drop) };
+    check_point_change(&mut batch, origin, command)?;
+    if let PointChange::Rollback { point, .. } = change {
+        known(view, point)?;
+    }
+    Ok(())
 }

@@ -39,6 +39,14 @@ pub enum Command {
         /// The time to live, in seconds.
         ttl: i64,
     },
+    /// Grants the lease of a worker's session, which no lack of space prevents. Like the session's key, only
+    /// a member's own process can ask for it.
+    SessionLeaseGrant {
+        /// The ID; not 0.
+        id: LeaseId,
+        /// The time to live, in seconds.
+        ttl: i64,
+    },
     /// Revokes a lease and deletes its keys in one revision.
     LeaseRevoke {
         /// The lease.
@@ -120,7 +128,7 @@ wire_enum!(Command {
     14 => Trust(change),  16 => Point(change), 19 => Quota { bytes }, 20 => RaiseRevision { to },
     21 => RecordRun { id, run }, 22 => RaiseClusterVersion { to, counted },
     23 => Undo(request), 24 => Retention(change), 25 => Feed(change),
-    26 => MemberLabels { id, labels }, 27 => Tenant(change),
+    26 => MemberLabels { id, labels }, 27 => Tenant(change), 28 => SessionLeaseGrant { id, ttl },
     #[cfg(any(test, feature = "test-hooks"))]
     255 => FutureCommand { mark },
 });

@@ -43,6 +43,7 @@ impl Command {
             | Self::Point(PointChange::Create { .. }) => CommandRules { may_need_space: true, ..KEYS },
             Self::Delete(_)
             | Self::Compact { .. }
+            | Self::SessionLeaseGrant { .. }
             | Self::LeaseRevoke { .. }
             | Self::Point(PointChange::Rollback { .. }) => KEYS,
             // Rollback points protect the keys from faulty and malicious clients, which must not be

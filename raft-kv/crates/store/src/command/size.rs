@@ -49,6 +49,7 @@ impl Command {
                 Self::FutureCommand { .. } => 0,
                 Self::Compact { .. }
                 | Self::LeaseGrant { .. }
+                | Self::SessionLeaseGrant { .. }
                 | Self::LeaseRevoke { .. }
                 | Self::Alarm(_)
                 | Self::Quota { .. }

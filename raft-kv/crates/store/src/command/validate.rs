@@ -25,7 +25,7 @@ pub fn validate(command: &Command) -> Result<(), Rejection> {
         Command::Put(request) => request.validate(),
         Command::Delete(request) => request.validate(),
         Command::Txn(request) => validate_txn(request),
-        Command::LeaseGrant { id, ttl } => {
+        Command::LeaseGrant { id, ttl } | Command::SessionLeaseGrant { id, ttl } => {
             lease_id(*id)?;
             if *ttl > MAX_LEASE_TTL {
                 return Err(out_of_bounds("ttl", *ttl, MIN_LEASE_TTL, MAX_LEASE_TTL));

@@ -1,15 +1,16 @@
 //! The rules for the keys of fences. They hold for every writer, also in a member's own process.
 //!
 //! A fence only rises, and is never deleted. That of the store's own loops never exceeds Raft's term,
-//! so the leader can always acquire it.
+//! so the leader can always acquire it. No quota applies to fences and cursors, so their number is limited.
 
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{FenceRecord, KeyFamily, KeyRange, PutRequest, Revision};
 
-use super::versions::versions;
+use super::versions::{count, versions};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
+use crate::limits::MAX_FENCES;
 use crate::mutation;
 use crate::tables::format::{VersionRecord, decode};
 use crate::tables::{StateView, Table};
@@ -44,6 +45,19 @@ pub fn check_raise(batch: &ApplyBatch, request: &PutRequest) -> Result<(), Apply
         }
         _ => Ok(()),
     }
+}
+
+/// Rejects a new key that is a fence or a cursor too many. The store's own fence does not count.
+pub fn check_new_key(batch: &ApplyBatch, key: &[u8]) -> Result<(), ApplyError> {
+    let (what, named) = match KeyFamily::of(key) {
+        Some(KeyFamily::Fence) if key != STORE_FENCE => ("fences", KeyRange::prefix("_rk/f/")),
+        Some(KeyFamily::Cursor) => ("queues", KeyRange::prefix("_rk/q/")),
+        _ => return Ok(()),
+    };
+    if count(batch.view(), &named, None)? >= MAX_FENCES as i64 {
+        return Err(Rejection::TooManyNames { what: what.into(), max: MAX_FENCES as u64 }.into());
+    }
+    Ok(())
 }
 
 /// Closes all fences in `revision`, which no earlier cluster has used and which becomes the current one.

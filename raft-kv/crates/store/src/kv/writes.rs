@@ -36,6 +36,10 @@ pub fn put(
     budget: &mut RequestBudget,
 ) -> Result<PutResponse, ApplyError> {
     let before = batch.live(&request.key)?;
+    if before.is_none() {
+        // Not in `check_put`, which does not see the earlier puts of the same transaction.
+        fences::check_new_key(batch, &request.key)?;
+    }
     let mut value = request.value.clone();
     let mut lease = request.lease;
     if let Some(before) = &before {

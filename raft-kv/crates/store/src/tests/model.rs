@@ -93,7 +93,7 @@ impl Model {
                 self.compacted = *revision;
                 Ok(CommandResponse::Done)
             }
-            Command::LeaseGrant { id, ttl } => {
+            Command::LeaseGrant { id, ttl } | Command::SessionLeaseGrant { id, ttl } => {
                 if *id == 0 || *ttl > MAX_LEASE_TTL {
                     let (field, value, min, max) = if *id == 0 {
                         ("id", *id, 1, i64::MAX)

@@ -216,6 +216,27 @@ fn no_writer_lowers_or_deletes_a_fence() {
     assert!(bench.ask(Command::Put(higher)).is_ok() && bench.ask(fence("_rk/f", 3)).is_ok());
 }
 
+#[test]
+fn the_number_of_fences_and_of_cursors_is_limited() {
+    let mut bench = Bench::new();
+    bench.term = 3;
+    let record = |term| FenceRecord { term, is_closed: false }.to_bytes();
+    for (family, what) in [("f", "fences"), ("q", "queues")] {
+        let named = |name: usize, term| TxnOp::put(format!("_rk/{family}/{name}"), record(term));
+        let names = Vec::from_iter((1..crate::limits::MAX_FENCES).map(|name| named(name, 1)));
+        for part in names.chunks(100) {
+            bench.ask(txn(part.to_vec())).unwrap();
+        }
+        let max = crate::limits::MAX_FENCES;
+        let too_many = Err(Rejection::TooManyNames { what: what.into(), max: max as u64 });
+        assert_eq!(bench.ask(txn(vec![named(0, 1), named(max, 1)])), too_many);
+        bench.ask(txn(vec![named(0, 1)])).unwrap();
+        assert_eq!(bench.ask(txn(vec![named(max, 1)])), too_many);
+        bench.ask(txn(vec![named(0, 2)])).unwrap();
+    }
+    bench.ask(fence("_rk/f", 3)).unwrap();
+}
+
 /// A leader may have acquired its fence in the first revision that the copy lacks.
 #[test]
 fn a_closed_fence_has_a_revision_that_no_leader_knows() {
@@ -240,7 +261,9 @@ fn a_full_cluster_still_records_fences_workers_and_alerts() {
         bench.ask(full).unwrap();
         bench.ask(fence(FENCE, 1)).unwrap();
         bench.ask(txn(vec![TxnOp::put("_rk/w/7", "down"), TxnOp::put("_rk/e/node-down/7", "")])).unwrap();
-        assert!(bench.ask(txn(vec![TxnOp::put("_rk/w/7", "ready"), TxnOp::put("_rk/t/1", "")])).is_err());
+        assert!(bench.ask(txn(vec![TxnOp::put("_rk/w/7", "ready"), TxnOp::put("_rk/ts/1", "")])).is_err());
+        bench.ask(Command::SessionLeaseGrant { id: 1, ttl: 60 }).unwrap();
+        bench.ask(put_leased("_rk/a/7", 1)).unwrap();
     }
 }
 

@@ -240,7 +240,7 @@ impl KeyValueStore for TestStore {
         Ok(MemoryWatch { world: self.clone(), range: request.range, next, changed: self.1.subscribe() })
     }
 
-    async fn lease_grant(&self, ttl: Duration) -> Result<LeaseId, Error> {
+    async fn session_lease_grant(&self, ttl: Duration) -> Result<LeaseId, Error> {
         let mut state = self.0.lock();
         state.header()?;
         let id = state.leases.keys().last().map_or(1, |last| last + 1);

@@ -73,6 +73,8 @@ impl Service {
         let rollback = Command::Point(PointChange::Rollback { point, prefix, author, now });
         // Invalid arguments are reported first, as when the command is applied.
         raft_kv_store::validate(&rollback)?;
+        // Only the check may take long, not the wait for a leader.
+        self.member.barrier(timeout).await?;
         let logged = origin.for_log(self.member.me);
         let checked = self.read_latest(origin, timeout.max(ROLLBACK_TIMEOUT), move |view, caller| {
             let check = || dry_run(view, &logged, &rollback);

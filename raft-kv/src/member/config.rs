@@ -166,7 +166,7 @@ pub struct Tuning {
     /// this; at least [`limits::MIN_MAX_LAG`]. Not stored: set it at each start.
     pub max_lag: Option<Duration>,
     /// Limits on the history, for a program that takes them from its options as etcd does. They become the
-    /// cluster's if this is its first member with any, or if they differ from those of its last start. Other
+    /// cluster's if nobody has chosen any yet, or if they differ from those of its last start. Other
     /// programs use [`Client::retention_set`](crate::Client::retention_set).
     pub retention: Option<Retention>,
 }

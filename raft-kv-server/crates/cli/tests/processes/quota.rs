@@ -64,10 +64,16 @@ fn limits_on_the_history_belong_to_the_cluster() {
     assert!(info["compacted"].as_i64().unwrap() >= 3, "{info}");
 
     // These are the options that `raft-kv etcd` passes.
-    for (option, expect) in [("off", [None; 3]), ("2h", [Some(7200), None, None])] {
-        member = Member::start(&["start", "--auto-compaction-retention", option], &member.stop()).unwrap();
-        wait_until("the option has set the limits", || limits(&member, &[]) == expect);
-    }
+    let restart = |member: Member, option: &str| {
+        Member::start(&["start", "--auto-compaction-retention", option], &member.stop()).unwrap()
+    };
+    member = restart(member, "off");
+    wait_until("the member warns of other limits", || {
+        std::iter::from_fn(|| member.running.stderr.next_line()).any(|line| line.contains("has other limits"))
+    });
+    assert_eq!(limits(&member, &[]), [None, Some(1), Some(1 << 30)]);
+    member = restart(member, "2h");
+    wait_until("a changed option sets the limits", || limits(&member, &[]) == [Some(7200), None, None]);
 }
 
 /// The size of the small disk in MiB. A member keeps at least two log segments free, a fifth of

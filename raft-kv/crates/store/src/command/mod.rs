@@ -130,8 +130,8 @@ wire_enum!(Command {
 pub enum RetentionChange {
     /// Sets the limits.
     Set(Retention),
-    /// Notes what the options of a member ask for. That sets the limits only if it is the first member with
-    /// such options, or if its options have changed. So members with different ones do not take turns.
+    /// Notes what the options of a member ask for. That sets the limits only if nobody has chosen any
+    /// yet, or if its options have changed. So members with different ones do not take turns.
     Options {
         /// The name of the member.
         member: String,

@@ -54,11 +54,10 @@ pub fn change(batch: &mut ApplyBatch, change: &RetentionChange) -> Result<Comman
     match change {
         RetentionChange::Set(retention) => record.retention = *retention,
         RetentionChange::Options { member, retention } => {
-            let is_first = record.options.is_empty();
             let members = members::records(batch.view())?;
             record.options.retain(|name, _| members.iter().any(|member| member.name == *name));
             let before = record.options.insert(member.clone(), *retention);
-            if is_first || before.is_some_and(|before| before != *retention) {
+            if !record.is_chosen || before.is_some_and(|before| before != *retention) {
                 record.retention = *retention;
             }
         }
@@ -68,6 +67,7 @@ pub fn change(batch: &mut ApplyBatch, change: &RetentionChange) -> Result<Comman
         RetentionChange::Enforce { elapsed, .. } => add_time(batch, *elapsed)?,
     }
     if !matches!(change, RetentionChange::Enforce { .. }) {
+        record.is_chosen = true;
         batch.retention = record.retention;
         batch.overlay.put(Table::Meta, meta::RETENTION, &record);
     }

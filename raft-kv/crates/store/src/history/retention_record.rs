@@ -13,10 +13,12 @@ use crate::tables::{StateView, Table};
 pub struct RetentionRecord {
     /// What applies.
     pub retention: Retention,
+    /// Whether an administrator or the options of a member have chosen it.
+    pub is_chosen: bool,
     /// What the options of members asked for at their last start, by their names.
     pub options: BTreeMap<String, Retention>,
 }
-wire_struct!(RetentionRecord { retention, options });
+wire_struct!(RetentionRecord { retention, is_chosen, options });
 
 impl RetentionRecord {
     /// Reads it from the store.

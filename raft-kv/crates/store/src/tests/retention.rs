@@ -178,6 +178,17 @@ fn options_of_members_count_only_when_they_change() {
 }
 
 #[test]
+fn the_first_options_do_not_replace_the_limits_of_an_administrator() {
+    for chosen in [Retention::default(), Retention::UNLIMITED.revisions(3)] {
+        let mut bench = Bench::new();
+        bench.ask(set(chosen)).unwrap();
+        let start = RetentionChange::Options { member: "one".into(), retention: Retention::UNLIMITED };
+        bench.ask(Command::Retention(start)).unwrap();
+        assert_eq!(usage(&bench).retention, chosen);
+    }
+}
+
+#[test]
 fn small_limits_are_rejected_and_others_work_during_an_alarm() {
     let (mut bench, all) = (Bench::new(), Retention::UNLIMITED);
     let small = HistoryBytes::AtMost(MIN_HISTORY_BYTES - 1);

@@ -302,6 +302,30 @@ async fn history_compacted_before_archiving_is_reported_as_a_gap() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_archiver_that_falls_behind_the_retention_starts_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let (client, folder) = (nodes[0].client(), dir.path().join("archive"));
+    let mut archiver = Archiver::start(&client, &folder, plan(None));
+    archiver.archived(client.put("first", "v").await.unwrap()).await;
+    archiver.stop().await;
+    for key in ["a", "b", "c", "d"] {
+        client.put(key, "v").await.unwrap();
+    }
+    let retention = crate::Retention::UNLIMITED.revisions(1);
+    let last = client.retention_set(retention).await.unwrap().0.revision;
+    let mut archiver = Archiver::start(&client, &folder, plan(None));
+    archiver.full(FullReason::Gap).await;
+    archiver.stop().await;
+
+    let (_, data_dir) = restored(dir.path(), "new", &folder, RestoreTo::Revision(last), None).await.unwrap();
+    let node = open(&data_dir).await;
+    assert_eq!(node.client().retention().await.unwrap().1.retention, retention);
+    assert_eq!(all(&node.client()).await, all(&client).await);
+    node.shutdown().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn damaged_archives_are_detected_and_not_continued() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a", "b"]).await;

@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use raft_kv_store::{StateView, Table};
 
-use super::support::{cluster, make_leader, shut_down, until};
-use crate::Retention;
+use super::support::{cluster, make_leader, shut_down, until, value};
 use crate::limits::MIN_HISTORY_BYTES;
+use crate::{Feed, NewPoint, Retention};
 
 /// The values are so short that the Raft thread usually applies them itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -38,5 +38,32 @@ async fn a_new_leader_compacts_old_revisions() {
     make_leader(&client, &nodes[1]).await;
     let is_compacted = async || client.info().await.unwrap().1.compacted >= header.revision;
     until("the history is compacted", is_compacted).await;
+    shut_down(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn feeds_and_rollback_points_keep_what_they_need() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let client = nodes[0].client();
+    let write = async |value: &str| client.put("k", value).await.unwrap();
+    write("at the point").await;
+    client.point_create("point", NewPoint::default()).await.unwrap();
+    write("replaced").await;
+    let before_feed = write("before the feed").await;
+    client.create_feed(Feed::new("f")).await.unwrap();
+    let written = [write("1").await, write("2").await, write("3").await];
+    client.retention_set(Retention::UNLIMITED.revisions(1)).await.unwrap();
+    assert_eq!(client.info().await.unwrap().1.compacted, before_feed);
+    let is_removed = async || *nodes[0].service().member.runtime.collected().borrow() >= before_feed;
+    until("the old values are removed", is_removed).await;
+
+    let (mut reader, mut delivered) = (client.read_feed("f").await.unwrap(), Vec::new());
+    while delivered.last() != written.last() {
+        delivered.extend(reader.next().await.unwrap().events().map(|(event, _)| event.kv.mod_revision));
+    }
+    assert_eq!(delivered, written);
+    client.rollback("point", None).await.unwrap();
+    assert_eq!(value(&client, "k").await.unwrap(), "at the point");
     shut_down(nodes).await;
 }

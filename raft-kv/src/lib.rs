@@ -62,6 +62,7 @@ mod runtime;
 mod service;
 #[cfg(test)]
 mod tests;
+mod text;
 
 // Backups, archives and recovery.
 pub use backup::archive::plan::{ArchiveEvent, ArchivePlan, ArchiveStatus, FullReason};
@@ -170,7 +171,9 @@ pub mod tls {
 /// connections, limits for handshakes and log lines, the stages of a request for traces, sockets in
 /// the data directory, and background tasks whose failures are reported.
 pub mod serving {
-    pub use raft_kv_net::{BudgetShare, FairBudget, FairQueue, KnownSources, Turn, run_handshake, source_of};
+    pub use raft_kv_net::{
+        BudgetShare, FairBudget, FairQueue, KnownSources, Turn, log_panic, run_handshake, source_of,
+    };
     pub use raft_kv_types::log_limit::LogLimit;
 
     pub use crate::client::AdminAction;

@@ -9,8 +9,8 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 pub fn service(client: &LocalMember) -> HealthServer<impl Health> {
     let (reporter, service) = tonic_health::server::health_reporter();
     let mut leadership = client.leadership();
-    // This task ends with the member.
-    tokio::spawn(async move {
+    let mut tasks = client.background_tasks();
+    tasks.serve("grpc-health", async move {
         loop {
             let serves = leadership.borrow_and_update().leader.is_some();
             let status = if serves { ServingStatus::Serving } else { ServingStatus::NotServing };
@@ -20,5 +20,7 @@ pub fn service(client: &LocalMember) -> HealthServer<impl Health> {
             }
         }
     });
+    // The task ends with the member.
+    tasks.detach();
     service
 }

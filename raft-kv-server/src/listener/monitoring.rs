@@ -6,18 +6,20 @@
 //! request within a limited time. If there are too many connections, the oldest is closed, so clients
 //! that do nothing can't lock out a probe.
 
+use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 
 use axum::Router;
-use axum::serve::Listener;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
 use parking_lot::Mutex;
 use raft_kv::limits::{MAX_PROBE_CONNECTIONS, PROBE_CONNECTION_TIMEOUT};
 use raft_kv::serving::local_socket::{self, MONITORING_SOCKET};
+use raft_kv::serving::{BackgroundTasks, LogLimit};
 use raft_kv::{LiveTrust, Node};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
@@ -26,14 +28,16 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::api::EtcdApi;
 use crate::listener::client_limits::ConnectionStage;
-use crate::listener::http_builder;
+use crate::listener::{ACCEPT_PAUSE, http_builder};
 use crate::monitoring::{public_router, starting_router};
 
 /// The open listeners. Dropping this value closes them.
 #[derive(Debug)]
 pub struct MonitoringListener {
     pages: Arc<Pages>,
-    listening: JoinSet<()>,
+    /// The listener on the port, until there is a member that reports its health.
+    early: JoinSet<()>,
+    tasks: Option<BackgroundTasks>,
 }
 
 /// What the listeners serve now.
@@ -69,12 +73,12 @@ impl MonitoringListener {
             tls: trust.as_ref().map(|trust| Mutex::new(acceptor(trust))),
             http,
         });
-        let mut listening = JoinSet::new();
+        let mut early = JoinSet::new();
         if let Some(addr) = addr {
             let listener = TcpListener::bind(addr).await?;
-            listening.spawn(accept(pages.clone(), listener, with_tls));
+            early.spawn(accept(pages.clone(), move |context| listener.poll_accept(context), with_tls));
         }
-        Ok(Self { pages, listening })
+        Ok(Self { pages, early, tasks: None })
     }
 
     /// Says why the member does not serve requests yet.
@@ -88,9 +92,17 @@ impl MonitoringListener {
             *tls.lock() = acceptor(&node.trust());
         }
         *self.pages.router.lock() = public_router(etcd);
+        let tasks = self.tasks.insert(node.local().background_tasks());
+        let mut early = std::mem::take(&mut self.early);
+        if !early.is_empty() {
+            tasks.serve("monitoring-listener", async move {
+                early.join_next().await.transpose().expect("the listener does not panic");
+            });
+        }
         match local_socket::listen(node.data_dir(), MONITORING_SOCKET) {
             Ok(socket) => {
-                self.listening.spawn(accept(self.pages.clone(), socket, false));
+                let next = move |context: &mut Context<'_>| socket.poll_accept(context);
+                tasks.serve("monitoring-socket", accept(self.pages.clone(), next, false));
             }
             Err(error) => {
                 tracing::warn!(%error, "can't listen on a socket in the data directory; `raft-kv ready` fails");
@@ -100,10 +112,24 @@ impl MonitoringListener {
 }
 
 /// Accepts connections until it is aborted.
-async fn accept(pages: Arc<Pages>, mut listener: impl Listener, with_tls: bool) {
+async fn accept<S: AsyncRead + AsyncWrite + Unpin + Send + 'static, A>(
+    pages: Arc<Pages>,
+    mut next: impl FnMut(&mut Context<'_>) -> Poll<io::Result<(S, A)>>,
+    with_tls: bool,
+) {
+    static FAILED: LogLimit = LogLimit::new();
     let connections = Arc::new(ConnectionStage::new(MAX_PROBE_CONNECTIONS));
     loop {
-        let (stream, _) = listener.accept().await;
+        let stream = match poll_fn(&mut next).await.map(|(stream, _)| stream) {
+            Ok(stream) => stream,
+            Err(error) => {
+                if let Some(omitted) = FAILED.admit() {
+                    tracing::warn!(%error, omitted, "failed to accept a connection for monitoring");
+                }
+                tokio::time::sleep(ACCEPT_PAUSE).await;
+                continue;
+            }
+        };
         let (pages, connections) = (pages.clone(), connections.clone());
         tokio::spawn(async move {
             let tls = pages.tls.as_ref().filter(|_| with_tls).map(|tls| tls.lock().clone());

@@ -49,7 +49,7 @@ pub(super) async fn render(etcd: &EtcdApi) -> String {
     tenants(&mut registry, &etcd.own_client().local_tenants().unwrap_or_default());
     join_failures(&mut registry, &etcd.own_client().join_failures());
     if let Ok(mut open) = Alerts::new(etcd.own_client().client(), SystemClock).active_locally().await {
-        let unstored = etcd.own_client().unstored_alerts().await.unwrap_or_default();
+        let unstored = etcd.own_client().alerts_in_memory();
         for alert in unstored.iter().filter(|alert| alert.ended.is_none()) {
             *open.entry(alert.kind).or_default() += 1;
         }

@@ -34,8 +34,7 @@ impl Alerts for EtcdApi {
         let all = request.into_inner().all;
         let mut alerts =
             raft_kv::orchestration::Alerts::new(client.client(), SystemClock).all().await.map_err(status)?;
-        // A caller that may read the stored alerts may also read these.
-        alerts.extend(client.unstored_alerts_of_leader().await.map_err(status)?);
+        alerts.extend(client.unstored_alerts().await.map_err(status)?);
         let listed = alerts.into_iter().filter(|alert| all || alert.ended.is_none());
         Ok(Response::new(ListAlertsResponse { alerts: listed.map(messages::alert).collect() }))
     }

@@ -361,12 +361,9 @@ impl LocalMember {
         self.here.service()?.member.failures_of(id).await
     }
 
-    /// The [`unstored_alerts`](Client::unstored_alerts) of the leader. The caller's permissions are not checked.
-    ///
-    /// # Errors
-    /// There is no leader, or it does not respond; see [`Error`].
-    pub fn unstored_alerts_of_leader(&self) -> impl Future<Output = Result<Vec<Alert>, Error>> + Send {
-        async move { self.here.service()?.member.alerts_of_leader().await }
+    /// The [`unstored_alerts`](Client::unstored_alerts) that this member keeps itself; none if it has ended.
+    pub fn alerts_in_memory(&self) -> Vec<Alert> {
+        self.here.service().map(|service| service.member.alerts_in_memory()).unwrap_or_default()
     }
 
     /// Changes the alerts that [`unstored_alerts`](Client::unstored_alerts) returns, unless the member has

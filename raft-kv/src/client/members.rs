@@ -88,8 +88,8 @@ impl Client {
         Ok(self.send(call::ClusterVersions).await?.1)
     }
 
-    /// The alerts that the responding member keeps in memory: if it leads, those of a cluster without
-    /// workers, and those that it could not store. Requires an administrator.
+    /// The alerts that the leader keeps in memory: those of a cluster without workers, and those that it could
+    /// not store. Requires the permission to read the stored alerts.
     ///
     /// # Errors
     /// See [`Error`].

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use raft_kv_formats::messages::policy::Effect;
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_net::pki::{ConnectionPurpose, Credentials};
-use raft_kv_net::{MemberConnection, ResponseStream};
+use raft_kv_net::{MemberConnection, ResponseStream, log_panic};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::{Header, Member, MemberRole, Placements, witness_in};
@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::renewal_status::RenewalStatus;
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
-use crate::member::outgoing::{content_of, decode_response};
+use crate::member::outgoing::{content_of, decode_response, unexpected};
 
 /// Pause before the endpoints are tried again.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -34,6 +34,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often a client checks whether the members at its endpoints have new addresses.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(10);
+/// A warning is logged when this many of those requests in a row have failed.
+const MEMBERS_FAILURES: u64 = 3;
 /// How often a client that waits for a response checks whether the member knows a leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -394,8 +396,8 @@ impl RemoteConnection {
 /// preferred zone.
 pub(crate) fn follow_members(remote: &Arc<RemoteConnection>) {
     let remote = Arc::downgrade(remote);
-    tokio::spawn(async move {
-        let mut known = Vec::new();
+    tokio::spawn(log_panic("member-addresses", async move {
+        let (mut known, mut failures) = (Vec::new(), 0_u64);
         loop {
             tokio::time::sleep(MEMBERS_INTERVAL).await;
             let Some(remote) = remote.upgrade() else { return };
@@ -407,14 +409,20 @@ pub(crate) fn follow_members(remote: &Arc<RemoteConnection>) {
                     }
                     // After an error, the next round tries again.
                     let _ = remote.move_to_zone(&members).await;
-                    known = members;
+                    (known, failures) = (members, 0);
                 }
                 // Workers do not learn about members.
                 Err(Error::Rejected(Rejection::NotAllowed { .. })) => return,
-                _ => {}
+                other => {
+                    failures += 1;
+                    if failures == MEMBERS_FAILURES {
+                        let error = other.map_or_else(|error| error, |(_, response)| unexpected(&response));
+                        tracing::warn!(%error, "failed to ask for the addresses of the members; retrying");
+                    }
+                }
             }
         }
-    });
+    }));
 }
 
 /// The endpoints, with the new addresses of members that have moved.

@@ -13,7 +13,8 @@ use std::time::{Duration, SystemTime};
 use raft_kv_formats::messages::{Request, Response};
 use raft_kv_net::pki::{Credentials, NodeKey, certificate_validity};
 use raft_kv_net::{
-    ResponseStream, direct_root_of, lock_credentials, read_credentials_in, update_credentials, write_private,
+    ResponseStream, direct_root_of, lock_credentials, log_panic, read_credentials_in, update_credentials,
+    write_private,
 };
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
 use raft_kv_types::{CaRequest, CaResponse};
@@ -63,7 +64,7 @@ pub(crate) fn start(remote: &Arc<RemoteConnection>, dir: PathBuf) -> Result<(), 
     let (status, renewals) = watch::channel(RenewalStatus::of(&credentials, 0)?);
     let (pause, due) = (FIRST_PAUSE, renewal_time(&credentials)?);
     let mut renewer = ClientRenewer { remote: Arc::downgrade(remote), dir, status, due, pause };
-    let task = tokio::spawn(async move { while renewer.round().await {} });
+    let task = tokio::spawn(log_panic("certificate-renewal", async move { while renewer.round().await {} }));
     remote.set_renewer(task.abort_handle(), renewals);
     Ok(())
 }
@@ -75,18 +76,27 @@ pub(crate) fn reload(
 ) -> Result<(), Rejection> {
     let (sender, renewals) = watch::channel(RenewalStatus::of(&remote.credentials(), 0)?);
     let weak = Arc::downgrade(remote);
-    let task = tokio::spawn(async move {
+    let task = tokio::spawn(log_panic("certificate-reload", async move {
+        let mut unusable = None;
         loop {
             tokio::time::sleep(RELOAD_INTERVAL).await;
             let Some(remote) = weak.upgrade() else { return };
             let old = remote.credentials();
             let Some(new) = load().filter(|new| *new != old) else { continue };
             let renewed = sender.borrow().renewed + u64::from(new.chain != old.chain);
-            let Ok(status) = RenewalStatus::of(&new, renewed) else { continue };
-            remote.switch_credentials(new).await;
-            sender.send_replace(status);
+            match RenewalStatus::of(&new, renewed) {
+                Ok(status) => {
+                    remote.switch_credentials(new).await;
+                    sender.send_replace(status);
+                }
+                Err(_) if unusable.as_ref() == Some(&new) => {}
+                Err(error) => {
+                    tracing::warn!(%error, "the new certificate can't be used; the previous one stays in use");
+                    unusable = Some(new);
+                }
+            }
         }
-    });
+    }));
     remote.set_renewer(task.abort_handle(), renewals);
     Ok(())
 }

@@ -32,12 +32,18 @@ impl MemberContext {
         alerts
     }
 
-    /// The alerts in the memory of the leader.
+    /// The alerts in the memory of the leader. A member that no longer leads asks the leader of a later term, so
+    /// the request can't go in a circle.
     pub(crate) async fn alerts_of_leader(&self) -> Result<Vec<Alert>, Error> {
         match self.runtime.current_leadership().leader {
             None => Err(Error::NotDone(NotDone::NoLeader)),
             Some(leader) if leader == self.me => Ok(self.alerts_in_memory()),
-            Some(leader) => self.ask_member(leader, call::UnstoredAlerts).await,
+            Some(leader) => self.ask_member(leader, call::UnstoredAlerts).await.map_err(|error| {
+                Error::NotDone(NotDone::Unreachable(format!(
+                    "some alerts are only in the memory of the leader, and this member can't get them ({error}); \
+                     try again, or connect to the leader"
+                )))
+            }),
         }
     }
 

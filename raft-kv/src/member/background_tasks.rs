@@ -28,6 +28,11 @@ use crate::runtime::NodeRuntime;
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(1);
 
+/// How long a member that is behind may take to show progress.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
+/// After an error between two rounds, a task works again once the next wait has lasted this long.
+const RECOVERY_TIME: Duration = Duration::from_secs(5);
+
 /// What a round of a background task returns.
 pub type RoundResult = Result<NextRound, TaskError>;
 
@@ -107,6 +112,17 @@ impl TaskRegistry {
         health
     }
 
+    /// Whether the member is behind the cluster, and on its way: it waits for its first state, receives a
+    /// snapshot, or applies entries.
+    pub(crate) async fn is_catching_up(&self) -> bool {
+        let Some(runtime) = self.runtime.upgrade() else { return false };
+        let needs_snapshot = || runtime.is_witness().is_none() || runtime.incoming().is_busy();
+        let applied = || runtime.read(raft_kv_store::read::applied).ok().map(|entry| entry.index);
+        let before = applied();
+        needs_snapshot()
+            || runtime.barrier(PROGRESS_TIMEOUT).await.is_err() && (needs_snapshot() || applied() != before)
+    }
+
     async fn member_ended(&self) {
         // An error means that the member is gone.
         let _ = self.ended.clone().wait_for(Option::is_some).await;
@@ -132,7 +148,8 @@ impl BackgroundTasks {
     /// error, the next round begins within a second.
     ///
     /// The task is failing if its rounds have failed for [`TASK_FAILURE_TIMEOUT`], or if one takes longer than
-    /// [`TASK_ROUND_TIMEOUT`]. Errors do not count if their cause is that there is no leader.
+    /// [`TASK_ROUND_TIMEOUT`]. Errors do not count if their cause is that there is no leader, or that the
+    /// member is catching up.
     pub fn repeat<S: Send + 'static>(
         &mut self,
         name: &'static str,
@@ -153,21 +170,26 @@ impl BackgroundTasks {
         let (registry, health) = (self.registry.clone(), self.registry.add(name));
         self.start(&Handle::current(), name, async move {
             let rounds = async {
-                let mut pause = FIRST_PAUSE;
+                let (mut pause, mut has_wait_failed) = (FIRST_PAUSE, false);
                 loop {
                     let error = match report_delay(round(&mut state), limit, &health).await {
-                        Ok(NextRound(next)) => {
-                            health.lock().record_success();
-                            pause = FIRST_PAUSE;
-                            let Some(next) = next else { return };
-                            let Err(error) = next.await else { continue };
+                        Ok(NextRound(None)) => return health.lock().record_success(),
+                        Ok(NextRound(Some(next))) => {
+                            let works = || {
+                                health.lock().record_success();
+                                pause = FIRST_PAUSE;
+                            };
+                            let waited = wait_for_round(next, has_wait_failed, works).await;
+                            has_wait_failed = waited.is_err();
+                            let Err(error) = waited else { continue };
                             error.into()
                         }
                         Err(error) => error,
                     };
                     let mut leadership = registry.leadership.clone();
                     let has_leader = leadership.borrow_and_update().leader.is_some();
-                    health.lock().record_error(&error, has_leader, Instant::now());
+                    let is_ready = has_leader && !(error.is_timeout() && registry.is_catching_up().await);
+                    health.lock().record_error(&error, is_ready, Instant::now());
                     tokio::select! {
                         Ok(()) = leadership.changed() => {}
                         () = sleep(pause) => {}
@@ -187,6 +209,12 @@ impl BackgroundTasks {
     /// it ends while the member continues.
     pub fn serve(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
         self.serve_on(&Handle::current(), name, task);
+    }
+
+    /// Runs a task that has no errors of its own, and ends when its work is done.
+    pub(crate) fn once(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        let health = self.registry.add(name);
+        self.start(&Handle::current(), name, task.map(move |()| drop(health)));
     }
 
     pub(crate) fn serve_on(
@@ -248,6 +276,20 @@ impl std::fmt::Debug for BackgroundTasks {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("BackgroundTasks").field("running", &self.running.len()).finish_non_exhaustive()
     }
+}
+
+/// Waits for the round after a successful one, and calls `works` when that success counts. After a wait has
+/// failed, a round proves nothing: it may only open a watch that fails again.
+async fn wait_for_round(
+    mut next: BoxFuture<'static, Result<(), Error>>,
+    has_wait_failed: bool,
+    works: impl FnOnce(),
+) -> Result<(), Error> {
+    if has_wait_failed && let Ok(waited) = timeout(RECOVERY_TIME, &mut next).await {
+        return waited.map(|()| works());
+    }
+    works();
+    next.await
 }
 
 /// Completes a round, and marks its task as failing if that takes longer than `limit`. The round is not

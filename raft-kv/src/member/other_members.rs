@@ -11,7 +11,7 @@ use crate::limits::MAX_MEMBERS_AND_REPLICAS;
 
 /// The other members, as this one reaches them. Their recorded addresses may be outdated.
 pub(crate) struct OtherMembers {
-    pub(super) endpoint: Endpoint,
+    pub(crate) endpoint: Endpoint,
     pub(super) peers: PeerNet,
     /// This member and its address.
     pub(super) own: (NodeId, String),

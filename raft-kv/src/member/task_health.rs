@@ -1,7 +1,7 @@
 //! Decides whether a background task is failing, and logs when that changes.
 //!
 //! A single error is no failure. Neither is an error that only says that there is nothing to work
-//! with: no leader, or no state. Those have reports of their own.
+//! with: no leader, or no current state. Those have reports of their own.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -11,6 +11,7 @@ use raft_kv_types::log_limit::LogLimit;
 
 use crate::limits::{MAX_TASK_ERROR_BYTES, TASK_FAILURE_TIMEOUT};
 use crate::mutation;
+use crate::text::shortened;
 
 /// Why a round of a background task has failed.
 #[derive(Debug, thiserror::Error)]
@@ -24,15 +25,19 @@ pub enum TaskError {
 }
 
 impl TaskError {
-    /// Whether the task only has to wait.
-    fn is_expected(&self, has_leader: bool) -> bool {
+    pub(super) fn is_timeout(&self) -> bool {
+        matches!(self, Self::Request(Error::NotDone(NotDone::Deadline) | Error::Unknown(Unknown::Deadline)))
+    }
+
+    /// Whether the task only has to wait. A member is ready if it has a leader and is not catching up.
+    fn is_expected(&self, is_ready: bool) -> bool {
         use NotDone::{NoLeader, NoState, NotLeader, ShuttingDown, Witness};
         match self {
             Self::Request(
                 Error::NotDone(NoLeader | NotLeader | NoState | ShuttingDown | Witness)
                 | Error::Unknown(Unknown::LeaderChanged | Unknown::ShuttingDown),
             ) => true,
-            Self::Request(Error::NotDone(_) | Error::Unknown(_)) => !has_leader,
+            Self::Request(Error::NotDone(_) | Error::Unknown(_)) => !is_ready,
             Self::Request(Error::Rejected(_) | Error::Stopped(_)) | Self::Other(_) => false,
         }
     }
@@ -60,8 +65,8 @@ impl TaskHealth {
         }
     }
 
-    pub(super) fn record_error(&mut self, error: &TaskError, has_leader: bool, now: Instant) {
-        if error.is_expected(has_leader) || mutation!(IgnoreTaskErrors) {
+    pub(super) fn record_error(&mut self, error: &TaskError, is_ready: bool, now: Instant) {
+        if error.is_expected(is_ready) || mutation!(IgnoreTaskErrors) {
             tracing::debug!(task = self.name, %error, "a background task has to wait");
             self.errors = None;
             return;
@@ -81,8 +86,7 @@ impl TaskHealth {
 
     /// Marks the task as failing. The problem has existed for `age`.
     pub(super) fn fail(&mut self, why: &str, age: Duration) {
-        let fits = |(at, char): &(usize, char)| at + char.len_utf8() <= MAX_TASK_ERROR_BYTES;
-        let why: String = why.char_indices().take_while(fits).map(|(_, char)| char).collect();
+        let why = shortened(why, MAX_TASK_ERROR_BYTES).to_owned();
         if let Some(failure) = &mut self.failure {
             failure.why = why;
             return;

@@ -6,13 +6,14 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use raft_kv_orchestration::session::{NodeMonitor, SessionSettings};
 use raft_kv_orchestration::{Orchestrator, acquire_store_fence};
+use raft_kv_types::KeyFamily;
 
 use super::SystemClock;
 use super::alert_reconciler::AlertReconciler;
-use crate::limits::{ALERT_CHECK_INTERVAL, ORCHESTRATION_PREFIX};
+use crate::limits::ALERT_CHECK_INTERVAL;
 use crate::member::alerts::ALERTS_TASK;
 use crate::member::background_tasks::{BackgroundTasks, NextRound, RoundResult};
-use crate::{Client, Error, KeyRange, LocalMember, RaftRole, RangeRequest, Revision, Term, WatchRequest};
+use crate::{Client, Error, LocalMember, RaftRole, RangeRequest, Revision, Term, WatchRequest};
 
 /// Starts the tasks that do the leader's work whenever this member leads: they mark workers without heartbeats
 /// as down, and raise and end the alerts about the cluster.
@@ -88,21 +89,19 @@ impl WorkerMonitor {
     }
 }
 
-fn workers() -> KeyRange {
-    KeyRange::prefix(format!("{ORCHESTRATION_PREFIX}w/"))
-}
-
 /// The current revision, if the cluster has no workers.
 async fn without_workers_at(client: &Client) -> Result<Option<Revision>, Error> {
-    let (header, found) =
-        client.range(RangeRequest { count_only: true, ..RangeRequest::new(workers()) }).await?;
+    let (header, found) = client
+        .range(RangeRequest { count_only: true, ..RangeRequest::new(KeyFamily::Worker.keys()) })
+        .await?;
     Ok((found.count == 0).then_some(header.revision))
 }
 
 /// The next round begins when a worker may have been added after `revision`, or the leader has changed.
 async fn wait_for_worker(local: &LocalMember, revision: Revision) -> Result<NextRound, Error> {
     let mut leadership = local.leadership();
-    let mut watch = local.watch(WatchRequest::new(workers()).from_revision(revision + 1)).await?;
+    let mut watch =
+        local.watch(WatchRequest::new(KeyFamily::Worker.keys()).from_revision(revision + 1)).await?;
     Ok(NextRound::when(async move {
         tokio::select! {
             batch = watch.next() => batch.map(drop),

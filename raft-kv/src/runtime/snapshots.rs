@@ -160,6 +160,11 @@ impl IncomingSnapshot {
         Some(self.folder.join(PARTIAL))
     }
 
+    /// Whether a snapshot is being received or installed.
+    pub fn is_busy(&self) -> bool {
+        self.receiving.lock().busy
+    }
+
     /// The transfer broke. With `keep`, its files stay for a retry until [`forget`](Self::forget)
     /// is called with the number that this returns.
     pub fn broken(&self, keep: bool) -> u64 {

@@ -18,6 +18,7 @@ use tracing::Level;
 
 use super::context::{RequestOrigin, Service};
 use crate::limits::MAX_AUDIT_FIELD_BYTES;
+use crate::text::shortened;
 
 /// The line of a request, if it has one. It is written when this value is dropped, so that a caller
 /// can't avoid it by giving up.
@@ -110,7 +111,8 @@ impl Drop for AuditLine<'_> {
         }
         // As text and not with `%`, because only text is escaped: names can contain line breaks.
         let (action, from) = (self.action, self.from.as_str());
-        let [caller, object, result] = [&self.caller, &self.object, result].map(|text| shortened(text));
+        let [caller, object, result] =
+            [&self.caller, &self.object, result].map(|text| shortened(text, MAX_AUDIT_FIELD_BYTES));
         let object = Some(object).filter(|object| !object.is_empty());
         if level == Level::INFO {
             tracing::info!(target: "audit", action, caller, from, object, result, omitted);
@@ -122,11 +124,6 @@ impl Drop for AuditLine<'_> {
 
 /// The caller of a request with a join token, until the token is known.
 const JOINING_NODE: &str = "joining node";
-
-fn shortened(text: &str) -> &str {
-    let end = (0..=text.len().min(MAX_AUDIT_FIELD_BYTES)).rev().find(|end| text.is_char_boundary(*end));
-    &text[..end.unwrap_or(0)]
-}
 
 /// The owner of a certificate, for example `administrator laptop` or `user alice, client laptop`.
 fn owner(issued_for: &IssuedFor, kind: &str, name: &str) -> String {
@@ -302,7 +299,6 @@ impl Service {
                 AlarmRequest::Deactivate(id, kind) => ("alarm-disarm", format!("{kind:?}, {}", node(id))),
             },
             Request::HashKv(_) => ("hash-kv", none()),
-            Request::UnstoredAlerts => ("alert-list", none()),
             Request::RaiseRevision(to) => ("raise-revision", to.to_string()),
             Request::Quota(QuotaRequest::Show) => ("quota-show", none()),
             Request::Quota(QuotaRequest::Set(bytes)) => {

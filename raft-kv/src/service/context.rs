@@ -20,6 +20,7 @@ use crate::backup::state_copy::StateCopies;
 use crate::ca::issue::Ca;
 use crate::limits::MAX_AUTH_NAME_BYTES;
 use crate::member::context::MemberContext;
+use crate::text::shortened;
 
 /// Handles the requests to this member, from this process and over QUIC.
 pub(crate) struct Service {
@@ -119,9 +120,8 @@ impl RequestOrigin {
     pub(crate) fn annotation(&self) -> Option<Annotation> {
         let mut annotation = self.annotation.as_deref().cloned();
         if let Some(name) = &self.common_name {
-            let fits = |(at, char): &(usize, char)| at + char.len_utf8() <= MAX_AUTH_NAME_BYTES;
-            let name: String = name.char_indices().take_while(fits).map(|(_, char)| char).collect();
-            annotation.get_or_insert_default().common_name = if name.is_empty() { "-".into() } else { name };
+            let name = if name.is_empty() { "-" } else { shortened(name, MAX_AUTH_NAME_BYTES) };
+            annotation.get_or_insert_default().common_name = name.into();
         }
         annotation
     }

@@ -11,12 +11,12 @@ use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_formats::node_config::check_name;
 use raft_kv_net::{BudgetShare, pki};
 use raft_kv_replica::request::{NodeRequest, NodeResponse};
-use raft_kv_store::auth::AccessRequest;
+use raft_kv_store::auth::{AccessRequest, authorize};
 use raft_kv_store::{Command, CommandResponse, Origin, StateView};
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::{
-    AlarmKind, Annotation, CaRequest, CaResponse, Caller, ConfChange, Header, KeyCollector, KeyRange,
-    LeaseId, LeaseStatus, Member, NodeId, PointChange, RangeRequest, RangeResponse, Revision, Role,
+    AlarmKind, Annotation, CaRequest, CaResponse, Caller, ConfChange, Header, KeyCollector, KeyFamily,
+    KeyRange, LeaseId, LeaseStatus, Member, NodeId, PointChange, RangeRequest, RangeResponse, Revision, Role,
     TransferCounts, TreeRequest, Txn, TxnOp,
 };
 
@@ -147,7 +147,11 @@ impl Service {
             }
             Request::ClusterVersions => self.cluster_versions(),
             Request::UnstoredAlerts => {
-                Ok((self.member.now()?, Response::Alerts(self.member.alerts_in_memory())))
+                let stored = KeyFamily::Alert.keys();
+                self.member
+                    .read(|view| authorize(view, &origin.caller, &AccessRequest::Range(&stored)))??;
+                let alerts = Box::pin(self.member.alerts_of_leader()).await?;
+                Ok((self.member.now()?, Response::Alerts(alerts)))
             }
             Request::IssueCertificate { name, role, issued_for, request } => {
                 self.member.barrier(timeout).await?;

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use raft_kv_formats::messages::{Request, Response, WaitingMember};
 use raft_kv_net::pki::{JoinSecret, TlsSessionId, TokenClaim};
-use raft_kv_net::{AcceptedConnection, Endpoint, JoinConn, LiveTrust, check_listen_addr};
+use raft_kv_net::{AcceptedConnection, Endpoint, JoinConn, LiveTrust, check_listen_addr, log_panic};
 use raft_kv_types::Header;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone};
@@ -78,7 +78,7 @@ impl FormingListener {
         let announcements = Mutex::new(Announcements(vec![None; formation.endpoints.len()]));
         let members = Arc::new(FormingMembers { formation, announcements, announced: Notify::new() });
         let mut task = JoinSet::new();
-        task.spawn(serve(endpoint.clone(), members.clone()));
+        task.spawn(log_panic("forming-listener", serve(endpoint.clone(), members.clone())));
         Ok(Self { endpoint, members, task })
     }
 

@@ -15,6 +15,7 @@ use crate::member::background_tasks::{NextRound, RoundResult};
 use crate::member::clock::now_millis;
 use crate::member::context::MemberContext;
 use crate::member::task_health::TaskError;
+use crate::text::shortened;
 
 /// Interval between checks for scheduled and expired points.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -58,12 +59,7 @@ impl Service {
             }
             _ => self.member.name.clone(),
         };
-        // Truncate the name to the maximum length.
-        let name = name
-            .char_indices()
-            .take_while(|(at, char)| at + char.len_utf8() + id.len() <= MAX_POINT_NAME_BYTES)
-            .map(|(_, char)| char);
-        Ok(name.chain(id.chars()).collect())
+        Ok([shortened(&name, MAX_POINT_NAME_BYTES - id.len()), &id].concat())
     }
 
     pub(crate) async fn points(&self, timeout: Duration) -> ServiceResult {

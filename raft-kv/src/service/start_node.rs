@@ -333,6 +333,8 @@ impl Node {
             "member-listener",
             server::accept(service.clone(), endpoint.clone(), peers, served.clone()),
         );
+        let panicked = endpoint.panicked_task();
+        tasks.serve("member-connections", async { panic!("the task {} has panicked", panicked.await) });
         let renewer = MemberRenewer::new(ca.clone(), endpoint.clone(), token);
         tasks.repeat("certificates", renewer, |renewer| renewer.round().boxed());
         spawn_membership_tasks(&mut tasks, &member, &transport, &endpoint, endpoints);
@@ -379,7 +381,7 @@ fn spawn_maintenance_tasks(tasks: &mut BackgroundTasks, service: &Service, dir: 
     tasks.repeat("disk-space", DiskAlarm::new(member.clone()), |alarm| alarm.round().boxed());
     tasks.serve("damage", damage::guard(member.clone(), dir.clone()));
     scrub::start(tasks, member.clone(), service.scrub_status.clone(), dir, tuning);
-    tokio::spawn(remove_partial_snapshot_later(member.runtime.incoming(), 0));
+    tasks.once("partial-snapshot", remove_partial_snapshot_later(member.runtime.incoming(), 0));
 }
 
 fn new_service(

@@ -1,17 +1,18 @@
 //! Background tasks that fail, hang or panic are reported, on whichever member they run.
 
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use tokio::sync::Notify;
 
-use super::support::{cluster, eventually, shut_down, until};
+use super::support::{cluster, eventually, new_client, shut_down, until};
 use crate::member::alerts::ALERTS_TASK;
 use crate::orchestration::session::SessionSettings;
 use crate::orchestration::{AlertKind, start_leader_tasks};
 use crate::serving::{BackgroundTasks, NextRound, TaskError};
-use crate::{Error, Node};
+use crate::{Error, IssuedFor, Node, Rejection};
 
 /// Starts a task that hangs until it is notified.
 fn hang(tasks: &mut BackgroundTasks, name: &'static str) -> Arc<Notify> {
@@ -24,7 +25,7 @@ fn hang(tasks: &mut BackgroundTasks, name: &'static str) -> Arc<Notify> {
 
 /// The subjects of the leader's active alerts for background tasks, as `node` gets them.
 async fn alerts(node: &Node) -> Vec<String> {
-    let mut alerts = node.local().unstored_alerts_of_leader().await.unwrap_or_default();
+    let mut alerts = node.client().unstored_alerts().await.unwrap_or_default();
     alerts.retain(|alert| alert.kind == AlertKind::BackgroundTaskFailing && alert.ended.is_none());
     let mut subjects: Vec<String> = alerts.into_iter().map(|alert| alert.subject).collect();
     subjects.sort();
@@ -34,7 +35,7 @@ async fn alerts(node: &Node) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tasks_that_fail_or_hang_are_reported_until_they_work() {
     let dir = tempfile::tempdir().unwrap();
-    let nodes = cluster(dir.path(), &["a", "b"]).await;
+    let mut nodes = cluster(dir.path(), &["a", "b"]).await;
     let (node, mut all) = (&nodes[1], Vec::new());
     for local in nodes.iter().map(Node::local) {
         let mut tasks = local.background_tasks();
@@ -44,17 +45,29 @@ async fn tasks_that_fail_or_hang_are_reported_until_they_work() {
     let mut tasks = node.local().background_tasks();
     let release = hang(&mut tasks, "hangs");
     tasks.repeat("fails", (), |()| async { Err(TaskError::Other("a reason".into())) }.boxed());
+    // Its rounds succeed, like those that only open a watch.
+    tasks
+        .repeat("idles", (), |()| ready(Ok(NextRound::when(ready(Err(Rejection::EmptyKey.into()))))).boxed());
     tasks.serve("ends", async {});
     let subjects =
         |names: &[&str]| names.iter().map(|name| format!("{}/{name}", node.id())).collect::<Vec<_>>();
-    let reported = subjects(&["ends", "fails", "hangs"]);
+    let reported = subjects(&["ends", "fails", "hangs", "idles"]);
     until("the leader raises the alerts", async || alerts(node).await == reported).await;
+    // A client that may read the stored alerts gets these from any member.
+    for member in &nodes {
+        let client = new_client(member, member.name(), IssuedFor::Anyone).await;
+        assert!(client.unstored_alerts().await.unwrap().iter().any(|alert| alert.subject == reported[0]));
+    }
     let failures = node.client().info().await.unwrap().1.background_failures;
     assert!(failures.iter().any(|it| it.task == "fails" && it.why == "a reason"), "{failures:?}");
     assert!(node.local().metrics().await.unwrap().background_tasks.contains(&("hangs", true)));
 
     release.notify_one();
-    until("the alert ends", async || alerts(node).await == subjects(&["ends", "fails"])).await;
+    until("the alert ends", async || alerts(node).await == subjects(&["ends", "fails", "idles"])).await;
+
+    nodes.remove(0).shutdown().await.unwrap();
+    let client = nodes[0].client().with_timeout(Duration::from_secs(1));
+    until("missing alerts are an error", async || client.unstored_alerts().await.is_err()).await;
     shut_down(nodes).await;
 }
 
@@ -77,4 +90,26 @@ async fn a_task_that_panics_stops_its_member() {
     tasks.repeat("buggy", (), |()| panic!("a bug"));
     let error = node.stopped().await;
     assert!(matches!(&error, Error::Stopped(why) if why.contains("buggy")), "{error}");
+}
+
+#[tokio::test]
+async fn a_panic_in_the_connections_stops_the_member() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = cluster(dir.path(), &["a"]).await.remove(0);
+    let others = node.service().member.others.upgrade().unwrap();
+    others.endpoint.start_task("buggy", async { panic!("a bug") });
+    let error = node.stopped().await;
+    assert!(matches!(&error, Error::Stopped(why) if why.contains("member-connections")), "{error}");
+}
+
+#[tokio::test]
+async fn a_member_that_receives_a_snapshot_is_catching_up() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let member = nodes[0].service().member.clone();
+    until("the member is up to date", async || !member.tasks.is_catching_up().await).await;
+    member.runtime.incoming().start().unwrap();
+    assert!(member.tasks.is_catching_up().await);
+    drop(member);
+    shut_down(nodes).await;
 }

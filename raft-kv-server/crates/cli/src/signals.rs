@@ -2,6 +2,7 @@
 
 use std::io::{self, IsTerminal};
 
+use raft_kv::serving::log_panic;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::failure::{Failure, Kind};
@@ -47,12 +48,12 @@ pub fn ignore_hangups() -> Result<(), Failure> {
         return Ok(());
     }
     let mut hangups = watch_for(SignalKind::hangup())?;
-    tokio::spawn(async move {
+    tokio::spawn(log_panic("hangups", async move {
         while hangups.recv().await.is_some() {
             tracing::info!(
                 "ignored SIGHUP: settings are only read at the start; certificates renew themselves"
             );
         }
-    });
+    }));
     Ok(())
 }

@@ -16,6 +16,7 @@ use raft_kv_types::log_limit::LogLimit;
 use raft_kv_types::{NodeId, Role};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::task::JoinHandle;
 
 use crate::bulk::BulkConn;
 use crate::connections::{
@@ -27,6 +28,7 @@ use crate::handshakes::{KnownSources, run_handshake, source_of};
 use crate::live_trust::LiveTrust;
 use crate::pki::ConnectionPurpose;
 use crate::request::{ClientConn, JoinConn};
+use crate::task_panics::TaskPanics;
 use crate::tls::VerifiedPeer;
 use crate::{limits, tls};
 
@@ -56,6 +58,7 @@ struct EndpointInner {
     live: LiveTrust,
     registry: Arc<Mutex<ConnectionRegistry>>,
     accepted: tokio::sync::Mutex<mpsc::Receiver<AcceptedConnection>>,
+    panics: TaskPanics,
 }
 
 impl Drop for EndpointInner {
@@ -145,10 +148,29 @@ impl Endpoint {
             requests: FairBudget::new(limits::MAX_OPEN_REQUEST_BYTES, limits::MAX_OPEN_REQUEST_BYTES / 8),
             known: KnownSources::default(),
         };
-        tokio::spawn(listen_on(quinn.clone(), Arc::new(listener)));
+        let listening = listen_on(quinn.clone(), Arc::new(listener));
         let accepted = tokio::sync::Mutex::new(accepted);
         let peer_runtime = peer_runtime.clone();
-        Ok(Self { inner: Arc::new(EndpointInner { quinn, peer_runtime, live, registry, accepted }) })
+        let inner =
+            EndpointInner { quinn, peer_runtime, live, registry, accepted, panics: TaskPanics::default() };
+        let endpoint = Self { inner: Arc::new(inner) };
+        endpoint.start_task("handshakes", listening);
+        Ok(endpoint)
+    }
+
+    /// Starts a task on [`peer_runtime`](Self::peer_runtime) that the node can't work without.
+    pub fn start_task(
+        &self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> JoinHandle<()> {
+        self.inner.peer_runtime.spawn(self.inner.panics.guard(name, task))
+    }
+
+    /// Waits until a task from [`start_task`](Self::start_task) has panicked, and returns its name. This does not
+    /// keep the endpoint open.
+    pub fn panicked_task(&self) -> impl Future<Output = &'static str> + use<> {
+        self.inner.panics.clone().wait()
     }
 
     /// Returns a reference that does not keep the endpoint open.

@@ -13,6 +13,7 @@
 //! | `peers`, `outbox`, `peer_addresses`, `peer_traffic`, `process_probe` | frames between members |
 //! | `bulk`, `transfer_progress` | the transfer of snapshots |
 //! | `fair_share`, `failure_limiter` | shares of resources, and limits on failed attempts |
+//! | `task_panics` | the report of a task that has panicked |
 //! | [`limits`], [`mod@mutation`] | this crate's limits and deliberate bugs |
 //!
 //! # Invariants
@@ -49,6 +50,7 @@ pub mod pki;
 mod process_probe;
 mod public_https;
 mod request;
+mod task_panics;
 mod tls;
 mod transfer_progress;
 
@@ -74,6 +76,7 @@ pub use peers::{FramePriority, PeerEvent, PeerNet};
 pub use process_probe::process_has_exited;
 pub(crate) use raft_kv_types::is_mutated as mutation;
 pub use request::{ClientConn, JoinConn, RequestStream};
+pub use task_panics::log_panic;
 pub use tls::VerifiedPeer;
 pub use transfer_progress::{SnapshotTransfer, SnapshotTransfers, TransferRateLimit};
 

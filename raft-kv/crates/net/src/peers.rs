@@ -128,7 +128,7 @@ impl PeerNet {
     /// down. All tasks run on [`Endpoint::peer_runtime`].
     pub fn new(endpoint: Endpoint, events: mpsc::Sender<PeerEvent>) -> Self {
         let reports = Arc::new(UnreachablePeers::default());
-        let reporter = endpoint.peer_runtime().spawn(report(reports.clone(), events.clone()));
+        let reporter = endpoint.start_task("unreachable-peers", report(reports.clone(), events.clone()));
         let links = Mutex::default();
         let inner = PeerNetInner { endpoint, events, links, reports, reporter, latest: Arc::default() };
         Self { inner: Arc::new(inner) }
@@ -162,7 +162,7 @@ impl PeerNet {
         let incoming = self.inner.latest.of(node);
         let addresses = Arc::new(PeerAddresses::new(addr, incoming));
         let (outbox, sent) = (Arc::new(Outbox::default()), Arc::new(SentCounters::default()));
-        let task = self.inner.endpoint.peer_runtime().spawn(run_link(PeerSender {
+        let sender = PeerSender {
             node,
             addresses: addresses.clone(),
             endpoint: self.inner.endpoint.clone(),
@@ -170,7 +170,8 @@ impl PeerNet {
             reports: self.inner.reports.clone(),
             outbox: outbox.clone(),
             sent: sent.clone(),
-        }));
+        };
+        let task = self.inner.endpoint.start_task("peer-sender", run_link(sender));
         PeerLink { addresses, outbox, sent, task }
     }
 
@@ -261,7 +262,7 @@ impl PeerNet {
             events: self.inner.events.clone(),
             latest: self.inner.latest.clone(),
         };
-        self.inner.endpoint.peer_runtime().spawn(incoming.run());
+        self.inner.endpoint.start_task("peer-receiver", incoming.run());
     }
 }
 

@@ -87,7 +87,7 @@ pub fn objects(kind: &str) -> KeyRange {
     below(KeyFamily::Object, &[kind])
 }
 pub fn all_objects() -> KeyRange {
-    below(KeyFamily::Object, &[])
+    KeyFamily::Object.keys()
 }
 pub fn object_key_of(key: &[u8]) -> Option<ObjectKey> {
     let mut parts = parts(key).filter(|parts| parts.len() == 3 && parts[0] == KeyFamily::Object.name())?;
@@ -124,10 +124,10 @@ pub fn task(id: &str) -> Bytes {
     key(KeyFamily::Task, &[id])
 }
 pub fn tasks() -> KeyRange {
-    below(KeyFamily::Task, &[])
+    KeyFamily::Task.keys()
 }
 pub fn statuses() -> KeyRange {
-    below(KeyFamily::TaskStatus, &[])
+    KeyFamily::TaskStatus.keys()
 }
 pub fn task_status(id: &str) -> Bytes {
     key(KeyFamily::TaskStatus, &[id])
@@ -140,7 +140,7 @@ pub fn tasks_of_node(node: NodeId) -> KeyRange {
     below(KeyFamily::TaskByNode, &[&node.to_string()])
 }
 pub fn tasks_by_node() -> KeyRange {
-    below(KeyFamily::TaskByNode, &[])
+    KeyFamily::TaskByNode.keys()
 }
 /// The node in a key of the index by node.
 pub fn task_node_of(key: &[u8]) -> Option<NodeId> {
@@ -175,14 +175,14 @@ pub fn node(node: NodeId) -> Bytes {
     key(KeyFamily::Worker, &[&node.to_string()])
 }
 pub fn nodes() -> KeyRange {
-    below(KeyFamily::Worker, &[])
+    KeyFamily::Worker.keys()
 }
 /// Exists while a node is connected.
 pub fn alive(node: NodeId) -> Bytes {
     key(KeyFamily::Session, &[&node.to_string()])
 }
 pub fn all_alive() -> KeyRange {
-    below(KeyFamily::Session, &[])
+    KeyFamily::Session.keys()
 }
 pub fn alive_node_of(key: &[u8]) -> Option<NodeId> {
     node_in(key, KeyFamily::Session, 2)
@@ -191,7 +191,7 @@ pub fn alert(kind: AlertKind, subject: &str) -> Bytes {
     key(KeyFamily::Alert, &[kind.as_str(), subject])
 }
 pub fn alerts() -> KeyRange {
-    below(KeyFamily::Alert, &[])
+    KeyFamily::Alert.keys()
 }
 /// The key for session tokens.
 pub fn token_key() -> Bytes {

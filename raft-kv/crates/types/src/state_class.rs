@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use serde::Serialize;
 
+use crate::kv::KeyRange;
 use crate::limits::ORCHESTRATION_PREFIX;
 use crate::{LeaseId, wire_enum, wire_struct};
 
@@ -218,6 +219,11 @@ impl KeyFamily {
     pub fn of(key: &[u8]) -> Option<Self> {
         let first = key.strip_prefix(ORCHESTRATION_PREFIX.as_bytes())?.split(|byte| *byte == b'/').next()?;
         Self::ALL.iter().copied().find(|family| family.name().as_bytes() == first)
+    }
+
+    /// Its keys that have further parts.
+    pub fn keys(self) -> KeyRange {
+        KeyRange::prefix(format!("{ORCHESTRATION_PREFIX}{}/", self.name()))
     }
 
     /// The class of its keys.

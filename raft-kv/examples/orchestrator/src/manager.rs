@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use raft_kv::limits::ORCHESTRATION_PREFIX;
 use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::orchestration::{AlertKind, Alerts, Clock, Orchestrator, Queue, SystemClock, run_while_leader};
 use raft_kv::{Client, Config, Error, Node, Overrides, Tuning};
@@ -67,7 +68,8 @@ pub async fn run(args: ManagerArgs, data_dir: PathBuf) -> Result<(), BoxError> {
         "orchestrator",
         move |duty| {
             let layer = layer.fenced(duty.fence.clone());
-            let queue = Queue::new(layer.store().clone(), "orchestrator", "_rk/").fenced(duty.fence.clone());
+            let queue = Queue::new(layer.store().clone(), "orchestrator", ORCHESTRATION_PREFIX)
+                .fenced(duty.fence.clone());
             let alerts = Alerts::new(layer.store().clone(), SystemClock).fenced(duty.fence);
             async move {
                 if let Err(error) = run_as_leader(&layer, queue, &alerts).await {

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use raft_kv::limits::MAX_REQUEST_BYTES;
@@ -25,20 +25,17 @@ use raft_kv_grpc::raftkv::{
 use serde::Serialize;
 
 use crate::args::{
-    AlertArgs, AlertCommand, ConnectArgs, ContentArgs, StateArgs, StateCommand, TaskArgs, TaskCommand,
-    TaskFilterArgs, WorkerArgs, WorkerCommand,
+    AlertArgs, AlertCommand, ContentArgs, StateArgs, StateCommand, TaskArgs, TaskCommand, TaskFilterArgs,
+    WorkerArgs, WorkerCommand,
 };
 use crate::bytes_arg::escape;
-use crate::connect::{connect, connect_members, grpc_channel};
+use crate::connect::{connect, grpc_channel};
 use crate::failure::{Failure, Kind};
 use crate::output::Output;
 use crate::output::json::{self, BytesField, Summary};
 use crate::output::text::{Text, labels_text, relative_time, table};
 
 type ClusterOrchestrator = Orchestrator<Client, SystemClock>;
-
-/// Timeout of the requests to the leader about the alerts in its memory.
-const LEADER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 pub async fn state(args: &StateArgs, output: &mut Output) -> Result<(), Failure> {
     let client = connect(&args.connect).await?;
@@ -375,18 +372,10 @@ fn nodes_text(nodes: &[NodeRecord]) -> Text {
     table(["ID", "NAME", "STATUS", "AVAILABILITY", "LABELS"], nodes.iter().map(row))
 }
 
-/// The stored alerts, and those that the leader keeps in memory because the cluster has no workers.
-pub async fn all_alerts(args: &ConnectArgs, client: &Client) -> Result<Vec<Alert>, Error> {
+/// The stored alerts, and those that the leader keeps in memory.
+pub async fn all_alerts(client: &Client) -> Result<Vec<Alert>, Error> {
     let mut alerts = Alerts::new(client.clone(), SystemClock).all().await?;
-    let unstored = async {
-        let leader = client.info().await.ok()?.1.leader?;
-        let members = client.members().await.ok()?.1;
-        let leader = members.iter().filter(|member| member.record.id == leader);
-        let (_, leader) = connect_members(args, leader).await.ok()?.pop()?;
-        leader.unstored_alerts().await.ok()
-    };
-    // The leader may be unreachable from this machine.
-    alerts.extend(tokio::time::timeout(LEADER_TIMEOUT, unstored).await.ok().flatten().unwrap_or_default());
+    alerts.extend(client.unstored_alerts().await?);
     Ok(alerts)
 }
 
@@ -394,7 +383,7 @@ pub async fn alert(args: &AlertArgs, output: &mut Output) -> Result<(), Failure>
     let client = connect(&args.connect).await?;
     match &args.command {
         AlertCommand::Ls { all } => {
-            let mut alerts = all_alerts(&args.connect, &client).await?;
+            let mut alerts = all_alerts(&client).await?;
             alerts.retain(|alert| *all || alert.ended.is_none());
             output.print(
                 || json::list("alerts", alerts.iter().map(alert_json)),

@@ -37,6 +37,8 @@ pub struct Overview {
     points: Option<usize>,
     counts: Option<ObjectCounts>,
     alerts: Option<usize>,
+    /// Whether the alerts can't be read, although there is a leader and the caller may read them.
+    are_alerts_missing: bool,
     versions: Option<ClusterVersions>,
     /// The name and the failing background tasks of each member that has responded.
     failures: BTreeMap<NodeId, (String, Vec<BackgroundFailure>)>,
@@ -107,13 +109,16 @@ impl Overview {
             let infos = ask_members(args, info, &members).await.unwrap_or_default();
             (members, stale, infos)
         };
+        let load_alerts = async {
+            Some(has_leader.then_some(tokio::time::timeout(PART_TIMEOUT, all_alerts(client)))?.await)
+        };
         let ((members, stale, infos), trust, history, points, counts, alerts, versions) = tokio::join!(
             load_members,
             optional(has_leader, client.ca_status()),
             optional(has_leader, client.retention()),
             optional(has_leader, client.points()),
             optional(has_leader, orchestrator.counts()),
-            optional(has_leader, all_alerts(args, client)),
+            load_alerts,
             optional(true, client.cluster_versions()),
         );
         // Only the leader knows the progress of the others.
@@ -133,7 +138,12 @@ impl Overview {
             history: history.map(|(_, usage)| usage),
             points: points.map(|(_, list)| list.points.len()),
             counts,
-            alerts: alerts.map(|all| all.iter().filter(|alert| alert.ended.is_none()).count()),
+            are_alerts_missing: matches!(
+                alerts,
+                Some(Err(_) | Ok(Err(Error::NotDone(_) | Error::Unknown(_))))
+            ),
+            alerts: alerts
+                .and_then(|all| Some(all.ok()?.ok()?.iter().filter(|alert| alert.ended.is_none()).count())),
             versions,
             members,
         }
@@ -199,6 +209,9 @@ impl Overview {
         rows.extend(self.points.map(|points| ("points", points.to_string())));
         if let Some(alerts) = self.alerts.filter(|alerts| *alerts > 0) {
             rows.push(("alerts", format!("{alerts} ACTIVE; `raft-kv alert ls` lists them")));
+        }
+        if self.are_alerts_missing {
+            rows.push(("alerts", "unknown; `raft-kv alert ls` says why".to_owned()));
         }
         for (member, failures) in self.failures.values() {
             rows.extend(failures.iter().map(|BackgroundFailure { task, why, since }| {

@@ -33,7 +33,7 @@ async fn content(console: &Console) -> Result<Markup, Failure> {
     };
     let alerts = async {
         info.leader?;
-        tokio::time::timeout(PART_TIMEOUT, all_alerts(connect, client)).await.ok()
+        tokio::time::timeout(PART_TIMEOUT, all_alerts(client)).await.ok()
     };
     let (members, tenants, alerts) = tokio::join!(members, tenants, alerts);
     let (mut members, states) = members?;

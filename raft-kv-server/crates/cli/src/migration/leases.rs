@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use raft_kv::limits::MIN_LEASE_TTL;
+use raft_kv::serving::log_panic;
 use raft_kv::{Client, Error, Rejection};
 use raft_kv_grpc::etcd_client::EtcdClient;
 use tokio::task::JoinHandle;
@@ -48,7 +49,10 @@ impl Leases {
     pub fn new(source: EtcdClient, target: Client) -> Self {
         let kept: Arc<Mutex<BTreeMap<i64, KeptLease>>> = Arc::default();
         let lost = Arc::new(AtomicBool::new(false));
-        let renewal_task = tokio::spawn(renew_leases(target.clone(), kept.clone(), lost.clone()));
+        let renewal_task = tokio::spawn(log_panic(
+            "lease-renewal",
+            renew_leases(target.clone(), kept.clone(), lost.clone()),
+        ));
         Self { source, target, kept, lost, renewal_task }
     }
 

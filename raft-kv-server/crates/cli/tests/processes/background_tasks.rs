@@ -19,6 +19,9 @@ fn failing_task_of_a_follower_is_reported_until_it_works_again() {
             .contains(&format!("raft_kv_background_task_failing{{task=\"certificate-files\"}} {value}"))
     };
     assert!(metric(&follower, 0));
+    for task in ["member-connections", "grpc-health", "monitoring-socket"] {
+        assert!(follower.metrics().contains(&format!("failing{{task=\"{task}\"}} 0")), "{task}");
+    }
 
     std::fs::remove_file(&file).unwrap();
     let alert = wait_for("there is an alert", || {

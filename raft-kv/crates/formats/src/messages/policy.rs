@@ -199,7 +199,7 @@ mod tests {
         ("RevisionTimes", Allowed::Users),
         ("ClusterVersions", Allowed::Users),
         ("MemberAddresses", Allowed::Members),
-        ("UnstoredAlerts", Allowed::Admins),
+        ("UnstoredAlerts", Allowed::Users),
     ];
 
     fn may(bench: &Bench, caller: &Caller, request: &Request) -> bool {

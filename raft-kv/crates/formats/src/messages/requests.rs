@@ -188,8 +188,8 @@ requests! {
     /// [`TokenClaim::Node`](raft_kv_net::pki::TokenClaim::Node). A member without data sets `new_member`.
     37 => FindCluster { proof: Bytes, new_member: Option<WaitingMember> } -> Response =
         read(Admin, Current).served_by(JoinConnection).on_witness();
-    /// The alerts that the responding member keeps in memory.
-    38 => UnstoredAlerts -> Vec<Alert> = read(Admin, Current).on_witness();
+    /// The alerts that the leader keeps in memory. The handler checks the range of the stored alerts.
+    38 => UnstoredAlerts -> Vec<Alert> = read(Named, Current).on_witness();
     /// A page of the changes of keys. The handler checks their range.
     39 => History(request: HistoryRequest) -> HistoryPage = read(Open, Served);
     /// Lists keys as a tree. The handler checks their prefix.

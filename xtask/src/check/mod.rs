@@ -7,6 +7,7 @@ mod mutations;
 mod paths;
 mod rules;
 mod source;
+mod tasks;
 mod words;
 
 use std::fs;
@@ -74,7 +75,9 @@ fn report(findings: &[Finding]) -> Result<(), String> {
 fn check_file(path: &str, text: &str) -> Vec<Finding> {
     let mut findings = rules::text(path, text);
     if path.ends_with(".rs") {
-        findings.extend(rules::rust(path, text, &source::strip(text)));
+        let code = source::strip(text);
+        findings.extend(rules::rust(path, text, &code));
+        findings.extend(tasks::unwatched(path, &code));
     }
     if path.ends_with(".rs") || path.ends_with(".md") {
         findings.extend(words::retired(path, text));

@@ -80,8 +80,8 @@ fn part(file: &mut Vec<u8>, number: u64, plain: u32, kind: u8, form: u8, body: &
     file.extend(body);
 }
 
-/// Creates parts that no writer would create, with correct checksums.
-fn forged(u: &mut Unstructured) -> Result<()> {
+/// Creates parts that no writer would create, with correct checksums. Returns whether the file is valid.
+fn forged(u: &mut Unstructured) -> Result<bool> {
     let bytes = u.int_in_range(0..=200)?;
     let mut head = BytesMut::new();
     info(bytes).encode(&mut head);
@@ -104,26 +104,31 @@ fn forged(u: &mut Unstructured) -> Result<()> {
     Bytes::copy_from_slice(digest(&SHA256, &hashed).as_ref()).encode(&mut end);
     part(&mut file, number, end.len() as u32, END, 0, &end);
     file.resize(file.len().next_multiple_of(UNIT), 0);
-    if let Ok(content) = read(&file) {
-        assert_eq!(content.len() as u64, bytes, "a complete file has the size that its header says");
-    }
-    Ok(())
+    let Ok(content) = read(&file) else { return Ok(false) };
+    assert_eq!(content.len() as u64, bytes, "a complete file has the size that its header says");
+    Ok(true)
 }
 
 /// The fuzz target.
 pub fn backup_file(bytes: &[u8]) {
-    let u = &mut Unstructured::new(bytes);
-    let _ = match u.int_in_range(0..=2) {
-        Ok(0) => written(u),
-        Ok(1) => forged(u),
+    let Some((choice, rest)) = bytes.split_first() else { return };
+    let u = &mut Unstructured::new(rest);
+    let _ = match choice % 3 {
+        0 => written(u),
+        1 => forged(u).map(drop),
         _ => {
-            let _ = read(bytes);
+            let _ = read(rest);
             Ok(())
         }
     };
 }
 
 /// A valid file, and random choices.
+///
+/// # Panics
+/// If forged files do not have the current format. The reader would reject all of them at their header.
 pub fn seeds() -> Vec<Vec<u8>> {
-    [noise(6, 120), vec![write(b"content", BackupEncoding::Compressed)]].concat()
+    assert_eq!(forged(&mut Unstructured::new(&[])), Ok(true), "a forged file without parts is valid");
+    let file = [vec![2], write(b"content", BackupEncoding::Compressed)].concat();
+    [noise(6, 120), vec![file]].concat()
 }

@@ -137,7 +137,7 @@ pub use raft_kv_types::{
 // The limits on the history.
 pub use raft_kv_types::{HistoryBytes, HistoryUsage, Retention};
 // The classes of state.
-pub use raft_kv_types::{KeptCounts, KeptKey, StateClass};
+pub use raft_kv_types::{KeptCounts, KeptKey, StateClass, is_imported};
 // Read replicas, spares, witnesses and zones.
 pub use raft_kv_types::{Labels, MemberKind, Placement, Placements, ZONE_LABEL};
 // The limits of tenants.

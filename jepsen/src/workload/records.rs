@@ -25,7 +25,8 @@ pub async fn read(client: &Client) -> Result<(Header, Records), Error> {
     records.insert(ROTATION.to_owned(), trust.rotation.is_some().to_string());
     records.extend(trust.digests.iter().map(|digest| (format!("root {digest}"), String::new())));
     for node in trust.nodes.iter().filter(|node| node.role != Role::Manager) {
-        let description = (&node.name, node.role, &node.issued_for, node.issuer, node.key);
+        // A restore keeps later renewals, so the certificate may differ.
+        let description = (&node.name, node.role, &node.issued_for);
         records.insert(format!("node {}", node.id), format!("{description:?}"));
     }
     for (id, token) in client.tokens().await?.iter().filter(|(_, token)| token.role != Role::Manager) {

@@ -4,21 +4,25 @@
 //! Each file contains whole revisions and all revisions of its range. Between them are the changes of
 //! leases, nodes, users and settings.
 
+use std::collections::BTreeMap;
 use std::io::Read;
 use std::time::SystemTime;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use raft_kv_formats::backup::{BackupError, BackupReader};
-use raft_kv_formats::messages::BackupInfo;
+use raft_kv_formats::messages::{AuthoredBatch, BackupInfo};
 use raft_kv_net::pki::BackupKey;
 use raft_kv_store::archive::{Position, RecordChanges};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::time::to_millis;
-use raft_kv_types::{RangeRequest, Revision, RevisionEvents, SealingKeys, WatchBatch, wire_enum};
+use raft_kv_types::{
+    Attribution, RangeRequest, Revision, RevisionEvents, SealingKeys, WatchBatch, wire_enum,
+};
 use time::OffsetDateTime;
 
 use super::location::{Location, invalid_backup};
 use super::summary::{BackupSummary, backup_error};
+use crate::member::clock::now_millis;
 use crate::member::start_error::StartError;
 use crate::mutation;
 
@@ -63,12 +67,14 @@ pub(crate) struct RevisionAssembler {
     partial: Option<RevisionEvents>,
     /// Size of the partial revision in bytes.
     bytes: usize,
+    /// The authors and times of the revisions that are not complete yet.
+    authors: BTreeMap<Revision, Attribution>,
 }
 
 /// The result of adding a batch.
 pub(crate) enum Assembled {
-    /// Complete revisions in order; may be empty.
-    Whole(Vec<RevisionEvents>),
+    /// Complete revisions in order, with their times in milliseconds since 1970; may be empty.
+    Whole(Vec<(RevisionEvents, i64)>),
     /// The history was compacted, or the watch has ended.
     Gone,
     /// A revision exceeds [`MAX_REVISION_BYTES`].
@@ -76,10 +82,12 @@ pub(crate) enum Assembled {
 }
 
 impl RevisionAssembler {
-    pub(crate) fn take(&mut self, batch: Option<WatchBatch>) -> Assembled {
+    pub(crate) fn take(&mut self, batch: Option<AuthoredBatch>) -> Assembled {
+        let Some(AuthoredBatch { batch, authors }) = batch else { return Assembled::Gone };
+        self.authors.extend(authors);
         let mut whole = Vec::new();
         match batch {
-            Some(WatchBatch::Changes(changes)) => {
+            WatchBatch::Changes(changes) => {
                 for change in changes {
                     match self.partial.take_if(|partial| partial.revision == change.revision) {
                         Some(mut begun) => {
@@ -90,7 +98,7 @@ impl RevisionAssembler {
                     }
                 }
             }
-            Some(WatchBatch::Part(change)) => {
+            WatchBatch::Part(change) => {
                 self.bytes = if self.partial.is_some() { self.bytes } else { 0 } + change.to_bytes().len();
                 if self.bytes > MAX_REVISION_BYTES {
                     return Assembled::TooLarge;
@@ -100,10 +108,15 @@ impl RevisionAssembler {
                     None => self.partial = Some(change),
                 }
             }
-            Some(WatchBatch::Progress(_)) => whole.extend(self.partial.take()),
-            Some(WatchBatch::Compacted(_)) | None => return Assembled::Gone,
+            WatchBatch::Progress(_) => whole.extend(self.partial.take()),
+            WatchBatch::Compacted(_) => return Assembled::Gone,
         }
-        Assembled::Whole(whole)
+        let now = now_millis();
+        let with_time = |events: RevisionEvents| {
+            let time = self.authors.remove(&events.revision).map_or(now, |by| now.min(to_millis(by.time)));
+            (events, time)
+        };
+        Assembled::Whole(whole.into_iter().map(with_time).collect())
     }
 }
 
@@ -157,7 +170,7 @@ impl<'a> ChangesReader<'a> {
             };
         }
         let len = len.try_into().map_or(0, u32::from_le_bytes) as usize;
-        let item = StoredChange::from_bytes(self.read(len.min(2 * MAX_REVISION_BYTES))?.into());
+        let item = StoredChange::from_bytes(self.read(len)?.into());
         let item = item.map_err(|_| self.damaged("a change in it can't be read"))?;
         if let StoredChange::Revision { events, .. } = &item {
             self.revision += 1;
@@ -234,8 +247,7 @@ impl RestoreTo {
             }
             Self::Time(to) if at < to_millis(to) && !mutation!(RestoreBeyondEnd) => format!(
                 "it ends at {} with revision {revision}, and lacks any changes between then and {}; choose an \
-                 earlier time, or leave out --to to restore its end. `raft-kv backup verify` shows if files \
-                 are missing",
+                 earlier time, or leave out --to to restore its end",
                 time_text(at),
                 time_text(to_millis(to))
             ),

@@ -15,7 +15,7 @@ use raft_kv_types::DataKey;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::to_millis;
 
-use super::archive::read::SelectedFiles;
+use super::archive::read::{SelectedFiles, shortened};
 use super::incremental::{ChangesReader, RestoreTo, StoredChange, check_chain, check_follows};
 use super::location::Location;
 use super::summary::backup_error;
@@ -73,7 +73,8 @@ impl Replayed {
         if let Some(alive) = files.alive.as_ref().filter(|alive| alive.position() <= this.applied) {
             this.ends = this.ends.max(to_millis(alive.made));
         }
-        to.check_reached(&files.named, this.replay.position().revision, this.ends)?;
+        to.check_reached(&files.named, this.replay.position().revision, this.ends)
+            .map_err(|error| files.missing.as_ref().map_or(error, |why| shortened(&files.named, why)))?;
         match to {
             RestoreTo::End => this.time = this.ends,
             RestoreTo::Time(to) => this.time = to_millis(to),

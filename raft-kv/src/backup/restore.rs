@@ -129,6 +129,8 @@ pub struct RestoredCluster {
     pub undone_revocations: Vec<String>,
     /// The names of the change feeds. They have expired, because the history is not restored.
     pub expired_feeds: Vec<String>,
+    /// The number of managers' fences. They are closed until they are acquired with a higher term.
+    pub closed_fences: u64,
     /// Its current revision. Older ones can't be read.
     pub revision: Revision,
     /// Whether the root CA was kept. If so, clients and workers keep their certificates.
@@ -200,6 +202,7 @@ async fn make(
     let Rebuilt { backup, state, keys, time, records_time, revocations } =
         blocking(move || rebuild(&root, &tuning, &files, &owned)).await?;
     let feeds = state.view(raft_kv_store::read::feeds)?;
+    let closed_fences = state.view(raft_kv_store::read::fence_count)?;
     let old_cluster = read_old_cluster(&state)?;
     check_raise(old_cluster.revision, plan.raise)?;
     let (cluster, node) = (ClusterId(random()), NodeId(random()));
@@ -258,6 +261,7 @@ async fn make(
         kept_revocations,
         undone_revocations,
         expired_feeds: feeds.into_iter().map(|feed| feed.name).collect(),
+        closed_fences,
         revision,
         kept_root,
         locked,

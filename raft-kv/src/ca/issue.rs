@@ -59,21 +59,23 @@ pub(crate) struct CertificateSpec {
     pub token: String,
     /// The key of the certificate that the node uses now; `None` for a new node.
     pub replaces: Option<KeyDigest>,
+    /// The time after which its validity is to begin.
+    pub after: SystemTime,
 }
 
 impl CertificateSpec {
     /// The first certificate of a node, without rights, hosts or a token.
     pub(crate) fn new(node: NodeId, role: Role, name: String) -> Self {
-        let (hosts, token) = (Vec::new(), String::new());
-        Self { node, role, name, issued_for: IssuedFor::Anyone, hosts, token, replaces: None }
+        let (hosts, token, after) = (Vec::new(), String::new(), SystemTime::UNIX_EPOCH);
+        Self { node, role, name, issued_for: IssuedFor::Anyone, hosts, token, replaces: None, after }
     }
 
     /// The next certificate of a recorded node, which has shown the key `shown`.
     pub(crate) fn next_of(record: &CertifiedNode, shown: KeyDigest) -> Self {
         let named = !record.name.is_empty() || record.role != Role::Client;
         let name = if named { record.name.clone() } else { record.id.to_string() };
-        let issued_for = record.issued_for.clone();
-        Self { issued_for, replaces: Some(shown), ..Self::new(record.id, record.role, name) }
+        let (issued_for, after) = (record.issued_for.clone(), record.valid_from);
+        Self { issued_for, after, replaces: Some(shown), ..Self::new(record.id, record.role, name) }
     }
 }
 
@@ -125,6 +127,7 @@ fn record_of(
         serial: certificate_serial(leaf)?.into(),
         // External signers may not back-date certificates.
         issued: (from + pki::BACK_DATE).min(SystemTime::now()),
+        valid_from: from,
         expires: Some(until),
         token: wanted.token.clone(),
         issued_for: wanted.issued_for.clone(),
@@ -165,6 +168,18 @@ impl LeafSigner<'_> {
         public_key: &[u8],
         request: &[u8],
     ) -> Result<Vec<Bytes>, Error> {
+        self.sign_after(authority, subject, (public_key, request), SystemTime::UNIX_EPOCH).await
+    }
+
+    /// Like [`sign`](Self::sign), with a validity that begins later than `after`. By this a restored cluster
+    /// tells a newer certificate from a replaced one, even if both are of the same second.
+    async fn sign_after(
+        &self,
+        authority: &CertificateAuthority,
+        subject: &Subject,
+        key: (&[u8], &[u8]),
+        after: SystemTime,
+    ) -> Result<Vec<Bytes>, Error> {
         let now = SystemTime::now();
         // The certificate must not outlive those above it.
         let end = pki::latest_leaf_expiry(authority)?;
@@ -174,11 +189,14 @@ impl LeafSigner<'_> {
                        with `raft-kv ca rotate`";
             return Err(Rejection::CertificateRejected { why: why.into() }.into());
         }
+        // Certificates are back-dated, so a short delay leaves them valid. A long one is due to a wrong clock.
+        let delay = (after + pki::BACK_DATE + Duration::from_secs(1)).duration_since(now).ok();
+        let delay = delay.filter(|delay| *delay < left.min(pki::BACK_DATE) / 2).unwrap_or_default();
         let mut leaves = Vec::new();
         for (part, hosts) in pki::split_hosts(&subject.hosts).into_iter().enumerate() {
             if part == 0 || !hosts.is_empty() {
                 let subject = Subject { hosts, ..subject.clone() };
-                leaves.push(self.leaf(authority, &subject, (public_key, request), (now, left)).await?);
+                leaves.push(self.leaf(authority, &subject, key, (now + delay, left - delay)).await?);
             }
         }
         let hosts = leaves.split_off(1);
@@ -277,7 +295,10 @@ impl Ca {
         loop {
             let trusted = self.member.read(raft_kv_store::read::trusted)?;
             let authority = trusted.issuing_root();
-            let chain = self.leaf_signer().sign(authority, &subject, public_key, request).await?;
+            let chain = self
+                .leaf_signer()
+                .sign_after(authority, &subject, (public_key, request), wanted.after)
+                .await?;
             let record = record_of(&chain[0], public_key, wanted, authority.digest)?;
             let change = TrustChange::Issue {
                 node: record.into(),

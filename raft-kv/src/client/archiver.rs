@@ -12,15 +12,15 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_formats::messages::BackupInfo;
+use raft_kv_formats::messages::{AuthoredBatch, BackupInfo};
 use raft_kv_net::pki::BackupKey;
 use raft_kv_store::archive::Position;
 use raft_kv_types::time::from_seconds;
-use raft_kv_types::{ClusterId, KeyRange, Revision, WatchBatch, WatchRequest};
+use raft_kv_types::{ClusterId, KeyRange, Revision, WatchRequest};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
 
 use super::backup::write_full;
-use super::backup_changes::{KnownTimes, Target};
+use super::backup_changes::Target;
 use super::client::Client;
 use super::watch::Watch;
 use crate::backup::archive::catalog::{ArchiveFile, Catalog};
@@ -223,10 +223,9 @@ impl Client {
         on_event: &mut impl FnMut(&ArchiveEvent),
     ) -> Result<StopReason, StartError> {
         archive.prune(plan, on_event).await;
-        let known = KnownTimes::new(self);
         let start_revision = tail.entry.next();
         let request = WatchRequest { start_revision, ..WatchRequest::new(KeyRange::all()) };
-        let mut watch = self.watch(request).await?;
+        let mut watch = self.open_watch(request, true).await?;
         let every = plan.every.max(SHORTEST);
         let mut tick = interval_at(Instant::now() + every / 2, every);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -240,7 +239,6 @@ impl Client {
             tail,
             assembler: RevisionAssembler::default(),
             waiting: PendingChanges::default(),
-            known,
             target: None,
             full: None,
             on_event,
@@ -248,7 +246,7 @@ impl Client {
         loop {
             tokio::select! {
                 () = stop.as_mut() => break,
-                batch = watch.next() => {
+                batch = watch.next_with_authors() => {
                     if let Some(gap) = session.take(batch?).await? {
                         // Write the changes before the gap.
                         session.close().await?;
@@ -302,7 +300,6 @@ struct ArchiveSession<'a, F> {
     tail: &'a mut ArchiveTail,
     assembler: RevisionAssembler,
     waiting: PendingChanges,
-    known: KnownTimes<'a>,
     /// The state at which the next file ends, unless it gets too large. No waiting revision is after it.
     target: Option<Target>,
     /// A full backup that gets its name when the changes that lead to it are in a file.
@@ -344,7 +341,7 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
         for _ in 0..=usize::from(self.target.is_some()) {
             self.look().await?;
             while self.target.is_some() {
-                if self.take(watch.next().await?).await?.is_some() {
+                if self.take(watch.next_with_authors().await?).await?.is_some() {
                     return self.close().await;
                 }
             }
@@ -389,7 +386,7 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
     }
 
     /// Adds changes that the cluster has committed.
-    async fn take(&mut self, batch: Option<WatchBatch>) -> Result<Option<StopReason>, StartError> {
+    async fn take(&mut self, batch: Option<AuthoredBatch>) -> Result<Option<StopReason>, StartError> {
         let changes = match self.assembler.take(batch) {
             Assembled::Whole(changes) => changes,
             Assembled::Gone => {
@@ -404,9 +401,9 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
                 )));
             }
         };
-        for events in changes {
+        for (events, time) in changes {
             let (revision, latest) = (events.revision, self.target.as_ref().map_or(i64::MAX, |it| it.time));
-            let at = self.known.at(revision).await?.min(latest).max(self.last().1);
+            let at = time.min(latest).max(self.last().1);
             let block = StoredChange::Revision { at, events }.block();
             self.waiting.bytes += block.len() as u64;
             self.waiting.revisions.push((revision, at, block));

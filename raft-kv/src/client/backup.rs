@@ -7,7 +7,7 @@ use raft_kv_net::pki::BackupKey;
 use raft_kv_types::{KeyRange, Revision, WatchRequest};
 use tokio::sync::mpsc;
 
-use super::backup_changes::{KnownTimes, Target};
+use super::backup_changes::Target;
 use super::backup_content::BackupContent;
 use super::client::Client;
 use crate::backup::archive::catalog::Catalog;
@@ -101,10 +101,10 @@ impl Client {
         }
         let last = target.position.revision;
         let request = WatchRequest { start_revision: at + 1, ..WatchRequest::new(KeyRange::all()) };
-        let mut watch = self.watch(request).await?;
-        let (mut assembler, mut known) = (RevisionAssembler::default(), KnownTimes::new(self));
+        let mut watch = self.open_watch(request, true).await?;
+        let mut assembler = RevisionAssembler::default();
         while at < last && !blocks.is_closed() {
-            let whole = match assembler.take(watch.next().await?) {
+            let whole = match assembler.take(watch.next_with_authors().await?) {
                 Assembled::Whole(whole) => whole,
                 Assembled::Gone => {
                     return Err(invalid_backup(
@@ -119,9 +119,9 @@ impl Client {
                     ));
                 }
             };
-            for events in whole.into_iter().filter(|events| events.revision <= last) {
+            for (events, time) in whole.into_iter().filter(|(events, _)| events.revision <= last) {
                 at = events.revision;
-                let time = known.at(at).await?.min(target.time);
+                let time = time.min(target.time);
                 for block in target.records_before(at, time) {
                     send(block).await;
                 }

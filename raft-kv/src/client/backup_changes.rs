@@ -2,19 +2,21 @@
 //! leases, nodes, users and settings from a member's journal, in the order in which they happened.
 
 use std::collections::VecDeque;
-use std::time::SystemTime;
 
 use bytes::Bytes;
 use raft_kv_formats::messages::{ArchivedRecords, BackupInfo, call};
-use raft_kv_store::archive::{Position, RecordChanges, needs_data_keys};
-use raft_kv_types::error::{Error, Rejection};
-use raft_kv_types::time::{from_millis, to_millis};
+use raft_kv_store::archive::{PageReader, Position, RecordChanges, needs_data_keys};
+use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::time::from_millis;
 use raft_kv_types::{ClusterId, Header, Index, Revision, SealingKeys};
 
 use super::client::Client;
 use crate::backup::incremental::StoredChange;
 use crate::member::clock::now_millis;
 use crate::member::start_error::StartError;
+
+/// How often all records are read if they change faster than a member's journal can tell.
+const MAX_ATTEMPTS: u32 = 3;
 
 /// A state of the cluster, with the changes of records that lead to it. A backup has reached it when it
 /// also has the events up to its revision.
@@ -40,21 +42,33 @@ impl Client {
         since: Position,
         encrypted: bool,
     ) -> Result<Target, StartError> {
-        let ask = |keys| self.send(call::ArchivedRecords { since: since.index, keys });
-        let mut answer = ask(false).await?;
+        let mut target = self.read_target(since.index, false).await?;
         // Each request for the keys has a line in the audit log.
-        if encrypted && answer.1.changes.iter().any(needs_data_keys) {
-            answer = ask(true).await?;
+        if encrypted && target.records.iter().any(needs_data_keys) {
+            target = self.read_target(since.index, true).await?;
         }
-        let (header, ArchivedRecords { position, changes, keys }) = answer;
-        if header.cluster != cluster || position.revision < since.revision {
+        if target.header.cluster != cluster || target.position.revision < since.revision {
             let why =
                 "it belongs to another cluster; after a restore, start with a full backup or a new archive";
             return Err(Rejection::invalid("earlier backup", why).into());
         }
-        let is_approximate = changes.iter().any(|changes| changes.is_complete);
-        let (time, records) = (now_millis(), changes.into());
-        Ok(Target { header, position, time, records, taken: since.index, is_approximate, keys })
+        Ok(target)
+    }
+
+    async fn read_target(&self, since: Index, with_keys: bool) -> Result<Target, Error> {
+        let mut reader = PageReader::new(since);
+        while reader.attempts <= MAX_ATTEMPTS {
+            let keys = with_keys && reader.request.from.is_none();
+            let (header, ArchivedRecords { page, keys }) =
+                self.send(call::ArchivedRecords { page: reader.request.clone(), keys }).await?;
+            let position = page.position;
+            if let Some(changes) = reader.add(page) {
+                let is_approximate = changes.iter().any(|changes| changes.is_complete);
+                let (time, records) = (now_millis(), changes.into());
+                return Ok(Target { header, position, time, records, taken: since, is_approximate, keys });
+            }
+        }
+        Err(Error::NotDone(NotDone::Busy))
     }
 }
 
@@ -101,29 +115,5 @@ impl Target {
     /// Takes the changes of records that came after the last revision.
     pub(super) fn last_records(&mut self) -> Vec<Bytes> {
         self.records_before(Revision::MAX, self.time)
-    }
-}
-
-/// The times of revisions. They can reach a backup late, for example from a member that was cut off.
-pub(super) struct KnownTimes<'a> {
-    client: &'a Client,
-    page: VecDeque<(Revision, SystemTime)>,
-}
-
-impl<'a> KnownTimes<'a> {
-    pub(super) fn new(client: &'a Client) -> Self {
-        Self { client, page: VecDeque::new() }
-    }
-
-    /// The time of a revision: as the history shows it, or else the current time.
-    pub(super) async fn at(&mut self, revision: Revision) -> Result<i64, Error> {
-        while self.page.front().is_some_and(|(known, _)| *known < revision) {
-            self.page.pop_front();
-        }
-        if self.page.is_empty() {
-            self.page = self.client.revision_times(revision - 1).await?.into();
-        }
-        let now = now_millis();
-        Ok(self.page.front().map_or(now, |(_, at)| now.min(to_millis(*at))))
     }
 }

@@ -71,18 +71,6 @@ impl Client {
         self.send(call::Diff(request)).await
     }
 
-    /// The times of the revisions after `since`, as the history shows them. Returns pairs of a
-    /// revision and a time, in the order of the revisions. A revision that is left out has the time of
-    /// the next pair. One response has up to a thousand pairs; continue after the last one.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn revision_times(&self, since: Revision) -> Result<Vec<(Revision, SystemTime)>, Error> {
-        let request = call::RevisionTimes { since };
-        let (_, times) = self.send(request).await?;
-        Ok(times.into_iter().map(|(revision, at)| (revision, from_millis(at))).collect())
-    }
-
     /// What [`undo`](Self::undo) would do now, and which later changes conflict with it. Changes nothing.
     ///
     /// # Errors

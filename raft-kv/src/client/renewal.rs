@@ -13,7 +13,8 @@ use std::time::{Duration, SystemTime};
 use raft_kv_formats::messages::{Request, Response};
 use raft_kv_net::pki::{Credentials, NodeKey, certificate_validity};
 use raft_kv_net::{
-    ResponseStream, direct_root_of, lock_credentials, read_credentials_in, update_credentials, write_private,
+    ResponseStream, check_chain, direct_root_of, lock_credentials, read_credentials_in, update_credentials,
+    write_private,
 };
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
 use raft_kv_types::{CaRequest, CaResponse};
@@ -110,11 +111,10 @@ async fn renewed(remote: &RemoteConnection, old: &Credentials, dir: &Path) -> Re
         return Err(rejection.into());
     }
     let (was, is) = (old.identity()?, credentials.identity()?);
-    // After a restore from this cluster's backup, the new certificate names the new cluster. The
-    // root is the same in that case.
-    let (before, now) = (direct_root_of(old)?, direct_root_of(&credentials)?);
-    let same_cluster = was.cluster == is.cluster || before.is_some() && before == now;
-    if was.node != is.node || !same_cluster || now.is_none() {
+    // After a restore from this cluster's backup, the new certificate names the new cluster. Its chain
+    // then leads to a root of the old one, also during and after a rotation.
+    let same_cluster = was.cluster == is.cluster || check_chain(old, &credentials.chain, false).is_ok();
+    if was.node != is.node || !same_cluster || direct_root_of(&credentials)?.is_none() {
         let why = "the cluster returned a certificate of another node, or without its root";
         return Err(Rejection::CertificateRejected { why: why.into() }.into());
     }

@@ -126,6 +126,7 @@ struct StateSummary {
     witness: Option<NodeId>,
     revision: Revision,
     epoch: u64,
+    fences: u64,
 }
 
 /// Returns `None` if the member has no state yet.
@@ -139,6 +140,7 @@ fn read_summary(view: &dyn StateView) -> Result<Option<StateSummary>, StorageFai
         witness: witness_in(&read::placements(view)?),
         revision: read::current_revision(view)?,
         epoch: read::epoch(view)?,
+        fences: read::fence_count(view)?,
     }))
 }
 
@@ -161,7 +163,7 @@ impl StoppedMember {
         let node_config = dir.read_config()?;
         let keystore = Keystore::open(dir.path(), options.unlock.as_ref())?;
         let wrong = |why: &str| StartError::data_dir(dir.path(), why);
-        let Some(StateSummary { applied: state, members, witness, revision, epoch }) =
+        let Some(StateSummary { applied: state, members, witness, revision, epoch, fences }) =
             seen.transpose()?.flatten()
         else {
             return Err(wrong("this member has no state yet; recover another member, or restore a backup"));
@@ -193,6 +195,7 @@ impl StoppedMember {
             revision,
             kept_revision: 0,
             new_revision: 0,
+            closed_fences: fences,
             set_aside: String::new(),
         };
         Ok(Self { node_config, keystore, log, alone, recovery })
@@ -303,6 +306,7 @@ async fn build(
     let epoch = NewEpoch { member: me.clone(), node, term, revision, last_committed: sure };
     let boundary = machine.begin_epoch(&epoch)?;
     step("new epoch")?;
+    let closed_fences = state.view(read::fence_count)?;
     drop((machine, state));
     write_member(dir, &fresh, &found, (&credentials, &me), boundary, options)?;
     step("written")?;
@@ -310,6 +314,7 @@ async fn build(
         new_id: me.id,
         kept_revision: kept,
         new_revision: revision,
+        closed_fences,
         set_aside: replace_directory::free_name(dir, found.recovery.epoch),
         ..found.recovery
     })

@@ -78,6 +78,8 @@ pub struct Recovery {
     pub kept_revision: Revision,
     /// The first revision of the new epoch; 0 before the recovery.
     pub new_revision: Revision,
+    /// The number of managers' fences. A recovery closes them until they are acquired with a higher term.
+    pub closed_fences: u64,
     /// The folder in the data directory with the old content; empty before the recovery.
     pub set_aside: String,
 }
@@ -97,6 +99,7 @@ wire_struct!(Recovery {
     revision,
     kept_revision,
     new_revision,
+    closed_fences,
     set_aside
 });
 

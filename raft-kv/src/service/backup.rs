@@ -10,8 +10,7 @@ use raft_kv_formats::backup::BlockWriter;
 use raft_kv_formats::messages::{ArchivedRecords, BackupInfo, BackupPart, Request, Response, ServiceResult};
 use raft_kv_net::RequestStream;
 use raft_kv_store::StateView;
-use raft_kv_store::archive::Position;
-use raft_kv_types::Index;
+use raft_kv_store::archive::{Page, PageRequest};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone};
 use tokio::sync::mpsc;
@@ -25,6 +24,8 @@ use crate::member::read_limiter::read_large;
 
 /// Size of a response in bytes.
 const BLOCK: usize = 256 * 1024;
+/// Size of a page of archived records in bytes.
+const RECORDS_PAGE: usize = 8 * 1024 * 1024;
 /// Number of blocks that are read ahead.
 const AHEAD: usize = 4;
 /// A transfer without progress for this long is aborted.
@@ -57,24 +58,25 @@ impl Service {
     pub(crate) async fn archived_records(
         &self,
         origin: &RequestOrigin,
-        since: Index,
+        request: PageRequest,
         with_keys: bool,
         timeout: Duration,
     ) -> ServiceResult {
         self.member.barrier(timeout).await?;
         let (journal, before) = (self.member.runtime.journal().clone(), self.member.keyring.handed());
         let read = move |view: &dyn StateView| {
-            Ok(Ok((Position::of(view)?, journal.since(view, since)?, raft_kv_store::read::sealing(view)?)))
+            Ok(Ok((Page::read(&journal, view, &request, RECORDS_PAGE)?, raft_kv_store::read::sealing(view)?)))
         };
-        let (position, changes, sealing) =
-            read_large(&self.member.runtime, origin.node, timeout, read).await?;
+        let (page, sealing) = read_large(&self.member.runtime, origin.node, timeout, read).await?;
         let keys = with_keys.then(|| all_keys(before, self.member.keyring.handed()));
         // A member that was away gets a new key only after it has applied the rotation.
         if keys.as_ref().is_some_and(|keys| keys.keys.iter().all(|key| key.id != sealing.active)) {
             return Err(Error::NotDone(NotDone::Busy));
         }
-        let records = ArchivedRecords { position, changes, keys };
-        Ok((self.member.header(position.revision), Response::ArchivedRecords(records)))
+        Ok((
+            self.member.header(page.position.revision),
+            Response::ArchivedRecords(ArchivedRecords { page, keys }),
+        ))
     }
 }
 

@@ -141,9 +141,8 @@ impl Service {
                 Ok((header, Response::Members(members)))
             }
             Request::Info => Box::pin(self.info()).await,
-            Request::RevisionTimes { since } => Box::pin(self.revision_times(origin, since, timeout)).await,
-            Request::ArchivedRecords { since, keys } => {
-                Box::pin(self.archived_records(origin, since, keys, timeout)).await
+            Request::ArchivedRecords { page, keys } => {
+                Box::pin(self.archived_records(origin, page, keys, timeout)).await
             }
             Request::ClusterVersions => self.cluster_versions(),
             Request::UnstoredAlerts => {

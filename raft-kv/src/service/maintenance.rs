@@ -1,4 +1,4 @@
-//! Maintenance requests on this member: alarms, checksums, member records and times of revisions.
+//! Maintenance requests on this member: alarms, checksums and member records.
 
 use std::time::Duration;
 
@@ -12,17 +12,6 @@ use super::context::{RequestOrigin, Service};
 use crate::member::read_limiter::{read_large, read_state};
 
 impl Service {
-    pub(crate) async fn revision_times(
-        &self,
-        origin: &RequestOrigin,
-        since: Revision,
-        timeout: Duration,
-    ) -> ServiceResult {
-        let read = move |view: &dyn StateView| raft_kv_store::read::revision_times(view, since).map(Ok);
-        let times = read_state(&self.member.runtime, origin.node, timeout, read).await?;
-        Ok((self.member.now()?, Response::RevisionTimes(times)))
-    }
-
     /// Raises, clears or lists alarms. Returns the alarms that are raised afterwards.
     pub(crate) async fn alarm(
         &self,

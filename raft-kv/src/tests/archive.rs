@@ -11,10 +11,11 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use super::backup::{all, replayed, writer};
-use super::support::{cluster, config, issued, open, until};
+use super::support::{cluster, config, connect, end, eventually, issued, open, until};
 use crate::{
-    ArchiveEvent, ArchivePlan, AuthChange, BackupKey, Client, Feed, FullReason, IssuedFor, RestorePlan,
-    RestoreTo, RestoredCluster, Revision, StartError, restore_backup, verify_archive,
+    ArchiveEvent, ArchivePlan, AuthChange, BackupKey, Client, Credentials, Feed, FullReason, IssuedFor,
+    NewRotation, Node, RestorePlan, RestoreTo, RestoredCluster, Revision, StartError, restore_backup,
+    verify_archive,
 };
 
 /// Timeout for each step.
@@ -195,10 +196,6 @@ async fn restoring_to_a_time_selects_the_right_revision() {
     // Without an archiver, the time of each revision comes from the history.
     for number in 4..7 {
         let revision = client.put("k", number.to_string()).await.unwrap();
-        until("the member has recorded the time", async || {
-            !client.revision_times(revision - 1).await.unwrap().is_empty()
-        })
-        .await;
         moments.push((last_millisecond().await, revision));
     }
     let mut archiver = Archiver::start(&client, &folder, plan);
@@ -255,6 +252,68 @@ async fn changes_without_a_revision_are_restored_and_later_revocations_are_kept(
     then.shutdown().await.unwrap();
     let (made, _) = restored(dir.path(), "end", &folder, RestoreTo::End, Some(&key)).await.unwrap();
     assert_eq!((made.kept_revocations.len(), made.expired_feeds.len()), (0, 2));
+}
+
+/// Renews a client's certificate, and uses the new one.
+async fn renewed(node: &Node, old: &Credentials) -> Credentials {
+    let files = tempfile::tempdir().unwrap();
+    crate::write_credentials(files.path(), old).unwrap();
+    crate::renew_once(&[node.addr().to_owned()], files.path()).await.unwrap();
+    let new = crate::read_credentials_in(files.path()).unwrap();
+    assert!(admits(node, &new).await);
+    new
+}
+
+async fn admits(node: &Node, credentials: &Credentials) -> bool {
+    async { connect(node, credentials).await?.get("k").await }.await.is_ok()
+}
+
+/// The renewals follow each other at once, so several are in the same second.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_cluster_accepts_newer_certificates_and_no_older_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let (file, key) = (dir.path().join("backup"), BackupKey::generate());
+    let first = issued(&nodes[0], "client", IssuedFor::Anyone).await;
+    let third = renewed(&nodes[0], &renewed(&nodes[0], &first).await).await;
+    nodes[0].client().backup(&file, Some(&key), false).await.unwrap();
+    let fourth = renewed(&nodes[0], &third).await;
+    let node = open(&restored(dir.path(), "new", &file, RestoreTo::End, Some(&key)).await.unwrap().1).await;
+    for (credentials, is_admitted) in [(&third, true), (&fourth, true), (&first, false)] {
+        assert_eq!(admits(&node, credentials).await, is_admitted);
+    }
+    end(nodes.into_iter().chain([node])).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rotation_continues_after_a_restore_from_a_backup_and_from_an_archive() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let (client, key) = (nodes[0].client(), BackupKey::generate());
+    let (file, folder) = (dir.path().join("backup"), dir.path().join("archive"));
+    let behind = issued(&nodes[0], "behind", IssuedFor::Anyone).await;
+    let mut archiver = Archiver::start(&client, &folder, plan(Some(&key)));
+    archiver.full(FullReason::First).await;
+    client.ca_rotate(NewRotation::default().deadline(Duration::from_secs(3600))).await.unwrap();
+    let target = eventually("the rotation waits only for the client", async || {
+        let status = client.ca_status().await.ok()?;
+        Some(status.rotation?.target).filter(|_| status.pending == [behind.identity().unwrap().node])
+    })
+    .await;
+    client.backup(&file, Some(&key), false).await.unwrap();
+    archiver.stop().await;
+    end(nodes).await;
+    for (name, source) in [("from-backup", &file), ("from-archive", &folder)] {
+        let node =
+            open(&restored(dir.path(), name, source, RestoreTo::End, Some(&key)).await.unwrap().1).await;
+        let status =
+            async || eventually("the member leads", async || node.client().ca_status().await.ok()).await;
+        assert_eq!(status().await.rotation.map(|rotation| rotation.target), Some(target), "{name}");
+        let new = renewed(&node, &behind).await;
+        until("the rotation ends with the new root", async || status().await.digests == [target]).await;
+        assert!(admits(&node, &new).await, "{name}");
+        end([node]).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -356,7 +415,11 @@ async fn damaged_archives_are_detected_and_not_continued() {
         assert!(refused.contains("was shortened"), "{refused}");
     };
     fs::remove_file(&files[1].0).unwrap();
-    check("are missing before it");
+    check("a file is missing");
+    for to in [RestoreTo::Revision(files[3].1), RestoreTo::Time(found.ends + Duration::from_secs(1))] {
+        let refused = restored(dir.path(), "after", &folder, to, None).await.unwrap_err().to_string();
+        assert!(refused.contains(&format!("a file is missing: changes-*-{:020}_", files[1].1)), "{refused}");
+    }
     is_shortened().await;
     // A copy of another file under this name.
     fs::write(&files[1].0, fs::read(&files[2].0).unwrap()).unwrap();

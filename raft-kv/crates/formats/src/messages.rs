@@ -70,7 +70,6 @@ mod tests {
             Response::Backup(BackupPart::Begin(BackupInfo { version: "1".into(), ..BackupInfo::default() })),
             Response::Backup(BackupPart::Data(Bytes::from_static(b"part"))),
             Response::ArchivedRecords(ArchivedRecords::default()),
-            Response::RevisionTimes(vec![(3, 4), (5, 6)]),
             Response::ClusterVersions(ClusterVersions { cluster: 5, member: 6 }),
             Response::MemberAddresses(vec![(NodeId(1), "h:1".into())]),
             Response::FoundCluster { proof: Bytes::from_static(b"p") },
@@ -110,7 +109,7 @@ mod tests {
             tags
         };
         let mut requests = requests();
-        assert_eq!(tags(0, &requests), Vec::from_iter((1..=11).chain(13..=46)));
+        assert_eq!(tags(0, &requests), Vec::from_iter((1..=11).chain(13..=32).chain(34..=46)));
         requests.retain(|request| matches!(request, Request::Trust(_)));
         assert_eq!(tags(1, &requests), Vec::from_iter((1..=9).chain(12..=16).chain(30..=34)));
     }

@@ -148,7 +148,7 @@ impl Endpoint {
     ) -> Result<Arc<RegisteredConnection>, Error> {
         let connection = self.dial_any_key(purpose, addr, node).await?;
         if let Some(peer) = &connection.info.peer {
-            self.live().wait_key_admitted(&peer.identity(), &peer.key()).await?;
+            self.live().wait_key_admitted(&peer.identity(), &peer.key(), peer.leaf()).await?;
         }
         Ok(connection)
     }

@@ -388,7 +388,7 @@ impl ConnectionAcceptor {
         // The connection is registered now and can be closed from outside. Check again, because the
         // peer may have been removed in the meantime.
         if let Some(peer) = &connection.info.peer {
-            let admitted = self.live.wait_admitted(&peer.identity(), &peer.key()).await;
+            let admitted = self.live.wait_admitted(&peer.identity(), &peer.key(), peer.leaf()).await;
             // The handshake has verified the chain. It is verified again only if credentials or
             // trusted roots have changed since.
             let again = || match changed.has_changed() {

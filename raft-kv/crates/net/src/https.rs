@@ -183,7 +183,7 @@ impl LiveTrust {
             return Ok(());
         }
         let identity = peer.identity();
-        self.wait_admitted(&identity, &peer.key).await.map_err(|rejection| {
+        self.wait_admitted(&identity, &peer.key, peer.leaf()).await.map_err(|rejection| {
             let known = self.admitted(&identity).is_ok_and(|known| known.is_some());
             HandshakeError::of(if known { REPLACED } else { "unknown" }, rejection.to_string())
         })?;
@@ -197,7 +197,7 @@ impl LiveTrust {
         if peer.is_of_client_ca() {
             return peer.expires;
         }
-        let record = self.record(peer.identity().node).filter(|record| record.key != peer.key);
+        let record = self.record(peer.identity().node).filter(|record| record.previous_key == Some(peer.key));
         let ends = record.and_then(|record| record.replaced?.checked_add(REPLACED_CERTIFICATE_GRACE));
         ends.map_or(peer.expires, |ends| ends.min(peer.expires))
     }
@@ -215,7 +215,7 @@ impl LiveTrust {
         if peer.is_of_client_ca() {
             return Ok(());
         }
-        self.check_key(peer.identity().node, &peer.key, now)
+        self.check_key(peer.identity().node, &peer.key, peer.leaf(), now)
             .map_err(|rejection| HandshakeError::of(REPLACED, rejection.to_string()))
     }
 }

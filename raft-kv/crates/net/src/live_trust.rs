@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use crate::chain_verifier::TlsCredentials;
 use crate::etcd_client_tls::EtcdClientTls;
-use crate::pki::{Credentials, Identity, RootDigest};
+use crate::pki::{Credentials, Identity, RootDigest, certificate_validity};
 
 type StandingLookup = Box<dyn Fn(&Identity) -> NodeStanding + Send + Sync>;
 type PredecessorCheck = Box<dyn Fn(ClusterId) -> bool + Send + Sync>;
@@ -264,17 +264,27 @@ impl LiveTrust {
         }
     }
 
-    /// Whether a node may use this key at `now`; `None` if its record has other keys. A newer
-    /// record may not have arrived yet.
+    /// Whether a node may use this key, which is that of the certificate `leaf`, at `now`; `None` if its
+    /// record has other keys. A newer record may not have arrived yet.
     ///
     /// With a stolen root key, anyone can make a certificate with a node's ID, but only the node
     /// has the key in its record.
     ///
     /// # Errors
     /// [`Rejection::CertificateRejected`] if the key was replaced.
-    fn key_admitted(&self, node: NodeId, key: &KeyDigest, now: SystemTime) -> Result<Option<()>, Rejection> {
+    fn key_admitted(
+        &self,
+        node: NodeId,
+        key: &KeyDigest,
+        leaf: &[u8],
+        now: SystemTime,
+    ) -> Result<Option<()>, Rejection> {
         let (record, vouched) = (self.record(node), self.vouched_key(node));
-        let known = record.as_ref().map_or(vouched.is_none(), |record| record.accepts_key(key, now));
+        let accepts = |record: &CertifiedNode| {
+            record.accepts_key(key, now)
+                || certificate_validity(leaf).is_ok_and(|(from, _)| record.may_have_renewed_to(key, from))
+        };
+        let known = record.as_ref().map_or(vouched.is_none(), accepts);
         if known || crate::mutation!(AdmitAnyKey) {
             return Ok(Some(()));
         }
@@ -288,9 +298,15 @@ impl LiveTrust {
     ///
     /// # Errors
     /// [`Rejection::CertificateRejected`] if not.
-    pub(crate) fn check_key(&self, node: NodeId, key: &KeyDigest, now: SystemTime) -> Result<(), Rejection> {
+    pub(crate) fn check_key(
+        &self,
+        node: NodeId,
+        key: &KeyDigest,
+        leaf: &[u8],
+        now: SystemTime,
+    ) -> Result<(), Rejection> {
         let not_newest = || Rejection::CertificateRejected { why: NOT_NEWEST.into() };
-        self.key_admitted(node, key, now)?.ok_or_else(not_newest)
+        self.key_admitted(node, key, leaf, now)?.ok_or_else(not_newest)
     }
 
     /// Whether a newer certificate of the node is in use.
@@ -303,10 +319,15 @@ impl LiveTrust {
     ///
     /// # Errors
     /// [`Rejection::CertificateRejected`] with the reason.
-    pub async fn wait_admitted(&self, identity: &Identity, key: &KeyDigest) -> Result<(), Rejection> {
+    pub async fn wait_admitted(
+        &self,
+        identity: &Identity,
+        key: &KeyDigest,
+        leaf: &[u8],
+    ) -> Result<(), Rejection> {
         let why = "the cluster does not know this node; it must join first";
         self.wait(identity, why, || self.admitted(identity)).await?;
-        self.wait_key_admitted(identity, key).await
+        self.wait_key_admitted(identity, key, leaf).await
     }
 
     /// Waits until the node may use this key.
@@ -317,8 +338,10 @@ impl LiveTrust {
         &self,
         identity: &Identity,
         key: &KeyDigest,
+        leaf: &[u8],
     ) -> Result<(), Rejection> {
-        self.wait(identity, NOT_NEWEST, || self.key_admitted(identity.node, key, SystemTime::now())).await
+        self.wait(identity, NOT_NEWEST, || self.key_admitted(identity.node, key, leaf, SystemTime::now()))
+            .await
     }
 
     async fn wait(

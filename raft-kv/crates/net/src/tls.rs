@@ -54,6 +54,11 @@ impl VerifiedPeer {
         self.key
     }
 
+    /// The certificate in DER.
+    pub(crate) fn leaf(&self) -> &[u8] {
+        &self.chain[0]
+    }
+
     fn of(connection: &quinn::Connection) -> Result<Option<Self>, Rejection> {
         // rustls has verified this chain with the verifiers below, or there is no chain.
         let Some(chain) = connection.peer_identity() else { return Ok(None) };
@@ -99,7 +104,7 @@ impl VerifiedPeer {
         trust.verifier.verify(&self.chain[0], &self.chain[1..], UnixTime::now(), outgoing)?;
         // If the node is unknown now, its record has expired together with its certificate.
         live.admitted(&self.identity)?;
-        live.check_key(self.identity.node, &self.key, SystemTime::now())
+        live.check_key(self.identity.node, &self.key, self.leaf(), SystemTime::now())
     }
 
     /// Returns the peer of a connection opened by this node. The verifier has already checked it in

@@ -17,7 +17,7 @@ pub use crate::apply::idempotency::is_repeated;
 pub use crate::apply::limited_view::read_limited;
 pub use crate::apply::space_check::check_space;
 use crate::command::validate::validate_txn;
-pub use crate::history::authors::{attributions, revision_times};
+pub use crate::history::authors::attributions;
 pub use crate::history::diff::DiffPosition;
 pub use crate::history::feed_list::{feeds, unknown_feed};
 pub use crate::history::keys_changed;
@@ -26,6 +26,7 @@ pub use crate::history::retention::{history_usage, is_compaction_due, is_time_re
 pub use crate::history::retention_record::RetentionRecord;
 use crate::history::{key_history, points, undo};
 use crate::kv::count_cache::CachedCount;
+pub use crate::kv::fences::count as fence_count;
 pub use crate::kv::hash::hash;
 pub use crate::kv::range::RangeMeasure;
 use crate::kv::range::check_revision;

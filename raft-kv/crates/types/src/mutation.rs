@@ -71,4 +71,6 @@ mutations! {
     IgnoreMemberLookup,
     /// A replaced certificate is accepted until it expires.
     KeepReplacedKey,
+    /// A restored cluster accepts certificates that were replaced before the backup.
+    RestoreAcceptsAnyKey,
 }

@@ -119,6 +119,8 @@ listed! {
         Shown = "shown",
         /// The copy contains it.
         Copied = "copied",
+        /// It is rebuilt from a full backup and the changes of keys.
+        Replayed = "replayed",
         /// It stays, but no fence of the past is valid.
         Closed = "closed",
         /// That of the new cluster takes its place.
@@ -153,7 +155,7 @@ impl StateClass {
             Operation::Watch           => [Shown,    Shown,    Shown,   Shown,   Shown,   Omitted, Omitted,  Omitted, Shown],
             Operation::Feed            => [Shown,    Shown,    Shown,   Shown,   Shown,   Omitted, Omitted,  Omitted, Shown],
             Operation::Backup          => [Copied,   Copied,   Copied,  Copied,  Copied,  Copied,  Copied,   Copied,  Copied],
-            Operation::Archive         => [Copied,   Copied,   Copied,  Copied,  Copied,  Copied,  Copied,   Copied,  Copied],
+            Operation::Archive         => [Replayed, Replayed, Replayed, Copied, Replayed, Copied, Copied,   Copied,  Replayed],
             Operation::Restore         => [Kept,     Kept,     Kept,    Kept,    Closed,  Kept,    Replaced, Kept,    Deleted],
             Operation::Recover         => [Kept,     Kept,     Kept,    Kept,    Closed,  Kept,    Replaced, Kept,    Deleted],
             Operation::Import          => [Copied,   Kept,     Kept,    Copied,  Kept,    Kept,    Kept,     Kept,    Deleted],
@@ -171,6 +173,13 @@ impl StateClass {
             Self::History => history,
         }
     }
+}
+
+/// Whether an import writes this key. It leaves all others of the target as they are.
+pub fn is_imported(key: &[u8]) -> bool {
+    // The sessions of workers are leased, but belong to the target's own workers.
+    StateClass::of_key(key, 0).effect(Operation::Import) == Effect::Copied
+        && KeyFamily::of(key) != Some(KeyFamily::Session)
 }
 
 listed! {
@@ -338,6 +347,13 @@ mod tests {
             ("_rk/f/scheduler", 0, StateClass::Control),
         ] {
             assert_eq!(StateClass::of_key(key.as_bytes(), lease), class, "{key}");
+        }
+    }
+
+    #[test]
+    fn no_reserved_key_is_imported() {
+        for name in KeyFamily::ALL.iter().map(|family| family.name()).chain(["other"]) {
+            assert!(!is_imported(format!("{ORCHESTRATION_PREFIX}{name}/1").as_bytes()), "{name}");
         }
     }
 

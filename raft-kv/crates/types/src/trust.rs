@@ -289,8 +289,7 @@ pub struct CertifiedNode {
     pub issuer: RootDigest,
     /// The public key of its newest certificate.
     pub key: KeyDigest,
-    /// The public key of its previous certificate; `None` if there was none. After a restore it is
-    /// [`ANY_KEY`](Self::ANY_KEY).
+    /// The public key of its previous certificate; `None` if there was none.
     pub previous_key: Option<KeyDigest>,
     /// When the newest certificate was first seen in use. Until then, its node may not have
     /// received it, and uses the previous one.
@@ -299,6 +298,10 @@ pub struct CertifiedNode {
     pub serial: Bytes,
     /// When its newest certificate was issued.
     pub issued: SystemTime,
+    /// When the validity of its newest certificate begins. That of a renewed one begins later.
+    pub valid_from: SystemTime,
+    /// Whether this record is from a backup, and the node has not renewed its certificate here since.
+    pub is_restored: bool,
     /// When its newest certificate expires; `None` if that is not known.
     pub expires: Option<SystemTime>,
     /// The root of the certificate that a listener last verified for this node. If the newest
@@ -326,6 +329,8 @@ wire_struct!(CertifiedNode {
     replaced as seconds_or_zero,
     serial,
     issued as seconds,
+    valid_from as seconds,
+    is_restored,
     expires as seconds_or_max,
     verified,
     token,
@@ -825,6 +830,8 @@ impl CertifiedNode {
             replaced: None,
             serial: Bytes::new(),
             issued: SystemTime::UNIX_EPOCH,
+            valid_from: SystemTime::UNIX_EPOCH,
+            is_restored: false,
             expires: None,
             verified: None,
             token: String::new(),
@@ -833,19 +840,20 @@ impl CertifiedNode {
         }
     }
 
-    /// The value of `previous_key` after a restore: the node may have renewed its certificate since
-    /// the copy was made, so any key is accepted until the newest recorded one was seen.
-    pub const ANY_KEY: KeyDigest = KeyDigest([0; 32]);
-
     /// Whether the node may connect with a certificate for this public key at `now`: the newest
     /// one, or the previous one until shortly after the newest was first used.
     pub fn accepts_key(&self, key: &KeyDigest, now: SystemTime) -> bool {
         // A time in the future is that of a wrong clock.
         let distance = |at: SystemTime| now.duration_since(at).unwrap_or_else(|early| early.duration());
         let recently = |at| distance(at) < REPLACED_CERTIFICATE_GRACE || crate::is_mutated!(KeepReplacedKey);
-        let previous =
-            self.previous_key.is_some_and(|previous| previous == *key || previous == Self::ANY_KEY);
-        self.key == *key || previous && self.replaced.is_none_or(recently)
+        self.key == *key || self.previous_key == Some(*key) && self.replaced.is_none_or(recently)
+    }
+
+    /// Whether the node may have got a certificate for this key, valid from this time, after the backup
+    /// that this record is from. It may then connect with it, too.
+    pub fn may_have_renewed_to(&self, key: &KeyDigest, valid_from: SystemTime) -> bool {
+        let is_newer = valid_from > self.valid_from && self.previous_key != Some(*key);
+        self.is_restored && (is_newer || crate::is_mutated!(RestoreAcceptsAnyKey))
     }
 
     /// Whether this is the key that the node uses, as far as is known: the newest one, or the

@@ -64,8 +64,7 @@ impl ArchiveFile {
         let Self { to, since, made, tag } = self;
         let made = format_time(made);
         let tag = tag.map_or(String::new(), |tag| format!(".{tag:016x}"));
-        let [since, to] =
-            [since, to].map(|Position { revision, index }| format!("{revision:020}_{index:020}"));
+        let [since, to] = [since, to].map(format_position);
         if self.is_full() {
             format!("full-{to}-{made}{tag}{SUFFIX}")
         } else {
@@ -92,6 +91,20 @@ impl ArchiveFile {
         };
         (entry.name() == name && entry.to > entry.since).then_some(entry)
     }
+}
+
+fn format_position(Position { revision, index }: Position) -> String {
+    format!("{revision:020}_{index:020}")
+}
+
+/// Says which file is missing if none has the changes between these positions.
+pub(crate) fn missing_file(after: Position, to: Position) -> String {
+    let end = format_position(to);
+    format!(
+        "a file is missing: changes-*-{end}-*{SUFFIX} or full-{end}-*{SUFFIX}; no file leads from revision {} \
+         (log entry {}) to revision {} (log entry {})",
+        after.revision, after.index, to.revision, to.index
+    )
 }
 
 fn position(text: &str) -> Option<Position> {
@@ -229,18 +242,28 @@ impl Catalog {
     /// Checks that the newest full backup and the changes after it reach the last file, and the end that
     /// the archiver has `recorded`. Otherwise returns what is missing.
     pub(crate) fn check_end(&self, recorded: Position) -> Result<(), String> {
-        let Some(full) = self.newest_full().filter(|_| !mutation!(IgnoreShortenedArchive)) else {
-            return Ok(());
-        };
+        let full = self.newest_full().filter(|_| !mutation!(IgnoreShortenedArchive));
+        full.and_then(|full| self.missing_after(full, recorded)).map_or(Ok(()), Err)
+    }
+
+    /// The file that is missing where the changes after `full` end, if a later file or the `recorded` end shows
+    /// that there was one. After a gap, the archive continues with a full backup instead.
+    pub(crate) fn missing_after(&self, full: ArchiveFile, recorded: Position) -> Option<String> {
         let reached = self.run(full).last().unwrap_or(&full).to;
-        let expected = self.changes.last().map_or(recorded, |last| last.to.max(recorded));
-        if reached >= expected {
-            return Ok(());
-        }
-        Err(format!(
-            "files are missing after revision {} and log entry {}; it should reach revision {} and entry {}",
-            reached.revision, reached.index, expected.revision, expected.index
-        ))
+        let starts = self.changes.iter().map(|changes| changes.since).chain([recorded]);
+        let next = starts.filter(|start| *start > reached).min()?;
+        let is_gap = self.fulls.iter().any(|full| reached < full.to && full.to <= next);
+        (!is_gap).then(|| missing_file(reached, next))
+    }
+
+    /// The full backup from which `to` is restored.
+    pub(crate) fn full_for(&self, to: RestoreTo) -> Option<ArchiveFile> {
+        let within = |full: &&ArchiveFile| match to {
+            RestoreTo::End => true,
+            RestoreTo::Revision(to) => full.to.revision <= to,
+            RestoreTo::Time(to) => full.made.saturating_mul(1000) <= to_millis(to),
+        };
+        self.fulls.iter().rev().find(within).copied()
     }
 
     /// The files needed to restore `to`.
@@ -249,12 +272,7 @@ impl Catalog {
     /// [`Rejection`]: it is before the first full backup, after the end, or in a gap.
     pub(crate) fn files_for(&self, to: RestoreTo) -> Result<RestoreFiles, Rejection> {
         let refused = |why: String| Err(Rejection::invalid("archive", why));
-        let within = |full: &&ArchiveFile| match to {
-            RestoreTo::End => true,
-            RestoreTo::Revision(to) => full.to.revision <= to,
-            RestoreTo::Time(to) => full.made.saturating_mul(1000) <= to_millis(to),
-        };
-        let Some(full) = self.fulls.iter().rev().find(within).copied() else {
+        let Some(full) = self.full_for(to) else {
             return match self.fulls.first() {
                 None => refused("it contains no full backup".into()),
                 Some(first) => refused(format!(
@@ -268,13 +286,17 @@ impl Catalog {
         let end = run.last().copied().unwrap_or(full);
         let next = self.fulls.iter().find(|next| next.to.revision > end.to.revision);
         match (to, next) {
-            (RestoreTo::Revision(to), _) if to > end.to.revision => {
-                let next = next.map_or(String::new(), |next| {
-                    format!(", and continues with revision {}", next.to.revision)
-                });
+            (RestoreTo::Revision(to), None) if to > end.to.revision => {
                 return refused(format!(
-                    "it ends at revision {}{next}; it does not contain revision {to}",
+                    "it ends at revision {}; it does not contain revision {to}",
                     end.to.revision
+                ));
+            }
+            (RestoreTo::Revision(to), Some(next)) if to > end.to.revision => {
+                return refused(format!(
+                    "it has a gap after revision {} and continues with revision {}, because the changes were \
+                     compacted before they were archived, or files were removed; choose one of these two",
+                    end.to.revision, next.to.revision
                 ));
             }
             (RestoreTo::Time(to), Some(next)) if to >= from_seconds(end.made.saturating_add(1)) => {

@@ -14,7 +14,7 @@ use raft_kv_types::{ClusterId, Revision};
 use serde::Serialize;
 
 use super::alive::Listing;
-use super::catalog::{ArchiveFile, Catalog, RestoreFiles};
+use super::catalog::{ArchiveFile, Catalog, RestoreFiles, missing_file};
 use crate::backup::incremental::RestoreTo;
 use crate::backup::location::{Location, blocking};
 use crate::backup::verify::verify_backup;
@@ -80,7 +80,7 @@ fn read(folder: &Location, key: Option<&BackupKey>) -> Result<Listing, StartErro
     Ok(listing)
 }
 
-fn shortened(folder: &Location, why: &str) -> StartError {
+pub(crate) fn shortened(folder: &Location, why: &str) -> StartError {
     StorageFailure {
         file: folder.to_string(),
         why: format!("the archive was shortened: {why}"),
@@ -161,8 +161,7 @@ fn verified(
         if entry.since > first.to {
             match ends.range(..=entry.since).next_back() {
                 Some((last, _)) if *last < entry.since => {
-                    let why = format!("changes since revision {} are missing before it", last.revision);
-                    return Err(damaged(folder, *entry, why));
+                    return Err(shortened(folder, &missing_file(*last, entry.since)));
                 }
                 Some((_, digests)) if digests.contains(&found.info.follows) => {}
                 _ => return Err(damaged(folder, *entry, "it does not continue the previous file")),
@@ -209,6 +208,8 @@ pub(crate) struct SelectedFiles {
     pub(crate) newest: Option<(Location, Vec<Location>)>,
     /// Why that is not the end that the archive once had.
     pub(crate) shortened: Option<String>,
+    /// The missing file, if that is why the changes after `full` end where they do.
+    pub(crate) missing: Option<String>,
 }
 
 /// Selects the files for a restore to `to`. If `file` is not the folder of an archive, these are `file`
@@ -216,7 +217,7 @@ pub(crate) struct SelectedFiles {
 ///
 /// # Errors
 /// [`StartError::Rejected`]: the folder is not an archive, or does not contain the requested point.
-/// [`StartError::Storage`] if that is its end, and the last files are missing.
+/// [`StartError::Storage`] if a file that leads to it is missing.
 pub(crate) async fn select_files(
     file: Location,
     changes: &[Location],
@@ -234,6 +235,7 @@ pub(crate) async fn select_files(
             certain: Position::default(),
             alive: None,
             shortened: None,
+            missing: None,
         });
     }
     let (folder, key) = (file.clone(), key.cloned());
@@ -241,7 +243,15 @@ pub(crate) async fn select_files(
     if !changes.is_empty() {
         return Err(refused(&file, "an archive includes its incremental backups; do not give others"));
     }
-    let (selected, newest) = (catalog.files_for(to)?, catalog.files_for(RestoreTo::End)?);
+    let missing = catalog.full_for(to).and_then(|full| match Some(full) == catalog.newest_full() {
+        true => end.as_ref().err().cloned(),
+        false => catalog.missing_after(full, Position::default()),
+    });
+    let selected = catalog.files_for(to).map_err(|rejection| match &missing {
+        Some(why) => shortened(&file, why),
+        None => rejection.into(),
+    })?;
+    let newest = catalog.files_for(RestoreTo::End)?;
     if let (false, Err(why)) = (stops_early, &end) {
         return Err(shortened(&file, why));
     }
@@ -256,6 +266,7 @@ pub(crate) async fn select_files(
         certain: selected.certain,
         newest: stops_early.then(|| locate(&newest)),
         shortened: end.as_ref().err().map(|why| format!("the archive was shortened: {why}")),
+        missing,
         alive: end.ok(),
         named: file,
     })

@@ -13,6 +13,7 @@ use serde::Serialize;
 use crate::args::RecoverArgs;
 use crate::failure::Failure;
 use crate::output::printed_commands::data_dir_option;
+use crate::output::text::closed_fences;
 use crate::output::{Output, role_word};
 use crate::secret::read_unlock_key;
 use crate::settings::check::signer;
@@ -55,6 +56,7 @@ struct RecoveryJson<'a> {
     role: Option<&'a str>,
     old: OldEpochJson<'a>,
     new: Option<NewEpochJson>,
+    closed_fences: u64,
 }
 
 #[derive(Serialize)]
@@ -113,7 +115,16 @@ fn as_json<'a>(status: &'a RecoverStatus, data_dir: &Path) -> RecoveryJson<'a> {
     let set_aside = data_dir.join(&recovery.set_aside).display().to_string();
     let new =
         (id.0 != 0).then_some(NewEpochJson { epoch: epoch + 1, id, kept_revision, revision, set_aside });
-    RecoveryJson { status, cluster, name, addr, role: role.map(role_word), old, new }
+    RecoveryJson {
+        status,
+        cluster,
+        name,
+        addr,
+        role: role.map(role_word),
+        old,
+        new,
+        closed_fences: recovery.closed_fences,
+    }
 }
 
 fn as_text(status: &RecoverStatus, data_dir: &Path, margin: i64) -> String {
@@ -156,6 +167,7 @@ fn as_text(status: &RecoverStatus, data_dir: &Path, margin: i64) -> String {
     if !others.is_empty() {
         text.push_str(&format!("  {verb} permanently excluded: {}\n", others.join(", ")));
     }
+    text.extend(closed_fences(recovery.closed_fences).map(|line| format!("  {line}\n")));
     match status {
         RecoverStatus::Done(_) => text.push_str(&format!(
             "  last revision kept: {}, first new revision: {}\n  previous data: {}\n\
@@ -237,6 +249,7 @@ mod tests {
             revision: 9,
             kept_revision: 0,
             new_revision: 0,
+            closed_fences: 2,
             set_aside: String::new(),
         }
     }
@@ -253,6 +266,7 @@ mod tests {
             "2 entries are not known",
             "b (0000000000000002, b:1)",
             "increase by 5",
+            "closes 2 fences",
         ] {
             assert!(text.contains(part), "no {part:?} in {text}");
         }

@@ -25,7 +25,7 @@ use raft_kv_grpc::etcdserverpb::RangeRequest;
 use reader::{ReadError, Reader, Store, source_failure};
 use retry::retry;
 use serde::Serialize;
-use target::Target;
+use target::{Target, reserved_keys};
 use verify::{Verified, verify};
 
 use crate::args::ImportArgs;
@@ -112,10 +112,7 @@ impl Migration {
         let raft_kv::KeyRange { key, end: range_end } = raft_kv::KeyRange::prefix(ORCHESTRATION_PREFIX);
         let reserved = RangeRequest { key, range_end, count_only: true, ..RangeRequest::default() };
         if source.range(reserved).await.map_err(|status| source_failure(&status))?.count > 0 {
-            return Err(Failure::rejected(format!(
-                "the source has keys with the prefix {ORCHESTRATION_PREFIX}, which is reserved for tasks and \
-                 state; rename them there, or use `raft-kv backup` if the source is a cluster of raft-kv"
-            )));
+            return Err(reserved_keys());
         }
         let target = Target::begin(client.clone(), source_cluster, args.overwrite).await?;
         let leases = Arc::new(Leases::new(source.clone(), client));

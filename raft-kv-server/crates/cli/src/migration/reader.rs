@@ -4,8 +4,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use raft_kv::limits::ORCHESTRATION_PREFIX;
-use raft_kv::{Client, Error, KeyRange, RangeRequest, Rejection, Revision};
+use raft_kv::{Client, Error, KeyRange, RangeRequest, Rejection, Revision, is_imported};
 use raft_kv_grpc::etcd_client::EtcdClient;
 use raft_kv_grpc::{etcdserverpb, mvccpb};
 use tonic::{Code, Status};
@@ -110,7 +109,7 @@ impl Reader {
             self.limit =
                 i64::try_from(fitting).unwrap_or(MAX_LIMIT).clamp(1, (self.limit * 4).min(MAX_LIMIT));
             let is_target = matches!(self.store, Store::Target(_));
-            let is_kept = |key: &[u8]| is_target && key.starts_with(ORCHESTRATION_PREFIX.as_bytes());
+            let is_kept = |key: &[u8]| is_target && !is_imported(key);
             self.read.extend(items.into_iter().filter(|item| item.key != MARKER && !is_kept(&item.key)));
         }
         Ok(self.read.front())

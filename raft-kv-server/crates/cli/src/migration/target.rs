@@ -4,10 +4,10 @@
 use std::time::Instant;
 
 use bytes::Bytes;
-use raft_kv::limits::MAX_TXN_OPS;
+use raft_kv::limits::{MAX_TXN_OPS, ORCHESTRATION_PREFIX};
 use raft_kv::{
     Client, Compare, CompareOp, CompareTarget, Error, KeyRange, PutRequest, RangeRequest, Rejection,
-    Revision, Txn, TxnOp,
+    Revision, Txn, TxnOp, is_imported,
 };
 
 use super::leases::Leases;
@@ -39,14 +39,24 @@ impl Write {
         }
     }
 
-    fn op(&self) -> TxnOp {
+    /// Fails for a reserved key, which the source can get at any time.
+    fn op(&self) -> Result<TxnOp, Failure> {
         match self {
-            Self::Put(item) => {
-                TxnOp::Put(PutRequest::new(item.key.clone(), item.value.clone()).with_lease(item.lease))
+            Self::Put(item) if is_imported(&item.key) => {
+                Ok(TxnOp::Put(PutRequest::new(item.key.clone(), item.value.clone()).with_lease(item.lease)))
             }
-            Self::Delete(key) => TxnOp::delete(key.clone()),
+            Self::Delete(key) if is_imported(key) => Ok(TxnOp::delete(key.clone())),
+            _ => Err(reserved_keys()),
         }
     }
+}
+
+/// The failure for a source with keys that are not imported.
+pub fn reserved_keys() -> Failure {
+    Failure::rejected(format!(
+        "the source has keys with the prefix {ORCHESTRATION_PREFIX}, which is reserved for tasks and state; \
+         rename them there, or use `raft-kv backup` if the source is a cluster of raft-kv"
+    ))
 }
 
 /// The target cluster, with the record that this process wrote last.
@@ -117,7 +127,7 @@ impl Target {
     /// Performs writes whose order and repetition do not matter. There can be at most
     /// [`MAX_TXN_OPS`].
     pub async fn write(&self, writes: &[Write], leases: &Leases) -> Result<(), Failure> {
-        let ops: Vec<TxnOp> = writes.iter().map(Write::op).collect();
+        let ops = writes.iter().map(Write::op).collect::<Result<_, _>>()?;
         if self.commit(vec![record_is(&self.record)], ops, &self.record, Some(leases)).await? {
             return Ok(());
         }
@@ -133,7 +143,8 @@ impl Target {
     ) -> Result<(), Failure> {
         let bytes: usize = writes.iter().map(Write::size).sum();
         if writes.len() < MAX_TXN_OPS && bytes <= BATCH_BYTES {
-            return self.advance(revision, writes.iter().map(Write::op).collect(), Some(leases)).await;
+            let ops = writes.iter().map(Write::op).collect::<Result<_, _>>()?;
+            return self.advance(revision, ops, Some(leases)).await;
         }
         // The last transaction has no space for the record. Repeating a part is harmless, because
         // no other writes come in between.

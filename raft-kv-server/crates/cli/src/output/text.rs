@@ -198,6 +198,12 @@ pub fn count(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
+/// What a restore or a recovery means for this number of fences; `None` if there are none.
+pub fn closed_fences(fences: u64) -> Option<String> {
+    let what = "managers can write again after they have acquired theirs with a higher term";
+    (fences > 0).then(|| format!("this closes {}: {what}", count(fences, "fence")))
+}
+
 /// A duration in seconds, exactly, in the form that options accept.
 pub fn exact(time: Duration) -> String {
     let mut left = time.as_secs();

@@ -14,15 +14,15 @@ use crate::client_files::ClientFiles;
 use crate::process::{Member, block_on, free_address, one_member, path_str, raft_kv, wait_until};
 
 /// A manager that uses gRPC.
-struct Manager(ClientFiles);
+pub struct Manager(ClientFiles);
 
 impl Manager {
-    fn new(member: &Member, folder: &Path) -> Self {
+    pub fn new(member: &Member, folder: &Path) -> Self {
         Self(ClientFiles::issue(member, "manager", folder, &["--admin"]))
     }
 
     /// Creates a task under a fence.
-    fn write(&self, member: &Member, name: &str, fence: u64) -> Result<(), Status> {
+    pub fn write(&self, member: &Member, name: &str, fence: u64) -> Result<(), Status> {
         let task = TaskRecord { service: "web".into(), slot: 1, desired: 512, ..TaskRecord::default() };
         let request = CreateTaskRequest { task: Some(task), history: None, fence, fence_name: name.into() };
         block_on(async { TasksClient::new(self.0.channel(&[member])).create(request).await.map(drop) })
@@ -87,7 +87,7 @@ fn a_fence_never_falls_and_is_invalid_after_a_restore() {
     let restore =
         ["backup", "restore", &path("backup"), "--key-file", &path("key"), "--data-dir", &path("new")];
     let place = ["--name", "new", "--listen-addr", &free_address(), "--etcd-addr", "127.0.0.1:0"];
-    raft_kv(&[&restore[..], &place].concat()).assert_success();
+    assert_eq!(raft_kv(&[&restore[..], &place].concat()).json()["closed_fences"], 1);
     let member = Member::restart(&folder.path().join("new"));
     for (name, term) in [("", 6), ("", 7), ("later", 1)] {
         assert_aborted(manager.write(&member, name, term), "restored or recovered");

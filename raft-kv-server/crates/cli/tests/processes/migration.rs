@@ -24,6 +24,7 @@ use serde_json::Value;
 use tokio::runtime::Runtime;
 use tonic::transport::Channel;
 
+use crate::fences::Manager;
 use crate::process::{
     LIMIT, Member, Process, command_on, free_address, raft_kv, spawn, text_field, wait_for, wait_for_success,
     wait_until,
@@ -318,6 +319,32 @@ fn differences_are_found_and_corrected_with_tools() {
         watch.next_json().ok().filter(|event| event["type"] == "compacted")
     });
     watch.finish().unwrap().assert_fails(1, &["compacted"]);
+}
+
+#[test]
+fn reserved_keys_are_neither_imported_nor_overwritten_with_tools() {
+    let folder = tempfile::tempdir().unwrap();
+    let etcd = SourceEtcd::start(folder.path(), false);
+    let member = Member::init(folder.path());
+    Manager::new(&member, folder.path()).write(&member, "scheduler", 5).unwrap();
+    let mut expected = keys_of(&member);
+    assert!(expected.contains_key(&b"_rk/f/scheduler"[..]));
+    let import = ["import", "--from", &etcd.url, "--overwrite"];
+    etcd.put("a", "1", 0);
+    etcd.put("_rk/t/1", "x", 0);
+    member.cli(&import).assert_fails(1, &["_rk/", "rename them"]);
+    etcd.delete("_rk/t/1", "");
+    assert_eq!(member.cli(&import).json()["keys"], 1);
+    expected.insert(b"a".to_vec(), (b"1".to_vec(), 0));
+    let found = keys_of(&member);
+    // The member's own loops may have added keys.
+    assert!(expected.iter().all(|(key, value)| found.get(key) == Some(value)), "{found:?}");
+
+    etcd.put("b", "1", 0);
+    let running = mirror(&member, &etcd, &["--overwrite"]);
+    wait_for_success("b is copied", || member.cli(&["get", "b"]));
+    etcd.put("_rk/t/1", "x", 0);
+    running.finish().unwrap().assert_fails(1, &["_rk/", "rename them"]);
 }
 
 #[test]

@@ -196,7 +196,6 @@ mod tests {
         ("Quota(Set", Allowed::Admins),
         ("HistoryLimits(None", Allowed::Users),
         ("HistoryLimits(Some", Allowed::Admins),
-        ("RevisionTimes", Allowed::Users),
         ("ClusterVersions", Allowed::Users),
         ("MemberAddresses", Allowed::Members),
         ("UnstoredAlerts", Allowed::Admins),

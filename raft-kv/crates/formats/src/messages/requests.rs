@@ -162,9 +162,9 @@ requests! {
         QuotaRequest::Show => read(Named, UpToDate),
         QuotaRequest::Set(_) => write(Admin, Current),
     };
-    /// The changes of leases, nodes, users and settings after the log entry `since`, for an incremental
+    /// A page of the changes of leases, nodes, users and settings, for an incremental
     /// backup. With `keys`, also the data encryption keys.
-    31 => ArchivedRecords { since: raft_kv_types::Index, keys: bool } -> ArchivedRecords = {
+    31 => ArchivedRecords { page: raft_kv_store::archive::PageRequest, keys: bool } -> ArchivedRecords = {
         let records = read(Admin, UpToDate);
         if *keys { records.current_certificate() } else { records }
     };
@@ -173,8 +173,6 @@ requests! {
         None => read(Named, UpToDate),
         Some(_) => write(Admin, Current),
     };
-    /// The times of the revisions after `since`, as their authors are recorded.
-    33 => RevisionTimes { since: Revision } -> Vec<(Revision, i64)> = read(Named, Current);
     /// The cluster version, and the version that the responding member supports.
     34 => ClusterVersions -> ClusterVersions = read(Named, Current).on_witness();
     /// A member that can't find the others asks for their addresses and sends those that it knows: its own,

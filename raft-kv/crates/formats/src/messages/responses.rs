@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use raft_kv_store::CommandResponse;
-use raft_kv_store::archive::{Position, RecordChanges};
+use raft_kv_store::archive::{Page, Position};
 use raft_kv_types::error::Error;
 use raft_kv_types::time::serialize_seconds;
 use raft_kv_types::{
@@ -80,8 +80,6 @@ responses! {
     40 => HistoryUsage(usage: HistoryUsage),
     /// The revision up to which a compaction has removed the history.
     20 => Compacted(revision: Revision),
-    /// Revisions and their times, in milliseconds since 1970. The revisions ascend.
-    21 => RevisionTimes(times: Vec<(Revision, i64)>),
     22 => ClusterVersions(versions: ClusterVersions),
     /// The address of the responding member, which comes first, and those of connected members.
     23 => MemberAddresses(addresses: Vec<(NodeId, String)>),
@@ -158,14 +156,12 @@ wire_enum!(BackupPart { 1 => Begin(info), 2 => Data(bytes) });
 /// What an incremental backup holds besides the events of keys.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ArchivedRecords {
-    /// The state that they were read from.
-    pub position: Position,
-    /// The changes that lead to it, in order.
-    pub changes: Vec<RecordChanges>,
-    /// The data encryption keys of that state, if they were requested.
+    /// The records.
+    pub page: Page,
+    /// The data encryption keys of their state, if they were requested.
     pub keys: Option<SealingKeys>,
 }
-wire_struct!(ArchivedRecords { position, changes, keys });
+wire_struct!(ArchivedRecords { page, keys });
 
 /// Description of a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]

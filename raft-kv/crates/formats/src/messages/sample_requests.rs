@@ -4,6 +4,7 @@
 use bytes::Bytes;
 use raft_kv_net::pki::NodeKey;
 use raft_kv_store::Command;
+use raft_kv_store::archive::PageRequest;
 use raft_kv_types::{
     AlarmKind, AlarmRequest, AuthChange, AuthQuery, CaRequest, DiffRequest, EnrollRequest, HistoryRequest,
     IdempotencyKey, IssuedFor, KeyRange, MemberKind, MemberRecord, Moment, NodeId, PutRequest, QuotaRequest,
@@ -110,11 +111,10 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         Request::Backup { keys: true },
         Request::Quota(QuotaRequest::Show),
         Request::Quota(QuotaRequest::Set(None)),
-        Request::ArchivedRecords { since: 1, keys: false },
-        Request::ArchivedRecords { since: 1, keys: true },
+        Request::ArchivedRecords { page: PageRequest { since: 1, from: None }, keys: false },
+        Request::ArchivedRecords { page: PageRequest { since: 1, from: None }, keys: true },
         Request::HistoryLimits(None),
         Request::HistoryLimits(Some(Retention::default())),
-        Request::RevisionTimes { since: 0 },
         Request::ClusterVersions,
         Request::MemberAddresses(vec![(other, "127.0.0.1:9".into())]),
         Request::LocalMembers,

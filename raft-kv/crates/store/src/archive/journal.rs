@@ -10,14 +10,13 @@ use parking_lot::Mutex;
 use raft_kv_types::Index;
 use raft_kv_types::error::StorageFailure;
 
-use super::records::{Position, RecordChanges};
+use super::records::{Position, RECORD_BYTES, RecordChanges};
 use crate::limits::MAX_JOURNAL_BYTES;
 use crate::mutation;
 use crate::tables::StateView;
 
-/// About what an entry needs in memory, and what each of its records needs besides its key and value.
+/// About what an entry needs in memory besides its records.
 const ENTRY_BYTES: usize = 1024;
-const RECORD_BYTES: usize = 96;
 
 /// The recent changes of archived records. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -62,20 +61,26 @@ impl Journal {
     /// The changes that lead from the entry `since` to the state in `view`, in order. If some are no longer
     /// known, it returns [all records](RecordChanges::complete) instead.
     pub fn since(&self, view: &dyn StateView, since: Index) -> Result<Vec<RecordChanges>, StorageFailure> {
-        let now = Position::of(view)?.index;
+        match self.known_since(since, Position::of(view)?.index) {
+            Some(changes) => Ok(changes),
+            None => Ok(vec![RecordChanges::complete(view)?]),
+        }
+    }
+
+    /// The changes after the entry `since` up to the entry `now`; `None` if some are no longer known.
+    pub(super) fn known_since(&self, since: Index, now: Index) -> Option<Vec<RecordChanges>> {
         if now == since {
-            return Ok(Vec::new());
+            return Some(Vec::new());
         }
         let entries = self.0.lock();
         let is_known = entries.after <= since && since < now && now <= entries.to;
         if !is_known && !mutation!(JournalHidesLoss) {
-            drop(entries);
-            return Ok(vec![RecordChanges::complete(view)?]);
+            return None;
         }
         let after = |index: Index| entries.changes.partition_point(|it| it.position.index <= index);
         let found: Vec<_> = entries.changes.range(after(since.min(now))..after(now)).cloned().collect();
         // Entries are applied again while the changes are copied.
         drop(entries);
-        Ok(found.into_iter().map(Arc::unwrap_or_clone).collect())
+        Some(found.into_iter().map(Arc::unwrap_or_clone).collect())
     }
 }

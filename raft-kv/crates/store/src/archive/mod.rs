@@ -5,11 +5,13 @@
 //! time would undo. Files, clocks and encryption belong to the crate `raft-kv`.
 
 pub(crate) mod journal;
+mod pages;
 pub(crate) mod records;
 mod replay;
 mod revocations;
 
 pub use journal::Journal;
-pub use records::{Position, RecordChanges, Records, is_archived};
+pub use pages::{Page, PageReader, PageRequest};
+pub use records::{Position, RecordChanges, RecordKey, Records, is_archived};
 pub use replay::{Replay, needs_data_keys};
 pub use revocations::{LaterRevocation, later_revocations};

@@ -6,11 +6,14 @@ use std::collections::BTreeMap;
 use bytes::{Bytes, BytesMut};
 use raft_kv_types::codec::{Malformed, Reader, Wire, malformed};
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{Index, Revision, SnapshotMeta, StateClass, wire_struct};
+use raft_kv_types::{Effect, Index, Operation, Revision, SnapshotMeta, StateClass, wire_struct};
 
 use crate::mutation;
 use crate::tables::format::{class_of, class_of_table, load_meta, meta};
 use crate::tables::{Pairs, StateView, Table};
+
+/// About what a record needs in memory besides its key and value. In a message it needs less.
+pub(super) const RECORD_BYTES: usize = 96;
 
 /// A place in the changes of a cluster. A revision alone is too coarse, because the records that are no
 /// keys change without one.
@@ -32,16 +35,8 @@ impl Position {
 }
 
 fn is_archived_class(class: StateClass) -> bool {
-    match class {
-        StateClass::Leased | StateClass::Membership | StateClass::Settings => true,
-        StateClass::Security => !mutation!(ArchiveOmitsSecurity),
-        // These follow from the events of keys, except for the responses that are stored for retries.
-        StateClass::UserData
-        | StateClass::Desired
-        | StateClass::Observed
-        | StateClass::Control
-        | StateClass::History => false,
-    }
+    class.effect(Operation::Archive) == Effect::Copied
+        && !(class == StateClass::Security && mutation!(ArchiveOmitsSecurity))
 }
 
 /// Whether a record is archived as it is stored.
@@ -66,6 +61,9 @@ impl Wire for Table {
     }
 }
 
+/// The table and the key of a record.
+pub type RecordKey = (Table, Bytes);
+
 /// The archived records that one log entry has changed, or all of them.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct RecordChanges {
@@ -76,32 +74,53 @@ pub struct RecordChanges {
     /// Whether these are all records. Others are removed, and it is not known when each one changed.
     pub is_complete: bool,
     /// The new values by table and key; `None` for a record that was removed.
-    pub writes: BTreeMap<(Table, Bytes), Option<Bytes>>,
+    pub writes: BTreeMap<RecordKey, Option<Bytes>>,
 }
 wire_struct!(RecordChanges { position, time, is_complete, writes });
 
 impl RecordChanges {
     /// All archived records of a state.
     pub fn complete(view: &dyn StateView) -> Result<Self, StorageFailure> {
-        let mut writes = BTreeMap::new();
+        Ok(Self::page(view, None, usize::MAX)?.0)
+    }
+
+    /// The archived records that begin with `from` and fit in `room` bytes, but at least one. Also returns the
+    /// next one, if there are more.
+    pub(super) fn page(
+        view: &dyn StateView,
+        from: Option<&RecordKey>,
+        room: usize,
+    ) -> Result<(Self, Option<RecordKey>), StorageFailure> {
+        let mut page = Self { position: Position::of(view)?, is_complete: true, ..Self::default() };
+        let mut bytes = 0;
         for table in Table::ALL {
             if table == Table::Attached || !class_of_table(table).is_none_or(is_archived_class) {
                 continue;
             }
-            for pair in view.scan(table, b"", None) {
+            let first: &[u8] = match from {
+                Some((first, _)) if *first > table => continue,
+                Some((first, key)) if *first == table => key,
+                _ => b"",
+            };
+            for pair in view.scan(table, first, None) {
                 let (key, value) = pair?;
-                if is_archived(table, &key) {
-                    writes.insert((table, key), Some(value));
+                if !is_archived(table, &key) {
+                    continue;
                 }
+                bytes += RECORD_BYTES + key.len() + value.len();
+                if bytes > room && !page.writes.is_empty() {
+                    return Ok((page, Some((table, key))));
+                }
+                page.writes.insert((table, key), Some(value));
             }
         }
-        Ok(Self { position: Position::of(view)?, time: 0, is_complete: true, writes })
+        Ok((page, None))
     }
 }
 
 /// The archived records of a state, in memory. As a view it has no keys.
 #[derive(Clone, Debug)]
-pub struct Records(RecordChanges);
+pub struct Records(pub(super) RecordChanges);
 
 impl Records {
     /// Those of a state.

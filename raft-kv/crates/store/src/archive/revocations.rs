@@ -1,10 +1,12 @@
 //! The access that a state grants and a later state of the same cluster has taken away.
 //!
-//! Keeping a revocation only removes access. Nothing is taken from the later state, because a restore may
+//! Keeping a revocation only removes access. No right is taken from the later state, because a restore may
 //! be meant to get rid of what an intruder has added.
 
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{AuthChange, NodeId, Permission, PermissionKind, Role, SealedSecret, TrustState};
+use raft_kv_types::{
+    AuthChange, CertifiedNode, NodeId, Permission, PermissionKind, Role, SealedSecret, TrustState,
+};
 
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::split_rejection;
@@ -24,6 +26,8 @@ pub struct LaterRevocation {
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Remedy {
     RemoveNode(NodeId),
+    /// The later records of nodes that have renewed their certificates.
+    KeepRenewals(Vec<CertifiedNode>),
     RemoveToken(String),
     RemovePassword(String),
     Auth(AuthChange),
@@ -44,6 +48,7 @@ impl LaterRevocation {
         match &self.remedy {
             _ if mutation!(RestoreUndoesRevocations) => {}
             Remedy::RemoveNode(id) => trust::revoke_member(batch, *id, "")?,
+            Remedy::KeepRenewals(nodes) => nodes.iter().try_for_each(|it| trust::keep_renewal(batch, it))?,
             Remedy::RemoveToken(id) => batch.overlay.remove(Table::Trust, trust::token_key(id)),
             Remedy::RemovePassword(name) => {
                 if let Some(user) = auth::user(batch.view(), name)? {
@@ -105,6 +110,8 @@ fn keys(then: &dyn StateView, later: &dyn StateView, found: Found) -> Result<(),
 
 /// Members and their tokens are left out, because every restore removes them.
 fn nodes_and_tokens(then: &dyn StateView, later: &dyn StateView, found: Found) -> Result<(), StorageFailure> {
+    let certificate = |node: &CertifiedNode| (node.key, node.is_unconfirmed());
+    let mut renewed = Vec::new();
     for node in trust::nodes(then)?.into_iter().filter(|node| node.role != Role::Manager) {
         if trust::revocation(later, node.id)?.is_some() {
             found(
@@ -112,6 +119,12 @@ fn nodes_and_tokens(then: &dyn StateView, later: &dyn StateView, found: Found) -
                 Remedy::RemoveNode(node.id),
             );
         }
+        renewed.extend(trust::node(later, node.id)?.filter(|new| certificate(new) != certificate(&node)));
+    }
+    if !renewed.is_empty() {
+        let what =
+            format!("renewals replaced the certificates of {} of the clients and workers", renewed.len());
+        found(what, Remedy::KeepRenewals(renewed));
     }
     let tokens = trust::tokens(then)?.into_iter();
     for (id, old) in tokens.filter(|(_, token)| token.role != Role::Manager && token.uses != Some(0)) {

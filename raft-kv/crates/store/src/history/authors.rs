@@ -126,20 +126,6 @@ pub fn attributions(
     Ok(found)
 }
 
-/// The next revisions after `since` that end a record, each with its time in milliseconds since 1970.
-/// All revisions in a record have the same time.
-pub fn revision_times(view: &dyn StateView, since: Revision) -> Result<Vec<(Revision, i64)>, StorageFailure> {
-    const PAGE_RECORDS: usize = 1024;
-    let mut times = Vec::new();
-    for pair in view.scan(Table::Log, &log_key(since.max(0).saturating_add(1), 0), None).take(PAGE_RECORDS) {
-        let (key, value) = pair?;
-        let record = LogRecord::decode(&key, value)?;
-        let Some((last, _)) = record.changes.last() else { continue };
-        times.extend(record.attribution(*last).map(|by| (*last, to_millis(by.time))));
-    }
-    Ok(times)
-}
-
 /// Reads the authors of revisions, each once, because one revision may have very many changes.
 pub struct AuthorReader<'a> {
     view: &'a dyn StateView,

@@ -46,6 +46,12 @@ pub fn check_raise(batch: &ApplyBatch, request: &PutRequest) -> Result<(), Apply
     }
 }
 
+/// The number of fences that managers have acquired. That of the store's own loops is not among them.
+pub fn count(view: &dyn StateView) -> Result<u64, StorageFailure> {
+    let named = KeyRange::prefix([STORE_FENCE, b"/"].concat());
+    versions(view, &named, None).try_fold(0, |count, version| version.map(|_| count + 1))
+}
+
 /// Closes all fences in `revision`, which no earlier cluster has used and which becomes the current one.
 /// Changes nothing if there are no fences.
 pub fn close_all(batch: &mut ApplyBatch, revision: Revision) -> Result<(), StorageFailure> {

@@ -8,7 +8,9 @@ use rand::{Rng, SeedableRng};
 
 use super::users::{role_add, role_grant, sealed, user_add, user_grant};
 use super::*;
-use crate::archive::{Journal, Position, RecordChanges, Records, Replay, later_revocations};
+use crate::archive::{
+    Journal, Page, PageReader, Position, RecordChanges, Records, Replay, later_revocations,
+};
 use crate::limits::{MAX_JOURNAL_BYTES, MIN_LEASE_TTL};
 
 fn journaled() -> (Bench, Journal) {
@@ -84,7 +86,7 @@ fn by_class(store: &MemoryStore) -> BTreeMap<String, Vec<(Table, Bytes, Bytes)>>
 }
 
 /// Applies the changes up to `to` to a copy of `full`.
-fn replayed(
+pub fn replayed(
     full: &MemoryStore,
     events: &[RevisionEvents],
     records: &[RecordChanges],
@@ -131,6 +133,47 @@ pub fn a_restored_state_equals_the_original_class_by_class() {
                 assert_eq!(restored, by_class(original), "seed {seed}, {to:?}");
             }
         }
+    }
+}
+
+/// The journal lacks the first entries, and in one case also those during the first attempt.
+#[test]
+fn pages_of_changing_records_add_up_to_the_last_state() {
+    for seed in 0..8 {
+        let random = &mut StdRng::seed_from_u64(seed);
+        let (mut bench, journal) = journaled();
+        let mut change = |bench: &mut Bench, commands| {
+            (0..commands)
+                .for_each(|_| drop(bench.entries(&[vec![from_node(VOTER, random_command(random))]])));
+        };
+        let restart = |bench: &Bench| journal.reset(bench.machine.applied().index);
+        change(&mut bench, 40);
+        restart(&bench);
+        let mut reader = PageReader::new(1);
+        let changes = loop {
+            let page = bench.view(|view| Page::read(&journal, view, &reader.request, 600)).unwrap();
+            assert!(page.changes.iter().all(|part| !part.is_complete || part.writes.len() <= 6), "{page:?}");
+            if let Some(changes) = reader.add(page) {
+                break changes;
+            }
+            change(&mut bench, 4);
+            if seed == 0 && reader.attempts == 1 {
+                restart(&bench);
+            }
+        };
+        // The size of a lease's keys is not archived.
+        let comparable = |RecordChanges { position, is_complete, writes, .. }: &RecordChanges| {
+            let writes = writes.clone().into_iter();
+            let writes = writes.map(|(place, value)| (value.filter(|_| place.0 != Table::Lease), place));
+            (*position, *is_complete, writes.collect::<Vec<_>>())
+        };
+        let expected = bench.view(RecordChanges::complete).unwrap();
+        assert_eq!(
+            changes.iter().map(comparable).collect::<Vec<_>>(),
+            [comparable(&expected)],
+            "seed {seed}"
+        );
+        assert_eq!(reader.attempts, if seed == 0 { 2 } else { 1 });
     }
 }
 

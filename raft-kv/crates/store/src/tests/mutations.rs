@@ -124,6 +124,7 @@ fn each_mutation_of_epochs_is_detected() {
 #[test]
 fn each_mutation_of_restores_is_detected() {
     check(mutation::RestoreForgetsRevocations, restore::revoked_nodes_stay_revoked);
+    check(mutation::RestoreAcceptsAnyKey, restore::replaced_certificates_stay_rejected);
     check(mutation::RestoreKeepsRevision, restore::the_revision_goes_up_and_history_is_gone);
     for bug in [mutation::ArchiveOmitsSecurity, mutation::JournalHidesLoss] {
         check(bug, super::archive::a_restored_state_equals_the_original_class_by_class);

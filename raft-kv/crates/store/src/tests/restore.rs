@@ -67,10 +67,6 @@ pub fn revoked_nodes_stay_revoked() {
     ] {
         assert_eq!(bench.standing(id.0), expect, "{id}");
     }
-    // A client may have renewed its certificate after the copy was made.
-    let client = bench.node(2).unwrap();
-    assert!(client.accepts_key(&KeyDigest([9; 32]), from_seconds(20)));
-    assert!(!client.uses_key(&KeyDigest([9; 32])), "it can't be used to get anything that lasts longer");
     let (predecessors, members, tokens) = bench.view(|view| {
         (read::predecessors(view).unwrap(), read::members(view).unwrap(), read::tokens(view).unwrap())
     });
@@ -78,6 +74,45 @@ pub fn revoked_nodes_stay_revoked() {
     assert!(bench.view(read::had_other_members).unwrap());
     assert_eq!(members.iter().map(|it| it.record.id).collect::<Vec<_>>(), [NEW]);
     assert_eq!(tokens, [("new".to_owned(), token(Role::Manager))], "the original cluster has another one");
+}
+
+/// Gives client 2 the certificate with this number, which is both its key and the start of its validity.
+fn renew(bench: &mut Bench, number: u8) {
+    let (old, key) = (bench.node(2).unwrap(), KeyDigest([number; 32]));
+    let (previous_key, valid_from) = (Some(old.key), from_seconds(number.into()));
+    let node = CertifiedNode { key, previous_key, valid_from, replaced: None, is_restored: false, ..old };
+    bench.trust(TrustChange::Issue { node: node.into(), renewal: true, now: 20 }).unwrap();
+    bench.trust(TrustChange::Confirmed { nodes: vec![(NodeId(2), key)], now: 20 }).unwrap();
+}
+
+/// The numbers of the certificates with which client 2 can connect.
+fn accepted(bench: &Bench) -> Vec<u8> {
+    let client = bench.node(2).unwrap();
+    let is_accepted = |number: &u8| {
+        let (key, valid_from) = (KeyDigest([*number; 32]), from_seconds((*number).into()));
+        client.accepts_key(&key, from_seconds(1000)) || client.may_have_renewed_to(&key, valid_from)
+    };
+    (1..=6).filter(is_accepted).collect()
+}
+
+#[test]
+pub fn replaced_certificates_stay_rejected() {
+    let mut bench = before();
+    (1..=3).for_each(|number| renew(&mut bench, number));
+    let (backup, archive) = (bench.machine.store().snapshot(), bench.machine.store().snapshot());
+    (4..=5).for_each(|number| renew(&mut bench, number));
+    assert_eq!(accepted(&bench), [5]);
+
+    let (mut from_backup, _) = restored(Bench::open(backup), &plan(false));
+    assert_eq!(accepted(&from_backup), [3, 4, 5, 6]);
+    assert!(!from_backup.node(2).unwrap().uses_key(&KeyDigest([4; 32])), "it gets nothing that lasts longer");
+    renew(&mut from_backup, 4);
+    assert_eq!(accepted(&from_backup), [4]);
+
+    let later = archive.view(|then| bench.view(|later| crate::archive::later_revocations(then, later, true)));
+    let [renewals] = &later.unwrap()[..] else { panic!("only one node has changed") };
+    assert!(crate::archive::Replay::open(archive.clone()).unwrap().keep(renewals).unwrap());
+    assert_eq!(accepted(&restored(Bench::open(archive), &plan(false)).0), [5, 6]);
 }
 
 #[test]

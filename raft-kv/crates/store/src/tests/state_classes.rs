@@ -1,9 +1,11 @@
 //! Walks the table of [`StateClass::effect`]: each operation is done on a state that has a piece of every
 //! class, and what happened to each piece is compared with its cell. Also the rules of fences.
 
+use super::archive::replayed;
 use super::points::{create, rollback};
 use super::users::user_add;
 use super::*;
+use crate::archive::RecordChanges;
 use crate::mutation;
 
 const FENCE: &str = "_rk/f/manager";
@@ -54,7 +56,8 @@ fn piece(bench: &Bench, class: StateClass) -> Option<String> {
         StateClass::History => {
             bench.range(&RangeRequest::key("old").at_revision(7)).ok().map(|_| String::new())
         }
-        _ => bench.get(key_of(class).unwrap(), 0).map(|kv| format!("{:?} {}", kv.value, kv.lease)),
+        StateClass::Leased => bench.get("lock", 0).map(|kv| format!("{} {:?}", kv.lease, read::leases(view))),
+        _ => bench.get(key_of(class).unwrap(), 0).map(|kv| format!("{:?}", kv.value)),
     };
     bench.view(read)
 }
@@ -90,10 +93,10 @@ fn ask(command: Command) -> impl FnOnce(&mut Bench) -> Result<(), Rejection> {
     move |bench| bench.ask(command).map(drop)
 }
 
-/// What `operation` really does with `class`; `None` if the operation is not a part of the store.
-fn observed_effect(operation: Operation, class: StateClass) -> Option<Effect> {
+/// What `operation` really does with `class`.
+fn observed_effect(operation: Operation, class: StateClass) -> Effect {
     let shown = |is_shown| if is_shown { Effect::Shown } else { Effect::Omitted };
-    Some(match operation {
+    match operation {
         Operation::Rollback => effect_of(class, ask(rollback("p", None, 2))),
         Operation::Undo => effect_of(class, |bench| {
             let undo = Command::Undo(UndoRequest::new(bench.machine.revision()));
@@ -140,8 +143,48 @@ fn observed_effect(operation: Operation, class: StateClass) -> Option<Effect> {
             let is_copied = piece(&Bench::open(store), class) == piece(&bench, class);
             if is_copied { Effect::Copied } else { Effect::Omitted }
         }
-        Operation::Backup | Operation::Archive | Operation::Import => return None,
-    })
+        Operation::Backup => {
+            let (bench, _) = changed_twice(class);
+            let copy = piece(&Bench::open(bench.machine.store().snapshot()), class);
+            if copy.is_some() && copy == piece(&bench, class) { Effect::Copied } else { Effect::Omitted }
+        }
+        Operation::Archive => {
+            let (full, (bench, _)) = (Bench::new().machine.store().snapshot(), changed_twice(class));
+            let (events, records) = (bench.history(1).unwrap(), bench.view(RecordChanges::complete).unwrap());
+            let to = records.position;
+            let is_rebuilt = |records: &[RecordChanges]| {
+                piece(&Bench::open(replayed(&full, &events, records, to)), class) == piece(&bench, class)
+            };
+            match (is_rebuilt(&[]), is_rebuilt(&[records])) {
+                (true, true) => Effect::Replayed,
+                (false, true) => Effect::Copied,
+                (_, false) => Effect::Omitted,
+            }
+        }
+        Operation::Import => {
+            let mut source = Bench::new();
+            change(&mut source, class, 3);
+            match effect_of(class, |bench| import(&source, bench)) {
+                Effect::Replaced => Effect::Copied,
+                other => other,
+            }
+        }
+    }
+}
+
+/// Sends the commands of an import that overwrites `target`.
+fn import(source: &Bench, target: &mut Bench) -> Result<(), Rejection> {
+    let keys = |bench: &Bench| {
+        let all = bench.range(&RangeRequest::new(KeyRange::all())).unwrap().kvs;
+        all.into_iter().filter(|kv| is_imported(&kv.key))
+    };
+    let leases = source.view(read::leases).unwrap();
+    let mut commands: Vec<_> = leases.into_iter().map(|(id, ttl)| Command::LeaseGrant { id, ttl }).collect();
+    commands.extend(keys(target).map(|kv| delete(KeyRange::key(kv.key))));
+    commands
+        .extend(keys(source).map(|kv| Command::Put(PutRequest::new(kv.key, kv.value).with_lease(kv.lease))));
+    commands.push(Command::RaiseRevision { to: 1000 });
+    commands.into_iter().try_for_each(|command| target.ask(command).map(drop))
 }
 
 #[test]
@@ -149,9 +192,7 @@ fn every_operation_does_what_the_table_says() {
     for (&operation, &class) in
         Operation::ALL.iter().flat_map(|one| StateClass::ALL.iter().map(move |it| (one, it)))
     {
-        if let Some(observed) = observed_effect(operation, class) {
-            assert_eq!(observed, class.effect(operation), "{operation:?} of {class:?}");
-        }
+        assert_eq!(observed_effect(operation, class), class.effect(operation), "{operation:?} of {class:?}");
     }
 }
 
@@ -225,6 +266,8 @@ fn a_closed_fence_has_a_revision_that_no_leader_knows() {
     bench.term = restored.applied.term;
     assert_eq!(bench.get(FENCE, 0).unwrap().mod_revision, restored.revision);
     assert_eq!(bench.view(read::epoch).unwrap(), 2);
+    bench.ask(fence("_rk/f", 1)).unwrap();
+    assert_eq!(bench.view(read::fence_count).unwrap(), 1, "the store acquires its own fence by itself");
     assert!(bench.ask(fence(FENCE, 2)).is_err() && bench.ask(fence(FENCE, 3)).is_ok());
 }
 
@@ -252,6 +295,7 @@ fn mutations_are_detected() {
         mutation::RollBackControlState,
         mutation::DeleteControlState,
         mutation::RestoreKeepsFences,
+        mutation::ArchiveOmitsSecurity,
     ] {
         mutations::check(bug, every_operation_does_what_the_table_says);
     }

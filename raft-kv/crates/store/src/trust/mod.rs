@@ -22,7 +22,7 @@ pub use records::{
     trusted_key,
 };
 pub use restore::predecessors;
-pub(crate) use restore::restore;
+pub(crate) use restore::{keep_renewal, restore};
 pub use rotation::{RotationAction, rotation_action};
 #[cfg(test)]
 pub use sealing::secrets;

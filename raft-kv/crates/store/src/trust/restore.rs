@@ -10,7 +10,7 @@ use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{CertifiedNode, ClusterId, NodeId, Role, TrustState};
 
-use super::records::{REVOKED, prefix_end, put_trusted, token_key, tokens, trusted};
+use super::records::{REVOKED, node, prefix_end, put_trusted, token_key, tokens, trusted};
 use super::{nodes, sealing};
 use crate::apply::batch::ApplyBatch;
 use crate::limits::MAX_PREDECESSORS;
@@ -64,6 +64,19 @@ pub fn restore(
     sealing::restore(batch, plan.fresh.as_ref().map(|(_, key)| *key))
 }
 
+/// Records the newest certificate of a node from a later state, so that those before it are rejected. The
+/// rights of the node stay as they are.
+pub fn keep_renewal(batch: &mut ApplyBatch, later: &CertifiedNode) -> Result<(), StorageFailure> {
+    let Some(old) = node(batch.view(), later.id)? else { return Ok(()) };
+    let CertifiedNode { key, previous_key, replaced, serial, issued, valid_from, expires, .. } =
+        later.clone();
+    // A rotation may have begun later. The chains of its certificates also lead to the earlier root.
+    let issuer = if trusted(batch.view())?.accepts(later.issuer) { later.issuer } else { old.issuer };
+    let new =
+        CertifiedNode { issuer, key, previous_key, replaced, serial, issued, valid_from, expires, ..old };
+    nodes::put(batch, &new)
+}
+
 /// Keeps the clients and workers of the copy and revokes all other nodes.
 fn reject(
     batch: &mut ApplyBatch,
@@ -79,9 +92,7 @@ fn reject(
             // The root of its certificate is no longer trusted.
             nodes::forget(batch, node)?;
         } else {
-            // It may have renewed its certificate since the copy was made.
-            let previous_key = Some(CertifiedNode::ANY_KEY);
-            nodes::put(batch, &CertifiedNode { previous_key, replaced: None, ..node.clone() })?;
+            nodes::put(batch, &CertifiedNode { is_restored: true, ..node.clone() })?;
         }
     }
     for id in gone.iter().filter(|id| !known.iter().any(|node| node.id == **id)) {

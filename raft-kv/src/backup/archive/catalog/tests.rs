@@ -85,7 +85,7 @@ fn files_are_selected_by_revision_and_time() {
     check(RestoreTo::Revision(11), Ok((10, 1)));
     check(RestoreTo::Revision(16), Ok((10, 2)));
     check(RestoreTo::Revision(20), Ok((10, 2)));
-    check(RestoreTo::Revision(21), Err("ends at revision 20, and continues with revision 40"));
+    check(RestoreTo::Revision(21), Err("a gap after revision 20 and continues with revision 40"));
     check(RestoreTo::Revision(40), Ok((40, 0)));
     check(RestoreTo::Revision(41), Err("ends at revision 40; it does not contain revision 41"));
     check(RestoreTo::End, Ok((40, 0)));
@@ -100,6 +100,18 @@ fn files_are_selected_by_revision_and_time() {
     assert_eq!(Catalog::default().files_for(RestoreTo::End).unwrap_err().to_string(), {
         Rejection::invalid("archive", "it contains no full backup").to_string()
     });
+}
+
+#[test]
+fn a_missing_file_is_named_and_told_from_a_gap() {
+    let file = |since, to| entry(since, to, to, None);
+    let (full, removed) = (file(0, 10), file(15, 20));
+    let files = [full, file(10, 15), removed, file(20, 25), file(0, 25), file(0, 40), file(40, 45)];
+    assert_eq!(Catalog::of(files).missing_after(full, position(45)), None);
+    let rest = Catalog::of(files.into_iter().filter(|file| *file != removed));
+    let missing = rest.missing_after(full, position(45)).unwrap();
+    let part = missing.split('*').nth(1).unwrap();
+    assert!(removed.name().contains(&format!("{part}1970")), "{missing}");
 }
 
 /// Whether it is noticed if any file of changes is removed, also one without a revision.

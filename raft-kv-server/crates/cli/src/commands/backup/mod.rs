@@ -23,7 +23,7 @@ use crate::connect::connect;
 use crate::failure::Failure;
 use crate::output::printed_commands::data_dir_option;
 use crate::output::progress::{Measure, Progress};
-use crate::output::text::timestamp;
+use crate::output::text::{closed_fences, timestamp};
 use crate::output::{Output, json};
 use crate::secret::{JOIN_TOKEN, read_backup_key};
 use crate::serve;
@@ -157,6 +157,7 @@ fn restored_text(made: &RestoredCluster, data_dir: &Path) -> String {
         let names = made.expired_feeds.join(", ");
         lines.push(format!("these feeds have expired, because the history is not restored: {names}"));
     }
+    lines.extend(closed_fences(made.closed_fences));
     let unlock = if made.locked { "; it requires the cluster's unlock key" } else { "" };
     lines.push(format!("start it with `raft-kv start{}`{unlock}\n", data_dir_option(data_dir)));
     lines.join("\n")

@@ -1,17 +1,13 @@
 //! The client's methods for the history of keys: changes with their authors, differences, and undo.
 
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use raft_kv_formats::messages::call;
 use raft_kv_store::Command;
 use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
-use raft_kv_types::time::from_millis;
-use raft_kv_types::{
-    DiffPage, DiffRequest, Header, HistoryPage, HistoryRequest, Revision, UndoPreview, UndoRequest,
-};
+use raft_kv_types::{DiffPage, DiffRequest, Header, HistoryPage, HistoryRequest, UndoPreview, UndoRequest};
 
 use super::client::Client;
 

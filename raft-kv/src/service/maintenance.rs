@@ -9,7 +9,7 @@ use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{AlarmRequest, MemberRecord, NodeId, Revision};
 
 use super::context::{RequestOrigin, Service};
-use crate::member::read_limiter::{read_large, read_state};
+use crate::member::read_limiter::read_large;
 
 impl Service {
     /// Raises, clears or lists alarms. Returns the alarms that are raised afterwards.

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::time::to_millis;
 use raft_kv_types::{Attribution, Author, AuthorKind, CertifiedNode, NodeId, Revision, Role};
 
 use crate::command::Command;

@@ -7,7 +7,7 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{FenceRecord, KeyFamily, KeyRange, PutRequest, Revision};
 
-use super::versions::{count, versions};
+use super::versions::{self, versions};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::limits::MAX_FENCES;
@@ -50,14 +50,19 @@ pub fn check_raise(batch: &ApplyBatch, request: &PutRequest) -> Result<(), Apply
 /// Rejects a new key that is a fence or a cursor too many. The store's own fence does not count.
 pub fn check_new_key(batch: &ApplyBatch, key: &[u8]) -> Result<(), ApplyError> {
     let (what, named) = match KeyFamily::of(key) {
-        Some(KeyFamily::Fence) if key != STORE_FENCE => ("fences", KeyRange::prefix("_rk/f/")),
-        Some(KeyFamily::Cursor) => ("queues", KeyRange::prefix("_rk/q/")),
+        Some(KeyFamily::Fence) if key != STORE_FENCE => ("fences", KeyFamily::Fence.keys()),
+        Some(KeyFamily::Cursor) => ("queues", KeyFamily::Cursor.keys()),
         _ => return Ok(()),
     };
-    if count(batch.view(), &named, None)? >= MAX_FENCES as i64 {
+    if versions::count(batch.view(), &named, None)? >= MAX_FENCES as i64 {
         return Err(Rejection::TooManyNames { what: what.into(), max: MAX_FENCES as u64 }.into());
     }
     Ok(())
+}
+
+/// The number of fences that managers have acquired. That of the store's own loops is not among them.
+pub fn count(view: &dyn StateView) -> Result<u64, StorageFailure> {
+    Ok(versions::count(view, &KeyFamily::Fence.keys(), None)? as u64)
 }
 
 /// Closes all fences in `revision`, which no earlier cluster has used and which becomes the current one.

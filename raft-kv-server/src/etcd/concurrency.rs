@@ -4,14 +4,17 @@
 use bytes::Bytes;
 use raft_kv::{Error, KeyRange};
 use tokio::sync::watch;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
 use crate::api::{CallerIdentity, EtcdApi, status};
 
 /// etcd runs locks and elections through a client of its own, and returns the text of an error
-/// without its code.
+/// without its code. Limits that etcd does not have keep their code, so that clients can wait and retry.
 pub(super) fn failed(error: Error) -> Status {
-    Status::unknown(status::status(error).message())
+    let status = status::status(error);
+    let is_own_limit =
+        status.code() == Code::ResourceExhausted && !status.message().starts_with("etcdserver:");
+    if is_own_limit { status } else { Status::unknown(status.message()) }
 }
 
 /// A caller that waits for a lock or an election, for any length of time. Users, roles and the

@@ -31,10 +31,10 @@ impl election_server::Election for EtcdApi {
         let wait = AuthorizedWait::of(self, &request);
         let client = self.client_of(&request)?;
         let CampaignRequest { name, lease, value } = request.into_inner();
-        let election = Election::new(client.clone(), &name);
+        let election = Election::new(client, &name);
         let candidate = election.join(lease, value.clone()).await.map_err(failed)?;
         if candidate.earlier_value.as_ref().is_some_and(|earlier| *earlier != value) {
-            candidate.key.proclaim(&client, value).await.map_err(failed)?.ok_or_else(not_leader)?;
+            candidate.proclaim(value).await.map_err(failed)?.ok_or_else(not_leader)?;
         }
         let first = candidate.wait_until_first();
         wait.run(election.keys(), Some(&candidate.key.key), first).await?.ok_or_else(not_leader)?;

@@ -17,6 +17,7 @@ use super::client::Client;
 use super::local_member::LocalMember;
 use super::watch::Watch;
 use crate::runtime::stages::StageRecorder;
+use crate::service::rate_limits::Counted;
 
 /// TTL of a lease that is granted to a candidate without one. It is not renewed.
 const LEASE_TTL: Duration = Duration::from_secs(60);
@@ -72,14 +73,38 @@ impl Election {
 
     /// Enters the queue with the key of `lease`, unless it exists. With lease 0, a lease of a
     /// minute is granted.
+    ///
+    /// Only this counts for the rates of tenants. What the candidate does afterwards is not limited.
     pub async fn join(&self, lease: LeaseId, value: Bytes) -> Result<Candidate, Error> {
-        let lease = if lease == 0 { self.member.lease_grant(LEASE_TTL).await? } else { lease };
+        let election = self.clone();
+        let join = async move {
+            match lease {
+                0 => election.create_lease_and_key(value).await,
+                lease => election.create_key(lease, value).await,
+            }
+        };
         // A separate task, so that a caller who leaves before the response leaves no key behind.
-        let joined = StageRecorder::spawn(self.clone().create_key(lease, value)).await;
+        let joined = StageRecorder::spawn(join).await;
         joined.unwrap_or(Err(Error::Unknown(Unknown::ShuttingDown)))
     }
 
-    async fn create_key(self, lease: LeaseId, value: Bytes) -> Result<Candidate, Error> {
+    async fn create_lease_and_key(&self, value: Bytes) -> Result<Candidate, Error> {
+        let lease = self.member.lease_grant(LEASE_TTL).await?;
+        let joined = self.already_counted(Counted::ForCaller).create_key(lease, value).await;
+        if joined.is_err() {
+            // The lease counts for the caller's limit, and has the key if the outcome is unknown. If this
+            // fails, it expires.
+            let send = |member: LocalMember, lease| async move { member.lease_revoke(lease).await };
+            let _ = self.with_current_auth(lease, send).await;
+        }
+        joined
+    }
+
+    fn already_counted(&self, counted: Counted) -> Self {
+        Self { member: self.member.clone().already_counted(counted), keys: self.keys.clone() }
+    }
+
+    async fn create_key(&self, lease: LeaseId, value: Bytes) -> Result<Candidate, Error> {
         let key = Bytes::from([&self.keys.key[..], format!("{lease:x}").as_bytes()].concat());
         let put = PutRequest { key: key.clone(), value, lease, ..PutRequest::default() };
         let mut key = CandidateKey { key, created: 0, lease };
@@ -94,7 +119,8 @@ impl Election {
             _ => None,
         };
         key.created = earlier.as_ref().map_or(header.revision, |kv| kv.create_revision);
-        Ok(Candidate { election: self, key, header, earlier_value: earlier.map(|kv| kv.value), kept: false })
+        let election = self.already_counted(Counted::ForAll);
+        Ok(Candidate { election, key, header, earlier_value: earlier.map(|kv| kv.value), kept: false })
     }
 
     /// The key of the leader, if there is one.
@@ -108,8 +134,9 @@ impl Election {
     where
         F: Future<Output = ()>,
     {
+        let counted = self.already_counted(Counted::ForAll);
+        let (mut header, mut leader) = self.leader().await?;
         loop {
-            let (header, leader) = self.leader().await?;
             let has_leader = leader.is_some();
             // Without a leader, any new key ends the watch, and the leader is looked up again.
             let range = leader.as_ref().map_or_else(|| self.keys.clone(), |kv| KeyRange::key(kv.key.clone()));
@@ -132,6 +159,7 @@ impl Election {
                     }
                 }
             }
+            (header, leader) = counted.leader().await?;
         }
     }
 
@@ -199,6 +227,11 @@ impl CandidateKey {
 }
 
 impl Candidate {
+    /// Like [`CandidateKey::proclaim`], as a part of joining.
+    pub async fn proclaim(&self, value: Bytes) -> Result<Option<Header>, Error> {
+        self.key.proclaim(&self.election.member, value).await
+    }
+
     /// Waits until no older candidate is left. Returns `None` if its own key is gone then, because
     /// its lease has ended.
     pub async fn wait_until_first(&self) -> Result<Option<Header>, Error> {

@@ -25,6 +25,7 @@ use crate::member::background_tasks::BackgroundTasks;
 use crate::member::metrics::MemberMetrics;
 use crate::service::context::RequestOrigin;
 use crate::service::node::Node;
+use crate::service::rate_limits::Counted;
 use crate::service::snapshot::Snapshot;
 use crate::service::watch_set::WatchSet;
 
@@ -113,6 +114,12 @@ impl LocalMember {
     #[must_use]
     pub fn with_reason(mut self, reason: impl Into<String>) -> Self {
         self.client = self.client.with_reason(reason);
+        self
+    }
+
+    /// The same member for the later requests of a call.
+    pub(super) fn already_counted(mut self, counted: Counted) -> Self {
+        self.client.origin.counted = counted;
         self
     }
 

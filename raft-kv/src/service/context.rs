@@ -15,7 +15,7 @@ use raft_kv_types::log_limit::LogLimit;
 use raft_kv_types::{Annotation, CaResponse, Caller, Header, NodeId};
 
 use super::login_limiter::LoginLimiter;
-use super::rate_limits::TenantRates;
+use super::rate_limits::{Counted, TenantRates};
 use crate::backup::state_copy::StateCopies;
 use crate::ca::issue::Ca;
 use crate::limits::MAX_AUTH_NAME_BYTES;
@@ -104,6 +104,8 @@ pub(crate) struct RequestOrigin {
     pub(crate) common_name: Option<Arc<str>>,
     /// More details about the author of its changes.
     pub(crate) annotation: Option<Arc<Annotation>>,
+    /// The tenants whose rates do not apply.
+    pub(crate) counted: Counted,
 }
 
 impl RequestOrigin {
@@ -112,7 +114,7 @@ impl RequestOrigin {
         let node = certificate.map(|certificate| certificate.identity().node);
         let common_name = certificate.and_then(ClientCertificate::common_name).cloned();
         let from = certificate.and_then(ClientCertificate::remote_addr);
-        Self { caller, node, from, common_name, annotation: None }
+        Self { caller, node, from, common_name, ..Self::default() }
     }
 
     /// What the log has to say about the author besides its node and user, if anything.

@@ -22,7 +22,7 @@ pub(crate) mod maintenance;
 pub(crate) mod node;
 pub(crate) mod quota;
 pub(crate) mod ranges;
-mod rate_limits;
+pub(crate) mod rate_limits;
 pub(crate) mod renewals;
 pub(crate) mod reserved_keys;
 mod retention;

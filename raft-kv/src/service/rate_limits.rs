@@ -3,7 +3,7 @@
 //! A request counts only once it is authorized, so nobody can use up the rate of a prefix without a
 //! permission for it. A tenant that was idle can send the requests of one second at once.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -17,6 +17,17 @@ use crate::limits::MAX_TENANTS;
 
 /// The time whose requests a tenant may send at once.
 pub(super) const BURST: Duration = Duration::from_secs(1);
+
+/// The tenants for which a call of several requests has been counted. Their rates must not reject its later
+/// requests: the call would stay half done, and at a low rate it could never succeed.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(crate) enum Counted {
+    #[default]
+    ForNobody,
+    /// For its user and certificate, but not for the prefix of its keys.
+    ForCaller,
+    ForAll,
+}
 
 /// The state of all rates at this member.
 pub(crate) struct TenantRates {
@@ -35,7 +46,7 @@ impl Default for TenantRates {
 /// The rates that a request is within: their tenants, and the time that it uses of each.
 #[derive(Default)]
 #[must_use = "the request does not count until it is charged"]
-pub(crate) struct Admission(Vec<((TenantId, KeyAccess), Duration)>);
+pub(crate) struct Admission(BTreeMap<(TenantId, KeyAccess), Duration>);
 
 impl Admission {
     /// Whether no rate applies to the request.
@@ -55,13 +66,13 @@ impl TenantRates {
     ) -> Result<(), NotDone> {
         let limit = if rate == KeyAccess::Read { record.limits.reads } else { record.limits.writes };
         let key = (record.id, rate);
-        let Some(limit) = limit.filter(|_| admission.0.iter().all(|(known, _)| *known != key)) else {
+        let Some(limit) = limit.filter(|_| !admission.0.contains_key(&key)) else {
             return Ok(());
         };
         let cost = BURST / u32::try_from(limit).unwrap_or(u32::MAX);
         let wait = self.used.wait(&key, cost, now);
         if wait.is_zero() {
-            admission.0.push((key, cost));
+            admission.0.insert(key, cost);
             return Ok(());
         }
         let retry_after = Duration::from_millis(wait.as_nanos().div_ceil(1_000_000) as u64);

@@ -3,15 +3,14 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use raft_kv_formats::messages::{Response, ServiceResult};
-use raft_kv_store::auth::{AccessRequest, still_authorized};
+use raft_kv_store::auth::{AccessRequest, is_administrator, still_authorized};
 use raft_kv_store::{Command, Tenants, read};
 use raft_kv_types::error::Error;
-use raft_kv_types::{Caller, KeyAccess, TenantChange};
+use raft_kv_types::{Caller, KeyAccess, KeyRange, PointChange, TenantChange};
 
 use super::context::{RequestOrigin, Service};
-use super::rate_limits::Admission;
+use super::rate_limits::{Admission, Counted};
 use crate::limits::MAX_CONNECTIONS;
 
 impl Service {
@@ -50,24 +49,40 @@ impl Service {
         slack: Duration,
     ) -> Result<(), Error> {
         let tenants = self.member.runtime.tenants();
-        if tenants.all.is_empty() || (origin.node.is_none() && origin.caller == Caller::Internal) {
+        let is_own = origin.node.is_none() && origin.caller == Caller::Internal;
+        if tenants.all.is_empty() || is_own || origin.counted == Counted::ForAll {
+            return Ok(());
+        }
+        // A tenant that uses up its rate must not keep an administrator from reverting its changes.
+        if let AccessRequest::Command(Command::Undo(_) | Command::Point(PointChange::Rollback { .. })) =
+            request
+            && self.member.read(|view| is_administrator(view, &origin.caller))?
+        {
             return Ok(());
         }
         let user = if let Caller::User { name, .. } = &origin.caller { Some(name.as_str()) } else { None };
-        let callers = tenants.of_caller(user, self.certificate_name(origin, &tenants)?.as_deref());
+        let callers = match origin.counted {
+            Counted::ForNobody => {
+                tenants.of_caller(user, self.certificate_name(origin, &tenants)?.as_deref())
+            }
+            Counted::ForCaller | Counted::ForAll => [None, None],
+        };
         let (now, mut admission, mut result) = (Instant::now(), Admission::default(), Ok(()));
-        let mut visit = |access, key: &Bytes| {
-            for tenant in callers.into_iter().chain([tenants.of_key(key)]).flatten() {
+        let mut visit = |access, range: &KeyRange| {
+            // Each page of a list names all later keys, so a read counts only for the prefix where it begins.
+            let later = if access == KeyAccess::Write { tenants.beginning_in(range) } else { &[] };
+            let first = tenants.of_key(range.tenant_key());
+            for tenant in callers.into_iter().chain([first]).flatten().chain(later) {
                 if result.is_ok() {
                     result = self.rates.admit(&mut admission, tenant, access, now + slack);
                 }
             }
         };
         match request {
-            AccessRequest::Range(range) => visit(KeyAccess::Read, range.tenant_key()),
-            AccessRequest::ReadTxn(txn) => txn.for_each_key(&mut visit),
-            AccessRequest::Command(Command::LeaseGrant { .. }) => visit(KeyAccess::Write, &Bytes::new()),
-            AccessRequest::Command(command) => command.for_each_key(&mut visit),
+            AccessRequest::Range(range) => visit(KeyAccess::Read, range),
+            AccessRequest::ReadTxn(txn) => txn.for_each_range(&mut visit),
+            AccessRequest::Command(Command::LeaseGrant { .. }) => visit(KeyAccess::Write, &KeyRange::key("")),
+            AccessRequest::Command(command) => command.for_each_range(&mut visit),
             _ => {}
         }
         if result.is_ok() && admission.is_empty() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::support::{cluster, new_client, retried};
 use crate::{
     DeleteRequest, Error, IssuedFor, KeyRange, NewPoint, NotDone, RangeRequest, Rejection, Tenant,
-    TenantLimits, Txn, TxnOp,
+    TenantLimits, Txn, TxnOp, UndoRequest,
 };
 
 /// Repeats a request until it exceeds the rate of `expected`. Returns the time to wait.
@@ -47,7 +47,7 @@ async fn a_tenant_above_its_rate_waits_and_others_do_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn empty_ranges_and_rollbacks_count_only_for_the_caller() {
+async fn a_write_counts_for_the_prefixes_that_it_can_change() {
     let dir = tempfile::tempdir().unwrap();
     let node = cluster(dir.path(), &["one"]).await.remove(0);
     let app = new_client(&node, "app", IssuedFor::Anyone).await;
@@ -64,8 +64,25 @@ async fn empty_ranges_and_rollbacks_count_only_for_the_caller() {
         other.txn(Txn::new().then([TxnOp::Range(range()), TxnOp::Delete(delete())])).await.unwrap();
     }
     exhaust(&certificate, async || app.range(range()).await).await;
+    let revision = own.put("a/k", "v").await.unwrap();
     own.point_create("point", NewPoint::default()).await.unwrap();
     exhaust(&certificate, async || app.rollback("point", None).await).await;
+    let prefix = Tenant::Prefix("a/".into());
+    exhaust(&prefix, async || other.rollback("point", Some("a".into())).await).await;
+    exhaust(&prefix, async || other.delete_with(DeleteRequest::new(KeyRange::span("0", "b"))).await).await;
+    // It counts even if there is nothing left to undo.
+    let undo = async || match other.undo(UndoRequest::new(revision)).await {
+        Err(Error::Rejected(_)) => Ok(()),
+        result => result.map(drop),
+    };
+    exhaust(&prefix, undo).await;
+    let administrator = new_client(&node, "admin", IssuedFor::Administrator).await;
+    for _ in 0..3 {
+        administrator.rollback("point", None).await.unwrap();
+        for beside in [KeyRange::span("0", "a/"), KeyRange::span("a0", "z")] {
+            other.delete_with(DeleteRequest::new(beside)).await.unwrap();
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

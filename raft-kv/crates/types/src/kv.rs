@@ -155,7 +155,7 @@ impl KeyRange {
         key >= self.key.as_ref() && (self.end.as_ref() == b"\0" || key < self.end.as_ref())
     }
 
-    /// The key whose tenant a request for this range counts for. An empty range needs no permission, so it gets
+    /// The first key, to find the tenant in which this range begins. An empty range needs no permission, so it gets
     /// the empty key, which has no tenant.
     pub fn tenant_key(&self) -> &Bytes {
         static NONE: Bytes = Bytes::new();
@@ -425,15 +425,15 @@ pub struct Txn {
 wire_struct!(Txn { compares, success, failure });
 
 impl Txn {
-    /// Visits the [key](KeyRange::tenant_key) of each condition and operation, in all branches.
-    pub fn for_each_key(&self, visit: &mut dyn FnMut(KeyAccess, &Bytes)) {
-        self.compares.iter().for_each(|compare| visit(KeyAccess::Read, compare.range.tenant_key()));
+    /// Visits the keys of each condition and operation, in all branches.
+    pub fn for_each_range(&self, visit: &mut dyn FnMut(KeyAccess, &KeyRange)) {
+        self.compares.iter().for_each(|compare| visit(KeyAccess::Read, &compare.range));
         for op in self.success.iter().chain(&self.failure) {
             match op {
-                TxnOp::Range(request) => visit(KeyAccess::Read, request.range.tenant_key()),
-                TxnOp::Put(request) => visit(KeyAccess::Write, &request.key),
-                TxnOp::Delete(request) => visit(KeyAccess::Write, request.range.tenant_key()),
-                TxnOp::Txn(nested) => nested.for_each_key(visit),
+                TxnOp::Range(request) => visit(KeyAccess::Read, &request.range),
+                TxnOp::Put(request) => visit(KeyAccess::Write, &KeyRange::key(request.key.clone())),
+                TxnOp::Delete(request) => visit(KeyAccess::Write, &request.range),
+                TxnOp::Txn(nested) => nested.for_each_range(visit),
             }
         }
     }

@@ -133,7 +133,7 @@ impl Authorizer {
         matches!(self.access, Access::Unchecked | Access::Root)
     }
 
-    /// Whether the caller may see a feed and move its position.
+    /// Whether the caller may see a feed. To read it or move its position, it must also be able to read its keys.
     pub fn owns(&self, feed: &Feed) -> bool {
         match &self.access {
             Access::Unchecked | Access::Root | Access::Disabled => true,
@@ -257,8 +257,11 @@ impl UserAccess<'_> {
                 self.read.cover(range) && (self.write.cover(range) || mutation!(UndoByReader))
             }
             Command::Feed(FeedChange::Acknowledge { name, .. }) => {
-                let is_own = |feed: &Feed| feed.name == *name && self.authorizer.owns(feed);
-                feed_list::feeds(self.view)?.iter().any(is_own) || mutation!(AcknowledgeAnyFeed)
+                let may_read = |feed: Feed| {
+                    self.authorizer.owns(&feed) && self.read.cover(&KeyRange::prefix(feed.prefix))
+                };
+                let feed = feed_list::feeds(self.view)?.into_iter().find(|feed| feed.name == *name);
+                feed.is_some_and(may_read) || mutation!(AcknowledgeAnyFeed)
             }
             Command::LeaseRevoke { id } => self.leased(*id, self.write)?,
             Command::LeaseGrant { .. } | Command::Noop => true,

@@ -27,6 +27,12 @@ pub fn still_authorized(view: &dyn StateView, caller: &Caller, operation: &Acces
     authorize(view, &refreshed(view, caller)?, operation)
 }
 
+/// Whether the caller is a member, an administrator or root, according to the current users and roles.
+pub fn is_administrator(view: &dyn StateView, caller: &Caller) -> Result<bool, StorageFailure> {
+    let authorizer = split_rejection(Authorizer::of(view, &refreshed(view, caller)?))?;
+    Ok(authorizer.is_ok_and(|authorizer| authorizer.is_administrator()))
+}
+
 /// The caller with the current revision of users and roles. The revision stays the old one, and so
 /// is rejected, if another user has the name since then.
 pub fn refreshed(view: &dyn StateView, caller: &Caller) -> Result<Caller, StorageFailure> {

@@ -9,12 +9,11 @@ pub mod validate;
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use raft_kv_types::{
     AlarmRequest, AuthChange, ClusterVersion, DeleteRequest, DeleteResponse, Feed, FeedChange, KeyAccess,
-    Labels, LeaseId, Member, MemberRecord, MemberRun, NodeId, PointChange, PointChangeResponse, PutRequest,
-    PutResponse, Retention, Revision, TenantChange, Term, TrustChange, Txn, TxnResponse, UndoRequest,
-    wire_enum,
+    KeyRange, Labels, LeaseId, Member, MemberRecord, MemberRun, NodeId, PointChange, PointChangeResponse,
+    PutRequest, PutResponse, Retention, Revision, TenantChange, Term, TrustChange, Txn, TxnResponse,
+    UndoRequest, point_range, wire_enum,
 };
 
 /// A command that changes the state machine. It has the same result on every member. The tags are
@@ -200,16 +199,16 @@ impl Command {
         }
     }
 
-    /// Visits the first key of each range that the command names; the empty key if the range is empty.
-    pub fn for_each_key(&self, visit: &mut dyn FnMut(KeyAccess, &Bytes)) {
+    /// Visits the keys that the command can read or change, except those of a lease.
+    pub fn for_each_range(&self, visit: &mut dyn FnMut(KeyAccess, &KeyRange)) {
         match self {
-            Self::Put(request) => visit(KeyAccess::Write, &request.key),
+            Self::Put(request) => visit(KeyAccess::Write, &KeyRange::key(request.key.clone())),
             Self::Delete(DeleteRequest { range, .. }) | Self::Undo(UndoRequest { range, .. }) => {
-                visit(KeyAccess::Write, range.tenant_key())
+                visit(KeyAccess::Write, range)
             }
-            Self::Txn(request) => request.for_each_key(visit),
+            Self::Txn(request) => request.for_each_range(visit),
             Self::Point(PointChange::Rollback { prefix, .. }) => {
-                visit(KeyAccess::Write, &prefix.clone().unwrap_or_default())
+                visit(KeyAccess::Write, &point_range(prefix.as_ref()))
             }
             _ => {}
         }

@@ -3,9 +3,12 @@
 //! If a rollback point has the earlier revision, only the keys that changed since are compared.
 //! Otherwise the records of the revisions in between are searched.
 
+use std::time::SystemTime;
+
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::time::to_millis;
 use raft_kv_types::{DiffCounts, DiffPage, DiffRequest, KeptKey, KeyChange, Moment, Revision, wire_struct};
 
 use super::authors::AuthorReader;
@@ -17,7 +20,13 @@ use super::points::{ChangedSince, KeptChange, differing, kept_changes, known, pi
 use crate::apply::error::ApplyError;
 use crate::kv::range::check_revision;
 use crate::kv::versions::{last_change, version_at};
-use crate::tables::StateView;
+use crate::tables::format::{load, meta};
+use crate::tables::{StateView, Table};
+
+/// Whether the whole history was discarded after `time`.
+fn is_discarded(view: &dyn StateView, time: SystemTime) -> Result<bool, StorageFailure> {
+    Ok(load::<i64>(view, Table::Meta, meta::DISCARDED)?.is_some_and(|discarded| discarded > to_millis(time)))
+}
 
 fn resolve(view: &dyn StateView, revisions: Revisions, moment: &Moment) -> Result<Revision, ApplyError> {
     match moment {
@@ -25,7 +34,7 @@ fn resolve(view: &dyn StateView, revisions: Revisions, moment: &Moment) -> Resul
         Moment::Revision(revision) if *revision > 0 => Ok(*revision),
         Moment::Revision(_) => Err(Rejection::invalid("revision", "it must be 1 or higher").into()),
         Moment::Point(name) => Ok(known(view, name)?.revision),
-        Moment::Time { at } if is_after(view, revisions.compacted, *at)? => {
+        Moment::Time { at } if is_discarded(view, *at)? || is_after(view, revisions.compacted, *at)? => {
             let why = format!(
                 "the state at that time was compacted; use a later time, revision {}, or a rollback point",
                 revisions.compacted

@@ -93,6 +93,16 @@ pub fn change(batch: &mut ApplyBatch, change: &FeedChange) -> Result<CommandResp
     Ok(response)
 }
 
+/// Leaves the feeds of a deleted user to administrators, so that a new user with its name does not get them.
+pub fn forget_user(batch: &mut ApplyBatch, name: &str) -> Result<(), StorageFailure> {
+    let mut all = feeds(batch.view())?;
+    if all.iter().any(|feed| feed.user == name) {
+        all.iter_mut().filter(|feed| feed.user == name).for_each(|feed| feed.user.clear());
+        batch.overlay.put(Table::Meta, meta::FEEDS, &all);
+    }
+    Ok(())
+}
+
 /// Lets all feeds expire after a restore or a recovery has compacted the whole history. Their consumers may
 /// have seen changes that are now lost, however little the revision was raised.
 pub fn expire_all(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {

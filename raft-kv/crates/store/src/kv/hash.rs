@@ -53,7 +53,7 @@ pub fn hash(view: &dyn StateView) -> Result<u64, StorageFailure> {
     for key in [meta::USED, meta::QUOTA] {
         rest.add(&view.get(Table::Meta, key)?.unwrap_or_default());
     }
-    for key in [meta::FEEDS, meta::RETENTION, meta::REVISION_AGES] {
+    for key in [meta::DISCARDED, meta::FEEDS, meta::RETENTION, meta::REVISION_AGES] {
         if let Some(record) = view.get(Table::Meta, key)? {
             rest.add(&record);
         }

@@ -10,6 +10,7 @@
 //! other data.
 
 use raft_kv_types::error::StorageFailure;
+use raft_kv_types::time::to_millis;
 use raft_kv_types::{CertifiedNode, ConfState, MemberRecord, Placements, Revision, SnapshotMeta, Term};
 
 use super::{changes, runs};
@@ -28,7 +29,7 @@ use crate::{ApplyOutput, StateMachine, members, mutation, read, trust};
 pub struct NewEpoch {
     /// The only member, with an ID that was never used before.
     pub member: MemberRecord,
-    /// The certificate record of the member.
+    /// The certificate record of the member. The history begins at the time when it was issued.
     pub node: CertifiedNode,
     /// The term of the last entry before the new epoch. Higher than every term of the previous
     /// epoch.
@@ -111,7 +112,6 @@ fn start_epoch(batch: &mut ApplyBatch, new: &NewEpoch) -> Result<(), StorageFail
         fences::close_all(batch, new.revision)?;
         batch.revision = new.revision;
     }
-    batch.compacted = batch.revision;
-    batch.overlay.put(Table::Meta, bytes::Bytes::from_static(meta::COMPACTED), &batch.compacted);
+    crate::history::raise_revision::discard_history(batch, to_millis(new.node.issued));
     crate::history::feeds::expire_all(batch)
 }

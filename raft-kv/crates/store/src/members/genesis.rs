@@ -32,7 +32,7 @@ pub struct RestoreOptions {
     pub cluster: ClusterId,
     /// The only member.
     pub member: MemberRecord,
-    /// The certificate record of that member.
+    /// The certificate record of that member. The history begins at the time when it was issued.
     pub node: CertifiedNode,
     /// The new key that signs users' tokens. Tokens of the original cluster become invalid.
     pub token_key: SealedSecret,

@@ -9,6 +9,7 @@
 use std::collections::BTreeSet;
 
 use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::time::to_millis;
 use raft_kv_types::{ClusterId, ConfState, NodeId, Placements, Revision, SnapshotMeta};
 
 use super::genesis::RestoreOptions;
@@ -72,7 +73,7 @@ impl<S: StateStore> StateMachine<S> {
                 replace_cluster(&mut batch, plan)?;
                 if !mutation!(RestoreKeepsRevision) {
                     fences::close_all(&mut batch, before + plan.raise)?;
-                    raise_revision::raise(&mut batch, before + plan.raise)?;
+                    raise_revision::raise(&mut batch, before + plan.raise, to_millis(plan.node.issued))?;
                     crate::history::feeds::expire_all(&mut batch)?;
                 }
                 let SnapshotMeta { index, term, .. } = machine.applied();

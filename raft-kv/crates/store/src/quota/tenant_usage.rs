@@ -10,7 +10,7 @@ use std::collections::btree_map::Entry;
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{Tenant, TenantLimits, TenantStatus, TenantUsage, wire_struct};
+use raft_kv_types::{KeyRange, Tenant, TenantLimits, TenantStatus, TenantUsage, wire_struct};
 
 use crate::apply::overlay::Overlay;
 use crate::mutation;
@@ -69,6 +69,15 @@ impl Tenants {
     /// The tenant whose prefix this key has.
     pub fn of_key(&self, key: &[u8]) -> Option<&(Tenant, TenantRecord)> {
         self.position_of_key(key).map(|at| &self.all[at])
+    }
+
+    /// The prefixes that begin in a range, after its first key.
+    pub fn beginning_in(&self, range: &KeyRange) -> &[(Tenant, TenantRecord)] {
+        let count = |all: &[(Tenant, TenantRecord)], is_counted: &dyn Fn(&Bytes) -> bool| {
+            all.partition_point(|(tenant, _)| matches!(tenant, Tenant::Prefix(prefix) if is_counted(prefix)))
+        };
+        let later = &self.all[count(&self.all, &|prefix| *prefix <= range.key)..];
+        &later[..count(later, &|prefix| range.contains(prefix))]
     }
 
     /// Whether any tenant is a certificate.

@@ -267,9 +267,9 @@ pub fn is_near_limit(
         }
     }
     let (mut limited, mut keys) = (Vec::new(), 0);
-    command.for_each_key(&mut |_, key| {
+    command.for_each_range(&mut |_, range| {
         keys += 1;
-        let record = tenants.of_key(key).map(|(_, record)| record);
+        let record = tenants.of_key(range.tenant_key()).map(|(_, record)| record);
         limited.extend(
             record.filter(|it| it.limits.bytes.or(it.limits.keys).is_some() && !limited.contains(it)),
         );

@@ -47,6 +47,9 @@ meta_keys! {
     REVISION: History = b"revision";
     /// The oldest readable revision, or -1 before the first compaction.
     COMPACTED: History = b"compacted";
+    /// When a restore, a recovery or a raised revision last discarded the whole history, in milliseconds since
+    /// 1970; absent if none did.
+    DISCARDED: History = b"discarded";
     /// How far this member has physically removed compacted versions. Differs between members.
     COLLECTED: History = b"collected";
     /// The cluster's ID.

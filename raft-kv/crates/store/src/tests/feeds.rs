@@ -130,15 +130,18 @@ fn reader_of_a_replaced_feed_is_rejected() -> bool {
     matches!(bench.ask(acknowledge("f", 1, 2)), Err(Rejection::ObjectNotFound { .. }))
 }
 
-/// Whether a user can only acknowledge, and only its own feed.
+/// Whether a user can only acknowledge, and only its own feed whose keys it may read.
 fn feeds_of_others_are_protected() -> bool {
     let mut bench = with_user();
-    for feed in [Feed::new("own").user("u"), Feed::new("other").user("v"), Feed::new("nobody")] {
-        bench.ask(create(feed)).unwrap();
+    bench.auth_ok([role_grant("r", PermissionKind::Read, KeyRange::prefix("p/"))]);
+    for (name, user, prefix) in
+        [("own", "u", "p/"), ("wide", "u", "p"), ("other", "v", "p/"), ("nobody", "", "p/")]
+    {
+        bench.ask(create(Feed::new(name).user(user).prefix(prefix))).unwrap();
     }
     let mut ask = |command| bench.ask(by(&bench, "u", command));
     assert_eq!(ask(acknowledge("own", 0, 1)), Ok(CommandResponse::Done));
-    let others = ["other", "nobody", "missing"].map(|name| acknowledge(name, 0, 1));
+    let others = ["wide", "other", "nobody", "missing"].map(|name| acknowledge(name, 0, 1));
     let mut denied = others.into_iter().chain([create(Feed::new("new")), remove("own")]);
     denied.all(|command| ask(command) == Err(Rejection::Auth(AuthRejection::Denied)))
 }
@@ -147,6 +150,17 @@ fn feeds_of_others_are_protected() -> bool {
 fn only_its_reader_moves_a_feed() {
     assert!(reader_of_a_replaced_feed_is_rejected());
     assert!(feeds_of_others_are_protected());
+}
+
+#[test]
+fn a_new_user_does_not_get_the_feeds_of_a_deleted_one() {
+    let mut bench = with_user();
+    for user in ["root", "u"] {
+        bench.ask(create(Feed::new(user).user(user))).unwrap();
+    }
+    bench.auth_ok([AuthChange::UserDelete { name: "u".into() }, user_add("u")]);
+    let users: Vec<_> = bench.view(read::feeds).unwrap().into_iter().map(|feed| feed.user).collect();
+    assert_eq!(users, ["root", ""]);
 }
 
 #[test]

@@ -191,6 +191,31 @@ fn an_undo_needs_permission_for_its_range() {
 }
 
 #[test]
+fn a_time_before_a_restore_or_recovery_is_rejected() {
+    let now = from_millis(4_000_000_000_000);
+    let restore = |bench: &mut Bench| {
+        let mut plan = super::restore::plan(false);
+        plan.node.issued = now;
+        StateMachine::restore(bench.machine.store(), &plan).unwrap().unwrap();
+        bench.machine = StateMachine::open(bench.machine.store().clone()).unwrap().unwrap();
+    };
+    let recover = |bench: &mut Bench| {
+        let mut epoch = super::epoch::new_epoch(bench, bench.machine.revision());
+        epoch.node.issued = now;
+        bench.machine.begin_epoch(&epoch).unwrap();
+    };
+    for discard in [&restore as &dyn Fn(&mut Bench), &recover] {
+        let mut bench = Bench::new();
+        bench.put("k", "v").unwrap();
+        discard(&mut bench);
+        let since = |at| diff(&bench, DiffRequest::new(Moment::Time { at }, Moment::Now));
+        assert_eq!(since(now), Ok(Vec::new()));
+        let rejection = since(from_millis(to_millis(now) - 1)).unwrap_err();
+        assert!(rejection.to_string().contains("was compacted"), "{rejection}");
+    }
+}
+
+#[test]
 fn a_new_lease_is_a_change_also_after_the_old_one_has_ended() {
     let mut bench = Bench::new();
     let grants = [1, 2].map(|id| Command::LeaseGrant { id, ttl: 10 });

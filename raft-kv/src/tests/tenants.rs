@@ -69,7 +69,7 @@ async fn a_write_counts_for_the_prefixes_that_it_can_change() {
     exhaust(&certificate, async || app.rollback("point", None).await).await;
     let prefix = Tenant::Prefix("a/".into());
     exhaust(&prefix, async || other.rollback("point", Some("a".into())).await).await;
-    exhaust(&prefix, async || other.delete_with(DeleteRequest::new(KeyRange::span("0", "b"))).await).await;
+    exhaust(&prefix, async || other.delete_with(DeleteRequest::new(KeyRange::span("a", "b"))).await).await;
     // It counts even if there is nothing left to undo.
     let undo = async || match other.undo(UndoRequest::new(revision)).await {
         Err(Error::Rejected(_)) => Ok(()),
@@ -79,7 +79,7 @@ async fn a_write_counts_for_the_prefixes_that_it_can_change() {
     let administrator = new_client(&node, "admin", IssuedFor::Administrator).await;
     for _ in 0..3 {
         administrator.rollback("point", None).await.unwrap();
-        for beside in [KeyRange::span("0", "a/"), KeyRange::span("a0", "z")] {
+        for beside in [KeyRange::span("a", "a/"), KeyRange::span("a0", "z")] {
             other.delete_with(DeleteRequest::new(beside)).await.unwrap();
         }
     }

@@ -155,8 +155,8 @@ impl KeyRange {
         key >= self.key.as_ref() && (self.end.as_ref() == b"\0" || key < self.end.as_ref())
     }
 
-    /// The first key, to find the tenant in which this range begins. An empty range needs no permission, so it gets
-    /// the empty key, which has no tenant.
+    /// The first key, to find the tenant in which this range begins. An empty range needs no permission, so
+    /// it gets the empty key, which has no tenant.
     pub fn tenant_key(&self) -> &Bytes {
         static NONE: Bytes = Bytes::new();
         if self.contains(&self.key) { &self.key } else { &NONE }

@@ -154,7 +154,7 @@ async fn a_limit_rejects_the_whole_call_or_nothing() {
         own.limit_set(Tenant::Prefix(prefix.into()), limits).await.unwrap();
     }
     assert_eq!(rejection(lock("full", 0).await).0, Code::ResourceExhausted);
-    assert_eq!(own.leases().await.unwrap().1, []);
+    assert!(own.leases().await.unwrap().1.is_empty());
 
     // Each of these calls needs more requests than the rates allow.
     own.lease_grant_with(1, Duration::from_secs(600)).await.unwrap();

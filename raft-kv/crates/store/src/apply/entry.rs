@@ -225,7 +225,8 @@ fn execute(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse,
         Command::RecordRun { id, run } => runs::record(batch, *id, *run),
         Command::RaiseRevision { to } => {
             batch.may_change_points = true;
-            raise_revision::raise(batch, *to, batch.authors.time().unwrap_or_default())
+            let now = batch.authors.time().unwrap_or_default();
+            raise_revision::raise(batch, *to, now)
         }
         Command::Point(change) => {
             batch.may_change_points = true;

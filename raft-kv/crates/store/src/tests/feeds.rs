@@ -6,6 +6,7 @@ use proptest::prelude::*;
 use raft_kv_types::error::AuthRejection;
 
 use super::key_history::{by, with_user};
+use super::users::{role_grant, user_add};
 use super::*;
 use crate::limits::MAX_FEEDS;
 

@@ -33,6 +33,8 @@ raft_kv_types::mutations! {
     ArchiveForgetsChain,
     /// An archive whose last files were removed counts as complete.
     IgnoreShortenedArchive,
+    /// An archiver continues files that no full backup leads to.
+    ArchiverContinuesBrokenChain,
     /// A restore to a time after the end of the backups gets their last state.
     RestoreBeyondEnd,
     /// A member keeps a certificate that is not valid yet.

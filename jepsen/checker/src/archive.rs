@@ -1,9 +1,10 @@
 //! Checks what a cluster holds besides its keys, which [`backup`](super::backup) compares:
 //!
-//! - A root, node, token or user that was revoked never returns to the original cluster.
+//! - A root, node, token, user or role that was revoked never returns to the original cluster.
 //! - A cluster that is restored from an archive has the revision and the records of that time.
-//! - What was revoked later is named, and stays revoked unless the operator has asked otherwise.
-//! - Managers keep their certificates, but have to acquire their fence again.
+//! - What was revoked later is named, and stays revoked. Only a replaced root may force the operator to
+//!   undo it, and at least one restore to an earlier time must have kept it.
+//! - Users keep their passwords. Managers keep their certificates, but have to acquire their fence again.
 
 use std::collections::BTreeSet;
 
@@ -22,22 +23,29 @@ pub fn check(history: &History) -> Verdict {
         revoked.extend(before.into_keys().filter(|name| !now.contains_key(name)));
         before = now;
     }
-    let (mut restores, mut later) = (0, 0);
+    let (mut restores, mut kept) = (0, 0);
     for event in history.done(Function::Restore) {
         let Ok(RestoreDetail { archive: Some(archive), .. }) = event.detail() else { continue };
-        (restores, later) = (restores + 1, later + archive.named.len());
+        restores += 1;
+        if archive.restored.is_some() && !archive.is_undone {
+            kept += revoked_later(&archive).count();
+        }
         violations.extend(differences(event, &archive).iter().map(|why| format!("{}: {why}", event.name())));
     }
-    if revoked.is_empty() || later == 0 {
-        violations.push("nothing was revoked after the time of a restore, which proves nothing".to_owned());
+    if revoked.is_empty() || kept == 0 {
+        violations
+            .push("no restore that was compared had to keep a revocation, which proves nothing".to_owned());
     }
-    let checked =
-        format!("{} revocations; {restores} restores, which named {later} later ones", revoked.len());
+    let checked = format!("{} revocations; {restores} restores, which had to keep {kept}", revoked.len());
     Verdict {
         property: "an archive restores the whole cluster, and nothing revoked returns",
         checked,
         violations,
     }
+}
+
+fn revoked_later(archive: &ArchiveDetail) -> impl Iterator<Item = &String> {
+    archive.then.keys().filter(|name| !archive.last.contains_key(*name))
 }
 
 fn differences(event: &Event, archive: &ArchiveDetail) -> Vec<String> {
@@ -51,7 +59,11 @@ fn differences(event: &Event, archive: &ArchiveDetail) -> Vec<String> {
         Some((_, false)) => found.push("a manager can't acquire its fence again".to_owned()),
         _ => {}
     }
+    found.extend(archive.locked_out.iter().map(|name| format!("the password of user {name} is rejected")));
     let Some(restored) = &archive.restored else { return found };
+    if *is_undone && !revoked_later(archive).any(|name| name.starts_with("root ")) {
+        found.push("it could not keep the later revocations, although no root was replaced".to_owned());
+    }
     for name in then.keys().chain(restored.keys()).collect::<BTreeSet<_>>() {
         let (was, is) = (then.get(name), restored.get(name));
         let is_revoked = was.is_some() && !last.contains_key(name);
@@ -92,6 +104,7 @@ mod tests {
             named: vec!["join token t1 was revoked".to_owned()],
             is_undone: false,
             writes: Some((false, true)),
+            locked_out: Vec::new(),
         };
         change(&mut archive);
         let detail = serde_json::json!({"archive": archive});
@@ -109,13 +122,13 @@ mod tests {
         expect(check, &lines(|it| drop(it.then.insert("quota".into(), "1".into()))), Some("quota was"));
         expect(check, &lines(|it| it.writes = Some((true, true))), Some("still valid"));
         expect(check, &lines(|it| it.writes = Some((false, false))), Some("can't acquire"));
+        expect(check, &lines(|it| it.locked_out.push("u1".into())), Some("password of user u1"));
     }
 
     #[test]
     fn nothing_revoked_returns() {
         let returned = Some("token t1 was revoked later, and has returned");
         expect(check, &lines(|it| it.restored = Some(it.then.clone())), returned);
-        expect(check, &lines(|it| (it.restored, it.is_undone) = (Some(it.then.clone()), true)), None);
         expect(check, &lines(|it| it.named[0].clear()), Some("does not say so"));
         expect(
             check,
@@ -123,5 +136,21 @@ mod tests {
             Some("t1 was revoked, and has"),
         );
         expect(check, &lines(|_| {})[..2], Some("proves nothing"));
+    }
+
+    #[test]
+    fn one_restore_must_keep_revocations_and_only_a_replaced_root_excuses_the_others() {
+        let undone: fn(&mut ArchiveDetail) = |it| (it.restored, it.is_undone) = (Some(it.then.clone()), true);
+        let rotated: fn(&mut ArchiveDetail) = |it| {
+            it.then.insert("root r1".into(), String::new());
+            it.named.push("root r1 was replaced".into());
+            (it.restored, it.is_undone) = (Some(it.then.clone()), true);
+        };
+        let after_a_good_one = |change| [&lines(|_| {})[..], &lines(change)[2..]].concat();
+        for change in [rotated, |it| it.restored = None] {
+            expect(check, &lines(change), Some("proves nothing"));
+            expect(check, &after_a_good_one(change), None);
+        }
+        expect(check, &after_a_good_one(undone), Some("no root was replaced"));
     }
 }

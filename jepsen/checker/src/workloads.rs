@@ -77,8 +77,11 @@ pub struct ArchiveDetail {
     pub named: Vec<String>,
     /// Whether it was asked to undo them.
     pub is_undone: bool,
-    /// Whether a manager of the original could write before it had acquired its fence again, and after it.
+    /// Whether a manager of the original could write with a term that it had not acquired again, and with
+    /// one that it had.
     pub writes: Option<(bool, bool)>,
+    /// The users who could not log in with their password.
+    pub locked_out: Vec<String>,
 }
 
 /// The result of a rollback or an undo.

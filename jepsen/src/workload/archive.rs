@@ -203,8 +203,8 @@ impl Administrator {
         mark: &Mark,
         last: &Records,
     ) -> Result<(), String> {
-        let (_, restored) =
-            records::read(&cluster.connect().await?).await.map_err(|error| error.to_string())?;
+        let connection = cluster.connect().await?;
+        let (_, restored) = records::read(&connection).await.map_err(|error| error.to_string())?;
         let named =
             ["kept_revocations", "undone_revocations"].iter().filter_map(|it| cluster.report[it].as_array());
         let (state, revision) = (self.client.state(), cluster.source_revision());
@@ -221,6 +221,7 @@ impl Administrator {
             named: named.flatten().map(Value::to_string).collect(),
             is_undone: *is_undone,
             writes,
+            locked_out: records::locked_out(&connection).await.map_err(|error| error.to_string())?,
         };
         // With the revision in the history, the watchers continue until they have received it.
         let end = Event { revision, found_at: revision, ..Event::new(Function::Restore) };
@@ -248,7 +249,7 @@ fn restore(
 }
 
 /// Acts as a manager of the original cluster, with the certificate that it has there. Returns whether it
-/// can write before it acquires its fence again, and after it.
+/// can write with a term that it has not acquired again, and with one that it has.
 async fn try_fence(cluster: &RestoredCluster, directory: &MemberDirectory) -> Result<(bool, bool), String> {
     // Terms are revisions, and the original has none as high as this one.
     let term = cluster.report["revision"].as_u64().unwrap_or_default();
@@ -260,7 +261,9 @@ async fn try_fence(cluster: &RestoredCluster, directory: &MemberDirectory) -> Re
     let mut state = StateClient::new(channel.clone());
     let request = || AcquireFenceRequest { term, ..Default::default() };
     persist!("acquiring the fence again", grpc(state.acquire_fence(request())).await.ok())?;
-    Ok((false, persist!("a write with the new fence", write(&channel, term).await)?))
+    let is_open = persist!("a write with the new fence", write(&channel, term).await)?;
+    // A leader of the original may have a higher term than the one that has opened the fence.
+    Ok((persist!("a write with a higher term", write(&channel, term + 1).await)?, is_open))
 }
 
 /// Whether the fence allows a write; `None` after any other error.

@@ -1,9 +1,10 @@
 //! Reads and changes the state of a cluster that is no key, as an administrator does.
 
 use raft_kv::{
-    AuthChange, AuthQuery, AuthQueryResponse, Client, Error, Header, IssuedFor, NodeKey, Role, Tenant,
-    TenantLimits,
+    AuthChange, AuthQuery, AuthQueryResponse, Client, Error, Header, IssuedFor, KeyRange, NodeKey,
+    Permission, PermissionKind, Role, Tenant, TenantLimits, hash_password,
 };
+use tokio::task::block_in_place;
 
 use crate::checker::workloads::Records;
 
@@ -31,7 +32,16 @@ pub async fn read(client: &Client) -> Result<(Header, Records), Error> {
     for (id, token) in client.tokens().await?.iter().filter(|(_, token)| token.role != Role::Manager) {
         records.insert(format!("token {id}"), format!("{:?}", (&token.label, token.created, token.uses)));
     }
-    records.extend(users(client).await?.iter().map(|name| (format!("user {name}"), String::new())));
+    for name in names(client, AuthQuery::Users).await? {
+        // A grant is a record of its own, because it can be revoked while the user stays.
+        let roles = names(client, AuthQuery::User(name.clone())).await?;
+        records.extend(roles.iter().map(|role| (format!("grant {role}"), name.clone())));
+        records.insert(format!("user {name}"), String::new());
+    }
+    for role in names(client, AuthQuery::Roles).await? {
+        let (_, permissions) = client.auth_query(AuthQuery::Role(role.clone())).await?;
+        records.insert(format!("role {role}"), format!("{permissions:?}"));
+    }
     for tenant in client.tenants().await?.1 {
         records.insert(format!("limits {}", tenant.tenant), format!("{:?}", tenant.limits));
     }
@@ -41,14 +51,31 @@ pub async fn read(client: &Client) -> Result<(Header, Records), Error> {
     Ok((header, records))
 }
 
-async fn users(client: &Client) -> Result<Vec<String>, Error> {
-    match client.auth_query(AuthQuery::Users).await?.1 {
+async fn names(client: &Client, query: AuthQuery) -> Result<Vec<String>, Error> {
+    match client.auth_query(query).await?.1 {
         AuthQueryResponse::Names(names) => Ok(names),
-        other => unreachable!("the users are {other:?}"),
+        other => unreachable!("the names are {other:?}"),
     }
 }
 
-/// Revokes the clients, tokens and users of earlier calls, creates new ones, and changes the limits.
+/// The users of [`replace`] whose password is rejected. This enables authentication, which a login needs.
+pub async fn locked_out(client: &Client) -> Result<Vec<String>, Error> {
+    let (users, root) = (names(client, AuthQuery::Users).await?, || "root".to_owned());
+    client.auth_change(AuthChange::UserAdd { name: root(), password: None }).await?;
+    client.auth_change(AuthChange::UserGrant { name: root(), role: root() }).await?;
+    client.auth_change(AuthChange::enable()).await?;
+    let mut rejected = Vec::new();
+    for name in users {
+        match client.authenticate(&name, &name).await {
+            Err(Error::Rejected(_)) => rejected.push(name),
+            done => drop(done?),
+        }
+    }
+    Ok(rejected)
+}
+
+/// Revokes the clients, tokens, users and roles of earlier calls, creates new ones, and changes the limits.
+/// The first user and the first role stay, so that a restore which keeps the revocations has some.
 /// `round` is never the same.
 pub async fn replace(client: &Client, round: u64) -> Result<(), Error> {
     for node in client.ca_status().await?.nodes.iter().filter(|node| node.name == GUEST) {
@@ -57,14 +84,32 @@ pub async fn replace(client: &Client, round: u64) -> Result<(), Error> {
     for (id, _) in client.tokens().await?.iter().filter(|(_, token)| token.label == GUEST) {
         client.token_revoke(id).await?;
     }
-    for name in users(client).await? {
+    for name in names(client, AuthQuery::Users).await?.into_iter().skip(1) {
         client.auth_change(AuthChange::UserDelete { name }).await?;
+    }
+    for role in names(client, AuthQuery::Roles).await?.into_iter().skip(1) {
+        client.auth_change(AuthChange::RoleDelete { role }).await?;
     }
     let request = NodeKey::generate().request().into();
     client.issue_certificate(GUEST, Role::Client, IssuedFor::Anyone, request).await?;
     client.token_create(Role::Client, IssuedFor::Anyone, GUEST, None, None).await?;
-    client.auth_change(AuthChange::UserAdd { name: format!("u{round:05}"), password: None }).await?;
+    add_user(client, format!("u{round:05}")).await?;
     let limits = TenantLimits { keys: Some(25 + round % 15), ..TenantLimits::default() };
     client.limit_set(Tenant::Prefix(LIMITED.into()), limits).await?;
     client.quota_set(Some(QUOTA + round)).await.map(drop)
+}
+
+/// Adds a user with a role. `name` is also the password, and the name and the prefix of the role.
+async fn add_user(client: &Client, name: String) -> Result<(), Error> {
+    let password = Some(block_in_place(|| hash_password(&name))?.into());
+    let permission = Permission { kind: PermissionKind::Read, range: KeyRange::prefix(name.clone()) };
+    for change in [
+        AuthChange::RoleAdd { role: name.clone() },
+        AuthChange::RoleGrant { role: name.clone(), permission },
+        AuthChange::UserAdd { name: name.clone(), password },
+        AuthChange::UserGrant { name: name.clone(), role: name },
+    ] {
+        client.auth_change(change).await?;
+    }
+    Ok(())
 }

@@ -4,8 +4,8 @@
 //!
 //! Files get their final name only after they are complete and durable. The files are the only
 //! state, so after any failure the archiver starts again from the folder. It must never continue
-//! after a revision that is not in a file, and never write keys without first asking for the other
-//! changes up to them: a revocation would be missing that came before them.
+//! after a revision that can't be restored from the files, and never write keys without first asking for
+//! the other changes up to them: a revocation would be missing that came before them.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -17,7 +17,7 @@ use raft_kv_net::pki::BackupKey;
 use raft_kv_store::archive::Position;
 use raft_kv_types::time::from_seconds;
 use raft_kv_types::{ClusterId, KeyRange, Revision, WatchBatch, WatchRequest};
-use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, sleep_until, timeout};
 
 use super::backup::write_full;
 use super::backup_changes::{KnownTimes, Target};
@@ -37,6 +37,10 @@ const PAUSE: Duration = Duration::from_millis(500);
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 /// Minimum time between two files, unless the size limit is reached.
 const SHORTEST: Duration = Duration::from_millis(10);
+/// It looks for removed files after this multiple of [`ArchivePlan::every`], or after
+/// [`LONGEST_CHECK_PAUSE`] if that is shorter.
+const CHECK_FACTOR: u32 = 30;
+const LONGEST_CHECK_PAUSE: Duration = Duration::from_secs(300);
 /// How long an archiver that is stopped tries to archive the last changes.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -174,6 +178,12 @@ impl Client {
                 on_event(&ArchiveEvent::Failed { why: format!("the archive was shortened: {why}") });
             }
             *begun = true;
+            if let Some(after) = archive.catalog.broken_after(tail.entry.to) {
+                let why = "files were removed, so the changes after them can't be restored".into();
+                on_event(&ArchiveEvent::Gap { after, why });
+                reason = FullReason::Gap;
+                continue;
+            }
             match self.follow(archive, plan, (header.cluster, &mut tail), stop.as_mut(), on_event).await? {
                 StopReason::Stopped => return Ok(()),
                 StopReason::Gap { why, whole } => {
@@ -231,7 +241,9 @@ impl Client {
         let mut tick = interval_at(Instant::now() + every / 2, every);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let folder = archive.folder.clone();
-        let (mut making, mut retry): (Option<FullBackupTask<'_>>, _) = (None, Instant::now());
+        let (mut making, mut retry): (Option<Task<'_, WrittenFull>>, _) = (None, Instant::now());
+        let check_pause = every.saturating_mul(CHECK_FACTOR).min(LONGEST_CHECK_PAUSE);
+        let (mut checking, mut next_check): (Option<Task<'_, ()>>, _) = (None, Instant::now() + check_pause);
         let mut session = ArchiveSession {
             client: self,
             cluster,
@@ -267,6 +279,13 @@ impl Client {
                             retry = Instant::now() + LONGEST_PAUSE;
                         }
                     }
+                }
+                checked = finished(&mut checking) => {
+                    checked?;
+                    (checking, next_check) = (None, Instant::now() + check_pause);
+                }
+                () = sleep_until(next_check), if checking.is_none() => {
+                    checking = Some(Box::pin(session.archive.check_files(session.tail.entry.to)));
                 }
                 _ = tick.tick() => {
                     session.look().await?;
@@ -428,16 +447,16 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
     }
 }
 
-/// A full backup in progress.
-type FullBackupTask<'a> = Pin<Box<dyn Future<Output = Result<WrittenFull, StartError>> + Send + 'a>>;
+/// Work that goes on while changes are archived.
+type Task<'a, T> = Pin<Box<dyn Future<Output = Result<T, StartError>> + Send + 'a>>;
 
 fn gap(why: &str, whole: bool) -> StopReason {
     StopReason::Gap { why: why.into(), whole }
 }
 
-async fn finished(making: &mut Option<FullBackupTask<'_>>) -> Result<WrittenFull, StartError> {
-    match making {
-        Some(making) => making.await,
+async fn finished<T>(task: &mut Option<Task<'_, T>>) -> Result<T, StartError> {
+    match task {
+        Some(task) => task.await,
         None => std::future::pending().await,
     }
 }

@@ -404,6 +404,52 @@ async fn damaged_archives_are_detected_and_not_continued() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_archiver_reports_and_replaces_removed_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let (client, folder) = (nodes[0].client(), dir.path().join("archive"));
+    let mut archiver = Archiver::start(&client, &folder, plan(None).every(Duration::from_millis(20)));
+    archiver.full(FullReason::First).await;
+    let write = async |archiver: &mut Archiver| {
+        let revision = client.put("k", "v").await.unwrap();
+        let file = archiver.until("a file is complete", |event| match event {
+            ArchiveEvent::Changes { backup, file } if backup.info.revision >= revision => {
+                Some(file.to_string())
+            }
+            _ => None,
+        });
+        (file.await, revision)
+    };
+    let remove = async |archiver: &mut Archiver, file: &str| {
+        fs::remove_file(file).unwrap();
+        let warning = archiver.until("it warns", |event| match event {
+            ArchiveEvent::Failed { why } => Some(why.clone()),
+            _ => None,
+        });
+        let warning = warning.await;
+        assert!(warning.contains("removed"), "{warning}");
+    };
+    let (last, revision) = write(&mut archiver).await;
+    remove(&mut archiver, &last).await;
+    archiver.archived(revision).await;
+    let (mut removed, _) = write(&mut archiver).await;
+    assert_eq!(verify_archive(&folder, None).unwrap().fulls, 1, "the last file is written again");
+    write(&mut archiver).await;
+    // First a file in the middle, and then the full backup that has made up for it.
+    for _ in 0..2 {
+        remove(&mut archiver, &removed).await;
+        let full = archiver.until("a full backup", |event| match event {
+            ArchiveEvent::Full { file, reason: FullReason::Gap, .. } => Some(file.to_string()),
+            _ => None,
+        });
+        removed = full.await;
+    }
+    let (_, revision) = write(&mut archiver).await;
+    archiver.stop().await;
+    assert_eq!(restored(dir.path(), "end", &folder, RestoreTo::End, None).await.unwrap().0.from, revision);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expired_backups_are_removed_in_complete_chains() {
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;

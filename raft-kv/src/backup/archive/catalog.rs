@@ -196,6 +196,14 @@ impl Catalog {
         self.fulls.last().copied()
     }
 
+    /// If the newest full backup and the changes after it do not lead to `written`, the last revision that
+    /// they reach; zero without a full backup. No changes after `written` could then be restored.
+    pub(crate) fn broken_after(&self, written: Position) -> Option<Revision> {
+        let end = |full: ArchiveFile| self.run(full).last().unwrap_or(&full).to;
+        let reached = self.newest_full().map(end).unwrap_or_default();
+        (reached < written && !mutation!(ArchiverContinuesBrokenChain)).then_some(reached.revision)
+    }
+
     /// The incremental backups that continue a full backup without a gap.
     pub(crate) fn run(&self, full: ArchiveFile) -> Vec<ArchiveFile> {
         let mut reached = full.to;

@@ -149,10 +149,35 @@ impl ArchiveFolder {
     /// Reads the list of files again.
     pub(crate) async fn reload(&mut self) -> Result<(), StartError> {
         let folder = self.folder.clone();
-        self.catalog = blocking(move || Catalog::read(&folder)).await?;
+        let listed = blocking(move || Catalog::read(&folder)).await?;
+        if listed.last() < self.catalog.last() {
+            // The changes of files that were removed are archived again, with their own times.
+            self.dated = 0;
+        }
+        self.catalog = listed;
         let last = self.catalog.changes.iter().map(|changes| changes.made.saturating_mul(1000)).max();
         self.dated = self.dated.max(last.unwrap_or_default());
         Ok(())
+    }
+
+    /// Fails if a file is gone that a restore of `written` would read. Listing a bucket takes long, so the
+    /// archiver can continue meanwhile.
+    pub(crate) fn check_files(
+        &self,
+        written: Position,
+    ) -> impl Future<Output = Result<(), StartError>> + use<> {
+        let (folder, full) = (self.folder.clone(), self.catalog.newest_full());
+        blocking(move || {
+            let listed = Catalog::read(&folder)?;
+            let why = match listed.broken_after(written) {
+                _ if listed.newest_full() < full => "its newest full backup was removed".into(),
+                Some(after) => format!("files with the changes after revision {after} were removed"),
+                None => return Ok(()),
+            };
+            let next =
+                "find out what removes them; the archiver writes them again, or makes a full backup".into();
+            Err(StorageFailure { file: folder.to_string(), why, next }.into())
+        })
     }
 
     pub(crate) fn now(&self) -> i64 {

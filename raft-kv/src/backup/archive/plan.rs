@@ -89,8 +89,8 @@ pub enum ArchiveEvent {
         /// Its summary.
         backup: BackupSummary,
     },
-    /// The next revisions are no longer available. The archive has a gap and continues with a full
-    /// backup.
+    /// The next revisions are no longer available, or files were removed. The archive has a gap and
+    /// continues with a full backup.
     Gap {
         /// The last revision before the gap.
         after: Revision,

@@ -73,6 +73,13 @@ fn fences(store: &MemoryStore) -> Vec<KeyValue> {
     keys(store).into_iter().filter(is_fence).collect()
 }
 
+fn users_and_roles(store: &MemoryStore) -> Vec<(Bytes, Bytes)> {
+    store.view(|view| {
+        let all = view.scan(Table::Trust, b"", None).map(|pair| pair.expect("it is in memory"));
+        all.filter(|(key, _)| key.starts_with(b"user/") || key.starts_with(b"role/")).collect()
+    })
+}
+
 /// Checks a state that was rebuilt from an archive.
 pub fn check_replayed(original: &MemoryStore, replayed: &MemoryStore) -> CheckResult {
     let (one, other) = (fences(original), fences(replayed));
@@ -82,8 +89,8 @@ pub fn check_replayed(original: &MemoryStore, replayed: &MemoryStore) -> CheckRe
     compare(original, replayed, &[StateClass::History])
 }
 
-/// Checks the first state of a cluster that was restored or recovered from `original`. Its security differs,
-/// because it rejects the former members.
+/// Checks the first state of a cluster that was restored or recovered from `original`. Of its security, only
+/// the users and roles are the same, because it rejects the former members.
 pub fn check_successor(original: &MemoryStore, successor: &MemoryStore) -> CheckResult {
     let (before, after) = (fences(original), fences(successor));
     let record = |kv: &KeyValue| FenceRecord::from_bytes(kv.value.clone()).ok();
@@ -98,6 +105,10 @@ pub fn check_successor(original: &MemoryStore, successor: &MemoryStore) -> Check
             format!("the fences {before:?} have become {after:?}"),
         );
     }
+    let (one, other) = (users_and_roles(original), users_and_roles(successor));
+    if one != other {
+        return violation(CHECK, format!("it has the users and roles {other:?} instead of {one:?}"));
+    }
     compare(original, successor, &[StateClass::History, StateClass::Membership, StateClass::Security])
 }
 
@@ -105,7 +116,7 @@ pub fn check_successor(original: &MemoryStore, successor: &MemoryStore) -> Check
 mod tests {
     use raft_kv_store::Command;
     use raft_kv_store::bench::Bench;
-    use raft_kv_types::PutRequest;
+    use raft_kv_types::{AuthChange, PutRequest};
 
     use super::*;
 
@@ -130,5 +141,9 @@ mod tests {
         }
         check_successor(&state(&all[..1]), &state(&all[..1])).unwrap();
         assert!(check_successor(&state(&all), &state(&all)).is_err(), "the fence is still valid");
+        let user = AuthChange::UserAdd { name: "u".into(), password: None };
+        for change in [user, AuthChange::RoleAdd { role: "r".into() }] {
+            assert!(check_successor(&state(&[Command::Auth(change)]), &state(&[])).is_err());
+        }
     }
 }

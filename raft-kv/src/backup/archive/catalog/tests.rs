@@ -131,6 +131,25 @@ fn the_end_of_an_archive_is_checked_and_its_mutations_are_detected() {
     assert!(!with(Some(mutation::RestoreBeyondEnd), a_time_after_the_end_is_rejected));
 }
 
+fn a_broken_chain_is_noticed() -> bool {
+    let files = [entry(0, 10, 100, None), entry(10, 15, 110, None), entry(15, 20, 120, None)];
+    assert_eq!(Catalog::of(files).broken_after(position(20)), None);
+    files.iter().zip([0, 10, 15]).all(|(removed, reached)| {
+        let mut catalog = Catalog::of(files);
+        catalog.remove(*removed);
+        let found = catalog.broken_after(position(20));
+        catalog.add(entry(0, 20, 130, None));
+        found == Some(reached) && catalog.broken_after(position(20)).is_none()
+    })
+}
+
+#[test]
+fn a_broken_chain_is_noticed_and_its_mutation_is_detected() {
+    use crate::mutation::{self, with};
+    assert!(a_broken_chain_is_noticed());
+    assert!(!with(Some(mutation::ArchiverContinuesBrokenChain), a_broken_chain_is_noticed));
+}
+
 #[derive(Clone, Copy, Debug)]
 enum ModelStep {
     /// Commits this number of revisions.

@@ -101,7 +101,7 @@ pub async fn replace(client: &Client, round: u64) -> Result<(), Error> {
 
 /// Adds a user with a role. `name` is also the password, and the name and the prefix of the role.
 async fn add_user(client: &Client, name: String) -> Result<(), Error> {
-    let password = Some(block_in_place(|| hash_password(&name))?.into());
+    let password = Some(PasswordHash::Clear(block_in_place(|| hash_password(&name))?));
     let permission = Permission { kind: PermissionKind::Read, range: KeyRange::prefix(name.clone()) };
     for change in [
         AuthChange::RoleAdd { role: name.clone() },

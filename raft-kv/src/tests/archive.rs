@@ -432,8 +432,9 @@ async fn an_archiver_reports_and_replaces_removed_files() {
     let (last, revision) = write(&mut archiver).await;
     remove(&mut archiver, &last).await;
     archiver.archived(revision).await;
+    let end = async |name| restored(dir.path(), name, &folder, RestoreTo::End, None).await.unwrap().0.from;
+    assert_eq!(end("first").await, revision);
     let (mut removed, _) = write(&mut archiver).await;
-    assert_eq!(verify_archive(&folder, None).unwrap().fulls, 1, "the last file is written again");
     write(&mut archiver).await;
     // First a file in the middle, and then the full backup that has made up for it.
     for _ in 0..2 {
@@ -446,7 +447,7 @@ async fn an_archiver_reports_and_replaces_removed_files() {
     }
     let (_, revision) = write(&mut archiver).await;
     archiver.stop().await;
-    assert_eq!(restored(dir.path(), "end", &folder, RestoreTo::End, None).await.unwrap().0.from, revision);
+    assert_eq!(end("second").await, revision);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

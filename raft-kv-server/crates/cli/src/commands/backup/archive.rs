@@ -123,7 +123,7 @@ impl ArchiveMetrics {
         add("written_bytes_total", "Size of all files written, in bytes.", &self.bytes);
         add(
             "gaps_total",
-            "Number of gaps: changes that were compacted before they were archived, or whose files were removed.",
+            "Number of gaps: changes that were compacted too early, or whose files were removed.",
             &self.gaps,
         );
         add("failures_total", "Number of failures that were followed by a retry.", &self.failures);

@@ -2,7 +2,7 @@
 
 use raft_kv::{
     AuthChange, AuthQuery, AuthQueryResponse, Client, Error, Header, IssuedFor, KeyRange, NodeKey,
-    Permission, PermissionKind, Role, Tenant, TenantLimits, hash_password,
+    PasswordHash, Permission, PermissionKind, Role, Tenant, TenantLimits, hash_password,
 };
 use tokio::task::block_in_place;
 

@@ -17,7 +17,7 @@ use raft_kv_net::pki::BackupKey;
 use raft_kv_store::archive::Position;
 use raft_kv_types::time::from_seconds;
 use raft_kv_types::{ClusterId, KeyRange, Revision, WatchBatch, WatchRequest};
-use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, sleep_until, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
 
 use super::backup::write_full;
 use super::backup_changes::{KnownTimes, Target};
@@ -284,12 +284,12 @@ impl Client {
                     checked?;
                     (checking, next_check) = (None, Instant::now() + check_pause);
                 }
-                () = sleep_until(next_check), if checking.is_none() => {
-                    checking = Some(Box::pin(session.archive.check_files(session.tail.entry.to)));
-                }
                 _ = tick.tick() => {
                     session.look().await?;
                     session.report().await;
+                    if checking.is_none() && Instant::now() >= next_check {
+                        checking = Some(Box::pin(session.archive.check_files(session.tail.entry.to)));
+                    }
                     if making.is_none()
                         && session.full.is_none()
                         && Instant::now() >= retry

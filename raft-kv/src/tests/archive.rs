@@ -432,7 +432,8 @@ async fn an_archiver_reports_and_replaces_removed_files() {
     let (last, revision) = write(&mut archiver).await;
     remove(&mut archiver, &last).await;
     archiver.archived(revision).await;
-    let end = async |name| restored(dir.path(), name, &folder, RestoreTo::End, None).await.unwrap().0.from;
+    let end =
+        async |name: &str| restored(dir.path(), name, &folder, RestoreTo::End, None).await.unwrap().0.from;
     assert_eq!(end("first").await, revision);
     let (mut removed, _) = write(&mut archiver).await;
     write(&mut archiver).await;

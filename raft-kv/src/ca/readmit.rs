@@ -28,6 +28,23 @@ pub(crate) fn credentials_from(reply: CaResponse, key: &NodeKey) -> Result<Crede
     Ok(credentials)
 }
 
+/// Like [`credentials_from`], for the next certificate of the node that has `old`.
+///
+/// Only the ID of the node stays the same. The root changes with a rotation, and the cluster's ID with a
+/// restore. The handshake has verified that the response comes from the right cluster.
+pub(crate) fn next_credentials_from(
+    reply: CaResponse,
+    key: &NodeKey,
+    old: &Credentials,
+) -> Result<Credentials, Error> {
+    let new = credentials_from(reply, key)?;
+    if new.identity()?.node != old.identity()?.node {
+        let why = "the cluster returned a certificate of another node";
+        return Err(Rejection::CertificateRejected { why: why.into() }.into());
+    }
+    Ok(new)
+}
+
 /// Requests a certificate for `key`, for the node with the credentials `old`.
 pub(crate) async fn request_readmission(
     old: &Credentials,
@@ -36,7 +53,6 @@ pub(crate) async fn request_readmission(
     endpoints: &[String],
 ) -> Result<Credentials, Error> {
     let token: MemberToken = token.parse()?;
-    let was = old.identity()?;
     let request = key.request();
     let readmission = ReadmitRequest {
         secret: token.secret().to_text().into(),
@@ -46,13 +62,7 @@ pub(crate) async fn request_readmission(
     };
     let connecting = connect_with_token(&token, endpoints);
     let requested = send_request(connecting, call::Readmit(readmission), JOIN_TIMEOUT);
-    let new = credentials_from(requested.await?, key)?;
-    let is = new.identity()?;
-    if (was.cluster, was.node) != (is.cluster, is.node) {
-        let why = "the cluster returned a certificate of another node";
-        return Err(Rejection::CertificateRejected { why: why.into() }.into());
-    }
-    Ok(new)
+    next_credentials_from(requested.await?, key, old)
 }
 
 /// The token that a member was started with. If the other members do not accept its certificate, it gets

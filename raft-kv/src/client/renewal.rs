@@ -23,7 +23,7 @@ use tokio::time::Instant;
 
 use super::remote::RemoteConnection;
 use super::renewal_status::{RENEWAL_ADVICE, RenewalStatus};
-use crate::ca::readmit::credentials_from;
+use crate::ca::readmit::next_credentials_from;
 use crate::ca::renewer::due;
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 use crate::member::outgoing::{content_of, decode_response, unexpected};
@@ -102,20 +102,15 @@ async fn renewed(remote: &RemoteConnection, old: &Credentials, dir: &Path) -> Re
     let (folder, asking) = (dir.to_path_buf(), old.clone());
     let key = on_disk(move || next_key(&folder, &asking)).await?;
     let call = Request::Trust(CaRequest::Renew { request: key.request().into() });
-    let credentials =
-        credentials_from(content_of(remote.call(call, DEFAULT_REQUEST_TIMEOUT).await)?.1, &key)?;
+    let (_, reply) = content_of(remote.call(call, DEFAULT_REQUEST_TIMEOUT).await)?;
+    let credentials = next_credentials_from(reply, &key, old)?;
     if let Err(rejection) = credentials.check_date(SystemTime::now(), "ask another member") {
         // The member's clock is wrong. The current certificate stays in use.
         remote.leave_endpoint();
         return Err(rejection.into());
     }
-    let (was, is) = (old.identity()?, credentials.identity()?);
-    // After a restore from this cluster's backup, the new certificate names the new cluster. The
-    // root is the same in that case.
-    let (before, now) = (direct_root_of(old)?, direct_root_of(&credentials)?);
-    let same_cluster = was.cluster == is.cluster || before.is_some() && before == now;
-    if was.node != is.node || !same_cluster || now.is_none() {
-        let why = "the cluster returned a certificate of another node, or without its root";
+    if direct_root_of(&credentials)?.is_none() {
+        let why = "the cluster returned a certificate without its root";
         return Err(Rejection::CertificateRejected { why: why.into() }.into());
     }
     let (folder, old) = (dir.to_path_buf(), old.clone());
@@ -198,16 +193,19 @@ impl ClientRenewer {
     async fn follow(&mut self) -> Result<(), Error> {
         let Some(remote) = self.remote.upgrade() else { return Ok(()) };
         if self.load_replaced_files(&remote).await? {
-            self.clear_failure();
+            self.pause = FIRST_PAUSE;
         }
         let asked = Request::Trust(CaRequest::Watch);
         let opened = remote.open(&asked, Instant::now() + DEFAULT_REQUEST_TIMEOUT).await?;
         drop(remote);
-        self.clear_failure();
+        self.status.send_if_modified(|status| status.failed.take().is_some());
         let (mut message, mut stream) = (opened.first, opened.stream);
         loop {
             let Some(remote) = self.remote.upgrade() else { return Ok(()) };
-            if self.handle_message(&remote, &message).await? || self.load_replaced_files(&remote).await? {
+            let is_replaced = self.handle_message(&remote, &message).await?;
+            // A connection alone is no success: the renewal itself may be what fails.
+            self.pause = FIRST_PAUSE;
+            if is_replaced || self.load_replaced_files(&remote).await? {
                 return Ok(());
             }
             drop(remote);
@@ -295,11 +293,6 @@ impl ClientRenewer {
         self.status.send_replace(status);
         Ok(())
     }
-
-    fn clear_failure(&mut self) {
-        self.pause = FIRST_PAUSE;
-        self.status.send_if_modified(|status| status.failed.take().is_some());
-    }
 }
 
 #[cfg(test)]
@@ -308,9 +301,10 @@ mod tests {
     use raft_kv_net::pki::{LEAF_VALIDITY, RootKey, Subject, issue, request_public_key};
     use raft_kv_net::{AcceptedConnection, Endpoint, LiveTrust, write_credentials};
     use raft_kv_types::codec::Wire;
-    use raft_kv_types::{ClusterId, Header, NodeId, Role};
+    use raft_kv_types::{ClusterId, Header, IssuedFor, NodeId, Role};
 
     use super::*;
+    use crate::tests::support::{cluster, issued, shut_down};
 
     fn leaf(root: &RootKey, role: Role, public_key: &[u8], now: SystemTime) -> Vec<u8> {
         let node = NodeId(if role == Role::Manager { 1 } else { 2 });
@@ -357,5 +351,21 @@ mod tests {
     async fn a_certificate_that_is_not_valid_yet_is_not_used() {
         assert!(is_renewed(Duration::ZERO).await);
         assert!(!is_renewed(Duration::from_secs(10 * 86_400)).await);
+    }
+
+    #[tokio::test]
+    async fn the_pause_grows_while_only_the_renewal_fails() {
+        let dir = tempfile::tempdir().unwrap();
+        let nodes = cluster(dir.path(), &["a"]).await;
+        let credentials = issued(&nodes[0], "tool", IssuedFor::Anyone).await;
+        let status = watch::Sender::new(RenewalStatus::of(&credentials, 0).unwrap());
+        let endpoints = [nodes[0].addr().to_owned()];
+        let remote = Arc::new(RemoteConnection::connect(&endpoints, credentials).await.unwrap());
+        let (dir, due) = (dir.path().join("missing"), SystemTime::UNIX_EPOCH);
+        let mut renewer =
+            ClientRenewer { remote: Arc::downgrade(&remote), dir, status, due, pause: FIRST_PAUSE };
+        assert!(renewer.round().await && renewer.round().await);
+        assert_eq!(renewer.pause, 4 * FIRST_PAUSE);
+        shut_down(nodes).await;
     }
 }

@@ -333,7 +333,8 @@ async fn certify(
     let leaf_signer =
         LeafSigner { keyring: &keyring, external: signer.as_ref(), validity: options.tuning.leaf_validity };
     let (roots, cluster) = (roots_of(&trusted), found.node_config.cluster);
-    let signed = leaf_signer.first_member(authority, &roots, (cluster, &[]), me).await;
+    let predecessors = state.view(read::predecessors)?;
+    let signed = leaf_signer.first_member(authority, &roots, (cluster, &predecessors), me).await;
     let (credentials, node) = signed.map_err(|error| match error {
         Error::Rejected(rejection) => rejection,
         other => Rejection::CertificateRejected { why: other.to_string() },

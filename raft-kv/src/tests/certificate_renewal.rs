@@ -8,9 +8,13 @@ use std::time::Duration;
 use raft_kv_types::CaRequest;
 
 use super::load::Load;
-use super::support::{block_on, cluster, config, eventually, issued, shut_down, tuning};
+use super::support::{
+    block_on, cluster, config, eventually, issued, join, open, retried, shut_down, tuning, wait_for_voters,
+};
 use crate::{
-    Client, Credentials, IssuedFor, Node, NodeKey, read_credentials_in, renew_once, write_credentials,
+    BackupKey, Client, Credentials, IssuedFor, Node, NodeKey, Overrides, RecoverOptions, RecoverStatus,
+    RestorePlan, Role, read_credentials_in, readmit_in, recover_from_quorum_loss, renew_once, restore_backup,
+    write_credentials,
 };
 
 /// The pause of a writer after each write.
@@ -122,6 +126,54 @@ async fn a_certificate_is_renewed_in_time() {
     let done = tokio::time::timeout(Duration::from_secs(30), renewals.wait_for(|now| now.renewed >= 2));
     done.await.expect("the certificate is renewed in time").unwrap();
     load.stop(&node.client()).await.unwrap();
+    node.shutdown().await.unwrap();
+}
+
+/// The certificates name the first cluster, and its root. Both are replaced before they are used again.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn certificates_outlive_restores_a_recovery_and_rotations() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut node = cluster(dir.path(), &["a"]).await.remove(0);
+    let renewing = client(&node, dir.path(), "renewing").await;
+    let stopped = client(&node, dir.path(), "stopped").await;
+    let (file, key) = (dir.path().join("backup"), BackupKey::generate());
+    for name in ["b", "c"] {
+        retried(async || node.client().backup(&file, Some(&key), true).await).await;
+        node.shutdown().await.unwrap();
+        let plan = RestorePlan::default().key(Some(key.clone()));
+        restore_backup(config(dir.path(), name), &file, &plan).await.unwrap();
+        node = open(&dir.path().join(name)).await;
+    }
+    let lost = join(&node, config(dir.path(), "d")).await;
+    wait_for_voters(&node.client(), 2).await;
+    drop((node, lost));
+    let (data_dir, options) = (dir.path().join("c"), RecoverOptions::default().tuning(tuning()));
+    let recovered = retried(|| recover_from_quorum_loss(&data_dir, &options)).await;
+    assert!(matches!(recovered, RecoverStatus::Done(_)), "{recovered:?}");
+    let node = retried(|| Node::open(&data_dir, Overrides::default(), tuning())).await;
+    let (own, endpoints) = (node.client(), addresses(from_ref(&node)));
+    let works = async |files: &Path| {
+        let client = Client::connect(&endpoints, read_credentials_in(files).unwrap()).await.unwrap();
+        client.put("k", "v").await.unwrap();
+    };
+    eventually("a write succeeds", async || own.put("k", "v").await.ok()).await;
+    works(&stopped).await;
+
+    rotated(&own, 1, false).await;
+    renew_once(&endpoints, &renewing).await.unwrap();
+    works(&renewing).await;
+
+    rotated(&own, 1, true).await;
+    let id = read_credentials_in(&stopped).unwrap().identity().unwrap().node;
+    let is_excluded = async || {
+        let status = own.ca_status().await.unwrap();
+        status.nodes.iter().any(|node| node.id == id && status.is_excluded(node))
+    };
+    assert!(is_excluded().await);
+    own.node_readmit(id).await.unwrap();
+    readmit_in(&stopped, &own.join_token(Role::Client).await.unwrap(), &endpoints).await.unwrap();
+    assert!(!is_excluded().await);
+    works(&stopped).await;
     node.shutdown().await.unwrap();
 }
 

@@ -776,11 +776,12 @@ impl CaStatus {
         self.rotation.as_ref().is_some_and(is_late) && !self.pending.is_empty()
     }
 
-    /// Whether none of the node's certificates is accepted any more: the key of their root was
+    /// Whether the certificate that the node uses is not accepted any more: the key of its root was
     /// stolen, or the node missed more than
     /// [`MAX_MISSED_ROTATIONS`](crate::limits::MAX_MISSED_ROTATIONS).
     pub fn is_excluded(&self, node: &CertifiedNode) -> bool {
-        !self.digests.contains(&node.issuer) && !self.replaced.contains(&node.issuer)
+        let is_accepted = |root| self.digests.contains(&root) || self.replaced.contains(&root);
+        !is_accepted(node.issuer) || !is_accepted(node.root_in_use())
     }
 }
 
@@ -852,6 +853,12 @@ impl CertifiedNode {
     /// previous one if the node may not have received the newest certificate.
     pub fn uses_key(&self, key: &KeyDigest) -> bool {
         self.key == *key || self.is_unconfirmed() && self.previous_key == Some(*key)
+    }
+
+    /// The root of the certificate that the node uses, as far as is known. It may not have received the
+    /// newest one.
+    pub fn root_in_use(&self) -> RootDigest {
+        self.verified.filter(|_| self.is_unconfirmed()).unwrap_or(self.issuer)
     }
 
     /// Whether it is still unknown if the node has received its newest certificate.

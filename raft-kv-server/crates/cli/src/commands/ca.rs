@@ -153,7 +153,7 @@ impl RotationProgress {
         };
         let pending = match &status.rotation {
             Some(_) => pending_names(status),
-            None => named(&|node| status.replaced.contains(&node.issuer)),
+            None => named(&|node| status.replaced.contains(&node.root_in_use())),
         };
         let excluded = named(&|node| status.is_excluded(node));
         let nodes = status.nodes.len();

@@ -281,6 +281,8 @@ impl Model {
             true => known.verified,
             false => Some(known.issuer),
         });
+        let verified =
+            verified.filter(|root| !pays || self.roots.contains(root) || self.replaced.contains(root));
         let token = came_with.unwrap_or(node.token.clone());
         let (role, serial, ends) = (node.role, node.serial.to_vec(), to_seconds_or_max(node.expires));
         let node = Node { role, issuer, serial, verified, ends, token, readmit: 0 };
@@ -515,6 +517,28 @@ fn after_missed_rotation(stolen: bool) -> (bool, bool, bool) {
 pub fn only_a_stolen_key_excludes_nodes() {
     assert_eq!(after_missed_rotation(false), (true, true, true));
     assert_eq!(after_missed_rotation(true), (false, false, false));
+}
+
+#[test]
+fn a_node_that_has_not_received_its_new_certificate_is_excluded_after_a_theft() {
+    let mut bench = three_voters();
+    begin(&mut bench, 2, true, 50);
+    for id in [7, 8] {
+        renew(&mut bench, id, 2);
+        shown(&mut bench, id, 2);
+    }
+    let (key, previous_key) = (KeyDigest([5; 32]), Some(KeyDigest([4; 32])));
+    let record = certified(NodeId(9), Role::Manager, "", root(2));
+    let node = CertifiedNode { expires: until(1000), key, previous_key, ..record };
+    bench.trust(TrustChange::Issue { node: node.into(), renewal: true, now: 11 }).unwrap();
+    bench.trust(TrustChange::Settle { id: 2, tokens: Vec::new(), now: 50 }).unwrap();
+    let status = raft_kv_types::CaStatus { digests: vec![root(2)], ..Default::default() };
+    let excluded = |bench: &Bench| [7, 8, 9].map(|id| status.is_excluded(&bench.node(id).unwrap()));
+    assert_eq!(excluded(&bench), [false, false, true]);
+    // It has received the certificate after all.
+    bench.trust(TrustChange::Confirmed { nodes: vec![(NodeId(9), key)], now: 51 }).unwrap();
+    assert_eq!(excluded(&bench), [false; 3]);
+    assert_eq!(bench.node(9).unwrap().verified, Some(root(2)));
 }
 
 /// A second rotation on top of one because of a stolen key must not forget the theft.

@@ -77,7 +77,8 @@ pub(super) fn issue(
     renewal: bool,
     now: i64,
 ) -> Result<(), ApplyError> {
-    if trusted(batch.view())?.issuing_root().digest != new.issuer {
+    let trusted = trusted(batch.view())?;
+    if trusted.issuing_root().digest != new.issuer {
         let why = "the root was rotated while it was being issued; try again".into();
         return Err(Rejection::CertificateRejected { why }.into());
     }
@@ -118,6 +119,8 @@ pub(super) fn issue(
         false if !crate::mutation!(KeepVerified) => Some(known.issuer),
         _ => known.verified,
     });
+    // A node that returns with a token is no longer excluded.
+    let verified = verified.filter(|root| new.token.is_empty() || trusted.accepts(*root));
     // A renewal gives no other rights.
     let (token, issued_for) = match known {
         Some(known) => (known.token, known.issued_for),
@@ -171,10 +174,14 @@ pub(super) fn confirmed(
     seen: &[(NodeId, KeyDigest)],
     now: i64,
 ) -> Result<(), ApplyError> {
+    let trusted = trusted(batch.view())?;
     for (id, key) in seen {
         let news = |record: &CertifiedNode| record.key == *key && record.is_unconfirmed();
         if let Some(record) = node(batch.view(), *id)?.filter(news) {
-            put(batch, &CertifiedNode { replaced: Some(from_seconds(now)), ..record })?;
+            // Outside of a rotation nothing else records that the node has left its previous root.
+            let verified =
+                record.verified.map(|root| if trusted.rotation.is_none() { record.issuer } else { root });
+            put(batch, &CertifiedNode { replaced: Some(from_seconds(now)), verified, ..record })?;
         }
     }
     Ok(())

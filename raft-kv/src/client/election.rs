@@ -90,7 +90,7 @@ impl Election {
 
     async fn create_lease_and_key(&self, value: Bytes) -> Result<Candidate, Error> {
         let lease = self.member.lease_grant(LEASE_TTL).await?;
-        let joined = self.already_counted(Counted::ForCaller).create_key(lease, value).await;
+        let joined = self.already_counted(Counted::Caller).create_key(lease, value).await;
         if joined.is_err() {
             // The lease counts for the caller's limit, and has the key if the outcome is unknown. If this
             // fails, it expires.
@@ -119,7 +119,7 @@ impl Election {
             _ => None,
         };
         key.created = earlier.as_ref().map_or(header.revision, |kv| kv.create_revision);
-        let election = self.already_counted(Counted::ForAll);
+        let election = self.already_counted(Counted::All);
         Ok(Candidate { election, key, header, earlier_value: earlier.map(|kv| kv.value), kept: false })
     }
 
@@ -134,7 +134,7 @@ impl Election {
     where
         F: Future<Output = ()>,
     {
-        let counted = self.already_counted(Counted::ForAll);
+        let counted = self.already_counted(Counted::All);
         let (mut header, mut leader) = self.leader().await?;
         loop {
             let has_leader = leader.is_some();

@@ -23,10 +23,10 @@ pub(super) const BURST: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) enum Counted {
     #[default]
-    ForNobody,
-    /// For its user and certificate, but not for the prefix of its keys.
-    ForCaller,
-    ForAll,
+    Nobody,
+    /// Its user and certificate, but not the prefix of its keys.
+    Caller,
+    All,
 }
 
 /// The state of all rates at this member.

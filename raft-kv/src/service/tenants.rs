@@ -50,7 +50,7 @@ impl Service {
     ) -> Result<(), Error> {
         let tenants = self.member.runtime.tenants();
         let is_own = origin.node.is_none() && origin.caller == Caller::Internal;
-        if tenants.all.is_empty() || is_own || origin.counted == Counted::ForAll {
+        if tenants.all.is_empty() || is_own || origin.counted == Counted::All {
             return Ok(());
         }
         // A tenant that uses up its rate must not keep an administrator from reverting its changes.
@@ -62,10 +62,8 @@ impl Service {
         }
         let user = if let Caller::User { name, .. } = &origin.caller { Some(name.as_str()) } else { None };
         let callers = match origin.counted {
-            Counted::ForNobody => {
-                tenants.of_caller(user, self.certificate_name(origin, &tenants)?.as_deref())
-            }
-            Counted::ForCaller | Counted::ForAll => [None, None],
+            Counted::Nobody => tenants.of_caller(user, self.certificate_name(origin, &tenants)?.as_deref()),
+            Counted::Caller | Counted::All => [None, None],
         };
         let (now, mut admission, mut result) = (Instant::now(), Admission::default(), Ok(()));
         let mut visit = |access, range: &KeyRange| {

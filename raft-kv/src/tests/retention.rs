@@ -52,7 +52,7 @@ async fn the_position_of_an_idle_watch_keeps_up_with_compaction() {
         client.put("other", value).await.unwrap();
     }
     let revision = client.info().await.unwrap().0.revision;
-    nodes[0].client().compact(revision).await.unwrap();
+    nodes[0].client().compact(revision, false).await.unwrap();
     until("the position has moved", async || {
         let next = tokio::time::timeout(Duration::from_millis(50), watch.next()).await;
         assert!(next.is_err(), "no progress was requested: {next:?}");

@@ -1,6 +1,7 @@
 //! A single watch on this member.
 
 use std::collections::VecDeque;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,8 +22,9 @@ const WATCH_PROGRESS: Duration = Duration::from_secs(600);
 /// It gets one earlier after this many revisions of other keys, or when its last one is in the older half of
 /// the history. So its client has a position that is not compacted soon.
 const PROGRESS_REVISIONS: Revision = 1000;
-/// How often these revisions are counted.
-const PROGRESS_CHECK: Duration = Duration::from_secs(1);
+/// The time between two checks of this. It grows while a watch has no events, because there can be very many
+/// such watches.
+const PROGRESS_CHECK: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(8);
 
 /// A watch on this member.
 pub(crate) struct LocalWatch {
@@ -32,10 +34,11 @@ pub(crate) struct LocalWatch {
     notify: bool,
     /// The revision of the last notification.
     notified: Revision,
-    /// Since when nothing was delivered, and when to look next whether a notification is due. They are kept
-    /// here, because calls can be cancelled.
+    /// Since when nothing was delivered, when to look next whether a notification is due, and the pause before
+    /// that. They are kept here, because calls can be cancelled.
     idle_since: Instant,
     next_check: Instant,
+    pause: Duration,
     /// Set if authors were requested.
     authors: Option<AuthorLookup>,
 }
@@ -105,9 +108,11 @@ impl LocalWatch {
         }
         let batch = loop {
             if let Ok(next) = tokio::time::timeout_at(self.next_check, self.set.next()).await {
+                self.pause = PROGRESS_CHECK.start;
                 break next?.1;
             }
-            self.next_check = Instant::now() + PROGRESS_CHECK;
+            self.pause = PROGRESS_CHECK.end.min(2 * self.pause);
+            self.next_check = Instant::now() + self.pause;
             if let Some(revision) = self.set.progress()
                 && self.is_progress_due(revision)?
             {
@@ -116,7 +121,7 @@ impl LocalWatch {
             }
         };
         self.idle_since = Instant::now();
-        self.next_check = self.idle_since + PROGRESS_CHECK;
+        self.next_check = self.idle_since + self.pause;
         Ok(batch)
     }
 
@@ -152,13 +157,14 @@ impl Service {
             caller: origin.node,
             waiting: VecDeque::new(),
         });
-        let idle_since = Instant::now();
+        let (idle_since, pause) = (Instant::now(), PROGRESS_CHECK.start);
         Ok(LocalWatch {
             set,
             notify,
             notified: 0,
             idle_since,
-            next_check: idle_since + PROGRESS_CHECK,
+            next_check: idle_since + pause,
+            pause,
             authors,
         })
     }

@@ -161,7 +161,7 @@ impl ArchiveFolder {
     }
 
     /// Fails if a file is gone that a restore of `written` would read. Listing a bucket takes long, so the
-    /// archiver can continue meanwhile.
+    /// archiver can continue in the meantime.
     pub(crate) fn check_files(
         &self,
         written: Position,

@@ -18,12 +18,12 @@ use crate::limits::{
 };
 use crate::member::alerts::{ALERTS_TASK, task_alert};
 use crate::{
-    BackgroundFailure, CaStatus, Client, Error, Follower, Info, LocalMember, Member, NodeId, NotDone, Role,
-    Usage,
+    BackgroundFailure, CaStatus, Client, Error, FeedState, Follower, Info, LocalMember, Member, NodeId,
+    NotDone, Role, Usage,
 };
 
 /// The kinds of alerts that are raised here. The orchestrator raises all others.
-const KINDS: [AlertKind; 8] = [
+const KINDS: [AlertKind; 10] = [
     AlertKind::NodeDown,
     AlertKind::MemberDown,
     AlertKind::MemberLagging,
@@ -32,6 +32,8 @@ const KINDS: [AlertKind; 8] = [
     AlertKind::DiskLow,
     AlertKind::QuotaNearlyReached,
     AlertKind::BackgroundTaskFailing,
+    AlertKind::FeedExpired,
+    AlertKind::FeedHoldsHistory,
 ];
 /// A follower counts as not responding only if it was inactive at the beginning and at the end of
 /// this time: the leader resets this information regularly.
@@ -104,6 +106,7 @@ impl AlertReconciler {
         let mut active = member_alerts(&info, &members, &down, &up);
         self.ask_for_failures(&up).await;
         active.extend(self.task_alerts(&info, &members));
+        active.extend(self.feed_alerts().await?);
         let status = self.leader.ca_status().await?;
         active.extend(expiring_certificates(&status));
         active.extend(expiring_ca(&status));
@@ -111,6 +114,23 @@ impl AlertReconciler {
             let pending = status.pending.len();
             let text = format!("a CA rotation waits for {pending} nodes; `raft-kv ca status` lists them");
             active.insert((AlertKind::CaRotationBlocked, "cluster".to_owned()), text);
+        }
+        Ok(active)
+    }
+
+    /// The alerts for feeds that have expired, or that keep the history from being compacted.
+    async fn feed_alerts(&self) -> Result<ActiveAlerts, Error> {
+        let (header, list) = self.leader.feeds().await?;
+        let feeds = list.feeds.iter();
+        let expired = feeds.filter(|feed| feed.state(header.revision, list.compacted) == FeedState::Expired);
+        let advice = "has expired and delivers nothing; remove it, create it again, and copy its keys";
+        let each = expired.map(|feed| (feed.name.clone(), format!("feed {} {advice}", feed.name)));
+        let see = "feeds have expired; `raft-kv feed ls` lists them";
+        let mut active = combine(AlertKind::FeedExpired, each.collect(), "feeds", see);
+        if !list.feeds.is_empty() && self.leader.retention().await?.1.holding_feeds > 0 {
+            let text = "the history exceeds its limits, because a feed is behind; `raft-kv feed ls` shows \
+                        its lag. Repair its consumer, or remove the feed";
+            active.insert((AlertKind::FeedHoldsHistory, "cluster".to_owned()), text.to_owned());
         }
         Ok(active)
     }
@@ -260,7 +280,7 @@ mod tests {
 
     use super::*;
     use crate::tests::support::{cluster, shut_down};
-    use crate::{CertifiedNode, Rejection, RootDigest};
+    use crate::{CertifiedNode, Feed, Rejection, Retention, RootDigest};
 
     #[tokio::test]
     async fn alerts_that_the_store_rejects_are_kept_in_memory() {
@@ -273,6 +293,36 @@ mod tests {
         assert_eq!(reconciler.store(std::future::ready(Err(rejected.clone()))).await, Err(rejected));
         let kinds: Vec<_> = local.unstored_alerts().await.unwrap().iter().map(|alert| alert.kind).collect();
         assert_eq!(kinds, [AlertKind::QuotaNearlyReached]);
+        shut_down(nodes).await;
+    }
+
+    #[tokio::test]
+    async fn a_feed_has_an_alert_while_it_holds_the_history_or_has_expired() {
+        let dir = tempfile::tempdir().unwrap();
+        let nodes = cluster(dir.path(), &["a"]).await;
+        let local = nodes[0].local();
+        let kinds = async || {
+            let active = AlertReconciler::new(nodes[0].local()).cluster_alerts().await.unwrap();
+            active.into_keys().map(|(kind, _)| kind).collect::<Vec<_>>()
+        };
+        let write = async |count: usize| {
+            let mut revision = 0;
+            for _ in 0..count {
+                revision = local.put("k", "v").await.unwrap();
+            }
+            revision
+        };
+        let (_, feed) = local.create_feed(Feed::new("f").max_lag(4)).await.unwrap();
+        let revision = write(3).await;
+        assert!(kinds().await.is_empty());
+        local.retention_set(Retention::UNLIMITED.revisions(1)).await.unwrap();
+        assert_eq!(kinds().await, [AlertKind::FeedHoldsHistory]);
+        local.acknowledge(&feed, revision).await.unwrap();
+        assert!(kinds().await.is_empty());
+        local.compact(write(5).await, false).await.unwrap();
+        assert_eq!(kinds().await, [AlertKind::FeedExpired]);
+        local.remove_feed("f").await.unwrap();
+        assert!(kinds().await.is_empty());
         shut_down(nodes).await;
     }
 

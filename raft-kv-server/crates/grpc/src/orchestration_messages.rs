@@ -304,6 +304,8 @@ pub fn to_cause(cause: i32) -> Read<AlertKind> {
         Ok(AlertCause::AlertCaRotationBlocked) => AlertKind::CaRotationBlocked,
         Ok(AlertCause::AlertQuotaNearlyReached) => AlertKind::QuotaNearlyReached,
         Ok(AlertCause::AlertBackgroundTaskFailing) => AlertKind::BackgroundTaskFailing,
+        Ok(AlertCause::AlertFeedExpired) => AlertKind::FeedExpired,
+        Ok(AlertCause::AlertFeedHoldsHistory) => AlertKind::FeedHoldsHistory,
         Err(_) => return Err(Rejection::invalid("cause", format!("unknown value {cause}"))),
     })
 }
@@ -320,6 +322,8 @@ pub fn cause(kind: AlertKind) -> AlertCause {
         AlertKind::CaRotationBlocked => AlertCause::AlertCaRotationBlocked,
         AlertKind::QuotaNearlyReached => AlertCause::AlertQuotaNearlyReached,
         AlertKind::BackgroundTaskFailing => AlertCause::AlertBackgroundTaskFailing,
+        AlertKind::FeedExpired => AlertCause::AlertFeedExpired,
+        AlertKind::FeedHoldsHistory => AlertCause::AlertFeedHoldsHistory,
     }
 }
 

@@ -169,6 +169,9 @@ pub const MAX_TREE_ENTRIES: usize = 100;
 pub const MAX_COUNTED_FOLDER_KEYS: u64 = 1000;
 /// Maximum number of change feeds.
 pub const MAX_FEEDS: usize = 64;
+/// Maximum number of revisions of other keys that a compaction skips for a change feed, so that it does not
+/// expire.
+pub const FEED_SKIP_REVISIONS: i64 = 10_000;
 /// Maximum number of prefixes, users and certificates with limits of their own.
 pub const MAX_TENANTS: usize = 1024;
 /// Maximum length of such a prefix, in bytes.

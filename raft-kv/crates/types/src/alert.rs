@@ -25,15 +25,20 @@ pub enum AlertKind {
     QuotaNearlyReached,
     /// A background task of a member fails again and again, or makes no progress.
     BackgroundTaskFailing,
+    /// A change feed has lost changes, and can't be read any more.
+    FeedExpired,
+    /// Change feeds keep more history than its limits allow.
+    FeedHoldsHistory,
 }
 wire_enum!(AlertKind {
     0 => NoCapacity, 1 => NodeDown, 2 => MemberLagging, 3 => CertificateExpires, 4 => DiskLow,
     5 => MemberDown, 6 => CaRotationBlocked, 7 => QuotaNearlyReached, 8 => BackgroundTaskFailing,
+    9 => FeedExpired, 10 => FeedHoldsHistory,
 });
 
 impl AlertKind {
     /// All kinds.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 11] = [
         Self::NoCapacity,
         Self::NodeDown,
         Self::MemberLagging,
@@ -43,6 +48,8 @@ impl AlertKind {
         Self::CaRotationBlocked,
         Self::QuotaNearlyReached,
         Self::BackgroundTaskFailing,
+        Self::FeedExpired,
+        Self::FeedHoldsHistory,
     ];
 
     /// The name on command lines.
@@ -57,6 +64,8 @@ impl AlertKind {
             Self::CaRotationBlocked => "ca-rotation-blocked",
             Self::QuotaNearlyReached => "quota-nearly-reached",
             Self::BackgroundTaskFailing => "background-task-failing",
+            Self::FeedExpired => "feed-expired",
+            Self::FeedHoldsHistory => "feed-holds-history",
         }
     }
 }
@@ -66,7 +75,7 @@ impl AlertKind {
 pub struct Alert {
     /// The kind of problem.
     pub kind: AlertKind,
-    /// The affected service, node or member.
+    /// The affected service, node, member or feed.
     pub subject: String,
     /// The latest message, for people.
     pub text: String,

@@ -10,7 +10,7 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{EventKind, Revision, wire_struct};
 
-use super::feeds::compaction_limit;
+use super::feeds::{compaction_limit, skip_other_keys};
 use super::points::{KeptChange, has_partial_entry, keep, needs_sweep, pinned, pins, sweep};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
@@ -56,6 +56,7 @@ pub fn compact(batch: &mut ApplyBatch, revision: Revision) -> Result<CommandResp
 
 /// Moves the compacted revision forward to an existing revision, as far as feeds allow.
 pub fn compact_to(batch: &mut ApplyBatch, revision: Revision) -> Result<(), StorageFailure> {
+    let revision = skip_other_keys(batch, revision)?;
     let limit = compaction_limit(batch.view(), batch.revision, batch.compacted)?.unwrap_or(revision);
     batch.compacted = revision.min(limit).max(batch.compacted);
     batch.overlay.put(Table::Meta, meta::COMPACTED, &batch.compacted);

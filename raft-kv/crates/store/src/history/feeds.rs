@@ -12,9 +12,11 @@ use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
 use crate::command::field_limits::text;
-use crate::limits::{MAX_AUTH_NAME_BYTES, MAX_FEED_PREFIX_BYTES, MAX_FEEDS, MAX_NAME_BYTES};
+use crate::limits::{
+    FEED_SKIP_REVISIONS, MAX_AUTH_NAME_BYTES, MAX_FEED_PREFIX_BYTES, MAX_FEEDS, MAX_NAME_BYTES,
+};
 use crate::mutation;
-use crate::tables::format::meta;
+use crate::tables::format::{log_key, logged_changes, meta};
 use crate::tables::{StateView, Table};
 
 /// Rejects a change that exceeds a limit.
@@ -112,6 +114,54 @@ pub fn expire_all(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
         batch.overlay.put(Table::Meta, meta::FEEDS, &all);
     }
     Ok(())
+}
+
+/// Before a compaction up to `target`, moves the feeds that would expire past the changes of other keys. Their
+/// consumers have nothing to receive there, and acknowledge such revisions only now and then. Returns how far
+/// the compaction may go.
+pub fn skip_other_keys(batch: &mut ApplyBatch, target: Revision) -> Result<Revision, StorageFailure> {
+    let mut all = feeds(batch.view())?;
+    let (mut limit, mut has_moved) = (target, false);
+    for feed in &mut all {
+        let is_at_risk = feed.state(batch.revision, batch.compacted) == FeedState::AtRisk;
+        if !is_at_risk || !(2..=FEED_SKIP_REVISIONS).contains(&(target - feed.position)) {
+            continue;
+        }
+        let (position, is_log_end) = last_of_other_keys(batch.view(), feed, target)?;
+        if is_log_end {
+            // The latest revisions of the current entry have no record yet, so their keys are unknown.
+            limit = limit.min(position);
+        }
+        has_moved |= position > feed.position;
+        feed.position = position;
+    }
+    if has_moved {
+        batch.overlay.put(Table::Meta, meta::FEEDS, &all);
+    }
+    Ok(limit)
+}
+
+/// Returns the last revision up to `target` before the next change of the feed's keys, and whether the log
+/// ended first.
+fn last_of_other_keys(
+    view: &dyn StateView,
+    feed: &Feed,
+    target: Revision,
+) -> Result<(Revision, bool), StorageFailure> {
+    let mut last = feed.position;
+    for pair in view.scan(Table::Log, &log_key(feed.position + 1, 0), None) {
+        let (key, value) = pair?;
+        for (revision, change) in logged_changes(&key, value)? {
+            if revision > target {
+                return Ok((target, false));
+            }
+            if revision > feed.position && change.key.starts_with(&feed.prefix) {
+                return Ok((revision - 1, false));
+            }
+            last = last.max(revision);
+        }
+    }
+    Ok((last, true))
 }
 
 /// The highest revision up to which feeds let the history be compacted, if they limit it.

@@ -122,6 +122,25 @@ proptest! {
     }
 }
 
+#[test]
+fn changes_of_other_keys_do_not_expire_a_feed() {
+    // The position, the compacted revision and the state after one write to each key, and a full compaction.
+    let after = |keys: &str| {
+        let mut bench = Bench::new();
+        bench.ask(create(Feed::new("f").prefix("q").max_lag(2))).unwrap();
+        for key in keys.split(' ') {
+            bench.put(key, "v").unwrap();
+        }
+        let revision = bench.view(read::current_revision).unwrap();
+        bench.ask(Command::Compact { revision }).unwrap();
+        let (feeds, compacted) = (bench.view(read::feeds).unwrap(), bench.view(read::compacted).unwrap());
+        (feeds[0].position, compacted, feeds[0].state(revision, compacted))
+    };
+    assert_eq!(after("a b c d"), (5, 5, FeedState::Healthy));
+    assert_eq!(after("a b q d"), (3, 3, FeedState::Healthy));
+    assert_eq!(after("a q c d"), (2, 5, FeedState::Expired));
+}
+
 fn reader_of_a_replaced_feed_is_rejected() -> bool {
     let mut bench = Bench::new();
     let feed = |id| create(Feed { id, ..Feed::new("f") });

@@ -350,7 +350,7 @@ impl MemberRenewer {
             let mut news = Vec::new();
             for (id, key) in seen {
                 let record = raft_kv_store::read::node(view, id)?;
-                if record.is_some_and(|record| record.key == key && record.is_unconfirmed()) {
+                if record.is_some_and(|record| record.is_confirmed_by(&key)) {
                     news.push((id, key));
                 }
             }

@@ -279,9 +279,10 @@ async fn a_restored_cluster_accepts_newer_certificates_and_no_older_ones() {
     nodes[0].client().backup(&file, Some(&key), false).await.unwrap();
     let fourth = renewed(&nodes[0], &third).await;
     let node = open(&restored(dir.path(), "new", &file, RestoreTo::End, Some(&key)).await.unwrap().1).await;
-    for (credentials, is_admitted) in [(&third, true), (&fourth, true), (&first, false)] {
+    for (credentials, is_admitted) in [(&first, false), (&fourth, true), (&third, true)] {
         assert_eq!(admits(&node, credentials).await, is_admitted);
     }
+    until("the use of the recorded key ends the doubt", async || !admits(&node, &fourth).await).await;
     end(nodes.into_iter().chain([node])).await;
 }
 

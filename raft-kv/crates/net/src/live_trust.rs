@@ -373,7 +373,7 @@ impl LiveTrust {
         chain: &[CertificateDer<'_>],
     ) {
         let (node, key) = (identity.node, *key);
-        if self.record(node).is_some_and(|record| record.key == key && record.is_unconfirmed()) {
+        if self.record(node).is_some_and(|record| record.is_confirmed_by(&key)) {
             self.note_new_key(node, key);
         }
         let trust = self.current();

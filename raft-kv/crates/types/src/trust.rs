@@ -300,7 +300,7 @@ pub struct CertifiedNode {
     pub issued: SystemTime,
     /// When the validity of its newest certificate begins. That of a renewed one begins later.
     pub valid_from: SystemTime,
-    /// Whether this record is from a backup, and the node has not renewed its certificate here since.
+    /// Whether this record is from a backup, and the node has neither used its key here nor renewed it.
     pub is_restored: bool,
     /// When its newest certificate expires; `None` if that is not known.
     pub expires: Option<SystemTime>,
@@ -783,10 +783,10 @@ impl CaStatus {
 
     /// Whether the certificate that the node uses is not accepted any more: the key of its root was
     /// stolen, or the node missed more than
-    /// [`MAX_MISSED_ROTATIONS`](crate::limits::MAX_MISSED_ROTATIONS).
+    /// [`MAX_MISSED_ROTATIONS`](crate::limits::MAX_MISSED_ROTATIONS). If it has received a newer
+    /// certificate that was not seen in use yet, the exclusion ends when it connects with that one.
     pub fn is_excluded(&self, node: &CertifiedNode) -> bool {
-        let is_accepted = |root| self.digests.contains(&root) || self.replaced.contains(&root);
-        !is_accepted(node.issuer) || !is_accepted(node.root_in_use())
+        !node.has_accepted_root(|root| self.digests.contains(&root) || self.replaced.contains(&root))
     }
 }
 
@@ -867,6 +867,18 @@ impl CertifiedNode {
     /// newest one.
     pub fn root_in_use(&self) -> RootDigest {
         self.verified.filter(|_| self.is_unconfirmed()).unwrap_or(self.issuer)
+    }
+
+    /// Whether the roots of its newest certificate and of the one in use are both accepted. Otherwise it is
+    /// excluded, and a join token alone does not bring it back.
+    pub fn has_accepted_root(&self, is_accepted: impl Fn(RootDigest) -> bool) -> bool {
+        is_accepted(self.issuer) && is_accepted(self.root_in_use())
+    }
+
+    /// Whether a use of this key must be recorded, because it ends the acceptance of others: of the previous
+    /// key, or of those that the node may have got after a backup.
+    pub fn is_confirmed_by(&self, key: &KeyDigest) -> bool {
+        self.key == *key && (self.is_unconfirmed() || self.is_restored)
     }
 
     /// Whether it is still unknown if the node has received its newest certificate.

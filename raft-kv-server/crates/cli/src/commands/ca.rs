@@ -277,7 +277,8 @@ fn blocked_error(progress: &RotationProgress) -> String {
 fn excluded_error(excluded: &[String]) -> String {
     format!(
         "the root was replaced without {}; allow them to return with `raft-kv node readmit`, or remove \
-         them with `raft-kv node rm`",
+         them with `raft-kv node rm`. `raft-kv ca status` shows if one may have received a new \
+         certificate at the last moment, with which it can still connect",
         excluded.join(", ")
     )
 }
@@ -364,7 +365,13 @@ fn status_text(status: &CaStatus) -> String {
         let pending = match status.pending.contains(&node.id) {
             true => "  PENDING".to_owned(),
             false if status.is_excluded(node) => {
-                format!("  EXCLUDED: run `raft-kv node readmit {}`, then rejoin with a token", node.id)
+                let may_connect =
+                    status.digests.contains(&node.issuer) || status.replaced.contains(&node.issuer);
+                let unless = if may_connect { " unless it has received this certificate" } else { "" };
+                format!(
+                    "  EXCLUDED{unless}: run `raft-kv node readmit {}`, then rejoin with a token",
+                    node.id
+                )
             }
             false => String::new(),
         };

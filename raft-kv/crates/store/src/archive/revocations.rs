@@ -1,7 +1,8 @@
 //! The access that a state grants and a later state of the same cluster has taken away.
 //!
-//! Keeping a revocation only removes access. No right is taken from the later state, because a restore may
-//! be meant to get rid of what an intruder has added.
+//! No right is taken from the later state, because a restore may be meant to get rid of what an intruder has
+//! added. Only the key of a renewed certificate is, since its node has no other one. A thief may have
+//! renewed it, so each such node is named.
 
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{
@@ -26,8 +27,8 @@ pub struct LaterRevocation {
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Remedy {
     RemoveNode(NodeId),
-    /// The later records of nodes that have renewed their certificates.
-    KeepRenewals(Vec<CertifiedNode>),
+    /// The later record of a node that has renewed its certificate.
+    KeepRenewal(Box<CertifiedNode>),
     RemoveToken(String),
     RemovePassword(String),
     Auth(AuthChange),
@@ -38,8 +39,13 @@ enum Remedy {
 impl LaterRevocation {
     /// What the operator is told if it is kept.
     pub fn when_kept(&self) -> String {
-        let next =
-            if matches!(self.remedy, Remedy::RemovePassword(_)) { ", so it must be set again" } else { "" };
+        let next = match self.remedy {
+            Remedy::RemovePassword(_) => ", so it must be set again",
+            Remedy::KeepRenewal(_) => {
+                ", so the later key is its current one; remove the node if its key was stolen"
+            }
+            _ => "",
+        };
         format!("{}{next}", self.what)
     }
 
@@ -48,7 +54,7 @@ impl LaterRevocation {
         match &self.remedy {
             _ if mutation!(RestoreUndoesRevocations) => {}
             Remedy::RemoveNode(id) => trust::revoke_member(batch, *id, "")?,
-            Remedy::KeepRenewals(nodes) => nodes.iter().try_for_each(|it| trust::keep_renewal(batch, it))?,
+            Remedy::KeepRenewal(node) => trust::keep_renewal(batch, node)?,
             Remedy::RemoveToken(id) => batch.overlay.remove(Table::Trust, trust::token_key(id)),
             Remedy::RemovePassword(name) => {
                 if let Some(user) = auth::user(batch.view(), name)? {
@@ -111,20 +117,18 @@ fn keys(then: &dyn StateView, later: &dyn StateView, found: Found) -> Result<(),
 /// Members and their tokens are left out, because every restore removes them.
 fn nodes_and_tokens(then: &dyn StateView, later: &dyn StateView, found: Found) -> Result<(), StorageFailure> {
     let certificate = |node: &CertifiedNode| (node.key, node.is_unconfirmed());
-    let mut renewed = Vec::new();
+    let trusted = trust::trusted(then)?;
     for node in trust::nodes(then)?.into_iter().filter(|node| node.role != Role::Manager) {
+        let label = format!("{} {:?} ({})", node.role, node.name, node.id);
         if trust::revocation(later, node.id)?.is_some() {
-            found(
-                format!("{} {:?} ({}) was removed", node.role, node.name, node.id),
-                Remedy::RemoveNode(node.id),
-            );
+            found(format!("{label} was removed"), Remedy::RemoveNode(node.id));
         }
-        renewed.extend(trust::node(later, node.id)?.filter(|new| certificate(new) != certificate(&node)));
-    }
-    if !renewed.is_empty() {
-        let what =
-            format!("renewals replaced the certificates of {} of the clients and workers", renewed.len());
-        found(what, Remedy::KeepRenewals(renewed));
+        // An excluded node has no access to take away, and its later certificate would readmit it.
+        let is_renewed =
+            |new: &CertifiedNode| trusted.accepts(node.issuer) && certificate(new) != certificate(&node);
+        if let Some(new) = trust::node(later, node.id)?.filter(is_renewed) {
+            found(format!("{label} replaced its certificate"), Remedy::KeepRenewal(Box::new(new)));
+        }
     }
     let tokens = trust::tokens(then)?.into_iter();
     for (id, old) in tokens.filter(|(_, token)| token.role != Role::Manager && token.uses != Some(0)) {

@@ -112,7 +112,20 @@ pub fn replaced_certificates_stay_rejected() {
     let later = archive.view(|then| bench.view(|later| crate::archive::later_revocations(then, later, true)));
     let [renewals] = &later.unwrap()[..] else { panic!("only one node has changed") };
     assert!(crate::archive::Replay::open(archive.clone()).unwrap().keep(renewals).unwrap());
+    assert!(renewals.when_kept().starts_with("client \"n2\" (0000000000000002) replaced its certificate"));
     assert_eq!(accepted(&restored(Bench::open(archive), &plan(false)).0), [5, 6]);
+}
+
+#[test]
+fn newer_certificates_are_rejected_once_the_recorded_key_was_used() {
+    let mut bench = before();
+    (1..=3).for_each(|number| renew(&mut bench, number));
+    let (mut bench, _) = restored(bench, &plan(false));
+    for (used, expect) in [(2, &[3, 4, 5, 6][..]), (4, &[3, 4, 5, 6]), (3, &[3])] {
+        let nodes = vec![(NodeId(2), KeyDigest([used; 32]))];
+        bench.trust(TrustChange::Confirmed { nodes, now: 1000 }).unwrap();
+        assert_eq!(accepted(&bench), expect, "after a use of {used}");
+    }
 }
 
 #[test]

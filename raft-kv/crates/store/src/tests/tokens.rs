@@ -121,6 +121,22 @@ pub fn an_excluded_node_must_be_readmitted() {
 }
 
 #[test]
+fn a_restore_does_not_keep_a_later_readmission() {
+    let mut bench = Bench::new();
+    check(&mut bench, create("t", Role::Worker, i64::MAX, None, 1), Ok(()));
+    check(&mut bench, enroll(2, Role::Worker, "t", 2), Ok(()));
+    rotate_root(&mut bench, true, "t");
+    let then = bench.machine.store().snapshot();
+
+    bench.trust(TrustChange::Readmit { id: NodeId(2), until: 50 }).unwrap();
+    let (issuer, key) = (RootDigest([2; 32]), KeyDigest([5; 32]));
+    let node = CertifiedNode { issuer, key, ..bench.node(2).unwrap() };
+    bench.trust(TrustChange::Issue { node: node.into(), renewal: true, now: 49 }).unwrap();
+    let found = then.view(|then| bench.view(|later| crate::archive::later_revocations(then, later, true)));
+    assert!(found.unwrap().is_empty());
+}
+
+#[test]
 fn only_a_stolen_root_key_ends_the_cluster_token() {
     for stolen in [false, true] {
         let mut bench = Bench::new();

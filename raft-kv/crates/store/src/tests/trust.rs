@@ -54,6 +54,8 @@ struct Node {
     issuer: u8,
     serial: Vec<u8>,
     verified: Option<u8>,
+    /// Whether it may not have received its newest certificate.
+    unconfirmed: bool,
     ends: i64,
     token: String,
     readmit: i64,
@@ -88,7 +90,16 @@ const REVOCATION: i64 = 366 * 24 * 3600;
 impl Model {
     fn new() -> Self {
         let (role, token) = (Role::Manager, String::new());
-        let node = Node { role, issuer: 1, serial: vec![1], verified: None, ends: 1000, token, readmit: 0 };
+        let node = Node {
+            role,
+            issuer: 1,
+            serial: vec![1],
+            verified: None,
+            unconfirmed: false,
+            ends: 1000,
+            token,
+            readmit: 0,
+        };
         Self {
             trust_revision: 1,
             roots: vec![1],
@@ -269,7 +280,10 @@ impl Model {
         let came_with = known.as_ref().map(|known| known.token.clone());
         let pays = !node.token.is_empty();
         let accepted = |root: &u8| self.roots.contains(root) || self.replaced.contains(root);
-        let excluded = |known: &Node| !accepted(&known.issuer) && known.readmit <= now;
+        let excluded = |known: &Node| {
+            let uses_lost_root = known.unconfirmed && known.verified.is_some_and(|root| !accepted(&root));
+            (!accepted(&known.issuer) || uses_lost_root) && known.readmit <= now
+        };
         if !fits || pays && known.as_ref().is_some_and(excluded) {
             return false;
         }
@@ -285,7 +299,8 @@ impl Model {
             verified.filter(|root| !pays || self.roots.contains(root) || self.replaced.contains(root));
         let token = came_with.unwrap_or(node.token.clone());
         let (role, serial, ends) = (node.role, node.serial.to_vec(), to_seconds_or_max(node.expires));
-        let node = Node { role, issuer, serial, verified, ends, token, readmit: 0 };
+        let unconfirmed = node.previous_key.is_some();
+        let node = Node { role, issuer, serial, verified, unconfirmed, ends, token, readmit: 0 };
         self.nodes.insert(id, node);
         true
     }
@@ -307,9 +322,13 @@ impl Model {
         let number = |root: &RootDigest| root.0[0];
         let nodes = bench.view(read::nodes).unwrap().into_iter().map(|it| {
             let (issuer, verified) = (number(&it.issuer), it.verified.as_ref().map(number));
+            let unconfirmed = it.is_unconfirmed();
             let CertifiedNode { role, serial, expires, token, readmit, .. } = it;
             let (ends, readmit) = (to_seconds_or_max(expires), readmit.map_or(0, to_seconds));
-            (it.id.0, Node { role, issuer, serial: serial.to_vec(), verified, ends, token, readmit })
+            (
+                it.id.0,
+                Node { role, issuer, serial: serial.to_vec(), verified, unconfirmed, ends, token, readmit },
+            )
         });
         prop_assert_eq!(nodes.collect::<BTreeMap<_, _>>(), self.nodes.clone());
         let tokens: BTreeMap<_, _> = bench.view(read::tokens).unwrap().into_iter().collect();
@@ -361,8 +380,9 @@ fn draw(model: &Model, (kind, a, b, c): RandomStep, now: i64) -> TrustChange {
             let ends = now + 1 + i64::from(b % 64) * if VOTERS.contains(&id.0) { 100 } else { 1 };
             let renewal = model.nodes.contains_key(&id.0) ^ (c % 8 == 2);
             let serial = Bytes::from(vec![b / 64]);
+            let previous_key = (renewal && b % 2 == 1).then_some(KeyDigest([1; 32]));
             TrustChange::Issue {
-                node: CertifiedNode { token, expires: until(ends), serial, ..record }.into(),
+                node: CertifiedNode { token, expires: until(ends), serial, previous_key, ..record }.into(),
                 renewal,
                 now,
             }
@@ -530,12 +550,16 @@ fn a_node_that_has_not_received_its_new_certificate_is_excluded_after_a_theft() 
     let (key, previous_key) = (KeyDigest([5; 32]), Some(KeyDigest([4; 32])));
     let record = certified(NodeId(9), Role::Manager, "", root(2));
     let node = CertifiedNode { expires: until(1000), key, previous_key, ..record };
+    let with_token = CertifiedNode { token: "t1".into(), ..node.clone() };
     bench.trust(TrustChange::Issue { node: node.into(), renewal: true, now: 11 }).unwrap();
     bench.trust(TrustChange::Settle { id: 2, tokens: Vec::new(), now: 50 }).unwrap();
     let status = raft_kv_types::CaStatus { digests: vec![root(2)], ..Default::default() };
     let excluded = |bench: &Bench| [7, 8, 9].map(|id| status.is_excluded(&bench.node(id).unwrap()));
     assert_eq!(excluded(&bench), [false, false, true]);
+    let back = bench.trust(TrustChange::Issue { node: with_token.into(), renewal: true, now: 51 });
+    assert!(back.unwrap_err().to_string().contains("raft-kv node readmit"));
     // It has received the certificate after all.
+    assert!(bench.view(|view| read::check_node(view, NodeId(9))).unwrap().is_ok());
     bench.trust(TrustChange::Confirmed { nodes: vec![(NodeId(9), key)], now: 51 }).unwrap();
     assert_eq!(excluded(&bench), [false; 3]);
     assert_eq!(bench.node(9).unwrap().verified, Some(root(2)));

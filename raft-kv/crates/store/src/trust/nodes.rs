@@ -137,7 +137,8 @@ pub(super) fn issue(
 /// join token is sufficient. Otherwise the key of that root was stolen. A thief who controls the
 /// machine may also know a current join token. So an operator must explicitly readmit the node.
 fn check_readmission(view: &dyn StateView, known: &CertifiedNode, now: i64) -> Result<(), ApplyError> {
-    if trusted(view)?.accepts(known.issuer)
+    let trusted = trusted(view)?;
+    if known.has_accepted_root(|root| trusted.accepts(root))
         || known.readmit.is_some_and(|until| to_seconds(until) > now)
         || crate::mutation!(SkipReadmission)
     {
@@ -168,7 +169,7 @@ pub(super) fn verified_certificates(
     Ok(())
 }
 
-/// Records that nodes use the keys of their newest certificates, so that the previous ones expire.
+/// Records that nodes use the keys of their newest certificates, so that no others are accepted.
 pub(super) fn confirmed(
     batch: &mut ApplyBatch,
     seen: &[(NodeId, KeyDigest)],
@@ -176,13 +177,17 @@ pub(super) fn confirmed(
 ) -> Result<(), ApplyError> {
     let trusted = trusted(batch.view())?;
     for (id, key) in seen {
-        let news = |record: &CertifiedNode| record.key == *key && record.is_unconfirmed();
-        if let Some(record) = node(batch.view(), *id)?.filter(news) {
+        let Some(mut record) = node(batch.view(), *id)?.filter(|it| it.is_confirmed_by(key)) else {
+            continue;
+        };
+        if record.is_unconfirmed() {
+            record.replaced = Some(from_seconds(now));
             // Outside of a rotation nothing else records that the node has left its previous root.
-            let verified =
-                record.verified.map(|root| if trusted.rotation.is_none() { record.issuer } else { root });
-            put(batch, &CertifiedNode { replaced: Some(from_seconds(now)), verified, ..record })?;
+            if trusted.rotation.is_none() {
+                record.verified = record.verified.and(Some(record.issuer));
+            }
         }
+        put(batch, &CertifiedNode { is_restored: false, ..record })?;
     }
     Ok(())
 }
@@ -246,7 +251,8 @@ pub fn standing(view: &dyn StateView, id: NodeId) -> Result<NodeStanding, Storag
 }
 
 /// Checks that a node may send commands: it must be known, and certificates of its root must still
-/// be accepted.
+/// be accepted. The newest certificate counts even if it was never seen: the node may be using it just now,
+/// and the handshake rejects an older one of a stolen root.
 pub fn check_node(view: &dyn StateView, id: NodeId) -> Result<(), ApplyError> {
     let bad = |why: &str| Err(Rejection::CertificateRejected { why: why.into() }.into());
     match node(view, id)? {

@@ -11,9 +11,9 @@ use raft_kv_net::pki::BackupKey;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::StateStore;
 use raft_kv_store::archive::{Position, Records, Replay, later_revocations};
-use raft_kv_types::DataKey;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::to_millis;
+use raft_kv_types::{DataKey, Revision, Term};
 
 use super::archive::read::{SelectedFiles, shortened};
 use super::incremental::{ChangesReader, RestoreTo, StoredChange, check_chain, check_follows};
@@ -186,6 +186,8 @@ impl Replayed {
 pub(crate) struct LaterState {
     /// Its records; `None` if it is the state that is restored, or if they can't be read.
     pub(crate) records: Option<Records>,
+    /// Its revision and term, as far as they were read.
+    pub(crate) end: (Revision, Term),
     /// Why there may be an even newer one.
     pub(crate) unreadable: Option<String>,
 }
@@ -197,13 +199,15 @@ impl LaterState {
         changes: &[Location],
         key: Option<&BackupKey>,
     ) -> Result<Self, StartError> {
-        let mut records = None;
+        let (mut records, mut end) = (None, (0, 0));
         let read = || {
             let (base, of_base) = full?;
             let (records, mut reached) = (records.insert(of_base), base.position());
+            end = (base.revision, base.term);
             for file in changes {
                 let mut reader = ChangesReader::open(file, key)?;
                 check_follows(file, reader.info(), &base, reached)?;
+                end = end.max((reader.info().revision, reader.info().term));
                 while let Some(change) = reader.next()? {
                     if let StoredChange::Records(changes) = change {
                         records.apply(changes);
@@ -218,6 +222,6 @@ impl LaterState {
             Err(StartError::Storage(failed)) => Some(format!("{}: {}", failed.file, failed.why)),
             Err(error) => return Err(error),
         };
-        Ok(Self { records, unreadable })
+        Ok(Self { records, end, unreadable })
     }
 }

@@ -27,7 +27,7 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_millis, serialize_seconds};
 use raft_kv_types::{
     CertificateAuthority, ClusterId, DataKey, DataKeyId, MemberRecord, NodeId, Revision, SealingKeys,
-    SealingState, TrustState, setters,
+    SealingState, Term, TrustState, setters,
 };
 use rand::RngCore;
 use serde::Serialize;
@@ -44,13 +44,14 @@ use crate::ca::external_signer::Signer;
 use crate::ca::initial::initial_authority;
 use crate::ca::issue::{LeafSigner, root_key, roots_of};
 use crate::ca::tokens::cluster_token_record;
-use crate::limits::{RECOVERY_REVISIONS, TOKEN_KEY_BYTES};
+use crate::limits::TOKEN_KEY_BYTES;
 use crate::member::client_endpoint::ClientEndpoint;
 use crate::member::config::{Config, Tuning, state_options, validate_config};
 use crate::member::context::random;
 use crate::member::data_dir::{DataDir, RESTORING_FILE, create_log, save_credentials};
 use crate::member::files::{make_folder, remove_folder};
 use crate::member::keystore::Keystore;
+use crate::member::numbering::{unused_revision, unused_term};
 use crate::member::start_error::StartError;
 
 /// Options of a restore.
@@ -60,8 +61,9 @@ pub struct RestorePlan {
     /// The key that the backup is encrypted with, if any.
     pub key: Option<BackupKey>,
     /// By how much the revision is raised above that of the backup; at least 1. It must exceed the
-    /// number of writes that the old cluster may have made since.
-    pub raise: Revision,
+    /// number of writes that the old cluster may have made since. By default, the new revision is the time in
+    /// microseconds since 1970, and above all revisions in the backups.
+    pub raise: Option<Revision>,
     /// Incremental backups in their order, as written by
     /// [`Client::backup_since`](crate::Client::backup_since) with the same key.
     pub changes: Vec<Location>,
@@ -78,7 +80,7 @@ pub struct RestorePlan {
 
 setters!(RestorePlan {
     key: impl Into<Option<BackupKey>>,
-    raise: Revision,
+    raise: impl Into<Option<Revision>>,
     changes: Vec<Location>,
     to: RestoreTo,
     undo_revocations: bool,
@@ -90,7 +92,7 @@ impl Default for RestorePlan {
     fn default() -> Self {
         Self {
             key: None,
-            raise: RECOVERY_REVISIONS,
+            raise: None,
             changes: Vec::new(),
             to: RestoreTo::End,
             undo_revocations: false,
@@ -176,6 +178,7 @@ pub async fn restore_backup(
 struct OldCluster {
     cluster: ClusterId,
     revision: Revision,
+    term: Term,
     trusted: TrustState,
     sealing: SealingState,
     predecessors: Vec<ClusterId>,
@@ -199,12 +202,15 @@ async fn make(
     signer: Option<&Signer>,
 ) -> Result<RestoredCluster, StartError> {
     let (root, tuning, owned) = (dir.join("state"), config.tuning.clone(), plan.clone());
-    let Rebuilt { backup, state, keys, time, records_time, revocations } =
+    let Rebuilt { backup, state, keys, time, records_time, revocations, end } =
         blocking(move || rebuild(&root, &tuning, &files, &owned)).await?;
     let feeds = state.view(raft_kv_store::read::feeds)?;
     let closed_fences = state.view(raft_kv_store::read::fence_count)?;
     let old_cluster = read_old_cluster(&state)?;
-    check_raise(old_cluster.revision, plan.raise)?;
+    let (OldCluster { revision, term, .. }, now) = (&old_cluster, SystemTime::now());
+    let raise = plan.raise.unwrap_or_else(|| unused_revision(end.0.max(*revision), now) - *revision);
+    let raise_term = unused_term(end.1.max(*term), now) - *term;
+    check_raise(*revision, raise)?;
     let (cluster, node) = (ClusterId(random()), NodeId(random()));
     let new_cluster = new_cluster(config, cluster, old_cluster, keys)?;
     let member = MemberRecord {
@@ -229,7 +235,8 @@ async fn make(
         tokens: token.into_iter().collect(),
         fresh: new_cluster.fresh.clone(),
         without: plan.without.clone(),
-        raise: plan.raise,
+        raise,
+        raise_term,
     };
     let RestoreResult { applied, revision, before: from, .. } = StateMachine::restore(&state, &restore)??;
     drop(state);
@@ -278,6 +285,8 @@ struct Rebuilt {
     records_time: Option<SystemTime>,
     /// The later revocations, which are kept or undone as the plan says.
     revocations: Vec<String>,
+    /// The highest revision and term that the backups know of, also after that point.
+    end: (Revision, Term),
 }
 
 fn rebuild(
@@ -306,8 +315,10 @@ fn rebuild(
         keys.keys.append(&mut replayed.keys);
     }
     let (time, records_time) = (from_millis(replayed.time), replayed.records_time.map(from_millis));
+    let alive = files.alive.as_ref().map(|alive| (alive.revision, alive.term));
+    let end = later.end.max(alive.unwrap_or_default());
     let revocations = replayed.finish(later, keys.is_some(), plan.undo_revocations)?;
-    Ok(Rebuilt { backup, state, keys, time, records_time, revocations })
+    Ok(Rebuilt { backup, state, keys, time, records_time, revocations, end })
 }
 
 /// Extracts the state from the backup into the folder `root` and checks all of it.
@@ -356,6 +367,7 @@ fn read_old_cluster(state: &StateDb) -> Result<OldCluster, StorageFailure> {
         Ok(OldCluster {
             cluster: raft_kv_store::read::cluster(view)?,
             revision: raft_kv_store::read::current_revision(view)?,
+            term: raft_kv_store::read::applied(view)?.term,
             trusted: raft_kv_store::read::trusted(view)?,
             sealing: raft_kv_store::read::sealing(view)?,
             predecessors: raft_kv_store::read::predecessors(view)?,

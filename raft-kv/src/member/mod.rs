@@ -22,6 +22,7 @@ pub mod local_socket;
 pub(crate) mod membership;
 pub(crate) mod metadata_copies;
 pub(crate) mod metrics;
+pub(crate) mod numbering;
 pub(crate) mod other_members;
 pub(crate) mod outgoing;
 pub(crate) mod read_limiter;

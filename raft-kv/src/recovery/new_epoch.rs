@@ -12,6 +12,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::time::SystemTime;
 
 use raft_kv_consensus::files::FolderFiles;
 use raft_kv_consensus::log;
@@ -33,7 +34,7 @@ use super::replace_directory::StepHook;
 use super::report::{RecoverOptions, RecoverStatus, Recovery};
 use crate::ca::external_signer::Signer;
 use crate::ca::issue::{LeafSigner, roots_of};
-use crate::limits::{MAX_RAISED_REVISION, RECOVERY_TERMS};
+use crate::limits::MAX_RAISED_REVISION;
 use crate::member::addresses::client_url;
 use crate::member::config::{log_options, state_options};
 use crate::member::context::random;
@@ -41,6 +42,7 @@ use crate::member::data_dir::{DataDir, create_log, log_files, write_config_in};
 use crate::member::files::{failed, make_folder};
 use crate::member::keyring_file::KEYRING_FILE;
 use crate::member::keystore::Keystore;
+use crate::member::numbering::{unused_revision, unused_term};
 use crate::member::start_error::StartError;
 
 /// Reports what [`recover_from_quorum_loss`] would do. Changes nothing.
@@ -302,7 +304,7 @@ async fn build(
     let (credentials, node) = certify(&found, &state, &me, options).await?;
     let kept = machine.revision();
     let revision = raised(kept, options)?;
-    let term = found.log.hard.term.max(found.log.last.term).saturating_add(RECOVERY_TERMS);
+    let term = unused_term(found.log.hard.term.max(found.log.last.term), SystemTime::now());
     let epoch = NewEpoch { member: me.clone(), node, term, revision, last_committed: sure };
     let boundary = machine.begin_epoch(&epoch)?;
     step("new epoch")?;
@@ -322,11 +324,12 @@ async fn build(
 
 /// The first revision of the new epoch, if `kept` is the last one of the old epoch.
 fn raised(kept: Revision, options: &RecoverOptions) -> Result<Revision, Rejection> {
-    if options.revisions < 1 {
-        return Err(Rejection::invalid("revisions", "it must be at least 1"));
-    }
-    let revision = kept.checked_add(options.revisions).filter(|to| *to <= MAX_RAISED_REVISION);
-    revision.ok_or_else(|| {
+    let revision = match options.revisions {
+        None => unused_revision(kept, SystemTime::now()),
+        Some(raise) if raise >= 1 => kept.saturating_add(raise),
+        Some(_) => return Err(Rejection::invalid("revisions", "it must be at least 1")),
+    };
+    Some(revision).filter(|to| *to <= MAX_RAISED_REVISION).ok_or_else(|| {
         Rejection::invalid("revisions", format!("the revision {kept} can't be raised by this much"))
     })
 }

@@ -3,11 +3,10 @@
 use raft_kv_net::pki::UnlockKey;
 use raft_kv_types::{ClusterId, Index, Member, MemberRole, NodeId, Revision, Term, setters, wire_struct};
 
-use crate::limits::RECOVERY_REVISIONS;
 use crate::member::config::{ExternalSigner, Tuning};
 
 /// Options of a recovery.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct RecoverOptions {
     /// The cluster's unlock key, if the member's disk is locked.
@@ -15,8 +14,9 @@ pub struct RecoverOptions {
     /// Signs certificates if the cluster's signing key is kept outside the cluster.
     pub external_signer: Option<ExternalSigner>,
     /// By how much the revision is raised; at least 1. It must exceed the number of revisions that
-    /// the old epoch may have created without this member.
-    pub revisions: Revision,
+    /// the old epoch may have created without this member. By default, the new revision is the time in
+    /// microseconds since 1970.
+    pub revisions: Option<Revision>,
     /// Continue with the state alone if the log is damaged. Entries that exist only in the log are
     /// lost, possibly including acknowledged writes. Rejected if the log is intact.
     pub without_log: bool,
@@ -27,22 +27,10 @@ pub struct RecoverOptions {
 setters!(RecoverOptions {
     unlock: impl Into<Option<UnlockKey>>,
     external_signer: impl Into<Option<ExternalSigner>>,
-    revisions: Revision,
+    revisions: impl Into<Option<Revision>>,
     without_log: bool,
     tuning: Tuning,
 });
-
-impl Default for RecoverOptions {
-    fn default() -> Self {
-        Self {
-            unlock: None,
-            external_signer: None,
-            revisions: RECOVERY_REVISIONS,
-            without_log: false,
-            tuning: Tuning::default(),
-        }
-    }
-}
 
 /// What a recovery found, keeps and may lose.
 #[derive(Clone, PartialEq, Eq, Debug)]

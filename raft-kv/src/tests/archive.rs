@@ -161,7 +161,7 @@ async fn every_revision_of_an_archive_can_be_restored() {
         let name = format!("at-{at}");
         let to = RestoreTo::Revision(at);
         let (made, data_dir) = restored(dir.path(), &name, &folder, to, Some(&key)).await.unwrap();
-        assert_eq!((made.from, made.revision), (at, at + 1_000_000_000));
+        assert!(made.from == at && made.revision > last, "{made:?}");
         let node = open(&data_dir).await;
         assert_eq!(all(&node.client()).await, replayed(&client, at).await, "revision {at}");
         node.shutdown().await.unwrap();

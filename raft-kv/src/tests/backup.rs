@@ -55,6 +55,26 @@ pub async fn replayed(client: &Client, to: Revision) -> BTreeMap<Bytes, KeyValue
     keys
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_second_restore_reuses_no_revision_and_no_term() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = Node::create(config(dir.path(), "old")).await.unwrap();
+    let file = dir.path().join("backup");
+    node.client().backup(&file, None, false).await.unwrap();
+    let (mut seen, _) = node.client().put_with(put("k", "v")).await.unwrap();
+    node.shutdown().await.unwrap();
+    for name in ["first", "second"] {
+        let place = config(dir.path(), name);
+        let restored = restore_backup(place.clone(), &file, &plan(None)).await.unwrap();
+        assert!(seen.revision < restored.revision && restored.revision < 1 << 53, "{name}: {restored:?}");
+        let node = open(&place.data_dir).await;
+        let (header, _) = node.client().put_with(put("k", name)).await.unwrap();
+        assert!(header.term > seen.term, "{name}: {header:?} after {seen:?}");
+        seen = header;
+        node.shutdown().await.unwrap();
+    }
+}
+
 /// Writes and deletes keys until `stop` is set.
 pub fn writer(client: Client, number: u64, stop: Arc<AtomicBool>) -> tokio::task::JoinHandle<u64> {
     tokio::spawn(async move {
@@ -100,7 +120,7 @@ async fn a_backup_under_load_is_consistent() {
         let expect = replayed(&nodes[0].client(), summary.info.revision).await;
         let place = config(dir.path(), &format!("new-{at}"));
         let restored = restore_backup(place.clone(), &file, &plan(None)).await.unwrap();
-        assert_eq!(restored.revision, summary.info.revision + 1_000_000_000);
+        assert_eq!(restored.from, summary.info.revision);
         assert!(restored.cluster != nodes[0].cluster() && !restored.kept_root);
         let node = open(&place.data_dir).await;
         assert_eq!((node.id(), node.cluster()), (restored.node, restored.cluster));
@@ -364,7 +384,7 @@ async fn incremental_backups_restore_every_revision() {
         let place = config(dir.path(), name);
         let plan = plan(Some(&key)).changes(changes.iter().map(Into::into).collect()).to(to);
         let restored = restore_backup(place.clone(), &files[0], &plan).await.unwrap();
-        assert_eq!((restored.from, restored.revision), (expect, expect + 1_000_000_000), "{name}");
+        assert_eq!(restored.from, expect, "{name}");
         let node = open(&place.data_dir).await;
         assert_eq!(all(&node.client()).await, replayed(&client, expect).await, "{name}");
         node.shutdown().await.unwrap();

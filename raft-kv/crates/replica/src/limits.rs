@@ -44,10 +44,11 @@ pub const DISK_ALARM_TIMEOUT: Duration = Duration::from_secs(10);
 
 // Recovery and restore
 
-/// The default increase of the revision for a new epoch or a restored cluster. It covers a week of
-/// 1,500 writes per second that the surviving data does not contain.
+/// The default increase of the revision for a new epoch or a restored cluster, if the revision is ahead of
+/// the time in microseconds since 1970. It covers a week of 1,500 writes per second.
 pub const RECOVERY_REVISIONS: i64 = 1_000_000_000;
-/// The increase of the term for a new epoch. It covers 30 years with one election per second.
+/// The increase of the term for a new epoch or a restored cluster, if the term is ahead of the time in
+/// microseconds since 1970. It covers 30 years with one election per second.
 pub const RECOVERY_TERMS: u64 = 1_000_000_000;
 
 // Snapshots between members

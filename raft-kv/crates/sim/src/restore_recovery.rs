@@ -169,6 +169,7 @@ impl RestoreRecovery {
             fresh: fresh.map(|authority| (authority, self.random.next_u64())),
             without: Vec::new(),
             raise: RECOVERY_REVISIONS,
+            raise_term: 1 << 20,
         };
         let restored = match StateMachine::restore(store, &plan).map_err(storage_failure)? {
             Ok(restored) => restored,

@@ -58,7 +58,7 @@ async fn interrupted_recovery_can_be_completed() {
     let image = survivor(folder.path()).await;
     let RecoverStatus::Possible(before) = survey_recovery(&image, &options()).unwrap() else { panic!() };
     assert_eq!((before.others.len(), before.epoch, before.role), (1, 1, Some(MemberRole::Voter)));
-    let mut at = 0;
+    let (mut at, mut highest) = (0, 0);
     loop {
         let dir = folder.path().join(format!("killed-{at}"));
         copy(&image, &dir);
@@ -89,6 +89,8 @@ async fn interrupted_recovery_can_be_completed() {
         }
         match recover_from_quorum_loss(&dir, &options()).await.unwrap() {
             RecoverStatus::Done(recovery) => {
+                assert!(recovery.new_revision > highest, "an earlier recovery of this disk has used it");
+                highest = recovery.new_revision;
                 assert!(!dir.join("recovered").exists() && !dir.join("recovering").exists());
                 for part in ["log", "state", "cert", "keyring", "node"] {
                     assert!(dir.join(&recovery.set_aside).join(part).exists(), "{part} is kept");

@@ -19,9 +19,9 @@ pub struct RecoverArgs {
     #[arg(long, conflicts_with = "yes")]
     pub dry_run: bool,
     /// Number to add to the revision; must be larger than the number of revisions that the lost
-    /// members can have created without this one
-    #[arg(long, value_name = "N", default_value_t = raft_kv::limits::RECOVERY_REVISIONS)]
-    pub margin: i64,
+    /// members can have created without this one [default: raise it to the time in microseconds since 1970]
+    #[arg(long, value_name = "N")]
+    pub margin: Option<i64>,
     /// Recover without the log if it is damaged; entries that only the log contains are lost
     #[arg(long)]
     pub without_log: bool,

@@ -127,7 +127,7 @@ fn as_json<'a>(status: &'a RecoverStatus, data_dir: &Path) -> RecoveryJson<'a> {
     }
 }
 
-fn as_text(status: &RecoverStatus, data_dir: &Path, margin: i64) -> String {
+fn as_text(status: &RecoverStatus, data_dir: &Path, margin: Option<i64>) -> String {
     let (_, recovery) = parts(status);
     let Recovery { name, old_id, new_id, epoch, cluster, .. } = recovery;
     let option = data_dir_option(data_dir);
@@ -178,10 +178,10 @@ fn as_text(status: &RecoverStatus, data_dir: &Path, margin: i64) -> String {
             data_dir.join(&recovery.set_aside).display(),
         )),
         RecoverStatus::Possible(_) => text.push_str(&format!(
-            "  the revision would increase by {margin}; set --margin if the other members can have \
-             created more revisions\n\
+            "  the revision would increase {}\n\
              Make sure that the other members are stopped and never start again: writes that only they \
              have are lost, and if a majority of them runs, two diverging clusters serve clients.\n",
+            margin.map_or("to the time in microseconds since 1970".into(), |margin| format!("by {margin}")),
         )),
         _ => {}
     }
@@ -257,7 +257,7 @@ mod tests {
     #[test]
     fn report_in_text_and_json() {
         let status = RecoverStatus::Possible(sample());
-        let text = as_text(&status, Path::new("/d"), 5);
+        let text = as_text(&status, Path::new("/d"), Some(5));
         for part in [
             "would start epoch 2",
             "last durable entry: 20 (term 3)",
@@ -281,19 +281,19 @@ mod tests {
             ..sample()
         };
         let status = RecoverStatus::Done(done);
-        let text = as_text(&status, Path::new("/d"), 100);
+        let text = as_text(&status, Path::new("/d"), None);
         for part in ["started epoch 2", "last revision kept: 12, first new revision: 113", "/d/epoch-1"] {
             assert!(text.contains(part), "no {part:?} in {text}");
         }
         let new = &to_json(as_json(&status, Path::new("/d")))["new"];
         assert_eq!((&new["epoch"], &new["revision"]), (&json!(2), &json!(112)));
         let learner = RecoverStatus::Possible(Recovery { role: Some(MemberRole::Learner), ..sample() });
-        assert!(as_text(&learner, Path::new("/d"), 5).contains("this learner"));
+        assert!(as_text(&learner, Path::new("/d"), None).contains("this learner"));
         let damaged = Recovery { without_log: true, committed: 20, applied: 20, ..sample() };
         assert!(
-            as_text(&RecoverStatus::Possible(damaged), Path::new("/d"), 5).contains("log cannot be read")
+            as_text(&RecoverStatus::Possible(damaged), Path::new("/d"), None).contains("log cannot be read")
         );
         let gone = RecoverStatus::Possible(Recovery { role: None, ..sample() });
-        assert!(as_text(&gone, Path::new("/d"), 5).contains("REMOVED"));
+        assert!(as_text(&gone, Path::new("/d"), None).contains("REMOVED"));
     }
 }

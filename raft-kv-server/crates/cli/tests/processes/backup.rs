@@ -77,19 +77,16 @@ fn lost_cluster_is_restored_from_its_backup() {
     second.running.kill();
     let (dir, listen) = (folder.path().join("new"), free_address());
     let mut words = restore_args(&file, &dir, &listen);
-    words.extend(["--key-file", path_str(&key)]);
+    words.extend(["--key-file", path_str(&key), "--raise-revision", "1000"]);
     let restored = raft_kv(&words).json();
-    assert_eq!(
-        (&restored["kept_root"], &restored["revision"]),
-        (&true.into(), &(revision + 1_000_000_000).into())
-    );
+    assert_eq!((&restored["kept_root"], &restored["revision"]), (&true.into(), &(revision + 1000).into()));
     raft_kv(&words).assert_fails(1, &["holds member"]);
     let new = Member::restart(&dir);
     assert_eq!([&restored["member"], &restored["cluster"]], [&new.id, &new.cluster]);
     assert_ne!(new.cluster, first.cluster);
     assert_eq!((new.value("a"), new.value("b")), ("1".into(), "2".into()));
     new.cli(&["get", "after"]).assert_fails(6, &[]);
-    assert_eq!(new.put("after", "that"), revision + 1_000_000_001);
+    assert_eq!(new.put("after", "that"), revision + 1001);
     // An old client still has access with its certificate.
     assert_eq!(kept.cli(&new.addr, &["get", "a"]).json()["kvs"][0]["value"], "1");
     kept.cli(&new.addr, &["get", "a", "--rev", "2"]).assert_fails(1, &["compacted"]);
@@ -232,6 +229,7 @@ fn killed_restore_can_be_repeated() {
     first.cli(&["backup", "create", path_str(&file), "--key-file", path_str(&key)]).assert_success();
     let points =
         ["restoring", "state", "state/db-00000001/CURRENT", "log", "log/marker", "keyring", "cert", "node"];
+    let mut highest = first.revision();
     for point in points {
         let (dir, listen) = (folder.path().join("new"), free_address());
         let mut words = restore_args(&file, &dir, &listen);
@@ -243,7 +241,9 @@ fn killed_restore_can_be_repeated() {
             raft_kv(&words).assert_success();
         }
         let new = Member::restart(&dir);
-        assert_eq!(new.revision(), 1_000_000_004, "killed at {point}");
+        let revision = new.revision();
+        assert!(revision > highest, "killed at {point}: revision {revision} was used before");
+        highest = revision;
         assert!(!dir.join("restoring").exists());
         drop(new);
         fs::remove_dir_all(&dir).unwrap();

@@ -44,4 +44,6 @@ pub struct RestoreOptions {
     pub without: Vec<NodeId>,
     /// By how much the revision is raised.
     pub raise: Revision,
+    /// By how much the term is raised. It is a fencing token, like the revision.
+    pub raise_term: u64,
 }

@@ -25,10 +25,7 @@ use crate::tables::format::{load_meta, member_key, members_end, meta};
 use crate::tables::{STORE, StateStore, Table};
 use crate::{StateMachine, auth, mutation, read, trust};
 
-/// How many terms the original cluster may have used after the copy was made. The fencing tokens of
-/// the new cluster must be higher.
-const TERMS: u64 = 1 << 20;
-/// How many changes of users and roles it may have made after the copy.
+/// How many changes of users and roles the original cluster may have made after the copy.
 const AUTH_CHANGES: u64 = 1 << 20;
 
 /// The result of a restore.
@@ -77,13 +74,14 @@ impl<S: StateStore> StateMachine<S> {
                     crate::history::feeds::expire_all(&mut batch)?;
                 }
                 let SnapshotMeta { index, term, .. } = machine.applied();
+                let term = term + plan.raise_term;
                 let restored = RestoreResult {
-                    applied: SnapshotMeta { index, term: term + TERMS, conf: batch.conf.clone() },
+                    applied: SnapshotMeta { index, term, conf: batch.conf.clone() },
                     revision: batch.revision,
                     before,
                     predecessor: machine.cluster,
                 };
-                Ok((PreparedBatch::of(batch, index, term + TERMS).writes, restored))
+                Ok((PreparedBatch::of(batch, index, term).writes, restored))
             })())
         })?;
         match prepared {

@@ -19,6 +19,7 @@ pub fn plan(fresh: bool) -> RestoreOptions {
         without: vec![NodeId(4), NodeId(5)],
         tokens: vec![("new".into(), token(Role::Manager))],
         raise: 1000,
+        raise_term: 1 << 20,
     }
 }
 

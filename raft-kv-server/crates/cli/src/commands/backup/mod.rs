@@ -99,7 +99,6 @@ struct RestoredJson<'a> {
 
 async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(), Failure> {
     let plan = RestorePlan::default().key(read_backup_key(args.key_file.as_deref())?);
-    let raise = args.raise_revision.unwrap_or(plan.raise);
     let to = match (args.to, args.to_revision) {
         (Some(time), _) => RestoreTo::Time(time),
         (None, Some(revision)) => RestoreTo::Revision(revision),
@@ -109,7 +108,7 @@ async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(),
     let token = token.map(|token| token.parse::<ClusterToken>()).transpose()?;
     let changes = args.then.iter().map(|file| location(file)).collect::<Result<_, _>>()?;
     let plan = plan
-        .raise(raise)
+        .raise(args.raise_revision)
         .without(args.without)
         .changes(changes)
         .to(to)

@@ -61,7 +61,8 @@ async fn check_alerts(local: &LocalMember, reconciler: &mut AlertReconciler) -> 
 struct WorkerMonitor {
     local: LocalMember,
     settings: SessionSettings,
-    /// The monitor after a successful step, and the term of its fence.
+    /// The monitor and the term of its fence. It outlives errors, because a new one waits before it gives up
+    /// tasks.
     monitor: Option<(Term, NodeMonitor<Client, SystemClock>)>,
 }
 
@@ -81,8 +82,9 @@ impl WorkerMonitor {
                     NodeMonitor::new(orchestrator, settings.clone())
                 }
             };
-            monitor.step().await?;
+            let stepped = monitor.step().await;
             *kept = Some((term, monitor));
+            stepped?;
             Ok(NextRound::now())
         };
         as_leader(local, step).await

@@ -18,11 +18,14 @@ use crate::{Orchestrator, Page, TaskBy, layout};
 
 /// Maximum number of nodes or tasks in one read.
 const PAGE: usize = 500;
+/// For how many session timeouts a new monitor gives up no task. The stored time since when a node is down
+/// may be from before an outage or a restore, and its worker could not connect in the meantime.
+const RECONNECT_TIMEOUTS: u32 = 2;
 
 /// Sets the state of nodes to [`Ready`](NodeState::Ready) or [`Down`](NodeState::Down). Tasks on a
 /// node that is down for longer than [`SessionSettings::orphan_after`] become
 /// [`Orphaned`](TaskState::Orphaned). Their desired state is set to shut down, in case the node
-/// returns.
+/// returns. No task is given up before workers have had time to connect.
 ///
 /// # Errors
 /// Errors of the store, and of the fence if another member leads. Run it again with the next fence.
@@ -47,6 +50,8 @@ pub struct NodeMonitor<S: KeyValueStore, C> {
     ready: BTreeSet<NodeId>,
     /// Nodes that were down for so long that their tasks were given up.
     orphaned: BTreeSet<NodeId>,
+    /// When this monitor first knew which nodes are connected. A failed step does not reset it.
+    began: Option<SystemTime>,
     /// The watch of the liveness keys, if the fields above are up to date with it.
     alive: Option<S::Watch>,
 }
@@ -55,7 +60,7 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
     /// A monitor that has read nothing yet.
     pub fn new(orchestrator: Orchestrator<S, C>, settings: SessionSettings) -> Self {
         let (down, unknown, ready, orphaned) = Default::default();
-        Self { orchestrator, settings, down, unknown, ready, orphaned, alive: None }
+        Self { orchestrator, settings, down, unknown, ready, orphaned, began: None, alive: None }
     }
 
     /// Handles the next changes, or waits for [`SessionSettings::tick`]. After a step that has failed or was
@@ -160,6 +165,11 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
             self.unknown.iter().filter(|(_, since)| is_late(**since)).map(|(id, _)| *id).collect();
         for node in late {
             self.node_disconnected(node).await?;
+        }
+        let began = self.began.map_or(now, |began| began.min(now));
+        self.began = Some(began);
+        if now < began + self.settings.ttl() * RECONNECT_TIMEOUTS {
+            return Ok(());
         }
         let overdue =
             |since: SystemTime| now.duration_since(since).unwrap_or_default() >= self.settings.orphan_after;

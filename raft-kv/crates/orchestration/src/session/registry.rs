@@ -86,7 +86,8 @@ impl SessionRegistry {
         }
     }
 
-    /// Sets the objects that the session's worker has.
+    /// Sets the objects that the session's worker needs. If one is new, the session is notified, because it
+    /// may have changed since the session read it.
     pub fn needs<'a>(&self, node: NodeId, id: SessionId, keys: impl Iterator<Item = &'a ObjectKey>) {
         let mut sessions = self.0.lock();
         let Sessions { of_node, needing } = &mut *sessions;
@@ -104,6 +105,9 @@ impl SessionRegistry {
         for new in now.difference(&entry.needs) {
             needing.entry(new.clone()).or_default().insert(node);
         }
+        if !now.is_subset(&entry.needs) {
+            entry.signal.send_modify(|signal| signal.changes += 1);
+        }
         entry.needs = now;
     }
 
@@ -114,7 +118,7 @@ impl SessionRegistry {
         }
     }
 
-    /// Notifies all sessions whose worker has this object.
+    /// Notifies all sessions whose worker needs this object.
     pub fn object_changed(&self, key: &ObjectKey) {
         let sessions = self.0.lock();
         for node in sessions.needing.get(key).into_iter().flatten() {
@@ -182,15 +186,16 @@ mod tests {
         let changes = || (one.borrow().changes, two.borrow().changes);
         registry.needs(NodeId(1), [1, 0], [object("a"), object("b")].iter());
         registry.needs(NodeId(2), [2, 0], [object("b")].iter());
+        assert_eq!(changes(), (1, 1), "new objects are read once more");
         registry.tasks_changed(NodeId(1));
-        assert_eq!(changes(), (1, 0));
-        registry.object_changed(&object("b"));
         assert_eq!(changes(), (2, 1));
+        registry.object_changed(&object("b"));
+        assert_eq!(changes(), (3, 2));
         registry.object_changed(&object("a"));
-        assert_eq!(changes(), (3, 1));
+        assert_eq!(changes(), (4, 2));
         registry.needs(NodeId(1), [1, 0], [object("b")].iter());
         registry.object_changed(&object("a"));
-        assert_eq!(changes(), (3, 1));
+        assert_eq!(changes(), (4, 2));
         registry.remove(NodeId(1), [1, 0]);
         registry.remove(NodeId(2), [2, 0]);
         assert!(registry.0.lock().needing.is_empty());

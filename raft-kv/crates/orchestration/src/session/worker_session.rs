@@ -186,7 +186,7 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
 
     fn update_needs(&self) {
         let context = &self.handle.0;
-        context.inner.registry.needs(context.node, context.id, self.held.objects());
+        context.inner.registry.needs(context.node, context.id, self.held.needed());
     }
 
     fn until_refresh(&self) -> Duration {

@@ -57,9 +57,9 @@ pub struct StateChanges {
 }
 
 impl WorkerState {
-    /// The objects that the worker has.
-    pub fn objects(&self) -> impl Iterator<Item = &ObjectKey> {
-        self.objects.keys()
+    /// The objects that the worker's tasks refer to, including those that do not exist.
+    pub fn needed(&self) -> impl Iterator<Item = &ObjectKey> {
+        self.tasks.values().flat_map(|task| &task.refs)
     }
 
     /// Reads from history what a worker at `position` has.
@@ -144,7 +144,7 @@ impl WorkerState {
         budget: &mut UpdateBudget,
         more: &mut bool,
     ) -> Result<(Vec<RequiredObject>, Vec<ObjectKey>), Error> {
-        let mut needed: Vec<ObjectKey> = self.tasks.values().flat_map(|task| task.refs.clone()).collect();
+        let mut needed: Vec<ObjectKey> = self.needed().cloned().collect();
         needed.sort_unstable();
         needed.dedup();
         let now: BTreeMap<ObjectKey, Revision> =

@@ -518,6 +518,53 @@ async fn node_states_are_recorded_and_lost_tasks_orphaned() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_new_monitor_lets_workers_reconnect_before_it_orphans_tasks() {
+    let (world, orch) = orchestrator();
+    for (id, node) in [("returns", NODE), ("lost", NODES[1])] {
+        give(&orch, id, node, &[]).await;
+        drop(member(&orch).open(node, None).await.unwrap());
+        orch.set_node_state(node, NodeState::Down).await.unwrap();
+    }
+    world.expire_leases();
+    let settings = SessionSettings { orphan_after: Duration::from_secs(60), ..Default::default() };
+    // The whole cluster is down, or a backup ages.
+    tokio::time::sleep(2 * settings.orphan_after).await;
+    let duty = tokio::spawn(monitor_nodes(orch.clone(), settings.clone()));
+    tokio::time::sleep(settings.ttl()).await;
+    let _session = member(&orch).open(NODE, None).await.unwrap();
+    tokio::time::sleep(2 * settings.ttl()).await;
+    for (id, state) in [("returns", TaskState::Assigned), ("lost", TaskState::Orphaned)] {
+        assert_eq!(orch.task(id).await.unwrap().unwrap().status.state, state, "{id}");
+    }
+    duty.abort();
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_object_that_returns_is_sent_at_once() {
+    let (_, orch) = orchestrator();
+    give(&orch, "a", NODE, &[1]).await;
+    let dispatcher = member(&orch);
+    let running = dispatcher.clone();
+    let task = tokio::spawn(async move { running.run().await });
+    let mut worker = Worker::default();
+    let mut session = dispatcher.open(NODE, None).await.unwrap();
+    worker.catch_up(&mut session).await.unwrap();
+    for exists in [true, false, true] {
+        let change = async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            match orch.object(&secret(1)).await.unwrap() {
+                Some(stored) => orch.delete(&secret(1), stored.version).await.map(drop).unwrap(),
+                None => put_object(&orch, 1, 1).await.unwrap(),
+            }
+        };
+        let (update, ()) = tokio::join!(tokio::time::timeout(Duration::from_secs(5), session.next()), change);
+        worker.take(update.expect("it comes before the refresh").unwrap()).unwrap();
+        assert_eq!(worker.objects.contains_key(&secret(1)), exists);
+    }
+    task.abort();
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_worker_that_died_before_any_monitor_saw_it_is_reported() {
     let (world, orch) = orchestrator();
     let _session = member(&orch).open(NODE, None).await.unwrap();

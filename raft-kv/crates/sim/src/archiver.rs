@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_kv_store::archive::{Position, Replay, later_revocations};
+use raft_kv_store::archive::{Page, PageReader, Position, Replay, later_revocations};
 use raft_kv_store::{MemoryStore, StateStore, read};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Index, NodeId, NodeStanding};
@@ -20,6 +20,8 @@ use crate::scheduler::{Counts, stream};
 
 /// Interval between the steps of the archiver.
 pub(crate) const INTERVAL: Duration = Duration::from_millis(500);
+/// Small, so that all records need several pages.
+const PAGE_BYTES: usize = 1024;
 
 /// The archive, and one of the states that can be restored from it.
 pub(crate) struct Archiver {
@@ -77,7 +79,14 @@ impl Archiver {
                 .view(|view| read::history(view, (since.revision + 1, 0), now.revision, usize::MAX))?;
             if let Ok((events, _)) = history {
                 let mut events = events.iter().peekable();
-                for records in original.view(|view| journal.since(view, since.index))? {
+                let mut reader = PageReader::new(since.index);
+                let changes = loop {
+                    let page = original.view(|view| Page::read(journal, view, &reader.request, PAGE_BYTES))?;
+                    if let Some(changes) = reader.add(page) {
+                        break changes;
+                    }
+                };
+                for records in changes {
                     while let Some(change) = events.next_if(|it| it.revision <= records.position.revision) {
                         replay.revision(change)?;
                     }

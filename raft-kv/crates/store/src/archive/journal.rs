@@ -8,12 +8,10 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use raft_kv_types::Index;
-use raft_kv_types::error::StorageFailure;
 
-use super::records::{Position, RECORD_BYTES, RecordChanges};
+use super::records::{RECORD_BYTES, RecordChanges};
 use crate::limits::MAX_JOURNAL_BYTES;
 use crate::mutation;
-use crate::tables::StateView;
 
 /// About what an entry needs in memory besides its records.
 const ENTRY_BYTES: usize = 1024;
@@ -55,15 +53,6 @@ impl Journal {
             let oldest = entries.changes.pop_front().expect("only changes have bytes");
             entries.bytes -= size(&oldest);
             entries.after = oldest.position.index;
-        }
-    }
-
-    /// The changes that lead from the entry `since` to the state in `view`, in order. If some are no longer
-    /// known, it returns [all records](RecordChanges::complete) instead.
-    pub fn since(&self, view: &dyn StateView, since: Index) -> Result<Vec<RecordChanges>, StorageFailure> {
-        match self.known_since(since, Position::of(view)?.index) {
-            Some(changes) => Ok(changes),
-            None => Ok(vec![RecordChanges::complete(view)?]),
         }
     }
 

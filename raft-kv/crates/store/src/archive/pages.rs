@@ -1,4 +1,4 @@
-//! Transfers what [`Journal::since`] returns in messages of a limited size.
+//! Transfers the changes in a [`Journal`], or all records if it has lost some, in messages of a limited size.
 //!
 //! The journal always fits in one, but all records may not. Their pages are read from different states, and
 //! maybe from different members. So the changes since the first page are applied to them in the end.

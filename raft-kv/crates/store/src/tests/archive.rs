@@ -18,6 +18,17 @@ fn journaled() -> (Bench, Journal) {
     (Bench { machine: machine.with_journal(journal.clone()), term }, journal)
 }
 
+/// The changes after the entry `since`, as an archiver reads them.
+fn read_pages(journal: &Journal, view: &dyn crate::StateView, since: u64) -> Vec<RecordChanges> {
+    let mut reader = PageReader::new(since);
+    loop {
+        let page = Page::read(journal, view, &reader.request, 600).unwrap();
+        if let Some(changes) = reader.add(page) {
+            return changes;
+        }
+    }
+}
+
 fn copy(bench: &Bench) -> MemoryStore {
     bench.machine.store().snapshot()
 }
@@ -122,12 +133,12 @@ pub fn a_restored_state_equals_the_original_class_by_class() {
             events.extend(bench.entries(&[entry]).changes);
             states.push(copy(&bench));
         }
-        let exact = bench.view(|view| journal.since(view, 1)).unwrap();
+        let exact = bench.view(|view| read_pages(&journal, view, 1));
         for (at, original) in states.iter().enumerate().skip(1) {
             let (full, to) = (&states[random.random_range(0..at)], original.view(Position::of).unwrap());
             let restarted = Journal::default();
             restarted.reset(to.index);
-            let complete = original.view(|view| restarted.since(view, 1)).unwrap();
+            let complete = original.view(|view| read_pages(&restarted, view, 1));
             for records in [&exact, &complete] {
                 let restored = by_class(&replayed(full, &events, records, to));
                 assert_eq!(restored, by_class(original), "seed {seed}, {to:?}");
@@ -211,13 +222,13 @@ fn the_journal_is_bounded_and_ignores_keys() {
     let (mut bench, journal) = journaled();
     bench.ask(Command::LeaseGrant { id: 1, ttl: 60 }).unwrap();
     bench.ask(put_leased("k", 1)).unwrap();
-    assert_eq!(bench.view(|view| journal.since(view, 2)).unwrap(), []);
+    assert_eq!(bench.view(|view| read_pages(&journal, view, 2)), []);
     let writes = [((Table::Trust, bytes("large")), Some(vec![0; MAX_JOURNAL_BYTES].into()))].into();
     let position = bench.view(Position::of).unwrap();
     journal.extend(vec![RecordChanges { position, writes, ..RecordChanges::default() }], position.index);
     assert_eq!(
-        bench.view(|view| journal.since(view, 2)),
-        bench.view(RecordChanges::complete).map(|all| vec![all])
+        bench.view(|view| read_pages(&journal, view, 2)),
+        [bench.view(RecordChanges::complete).unwrap()]
     );
 }
 
@@ -252,7 +263,7 @@ pub fn later_revocations_are_named_and_kept() {
         bench.trust(change).unwrap();
     }
     let mut later = then.view(Records::of).unwrap();
-    bench.view(|view| journal.since(view, 1)).unwrap().into_iter().for_each(|changes| later.apply(changes));
+    bench.view(|view| read_pages(&journal, view, 1)).into_iter().for_each(|changes| later.apply(changes));
     let found = || then.view(|view| later_revocations(view, &later, true)).unwrap();
     let mut replay = Replay::open(then.clone()).unwrap();
     let root = format!("root {} was replaced", RootDigest([1; 32]));

@@ -533,9 +533,26 @@ async fn an_archiver_reports_and_replaces_removed_files() {
         });
         removed = full.await;
     }
-    let (_, revision) = write(&mut archiver).await;
+    let (newest, revision) = write(&mut archiver).await;
     archiver.stop().await;
     assert_eq!(end("second").await, revision);
+    // The loss is reported, but does not hide damage after it.
+    let failure = || verify_archive(&folder, None).unwrap_err().to_string();
+    let lost = failure();
+    assert!(lost.contains("a file is missing") && lost.contains("nothing can be restored between"), "{lost}");
+    let whole = fs::read(&newest).unwrap();
+    fs::write(&newest, &whole[..whole.len() - 1]).unwrap();
+    assert!(failure().contains("at byte"), "{}", failure());
+    fs::write(&newest, whole).unwrap();
+    // The advice works.
+    let kept = Path::new(&removed).file_name().unwrap().to_str().unwrap();
+    assert!(lost.contains(&format!("remove the full backups before {kept}")), "{lost}");
+    for file in fs::read_dir(&folder).unwrap().map(Result::unwrap) {
+        if ("full-"..kept).contains(&file.file_name().to_str().unwrap()) {
+            fs::remove_file(file.path()).unwrap();
+        }
+    }
+    assert_eq!(verify_archive(&folder, None).unwrap().to, revision);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

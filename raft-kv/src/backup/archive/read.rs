@@ -15,7 +15,7 @@ use serde::Serialize;
 
 use super::alive::Listing;
 use super::catalog::{ArchiveFile, Catalog, RestoreFiles, missing_file};
-use crate::backup::incremental::RestoreTo;
+use crate::backup::incremental::{RestoreTo, time_text};
 use crate::backup::location::{Location, blocking};
 use crate::backup::verify::verify_backup;
 use crate::member::start_error::StartError;
@@ -102,13 +102,37 @@ fn damaged(folder: &Location, entry: ArchiveFile, why: impl std::fmt::Display) -
     .into()
 }
 
+/// The failure for an archive whose end can be restored, but whose files before `last` do not all continue each
+/// other. It lasts as long as the archive has a full backup that promises these changes.
+fn interrupted(folder: &Location, catalog: &Catalog, breaks: &[String], last: Position) -> StartError {
+    let mut why = format!("the archive was shortened: {}", breaks.join("; "));
+    for (after, before) in catalog.gaps() {
+        why += &format!(
+            "; nothing can be restored between revision {} of {} and revision {} of {}",
+            after.to.revision,
+            time_text(after.made * 1000),
+            before.to.revision,
+            time_text(before.made * 1000)
+        );
+    }
+    why += "; all other files are valid, and the end can be restored";
+    let full = catalog.fulls.iter().find(|full| full.to >= last);
+    let full = full.map_or("the next one".into(), |full| full.name());
+    let next = format!(
+        "get the files from another copy; or, when you no longer need to restore earlier times, remove the \
+         full backups before {full}"
+    );
+    StorageFailure { file: folder.to_string(), why, next }.into()
+}
+
 /// Reads and verifies every file of the archive in `folder`, and checks that none is missing
 /// between them or at the end. Changes nothing. The archiver may run and remove files at the same time. It
 /// blocks, so async code must call it with `spawn_blocking`.
 ///
 /// # Errors
 /// [`StartError::Rejected`] if the folder is not an archive, or if the key is missing or wrong.
-/// [`StartError::Storage`] for the first file that is damaged, missing or replaced.
+/// [`StartError::Storage`] for the first file that is damaged, or else for the files that are missing or
+/// replaced.
 /// [`StartError::Cluster`] if the object storage fails.
 pub fn verify_archive(
     folder: impl Into<Location>,
@@ -155,21 +179,30 @@ fn verified(
     for entry in &catalog.fulls {
         ends.entry(entry.to).or_default().push(look(*entry)?.digest);
     }
+    let (mut breaks, mut last_break) = (Vec::new(), None);
     for entry in &catalog.changes {
         let found = look(*entry)?;
         // The files that lead to the first full backup were removed as obsolete.
         if entry.since > first.to {
-            match ends.range(..=entry.since).next_back() {
-                Some((last, _)) if *last < entry.since => {
-                    return Err(shortened(folder, &missing_file(*last, entry.since)));
-                }
-                Some((_, digests)) if digests.contains(&found.info.follows) => {}
-                _ => return Err(damaged(folder, *entry, "it does not continue the previous file")),
+            let why = match ends.range(..=entry.since).next_back() {
+                Some((last, _)) if *last < entry.since => Some(missing_file(*last, entry.since)),
+                Some((_, digests)) if digests.contains(&found.info.follows) => None,
+                _ => Some(format!(
+                    "{} does not continue the previous file, which is missing or was replaced",
+                    entry.name()
+                )),
+            };
+            if let Some(why) = why {
+                breaks.push(why);
+                last_break = last_break.max(Some(entry.since));
             }
         }
         ends.entry(entry.to).or_default().push(found.digest);
     }
     let alive = end.as_ref().map_err(|why| shortened(folder, why))?;
+    if let Some(last) = last_break {
+        return Err(interrupted(folder, catalog, &breaks, last));
+    }
     let last = catalog.changes.last().into_iter().chain(catalog.fulls.last()).max().copied().unwrap_or(first);
     let gap = |(after, before): (ArchiveFile, ArchiveFile)| ArchiveGap {
         after: after.to.revision,

@@ -413,7 +413,8 @@ impl Client {
         self.send(call::Compact { revision, physical }).await
     }
 
-    /// Raises the store's revision to at least `to`, without events, and removes all history.
+    /// Raises the store's revision to at least `to`, without events, and removes all history,
+    /// including all rollback points. Feeds expire, and archives get a gap.
     /// Watches and paginated reads that continue from an older revision get a compaction error. Use
     /// it for a cluster that replaces another one whose clients have seen revisions up to `to`.
     ///

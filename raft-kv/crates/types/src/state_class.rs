@@ -97,6 +97,7 @@ listed! {
         /// As for a restore, but rollback points stay if their revision was certainly committed.
         Recover = "recover",
         /// The source must have no keys below `_rk/`, and those of the target stay.
+        /// Feeds expire. Automatic rollback points are removed, and any other prevents the migration.
         Import = "import and mirror",
         /// A witness holds only what it needs to vote.
         WitnessSnapshot = "a witness's snapshot",

@@ -18,8 +18,8 @@ pub mod verify;
 use std::sync::Arc;
 
 use leases::Leases;
-use raft_kv::Revision;
 use raft_kv::limits::ORCHESTRATION_PREFIX;
+use raft_kv::{Client, PointOrigin, Revision};
 use raft_kv_grpc::etcd_client::{EtcdClient, EtcdEndpoint, tls_config};
 use raft_kv_grpc::etcdserverpb::RangeRequest;
 use reader::{ReadError, Reader, Store, source_failure};
@@ -92,6 +92,33 @@ pub async fn head(source: &EtcdClient) -> Result<(Revision, u64), Failure> {
     Ok((header.revision, header.cluster_id))
 }
 
+/// A migration ends by deleting the history of the target. Fails if that would remove a rollback point that
+/// someone has created, and names what else depends on the history.
+async fn check_history(target: &Client, progress: &mut Progress) -> Result<(), Failure> {
+    let points = retry(|| target.points()).await?.1.points;
+    let created = points.iter().filter(|point| matches!(point.origin, PointOrigin::Request));
+    let created: Vec<_> = created.map(|point| format!("{:?}", point.name)).collect();
+    if !created.is_empty() {
+        return Err(Failure::rejected(format!(
+            "a migration deletes the history of this cluster, and would remove these rollback points: {}; \
+             use `raft-kv backup create` if you need a way back, remove them with `raft-kv rollback-point rm`, \
+             and run the same command again",
+            created.join(", ")
+        )));
+    }
+    if !points.is_empty() {
+        let text = format!("the migration removes all automatic rollback points ({})", points.len());
+        progress.message("warning", &text);
+    }
+    let feeds = retry(|| target.feeds()).await?.1.feeds;
+    let feeds: Vec<_> = feeds.iter().map(|feed| format!("{:?}", feed.name)).collect();
+    if !feeds.is_empty() {
+        let text = format!("these feeds expire at the end of the migration: {}", feeds.join(", "));
+        progress.message("warning", &text);
+    }
+    Ok(())
+}
+
 #[derive(Serialize)]
 struct MigrationJson<'a> {
     verified: bool,
@@ -114,9 +141,10 @@ impl Migration {
         if source.range(reserved).await.map_err(|status| source_failure(&status))?.count > 0 {
             return Err(reserved_keys());
         }
+        let mut progress = Progress::new(output.json());
+        check_history(&client, &mut progress).await?;
         let target = Target::begin(client.clone(), source_cluster, args.overwrite).await?;
         let leases = Arc::new(Leases::new(source.clone(), client));
-        let progress = Progress::new(output.json());
         Ok(Self { source, source_cluster, target, leases, progress, margin: args.margin })
     }
 
@@ -183,6 +211,8 @@ impl Migration {
                 verified.source_keys, verified.source_hash, verified.target_keys, verified.target_hash
             )));
         }
+        // Points and feeds may have been created in the meantime.
+        check_history(self.target.client(), &mut self.progress).await?;
         let (seen, _) = head(&self.source).await?;
         let least = seen.saturating_add(self.margin);
         let raised = retry(|| self.target.client().raise_revision(least)).await?.revision;

@@ -334,7 +334,16 @@ fn reserved_keys_are_neither_imported_nor_overwritten_with_tools() {
     etcd.put("_rk/t/1", "x", 0);
     member.cli(&import).assert_fails(1, &["_rk/", "rename them"]);
     etcd.delete("_rk/t/1", "");
-    assert_eq!(member.cli(&import).json()["keys"], 1);
+    // Nor is anything that depends on the history lost silently.
+    member.cli(&["rollback-point", "create", "before-import"]).assert_success();
+    member.cli(&import).assert_fails(1, &["before-import", "rollback-point rm"]);
+    assert!(!keys_of(&member).contains_key(&b"a"[..]));
+    member.cli(&["rollback-point", "rm", "before-import"]).assert_success();
+    member.cli(&["feed", "create", "audit"]).assert_success();
+    let imported = member.cli(&import);
+    assert!(imported.stderr.contains("feeds expire") && imported.stderr.contains("audit"));
+    assert_eq!(imported.json()["keys"], 1);
+    member.cli(&["feed", "rm", "audit"]).assert_success();
     expected.insert(b"a".to_vec(), (b"1".to_vec(), 0));
     let found = keys_of(&member);
     // The member's own loops may have added keys.

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use raft_kv_formats::messages::policy::Effect;
-use raft_kv_formats::messages::{Call, FromResponse, Request, ServiceResult, call};
+use raft_kv_formats::messages::{Call, FromResponse, Request, ServiceResult, WatchAuthors, call};
 use raft_kv_net::pki::Credentials;
 use raft_kv_net::read_credentials_in;
 use raft_kv_store::Command;
@@ -429,10 +429,14 @@ impl Client {
     /// # Errors
     /// [`Rejection::EmptyRange`], [`Rejection::NegativeRevision`], and see [`Error`].
     pub async fn watch(&self, request: WatchRequest) -> Result<Watch, Error> {
-        self.open_watch(request, false).await
+        self.open_watch(request, WatchAuthors::Omitted).await
     }
 
-    pub(super) async fn open_watch(&self, request: WatchRequest, authors: bool) -> Result<Watch, Error> {
+    pub(super) async fn open_watch(
+        &self,
+        request: WatchRequest,
+        authors: WatchAuthors,
+    ) -> Result<Watch, Error> {
         match self.backend() {
             ClientBackend::Local(here) => {
                 here.service()?.watch_as(&self.origin, request, authors, self.timeout).await.map(Watch::local)

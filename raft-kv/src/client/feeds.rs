@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use futures_util::FutureExt;
-use raft_kv_formats::messages::{AuthoredBatch, call};
+use raft_kv_formats::messages::{AuthoredBatch, WatchAuthors, call};
 use raft_kv_store::Command;
 use raft_kv_store::read::unknown_feed;
 use raft_kv_types::error::{Error, Rejection};
@@ -98,7 +98,8 @@ impl Client {
             progress_notify: true,
             ..WatchRequest::prefix(feed.prefix.clone())
         };
-        let (watch, waiting) = (self.open_watch(request, true).await?, WaitingChanges::after(feed.position));
+        let (watch, waiting) =
+            (self.open_watch(request, WatchAuthors::Required).await?, WaitingChanges::after(feed.position));
         Ok(FeedReader { feed, watch, waiting, compacted: 0, error: None })
     }
 }

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_kv_formats::messages::{AuthoredBatch, Request, Response};
+use raft_kv_formats::messages::{AuthoredBatch, Request, Response, WatchAuthors};
 use raft_kv_net::MemberConnection;
 use raft_kv_types::error::{Error, Rejection, Unknown};
 use raft_kv_types::{Revision, RevisionEvents, WatchBatch, WatchRequest};
@@ -46,7 +46,7 @@ impl Watch {
     pub(crate) async fn remote(
         remote: Arc<RemoteConnection>,
         request: WatchRequest,
-        authors: bool,
+        authors: WatchAuthors,
         timeout: Duration,
     ) -> Result<Self, Error> {
         let certificates = remote.certificates();
@@ -94,7 +94,7 @@ struct RemoteWatch {
     remote: Arc<RemoteConnection>,
     /// Its start revision is the first one that has not been delivered completely.
     request: WatchRequest,
-    authors: bool,
+    authors: WatchAuthors,
     /// `None` while there is no connection.
     stream: Option<OpenStream>,
     certificates: watch::Receiver<u64>,

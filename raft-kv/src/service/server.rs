@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use raft_kv_formats::messages::{Request, Response, ServiceResult};
+use raft_kv_formats::messages::{Request, Response, ServiceResult, WatchAuthors};
 use raft_kv_net::pki::{Identity, TlsSessionId};
 use raft_kv_net::{
     AcceptedConnection, ClientConn, Endpoint, FairQueue, JoinConn, PeerNet, RequestStream, Turn,
@@ -155,7 +155,7 @@ async fn serve_watch(
     service: &Arc<Service>,
     mut stream: RequestStream,
     request: WatchRequest,
-    authors: bool,
+    authors: WatchAuthors,
 ) {
     let (mut changes, range) = (service.member.runtime.auth_changes(), request.range.clone());
     changes.mark_unchanged();

@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raft_kv_formats::messages::AuthoredBatch;
+use raft_kv_formats::messages::{AuthoredBatch, WatchAuthors};
 use raft_kv_store::{StateView, read};
 use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{NodeId, Revision, WatchBatch, WatchRequest};
@@ -43,6 +43,8 @@ pub(crate) struct LocalWatch {
 /// Adds the authors to the batches of a watch. They are read from the state, because the recent changes in
 /// memory have none.
 struct AuthorLookup {
+    /// See [`WatchAuthors::Required`].
+    is_required: bool,
     runtime: Arc<NodeRuntime>,
     caller: Option<NodeId>,
     /// The batches that wait for their authors.
@@ -75,7 +77,7 @@ impl AuthorLookup {
         let (compacted, authors) =
             read_state(&self.runtime, self.caller, DEFAULT_REQUEST_TIMEOUT, read).await?;
         // The changes were read before a compaction, which may have removed their authors.
-        if first.is_some_and(|first| first < compacted && !authors.contains_key(&first)) {
+        if self.is_required && first.is_some_and(|first| first < compacted && !authors.contains_key(&first)) {
             return Ok(Some(WatchBatch::Compacted(compacted).into()));
         }
         Ok(self.waiting.pop_front().map(|batch| AuthoredBatch { batch, authors }))
@@ -136,7 +138,7 @@ impl Service {
         self: &Arc<Self>,
         origin: &RequestOrigin,
         request: WatchRequest,
-        with_authors: bool,
+        wanted: WatchAuthors,
         timeout: Duration,
     ) -> Result<LocalWatch, Error> {
         // A member that has just joined, or that is installing a snapshot, has no state yet. Wait
@@ -147,7 +149,8 @@ impl Service {
         let mut set = self.watch_set(&self.resolve_origin(origin, timeout).await?)?;
         let notify = request.progress_notify;
         set.add(0, request)?;
-        let authors = with_authors.then(|| AuthorLookup {
+        let authors = (wanted != WatchAuthors::Omitted).then(|| AuthorLookup {
+            is_required: wanted == WatchAuthors::Required,
             runtime: self.member.runtime.clone(),
             caller: origin.node,
             waiting: VecDeque::new(),
@@ -161,5 +164,28 @@ impl Service {
             next_check: idle_since + PROGRESS_CHECK,
             authors,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raft_kv_types::RevisionEvents;
+
+    use super::*;
+    use crate::tests::support::cluster;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn changes_without_authors_count_as_compacted_only_if_authors_are_required() {
+        let dir = tempfile::tempdir().unwrap();
+        let nodes = cluster(dir.path(), &["a"]).await;
+        // The revisions that are skipped are compacted, and have no authors.
+        nodes[0].client().raise_revision(1000).await.unwrap();
+        let changes = WatchBatch::Changes(vec![RevisionEvents { revision: 500, events: Vec::new() }]);
+        for (is_required, expected) in [(true, WatchBatch::Compacted(1000)), (false, changes.clone())] {
+            let runtime = nodes[0].service().member.runtime.clone();
+            let mut lookup = AuthorLookup { is_required, runtime, caller: None, waiting: VecDeque::new() };
+            lookup.push(changes.clone());
+            assert_eq!(lookup.pop().await.unwrap(), Some(AuthoredBatch::from(expected)));
+        }
     }
 }

@@ -81,7 +81,8 @@ impl Archiver {
                 let mut events = events.iter().peekable();
                 let mut reader = PageReader::new(since.index);
                 let changes = loop {
-                    let page = original.view(|view| Page::read(journal, view, &reader.request, PAGE_BYTES))?;
+                    let page =
+                        original.view(|view| Page::read(journal, view, &reader.request, PAGE_BYTES))?;
                     if let Some(changes) = reader.add(page) {
                         break changes;
                     }

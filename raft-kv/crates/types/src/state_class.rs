@@ -96,8 +96,7 @@ listed! {
         Restore = "restore",
         /// As for a restore, but rollback points stay if their revision was certainly committed.
         Recover = "recover",
-        /// The source must have no keys below `_rk/`, and those of the target stay.
-        /// Feeds expire. Automatic rollback points are removed, and any other prevents the migration.
+        /// Keys below `_rk/` stay. Feeds expire. Automatic rollback points are removed; others prevent it.
         Import = "import and mirror",
         /// A witness holds only what it needs to vote.
         WitnessSnapshot = "a witness's snapshot",

@@ -20,7 +20,9 @@ use tracing::Level;
 use super::policy::AuthorizeOn::{Current, Served, UpToDate};
 use super::policy::ServedBy::{Connection, JoinConnection};
 use super::policy::{RequestPolicy, read, repeatable_write, write};
-use super::responses::{ArchivedRecords, AuthoredBatch, BackupPart, FromResponse, Joined, Response};
+use super::responses::{
+    ArchivedRecords, AuthoredBatch, BackupPart, FromResponse, Joined, Response, WatchAuthors,
+};
 use crate::info::{ClusterVersions, Info};
 
 /// A request whose type names its response. The types are in [`call`].
@@ -114,8 +116,8 @@ requests! {
         -> (Vec<Bytes>, Vec<Bytes>) = write(Admin, UpToDate).current_certificate().on_witness();
     /// Moves leadership to a member, or to the most up-to-date one.
     14 => MoveLeader(to: Option<NodeId>) -> () = write(Admin, UpToDate).changes_members();
-    /// Watches keys. The response is a stream, with the authors of the changes if `authors` is set.
-    15 => Watch { request: WatchRequest, authors: bool } -> AuthoredBatch =
+    /// Watches keys. The response is a stream, with the authors of the changes if they are wanted.
+    15 => Watch { request: WatchRequest, authors: WatchAuthors } -> AuthoredBatch =
         read(AccessRequest::Watch(&request.range), Current).served_by(Connection);
     /// A new member joins the cluster with a token instead of a certificate.
     16 => Join(request: JoinRequest) -> Joined = write(Admin, Current).served_by(JoinConnection).on_witness();

@@ -127,6 +127,18 @@ impl FromResponse for Response {
 /// A response as it is sent: its header and content, or the error.
 pub type ServiceResult = Result<(Header, Response), Error>;
 
+/// Whether a watch gets the authors of its changes. A compaction can remove them after the changes were read.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum WatchAuthors {
+    /// It gets none.
+    Omitted,
+    /// Changes whose authors were removed count as compacted.
+    Required,
+    /// Such changes are delivered without authors.
+    IfKnown,
+}
+wire_enum!(WatchAuthors { 0 => Omitted, 1 => Required, 2 => IfKnown });
+
 /// One message of a watch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct AuthoredBatch {

@@ -84,7 +84,10 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         },
         Request::MoveLeader(None),
         Request::MoveLeader(Some(other)),
-        Request::Watch { request: WatchRequest::new(KeyRange::all()).from_revision(1), authors: true },
+        Request::Watch {
+            request: WatchRequest::new(KeyRange::all()).from_revision(1),
+            authors: super::WatchAuthors::Required,
+        },
         Request::Join(join.clone()),
         Request::Join(JoinRequest { kind: Some(MemberKind::Replica), ..join }),
         Request::Rejoin { request, name: name.clone(), addr, client_url },

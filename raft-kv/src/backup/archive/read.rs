@@ -179,7 +179,7 @@ fn verified(
     for entry in &catalog.fulls {
         ends.entry(entry.to).or_default().push(look(*entry)?.digest);
     }
-    let (mut breaks, mut last_break) = (Vec::new(), None);
+    let (mut breaks, mut last_break) = (Vec::new(), None::<Position>);
     for entry in &catalog.changes {
         let found = look(*entry)?;
         // The files that lead to the first full backup were removed as obsolete.

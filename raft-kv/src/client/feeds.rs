@@ -73,7 +73,7 @@ impl Client {
 
     /// Reads the changes after the position of a feed, in order. Whatever was not
     /// [acknowledged](Self::acknowledge) is delivered again by the next reader. Several readers of one feed
-    /// each get all changes.
+    /// each get all changes, except those that another has acknowledged and a compaction has removed.
     ///
     /// ```no_run
     /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
@@ -100,7 +100,7 @@ impl Client {
         };
         let (watch, waiting) =
             (self.open_watch(request, WatchAuthors::Required).await?, WaitingChanges::after(feed.position));
-        Ok(FeedReader { feed, watch, waiting, compacted: 0, error: None })
+        Ok(FeedReader { client: self.clone(), feed, watch, waiting, compacted: 0, error: None })
     }
 }
 
@@ -128,6 +128,7 @@ impl FeedBatch {
 
 /// Reads a feed; see [`Client::read_feed`]. Like a [`Watch`], it moves to another member if its own fails.
 pub struct FeedReader {
+    client: Client,
     feed: Feed,
     watch: Watch,
     waiting: WaitingChanges,
@@ -173,11 +174,21 @@ impl FeedReader {
                 self.compacted = compacted
             }
             Ok(Some(next)) => self.waiting.add(next),
-            Ok(None) => {
-                let (requested, compacted) = (self.waiting.complete + 1, self.compacted);
-                self.error = Some(Rejection::Compacted { requested, compacted }.into());
-            }
+            Ok(None) => self.error = self.continue_at_position().await.err(),
             Err(error) => self.error = Some(error),
+        }
+    }
+
+    /// After the watch has ended: the compaction may have moved the feed past the changes of other keys.
+    async fn continue_at_position(&mut self) -> Result<(), Error> {
+        let (requested, compacted) = (self.waiting.complete + 1, self.compacted);
+        match self.client.read_feed(&self.feed.name).await {
+            Ok(new) if new.feed.id == self.feed.id && new.feed.position >= requested => {
+                (self.watch, self.waiting.complete) = (new.watch, new.feed.position);
+                Ok(())
+            }
+            Ok(_) | Err(Error::Rejected(_)) => Err(Rejection::Compacted { requested, compacted }.into()),
+            Err(error) => Err(error),
         }
     }
 }
@@ -260,6 +271,28 @@ mod tests {
     use raft_kv_types::{Author, EventKind, KeyValue};
 
     use super::*;
+    use crate::tests::support::{cluster, shut_down};
+
+    #[tokio::test]
+    async fn a_reader_continues_after_a_compaction_has_skipped_other_keys() {
+        let dir = tempfile::tempdir().unwrap();
+        let nodes = cluster(dir.path(), &["a"]).await;
+        let client = nodes[0].client();
+        let (_, feed) = client.create_feed(Feed::new("f").prefix("quiet/").max_lag(1)).await.unwrap();
+        let mut reader = client.read_feed("f").await.unwrap();
+        let mut revision = 0;
+        for _ in 0..5 {
+            revision = client.put("other", "v").await.unwrap();
+        }
+        client.compact(revision, false).await.unwrap();
+        // As after a reconnection.
+        let resumed = WatchRequest::prefix("quiet/").from_revision(feed.position + 1);
+        reader.watch = client.open_watch(resumed, WatchAuthors::Required).await.unwrap();
+        assert_eq!(reader.next().await.unwrap().position, revision);
+        let revision = client.put("quiet/k", "v").await.unwrap();
+        assert_eq!(reader.next().await.unwrap().changes[0].revision, revision);
+        shut_down(nodes).await;
+    }
 
     /// A revision with values of these sizes.
     fn change(revision: Revision, sizes: &[usize]) -> RevisionEvents {

@@ -23,7 +23,7 @@ const WATCH_PROGRESS: Duration = Duration::from_secs(600);
 /// the history. So its client has a position that is not compacted soon.
 const PROGRESS_REVISIONS: Revision = 1000;
 /// The time between two checks of this. It grows while a watch has no events, because there can be very many
-/// such watches.
+/// such watches. Not so for the few with authors: the position of a feed must keep up.
 const PROGRESS_CHECK: Range<Duration> = Duration::from_secs(1)..Duration::from_secs(8);
 
 /// A watch on this member.
@@ -113,7 +113,9 @@ impl LocalWatch {
                 self.pause = PROGRESS_CHECK.start;
                 break next?.1;
             }
-            self.pause = PROGRESS_CHECK.end.min(2 * self.pause);
+            if self.authors.is_none() {
+                self.pause = PROGRESS_CHECK.end.min(2 * self.pause);
+            }
             self.next_check = Instant::now() + self.pause;
             if let Some(revision) = self.set.progress()
                 && self.is_progress_due(revision)?

@@ -96,7 +96,7 @@ listed! {
         Restore = "restore",
         /// As for a restore, but rollback points stay if their revision was certainly committed.
         Recover = "recover",
-        /// Keys below `_rk/` stay. Feeds expire. Automatic rollback points are removed; others prevent it.
+        /// Keys below `_rk/` stay. Feeds can expire. Automatic rollback points are removed; others prevent it.
         Import = "import and mirror",
         /// A witness holds only what it needs to vote.
         WitnessSnapshot = "a witness's snapshot",

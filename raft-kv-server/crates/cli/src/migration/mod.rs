@@ -113,7 +113,7 @@ async fn check_history(target: &Client, progress: &mut Progress) -> Result<(), F
     let feeds = retry(|| target.feeds()).await?.1.feeds;
     let feeds: Vec<_> = feeds.iter().map(|feed| format!("{:?}", feed.name)).collect();
     if !feeds.is_empty() {
-        let text = format!("these feeds expire at the end of the migration: {}", feeds.join(", "));
+        let text = format!("these feeds can expire at the end of the migration: {}", feeds.join(", "));
         progress.message("warning", &text);
     }
     Ok(())

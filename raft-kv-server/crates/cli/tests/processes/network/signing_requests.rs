@@ -207,7 +207,8 @@ fn check_leaf(
     let lasts = |leaf: &[u8]| {
         certificate_validity(leaf).map(|(from, until)| until.duration_since(from).unwrap()).unwrap()
     };
-    assert_eq!(lasts(leaf), lasts(plain), "{what}");
+    // Renewals in quick succession begin a second after each other, and end at the usual time.
+    assert!(lasts(leaf).abs_diff(lasts(plain)).as_secs() < 60, "{what}");
 }
 
 /// Sends a request with a token. Returns the first certificate of the chain, or the error. For a

@@ -14,10 +14,9 @@ fn sh(script: &str) -> Command {
     command
 }
 
-/// Whether the process still runs. One that has ended has no command line, even if its parent has
-/// not waited for it.
+/// Whether the process still runs. One that has ended is a zombie until its parent has waited for it.
 fn is_running(pid: &Value) -> bool {
-    fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| !line.is_empty())
+    fs::read_to_string(format!("/proc/{pid}/stat")).is_ok_and(|stat| !stat.contains(") Z "))
 }
 
 #[test]
@@ -60,7 +59,6 @@ fn files_have_the_output_of_the_last_process_and_all_logs() {
 fn a_panic_kills_children_even_if_they_are_paused() {
     let mut child = Process::start(&sh("echo {}; while :; do :; done")).unwrap();
     let pid = json!(child.id());
-    // Until then, it may not have a command line.
     child.next_json().unwrap();
     child.signal(Signal::STOP).unwrap();
     assert!(is_running(&pid));

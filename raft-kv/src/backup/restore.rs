@@ -6,6 +6,7 @@
 //! holds a member only after everything was written; until then the file `restoring` marks it as
 //! incomplete.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read};
 use std::os::unix::fs::OpenOptionsExt;
@@ -26,7 +27,7 @@ use raft_kv_store::{RestoreOptions, RestoreResult, StateMachine, StateStore, che
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_millis, serialize_seconds};
 use raft_kv_types::{
-    CertificateAuthority, ClusterId, DataKey, DataKeyId, MemberRecord, NodeId, Revision, SealingKeys,
+    CertificateAuthority, ClusterId, DataKey, DataKeyId, MemberRecord, NodeId, Revision, Role, SealingKeys,
     SealingState, Term, TrustState, setters,
 };
 use rand::RngCore;
@@ -72,8 +73,8 @@ pub struct RestorePlan {
     /// Whether what was revoked after that point is valid again. Otherwise the revocations that the backups
     /// know of are kept, and the restore is rejected if one can't be.
     pub undo_revocations: bool,
-    /// Nodes that were removed after the backup was made. Their certificates are revoked.
-    pub without: Vec<NodeId>,
+    /// Nodes of the backup whose certificates are revoked, each by its name, its ID or the beginning of that.
+    pub without: Vec<String>,
     /// The cluster token with which other members can join.
     pub cluster_token: Option<ClusterToken>,
 }
@@ -84,7 +85,7 @@ setters!(RestorePlan {
     changes: Vec<Location>,
     to: RestoreTo,
     undo_revocations: bool,
-    without: Vec<NodeId>,
+    without: Vec<String>,
     cluster_token: impl Into<Option<ClusterToken>>,
 });
 
@@ -129,6 +130,8 @@ pub struct RestoredCluster {
     pub kept_revocations: Vec<String>,
     /// What was revoked after that time and is valid again; see [`RestorePlan::undo_revocations`].
     pub undone_revocations: Vec<String>,
+    /// The nodes that [`RestorePlan::without`] has named, with their roles, names and IDs.
+    pub removed_nodes: Vec<String>,
     /// The names of the change feeds. They have expired, because the history is not restored.
     pub expired_feeds: Vec<String>,
     /// The number of managers' fences. They are closed until they are acquired with a higher term.
@@ -204,6 +207,8 @@ async fn make(
     let (root, tuning, owned) = (dir.join("state"), config.tuning.clone(), plan.clone());
     let Rebuilt { backup, state, keys, time, records_time, revocations, end } =
         blocking(move || rebuild(&root, &tuning, &files, &owned)).await?;
+    let removed = plan.without.iter().map(|given| find_node(&state, given));
+    let removed = removed.collect::<Result<BTreeMap<_, _>, _>>()?;
     let feeds = state.view(raft_kv_store::read::feeds)?;
     let closed_fences = state.view(raft_kv_store::read::fence_count)?;
     let old_cluster = read_old_cluster(&state)?;
@@ -234,7 +239,7 @@ async fn make(
         token_key: new_cluster.keyring.seal(TOKEN_KEY, token_key.as_ref()),
         tokens: token.into_iter().collect(),
         fresh: new_cluster.fresh.clone(),
-        without: plan.without.clone(),
+        without: removed.keys().copied().collect(),
         raise,
         raise_term,
     };
@@ -267,12 +272,42 @@ async fn make(
         records_time,
         kept_revocations,
         undone_revocations,
+        removed_nodes: removed.into_values().collect(),
         expired_feeds: feeds.into_iter().map(|feed| feed.name).collect(),
         closed_fences,
         revision,
         kept_root,
         locked,
     })
+}
+
+/// Returns the ID and a description of the only node with this ID, name, or beginning of an ID.
+fn find_node(state: &StateDb, given: &str) -> Result<(NodeId, String), StartError> {
+    let describe = |id: NodeId, role: Role, name: &str| (id, format!("{role} {name:?} ({id})"));
+    let id = given.parse::<NodeId>().ok().filter(|id| id.to_string() == given);
+    if let Some(id) = id {
+        let revocation = state.view(|view| raft_kv_store::read::revocation(view, id))?;
+        if let Some(revoked) = revocation {
+            return Ok(describe(id, revoked.role, &revoked.name));
+        }
+    }
+    let mut nodes = state.view(raft_kv_store::read::nodes)?;
+    nodes.retain(|node| match id {
+        Some(id) => node.id == id,
+        None => !given.is_empty() && (node.name == given || node.id.to_string().starts_with(given)),
+    });
+    let why = match &nodes[..] {
+        [node] => return Ok(describe(node.id, node.role, &node.name)),
+        [] => format!(
+            "{given:?} matches no node of the restored state; correct it, or leave it out if the node was \
+             enrolled later or is removed already, because it is then rejected anyway"
+        ),
+        several => {
+            let ids: Vec<String> = several.iter().map(|node| node.id.to_string()).collect();
+            format!("{given:?} matches several nodes; give one of the IDs {}", ids.join(", "))
+        }
+    };
+    Err(Rejection::invalid("node to remove", why).into())
 }
 
 /// The state of the old cluster at the point that is restored.

@@ -170,8 +170,12 @@ async fn an_encrypted_backup_keeps_the_root_and_known_clients() {
     let place = config(dir.path(), "new");
     let wrong = restore_backup(place.clone(), &file, &plan(Some(&BackupKey::generate()))).await.unwrap_err();
     assert!(wrong.to_string().contains("another key"), "{wrong}");
-    let without = plan(Some(&key)).without(vec![id(&late)]);
+    let without = plan(Some(&key)).without(vec![id(&unknown).to_string()]);
+    let wrong = restore_backup(place.clone(), &file, &without).await.unwrap_err();
+    assert!(wrong.to_string().contains("matches no node"), "{wrong}");
+    let without = plan(Some(&key)).without(vec![id(&late).to_string()[..8].into(), id(&removed).to_string()]);
     let restored = restore_backup(place.clone(), &file, &without).await.unwrap();
+    assert!(restored.removed_nodes.contains(&format!("client \"late\" ({})", id(&late))), "{restored:?}");
     assert!(restored.kept_root && !restored.locked);
     // The old cluster is still running. Neither cluster admits members of the other.
     let node = open(&place.data_dir).await;

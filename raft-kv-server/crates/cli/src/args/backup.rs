@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand};
-use raft_kv::{NodeId, Revision};
+use raft_kv::Revision;
 
 use super::{
     ConnectArgs, DATA_DIR_VARIABLE, DEFAULT_DATA_DIR, ListenArgs, SignerArgs, parse_period, parse_size,
@@ -137,9 +137,9 @@ pub struct BackupRestoreArgs {
     /// standard input [env: RAFT_KV_TOKEN, the token itself]
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
-    /// ID of a node that was removed after the backup was made; can be repeated
-    #[arg(long, value_name = "ID")]
-    pub without: Vec<NodeId>,
+    /// Name or ID of a node of the backup that is to be removed; can be repeated
+    #[arg(long, value_name = "NODE")]
+    pub without: Vec<String>,
     /// File with the certificate chain of a custom CA (PEM), as for `raft-kv start`, if the backup
     /// has no secrets [default: generate a root]
     #[arg(long, value_name = "FILE")]

@@ -29,6 +29,8 @@ enum Remedy {
     RemoveNode(NodeId),
     /// The later record of a node that has renewed its certificate.
     KeepRenewal(Box<CertifiedNode>),
+    /// The later record of a node whose use of its newest certificate was recorded only then.
+    KeepConfirmation(Box<CertifiedNode>),
     RemoveToken(String),
     RemovePassword(String),
     Auth(AuthChange),
@@ -54,7 +56,7 @@ impl LaterRevocation {
         match &self.remedy {
             _ if mutation!(RestoreUndoesRevocations) => {}
             Remedy::RemoveNode(id) => trust::revoke_member(batch, *id, "")?,
-            Remedy::KeepRenewal(node) => trust::keep_renewal(batch, node)?,
+            Remedy::KeepRenewal(node) | Remedy::KeepConfirmation(node) => trust::keep_renewal(batch, node)?,
             Remedy::RemoveToken(id) => batch.overlay.remove(Table::Trust, trust::token_key(id)),
             Remedy::RemovePassword(name) => {
                 if let Some(user) = auth::user(batch.view(), name)? {
@@ -127,7 +129,12 @@ fn nodes_and_tokens(then: &dyn StateView, later: &dyn StateView, found: Found) -
         let is_renewed =
             |new: &CertifiedNode| trusted.accepts(node.issuer) && certificate(new) != certificate(&node);
         if let Some(new) = trust::node(later, node.id)?.filter(is_renewed) {
-            found(format!("{label} replaced its certificate"), Remedy::KeepRenewal(Box::new(new)));
+            if new.key == node.key {
+                let what = format!("the previous certificate of {label} became invalid");
+                found(what, Remedy::KeepConfirmation(Box::new(new)));
+            } else {
+                found(format!("{label} replaced its certificate"), Remedy::KeepRenewal(Box::new(new)));
+            }
         }
     }
     let tokens = trust::tokens(then)?.into_iter();

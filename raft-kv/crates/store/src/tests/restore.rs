@@ -44,7 +44,7 @@ fn before() -> Bench {
     bench
 }
 
-fn restored(bench: Bench, plan: &RestoreOptions) -> (Bench, RestoreResult) {
+pub fn restored(bench: Bench, plan: &RestoreOptions) -> (Bench, RestoreResult) {
     let store = bench.machine.store().clone();
     let restored = StateMachine::restore(&store, plan).unwrap().unwrap();
     let machine = StateMachine::open(store).unwrap().unwrap();

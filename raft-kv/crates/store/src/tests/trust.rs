@@ -521,12 +521,21 @@ fn a_rotation_settles_with_all_nodes_or_a_quorum() {
 /// still has its cross certificate, and whether the member can send commands.
 fn after_missed_rotation(stolen: bool) -> (bool, bool, bool) {
     let mut bench = three_voters();
+    let client = certified(NodeId(20), Role::Client, "", root(1));
+    let client = CertifiedNode { expires: until(1000), is_restored: true, ..client };
+    bench.trust(TrustChange::Issue { node: client.into(), renewal: false, now: 0 }).unwrap();
     begin(&mut bench, 2, stolen, 50);
     for id in [7, 8] {
         renew(&mut bench, id, 2);
         shown(&mut bench, id, 2);
     }
     bench.trust(TrustChange::Settle { id: 2, tokens: Vec::new(), now: 50 }).unwrap();
+    // An excluded node can't use a key from after a backup, whether the restore came first or last.
+    let copy = Bench::open(bench.machine.store().snapshot());
+    let (restored, _) = super::restore::restored(copy, &super::restore::plan(false));
+    for client in [bench.node(20).unwrap(), restored.node(20).unwrap()] {
+        assert_eq!(client.may_have_renewed_to(&KeyDigest([6; 32]), from_seconds(900)), !stolen);
+    }
     let trusted = bench.trusted();
     assert!(trusted.replaced.iter().all(|root| root.key.is_none()), "replaced roots sign nothing");
     let admitted = bench.view(|view| read::check_node(view, NodeId(9))).unwrap().is_ok();

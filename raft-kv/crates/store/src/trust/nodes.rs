@@ -192,6 +192,18 @@ pub(super) fn confirmed(
     Ok(())
 }
 
+/// Ends the acceptance of certificates from after a backup for the nodes that are excluded. Such a
+/// certificate may have a trusted root, and would let its node return without being readmitted.
+pub(super) fn reject_later_keys_of_excluded(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
+    let trusted = trusted(batch.view())?;
+    for record in nodes(batch.view())? {
+        if record.is_restored && !record.has_accepted_root(|root| trusted.accepts(root)) {
+            put(batch, &CertifiedNode { is_restored: false, ..record })?;
+        }
+    }
+    Ok(())
+}
+
 pub(super) fn failed(batch: &mut ApplyBatch, id: NodeId, error: &str) -> Result<(), ApplyError> {
     let record = node(batch.view(), id)?.ok_or_else(|| not_found(id))?;
     Ok(put(batch, &CertifiedNode { error: error.into(), ..record })?)

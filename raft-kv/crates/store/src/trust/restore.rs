@@ -60,6 +60,7 @@ pub fn restore(
             put_trusted(batch, trust_state);
         }
     }
+    nodes::reject_later_keys_of_excluded(batch)?;
     batch.overlay.put(Table::Trust, Bytes::from_static(PREDECESSORS), &before);
     sealing::restore(batch, plan.fresh.as_ref().map(|(_, key)| *key))
 }

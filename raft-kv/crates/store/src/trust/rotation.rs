@@ -180,6 +180,7 @@ pub(super) fn settle(
         keep_replaced_roots(batch.view(), &mut trusted, replaced)?;
     }
     put_trusted(batch, trusted);
+    super::nodes::reject_later_keys_of_excluded(batch)?;
     if aborting {
         return Ok(());
     }

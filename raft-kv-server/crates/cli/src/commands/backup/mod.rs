@@ -148,6 +148,7 @@ fn restored_text(made: &RestoredCluster, data_dir: &Path) -> String {
         "the backup does not include the key to the cluster's secrets: the root is new, every node needs a new \
          certificate, and users have no password until one is set"
     }));
+    lines.extend(made.removed_nodes.iter().map(|node| format!("removed {node}")));
     lines.extend(made.kept_revocations.iter().map(|what| format!("later revocation kept: {what}")));
     lines.extend(
         made.undone_revocations.iter().map(|what| format!("warning: later revocation undone: {what}")),

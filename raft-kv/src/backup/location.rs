@@ -14,6 +14,10 @@ use crate::member::start_error::StartError;
 /// Size of a read from the disk in bytes.
 const READ_BYTES: usize = 256 * 1024;
 
+/// The file in which an archiver records that it is alive. It is the first name in alphabetical order, so a
+/// copy of the archive has all the files that it names.
+pub(crate) const ALIVE: &str = "alive.rkb";
+
 /// The name of a backup or an archive. Functions that take one also take a `&Path`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Location {
@@ -62,6 +66,15 @@ impl Location {
             Self::Path(path) => Self::Path(path.join(name)),
             Self::Object(object) => Self::Object(object.join(name)),
         }
+    }
+
+    /// Whether the file is named like those of an archive. It then was a backup, whatever it contains now.
+    pub(crate) fn has_archive_name(&self) -> bool {
+        let text = self.to_string();
+        let name = text.rsplit('/').next().unwrap_or_default();
+        let position = name.strip_prefix("full-").or(name.strip_prefix("changes-"));
+        let revision = position.and_then(|position| position.get(..20));
+        name == ALIVE || revision.is_some_and(|revision| revision.parse::<u64>().is_ok())
     }
 
     /// Opens the file for reading.

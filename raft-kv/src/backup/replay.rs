@@ -73,8 +73,10 @@ impl Replayed {
         if let Some(alive) = files.alive.as_ref().filter(|alive| alive.position() <= this.applied) {
             this.ends = this.ends.max(to_millis(alive.made));
         }
-        to.check_reached(&files.named, this.replay.position().revision, this.ends)
-            .map_err(|error| files.missing.as_ref().map_or(error, |why| shortened(&files.named, why)))?;
+        let revision = this.replay.position().revision;
+        to.check_reached(&files.named, revision, this.ends).map_err(|error| {
+            files.missing.as_ref().map_or(error, |why| shortened(&files.named, why, (revision, this.ends)))
+        })?;
         match to {
             RestoreTo::End => this.time = this.ends,
             RestoreTo::Time(to) => this.time = to_millis(to),

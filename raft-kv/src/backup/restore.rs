@@ -305,7 +305,14 @@ fn rebuild(
         remove_folder(root)?;
         later = LaterState::read(records, changes, key)?;
     }
-    let (backup, mut keys, state) = extract_state(root, tuning, &files.full, key)?;
+    let (backup, mut keys, state) = extract_state(root, tuning, &files.full, key).map_err(|error| match error {
+        StartError::Storage(failed) if files.named != files.full && failed.file == files.full.to_string() => {
+            let next = "use another copy of the file; or, if the archive has an earlier full backup, move this \
+                        one out of the archive and restore again";
+            StartError::Storage(StorageFailure { next: next.into(), ..failed })
+        }
+        other => other,
+    })?;
     if let Some((_, changes)) = files.newest.as_ref().filter(|(full, _)| *full == files.full) {
         later = LaterState::read(Ok((backup.info.clone(), state.view(Records::of)?)), changes, key)?;
     }

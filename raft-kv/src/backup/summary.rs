@@ -6,7 +6,7 @@ use raft_kv_formats::messages::BackupInfo;
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use serde::Serialize;
 
-use super::location::Location;
+use super::location::{Location, invalid_backup};
 use crate::member::start_error::StartError;
 
 /// Summary of an undamaged backup.
@@ -29,6 +29,10 @@ pub struct BackupSummary {
 /// The error for the user, with the name of the backup file.
 pub(crate) fn backup_error(error: BackupError, file: &Location) -> StartError {
     match error {
+        BackupError::NotABackup(why) if file.has_archive_name() => {
+            backup_error(BackupError::Damaged { offset: 0, why: why.into() }, file)
+        }
+        BackupError::NotABackup(why) => invalid_backup(file, why),
         BackupError::Rejected(rejection) => StartError::Rejected(rejection),
         BackupError::Damaged { offset, why } => StartError::Storage(StorageFailure {
             file: file.to_string(),

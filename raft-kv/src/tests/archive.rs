@@ -444,6 +444,7 @@ async fn damaged_archives_are_detected_and_not_continued() {
     for to in [RestoreTo::Revision(files[3].1), RestoreTo::Time(found.ends + Duration::from_secs(1))] {
         let refused = restored(dir.path(), "after", &folder, to, None).await.unwrap_err().to_string();
         assert!(refused.contains(&format!("a file is missing: changes-*-{:020}_", files[1].1)), "{refused}");
+        assert!(refused.contains(&format!("at most --to-revision {} or --to 2", files[0].1)), "{refused}");
     }
     is_shortened().await;
     // A copy of another file under this name.
@@ -461,6 +462,12 @@ async fn damaged_archives_are_detected_and_not_continued() {
         fs::remove_file(file).unwrap();
         check("was shortened");
         is_shortened().await;
+        let name = file.file_name().unwrap().to_str().unwrap();
+        for no_backup in ["", "this file has no magic number"] {
+            fs::write(file, no_backup).unwrap();
+            check(name);
+        }
+        restore_backup(config(dir.path(), &name[..5]), &folder, &anyway).await.unwrap();
         fs::write(file, content).unwrap();
     }
     // If the last file is damaged, a new chain starts after it.
@@ -477,6 +484,13 @@ async fn damaged_archives_are_detected_and_not_continued() {
     let foreign = cluster(other.path(), &["x"]).await;
     let refused = Archiver::start(&foreign[0].client(), &folder, plan(None)).refused().await;
     assert!(refused.contains("to cluster"), "{refused}");
+    let plain = other.path().join("plain");
+    let mut archiver = Archiver::start(&foreign[0].client(), &plain, plan(None));
+    archiver.full(FullReason::First).await;
+    archiver.stop().await;
+    fs::copy(plain.join("alive.rkb"), folder.join("alive.rkb")).unwrap();
+    check("belongs to another cluster");
+    is_shortened().await;
     let secret = other.path().join("secret");
     let key = BackupKey::generate();
     let mut archiver = Archiver::start(&foreign[0].client(), &secret, plan(Some(&key)));

@@ -8,15 +8,14 @@
 use bytes::Bytes;
 use raft_kv_formats::messages::BackupInfo;
 use raft_kv_net::pki::BackupKey;
+use raft_kv_types::ClusterId;
 
 use super::catalog::Catalog;
-use crate::backup::location::Location;
+use crate::backup::incremental::open_backup;
+use crate::backup::location::{ALIVE, Location};
 use crate::backup::partial_file::{PartialFile, exists};
 use crate::backup::verify::verify_backup;
 use crate::member::start_error::StartError;
-
-/// It is the first name in alphabetical order, so a copy of the archive has all the files that it names.
-pub(crate) const ALIVE: &str = "alive.rkb";
 
 /// Records that the archive ends where `last` ends, and at its time.
 pub(crate) fn write(part: PartialFile, last: BackupInfo, key: Option<&BackupKey>) -> Result<(), StartError> {
@@ -54,7 +53,32 @@ impl Listing {
             Some(Err(error)) => return Err(error),
         };
         let catalog = Catalog::read(folder)?;
-        let end = recorded.and_then(|info| catalog.check_end(info.position()).map(|()| info));
+        let end = match recorded {
+            Ok(info) if is_foreign(info.cluster, folder, &catalog, key)? => {
+                Err(format!("{ALIVE}, which records its end, belongs to another cluster, {}", info.cluster))
+            }
+            recorded => recorded.and_then(|info| catalog.check_end(info.position()).map(|()| info)),
+        };
         Ok(Self { catalog, end })
     }
+}
+
+/// Whether the archive's backups are of another cluster than `cluster`. A recovery keeps the cluster's ID.
+fn is_foreign(
+    cluster: ClusterId,
+    folder: &Location,
+    catalog: &Catalog,
+    key: Option<&BackupKey>,
+) -> Result<bool, StartError> {
+    let mut has_other = false;
+    for entry in catalog.changes.last().into_iter().chain(catalog.fulls.iter().rev()) {
+        match open_backup(&Catalog::file(folder, *entry), key) {
+            Ok(backup) if backup.info().cluster == cluster => return Ok(false),
+            Ok(_) => has_other = true,
+            // This is reported when the file is needed.
+            Err(StartError::Storage(_) | StartError::Rejected(_)) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(has_other)
 }

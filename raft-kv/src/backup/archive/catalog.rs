@@ -231,6 +231,13 @@ impl Catalog {
         run
     }
 
+    /// The last revision that can be restored from `full`, and the last whole second, in milliseconds since
+    /// 1970.
+    pub(crate) fn reach(&self, full: ArchiveFile) -> (Revision, i64) {
+        let end = self.run(full).last().copied().unwrap_or(full);
+        (end.to.revision, end.made.max(full.made).saturating_mul(1000))
+    }
+
     /// Gaps, in which no revision can be restored: the last file before and the first one after
     /// each.
     pub(crate) fn gaps(&self) -> Vec<(ArchiveFile, ArchiveFile)> {

@@ -24,10 +24,10 @@ use raft_kv_types::time::{from_millis, to_millis};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::alive::{self, ALIVE, Listing};
+use super::alive::{self, Listing};
 use super::catalog::{ArchiveFile, Catalog};
 use super::plan::{ArchiveEvent, ArchivePlan, FullReason};
-use crate::backup::location::{Location, blocking, sync_parent};
+use crate::backup::location::{ALIVE, Location, blocking, sync_parent};
 use crate::backup::partial_file::PartialFile;
 use crate::backup::summary::BackupSummary;
 use crate::backup::verify::verify_backup;

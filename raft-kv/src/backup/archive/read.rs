@@ -80,13 +80,16 @@ fn read(folder: &Location, key: Option<&BackupKey>) -> Result<Listing, StartErro
     Ok(listing)
 }
 
-pub(crate) fn shortened(folder: &Location, why: &str) -> StartError {
+/// The failure for an archive that can only be restored up to `revision` and `time`.
+pub(crate) fn shortened(folder: &Location, why: &str, (revision, time): (Revision, i64)) -> StartError {
     StorageFailure {
         file: folder.to_string(),
         why: format!("the archive was shortened: {why}"),
-        next: "get the files from another copy, or restart the archiver; to restore what is left, use \
-               --to-revision or --to, with --undo-revocations"
-            .into(),
+        next: format!(
+            "get the files from another copy, or restart the archiver; to restore what is left, use \
+             --undo-revocations with at most --to-revision {revision} or --to {}",
+            time_text(time)
+        ),
     }
     .into()
 }
@@ -199,7 +202,8 @@ fn verified(
         }
         ends.entry(entry.to).or_default().push(found.digest);
     }
-    let alive = end.as_ref().map_err(|why| shortened(folder, why))?;
+    let newest = catalog.newest_full().unwrap_or(first);
+    let alive = end.as_ref().map_err(|why| shortened(folder, why, catalog.reach(newest)))?;
     if let Some(last) = last_break {
         return Err(interrupted(folder, catalog, &breaks, last));
     }
@@ -280,13 +284,14 @@ pub(crate) async fn select_files(
         true => end.as_ref().err().cloned(),
         false => catalog.missing_after(full, Position::default()),
     });
-    let selected = catalog.files_for(to).map_err(|rejection| match &missing {
-        Some(why) => shortened(&file, why),
-        None => rejection.into(),
-    })?;
+    let selected =
+        catalog.files_for(to).map_err(|rejection| match missing.as_ref().zip(catalog.full_for(to)) {
+            Some((why, full)) => shortened(&file, why, catalog.reach(full)),
+            None => rejection.into(),
+        })?;
     let newest = catalog.files_for(RestoreTo::End)?;
     if let (false, Err(why)) = (stops_early, &end) {
-        return Err(shortened(&file, why));
+        return Err(shortened(&file, why, catalog.reach(newest.full)));
     }
     let locate = |RestoreFiles { full, changes, .. }: &RestoreFiles| {
         (Catalog::file(&file, *full), changes.iter().map(|entry| Catalog::file(&file, *entry)).collect())

@@ -19,6 +19,8 @@ use crate::messages::BackupInfo;
 pub enum BackupError {
     /// The file was changed: the offset and the problem.
     Damaged { offset: u64, why: String },
+    /// The file is too short for a backup, or does not begin like one.
+    NotABackup(&'static str),
     /// The file is intact as far as it was read, but this reader can't use it.
     Rejected(Rejection),
     /// An I/O error.
@@ -91,14 +93,14 @@ pub struct BackupReader<R: Read> {
 impl<R: Read> BackupReader<R> {
     pub fn new(input: R, key: Option<&BackupKey>) -> Result<Self, BackupError> {
         let mut source = CountingReader { input, offset: 0, digest: Context::new(&SHA256) };
-        let foreign = |why: &str| BackupError::Rejected(Rejection::invalid("backup", why));
         let mut start = [0; 16];
-        source
-            .exact(&mut start, "its header")
-            .map_err(|_| foreign("it is too short to be a raft-kv backup"))?;
+        source.exact(&mut start, "its header").map_err(|error| match error {
+            BackupError::Damaged { .. } => BackupError::NotABackup("it is too short to be a raft-kv backup"),
+            other => other,
+        })?;
         let word = |at: usize| u32::from_le_bytes(start[at..at + 4].try_into().expect("four bytes"));
         if &start[..8] != MAGIC {
-            return Err(foreign("it is not a raft-kv backup"));
+            return Err(BackupError::NotABackup("it is not a raft-kv backup"));
         }
         let len = word(12) as usize;
         if len > MAX_HEAD {
@@ -113,7 +115,7 @@ impl<R: Read> BackupReader<R> {
         if word(8) != VERSION {
             let why =
                 format!("it has version {} of a newer raft-kv; this one supports version {VERSION}", word(8));
-            return Err(foreign(&why));
+            return Err(BackupError::Rejected(Rejection::invalid("backup", why)));
         }
         let FileHeader { info, salt, check } = FileHeader::from_bytes(head.into()).map_err(|error| {
             BackupError::damaged(16, format!("its header can't be decoded: {}", error.what))

@@ -118,7 +118,7 @@ fn parts_of_encrypted_files_cannot_be_rearranged() {
 #[test]
 fn other_files_are_rejected() {
     for foreign in [&b""[..], b"short", &[1; 600], b"raft-kv copy 1 and some more"] {
-        assert!(matches!(read(foreign, None), Err(BackupError::Rejected(_))), "{foreign:?}");
+        assert!(matches!(read(foreign, None), Err(BackupError::NotABackup(_))), "{foreign:?}");
     }
     let mut newer = written(b"x", BackupEncoding::Compressed);
     newer[8] = 2;

@@ -341,7 +341,7 @@ fn reserved_keys_are_neither_imported_nor_overwritten_with_tools() {
     member.cli(&["rollback-point", "rm", "before-import"]).assert_success();
     member.cli(&["feed", "create", "audit"]).assert_success();
     let imported = member.cli(&import);
-    assert!(imported.stderr.contains("feeds expire") && imported.stderr.contains("audit"));
+    assert!(imported.stderr.contains("feeds can expire") && imported.stderr.contains("audit"));
     assert_eq!(imported.json()["keys"], 1);
     member.cli(&["feed", "rm", "audit"]).assert_success();
     expected.insert(b"a".to_vec(), (b"1".to_vec(), 0));

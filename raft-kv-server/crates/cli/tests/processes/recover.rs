@@ -200,8 +200,14 @@ fn recovery_with_an_external_key_needs_the_signer_with_tools() {
     one.wait_for_voters(2);
     two.kill();
     let dir = one.kill();
-    recover(&dir, &["--yes"]).assert_fails(1, &["--external-signer"]);
-    assert_eq!(status(&recover(&dir, &["--dry-run"]).json()), "possible", "nothing was changed");
+    for option in ["--yes", "--dry-run"] {
+        recover(&dir, &[option]).assert_fails(1, &["--external-signer"]);
+    }
+    assert_eq!(
+        status(&recover(&dir, &root.with_signer(&["--dry-run"])).json()),
+        "possible",
+        "nothing was changed"
+    );
     let done = recover(&dir, &root.with_signer(&["--yes"])).json();
     assert_eq!(Member::restart(&dir).id, done["new"]["id"].as_str().unwrap());
 }

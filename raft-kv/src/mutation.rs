@@ -37,6 +37,10 @@ raft_kv_types::mutations! {
     ArchiverContinuesBrokenChain,
     /// A restore to a time after the end of the backups gets their last state.
     RestoreBeyondEnd,
+    /// A restore or a recovery adds a fixed number to the revision and the term.
+    AddFixedMargin,
+    /// A resumed watch passes on the progress of a member that lacks the partly delivered revision.
+    EndPartsEarly,
     /// A member keeps a certificate that is not valid yet.
     KeepFutureCertificate,
     /// The first member of a list creates a cluster although others may have data.

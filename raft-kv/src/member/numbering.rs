@@ -10,6 +10,7 @@ use std::time::SystemTime;
 use raft_kv_types::{Revision, Term};
 
 use crate::limits::{RECOVERY_REVISIONS, RECOVERY_TERMS};
+use crate::mutation;
 
 /// The new revision, if `known` is the highest one in the data.
 pub(crate) fn unused_revision(known: Revision, now: SystemTime) -> Revision {
@@ -26,7 +27,8 @@ pub(crate) fn unused_term(known: Term, now: SystemTime) -> Term {
 /// restores that soon follow an earlier one.
 fn unused(known: u64, margin: u64, now: SystemTime) -> u64 {
     let micros = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros();
-    u64::try_from(micros).ok().filter(|micros| *micros > known).unwrap_or(known.saturating_add(margin))
+    let is_ahead = |micros: &u64| *micros > known && !mutation!(AddFixedMargin);
+    u64::try_from(micros).ok().filter(is_ahead).unwrap_or(known.saturating_add(margin))
 }
 
 #[cfg(test)]
@@ -45,5 +47,7 @@ mod tests {
         assert_eq!(unused_revision(first + 5, at(2)), first + 2_000_000);
         assert_eq!(unused_revision(first + 5, at(-1)), first + 5 + RECOVERY_REVISIONS);
         assert_eq!(unused_term(1 << 60, at(0)), (1 << 60) + RECOVERY_TERMS);
+        let is_unused = || unused_revision(7, at(1)) > unused_revision(7, at(0));
+        assert!(is_unused() && !mutation::with(Some(mutation::AddFixedMargin), is_unused));
     }
 }

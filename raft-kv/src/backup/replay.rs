@@ -167,6 +167,10 @@ impl Replayed {
                 false => lost.push(revocation.what),
             }
         }
+        let remedy = match later.unreadable {
+            Some(_) => "Get the files from another copy, or move a damaged full backup out of the archive",
+            None => "Restore a later point",
+        };
         lost.extend(later.unreadable.map(|why| format!("there may be others that can't be read ({why})")));
         if undo || lost.is_empty() {
             self.replay.finish()?;
@@ -175,8 +179,7 @@ impl Replayed {
         let others =
             if kept.is_empty() { String::new() } else { format!(", and also these: {}", kept.join("; ")) };
         let why = format!(
-            "it would undo later revocations: {}. Restore a later point, or add --undo-revocations to undo \
-             them{others}",
+            "it would undo later revocations: {}. {remedy}; or add --undo-revocations to undo them{others}",
             lost.join("; ")
         );
         Err(Rejection::invalid("restore", why).into())

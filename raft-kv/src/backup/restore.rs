@@ -205,10 +205,12 @@ async fn make(
     signer: Option<&Signer>,
 ) -> Result<RestoredCluster, StartError> {
     let (root, tuning, owned) = (dir.join("state"), config.tuning.clone(), plan.clone());
-    let Rebuilt { backup, state, keys, time, records_time, revocations, end } =
+    let Rebuilt { backup, state, keys, time, records_time, mut revocations, end } =
         blocking(move || rebuild(&root, &tuning, &files, &owned)).await?;
     let removed = plan.without.iter().map(|given| find_node(&state, given));
     let removed = removed.collect::<Result<BTreeMap<_, _>, _>>()?;
+    // These nodes have no access, whatever happened to them later.
+    revocations.retain(|what| !removed.values().any(|node| what.contains(node)));
     let feeds = state.view(raft_kv_store::read::feeds)?;
     let closed_fences = state.view(raft_kv_store::read::fence_count)?;
     let old_cluster = read_old_cluster(&state)?;

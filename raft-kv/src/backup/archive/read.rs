@@ -80,14 +80,14 @@ fn read(folder: &Location, key: Option<&BackupKey>) -> Result<Listing, StartErro
     Ok(listing)
 }
 
-/// The failure for an archive that can only be restored up to `revision` and `time`.
+/// The failure for an archive whose files end too early, at `revision` and `time`.
 pub(crate) fn shortened(folder: &Location, why: &str, (revision, time): (Revision, i64)) -> StartError {
     StorageFailure {
         file: folder.to_string(),
         why: format!("the archive was shortened: {why}"),
         next: format!(
-            "get the files from another copy, or restart the archiver; to restore what is left, use \
-             --undo-revocations with at most --to-revision {revision} or --to {}",
+            "get the files from another copy, or restart the archiver; to restore what is left, use at most \
+             --to-revision {revision} or --to {}, or a point from a later full backup on",
             time_text(time)
         ),
     }

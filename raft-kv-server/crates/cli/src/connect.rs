@@ -5,6 +5,7 @@
 use std::ffi::OsString;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
@@ -257,9 +258,7 @@ async fn connect_with(plan: &ConnectionPlan) -> Result<Client, Failure> {
         endpoints.extend(address);
     }
     let connect = async |credentials: Credentials| {
-        let identity = identity.clone();
-        let load = move || Some(read_identity(&identity).ok()?.0);
-        Client::connect_reloading(&endpoints, credentials, load).await
+        Client::connect_reloading(&endpoints, credentials, reloader(identity.clone())).await
     };
     let client = match connect(credentials).await {
         // During a CA rotation, the files can be newer or older than what the member uses.
@@ -270,6 +269,28 @@ async fn connect_with(plan: &ConnectionPlan) -> Result<Client, Failure> {
         connected => connected,
     };
     Ok(client?)
+}
+
+/// Returns a function that reads the certificate again. It warns if that keeps failing, for example because
+/// the unlock key was replaced. A single failure can be due to files that are just being written.
+fn reloader(identity: ClientIdentity) -> impl Fn() -> Option<Credentials> {
+    let failures = AtomicU64::new(0);
+    move || match read_identity(&identity) {
+        Ok((credentials, _)) => {
+            failures.store(0, Ordering::Relaxed);
+            Some(credentials)
+        }
+        Err(error) => {
+            if failures.fetch_add(1, Ordering::Relaxed) == 1 {
+                tracing::warn!(
+                    %error,
+                    "can't read the certificate any more, and will lose access when it is renewed; correct \
+                     the cause, and restart this command"
+                );
+            }
+            None
+        }
+    }
 }
 
 /// The certificate and key to present, and the address of the member on this machine. Warns if the

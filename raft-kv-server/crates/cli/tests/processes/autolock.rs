@@ -282,9 +282,17 @@ fn offline_member_receives_rotated_keys() {
     // The unlock key is rotated while the member is offline. Its old key opens the member one last
     // time.
     let away = third.stop();
+    cli(&members[0], &first, &["put", "k", "v"]).assert_success();
+    let mut watch = command_on(&members[0].data_dir, &["watch", "k", "--from-revision", "1"]);
+    watch.env(KEY, &first);
+    let mut watch = spawn(watch);
+    watch.next_json().unwrap();
     let second = text_field(&cli(&members[1], &first, &["unlock-key", "rotate"]).json(), "unlock_key");
     let newest: UnlockKey = second.parse().unwrap();
     wait_until_locked(&members, &newest);
+    // A running command with the previous key can't follow the member's renewals, and says so.
+    watch.next_message("unlock key is wrong").unwrap();
+    drop(watch);
     wait_until_settled(&members[0], &second);
     start(&away, &second).unwrap_err().assert_fails(1, &["unlock key is wrong"]);
     let third = start(&away, &first).unwrap();

@@ -10,7 +10,7 @@ use raft_kv_net::ClientCertificate;
 use raft_kv_store::auth::refreshed;
 use raft_kv_store::read;
 use raft_kv_store::read::RangeMeasure;
-use raft_kv_types::error::Error;
+use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{
     AlarmKind, AlarmRequest, Alert, AuthChange, CaRequest, CaRotation, Caller, Feed, Header, IssuedFor,
     KeyCollector, KeyRange, KeyValue, Leadership, MemberRecord, NodeId, RangeRequest, RangeResponse, Role,
@@ -160,7 +160,7 @@ impl LocalMember {
     /// outdated if the user was deleted and another one has its name.
     ///
     /// # Errors
-    /// [`NotDone::NoState`](raft_kv_types::error::NotDone::NoState), [`Error::Stopped`].
+    /// [`NotDone::NoState`], [`Error::Stopped`].
     pub fn refresh_caller(&self) -> Result<Self, Error> {
         let Caller::User { .. } = self.acts_for() else {
             return Ok(self.clone());
@@ -292,7 +292,7 @@ impl LocalMember {
     /// administrator.
     ///
     /// # Errors
-    /// [`NotDone::LimitReached`](raft_kv_types::error::NotDone::LimitReached) if too many copies are in
+    /// [`NotDone::LimitReached`] if too many copies are in
     /// progress, and see [`Error`].
     pub fn snapshot(&self) -> impl Future<Output = Result<(Header, Snapshot), Error>> + Send {
         async move { self.here.service()?.snapshot_as(self.origin(), self.timeout()).await }
@@ -301,9 +301,12 @@ impl LocalMember {
     /// The header of a response sent now, without contacting other members.
     ///
     /// # Errors
-    /// [`NotDone::NoState`](raft_kv_types::error::NotDone::NoState), [`Error::Stopped`].
+    /// [`NotDone::NoState`], [`Error::Stopped`].
     pub fn local_header(&self) -> Result<Header, Error> {
-        self.here.service()?.member.now()
+        let service = self.here.service()?;
+        // The first snapshot can be read a moment before requests are served from it.
+        service.member.runtime.is_witness().ok_or(Error::NotDone(NotDone::NoState))?;
+        service.member.now()
     }
 
     /// The alarms in this member's state, without contacting other members.
@@ -322,7 +325,7 @@ impl LocalMember {
     /// The tenants in this member's state, without contacting other members.
     ///
     /// # Errors
-    /// [`NotDone::NoState`](raft_kv_types::error::NotDone::NoState), [`Error::Stopped`].
+    /// [`NotDone::NoState`], [`Error::Stopped`].
     pub fn local_tenants(&self) -> Result<Vec<TenantStatus>, Error> {
         self.here.service()?.member.read(read::tenants)
     }
@@ -330,7 +333,7 @@ impl LocalMember {
     /// The feeds in this member's state, without contacting other members.
     ///
     /// # Errors
-    /// [`NotDone::NoState`](raft_kv_types::error::NotDone::NoState), [`Error::Stopped`].
+    /// [`NotDone::NoState`], [`Error::Stopped`].
     pub fn local_feeds(&self) -> Result<Vec<Feed>, Error> {
         self.here.service()?.member.read(read::feeds)
     }
@@ -339,7 +342,7 @@ impl LocalMember {
     /// local state without contacting other members.
     ///
     /// # Errors
-    /// [`NotDone::NoState`](raft_kv_types::error::NotDone::NoState), [`Error::Stopped`].
+    /// [`NotDone::NoState`], [`Error::Stopped`].
     pub fn local_rotation(&self) -> Result<Option<(CaRotation, usize)>, Error> {
         self.here.service()?.local_rotation()
     }
@@ -353,7 +356,7 @@ impl LocalMember {
     /// What this member has measured since it started: durations, proposals and traffic.
     ///
     /// # Errors
-    /// [`NotDone::ShuttingDown`](raft_kv_types::error::NotDone::ShuttingDown), [`Error::Stopped`].
+    /// [`NotDone::ShuttingDown`], [`Error::Stopped`].
     pub async fn metrics(&self) -> Result<MemberMetrics, Error> {
         self.here.service()?.member.metrics().await
     }

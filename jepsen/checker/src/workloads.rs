@@ -80,7 +80,7 @@ pub struct ArchiveDetail {
     /// Whether a manager of the original could write with a term that it had not acquired again, and with
     /// one that it had.
     pub writes: Option<(bool, bool)>,
-    /// The users who could not log in with their password.
+    /// The names of the users whose login failed.
     pub locked_out: Vec<String>,
 }
 

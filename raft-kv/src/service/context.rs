@@ -28,6 +28,8 @@ pub(crate) struct Service {
     pub(crate) ca: Arc<Ca>,
     /// The size of the requests in progress.
     pub(crate) requests: Arc<FairBudget<Option<NodeId>>>,
+    /// The same for lease renewals, which must find room while other requests wait.
+    pub(crate) renewals: Arc<FairBudget<Option<NodeId>>>,
     /// The request rates of tenants.
     pub(crate) rates: TenantRates,
     /// Checks passwords.

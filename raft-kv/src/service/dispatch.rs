@@ -9,7 +9,7 @@ use raft_kv_formats::info::{ClusterVersions, Follower, Info};
 use raft_kv_formats::messages::policy::{RequestPolicy, ServedBy};
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_formats::node_config::check_name;
-use raft_kv_net::{BudgetShare, pki};
+use raft_kv_net::{BudgetShare, FairBudget, pki};
 use raft_kv_replica::request::{NodeRequest, NodeResponse};
 use raft_kv_store::auth::{AccessRequest, authorize};
 use raft_kv_store::{Command, CommandResponse, Origin, StateView};
@@ -53,7 +53,8 @@ impl Service {
             *id = random::<u64>() as i64 & i64::MAX | 1;
         }
         let content = if let Request::Command { command, .. } = &call { command.size() } else { 0 };
-        let _share = self.take_share(origin, content)?;
+        let budget = if let Request::LeaseKeepAlive(_) = call { &self.renewals } else { &self.requests };
+        let _share = take_share(budget, origin, content)?;
         let mut origin = self.resolve_origin(origin, timeout).await?;
         origin.annotation = reason.or(origin.annotation);
         let origin = &origin;
@@ -79,18 +80,6 @@ impl Service {
         answered
     }
 
-    /// Takes the caller's share for a request with so much content. Otherwise the requests of one node
-    /// could fill the queues in which all requests wait.
-    fn take_share(
-        &self,
-        origin: &RequestOrigin,
-        content: usize,
-    ) -> Result<BudgetShare<Option<NodeId>>, Error> {
-        let share =
-            self.requests.try_take(origin.node, WAITING_REQUEST_BYTES + content, origin.node.is_none());
-        share.ok_or(Error::NotDone(NotDone::Busy))
-    }
-
     /// Serves a [`Request::Range`], with the keys in the form `K`. The caller's permissions are checked on
     /// the view that serves it, and the audit log has no line for it.
     pub(crate) async fn range_as<K: KeyCollector>(
@@ -100,7 +89,7 @@ impl Service {
         timeout: Duration,
     ) -> Result<(Header, RangeResponse<K>), Error> {
         // A serializable read does not wait for others.
-        let _share = if request.serializable { None } else { Some(self.take_share(origin, 0)?) };
+        let _share = if request.serializable { None } else { Some(take_share(&self.requests, origin, 0)?) };
         if let Caller::Bearer { .. } = origin.caller {
             let origin = Box::pin(self.resolve_origin(origin, timeout)).await?;
             return Box::pin(self.range(&origin, request, timeout)).await;
@@ -443,6 +432,17 @@ impl Service {
     pub(crate) fn snapshots(&self) -> TransferCounts {
         TransferCounts { made: self.member.runtime.checkpoints_made(), ..self.member.transfers.counts() }
     }
+}
+
+/// Takes the caller's share for a request with so much content. Otherwise the requests of one node could fill
+/// the queues in which all requests wait.
+fn take_share(
+    budget: &Arc<FairBudget<Option<NodeId>>>,
+    origin: &RequestOrigin,
+    content: usize,
+) -> Result<BudgetShare<Option<NodeId>>, Error> {
+    let share = budget.try_take(origin.node, WAITING_REQUEST_BYTES + content, origin.node.is_none());
+    share.ok_or(Error::NotDone(NotDone::Busy))
 }
 
 /// Rejects a request that is only for members, or that is not [served here](ServedBy::Dispatch).

@@ -400,6 +400,7 @@ fn new_service(
         member: member.clone(),
         ca,
         requests: FairBudget::new(limits::MAX_WAITING_BYTES, limits::MAX_WAITING_BYTES / 8),
+        renewals: FairBudget::new(limits::MAX_WAITING_BYTES, limits::MAX_WAITING_BYTES / 8),
         rates: TenantRates::default(),
         logins: LoginLimiter::new(),
         audit_limits: AuditLimits::new(),

@@ -50,7 +50,10 @@ impl<L: LogView> Replica<L> {
             return;
         }
         let waiting = self.pending_reads.len() + self.transfers.len();
-        if self.apply_lag > limits::MAX_APPLY_LAG_BYTES || waiting >= limits::MAX_WAITING_REQUESTS {
+        let needs_apply = !matches!(request, NodeRequest::Lease { renew: true, .. });
+        if (needs_apply && self.apply_lag > limits::MAX_APPLY_LAG_BYTES)
+            || waiting >= limits::MAX_WAITING_REQUESTS
+        {
             out.answers.push((ticket, Err(Error::NotDone(NotDone::Busy))));
             return;
         }

@@ -2,7 +2,7 @@
 //! decides when a lease expires, and its decision carries its term.
 //!
 //! A lease never ends earlier than its time to live after the last renewal that a quorum confirmed.
-//! A new leader gives every lease its full time to live.
+//! A new leader gives every lease its full time to live. All times here are those of `lease_clock`.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use raft_kv_store::{Command, LeaseChange};
 use raft_kv_types::error::{Error, NotDone};
-use raft_kv_types::{LeaseId, LeaseStatus, NodeId};
+use raft_kv_types::{Index, LeaseId, LeaseStatus, NodeId};
 
 use crate::{limits, mutation};
 
@@ -27,6 +27,8 @@ struct LeaseDeadlines {
     expiring: BTreeMap<LeaseId, Duration>,
     /// The same, ordered by time, so that expiries to propose again are found without a search.
     proposed: BTreeSet<(Duration, LeaseId)>,
+    /// Leases whose revocation is proposed and not applied yet, with an index that is not before its entry.
+    revoking: BTreeMap<LeaseId, Index>,
     /// The number of leases examined to find expired ones.
     #[cfg(test)]
     looked_at: usize,
@@ -132,6 +134,28 @@ impl LeaseTimers {
     /// This member does not lead any more.
     pub fn stop_leading(&mut self) {
         self.deadlines = None;
+    }
+
+    /// Notes that the log up to `index` may revoke these leases.
+    pub fn revoking(&mut self, ids: Vec<LeaseId>, index: Index) {
+        if let Some(deadlines) = &mut self.deadlines {
+            deadlines.revoking.extend(ids.into_iter().map(|id| (id, index)));
+        }
+    }
+
+    /// Forgets the revocations up to the index `applied`.
+    pub fn forget_revocations(&mut self, applied: Index) {
+        if let Some(deadlines) = &mut self.deadlines {
+            deadlines.revoking.retain(|_, index| *index > applied);
+        }
+    }
+
+    /// Whether a lease exists, and this leader has proposed nothing that ends it.
+    pub fn stays(&self, id: LeaseId) -> bool {
+        self.deadlines.as_ref().is_some_and(|deadlines| {
+            let is_revoked = deadlines.revoking.contains_key(&id) && !mutation!(RenewRevokedLease);
+            deadlines.due.contains_key(&id) && !is_revoked
+        })
     }
 
     /// Renews a lease or returns its remaining time. Only for a leader that a quorum has confirmed

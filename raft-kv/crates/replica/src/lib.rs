@@ -8,7 +8,7 @@
 //! | [`replica`], [`request`], [`wire`] | the state, its inputs and outputs, and the frames between members |
 //! | `admission`, `peers`, `propose`, `ready` | the stages: local requests, frames, proposals, Raft's output |
 //! | [`pending_requests`], `forward_retry`, `close_requests` | writes that wait for a result, and their retries |
-//! | [`reads`], [`leases`], `lease_calls` | linearizable reads; the timers and renewals of leases |
+//! | [`reads`], [`leases`], `lease_calls`, `lease_clock` | linearizable reads; the timers and renewals of leases |
 //! | [`flush_schedule`], `log_retention`, `outgoing_snapshots` | flushes, truncation of the log, and snapshots |
 //! | [`membership`], `responders` | which changes of members are safe, and who responds to the leader |
 //! | `standbys`, `spares`, `feeders`, `witness`, `witness_gate` | spares, read replicas and the witness |
@@ -20,7 +20,7 @@
 //! # Invariants
 //! - A write is answered only after its entry is applied. A read needs an index that a quorum confirmed.
 //! - A request is retried only if its earlier attempt can no longer succeed.
-//! - A lease expiry that a deposed leader proposed has no effect.
+//! - A lease expiry that a deposed leader proposed has no effect. No lease expires while it can't be renewed.
 //! - No entry leaves the log before the state that contains it is flushed.
 //! - A member makes no promise before it knows that its data directory is not an old copy.
 //!
@@ -35,6 +35,7 @@ mod feeders;
 pub mod flush_schedule;
 mod forward_retry;
 mod lease_calls;
+mod lease_clock;
 pub mod leases;
 pub mod limits;
 mod log_retention;

@@ -24,6 +24,12 @@ raft_kv_types::mutations! {
     TruncateUnflushed,
     /// A new leader expires all leases immediately.
     ExpireLeasesImmediately,
+    /// The time of leases passes while the leader can't serve their clients.
+    ExpireLeasesWhileStalled,
+    /// A renewal waits until all earlier entries are applied.
+    RenewAfterApply,
+    /// A lease is renewed although its revocation is in the log.
+    RenewRevokedLease,
     /// The verification of any certificate with the same root as the newest one counts for the
     /// newest one.
     VerifyByRoot,

@@ -40,7 +40,7 @@ impl<L: LogView> Replica<L> {
     ) -> Result<(), StorageFailure> {
         let term = self.leadership.term;
         let mut batcher = EntryBatcher { time: self.wall_clock, ..EntryBatcher::default() };
-        let ids = self.leases.expire(now);
+        let ids = self.leases.expire(self.lease_clock.now());
         if !ids.is_empty() {
             batcher.push(self.internal(Command::LeaseExpire { ids, term }), 0);
         }
@@ -53,10 +53,14 @@ impl<L: LogView> Replica<L> {
         let forwarded = !self.forwarded.is_empty();
         let is_cut_off = self.core.is_cut_off() && !mutation!(RespondBeforeQuorum);
         let mut confs = Vec::new();
+        let mut revoked = Vec::new();
         loop {
             match self.next_proposal(now, batcher.room(), is_cut_off) {
                 Some((Attempt::Proposal(proposal), size)) => {
                     self.maybe_answer_early(&proposal, out);
+                    if let Command::LeaseRevoke { id } = proposal.command {
+                        revoked.push(id);
+                    }
                     batcher.push(proposal, size);
                 }
                 Some((Attempt::Conf(proposal), _)) => confs.push(proposal),
@@ -66,6 +70,7 @@ impl<L: LogView> Replica<L> {
         }
         if !batcher.entries.is_empty() {
             self.step(now, RaftInput::Propose { entries: batcher.entries }, out)?;
+            self.leases.revoking(revoked, self.core.last_index());
             if forwarded {
                 self.commit_announcer.forwarded = self.core.last_index();
             }

@@ -66,19 +66,30 @@ pub struct ReadIndexQueue {
     counter: u64,
     waiting: Vec<IndexWaiter>,
     round: Option<ReadIndexRound>,
+    /// Confirmed lease requests with their index, until [`ready_leases`](Self::ready_leases) sorts them.
+    confirmed_leases: Vec<(Index, IndexWaiter)>,
     confirmed: BTreeMap<Index, Vec<IndexWaiter>>,
 }
 
 impl ReadIndexQueue {
     /// An empty queue. `boot` is unique to this run of the process.
     pub fn new(me: NodeId, boot: u64) -> Self {
-        Self { me, boot, counter: 0, waiting: Vec::new(), round: None, confirmed: BTreeMap::new() }
+        Self {
+            me,
+            boot,
+            counter: 0,
+            waiting: Vec::new(),
+            round: None,
+            confirmed_leases: Vec::new(),
+            confirmed: BTreeMap::new(),
+        }
     }
 
     /// The number of requests that wait for a round, for its end, or for its index to be applied.
     pub fn len(&self) -> usize {
         let confirmed: usize = self.confirmed.values().map(Vec::len).sum();
-        self.waiting.len() + self.round.as_ref().map_or(0, |round| round.readers.len()) + confirmed
+        let in_round = self.round.as_ref().map_or(0, |round| round.readers.len());
+        self.waiting.len() + in_round + self.confirmed_leases.len() + confirmed
     }
 
     /// Whether no request waits.
@@ -125,7 +136,8 @@ impl ReadIndexQueue {
         for reader in round.readers {
             match reader {
                 IndexWaiter::Remote { from, context } => remote.push((from, context)),
-                reader => local.push(reader),
+                IndexWaiter::Lease { .. } => self.confirmed_leases.push((index, reader)),
+                IndexWaiter::Local(_) => local.push(reader),
             }
         }
         if !local.is_empty() {
@@ -153,6 +165,7 @@ impl ReadIndexQueue {
         self.give_up();
         // A lease request depends on the leader's timers, so a confirmation under an earlier leader
         // is void. A read depends only on the state, so a confirmed index stays valid.
+        self.waiting.extend(self.confirmed_leases.drain(..).map(|(_, reader)| reader));
         for readers in self.confirmed.values_mut() {
             self.waiting.extend(readers.extract_if(.., |reader| matches!(reader, IndexWaiter::Lease { .. })));
         }
@@ -176,6 +189,19 @@ impl ReadIndexQueue {
         if self.round.as_ref().is_some_and(stale) {
             self.give_up();
         }
+    }
+
+    /// Returns the lease requests that were just confirmed, if `stays` says that the entries up to their index
+    /// do not affect their lease. The others wait for that index. Call it before [`ready`](Self::ready).
+    pub fn ready_leases(&mut self, stays: impl Fn(LeaseId) -> bool) -> Vec<IndexWaiter> {
+        let mut ready = Vec::new();
+        for (index, reader) in self.confirmed_leases.drain(..) {
+            match reader {
+                IndexWaiter::Lease { id, .. } if stays(id) => ready.push(reader),
+                _ => self.confirmed.entry(index).or_default().push(reader),
+            }
+        }
+        ready
     }
 
     /// Returns the requests that may be served at the index `applied`.

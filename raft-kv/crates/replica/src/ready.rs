@@ -43,7 +43,7 @@ impl<L: LogView> Replica<L> {
         out: &mut ReplicaOutput<L::Write>,
     ) {
         if let Some(leadership) = output.leadership {
-            self.leadership_changed(now, leadership, out);
+            self.leadership_changed(leadership, out);
         }
         out.silent_leader = output.silent_leader.or(out.silent_leader);
         let mut orders = Vec::new();
@@ -89,12 +89,7 @@ impl<L: LogView> Replica<L> {
         out.make_checkpoint |= !output.want_snapshot.is_empty() && self.snapshots.start_checkpoint();
     }
 
-    fn leadership_changed(
-        &mut self,
-        now: Duration,
-        leadership: Leadership,
-        out: &mut ReplicaOutput<L::Write>,
-    ) {
+    fn leadership_changed(&mut self, leadership: Leadership, out: &mut ReplicaOutput<L::Write>) {
         let led = self.leads();
         let leader_before = self.leadership.leader;
         let moved = leader_before != leadership.leader || self.leadership.term != leadership.term;
@@ -117,7 +112,7 @@ impl<L: LogView> Replica<L> {
             }
         }
         if self.leads() && (!led || moved) {
-            self.leases.start_leading(now);
+            self.leases.start_leading(self.lease_clock.now());
         } else if !self.leads() && led {
             self.leases.stop_leading();
         }
@@ -268,9 +263,10 @@ impl<L: LogView> Replica<L> {
         }
         self.retry_closed();
         match report.all_leases {
-            Some(leases) => self.leases.reset(&leases, now),
-            None => self.leases.applied(&report.leases, now),
+            Some(leases) => self.leases.reset(&leases, self.lease_clock.now()),
+            None => self.leases.applied(&report.leases, self.lease_clock.now()),
         }
+        self.leases.forget_revocations(self.applied.index);
         if let Some(runs) = report.runs {
             // The run must be known as soon as this member restarts: see
             // docs/src/internals/disk-format.md.
@@ -345,9 +341,12 @@ impl<L: LogView> Replica<L> {
         Ok(())
     }
 
-    /// Serves the reads whose index is applied.
-    pub(crate) fn serve_reads(&mut self, now: Duration, out: &mut ReplicaOutput<L::Write>) {
+    /// Serves the reads whose index is applied, and the lease requests that need not wait for that.
+    pub(crate) fn serve_reads(&mut self, out: &mut ReplicaOutput<L::Write>) {
         let mut readers = std::mem::take(&mut self.deferred_renewals);
+        // An entry of an earlier leader could end any lease.
+        let knows_leases = self.has_applied_own_term() && !mutation!(RenewAfterApply);
+        readers.extend(self.reads.ready_leases(|id| knows_leases && self.leases.stays(id)));
         readers.extend(self.reads.ready(self.applied.index));
         for reader in readers {
             match reader {
@@ -356,22 +355,15 @@ impl<L: LogView> Replica<L> {
                         out.answers.push((ticket, Ok(NodeResponse::MayRead)));
                     }
                 }
-                IndexWaiter::Lease { to, id, renew } => self.serve_lease(now, to, id, renew, out),
+                IndexWaiter::Lease { to, id, renew } => self.serve_lease(to, id, renew, out),
                 IndexWaiter::Remote { .. } => unreachable!("other members' requests wait at those members"),
             }
         }
     }
 
-    fn serve_lease(
-        &mut self,
-        now: Duration,
-        to: LeaseCaller,
-        id: LeaseId,
-        renew: bool,
-        out: &mut ReplicaOutput<L::Write>,
-    ) {
+    fn serve_lease(&mut self, to: LeaseCaller, id: LeaseId, renew: bool, out: &mut ReplicaOutput<L::Write>) {
         let result = if self.leads() {
-            match self.leases.lookup(id, renew, now) {
+            match self.leases.lookup(id, renew, self.lease_clock.now()) {
                 LeaseLookup::Status(status) => Ok(status),
                 LeaseLookup::NotFound if renew => Err(Error::Rejected(Rejection::LeaseNotFound { id })),
                 LeaseLookup::NotFound => Ok(LeaseStatus { id, ..LeaseStatus::default() }),

@@ -24,6 +24,7 @@ use crate::feeders::Feeders;
 use crate::flush_schedule::{FlushSchedule, LogRetention};
 use crate::forward_retry::ForwardRetry;
 use crate::lease_calls::LeaseCalls;
+use crate::lease_clock::LeaseClock;
 use crate::leases::LeaseTimers;
 use crate::outgoing_snapshots::OutgoingSnapshots;
 use crate::pending_requests::{PendingRequests, ProposalCounts};
@@ -175,6 +176,7 @@ pub struct Replica<L: LogView> {
     pub(crate) lease_calls: LeaseCalls,
     pub(crate) transfers: Vec<PendingTransfer>,
     pub(crate) leases: LeaseTimers,
+    pub(crate) lease_clock: LeaseClock,
     pub(crate) members: Vec<Member>,
     pub(crate) placements: Placements,
     pub(crate) feeders: Feeders,
@@ -236,6 +238,7 @@ impl<L: LogView> Replica<L> {
             lease_calls: LeaseCalls::default(),
             transfers: Vec::new(),
             leases,
+            lease_clock: LeaseClock::default(),
             members: start.members.unwrap_or_default(),
             placements: start.placements,
             feeders: Feeders::default(),
@@ -342,6 +345,7 @@ impl<L: LogView> Replica<L> {
         inputs: Vec<ReplicaInput<L::Proof>>,
     ) -> Result<ReplicaOutput<L::Write>, StorageFailure> {
         let mut out = ReplicaOutput::default();
+        self.advance_lease_clock(now);
         for input in inputs {
             self.handle_input(now, input, &mut out)?;
         }
@@ -350,7 +354,7 @@ impl<L: LogView> Replica<L> {
         self.feed_witness(now, false, &mut out);
         self.confirm_closes(&mut out);
         self.confirm_reads(now, &mut out)?;
-        self.serve_reads(now, &mut out);
+        self.serve_reads(&mut out);
         self.check_stop(now, &mut out);
         Ok(out)
     }

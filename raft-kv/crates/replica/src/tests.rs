@@ -1,5 +1,6 @@
 //! Replicas driven by hand: values in, values out, with a log in memory.
 
+mod leases;
 mod standbys;
 mod witness;
 
@@ -194,6 +195,27 @@ impl TestCluster {
         let ticket = self.request(id, vec![request])[0];
         self.deliver();
         self.wait_for(id, ticket)
+    }
+
+    fn pass(&mut self, time: Duration) {
+        let end = self.now + time;
+        while self.now < end {
+            self.tick();
+        }
+    }
+
+    /// A member applies nothing from now on.
+    fn hold_apply(&mut self, id: NodeId) {
+        self.members.get_mut(&id).unwrap().held = Some(Vec::new());
+    }
+
+    /// A member applies all that it has held, and continues.
+    fn resume_apply(&mut self, id: NodeId) {
+        let member = self.members.get_mut(&id).unwrap();
+        let held = member.held.take().unwrap();
+        let reports = held.into_iter().map(|work| member.apply(work)).collect();
+        self.process(id, reports);
+        self.deliver();
     }
 
     fn revision(&self, id: NodeId) -> i64 {
@@ -473,17 +495,12 @@ fn a_slow_request_is_done_once() {
     let (mut cluster, leader, follower) = three_voters();
     let before = cluster.revision(leader);
     // The leader proposes the request at once. The follower applies nothing for three seconds.
-    cluster.members.get_mut(&follower).unwrap().held = Some(Vec::new());
+    cluster.hold_apply(follower);
     let ticket = cluster.request(follower, vec![put("k", 1)])[0];
     cluster.deliver();
-    let end = cluster.now + Duration::from_secs(3);
-    cluster.until(|cluster| cluster.now >= end);
+    cluster.pass(Duration::from_secs(3));
     assert_eq!((cluster.response(follower, ticket), cluster.revision(leader)), (None, before + 1));
-    let member = cluster.members.get_mut(&follower).unwrap();
-    let held = member.held.take().unwrap();
-    let reports = held.into_iter().map(|work| member.apply(work)).collect();
-    cluster.process(follower, reports);
-    cluster.deliver();
+    cluster.resume_apply(follower);
     cluster.wait_for(follower, ticket).unwrap();
     (0..20).for_each(|_| cluster.tick());
     assert_eq!(cluster.revision(leader), before + 1);

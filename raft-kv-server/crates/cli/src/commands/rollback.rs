@@ -183,11 +183,22 @@ async fn preview(
             to,
         },
         || {
-            kept_summary("would keep", kept) + &format!(
+            kept_summary("would keep", kept) + &pause_warning(created + changed + deleted) + &format!(
                 "would create {deleted}, change {changed} and delete {created} to return to revision {to}; \
                  nothing was changed\n"
             )
         },
+    )
+}
+
+/// The line that warns of a rollback of so many keys, if other clients would notice it.
+fn pause_warning(keys: u64) -> String {
+    if keys <= raft_kv::limits::MAX_CLIENT_ROLLBACK_KEYS {
+        return String::new();
+    }
+    format!(
+        "would pause all writes and linearizable reads until {keys} keys are written; leases are renewed as \
+         usual. Smaller rollbacks with --prefix make shorter pauses\n"
     )
 }
 
@@ -393,6 +404,12 @@ mod tests {
                 (text, json)
             );
         }
+    }
+
+    #[test]
+    fn preview_warns_of_a_long_pause() {
+        assert_eq!(pause_warning(3), "");
+        assert!(pause_warning(400_000).starts_with("would pause all writes"));
     }
 
     #[test]

@@ -1,0 +1,86 @@
+//! Leases while the cluster applies nothing, as during a large rollback.
+
+use super::*;
+
+const LEASE: LeaseId = 7;
+const TTL: Duration = Duration::from_secs(3);
+const RENEWAL: NodeRequest = NodeRequest::Lease { id: LEASE, renew: true };
+
+/// A cluster with a lease, in which no member applies the write that follows.
+fn stalled(size: u64) -> TestCluster {
+    let mut cluster = TestCluster::new(size);
+    let leader = cluster.leader().unwrap();
+    cluster.ask(leader, Command::LeaseGrant { id: LEASE, ttl: TTL.as_secs() as i64 }.into()).unwrap();
+    (1..=size).for_each(|id| cluster.hold_apply(NodeId(id)));
+    cluster.request(leader, vec![put("k", 1)]);
+    cluster.deliver();
+    cluster
+}
+
+/// Sends a renewal, and returns the response that comes without any delay.
+fn renew_now(cluster: &mut TestCluster, at: NodeId) -> Option<Result<NodeResponse, Error>> {
+    let ticket = cluster.request(at, vec![RENEWAL])[0];
+    cluster.deliver();
+    cluster.response(at, ticket)
+}
+
+#[test]
+fn renewals_are_answered_while_nothing_is_applied() {
+    let are_answered = || {
+        let mut cluster = stalled(3);
+        let leader = cluster.leader().unwrap();
+        cluster.members.get_mut(&leader).unwrap().replica.apply_lag = 2 * limits::MAX_APPLY_LAG_BYTES;
+        [leader, cluster.follower()].map(|at| matches!(renew_now(&mut cluster, at), Some(Ok(_))))
+    };
+    assert_eq!(are_answered(), [true; 2]);
+    assert_eq!(mutation::with(Some(mutation::RenewAfterApply), are_answered), [false; 2]);
+}
+
+#[test]
+fn a_lease_is_not_renewed_after_another_member_has_reported_its_revocation() {
+    let is_renewed = || {
+        let mut cluster = stalled(3);
+        let (leader, follower) = (cluster.leader().unwrap(), cluster.follower());
+        cluster.resume_apply(follower);
+        cluster.ask(follower, Command::LeaseRevoke { id: LEASE }.into()).unwrap();
+        let ticket = cluster.request(follower, vec![RENEWAL])[0];
+        cluster.deliver();
+        cluster.resume_apply(leader);
+        cluster.wait_for(follower, ticket).is_ok()
+    };
+    assert!(!is_renewed());
+    assert!(mutation::with(Some(mutation::RenewRevokedLease), is_renewed));
+}
+
+#[test]
+fn a_new_leader_renews_no_lease_before_it_has_applied_the_entries_of_the_old_one() {
+    let mut cluster = stalled(3);
+    let (old, new) = (cluster.leader().unwrap(), cluster.follower());
+    cluster.resume_apply(old);
+    cluster.ask(old, Command::LeaseRevoke { id: LEASE }.into()).unwrap();
+    cluster.ask(old, NodeRequest::Transfer { to: Some(new) }).unwrap();
+    assert_eq!(renew_now(&mut cluster, new), None);
+}
+
+/// Whether the lease can be renewed after `pause`, and then expires in time.
+fn survives(size: u64, pause: fn(&mut TestCluster)) -> bool {
+    let mut cluster = stalled(size);
+    pause(&mut cluster);
+    (1..=size).for_each(|id| cluster.resume_apply(NodeId(id)));
+    cluster.tick();
+    let survived = cluster.ask(NodeId(1), RENEWAL).is_ok();
+    cluster.pass(TTL + 2 * limits::TICK);
+    assert_eq!(cluster.ask(NodeId(1), RENEWAL), Err(Rejection::LeaseNotFound { id: LEASE }.into()));
+    survived
+}
+
+#[test]
+fn the_time_of_a_lease_stands_still_during_a_stall() {
+    let all = || {
+        let applies_nothing = survives(3, |cluster| cluster.pass(3 * TTL));
+        let waits_for_its_disk = survives(1, |cluster| cluster.now += 3 * TTL);
+        [applies_nothing, waits_for_its_disk]
+    };
+    assert_eq!(all(), [true; 2]);
+    assert_eq!(mutation::with(Some(mutation::ExpireLeasesWhileStalled), all), [false; 2]);
+}

@@ -32,10 +32,15 @@ pub const SKIPPED_KEY_BYTES: usize = 32;
 /// Number of earlier deleted keys that cost a command as much as one key that it reads. The store
 /// keeps deleted keys for a while, and a search of their range skips them one by one.
 pub const SKIPPED_KEYS_PER_READ: u64 = 16;
-/// Maximum number of earlier deleted keys that one transaction may skip.
+/// Maximum number of earlier deleted keys that one transaction may skip, or any request of a user that is not
+/// an administrator.
 pub const MAX_TXN_SKIPPED_KEYS: u64 = MAX_TXN_READ_KEYS * SKIPPED_KEYS_PER_READ;
 /// Maximum number of earlier deleted keys that any other delete, or the end of a lease, may skip.
 pub const MAX_DELETE_SKIPPED_KEYS: u64 = 5_000_000;
+/// Maximum number of keys that one rollback of a client may change, unless it is an administrator. With
+/// authentication, this also limits its deletes, transactions and undos, and the changes since the revision of
+/// its new rollback point. Every [`VALUE_READ_BYTES`] of a value count as another key.
+pub const MAX_CLIENT_CHANGED_KEYS: u64 = 10_000;
 /// Maximum number of fences, and also of queues with a stored cursor.
 pub const MAX_FENCES: usize = 1_000;
 /// Maximum number of clients whose last response is kept for retries.
@@ -50,6 +55,9 @@ pub const MAX_RETRY_RESPONSE_BYTES: usize = 2 * 1024 * 1024;
 pub const MAX_LEASE_TTL: i64 = 9_000_000_000;
 /// Shortest time to live of a lease, in seconds. Shorter ones are raised to it.
 pub const MIN_LEASE_TTL: i64 = 2;
+/// Maximum size to which a user that is not an administrator can grow a lease, in bytes: keys, values and
+/// [`DELETE_KEY_BYTES`] for each key. All writes wait while the keys of a lease are deleted.
+pub const MAX_CLIENT_LEASE_BYTES: usize = 8 * 1024 * 1024;
 /// Maximum number of leases that one log entry expires.
 pub const MAX_LEASES_PER_EXPIRY: usize = 256;
 
@@ -133,9 +141,6 @@ pub const MAX_POINTS: usize = 512;
 /// Clients that are not administrators cannot create rollback points if this many were created on
 /// request. The others remain for administrators and schedules.
 pub const MAX_CLIENT_POINTS: usize = 256;
-/// Maximum number of keys that changed since a rollback point, for a rollback by a client that is not
-/// an administrator. Every [`VALUE_READ_BYTES`] of their values count as another key.
-pub const MAX_CLIENT_ROLLBACK_KEYS: u64 = 10_000;
 /// Number of rollback points created by the rollbacks of one author that are kept.
 pub const MAX_UNDO_POINTS: usize = 16;
 /// Number of rollback points created by rollbacks that are kept for all authors together.

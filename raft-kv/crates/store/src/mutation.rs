@@ -27,6 +27,8 @@ raft_kv_types::mutations! {
     SkipNestedAuth,
     /// Permissions are checked when a request is received, but not when it is applied.
     SkipAuthOnApply,
+    /// One request of a user can change as many keys as one of an administrator.
+    SkipClientKeyLimit,
     /// Attaching a key to a lease does not require permissions on the lease's other keys.
     SkipLeaseAuth,
     /// Every client can administer the cluster while authentication is disabled.

@@ -193,7 +193,7 @@ async fn preview(
 
 /// The line that warns of a rollback of so many keys, if other clients would notice it.
 fn pause_warning(keys: u64) -> String {
-    if keys <= raft_kv::limits::MAX_CLIENT_ROLLBACK_KEYS {
+    if keys <= raft_kv::limits::MAX_CLIENT_CHANGED_KEYS {
         return String::new();
     }
     format!(

@@ -140,6 +140,8 @@ pub struct ApplyBatch<'a> {
     pub clients: Option<(NodeId, u64)>,
     /// The node that sent the current command over the network, if any.
     pub sender: Option<NodeId>,
+    /// Whether the caller of the current command [is limited](Authorizer::is_limited).
+    pub is_limited: bool,
     /// What the results of the ranges in the current command are needed for.
     pub read_results: ReadResults,
     /// The cluster version, which determines how commands are executed.
@@ -202,6 +204,7 @@ impl<'a> ApplyBatch<'a> {
             step_keys: crate::limits::ROLLBACK_STEP_KEYS,
             clients: None,
             sender: None,
+            is_limited: false,
             read_results: ReadResults::Ignored,
             cluster_version: state.cluster_version,
             used: state.used,

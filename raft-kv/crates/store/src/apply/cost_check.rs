@@ -9,9 +9,9 @@ use raft_kv_types::{Caller, CompareTarget, KeyRange, PointChange, Txn, TxnOp};
 
 use super::error::{ApplyError, StateResult, split_rejection};
 use super::request_budget::RequestBudget;
-use crate::auth::Authorizer;
+use crate::auth::{self, Authorizer};
 use crate::command::Command;
-use crate::history::points::{check_client_rollback, has_partial_entry};
+use crate::history::points::{check_client_point, check_client_rollback, has_partial_entry};
 use crate::history::undo;
 use crate::kv::txn;
 use crate::limits::{
@@ -59,18 +59,19 @@ fn values_read(request: &Txn) -> usize {
 /// client instead of proposing the command.
 pub fn check_cost(view: &dyn StateView, caller: &Caller, command: &Command) -> StateResult<Option<u64>> {
     // While an entry is partially applied, the records are newer than the current revision. The
-    // command has to wait for that entry in any case. Rollbacks are checked even then, because
-    // clients could otherwise send several at once to avoid the limit.
-    let is_rollback = matches!(command, Command::Point(PointChange::Rollback { .. }));
-    if !is_rollback && (has_partial_entry(view)? || command.must_apply_alone()) {
+    // command has to wait for that entry in any case. Commands in several batches are checked even
+    // then, because the members do not limit them when they apply them.
+    if !command.must_apply_alone() && has_partial_entry(view)? {
         return Ok(Ok(Some(MAX_TXN_READ_KEYS)));
     }
+    let is_limited = auth::is_limited(view, caller)?;
     let max = match command {
         Command::Txn(_) | Command::Point(_) => MAX_TXN_SKIPPED_KEYS,
+        _ if is_limited => MAX_TXN_SKIPPED_KEYS,
         _ => MAX_DELETE_SKIPPED_KEYS,
     };
     let view = SkipLimitedView { view, before: view.skipped(), max };
-    let keys = split_rejection(measure(&view, caller, command));
+    let keys = split_rejection(measure(&view, caller, is_limited, command));
     let skipped = view.skipped_here();
     if skipped > max {
         return Ok(Ok(None));
@@ -78,12 +79,23 @@ pub fn check_cost(view: &dyn StateView, caller: &Caller, command: &Command) -> S
     Ok(keys?.map(|keys| Some(keys + skipped / SKIPPED_KEYS_PER_READ)))
 }
 
-fn measure(view: &dyn StateView, caller: &Caller, command: &Command) -> Result<u64, ApplyError> {
-    let mut budget = RequestBudget::new();
+fn measure(
+    view: &dyn StateView,
+    caller: &Caller,
+    is_limited: bool,
+    command: &Command,
+) -> Result<u64, ApplyError> {
+    let mut budget = RequestBudget::for_write(is_limited);
     match command {
         Command::Point(PointChange::Rollback { point, prefix, .. }) => {
             if !Authorizer::of(view, caller)?.is_administrator() {
                 check_client_rollback(view, point, prefix.as_ref())?;
+            }
+            return Ok(MAX_TXN_READ_KEYS);
+        }
+        Command::Point(PointChange::Create { at: Some(at), .. }) => {
+            if is_limited {
+                check_client_point(view, *at)?;
             }
             return Ok(MAX_TXN_READ_KEYS);
         }
@@ -92,7 +104,7 @@ fn measure(view: &dyn StateView, caller: &Caller, command: &Command) -> Result<u
             let revisions = (load_meta(view, meta::REVISION)?, load_meta(view, meta::COMPACTED)?);
             txn::measure(view, request, revisions, &mut budget)?;
         }
-        Command::Undo(request) => return undo::cost(view, request),
+        Command::Undo(request) => return undo::cost(view, request, is_limited),
         Command::LeaseRevoke { id } => {
             for key in lease::attached(view, *id, b"") {
                 key?;

@@ -165,9 +165,7 @@ fn result_without_execution(
     }
     // Check permissions before returning a stored response, because the caller may not be allowed
     // to see it. This rejection is not stored, since the request may already have been executed.
-    if !origin.caller.is_unrestricted()
-        && let Err(rejection) = split_rejection(auth::admit(batch, &origin.caller, command))?
-    {
+    if let Err(rejection) = split_rejection(auth::admit(batch, &origin.caller, command))? {
         return rejected(batch, rejection);
     }
     if let Some(key) = origin.idempotency_key
@@ -210,7 +208,7 @@ pub fn apply_command(batch: &mut ApplyBatch, command: &Command) -> Result<Comman
 }
 
 fn execute(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse, ApplyError> {
-    let budget = &mut RequestBudget::new();
+    let budget = &mut RequestBudget::for_write(batch.is_limited);
     match command {
         Command::Put(request) => {
             kv::check_put(batch, request)?;

@@ -9,8 +9,8 @@ use raft_kv_types::{KeyRange, KeyValue};
 use super::error::ApplyError;
 use super::limited_view::read_limited;
 use crate::limits::{
-    DELETE_KEY_BYTES, MAX_DELETE_BYTES, MAX_RANGE_BYTES, MAX_TXN_READ_KEYS, SKIPPED_KEY_BYTES,
-    VALUE_READ_BYTES,
+    DELETE_KEY_BYTES, MAX_CLIENT_CHANGED_KEYS, MAX_DELETE_BYTES, MAX_RANGE_BYTES, MAX_TXN_READ_KEYS,
+    SKIPPED_KEY_BYTES, VALUE_READ_BYTES,
 };
 use crate::tables::StateView;
 
@@ -35,6 +35,9 @@ pub struct RequestBudget {
     deleted: u64,
     /// The parts of [`VALUE_READ_BYTES`] that their values had.
     deleted_parts: u64,
+    /// The number of keys that may still be deleted, where every [`VALUE_READ_BYTES`] of a deleted or replaced
+    /// value count as another.
+    changes: u64,
     /// The number of keys that a transaction may still read; `None` once its ranges needed more.
     keys: Option<u64>,
 }
@@ -48,8 +51,14 @@ impl RequestBudget {
             deletes: MAX_DELETE_BYTES,
             deleted: 0,
             deleted_parts: 0,
+            changes: u64::MAX,
             keys: Some(MAX_TXN_READ_KEYS),
         }
+    }
+
+    /// The limits of a new command, whose caller may [be limited](crate::auth::Authorizer::is_limited).
+    pub fn for_write(is_limited: bool) -> Self {
+        Self { changes: if is_limited { MAX_CLIENT_CHANGED_KEYS } else { u64::MAX }, ..Self::new() }
     }
 
     /// The remaining size of what ranges return.
@@ -80,14 +89,22 @@ impl RequestBudget {
     pub fn take_delete(&mut self, key: usize, value: usize) -> Result<(), Rejection> {
         self.deleted += 1;
         self.deleted_parts += (value / VALUE_READ_BYTES) as u64;
+        self.take_changes(1, value)?;
         self.take_deleted(key.saturating_add(value).saturating_add(DELETE_KEY_BYTES))
     }
 
     /// Deducts a value that a put replaces. Every member reads it for watchers.
     pub fn take_replaced(&mut self, value: usize) -> Result<(), Rejection> {
         let why = || format!("it replaces values of more than {MAX_DELETE_BYTES} bytes; split it");
+        self.take_changes(0, value)?;
         let left = self.deletes.checked_sub(value);
         self.deletes = left.ok_or_else(|| Rejection::invalid("transaction", why()))?;
+        Ok(())
+    }
+
+    fn take_changes(&mut self, keys: u64, value: usize) -> Result<(), Rejection> {
+        let left = self.changes.checked_sub(keys + (value / VALUE_READ_BYTES) as u64);
+        self.changes = left.ok_or_else(|| too_many_changes("request", "split it into smaller ranges"))?;
         Ok(())
     }
 
@@ -152,6 +169,15 @@ impl RequestBudget {
 /// The error for a response that is too large.
 pub fn too_large() -> Rejection {
     Rejection::ResponseTooLarge { max: MAX_RANGE_BYTES as u64 }
+}
+
+/// The error for a command that exceeds [`MAX_CLIENT_CHANGED_KEYS`]. `advice` says how to do it in parts.
+pub fn too_many_changes(field: &'static str, advice: &str) -> Rejection {
+    let why = format!(
+        "it affects more than {MAX_CLIENT_CHANGED_KEYS} keys, where every {VALUE_READ_BYTES} bytes of a value \
+        count as another key, and all other writes would wait for it; {advice}, or ask an administrator"
+    );
+    Rejection::invalid(field, why)
 }
 
 fn too_many_keys(advice: &str) -> Rejection {

@@ -133,6 +133,12 @@ impl Authorizer {
         matches!(self.access, Access::Unchecked | Access::Root)
     }
 
+    /// Whether [`MAX_CLIENT_CHANGED_KEYS`](crate::limits::MAX_CLIENT_CHANGED_KEYS) applies to all requests of
+    /// the caller: authentication is enabled, and it is not an administrator.
+    pub fn is_limited(&self) -> bool {
+        !self.is_administrator() && !matches!(self.access, Access::Disabled) && !mutation!(SkipClientKeyLimit)
+    }
+
     /// Whether the caller may see a feed. To read it or move its position, it must also be able to read its keys.
     pub fn owns(&self, feed: &Feed) -> bool {
         match &self.access {

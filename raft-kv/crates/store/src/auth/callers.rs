@@ -33,6 +33,12 @@ pub fn is_administrator(view: &dyn StateView, caller: &Caller) -> Result<bool, S
     Ok(authorizer.is_ok_and(|authorizer| authorizer.is_administrator()))
 }
 
+/// [`Authorizer::is_limited`], according to the current users and roles.
+pub fn is_limited(view: &dyn StateView, caller: &Caller) -> Result<bool, StorageFailure> {
+    let authorizer = split_rejection(Authorizer::of(view, &refreshed(view, caller)?))?;
+    Ok(authorizer.is_ok_and(|authorizer| authorizer.is_limited()))
+}
+
 /// The caller with the current revision of users and roles. The revision stays the old one, and so
 /// is rejected, if another user has the name since then.
 pub fn refreshed(view: &dyn StateView, caller: &Caller) -> Result<Caller, StorageFailure> {
@@ -74,9 +80,11 @@ pub fn issued_for(view: &dyn StateView, requested: IssuedFor) -> StateResult<Iss
     })
 }
 
-/// Rejects a command if its caller may not execute it at this position in the log.
+/// Rejects a command if its caller may not execute it at this position in the log. Sets
+/// [`ApplyBatch::is_limited`].
 pub fn admit(batch: &mut ApplyBatch, caller: &Caller, command: &Command) -> Result<(), ApplyError> {
-    if mutation!(SkipAuthOnApply) {
+    batch.is_limited = false;
+    if caller.is_unrestricted() || mutation!(SkipAuthOnApply) {
         return Ok(());
     }
     let (name, checked) = match caller {
@@ -95,5 +103,6 @@ pub fn admit(batch: &mut ApplyBatch, caller: &Caller, command: &Command) -> Resu
     if checked.is_some_and(|checked| authorizer.has_other_revision(checked)) {
         return Err(Rejection::Auth(AuthRejection::OldRevision).into());
     }
+    batch.is_limited = authorizer.is_limited();
     authorizer.check(batch.view(), &AccessRequest::Command(command))
 }

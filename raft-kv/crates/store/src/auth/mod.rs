@@ -15,7 +15,8 @@ mod reserved_keys;
 
 pub use authorizer::{AccessRequest, Authorizer};
 pub use callers::{
-    admit, authorize, certificate_user, is_administrator, issued_for, named_user, refreshed, still_authorized,
+    admit, authorize, certificate_user, is_administrator, is_limited, issued_for, named_user, refreshed,
+    still_authorized,
 };
 pub use change::{change, validate};
 pub(crate) use key_range_set::KeyRangeSet;

@@ -15,9 +15,10 @@ use super::key_history::{CHANGES_PER_READ, ChangedKeys, PageBuilder, Revisions, 
 use super::points::{Differing, differing, restore_key};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
+use crate::apply::request_budget::too_many_changes;
 use crate::command::CommandResponse;
 use crate::kv::versions::{last_change, version_at};
-use crate::limits::{DELETE_KEY_BYTES, MAX_DELETE_BYTES, VALUE_READ_BYTES};
+use crate::limits::{DELETE_KEY_BYTES, MAX_CLIENT_CHANGED_KEYS, MAX_DELETE_BYTES, VALUE_READ_BYTES};
 use crate::mutation;
 use crate::tables::StateView;
 
@@ -52,7 +53,11 @@ pub fn validate(request: &UndoRequest) -> Result<(), Rejection> {
 }
 
 /// The keys in the request's range that its revision changed, and the cost of finding them.
-fn changed_keys(view: &dyn StateView, request: &UndoRequest) -> Result<(Vec<Bytes>, u64), ApplyError> {
+fn changed_keys(
+    view: &dyn StateView,
+    request: &UndoRequest,
+    is_limited: bool,
+) -> Result<(Vec<Bytes>, u64), ApplyError> {
     let (revision, range) = (request.revision, &request.range);
     if range.is_single() {
         let changed = last_change(view, &range.key, revision - 1, revision)?;
@@ -61,6 +66,9 @@ fn changed_keys(view: &dyn StateView, request: &UndoRequest) -> Result<(Vec<Byte
     let (mut all, mut keys, mut searched) = (ChangedKeys::new(view, revision - 1, revision), Vec::new(), 0);
     while let Some((_, key)) = all.next_key()? {
         searched += 1;
+        if is_limited && searched > MAX_CLIENT_CHANGED_KEYS * CHANGES_PER_READ {
+            return Err(too_many_changes("revision", "undo single keys").into());
+        }
         if searched > MAX_CHANGES {
             let why =
                 format!("it is a rollback of more than {MAX_CHANGES} keys; undo it with another rollback");
@@ -75,6 +83,7 @@ fn plan(
     view: &dyn StateView,
     Revisions { compacted, current }: Revisions,
     request: &UndoRequest,
+    is_limited: bool,
 ) -> Result<UndoPlan, ApplyError> {
     let &UndoRequest { revision, overwrite_until, .. } = request;
     if revision > current {
@@ -86,18 +95,22 @@ fn plan(
         );
         return Err(Rejection::invalid("revision", why).into());
     }
-    let (keys, mut cost) = changed_keys(view, request)?;
+    let (keys, search_cost) = changed_keys(view, request, is_limited)?;
     if keys.is_empty() {
         let what =
             format!("change of these keys in revision {revision}; `raft-kv history` lists their changes");
         return Err(Rejection::ObjectNotFound { what }.into());
     }
     let (mut steps, mut kept, mut kept_keys, mut bytes) = (Vec::new(), Vec::new(), KeptCounts::default(), 0);
+    let mut cost = 0;
     for key in keys {
         let len =
             |at| Ok::<_, StorageFailure>(version_at(view, &key, Some(at))?.map_or(0, |it| it.value_len()));
         let values = len(revision - 1)? + len(current)?;
         cost += 1 + (values / VALUE_READ_BYTES) as u64;
+        if is_limited && cost > MAX_CLIENT_CHANGED_KEYS {
+            return Err(too_many_changes("undo", "undo it in parts, by prefix").into());
+        }
         bytes += key.len() + values + DELETE_KEY_BYTES;
         if bytes > MAX_DELETE_BYTES {
             let why = format!(
@@ -137,17 +150,18 @@ fn plan(
         );
         return Err(Rejection::invalid("revision", why).into());
     }
-    Ok(UndoPlan { steps, kept, kept_keys, cost })
+    Ok(UndoPlan { steps, kept, kept_keys, cost: cost + search_cost })
 }
 
 /// The number of keys that an undo reads, where every [`VALUE_READ_BYTES`] of a value count as another.
-pub fn cost(view: &dyn StateView, request: &UndoRequest) -> Result<u64, ApplyError> {
-    Ok(plan(view, Revisions::load(view)?, request)?.cost)
+pub fn cost(view: &dyn StateView, request: &UndoRequest, is_limited: bool) -> Result<u64, ApplyError> {
+    Ok(plan(view, Revisions::load(view)?, request, is_limited)?.cost)
 }
 
 /// Executes a validated undo.
 pub fn undo(batch: &mut ApplyBatch, request: &UndoRequest) -> Result<CommandResponse, ApplyError> {
-    let steps = plan(batch.view(), Revisions::new(batch.compacted, batch.revision), request)?.steps;
+    let revisions = Revisions::new(batch.compacted, batch.revision);
+    let steps = plan(batch.view(), revisions, request, batch.is_limited)?.steps;
     let mut conflicts = steps.iter().filter_map(|step| Some((&step.key, step.conflict?)));
     if let Some((key, changed)) = conflicts.next() {
         return Err(Rejection::UndoConflict {
@@ -168,7 +182,7 @@ pub fn undo(batch: &mut ApplyBatch, request: &UndoRequest) -> Result<CommandResp
 pub fn preview(view: &dyn StateView, request: &UndoRequest) -> Result<UndoPreview, ApplyError> {
     validate(request)?;
     let revisions = Revisions::load(view)?;
-    let UndoPlan { steps, kept, kept_keys, .. } = plan(view, revisions, request)?;
+    let UndoPlan { steps, kept, kept_keys, .. } = plan(view, revisions, request, false)?;
     let mut listed = PageBuilder::new(0);
     for key in kept {
         if listed.take_step() {

@@ -55,13 +55,7 @@ pub fn put(
     }
     if lease != 0 {
         let same = before.as_ref().filter(|before| before.lease == lease);
-        lease::check_lease_size(
-            batch.view(),
-            lease,
-            &request.key,
-            value.len(),
-            same.map(VersionRecord::value_len),
-        )?;
+        lease::check_lease_size(batch, lease, &request.key, value.len(), same.map(VersionRecord::value_len))?;
     }
     let prev = batch.put(request.key.clone(), value, lease, before)?.filter(|_| request.prev_kv);
     if let Some(prev) = &prev {

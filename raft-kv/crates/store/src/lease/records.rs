@@ -4,10 +4,11 @@ use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{LeaseId, NodeId};
 
+use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::apply::overlay::Overlay;
 use crate::auth::KeyRangeSet;
-use crate::limits::{DELETE_KEY_BYTES, MAX_DELETE_BYTES};
+use crate::limits::{DELETE_KEY_BYTES, MAX_CLIENT_LEASE_BYTES, MAX_DELETE_BYTES};
 use crate::tables::format::{LeaseRecord, attached_key, decode, from_lease_key, lease_key, load};
 use crate::tables::{StateView, Table};
 
@@ -84,19 +85,20 @@ fn counted(state: &mut Overlay, id: LeaseId, count: impl Fn(u64) -> u64) -> Resu
 /// lease are deleted in one revision. `before` is the length of the key's current value if it is
 /// already attached to this lease.
 pub fn check_lease_size(
-    view: &dyn StateView,
+    batch: &ApplyBatch,
     id: LeaseId,
     key: &[u8],
     value: usize,
     before: Option<usize>,
 ) -> Result<(), ApplyError> {
-    let Some(record) = load::<LeaseRecord>(view, Table::Lease, &lease_key(id))? else {
+    let Some(record) = load::<LeaseRecord>(batch.view(), Table::Lease, &lease_key(id))? else {
         return Ok(());
     };
+    let max = if batch.is_limited { MAX_CLIENT_LEASE_BYTES } else { MAX_DELETE_BYTES };
     let others = record.held.saturating_sub(before.map_or(0, |before| weight(key, before)));
-    if others.saturating_add(weight(key, value)) > MAX_DELETE_BYTES as u64 {
+    if others.saturating_add(weight(key, value)) > record.held.max(max as u64) {
         let why = format!(
-            "its keys would have more than {MAX_DELETE_BYTES} bytes, including {DELETE_KEY_BYTES} for \
+            "its keys would have more than {max} bytes, including {DELETE_KEY_BYTES} for \
             each key, and could not be deleted together; attach the key to another lease"
         );
         return Err(Rejection::invalid("lease", why).into());

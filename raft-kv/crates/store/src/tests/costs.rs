@@ -3,8 +3,11 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 
+use super::users::{enable, role_add, role_grant, user_add, user_grant};
 use super::*;
-use crate::limits::{MAX_TXN_OPS, MAX_TXN_READ_KEYS, VALUE_READ_BYTES};
+use crate::limits::{
+    MAX_CLIENT_CHANGED_KEYS, MAX_CLIENT_LEASE_BYTES, MAX_TXN_OPS, MAX_TXN_READ_KEYS, VALUE_READ_BYTES,
+};
 use crate::tables::Pairs;
 
 /// More keys than one transaction may read.
@@ -245,4 +248,69 @@ fn a_large_delete_is_written_before_the_next_entry() {
     assert_eq!(member.machine.applied().index, last - 2);
     assert!(!member.machine.advance(&mut work).unwrap());
     assert_eq!((work.into_output().outcomes.len(), member.machine.applied().index), (2, last));
+}
+
+/// Enables authentication. Returns a user that may read and write all keys, but is not an administrator.
+fn tenant(bench: &mut Bench) -> Caller {
+    bench.auth_ok([
+        user_add("root"),
+        role_add("root"),
+        user_grant("root", "root"),
+        user_add("t"),
+        role_add("t"),
+    ]);
+    bench.auth_ok([
+        role_grant("t", PermissionKind::ReadWrite, KeyRange::all()),
+        user_grant("t", "t"),
+        enable(),
+    ]);
+    Caller::User { name: "t".into(), revision: bench.view(auth::status).unwrap().revision }
+}
+
+#[track_caller]
+fn assert_too_many<T: std::fmt::Debug>(result: Result<T, Rejection>) {
+    let text = result.unwrap_err().to_string();
+    assert!(text.contains("more than 10000 keys") && text.contains("ask an administrator"), "{text}");
+}
+
+/// The members reject it too, because a command can be proposed without a check, or after the keys have changed.
+#[test]
+fn one_request_of_a_user_changes_few_keys() {
+    let bench = &mut Bench::open(FILLED.snapshot());
+    let all = delete(KeyRange::prefix("k"));
+    let cost = |bench: &Bench, caller: &Caller, command: &Command| {
+        bench.view(|view| read::check_cost(view, caller, command)).unwrap()
+    };
+    assert!(cost(bench, &Caller::Anonymous, &all).is_ok(), "authentication is disabled");
+    let user = tenant(bench);
+    let assert_rejected = |bench: &mut Bench, command: Command| {
+        assert_too_many(cost(bench, &user, &command));
+        assert_too_many(bench.ask(by_caller(user.clone(), command)));
+    };
+    assert_rejected(bench, all.clone());
+    let halves = [first(6000), KeyRange::span(key(6000), key(KEYS))];
+    assert_rejected(bench, txn(halves.map(|range| TxnOp::Delete(DeleteRequest::new(range))).into()));
+    assert!(cost(bench, &user, &delete(first(MAX_CLIENT_CHANGED_KEYS))).is_ok());
+    assert!(mutation::with(Some(mutation::SkipClientKeyLimit), || cost(bench, &user, &all)).is_ok());
+
+    bench.ask(all).unwrap();
+    let undo = UndoRequest::new(bench.machine.revision());
+    assert_too_many(cost(bench, &user, &points::create("p", Some(undo.revision - 1), 1)));
+    assert_rejected(bench, Command::Undo(undo.clone()));
+    let part = Command::Undo(undo.range(first(100)));
+    assert_eq!(bench.ask(by_caller(user, part)), Ok(CommandResponse::Undone { keys: 100 }));
+}
+
+/// Nobody can reject the expiry of a lease.
+#[test]
+fn a_user_attaches_few_keys_to_a_lease() {
+    let bench = &mut Bench::new();
+    let user = tenant(bench);
+    bench.ask(Command::LeaseGrant { id: 1, ttl: 60 }).unwrap();
+    let value = Bytes::from(vec![0; MAX_CLIENT_LEASE_BYTES / 8]);
+    let put = |number| Command::Put(PutRequest { lease: 1, ..PutRequest::new(key(number), value.clone()) });
+    let accepted = (0..8).take_while(|number| bench.ask(by_caller(user.clone(), put(*number))).is_ok());
+    assert_eq!(accepted.count(), 7);
+    bench.ask(put(7)).unwrap();
+    bench.ask(by_caller(user, put(0))).expect("the lease does not grow");
 }

@@ -399,9 +399,9 @@ fn clients_cannot_roll_back_many_keys() {
             .view(|view| read::check_cost(view, &caller, &rollback("early", Some(bytes(prefix)), 1)))
             .unwrap()
     };
-    write(bench, 0..MAX_CLIENT_ROLLBACK_KEYS);
+    write(bench, 0..MAX_CLIENT_CHANGED_KEYS);
     assert!(cost(bench, Caller::Anonymous, "k/").is_ok());
-    write(bench, MAX_CLIENT_ROLLBACK_KEYS..MAX_CLIENT_ROLLBACK_KEYS + 1);
+    write(bench, MAX_CLIENT_CHANGED_KEYS..MAX_CLIENT_CHANGED_KEYS + 1);
     let refused = cost(bench, Caller::Anonymous, "k/").unwrap_err().to_string();
     assert!(refused.contains("ask an administrator"), "{refused}");
     assert!(cost(bench, Caller::Anonymous, "k/1").is_ok());

@@ -1,16 +1,18 @@
 //! Computes how much a rollback would change, without executing it.
 
 use bytes::Bytes;
-use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{PointChange, point_range};
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{PointChange, Revision, point_range};
 
 use super::compare::{Differing, rewritten};
-use super::records::{known, point};
+use super::records::{known, pin_exists, point};
 use super::segments::ChangedSince;
 use crate::apply::error::ApplyError;
 use crate::apply::limited_view::read_limited;
+use crate::apply::request_budget::too_many_changes;
+use crate::history::key_history::{ChangedKeys, Revisions};
 use crate::kv::versions::{superseded_at, version_at};
-use crate::limits::{MAX_CLIENT_ROLLBACK_KEYS, SKIPPED_KEYS_PER_READ, VALUE_READ_BYTES};
+use crate::limits::{MAX_CLIENT_CHANGED_KEYS, SKIPPED_KEYS_PER_READ, VALUE_READ_BYTES};
 use crate::tables::StateView;
 use crate::tables::format::VersionRecord;
 
@@ -52,21 +54,31 @@ pub fn check_client_rollback(
                 version.map_or(0, |version| (version.value_len() / VALUE_READ_BYTES) as u64)
             };
             keys += 1 + parts(then) + parts(now);
-            if keys > MAX_CLIENT_ROLLBACK_KEYS {
+            if keys > MAX_CLIENT_CHANGED_KEYS {
                 break;
             }
         }
         Ok::<u64, StorageFailure>(keys)
     };
     // A key is recorded once for each later point since which it changed.
-    let mut records = MAX_CLIENT_ROLLBACK_KEYS * SKIPPED_KEYS_PER_READ;
-    if read_limited(view, &mut records, count)?.is_some_and(|keys| keys <= MAX_CLIENT_ROLLBACK_KEYS) {
+    let mut records = MAX_CLIENT_CHANGED_KEYS * SKIPPED_KEYS_PER_READ;
+    if read_limited(view, &mut records, count)?.is_some_and(|keys| keys <= MAX_CLIENT_CHANGED_KEYS) {
         return Ok(());
     }
-    let why = format!(
-        "more than {MAX_CLIENT_ROLLBACK_KEYS} keys changed since the rollback point, where every \
-        {VALUE_READ_BYTES} bytes of a value count as another key; use a longer prefix, or ask an \
-        administrator"
-    );
-    Err(Rejection::invalid("rollback", why).into())
+    Err(too_many_changes("rollback", "roll back longer prefixes one by one").into())
+}
+
+/// Rejects a new point at the revision `at` if too many changes since then have to be recorded for it.
+pub fn check_client_point(view: &dyn StateView, at: Revision) -> Result<(), ApplyError> {
+    let Revisions { compacted, current } = Revisions::load(view)?;
+    if !(compacted..current).contains(&at) || pin_exists(view, at)? {
+        return Ok(());
+    }
+    let mut changed = ChangedKeys::new(view, at, current);
+    for _ in 0..=MAX_CLIENT_CHANGED_KEYS {
+        if changed.next_key()?.is_none() {
+            return Ok(());
+        }
+    }
+    Err(too_many_changes("rollback point", "choose a newer revision").into())
 }

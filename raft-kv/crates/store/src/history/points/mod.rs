@@ -18,7 +18,7 @@ mod segments;
 
 pub use change::{change, remove_after, remove_all, validate, validate_prefix};
 pub use compare::{Differing, differing};
-pub use growth::{check_client_rollback, growth};
+pub use growth::{check_client_point, check_client_rollback, growth};
 pub use kept_changes::{KeptChange, keep, kept_changes};
 pub use partial_entry::{has_partial_entry, partial_entry};
 pub use records::{check_client_limit, known, list, pin_exists, pinned, pins, point, schedules};

@@ -10,6 +10,8 @@ raft_kv_types::mutations! {
     /// A watch that is resumed on another member starts at the last event that was already
     /// delivered.
     RepeatLastEvent,
+    /// A member that lags keeps its streams.
+    KeepStreamsWhileLagging,
     /// Any certificate in a node's name can be renewed, regardless of its key.
     RenewAnyKey,
     /// A worker receives the same error details as other clients.

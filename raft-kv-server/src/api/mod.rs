@@ -1,7 +1,8 @@
-//! What all services share: the member and its caller, time limits, memory budgets, and the gRPC
+//! What all services share: the member and its caller, time limits, the end of streams, memory budgets, and the gRPC
 //! status of each error.
 
 pub mod deadline;
+pub mod departure;
 pub mod guarded_body;
 pub mod request_memory;
 pub mod response_budget;
@@ -79,6 +80,11 @@ impl<'a> Sender<'a> {
     /// The sender of `request`.
     pub fn of<T>(request: &'a Request<T>) -> Self {
         Self { headers: request.metadata().as_ref(), certificate: request.extensions().get() }
+    }
+
+    /// Whether it wants an error from a member without a leader (`hasleader`).
+    pub(crate) fn needs_leader(self) -> bool {
+        self.headers.get("hasleader").is_some_and(|value| value == "true")
     }
 
     fn token(self) -> Option<&'a str> {
@@ -177,10 +183,7 @@ impl EtcdApi {
     /// # Errors
     /// As [`client_of`](Self::client_of).
     pub fn client_of_sender(&self, sender: Sender<'_>) -> Result<LocalMember, Status> {
-        let wants_leader = sender.headers.get("hasleader").is_some_and(|value| value == "true");
-        if wants_leader && !self.has_leader() {
-            return Err(Status::unavailable(status::text::NO_LEADER));
-        }
+        self.check_leader(sender)?;
         let client = self.client_with(sender.token(), sender.certificate)?;
         Ok(match sender.headers.get(REASON) {
             Some(reason) => client.with_reason(String::from_utf8_lossy(reason.as_bytes())),
@@ -217,6 +220,14 @@ impl EtcdApi {
     /// Whether this member knows a leader.
     pub fn has_leader(&self) -> bool {
         self.leadership.borrow().leader.is_some()
+    }
+
+    /// Rejects a sender that requires a leader if this member has none.
+    pub(crate) fn check_leader(&self, sender: Sender<'_>) -> Result<(), Status> {
+        if sender.needs_leader() && !self.has_leader() {
+            return Err(Status::unavailable(status::text::NO_LEADER));
+        }
+        Ok(())
     }
 
     /// Whether this member is still catching up to become a voter.

@@ -1,12 +1,13 @@
-//! What the services for locks and elections have in common: etcd's errors, and the permissions of a
-//! caller that waits. [`raft_kv::Election`] keeps the queue.
+//! What the services for locks and elections have in common: etcd's errors, and what ends the wait of a
+//! caller. [`raft_kv::Election`] keeps the queue.
 
 use bytes::Bytes;
-use raft_kv::{Error, KeyRange};
+use raft_kv::{Candidate, Error, Header, KeyRange};
 use tokio::sync::watch;
 use tonic::{Code, Request, Status};
 
-use crate::api::{CallerIdentity, EtcdApi, status};
+use crate::api::departure::Departure;
+use crate::api::{CallerIdentity, EtcdApi, Sender, status};
 
 /// etcd runs locks and elections through a client of its own, and returns the text of an error
 /// without its code. Limits that etcd does not have keep their code, so that clients can wait and retry.
@@ -23,6 +24,7 @@ pub(super) struct AuthorizedWait {
     etcd: EtcdApi,
     identity: CallerIdentity,
     changes: watch::Receiver<u64>,
+    needs_leader: bool,
 }
 
 impl AuthorizedWait {
@@ -32,6 +34,33 @@ impl AuthorizedWait {
             etcd: etcd.clone(),
             identity: CallerIdentity::of(request),
             changes: etcd.own_client().auth_changes(),
+            needs_leader: Sender::of(request).needs_leader(),
+        }
+    }
+
+    /// Completes when the caller should continue at another member.
+    pub(super) fn departure(&self) -> Departure {
+        self.etcd.departure_if(self.needs_leader)
+    }
+
+    /// Waits until `candidate` is the first of `queue`. Returns it with the header of that moment; `None` if its
+    /// lease has ended.
+    pub(super) async fn until_first(
+        self,
+        queue: &KeyRange,
+        candidate: Candidate,
+    ) -> Result<Option<(Candidate, Header)>, Status> {
+        let departure = self.departure();
+        tokio::select! {
+            first = self.run(queue, Some(&candidate.key.key), candidate.wait_until_first()) => {
+                Ok(first?.map(|header| (candidate, header)))
+            }
+            status = departure => {
+                // The client continues elsewhere with the same key. A delete from here could arrive when the client
+                // already holds the lock.
+                candidate.keep();
+                Err(status)
+            }
         }
     }
 

@@ -36,8 +36,7 @@ impl election_server::Election for EtcdApi {
         if candidate.earlier_value.as_ref().is_some_and(|earlier| *earlier != value) {
             candidate.proclaim(value).await.map_err(failed)?.ok_or_else(not_leader)?;
         }
-        let first = candidate.wait_until_first();
-        wait.run(election.keys(), Some(&candidate.key.key), first).await?.ok_or_else(not_leader)?;
+        let (candidate, _) = wait.until_first(election.keys(), candidate).await?.ok_or_else(not_leader)?;
         // As in etcd, this is the header of the candidacy.
         let header = convert::header(candidate.header);
         let CandidateKey { key, created, lease } = candidate.keep();
@@ -71,7 +70,9 @@ impl election_server::Election for EtcdApi {
         let (out, responses) = mpsc::channel(2);
         tokio::spawn(async move {
             let report = |header, kv| out.send(Ok(leader_response(header, kv))).map(drop);
+            let departure = wait.departure();
             let Err(status) = tokio::select! {
+                status = departure => Err(status),
                 failed = wait.run(election.keys(), None, election.observe(report)) => failed,
                 () = out.closed() => return,
             };

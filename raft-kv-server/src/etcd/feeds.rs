@@ -11,7 +11,7 @@ use tonic::{Request, Response, Status};
 
 use super::convert;
 use super::history::author;
-use super::watch::leaderless;
+use crate::api::departure::Departure;
 use crate::api::response_budget::{BudgetPermit, BudgetedResponses, ResponseBudget};
 use crate::api::status::status;
 use crate::api::{CallerIdentity, EtcdApi, RpcResult};
@@ -28,13 +28,14 @@ struct FeedStream {
     identity: CallerIdentity,
     budget: ResponseBudget,
     reader: FeedReader,
+    departure: Departure,
     /// The position of the last response.
     sent: Revision,
 }
 
 impl FeedStream {
-    /// The next response, with its budget. Fails if the caller has lost its permission, or if this member has
-    /// lost its leader and so gets no more changes.
+    /// The next response, with its budget. Fails if the caller has lost its permission, or if the client should
+    /// continue at another member.
     async fn next(&mut self) -> Result<(pb::ReadFeedResponse, BudgetPermit), Status> {
         let id = self.reader.feed().id;
         let batch = async {
@@ -46,7 +47,7 @@ impl FeedStream {
         };
         let batch = tokio::select! {
             batch = batch => batch.map_err(status)?,
-            status = leaderless(Some(self.etcd.leadership.clone())) => return Err(status),
+            status = &mut self.departure => return Err(status),
         };
         self.sent = batch.position;
         let feed = self.reader.feed();
@@ -112,7 +113,14 @@ impl Feeds for EtcdApi {
         let (client, identity) = (self.client_of(&request)?, CallerIdentity::of(&request));
         let reader = client.read_feed(&request.into_inner().name).await.map_err(status)?;
         let budget = self.budget_for(&client);
-        let feed = FeedStream { etcd: self.clone(), identity, budget: budget.clone(), reader, sent: 0 };
+        let feed = FeedStream {
+            etcd: self.clone(),
+            identity,
+            budget: budget.clone(),
+            reader,
+            departure: self.departure(),
+            sent: 0,
+        };
         let responses = stream::unfold(Some(feed), |feed| async move {
             let mut feed = feed?;
             Some(match feed.next().await {

@@ -1,9 +1,9 @@
 //! The Lease service.
 
 use std::pin::Pin;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use futures_util::{Stream, StreamExt};
+use futures_util::{Stream, StreamExt, stream};
 use raft_kv::limits::DEFAULT_REQUEST_TIMEOUT;
 use raft_kv::{Error, LocalMember, NotDone, Rejection};
 use raft_kv_grpc::etcdserverpb::lease_server::Lease;
@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::convert;
 use crate::api::status::status;
-use crate::api::{CallerIdentity, EtcdApi, RpcResult};
+use crate::api::{CallerIdentity, EtcdApi, RpcResult, Sender};
 
 /// Maximum number of concurrent renewals of one stream. The responses keep the order of the
 /// requests.
@@ -51,11 +51,19 @@ impl Lease for EtcdApi {
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> RpcResult<Self::LeaseKeepAliveStream> {
         self.check_learner(false)?;
+        self.check_leader(Sender::of(&request))?;
+        let needs_leader = Sender::of(&request).needs_leader();
         // The stream may last for months, so the caller is identified again for each renewal.
-        // Without a leader, a renewal waits for one.
         let (etcd, identity) = (self.clone(), CallerIdentity::of(&request));
         let client = move || etcd.client_for(&identity);
-        Ok(Response::new(Box::pin(renewals(client, request.into_inner()))))
+        if !needs_leader {
+            return Ok(Response::new(
+                renewals(client, DEFAULT_REQUEST_TIMEOUT, request.into_inner()).boxed(),
+            ));
+        }
+        // The leases have little time. The timeout is for a member that hears its leader, but can't reach it.
+        let renewals = renewals(client, 2 * self.election_timeout(), request.into_inner());
+        Ok(Response::new(until_leaderless(renewals, self.leaderless(self.election_timeout() / 2)).boxed()))
     }
 
     async fn lease_time_to_live(
@@ -84,9 +92,30 @@ impl Lease for EtcdApi {
     }
 }
 
-/// Renews the leases in `requests` until a renewal fails or the stream ends. `client` returns the
-/// client that acts for the caller now.
-fn renewals<C, S>(client: C, requests: S) -> impl Stream<Item = Result<LeaseKeepAliveResponse, Status>> + Send
+/// Ends `responses` with an error when `leaderless` completes. Its text is not etcd's, so that the Go client
+/// keeps the leases: see [`departure`](crate::api::departure).
+fn until_leaderless<T>(
+    responses: impl Stream<Item = Result<T, Status>>,
+    leaderless: impl Future<Output = ()>,
+) -> impl Stream<Item = Result<T, Status>> {
+    stream::unfold(Some((Box::pin(responses), Box::pin(leaderless))), |open| async {
+        let (mut responses, mut leaderless) = open?;
+        tokio::select! {
+            response = responses.next() => Some((response?, Some((responses, leaderless)))),
+            () = &mut leaderless => {
+                Some((Err(Status::unavailable("etcdserver: no leader at this member; renew at another one")), None))
+            }
+        }
+    })
+}
+
+/// Renews the leases in `requests`, each within `timeout`, until a renewal fails or the stream ends. `client`
+/// returns the client that acts for the caller now.
+fn renewals<C, S>(
+    client: C,
+    timeout: Duration,
+    requests: S,
+) -> impl Stream<Item = Result<LeaseKeepAliveResponse, Status>> + Send
 where
     C: Fn() -> Result<LocalMember, Status> + Send,
     S: Stream<Item = Result<LeaseKeepAliveRequest, Status>> + Send,
@@ -96,7 +125,8 @@ where
             let renewal = request.and_then(|request| Ok((client()?, request.id)));
             async move {
                 let (client, id) = renewal?;
-                renew(&client, id).await
+                let renewed = tokio::time::timeout(timeout, renew(&client, id)).await;
+                renewed.unwrap_or_else(|_| Err(status(Error::NotDone(NotDone::Deadline))))
             }
         })
         .buffered(RENEWALS)
@@ -106,7 +136,6 @@ where
 /// TTL of 0. If the member is overloaded, the renewal and all following ones of the stream wait.
 /// Repeating a renewal is safe.
 async fn renew(client: &LocalMember, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
-    let started = Instant::now();
     loop {
         // Read the header before the renewal, so that the response never contains a revision at
         // which the lease had already expired.
@@ -120,9 +149,7 @@ async fn renew(client: &LocalMember, id: i64) -> Result<LeaseKeepAliveResponse, 
             Err(Error::Rejected(Rejection::LeaseNotFound { .. })) => {
                 return Ok(LeaseKeepAliveResponse { header: convert::header(before), id, ttl: 0 });
             }
-            Err(Error::NotDone(NotDone::Busy)) if started.elapsed() < DEFAULT_REQUEST_TIMEOUT => {
-                tokio::time::sleep(PAUSE).await;
-            }
+            Err(Error::NotDone(NotDone::Busy)) => tokio::time::sleep(PAUSE).await,
             Err(error) => return Err(status(error)),
         }
     }

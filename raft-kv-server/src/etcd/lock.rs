@@ -18,8 +18,8 @@ impl Lock for EtcdApi {
         let LockRequest { name, lease } = request.into_inner();
         let lock = Election::new(client, &name);
         let waiter = lock.join(lease, Bytes::new()).await.map_err(failed)?;
-        let held = wait.run(lock.keys(), Some(&waiter.key.key), waiter.wait_until_first()).await?;
-        let header = held.ok_or_else(|| Status::unknown("mutex: session is expired"))?;
+        let held = wait.until_first(lock.keys(), waiter).await?;
+        let (waiter, header) = held.ok_or_else(|| Status::unknown("mutex: session is expired"))?;
         let key = waiter.keep().key;
         Ok(Response::new(LockResponse { header: convert::header(header), key }))
     }

@@ -136,7 +136,7 @@ impl ClientListener {
         let max_connections = open_files::max_client_connections(open_files::raise_limit());
         let connections = ConnectionSlots::new(max_connections);
         let mut tasks = start_leader_tasks(&etcd, workers.clone());
-        let worker = WorkerService::new(etcd.own_client().client(), workers);
+        let worker = WorkerService::new(etcd.clone(), workers);
         tasks.repeat("worker-sessions", worker.clone(), |worker| worker.notify_sessions().boxed());
         let recent = pages::RecentMetrics::default();
         recent.collect(&mut tasks, etcd.clone());

@@ -13,6 +13,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use crate::api::EtcdApi;
+use crate::api::departure::Departure;
 
 /// The tasks and the state of an orchestrator, as the caller may read or change them.
 pub type ClusterOrchestrator = Orchestrator<Client, SystemClock>;
@@ -118,26 +119,30 @@ pub fn page(after: Bytes, limit: u32) -> Page {
     Page { after: Some(after).filter(|after| !after.is_empty()), limit }
 }
 
-/// Streams the changes of `subject`. The stream ends with the first error.
+/// Streams the changes of `subject`. The stream ends with the first error, or when the client should
+/// continue at another member.
 pub fn stream<T: Send + 'static>(
+    etcd: &EtcdApi,
     orchestrator: &ClusterOrchestrator,
     subject: FollowTarget,
     after: i64,
     message: fn(ChangeStep) -> T,
 ) -> Response<ReceiverStream<Result<T, Status>>> {
     let (steps, taken) = mpsc::channel(1);
-    tokio::spawn(forward_steps(orchestrator.follow(subject, after), message, steps));
+    tokio::spawn(forward_steps(orchestrator.follow(subject, after), etcd.departure(), message, steps));
     Response::new(ReceiverStream::new(taken))
 }
 
 async fn forward_steps<T>(
     mut follow: ChangeStream<Client, SystemClock>,
+    mut departure: Departure,
     message: fn(ChangeStep) -> T,
     steps: mpsc::Sender<Result<T, Status>>,
 ) {
     loop {
         let step = tokio::select! {
             step = follow.next() => step,
+            status = &mut departure => return drop(steps.send(Err(status)).await),
             () = steps.closed() => return,
         };
         let (response, ends) = match step {

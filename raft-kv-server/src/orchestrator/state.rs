@@ -109,6 +109,7 @@ impl State for EtcdApi {
         let orchestrator = service::reading(self, &request)?;
         let WatchObjectsRequest { kind, after_revision } = request.into_inner();
         Ok(service::stream(
+            self,
             &orchestrator,
             FollowTarget::Objects(kind),
             after_revision,

@@ -107,7 +107,7 @@ impl Tasks for EtcdApi {
     async fn watch(&self, request: Request<WatchTasksRequest>) -> RpcResult<Self::WatchStream> {
         let orchestrator = service::reading(self, &request)?;
         let after = request.into_inner().after_revision;
-        Ok(service::stream(&orchestrator, FollowTarget::Tasks, after, messages::tasks_changed))
+        Ok(service::stream(self, &orchestrator, FollowTarget::Tasks, after, messages::tasks_changed))
     }
 
     async fn trim(&self, request: Request<TrimTasksRequest>) -> RpcResult<TrimTasksResponse> {

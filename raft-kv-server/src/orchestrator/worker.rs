@@ -7,7 +7,7 @@ use raft_kv::orchestration::session::{self, Dispatcher, SessionHandle, SessionSe
 use raft_kv::orchestration::{Orchestrator, SystemClock};
 use raft_kv::serving::{LogLimit, NextRound, RoundResult};
 use raft_kv::tls::ClientCertificate;
-use raft_kv::{Client, Error, Identity, NodeId, Rejection, Role};
+use raft_kv::{Client, Error, Identity, NodeId, NotDone, Rejection, Role};
 use raft_kv_grpc::raftkv::manager_says::Says as ManagerMessage;
 use raft_kv_grpc::raftkv::worker_says::Says;
 use raft_kv_grpc::raftkv::worker_server::{Worker, WorkerServer};
@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::api::RpcResult;
+use crate::api::{EtcdApi, RpcResult};
 
 /// Maximum size of a message from a worker, in bytes.
 pub const MAX_WORKER_MESSAGE: usize = 1024 * 1024;
@@ -41,13 +41,23 @@ type MessageSender = mpsc::Sender<Result<ManagerSays, Status>>;
 /// The Worker service of a member.
 #[derive(Clone, Debug)]
 pub struct WorkerService {
+    etcd: EtcdApi,
     dispatcher: Sessions,
 }
 
 impl WorkerService {
-    /// `client` must have the member's own permissions.
-    pub fn new(client: Client, settings: SessionSettings) -> Self {
-        Self { dispatcher: Dispatcher::new(Orchestrator::new(client, SystemClock), settings) }
+    /// The service of the member that `etcd` belongs to.
+    pub fn new(etcd: EtcdApi, settings: SessionSettings) -> Self {
+        let orchestrator = Orchestrator::new(etcd.own_client().client(), SystemClock);
+        Self { etcd, dispatcher: Dispatcher::new(orchestrator, settings) }
+    }
+
+    /// Completes when a worker should continue at another member, before its heartbeats are missed.
+    async fn departure(&self) {
+        tokio::select! {
+            _ = self.etcd.departure() => {}
+            () = self.etcd.leaderless(self.dispatcher.settings().heartbeat / 2) => {}
+        }
     }
 
     /// A round of the background task that wakes sessions when their data changes.
@@ -79,14 +89,28 @@ impl Worker for WorkerService {
             return Err(permission_denied());
         };
         let (messages, stream) = mpsc::channel(QUEUED_MESSAGES);
-        tokio::spawn(serve(self.dispatcher.clone(), node, request.into_inner(), messages));
+        tokio::spawn(serve(self.clone(), node, request.into_inner(), messages));
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 }
 
 /// Serves a session until it ends, and sends the reason to the worker.
-async fn serve(dispatcher: Sessions, node: NodeId, requests: Streaming<WorkerSays>, messages: MessageSender) {
-    let why = match run_session(&dispatcher, node, requests, &messages).await {
+async fn serve(
+    service: WorkerService,
+    node: NodeId,
+    requests: Streaming<WorkerSays>,
+    messages: MessageSender,
+) {
+    let again = Err(SessionEnd::Why(WorkerEndedWhy::WorkerEndedAgain));
+    let ended = if service.etcd.has_leader() {
+        tokio::select! {
+            ended = run_session(&service.dispatcher, node, requests, &messages) => ended,
+            () = service.departure() => again,
+        }
+    } else {
+        again
+    };
+    let why = match ended {
         Ok(()) => return,
         Err(SessionEnd::Why(why)) => why,
         Err(SessionEnd::Failed(error)) => {
@@ -165,7 +189,11 @@ async fn run_session(
                 until = Instant::now() + silence_timeout;
                 pace.keep().await;
                 let response = match says {
-                    Some(Says::Heartbeat(_)) => Some(beat_of(Box::pin(voice.heartbeat()).await?)),
+                    Some(Says::Heartbeat(_)) => {
+                        // This member may hear its leader, but not reach it.
+                        let renewed = timeout(dispatcher.settings().heartbeat, Box::pin(voice.heartbeat())).await;
+                        Some(beat_of(renewed.unwrap_or(Err(Error::NotDone(NotDone::Deadline)))?))
+                    }
                     Some(Says::Report(report)) => Some(Box::pin(reported(&voice, report)).await?),
                     Some(Says::Describe(WorkerDescription { name, description })) => {
                         Box::pin(voice.describe(name, description)).await?;

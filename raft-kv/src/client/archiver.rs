@@ -50,8 +50,24 @@ struct PendingChanges {
     /// Each with its time and its block.
     revisions: Vec<(Revision, i64, Bytes)>,
     bytes: u64,
-    /// When the first of them arrived.
-    since: Option<Instant>,
+}
+
+/// What an archiver has achieved. It outlasts failures.
+struct ArchiveProgress {
+    /// Whether the archiver has had a file to continue. Failures are retried from then on.
+    has_begun: bool,
+    /// The last revision in a file, and the last one that the cluster is known to have.
+    archived: Revision,
+    revision: Revision,
+    /// The files have all changes that were acknowledged before this time, or else the archiver started then.
+    complete_at: Instant,
+}
+
+impl ArchiveProgress {
+    fn status(&self) -> ArchiveEvent {
+        let Self { archived, revision, complete_at, .. } = *self;
+        ArchiveEvent::Status(ArchiveStatus { archived, revision, lag: complete_at.elapsed() })
+    }
 }
 
 /// Why the archiver stopped to follow the changes.
@@ -114,11 +130,13 @@ impl Client {
             ));
         }
         let mut archive = ArchiveFolder::open(folder)?;
-        let (mut pause, mut begun) = (PAUSE, false);
+        let mut pause = PAUSE;
+        let mut progress =
+            ArchiveProgress { has_begun: false, archived: 0, revision: 0, complete_at: Instant::now() };
         loop {
             let before = archive.catalog.last();
             match self
-                .archive_until_failure(&mut archive, plan, &mut begun, stop.as_mut(), &mut on_event)
+                .archive_until_failure(&mut archive, plan, &mut progress, stop.as_mut(), &mut on_event)
                 .await
             {
                 Ok(()) => return Ok(()),
@@ -126,9 +144,10 @@ impl Client {
                 Err(error @ StartError::Rejected(_)) if matches!(archive.folder, Location::Path(_)) => {
                     return Err(error);
                 }
-                Err(error) if !begun => return Err(error),
+                Err(error) if !progress.has_begun => return Err(error),
                 Err(error) => on_event(&ArchiveEvent::Failed { why: error.to_string() }),
             }
+            on_event(&progress.status());
             pause = if archive.catalog.last() == before { (pause * 2).min(LONGEST_PAUSE) } else { PAUSE };
             tokio::select! {
                 () = stop.as_mut() => return Ok(()),
@@ -142,7 +161,7 @@ impl Client {
         &self,
         archive: &mut ArchiveFolder,
         plan: &ArchivePlan,
-        begun: &mut bool,
+        progress: &mut ArchiveProgress,
         mut stop: Pin<&mut S>,
         on_event: &mut impl FnMut(&ArchiveEvent),
     ) -> Result<(), StartError> {
@@ -174,17 +193,24 @@ impl Client {
                     full = self.full(archive, plan, reason, on_event) => full?,
                 },
             };
-            if !*begun && let Some(why) = archive.lost_end(plan.key.as_ref()).await? {
+            if !progress.has_begun
+                && let Some(why) = archive.lost_end(plan.key.as_ref()).await?
+            {
                 on_event(&ArchiveEvent::Failed { why: format!("the archive was shortened: {why}") });
             }
-            *begun = true;
+            progress.has_begun = true;
+            progress.archived = tail.entry.to.revision;
+            progress.revision = header.revision.max(progress.archived);
             if let Some(after) = archive.catalog.broken_after(tail.entry.to) {
                 let why = "files were removed, so the changes after them can't be restored".into();
                 on_event(&ArchiveEvent::Gap { after, why });
                 reason = FullReason::Gap;
                 continue;
             }
-            match self.follow(archive, plan, (header.cluster, &mut tail), stop.as_mut(), on_event).await? {
+            match self
+                .follow(archive, plan, (header.cluster, &mut tail), progress, stop.as_mut(), on_event)
+                .await?
+            {
                 StopReason::Stopped => return Ok(()),
                 StopReason::Gap { why, whole } => {
                     let next = archive.catalog.next_full(tail.entry).filter(|_| !whole);
@@ -229,6 +255,7 @@ impl Client {
         archive: &mut ArchiveFolder,
         plan: &ArchivePlan,
         (cluster, tail): (ClusterId, &mut ArchiveTail),
+        progress: &mut ArchiveProgress,
         mut stop: Pin<&mut S>,
         on_event: &mut impl FnMut(&ArchiveEvent),
     ) -> Result<StopReason, StartError> {
@@ -249,6 +276,7 @@ impl Client {
             archive,
             plan,
             tail,
+            progress,
             assembler: RevisionAssembler::default(),
             waiting: PendingChanges::default(),
             target: None,
@@ -317,6 +345,7 @@ struct ArchiveSession<'a, F> {
     archive: &'a mut ArchiveFolder,
     plan: &'a ArchivePlan,
     tail: &'a mut ArchiveTail,
+    progress: &'a mut ArchiveProgress,
     assembler: RevisionAssembler,
     waiting: PendingChanges,
     /// The state at which the next file ends, unless it gets too large. No waiting revision is after it.
@@ -398,6 +427,7 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
                 BackupInfo { follows: self.tail.digest.clone(), ..target.info(since, since, target.time) };
             self.archive.record_alive(last, key).await?;
         }
+        self.progress.complete_at = target.requested;
         if let Some(full) = full {
             self.archive.name_full(full, (FullReason::Due, key), self.on_event).await?;
         }
@@ -426,7 +456,6 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
             let block = StoredChange::Revision { at, events }.block();
             self.waiting.bytes += block.len() as u64;
             self.waiting.revisions.push((revision, at, block));
-            self.waiting.since.get_or_insert_with(Instant::now);
             if self.has_reached_target() || self.waiting.bytes >= self.plan.every_bytes {
                 self.close().await?;
             }
@@ -436,10 +465,10 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
 
     /// Reports the progress and removes obsolete files.
     async fn report(&mut self) {
-        let lag = self.waiting.since.map_or(Duration::ZERO, |since| since.elapsed());
-        let revision = self.target.as_ref().map_or(self.last().0, |target| target.position.revision);
-        let archived = self.tail.entry.to.revision;
-        (self.on_event)(&ArchiveEvent::Status(ArchiveStatus { archived, revision, lag }));
+        self.progress.revision =
+            self.target.as_ref().map_or(self.last().0, |target| target.position.revision);
+        self.progress.archived = self.tail.entry.to.revision;
+        (self.on_event)(&self.progress.status());
         self.archive.prune(self.plan, self.on_event).await;
     }
 }

@@ -9,6 +9,7 @@ use raft_kv_store::archive::{PageReader, Position, RecordChanges, needs_data_key
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::time::from_millis;
 use raft_kv_types::{ClusterId, Header, Index, Revision, SealingKeys};
+use tokio::time::Instant;
 
 use super::client::Client;
 use crate::backup::incremental::StoredChange;
@@ -25,6 +26,8 @@ pub(super) struct Target {
     pub(super) position: Position,
     /// When it was the current state, in milliseconds since 1970.
     pub(super) time: i64,
+    /// It has all changes that were acknowledged before this time.
+    pub(super) requested: Instant,
     records: VecDeque<RecordChanges>,
     /// The last entry whose changes were taken.
     pub(super) taken: Index,
@@ -57,6 +60,7 @@ impl Client {
 
     async fn read_target(&self, since: Index, with_keys: bool) -> Result<Target, Error> {
         let mut reader = PageReader::new(since);
+        let requested = Instant::now();
         while reader.attempts <= MAX_ATTEMPTS {
             let keys = with_keys && reader.request.from.is_none();
             let (header, ArchivedRecords { page, keys }) =
@@ -65,7 +69,16 @@ impl Client {
             if let Some(changes) = reader.add(page) {
                 let is_approximate = changes.iter().any(|changes| changes.is_complete);
                 let (time, records) = (now_millis(), changes.into());
-                return Ok(Target { header, position, time, records, taken: since, is_approximate, keys });
+                return Ok(Target {
+                    header,
+                    position,
+                    time,
+                    requested,
+                    records,
+                    taken: since,
+                    is_approximate,
+                    keys,
+                });
             }
         }
         Err(Error::NotDone(NotDone::Busy))

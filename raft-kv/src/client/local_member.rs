@@ -3,6 +3,7 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
+use std::time::Duration;
 
 use raft_kv_formats::info::BackgroundFailure;
 use raft_kv_formats::messages::Request;
@@ -253,6 +254,20 @@ impl LocalMember {
     /// Role, term and leader, as they change: see [`Node::leadership`](crate::service::node::Node::leadership).
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.here.leadership()
+    }
+
+    /// Completes with [`NotDone::Lagging`] when this member may be further behind the cluster than its
+    /// [`max_lag`](Self::max_lag), or else [`MAX_STREAM_LAG`](crate::limits::MAX_STREAM_LAG). A server then ends
+    /// its stream, so that the client continues at another member. It takes at least
+    /// [`MIN_STREAM_DURATION`](crate::limits::MIN_STREAM_DURATION).
+    pub fn lagging(&self) -> impl Future<Output = Error> + Send + use<> {
+        let freshness = self.here.freshness.clone();
+        async move { freshness.lagging().await }
+    }
+
+    /// The member's [`Tuning::max_lag`](crate::Tuning::max_lag).
+    pub fn max_lag(&self) -> Option<Duration> {
+        self.here.freshness.max_lag()
     }
 
     /// Many watches with one consumer, which needs a single task for all of them.

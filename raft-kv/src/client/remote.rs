@@ -36,6 +36,8 @@ const RENEWAL_TIMEOUT: Duration = Duration::from_secs(3);
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(10);
 /// A warning is logged when this many of those requests in a row have failed.
 const MEMBERS_FAILURES: u64 = 3;
+/// A lease renewal without a response goes to the next endpoint after this time, which then doubles.
+const LEASE_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often a client that waits for a response checks whether the member knows a leader.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -253,6 +255,10 @@ impl RemoteConnection {
         let mut first_rejection = None;
         // The number of members that were too far behind, or a witness. Each endpoint is asked once.
         let mut unfit = 0;
+        let has_alternative = self.endpoints.lock().len() > 1;
+        // The lease could end before the request times out.
+        let is_urgent = has_alternative && matches!(call, Request::LeaseKeepAlive(_));
+        let mut attempt_timeout = if is_urgent { LEASE_ATTEMPT_TIMEOUT } else { timeout };
         loop {
             let timed_out = |_| Error::NotDone(NotDone::Deadline);
             let in_progress = timeout_at(deadline, self.in_progress.read()).await.map_err(timed_out)?;
@@ -265,7 +271,8 @@ impl RemoteConnection {
                 }
                 Err(error) => return Err(error),
             };
-            let answer = timeout_at(deadline, self.ask(&dialer, &request, repeatable)).await;
+            let attempt_end = deadline.min(Instant::now() + attempt_timeout);
+            let answer = timeout_at(attempt_end, self.ask(&dialer, &request, repeatable)).await;
             drop(in_progress);
             let error = match answer {
                 Ok(Ok(bytes)) => match decode_response(bytes) {
@@ -287,13 +294,31 @@ impl RemoteConnection {
                         self.discard(&dialer);
                         return Err(error);
                     }
+                    Err(error @ (Error::NotDone(NotDone::Deadline) | Error::Unknown(Unknown::Deadline)))
+                        if has_alternative =>
+                    {
+                        self.discard(&dialer);
+                        return Err(error);
+                    }
                     answered => return answered,
                 },
                 Ok(Err(error @ Error::NotDone(_))) => error,
                 Ok(Err(error @ Error::Unknown(_))) if repeatable => error,
                 Ok(Err(error)) => return Err(error),
-                Err(_) if repeatable => return Err(Error::NotDone(NotDone::Deadline)),
-                Err(_) => return Err(Error::Unknown(Unknown::Deadline)),
+                Err(_) if attempt_end < deadline => {
+                    attempt_timeout *= 2;
+                    Error::NotDone(NotDone::Deadline)
+                }
+                Err(_) => {
+                    if has_alternative {
+                        self.discard(&dialer);
+                    }
+                    return Err(if repeatable {
+                        Error::NotDone(NotDone::Deadline)
+                    } else {
+                        Error::Unknown(Unknown::Deadline)
+                    });
+                }
             };
             self.discard(&dialer);
             self.pause(deadline, error).await?;
@@ -369,7 +394,8 @@ impl RemoteConnection {
                             () = dialer.silence() => Err(Error::Unknown(Unknown::ConnectionLost)),
                         }
                     };
-                    match timeout_at(deadline, begun).await.map_err(timed_out)? {
+                    let begun = timeout_at(deadline, begun).await;
+                    match begun.unwrap_or(Err(Error::NotDone(NotDone::Deadline))) {
                         Ok((stream, header, first)) => {
                             return Ok(OpenStream { stream, header, first, dialer });
                         }

@@ -1,7 +1,7 @@
 //! A watch, on the member in this process or over QUIC.
 //!
 //! A watch over QUIC resumes on another connection if its connection breaks, its member shuts down
-//! or the certificate is replaced. It continues after the last event that it delivered, without
+//! or lags, or the certificate is replaced. It continues after the last event that it delivered, without
 //! duplicates or gaps. If the history in between was compacted, it reports that. It always asks for
 //! progress notifications, so that its position keeps up with compaction while its keys do not change.
 
@@ -10,7 +10,8 @@ use std::time::Duration;
 
 use raft_kv_formats::messages::{AuthoredBatch, Request, Response, WatchAuthors};
 use raft_kv_net::MemberConnection;
-use raft_kv_types::error::{Error, Rejection, Unknown};
+use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
+use raft_kv_types::log_limit::LogLimit;
 use raft_kv_types::{Revision, RevisionEvents, WatchBatch, WatchRequest};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -199,7 +200,19 @@ impl RemoteWatch {
                     let what = format!("unexpected response to a watch: {other:?}");
                     return Err(Rejection::Malformed { what }.into());
                 }
-                Err(Error::NotDone(_) | Error::Unknown(_) | Error::Stopped(_)) => {
+                Err(error @ (Error::NotDone(_) | Error::Unknown(_) | Error::Stopped(_))) => {
+                    static LAGGING: LogLimit = LogLimit::new();
+                    if let Error::NotDone(NotDone::Lagging { max_lag }) = error
+                        && let Some(omitted) = LAGGING.admit()
+                    {
+                        let endpoint = opened.dialer.endpoint();
+                        tracing::warn!(
+                            endpoint,
+                            ?max_lag,
+                            omitted,
+                            "the member of a watch lags; trying the next endpoint"
+                        );
+                    }
                     let dialer: Arc<MemberConnection> = opened.dialer.clone();
                     self.remote.discard(&dialer);
                     self.stream = None;

@@ -8,6 +8,7 @@ use raft_kv_types::error::{Error, NotDone};
 use tokio::sync::watch;
 
 use crate::member::background_tasks::TaskRegistry;
+use crate::member::freshness::Freshness;
 use crate::service::context::Service;
 
 /// Reference to a member that may have ended.
@@ -17,6 +18,7 @@ pub(crate) struct WeakService {
     leadership: watch::Receiver<Leadership>,
     auth_changes: watch::Receiver<u64>,
     pub(super) tasks: Arc<TaskRegistry>,
+    pub(super) freshness: Arc<Freshness>,
 }
 
 impl WeakService {
@@ -28,6 +30,7 @@ impl WeakService {
             leadership: runtime.leadership(),
             auth_changes: runtime.auth_changes(),
             tasks: service.member.tasks.clone(),
+            freshness: service.member.freshness.clone(),
         }
     }
 

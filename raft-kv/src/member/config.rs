@@ -163,7 +163,7 @@ pub struct Tuning {
     /// When the state is flushed, and how much of the log is kept for other members.
     pub log_retention: LogRetention,
     /// Rejects serializable reads while the member may lack writes that were acknowledged longer ago than
-    /// this; at least [`limits::MIN_MAX_LAG`]. Not stored: set it at each start.
+    /// this; at least [`limits::MIN_MAX_LAG`]. It also replaces [`limits::MAX_STREAM_LAG`]. Not stored: set it at each start.
     pub max_lag: Option<Duration>,
     /// Limits on the history, for a program that takes them from its options as etcd does. They become the
     /// cluster's if nobody has chosen any yet, or if they differ from those of its last start. Other

@@ -90,8 +90,8 @@ impl Drop for RenewingNode<'_> {
     }
 }
 
-/// Sends the trusted roots now and after each change, until the client disconnects or the member
-/// ends.
+/// Sends the trusted roots now and after each change, until the client disconnects, or the member
+/// lags or ends.
 pub(crate) async fn follow(
     service: &Service,
     mut stream: RequestStream,
@@ -108,7 +108,8 @@ pub(crate) async fn follow(
     };
     let mut begun = begun.await;
     let (mut last, stopped) = (None, stream.stopped());
-    tokio::pin!(stopped);
+    let lagging = service.member.freshness.lagging();
+    tokio::pin!(stopped, lagging);
     loop {
         changes.mark_unchanged();
         let roots = std::mem::replace(&mut begun, Ok(()))
@@ -117,6 +118,8 @@ pub(crate) async fn follow(
             Ok((_, roots)) if last.as_ref() == Some(&roots) => {
                 tokio::select! {
                     () = &mut stopped => return,
+                    // The next stream begins with a barrier, which sends the client to another member.
+                    _ = &mut lagging => return stream.finish(),
                     _ = ended.wait_for(Option::is_some) => return stream.finish(),
                     changed = changes.changed() => if changed.is_err() { return stream.finish() },
                 }

@@ -174,8 +174,8 @@ async fn serve_watch(
     if stream.send(created.to_bytes()).await.is_err() {
         return;
     }
-    let stopped = stream.stopped();
-    tokio::pin!(stopped);
+    let (stopped, lagging) = (stream.stopped(), service.member.freshness.lagging());
+    tokio::pin!(stopped, lagging);
     loop {
         let batch = tokio::select! {
             biased;
@@ -188,6 +188,7 @@ async fn serve_watch(
                 Err(error) => Err(error),
             },
             () = &mut stopped => return,
+            error = &mut lagging => Err(error),
             batch = watch.next() => batch,
         };
         let is_compacted = matches!(&batch, Ok(next) if matches!(next.batch, WatchBatch::Compacted(_)));

@@ -82,7 +82,8 @@ async fn renewals_keep_their_order_and_unknown_leases_have_no_ttl() {
         leases.lease_grant(grant(id, 60 + id)).await.unwrap();
     }
     let requests = (1..=300).map(|id| Ok(LeaseKeepAliveRequest { id }));
-    let responses: Vec<_> = renewals(own_client(&one), stream::iter(requests)).collect().await;
+    let responses: Vec<_> =
+        renewals(own_client(&one), DEFAULT_REQUEST_TIMEOUT, stream::iter(requests)).collect().await;
     assert_eq!(responses.len(), 300);
     for (id, response) in (1..).zip(responses) {
         let response = response.unwrap();
@@ -96,7 +97,7 @@ async fn renewals_keep_their_order_and_unknown_leases_have_no_ttl() {
 async fn renewal_stream_ends_with_its_first_error() {
     let one = TestCluster::start().await;
     let broken = stream::iter([Ok(LeaseKeepAliveRequest { id: 1 }), Err(Status::cancelled("gone"))]);
-    let responses: Vec<_> = renewals(own_client(&one), broken).collect().await;
+    let responses: Vec<_> = renewals(own_client(&one), DEFAULT_REQUEST_TIMEOUT, broken).collect().await;
     assert!(responses[0].is_ok());
     assert_eq!(responses[1].as_ref().unwrap_err().code(), Code::Cancelled);
 }
@@ -112,7 +113,7 @@ async fn renewal_never_reports_a_revision_after_the_revocation() {
         attach(&one, "k", id).await;
         let requests = stream::iter((0..20).map(|_| Ok(LeaseKeepAliveRequest { id })));
         let (responses, revoked) = tokio::join!(
-            renewals(own_client(&one), requests).collect::<Vec<_>>(),
+            renewals(own_client(&one), DEFAULT_REQUEST_TIMEOUT, requests).collect::<Vec<_>>(),
             leases.lease_revoke(revoke(id))
         );
         let ended = revoked.unwrap().into_inner().header.unwrap().revision;
@@ -151,7 +152,8 @@ async fn renewed_by(
     let caller = CallerIdentity::of(&from(certificate, Request::new(())));
     let etcd = one.etcd.clone();
     let requests = stream::iter([Ok(LeaseKeepAliveRequest { id })]);
-    let response = Box::pin(renewals(move || etcd.client_for(&caller), requests)).next().await;
+    let response =
+        Box::pin(renewals(move || etcd.client_for(&caller), DEFAULT_REQUEST_TIMEOUT, requests)).next().await;
     response
         .expect("one response")
         .map(|renewed| renewed.ttl)
@@ -207,8 +209,11 @@ async fn renewals_end_with_the_token() {
     request.metadata_mut().insert("token", token.parse().unwrap());
     let (etcd, caller) = (one.etcd.clone(), CallerIdentity::of(&request));
     let (requests, received) = mpsc::unbounded_channel();
-    let mut responses =
-        Box::pin(renewals(move || etcd.client_for(&caller), UnboundedReceiverStream::new(received)));
+    let mut responses = Box::pin(renewals(
+        move || etcd.client_for(&caller),
+        DEFAULT_REQUEST_TIMEOUT,
+        UnboundedReceiverStream::new(received),
+    ));
     requests.send(Ok(LeaseKeepAliveRequest { id: 1 })).unwrap();
     responses.next().await.unwrap().unwrap();
     one.auth(AuthChange::UserPassword { name, password: password("q") }).await;

@@ -11,9 +11,8 @@ mod tests;
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
-use raft_kv::{Caller, Leadership, limits};
+use raft_kv::Caller;
 use raft_kv_grpc::etcdserverpb::WatchRequest;
 use raft_kv_grpc::etcdserverpb::watch_server::Watch;
 use tokio::sync::{mpsc, watch};
@@ -21,10 +20,8 @@ use tokio_stream::Stream;
 use tonic::{Code, Request, Status, Streaming};
 
 use crate::api::response_budget::BudgetedStream;
-use crate::api::{CallerIdentity, EtcdApi, RpcResult, status};
+use crate::api::{CallerIdentity, EtcdApi, RpcResult, Sender, status};
 
-/// Streams that require a leader end after this time without one: three election timeouts.
-const LEADER_TIMEOUT: Duration = limits::TICK.saturating_mul(3 * limits::ELECTION_TICKS as u32);
 /// Number of responses that a stream buffers before it waits for the client.
 const QUEUED_RESPONSES: usize = 1;
 
@@ -64,7 +61,7 @@ impl Stream for ResponseQueue {
 
 impl EtcdApi {
     /// Serves one stream of requests for the caller `identity`, over any transport. With
-    /// `needs_leader`, the stream ends when the cluster has had no leader for three election
+    /// `needs_leader`, the stream ends when this member lags, or has had no leader for three election
     /// timeouts. Unlike in etcd, this also holds for a new stream, because clients list all keys
     /// again after this error. The end of the requests does not end the responses: they end when
     /// they are dropped.
@@ -81,7 +78,6 @@ impl EtcdApi {
     where
         S: Stream<Item = Result<WatchRequest, Status>> + Send + 'static,
     {
-        let leadership = needs_leader.then(|| self.leadership.clone());
         // Subscribe before the first permission check, so that no change is missed.
         let auth_changes = Some(self.own_client().auth_changes());
         let client = match self.client_for(&identity) {
@@ -98,7 +94,7 @@ impl EtcdApi {
         let out = stream::ResponseSink { responses: out, demand };
         let stream =
             stream::StreamTask::new(set, out, budget.clone(), Box::new(move || etcd.client_for(&identity)));
-        let ends = stream::EndConditions { leaderless: leaderless(leadership), auth_changes };
+        let ends = stream::EndConditions { departure: self.departure_if(needs_leader), auth_changes };
         tokio::spawn(stream.run(Box::pin(requests), ends, self.watch_progress_interval));
         Ok(budget.limit(responses))
     }
@@ -109,25 +105,8 @@ impl Watch for EtcdApi {
     type WatchStream = WatchResponses;
 
     async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> RpcResult<Self::WatchStream> {
-        let needs_leader = request.metadata().get("hasleader").is_some_and(|value| value == "true");
+        let needs_leader = Sender::of(&request).needs_leader();
         let identity = CallerIdentity::of(&request);
         Ok(self.watch_stream(identity, needs_leader, request.into_inner())?.into_response())
-    }
-}
-
-/// Completes when there has been no leader for too long. Never completes without a receiver.
-pub(super) async fn leaderless(leadership: Option<watch::Receiver<Leadership>>) -> Status {
-    let Some(mut leadership) = leadership else { return std::future::pending().await };
-    loop {
-        let lost = leadership.wait_for(|leadership| leadership.leader.is_none()).await.map(drop);
-        let found = async { leadership.wait_for(|leadership| leadership.leader.is_some()).await.map(drop) };
-        match lost {
-            // The member has stopped; the subscriptions report that.
-            Err(_) => return std::future::pending().await,
-            Ok(()) if tokio::time::timeout(LEADER_TIMEOUT, found).await.is_err() => {
-                return Status::unavailable(status::text::NO_LEADER);
-            }
-            Ok(()) => {}
-        }
     }
 }

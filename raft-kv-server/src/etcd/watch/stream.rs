@@ -17,6 +17,7 @@ use tonic::{Code, Status};
 
 use super::fragment;
 use super::messages::{self, NO_WATCHER};
+use crate::api::departure::Departure;
 use crate::api::response_budget::{BudgetPermit, ResponseBudget};
 use crate::api::status;
 
@@ -46,9 +47,8 @@ impl From<Status> for StreamEnd {
 }
 
 /// What a stream waits for besides requests and events.
-pub(super) struct EndConditions<L> {
-    /// Completes with the status that ends the stream, or never.
-    pub(super) leaderless: L,
+pub(super) struct EndConditions {
+    pub(super) departure: Departure,
     /// Changes with users, roles or permissions.
     pub(super) auth_changes: Option<watch::Receiver<u64>>,
 }
@@ -98,10 +98,9 @@ impl StreamTask {
     }
 
     /// Serves the stream until the client disconnects or an error ends it.
-    pub(super) async fn run<S, L>(mut self, requests: Pin<Box<S>>, ends: EndConditions<L>, interval: Duration)
+    pub(super) async fn run<S>(mut self, requests: Pin<Box<S>>, ends: EndConditions, interval: Duration)
     where
         S: Requests<Item = Result<WatchRequest, Status>> + Send,
-        L: Future<Output = Status> + Send,
     {
         if let Err(StreamEnd::Failed(status)) = self.serve(requests, ends, interval).await {
             // The client may already have disconnected.
@@ -109,19 +108,16 @@ impl StreamTask {
         }
     }
 
-    async fn serve<S, L>(
+    async fn serve<S>(
         &mut self,
         mut requests: Pin<Box<S>>,
-        ends: EndConditions<L>,
+        ends: EndConditions,
         interval: Duration,
     ) -> Result<(), StreamEnd>
     where
         S: Requests<Item = Result<WatchRequest, Status>> + Send,
-        L: Future<Output = Status> + Send,
     {
-        let mut auth_changes = ends.auth_changes;
-        let leaderless = ends.leaderless;
-        tokio::pin!(leaderless);
+        let EndConditions { mut departure, mut auth_changes } = ends;
         // Spread the notifications, so that the streams of a restarted member do not send them all
         // at once.
         let interval = interval + interval.mul_f64(rand::rng().random_range(0.0..0.1));
@@ -141,7 +137,7 @@ impl StreamTask {
                 },
                 _ = ticks.tick() => self.notify().await?,
                 () = changed(&mut auth_changes) => self.recheck().await?,
-                status = &mut leaderless => return Err(status.into()),
+                status = &mut departure => return Err(status.into()),
                 () = self.out.responses.closed() => return Ok(()),
             }
         }

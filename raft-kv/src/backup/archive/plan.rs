@@ -66,7 +66,8 @@ pub struct ArchiveStatus {
     pub archived: Revision,
     /// The cluster's current revision.
     pub revision: Revision,
-    /// How long the oldest pending change has been waiting; zero if there is none.
+    /// The time since the files last had all changes of the cluster. It also grows while the cluster can't be
+    /// reached.
     pub lag: Duration,
 }
 

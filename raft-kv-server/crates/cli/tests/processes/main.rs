@@ -21,6 +21,7 @@ mod client_files;
 mod client_listener;
 mod crash_points;
 mod custom_root;
+mod cut_off_member;
 mod drop_in;
 mod etcdctl;
 mod external_roots;

@@ -65,7 +65,7 @@ async fn errors_unrelated_to_tokens_cancel_no_watcher() {
     let set = member.kv.watch_set().unwrap();
     let stream = stream::StreamTask::new(set, out, budget.clone(), Box::new(current_caller));
     let ends = stream::EndConditions {
-        leaderless: std::future::pending(),
+        departure: Box::pin(std::future::pending()),
         auth_changes: Some(member.kv.auth_changes()),
     };
     let received = Box::pin(UnboundedReceiverStream::new(received));

@@ -112,7 +112,7 @@ impl ArchiveMetrics {
         };
         add("archived_revision", "Last archived revision.", &archived);
         add("cluster_revision", "Current revision of the cluster.", &revision);
-        add("behind_seconds", "Age of the oldest change that is not archived yet, in seconds.", &behind);
+        add("behind_seconds", "Time since the archive last had all changes, in seconds.", &behind);
         add(
             "last_file_seconds",
             "Time at which the last file was closed, in seconds since 1970.",

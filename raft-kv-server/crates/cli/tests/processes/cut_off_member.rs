@@ -1,0 +1,197 @@
+//! A member that no longer hears the others, but still serves its clients. Their streams and waits must leave it.
+
+use std::net::{SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use raft_kv::{ArchiveEvent, ArchivePlan, Client, Feed, WatchRequest};
+use raft_kv_grpc::etcdserverpb::LeaseKeepAliveRequest;
+use raft_kv_grpc::etcdserverpb::lease_client::LeaseClient;
+use raft_kv_grpc::raftkv::WatchTasksRequest;
+use raft_kv_grpc::raftkv::tasks_client::TasksClient;
+use raft_kv_grpc::v3electionpb::election_client::ElectionClient;
+use raft_kv_grpc::v3electionpb::{CampaignRequest, LeaderRequest};
+use raft_kv_grpc::v3lockpb::LockRequest;
+use raft_kv_grpc::v3lockpb::lock_client::LockClient;
+use raft_kv_grpc::worker_client::WorkerClient;
+use tempfile::TempDir;
+use tokio::sync::watch;
+use tonic::{Code, Request, Status};
+
+use crate::client_files::ClientFiles;
+use crate::network::capture::{Capture, Protocol, Relay};
+use crate::process::{Member, TOKEN, block_on, command, free_address, one_member};
+
+const LONG_TTL: Duration = Duration::from_secs(600);
+
+/// Three voters. The others reach the last one through a relay.
+struct Cluster {
+    healthy: [Member; 2],
+    last: Member,
+    /// The address at which clients reach the last member.
+    last_addr: SocketAddr,
+    admin: ClientFiles,
+    relay: Relay,
+    /// Never read.
+    sink: UdpSocket,
+    _capture: Capture,
+    folder: TempDir,
+}
+
+impl Cluster {
+    fn start() -> Self {
+        let (folder, one) = one_member();
+        let two = one.add_member("two", folder.path());
+        let (capture, listen_addr) = (Capture::new(), free_address());
+        let last_addr = listen_addr.parse().unwrap();
+        let relay = capture.relay(Protocol::Udp, "last", last_addr);
+        let mut start = command(&["start", "--name", "last", "--listen-addr", &listen_addr]);
+        start.args(["--advertise-addr", &relay.addr.to_string(), "--etcd-addr", "127.0.0.1:0"]);
+        start.args(["--join", &one.addr]).env(TOKEN, one.token());
+        let last = Member::start_command(start, &folder.path().join("last")).unwrap();
+        one.wait_for_voters(3);
+        let admin = ClientFiles::issue(&one, "admin", folder.path(), &["--admin"]);
+        last.wait_until_caught_up(&one);
+        let sink = UdpSocket::bind("127.0.0.1:0").unwrap();
+        Self { healthy: [one, two], last, last_addr, admin, relay, sink, _capture: capture, folder }
+    }
+
+    fn cut_off(&self) {
+        self.relay.set_target(self.sink.local_addr().unwrap());
+    }
+
+    async fn healthy_client(&self) -> Client {
+        Client::connect(&[self.healthy[0].addr.clone()], self.admin.credentials()).await.unwrap()
+    }
+
+    /// A client that is connected to the last member, and knows a healthy one.
+    async fn client_of_last(&self) -> Client {
+        let endpoints = [self.last_addr.to_string(), self.healthy[0].addr.clone()];
+        loop {
+            let client = Client::connect(&endpoints, self.admin.credentials()).await.unwrap();
+            if client.info().await.unwrap().1.name == "last" {
+                return client;
+            }
+        }
+    }
+}
+
+fn needing_leader<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.metadata_mut().insert("hasleader", "true".parse().unwrap());
+    request
+}
+
+/// The error that ends a stream.
+async fn end_of<T>(mut responses: tonic::Streaming<T>) -> Status {
+    loop {
+        if let Err(status) = responses.next().await.expect("it ends with an error") {
+            return status;
+        }
+    }
+}
+
+#[test]
+fn grpc_clients_are_sent_elsewhere() {
+    let cluster = Cluster::start();
+    let worker = ClientFiles(cluster.folder.path().join("worker"));
+    worker.enroll(&cluster.healthy[0].addr, &cluster.healthy[0].token_for("worker"), "w").assert_success();
+    block_on(async {
+        let (client, channel) = (cluster.healthy_client().await, cluster.admin.channel(&[&cluster.last]));
+        let holder = client.lease_grant(LONG_TTL).await.unwrap();
+        let waiter = client.lease_grant(LONG_TTL).await.unwrap();
+        let renew = async || {
+            let requests = stream::iter([LeaseKeepAliveRequest { id: waiter }]).chain(stream::pending());
+            LeaseClient::new(channel.clone()).lease_keep_alive(needing_leader(requests)).await
+        };
+        let mut renewals = renew().await.unwrap().into_inner();
+        renewals.message().await.unwrap();
+        let lock = |lease| {
+            let mut locks = LockClient::new(channel.clone());
+            tokio::spawn(async move {
+                locks.lock(needing_leader(LockRequest { name: "q/l".into(), lease })).await
+            })
+        };
+        let campaign = |lease| {
+            let mut elections = ElectionClient::new(channel.clone());
+            let request = CampaignRequest { name: "q/e".into(), lease, value: Bytes::new() };
+            tokio::spawn(async move { elections.campaign(needing_leader(request)).await })
+        };
+        lock(holder).await.unwrap().unwrap();
+        campaign(holder).await.unwrap().unwrap();
+        let (locking, campaigning) = (lock(waiter), campaign(waiter));
+        let queued = async || client.lease_time_to_live(waiter, true).await.unwrap().1.keys.len();
+        while queued().await < 2 {}
+        let leader = needing_leader(LeaderRequest { name: "q/e".into() });
+        let observed = ElectionClient::new(channel.clone()).observe(leader).await.unwrap().into_inner();
+        let tasks = TasksClient::new(channel.clone()).watch(WatchTasksRequest::default()).await.unwrap();
+        let (last, healthy) = (cluster.last.etcd_addr(), cluster.healthy[0].etcd_addr());
+        let mut worker =
+            WorkerClient::new(vec![last.into()], &worker.credentials(), "w", Bytes::new()).unwrap();
+        worker.next().await.unwrap();
+        worker.set_endpoints(vec![last.into(), healthy.into()]);
+
+        cluster.cut_off();
+        let ended = end_of(renewals).await;
+        assert_eq!(ended.code(), Code::Unavailable);
+        assert_ne!(ended.message(), "etcdserver: no leader", "etcd's Go client would give up its leases");
+        assert_eq!(renew().await.unwrap_err().message(), "etcdserver: no leader");
+        let ended = [
+            locking.await.unwrap().unwrap_err(),
+            campaigning.await.unwrap().unwrap_err(),
+            end_of(observed).await,
+            end_of(tasks.into_inner()).await,
+        ];
+        assert!(ended.iter().all(|status| status.code() == Code::Unavailable), "{ended:?}");
+        while worker.endpoint() != Some(healthy) {
+            let _ = tokio::time::timeout(Duration::from_secs(1), worker.next()).await;
+        }
+        // The member must not remove the waiters when it is back.
+        cluster.relay.set_target(cluster.last_addr);
+        while LockClient::new(channel.clone())
+            .lock(LockRequest { name: "other".into(), lease: holder })
+            .await
+            .is_err()
+        {}
+        assert_eq!(queued().await, 2);
+    });
+}
+
+#[test]
+fn clients_of_the_crate_continue_elsewhere() {
+    let cluster = Cluster::start();
+    block_on(async {
+        let client = cluster.healthy_client().await;
+        client.create_feed(Feed::new("f")).await.unwrap();
+        let lease = client.lease_grant(LONG_TTL).await.unwrap();
+        let renewer = cluster.client_of_last().await;
+        let mut watch = cluster.client_of_last().await.watch(WatchRequest::key("k")).await.unwrap();
+        let mut feed = cluster.client_of_last().await.read_feed("f").await.unwrap();
+        let (archiver, (status, mut statuses)) = (cluster.client_of_last().await, watch::channel(None));
+        let plan = ArchivePlan::default().every(Duration::from_millis(200));
+        let archive = cluster.folder.path().join("archive");
+        let longest_lag = std::cell::Cell::new(Duration::ZERO);
+        let note = |event: &ArchiveEvent| {
+            if let ArchiveEvent::Status(now) = event {
+                longest_lag.set(longest_lag.get().max(now.lag));
+                status.send_replace(Some(now.archived));
+            }
+        };
+        let test = async {
+            statuses.wait_for(Option::is_some).await.unwrap();
+            cluster.cut_off();
+            let revision = client.put("k", "after the cut").await.unwrap();
+            renewer.lease_keep_alive(lease).await.unwrap();
+            let event = watch.next().await.unwrap().unwrap().events().next().unwrap();
+            assert_eq!(event.kv.mod_revision, revision);
+            while feed.next().await.unwrap().position < revision {}
+            statuses.wait_for(|archived| *archived >= Some(revision)).await.unwrap();
+        };
+        tokio::select! {
+            ended = archiver.archive(archive.as_path(), &plan, std::future::pending(), note) => panic!("{ended:?}"),
+            () = test => {}
+        }
+        assert!(longest_lag.get() > Duration::from_secs(2), "the archiver has reported its lag");
+    });
+}

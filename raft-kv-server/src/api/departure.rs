@@ -1,0 +1,67 @@
+//! When a stream or a long wait leaves this member, so that its client continues at another one.
+//!
+//! etcd's Go client gives up a watch or a lease after the exact error [`NO_LEADER`]. After any other
+//! `Unavailable`, it continues at its next endpoint without the application noticing.
+
+use std::future::pending;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use raft_kv::{Leadership, limits};
+use tokio::sync::watch::Receiver;
+use tonic::Status;
+
+use super::EtcdApi;
+use super::status::status;
+use super::status::text::NO_LEADER;
+
+/// Completes with the status that ends a stream or a wait, or never.
+pub type Departure = BoxFuture<'static, Status>;
+
+impl EtcdApi {
+    /// The shortest time without a leader before an election.
+    pub(crate) fn election_timeout(&self) -> Duration {
+        limits::TICK * limits::ELECTION_TICKS as u32
+    }
+
+    /// Completes when this member lags, or has had no leader for three election timeouts, as in etcd.
+    pub(crate) fn departure(&self) -> Departure {
+        let (leaderless, lagging) = (self.leaderless(3 * self.election_timeout()), self.client.lagging());
+        Box::pin(async move {
+            tokio::select! {
+                () = leaderless => Status::unavailable(NO_LEADER),
+                error = lagging => status(error),
+            }
+        })
+    }
+
+    /// The [`departure`](Self::departure) for a call of etcd's API. As in etcd, a client that does not require a
+    /// leader stays, unless the operator has limited the lag of this member.
+    pub(crate) fn departure_if(&self, needs_leader: bool) -> Departure {
+        match self.client.max_lag() {
+            _ if needs_leader => self.departure(),
+            Some(_) => self.client.lagging().map(status).boxed(),
+            None => pending().boxed(),
+        }
+    }
+
+    /// Completes when this member has had no leader for `time`.
+    pub(crate) fn leaderless(&self, time: Duration) -> impl Future<Output = ()> + Send + use<> {
+        leaderless(self.leadership.clone(), time)
+    }
+}
+
+async fn leaderless(mut leadership: Receiver<Leadership>, time: Duration) {
+    while leadership.wait_for(|now| now.leader.is_none()).await.is_ok() {
+        let found = leadership.wait_for(|now| now.leader.is_some()).map(drop);
+        if tokio::time::timeout(time, found).await.is_err() {
+            return;
+        }
+        if leadership.has_changed().is_err() {
+            break;
+        }
+    }
+    // The member has stopped, which the stream reports by itself.
+    pending().await
+}

@@ -151,6 +151,7 @@ pub use service::auth::hash_password;
 pub use service::node::{Node, credentials_of, credentials_unlocked, stored_config};
 pub use service::ranges::RangeChunk;
 pub use service::snapshot::Snapshot;
+pub use service::token_uses::TokenInUse;
 pub use service::watch_set::WatchSet;
 
 /// Conversions between [`SystemTime`](std::time::SystemTime) and numbers since 1970.

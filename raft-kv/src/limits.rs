@@ -86,8 +86,13 @@ pub const MAX_PASSWORD_BYTES: usize = 72;
 pub const TOKEN_KEY_BYTES: usize = 32;
 /// Maximum length of a token, in bytes.
 pub const MAX_TOKEN_BYTES: usize = 1024;
-/// How long a token is valid.
-pub const TOKEN_VALIDITY: Duration = Duration::from_secs(12 * 3600);
+/// The default for how long the token of a login stays valid without being used.
+pub const AUTH_TOKEN_TTL: Duration = Duration::from_secs(12 * 3600);
+/// The shortest such time that can be set.
+pub const MIN_AUTH_TOKEN_TTL: Duration = Duration::from_secs(1);
+/// Maximum number of tokens of one user whose last use a member remembers, besides those of open streams. The
+/// time of the others counts from their login.
+pub const MAX_TOKENS_PER_USER: usize = 10_000;
 /// Maximum number of concurrent password checks; further ones wait. However many logins one caller
 /// sends, those of another one wait for a single check.
 pub const MAX_PASSWORD_CHECKS: usize = 2;

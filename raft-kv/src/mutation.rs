@@ -12,6 +12,8 @@ raft_kv_types::mutations! {
     RepeatLastEvent,
     /// A member that lags keeps its streams.
     KeepStreamsWhileLagging,
+    /// The token of a login expires although it is used.
+    ExpireTokensInUse,
     /// Any certificate in a node's name can be renewed, regardless of its key.
     RenewAnyKey,
     /// A worker receives the same error details as other clients.

@@ -127,7 +127,7 @@ pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
     },
     KnownDifference {
         name: PERMISSION_REVOKED,
-        difference: "a watch ends on raft-kv when the user loses the permission or the token expires; \
+        difference: "a watch ends on raft-kv when the user loses the permission or the password changes; \
                      on etcd it continues",
         reason: "a user who may not read a key must not receive its events either",
         matches: |case| streams::matches(case, PERMISSION_REVOKED),

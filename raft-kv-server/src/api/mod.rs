@@ -8,13 +8,13 @@ pub mod request_memory;
 pub mod response_budget;
 pub mod status;
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use http::HeaderMap;
 use raft_kv::limits::{MAX_PENDING_RESPONSE_BYTES, WATCH_PROGRESS_INTERVALS};
 use raft_kv::tls::ClientCertificate;
-use raft_kv::{Caller, ClusterId, Leadership, LocalMember, NodeId, RaftRole};
+use raft_kv::{Caller, ClusterId, Leadership, LocalMember, NodeId, RaftRole, TokenInUse};
 use tokio::sync::watch::Receiver;
 use tonic::{Request, Status};
 
@@ -50,6 +50,8 @@ pub struct EtcdApi {
 #[derive(Clone, Debug, Default)]
 pub struct CallerIdentity {
     token: Option<String>,
+    /// Set as soon as this member can verify the token, which does not expire from then on.
+    token_in_use: Arc<OnceLock<TokenInUse>>,
     pub(crate) certificate: Option<ClientCertificate>,
 }
 
@@ -57,7 +59,8 @@ impl CallerIdentity {
     /// Reads the identity from `request`.
     pub fn of<T>(request: &Request<T>) -> Self {
         let sender = Sender::of(request);
-        Self { token: sender.token().map(str::to_owned), certificate: sender.certificate.cloned() }
+        let token = sender.token().map(str::to_owned);
+        Self { token, token_in_use: Arc::default(), certificate: sender.certificate.cloned() }
     }
 
     /// The same sender, identified only by its certificate.
@@ -191,12 +194,29 @@ impl EtcdApi {
         })
     }
 
-    /// The client that acts for `identity`, with the current users and roles.
+    /// The client that acts for `identity`, with the current users and roles. Its token does not expire while
+    /// `identity` exists.
     ///
     /// # Errors
     /// `Unauthenticated` for an invalid token.
     pub fn client_for(&self, identity: &CallerIdentity) -> Result<LocalMember, Status> {
+        self.keep_token(identity);
         self.client_with(identity.token.as_deref(), identity.certificate.as_ref())
+    }
+
+    /// The sender of a stream or a long wait. Its token does not expire while the result exists.
+    pub(crate) fn identify<T>(&self, request: &Request<T>) -> CallerIdentity {
+        let identity = CallerIdentity::of(request);
+        self.keep_token(&identity);
+        identity
+    }
+
+    /// A member that is behind can verify a token only later.
+    fn keep_token(&self, identity: &CallerIdentity) {
+        let token = identity.token.as_deref().filter(|_| identity.token_in_use.get().is_none());
+        if let Some(in_use) = token.and_then(|token| self.client.keep_token(token)) {
+            identity.token_in_use.get_or_init(|| in_use);
+        }
     }
 
     fn client_with(

@@ -32,7 +32,7 @@ impl AuthorizedWait {
     pub(super) fn of<T>(etcd: &EtcdApi, request: &Request<T>) -> Self {
         Self {
             etcd: etcd.clone(),
-            identity: CallerIdentity::of(request),
+            identity: etcd.identify(request),
             changes: etcd.own_client().auth_changes(),
             needs_leader: Sender::of(request).needs_leader(),
         }

@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::convert;
 use crate::api::status::status;
-use crate::api::{CallerIdentity, EtcdApi, RpcResult, Sender};
+use crate::api::{EtcdApi, RpcResult, Sender};
 
 /// Maximum number of concurrent renewals of one stream. The responses keep the order of the
 /// requests.
@@ -54,7 +54,7 @@ impl Lease for EtcdApi {
         self.check_leader(Sender::of(&request))?;
         let needs_leader = Sender::of(&request).needs_leader();
         // The stream may last for months, so the caller is identified again for each renewal.
-        let (etcd, identity) = (self.clone(), CallerIdentity::of(&request));
+        let (etcd, identity) = (self.clone(), self.identify(&request));
         let client = move || etcd.client_for(&identity);
         if !needs_leader {
             return Ok(Response::new(

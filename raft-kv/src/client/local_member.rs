@@ -28,6 +28,7 @@ use crate::service::context::RequestOrigin;
 use crate::service::node::Node;
 use crate::service::rate_limits::Counted;
 use crate::service::snapshot::Snapshot;
+use crate::service::token_uses::TokenInUse;
 use crate::service::watch_set::WatchSet;
 
 /// What an administrator is about to do: see [`LocalMember::may_perform`].
@@ -154,6 +155,13 @@ impl LocalMember {
         certificate: Option<&ClientCertificate>,
     ) -> Result<Caller, Error> {
         self.here.service()?.caller(token, certificate)
+    }
+
+    /// Keeps a token from expiring at this member until the result is dropped. Use it while a stream with the token
+    /// is open. A new password or the removal of the user still ends the token. Returns `None` for one that has
+    /// expired, or that this member can't verify.
+    pub fn keep_token(&self, token: &str) -> Option<TokenInUse> {
+        self.here.service().ok()?.keep_token(token)
     }
 
     /// The same member with the current revision of users and roles. Use it to continue serving a

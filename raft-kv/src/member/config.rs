@@ -165,6 +165,9 @@ pub struct Tuning {
     /// Rejects serializable reads while the member may lack writes that were acknowledged longer ago than
     /// this; at least [`limits::MIN_MAX_LAG`]. It also replaces [`limits::MAX_STREAM_LAG`]. Not stored: set it at each start.
     pub max_lag: Option<Duration>,
+    /// How long the token of a login stays valid at this member without being used; at least
+    /// [`limits::MIN_AUTH_TOKEN_TTL`]. Not stored: set it at each start.
+    pub auth_token_ttl: Duration,
     /// Limits on the history, for a program that takes them from its options as etcd does. They become the
     /// cluster's if nobody has chosen any yet, or if they differ from those of its last start. Other
     /// programs use [`Client::retention_set`](crate::Client::retention_set).
@@ -182,6 +185,7 @@ setters!(Tuning {
     snapshot_rate: u64,
     log_retention: LogRetention,
     max_lag: impl Into<Option<Duration>>,
+    auth_token_ttl: Duration,
     retention: impl Into<Option<Retention>>,
 });
 
@@ -206,9 +210,16 @@ impl Tuning {
             );
             return Err(Rejection::invalid("snapshot rate", why));
         }
-        if let Some(lag) = self.max_lag.filter(|lag| *lag < limits::MIN_MAX_LAG) {
-            let why = format!("{lag:?} is too short; use at least {:?}", limits::MIN_MAX_LAG);
-            return Err(Rejection::invalid("maximum lag", why));
+        for (name, time, least) in [
+            ("maximum lag", self.max_lag.unwrap_or(Duration::MAX), limits::MIN_MAX_LAG),
+            ("time to live of tokens", self.auth_token_ttl, limits::MIN_AUTH_TOKEN_TTL),
+        ] {
+            if time < least {
+                return Err(Rejection::invalid(
+                    name,
+                    format!("{time:?} is too short; use at least {least:?}"),
+                ));
+            }
         }
         self.retention.as_ref().map_or(Ok(()), Retention::validate)
     }
@@ -227,6 +238,7 @@ impl Default for Tuning {
             snapshot_rate: 0,
             log_retention: LogRetention::default(),
             max_lag: None,
+            auth_token_ttl: limits::AUTH_TOKEN_TTL,
             retention: None,
         }
     }

@@ -4,7 +4,7 @@
 //! Reads are authorized on the view that serves them. Writes are authorized on the current state,
 //! so that a rejected write needs no log entry, and again when they are applied.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use raft_kv_formats::messages::policy::{AuthorizeOn, RequestPolicy};
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
@@ -21,11 +21,13 @@ use raft_kv_types::{
 use rand::RngCore;
 use zeroize::Zeroizing;
 
-use super::auth_token::{Claims, Token, expiry_of_new_token, sign};
+use super::auth_token::{Claims, Token, sign};
 use super::context::{RequestOrigin, Service};
 use super::reserved_keys;
+use super::token_uses::TokenInUse;
 use crate::ca::data_keys::{TOKEN_KEY, password_of};
 use crate::limits::{MAX_BCRYPT_COST, MAX_PASSWORD_BYTES, TOKEN_KEY_BYTES};
+use crate::member::clock::now_millis;
 use crate::member::read_limiter::read_state;
 
 /// The bcrypt cost of new hashes; each step doubles the time of a check.
@@ -323,9 +325,9 @@ impl Service {
             return Err(AuthRejection::Failed.into());
         }
         // If the password has changed in the meantime, the token is already invalid.
-        let (revision, ends) = (status.revision, expiry_of_new_token(SystemTime::now()));
-        let token =
-            sign(&self.token_key(&status)?, &Claims { user: name, password_revision, revision, ends });
+        let claims =
+            Claims { user: name, password_revision, revision: status.revision, created: now_millis() };
+        let token = sign(&self.token_key(&status)?, &claims);
         Ok((self.member.now()?, Response::Token(token.into())))
     }
 
@@ -340,7 +342,7 @@ impl Service {
         certificate: Option<&ClientCertificate>,
     ) -> Result<Caller, Error> {
         if let Some(token) = token.filter(|token| !token.is_empty()) {
-            let user = self.bearer(token.strip_prefix("Bearer ").unwrap_or(token));
+            let user = self.bearer(without_scheme(token));
             if let Err(error) = &user {
                 self.audit_token(&RequestOrigin::new(Caller::Anonymous, certificate), error);
             }
@@ -407,11 +409,27 @@ impl Service {
         let is_held = held.is_some_and(|user| {
             user.password.is_some() && user.password_revision == token.claims.password_revision
         });
-        if !is_held || !token.is_valid(&self.token_key(&status)?, SystemTime::now()) {
+        if !is_held || self.use_token(&token, &status)?.is_none() {
             return Err(invalid());
         }
         Ok(Some(Caller::User { name: token.claims.user, revision: status.revision }))
     }
+
+    /// Keeps a token from expiring. Returns `None` if that is too late, or if it is not a token of this cluster.
+    pub(crate) fn keep_token(&self, text: &str) -> Option<TokenInUse> {
+        let token = Token::read(without_scheme(text))?;
+        self.use_token(&token, &self.member.read(status).ok()?).ok()?
+    }
+
+    fn use_token(&self, token: &Token, status: &AuthStatus) -> Result<Option<TokenInUse>, Error> {
+        let is_signed = token.is_signed_with(&self.token_key(status)?);
+        Ok(is_signed.then(|| self.token_uses.begin(&token.claims, now_millis())).flatten())
+    }
+}
+
+/// The token in the value of the header `Authorization`.
+fn without_scheme(text: &str) -> &str {
+    text.strip_prefix("Bearer ").unwrap_or(text)
 }
 
 #[cfg(test)]

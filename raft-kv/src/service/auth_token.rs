@@ -1,21 +1,18 @@
-//! Authentication tokens, which prove for a limited time that a password was checked. All members
+//! Authentication tokens, which prove that a password was checked. All members
 //! accept them.
 //!
 //! A token is self-contained and signed with a key that only members have, so members store no
-//! tokens. It becomes invalid when it expires, when its user's password changes, when the user is
-//! deleted, or when authentication is disabled. Its content must not be used before the signature
+//! tokens. It becomes invalid when its user's password changes, when the user is deleted, when
+//! authentication is disabled, or when it [is not used](super::token_uses). Its content must not be used before the signature
 //! is checked.
-
-use std::time::SystemTime;
 
 use aws_lc_rs::hmac;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use raft_kv_types::codec::Wire;
-use raft_kv_types::time::to_seconds;
 use raft_kv_types::wire_struct;
 
-use crate::limits::{MAX_TOKEN_BYTES, TOKEN_VALIDITY};
+use crate::limits::MAX_TOKEN_BYTES;
 
 /// Distinguishes these tokens from other kinds and from later versions.
 const PREFIX: &str = "raftkv1.";
@@ -29,10 +26,10 @@ pub(crate) struct Claims {
     pub(crate) password_revision: u64,
     /// The revision of users and roles at which the token was created.
     pub(crate) revision: u64,
-    /// When it expires, in seconds since 1970.
-    pub(crate) ends: i64,
+    /// When it was created, in milliseconds since 1970.
+    pub(crate) created: i64,
 }
-wire_struct!(Claims { user, password_revision, revision, ends });
+wire_struct!(Claims { user, password_revision, revision, created });
 
 /// A decoded token whose signature has not been checked yet.
 pub(crate) struct Token {
@@ -40,11 +37,6 @@ pub(crate) struct Token {
     signature: Vec<u8>,
     /// Its unverified content.
     pub(crate) claims: Claims,
-}
-
-/// When a token created at `now` expires, in seconds since 1970.
-pub(crate) fn expiry_of_new_token(now: SystemTime) -> i64 {
-    to_seconds(now + TOKEN_VALIDITY)
 }
 
 /// Encodes and signs a token.
@@ -67,36 +59,31 @@ impl Token {
         Some(Self { signed, signature, claims })
     }
 
-    /// Checks the signature and the expiry.
-    pub(crate) fn is_valid(&self, key: &[u8], now: SystemTime) -> bool {
+    /// Checks the signature.
+    pub(crate) fn is_signed_with(&self, key: &[u8]) -> bool {
         let key = hmac::Key::new(hmac::HMAC_SHA256, key);
-        hmac::verify(&key, &self.signed, &self.signature).is_ok() && to_seconds(now) < self.claims.ends
+        hmac::verify(&key, &self.signed, &self.signature).is_ok()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
-    const NOW: SystemTime = SystemTime::UNIX_EPOCH;
     const KEY: &[u8] = &[1; 32];
 
     fn token() -> String {
         let user = "alice".to_owned();
-        sign(KEY, &Claims { user, password_revision: 3, revision: 5, ends: expiry_of_new_token(NOW) })
+        sign(KEY, &Claims { user, password_revision: 3, revision: 5, created: 7 })
     }
 
     #[test]
-    fn token_identifies_its_user_until_it_expires() {
+    fn token_identifies_its_user() {
         let token = Token::read(&token()).unwrap();
         assert_eq!(token.claims.user, "alice");
-        assert!(token.is_valid(KEY, NOW));
-        assert!(token.is_valid(KEY, NOW + TOKEN_VALIDITY - Duration::from_secs(1)));
-        assert!(!token.is_valid(KEY, NOW + TOKEN_VALIDITY));
-        assert!(!token.is_valid(&[2; 32], NOW));
-        assert!(!token.is_valid(b"", NOW));
+        assert!(token.is_signed_with(KEY));
+        assert!(!token.is_signed_with(&[2; 32]));
+        assert!(!token.is_signed_with(b""));
     }
 
     #[test]
@@ -105,7 +92,7 @@ mod tests {
         for at in 0..good.len() {
             for letter in ["A", "B", ".", ""] {
                 let bent = format!("{}{letter}{}", &good[..at], &good[at + 1..]);
-                let valid = Token::read(&bent).is_some_and(|token| token.is_valid(KEY, NOW));
+                let valid = Token::read(&bent).is_some_and(|token| token.is_signed_with(KEY));
                 assert!(bent == good || !valid, "{bent}");
             }
         }

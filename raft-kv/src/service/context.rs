@@ -16,6 +16,7 @@ use raft_kv_types::{Annotation, CaResponse, Caller, Header, NodeId};
 
 use super::login_limiter::LoginLimiter;
 use super::rate_limits::{Counted, TenantRates};
+use super::token_uses::TokenUses;
 use crate::backup::state_copy::StateCopies;
 use crate::ca::issue::Ca;
 use crate::limits::MAX_AUTH_NAME_BYTES;
@@ -34,6 +35,7 @@ pub(crate) struct Service {
     pub(crate) rates: TenantRates,
     /// Checks passwords.
     pub(crate) logins: LoginLimiter,
+    pub(crate) token_uses: TokenUses,
     /// Limits what callers without permission can write to the audit log.
     pub(crate) audit_limits: AuditLimits,
     /// Limits the costly writes in progress: one turn for each key that they read or delete.

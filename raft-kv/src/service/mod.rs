@@ -31,6 +31,7 @@ pub(crate) mod server;
 pub(crate) mod snapshot;
 pub(crate) mod start_node;
 mod tenants;
+pub(crate) mod token_uses;
 pub(crate) mod wait_log;
 pub(crate) mod watch;
 pub(crate) mod watch_set;

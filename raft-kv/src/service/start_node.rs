@@ -25,6 +25,7 @@ use super::login_limiter::LoginLimiter;
 use super::node::Node;
 use super::rate_limits::TenantRates;
 use super::retention::RetentionTask;
+use super::token_uses::TokenUses;
 use super::{rollback_points, server};
 use crate::backup::state_copy::StateCopies;
 use crate::ca::external_signer::Signer;
@@ -403,6 +404,7 @@ fn new_service(
         renewals: FairBudget::new(limits::MAX_WAITING_BYTES, limits::MAX_WAITING_BYTES / 8),
         rates: TenantRates::default(),
         logins: LoginLimiter::new(),
+        token_uses: TokenUses::new(tuning.auth_token_ttl),
         audit_limits: AuditLimits::new(),
         costly_writes: FairQueue::new(limits::MAX_TXN_READ_KEYS as usize, limits::MAX_TXN_READ_KEYS as usize),
         state_copies: StateCopies::new(dir.join("copies"))?,

@@ -165,6 +165,7 @@ fn tuning(settings: &Settings) -> Tuning {
         .scrub_bytes_per_second(settings.scrub_rate)
         .scrub_every(settings.scrub_interval)
         .max_lag(settings.max_lag)
+        .auth_token_ttl(settings.auth_token_ttl)
         .retention(settings.auto_compaction_retention)
 }
 

@@ -9,6 +9,7 @@ use tonic::Code;
 
 use super::super::kv::tests::{TestCluster, by, certificate_of, etcd_error, rejection};
 use super::*;
+use crate::api::CallerIdentity;
 
 fn grant(id: i64, ttl: i64) -> Request<LeaseGrantRequest> {
     Request::new(LeaseGrantRequest { id, ttl })

@@ -106,7 +106,7 @@ impl Watch for EtcdApi {
 
     async fn watch(&self, request: Request<Streaming<WatchRequest>>) -> RpcResult<Self::WatchStream> {
         let needs_leader = Sender::of(&request).needs_leader();
-        let identity = CallerIdentity::of(&request);
+        let identity = self.identify(&request);
         Ok(self.watch_stream(identity, needs_leader, request.into_inner())?.into_response())
     }
 }

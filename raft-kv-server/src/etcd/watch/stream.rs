@@ -181,7 +181,7 @@ impl StreamTask {
         if create.start_revision < 0 {
             return Ok(messages::rejected(self.set.header(), messages::NEGATIVE.into()));
         }
-        // Check the token for each watcher: it may have expired, or the users may have changed.
+        // Check the token for each watcher: the users may have changed.
         if let Some(why) = self.renew_caller().await? {
             return Ok(messages::rejected(self.set.header(), why));
         }

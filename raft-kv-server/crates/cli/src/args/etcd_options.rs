@@ -38,6 +38,7 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
         Setting("the limits of the cluster that `raft-kv quota history` shows"),
     ),
     (&["watch-progress-notify-interval"], Setting("watch-progress-notify-interval")),
+    (&["auth-token-ttl"], Setting("auth-token-ttl")),
     (&["log-level", "log-format"], Setting("log, json")),
     (
         &[
@@ -111,8 +112,8 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
         NoEffect("the store needs neither tuning nor defragmentation"),
     ),
     (
-        &["auth-token", "auth-token-ttl", "bcrypt-cost"],
-        NoEffect("tokens of users are valid for 12 hours, on all members"),
+        &["auth-token", "bcrypt-cost"],
+        NoEffect("all members accept a token while it is used, and new passwords have the cost 10"),
     ),
     (
         &["enable-lease-checkpoint", "enable-lease-checkpoint-persist"],

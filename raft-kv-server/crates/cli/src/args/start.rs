@@ -18,7 +18,8 @@ use std::time::Duration;
 
 use clap::{ArgAction, Args, Subcommand};
 use raft_kv::limits::{
-    MIN_MAX_LAG, MIN_REPLACE_AFTER, MIN_SNAPSHOT_RATE, WORKER_HEARTBEAT_INTERVALS, WORKER_ORPHAN_TIMEOUTS,
+    MIN_AUTH_TOKEN_TTL, MIN_MAX_LAG, MIN_REPLACE_AFTER, MIN_SNAPSHOT_RATE, WORKER_HEARTBEAT_INTERVALS,
+    WORKER_ORPHAN_TIMEOUTS,
 };
 use raft_kv::{Rejection, Retention, check_name, validate_labels};
 use tracing_subscriber::EnvFilter;
@@ -147,6 +148,9 @@ pub struct Settings {
     /// Interval of progress notifications to idle watches of etcd clients, at least 100ms
     #[arg(long, value_name = "TIME", value_parser = parse_duration, default_value = "10m")]
     pub watch_progress_notify_interval: Duration,
+    /// Time after which the token of a login expires if it is not used, at least 1s
+    #[arg(long, value_name = "TIME", value_parser = parse_auth_token_ttl, default_value = "12h")]
+    pub auth_token_ttl: Duration,
     /// Filter for log messages, such as `debug` or `warn,raft_kv=debug` [env: RUST_LOG] [default:
     /// information about this member, and errors of its libraries]
     #[arg(long, value_name = "FILTER", value_parser = parse_log_filter)]
@@ -264,6 +268,10 @@ fn parse_replace_after(text: &str) -> Result<Duration, String> {
 
 fn parse_max_lag(text: &str) -> Result<Duration, String> {
     at_least(text, MIN_MAX_LAG)
+}
+
+fn parse_auth_token_ttl(text: &str) -> Result<Duration, String> {
+    at_least(text, MIN_AUTH_TOKEN_TTL)
 }
 
 fn at_least(text: &str, least: Duration) -> Result<Duration, String> {

@@ -136,6 +136,7 @@ pub fn translate(options: &EtcdOptions, machine: Machine) -> Result<Vec<String>,
     if let Some(interval) = options.get("watch-progress-notify-interval") {
         command.set("watch-progress-notify-interval", interval.clone());
     }
+    command.add_time("auth-token-ttl", "s");
     command.add_log();
     if command.problems.is_empty() { Ok(command.words) } else { Err(command.problems) }
 }
@@ -279,6 +280,16 @@ impl StartCommand<'_> {
             _ => keep.to_owned(),
         };
         self.set("auto-compaction-retention", keep);
+    }
+
+    /// Sets the setting with the name of an option, whose value is a number of `unit`. With 0, etcd uses a default.
+    fn add_time(&mut self, option: &str, unit: &str) {
+        let Some(text) = self.options.get(option) else { return };
+        match text.parse::<u64>() {
+            Ok(0) => {}
+            Ok(number) => self.set(option, format!("{number}{unit}")),
+            Err(_) => self.problems.push(format!("--{option}={text}: expected a whole number")),
+        }
     }
 
     fn add_log(&mut self) {

@@ -52,8 +52,12 @@ pub(crate) fn config(folder: &Path) -> Config {
 
 impl TestMember {
     pub(crate) async fn new() -> Self {
+        Self::with_tuning(tuning()).await
+    }
+
+    async fn with_tuning(tuning: Tuning) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let node = Node::create(config(folder.path())).await.unwrap();
+        let node = Node::create(config(folder.path()).tuning(tuning)).await.unwrap();
         let service = etcd(&node);
         let member = Self { kv: node.local(), node: Some(node), service, folder };
         // The first write waits for the first leader.

@@ -50,6 +50,20 @@ async fn invalid_tokens_cancel_watchers() {
     assert_eq!(kind(&root.next().await), format!("rejected -1: {BAD_TOKEN}"));
 }
 
+#[tokio::test]
+async fn a_token_does_not_expire_while_its_stream_is_open() {
+    let ttl = raft_kv::limits::MIN_AUTH_TOKEN_TTL;
+    let member = TestMember::with_tuning(raft_kv::Tuning::default().auth_token_ttl(2 * ttl)).await;
+    let idle = logged_in(&member).await;
+    let token = member.kv.authenticate("root", "p").await.unwrap().1;
+    let mut stream = member.open_as(bearer(&token));
+    assert_eq!(stream.created(watch("k")).await, 0);
+    tokio::time::sleep(2 * ttl).await;
+    assert!(member.kv.caller(Some(&idle), None).is_err());
+    member.kv.auth_change(AuthChange::RoleAdd { role: "r".into() }).await.unwrap();
+    assert_eq!(stream.created(watch("l")).await, 1, "the first watcher is not canceled");
+}
+
 /// An error that prevents the check of a token does not make the token invalid. The stream ends as
 /// it does without a leader, and the client opens it again with its watchers.
 #[tokio::test]

@@ -221,3 +221,11 @@ fn plaintext_and_missing_certificates_are_rejected() {
     ];
     check_problems(&words(many), NEW, &expect);
 }
+
+#[test]
+fn times_have_the_units_of_etcd() {
+    let with = |option: &str| words(&format!("{KUBEADM} {option}"));
+    let settings = translate(&with("--auth-token-ttl=300"), NEW).unwrap();
+    assert!(settings.contains(&"--auth-token-ttl=300s".to_owned()), "{settings:?}");
+    check_problems(&with("--auth-token-ttl=5m"), NEW, &["expected a whole number"]);
+}

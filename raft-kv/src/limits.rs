@@ -175,7 +175,7 @@ pub const CLIENT_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 pub const MAX_CLIENT_STREAMS: u32 = 16 * 1024;
 /// Maximum size of a request's headers, in bytes.
 pub const MAX_CLIENT_HEADER_BYTES: u32 = 64 * 1024;
-/// Timeout for receiving the headers of an HTTP/1.1 request.
+/// Timeout for receiving the headers of an HTTP/1.1 request, from their first byte. Idle connections stay open.
 pub const CLIENT_HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of connections for probes and metrics without a certificate. If there are more, the
 /// oldest is closed.

@@ -7,6 +7,7 @@ pub mod guarded_body;
 pub mod request_memory;
 pub mod response_budget;
 pub mod status;
+pub mod unread_response;
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;

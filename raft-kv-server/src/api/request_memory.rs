@@ -19,6 +19,7 @@ use tonic::Status;
 
 use crate::api::guarded_body::{Guard, GuardedBody, NextFrame};
 use crate::api::status::status;
+use crate::api::unread_response;
 use crate::telemetry::metrics::Rpc;
 
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
@@ -172,8 +173,12 @@ impl http_body::Body for ResponseBody {
                 trailers.insert(GRPC_STATUS, HeaderValue::from_static("0"));
                 Some(Ok(Frame::trailers(trailers)))
             }
-            ResponseContent::Other(body) => ready!(Pin::new(body).poll_frame(context)),
+            ResponseContent::Other(body) => {
+                unread_response::note_poll(false);
+                ready!(Pin::new(body).poll_frame(context))
+            }
         };
+        unread_response::note_poll(true);
         if let (Some(Ok(frame)), Some(rpc)) = (&frame, &mut this.rpc) {
             rpc.sent(frame);
         }

@@ -17,6 +17,8 @@ use futures_util::task::AtomicWaker;
 use hyper::rt::Executor;
 use parking_lot::Mutex;
 
+use crate::api::unread_response::while_read;
+
 /// Maximum number of requests that a connection serves in its own task at the same time. Further ones
 /// get a task each, so that several processors can serve a busy connection.
 const MAX_OWN_REQUESTS: u32 = 32;
@@ -79,6 +81,7 @@ impl RequestStarter {
 
 impl<F: Future<Output = ()> + Send + 'static> Executor<F> for RequestStarter {
     fn execute(&self, request: F) {
+        let request = while_read(request);
         if self.0.is_next_apart.swap(false, Ordering::Relaxed) {
             tokio::spawn(request);
         } else {

@@ -10,6 +10,7 @@
 mod client_limits;
 pub mod client_tls;
 mod connection_task;
+mod header_timer;
 pub mod monitoring;
 pub mod open_files;
 pub mod routes;
@@ -35,6 +36,7 @@ use raft_kv::serving::{BackgroundTasks, BudgetShare, FairBudget, KnownSources, L
 use raft_kv::tls::{HandshakeError, HttpsPeer, REPLACED, UNKNOWN_ROOT};
 use raft_kv::{Leadership, LiveTrust, Node, NodeId, Role, limits};
 use raft_kv_grpc::write_coalescing::{CoalescingStream, InFlight};
+use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, watch};
 use tokio_rustls::TlsAcceptor;
@@ -45,6 +47,7 @@ use tower::ServiceExt;
 
 use self::client_limits::{ConnectionSlot, ConnectionSlots, HandshakeQueue, TOO_MANY};
 use self::connection_task::{ConnectionTask, RequestStarter};
+use self::header_timer::HeaderTimer;
 use crate::api::EtcdApi;
 use crate::api::deadline::Deadlines;
 use crate::api::request_memory::{RequestMemory, until_sent};
@@ -65,8 +68,10 @@ const RECHECK: Duration = Duration::from_secs(3600);
 const DRAIN_CHECK_INTERVAL: Duration = Duration::from_millis(5);
 /// Pause after a failed `accept`, which is most likely caused by a lack of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// Interval of HTTP/2 keep-alive pings on a quiet connection.
-const KEEP_ALIVE: Duration = Duration::from_secs(60);
+/// A quiet connection is probed after this time, by TCP and by HTTP/2.
+const KEEP_ALIVE: Duration = Duration::from_secs(20);
+/// Interval of further probes by TCP.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum unread data of one stream, in bytes.
 const STREAM_WINDOW: u32 = 1024 * 1024;
 /// Maximum unread data of one connection, in bytes. It is lower if all connections together have
@@ -315,7 +320,7 @@ pub fn http_builder<E>(executor: E) -> auto::Builder<E> {
         .adaptive_window(false)
         .max_send_buf_size(SEND_BUFFER)
         .keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(limits::CLIENT_HEADER_TIMEOUT);
+        .keep_alive_timeout(limits::CLIENT_SILENCE_TIMEOUT - KEEP_ALIVE);
     http
 }
 
@@ -364,8 +369,6 @@ async fn accept_tls(
     slot: ConnectionSlot,
 ) {
     static REJECTED: LogLimit = LogLimit::new();
-    // A failure only costs latency.
-    let _ = stream.set_nodelay(true);
     // Subscribe before the handshake, so that no change of trust during the handshake is missed.
     let changed = shared.trust.changed();
     let result = match handshake(&shared, stream, from.ip(), is_known).await {
@@ -393,6 +396,17 @@ async fn accept_tls(
     }
 }
 
+/// Lets the system close a connection whose client has vanished, or takes no data any more.
+fn set_options(stream: &TcpStream) -> io::Result<()> {
+    stream.set_nodelay(true)?;
+    sockopt::set_socket_keepalive(stream, true)?;
+    sockopt::set_tcp_keepidle(stream, KEEP_ALIVE)?;
+    sockopt::set_tcp_keepintvl(stream, PROBE_INTERVAL)?;
+    #[cfg(target_os = "linux")]
+    sockopt::set_tcp_user_timeout(stream, limits::CLIENT_SILENCE_TIMEOUT.as_millis() as u32)?;
+    Ok(())
+}
+
 /// Performs a TLS handshake when it is its turn.
 async fn handshake(
     shared: &ListenerContext,
@@ -401,6 +415,7 @@ async fn handshake(
     is_known: bool,
 ) -> Result<TlsStream<TcpStream>, HandshakeError> {
     let failed = |error: io::Error| HandshakeError::from_io_error(&error);
+    set_options(&stream).map_err(failed)?;
     let begun = tokio::select! {
         begun = shared.handshakes.first_data(stream.readable()) => begun,
         () = shared.needs_connection(Instant::now()) => {
@@ -427,7 +442,7 @@ async fn serve(
     let role = caller.role;
     let started = RequestStarter::default();
     let mut task = ConnectionTask::new(started.clone());
-    let (http, _window) = http_with_window(&shared, caller.node, role, started.clone());
+    let (mut http, _window) = http_with_window(&shared, caller.node, role, started.clone());
     let requests = match role {
         Role::Worker => shared.worker_requests.clone(),
         Role::Manager | Role::Client => shared.requests.clone(),
@@ -436,6 +451,7 @@ async fn serve(
     let (keys, workers, tracer) = (shared.keys.clone(), shared.workers.clone(), shared.tracer.clone());
     let in_flight = InFlight::default();
     let stream = CoalescingStream::new(stream, in_flight.clone());
+    http.http1().timer(HeaderTimer(stream.has_unanswered_data()));
     let http1 = Arc::new(Http1Connection::new(stream.last_write()));
     let used = Arc::new(AtomicBool::new(false));
     let mut watch = ConnectionWatch {
@@ -667,11 +683,11 @@ fn is_grpc(content_type: Option<&HeaderValue>) -> bool {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use http_body_util::Full;
+    use http_body_util::{BodyExt, Full};
     use hyper::service::service_fn;
     use hyper_util::rt::TokioExecutor;
     use raft_kv::RaftRole;
-    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
     use super::*;
 
@@ -751,6 +767,76 @@ mod tests {
                 return;
             }
         }
+    }
+
+    /// Serves one connection as the listener does. Each response has `body`.
+    fn connect(body: impl Fn() -> axum::body::Body + Send + 'static) -> DuplexStream {
+        let (client, server) = tokio::io::duplex(64 * 1024);
+        tokio::spawn(async move {
+            let (stream, started) =
+                (CoalescingStream::new(server, InFlight::default()), RequestStarter::default());
+            let mut task = ConnectionTask::new(started.clone());
+            let mut http = http_builder(started);
+            http.http1().timer(HeaderTimer(stream.has_unanswered_data()));
+            let respond = move |_| ready(Ok::<_, Infallible>(until_sent(Response::new(body()), None, None)));
+            let connection = http.serve_connection(TokioIo::new(stream), service_fn(respond));
+            task.run(pin!(connection), pin!(std::future::pending::<()>())).await;
+        });
+        client
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_http1_connection_may_be_idle_but_its_headers_must_not_be_slow() {
+        let mut client = connect(axum::body::Body::empty);
+        let mut response = [0; 1024];
+        for _ in 0..3 {
+            client.write_all(b"GET / HTTP/1.1\r\nhost: h\r\n\r\n").await.unwrap();
+            assert!(client.read(&mut response).await.unwrap() > 0, "the connection is open");
+            tokio::time::sleep(100 * limits::CLIENT_HEADER_TIMEOUT).await;
+        }
+        client.write_all(b"GET / HTTP/1.1\r\n").await.unwrap();
+        let closed = tokio::time::timeout(2 * limits::CLIENT_HEADER_TIMEOUT, client.read(&mut response));
+        assert_eq!(closed.await.unwrap().unwrap(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_http2_response_is_released_only_if_its_client_reads_nothing() {
+        let held = Arc::new(());
+        let holder = Arc::downgrade(&held);
+        // Long pauses, with much data between them.
+        let stream = connect(move || {
+            let parts = futures_util::stream::unfold((holder.upgrade(), 0), |(held, number)| async move {
+                if number % 1000 == 0 {
+                    tokio::time::sleep(2 * limits::CLIENT_SILENCE_TIMEOUT).await;
+                }
+                Some((Ok::<_, Infallible>(vec![0; 16 * 1024]), (held, number + 1)))
+            });
+            axum::body::Body::from_stream(parts)
+        });
+        let mut http2 = hyper::client::conn::http2::Builder::new(TokioExecutor::new());
+        let handshake = http2.initial_stream_window_size(64 * 1024).handshake(TokioIo::new(stream));
+        let (mut client, connection) = handshake.await.unwrap();
+        tokio::spawn(connection);
+        let request = Request::get("http://h/").body(Full::<Bytes>::default()).unwrap();
+        let mut body = client.send_request(request).await.unwrap().into_body();
+        for _ in 0..100 {
+            body.frame().await.unwrap().unwrap();
+            tokio::time::sleep(Duration::from_secs(5)).await;
+        }
+        assert_eq!(Arc::strong_count(&held), 2, "the client is slow, but it reads");
+        tokio::time::sleep(limits::CLIENT_SILENCE_TIMEOUT).await;
+        assert_eq!(Arc::strong_count(&held), 1);
+    }
+
+    #[tokio::test]
+    async fn the_system_probes_quiet_connections() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        set_options(&stream).unwrap();
+        assert!(sockopt::socket_keepalive(&stream).unwrap());
+        assert!(sockopt::tcp_keepidle(&stream).unwrap() < limits::CLIENT_SILENCE_TIMEOUT);
+        #[cfg(target_os = "linux")]
+        assert!((1..60_000).contains(&sockopt::tcp_user_timeout(&stream).unwrap()));
     }
 
     #[tokio::test]

@@ -10,7 +10,10 @@ use tokio::time::{Instant, timeout};
 use super::client::{Client, ClientBackend};
 use super::remote::OpenStream;
 use crate::member::outgoing::{decode_response, unexpected};
-use crate::service::backup::{BlockReceiver, STALL_TIMEOUT};
+use crate::service::backup::BlockReceiver;
+
+/// A transfer without progress for this long is aborted.
+const STALL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
 
 /// Timeout of the first response. Creating the files needs a flush of the member's state.
 const START_TIMEOUT: Duration = Duration::from_secs(120);

@@ -316,12 +316,17 @@ impl Service {
         }
         let password_revision = user.as_ref().map_or(0, |user| user.password_revision);
         let hash = self.decrypt_password_hash(&name, user.and_then(|user| user.usable_password()))?;
+        let guess = Zeroizing::new(format!("{hash:?} {password}"));
         let is_correct = move || {
             let known = hash.is_some();
             let hash = hash.as_deref().unwrap_or(DUMMY_PASSWORD_HASH);
             bcrypt::verify(password, hash).unwrap_or(false) && known
         };
-        if !self.logins.check((origin.node, origin.source()), &name, timeout, is_correct).await? {
+        if !self
+            .logins
+            .check((origin.node, origin.source()), &name, guess.as_bytes(), timeout, is_correct)
+            .await?
+        {
             return Err(AuthRejection::Failed.into());
         }
         // If the password has changed in the meantime, the token is already invalid.

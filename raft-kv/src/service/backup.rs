@@ -14,7 +14,6 @@ use raft_kv_store::archive::{Page, PageRequest};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone};
 use tokio::sync::mpsc;
-use tokio::time::timeout;
 
 use super::connection::{origin, send_response};
 use super::context::{RequestOrigin, Service};
@@ -28,8 +27,6 @@ const BLOCK: usize = 256 * 1024;
 const RECORDS_PAGE: usize = 8 * 1024 * 1024;
 /// Number of blocks that are read ahead.
 const AHEAD: usize = 4;
-/// A transfer without progress for this long is aborted.
-pub(crate) const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The blocks of a backup.
 pub(crate) type BlockReceiver = mpsc::Receiver<Result<Bytes, Error>>;
@@ -111,8 +108,7 @@ pub(crate) async fn serve(service: &Arc<Service>, mut stream: RequestStream, key
         if answered.is_err() {
             return send_response(&mut stream, answered).await;
         }
-        let sent = timeout(STALL_TIMEOUT, stream.send(answered.to_bytes())).await;
-        if !matches!(sent, Ok(Ok(()))) {
+        if stream.send(answered.to_bytes()).await.is_err() {
             return;
         }
         next = match blocks.recv().await {

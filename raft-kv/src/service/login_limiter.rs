@@ -3,11 +3,17 @@
 //!
 //! The logins of one client wait for each other, and delay those of others by a single check. After
 //! too many wrong passwords for a user, a client must wait. The user can still log in elsewhere.
+//!
+//! A wrong password that is repeated is no new guess, and is rejected without a check. So a program with an old
+//! password does not lock out those that share its certificate and address.
 
+use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use aws_lc_rs::hmac;
+use parking_lot::Mutex;
 use raft_kv_net::{FailureLimit, FailureLimiter, FairQueue};
 use raft_kv_types::NodeId;
 use raft_kv_types::error::{Error, NotDone};
@@ -20,11 +26,17 @@ use crate::limits::{
 /// A client: its certificate and its address. Many users can share one of them.
 type LoginClient = (Option<NodeId>, Option<IpAddr>);
 
+/// The number of wrong passwords that are remembered.
+const REMEMBERED: usize = 1024;
+
 /// The logins at this member.
 pub(crate) struct LoginLimiter {
     checks: FairQueue<LoginClient>,
     /// Wrong passwords by client and user name.
     wrong: Arc<FailureLimiter<(LoginClient, String)>>,
+    /// The latest wrong attempts, as digests with a key that is never stored.
+    known_wrong: Arc<Mutex<VecDeque<hmac::Tag>>>,
+    digest_key: hmac::Key,
 }
 
 impl LoginLimiter {
@@ -36,10 +48,13 @@ impl LoginLimiter {
         Self {
             checks: FairQueue::new(MAX_PASSWORD_CHECKS, MAX_PASSWORD_CHECKS),
             wrong: Arc::new(FailureLimiter::new(per_client, in_all)),
+            known_wrong: Arc::default(),
+            digest_key: hmac::Key::new(hmac::HMAC_SHA256, &rand::random::<[u8; 32]>()),
         }
     }
 
-    /// Checks a password for `user` with `is_correct`, once it is the client's turn.
+    /// Checks a password for `user` with `is_correct`, once it is the client's turn. `guess` consists of all that
+    /// the result depends on: the password, and the stored hash.
     ///
     /// # Errors
     /// [`NotDone::Busy`] if it was not its turn in time, and [`NotDone::TooManyWrongPasswords`].
@@ -47,23 +62,37 @@ impl LoginLimiter {
         &self,
         client: LoginClient,
         user: &str,
+        guess: &[u8],
         timeout: Duration,
         is_correct: impl FnOnce() -> bool + Send + 'static,
     ) -> Result<bool, Error> {
+        let digest =
+            hmac::sign(&self.digest_key, &[format!("{client:?} {user:?} ").as_bytes(), guess].concat());
+        let is_known = || self.known_wrong.lock().iter().any(|wrong| wrong.as_ref() == digest.as_ref());
+        if is_known() {
+            return Ok(false);
+        }
         let turn = tokio::time::timeout(timeout, self.checks.turn(client, 1)).await;
         let turn = turn.map_err(|_| Error::NotDone(NotDone::Busy))?;
+        // The same attempt may have been checked in the meantime.
+        if is_known() {
+            return Ok(false);
+        }
         // No user has a longer name.
         let attempt = (client, user.chars().take(MAX_AUTH_NAME_BYTES).collect::<String>());
         if let Some(retry_after) = self.wrong.wait(&attempt, Instant::now()) {
             return Err(Error::NotDone(NotDone::TooManyWrongPasswords { retry_after }));
         }
-        let wrong = self.wrong.clone();
+        let (wrong, known_wrong) = (self.wrong.clone(), self.known_wrong.clone());
         // The check goes on if the client disconnects, and so does its turn.
         let check = move || {
             let _turn = turn;
             let correct = is_correct();
             if !correct {
                 wrong.failed(attempt, Instant::now());
+                let mut known_wrong = known_wrong.lock();
+                known_wrong.truncate(REMEMBERED - 1);
+                known_wrong.push_front(digest);
             }
             correct
         };
@@ -100,7 +129,7 @@ mod tests {
                     let _ = ended.recv();
                     true
                 };
-                limiter.check(from(node, 1), "alice", TIMEOUT, check).await
+                limiter.check(from(node, 1), "alice", b"", TIMEOUT, check).await
             })
         };
         let next = || checks.recv_timeout(TIMEOUT).expect("a check begins");
@@ -116,10 +145,19 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_repeated_wrong_password_locks_out_nobody() {
+        let limiter = LoginLimiter::new();
+        for _ in 0..10 * MAX_WRONG_PASSWORDS_PER_CLIENT {
+            assert_eq!(limiter.check(from(1, 1), "alice", b"old", TIMEOUT, || false).await, Ok(false));
+        }
+        assert_eq!(limiter.check(from(1, 1), "alice", b"new", TIMEOUT, || true).await, Ok(true));
+    }
+
+    #[tokio::test]
     async fn wrong_passwords_lock_out_only_their_client() {
         let limiter = LoginLimiter::new();
         let login = async |client: LoginClient, user: &str, correct: bool| {
-            limiter.check(client, user, TIMEOUT, move || correct).await
+            limiter.check(client, user, &rand::random::<[u8; 16]>(), TIMEOUT, move || correct).await
         };
         for _ in 0..MAX_WRONG_PASSWORDS_PER_CLIENT {
             assert_eq!(login(from(1, 1), "alice", false).await, Ok(false));

@@ -16,6 +16,7 @@ use std::cell::Cell;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
@@ -35,6 +36,9 @@ pub type InFlight = Arc<()>;
 /// When the other side of a connection last accepted data.
 pub type LastWrite = Arc<Mutex<Instant>>;
 
+/// Whether the other side of a connection has sent data since it last got some.
+pub type HasUnansweredData = Arc<AtomicBool>;
+
 /// A stream that yields once before the first write after a flush.
 #[derive(Debug)]
 pub struct CoalescingStream<S> {
@@ -47,6 +51,7 @@ pub struct CoalescingStream<S> {
     /// Whether the caller has already queried the support of vectored writes.
     vectored_checked: Cell<bool>,
     last_write: LastWrite,
+    has_unanswered_data: HasUnansweredData,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -70,6 +75,7 @@ impl<S> CoalescingStream<S> {
             last_writes_until_yield: 0,
             vectored_checked: Cell::new(false),
             last_write: Arc::new(Mutex::new(Instant::now())),
+            has_unanswered_data: Arc::default(),
         }
     }
 
@@ -78,9 +84,15 @@ impl<S> CoalescingStream<S> {
         self.last_write.clone()
     }
 
+    /// Whether a request has begun to arrive. The value is updated with each read and write.
+    pub fn has_unanswered_data(&self) -> HasUnansweredData {
+        self.has_unanswered_data.clone()
+    }
+
     fn note(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         if written.is_ready() {
             *self.last_write.lock() = Instant::now();
+            self.has_unanswered_data.store(false, Ordering::Relaxed);
         }
         written
     }
@@ -119,7 +131,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for CoalescingStream<S> {
         context: &mut Context<'_>,
         into: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(context, into)
+        ready!(Pin::new(&mut self.stream).poll_read(context, into))?;
+        self.has_unanswered_data.store(true, Ordering::Relaxed);
+        Poll::Ready(Ok(()))
     }
 }
 

@@ -84,11 +84,16 @@ pub(crate) async fn write_frames(
     stream: &mut SendStream,
     frames: impl IntoIterator<Item = Bytes>,
 ) -> Result<(), WriteError> {
+    stream.write_all_chunks(&mut framed(frames)).await
+}
+
+/// The frames, each after its length.
+pub(crate) fn framed(frames: impl IntoIterator<Item = Bytes>) -> Vec<Bytes> {
     let mut chunks = Vec::new();
     for frame in frames {
         let len = u32::try_from(frame.len()).expect("frames are bounded far below 4 GiB");
         chunks.push(Bytes::copy_from_slice(&len.to_le_bytes()));
         chunks.push(frame);
     }
-    stream.write_all_chunks(&mut chunks).await
+    chunks
 }

@@ -88,6 +88,9 @@ pub const KEEP_ALIVE: Duration = Duration::from_secs(1);
 /// another member. Writes in progress wait for [`IDLE_TIMEOUT`], because they must not be sent
 /// twice.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A response is aborted if its client reads nothing of it for this long. A connection of the etcd API is closed
+/// if its client answers no probe for this long.
+pub const CLIENT_SILENCE_TIMEOUT: Duration = Duration::from_secs(45);
 /// The assumed round-trip time before one has been measured. If the first packet arrives before its
 /// receiver listens, it is sent again after three times this value.
 pub const INITIAL_ROUND_TRIP: Duration = Duration::from_millis(50);

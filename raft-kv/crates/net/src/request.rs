@@ -11,8 +11,10 @@ use raft_kv_types::{KeyDigest, NodeId, Role};
 use crate::client_certificate::ClientCertificate;
 use crate::connections::RegisteredConnection;
 use crate::fair_share::BudgetShare;
-use crate::frame::{FrameError, FrameReader, write_frames};
-use crate::limits::{MAX_JOIN_FRAME_BYTES, MAX_REQUEST_FRAME_BYTES, REQUEST_READ_TIMEOUT};
+use crate::frame::{FrameError, FrameReader, framed};
+use crate::limits::{
+    CLIENT_SILENCE_TIMEOUT, MAX_JOIN_FRAME_BYTES, MAX_REQUEST_FRAME_BYTES, REQUEST_READ_TIMEOUT,
+};
 use crate::pki::{Identity, TlsSessionId};
 use crate::tls::VerifiedPeer;
 
@@ -112,10 +114,20 @@ impl RequestStream {
     /// Sends one response. Waits if the client reads too slowly.
     ///
     /// # Errors
-    /// [`Unknown::ConnectionLost`] if the client no longer reads responses.
+    /// [`Unknown::ConnectionLost`] if the client is gone, or has read nothing for [`CLIENT_SILENCE_TIMEOUT`].
     pub async fn send(&mut self, answer: Bytes) -> Result<(), Error> {
-        let sent = write_frames(&mut self.send, [answer]).await;
-        sent.map_err(|_| Error::Unknown(Unknown::ConnectionLost))
+        let mut chunks = framed([answer]);
+        let mut rest = &mut chunks[..];
+        while !rest.is_empty() {
+            let written = tokio::time::timeout(CLIENT_SILENCE_TIMEOUT, self.send.write_chunks(rest)).await;
+            let Ok(Ok(written)) = written else {
+                // This frees the data that waits. It fails if the stream is closed already.
+                let _ = self.send.reset(0_u32.into());
+                return Err(Error::Unknown(Unknown::ConnectionLost));
+            };
+            rest = &mut rest[written.chunks..];
+        }
+        Ok(())
     }
 
     /// Ends the stream of responses. Dropping this value does the same.

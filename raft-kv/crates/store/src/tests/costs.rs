@@ -8,6 +8,7 @@ use super::*;
 use crate::limits::{
     MAX_CLIENT_CHANGED_KEYS, MAX_CLIENT_LEASE_BYTES, MAX_TXN_OPS, MAX_TXN_READ_KEYS, VALUE_READ_BYTES,
 };
+use crate::mutation;
 use crate::tables::Pairs;
 
 /// More keys than one transaction may read.

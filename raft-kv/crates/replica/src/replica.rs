@@ -359,6 +359,18 @@ impl<L: LogView> Replica<L> {
         Ok(out)
     }
 
+    /// Whether this member leads, and has applied all entries of earlier leaders.
+    pub(crate) fn has_applied_own_term(&self) -> bool {
+        self.leads() && self.applied.term == self.leadership.term
+    }
+
+    fn advance_lease_clock(&mut self, now: Duration) {
+        // Renewals do not wait for entries, but some clients renew only after a write.
+        let pause = self.lease_clock.apply_pause(now, self.applied.index, self.core.last_index());
+        let is_stalled = pause > crate::limits::TICK * crate::limits::QUORUM_SILENCE_TICKS as u32;
+        self.lease_clock.advance(now, self.has_applied_own_term() && !self.core.is_cut_off() && !is_stalled);
+    }
+
     fn handle_input(
         &mut self,
         now: Duration,

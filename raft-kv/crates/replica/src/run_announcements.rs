@@ -114,7 +114,7 @@ impl<L: LogView> Replica<L> {
         out: &mut ReplicaOutput<L::Write>,
     ) {
         let stale = self.directory_check.find_staleness(from, run, end);
-        let leads = self.leads() && self.leadership.ready && self.applied.term == self.leadership.term;
+        let leads = self.leadership.ready && self.has_applied_own_term();
         let (conf, applied) = (self.applied.conf.clone(), self.applied.index);
         out.frames.push((from, PeerFrame::RunReply { run, stale, leads, conf, applied }));
         if stale.is_some() {

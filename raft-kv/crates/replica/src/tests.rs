@@ -197,11 +197,8 @@ impl TestCluster {
         self.wait_for(id, ticket)
     }
 
-    fn pass(&mut self, time: Duration) {
-        let end = self.now + time;
-        while self.now < end {
-            self.tick();
-        }
+    fn run_for(&mut self, time: Duration) {
+        (0..time.div_duration_f64(limits::TICK) as u32).for_each(|_| self.tick());
     }
 
     /// A member applies nothing from now on.
@@ -498,7 +495,7 @@ fn a_slow_request_is_done_once() {
     cluster.hold_apply(follower);
     let ticket = cluster.request(follower, vec![put("k", 1)])[0];
     cluster.deliver();
-    cluster.pass(Duration::from_secs(3));
+    cluster.run_for(Duration::from_secs(3));
     assert_eq!((cluster.response(follower, ticket), cluster.revision(leader)), (None, before + 1));
     cluster.resume_apply(follower);
     cluster.wait_for(follower, ticket).unwrap();

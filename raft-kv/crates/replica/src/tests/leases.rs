@@ -69,7 +69,7 @@ fn survives(size: u64, pause: fn(&mut TestCluster)) -> bool {
     (1..=size).for_each(|id| cluster.resume_apply(NodeId(id)));
     cluster.tick();
     let survived = cluster.ask(NodeId(1), RENEWAL).is_ok();
-    cluster.pass(TTL + 2 * limits::TICK);
+    cluster.run_for(TTL + 2 * limits::TICK);
     assert_eq!(cluster.ask(NodeId(1), RENEWAL), Err(Rejection::LeaseNotFound { id: LEASE }.into()));
     survived
 }
@@ -77,7 +77,7 @@ fn survives(size: u64, pause: fn(&mut TestCluster)) -> bool {
 #[test]
 fn the_time_of_a_lease_stands_still_during_a_stall() {
     let all = || {
-        let applies_nothing = survives(3, |cluster| cluster.pass(3 * TTL));
+        let applies_nothing = survives(3, |cluster| cluster.run_for(3 * TTL));
         let waits_for_its_disk = survives(1, |cluster| cluster.now += 3 * TTL);
         [applies_nothing, waits_for_its_disk]
     };

@@ -9,10 +9,6 @@ const SPARE: MemberKind = MemberKind::Spare { replace_after: limits::MIN_REPLACE
 const REPLICAS: [NodeId; 3] = [NodeId(4), NodeId(5), NodeId(6)];
 
 impl TestCluster {
-    pub(super) fn run_for(&mut self, time: Duration) {
-        (0..time.div_duration_f64(limits::TICK) as u32).for_each(|_| self.tick());
-    }
-
     fn roles(&self) -> Vec<MemberRole> {
         self.members[&self.leader().unwrap()].replica.members().iter().map(|member| member.role).collect()
     }

@@ -2,6 +2,7 @@
 //! disk and a network.
 
 use bytes::Bytes;
+use raft_kv_consensus::limits::ELECTION_TICKS;
 use raft_kv_consensus::raft::{PeerMessage, RaftCore, RaftInput, RaftOptions};
 use raft_kv_types::{ConfState, Index, NodeId, SnapshotMeta};
 
@@ -20,7 +21,13 @@ impl Pair {
         let conf = ConfState { voters: vec![NodeId(1), NodeId(2)], ..ConfState::default() };
         let boundary = SnapshotMeta { index: 1, term: 1, conf: conf.clone() };
         let core = |id| {
-            let options = RaftOptions { id: NodeId(id), seed: id, applied: 1, conf: conf.clone() };
+            let options = RaftOptions {
+                id: NodeId(id),
+                seed: id,
+                election_ticks: ELECTION_TICKS,
+                applied: 1,
+                conf: conf.clone(),
+            };
             RaftCore::new(options, MemoryLog::new(boundary.clone())).expect("a log in memory does not fail")
         };
         let mut pair = Self([core(1), core(2)]);

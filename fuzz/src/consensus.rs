@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 use arbitrary::{Result, Unstructured};
 use bytes::{Bytes, BytesMut};
 use raft_kv_consensus::files::sim_disk::SimDisk;
+use raft_kv_consensus::limits::ELECTION_TICKS;
 use raft_kv_consensus::log;
 use raft_kv_consensus::log::{Durable, LogIdentity, LogWrite, LogWriter, OpenedLog, RaftLog};
 use raft_kv_consensus::raft::{
@@ -233,7 +234,13 @@ impl TestMember {
 }
 
 fn options(state: &SnapshotMeta) -> RaftOptions {
-    RaftOptions { id: SELF, seed: 1, applied: state.index, conf: state.conf.clone() }
+    RaftOptions {
+        id: SELF,
+        seed: 1,
+        election_ticks: ELECTION_TICKS,
+        applied: state.index,
+        conf: state.conf.clone(),
+    }
 }
 
 fn peer(u: &mut Unstructured) -> Result<NodeId> {

@@ -25,8 +25,8 @@ pub const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
 pub const MAX_WATCHERS: usize = 200_000;
 /// Size of the part of a watcher's key and range end that counts as one more watcher, in bytes.
 pub const WATCHER_KEY_BYTES: usize = 1024;
-/// Watches and other streams leave a member that may be further behind the cluster than this, unless it has a
-/// `max-lag` of its own.
+/// Watches and other streams leave a member that may be further behind the cluster than this and than three
+/// election timeouts, unless it has a `max-lag` of its own.
 pub const MAX_STREAM_LAG: Duration = Duration::from_secs(5);
 /// A member that lags still serves a new stream for this long.
 pub const MIN_STREAM_DURATION: Duration = Duration::from_secs(2);

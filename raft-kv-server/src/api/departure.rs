@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use raft_kv::{Leadership, limits};
+use raft_kv::Leadership;
 use tokio::sync::watch::Receiver;
 use tonic::Status;
 
@@ -22,7 +22,7 @@ pub type Departure = BoxFuture<'static, Status>;
 impl EtcdApi {
     /// The shortest time without a leader before an election.
     pub(crate) fn election_timeout(&self) -> Duration {
-        limits::TICK * limits::ELECTION_TICKS as u32
+        self.client.election_timeout()
     }
 
     /// Completes when this member lags, or has had no leader for three election timeouts, as in etcd.

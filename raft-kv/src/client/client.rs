@@ -88,7 +88,7 @@ fn bytes(data: impl AsRef<[u8]>) -> Bytes {
 impl Client {
     pub(crate) fn new(backend: ClientBackend) -> Self {
         let timeout = match &backend {
-            ClientBackend::Local(_) => limits::DEFAULT_REQUEST_TIMEOUT,
+            ClientBackend::Local(here) => here.request_timeout,
             ClientBackend::Remote(_) => limits::DEFAULT_REQUEST_TIMEOUT + RESPONSE_MARGIN,
         };
         Self {

@@ -278,6 +278,11 @@ impl LocalMember {
         self.here.freshness.max_lag()
     }
 
+    /// The member's [`Tuning::election_timeout`](crate::Tuning::election_timeout).
+    pub fn election_timeout(&self) -> Duration {
+        self.here.election_timeout
+    }
+
     /// Many watches with one consumer, which needs a single task for all of them.
     ///
     /// # Errors

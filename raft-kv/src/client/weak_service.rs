@@ -2,6 +2,7 @@
 //! alive: once it has ended, its data directory is free, and the remaining clients get the reason.
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use raft_kv_types::Leadership;
 use raft_kv_types::error::{Error, NotDone};
@@ -19,6 +20,8 @@ pub(crate) struct WeakService {
     auth_changes: watch::Receiver<u64>,
     pub(super) tasks: Arc<TaskRegistry>,
     pub(super) freshness: Arc<Freshness>,
+    pub(super) election_timeout: Duration,
+    pub(super) request_timeout: Duration,
 }
 
 impl WeakService {
@@ -31,6 +34,8 @@ impl WeakService {
             auth_changes: runtime.auth_changes(),
             tasks: service.member.tasks.clone(),
             freshness: service.member.freshness.clone(),
+            election_timeout: runtime.election_timeout(),
+            request_timeout: runtime.request_timeout(),
         }
     }
 

@@ -165,6 +165,10 @@ pub struct Tuning {
     /// Rejects serializable reads while the member may lack writes that were acknowledged longer ago than
     /// this; at least [`limits::MIN_MAX_LAG`]. It also replaces [`limits::MAX_STREAM_LAG`]. Not stored: set it at each start.
     pub max_lag: Option<Duration>,
+    /// How long the member waits for its leader before it starts an election, from [`limits::ELECTION_TIMEOUT`] to
+    /// [`limits::MAX_ELECTION_TIMEOUT`]. Choose more than twice the time of a slow sync, and the same on all
+    /// members. Not stored: set it at each start.
+    pub election_timeout: Duration,
     /// How long the token of a login stays valid at this member without being used; at least
     /// [`limits::MIN_AUTH_TOKEN_TTL`]. Not stored: set it at each start.
     pub auth_token_ttl: Duration,
@@ -185,6 +189,7 @@ setters!(Tuning {
     snapshot_rate: u64,
     log_retention: LogRetention,
     max_lag: impl Into<Option<Duration>>,
+    election_timeout: Duration,
     auth_token_ttl: Duration,
     retention: impl Into<Option<Retention>>,
 });
@@ -212,6 +217,7 @@ impl Tuning {
         }
         for (name, time, least) in [
             ("maximum lag", self.max_lag.unwrap_or(Duration::MAX), limits::MIN_MAX_LAG),
+            ("election timeout", self.election_timeout, limits::ELECTION_TIMEOUT),
             ("time to live of tokens", self.auth_token_ttl, limits::MIN_AUTH_TOKEN_TTL),
         ] {
             if time < least {
@@ -220,6 +226,14 @@ impl Tuning {
                     format!("{time:?} is too short; use at least {least:?}"),
                 ));
             }
+        }
+        if self.election_timeout > limits::MAX_ELECTION_TIMEOUT {
+            let why = format!(
+                "{:?} is too long; use at most {:?}",
+                self.election_timeout,
+                limits::MAX_ELECTION_TIMEOUT
+            );
+            return Err(Rejection::invalid("election timeout", why));
         }
         self.retention.as_ref().map_or(Ok(()), Retention::validate)
     }
@@ -238,6 +252,7 @@ impl Default for Tuning {
             snapshot_rate: 0,
             log_retention: LogRetention::default(),
             max_lag: None,
+            election_timeout: limits::ELECTION_TIMEOUT,
             auth_token_ttl: limits::AUTH_TOKEN_TTL,
             retention: None,
         }

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::background_tasks::{NextRound, RoundResult};
-use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_STREAM_LAG, MIN_STREAM_DURATION};
+use crate::limits::{MAX_STREAM_LAG, MIN_STREAM_DURATION};
 use crate::runtime::NodeRuntime;
 
 /// The number of checks within the allowed lag. A check can take most of that time before a read is rejected.
@@ -23,6 +23,7 @@ const CHECKS_PER_LAG: u32 = 5;
 /// The allowed lag, and the last time for which the state is known to have all writes.
 pub(crate) struct Freshness {
     max_lag: Option<Duration>,
+    max_stream_lag: Duration,
     started: Instant,
     complete_at: Mutex<Option<Instant>>,
     /// Whether streams should leave this member.
@@ -30,9 +31,11 @@ pub(crate) struct Freshness {
 }
 
 impl Freshness {
-    pub(crate) fn new(max_lag: Option<Duration>) -> Self {
+    pub(crate) fn new(max_lag: Option<Duration>, election_timeout: Duration) -> Self {
+        let max_stream_lag = max_lag.unwrap_or(MAX_STREAM_LAG.max(3 * election_timeout));
         Self {
             max_lag,
+            max_stream_lag,
             started: Instant::now(),
             complete_at: Mutex::default(),
             is_lagging: watch::Sender::default(),
@@ -41,10 +44,6 @@ impl Freshness {
 
     pub(crate) fn max_lag(&self) -> Option<Duration> {
         self.max_lag
-    }
-
-    fn max_stream_lag(&self) -> Duration {
-        self.max_lag.unwrap_or(MAX_STREAM_LAG)
     }
 
     /// Rejects a read from this member's own state if that may lack older writes than allowed.
@@ -61,14 +60,14 @@ impl Freshness {
         let mut is_lagging = self.is_lagging.subscribe();
         // The sender lives as long as `self`.
         let _ = is_lagging.wait_for(|lags| *lags && !crate::mutation!(KeepStreamsWhileLagging)).await;
-        Error::NotDone(NotDone::Lagging { max_lag: self.max_stream_lag() })
+        Error::NotDone(NotDone::Lagging { max_lag: self.max_stream_lag })
     }
 
     /// Finds out whether the state of `runtime` is complete now.
     pub(crate) async fn renew(&self, runtime: &NodeRuntime) -> RoundResult {
-        let (began, max_lag) = (Instant::now(), self.max_stream_lag());
+        let (began, max_lag) = (Instant::now(), self.max_stream_lag);
         let lagging_at = self.complete_at.lock().unwrap_or(self.started) + max_lag;
-        let mut barrier = pin!(runtime.barrier(DEFAULT_REQUEST_TIMEOUT));
+        let mut barrier = pin!(runtime.barrier(runtime.request_timeout()));
         tokio::select! {
             biased;
             () = sleep_until(lagging_at) => {
@@ -98,7 +97,7 @@ mod tests {
     fn stream_duration(lags: bool) -> Option<u64> {
         block_on(async {
             tokio::time::pause();
-            let (freshness, began) = (Freshness::new(None), Instant::now());
+            let (freshness, began) = (Freshness::new(None, crate::limits::ELECTION_TIMEOUT), Instant::now());
             freshness.set_lagging(lags);
             tokio::time::timeout(Duration::from_secs(3600), freshness.lagging()).await.ok()?;
             Some(began.elapsed().as_secs())

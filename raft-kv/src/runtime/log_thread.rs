@@ -128,8 +128,10 @@ impl LogThread {
                 });
             }
             if Instant::now() >= due {
+                let begun = Instant::now();
                 result = result.and_then(|()| self.log.maintain());
-                due = Instant::now() + UPKEEP_INTERVAL;
+                // A slow disk has little time to spare.
+                due = Instant::now() + UPKEEP_INTERVAL.max(4 * begun.elapsed());
             }
             if let Err(failed) = result {
                 let _ = self.back.send(RaftThreadMessage::Failed(stopped(&failed)));

@@ -74,6 +74,7 @@ pub struct RuntimeParts {
 /// The running loop of a node: its threads, and access to its state.
 pub struct NodeRuntime {
     to_raft: RaftThreadSender,
+    election_timeout: Duration,
     waiting_reads: WaitingReads,
     inbox_bytes: Arc<AtomicUsize>,
     state: StateDb,
@@ -114,6 +115,11 @@ impl RunningThreads {
             thread.join().expect("a panic in the loop aborts the process");
         }
     }
+}
+
+/// As in etcd, a request has time for two elections.
+fn request_timeout(election_timeout: Duration) -> Duration {
+    limits::DEFAULT_REQUEST_TIMEOUT + 2 * (election_timeout - limits::ELECTION_TIMEOUT)
 }
 
 impl NodeRuntime {
@@ -177,6 +183,7 @@ impl NodeRuntime {
         let raft_thread = raft_thread::RaftThread {
             replica,
             clock: Instant::now(),
+            read_timeout: request_timeout(identity.election_timeout),
             inbox: raft_inbox,
             inbox_bytes: inbox_bytes.clone(),
             log: log_thread::LogQueue { log: shared_log, to_thread: to_log },
@@ -205,6 +212,7 @@ impl NodeRuntime {
         });
         Ok(Self {
             to_raft,
+            election_timeout: identity.election_timeout,
             waiting_reads: WaitingReads::default(),
             inbox_bytes,
             state,
@@ -230,6 +238,16 @@ impl NodeRuntime {
         })
     }
 
+    /// See [`Tuning::election_timeout`](crate::Tuning::election_timeout).
+    pub fn election_timeout(&self) -> Duration {
+        self.election_timeout
+    }
+
+    /// The timeout of a client's request, unless the client has another one.
+    pub fn request_timeout(&self) -> Duration {
+        request_timeout(self.election_timeout)
+    }
+
     /// Passes a request to the loop and waits for the response.
     pub async fn request(&self, request: NodeRequest, timeout: Duration) -> Result<NodeResponse, Error> {
         let (answer, response) = oneshot::channel();
@@ -246,7 +264,7 @@ impl NodeRuntime {
     /// Waits until a linearizable read may be served from this member's own state.
     pub async fn barrier(&self, timeout: Duration) -> Result<(), Error> {
         // Reads with another deadline, or whose stages are recorded, can't share a request.
-        if timeout != limits::DEFAULT_REQUEST_TIMEOUT || StageRecorder::is_active() {
+        if timeout != self.request_timeout() || StageRecorder::is_active() {
             return Box::pin(self.request(NodeRequest::Barrier, timeout)).await.map(drop);
         }
         let (answer, response) = oneshot::channel();

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Instant, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use raft_kv_consensus::files::FolderFiles;
 use raft_kv_consensus::log::{Durable, LogWrite, RaftLog};
@@ -72,6 +72,8 @@ impl Callers {
 pub(super) struct RaftThread {
     pub(super) replica: Replica<RaftLog<FolderFiles>>,
     pub(super) clock: Instant,
+    /// The timeout of the reads that share a request.
+    pub(super) read_timeout: Duration,
     pub(super) inbox: UnboundedReceiver<RaftThreadMessage>,
     pub(super) inbox_bytes: Arc<AtomicUsize>,
     pub(super) log: LogQueue,
@@ -196,7 +198,7 @@ impl RaftThread {
                         self.durations.queue.record(now.saturating_duration_since(*arrived));
                     }
                     let callers = reads.into_iter().map(|(_, answer)| answer).collect();
-                    let deadline = now - self.clock + limits::DEFAULT_REQUEST_TIMEOUT;
+                    let deadline = now - self.clock + self.read_timeout;
                     let ticket = self.ticket(Callers::Reads(callers));
                     requests.push(LocalRequest { ticket, deadline, request: NodeRequest::Barrier });
                 }

@@ -204,7 +204,13 @@ fn open_disk(dir: &DataDir, node: &NodeConfig, tuning: &Tuning) -> Result<Runtim
             return Err(StorageFailure::damaged(folder, log::describe_loss(marker, end)).into());
         }
     };
-    let identity = ReplicaIdentity { me: node.node, boot: random(), run: log.run(), seed: random() };
+    let identity = ReplicaIdentity {
+        me: node.node,
+        boot: random(),
+        run: log.run(),
+        seed: random(),
+        election_timeout: tuning.election_timeout,
+    };
     let folder = dir.path().to_path_buf();
     Ok(RuntimeParts { identity, log, writer, state, folder, log_retention: tuning.log_retention })
 }

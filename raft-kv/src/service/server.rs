@@ -148,7 +148,7 @@ async fn check_certificate(service: &Service, stream: &RequestStream, call: &Req
 
 async fn carry_out(service: &Service, stream: &RequestStream, call: Request) -> ServiceResult {
     let origin = origin(service, stream)?;
-    service.call_as(&origin, call, DEFAULT_REQUEST_TIMEOUT).await
+    service.call_as(&origin, call, service.member.runtime.request_timeout()).await
 }
 
 async fn serve_watch(

@@ -304,7 +304,7 @@ impl Node {
             trust,
             rejoining: Mutex::default(),
             counts: Mutex::default(),
-            freshness: Arc::new(Freshness::new(tuning.max_lag)),
+            freshness: Arc::new(Freshness::new(tuning.max_lag, tuning.election_timeout)),
             keyring: keystore.keyring(),
             keystore: Arc::new(keystore),
             disk: Arc::new(DiskMonitor::new(dir.path(), &tuning)),

@@ -164,6 +164,7 @@ fn tuning(settings: &Settings) -> Tuning {
         .snapshot_rate(settings.snapshot_rate)
         .scrub_bytes_per_second(settings.scrub_rate)
         .scrub_every(settings.scrub_interval)
+        .election_timeout(settings.election_timeout)
         .max_lag(settings.max_lag)
         .auth_token_ttl(settings.auth_token_ttl)
         .retention(settings.auto_compaction_retention)

@@ -48,23 +48,19 @@ pub const LOG_SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
 pub const LOG_SPARE_SEGMENTS: usize = 4;
 /// Number of ticks between heartbeats.
 pub const HEARTBEAT_TICKS: usize = 2;
-/// Minimum number of ticks without a leader before an election.
+/// The default and minimum number of ticks without a leader before an election: the election timeout. Each
+/// member waits up to half as long again.
 pub const ELECTION_TICKS: usize = 20;
-/// The number of ticks without a leader before an election is below this value.
-pub const ELECTION_TICKS_MAX: usize = 30;
 /// Number of ticks without a message from the leader after which a member checks whether the
 /// leader's process still exists. By then, one heartbeat is missing.
 pub const LEADER_PROBE_TICKS: usize = 4;
-/// Number of ticks after which a leader proposes no further requests if less than a quorum has
-/// responded. Requests that wait are certainly not done.
-pub const QUORUM_SILENCE_TICKS: usize = 10;
 
 const _: () = {
     assert!(MAX_ENTRY_BYTES < MAX_FRAME_BYTES);
     assert!(MAX_ENTRY_BATCH_BYTES < MAX_APPEND_BYTES as usize);
     assert!((MAX_APPEND_BYTES as usize) + MAX_ENTRY_BYTES < MAX_FRAME_BYTES);
     assert!((MAX_ENTRY_BYTES as u64) < LOG_SEGMENT_BYTES && LOG_SEGMENT_BYTES < u32::MAX as u64);
-    assert!(HEARTBEAT_TICKS * 5 <= ELECTION_TICKS && ELECTION_TICKS < ELECTION_TICKS_MAX);
+    assert!(HEARTBEAT_TICKS * 5 <= ELECTION_TICKS);
     assert!(HEARTBEAT_TICKS < LEADER_PROBE_TICKS && LEADER_PROBE_TICKS * 3 < ELECTION_TICKS);
-    assert!(HEARTBEAT_TICKS * 3 < QUORUM_SILENCE_TICKS && QUORUM_SILENCE_TICKS < ELECTION_TICKS);
+    assert!(HEARTBEAT_TICKS * 3 < ELECTION_TICKS / 2);
 };

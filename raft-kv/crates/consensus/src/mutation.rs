@@ -23,6 +23,8 @@ raft_kv_types::mutations! {
     RetrySync,
     /// Raft messages are sent before the data that they depend on is on disk.
     SendBeforeDurable,
+    /// The response to a heartbeat waits for all earlier writes of the log.
+    HoldHeartbeatResponses,
     /// Raft messages are processed without validation.
     SkipMessageValidation,
     /// Raft persists its term without its vote.

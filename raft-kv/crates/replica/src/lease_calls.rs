@@ -8,9 +8,6 @@ use raft_kv_types::LeaseId;
 
 use crate::request::Ticket;
 
-/// A request that the leader has not answered within this time is sent again.
-const TIMEOUT: Duration = Duration::from_millis(500);
-
 /// A client's request for the status of a lease, or for its renewal.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LeaseCall {
@@ -55,9 +52,9 @@ impl LeaseCalls {
         self.sent.retain(|_, (call, _)| !is_gone(call.ticket));
     }
 
-    /// Takes the calls to send again.
-    pub(crate) fn take_due(&mut self, now: Duration) -> Vec<LeaseCall> {
-        let is_late = |sent: Duration| now.saturating_sub(sent) >= TIMEOUT;
+    /// Takes the calls to send again, among them those without a response within `timeout`.
+    pub(crate) fn take_due(&mut self, now: Duration, timeout: Duration) -> Vec<LeaseCall> {
+        let is_late = |sent: Duration| now.saturating_sub(sent) >= timeout;
         self.retries.extend(self.sent.values().filter(|(_, sent)| is_late(*sent)).map(|(call, _)| *call));
         self.sent.retain(|_, (_, sent)| !is_late(*sent));
         std::mem::take(&mut self.retries)

@@ -7,7 +7,8 @@ pub use raft_kv_store::limits::*;
 
 // Keys, values and requests
 
-/// Default timeout of a request.
+/// Default timeout of a request. A member adds twice the amount by which its election timeout exceeds
+/// [`ELECTION_TIMEOUT`].
 pub const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 
 // Leases
@@ -71,6 +72,12 @@ pub const MAX_WAITING_REQUESTS: usize = 32 * 1024;
 pub const MAX_WAITING_BYTES: usize = 64 * 1024 * 1024;
 /// Duration of one tick of Raft's clock.
 pub const TICK: Duration = Duration::from_millis(50);
+/// The default and minimum time without a leader before an election.
+pub const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest election timeout that can be set.
+pub const MAX_ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a leader may delay notifying the other members of committed entries if none of their
 /// clients waits for them. The next entries carry the same information.
 pub const MAX_COMMIT_NOTIFICATION_DELAY: Duration = Duration::from_millis(2);
+
+const _: () = assert!(ELECTION_TIMEOUT.as_millis() == TICK.as_millis() * ELECTION_TICKS as u128);

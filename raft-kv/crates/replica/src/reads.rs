@@ -14,9 +14,6 @@ use raft_kv_types::{Index, LeaseId, NodeId, RequestId};
 use crate::mutation;
 use crate::request::Ticket;
 
-/// A round that takes longer is repeated, because its messages may be lost.
-const ROUND_TIMEOUT: Duration = Duration::from_millis(500);
-
 /// A request that waits for a confirmed index.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum IndexWaiter {
@@ -181,10 +178,10 @@ impl ReadIndexQueue {
         remote
     }
 
-    /// On each tick: gives up a round whose messages may be lost.
-    pub fn tick(&mut self, now: Duration, leader: Option<NodeId>) {
+    /// On each tick: gives up a round that takes longer than `timeout`, because its messages may be lost.
+    pub fn tick(&mut self, now: Duration, leader: Option<NodeId>, timeout: Duration) {
         let stale = |round: &ReadIndexRound| {
-            Some(round.leader) != leader || now.saturating_sub(round.started) >= ROUND_TIMEOUT
+            Some(round.leader) != leader || now.saturating_sub(round.started) >= timeout
         };
         if self.round.as_ref().is_some_and(stale) {
             self.give_up();
@@ -239,6 +236,7 @@ mod tests {
 
     const ME: NodeId = NodeId(1);
     const OTHER: NodeId = NodeId(2);
+    const ROUND_TIMEOUT: Duration = Duration::from_millis(500);
     const ZERO: Duration = Duration::ZERO;
 
     fn with(readers: &[Ticket]) -> ReadIndexQueue {
@@ -290,7 +288,7 @@ mod tests {
             match round {
                 0 => reads.rejected(context),
                 1 => drop(reads.leader_changed()),
-                _ => reads.tick(now + ROUND_TIMEOUT, Some(ME)),
+                _ => reads.tick(now + ROUND_TIMEOUT, Some(ME), ROUND_TIMEOUT),
             }
             reads.confirm(ME, context, 1);
             assert_eq!(reads.ready(9), vec![], "an abandoned round confirms nothing");

@@ -174,8 +174,9 @@ impl<L: LogView> Replica<L> {
         }
         self.request_close(now, out);
         self.expire_reads(now, no_leader, out);
-        self.reads.tick(now, self.leadership.leader);
-        for call in self.lease_calls.take_due(now) {
+        let retry_after = self.election_timeout / 2;
+        self.reads.tick(now, self.leadership.leader, retry_after);
+        for call in self.lease_calls.take_due(now, retry_after) {
             if self.pending_reads.contains_key(&call.ticket) {
                 self.send_lease_request(now, call, out);
             }

@@ -127,7 +127,7 @@ impl<W> Default for ReplicaOutput<W> {
     }
 }
 
-/// The identity of a replica.
+/// The identity of a replica, and its settings for elections.
 #[derive(Clone, Debug)]
 pub struct ReplicaIdentity {
     /// The member's ID.
@@ -139,6 +139,8 @@ pub struct ReplicaIdentity {
     pub run: u64,
     /// The seed for election timeouts and lease IDs.
     pub seed: u64,
+    /// The time without a leader before an election; at least [`ELECTION_TIMEOUT`](crate::limits::ELECTION_TIMEOUT).
+    pub election_timeout: Duration,
 }
 
 /// The commits that the leader has not announced to its followers yet.
@@ -163,6 +165,7 @@ pub struct Replica<L: LogView> {
     pub(crate) core: RaftCore<L>,
     pub(crate) me: NodeId,
     pub(crate) boot: u64,
+    pub(crate) election_timeout: Duration,
     pub(crate) leadership: Leadership,
     /// The requests of local clients that wait for their result.
     pub(crate) pending: PendingRequests,
@@ -213,6 +216,7 @@ impl<L: LogView> Replica<L> {
         let options = RaftOptions {
             id: identity.me,
             seed: identity.seed,
+            election_ticks: identity.election_timeout.div_duration_f64(crate::limits::TICK).round() as usize,
             applied: start.applied.index,
             conf: start.applied.conf.clone(),
         };
@@ -230,6 +234,7 @@ impl<L: LogView> Replica<L> {
             core,
             me: identity.me,
             boot: identity.boot,
+            election_timeout: identity.election_timeout,
             pending: PendingRequests::new(identity.me, identity.boot),
             forwarded: VecDeque::new(),
             reads: ReadIndexQueue::new(identity.me, identity.boot),
@@ -367,7 +372,7 @@ impl<L: LogView> Replica<L> {
     fn advance_lease_clock(&mut self, now: Duration) {
         // Renewals do not wait for entries, but some clients renew only after a write.
         let pause = self.lease_clock.apply_pause(now, self.applied.index, self.core.last_index());
-        let is_stalled = pause > crate::limits::TICK * crate::limits::QUORUM_SILENCE_TICKS as u32;
+        let is_stalled = pause > self.election_timeout / 2;
         self.lease_clock.advance(now, self.has_applied_own_term() && !self.core.is_cut_off() && !is_stalled);
     }
 

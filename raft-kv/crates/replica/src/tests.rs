@@ -1,6 +1,7 @@
 //! Replicas driven by hand: values in, values out, with a log in memory.
 
 mod leases;
+mod slow_members;
 mod standbys;
 mod witness;
 
@@ -27,12 +28,14 @@ use crate::{limits, mutation};
 
 type Responses = Vec<(Ticket, Result<NodeResponse, Error>)>;
 
-/// One member. Its disk and its state machine respond at once, unless `held` is set.
+/// One member. Its disk and its state machine respond at once, unless `unsynced` or `held` is set.
 struct TestReplica {
     replica: Replica<MemLog>,
     applier: Applier<MemoryStore>,
     /// Work that the apply stage has not begun.
     held: Option<Vec<ApplyWork>>,
+    /// The writes that the disk has not completed.
+    unsynced: Option<Vec<ReplicaInput<WriteDone>>>,
 }
 
 /// Members whose frames arrive when the test delivers them.
@@ -201,6 +204,12 @@ impl TestCluster {
         (0..time.div_duration_f64(limits::TICK) as u32).for_each(|_| self.tick());
     }
 
+    /// The disk of a member completes the writes that wait, and none after them until the next call.
+    fn sync_once(&mut self, id: NodeId) {
+        let done = self.members.get_mut(&id).unwrap().unsynced.replace(Vec::new());
+        self.process(id, done.unwrap_or_default());
+    }
+
     /// A member applies nothing from now on.
     fn hold_apply(&mut self, id: NodeId) {
         self.members.get_mut(&id).unwrap().held = Some(Vec::new());
@@ -229,6 +238,7 @@ fn three_voters() -> (TestCluster, NodeId, NodeId) {
 
 impl TestReplica {
     fn new(id: NodeId, meta: &SnapshotMeta, standbys: &[MemberKind]) -> Self {
+        let election_timeout = limits::ELECTION_TIMEOUT;
         let record = |id: NodeId| MemberRecord {
             id,
             name: format!("m{id}"),
@@ -257,8 +267,8 @@ impl TestReplica {
         assert_eq!(start.applied, *meta);
         let hard = HardState { term: 1, vote: NodeId(0), commit: meta.index };
         let log = MemLog::new(LogImage { hard, boundary: meta.clone(), entries: Vec::new() });
-        let identity = ReplicaIdentity { me: id, boot: 70 + id.0, run: 0, seed: id.0 };
-        Self { replica: Replica::new(&identity, log, start).unwrap(), applier, held: None }
+        let identity = ReplicaIdentity { me: id, boot: 70 + id.0, run: 0, seed: id.0, election_timeout };
+        Self { replica: Replica::new(&identity, log, start).unwrap(), applier, held: None, unsynced: None }
     }
 
     /// Restarts the member with what is on its disk.
@@ -268,7 +278,13 @@ impl TestReplica {
 
     fn restart_with(&mut self, disk: LogImage) {
         let me = self.replica.me;
-        let identity = ReplicaIdentity { me, boot: self.replica.boot + 100, run: 0, seed: me.0 };
+        let identity = ReplicaIdentity {
+            me,
+            boot: self.replica.boot + 100,
+            run: 0,
+            seed: me.0,
+            election_timeout: self.replica.election_timeout,
+        };
         let log = MemLog::new(disk);
         self.applier = Applier::open(self.applier.store().clone(), me, identity.boot).unwrap();
         self.replica = Replica::new(&identity, log, self.applier.start().unwrap()).unwrap();
@@ -277,6 +293,9 @@ impl TestReplica {
     fn carry_out(&mut self, effects: ReplicaOutput<MemWrite>) -> Vec<ReplicaInput<WriteDone>> {
         let mut inputs: Vec<_> =
             effects.writes.iter().map(|write| ReplicaInput::Durable(WriteDone(write.number))).collect();
+        if let Some(unsynced) = &mut self.unsynced {
+            unsynced.append(&mut inputs);
+        }
         if let Some(held) = &mut self.held {
             held.extend(effects.apply);
         } else {
@@ -508,7 +527,7 @@ fn a_slow_request_is_done_once() {
 fn request_without_quorum(cluster: &mut TestCluster, id: NodeId) -> (BTreeMap<NodeId, TestReplica>, Ticket) {
     let member = cluster.members.remove(&id).unwrap();
     let others = std::mem::replace(&mut cluster.members, BTreeMap::from([(id, member)]));
-    (0..=limits::QUORUM_SILENCE_TICKS).for_each(|_| cluster.tick());
+    (0..=limits::ELECTION_TICKS / 2).for_each(|_| cluster.tick());
     let leadership = cluster.members[&id].replica.leadership();
     assert!(leadership.leader.is_some(), "Raft notices later that the quorum is lost");
     (others, cluster.request(id, vec![put("k", 1)])[0])

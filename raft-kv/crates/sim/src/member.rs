@@ -415,7 +415,13 @@ impl Host {
         let applier = applier.with_steps(start.step_keys);
         let report = applier.start().map_err(StopReason::Storage)?;
         let hub = WatchHub::new(WatchHubOptions { recent_bytes: start.recent_bytes }, report.revision);
-        let identity = ReplicaIdentity { me: self.id, boot: start.boot, run: log.run(), seed: start.seed };
+        let identity = ReplicaIdentity {
+            me: self.id,
+            boot: start.boot,
+            run: log.run(),
+            seed: start.seed,
+            election_timeout: limits::ELECTION_TIMEOUT,
+        };
         let replica = Replica::new(&identity, log, report).map_err(StopReason::Storage)?;
         self.incarnation += 1;
         self.process = Some(MemberProcess {

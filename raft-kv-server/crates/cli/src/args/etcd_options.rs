@@ -38,6 +38,7 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
         Setting("the limits of the cluster that `raft-kv quota history` shows"),
     ),
     (&["watch-progress-notify-interval"], Setting("watch-progress-notify-interval")),
+    (&["election-timeout"], Setting("election-timeout (at least 1s)")),
     (&["auth-token-ttl"], Setting("auth-token-ttl")),
     (&["log-level", "log-format"], Setting("log, json")),
     (
@@ -79,13 +80,14 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
     (
         &[
             "heartbeat-interval",
-            "election-timeout",
             "initial-election-tick-advance",
             "pre-vote",
             "raft-read-timeout",
             "raft-write-timeout",
         ],
-        NoEffect("elections have fixed timeouts. Members ask each other before they start one"),
+        NoEffect(
+            "leaders send heartbeats every 100 ms, and members ask each other before they start an election",
+        ),
     ),
     (
         &[

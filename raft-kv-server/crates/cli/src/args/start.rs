@@ -18,8 +18,8 @@ use std::time::Duration;
 
 use clap::{ArgAction, Args, Subcommand};
 use raft_kv::limits::{
-    MIN_AUTH_TOKEN_TTL, MIN_MAX_LAG, MIN_REPLACE_AFTER, MIN_SNAPSHOT_RATE, WORKER_HEARTBEAT_INTERVALS,
-    WORKER_ORPHAN_TIMEOUTS,
+    ELECTION_TIMEOUT, MAX_ELECTION_TIMEOUT, MIN_AUTH_TOKEN_TTL, MIN_MAX_LAG, MIN_REPLACE_AFTER,
+    MIN_SNAPSHOT_RATE, WORKER_HEARTBEAT_INTERVALS, WORKER_ORPHAN_TIMEOUTS,
 };
 use raft_kv::{Rejection, Retention, check_name, validate_labels};
 use tracing_subscriber::EnvFilter;
@@ -109,6 +109,10 @@ pub struct Settings {
     /// [default: those of its last start]
     #[arg(long, value_name = "NAME=VALUE,…", value_delimiter = ',', value_parser = parse_label)]
     pub label: Vec<(String, String)>,
+    /// Time without a leader before an election, from 1s to 1m. Choose more than twice the time of a slow
+    /// disk sync. Should be the same on all members
+    #[arg(long, value_name = "TIME", value_parser = parse_election_timeout, default_value = "1s")]
+    pub election_timeout: Duration,
     /// Reject serializable reads while this member may be further behind the cluster, at least 100ms
     /// [default: serve them at any lag]
     #[arg(long, value_name = "TIME", value_parser = parse_max_lag)]
@@ -260,6 +264,10 @@ fn parse_heartbeat(text: &str) -> Result<Duration, String> {
 
 fn parse_orphan_after(text: &str) -> Result<Duration, String> {
     within(text, WORKER_ORPHAN_TIMEOUTS, "1s to 365d")
+}
+
+fn parse_election_timeout(text: &str) -> Result<Duration, String> {
+    within(text, (ELECTION_TIMEOUT, MAX_ELECTION_TIMEOUT), "1s to 1m")
 }
 
 fn parse_replace_after(text: &str) -> Result<Duration, String> {

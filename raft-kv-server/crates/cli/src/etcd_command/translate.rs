@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use http::Uri;
 use http::uri::Scheme;
+use raft_kv::limits::{ELECTION_TIMEOUT, MIN_AUTH_TOKEN_TTL};
 use serde_json::Value;
 
 use crate::args::etcd_options::{Treatment, rejection, treatment_of};
@@ -136,7 +137,8 @@ pub fn translate(options: &EtcdOptions, machine: Machine) -> Result<Vec<String>,
     if let Some(interval) = options.get("watch-progress-notify-interval") {
         command.set("watch-progress-notify-interval", interval.clone());
     }
-    command.add_time("auth-token-ttl", "s");
+    command.add_time("election-timeout", "ms", ELECTION_TIMEOUT.as_millis() as u64);
+    command.add_time("auth-token-ttl", "s", MIN_AUTH_TOKEN_TTL.as_secs());
     command.add_log();
     if command.problems.is_empty() { Ok(command.words) } else { Err(command.problems) }
 }
@@ -282,12 +284,13 @@ impl StartCommand<'_> {
         self.set("auto-compaction-retention", keep);
     }
 
-    /// Sets the setting with the name of an option, whose value is a number of `unit`. With 0, etcd uses a default.
-    fn add_time(&mut self, option: &str, unit: &str) {
+    /// Sets the setting with the name of an option, whose value is a number of `unit`. A smaller number than `least`
+    /// is raised. With 0, etcd uses a default.
+    fn add_time(&mut self, option: &str, unit: &str, least: u64) {
         let Some(text) = self.options.get(option) else { return };
         match text.parse::<u64>() {
             Ok(0) => {}
-            Ok(number) => self.set(option, format!("{number}{unit}")),
+            Ok(number) => self.set(option, format!("{}{unit}", number.max(least))),
             Err(_) => self.problems.push(format!("--{option}={text}: expected a whole number")),
         }
     }

@@ -34,6 +34,8 @@ struct PendingWrite {
     number: u64,
     /// The number of the last `Ready` that is on disk once this write is.
     ready: u64,
+    /// The number of ticks before it was staged.
+    staged_at: usize,
     /// The write holds entries or a snapshot.
     log: bool,
     /// The write holds a new term or vote.
@@ -46,6 +48,8 @@ struct PendingWrite {
 pub struct RaftCore<L: LogView> {
     raw: RawNode<StorageAdapter<L>>,
     election_timer: ElectionTimer,
+    /// The number of ticks so far.
+    ticks: usize,
     /// The hard state that the log was last given.
     hard: HardState,
     writes: u64,
@@ -81,16 +85,17 @@ impl<L: LogView> RaftCore<L> {
     /// # Panics
     /// If the ID is 0, or if no member can have been in the configuration.
     pub fn new(options: RaftOptions, log: L) -> Result<Self, StorageFailure> {
-        let RaftOptions { id, seed, applied, conf } = options;
+        let RaftOptions { id, seed, election_ticks, applied, conf } = options;
+        let election_timer = ElectionTimer::new(seed, id, election_ticks);
         assert!(id.0 != 0, "a member's ID is never 0");
         assert!(conf == ConfState::default() || is_sound(&conf), "invalid configuration: {conf:?}");
         let hard = check_start(&log, applied)?;
         let config = Config {
             id: id.0,
-            election_tick: limits::ELECTION_TICKS,
+            election_tick: election_ticks,
             heartbeat_tick: limits::HEARTBEAT_TICKS,
-            min_election_tick: limits::ELECTION_TICKS,
-            max_election_tick: limits::ELECTION_TICKS_MAX,
+            min_election_tick: election_timer.range.start,
+            max_election_tick: election_timer.range.end,
             applied,
             max_size_per_msg: limits::MAX_APPEND_BYTES,
             max_inflight_msgs: limits::MAX_INFLIGHT_APPENDS,
@@ -110,7 +115,8 @@ impl<L: LogView> RaftCore<L> {
             Leadership { term: hard.term, role: RaftRole::Follower, leader: None, ready: false };
         let mut core = Self {
             raw,
-            election_timer: ElectionTimer::new(seed, id),
+            election_timer,
+            ticks: 0,
             hard,
             writes: 0,
             outstanding: VecDeque::new(),
@@ -193,7 +199,16 @@ impl<L: LogView> RaftCore<L> {
         if self.raw.raft.state != StateRole::Leader {
             return self.silent_leader().is_some();
         }
-        !self.quorum_responds(limits::QUORUM_SILENCE_TICKS, None)
+        !self.quorum_responds(self.election_ticks() / 2, None)
+    }
+
+    fn election_ticks(&self) -> usize {
+        self.election_timer.range.start
+    }
+
+    /// For how many ticks the oldest write has waited for the disk; 0 if there is none.
+    pub fn sync_delay(&self) -> usize {
+        self.outstanding.front().map_or(0, |write| self.ticks - write.staged_at)
     }
 
     /// As leader: whether a quorum has responded within `ticks`, not counting the member `without`.
@@ -404,6 +419,7 @@ impl<L: LogView> RaftCore<L> {
 
     fn tick(&mut self) -> bool {
         let leads = self.raw.raft.state == StateRole::Leader;
+        self.ticks += 1;
         self.silent_ticks.values_mut().for_each(|ticks| *ticks += 1);
         self.forget_silent_leader();
         if !leads && !self.may_campaign() {
@@ -421,7 +437,7 @@ impl<L: LogView> RaftCore<L> {
     fn forget_silent_leader(&mut self) {
         let never_campaigns = !self.raw.raft.promotable() || self.is_witness();
         let raft = &mut self.raw.raft;
-        let silent = raft.election_elapsed >= limits::ELECTION_TICKS_MAX;
+        let silent = raft.election_elapsed >= self.election_timer.range.end;
         if silent && raft.state == StateRole::Follower && never_campaigns {
             raft.leader_id = raft::INVALID_ID;
         }
@@ -645,13 +661,7 @@ impl<L: LogView> RaftCore<L> {
             true => log.stage_erase(self.writes, meta),
             false => log.stage_cut(self.writes, meta),
         });
-        self.outstanding.push_back(PendingWrite {
-            number: self.writes,
-            ready: 0,
-            log: false,
-            vote: false,
-            messages: Vec::new(),
-        });
+        self.track_write(false, false);
     }
 
     /// Notes that writes up to `number` are on disk, and releases the messages that waited for
@@ -686,8 +696,15 @@ impl<L: LogView> RaftCore<L> {
         while self.raw.has_ready() {
             let mut ready = self.raw.ready();
             let number = ready.number();
-            let at_once = ready.take_messages();
-            let promises = ready.take_persisted_messages();
+            let mut at_once = ready.take_messages();
+            let mut promises = ready.take_persisted_messages();
+            // The response to a heartbeat promises nothing about the log, so a slow disk costs no election. A member
+            // whose disk hangs falls silent, so that the leader counts it as gone.
+            if self.sync_delay() < self.election_ticks() && !mutation!(HoldHeartbeatResponses) {
+                let responds =
+                    |message: &mut Message| message.get_msg_type() == MessageType::MsgHeartbeatResponse;
+                at_once.extend(promises.extract_if(.., responds));
+            }
             for state in ready.take_read_states() {
                 let context = ReadContext::decoded(&state.request_ctx);
                 let asked = context.filter(|context| self.reads.remove(context));
@@ -768,7 +785,14 @@ impl<L: LogView> RaftCore<L> {
 
     fn track_write(&mut self, log: bool, vote: bool) {
         let number = self.writes;
-        self.outstanding.push_back(PendingWrite { number, ready: 0, log, vote, messages: Vec::new() });
+        self.outstanding.push_back(PendingWrite {
+            number,
+            ready: 0,
+            staged_at: self.ticks,
+            log,
+            vote,
+            messages: Vec::new(),
+        });
     }
 
     /// A `Ready` is on disk once the last write before it is.

@@ -4,10 +4,12 @@
 //! matters only during a tick. So replacing it after every input makes runs independent of Raft's
 //! generator.
 
+use std::ops::Range;
+
 use raft::{RawNode, StateRole, Storage};
 use raft_kv_types::{NodeId, Term};
 
-use crate::limits::{ELECTION_TICKS, ELECTION_TICKS_MAX};
+use crate::limits::ELECTION_TICKS;
 
 /// Ticks until the first member campaigns after a leader's process has exited.
 const FIRST_CAMPAIGN: usize = 2;
@@ -17,14 +19,18 @@ const CAMPAIGN_INTERVAL: usize = 3;
 /// The current timeout, and the state of the generator.
 pub(super) struct ElectionTimer {
     state: u64,
+    /// The possible timeouts, in ticks.
+    pub(super) range: Range<usize>,
     timeout: usize,
     seen: (Term, StateRole),
 }
 
 impl ElectionTimer {
-    pub(super) fn new(seed: u64, id: NodeId) -> Self {
+    pub(super) fn new(seed: u64, id: NodeId, least: usize) -> Self {
+        let range = least..least + least / 2;
         // Members with the same seed must not time out together.
-        let mut new = Self { state: seed ^ id.0.rotate_left(32), timeout: 0, seen: (0, StateRole::Follower) };
+        let mut new =
+            Self { state: seed ^ id.0.rotate_left(32), range, timeout: 0, seen: (0, StateRole::Follower) };
         new.draw();
         new
     }
@@ -55,7 +61,6 @@ impl ElectionTimer {
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
         z ^= z >> 31;
-        let span = (ELECTION_TICKS_MAX - ELECTION_TICKS) as u64;
-        self.timeout = ELECTION_TICKS + (z % span) as usize;
+        self.timeout = self.range.start + (z % self.range.len() as u64) as usize;
     }
 }

@@ -19,6 +19,8 @@ pub struct RaftOptions {
     pub id: NodeId,
     /// The seed for election timeouts. The same seed and inputs give the same outputs.
     pub seed: u64,
+    /// The election timeout in ticks; at least [`ELECTION_TICKS`](crate::limits::ELECTION_TICKS).
+    pub election_ticks: usize,
     /// The last entry applied by the state machine, as its store reports after a restart.
     pub applied: Index,
     /// The configuration at `applied`. Empty for a member that waits for its first snapshot.

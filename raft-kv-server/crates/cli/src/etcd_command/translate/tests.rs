@@ -225,7 +225,13 @@ fn plaintext_and_missing_certificates_are_rejected() {
 #[test]
 fn times_have_the_units_of_etcd() {
     let with = |option: &str| words(&format!("{KUBEADM} {option}"));
-    let settings = translate(&with("--auth-token-ttl=300"), NEW).unwrap();
-    assert!(settings.contains(&"--auth-token-ttl=300s".to_owned()), "{settings:?}");
+    for (option, expect) in [
+        ("--auth-token-ttl=300", "--auth-token-ttl=300s"),
+        ("--election-timeout=5000", "--election-timeout=5000ms"),
+        ("--election-timeout=500", "--election-timeout=1000ms"),
+    ] {
+        let settings = translate(&with(option), NEW).unwrap();
+        assert!(settings.contains(&expect.to_owned()), "{settings:?}");
+    }
     check_problems(&with("--auth-token-ttl=5m"), NEW, &["expected a whole number"]);
 }

@@ -11,6 +11,7 @@ use raft_kv_types::{
 };
 
 use super::{LogImage, MemLog};
+use crate::limits::ELECTION_TICKS;
 use crate::raft::memory_log::{MemWrite, WriteDone};
 use crate::raft::{MessageRejection, PeerMessage, RaftCore, RaftInput, RaftOptions, RaftOutput, ReadContext};
 
@@ -114,7 +115,8 @@ impl RaftCluster {
             member.disk = LogImage { hard, boundary: meta.clone(), entries: Vec::new() };
         }
         let log = MemLog::new(member.disk.clone());
-        let options = RaftOptions { id, seed: member.seed, applied, conf: meta.conf };
+        let options =
+            RaftOptions { id, seed: member.seed, election_ticks: ELECTION_TICKS, applied, conf: meta.conf };
         member.handed_out = applied;
         member.seed += 1;
         member.core = Some(RaftCore::new(options, log).expect("disk and state agree"));

@@ -9,6 +9,7 @@ use raft_kv_types::{
 
 use super::cluster::RaftCluster;
 use super::{LogImage, MemLog, SeededRng, voters};
+use crate::limits::ELECTION_TICKS;
 use crate::raft::memory_log::WriteDone;
 use crate::raft::{PeerMessage, RaftCore, RaftInput, RaftOptions};
 
@@ -187,7 +188,11 @@ fn some_core(rng: &mut SeededRng) -> RaftCore<MemLog> {
         image.hard.commit = start + rng.below(image.entries.len() as u64 + 1);
     }
     let applied = image.boundary.index;
-    RaftCore::new(RaftOptions { id: NodeId(1), seed, applied, conf }, MemLog::new(image)).expect("sound")
+    RaftCore::new(
+        RaftOptions { id: NodeId(1), seed, election_ticks: ELECTION_TICKS, applied, conf },
+        MemLog::new(image),
+    )
+    .expect("sound")
 }
 
 struct FuzzedMember {

@@ -8,7 +8,7 @@ use raft_kv_types::{ConfChange, ConfProposal, ConfState, MemberRecord, NodeId, S
 
 use super::cluster::RaftCluster;
 use super::{LogImage, MemLog, voters};
-use crate::limits::{MAX_APPEND_BYTES, MAX_FRAME_BYTES};
+use crate::limits::{ELECTION_TICKS, MAX_APPEND_BYTES, MAX_FRAME_BYTES};
 use crate::raft::memory_log::WriteDone;
 use crate::raft::message::split;
 use crate::raft::validation::is_sound;
@@ -24,7 +24,11 @@ fn fresh() -> RaftCore<MemLog> {
     let mut image = LogImage { boundary, ..LogImage::default() };
     image.hard.term = 2;
     image.hard.commit = 5;
-    RaftCore::new(RaftOptions { id: ONE, seed: 1, applied: 5, conf }, MemLog::new(image)).unwrap()
+    RaftCore::new(
+        RaftOptions { id: ONE, seed: 1, election_ticks: ELECTION_TICKS, applied: 5, conf },
+        MemLog::new(image),
+    )
+    .unwrap()
 }
 
 fn base(kind: MessageType) -> Message {
@@ -177,7 +181,10 @@ fn a_failed_read_of_the_log_is_an_error_and_no_panic() {
         let image = LogImage { boundary, ..LogImage::default() };
         let log = MemLog::new(image);
         log.reads_left.set(reads);
-        let Ok(mut core) = RaftCore::new(RaftOptions { id: ONE, seed: 1, applied: 1, conf }, log) else {
+        let Ok(mut core) = RaftCore::new(
+            RaftOptions { id: ONE, seed: 1, election_ticks: ELECTION_TICKS, applied: 1, conf },
+            log,
+        ) else {
             met += 1;
             continue;
         };
@@ -218,8 +225,11 @@ fn state_and_log_must_match() {
         let boundary = SnapshotMeta { index: 5, term: 2, conf: conf.clone() };
         let mut image = LogImage { boundary, ..LogImage::default() };
         image.hard.commit = commit;
-        RaftCore::new(RaftOptions { id: ONE, seed: 1, applied, conf }, MemLog::new(image))
-            .map(|core| core.status())
+        RaftCore::new(
+            RaftOptions { id: ONE, seed: 1, election_ticks: ELECTION_TICKS, applied, conf },
+            MemLog::new(image),
+        )
+        .map(|core| core.status())
     };
     assert!(open(4, 5).is_err() && open(6, 5).is_err() && open(5, 6).is_err());
     // The commit index may lag. The term is never lower than that of the last entry.

@@ -26,6 +26,8 @@ static UNHEALTHY: LogLimit = LogLimit::new();
 /// Timeout of a check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
+const DISK_STALLED: &str = "the disk of this member does not complete writes";
+
 /// The member that is checked.
 #[derive(Clone, Debug)]
 pub(super) enum CheckedMember {
@@ -138,6 +140,9 @@ async fn why_unhealthy(member: &CheckedMember, query: &Query, serializable: bool
     if let Some(kind) = raised {
         return Some(format!("ALARM {}", alarm_name(kind)));
     }
+    if !serializable && etcd.own_client().is_disk_stalled() {
+        return Some(DISK_STALLED.into());
+    }
     if !serializable && !etcd.has_leader() {
         return Some("RAFT NO LEADER".into());
     }
@@ -206,6 +211,7 @@ impl Check {
                 }
                 result => result,
             },
+            Self::LinearizableRead if etcd.own_client().is_disk_stalled() => return Err(DISK_STALLED.into()),
             Self::LinearizableRead if !etcd.has_leader() => return Err("RAFT NO LEADER".into()),
             Self::LinearizableRead => linearizable_read.get(read(etcd, false)).await,
             Self::NonLearner if etcd.is_learner() => {

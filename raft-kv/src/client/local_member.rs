@@ -345,6 +345,11 @@ impl LocalMember {
         self.here.service()?.member.read(read::alarms)
     }
 
+    /// Whether this member's disk has not completed a write of the log for two election timeouts.
+    pub fn is_disk_stalled(&self) -> bool {
+        self.here.service().is_ok_and(|service| service.member.runtime.is_log_stalled())
+    }
+
     /// Whether this member is a read replica or a spare. For Raft it is a learner, but it serves all requests.
     pub fn is_standby(&self) -> bool {
         self.here.service().is_ok_and(|service| service.member.runtime.is_standby())

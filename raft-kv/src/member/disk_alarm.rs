@@ -1,4 +1,4 @@
-//! The alarm that a member raises when its disk space is low.
+//! The alarm that a member raises when its disk space is low, and the report of a disk that hangs.
 //!
 //! Every member monitors its own disk. It raises [`AlarmKind::DiskLow`] for itself well before
 //! writes fail, and clears it when there is enough space again. The two thresholds differ, so that
@@ -18,7 +18,7 @@ use super::background_tasks::{NextRound, RoundResult};
 use super::context::MemberContext;
 use super::disk_monitor::DiskStatus;
 use super::task_health::TaskError;
-use crate::limits::{DEFAULT_REQUEST_TIMEOUT, DISK_ALARM_TIMEOUT};
+use crate::limits::{DEFAULT_REQUEST_TIMEOUT, DISK_ALARM_TIMEOUT, DISK_CHECK_INTERVAL};
 
 /// The background task that monitors this member's disk and, on the leader, the alarms of members that are
 /// down.
@@ -47,6 +47,16 @@ impl DiskAlarm {
 }
 
 impl MemberContext {
+    /// A round of the background task that fails while the disk hangs.
+    pub(crate) async fn check_log_writes(&self) -> RoundResult {
+        if self.runtime.is_log_stalled() {
+            return Err(TaskError::Other(
+                "the disk does not complete a write of the log; check the disk".into(),
+            ));
+        }
+        Ok(NextRound::after(DISK_CHECK_INTERVAL))
+    }
+
     fn disk_alarms(&self) -> Result<Vec<NodeId>, Error> {
         let alarms = self.read(raft_kv_store::read::alarms)?.into_iter();
         Ok(alarms.filter(|(_, kind)| *kind == AlarmKind::DiskLow).map(|(id, _)| id).collect())
@@ -58,8 +68,12 @@ impl MemberContext {
 
     /// Raises or clears this member's alarm if its state has changed.
     async fn update_alarm(&self, status: DiskStatus) -> Result<(), Error> {
-        let raised = self.disk_alarms()?.contains(&self.me);
+        let alarms = self.disk_alarms();
+        let raised = alarms.as_ref().is_ok_and(|raised| raised.contains(&self.me));
         let low = status.is_low(raised);
+        // Also without a state: a new member would be promoted before it can raise the alarm.
+        self.runtime.set_disk_low(low);
+        alarms?;
         if low == raised {
             return Ok(());
         }

@@ -34,6 +34,8 @@ pub(super) struct SharedLog {
     queued: AtomicUsize,
     /// Whether the last sync took longer than [`MAX_DIRECT_SYNC`].
     slow: AtomicBool,
+    /// Since when the writer waits for the disk.
+    pub(super) busy_since: Arc<Mutex<Option<Instant>>>,
     stats: Arc<Mutex<LogStats>>,
     durations: Histogram,
 }
@@ -45,7 +47,14 @@ impl SharedLog {
         durations: Histogram,
     ) -> Arc<Self> {
         let (queued, slow) = (AtomicUsize::new(0), AtomicBool::new(false));
-        Arc::new(Self { writer: Mutex::new(writer), queued, slow, stats, durations })
+        Arc::new(Self {
+            writer: Mutex::new(writer),
+            queued,
+            slow,
+            busy_since: Arc::default(),
+            stats,
+            durations,
+        })
     }
 
     fn write(
@@ -54,7 +63,7 @@ impl SharedLog {
         writes: Vec<LogWrite>,
     ) -> Result<Durable, StorageFailure> {
         let (syncs, begun) = (writes.iter().any(|write| write.bytes() > 0), Instant::now());
-        let proof = writer.write_all(writes)?;
+        let proof = self.while_busy(begun, || writer.write_all(writes))?;
         if syncs {
             let took = begun.elapsed();
             self.durations.record(took);
@@ -64,11 +73,17 @@ impl SharedLog {
         Ok(proof)
     }
 
+    fn while_busy<T>(&self, now: Instant, work: impl FnOnce() -> T) -> T {
+        *self.busy_since.lock() = Some(now);
+        let done = work();
+        *self.busy_since.lock() = None;
+        done
+    }
+
     /// Makes the next segment ready, and updates the marker.
     fn maintain(&self) -> Result<(), StorageFailure> {
         let mut writer = self.writer.lock();
-        writer.prepare()?;
-        writer.mark()?;
+        self.while_busy(Instant::now(), || writer.prepare().and_then(|()| writer.mark()))?;
         *self.stats.lock() = writer.stats();
         Ok(())
     }

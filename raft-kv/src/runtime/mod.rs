@@ -83,6 +83,7 @@ pub struct NodeRuntime {
     leadership: watch::Receiver<Leadership>,
     ended: watch::Receiver<Option<Error>>,
     log_stats: Arc<Mutex<LogStats>>,
+    log_busy_since: Arc<Mutex<Option<Instant>>>,
     durations: StageDurations,
     collected: watch::Receiver<Revision>,
     auth: watch::Receiver<u64>,
@@ -159,6 +160,7 @@ impl NodeRuntime {
         let durations = StageDurations::default();
 
         let shared_log = log_thread::SharedLog::new(writer, log_stats.clone(), durations.log_sync.clone());
+        let log_busy_since = shared_log.busy_since.clone();
         let log_thread = log_thread::LogThread { log: shared_log.clone(), back: to_raft.clone() };
         let apply_stage = Arc::new(Mutex::new(apply_thread::ApplyStage {
             applier,
@@ -221,6 +223,7 @@ impl NodeRuntime {
             leadership,
             ended,
             log_stats,
+            log_busy_since,
             durations,
             collected,
             auth,
@@ -457,6 +460,17 @@ impl NodeRuntime {
     /// The process of a member has exited, as its host reports.
     pub fn process_exited(&self, id: NodeId) {
         let _ = self.to_raft.send(RaftThreadMessage::Input(ReplicaInput::ProcessExited(id)));
+    }
+
+    /// Whether the disk is nearly full, so that this member should get no vote.
+    pub fn set_disk_low(&self, is_low: bool) {
+        let _ = self.to_raft.send(RaftThreadMessage::Input(ReplicaInput::DiskLow(is_low)));
+    }
+
+    /// Whether the disk has not completed a write of the log for two election timeouts. This needs no response
+    /// of the Raft thread, which may be the one that waits.
+    pub fn is_log_stalled(&self) -> bool {
+        self.log_busy_since.lock().is_some_and(|since| since.elapsed() > 2 * self.election_timeout)
     }
 
     /// The transfer of a snapshot ended.

@@ -380,6 +380,7 @@ fn spawn_maintenance_tasks(tasks: &mut BackgroundTasks, service: &Service, dir: 
     });
     tasks.repeat("freshness", member.clone(), |member| member.freshness.renew(&member.runtime).boxed());
     tasks.repeat("disk-space", DiskAlarm::new(member.clone()), |alarm| alarm.round().boxed());
+    tasks.repeat("log-writes", member.clone(), |member| member.check_log_writes().boxed());
     tasks.serve("damage", damage::guard(member.clone(), dir.clone()));
     scrub::start(tasks, member.clone(), service.scrub_status.clone(), dir, tuning);
     tasks.once("partial-snapshot", remove_partial_snapshot_later(member.runtime.incoming(), 0));

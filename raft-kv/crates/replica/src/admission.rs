@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use raft_kv_consensus::raft::{LogView, RaftInput};
+use raft_kv_consensus::raft::LogView;
 use raft_kv_store::{check_command, witness};
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{NodeId, RequestId};
@@ -120,7 +120,7 @@ impl<L: LogView> Replica<L> {
                 self.transfers.push(PendingTransfer { ticket, deadline, to });
                 // If the log has failed, the next step reports that too, so the error can be
                 // ignored here.
-                let _ = self.step(now, RaftInput::Transfer { to }, out);
+                let _ = self.transfer_to(now, to, out);
             }
         }
     }

@@ -11,6 +11,7 @@
 //! | [`reads`], [`leases`], `lease_calls`, `lease_clock` | linearizable reads; the timers and renewals of leases |
 //! | [`flush_schedule`], `log_retention`, `outgoing_snapshots` | flushes, truncation of the log, and snapshots |
 //! | [`membership`], `responders` | which changes of members are safe, and who responds to the leader |
+//! | [`health`], `handover` | how well members keep up, and what a leader does when it stalls |
 //! | `standbys`, `spares`, `feeders`, `witness`, `witness_gate` | spares, read replicas and the witness |
 //! | `stale_directory_check`, `run_announcements` | the detection of an old copy of a data directory |
 //! | `cluster_version`, `version_reports` | when the cluster version is raised |
@@ -34,6 +35,8 @@ mod cluster_version;
 mod feeders;
 pub mod flush_schedule;
 mod forward_retry;
+mod handover;
+pub mod health;
 mod lease_calls;
 mod lease_clock;
 pub mod leases;

@@ -117,12 +117,12 @@ pub fn caught_up(status: &RaftStatus, id: NodeId) -> bool {
     status.progress.get(&id).is_some_and(|progress| progress.recent_active && close(progress.matched))
 }
 
-/// A learner that has caught up and is to be promoted now, if there is one.
-pub fn to_promote(members: &[Member], status: &RaftStatus) -> Option<NodeId> {
+/// The learners that have caught up, and wait for their promotion.
+pub fn to_promote(members: &[Member], status: &RaftStatus) -> impl Iterator<Item = NodeId> {
     let is_due =
         |role| role == MemberRole::Learner || (role == MemberRole::Replica && mutation!(PromoteReplica));
-    let learners = members.iter().filter(|member| is_due(member.role));
-    learners.map(|member| member.record.id).find(|id| caught_up(status, *id))
+    let learners = members.iter().filter(move |member| is_due(member.role));
+    learners.map(|member| member.record.id).filter(|id| caught_up(status, *id))
 }
 
 #[cfg(test)]
@@ -213,7 +213,7 @@ mod tests {
             let all = members(&[1], &[2]);
             let status = status(1_000, &[(2, active, matched)]);
             let change = ConfChange::Promote(NodeId(2));
-            assert_eq!(to_promote(&all, &status), expect.then_some(NodeId(2)), "{active} {matched}");
+            assert_eq!(to_promote(&all, &status).next(), expect.then_some(NodeId(2)), "{active} {matched}");
             assert_eq!(self::check(&change, &all, &status, ME).is_ok(), expect);
         };
         check(true, 1_000, true);
@@ -222,9 +222,9 @@ mod tests {
         check(true, 0, false);
         check(false, 1_000, false);
         let none = status(10, &[]);
-        assert_eq!(to_promote(&members(&[1], &[2]), &none), None);
+        assert_eq!(to_promote(&members(&[1], &[2]), &none).next(), None);
         // A young log: a learner that has acknowledged nothing has not caught up.
-        assert_eq!(to_promote(&members(&[1], &[2]), &status(5, &[(2, true, 0)])), None);
+        assert_eq!(to_promote(&members(&[1], &[2]), &status(5, &[(2, true, 0)])).next(), None);
         let voter = self::check(&ConfChange::Promote(ME), &members(&[1], &[]), &none, ME);
         assert!(voter.unwrap_err().to_string().contains("already a voter"));
     }

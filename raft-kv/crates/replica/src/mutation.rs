@@ -43,6 +43,10 @@ raft_kv_types::mutations! {
     VoterAcceptsRelayed,
     /// A spare that does not respond, or that is behind, gets a vote.
     PromoteAbsentSpare,
+    /// A member gets a vote although its disk is nearly full, or although it does not apply its entries.
+    PromoteUnfitMember,
+    /// A leader stays although its disk or its state machine hangs.
+    StalledLeaderStays,
     /// A witness receives entries before the leader has them on its disk.
     WitnessAheadOfLeader,
     /// A witness receives entries before the voters that are in sync.

@@ -93,15 +93,16 @@ impl<L: LogView> Replica<L> {
                 PeerFrame::SupportedVersion { run, version } => {
                     self.note_supported_version(now, from, run, version)
                 }
-                PeerFrame::Transfer { to } => {
-                    if self.leads() {
-                        self.step(now, RaftInput::Transfer { to }, out)?;
-                    }
-                }
+                PeerFrame::Transfer { to } => self.transfer_to(now, to, out)?,
+                PeerFrame::Health(health) => self.handle_health(now, from, health),
             }
         }
         if !messages.is_empty() {
+            let has_heartbeat = messages.iter().any(|(_, message)| message.is_heartbeat());
             self.step(now, RaftInput::Messages(messages), out)?;
+            if has_heartbeat {
+                self.report_health(now, out);
+            }
         }
         orders.into_iter().try_for_each(|(from, order)| self.relay(from, order, out))
     }

@@ -140,7 +140,7 @@ impl<L: LogView> Replica<L> {
         };
         if let Err(error) = checked {
             if proposal.change == ConfChange::Remove(self.me) && error == Error::NotDone(NotDone::NotLeader) {
-                self.step(now, RaftInput::Transfer { to: None }, out)?;
+                self.transfer_to(now, None, out)?;
             }
             self.decline(proposal.request, error, out);
             return Ok(());

@@ -32,6 +32,9 @@ impl<L: LogView> Replica<L> {
         out: &mut ReplicaOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
         let output = self.core.step(input)?;
+        if self.core.handed_out() > self.applied.index {
+            self.health.committed(now, self.core.handed_out());
+        }
         self.distribute_output(now, output, out);
         Ok(())
     }
@@ -106,6 +109,7 @@ impl<L: LogView> Replica<L> {
             }
             self.forward_retry.leader_changed();
             (self.feeders, self.witness_gate) = (Feeders::default(), WitnessGate::default());
+            self.health_reports.clear();
             self.lease_calls.leader_changed();
             for reader in std::mem::take(&mut self.deferred_renewals) {
                 self.reads.add(reader);
@@ -167,6 +171,7 @@ impl<L: LogView> Replica<L> {
         } else {
             self.responders = Responders::default();
         }
+        self.check_health(now, out)?;
         self.feed_witness(now, true, out);
         let no_leader = self.leadership.leader.is_none();
         for (ticket, error) in self.pending.tick(now, no_leader) {
@@ -217,7 +222,8 @@ impl<L: LogView> Replica<L> {
     }
 
     fn promote(&mut self, now: Duration, out: &mut ReplicaOutput<L::Write>) -> Result<(), StorageFailure> {
-        let learner = membership::to_promote(&self.members, &self.core.status());
+        let status = self.core.status();
+        let learner = membership::to_promote(&self.members, &status).find(|id| self.may_get_vote(now, *id));
         learner.map_or(Ok(()), |id| self.propose_own_change(now, ConfChange::Promote(id), out))
     }
 
@@ -240,6 +246,7 @@ impl<L: LogView> Replica<L> {
     ) -> Result<(), StorageFailure> {
         let newer_term = report.applied.term > self.applied.term;
         self.applied = report.applied.clone();
+        self.health.applied(self.applied.index);
         self.revision = report.revision;
         self.supported_versions.cluster = self.supported_versions.cluster.max(report.cluster_version);
         self.apply_lag = self.apply_lag.saturating_sub(report.bytes);
@@ -419,7 +426,7 @@ impl<L: LogView> Replica<L> {
         out: &mut ReplicaOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
         if self.leads() && self.other_leaders().next().is_some() && self.core.status().transfer_to.is_none() {
-            self.step(now, RaftInput::Transfer { to: None }, out)?;
+            self.transfer_to(now, None, out)?;
         }
         Ok(())
     }

@@ -23,6 +23,7 @@ use crate::cluster_version::SupportedVersions;
 use crate::feeders::Feeders;
 use crate::flush_schedule::{FlushSchedule, LogRetention};
 use crate::forward_retry::ForwardRetry;
+use crate::health::{Health, HealthMeter};
 use crate::lease_calls::LeaseCalls;
 use crate::lease_clock::LeaseClock;
 use crate::leases::LeaseTimers;
@@ -64,6 +65,8 @@ pub enum ReplicaInput<P> {
     },
     /// Everything applied up to here survives a crash without the log.
     Flushed(SnapshotMeta),
+    /// Whether this member's disk is nearly full. It is not, until this input says so.
+    DiskLow(bool),
     /// The process is shutting down.
     Stop,
 }
@@ -198,6 +201,9 @@ pub struct Replica<L: LogView> {
     /// that respond.
     pub(crate) erase_to: Index,
     pub(crate) responders: Responders,
+    pub(crate) health: HealthMeter,
+    /// As leader: the last report of each member, with its time.
+    pub(crate) health_reports: BTreeMap<NodeId, (Duration, Health)>,
     pub(crate) snapshots: OutgoingSnapshots,
     /// When the shutdown began.
     pub(crate) stopping: Option<Duration>,
@@ -256,6 +262,8 @@ impl<L: LogView> Replica<L> {
             apply_lag: 0,
             flushes: FlushSchedule::default(),
             responders: Responders::default(),
+            health: HealthMeter::default(),
+            health_reports: BTreeMap::new(),
             snapshots: OutgoingSnapshots::default(),
             stopping: None,
             internal_seq: 0,
@@ -405,6 +413,10 @@ impl<L: LogView> Replica<L> {
                 if ok { Ok(()) } else { self.step(now, RaftInput::SnapshotSent { to, ok }, out) }
             }
             ReplicaInput::Flushed(meta) => self.flushed(now, &meta, out),
+            ReplicaInput::DiskLow(is_low) => {
+                self.health.is_disk_low = is_low;
+                Ok(())
+            }
             ReplicaInput::Stop => self.stop(now, out),
         }
     }

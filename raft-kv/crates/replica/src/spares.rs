@@ -28,7 +28,8 @@ pub(crate) struct MemberState<'a> {
     pub(crate) kind: Option<MemberKind>,
     pub(crate) zone: Option<&'a str>,
     pub(crate) presence: Presence,
-    pub(crate) caught_up: bool,
+    /// Whether it has caught up, applies its entries, and has disk space.
+    pub(crate) is_fit: bool,
 }
 
 impl MemberState<'_> {
@@ -39,7 +40,7 @@ impl MemberState<'_> {
     /// For a spare that could vote now: how long a voter must be gone.
     fn replace_after(&self) -> Option<Duration> {
         let Some(MemberKind::Spare { replace_after }) = self.kind else { return None };
-        let is_ready = (self.responds() && self.caught_up) || mutation!(PromoteAbsentSpare);
+        let is_ready = (self.responds() && self.is_fit) || mutation!(PromoteAbsentSpare);
         (!self.votes && is_ready).then_some(replace_after)
     }
 }
@@ -111,7 +112,7 @@ mod tests {
                 } else {
                     Presence::Responding(time)
                 },
-                caught_up: kind != "b",
+                is_fit: kind != "b",
             }
         };
         let members: Vec<_> = members.split(',').zip(1..).map(member).collect();

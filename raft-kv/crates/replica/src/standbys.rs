@@ -47,7 +47,7 @@ impl<L: LogView> Replica<L> {
                 kind: placement.and_then(|placement| placement.kind),
                 zone: placement.and_then(|placement| placement.zone()),
                 presence: self.presence(now, id),
-                caught_up: caught_up(&status, id),
+                is_fit: caught_up(&status, id) && self.may_get_vote(now, id),
             }
         };
         let members: Vec<_> = self.members.iter().map(state).collect();

@@ -11,6 +11,8 @@ use raft_kv_types::{
     StaleDirectory, Term, wire_enum,
 };
 
+use crate::health::Health;
+
 /// A frame from one member to another.
 #[derive(Clone, Debug)]
 pub enum PeerFrame {
@@ -136,6 +138,8 @@ pub enum PeerFrame {
     Relayed(PeerMessage),
     /// An append for the witness.
     Positions(WitnessAppend),
+    /// How well the sender keeps up, for its leader.
+    Health(Health),
 }
 wire_enum!(PeerFrame {
     1 => Raft(message), 2 => Forward { term, proposals }, 3 => ForwardConf { term, proposal },
@@ -144,7 +148,7 @@ wire_enum!(PeerFrame {
     10 => AnnounceRun { run, end }, 11 => RunReply { run, stale, leads, conf, applied },
     12 => LastPromise { term, index }, 13 => CloseRequests { term, boot, up_to }, 14 => RequestsClosed { term, boot, up_to, index },
     15 => SupportedVersion { run, version }, 16 => Relay(order), 17 => Relayed(append),
-    18 => Positions(append),
+    18 => Positions(append), 19 => Health(health),
 });
 
 impl PeerFrame {
@@ -221,6 +225,7 @@ mod tests {
             PeerFrame::CloseRequests { term: 1, boot: 2, up_to: 3 },
             PeerFrame::RequestsClosed { term: 1, boot: 2, up_to: 3, index: 4 },
             PeerFrame::SupportedVersion { run: MemberRun { number: 3, boot: 4 }, version: 5 },
+            PeerFrame::Health(Health { applied: 1, is_disk_low: true, ..Health::default() }),
             heard(None, true),
             heard(Some(StaleDirectory::Run { newest: 7 }), false),
             heard(Some(StaleDirectory::Promised { term: 8, index: 9 }), false),
@@ -258,7 +263,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn invalid_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300), tag in 0..19u8) {
+        fn invalid_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..300), tag in 0..20u8) {
             let tagged = [&[tag], &bytes[..]].concat();
             let _ = PeerFrame::from_bytes(Bytes::from(bytes));
             let _ = PeerFrame::from_bytes(Bytes::from(tagged));

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use raft_kv_replica::replica::ReplicaInput;
 use raft_kv_replica::request::NodeRequest;
 use raft_kv_store::{Command, read};
 use raft_kv_types::{AlarmKind, AlarmRequest, NodeId};
@@ -60,6 +61,7 @@ impl SpaceTasks {
         let Some(raised) = low_space_alarms(cluster, host) else { return DISK_CHECK_INTERVAL };
         let raised = raised.contains(&id);
         let enough = if raised { reserve + reserve / 4 } else { reserve };
+        cluster.input(host, ReplicaInput::DiskLow(free < enough));
         let change = match (free < enough, raised) {
             (true, false) => Some(AlarmRequest::Activate(id, AlarmKind::DiskLow)),
             (false, true) => Some(AlarmRequest::Deactivate(id, AlarmKind::DiskLow)),

@@ -219,6 +219,18 @@ impl<L: LogView> RaftCore<L> {
         })
     }
 
+    /// As leader: whether the other members that respond could elect one of them.
+    pub fn others_are_quorum(&self) -> bool {
+        let responds =
+            |id| self.silent_ticks.get(&id).is_some_and(|silent| *silent < self.election_ticks() / 2);
+        self.conf.is_quorum(|id| id.0 != self.raw.raft.id && responds(id))
+    }
+
+    /// The last entry or snapshot that the state machine may apply.
+    pub fn handed_out(&self) -> Index {
+        self.handed_out
+    }
+
     /// Sets the member that must never lead. For this member itself, that must be known before the state
     /// machine reports its first snapshot as applied.
     pub fn set_witness(&mut self, witness: Option<NodeId>) {

@@ -1,5 +1,9 @@
 //! Members whose disk or state machine is slow, or hangs.
 
+use raft_kv_types::MemberRole;
+
+use super::standbys::SPARE;
+use super::witness::with_witness;
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -45,4 +49,82 @@ fn with_slow_disks() -> (u64, usize) {
 fn a_longer_election_timeout_suits_slow_disks() {
     assert_eq!(with_slow_disks(), (0, 20));
     assert!(mutation::with(Some(mutation::HoldHeartbeatResponses), with_slow_disks).1 < 20);
+}
+
+type Fault = fn(&mut TestCluster, NodeId);
+
+const FAULTS: [Fault; 2] = [TestCluster::sync_once, TestCluster::hold_apply];
+
+/// Whether a follower serves a write and a renewal 2 s after the leader has stalled.
+fn recovers((mut cluster, leader, follower): (TestCluster, NodeId, NodeId), fault: Fault) -> bool {
+    cluster.ask(leader, Command::LeaseGrant { id: 1, ttl: 2 }.into()).unwrap();
+    fault(&mut cluster, leader);
+    cluster.request(leader, vec![put("k", 1)]);
+    cluster.run_for(2 * SECOND);
+    let tickets = cluster.request(follower, vec![put("k", 1), NodeRequest::Lease { id: 1, renew: true }]);
+    cluster.run_for(limits::WITNESS_WAIT + 2 * limits::TICK);
+    let serves = tickets.iter().all(|ticket| matches!(cluster.response(follower, *ticket), Some(Ok(_))));
+    serves && cluster.leader() != Some(leader)
+}
+
+#[test]
+fn a_stalled_leader_hands_over() {
+    let all = || FAULTS.map(|fault| [three_voters(), with_witness()].map(|cluster| recovers(cluster, fault)));
+    assert_eq!(all(), [[true; 2]; 2]);
+    assert_eq!(mutation::with(Some(mutation::StalledLeaderStays), all), [[false; 2]; 2]);
+}
+
+#[test]
+fn a_stalled_leader_stays_if_the_others_do_no_better() {
+    let (mut cluster, leader, _) = three_voters();
+    let term = cluster.term();
+    VOTERS.into_iter().for_each(|id| cluster.hold_apply(id));
+    cluster.request(leader, vec![put("k", 1)]);
+    cluster.run_for(10 * SECOND);
+    // The followers are done a moment earlier.
+    VOTERS.into_iter().filter(|id| *id != leader).for_each(|id| cluster.resume_apply(id));
+    cluster.run_for(SECOND / 2);
+    assert_eq!(cluster.term(), term);
+}
+
+#[test]
+fn a_leader_with_a_hung_disk_stays_if_its_vote_is_needed() {
+    let (mut cluster, leader, follower) = three_voters();
+    let term = cluster.term();
+    cluster.members.remove(&follower);
+    cluster.sync_once(leader);
+    cluster.request(leader, vec![put("k", 1)]);
+    cluster.run_for(5 * SECOND);
+    assert_eq!(cluster.term(), term);
+    cluster.ask(leader, NodeRequest::Barrier).unwrap();
+}
+
+#[test]
+fn a_leader_that_stops_chooses_a_successor_that_keeps_up() {
+    for skipped in 0..2 {
+        let (mut cluster, leader, _) = three_voters();
+        let slow = VOTERS.into_iter().filter(|id| *id != leader).nth(skipped).unwrap();
+        cluster.hold_apply(slow);
+        cluster.ask(leader, put("k", 1)).unwrap();
+        cluster.run_for(SECOND);
+        cluster.process(leader, vec![ReplicaInput::Stop]);
+        cluster.deliver();
+        assert!(cluster.leader().is_some_and(|new| new != leader && new != slow));
+    }
+}
+
+#[test]
+fn a_spare_gets_no_vote_while_it_is_unfit() {
+    let is_promoted = |fault: Fault| {
+        let mut cluster = TestCluster::with_standbys(3, &[SPARE]);
+        fault(&mut cluster, NodeId(4));
+        cluster.members.remove(&cluster.follower());
+        cluster.ask(cluster.leader().unwrap(), put("k", 1)).unwrap();
+        cluster.run_for(2 * limits::MIN_REPLACE_AFTER);
+        cluster.roles()[3] == MemberRole::Voter
+    };
+    let full_disk: Fault = |cluster, id| cluster.process(id, vec![ReplicaInput::DiskLow(true)]);
+    let all = || [full_disk, TestCluster::hold_apply].map(is_promoted);
+    assert_eq!(all(), [false; 2]);
+    assert_eq!(mutation::with(Some(mutation::PromoteUnfitMember), all), [true; 2]);
 }

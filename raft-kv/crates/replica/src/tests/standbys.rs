@@ -5,11 +5,11 @@ use raft_kv_types::MemberRole;
 
 use super::*;
 
-const SPARE: MemberKind = MemberKind::Spare { replace_after: limits::MIN_REPLACE_AFTER };
+pub(super) const SPARE: MemberKind = MemberKind::Spare { replace_after: limits::MIN_REPLACE_AFTER };
 const REPLICAS: [NodeId; 3] = [NodeId(4), NodeId(5), NodeId(6)];
 
 impl TestCluster {
-    fn roles(&self) -> Vec<MemberRole> {
+    pub(super) fn roles(&self) -> Vec<MemberRole> {
         self.members[&self.leader().unwrap()].replica.members().iter().map(|member| member.role).collect()
     }
 

@@ -8,7 +8,7 @@ use super::*;
 const WITNESS: NodeId = NodeId(3);
 
 /// The cluster, its leader and the other member with data.
-fn with_witness() -> (TestCluster, NodeId, NodeId) {
+pub(super) fn with_witness() -> (TestCluster, NodeId, NodeId) {
     let mut cluster = TestCluster::with_standbys(2, &[MemberKind::Witness]);
     cluster.until(|cluster| cluster.members[&WITNESS].replica.applied.conf.voters.len() == 3);
     cluster.run_for(Duration::from_secs(1));

@@ -1,0 +1,77 @@
+//! How well a member keeps up with its log. Raft only knows what is on a member's disk, so followers report this to
+//! their leader with the responses to its heartbeats.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use raft_kv_types::{Index, wire_struct};
+
+use crate::limits::TICK;
+
+/// The least time between two reports. Heartbeats for reads come much more often than the regular ones.
+const REPORT_INTERVAL: Duration = Duration::from_millis(75);
+
+/// What a follower reports.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Health {
+    /// The last applied entry.
+    pub applied: Index,
+    /// For how long the oldest committed entry has waited to be applied; zero if there is none.
+    pub apply_delay: Duration,
+    /// The longest wait for the disk or the state machine within the last election timeout.
+    pub worst_delay: Duration,
+    /// Whether its disk is nearly full.
+    pub is_disk_low: bool,
+}
+wire_struct!(Health { applied, apply_delay as micros, worst_delay as micros, is_disk_low });
+
+/// Measures the health of this member.
+#[derive(Debug, Default)]
+pub(crate) struct HealthMeter {
+    /// The work of the apply stage, oldest first: since when the entries up to an index wait.
+    waiting: VecDeque<(Duration, Index)>,
+    worst_delay: Duration,
+    worst_at: Duration,
+    pub(crate) is_disk_low: bool,
+    next_report: Duration,
+}
+
+impl HealthMeter {
+    /// The entries up to `index` can be applied from now on.
+    pub(crate) fn committed(&mut self, now: Duration, index: Index) {
+        match self.waiting.back_mut() {
+            Some((_, last)) if *last >= index => {}
+            Some((since, last)) if now < *since + TICK => *last = index,
+            _ => self.waiting.push_back((now, index)),
+        }
+    }
+
+    pub(crate) fn applied(&mut self, index: Index) {
+        while self.waiting.front().is_some_and(|(_, last)| *last <= index) {
+            self.waiting.pop_front();
+        }
+    }
+
+    pub(crate) fn apply_delay(&self, now: Duration) -> Duration {
+        self.waiting.front().map_or(Duration::ZERO, |(since, _)| now.saturating_sub(*since))
+    }
+
+    /// Takes note of a delay. The worst one is remembered for the time `memory`.
+    pub(crate) fn note_delay(&mut self, now: Duration, delay: Duration, memory: Duration) {
+        if delay >= self.worst_delay || now >= self.worst_at + memory {
+            self.worst_delay = delay;
+            self.worst_at = now;
+        }
+    }
+
+    /// The report for the leader, unless it has just had one.
+    pub(crate) fn report(&mut self, now: Duration, applied: Index) -> Option<Health> {
+        if now < self.next_report {
+            return None;
+        }
+        self.next_report = now + REPORT_INTERVAL;
+        let apply_delay = self.apply_delay(now);
+        let worst_delay = self.worst_delay.max(apply_delay);
+        Some(Health { applied, apply_delay, worst_delay, is_disk_low: self.is_disk_low })
+    }
+}

@@ -31,6 +31,9 @@ pub const MAX_INFLIGHT_APPENDS: usize = 64;
 pub const MAX_UNCOMMITTED_BYTES: u64 = 64 * 1024 * 1024;
 /// Maximum size of the committed entries that are passed to the state machine at once, in bytes.
 pub const MAX_COMMITTED_BYTES: u64 = 4 * 1024 * 1024;
+/// Maximum size of the committed entries that wait for the state machine in memory, in bytes. Further ones are read
+/// from the log later, and the member rejects requests until then.
+pub const MAX_APPLY_LAG_BYTES: usize = 32 * 1024 * 1024;
 /// Highest accepted term or index. It is far above what a cluster reaches and far below an
 /// overflow.
 pub const MAX_RAFT_NUMBER: u64 = 1 << 60;

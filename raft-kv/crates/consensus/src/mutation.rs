@@ -25,6 +25,8 @@ raft_kv_types::mutations! {
     SendBeforeDurable,
     /// The response to a heartbeat waits for all earlier writes of the log.
     HoldHeartbeatResponses,
+    /// All committed entries wait for the state machine in memory.
+    UnboundedApplyQueue,
     /// Raft messages are processed without validation.
     SkipMessageValidation,
     /// Raft persists its term without its vote.

@@ -188,7 +188,10 @@ impl<S: StateStore> Applier<S> {
     /// Begins to apply committed entries. Nothing is written before [`advance`](Self::advance).
     pub fn begin(&self, entries: Vec<CommittedEntry>) -> ApplyInProgress {
         let machine = self.machine.as_ref().expect("entries come after a state");
-        ApplyInProgress { bytes: entries.iter().map(size_of_entry).sum(), work: machine.begin(entries) }
+        ApplyInProgress {
+            bytes: entries.iter().map(CommittedEntry::size).sum(),
+            work: machine.begin(entries),
+        }
     }
 
     /// Writes the next batch. Returns whether there are more. Nothing else may be done here before
@@ -298,12 +301,5 @@ impl<S: StateStore> Applier<S> {
     /// are more.
     pub fn collect(&mut self) -> Result<bool, StorageFailure> {
         self.machine.as_mut().map_or(Ok(false), StateMachine::collect)
-    }
-}
-
-pub(crate) fn size_of_entry(entry: &CommittedEntry) -> usize {
-    match &entry.payload {
-        raft_kv_types::CommittedPayload::Proposals(bytes) => bytes.len() + 32,
-        raft_kv_types::CommittedPayload::Config { .. } => 256,
     }
 }

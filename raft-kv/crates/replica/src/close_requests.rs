@@ -56,15 +56,13 @@ impl<L: LogView> Replica<L> {
         self.forward_retry.requesters.push((from, close));
     }
 
-    /// Confirms closed requests. Every request received before is now in the log or declined.
+    /// Confirms closed requests. Each of them is now in the log, or never will be.
     pub(crate) fn confirm_closes(&mut self, out: &mut ReplicaOutput<L::Write>) {
         if self.forward_retry.requesters.is_empty() {
             return;
         }
-        assert!(
-            self.forwarded.is_empty(),
-            "a leader proposes forwarded requests in the call in which they arrive"
-        );
+        // Flow control may have held some. Their senders retry them.
+        self.forwarded.retain(|proposal| !self.forward_retry.is_closed(&proposal.request));
         let index = self.core.last_index();
         for (to, (term, boot, up_to)) in std::mem::take(&mut self.forward_retry.requesters) {
             out.frames.push((to, PeerFrame::RequestsClosed { term, boot, up_to, index }));

@@ -29,6 +29,7 @@ impl<L: LogView> Replica<L> {
     pub(crate) fn handle_health(&mut self, now: Duration, from: NodeId, health: Health) {
         if self.leads() && self.members.iter().any(|member| member.record.id == from) {
             self.health_reports.insert(from, (now, health));
+            self.flow_control.report(now, from, health, self.health.apply_delay(now), self.core.last_index());
         }
     }
 

@@ -11,7 +11,7 @@
 //! | [`reads`], [`leases`], `lease_calls`, `lease_clock` | linearizable reads; the timers and renewals of leases |
 //! | [`flush_schedule`], `log_retention`, `outgoing_snapshots` | flushes, truncation of the log, and snapshots |
 //! | [`membership`], `responders` | which changes of members are safe, and who responds to the leader |
-//! | [`health`], `handover` | how well members keep up, and what a leader does when it stalls |
+//! | [`health`], `handover`, `flow_control` | how well members keep up; what a leader does when it stalls, or they lag |
 //! | `standbys`, `spares`, `feeders`, `witness`, `witness_gate` | spares, read replicas and the witness |
 //! | `stale_directory_check`, `run_announcements` | the detection of an old copy of a data directory |
 //! | `cluster_version`, `version_reports` | when the cluster version is raised |
@@ -33,6 +33,7 @@ pub mod apply;
 mod close_requests;
 mod cluster_version;
 mod feeders;
+mod flow_control;
 pub mod flush_schedule;
 mod forward_retry;
 mod handover;

@@ -62,9 +62,6 @@ pub const CHECKPOINT_RETENTION: Duration = Duration::from_secs(60);
 
 /// Maximum number of requests that are combined into one log entry.
 pub const MAX_ENTRY_BATCH_REQUESTS: usize = 256;
-/// Maximum size of committed entries that wait for the state machine, in bytes. Beyond it,
-/// proposals are rejected.
-pub const MAX_APPLY_LAG_BYTES: usize = 32 * 1024 * 1024;
 /// Maximum number of local requests that wait for a response on one node.
 pub const MAX_WAITING_REQUESTS: usize = 32 * 1024;
 /// Maximum size of the local requests that wait for a response on one node, in bytes. Each counts

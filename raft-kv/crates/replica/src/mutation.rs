@@ -47,6 +47,8 @@ raft_kv_types::mutations! {
     PromoteUnfitMember,
     /// A leader stays although its disk or its state machine hangs.
     StalledLeaderStays,
+    /// A leader accepts writes faster than any other member applies them.
+    SkipFlowControl,
     /// A witness receives entries before the leader has them on its disk.
     WitnessAheadOfLeader,
     /// A witness receives entries before the voters that are in sync.

@@ -118,7 +118,7 @@ impl<L: LogView> Replica<L> {
         let queued: usize = self.forwarded.len() + proposals.len();
         let why = if !accepting {
             NotDone::NotLeader
-        } else if queued > limits::MAX_WAITING_REQUESTS || self.apply_lag > limits::MAX_APPLY_LAG_BYTES {
+        } else if queued > limits::MAX_WAITING_REQUESTS || self.core.is_apply_queue_full() {
             NotDone::Busy
         } else {
             self.queue_forwarded(from, proposals, out);

@@ -50,12 +50,14 @@ impl<L: LogView> Replica<L> {
         if let Some(proposal) = self.propose_cluster_version(now) {
             batcher.push(proposal, 0);
         }
-        let forwarded = !self.forwarded.is_empty();
+        let is_full = self.flow_control.is_full(now, self.other_leaders(), self.core.last_index());
+        let forwarded = !self.forwarded.is_empty() && !is_full;
         let is_cut_off = self.core.is_cut_off() && !mutation!(RespondBeforeQuorum);
         let mut confs = Vec::new();
         let mut revoked = Vec::new();
         loop {
-            match self.next_proposal(now, batcher.room(), is_cut_off) {
+            let next = if is_full { None } else { self.next_proposal(now, batcher.room(), is_cut_off) };
+            match next {
                 Some((Attempt::Proposal(proposal), size)) => {
                     self.maybe_answer_early(&proposal, out);
                     if let Command::LeaseRevoke { id } = proposal.command {

@@ -10,6 +10,7 @@ use raft_kv_types::{ConfChange, ConfProposal, Leadership, LeaseId, LeaseStatus, 
 
 use crate::apply::{ApplyReport, ApplyWork};
 use crate::feeders::Feeders;
+use crate::flow_control::FlowControl;
 use crate::lease_calls::LeaseCall;
 use crate::leases::LeaseLookup;
 use crate::reads::{IndexWaiter, LeaseCaller};
@@ -74,7 +75,6 @@ impl<L: LogView> Replica<L> {
             None => out.writes.extend(output.writes),
         }
         if !output.committed.is_empty() {
-            self.apply_lag += output.committed.iter().map(crate::apply::size_of_entry).sum::<usize>();
             out.apply.push(ApplyWork::Entries(output.committed));
         }
         for (context, index) in output.reads {
@@ -110,6 +110,7 @@ impl<L: LogView> Replica<L> {
             self.forward_retry.leader_changed();
             (self.feeders, self.witness_gate) = (Feeders::default(), WitnessGate::default());
             self.health_reports.clear();
+            self.flow_control = FlowControl::default();
             self.lease_calls.leader_changed();
             for reader in std::mem::take(&mut self.deferred_renewals) {
                 self.reads.add(reader);
@@ -249,7 +250,6 @@ impl<L: LogView> Replica<L> {
         self.health.applied(self.applied.index);
         self.revision = report.revision;
         self.supported_versions.cluster = self.supported_versions.cluster.max(report.cluster_version);
-        self.apply_lag = self.apply_lag.saturating_sub(report.bytes);
         self.flushes.applied(report.bytes, report.flush_due);
         self.flushes.quota = report.space.usage.quota;
         for outcome in report.outcomes {

@@ -21,6 +21,7 @@ use raft_kv_types::{
 use crate::apply::{ApplyReport, ApplyWork};
 use crate::cluster_version::SupportedVersions;
 use crate::feeders::Feeders;
+use crate::flow_control::FlowControl;
 use crate::flush_schedule::{FlushSchedule, LogRetention};
 use crate::forward_retry::ForwardRetry;
 use crate::health::{Health, HealthMeter};
@@ -194,8 +195,6 @@ pub struct Replica<L: LogView> {
     /// For each snapshot that is not installed yet, oldest first: its log write and all later ones.
     /// The log must not drop entries before the state that covers them is in place.
     pub(crate) held_writes: VecDeque<Vec<L::Write>>,
-    /// Bytes of entries handed to the apply stage and not yet reported as applied.
-    pub(crate) apply_lag: usize,
     pub(crate) flushes: FlushSchedule,
     /// Entries up to here may hold data sealed with a retired key. They are kept only for followers
     /// that respond.
@@ -204,6 +203,7 @@ pub struct Replica<L: LogView> {
     pub(crate) health: HealthMeter,
     /// As leader: the last report of each member, with its time.
     pub(crate) health_reports: BTreeMap<NodeId, (Duration, Health)>,
+    pub(crate) flow_control: FlowControl,
     pub(crate) snapshots: OutgoingSnapshots,
     /// When the shutdown began.
     pub(crate) stopping: Option<Duration>,
@@ -259,11 +259,11 @@ impl<L: LogView> Replica<L> {
             applied: start.applied,
             revision: start.revision,
             held_writes: VecDeque::new(),
-            apply_lag: 0,
             flushes: FlushSchedule::default(),
             responders: Responders::default(),
             health: HealthMeter::default(),
             health_reports: BTreeMap::new(),
+            flow_control: FlowControl::default(),
             snapshots: OutgoingSnapshots::default(),
             stopping: None,
             internal_seq: 0,

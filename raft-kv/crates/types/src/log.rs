@@ -166,6 +166,16 @@ pub struct CommittedEntry {
     pub payload: CommittedPayload,
 }
 
+impl CommittedEntry {
+    /// About how much memory it takes, in bytes.
+    pub fn size(&self) -> usize {
+        match &self.payload {
+            CommittedPayload::Proposals(bytes) => bytes.len() + 32,
+            CommittedPayload::Config { .. } => 256,
+        }
+    }
+}
+
 /// The content of a committed entry.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CommittedPayload {

@@ -19,6 +19,7 @@ use raft_kv_types::{
 };
 
 use super::adapter::{StorageAdapter, conf_from_raft, entry_from_raft, hard_from_raft, snapshot_from_raft};
+use super::apply_queue::ApplyQueue;
 use super::election_timer::ElectionTimer;
 use super::message::{is_continuous, split};
 use super::validation::{LEADER_EXITED, ValidationContext, is_sound, reports_leader_exit, validate};
@@ -57,6 +58,7 @@ pub struct RaftCore<L: LogView> {
     /// Reads of the current leadership that Raft has not confirmed yet.
     reads: BTreeSet<ReadContext>,
     handed_out: Index,
+    apply_queue: ApplyQueue,
     applied_index: Index,
     conf: ConfState,
     last_leadership: Leadership,
@@ -122,6 +124,7 @@ impl<L: LogView> RaftCore<L> {
             outstanding: VecDeque::new(),
             reads: BTreeSet::new(),
             handed_out: applied,
+            apply_queue: ApplyQueue::default(),
             applied_index: applied,
             conf,
             last_leadership,
@@ -224,6 +227,11 @@ impl<L: LogView> RaftCore<L> {
         let responds =
             |id| self.silent_ticks.get(&id).is_some_and(|silent| *silent < self.election_ticks() / 2);
         self.conf.is_quorum(|id| id.0 != self.raw.raft.id && responds(id))
+    }
+
+    /// Whether more than [`MAX_APPLY_LAG_BYTES`](limits::MAX_APPLY_LAG_BYTES) wait for the state machine.
+    pub fn is_apply_queue_full(&self) -> bool {
+        self.apply_queue.is_full()
     }
 
     /// The last entry or snapshot that the state machine may apply.
@@ -393,6 +401,10 @@ impl<L: LogView> RaftCore<L> {
             RaftInput::Applied(index) => {
                 assert!(index <= self.handed_out, "applied {index}, handed out {}", self.handed_out);
                 self.applied_index = self.applied_index.max(index);
+                let store = self.raw.store();
+                self.apply_queue
+                    .applied(index, &store.log, &mut out.committed)
+                    .map_err(|failed| store.keep(failed))?;
             }
             RaftInput::AnnounceCommit => self.announce_commit(),
             RaftInput::Transfer { to } => self.transfer(to),
@@ -434,7 +446,9 @@ impl<L: LogView> RaftCore<L> {
         self.ticks += 1;
         self.silent_ticks.values_mut().for_each(|ticks| *ticks += 1);
         self.forget_silent_leader();
-        if !leads && !self.may_campaign() {
+        // A member with a long backlog lets the others go first.
+        let yields = self.apply_queue.is_full() && self.raw.raft.election_elapsed < 2 * self.election_ticks();
+        if !leads && (yields || !self.may_campaign()) {
             // Time passes all the same. Otherwise other members would be denied a vote for longer.
             self.raw.raft.election_elapsed += 1;
             return false;
@@ -778,6 +792,7 @@ impl<L: LogView> RaftCore<L> {
         out.writes.push(self.raw.mut_store().log.stage_snapshot(number, hard, &meta));
         self.track_write(true, vote);
         self.handed_out = meta.index;
+        self.apply_queue.skip_held();
         self.conf = meta.conf.clone();
         // A newer snapshot replaces one that the caller has not begun to install.
         out.committed.retain(|entry| entry.index > meta.index);
@@ -860,7 +875,8 @@ impl<L: LogView> RaftCore<L> {
             }
         };
         self.handed_out = entry.index;
-        out.committed.push(CommittedEntry { index: entry.index, term: entry.term, payload });
+        self.apply_queue
+            .push(CommittedEntry { index: entry.index, term: entry.term, payload }, &mut out.committed);
         Ok(())
     }
 

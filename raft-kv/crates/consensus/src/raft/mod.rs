@@ -6,6 +6,7 @@
 //! [`DurabilityProof`] that it is on disk.
 
 mod adapter;
+mod apply_queue;
 mod conf_change;
 mod core;
 mod election_timer;

@@ -182,7 +182,8 @@ pub struct RaftStatus {
     pub leader: Option<NodeId>,
     /// The highest index known to be committed.
     pub commit: Index,
-    /// The highest index in [`RaftOutput::committed`] or [`RaftOutput::install`] so far.
+    /// The highest index in [`RaftOutput::committed`] or [`RaftOutput::install`] so far, or that only waits for room
+    /// in the queue of the state machine.
     pub handed_out: Index,
     /// The highest index that the state machine has confirmed.
     pub applied: Index,

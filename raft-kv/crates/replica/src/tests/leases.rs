@@ -29,7 +29,9 @@ fn renewals_are_answered_while_nothing_is_applied() {
     let are_answered = || {
         let mut cluster = stalled(3);
         let leader = cluster.leader().unwrap();
-        cluster.members.get_mut(&leader).unwrap().replica.apply_lag = 2 * limits::MAX_APPLY_LAG_BYTES;
+        cluster.request(leader, vec![put("k", limits::MAX_APPLY_LAG_BYTES / 32); 33]);
+        cluster.deliver();
+        assert!(cluster.members[&leader].replica.core.is_apply_queue_full());
         [leader, cluster.follower()].map(|at| matches!(renew_now(&mut cluster, at), Some(Ok(_))))
     };
     assert_eq!(are_answered(), [true; 2]);

@@ -128,3 +128,122 @@ fn a_spare_gets_no_vote_while_it_is_unfit() {
     assert_eq!(all(), [false; 2]);
     assert_eq!(mutation::with(Some(mutation::PromoteUnfitMember), all), [true; 2]);
 }
+
+impl TestCluster {
+    /// A member whose apply stage is held applies up to `count` entries.
+    fn apply_some(&mut self, id: NodeId, count: usize) {
+        let member = self.members.get_mut(&id).unwrap();
+        let mut entries = member.take_held();
+        let rest = entries.split_off(count.min(entries.len()));
+        member.held = Some(vec![ApplyWork::Entries(rest)]);
+        if !entries.is_empty() {
+            let report = member.apply(ApplyWork::Entries(entries));
+            self.process(id, vec![report]);
+        }
+    }
+
+    fn backlog(&self, id: NodeId) -> u64 {
+        let replica = &self.members[&id].replica;
+        replica.last_index() - replica.applied_index()
+    }
+
+    /// For one second, a client of `at` sends 20 writes in each tick, one after the other. The member `slow` applies
+    /// 100 entries in that time. Returns the number of writes that succeed.
+    fn write_for_a_second(&mut self, at: NodeId, slow: NodeId) -> usize {
+        let before = self.successes(at);
+        for _ in 0..20 {
+            for _ in 0..20 {
+                if self.members[&at].replica.pending.is_empty() {
+                    self.request(at, vec![put("k", 1)]);
+                    self.deliver_now();
+                }
+            }
+            self.apply_some(slow, 5);
+            self.tick();
+        }
+        self.successes(at) - before
+    }
+}
+
+impl TestReplica {
+    fn take_held(&mut self) -> Vec<CommittedEntry> {
+        let entries = |work| if let ApplyWork::Entries(entries) = work { entries } else { unreachable!() };
+        self.held.replace(Vec::new()).unwrap().into_iter().flat_map(entries).collect()
+    }
+}
+
+/// The fewest writes in one of eight seconds, and the backlog of the slow member after them.
+fn with_slow_follower((mut cluster, leader, slow): (TestCluster, NodeId, NodeId)) -> (usize, u64) {
+    cluster.hold_apply(slow);
+    let fewest = (0..8).map(|_| cluster.write_for_a_second(leader, slow)).min().unwrap();
+    (fewest, cluster.backlog(slow))
+}
+
+#[test]
+fn writers_slow_down_only_while_every_successor_lags() {
+    let (fewest, backlog) = with_slow_follower(with_witness());
+    assert!(fewest >= 45 && backlog <= 120, "{fewest} writes in a second, and a backlog of {backlog}");
+    assert!(mutation::with(Some(mutation::SkipFlowControl), || with_slow_follower(with_witness())).1 > 1000);
+    assert_eq!(with_slow_follower(three_voters()).0, 400);
+}
+
+#[test]
+fn writes_continue_while_the_only_successor_hangs_or_catches_up() {
+    let (mut cluster, leader, slow) = with_witness();
+    cluster.hold_apply(slow);
+    for _ in 0..1000 {
+        cluster.ask(leader, put("k", 1)).unwrap();
+    }
+    cluster.run_for(SECOND);
+    for _ in 0..100 {
+        cluster.ask(leader, put("k", 1)).unwrap();
+    }
+    let backlog = cluster.backlog(slow);
+    cluster.write_for_a_second(leader, slow);
+    for _ in 0..3 {
+        assert!((45..=55).contains(&cluster.write_for_a_second(leader, slow)));
+    }
+    assert!(cluster.backlog(slow) < backlog);
+}
+
+#[test]
+fn a_forwarded_write_that_waits_for_flow_control_is_done_once() {
+    let (mut cluster, leader, slow) = with_witness();
+    cluster.hold_apply(slow);
+    cluster.write_for_a_second(leader, slow);
+    cluster.write_for_a_second(leader, slow);
+    let ticket = cluster.request(slow, vec![put("once", 1)])[0];
+    cluster.run_for(3 * SECOND / 2);
+    cluster.resume_apply(slow);
+    cluster.wait_for(slow, ticket).unwrap();
+    cluster.run_for(3 * SECOND);
+    assert_eq!(cluster.revision(leader), 2 + cluster.successes(leader) as i64);
+}
+
+/// The most bytes that wait in memory at a follower that applies nothing. It catches up afterwards.
+fn bytes_in_apply_queue() -> usize {
+    let (mut cluster, leader, slow) = three_voters();
+    cluster.hold_apply(slow);
+    for _ in 0..48 {
+        cluster.ask(leader, put("k", limits::MAX_APPLY_LAG_BYTES / 32)).unwrap();
+    }
+    let learner =
+        MemberRecord { id: NodeId(9), name: "new".into(), addr: "new:1".into(), ..Default::default() };
+    cluster.ask(leader, NodeRequest::Conf(ConfChange::AddLearner(learner))).unwrap();
+    cluster.ask(leader, put("k", 1)).unwrap();
+    let member = cluster.members.get_mut(&slow).unwrap();
+    let entries = member.take_held();
+    let bytes = entries.iter().map(CommittedEntry::size).sum();
+    member.held = Some(vec![ApplyWork::Entries(entries)]);
+    cluster.resume_apply(slow);
+    assert_eq!(cluster.members[&slow].applier.applied(), cluster.members[&leader].applier.applied());
+    assert_eq!(cluster.revision(slow), cluster.revision(leader));
+    bytes
+}
+
+#[test]
+fn the_apply_queue_is_bounded() {
+    let most = limits::MAX_APPLY_LAG_BYTES + limits::MAX_ENTRY_BYTES;
+    assert!(bytes_in_apply_queue() <= most);
+    assert!(mutation::with(Some(mutation::UnboundedApplyQueue), bytes_in_apply_queue) > most);
+}

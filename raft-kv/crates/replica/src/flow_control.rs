@@ -1,0 +1,82 @@
+//! The leader slows down writers while every member that could succeed it applies more slowly than it does. Otherwise
+//! the backlog of the next leader would grow without a bound, and with it the pause after a failure.
+//!
+//! A follower that lags may have a backlog of about one second. With a larger one, the leader appends half as many
+//! entries as the follower applies. So writes never stop for a follower that catches up. Acknowledgements are never
+//! withheld instead: the witness would then get ahead of the only successor.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use raft_kv_types::{Index, NodeId};
+
+use crate::health::Health;
+use crate::mutation;
+
+/// A follower lags if its entries wait this much longer than those of the leader.
+const MAX_EXTRA_DELAY: Duration = Duration::from_millis(200);
+/// It counts as lagging for this long afterwards. Each end of the limit would cause a new burst.
+const LAG_MEMORY: Duration = Duration::from_secs(5);
+/// The time over which its speed is measured. A follower that applies nothing in it is ignored.
+const SPAN: Duration = Duration::from_secs(2);
+/// The number of entries that any follower may have to apply.
+const MIN_BACKLOG: Index = 32;
+
+/// What a leader knows of the speed of its followers.
+#[derive(Debug, Default)]
+pub(crate) struct FlowControl(BTreeMap<NodeId, FollowerSpeed>);
+
+#[derive(Debug, Default)]
+struct FollowerSpeed {
+    /// The applied indexes in its recent reports, with their times, oldest first.
+    reports: VecDeque<(Duration, Index)>,
+    /// Until when it counts as working, and as lagging.
+    works_until: Duration,
+    lags_until: Duration,
+    /// The index up to which the log may grow while it lags.
+    allowed: Index,
+}
+
+impl FlowControl {
+    /// Takes a follower's report. The leader's log ends at `last_index`, and its own entries wait `own_delay`.
+    pub(crate) fn report(
+        &mut self,
+        now: Duration,
+        from: NodeId,
+        health: Health,
+        own_delay: Duration,
+        last_index: Index,
+    ) {
+        let follower = self.0.entry(from).or_default();
+        let applied = health.applied.min(last_index);
+        let before = follower.reports.back().map_or(applied, |(_, index)| *index);
+        if applied > before || health.apply_delay.is_zero() {
+            follower.works_until = now + SPAN;
+        }
+        if now >= follower.lags_until {
+            follower.allowed = last_index;
+        }
+        if health.apply_delay > own_delay + MAX_EXTRA_DELAY {
+            follower.lags_until = now + LAG_MEMORY;
+        }
+        follower.reports.retain(|(at, _)| now < *at + SPAN);
+        follower.reports.push_back((now, applied));
+        let per_second = applied.saturating_sub(follower.reports[0].1) / SPAN.as_secs();
+        let at_half_speed = follower.allowed.min(last_index) + (applied / 2).saturating_sub(before / 2);
+        follower.allowed = at_half_speed.max(applied + per_second.max(MIN_BACKLOG));
+    }
+
+    /// Whether requests must wait, because a log that ends at `last_index` is long enough for all `successors`.
+    pub(crate) fn is_full(
+        &self,
+        now: Duration,
+        successors: impl Iterator<Item = NodeId>,
+        last_index: Index,
+    ) -> bool {
+        let mut working =
+            successors.filter_map(|id| self.0.get(&id)).filter(|it| now < it.works_until).peekable();
+        working.peek().is_some()
+            && working.all(|follower| now < follower.lags_until && last_index >= follower.allowed)
+            && !mutation!(SkipFlowControl)
+    }
+}

@@ -530,6 +530,8 @@ async fn an_archiver_reports_and_replaces_removed_files() {
         });
         let warning = warning.await;
         assert!(warning.contains("removed"), "{warning}");
+        // The status after a failure repeats what was known before it.
+        archiver.until("a status", |event| matches!(event, ArchiveEvent::Status(_)).then_some(())).await;
     };
     let (last, revision) = write(&mut archiver).await;
     remove(&mut archiver, &last).await;

@@ -34,6 +34,7 @@ impl Cluster {
 
     pub(crate) fn apply_soon(&mut self, host: HostId) {
         let most = self.hosts[host].speed.apply;
+        let hangs = self.hosts[host].apply_hung_until.saturating_sub(self.now());
         let process = self.hosts[host].process_mut();
         if !process.applying && !process.apply_queue.is_empty() {
             process.applying = true;
@@ -43,7 +44,7 @@ impl Cluster {
                 matches!(process.apply_queue.front(), Some(ApplyTask::Work(ApplyWork::Install(_))));
             let most = if installs { most.max(INSTALL) } else { most };
             let delay = span(&mut self.streams.delays, Duration::from_micros(10), most);
-            self.scheduler.after(delay, ScheduledEvent::Apply(host, incarnation));
+            self.scheduler.after(hangs + delay, ScheduledEvent::Apply(host, incarnation));
         }
     }
 

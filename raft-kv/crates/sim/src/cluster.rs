@@ -593,6 +593,11 @@ impl Cluster {
         self.hosts[host].hung_until = self.now() + time;
     }
 
+    /// Makes the apply stage of a host hang for `time`.
+    pub fn hang_apply(&mut self, host: HostId, time: Duration) {
+        self.hosts[host].apply_hung_until = self.now() + time;
+    }
+
     /// Cuts the power of a host and empties its disk. The host joins the cluster again.
     pub fn lose_disk(&mut self, host: HostId) {
         self.crash(host, true);

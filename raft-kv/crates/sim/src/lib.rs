@@ -72,6 +72,7 @@ mod feed_reader;
 mod invariants;
 mod join;
 mod key_invariants;
+mod lasting_faults;
 pub mod limits;
 mod link_faults;
 mod managers;

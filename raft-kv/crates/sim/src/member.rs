@@ -142,6 +142,8 @@ pub struct Host {
     pub(crate) disk_damaged: bool,
     /// Its disk hangs until this time.
     pub(crate) hung_until: Duration,
+    /// Its apply stage begins no work before this time.
+    pub(crate) apply_hung_until: Duration,
     /// What other members know that is newer than its disk, if an old image of the disk was
     /// restored.
     pub(crate) known_progress: Option<KnownProgress>,
@@ -220,6 +222,7 @@ impl Host {
             speed: Speed::default(),
             disk_damaged: false,
             hung_until: Duration::ZERO,
+            apply_hung_until: Duration::ZERO,
             known_progress: None,
             log_space: u64::MAX,
             member: false,

@@ -36,6 +36,8 @@ pub const FOUND_BY_SIMULATION: &[Mutation] = &[
     mutation::TruncateBeforeInstall,
     mutation::TruncateUnflushed,
     mutation::ExpireLeasesImmediately,
+    mutation::RenewAfterApply,
+    mutation::StalledLeaderStays,
     mutation::SettleEarly,
     mutation::KeepOldRoot,
     mutation::KeepVerified,

@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use raft_kv_consensus::log;
 use raft_kv_replica::flush_schedule::LogRetention;
-use raft_kv_replica::request::{NodeRequest, Ticket};
-use raft_kv_store::{RotationAction, newer_build, read};
+use raft_kv_replica::request::{NodeRequest, NodeResponse, Ticket};
+use raft_kv_store::{Command, RotationAction, newer_build, read};
+use raft_kv_types::error::Error;
 use raft_kv_types::time::to_seconds;
 use raft_kv_types::{MemberKind, PutRequest, Revision};
 use rand::Rng;
@@ -111,7 +112,8 @@ pub struct RunReport {
 /// Longest time until the cluster has formed.
 const FORMING: Duration = Duration::from_secs(40);
 /// After the faults end, a write must succeed within five maximum election timeouts.
-const RECOVERY: Duration = Duration::from_millis(5 * limits::ELECTION_TIMEOUT.as_millis() as u64 * 3 / 2);
+pub(crate) const RECOVERY: Duration =
+    Duration::from_millis(5 * limits::ELECTION_TIMEOUT.as_millis() as u64 * 3 / 2);
 /// After the faults end, all members must be voters again within this time.
 const REJOINING: Duration = Duration::from_secs(60);
 /// How long clients continue after all members are back.
@@ -178,9 +180,13 @@ pub(crate) struct SeedRun {
     run_timers: BTreeMap<u64, RunTimer>,
     next_timer: u64,
     happened: Vec<ClusterEvent>,
-    stops: Counts,
+    /// The requests of [`Self::retry_until`], with their responses.
+    probes: BTreeMap<Ticket, Option<Response>>,
+    pub(crate) stops: Counts,
     healthy: bool,
 }
+
+type Response = Result<NodeResponse, Error>;
 
 const FIRST_TIMER: u64 = 1 << 32;
 
@@ -191,7 +197,7 @@ fn choose_options(seed: u64, text: bool) -> (ClusterOptions, WorkloadParams, Poi
     };
     let network = NetworkOptions { most_delay: ms(&mut random, 1, 20), ..NetworkOptions::default() };
     let voters = if random.random_bool(0.75) { 3 } else { 5 };
-    let standbys = if voters == 3 { standbys::choose(seed) } else { Vec::new() };
+    let standbys = standbys::choose(seed, voters);
     let hosts = voters + standbys.iter().filter(|kind| **kind != MemberKind::Witness).count();
     let log_retention = LogRetention {
         flush_bytes: random.random_range(500..20_000),
@@ -264,6 +270,7 @@ impl SeedRun {
             run_timers: BTreeMap::new(),
             next_timer: FIRST_TIMER,
             happened: Vec::new(),
+            probes: BTreeMap::new(),
             stops: Counts::default(),
             healthy: false,
         }
@@ -323,13 +330,17 @@ impl SeedRun {
         let last = self.cluster.network().last_replay();
         self.run_until(last, |_| false)?;
         let since = self.cluster.now();
-        self.writes_succeed(since)?;
+        let hosts: Vec<_> = (0..self.cluster.hosts().len()).collect();
+        if !self.write_succeeds(&hosts, RECOVERY)? {
+            return blocked("no request passed through the log in time after the faults had ended");
+        }
         let whole = self.run_until(since + REJOINING, |seed_run| seed_run.cluster.is_complete())?;
         if !whole {
             return blocked("not all members came back after the faults had ended");
         }
         self.rotations_end(since)?;
         self.upgrade_ends()?;
+        self.outlast_fault()?;
         let until = self.cluster.now() + SETTLING;
         self.run_until(until, |_| false).map(drop)
     }
@@ -384,23 +395,34 @@ impl SeedRun {
         }
     }
 
-    /// A write must succeed at some member in time. It is retried as a client would.
-    fn writes_succeed(&mut self, since: Duration) -> CheckResult {
-        let mut tries: Vec<Ticket> = Vec::new();
-        while self.cluster.now() < since + RECOVERY {
+    /// Whether a write succeeds at one of the hosts in time.
+    pub(crate) fn write_succeeds(&mut self, hosts: &[HostId], time: Duration) -> Result<bool, Violation> {
+        // The key does not exist, so the state machine rejects the write. The request passes
+        // through the log but changes nothing.
+        let put = PutRequest { ignore_value: true, key: "probe".into(), ..PutRequest::default() };
+        let is_rejected = |result: &Response| matches!(result, Err(Error::Rejected(_)));
+        self.retry_until(hosts, &Command::Put(put).into(), time, is_rejected)
+    }
+
+    /// Sends a request to the hosts again and again, as a client would. Returns whether a response was `wanted`
+    /// within `time`.
+    pub(crate) fn retry_until(
+        &mut self,
+        hosts: &[HostId],
+        request: &NodeRequest,
+        time: Duration,
+        wanted: impl Fn(&Response) -> bool,
+    ) -> Result<bool, Violation> {
+        let deadline = self.cluster.now() + time;
+        let mut found = false;
+        while !found && self.cluster.now() < deadline {
+            let tickets = hosts.iter().filter_map(|host| self.cluster.ask(*host, request.clone(), time));
+            self.probes.extend(tickets.map(|ticket| (ticket, None)));
             let next = self.cluster.now() + Duration::from_millis(200);
-            for host in 0..self.cluster.hosts().len() {
-                let request = PutRequest { ignore_value: true, key: "probe".into(), ..PutRequest::default() };
-                let command = raft_kv_store::Command::Put(request);
-                tries.extend(self.cluster.ask(host, NodeRequest::from(command), RECOVERY));
-            }
-            // The key does not exist, so the state machine rejects the write. The request passes
-            // through the log but changes nothing.
-            if self.run_until_answered(next, &tries)? {
-                return Ok(());
-            }
+            found = self.run_until(next, |run| run.probes.values().flatten().any(&wanted))?;
         }
-        blocked("no request passed through the log in time after the faults had ended")
+        self.probes.clear();
+        Ok(found)
     }
 
     fn finish(&mut self) -> CheckResult {
@@ -450,7 +472,11 @@ impl SeedRun {
 
     /// Processes events until `done` returns true or the time is reached. Returns whether `done`
     /// was true.
-    fn run_until(&mut self, until: Duration, done: impl Fn(&Self) -> bool) -> Result<bool, Violation> {
+    pub(crate) fn run_until(
+        &mut self,
+        until: Duration,
+        done: impl Fn(&Self) -> bool,
+    ) -> Result<bool, Violation> {
         let mut looked = Duration::ZERO;
         while self.cluster.next_at().is_some_and(|at| at <= until) {
             self.cluster.step(&mut self.happened);
@@ -464,23 +490,6 @@ impl SeedRun {
             }
         }
         Ok(done(self))
-    }
-
-    fn run_until_answered(&mut self, until: Duration, tries: &[Ticket]) -> Result<bool, Violation> {
-        while self.cluster.next_at().is_some_and(|at| at <= until) {
-            self.cluster.step(&mut self.happened);
-            let through = self.happened.iter().any(|event| match event {
-                ClusterEvent::Response(_, ticket, Err(raft_kv_types::error::Error::Rejected(_))) => {
-                    tries.contains(ticket)
-                }
-                _ => false,
-            });
-            self.handle_events()?;
-            if through {
-                return Ok(true);
-            }
-        }
-        Ok(false)
     }
 
     fn handle_events(&mut self) -> CheckResult {
@@ -514,6 +523,9 @@ impl SeedRun {
     fn handle_event(&mut self, event: ClusterEvent) -> CheckResult {
         match event {
             ClusterEvent::Response(host, ticket, result) => {
+                if let Some(response) = self.probes.get_mut(&ticket) {
+                    *response = Some(result.clone());
+                }
                 self.workload.answered(&mut self.cluster, host, ticket, result)
             }
             ClusterEvent::Watched(key, batch) => {

@@ -21,11 +21,12 @@ use crate::scheduler::stream;
 /// Interval between the decisions of operators.
 pub(crate) const INTERVAL: Duration = Duration::from_millis(700);
 
-/// The special members of a seed with three voters. A witness is one of these voters, and comes last. A third of
+/// The special members of a seed with 3 or 5 voters. A witness is one of these voters, and comes last. About 40 % of
 /// all runs have one.
-pub(crate) fn choose(seed: u64) -> Vec<MemberKind> {
+pub(crate) fn choose(seed: u64, voters: usize) -> Vec<MemberKind> {
     let (replica, spare) = (MemberKind::Replica, MemberKind::Spare { replace_after: MIN_REPLACE_AFTER });
     match stream(seed, "standbys").random_range(0..18) {
+        0..5 if voters > 3 => Vec::new(),
         0 => vec![spare],
         1 => vec![replica, replica],
         2 => vec![spare, replica, replica],

@@ -722,6 +722,52 @@ fn the_state_is_flushed_once_when_its_memory_is_short() {
     assert!(!flushes(applied(true)) && flushes(ReplicaInput::Tick));
 }
 
+/// A commit index is not synced. After a power cut of all members, they would wait for former voters.
+#[test]
+fn the_state_is_flushed_when_the_members_change() {
+    let conf = ConfState { voters: vec![NodeId(1), NodeId(2)], ..ConfState::default() };
+    let meta = SnapshotMeta { index: 2, term: 1, conf };
+    let mut member = TestReplica::new(NodeId(2), &meta, &[]);
+    let members = Some(member.replica.members().to_vec());
+    let report = crate::apply::ApplyReport { applied: meta, members, ..Default::default() };
+    let mut flushes = |inputs| member.replica.process(Duration::ZERO, inputs).unwrap().flush;
+    assert!(!flushes(vec![ReplicaInput::Tick]));
+    assert!(flushes(vec![ReplicaInput::Applied(Box::new(report)), ReplicaInput::Tick]));
+}
+
+/// The member missed a change of the voters, and the only other voter that it knows is gone.
+#[test]
+fn a_restarted_member_learns_the_voters_from_any_response() {
+    let (mut cluster, leader, follower) = three_voters();
+    let late = NodeId(6 - leader.0 - follower.0);
+    let replica = &mut cluster.members.get_mut(&late).unwrap().replica;
+    let old = ConfState { voters: vec![late, NodeId(9)], ..ConfState::default() };
+    let run = raft_kv_types::MemberRun { number: 2, boot: 1 };
+    replica.directory_check = crate::stale_directory_check::StaleDirectoryCheck::new(late, run, &old);
+    replica.applied = SnapshotMeta { index: 1, term: 1, conf: old };
+    cluster.members.remove(&leader);
+    cluster.process(
+        follower,
+        vec![ReplicaInput::Frames(vec![(late, PeerFrame::AnnounceRun { run, end: None })])],
+    );
+    cluster.deliver_if(|_, frame| matches!(frame, PeerFrame::RunReply { .. }));
+    let check = &mut cluster.members.get_mut(&late).unwrap().replica.directory_check;
+    check.settle(cluster.now + Duration::from_secs(2), late, &ConfState::default());
+    assert!(!check.is_passive());
+}
+
+/// A rotation has left a voter behind. It still responds, but without the removed one it would never be accepted again.
+#[test]
+fn a_removal_must_leave_a_majority_with_accepted_certificates() {
+    let (mut cluster, leader, follower) = three_voters();
+    let stranded = NodeId(6 - leader.0 - follower.0);
+    cluster.run_for(limits::TICK * 3);
+    cluster.members.get_mut(&leader).unwrap().replica.stranded.ids = vec![stranded];
+    let rejected = cluster.ask(leader, NodeRequest::Conf(ConfChange::Remove(follower)));
+    assert!(matches!(rejected, Err(Error::Rejected(Rejection::MemberRequired { .. }))), "{rejected:?}");
+    cluster.ask(leader, NodeRequest::Conf(ConfChange::Remove(stranded))).unwrap();
+}
+
 #[test]
 fn the_log_is_kept_only_for_responding_followers_and_within_limits() {
     let (mut cluster, leader, late) = three_voters();

@@ -401,3 +401,22 @@ fn damage_after_the_marker_is_not_mistaken_for_an_interrupted_write() {
         assert!(matches!(opened, Ok(OpenedLog::Ready { log, .. }) if log.last_index() < 6));
     });
 }
+
+/// The same, when the record that says which run writes the log is in a segment that is gone.
+#[test]
+fn damage_after_the_marker_is_found_in_a_truncated_log() {
+    let (disk, mut log, mut writer) = create(1, 3, NodeId(7));
+    for index in 2..=40 {
+        let hard = HardState { term: 3, vote: NodeId(7), commit: index - 1 };
+        writer.write(log.stage(index, Some(hard), &[entry(index, 3, 300)])).expect("writes");
+    }
+    writer.write(log.stage_cut(41, &boundary(39, 3))).expect("writes");
+    writer.mark().expect("writes");
+    for index in 41..=44 {
+        writer.write(log.stage(index + 1, None, &[entry(index, 3, 300)])).expect("writes");
+    }
+    let disk = disk.restart();
+    let end = RaftLog::end(&disk).expect("a healthy log");
+    disk.flip_at(&end.file, (end.offset / SECTOR * SECTOR + 3) * 8);
+    check(&disk, Some(boundary(39, 3)), Answer::Damaged("at the end of the log"));
+}

@@ -101,6 +101,13 @@ impl LoadResult {
         quantile(&latencies, share)
     }
 
+    /// The longest time between two successful requests.
+    pub fn longest_gap(&self) -> Duration {
+        let mut ends: Vec<_> = self.done.iter().map(|request| request.end).collect();
+        ends.sort_unstable();
+        ends.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
+    }
+
     /// The longest wait for any response, in whole milliseconds.
     pub fn longest_ms(&self) -> u64 {
         let failed = self.failed.iter().map(|(_, took)| took.as_millis() as u64);

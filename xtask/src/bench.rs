@@ -8,9 +8,10 @@ use crate::workspace::{Workspace, run};
 use crate::{server, setup};
 
 /// The subcommands that start processes of the server.
-const WITH_SERVER: [&str; 6] = ["compare", "scale", "catchup", "handover", "standbys", "steady"];
+const WITH_SERVER: [&str; 7] =
+    ["compare", "scale", "catchup", "slow-member", "handover", "standbys", "steady"];
 /// The subcommands that start etcd.
-const WITH_ETCD: [&str; 2] = ["compare", "catchup"];
+const WITH_ETCD: [&str; 3] = ["compare", "catchup", "slow-member"];
 
 /// Builds what a benchmark needs, and returns its command. The program gets all of `words` except
 /// `--profile P` and `--noise`.
@@ -30,6 +31,9 @@ pub fn command(workspace: &Workspace, words: &[impl AsRef<str>]) -> Result<Comma
     let is_help = name.starts_with('-') || words.contains(&"--help");
     if WITH_ETCD.contains(&name) && !is_help {
         setup::install(&[&setup::GO])?;
+    }
+    if name == "slow-member" && !is_help {
+        setup::install(&[&setup::STRACE])?;
     }
     let mut command = Command::new(builds::optimized(workspace, "release", BENCHES, "bench")?);
     command.args(&words);

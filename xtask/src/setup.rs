@@ -65,9 +65,9 @@ pub const NETWORK_TOOLS: Need = Need {
     found: || is_installed("ip"),
     packages: &["iproute2"],
 };
-const STRACE: Need = Need {
+pub const STRACE: Need = Need {
     what: "strace",
-    why: "members are tested with failing syncs",
+    why: "members are tested with failing and slow syncs",
     found: || is_installed("strace"),
     packages: &["strace"],
 };

@@ -10,7 +10,7 @@ use crate::fuzz::{self, Fuzzer};
 use crate::pool::{self, WITH_TOOLS};
 use crate::setup::{
     self, BROWSER, DISK_TOOLS, FAKETIME, GO, JSONNET, MINIO, NETWORK_TOOLS, NODE, Need, OPENSSL, PACKAGERS,
-    PROTOC, PYTHON, ROOT, VALGRIND,
+    PROTOC, PYTHON, ROOT, STRACE, VALGRIND,
 };
 use crate::suites::Suites;
 use crate::summary::{TestSummary, counted};
@@ -62,7 +62,7 @@ const TEST: &[Step] = &[
 const CI: &[Step] = &[
     Step(
         "tests that need tools or root",
-        &[&ROOT, &GO, &OPENSSL, &DISK_TOOLS, &NETWORK_TOOLS, &FAKETIME],
+        &[&ROOT, &GO, &OPENSSL, &DISK_TOOLS, &NETWORK_TOOLS, &FAKETIME, &STRACE],
         |run| {
             eprintln!("building etcd, unless the cache has it");
             test_kit::etcdctl()?;

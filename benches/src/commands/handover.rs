@@ -36,7 +36,7 @@ pub async fn run(args: Args) -> Result {
     let (mut gaps, mut failed, mut done) = (Vec::new(), Vec::new(), 0);
     for round in 1..=args.rounds {
         let writes = stop_leader(&mut cluster).await?;
-        let gap = longest_gap(&writes).as_secs_f64();
+        let gap = writes.longest_gap().as_secs_f64();
         eprintln!("handover: stop {round}: gap {gap:.3} s, {} writes failed", writes.failed.len());
         gaps.push(gap);
         done += writes.done.len();
@@ -50,13 +50,6 @@ pub async fn run(args: Args) -> Result {
         "errors": failed,
         "longest_gap_seconds": { "median": gap.median, "worst": gap.max, "all": gaps },
     }))
-}
-
-/// The longest time in which no write succeeded.
-fn longest_gap(writes: &LoadResult) -> Duration {
-    let mut ends: Vec<_> = writes.done.iter().map(|write| write.end).collect();
-    ends.sort_unstable();
-    ends.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
 }
 
 /// Stops the leader while writers run on all members, and then restarts it.

@@ -7,6 +7,7 @@ mod compare;
 mod handover;
 mod rollback;
 mod scale;
+mod slow_member;
 mod stall;
 mod standbys;
 mod steady;
@@ -26,6 +27,7 @@ pub enum Measurement {
     Handover(handover::Args),
     Rollback(rollback::Args),
     Scale(scale::Args),
+    SlowMember(slow_member::Args),
     Stall(stall::Args),
     Standbys(standbys::Args),
     Steady(steady::Args),
@@ -50,6 +52,7 @@ impl Measurement {
             Self::Handover(args) => run_measurement(all, handover::run(args)),
             Self::Rollback(args) => rollback::run(args),
             Self::Scale(args) => run_measurement(half, scale::run(args)),
+            Self::SlowMember(args) => run_measurement(all, slow_member::run(args)),
             Self::Stall(args) => run_measurement(all, stall::run(args)),
             Self::Standbys(args) => run_measurement(half, standbys::run(args)),
             Self::Steady(args) => run_measurement(half, steady::run(args)),

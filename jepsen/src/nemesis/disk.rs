@@ -2,10 +2,9 @@
 //! for a failed disk; failed writes are not retried. It must recover by itself once the disk works
 //! again.
 
-use std::process::Command;
 use std::time::Duration;
 
-use test_kit::Process;
+use test_kit::inject_into_syncs;
 
 use super::Action::{self, Each};
 use super::{Fault, FaultContext, Impact, Targets};
@@ -77,11 +76,7 @@ fn replace(context: &mut FaultContext, index: usize) -> Result<(), String> {
 
 /// Uses `strace` to return an error for the next sync instead of executing it.
 fn fail_sync(context: &mut FaultContext, index: usize) -> Result<(), String> {
-    let pid = context.cluster.members()[index].pid().ok_or("the member is not running")?.to_string();
-    let syncs = ["-e", "trace=fsync,fdatasync", "-e", "inject=fsync,fdatasync:error=EIO"];
-    let mut tracer = Command::new("strace");
-    tracer.args(["-f", "-qq", "-o", "/dev/null", "-p", &pid]).args(syncs);
-    // The tracer ends with the process, or is killed when it is no longer needed.
-    let _tracer = Process::start(&tracer)?;
+    let pid = context.cluster.members()[index].pid().ok_or("the member is not running")?;
+    let _tracer = inject_into_syncs(pid, "error=EIO")?;
     context.cluster.await_disk_failed(index, NOTICE_LIMIT)
 }

@@ -13,6 +13,7 @@ mod http;
 mod output;
 mod ports;
 mod process;
+mod syncs;
 mod wait;
 
 pub use cache::cache_dir;
@@ -24,4 +25,5 @@ pub use output::{CommandOutput, string_field};
 pub use ports::free_addr;
 pub use process::{LineReader, Process, is_installed, run, send_signal, tail};
 pub use rustix::process::Signal;
+pub use syncs::inject_into_syncs;
 pub use wait::{LIMIT, catch_interrupts, interrupted, wait_for};

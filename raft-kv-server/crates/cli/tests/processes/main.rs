@@ -51,6 +51,7 @@ mod reference_pages;
 mod repair;
 mod reserved_keys;
 mod rollback;
+mod slow_disk;
 mod small_disk;
 mod snapshots;
 mod stale_directory;

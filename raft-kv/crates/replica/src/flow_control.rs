@@ -50,11 +50,12 @@ impl FlowControl {
         let follower = self.0.entry(from).or_default();
         let applied = health.applied.min(last_index);
         let before = follower.reports.back().map_or(applied, |(_, index)| *index);
+        // It has not limited the log until now.
+        if now >= follower.lags_until.min(follower.works_until) {
+            follower.allowed = last_index;
+        }
         if applied > before || health.apply_delay.is_zero() {
             follower.works_until = now + SPAN;
-        }
-        if now >= follower.lags_until {
-            follower.allowed = last_index;
         }
         if health.apply_delay > own_delay + MAX_EXTRA_DELAY {
             follower.lags_until = now + LAG_MEMORY;

@@ -62,8 +62,8 @@ pub struct RestorePlan {
     /// The key that the backup is encrypted with, if any.
     pub key: Option<BackupKey>,
     /// By how much the revision is raised above that of the backup; at least 1. It must exceed the
-    /// number of writes that the old cluster may have made since. By default, the new revision is the time in
-    /// microseconds since 1970, and above all revisions in the backups.
+    /// number of writes that the old cluster may have made since. By default, the new revision is a number that is
+    /// taken from the clock, and above all revisions in the backups.
     pub raise: Option<Revision>,
     /// Incremental backups in their order, as written by
     /// [`Client::backup_since`](crate::Client::backup_since) with the same key.

@@ -1,16 +1,21 @@
 //! Chooses the revision and the term with which a restored or recovered cluster continues.
 //!
 //! They must be higher than any that clients have seen. The data does not tell which those are: the same
-//! backup may have been restored before, or another member recovered. So they are taken from the clock. No
-//! cluster creates a revision or a term in every microsecond, so none overtakes it. Until the year 2255
-//! the numbers are below 2^53, and thus exact in JSON.
+//! backup may have been restored before, or another member recovered. So they are taken from the clock, which a
+//! cluster does not overtake with fewer than [`CLOCK_REVISIONS_PER_SECOND`] on average. Until the year 2089 the
+//! numbers have at most 14 digits, which is what Lua's JSON encoder writes.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use raft_kv_types::{Revision, Term};
 
-use crate::limits::{RECOVERY_REVISIONS, RECOVERY_TERMS};
+use crate::limits::{CLOCK_REVISIONS_PER_SECOND, RECOVERY_REVISIONS, RECOVERY_TERMS};
 use crate::mutation;
+
+/// The beginning of 2026, since 1970.
+const EPOCH: Duration = Duration::from_secs(1_767_225_600);
+/// A clock that gives a number with 15 digits is wrong. Nothing would ever lower that number again.
+const CLOCK_LIMIT: u64 = 100_000_000_000_000;
 
 /// The new revision, if `known` is the highest one in the data.
 pub(crate) fn unused_revision(known: Revision, now: SystemTime) -> Revision {
@@ -23,12 +28,13 @@ pub(crate) fn unused_term(known: Term, now: SystemTime) -> Term {
     unused(known, RECOVERY_TERMS, now)
 }
 
-/// The margin is only for a clock that is behind. As a minimum, it would give the same number to all
+/// The margin is only for a clock that is wrong. As a minimum, it would give the same number to all
 /// restores that soon follow an earlier one.
 fn unused(known: u64, margin: u64, now: SystemTime) -> u64 {
-    let micros = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_micros();
-    let is_ahead = |micros: &u64| *micros > known && !mutation!(AddFixedMargin);
-    u64::try_from(micros).ok().filter(is_ahead).unwrap_or(known.saturating_add(margin))
+    let since = now.duration_since(SystemTime::UNIX_EPOCH + EPOCH).unwrap_or_default();
+    let by_clock = since.as_micros() * u128::from(CLOCK_REVISIONS_PER_SECOND) / 1_000_000;
+    let is_usable = |number: &u64| *number > known && *number < CLOCK_LIMIT && !mutation!(AddFixedMargin);
+    u64::try_from(by_clock).ok().filter(is_usable).unwrap_or(known.saturating_add(margin))
 }
 
 #[cfg(test)]
@@ -38,15 +44,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_follow_the_clock_unless_it_is_behind() {
+    fn numbers_follow_the_clock_unless_it_is_wrong() {
         let at = |seconds: i64| from_seconds(1_800_000_000 + seconds);
         let first = unused_revision(7, at(0));
-        assert_eq!((first, unused_term(7, at(0))), (1_800_000_000_000_000, 1_800_000_000_000_000));
+        assert_eq!((first, unused_term(7, at(0))), (1_638_720_000_000, 1_638_720_000_000));
         // A backup of the restored cluster is restored twice.
-        assert_eq!(unused_revision(first + 5, at(1)), first + 1_000_000);
-        assert_eq!(unused_revision(first + 5, at(2)), first + 2_000_000);
+        assert_eq!(unused_revision(first + 5, at(1)), first + 50_000);
+        assert_eq!(unused_revision(first + 5, at(2)), first + 100_000);
         assert_eq!(unused_revision(first + 5, at(-1)), first + 5 + RECOVERY_REVISIONS);
         assert_eq!(unused_term(1 << 60, at(0)), (1 << 60) + RECOVERY_TERMS);
+        let in_years = |years: i64| unused_revision(7, at(years * 365 * 24 * 3600));
+        assert_eq!((in_years(60).to_string().len(), in_years(70)), (14, 7 + RECOVERY_REVISIONS));
         let is_unused = || unused_revision(7, at(1)) > unused_revision(7, at(0));
         assert!(is_unused() && !mutation::with(Some(mutation::AddFixedMargin), is_unused));
     }

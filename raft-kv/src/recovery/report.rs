@@ -14,8 +14,8 @@ pub struct RecoverOptions {
     /// Signs certificates if the cluster's signing key is kept outside the cluster.
     pub external_signer: Option<ExternalSigner>,
     /// By how much the revision is raised; at least 1. It must exceed the number of revisions that
-    /// the old epoch may have created without this member. By default, the new revision is the time in
-    /// microseconds since 1970.
+    /// the old epoch may have created without this member. By default, the new revision is a number that is
+    /// taken from the clock.
     pub revisions: Option<Revision>,
     /// Continue with the state alone if the log is damaged. Entries that exist only in the log are
     /// lost, possibly including acknowledged writes. Rejected if the log is intact.

@@ -26,7 +26,7 @@ pub enum JsonError {
 
 /// Decodes the message at the beginning of `bytes`. As in etcd's gateway, everything after the
 /// message is ignored, and an empty input is an empty message. Fields that are `null` count as
-/// missing.
+/// missing, and whole numbers may have a fraction or an exponent, as in `1.5e3`.
 ///
 /// # Errors
 /// [`JsonError`] if the input is invalid or too large.
@@ -35,35 +35,43 @@ pub fn decode<T: DeserializeOwned + Default>(bytes: &[u8], bounds: Bounds) -> Re
     if bytes.len() > bounds.bytes || values > bounds.values {
         return Err(JsonError::TooLarge);
     }
-    let wrong = |error: serde_json::Error| JsonError::Invalid(error.to_string());
-    let error = match first::<T>(bytes) {
-        Ok(message) => return Ok(message.unwrap_or_default()),
-        Err(error) => error,
-    };
-    // `null` is rare. The input is parsed to a tree only if it cannot be decoded without one.
-    if !bytes.windows(4).any(|four| four == b"null") {
-        return Err(wrong(error));
+    if let Ok(message) = first::<T>(bytes) {
+        return Ok(message.unwrap_or_default());
     }
-    let mut value = first::<Value>(bytes).map_err(wrong)?.unwrap_or_default();
-    forget_nulls(&mut value);
-    match value {
-        Value::Null => Ok(T::default()),
-        value => serde_json::from_value(value).map_err(wrong),
-    }
+    // The input is parsed to a tree only if it cannot be decoded without one.
+    let tree = first::<Value>(bytes).map_err(|error| JsonError::Invalid(error.to_string()))?;
+    let Some(mut tree) = tree.filter(|tree| !tree.is_null()) else { return Ok(T::default()) };
+    normalize(&mut tree);
+    serde_path_to_error::deserialize(tree).map_err(|error| {
+        // pbjson tries a number and a string, and then names only a type of its own.
+        let text = error.to_string();
+        let unclear = "data did not match any variant of untagged enum Content";
+        JsonError::Invalid(text.replace(unclear, "expected a whole number within the range of this field"))
+    })
 }
 
 fn first<T: DeserializeOwned>(bytes: &[u8]) -> Result<Option<T>, serde_json::Error> {
     serde_json::Deserializer::from_slice(bytes).into_iter().next().transpose()
 }
 
-/// The recursion is as deep as `serde_json` parses, which is limited.
-fn forget_nulls(value: &mut Value) {
+/// Removes fields that are `null`, and turns whole numbers into integers. The recursion is as deep as
+/// `serde_json` parses, which is limited.
+fn normalize(value: &mut Value) {
+    /// Larger numbers may have lost digits.
+    const MAX_EXACT: f64 = (1_u64 << f64::MANTISSA_DIGITS) as f64;
     match value {
         Value::Object(fields) => {
             fields.retain(|_, field| !field.is_null());
-            fields.values_mut().for_each(forget_nulls);
+            fields.values_mut().for_each(normalize);
         }
-        Value::Array(items) => items.iter_mut().for_each(forget_nulls),
+        Value::Array(items) => items.iter_mut().for_each(normalize),
+        Value::Number(number) => {
+            if let Some(whole) =
+                number.as_f64().filter(|float| float.fract() == 0.0 && float.abs() < MAX_EXACT)
+            {
+                *number = (whole as i64).into();
+            }
+        }
         _ => {}
     }
 }
@@ -172,6 +180,23 @@ impl Splitter {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn whole_numbers_may_have_any_form_and_errors_name_the_field() {
+        let revision = |number: &str| {
+            let text = format!(r#"{{"success":[{{"request_range":{{"revision":{number}}}}}]}}"#);
+            let txn: crate::etcdserverpb::TxnRequest =
+                decode(text.as_bytes(), Bounds { bytes: 999, values: 99 })?;
+            Ok(String::from_utf8(encode(&txn).unwrap().into()).unwrap())
+        };
+        for number in ["1.63872e+12", "1638720000000.0", r#""1638720000000""#] {
+            assert_eq!(revision(number), revision("1638720000000"), "{number}");
+        }
+        for number in ["1.5", "1e17", "true"] {
+            let Err(JsonError::Invalid(text)) = revision(number) else { panic!("{number} is accepted") };
+            assert!(text.starts_with("success[0].request_range.revision: expected a whole number"), "{text}");
+        }
+    }
 
     #[test]
     fn a_stream_does_not_keep_the_buffer_of_a_long_object() {

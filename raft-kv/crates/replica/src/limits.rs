@@ -45,11 +45,14 @@ pub const DISK_ALARM_TIMEOUT: Duration = Duration::from_secs(10);
 
 // Recovery and restore
 
-/// The default increase of the revision for a new epoch or a restored cluster, if the revision is ahead of
-/// the time in microseconds since 1970. It covers a week of 1,500 writes per second.
+/// A new epoch or a restored cluster begins with a revision and a term of this many for each second since the
+/// beginning of 2026.
+pub const CLOCK_REVISIONS_PER_SECOND: u64 = 50_000;
+/// The increase of the revision instead, if the clock gives no higher one. It covers a week of 1,500 writes per
+/// second.
 pub const RECOVERY_REVISIONS: i64 = 1_000_000_000;
-/// The increase of the term for a new epoch or a restored cluster, if the term is ahead of the time in
-/// microseconds since 1970. It covers 30 years with one election per second.
+/// The increase of the term instead, if the clock gives no higher one. It
+/// covers 30 years with one election per second.
 pub const RECOVERY_TERMS: u64 = 1_000_000_000;
 
 // Snapshots between members

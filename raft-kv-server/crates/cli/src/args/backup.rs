@@ -130,7 +130,7 @@ pub struct BackupRestoreArgs {
     #[arg(long)]
     pub undo_revocations: bool,
     /// Number to add to the revision; must be larger than the number of writes since the backup
-    /// [default: raise it to the time in microseconds since 1970]
+    /// [default: take a higher one from the clock]
     #[arg(long, value_name = "N")]
     pub raise_revision: Option<Revision>,
     /// File with the cluster token with which the other members start, so that they can join; `-` is

@@ -19,7 +19,7 @@ pub struct RecoverArgs {
     #[arg(long, conflicts_with = "yes")]
     pub dry_run: bool,
     /// Number to add to the revision; must be larger than the number of revisions that the lost
-    /// members can have created without this one [default: raise it to the time in microseconds since 1970]
+    /// members can have created without this one [default: take a higher one from the clock]
     #[arg(long, value_name = "N")]
     pub margin: Option<i64>,
     /// Recover without the log if it is damaged; entries that only the log contains are lost

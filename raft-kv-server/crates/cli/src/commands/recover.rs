@@ -181,7 +181,7 @@ fn as_text(status: &RecoverStatus, data_dir: &Path, margin: Option<i64>) -> Stri
             "  the revision would increase {}\n\
              Make sure that the other members are stopped and never start again: writes that only they \
              have are lost, and if a majority of them runs, two diverging clusters serve clients.\n",
-            margin.map_or("to the time in microseconds since 1970".into(), |margin| format!("by {margin}")),
+            margin.map_or("to a number that is taken from the clock".into(), |margin| format!("by {margin}")),
         )),
         _ => {}
     }

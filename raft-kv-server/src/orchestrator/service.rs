@@ -103,14 +103,8 @@ async fn fence_of(own: &Client, given: (&str, u64)) -> Result<Option<Fence>, Err
     if given == ("", 0) {
         return Ok(None);
     }
-    let (name, term) = (fence_name(given.0), given.1);
-    match Fence::held_by(own, name, term).await {
-        // After a restore or a recovery, a higher term may be one of the past that this cluster has lost.
-        Err(Error::Rejected(Rejection::FenceClosed { .. })) if own.info().await?.1.epoch == 1 => {
-            Fence::acquire(own, name, term).await.map(Some)
-        }
-        held => held.map(Some),
-    }
+    // A change never acquires a fence: after a restore, its term may be one of the past that was lost.
+    Fence::held_by(own, fence_name(given.0), given.1).await.map(Some)
 }
 
 /// The requested page.

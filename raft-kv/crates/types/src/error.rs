@@ -478,11 +478,11 @@ pub enum Rejection {
         /// Newest known term.
         held: u64,
     },
-    /// A write under a fence from before a restore or a recovery.
+    /// A write under a fence that its term has not acquired, or only before a restore or a recovery.
     #[error(
-        "the cluster was restored or recovered, which makes all earlier fences invalid; elect a leader with \
-        a term above all that were ever used (this cluster knows of {held}), and let it acquire the fence \
-        (`Fence::acquire`, or `fence/acquire` in JSON)"
+        "this term has not acquired the fence since the cluster was created, restored or recovered; each new \
+        leader must do that (`Fence::acquire`, or `fence/acquire` in JSON), with a term above all that were \
+        ever used (this cluster knows of {held})"
     )]
     FenceClosed {
         /// Newest known term; 0 if there is none.

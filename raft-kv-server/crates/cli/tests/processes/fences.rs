@@ -46,8 +46,8 @@ fn the_fences_of_managers_and_of_the_store_are_independent() {
     let start = ["start", "--worker-heartbeat", "1s"];
     let member = Member::init_with(folder.path(), &start[1..]);
     let manager = Manager::new(&member, folder.path());
-    manager.write(&member, "", 500).unwrap();
-    manager.write(&member, "low", 1).unwrap();
+    manager.acquire(&member, "", 500).unwrap();
+    manager.acquire(&member, "low", 1).unwrap();
     let files = ClientFiles(folder.path().join("worker"));
     files.enroll(&member.addr, &member.token_for("worker"), "worker").assert_success();
     // The store's loops acquire their fence for a higher term of Raft.
@@ -72,7 +72,9 @@ fn a_fence_never_falls_and_is_invalid_after_a_restore() {
     let (folder, member) = one_member();
     let manager = Manager::new(&member, folder.path());
     let path = |name: &str| path_str(&folder.path().join(name)).to_owned();
-    manager.write(&member, "", 5).unwrap();
+    // What fails after a restore fails from the first day.
+    assert_aborted(manager.write(&member, "", 5), "fence/acquire");
+    manager.acquire(&member, "", 5).unwrap();
     member.cli(&["rollback-point", "create", "p"]).assert_success();
     manager.acquire(&member, "", 6).unwrap();
     assert_eq!(member.cli(&["rollback", "p"]).json()["kept"]["control"], 1);
@@ -82,8 +84,8 @@ fn a_fence_never_falls_and_is_invalid_after_a_restore() {
 
     raft_kv(&["backup", "key", &path("key")]).assert_success();
     member.cli(&["backup", "create", &path("backup"), "--key-file", &path("key")]).assert_success();
-    manager.write(&member, "", 7).unwrap();
-    manager.write(&member, "later", 1).unwrap();
+    manager.acquire(&member, "", 7).unwrap();
+    manager.acquire(&member, "later", 1).unwrap();
     member.kill();
     let restore =
         ["backup", "restore", &path("backup"), "--key-file", &path("key"), "--data-dir", &path("new")];

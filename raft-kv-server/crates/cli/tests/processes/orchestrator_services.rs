@@ -156,9 +156,13 @@ fn tasks_follow_their_rules_over_grpc() {
         }
         assert!(tasks.list(of(By::Desired(512))).await.unwrap().into_inner().tasks.is_empty());
 
-        // After a leader with a higher term has written, writes with a lower fence are rejected.
+        // After a leader with a higher term has acquired the fence, writes with a lower fence are rejected.
         let fenced =
             |fence| SetDesiredRequest { id: made.id.clone(), desired: 800, fence, ..Default::default() };
+        state
+            .acquire_fence(raft_kv_grpc::raftkv::AcquireFenceRequest { name: String::new(), term: 5 })
+            .await
+            .unwrap();
         tasks.create(CreateTaskRequest { fence: 5, ..create_task("t2", 2) }).await.unwrap();
         assert_code(tasks.set_desired(fenced(4)).await, Code::Aborted, "term 4");
         tasks.set_desired(fenced(5)).await.unwrap();

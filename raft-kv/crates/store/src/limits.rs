@@ -145,6 +145,8 @@ pub const MAX_CLIENT_POINTS: usize = 256;
 pub const MAX_UNDO_POINTS: usize = 16;
 /// Number of rollback points created by rollbacks that are kept for all authors together.
 pub const MAX_ALL_UNDO_POINTS: usize = 64;
+/// How long a rollback point that a rollback has created is kept.
+pub const UNDO_POINT_LIFETIME: std::time::Duration = std::time::Duration::from_secs(7 * 24 * 3600);
 /// Maximum number of schedules for rollback points.
 pub const MAX_SCHEDULES: usize = 16;
 /// Maximum number of points that one schedule keeps.

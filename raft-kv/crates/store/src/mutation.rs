@@ -113,6 +113,8 @@ raft_kv_types::mutations! {
     ConfuseAuthors,
     /// Compaction removes the authors that rollback points should keep.
     CompactKeptAuthors,
+    /// A rollback point keeps a record of each key that was created and deleted after it.
+    KeepDeadKeys,
     /// An undo overwrites later changes without being asked to.
     UndoIgnoresConflicts,
     /// An undo needs only permission to read.

@@ -190,7 +190,7 @@ pub struct RollbackResult {
     pub to: Revision,
     /// The revision that the rollback created, or the current one if nothing differed.
     pub revision: Revision,
-    /// The number of keys compared: all that changed since the point.
+    /// The number of keys compared: all that changed since the point, and exist then or now.
     pub compared: u64,
     /// The number of events, one for each key that was restored. If it is 0, the rollback created
     /// neither a revision nor a point.

@@ -245,7 +245,7 @@ impl PointCheck {
             name: undo_point_name(made),
             revision: made - 1,
             created: from_millis(now),
-            expires: None,
+            expires: Some(from_millis(now) + crate::limits::UNDO_POINT_LIFETIME),
             author: author.to_owned(),
             comment: String::new(),
             origin,

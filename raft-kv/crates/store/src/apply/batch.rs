@@ -292,6 +292,10 @@ impl<'a> ApplyBatch<'a> {
     /// returned with its value.
     pub fn delete(&mut self, key: Bytes, before: VersionRecord) -> Result<KeyValue, StorageFailure> {
         self.note_changed(EventKind::Delete, &key, Some(&before));
+        if let Some(&pin) = self.pins.last() {
+            let deleted = self.next();
+            points::note_delete(&mut self.overlay, pin, &key, &before, deleted)?;
+        }
         self.used.delete(&key, before.value_len())?;
         self.prefix_usage.count_key(&self.overlay, &self.tenants, &key, Some(before.value_len()), None)?;
         if before.lease != 0 {

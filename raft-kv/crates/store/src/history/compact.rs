@@ -11,7 +11,7 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{EventKind, Revision, wire_struct};
 
 use super::feeds::{compaction_limit, skip_other_keys};
-use super::points::{KeptChange, has_partial_entry, keep, needs_sweep, pinned, pins, sweep};
+use super::points::{KeptChange, forget_delete, has_partial_entry, keep, needs_sweep, pinned, pins, sweep};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
@@ -119,7 +119,10 @@ fn collect_revisions(
                 && let Some(by) = record.attribution(*changed)
             {
                 let kept = KeptChange { revision: *changed, is_delete: change.kind == EventKind::Delete, by };
-                keep(pins, &change.key, &kept, &mut writes);
+                keep(view, pins, &change.key, &kept, &mut writes)?;
+            }
+            if !pins.is_empty() && change.kind == EventKind::Delete {
+                forget_delete(view, pins, &change.key, *changed, &mut writes)?;
             }
             if mutation!(CollectLiveValue) {
                 writes.push((Table::Values, past_key(&change.key, *changed), None));

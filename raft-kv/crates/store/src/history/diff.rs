@@ -135,7 +135,9 @@ impl Differences<'_> {
     /// more.
     fn add_since_point(&mut self, after: &mut Bytes) -> Result<bool, StorageFailure> {
         let start = Some(after.clone()).filter(|after| !after.is_empty());
-        for key in ChangedSince::new(self.view, self.earlier, &self.request.range, start.as_deref())? {
+        let is_kept = self.later == Revisions::load(self.view)?.current || pin_exists(self.view, self.later)?;
+        let changed = if is_kept { ChangedSince::new } else { ChangedSince::with_short_lived };
+        for key in changed(self.view, self.earlier, &self.request.range, start.as_deref())? {
             if !self.take_step() {
                 return Ok(true);
             }

@@ -373,7 +373,10 @@ impl Model {
             self.check_change(change, from, to);
             if has_authors {
                 let last = self.last_change(&change.key, from.max(to));
-                assert_eq!((change.revision, change.by.is_some()), (last, true), "{change:?}");
+                // A key that returned and was deleted again may have the author of an earlier delete.
+                let is_deleted = self.value(&change.key, from.max(to)).is_none();
+                let first = if is_deleted { from.min(to) + 1 } else { last };
+                assert!((first..=last).contains(&change.revision) && change.by.is_some(), "{change:?}");
             }
         }
     }
@@ -402,12 +405,17 @@ impl Model {
         for (one, other) in points.iter().zip(points.iter().cycle().skip(1)) {
             let [start, end] = [one, other].map(|point| Moment::Point(point.name.clone()));
             self.check_diff(bench, [start.clone(), Moment::Now], (one.revision, current), is_collected);
+            if one.revision < current {
+                let later = oldest.max(one.revision + 1).midpoint(current);
+                let moments = [start.clone(), Moment::Revision(later)];
+                self.check_diff(bench, moments, (one.revision, later), is_collected);
+            }
             self.check_diff(bench, [start, end], (one.revision, other.revision), is_collected);
         }
         if is_collected {
             // One record for each key and period, and those of the segments.
             let records = bench.records(Table::Changed);
-            assert!(records <= 4 * (2 * points.len() + points.len().min(1)), "{records} records");
+            assert!(records <= 4 * (3 * points.len() + points.len().min(1)), "{records} records");
         }
     }
 }

@@ -384,6 +384,49 @@ fn pinned_versions_are_removed_in_steps() {
     assert_eq!((past(bench), changed(bench)), (0, 0));
 }
 
+fn churn_under_points() {
+    let bench = &mut Bench::new();
+    check(bench, named("kept"), Ok(()));
+    for round in 0..20 {
+        // One key is deleted at once. The other one outlives a point, as under a schedule.
+        for key in ["lock", "task"] {
+            bench.put(&format!("{key}/{round}"), "").unwrap();
+        }
+        bench.ask(delete(KeyRange::prefix("lock/"))).unwrap();
+        let churned = format!("lock/{round}/again");
+        check(bench, named("hourly"), Ok(()));
+        bench.ask(delete(KeyRange::prefix("task/"))).unwrap();
+        check(bench, PointChange::Remove { name: "hourly".into() }, Ok(()));
+        bench.put(&churned, "").unwrap();
+        bench.ask(delete(KeyRange::key(churned))).unwrap();
+        if round % 2 == 0 {
+            bench.collect_all();
+        }
+    }
+    assert_eq!(back(bench, "kept", None).compared, 0);
+    let revision = bench.machine.revision();
+    bench.ask(Command::Compact { revision }).unwrap();
+    bench.collect_all();
+    assert_eq!((bench.records(Table::Past), bench.records(Table::Changed)), (0, 0));
+}
+
+#[test]
+fn keys_that_come_and_go_leave_nothing_at_a_point() {
+    super::mutations::check(crate::mutation::KeepDeadKeys, churn_under_points);
+}
+
+#[test]
+fn the_point_of_a_rollback_expires() {
+    let bench = &mut Bench::new();
+    check(bench, named("p"), Ok(()));
+    bench.put("k", "v").unwrap();
+    back(bench, "p", None);
+    for (after, left) in [(4, 2), (5, 1)] {
+        check(bench, PointChange::Tidy { now: UNDO_POINT_LIFETIME.as_millis() as i64 + after }, Ok(()));
+        assert_eq!(names(bench).len(), left);
+    }
+}
+
 /// All other writes wait for a rollback.
 #[test]
 fn clients_cannot_roll_back_many_keys() {

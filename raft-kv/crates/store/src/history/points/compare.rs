@@ -33,6 +33,13 @@ impl Differing {
         }
     }
 
+    /// Whether both versions exist, with the same value and lease.
+    pub fn are_equal(&self, view: &dyn StateView, key: &[u8]) -> Result<bool, StorageFailure> {
+        let (Some(then), Some(now)) = (&self.then, &self.now) else { return Ok(false) };
+        Ok((then.lease, then.value_len()) == (now.lease, now.value_len())
+            && then.value(view, key)? == now.value(view, key)?)
+    }
+
     /// Whether a rollback restores the key.
     pub fn is_rolled_back(&self) -> bool {
         self.effect(Operation::Rollback) == Effect::Reverted
@@ -65,12 +72,8 @@ pub fn differing(
     pin: Revision,
     now: Option<Revision>,
 ) -> Result<Option<Differing>, StorageFailure> {
-    let found = rewritten(view, key, pin, now)?;
-    if let Some(Differing { then: Some(then), now: Some(now), .. }) = &found
-        && (then.lease, then.value_len()) == (now.lease, now.value_len())
-        && then.value(view, key)? == now.value(view, key)?
-    {
-        return Ok(None);
+    match rewritten(view, key, pin, now)? {
+        Some(found) if !found.are_equal(view, key)? => Ok(Some(found)),
+        _ => Ok(None),
     }
-    Ok(found)
 }

@@ -11,7 +11,6 @@ use crate::apply::error::ApplyError;
 use crate::apply::limited_view::read_limited;
 use crate::apply::request_budget::too_many_changes;
 use crate::history::key_history::{ChangedKeys, Revisions};
-use crate::kv::versions::{superseded_at, version_at};
 use crate::limits::{MAX_CLIENT_CHANGED_KEYS, SKIPPED_KEYS_PER_READ, VALUE_READ_BYTES};
 use crate::tables::StateView;
 use crate::tables::format::VersionRecord;
@@ -47,9 +46,7 @@ pub fn check_client_rollback(
     let count = |view: &dyn StateView| {
         let mut keys = 0;
         for key in ChangedSince::new(view, pin, &point_range(prefix), None)? {
-            let key = key?;
-            let now = version_at(view, &key, None)?;
-            let then = superseded_at(view, &key, pin)?.map(|(_, past)| past.stored);
+            let Some(Differing { then, now, .. }) = rewritten(view, &key?, pin, None)? else { continue };
             let parts = |version: Option<VersionRecord>| {
                 version.map_or(0, |version| (version.value_len() / VALUE_READ_BYTES) as u64)
             };

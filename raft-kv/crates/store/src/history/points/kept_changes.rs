@@ -1,14 +1,16 @@
 //! The authors that rollback points keep when the history is compacted.
 //!
-//! The points divide the revisions into periods. For each key, the last change in each period is kept.
-//! That is the change whose result the next point or the current state contains, so the records grow
-//! like the versions that the points keep. They are in [`Table::Changed`], and local like its segments.
+//! The points divide the revisions into periods. For each key, the last change in each period is kept,
+//! unless the key exists neither at its beginning nor at its end. So the records grow like the versions that
+//! the points keep. They are in [`Table::Changed`], and local like its segments.
 
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{Attribution, Revision, wire_struct};
 
+use super::records::period;
+use crate::kv::versions::superseded_at;
 use crate::limits::COMPACT_STEP_KEYS;
 use crate::mutation;
 use crate::tables::format::{decode, past_key};
@@ -19,7 +21,7 @@ const TAG: u8 = b'a';
 /// The key of the first record that is not removed yet, while all of them are being removed.
 const REMOVAL: &[u8] = b"b";
 
-type Writes = Vec<(Table, Bytes, Option<Bytes>)>;
+pub(super) type Writes = Vec<(Table, Bytes, Option<Bytes>)>;
 
 /// A compacted change of a key.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -34,17 +36,19 @@ fn kept_key(key: &[u8], pin: Revision) -> Bytes {
     [&[TAG], &past_key(key, pin)[..]].concat().into()
 }
 
-/// The revision of the newest point before `revision`; 0 if there is none.
-fn period(pins: &[Revision], revision: Revision) -> Revision {
-    pins[..pins.partition_point(|pin| *pin < revision)].last().copied().unwrap_or(0)
-}
-
 /// Keeps a change that is being compacted, in place of earlier ones in its period.
-pub fn keep(pins: &[Revision], key: &[u8], change: &KeptChange, writes: &mut Writes) {
+pub fn keep(
+    view: &dyn StateView,
+    pins: &[Revision],
+    key: &[u8],
+    change: &KeptChange,
+    writes: &mut Writes,
+) -> Result<(), StorageFailure> {
     let period = period(pins, change.revision);
-    // No point has a key that was deleted before the first one.
-    let is_needed = (period > 0 || !change.is_delete) && !mutation!(CompactKeptAuthors);
+    let is_short_lived = change.is_delete && (period == 0 || superseded_at(view, key, period)?.is_none());
+    let is_needed = !is_short_lived && !mutation!(CompactKeptAuthors);
     writes.push((Table::Changed, kept_key(key, period), is_needed.then(|| change.to_bytes())));
+    Ok(())
 }
 
 /// The records of a key with their keys in the table.
@@ -82,7 +86,7 @@ pub(super) fn regroup(
             writes.push((Table::Changed, record, None));
         }
         if moves || replaced.as_ref() == Some(&target) {
-            keep(pins, key, &change, writes);
+            keep(view, pins, key, &change, writes)?;
             replaced = Some(target);
         }
     }

@@ -24,4 +24,4 @@ pub use partial_entry::{has_partial_entry, partial_entry};
 pub use records::{check_client_limit, known, list, pin_exists, pinned, pins, point, schedules};
 pub use rollback::{restore_key, step};
 pub use schedule::{PointsDue, due};
-pub use segments::{ChangedSince, changed_key, needs_sweep, sweep};
+pub use segments::{ChangedSince, changed_key, forget_delete, needs_sweep, note_delete, sweep};

@@ -99,6 +99,11 @@ pub fn pinned(pins: &[Revision], made: Revision, end: Revision) -> bool {
     pins.get(after).is_some_and(|pin| *pin < end)
 }
 
+/// The revision of the newest point before `revision`; 0 if there is none.
+pub(super) fn period(pins: &[Revision], revision: Revision) -> Revision {
+    pins[..pins.partition_point(|pin| *pin < revision)].last().copied().unwrap_or(0)
+}
+
 /// Whether another point may be created. Points created by rollbacks do not count.
 pub(super) fn has_free_point(points: &[RollbackPoint]) -> bool {
     let counted = |point: &&RollbackPoint| !matches!(point.origin, PointOrigin::Rollback { .. });

@@ -17,7 +17,7 @@ use raft_kv_types::{
     point_range, undo_point_name,
 };
 
-use super::compare::{Differing, differing};
+use super::compare::{Differing, rewritten};
 use super::edit::{admit, place, put_undo};
 use super::partial_entry::{PartialEntry, partial_entry};
 use super::records::{known, pin_exists, pins};
@@ -25,7 +25,7 @@ use super::segments::{ChangedSince, changed_key};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
-use crate::limits::ROLLBACK_STEP_BYTES;
+use crate::limits::{ROLLBACK_STEP_BYTES, UNDO_POINT_LIFETIME};
 use crate::mutation;
 use crate::tables::Table;
 use crate::tables::format::{VersionRecord, log_key, logged_changes, meta};
@@ -90,16 +90,16 @@ fn rollback_step(
     // The keys that the rollback changes are those that changed since the point that undoes it.
     batch.pin(before);
     let after = (!partial_entry.place.is_empty()).then_some(&partial_entry.place[..]);
-    let (keys, mut more) =
-        next_keys(ChangedSince::new(batch.view(), point.revision, &range, after)?, batch.step_keys)?;
+    let changed = ChangedSince::new(batch.view(), point.revision, &range, after)?;
+    let (keys, mut more) = next_keys(batch, point.revision, changed)?;
     let (many, mut bytes) = (keys.len(), 0);
-    for (at, key) in keys.into_iter().enumerate() {
+    for (at, (key, found)) in keys.into_iter().enumerate() {
         partial_entry.place = key.clone();
         partial_entry.compared += 1;
-        match differing(batch.view(), &key, point.revision, None)? {
-            Some(found) if found.is_rolled_back() => bytes += restore_key(batch, key, found)?,
-            Some(found) => partial_entry.kept.add(found.class),
-            None => {}
+        match found.are_equal(batch.view(), &key)? {
+            false if found.is_rolled_back() => bytes += restore_key(batch, key, found)?,
+            false => partial_entry.kept.add(found.class),
+            true => {}
         }
         if bytes >= ROLLBACK_STEP_BYTES && at + 1 < many {
             more = true;
@@ -136,7 +136,7 @@ fn rollback_step(
         name: undo_point_name(batch.revision),
         revision: before,
         created: from_millis(*now),
-        expires: None,
+        expires: Some(from_millis(*now) + UNDO_POINT_LIFETIME),
         author: author.clone(),
         comment: String::new(),
         origin: PointOrigin::Rollback { to: point.name.clone(), revision: batch.revision },
@@ -145,16 +145,22 @@ fn rollback_step(
     Ok(Some(done))
 }
 
-/// Returns the keys to process in one step, and whether there are more.
-fn next_keys(changed: ChangedSince, most: usize) -> Result<(Vec<Bytes>, bool), StorageFailure> {
+/// Returns the keys to process in one step with their versions, and whether there are more. Keys that exist
+/// neither at `pin` nor now must not count, because other members may have forgotten them.
+fn next_keys(
+    batch: &ApplyBatch,
+    pin: Revision,
+    changed: ChangedSince,
+) -> Result<(Vec<(Bytes, Differing)>, bool), StorageFailure> {
     let (mut keys, mut bytes) = (Vec::new(), 0);
     for key in changed {
-        if keys.len() >= most || bytes >= ROLLBACK_STEP_BYTES {
+        let key = key?;
+        let Some(found) = rewritten(batch.view(), &key, pin, None)? else { continue };
+        if keys.len() >= batch.step_keys || bytes >= ROLLBACK_STEP_BYTES {
             return Ok((keys, true));
         }
-        let key = key?;
         bytes += key.len();
-        keys.push(key);
+        keys.push((key, found));
     }
     Ok((keys, false))
 }

@@ -5,12 +5,14 @@
 //! its segment and in all later ones.
 //!
 //! When a point is removed, its segment is swept: versions that only this point kept are removed,
-//! and the keys move to the segment of the previous point, if there is one. So a segment contains
-//! every key that changed between its point and the next one, and no key that has not changed since
-//! its point.
+//! and the keys move to the segment of the previous point, if there is one.
+//!
+//! A key that did not exist at its point and is deleted again, such as a lock, is *short-lived*. No
+//! rollback needs it, only a comparison with a revision at which it existed. So it is listed apart, and
+//! only until its delete is compacted.
 //!
 //! These records are local, because each member sweeps at its own pace. They must not influence the
-//! result of an entry, except through keys that really differ, which are the same on every member.
+//! result of an entry, except through keys that were [`rewritten`], which are the same on every member.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -20,23 +22,62 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{KeyRange, Revision};
 
-use super::kept_changes;
-use super::records::pinned;
+use super::compare::rewritten;
+use super::kept_changes::{self, Writes};
+use super::records::{period, pinned};
 use crate::apply::overlay::Overlay;
-use crate::kv::versions::superseded_at;
+use crate::kv::versions::{last_change, superseded_at};
 use crate::limits::COMPACT_STEP_KEYS;
-use crate::tables::format::{StoredValue, damaged, decode, from_ordered, ordered};
+use crate::mutation;
+use crate::tables::format::{StoredValue, VersionRecord, damaged, decode, from_ordered, load, ordered};
 use crate::tables::{Pairs, StateBatch, StateView, Table};
 
 /// The tag of keys in segments, followed by the revision and the changed key.
 const KEYS: u8 = b'k';
-/// The tag of segments to sweep, followed by the revision. The value is the last swept key, so that
+/// The same for short-lived keys. The value is the revision of the last delete.
+const SHORT_LIVED: u8 = b'd';
+/// The tag of segments to sweep, followed by the revision. The value is the last swept record, so that
 /// no step scans the keys that earlier steps removed.
 const SWEEP_MARKS: u8 = b'g';
 
 /// The key which records that the user key `key` changed after `pin`.
 pub fn changed_key(pin: Revision, key: &[u8]) -> Bytes {
-    [&[KEYS], &ordered(pin)[..], key].concat().into()
+    record_key(KEYS, pin, key)
+}
+
+fn record_key(tag: u8, pin: Revision, key: &[u8]) -> Bytes {
+    [&[tag], &ordered(pin)[..], key].concat().into()
+}
+
+/// Records that the revision `deleted` removes the version `before` of a key, if that makes the key short-lived.
+/// `pin` is the newest point.
+pub fn note_delete(
+    state: &mut Overlay,
+    pin: Revision,
+    key: &[u8],
+    before: &VersionRecord,
+    deleted: Revision,
+) -> Result<(), StorageFailure> {
+    if before.create_revision > pin && superseded_at(state, key, pin)?.is_none() && !mutation!(KeepDeadKeys) {
+        state.remove(Table::Changed, changed_key(pin, key));
+        state.put(Table::Changed, record_key(SHORT_LIVED, pin, key), &deleted);
+    }
+    Ok(())
+}
+
+/// Forgets a short-lived key if the compacted revision `deleted` is its last delete.
+pub fn forget_delete(
+    view: &dyn StateView,
+    pins: &[Revision],
+    key: &[u8],
+    deleted: Revision,
+    writes: &mut Writes,
+) -> Result<(), StorageFailure> {
+    let record = record_key(SHORT_LIVED, period(pins, deleted), key);
+    if load(view, Table::Changed, &record)? == Some(deleted) {
+        writes.push((Table::Changed, record, None));
+    }
+    Ok(())
 }
 
 fn sweep_mark_key(pin: Revision) -> Bytes {
@@ -58,7 +99,8 @@ pub(super) fn unmark(state: &mut Overlay, pin: Revision) {
     state.remove(Table::Changed, sweep_mark_key(pin));
 }
 
-/// The keys of a range that changed since a revision with a segment, in ascending order, each once.
+/// The keys of a range that changed since a revision with a segment, in ascending order, each once. Keys that
+/// exist neither then nor now may be missing.
 pub struct ChangedSince<'a> {
     segments: Vec<Pairs<'a>>,
     /// The next key of each segment that is not exhausted.
@@ -74,23 +116,43 @@ impl<'a> ChangedSince<'a> {
         range: &KeyRange,
         after: Option<&[u8]>,
     ) -> Result<Self, StorageFailure> {
+        Self::with_tags(view, &[KEYS], pin, range, after)
+    }
+
+    /// Like [`new`](Self::new), but with all keys that exist at a revision that is not compacted.
+    pub fn with_short_lived(
+        view: &'a dyn StateView,
+        pin: Revision,
+        range: &KeyRange,
+        after: Option<&[u8]>,
+    ) -> Result<Self, StorageFailure> {
+        Self::with_tags(view, &[SHORT_LIVED, KEYS], pin, range, after)
+    }
+
+    fn with_tags(
+        view: &'a dyn StateView,
+        tags: &[u8],
+        pin: Revision,
+        range: &KeyRange,
+        after: Option<&[u8]>,
+    ) -> Result<Self, StorageFailure> {
         let from = match after {
             Some(after) if after >= &range.key[..] => [after, b"\0"].concat(),
             _ => range.key.to_vec(),
         };
         let upper = range.upper();
         let mut all = Self { segments: Vec::new(), heads: BinaryHeap::new(), last: None };
-        let mut next = pin;
-        loop {
-            let first = view.scan(Table::Changed, &changed_key(next, b""), Some(&[KEYS + 1])).next();
-            let Some((key, _)) = first.transpose()? else { return Ok(all) };
-            let segment = segment_of(&key)?;
-            next = segment + 1;
-            let to =
-                upper.as_ref().map_or_else(|| changed_key(next, b""), |upper| changed_key(segment, upper));
-            all.segments.push(view.scan(Table::Changed, &changed_key(segment, &from), Some(&to)));
-            all.advance(all.segments.len() - 1)?;
+        for &tag in tags {
+            let mut next = record_key(tag, pin, b"");
+            while let Some(pair) = view.scan(Table::Changed, &next, Some(&[tag + 1])).next() {
+                let segment = segment_of(&pair?.0)?;
+                next = record_key(tag, segment + 1, b"");
+                let to = upper.as_ref().map_or(next.clone(), |upper| record_key(tag, segment, upper));
+                all.segments.push(view.scan(Table::Changed, &record_key(tag, segment, &from), Some(&to)));
+                all.advance(all.segments.len() - 1)?;
+            }
         }
+        Ok(all)
     }
 
     fn advance(&mut self, segment: usize) -> Result<(), StorageFailure> {
@@ -137,36 +199,21 @@ pub fn sweep(
     };
     let segment = segment_of(&mark)?;
     debug_assert!(!pins.contains(&segment), "a revision with a point is not marked for sweeping");
-    // The previous point takes over the keys.
-    let previous_point = pins.partition_point(|pin| *pin < segment).checked_sub(1).map(|at| pins[at]);
     let mut swept: Option<Bytes> = decode(Table::Changed, swept)?;
     let mut writes = Vec::new();
-    let from = swept.as_ref().map_or_else(Vec::new, |swept| [&swept[..], b"\0"].concat());
-    let (from, to) = (changed_key(segment, &from), changed_key(segment + 1, b""));
-    for pair in view.scan(Table::Changed, &from, Some(&to)) {
+    let resumed = Bytes::from(swept.as_ref().map_or_else(Vec::new, |swept| [&swept[..], b"\0"].concat()));
+    let spans = [SHORT_LIVED, KEYS]
+        .map(|tag| (record_key(tag, segment, b"").max(resumed.clone()), record_key(tag, segment + 1, b"")));
+    let spans = spans.iter().filter(|(from, to)| from < to);
+    for pair in spans.flat_map(|(from, to)| view.scan(Table::Changed, from, Some(to))) {
         if writes.len() >= COMPACT_STEP_KEYS {
             writes.push((Table::Changed, mark, Some(swept.to_bytes())));
             return Ok(Some((StateBatch { writes }, true)));
         }
-        let (changed, _) = pair?;
-        let key = changed.slice(9..);
-        if let Some((past, superseded)) = superseded_at(view, &key, segment)?
-            && superseded.end <= compacted
-            && !pinned(pins, superseded.stored.mod_revision, superseded.end)
-        {
-            if matches!(superseded.stored.value, StoredValue::Separate(_)) {
-                writes.push((Table::Values, past.clone(), None));
-            }
-            writes.push((Table::Past, past, None));
-        }
-        if let Some(previous_point) = previous_point.filter(|_| !crate::mutation!(DropSegment)) {
-            writes.push((Table::Changed, changed_key(previous_point, &key), Some(().to_bytes())));
-        }
-        if !pins.is_empty() {
-            kept_changes::regroup(view, pins, &key, &mut writes)?;
-        }
-        writes.push((Table::Changed, changed, None));
-        swept = Some(key);
+        let (record, _) = pair?;
+        sweep_key(view, compacted, pins, segment, &record.slice(9..), &mut writes)?;
+        writes.push((Table::Changed, record.clone(), None));
+        swept = Some(record);
     }
     writes.push((Table::Changed, mark.clone(), None));
     if pins.is_empty() {
@@ -174,4 +221,36 @@ pub fn sweep(
     }
     let another = view.scan(Table::Changed, &[&mark[..], b"\0"].concat(), Some(&[SWEEP_MARKS + 1])).next();
     Ok(Some((StateBatch { writes }, another.transpose()?.is_some() || pins.is_empty())))
+}
+
+/// Removes the version of `key` that only the removed point `segment` kept. The previous point takes over the key.
+fn sweep_key(
+    view: &dyn StateView,
+    compacted: Revision,
+    pins: &[Revision],
+    segment: Revision,
+    key: &[u8],
+    writes: &mut Writes,
+) -> Result<(), StorageFailure> {
+    if let Some((past, superseded)) = superseded_at(view, key, segment)?
+        && superseded.end <= compacted
+        && !pinned(pins, superseded.stored.mod_revision, superseded.end)
+    {
+        if matches!(superseded.stored.value, StoredValue::Separate(_)) {
+            writes.push((Table::Values, past.clone(), None));
+        }
+        writes.push((Table::Past, past, None));
+    }
+    let previous = period(pins, segment);
+    if previous > 0 && !mutation!(DropSegment) {
+        if rewritten(view, key, previous, None)?.is_some() {
+            writes.push((Table::Changed, changed_key(previous, key), Some(().to_bytes())));
+        } else if let Some(deleted) = last_change(view, key, compacted, Revision::MAX)?
+            // Otherwise a later segment has the key.
+            && period(pins, deleted) == previous
+        {
+            writes.push((Table::Changed, record_key(SHORT_LIVED, previous, key), Some(deleted.to_bytes())));
+        }
+    }
+    if pins.is_empty() { Ok(()) } else { kept_changes::regroup(view, pins, key, writes) }
 }

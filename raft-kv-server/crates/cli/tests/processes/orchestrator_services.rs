@@ -128,6 +128,7 @@ fn tasks_follow_their_rules_over_grpc() {
     let (folder, member) = one_member();
     run(async {
         let channel = administrator(&member, folder.path()).channel(&[&member]);
+        let mut state = StateClient::new(channel.clone());
         let (mut tasks, mut alerts) = (TasksClient::new(channel.clone()), AlertsClient::new(channel));
         let made = tasks.create(create_task("", 1)).await.unwrap().into_inner().task.unwrap();
         assert_eq!(made.id.len(), 25);

@@ -412,6 +412,7 @@ fn churn_under_points() {
 
 #[test]
 fn keys_that_come_and_go_leave_nothing_at_a_point() {
+    churn_under_points();
     super::mutations::check(crate::mutation::KeepDeadKeys, churn_under_points);
 }
 

@@ -43,6 +43,8 @@ raft_kv_types::mutations! {
     RestoreBeyondEnd,
     /// A restore or a recovery adds a fixed number to the revision and the term.
     AddFixedMargin,
+    /// Rollback points keep any amount of old versions.
+    KeepPointsBeyondLimit,
     /// A resumed watch passes on the progress of a member that lacks the partly delivered revision.
     EndPartsEarly,
     /// A member keeps a certificate that is not valid yet.

@@ -350,6 +350,11 @@ impl LocalMember {
         self.here.service().is_ok_and(|service| service.member.runtime.is_log_stalled())
     }
 
+    /// On the leader: the limit on what rollback points keep, in bytes, while they are near it.
+    pub(crate) fn points_near_limit(&self) -> Option<u64> {
+        *self.here.service().ok()?.member.points_near_limit.lock()
+    }
+
     /// Whether this member is a read replica or a spare. For Raft it is a learner, but it serves all requests.
     pub fn is_standby(&self) -> bool {
         self.here.service().is_ok_and(|service| service.member.runtime.is_standby())

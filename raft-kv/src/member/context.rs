@@ -58,6 +58,8 @@ pub(crate) struct MemberContext {
     pub(crate) keystore: Arc<Keystore>,
     /// The disk with its data directory.
     pub(crate) disk: Arc<DiskMonitor>,
+    /// On the leader: the limit on what rollback points keep, in bytes, while they are near it.
+    pub(crate) points_near_limit: Mutex<Option<u64>>,
     /// How far its state may be behind.
     pub(crate) freshness: Arc<Freshness>,
     /// Snapshots sent and received.

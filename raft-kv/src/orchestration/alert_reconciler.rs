@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The kinds of alerts that are raised here. The orchestrator raises all others.
-const KINDS: [AlertKind; 10] = [
+const KINDS: [AlertKind; 11] = [
     AlertKind::NodeDown,
     AlertKind::MemberDown,
     AlertKind::MemberLagging,
@@ -34,6 +34,7 @@ const KINDS: [AlertKind; 10] = [
     AlertKind::BackgroundTaskFailing,
     AlertKind::FeedExpired,
     AlertKind::FeedHoldsHistory,
+    AlertKind::PointsNearLimit,
 ];
 /// A follower counts as not responding only if it was inactive at the beginning and at the end of
 /// this time: the leader resets this information regularly.
@@ -107,6 +108,14 @@ impl AlertReconciler {
         self.ask_for_failures(&up).await;
         active.extend(self.task_alerts(&info, &members));
         active.extend(self.feed_alerts().await?);
+        if let Some(limit) = self.leader.points_near_limit() {
+            let text = format!(
+                "rollback points keep more than 80 % of their limit of {} MiB, at which the oldest ones are \
+                 removed; remove some with `raft-kv rollback-point rm`, or raise the quota",
+                limit >> 20
+            );
+            active.insert((AlertKind::PointsNearLimit, "cluster".to_owned()), text);
+        }
         let status = self.leader.ca_status().await?;
         active.extend(expiring_certificates(&status));
         active.extend(expiring_ca(&status));
@@ -129,7 +138,7 @@ impl AlertReconciler {
         let mut active = combine(AlertKind::FeedExpired, each.collect(), "feeds", see);
         if !list.feeds.is_empty() && self.leader.retention().await?.1.holding_feeds > 0 {
             let text = "the history exceeds its limits, because a feed is behind; `raft-kv feed ls` shows \
-                        its lag. Repair its consumer, or remove the feed";
+                        its lag. Repair its consumer before the feed expires, or remove the feed";
             active.insert((AlertKind::FeedHoldsHistory, "cluster".to_owned()), text.to_owned());
         }
         Ok(active)

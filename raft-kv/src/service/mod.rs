@@ -20,6 +20,7 @@ pub(crate) mod join;
 pub(crate) mod login_limiter;
 pub(crate) mod maintenance;
 pub(crate) mod node;
+mod point_space;
 pub(crate) mod quota;
 pub(crate) mod ranges;
 pub(crate) mod rate_limits;

@@ -23,6 +23,7 @@ use super::form_cluster::{
 };
 use super::login_limiter::LoginLimiter;
 use super::node::Node;
+use super::point_space::PointSpaceTask;
 use super::rate_limits::TenantRates;
 use super::retention::RetentionTask;
 use super::token_uses::TokenUses;
@@ -310,6 +311,7 @@ impl Node {
             disk: Arc::new(DiskMonitor::new(dir.path(), &tuning)),
             transfers: transport.transfers(),
             unstored_alerts: Mutex::default(),
+            points_near_limit: Mutex::default(),
         });
         let service = Arc::new(new_service(&member, signer, &dir, &tuning)?);
         let ca = &service.ca;
@@ -375,6 +377,7 @@ fn spawn_maintenance_tasks(tasks: &mut BackgroundTasks, service: &Service, dir: 
     let member = &service.member;
     tasks.repeat("data-keys", service.ca.clone(), |ca| ca.update_data_keys().boxed());
     tasks.repeat("rollback-points", member.clone(), |member| rollback_points::run_schedules(member).boxed());
+    tasks.repeat("point-space", PointSpaceTask::new(member.clone()), |task| task.round().boxed());
     tasks.repeat("retention", RetentionTask::new(member.clone(), tuning.retention), |task| {
         task.round().boxed()
     });

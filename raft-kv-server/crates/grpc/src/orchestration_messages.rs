@@ -306,6 +306,7 @@ pub fn to_cause(cause: i32) -> Read<AlertKind> {
         Ok(AlertCause::AlertBackgroundTaskFailing) => AlertKind::BackgroundTaskFailing,
         Ok(AlertCause::AlertFeedExpired) => AlertKind::FeedExpired,
         Ok(AlertCause::AlertFeedHoldsHistory) => AlertKind::FeedHoldsHistory,
+        Ok(AlertCause::AlertPointsNearLimit) => AlertKind::PointsNearLimit,
         Err(_) => return Err(Rejection::invalid("cause", format!("unknown value {cause}"))),
     })
 }
@@ -324,6 +325,7 @@ pub fn cause(kind: AlertKind) -> AlertCause {
         AlertKind::BackgroundTaskFailing => AlertCause::AlertBackgroundTaskFailing,
         AlertKind::FeedExpired => AlertCause::AlertFeedExpired,
         AlertKind::FeedHoldsHistory => AlertCause::AlertFeedHoldsHistory,
+        AlertKind::PointsNearLimit => AlertCause::AlertPointsNearLimit,
     }
 }
 

@@ -145,6 +145,13 @@ pub const MAX_CLIENT_POINTS: usize = 256;
 pub const MAX_UNDO_POINTS: usize = 16;
 /// Number of rollback points created by rollbacks that are kept for all authors together.
 pub const MAX_ALL_UNDO_POINTS: usize = 64;
+/// Rollback points together may keep old versions of this many times the size of the quota, or of the largest state
+/// that one of them may have. Beyond that, the oldest points are removed.
+pub const POINT_BYTES_FACTOR: u64 = 2;
+/// They may always keep this many bytes.
+pub const MIN_POINT_BYTES: u64 = 64 * 1024 * 1024;
+/// Feeds may keep this many times as much history as its limit in bytes allows. Beyond that, they expire.
+pub const FEED_HISTORY_FACTOR: u64 = 4;
 /// How long a rollback point that a rollback has created is kept.
 pub const UNDO_POINT_LIFETIME: std::time::Duration = std::time::Duration::from_secs(7 * 24 * 3600);
 /// Maximum number of schedules for rollback points.

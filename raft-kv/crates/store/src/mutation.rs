@@ -157,6 +157,8 @@ raft_kv_types::mutations! {
     CompactIgnoresFeeds,
     /// The history grows beyond the limit on its size.
     IgnoreHistorySize,
+    /// A feed keeps any amount of history while it is within its number of revisions.
+    FeedsHoldAnySize,
     /// The history ages by the time that a former leader reports.
     CountTimeTwice,
     /// An acknowledgement moves a feed that has expired.

@@ -21,7 +21,9 @@ pub use crate::history::authors::attributions;
 pub use crate::history::diff::DiffPosition;
 pub use crate::history::feed_list::{feeds, unknown_feed};
 pub use crate::history::keys_changed;
-pub use crate::history::points::{PointsDue, due as points_due, list as points, point, schedules};
+pub use crate::history::points::{
+    PointSpace, PointsDue, due as points_due, kept_bytes, list as points, point, point_space, schedules,
+};
 pub use crate::history::retention::{history_usage, is_compaction_due, is_time_report_due};
 pub use crate::history::retention_record::RetentionRecord;
 use crate::history::{key_history, points, undo};

@@ -29,16 +29,18 @@ pub enum AlertKind {
     FeedExpired,
     /// Change feeds keep more history than its limits allow.
     FeedHoldsHistory,
+    /// Rollback points keep nearly as much as their limit allows.
+    PointsNearLimit,
 }
 wire_enum!(AlertKind {
     0 => NoCapacity, 1 => NodeDown, 2 => MemberLagging, 3 => CertificateExpires, 4 => DiskLow,
     5 => MemberDown, 6 => CaRotationBlocked, 7 => QuotaNearlyReached, 8 => BackgroundTaskFailing,
-    9 => FeedExpired, 10 => FeedHoldsHistory,
+    9 => FeedExpired, 10 => FeedHoldsHistory, 11 => PointsNearLimit,
 });
 
 impl AlertKind {
     /// All kinds.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::NoCapacity,
         Self::NodeDown,
         Self::MemberLagging,
@@ -50,6 +52,7 @@ impl AlertKind {
         Self::BackgroundTaskFailing,
         Self::FeedExpired,
         Self::FeedHoldsHistory,
+        Self::PointsNearLimit,
     ];
 
     /// The name on command lines.
@@ -66,6 +69,7 @@ impl AlertKind {
             Self::BackgroundTaskFailing => "background-task-failing",
             Self::FeedExpired => "feed-expired",
             Self::FeedHoldsHistory => "feed-holds-history",
+            Self::PointsNearLimit => "points-near-limit",
         }
     }
 }

@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::{EventKind, Revision, wire_struct};
+use raft_kv_types::{EventKind, FeedState, Revision, wire_struct};
 
 use super::feeds::{compaction_limit, skip_other_keys};
 use super::points::{KeptChange, forget_delete, has_partial_entry, keep, needs_sweep, pinned, pins, sweep};
@@ -56,11 +56,22 @@ pub fn compact(batch: &mut ApplyBatch, revision: Revision) -> Result<CommandResp
 
 /// Moves the compacted revision forward to an existing revision, as far as feeds allow.
 pub fn compact_to(batch: &mut ApplyBatch, revision: Revision) -> Result<(), StorageFailure> {
-    let revision = skip_other_keys(batch, revision)?;
+    let revision = skip_other_keys(batch, revision, |state| state == FeedState::AtRisk)?;
     let limit = compaction_limit(batch.view(), batch.revision, batch.compacted)?.unwrap_or(revision);
-    batch.compacted = revision.min(limit).max(batch.compacted);
-    batch.overlay.put(Table::Meta, meta::COMPACTED, &batch.compacted);
+    advance(batch, revision.min(limit));
     Ok(())
+}
+
+/// Like [`compact_to`], but feeds that need the changes expire.
+pub fn compact_past_feeds(batch: &mut ApplyBatch, revision: Revision) -> Result<(), StorageFailure> {
+    let revision = skip_other_keys(batch, revision, |state| state != FeedState::Expired)?;
+    advance(batch, revision);
+    Ok(())
+}
+
+fn advance(batch: &mut ApplyBatch, revision: Revision) {
+    batch.compacted = revision.max(batch.compacted);
+    batch.overlay.put(Table::Meta, meta::COMPACTED, &batch.compacted);
 }
 
 /// Returns the next batch of removals, and whether there are more. Returns `None` if nothing is

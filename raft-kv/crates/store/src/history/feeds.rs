@@ -119,11 +119,15 @@ pub fn expire_all(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
 /// Before a compaction up to `target`, moves the feeds that would expire past the changes of other keys. Their
 /// consumers have nothing to receive there, and acknowledge such revisions only now and then. Returns how far
 /// the compaction may go.
-pub fn skip_other_keys(batch: &mut ApplyBatch, target: Revision) -> Result<Revision, StorageFailure> {
+pub fn skip_other_keys(
+    batch: &mut ApplyBatch,
+    target: Revision,
+    may_expire: impl Fn(FeedState) -> bool,
+) -> Result<Revision, StorageFailure> {
     let mut all = feeds(batch.view())?;
     let (mut limit, mut has_moved) = (target, false);
     for feed in &mut all {
-        let is_at_risk = feed.state(batch.revision, batch.compacted) == FeedState::AtRisk;
+        let is_at_risk = may_expire(feed.state(batch.revision, batch.compacted));
         if !is_at_risk || !(2..=FEED_SKIP_REVISIONS).contains(&(target - feed.position)) {
             continue;
         }

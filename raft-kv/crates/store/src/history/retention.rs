@@ -14,7 +14,7 @@ use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{FeedState, HistoryUsage, Retention, Revision, wire_struct};
 
-use super::compact::compact_to;
+use super::compact::{compact_past_feeds, compact_to};
 use super::feed_list::feeds;
 use super::feeds::compaction_limit;
 use super::points::pins;
@@ -22,6 +22,7 @@ use super::retention_record::RetentionRecord;
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::{CommandResponse, RetentionChange};
+use crate::limits::FEED_HISTORY_FACTOR;
 use crate::quota::live_usage::LiveUsage;
 use crate::tables::format::{LogRecord, load, load_meta, log_key, meta};
 use crate::tables::{StateView, Table};
@@ -99,7 +100,15 @@ pub fn limit_size(batch: &mut ApplyBatch, before: u64) -> Result<(), StorageFail
         return Ok(());
     }
     let target = History::of(batch).oldest_within(max_bytes)?;
-    compact_beyond(batch, target)
+    compact_beyond(batch, target)?;
+    if batch.compacted < target && !mutation!(FeedsHoldAnySize) {
+        let limit = batch.retention.max_bytes(batch.quota).unwrap_or(max_bytes);
+        let target = History::of(batch).oldest_within(limit.saturating_mul(FEED_HISTORY_FACTOR))?;
+        if target > batch.compacted.max(1) {
+            compact_past_feeds(batch, target)?;
+        }
+    }
+    Ok(())
 }
 
 /// Compacts up to `target` if that removes anything. The first revision has no changes.

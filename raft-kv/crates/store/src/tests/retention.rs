@@ -120,6 +120,23 @@ fn feeds_and_points_keep_more_and_are_reported() {
 }
 
 #[test]
+fn a_feed_expires_before_it_holds_too_many_bytes() {
+    let mut bench = with_small_quota();
+    for feed in [Feed::new("all"), Feed::new("idle").prefix("other/")] {
+        bench.ask(Command::Feed(FeedChange::Create(feed))).unwrap();
+    }
+    for _ in 0..80 {
+        bench.ask(put_bytes("k", MIB / 2)).unwrap();
+        assert!(
+            usage(&bench).bytes <= crate::limits::FEED_HISTORY_FACTOR * MIN_HISTORY_BYTES + 2 * MIB as u64
+        );
+    }
+    let state = |feed: &Feed| feed.state(bench.machine.revision(), bench.machine.compacted());
+    let states: Vec<_> = bench.view(read::feeds).unwrap().iter().map(state).collect();
+    assert_eq!(states, [FeedState::Expired, FeedState::Healthy]);
+}
+
+#[test]
 fn the_given_number_of_revisions_is_kept() {
     let mut bench = Bench::new();
     bench.ask(set(Retention::UNLIMITED.revisions(20))).unwrap();
@@ -209,5 +226,6 @@ fn small_limits_are_rejected_and_others_work_during_an_alarm() {
 #[test]
 fn each_mutation_of_retention_is_detected() {
     check(crate::mutation::IgnoreHistorySize, one_key_under_a_small_quota_has_a_small_history);
+    check(crate::mutation::FeedsHoldAnySize, a_feed_expires_before_it_holds_too_many_bytes);
     check(crate::mutation::CountTimeTwice, the_age_adds_up_over_leaders_and_restarts);
 }

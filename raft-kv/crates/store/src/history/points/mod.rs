@@ -15,6 +15,7 @@ mod records;
 mod rollback;
 mod schedule;
 mod segments;
+mod space;
 
 pub use change::{change, remove_after, remove_all, validate, validate_prefix};
 pub use compare::{Differing, differing};
@@ -25,3 +26,4 @@ pub use records::{check_client_limit, known, list, pin_exists, pinned, pins, poi
 pub use rollback::{restore_key, step};
 pub use schedule::{PointsDue, due};
 pub use segments::{ChangedSince, changed_key, forget_delete, needs_sweep, note_delete, sweep};
+pub use space::{PointSpace, kept_bytes, point_space};

@@ -1,0 +1,56 @@
+//! How much space rollback points take, and their limit.
+//!
+//! A version may be visible at many points, so no counter can tell what they keep together. It is measured by a scan.
+
+use bytes::Bytes;
+use raft_kv_types::Revision;
+use raft_kv_types::error::StorageFailure;
+
+use super::records::{pinned, pins};
+use crate::limits::{COMPACT_STEP_KEYS, DEFAULT_QUOTA_BYTES, MIN_POINT_BYTES, POINT_BYTES_FACTOR};
+use crate::quota::live_usage::LiveUsage;
+use crate::tables::format::{SupersededVersion, decode, load_meta, meta, split_past, unescape};
+use crate::tables::{StateView, Table};
+
+/// What is known without a scan. All sizes are bytes of keys and values, as for the quota.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct PointSpace {
+    /// The most that all points may keep.
+    pub limit: u64,
+    /// They can't keep more than this.
+    pub at_most: u64,
+    /// The size of all history that there has ever been. What points keep grows no faster.
+    pub written: u64,
+    /// The revisions of the points.
+    pub pins: Vec<Revision>,
+}
+
+/// Returns the limit and what decides whether a scan is needed.
+pub fn point_space(view: &dyn StateView) -> Result<PointSpace, StorageFailure> {
+    let LiveUsage { peak, history, .. } = load_meta(view, meta::USED)?;
+    let quota = load_meta::<Option<u64>>(view, meta::QUOTA)?.unwrap_or(DEFAULT_QUOTA_BYTES);
+    let pins = pins(view)?;
+    Ok(PointSpace {
+        limit: quota.max(peak).saturating_mul(POINT_BYTES_FACTOR).max(MIN_POINT_BYTES),
+        at_most: peak.saturating_mul(pins.len() as u64),
+        written: history,
+        pins,
+    })
+}
+
+/// One step of the scan, which begins with an empty `from`. Returns the size of the old versions that points keep in
+/// it, and where the next step begins.
+pub fn kept_bytes(view: &dyn StateView, from: &[u8]) -> Result<(u64, Option<Bytes>), StorageFailure> {
+    let (pins, mut bytes) = (pins(view)?, 0);
+    for (count, pair) in view.scan(Table::Past, from, None).enumerate() {
+        let (key, value) = pair?;
+        if count == COMPACT_STEP_KEYS {
+            return Ok((bytes, Some(key)));
+        }
+        let past: SupersededVersion = decode(Table::Past, value)?;
+        if pinned(&pins, past.stored.mod_revision, past.end) {
+            bytes += (unescape(&split_past(&key)?.0)?.len() + past.stored.value_len()) as u64;
+        }
+    }
+    Ok((bytes, None))
+}

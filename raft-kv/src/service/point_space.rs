@@ -1,0 +1,84 @@
+//! The leader keeps the old versions of rollback points within their limit. It measures them when they may be near
+//! it. Above it, it removes the oldest point.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raft_kv_store::Command;
+use raft_kv_store::read::{self, PointSpace};
+use raft_kv_types::PointChange;
+use raft_kv_types::error::Error;
+
+use crate::limits::DEFAULT_REQUEST_TIMEOUT;
+use crate::member::background_tasks::{NextRound, RoundResult};
+use crate::member::context::MemberContext;
+use crate::mutation;
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The pause between two steps of a scan.
+const SCAN_PAUSE: Duration = Duration::from_millis(5);
+/// The points are measured again when this fraction of the limit was written.
+const STEPS: u64 = 16;
+
+pub(super) struct PointSpaceTask {
+    member: Arc<MemberContext>,
+    /// The state at the beginning of the last scan.
+    measured: PointSpace,
+    /// The bytes that a scan has found so far, and where it continues.
+    scan: Option<(u64, Bytes)>,
+}
+
+impl PointSpaceTask {
+    pub(super) fn new(member: Arc<MemberContext>) -> Self {
+        Self { member, measured: PointSpace::default(), scan: None }
+    }
+
+    pub(super) async fn round(&mut self) -> RoundResult {
+        let leads = self.member.leads() && self.member.check_has_keys().is_ok();
+        let space = if leads { self.member.read(read::point_space)? } else { PointSpace::default() };
+        let (limit, near) = (space.limit, space.limit / 5 * 4);
+        if space.at_most <= near {
+            *self = Self::new(self.member.clone());
+            *self.member.points_near_limit.lock() = None;
+            return Ok(NextRound::after(CHECK_INTERVAL));
+        }
+        // What a scan has counted for a point that is gone must not cause the removal of another one.
+        let is_other = limit != self.measured.limit || space.pins != self.measured.pins;
+        let has_lost_points = self.measured.pins.iter().any(|pin| space.pins.binary_search(pin).is_err());
+        let is_outdated = is_other || space.written.abs_diff(self.measured.written) >= limit / STEPS;
+        if has_lost_points || (self.scan.is_none() && is_outdated) {
+            self.measured = space;
+            self.scan = Some((0, Bytes::new()));
+        }
+        let Some((before, from)) = self.scan.clone() else { return Ok(NextRound::after(CHECK_INTERVAL)) };
+        let (bytes, next) = self.member.read(|view| read::kept_bytes(view, &from))?;
+        let kept = before + bytes;
+        if next.is_none() {
+            *self.member.points_near_limit.lock() = (kept > near).then_some(limit);
+            if kept > limit && !mutation!(KeepPointsBeyondLimit) {
+                self.remove_oldest(kept, limit).await?;
+            }
+        }
+        self.scan = next.map(|next| (kept, next));
+        Ok(NextRound::after(SCAN_PAUSE))
+    }
+
+    async fn remove_oldest(&mut self, kept: u64, limit: u64) -> Result<(), Error> {
+        let points = self.member.read(read::points)?;
+        let Some(oldest) = points.into_iter().min_by_key(|point| point.revision) else { return Ok(()) };
+        // Whatever the outcome, the points are measured again before another one is removed.
+        *self = Self::new(self.member.clone());
+        let name = oldest.name;
+        tracing::warn!(
+            point = name,
+            kept,
+            limit,
+            "rollback points exceed their limit; removing the oldest one"
+        );
+        self.member
+            .apply(Command::Point(PointChange::Remove { name }), DEFAULT_REQUEST_TIMEOUT)
+            .await
+            .map(drop)
+    }
+}

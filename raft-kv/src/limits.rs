@@ -114,6 +114,8 @@ pub const WRONG_PASSWORD_DECAY: Duration = Duration::from_millis(100);
 /// Free space that a member reserves on its disk, in bytes. The log, the part of the state that is
 /// still in memory, and deletions need it while disk space is low.
 pub const DISK_RESERVE_BYTES: u64 = 1024 * 1024 * 1024;
+/// The Raft log may take one of this many parts of the disk. So may the history, unless its size is chosen.
+pub const DISK_SHARES: u64 = 8;
 
 // Tasks and state
 

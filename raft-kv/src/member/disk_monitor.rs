@@ -2,13 +2,14 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use raft_kv_replica::flush_schedule::LogRetention;
 use raft_kv_types::error::Rejection;
 
 use super::config::{FreeSpace, Tuning};
-use crate::limits::{DISK_CHECK_INTERVAL, LOW_DISK_CHECK_INTERVAL};
+use crate::limits::{DISK_CHECK_INTERVAL, DISK_SHARES, LOW_DISK_CHECK_INTERVAL, MIN_KEPT_LOG_BYTES};
 
 /// The disk of a data directory.
 #[derive(Debug)]
@@ -17,15 +18,19 @@ pub(crate) struct DiskMonitor {
     source: FreeSpace,
     reserve: u64,
     least: u64,
-    /// Free bytes at the last check; 0 before the first.
-    free: AtomicU64,
+    /// The result of the last check.
+    last: Mutex<Option<DiskStatus>>,
 }
 
 /// The result of one check, in bytes.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(crate) struct DiskStatus {
     pub(crate) free: u64,
     pub(crate) reserve: u64,
+    /// What the log may take, and what the history may take.
+    pub(crate) share: u64,
+    /// The size of the files of the log.
+    pub(crate) log_bytes: u64,
 }
 
 impl DiskStatus {
@@ -35,6 +40,18 @@ impl DiskStatus {
         // alarm again.
         let enough = if raised { self.reserve.saturating_add(self.reserve / 4) } else { self.reserve };
         self.free < enough
+    }
+
+    /// Whether what is only kept for convenience should be given up, so that the alarm is not raised.
+    pub(crate) fn is_short(self) -> bool {
+        self.free < self.reserve.saturating_mul(2)
+    }
+
+    /// The limits on the log for this disk.
+    pub(crate) fn limit_log(self, wanted: LogRetention) -> LogRetention {
+        let share = self.share.max(MIN_KEPT_LOG_BYTES);
+        let flush_bytes = wanted.flush_bytes.min(usize::try_from(share / 2).unwrap_or(usize::MAX));
+        wanted.flush_bytes(flush_bytes).keep_at_most_bytes(wanted.keep_at_most_bytes.min(share))
     }
 
     /// The pause before the next check.
@@ -50,13 +67,13 @@ impl DiskMonitor {
             source: tuning.free_space.clone(),
             reserve: tuning.disk_reserve_bytes,
             least: tuning.log_segment_bytes.saturating_mul(2),
-            free: AtomicU64::new(0),
+            last: Mutex::default(),
         }
     }
 
-    /// Free bytes at the last check.
-    pub(crate) fn free(&self) -> u64 {
-        self.free.load(Ordering::Relaxed)
+    /// The result of the last check.
+    pub(crate) fn last(&self) -> Option<DiskStatus> {
+        *self.last.lock()
     }
 
     /// Checks whether `bytes` more fit without using the reserve that the log needs. Reads the file
@@ -64,7 +81,7 @@ impl DiskMonitor {
     pub(crate) fn check_space(&self, bytes: u64) -> Result<(), Rejection> {
         // If the free space can't be read, accept the data. The writes will fail if the disk is
         // full.
-        let Ok(DiskStatus { free, reserve }) = self.measure() else { return Ok(()) };
+        let Ok(DiskStatus { free, reserve, .. }) = self.measure() else { return Ok(()) };
         // A snapshot may use the reserve except for the part that the log needs in the meantime.
         let needed = bytes.saturating_add(reserve.min(self.least));
         if needed > free { Err(Rejection::InsufficientDiskSpace { needed, free }) } else { Ok(()) }
@@ -79,8 +96,16 @@ impl DiskMonitor {
                 (found.f_bavail.saturating_mul(found.f_frsize), found.f_blocks.saturating_mul(found.f_frsize))
             }
         };
-        self.free.store(free, Ordering::Relaxed);
-        Ok(DiskStatus { free, reserve: reserve(self.reserve, total, self.least) })
+        // Files come and go while they are listed.
+        let log_files = std::fs::read_dir(self.folder.join("log")).into_iter().flatten();
+        let status = DiskStatus {
+            free,
+            reserve: reserve(self.reserve, total, self.least),
+            share: total / DISK_SHARES,
+            log_bytes: log_files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).sum(),
+        };
+        *self.last.lock() = Some(status);
+        Ok(status)
     }
 }
 
@@ -95,6 +120,10 @@ mod tests {
 
     use super::*;
 
+    fn status(free: u64) -> DiskStatus {
+        DiskStatus { free, reserve: 100, ..DiskStatus::default() }
+    }
+
     #[test]
     fn reserve_depends_on_the_disk_size() {
         let check = |wanted, total, least, expect| assert_eq!(reserve(wanted, total, least), expect);
@@ -106,9 +135,7 @@ mod tests {
 
     #[test]
     fn alarm_has_two_thresholds() {
-        let check = |free, raised, expect| {
-            assert_eq!(DiskStatus { free, reserve: 100 }.is_low(raised), expect, "{free}")
-        };
+        let check = |free, raised, expect| assert_eq!(status(free).is_low(raised), expect, "{free}");
         check(100, false, false);
         check(99, false, true);
         check(124, true, true);
@@ -121,17 +148,17 @@ mod tests {
 
     #[test]
     fn checks_are_frequent_when_space_is_low() {
-        assert_eq!(DiskStatus { free: 399, reserve: 100 }.pause(), LOW_DISK_CHECK_INTERVAL);
-        assert_eq!(DiskStatus { free: 400, reserve: 100 }.pause(), DISK_CHECK_INTERVAL);
+        assert_eq!(status(399).pause(), LOW_DISK_CHECK_INTERVAL);
+        assert_eq!(status(400).pause(), DISK_CHECK_INTERVAL);
     }
 
     #[test]
     fn free_space_comes_from_the_file_system() {
         let dir = tempfile::tempdir().unwrap();
         let disk = DiskMonitor::new(dir.path(), &Tuning::default());
-        assert_eq!(disk.free(), 0);
+        assert_eq!(disk.last(), None);
         let status = disk.measure().unwrap();
-        assert_eq!(disk.free(), status.free);
+        assert_eq!(disk.last(), Some(status));
         assert!(status.reserve >= disk.least);
         let missing = DiskMonitor::new(&dir.path().join("none"), &Tuning::default());
         assert_eq!(missing.measure().unwrap_err().kind(), io::ErrorKind::NotFound);

@@ -27,6 +27,7 @@ pub(crate) mod other_members;
 pub(crate) mod outgoing;
 pub(crate) mod read_limiter;
 pub(crate) mod receive_snapshot;
+pub(crate) mod reclaim;
 pub(crate) mod start_error;
 pub(crate) mod task_health;
 pub(crate) mod transport;

@@ -24,6 +24,7 @@ use crate::member::client_endpoint::ClientEndpoint;
 use crate::member::config::{Config, Tuning, log_options, state_options, validate_config};
 use crate::member::context::random;
 use crate::member::data_dir::{DataDir, create_log, log_files, save_credentials};
+use crate::member::disk_monitor::DiskMonitor;
 use crate::member::keystore::Keystore;
 use crate::member::outgoing::{JOIN_TIMEOUT, send_request};
 use crate::member::start_error::StartError;
@@ -212,7 +213,10 @@ fn open_disk(dir: &DataDir, node: &NodeConfig, tuning: &Tuning) -> Result<Runtim
         election_timeout: tuning.election_timeout,
     };
     let folder = dir.path().to_path_buf();
-    Ok(RuntimeParts { identity, log, writer, state, folder, log_retention: tuning.log_retention })
+    // A background task reports a disk that can't be measured.
+    let disk = DiskMonitor::new(&folder, tuning).measure();
+    let log_retention = disk.map_or(tuning.log_retention, |disk| disk.limit_log(tuning.log_retention));
+    Ok(RuntimeParts { identity, log, writer, state, folder, log_retention })
 }
 
 async fn rejoin(

@@ -396,6 +396,7 @@ impl Service {
         let leaf = self.member.trust.credentials().chain.first().cloned().unwrap_or_default();
         let (from, ends) = pki::certificate_validity(&leaf)?;
         let stats = self.member.runtime.log_stats();
+        let disk = self.member.disk.last().unwrap_or_default();
         let info = Info {
             cluster: self.member.cluster,
             member: self.member.me,
@@ -417,7 +418,8 @@ impl Service {
             proposals: stats.writes,
             certificate_expires_soon: pki::is_renewal_due(from, ends, SystemTime::now()),
             usage,
-            disk_free: self.member.disk.free(),
+            disk_free: disk.free,
+            log_bytes: disk.log_bytes,
             disk_low: disk_low.map(|(member, _)| member).collect(),
             snapshots: self.snapshots(),
             scrub: *self.scrub_status.lock(),

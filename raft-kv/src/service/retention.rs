@@ -5,13 +5,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use raft_kv_formats::messages::{Response, ServiceResult};
-use raft_kv_store::read::{RetentionRecord, history_usage, is_compaction_due, is_time_report_due};
+use raft_kv_store::read::{
+    RetentionRecord, alarms, history_usage, is_compaction_due, is_space_low, is_time_report_due,
+};
 use raft_kv_store::{Command, RetentionChange};
 use raft_kv_types::error::Error;
-use raft_kv_types::{Retention, Term};
+use raft_kv_types::{AlarmKind, Retention, Term};
 
 use super::context::{RequestOrigin, Service};
-use crate::limits::DEFAULT_REQUEST_TIMEOUT;
+use crate::limits::{DEFAULT_REQUEST_TIMEOUT, MAX_AUTO_HISTORY_BYTES};
 use crate::member::background_tasks::{NextRound, RoundResult};
 use crate::member::context::MemberContext;
 
@@ -38,6 +40,7 @@ impl RetentionTask {
             report_options(&self.member, wanted).await?;
             self.options = None;
         }
+        report_disk_share(&self.member).await?;
         report_time(&self.member, &mut self.last_report).await?;
         Ok(NextRound::after(CHECK_INTERVAL))
     }
@@ -61,6 +64,24 @@ async fn report_options(member: &MemberContext, retention: Retention) -> Result<
         );
     } else if now != before.retention {
         tracing::info!("the options of this member have set the cluster's limits on its history");
+    }
+    Ok(())
+}
+
+/// As the leader: sizes the history by its own disk, and gives it up before writes would stop.
+async fn report_disk_share(member: &MemberContext) -> Result<(), Error> {
+    let leads = member.leads() && member.check_has_keys().is_ok();
+    let Some(disk) = member.disk.last().filter(|_| leads) else { return Ok(()) };
+    let (stops_writes, stored) = member.read(|view| {
+        let is_disk_low = alarms(view)?.iter().any(|(_, kind)| *kind == AlarmKind::DiskLow);
+        Ok((is_disk_low && is_space_low(view)?, RetentionRecord::load(view)?.disk_share))
+    })?;
+    // Some file systems report a size that changes all the time.
+    let rounded = disk.share.checked_ilog2().map_or(0, |log| 1 << log);
+    let share = if stops_writes || disk.is_short() { 0 } else { rounded };
+    let share = Some(share).filter(|share| *share < MAX_AUTO_HISTORY_BYTES);
+    if share != stored {
+        member.apply(Command::Retention(RetentionChange::DiskShare(share)), DEFAULT_REQUEST_TIMEOUT).await?;
     }
     Ok(())
 }

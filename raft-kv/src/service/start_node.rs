@@ -52,6 +52,7 @@ use crate::member::leader_log::LeaderLogger;
 use crate::member::membership::AddressUpdater;
 use crate::member::other_members::OtherMembers;
 use crate::member::receive_snapshot::{forward_frames, remove_partial_snapshot_later};
+use crate::member::reclaim::ReclaimTask;
 use crate::member::start_error::StartError;
 use crate::member::transport::MemberTransport;
 use crate::member::unlock::open_keystore;
@@ -383,6 +384,7 @@ fn spawn_maintenance_tasks(tasks: &mut BackgroundTasks, service: &Service, dir: 
     });
     tasks.repeat("freshness", member.clone(), |member| member.freshness.renew(&member.runtime).boxed());
     tasks.repeat("disk-space", DiskAlarm::new(member.clone()), |alarm| alarm.round().boxed());
+    tasks.repeat("reclaim", ReclaimTask::new(member.clone()), |task| task.round().boxed());
     tasks.repeat("log-writes", member.clone(), |member| member.check_log_writes().boxed());
     tasks.serve("damage", damage::guard(member.clone(), dir.clone()));
     scrub::start(tasks, member.clone(), service.scrub_status.clone(), dir, tuning);

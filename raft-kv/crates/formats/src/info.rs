@@ -46,6 +46,8 @@ pub struct Info {
     pub compacted: Revision,
     /// Size of its state on disk in bytes.
     pub state_bytes: u64,
+    /// Size of its Raft log on disk in bytes.
+    pub log_bytes: u64,
     /// The version of `raft-kv`.
     pub version: String,
     /// SHA-256 of the active root certificate, in hexadecimal.
@@ -96,6 +98,7 @@ wire_struct!(Info + Default {
     revision,
     compacted,
     state_bytes,
+    log_bytes,
     version,
     root_digest,
     certificate_expires as seconds,

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raft_kv_types::{Index, setters};
+use raft_kv_types::{Index, SnapshotMeta, setters};
 
 /// The interval between two attempts to erase data sealed with a retired key.
 const ERASE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
@@ -50,6 +50,8 @@ pub(crate) struct FlushSchedule {
     pub(crate) retention: LogRetention,
     /// The quota of the applied state.
     pub(crate) quota: Option<u64>,
+    /// What the last flush of this run has covered.
+    pub(crate) flushed: SnapshotMeta,
     unflushed_bytes: usize,
     last_flush: Duration,
     pub(crate) running: Option<Flush>,

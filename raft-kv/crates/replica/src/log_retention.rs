@@ -39,7 +39,30 @@ impl<L: LogView> Replica<L> {
         out: &mut ReplicaOutput<L::Write>,
     ) -> Result<(), StorageFailure> {
         let is_rewritten = self.flushes.finish(now) == Some(Flush::Rewrite);
-        let meta = if mutation!(TruncateUnflushed) { &self.applied.clone() } else { meta };
+        self.flushes.flushed = if mutation!(TruncateUnflushed) { self.applied.clone() } else { meta.clone() };
+        self.truncate_log(now, is_rewritten, out)
+    }
+
+    /// While the disk is nearly full, the log keeps nothing for members that are off. The state is not flushed for
+    /// this, because that needs space.
+    pub(crate) fn set_disk_low(
+        &mut self,
+        now: Duration,
+        is_low: bool,
+        out: &mut ReplicaOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        self.health.is_disk_low = is_low;
+        if is_low { self.truncate_log(now, false, out) } else { Ok(()) }
+    }
+
+    /// Removes the entries that no member needs any more. `is_rewritten`: see [`Flush::Rewrite`].
+    fn truncate_log(
+        &mut self,
+        now: Duration,
+        is_rewritten: bool,
+        out: &mut ReplicaOutput<L::Write>,
+    ) -> Result<(), StorageFailure> {
+        let meta = self.flushes.flushed.clone();
         let cut = self.last_unneeded(now, meta.index);
         let first = self.core.log().first_index();
         let erases = self.must_erase() && cut >= self.erase_to && cut + 1 >= first;
@@ -49,7 +72,7 @@ impl<L: LogView> Replica<L> {
         }
         // The configuration at the cut is kept by the state. The log keeps the newest one it knows.
         let term = self.core.log().term(cut)?.expect("a flushed entry that is not cut is in the log");
-        let boundary = SnapshotMeta { index: cut, term, conf: meta.conf.clone() };
+        let boundary = SnapshotMeta { index: cut, term, conf: meta.conf };
         // Entries that arrived in the meantime keep their files until the next attempt.
         self.step(now, if erases { RaftInput::Erase(boundary) } else { RaftInput::Cut(boundary) }, out)?;
         out.cut = Some(cut);
@@ -62,7 +85,9 @@ impl<L: LogView> Replica<L> {
         let LogRetention { keep_for_followers, keep_at_most, keep_at_most_bytes, .. } =
             self.flushes.retention;
         // Entries sealed with a retired key are not kept for members that might return.
-        let keep = if self.must_erase() { 0 } else { keep_for_followers };
+        let is_disk_low = self.health.is_disk_low && !mutation!(KeepLogOnFullDisk);
+        let keeps_little = self.must_erase() || is_disk_low;
+        let keep = if keeps_little { 0 } else { keep_for_followers };
         let beyond = |bytes| self.core.log().first_within(bytes).saturating_sub(1).min(flushed);
         // A member that has missed more than the quota is served as well by a snapshot. Followers that respond
         // get more: they may be catching up from a snapshot, and would need the next one.
@@ -73,10 +98,12 @@ impl<L: LogView> Replica<L> {
                 unneeded = unneeded.min(progress.matched);
             }
         }
-        if let Some(checkpoint) = self.snapshots.needed_after(now, self.must_erase()) {
+        if let Some(checkpoint) = self.snapshots.needed_after(now, keeps_little) {
             unneeded = unneeded.min(checkpoint);
         }
         // The limits apply to everyone.
-        unneeded.max(flushed.saturating_sub(keep_at_most)).max(beyond(keep_at_most_bytes))
+        let max_bytes =
+            if is_disk_low { MIN_KEPT_LOG_BYTES.min(keep_at_most_bytes) } else { keep_at_most_bytes };
+        unneeded.max(flushed.saturating_sub(keep_at_most)).max(beyond(max_bytes))
     }
 }

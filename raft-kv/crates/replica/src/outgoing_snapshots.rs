@@ -59,8 +59,8 @@ impl OutgoingSnapshots {
     }
 
     /// The entry after which the log is needed by the receivers of the checkpoint. A checkpoint that only
-    /// waits for another attempt must not delay an erasure.
-    pub(crate) fn needed_after(&self, now: Duration, must_erase: bool) -> Option<Index> {
-        self.checkpoint.filter(|_| !self.sending.is_empty() || (now < self.keep_until && !must_erase))
+    /// waits for another attempt does not count if the log `keeps_little`.
+    pub(crate) fn needed_after(&self, now: Duration, keeps_little: bool) -> Option<Index> {
+        self.checkpoint.filter(|_| !self.sending.is_empty() || (now < self.keep_until && !keeps_little))
     }
 }

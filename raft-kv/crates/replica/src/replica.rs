@@ -413,10 +413,7 @@ impl<L: LogView> Replica<L> {
                 if ok { Ok(()) } else { self.step(now, RaftInput::SnapshotSent { to, ok }, out) }
             }
             ReplicaInput::Flushed(meta) => self.flushed(now, &meta, out),
-            ReplicaInput::DiskLow(is_low) => {
-                self.health.is_disk_low = is_low;
-                Ok(())
-            }
+            ReplicaInput::DiskLow(is_low) => self.set_disk_low(now, is_low, out),
             ReplicaInput::Stop => self.stop(now, out),
         }
     }

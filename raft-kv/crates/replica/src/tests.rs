@@ -769,6 +769,22 @@ fn a_removal_must_leave_a_majority_with_accepted_certificates() {
 }
 
 #[test]
+fn a_full_disk_ends_what_the_log_keeps_for_absent_members() {
+    let is_truncated = || {
+        let mut cluster = TestCluster::new(1);
+        let only = NodeId(1);
+        cluster.ask(only, put("k", 1)).unwrap();
+        cluster.members.get_mut(&only).unwrap().replica.flushes.request();
+        cluster.tick();
+        let first = |cluster: &TestCluster| cluster.members[&only].replica.core.log().first_index();
+        let before = first(&cluster);
+        cluster.process(only, vec![ReplicaInput::DiskLow(true)]);
+        first(&cluster) > before
+    };
+    assert!(is_truncated() && !mutation::with(Some(mutation::KeepLogOnFullDisk), is_truncated));
+}
+
+#[test]
 fn the_log_is_kept_only_for_responding_followers_and_within_limits() {
     let (mut cluster, leader, late) = three_voters();
     let log_retention =

@@ -200,6 +200,45 @@ impl StateDb {
         database.db().compact_range_cf_opt(family(database.db(), table), all, all, &options);
         self.shared.check(&database)
     }
+
+    /// Flushes, and returns the steps that release the space of all removed records. RocksDB does that by itself
+    /// only while more is written.
+    pub fn reclaim_steps(&self) -> Result<Vec<ReclaimStep>, StorageFailure> {
+        let database = self.shared.flush()?;
+        let files = database.db().live_files();
+        let mut files = files.map_err(|error| failed(&database.folder, "listing its files", &error))?;
+        files.sort_by_key(|file| file.level);
+        let step = |file: rocksdb::LiveFile| {
+            let table = Table::ALL.into_iter().find(|table| table.name() == file.column_family_name)?;
+            let first = file.start_key?;
+            // A file on level 0 may span the whole table, but moves as a whole.
+            let last = if file.level == 0 { first.clone() } else { file.end_key? };
+            Some(ReclaimStep { table, first, last })
+        };
+        Ok(files.into_iter().filter_map(step).collect())
+    }
+
+    /// Executes one of these steps. It needs no more space than a compaction that RocksDB would begin.
+    pub fn reclaim(&self, step: &ReclaimStep) -> Result<(), StorageFailure> {
+        let database = self.shared.database();
+        let (db, mut options) = (database.db(), CompactOptions::default());
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
+        db.compact_range_cf_opt(family(db, step.table), Some(&step.first), Some(&step.last), &options);
+        self.shared.check(&database)
+    }
+
+    /// The size of the writes that are not flushed yet, in bytes.
+    pub fn unflushed_bytes(&self) -> u64 {
+        self.shared.current.lock().unflushed_bytes() as u64
+    }
+}
+
+/// The keys of one file, which [`StateDb::reclaim`] compacts.
+#[derive(Debug)]
+pub struct ReclaimStep {
+    table: Table,
+    first: Vec<u8>,
+    last: Vec<u8>,
 }
 
 impl StateDb {

@@ -420,6 +420,7 @@ impl PreparedBatch {
             used: batch.used,
             quota: batch.quota,
             retention: batch.retention,
+            disk_share: batch.disk_share,
             tenants: batch.tenants.clone(),
             cluster_version: batch.cluster_version,
         };

@@ -18,6 +18,7 @@ pub use crate::apply::limited_view::read_limited;
 pub use crate::apply::space_check::{check_space, dry_run};
 use crate::command::validate::validate_txn;
 pub use crate::history::authors::attributions;
+pub use crate::history::compact::is_collected;
 pub use crate::history::diff::DiffPosition;
 pub use crate::history::feed_list::{feeds, unknown_feed};
 pub use crate::history::keys_changed;

@@ -24,7 +24,7 @@ setters!(Retention { age: impl Into<Option<Duration>>, revisions: impl Into<Opti
 /// The limit on the size of the history. One revision may exceed it until others have taken its place.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HistoryBytes {
-    /// As much as the quota, within [`MIN_HISTORY_BYTES`] and [`MAX_AUTO_HISTORY_BYTES`].
+    /// As much as the quota, or less if the disk is small or nearly full; within [`MIN_HISTORY_BYTES`] and [`MAX_AUTO_HISTORY_BYTES`].
     Auto,
     /// This many bytes; at least [`MIN_HISTORY_BYTES`].
     AtMost(u64),
@@ -81,7 +81,7 @@ pub struct HistoryUsage {
     pub bytes: u64,
     /// The setting of the cluster.
     pub retention: Retention,
-    /// The limit on `bytes` with the current quota.
+    /// The limit on `bytes` with the current quota and disks.
     pub max_bytes: Option<u64>,
     /// The number of feeds that need revisions beyond the limits.
     pub holding_feeds: u64,

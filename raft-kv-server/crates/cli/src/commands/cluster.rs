@@ -84,7 +84,15 @@ fn info_rows(info: &Info, role: &str) -> Vec<(&'static str, String)> {
         ("cluster", format!("{}{epoch}", info.cluster)),
         ("member", format!("{} ({}), {role}, at {}", info.member, info.name, info.addr)),
         ("leader", format!("{leader}, term {}", info.term)),
-        ("log", format!("committed {}, applied {}", info.committed, info.applied)),
+        (
+            "log",
+            format!(
+                "committed {}, applied {}, {} on disk",
+                info.committed,
+                info.applied,
+                size(info.log_bytes)
+            ),
+        ),
         ("revision", format!("{}{compacted}", info.revision)),
         ("state", format!("{} on disk, {} watchers", size(info.state_bytes), info.watchers)),
         ("live data", usage_text(&info.usage)),
@@ -192,6 +200,7 @@ mod tests {
             revision: 7,
             compacted: 3,
             state_bytes: 4096,
+            log_bytes: 2048,
             version: "0.1.0".into(),
             root_digest: "ab".into(),
             certificate_expires: from_seconds(1_767_225_600),
@@ -218,7 +227,7 @@ mod tests {
              cluster      000000000000000c, epoch 2\n\
              member       000000000000000a (one), voter, at h:1\n\
              leader       000000000000000a (this member), term 2\n\
-             log          committed 10, applied 9\n\
+             log          committed 10, applied 9, 2 KiB on disk\n\
              revision     7, oldest readable 3\n\
              state        4 KiB on disk, 1 watchers\n\
              live data    30 B in 2 keys, quota 100 B\n\
@@ -229,7 +238,7 @@ mod tests {
         );
         let expect = r#"{"cluster":"000000000000000c","member":"000000000000000a","name":"one","addr":"h:1",
             "leader":"000000000000000a","term":2,"learner":false,"committed":10,"applied":9,"revision":7,"compacted":3,
-            "state_bytes":4096,"version":"0.1.0","root_digest":"ab","certificate_expires":1767225600,"watchers":1,
+            "state_bytes":4096,"log_bytes":2048,"version":"0.1.0","root_digest":"ab","certificate_expires":1767225600,"watchers":1,
              "log_syncs":5,"proposals":6,"live_bytes":30,"live_keys":2,"quota":100,"disk_free":5000,"disk_low":[],
              "certificate_expires_soon":false,"log_first":4,"epoch":2,"background_failures":[],
              "scrub":{"rounds":1,"ended":1767225600,"bytes":9,"problems":0},

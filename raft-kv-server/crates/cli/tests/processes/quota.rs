@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::time::Duration;
 
 use crate::etcdctl::Etcdctl;
 use crate::process::{Member, one_member, run, wait_until};
@@ -133,6 +134,29 @@ fn is_disk_low(member: &Member) -> bool {
 #[test]
 fn writes_stop_on_a_full_disk_and_resume_with_tools() {
     with_small_disk("quota::writes_stop_on_a_full_disk_and_resume_with_tools", DISK_MIB, check_full_disk);
+}
+
+#[test]
+fn a_small_disk_serves_a_hot_key_with_tools() {
+    let name = "quota::a_small_disk_serves_a_hot_key_with_tools";
+    with_small_disk(name, 320, |disk| {
+        let member = Member::init(disk);
+        let mut value = vec![0_u8; 1 << 20];
+        rand::fill(&mut value[..]);
+        crate::process::with_client(&member.data_dir, None, async |client| {
+            // The log or the history alone would fill the disk. Writes may pause while space is released.
+            for _ in 0..330 {
+                let put = async {
+                    while client.put("hot", value.clone()).await.is_err() {
+                        tokio::time::sleep(Duration::from_millis(100)).await;
+                    }
+                };
+                tokio::time::timeout(test_kit::LIMIT, put).await.expect("writes continue");
+            }
+        });
+        let info = member.cli(&["info"]).json();
+        assert!((1..128 << 20).contains(&info["log_bytes"].as_u64().unwrap()), "{info}");
+    });
 }
 
 fn check_full_disk(disk: &Path) {

@@ -96,6 +96,8 @@ pub struct AppliedState {
     pub quota: Option<u64>,
     /// The limits on the history.
     pub retention: Retention,
+    /// See [`RetentionRecord::disk_share`].
+    pub disk_share: Option<u64>,
     /// The tenants with their limits.
     pub tenants: Arc<Tenants>,
     /// The cluster version.
@@ -113,6 +115,7 @@ impl AppliedState {
             used: load_meta(view, meta::USED)?,
             quota: load_meta(view, meta::QUOTA)?,
             retention: RetentionRecord::load(view)?.retention,
+            disk_share: RetentionRecord::load(view)?.disk_share,
             tenants: Arc::new(Tenants::load(view)?),
             cluster_version: load_meta(view, meta::CLUSTER_VERSION)?,
         })
@@ -154,6 +157,8 @@ pub struct ApplyBatch<'a> {
     pub quota: Option<u64>,
     /// The limits on the history.
     pub retention: Retention,
+    /// See [`RetentionRecord::disk_share`].
+    pub disk_share: Option<u64>,
     /// The tenants with their limits.
     pub tenants: Arc<Tenants>,
     /// The usage of the prefixes among them, which is stored at the end of the batch.
@@ -211,6 +216,7 @@ impl<'a> ApplyBatch<'a> {
             used_before: state.used,
             quota: state.quota,
             retention: state.retention,
+            disk_share: state.disk_share,
             tenants: state.tenants.clone(),
             prefix_usage: PrefixUsage::default(),
             lease_holders: Vec::new(),

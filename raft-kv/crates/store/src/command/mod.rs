@@ -152,9 +152,13 @@ pub enum RetentionChange {
         /// The time since its last such command was applied, or else since it began to lead.
         elapsed: Duration,
     },
+    /// Sets how many bytes the disks can spare for a history whose size is not chosen; `None` for enough.
+    /// Proposed by the leader.
+    DiskShare(Option<u64>),
 }
 wire_enum!(RetentionChange {
     1 => Set(retention), 2 => Options { member, retention }, 3 => Enforce { term, elapsed as micros },
+    4 => DiskShare(bytes),
 });
 
 /// The response of the state machine to a [`Command`].

@@ -51,7 +51,7 @@ impl Command {
             Self::Point(_) | Self::LeaseExpire { .. } | Self::RaiseRevision { .. } => {
                 CommandRules { is_administrative: true, ..KEYS }
             }
-            Self::Retention(RetentionChange::Enforce { .. }) => {
+            Self::Retention(RetentionChange::Enforce { .. } | RetentionChange::DiskShare(_)) => {
                 CommandRules { needs_intact_state: true, ..SETTINGS }
             }
             Self::Retention(_) => SETTINGS,

@@ -62,7 +62,7 @@ pub fn validate(command: &Command) -> Result<(), Rejection> {
         | Command::LeaseExpire { .. }
         | Command::Alarm(_)
         | Command::Quota { .. }
-        | Command::Retention(RetentionChange::Enforce { .. })
+        | Command::Retention(RetentionChange::Enforce { .. } | RetentionChange::DiskShare(_))
         | Command::RecordRun { .. }
         | Command::RaiseClusterVersion { .. }
         | Command::Noop => Ok(()),

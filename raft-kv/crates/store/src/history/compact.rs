@@ -74,6 +74,12 @@ fn advance(batch: &mut ApplyBatch, revision: Revision) {
     batch.overlay.put(Table::Meta, meta::COMPACTED, &batch.compacted);
 }
 
+/// Whether this member has removed all versions that can't be read any more.
+pub fn is_collected(view: &dyn StateView) -> Result<bool, StorageFailure> {
+    let progress: CompactionProgress = load_meta(view, meta::COLLECTED)?;
+    Ok(progress.revision >= load_meta(view, meta::COMPACTED)? && !needs_sweep(view)?)
+}
+
 /// Returns the next batch of removals, and whether there are more. Returns `None` if nothing is
 /// left to remove.
 pub fn step(view: &dyn StateView, compacted: Revision) -> Result<Option<(StateBatch, bool)>, StorageFailure> {

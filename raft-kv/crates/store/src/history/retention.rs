@@ -66,10 +66,12 @@ pub fn change(batch: &mut ApplyBatch, change: &RetentionChange) -> Result<Comman
         RetentionChange::Enforce { term: measured, .. }
             if *measured != batch.term && !mutation!(CountTimeTwice) => {}
         RetentionChange::Enforce { elapsed, .. } => add_time(batch, *elapsed)?,
+        RetentionChange::DiskShare(bytes) => record.disk_share = *bytes,
     }
+    record.is_chosen |= matches!(change, RetentionChange::Set(_) | RetentionChange::Options { .. });
     if !matches!(change, RetentionChange::Enforce { .. }) {
-        record.is_chosen = true;
         batch.retention = record.retention;
+        batch.disk_share = record.disk_share;
         batch.overlay.put(Table::Meta, meta::RETENTION, &record);
     }
     let target = History::of(batch).oldest_to_keep()?;
@@ -94,7 +96,7 @@ fn add_time(batch: &mut ApplyBatch, elapsed: Duration) -> Result<(), StorageFail
 
 /// Enforces the limit on the size after an entry. `before` is [`LiveUsage::history`] before it.
 pub fn limit_size(batch: &mut ApplyBatch, before: u64) -> Result<(), StorageFailure> {
-    let Some(max_bytes) = batch.retention.max_bytes(batch.quota) else { return Ok(()) };
+    let Some(max_bytes) = History::of(batch).max_bytes else { return Ok(()) };
     let step = max_bytes / SIZE_STEPS;
     if before / step == batch.used.history / step || mutation!(IgnoreHistorySize) {
         return Ok(());
@@ -119,7 +121,7 @@ fn compact_beyond(batch: &mut ApplyBatch, target: Revision) -> Result<(), Storag
 /// Returns the size of the history and its limits.
 pub fn history_usage(view: &dyn StateView) -> Result<HistoryUsage, StorageFailure> {
     let history = History::load(view)?;
-    let History { retention, quota, revision, compacted, .. } = history;
+    let History { retention, max_bytes, revision, compacted, .. } = history;
     let target = history.oldest_to_keep()?;
     let mut holding = feeds(view)?;
     holding.retain(|feed| {
@@ -128,7 +130,7 @@ pub fn history_usage(view: &dyn StateView) -> Result<HistoryUsage, StorageFailur
     Ok(HistoryUsage {
         bytes: history.bytes_after(compacted)?,
         retention,
-        max_bytes: retention.max_bytes(quota),
+        max_bytes,
         holding_feeds: holding.len() as u64,
         holding_points: pins(view)?.partition_point(|pin| *pin < compacted) as u64,
     })
@@ -145,11 +147,11 @@ pub fn is_time_report_due(view: &dyn StateView, elapsed: Duration) -> Result<boo
 /// Whether the history is well beyond a limit, and no feed prevents its compaction.
 pub fn is_compaction_due(view: &dyn StateView) -> Result<bool, StorageFailure> {
     let history = History::load(view)?;
-    let History { retention, quota, revision, compacted, .. } = history;
+    let History { retention, max_bytes, revision, compacted, .. } = history;
     let length = u64::try_from(revision - compacted.max(0)).unwrap_or(0);
     let is_long = retention.revisions.is_some_and(|most| length >= most.saturating_add((most / 10).max(1)));
     let bytes = history.bytes_after(compacted)?;
-    if !is_long && retention.max_bytes(quota).is_none_or(|most| bytes <= most) {
+    if !is_long && max_bytes.is_none_or(|most| bytes <= most) {
         return Ok(false);
     }
     let limit = compaction_limit(view, revision, compacted)?;
@@ -161,7 +163,8 @@ pub fn is_compaction_due(view: &dyn StateView) -> Result<bool, StorageFailure> {
 struct History<'a> {
     view: &'a dyn StateView,
     retention: Retention,
-    quota: Option<u64>,
+    /// The limit on its size with the current quota and disks.
+    max_bytes: Option<u64>,
     revision: Revision,
     compacted: Revision,
     /// See [`LiveUsage::history`].
@@ -170,15 +173,18 @@ struct History<'a> {
 
 impl<'a> History<'a> {
     fn of(batch: &'a ApplyBatch) -> Self {
-        let ApplyBatch { retention, quota, revision, compacted, used, .. } = *batch;
-        Self { view: batch.view(), retention, quota, revision, compacted, total: used.history }
+        let ApplyBatch { retention, quota, disk_share, revision, compacted, used, .. } = *batch;
+        let max_bytes = retention.max_bytes(quota.into_iter().chain(disk_share).min());
+        Self { view: batch.view(), retention, max_bytes, revision, compacted, total: used.history }
     }
 
     fn load(view: &'a dyn StateView) -> Result<Self, StorageFailure> {
+        let RetentionRecord { retention, disk_share, .. } = RetentionRecord::load(view)?;
+        let quota: Option<u64> = load_meta(view, meta::QUOTA)?;
         Ok(Self {
             view,
-            retention: RetentionRecord::load(view)?.retention,
-            quota: load_meta(view, meta::QUOTA)?,
+            retention,
+            max_bytes: retention.max_bytes(quota.into_iter().chain(disk_share).min()),
             revision: load_meta(view, meta::REVISION)?,
             compacted: load_meta(view, meta::COMPACTED)?,
             total: load_meta::<LiveUsage>(view, meta::USED)?.history,
@@ -188,7 +194,7 @@ impl<'a> History<'a> {
     /// The revision up to which the limits ask for a compaction. It may already be compacted.
     fn oldest_to_keep(&self) -> Result<Revision, StorageFailure> {
         let mut oldest = self.compacted;
-        if let Some(max_bytes) = self.retention.max_bytes(self.quota) {
+        if let Some(max_bytes) = self.max_bytes {
             oldest = self.oldest_within(max_bytes)?;
         }
         if let Some(count) = self.retention.revisions {

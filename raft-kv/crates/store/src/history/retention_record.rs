@@ -17,8 +17,10 @@ pub struct RetentionRecord {
     pub is_chosen: bool,
     /// What the options of members asked for at their last start, by their names.
     pub options: BTreeMap<String, Retention>,
+    /// See [`RetentionChange::DiskShare`](crate::RetentionChange::DiskShare).
+    pub disk_share: Option<u64>,
 }
-wire_struct!(RetentionRecord { retention, is_chosen, options });
+wire_struct!(RetentionRecord { retention, is_chosen, options, disk_share });
 
 impl RetentionRecord {
     /// Reads it from the store.

@@ -137,6 +137,23 @@ fn a_feed_expires_before_it_holds_too_many_bytes() {
 }
 
 #[test]
+fn only_a_size_that_was_not_chosen_follows_the_disk() {
+    let mut bench = Bench::new();
+    let share = |bytes| Command::Retention(RetentionChange::DiskShare(bytes));
+    for _ in 0..24 {
+        bench.ask(put_bytes("k", MIB / 2)).unwrap();
+    }
+    bench.ask(set(Retention::UNLIMITED)).unwrap();
+    bench.ask(share(Some(0))).unwrap();
+    assert_eq!(bench.machine.compacted(), -1);
+    bench.reopen();
+    bench.ask(set(Retention::default())).unwrap();
+    assert!(usage(&bench).bytes <= MIN_HISTORY_BYTES);
+    bench.ask(share(None)).unwrap();
+    assert_eq!(usage(&bench).max_bytes, Some(crate::limits::MAX_AUTO_HISTORY_BYTES));
+}
+
+#[test]
 fn the_given_number_of_revisions_is_kept() {
     let mut bench = Bench::new();
     bench.ask(set(Retention::UNLIMITED.revisions(20))).unwrap();

@@ -237,6 +237,9 @@ pub const PARTIAL_SNAPSHOT_RETENTION: Duration = Duration::from_secs(600);
 
 // Data on disk
 
+/// An archive or an incremental backup is written only while the clocks of its client and of a member differ by at
+/// most this much. A restore rejects backups that are further in the future.
+pub const MAX_BACKUP_CLOCK_SKEW: Duration = Duration::from_secs(10);
 /// Rate at which a member reads its disk to detect corrupted data, in bytes per second.
 pub const SCRUB_BYTES_PER_SECOND: u64 = 16 * 1024 * 1024;
 /// How often a member reads all of its data to detect corruption.

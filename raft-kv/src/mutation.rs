@@ -43,6 +43,8 @@ raft_kv_types::mutations! {
     RestoreBeyondEnd,
     /// A restore or a recovery adds a fixed number to the revision and the term.
     AddFixedMargin,
+    /// Backups are dated by the clock of the client, and no time is too late for them.
+    TrustOwnClock,
     /// Rollback points keep any amount of old versions.
     KeepPointsBeyondLimit,
     /// A resumed watch passes on the progress of a member that lacks the partly delivered revision.

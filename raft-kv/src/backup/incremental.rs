@@ -22,7 +22,6 @@ use time::OffsetDateTime;
 
 use super::location::{Location, invalid_backup};
 use super::summary::{BackupSummary, backup_error};
-use crate::member::clock::now_millis;
 use crate::member::start_error::StartError;
 use crate::mutation;
 
@@ -82,7 +81,8 @@ pub(crate) enum Assembled {
 }
 
 impl RevisionAssembler {
-    pub(crate) fn take(&mut self, batch: Option<AuthoredBatch>) -> Assembled {
+    /// No revision gets a time after `now`.
+    pub(crate) fn take(&mut self, batch: Option<AuthoredBatch>, now: i64) -> Assembled {
         let Some(AuthoredBatch { batch, authors }) = batch else { return Assembled::Gone };
         self.authors.extend(authors);
         let mut whole = Vec::new();
@@ -111,7 +111,6 @@ impl RevisionAssembler {
             WatchBatch::Progress(_) => whole.extend(self.partial.take()),
             WatchBatch::Compacted(_) => return Assembled::Gone,
         }
-        let now = now_millis();
         let with_time = |events: RevisionEvents| {
             let time = self.authors.remove(&events.revision).map_or(now, |by| now.min(to_millis(by.time)));
             (events, time)

@@ -6,6 +6,7 @@
 //! restored from a backup before all of it was checked.
 
 pub(crate) mod archive;
+pub(crate) mod clocks;
 pub(crate) mod contents;
 pub(crate) mod incremental;
 pub(crate) mod location;

@@ -25,7 +25,7 @@ use raft_kv_rocks::state::StateDb;
 use raft_kv_store::archive::Records;
 use raft_kv_store::{RestoreOptions, RestoreResult, StateMachine, StateStore, check_raise};
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::time::{from_millis, serialize_seconds};
+use raft_kv_types::time::{from_millis, serialize_seconds, to_millis};
 use raft_kv_types::{
     CertificateAuthority, ClusterId, DataKey, DataKeyId, MemberRecord, NodeId, Revision, Role, SealingKeys,
     SealingState, Term, TrustState, setters,
@@ -35,6 +35,7 @@ use serde::Serialize;
 use zeroize::Zeroizing;
 
 use super::archive::read::{SelectedFiles, select_files};
+use super::clocks::check_past;
 use super::contents::read_all;
 use super::incremental::RestoreTo;
 use super::location::{Location, blocking};
@@ -47,6 +48,7 @@ use crate::ca::issue::{LeafSigner, root_key, roots_of};
 use crate::ca::tokens::cluster_token_record;
 use crate::limits::TOKEN_KEY_BYTES;
 use crate::member::client_endpoint::ClientEndpoint;
+use crate::member::clock::now_millis;
 use crate::member::config::{Config, Tuning, state_options, validate_config};
 use crate::member::context::random;
 use crate::member::data_dir::{DataDir, RESTORING_FILE, create_log, save_credentials};
@@ -359,6 +361,15 @@ fn rebuild(
         keys.keys.append(&mut replayed.keys);
     }
     let (time, records_time) = (from_millis(replayed.time), replayed.records_time.map(from_millis));
+    // With a clock that is behind, revisions would be used again. One that was ahead has dated changes too late.
+    if plan.raise.is_none() || matches!(plan.to, RestoreTo::Time(_)) {
+        let dated =
+            files.alive.iter().chain([&backup.info]).map(|info| info.made).fold(time, SystemTime::max);
+        let next =
+            "correct it; if the backups have wrong times, restore with --raise-revision and without --to";
+        let checked = check_past(to_millis(dated), now_millis(), next);
+        checked.map_err(|wrong| Rejection::invalid(wrong.file, format!("{}; {}", wrong.why, wrong.next)))?;
+    }
     let alive = files.alive.as_ref().map(|alive| (alive.revision, alive.term));
     let end = later.end.max(alive.unwrap_or_default());
     let revocations = replayed.finish(later, keys.is_some(), plan.undo_revocations)?;

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use raft_kv_formats::messages::{AuthoredBatch, BackupInfo, WatchAuthors};
 use raft_kv_net::pki::BackupKey;
 use raft_kv_store::archive::Position;
-use raft_kv_types::time::from_seconds;
+use raft_kv_types::time::{from_seconds, to_millis};
 use raft_kv_types::{ClusterId, KeyRange, Revision, WatchRequest};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
 
@@ -26,10 +26,11 @@ use super::watch::Watch;
 use crate::backup::archive::catalog::{ArchiveFile, Catalog};
 use crate::backup::archive::folder::{ArchiveFolder, ArchiveTail, WrittenFull, create_partial_file};
 use crate::backup::archive::plan::{ArchiveEvent, ArchivePlan, ArchiveStatus, FullReason};
+use crate::backup::clocks::agreed_time;
 use crate::backup::incremental::{Assembled, RevisionAssembler, StoredChange, current_revision_request};
 use crate::backup::location::{Location, invalid_backup};
 use crate::backup::partial_file::check_encrypted;
-use crate::member::clock::now_seconds;
+use crate::member::clock::now_millis;
 use crate::member::start_error::StartError;
 
 /// First pause after a failure. It doubles up to [`LONGEST_PAUSE`].
@@ -171,6 +172,7 @@ impl Client {
             reloaded = archive.reload() => reloaded?,
         }
         let (header, _) = self.range(current_revision_request()).await?;
+        archive.set_clock(self.agreed_time().await?)?;
         let mut choices: VecDeque<ArchiveFile> = archive.catalog.last().into_iter().collect();
         let mut reason = FullReason::First;
         loop {
@@ -240,9 +242,11 @@ impl Client {
         key: Option<&BackupKey>,
     ) -> Result<WrittenFull, StartError> {
         let part = create_partial_file(folder, "full")?;
+        let before = now_millis();
         let mut content = self.backup_stream(key.is_some()).await?;
         // Use the same clock as for changes, rounded up to a time at which the whole state existed.
-        content.info.made = from_seconds(now_seconds() + 1);
+        let made = agreed_time(before..=now_millis(), to_millis(content.info.made))?;
+        content.info.made = from_seconds(made / 1000 + 1);
         let entry = ArchiveFile::new_in(folder, &content.info);
         let (part, backup) = write_full(part.named(Catalog::file(folder, entry)), content, key).await?;
         raft_kv_types::crash_point!(ArchiveFullWritten);
@@ -373,6 +377,7 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
         }
         let mut target =
             self.client.target(self.cluster, self.tail.entry.to, self.plan.key.is_some()).await?;
+        self.archive.set_clock(target.time)?;
         target.time = target.time.max(self.last().1);
         Ok(target)
     }
@@ -436,7 +441,7 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
 
     /// Adds changes that the cluster has committed.
     async fn take(&mut self, batch: Option<AuthoredBatch>) -> Result<Option<StopReason>, StartError> {
-        let changes = match self.assembler.take(batch) {
+        let changes = match self.assembler.take(batch, self.archive.now()) {
             Assembled::Whole(changes) => changes,
             Assembled::Gone => {
                 let why = "the next revisions were compacted before they were archived, or a migration has \

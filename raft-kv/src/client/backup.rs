@@ -104,7 +104,7 @@ impl Client {
         let mut watch = self.open_watch(request, WatchAuthors::IfKnown).await?;
         let mut assembler = RevisionAssembler::default();
         while at < last && !blocks.is_closed() {
-            let whole = match assembler.take(watch.next_with_authors().await?) {
+            let whole = match assembler.take(watch.next_with_authors().await?, target.time) {
                 Assembled::Whole(whole) => whole,
                 Assembled::Gone => {
                     return Err(invalid_backup(
@@ -121,7 +121,6 @@ impl Client {
             };
             for (events, time) in whole.into_iter().filter(|(events, _)| events.revision <= last) {
                 at = events.revision;
-                let time = time.min(target.time);
                 for block in target.records_before(at, time) {
                     send(block).await;
                 }

@@ -12,6 +12,7 @@ use raft_kv_types::{ClusterId, Header, Index, Revision, SealingKeys};
 use tokio::time::Instant;
 
 use super::client::Client;
+use crate::backup::clocks::agreed_time;
 use crate::backup::incremental::StoredChange;
 use crate::member::clock::now_millis;
 use crate::member::start_error::StartError;
@@ -58,17 +59,26 @@ impl Client {
         Ok(target)
     }
 
-    async fn read_target(&self, since: Index, with_keys: bool) -> Result<Target, Error> {
+    /// The time on which this machine and a member agree, in milliseconds since 1970.
+    pub(super) async fn agreed_time(&self) -> Result<i64, StartError> {
+        let (page, before) = (PageReader::new(Index::MAX).request, now_millis());
+        let (_, records) = self.send(call::ArchivedRecords { page, keys: false }).await?;
+        Ok(agreed_time(before..=now_millis(), records.time)?)
+    }
+
+    async fn read_target(&self, since: Index, with_keys: bool) -> Result<Target, StartError> {
         let mut reader = PageReader::new(since);
         let requested = Instant::now();
         while reader.attempts <= MAX_ATTEMPTS {
             let keys = with_keys && reader.request.from.is_none();
-            let (header, ArchivedRecords { page, keys }) =
+            let before = now_millis();
+            let (header, ArchivedRecords { page, keys, time }) =
                 self.send(call::ArchivedRecords { page: reader.request.clone(), keys }).await?;
             let position = page.position;
             if let Some(changes) = reader.add(page) {
                 let is_approximate = changes.iter().any(|changes| changes.is_complete);
-                let (time, records) = (now_millis(), changes.into());
+                let time = agreed_time(before..=now_millis(), time)?;
+                let records = changes.into();
                 return Ok(Target {
                     header,
                     position,
@@ -81,7 +91,7 @@ impl Client {
                 });
             }
         }
-        Err(Error::NotDone(NotDone::Busy))
+        Err(StartError::Cluster(Error::NotDone(NotDone::Busy)))
     }
 }
 

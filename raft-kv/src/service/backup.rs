@@ -72,7 +72,11 @@ impl Service {
         }
         Ok((
             self.member.header(page.position.revision),
-            Response::ArchivedRecords(ArchivedRecords { page, keys }),
+            Response::ArchivedRecords(ArchivedRecords {
+                page,
+                keys,
+                time: crate::member::clock::now_millis(),
+            }),
         ))
     }
 }

@@ -27,11 +27,11 @@ use tokio::time::Instant;
 use super::alive::{self, Listing};
 use super::catalog::{ArchiveFile, Catalog};
 use super::plan::{ArchiveEvent, ArchivePlan, FullReason};
+use crate::backup::clocks::check_past;
 use crate::backup::location::{ALIVE, Location, blocking, sync_parent};
 use crate::backup::partial_file::PartialFile;
 use crate::backup::summary::BackupSummary;
 use crate::backup::verify::verify_backup;
-use crate::member::clock::now_millis;
 use crate::member::start_error::StartError;
 use crate::mutation;
 
@@ -62,6 +62,9 @@ pub(crate) struct ArchiveFolder {
     /// The time up to which it has all changes, in milliseconds since 1970. No later change gets an earlier
     /// time, even if clocks go back.
     pub(crate) dated: i64,
+    /// The last time that a member has confirmed, in the same unit, and when.
+    clock_start: i64,
+    clock_set_at: Instant,
     /// The full backup that is being verified, so that older files can be removed.
     check: Option<(ArchiveFile, JoinHandle<Result<BackupSummary, StartError>>)>,
     /// The last full backup that was found to be damaged.
@@ -117,6 +120,8 @@ impl ArchiveFolder {
             folder,
             catalog: Catalog::default(),
             dated: 0,
+            clock_start: 0,
+            clock_set_at: Instant::now(),
             check: None,
             damaged: None,
             prune_after: Instant::now(),
@@ -180,8 +185,22 @@ impl ArchiveFolder {
         })
     }
 
+    /// The current time in milliseconds since 1970. A jump of the system clock does not change it.
     pub(crate) fn now(&self) -> i64 {
-        self.dated.max(now_millis())
+        self.dated.max(self.clock_start + self.clock_set_at.elapsed().as_millis() as i64)
+    }
+
+    /// Sets the time to one that a member has confirmed.
+    ///
+    /// # Errors
+    /// The archive has later times.
+    pub(crate) fn set_clock(&mut self, now: i64) -> Result<(), StartError> {
+        let next = "correct the clocks; if they were wrong when those were written, start a new archive";
+        // After an error, only the times of the files with changes remain.
+        check_past(self.dated, now, next).inspect_err(|_| self.dated = 0)?;
+        self.clock_start = now;
+        self.clock_set_at = Instant::now();
+        Ok(())
     }
 
     /// Why the archive has lost its end, if it has.

@@ -172,8 +172,10 @@ pub struct ArchivedRecords {
     pub page: Page,
     /// The data encryption keys of their state, if they were requested.
     pub keys: Option<SealingKeys>,
+    /// The member's clock, in milliseconds since 1970.
+    pub time: i64,
 }
-wire_struct!(ArchivedRecords { page, keys });
+wire_struct!(ArchivedRecords { page, keys, time });
 
 /// Description of a backup.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]

@@ -1,0 +1,68 @@
+//! A restore to a time relies on the times in the backups. So two clocks must agree on each of them: that of the
+//! client, and that of a member. All times are in milliseconds since 1970.
+
+use std::ops::RangeInclusive;
+
+use raft_kv_types::error::StorageFailure;
+
+use super::incremental::time_text;
+use crate::limits::MAX_BACKUP_CLOCK_SKEW;
+use crate::mutation;
+
+const SKEW: i64 = MAX_BACKUP_CLOCK_SKEW.as_millis() as i64;
+
+/// The time of a state that a member has sent at its time `member`, while this machine's clock went through `own`.
+/// It is the earlier one, so that a backup never claims changes that it lacks.
+///
+/// # Errors
+/// The clocks differ too much.
+pub(crate) fn agreed_time(own: RangeInclusive<i64>, member: i64) -> Result<i64, StorageFailure> {
+    let (before, after) = own.into_inner();
+    if mutation!(TrustOwnClock) {
+        return Ok(after);
+    }
+    if (before.saturating_sub(SKEW)..=after.saturating_add(SKEW)).contains(&member) {
+        return Ok(after.min(member));
+    }
+    Err(wrong_clock(
+        format!("it shows {}, but that of the member shows {}", time_text(after), time_text(member)),
+        "correct the one that is wrong",
+    ))
+}
+
+/// Checks that backups with the time `dated` are not from the future.
+///
+/// # Errors
+/// They are, with the advice `next`.
+pub(crate) fn check_past(dated: i64, now: i64, next: &str) -> Result<(), StorageFailure> {
+    if dated <= now.saturating_add(SKEW) || mutation!(TrustOwnClock) {
+        return Ok(());
+    }
+    Err(wrong_clock(format!("it shows {}, but the backups reach {}", time_text(now), time_text(dated)), next))
+}
+
+fn wrong_clock(why: String, next: &str) -> StorageFailure {
+    StorageFailure { file: "the clock of this machine".into(), why, next: next.into() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const NOW: i64 = 1_800_000_000_000;
+    const DAY: i64 = 86_400_000;
+
+    #[test]
+    fn a_wrong_clock_dates_nothing() {
+        assert_eq!(agreed_time(NOW..=NOW + 5, NOW + 2), Ok(NOW + 2));
+        assert_eq!(agreed_time(NOW..=NOW + 5, NOW + SKEW), Ok(NOW + 5));
+        assert_eq!(agreed_time(NOW..=NOW + DAY, NOW + 2), Ok(NOW + 2), "it jumps during the request");
+        assert_eq!(check_past(NOW + SKEW, NOW, ""), Ok(()));
+        let rejected = || {
+            let own = [NOW + DAY, NOW - DAY].map(|own| agreed_time(own..=own, NOW).is_err());
+            [own[0], own[1], check_past(NOW + DAY, NOW, "").is_err()]
+        };
+        assert_eq!(rejected(), [true; 3]);
+        assert_eq!(mutation::with(Some(mutation::TrustOwnClock), rejected), [false; 3]);
+    }
+}

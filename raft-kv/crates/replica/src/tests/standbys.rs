@@ -165,6 +165,12 @@ fn writes_go_on_if_the_spare_fails_too() -> bool {
     let (leader, gone) = (cluster.leader().unwrap(), cluster.follower());
     cluster.members.remove(&gone);
     cluster.run_for(limits::MIN_REPLACE_AFTER - 2 * limits::TICK);
+    let last_index = |cluster: &TestCluster| cluster.members[&leader].replica.core.last_index();
+    let before = last_index(&cluster);
+    while last_index(&cluster) == before {
+        cluster.deliver();
+        cluster.tick_without_delivery();
+    }
     cluster.members.remove(&NodeId(4));
     cluster.until(|cluster| cluster.roles()[3] == MemberRole::Voter);
     cluster.run_for(limits::MIN_REPLACE_AFTER);

@@ -45,8 +45,6 @@ raft_kv_types::mutations! {
     AddFixedMargin,
     /// Backups are dated by the clock of the client, and no time is too late for them.
     TrustOwnClock,
-    /// Rollback points keep any amount of old versions.
-    KeepPointsBeyondLimit,
     /// A resumed watch passes on the progress of a member that lacks the partly delivered revision.
     EndPartsEarly,
     /// A member keeps a certificate that is not valid yet.

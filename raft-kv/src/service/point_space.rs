@@ -13,7 +13,6 @@ use raft_kv_types::error::Error;
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 use crate::member::background_tasks::{NextRound, RoundResult};
 use crate::member::context::MemberContext;
-use crate::mutation;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause between two steps of a scan.
@@ -56,7 +55,7 @@ impl PointSpaceTask {
         let kept = before + bytes;
         if next.is_none() {
             *self.member.points_near_limit.lock() = (kept > near).then_some(limit);
-            if kept > limit && !mutation!(KeepPointsBeyondLimit) {
+            if kept > limit {
                 self.remove_oldest(kept, limit).await?;
             }
         }

@@ -5,8 +5,11 @@ use std::time::Duration;
 use raft_kv_store::{StateView, Table};
 
 use super::support::{cluster, make_leader, new_client, shut_down, until, value};
-use crate::limits::MIN_HISTORY_BYTES;
-use crate::{Feed, IssuedFor, KeyRange, NewPoint, Retention, WatchRequest};
+use crate::limits::{FEED_HISTORY_FACTOR, MIN_HISTORY_BYTES, MIN_POINT_BYTES};
+use crate::{
+    ArchivePlan, DeleteRequest, Feed, IssuedFor, KeyRange, NewPoint, PutRequest, Retention, Txn, TxnOp,
+    WatchRequest,
+};
 
 /// The values are so short that the Raft thread usually applies them itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -86,5 +89,64 @@ async fn feeds_and_rollback_points_keep_what_they_need() {
     assert_eq!(delivered, written);
     client.rollback("point", None).await.unwrap();
     assert_eq!(value(&client, "k").await.unwrap(), "at the point");
+    shut_down(nodes).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_oldest_points_are_removed_when_all_keep_too_much() {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let client = nodes[0].client();
+    client.quota_set(Some(2 << 20)).await.unwrap();
+    let add_points = async |numbers: std::ops::Range<u64>| {
+        for number in numbers {
+            client.put("k", vec![7; (1 << 20) - 1]).await.unwrap();
+            client.point_create(&format!("p{number:02}"), NewPoint::default()).await.unwrap();
+        }
+    };
+    let oldest = async || client.points().await.unwrap().1.points[0].name.clone();
+    let fitting = MIN_POINT_BYTES >> 20;
+    add_points(0..fitting).await;
+    until("there is an alert", async || nodes[0].local().points_near_limit().is_some()).await;
+    assert_eq!(oldest().await, "p00");
+    // The newest point keeps nothing yet.
+    add_points(fitting..fitting + 3).await;
+    until("two points are removed", async || oldest().await == "p02").await;
+    shut_down(nodes).await;
+}
+
+fn bytes_below(path: &std::path::Path) -> u64 {
+    let Ok(entries) = std::fs::read_dir(path) else { return path.metadata().map_or(0, |file| file.len()) };
+    entries.flatten().map(|entry| bytes_below(&entry.path())).sum()
+}
+
+/// The bounds are those in docs/src/operate/quota.md.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_that_come_and_go_fill_nothing_under_a_point_a_feed_and_an_archive() {
+    const QUOTA: u64 = 1 << 20;
+    let [dir, archive] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let client = nodes[0].client();
+    client.quota_set(Some(QUOTA)).await.unwrap();
+    client.point_create("point", NewPoint::default()).await.unwrap();
+    client.create_feed(Feed::new("unread")).await.unwrap();
+    let most_state = QUOTA + FEED_HISTORY_FACTOR * MIN_HISTORY_BYTES;
+    let churn = async {
+        for round in 0..50 {
+            let put = |job| TxnOp::Put(PutRequest::new(format!("job/{round}/{job:4000}"), ""));
+            client.txn(Txn { success: (0..100).map(put).collect(), ..Txn::default() }).await.unwrap();
+            client.delete_with(DeleteRequest::new(KeyRange::prefix("job/"))).await.unwrap();
+            assert!(bytes_below(dir.path()) <= 2 * most_state + MIN_HISTORY_BYTES + (128 << 20));
+        }
+    };
+    let plan = ArchivePlan::default().every(Duration::from_millis(200));
+    client.archive(archive.path(), &plan, churn, |_| {}).await.unwrap();
+    let stored = |view: &dyn StateView| {
+        let pairs = Table::ALL.into_iter().flat_map(|table| view.scan(table, b"", None));
+        pairs.map(|pair| pair.map(|(key, value)| (key.len() + value.len()) as u64)).sum::<Result<u64, _>>()
+    };
+    let is_small = async || nodes[0].service().member.read(stored).unwrap() <= most_state;
+    until("the dead keys are removed", is_small).await;
+    assert_eq!(client.rollback("point", None).await.unwrap().1.compared, 0);
     shut_down(nodes).await;
 }

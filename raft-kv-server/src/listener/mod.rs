@@ -324,21 +324,26 @@ pub fn http_builder<E>(executor: E) -> auto::Builder<E> {
     http
 }
 
+/// Waits for the next connection on `port`. Errors, such as a lack of file descriptors, are logged and retried.
+async fn next_connection<T>(port: &str, mut poll: impl FnMut(&mut Context<'_>) -> Poll<io::Result<T>>) -> T {
+    static FAILED: LogLimit = LogLimit::new();
+    loop {
+        let error = match std::future::poll_fn(&mut poll).await {
+            Ok(accepted) => return accepted,
+            Err(error) => error,
+        };
+        if let Some(omitted) = FAILED.admit() {
+            tracing::warn!(%error, port, omitted, "failed to accept a connection");
+        }
+        tokio::time::sleep(ACCEPT_PAUSE).await;
+    }
+}
+
 /// Accepts connections until it is aborted.
 async fn accept(shared: Arc<ListenerContext>, listener: TcpListener) {
-    static FAILED: LogLimit = LogLimit::new();
     static REFUSED: LogLimit = LogLimit::new();
     loop {
-        let (stream, from) = match listener.accept().await {
-            Ok(accepted) => accepted,
-            Err(error) => {
-                if let Some(omitted) = FAILED.admit() {
-                    tracing::warn!(%error, omitted, "failed to accept a connection on the etcd API port");
-                }
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-                continue;
-            }
-        };
+        let (stream, from) = next_connection("etcd API", |context| listener.poll_accept(context)).await;
         let to = stream.local_addr().ok().map(|to| to.ip());
         let is_known = shared.known.contains(from.ip(), to);
         if let Some(slot) = shared.connections.accept(from.ip(), is_known) {

@@ -6,7 +6,6 @@
 //! request within a limited time. If there are too many connections, the oldest is closed, so clients
 //! that do nothing can't lock out a probe.
 
-use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -28,7 +27,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::api::EtcdApi;
 use crate::listener::client_limits::ConnectionStage;
-use crate::listener::{ACCEPT_PAUSE, http_builder};
+use crate::listener::{http_builder, next_connection};
 use crate::monitoring::{public_router, starting_router};
 
 /// The open listeners. Dropping this value closes them.
@@ -117,19 +116,9 @@ async fn accept<S: AsyncRead + AsyncWrite + Unpin + Send + 'static, A>(
     mut next: impl FnMut(&mut Context<'_>) -> Poll<io::Result<(S, A)>>,
     with_tls: bool,
 ) {
-    static FAILED: LogLimit = LogLimit::new();
     let connections = Arc::new(ConnectionStage::new(MAX_PROBE_CONNECTIONS));
     loop {
-        let stream = match poll_fn(&mut next).await.map(|(stream, _)| stream) {
-            Ok(stream) => stream,
-            Err(error) => {
-                if let Some(omitted) = FAILED.admit() {
-                    tracing::warn!(%error, omitted, "failed to accept a connection for monitoring");
-                }
-                tokio::time::sleep(ACCEPT_PAUSE).await;
-                continue;
-            }
-        };
+        let (stream, _) = next_connection("monitoring", &mut next).await;
         let (pages, connections) = (pages.clone(), connections.clone());
         tokio::spawn(async move {
             let tls = pages.tls.as_ref().filter(|_| with_tls).map(|tls| tls.lock().clone());

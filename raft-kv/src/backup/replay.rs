@@ -10,7 +10,7 @@ use raft_kv_formats::messages::BackupInfo;
 use raft_kv_net::pki::BackupKey;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::StateStore;
-use raft_kv_store::archive::{Position, Records, Replay, later_revocations};
+use raft_kv_store::archive::{LaterRevocation, Position, Records, Replay, later_revocations};
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{DataKey, Revision, Term};
@@ -155,7 +155,7 @@ impl Replayed {
         later: LaterState,
         with_secrets: bool,
         undo: bool,
-    ) -> Result<Vec<String>, StartError> {
+    ) -> Result<Vec<LaterRevocation>, StartError> {
         let found = match &later.records {
             Some(records) => self.state.view(|view| later_revocations(view, records, with_secrets))?,
             None => Vec::new(),
@@ -163,19 +163,21 @@ impl Replayed {
         let (mut kept, mut lost) = (Vec::new(), Vec::new());
         for revocation in found {
             match !undo && self.replay.keep(&revocation)? {
-                true => kept.push(revocation.when_kept()),
-                false => lost.push(revocation.what),
+                true => kept.push(revocation),
+                false => lost.push(revocation),
             }
         }
         let remedy = match later.unreadable {
             Some(_) => "Get the files from another copy, or move a damaged full backup out of the archive",
             None => "Restore a later point",
         };
-        lost.extend(later.unreadable.map(|why| format!("there may be others that can't be read ({why})")));
+        lost.extend(later.unreadable.as_deref().map(LaterRevocation::unreadable));
         if undo || lost.is_empty() {
             self.replay.finish()?;
             return Ok(if undo { lost } else { kept });
         }
+        let kept: Vec<_> = kept.iter().map(LaterRevocation::when_kept).collect();
+        let lost: Vec<_> = lost.into_iter().map(|revocation| revocation.what).collect();
         let others =
             if kept.is_empty() { String::new() } else { format!(", and also these: {}", kept.join("; ")) };
         let why = format!(

@@ -22,7 +22,7 @@ use raft_kv_net::pki::{BackupKey, ClusterToken, DataKeyCipher, Keyring, UnlockKe
 use raft_kv_net::write_private;
 use raft_kv_rocks::check::check_files;
 use raft_kv_rocks::state::StateDb;
-use raft_kv_store::archive::Records;
+use raft_kv_store::archive::{LaterRevocation, Records};
 use raft_kv_store::{RestoreOptions, RestoreResult, StateMachine, StateStore, check_raise};
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_millis, serialize_seconds, to_millis};
@@ -207,12 +207,13 @@ async fn make(
     signer: Option<&Signer>,
 ) -> Result<RestoredCluster, StartError> {
     let (root, tuning, owned) = (dir.join("state"), config.tuning.clone(), plan.clone());
-    let Rebuilt { backup, state, keys, time, records_time, mut revocations, end } =
+    let Rebuilt { backup, state, keys, time, records_time, revocations, end } =
         blocking(move || rebuild(&root, &tuning, &files, &owned)).await?;
     let removed = plan.without.iter().map(|given| find_node(&state, given));
     let removed = removed.collect::<Result<BTreeMap<_, _>, _>>()?;
     // These nodes have no access, whatever happened to them later.
-    revocations.retain(|what| !removed.values().any(|node| what.contains(node)));
+    let revocations =
+        revocations.into_iter().filter(|it| it.node().is_none_or(|id| !removed.contains_key(&id)));
     let feeds = state.view(raft_kv_store::read::feeds)?;
     let closed_fences = state.view(raft_kv_store::read::fence_count)?;
     let old_cluster = read_old_cluster(&state)?;
@@ -264,8 +265,10 @@ async fn make(
         members: vec![(node, addr.clone())],
     })?;
     let kept_root = new_cluster.fresh.is_none();
-    let (kept_revocations, undone_revocations) =
-        if plan.undo_revocations { (Vec::new(), revocations) } else { (revocations, Vec::new()) };
+    let (kept_revocations, undone_revocations) = match plan.undo_revocations {
+        true => (Vec::new(), revocations.map(|revocation| revocation.what).collect()),
+        false => (revocations.map(|revocation| revocation.when_kept()).collect(), Vec::new()),
+    };
     Ok(RestoredCluster {
         backup,
         cluster,
@@ -295,12 +298,8 @@ fn find_node(state: &StateDb, given: &str) -> Result<(NodeId, String), StartErro
             return Ok(describe(id, revoked.role, &revoked.name));
         }
     }
-    let mut nodes = state.view(raft_kv_store::read::nodes)?;
-    nodes.retain(|node| match id {
-        Some(id) => node.id == id,
-        None => !given.is_empty() && (node.name == given || node.id.to_string().starts_with(given)),
-    });
-    let why = match &nodes[..] {
+    let nodes = state.view(raft_kv_store::read::nodes)?;
+    let why = match &NodeId::select(given, &nodes, |node| (node.id, &node.name))[..] {
         [node] => return Ok(describe(node.id, node.role, &node.name)),
         [] => format!(
             "{given:?} matches no node of the restored state; correct it, or leave it out if the node was \
@@ -323,7 +322,7 @@ struct Rebuilt {
     time: SystemTime,
     records_time: Option<SystemTime>,
     /// The later revocations, which are kept or undone as the plan says.
-    revocations: Vec<String>,
+    revocations: Vec<LaterRevocation>,
     /// The highest revision and term that the backups know of, also after that point.
     end: (Revision, Term),
 }

@@ -331,10 +331,7 @@ impl LocalMember {
     /// # Errors
     /// [`NotDone::NoState`], [`Error::Stopped`].
     pub fn local_header(&self) -> Result<Header, Error> {
-        let service = self.here.service()?;
-        // The first snapshot can be read a moment before requests are served from it.
-        service.member.runtime.is_witness().ok_or(Error::NotDone(NotDone::NoState))?;
-        service.member.now()
+        self.here.service()?.member.now()
     }
 
     /// The alarms in this member's state, without contacting other members.

@@ -287,6 +287,8 @@ impl NodeRuntime {
         &self,
         read: impl FnOnce(&dyn StateView) -> Result<R, StorageFailure>,
     ) -> Result<R, Error> {
+        // The first snapshot is in the store a moment before it is announced.
+        self.is_witness().ok_or(Error::NotDone(NotDone::NoState))?;
         self.state
             .view(
                 |view| if raft_kv_store::read::holds_state(view)? { read(view).map(Some) } else { Ok(None) },

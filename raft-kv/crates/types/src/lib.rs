@@ -133,6 +133,20 @@ hex_id! {
     /// Displayed as 16 hexadecimal digits.
     NodeId
 }
+
+impl NodeId {
+    /// The nodes that an operator may mean by `given`: the one with this whole ID, or else all with this name or
+    /// this beginning of an ID. `describe` returns the ID and the name of a node.
+    pub fn select<'a, T>(given: &str, nodes: &'a [T], describe: impl Fn(&T) -> (Self, &str)) -> Vec<&'a T> {
+        let lower = given.to_ascii_lowercase();
+        if let Some(node) = nodes.iter().find(|node| describe(node).0.to_string() == lower) {
+            return vec![node];
+        }
+        let matches = |(id, name): (Self, &str)| name == given || id.to_string().starts_with(&lower);
+        nodes.iter().filter(|node| !given.is_empty() && matches(describe(node))).collect()
+    }
+}
+
 hex_id! {
     /// The ID of a cluster. It is chosen at random by `init` and is never 0. Displayed as 16
     /// hexadecimal digits.

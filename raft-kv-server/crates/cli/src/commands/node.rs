@@ -132,14 +132,7 @@ impl NodeList {
 
     /// The node with this ID, name or unique prefix of an ID.
     fn find(&self, given: &str) -> Result<&NodeView, Failure> {
-        let lower = given.to_ascii_lowercase();
-        let begins = |node: &&NodeView| !given.is_empty() && node.id().to_string().starts_with(&lower);
-        let whole = |node: &&NodeView| node.id().to_string() == lower;
-        if let Some(node) = self.nodes.iter().find(whole) {
-            return Ok(node);
-        }
-        let named = |node: &&NodeView| !given.is_empty() && node.name() == given;
-        let found: Vec<_> = self.nodes.iter().filter(|node| named(node) || begins(node)).collect();
+        let found = NodeId::select(given, &self.nodes, |node| (node.id(), node.name()));
         match found[..] {
             [one] => Ok(one),
             [one, other, ..] => Err(Failure::usage(format!(

@@ -27,10 +27,11 @@ pub struct LaterRevocation {
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Remedy {
     RemoveNode(NodeId),
-    /// The later record of a node that has renewed its certificate.
-    KeepRenewal(Box<CertifiedNode>),
-    /// The later record of a node whose use of its newest certificate was recorded only then.
-    KeepConfirmation(Box<CertifiedNode>),
+    /// The later record of a node that has renewed its certificate, or has first used its newest one.
+    KeepRenewal {
+        node: Box<CertifiedNode>,
+        has_new_key: bool,
+    },
     RemoveToken(String),
     RemovePassword(String),
     Auth(AuthChange),
@@ -39,11 +40,25 @@ enum Remedy {
 }
 
 impl LaterRevocation {
+    /// Stands for those that are unknown, because a backup can't be read.
+    pub fn unreadable(why: &str) -> Self {
+        Self { what: format!("there may be others that can't be read ({why})"), remedy: Remedy::Impossible }
+    }
+
+    /// The node whose access it concerns, if any.
+    pub fn node(&self) -> Option<NodeId> {
+        match &self.remedy {
+            Remedy::RemoveNode(id) => Some(*id),
+            Remedy::KeepRenewal { node, .. } => Some(node.id),
+            _ => None,
+        }
+    }
+
     /// What the operator is told if it is kept.
     pub fn when_kept(&self) -> String {
         let next = match self.remedy {
             Remedy::RemovePassword(_) => ", so it must be set again",
-            Remedy::KeepRenewal(_) => {
+            Remedy::KeepRenewal { has_new_key: true, .. } => {
                 ", so the later key is its current one; remove the node if its key was stolen"
             }
             _ => "",
@@ -56,7 +71,7 @@ impl LaterRevocation {
         match &self.remedy {
             _ if mutation!(RestoreUndoesRevocations) => {}
             Remedy::RemoveNode(id) => trust::revoke_member(batch, *id, "")?,
-            Remedy::KeepRenewal(node) | Remedy::KeepConfirmation(node) => trust::keep_renewal(batch, node)?,
+            Remedy::KeepRenewal { node, .. } => trust::keep_renewal(batch, node)?,
             Remedy::RemoveToken(id) => batch.overlay.remove(Table::Trust, trust::token_key(id)),
             Remedy::RemovePassword(name) => {
                 if let Some(user) = auth::user(batch.view(), name)? {
@@ -129,12 +144,12 @@ fn nodes_and_tokens(then: &dyn StateView, later: &dyn StateView, found: Found) -
         let is_renewed =
             |new: &CertifiedNode| trusted.accepts(node.issuer) && certificate(new) != certificate(&node);
         if let Some(new) = trust::node(later, node.id)?.filter(is_renewed) {
-            if new.key == node.key {
-                let what = format!("the previous certificate of {label} became invalid");
-                found(what, Remedy::KeepConfirmation(Box::new(new)));
-            } else {
-                found(format!("{label} replaced its certificate"), Remedy::KeepRenewal(Box::new(new)));
-            }
+            let has_new_key = new.key != node.key;
+            let what = match has_new_key {
+                true => format!("{label} replaced its certificate"),
+                false => format!("the previous certificate of {label} became invalid"),
+            };
+            found(what, Remedy::KeepRenewal { node: Box::new(new), has_new_key });
         }
     }
     let tokens = trust::tokens(then)?.into_iter();

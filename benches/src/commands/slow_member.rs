@@ -125,8 +125,8 @@ async fn measure(mut server: Server, fault: Fault, time: Duration) -> Result<Los
     Ok(Losses { longest_write_gap_seconds: writers.stop().await.longest_gap().as_secs_f64(), leases_lost })
 }
 
-async fn write(channel: Channel, patience: Duration) -> Result {
-    timeout(patience, KvClient::new(channel).put(put_request(key(0)))).await??;
+async fn write(channel: Channel, limit: Duration) -> Result {
+    timeout(limit, KvClient::new(channel).put(put_request(key(0)))).await??;
     Ok(())
 }
 

@@ -1,7 +1,7 @@
 //! Liveness under a fault that does not heal: one voter stays hung, slow or half connected. The others must accept
 //! writes, keep a renewed lease and deliver events all the same.
 //!
-//! The idea is that of TigerBeetle's simulator: <https://tigerbeetle.com/blog/2023-07-06-simulation-testing-for-liveness>.
+//! The idea is from TigerBeetle's "Simulation Testing for Liveness".
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ const CHECK: &str = "a lasting fault stops nobody else";
 /// For how long the lease is renewed under the fault.
 const RENEWING: Duration = Duration::from_secs(10);
 /// After that, a write and its events may take this long each.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 /// The fault outlasts all checks.
 const FAULT: Duration = Duration::from_secs(16);
 /// No client of the workload has this lease.
@@ -68,7 +68,7 @@ impl SeedRun {
 
         // A full quota rejects the lease.
         let grant = Command::LeaseGrant { id: LEASE, ttl: TTL }.into();
-        let granted = self.retry_until(&[leader], &grant, PATIENCE, Result::is_ok)?;
+        let granted = self.retry_until(&[leader], &grant, TIMEOUT, Result::is_ok)?;
         let start = self.cluster.now();
         self.inject(fault, victim);
         self.stops.add("lasting faults", 1);
@@ -84,7 +84,7 @@ impl SeedRun {
             self.run_until(self.cluster.now() + Duration::from_millis(500), |_| false)?;
         }
         if fault != LastingFault::AllApplyNothing {
-            if !self.write_succeeds(&others, PATIENCE)? {
+            if !self.write_succeeds(&others, TIMEOUT)? {
                 return failed("no write succeeded");
             }
             if !self.events_arrive(&others)? {
@@ -122,7 +122,7 @@ impl SeedRun {
         let mut watch = |host: &HostId| self.cluster.watch(*host, WatchRequest::new(KeyRange::all()))?.ok();
         let Some(keys) = hosts.iter().map(&mut watch).collect::<Option<Vec<_>>>() else { return Ok(false) };
         let arrived = |run: &Self| keys.iter().all(|key| run.cluster.progress(*key) >= Some(head));
-        let arrived = self.run_until(self.cluster.now() + PATIENCE, arrived)?;
+        let arrived = self.run_until(self.cluster.now() + TIMEOUT, arrived)?;
         keys.into_iter().for_each(|key| self.cluster.unwatch(key));
         Ok(arrived)
     }

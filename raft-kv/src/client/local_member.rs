@@ -11,7 +11,9 @@ use raft_kv_net::ClientCertificate;
 use raft_kv_store::auth::refreshed;
 use raft_kv_store::read;
 use raft_kv_store::read::RangeMeasure;
-use raft_kv_types::error::{Error, NotDone};
+use raft_kv_types::error::Error;
+#[cfg(doc)]
+use raft_kv_types::error::NotDone;
 use raft_kv_types::{
     AlarmKind, AlarmRequest, Alert, AuthChange, CaRequest, CaRotation, Caller, Feed, Header, IssuedFor,
     KeyCollector, KeyRange, KeyValue, Leadership, MemberRecord, NodeId, RangeRequest, RangeResponse, Role,

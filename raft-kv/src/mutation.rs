@@ -51,6 +51,8 @@ raft_kv_types::mutations! {
     KeepFutureCertificate,
     /// The first member of a list creates a cluster although others may have data.
     CreateWithoutOthers,
+    /// A member creates a cluster although members of an existing one look for it.
+    CreateWithoutListening,
     /// The errors of a background task do not affect its health.
     IgnoreTaskErrors,
 }

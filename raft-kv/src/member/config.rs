@@ -64,6 +64,9 @@ pub struct Config {
     /// When the member is started again, they are used like [`Overrides::readmission`] and
     /// [`Overrides::endpoints`].
     pub join: Option<(SecretString, Vec<String>)>,
+    /// Forbids a new member to create a cluster, or to take part in that. Set it once the cluster exists: a member
+    /// that has lost its disk then waits for the others, however long they are away.
+    pub no_create: bool,
     /// Lets a new member join as a read replica, a spare or a witness. Ignored when it is started
     /// again.
     pub kind: Option<MemberKind>,
@@ -80,6 +83,7 @@ setters!(Config {
     advertise_client_addr: impl Into<Option<String>>,
     custom_root: impl Into<Option<CustomRoot>>,
     external_signer: impl Into<Option<ExternalSigner>>,
+    no_create: bool,
     kind: impl Into<Option<MemberKind>>,
     labels: impl Into<Labels>,
     tuning: Tuning,
@@ -99,6 +103,7 @@ impl Config {
             custom_root: None,
             external_signer: None,
             join: None,
+            no_create: false,
             kind: None,
             labels: Labels::new(),
             tuning: Tuning::default(),
@@ -109,13 +114,13 @@ impl Config {
     /// with a [join token](crate::Client::join_token), through any of `endpoints` (`host:port`).
     ///
     /// With a [`ClusterToken`](crate::ClusterToken), the cluster need not exist yet. Give all its
-    /// members the same token and the same list of their advertised addresses. The first member of
+    /// members the same token and the same list of their advertised addresses. The first ordinary voter of
     /// the list creates the cluster as soon as all others run and have no data either. The cluster
-    /// accepts changes when most of the others vote. If [`advertise_addr`](Self::advertise_addr) is
+    /// accepts changes when most of the others have joined. If [`advertise_addr`](Self::advertise_addr) is
     /// not set, it is the entry of the list that leads to this machine.
     ///
-    /// A member that is alone in its list does not know of any others. It creates a new cluster
-    /// whenever it has no data.
+    /// Before that, it listens for members that are not in the list and look for it. To be safe if
+    /// these are off, set [`no_create`](Self::no_create) once the cluster exists.
     #[must_use]
     pub fn join(
         mut self,
@@ -169,6 +174,8 @@ pub struct Tuning {
     /// [`limits::MAX_ELECTION_TIMEOUT`]. Choose more than twice the time of a slow sync, and the same on all
     /// members. Not stored: set it at each start.
     pub election_timeout: Duration,
+    /// How long a member with a cluster token listens for members of an existing cluster before it creates one.
+    pub listen_before_create: Duration,
     /// How long the token of a login stays valid at this member without being used; at least
     /// [`limits::MIN_AUTH_TOKEN_TTL`]. Not stored: set it at each start.
     pub auth_token_ttl: Duration,
@@ -190,6 +197,7 @@ setters!(Tuning {
     log_retention: LogRetention,
     max_lag: impl Into<Option<Duration>>,
     election_timeout: Duration,
+    listen_before_create: Duration,
     auth_token_ttl: Duration,
     retention: impl Into<Option<Retention>>,
 });
@@ -253,6 +261,7 @@ impl Default for Tuning {
             log_retention: LogRetention::default(),
             max_lag: None,
             election_timeout: limits::ELECTION_TIMEOUT,
+            listen_before_create: limits::LISTEN_BEFORE_CREATE,
             auth_token_ttl: limits::AUTH_TOKEN_TTL,
             retention: None,
         }

@@ -31,8 +31,12 @@ pub(crate) enum FoundServer {
     },
 }
 
-/// The endpoints that a new member was started with, and the position of its own address.
-pub(crate) type OwnPosition<'a> = (&'a [String], usize);
+/// What a new member announces; see [`WaitingMember`].
+pub(crate) struct Announcement<'a> {
+    pub(crate) endpoints: &'a [String],
+    pub(crate) position: usize,
+    pub(crate) can_create: bool,
+}
 
 /// Asks the server at `endpoint` whether its cluster knows `secret`. A member without data says so
 /// with `new_member`.
@@ -44,15 +48,16 @@ pub(crate) type OwnPosition<'a> = (&'a [String], usize);
 pub(crate) async fn find_cluster(
     secret: &JoinSecret,
     endpoint: &str,
-    new_member: Option<OwnPosition<'_>>,
+    new_member: Option<Announcement<'_>>,
 ) -> Result<FoundServer, Error> {
     let asked = async {
         let connection = MemberConnection::unverified(endpoint).await?;
         let session = connection.session_id();
         let proof = secret.prove(TokenClaim::Node, &session);
-        let new_member = new_member.map(|(endpoints, position)| WaitingMember {
+        let new_member = new_member.map(|Announcement { endpoints, position, can_create }| WaitingMember {
             endpoints: secret.prove(TokenClaim::Endpoints(endpoints), &session),
             position: position as u64,
+            can_create,
         });
         let request = Request::FindCluster { proof, new_member };
         let (_, response) = decode_response(connection.call(request.to_bytes()).await?)?;

@@ -101,6 +101,11 @@ impl NewMember {
         formation: Option<(&ClusterToken, usize)>,
     ) -> Result<(NodeConfig, Keystore), StartError> {
         let Self { config, dir, .. } = self;
+        if config.no_create {
+            let why = "it is empty, and --no-create forbids a new cluster; check the path and its volume, or add \
+                       --join and a token to join the existing cluster";
+            return Err(StartError::data_dir(dir.path(), why));
+        }
         if config.kind.is_some() {
             let why =
                 "a read replica, a spare or a witness can't create a cluster; let it join one that exists";

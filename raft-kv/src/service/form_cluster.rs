@@ -2,19 +2,20 @@
 //! addresses, in any order. Also lets new members wait for a cluster that does not respond yet.
 //!
 //! Each member asks all others whether they belong to a cluster that knows the token, and joins it.
-//! Only the first member of the list creates a cluster, once every other one has announced that it
-//! has no data.
+//! Only the first ordinary voter of the list creates a cluster, once every other member has announced
+//! that it has no data.
 //!
 //! **Property:** no acknowledged write is lost because members form a cluster again, and no two
 //! clusters of the same members acknowledge writes. Two rules ensure this:
 //!
 //! 1. No cluster is created while a member of the list has data. A member that has some never
 //!    announces itself, and no other process can put data into the directory of one that has none.
-//! 2. A new cluster accepts no changes until a majority of the other members of the list vote. Each of
-//!    them belongs to one cluster, so that is true for one cluster at most.
+//! 2. A new cluster accepts no changes until a majority of the other members of the list have joined. Each
+//!    of them belongs to one cluster, so that is true for one cluster at most.
 //!
-//! A list with the own address only is an exception: nothing shows such a member that others exist. With an
-//! empty disk, it always creates a cluster, and logs a warning.
+//! A cluster may also live on in members that are not in the list, such as spares. These keep dialing the members
+//! that they have lost. So a member listens for a while before it creates a cluster, and asks all who call it.
+//! That can't find members that are off or cut off; only `Config::no_create` is safe against those.
 //!
 //! What happens after a fault:
 //!
@@ -39,7 +40,7 @@ use std::future::ready;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use raft_kv_formats::messages::Joined;
 use raft_kv_net::MemberConnection;
@@ -58,7 +59,7 @@ use super::wait_log::WaitLog;
 use crate::ca::readmit::ReadmissionToken;
 use crate::ca::tokens::belongs_to_cluster;
 use crate::member::addresses::own_endpoint;
-use crate::member::find_cluster::{FoundServer, find_cluster};
+use crate::member::find_cluster::{Announcement, FoundServer, find_cluster};
 use crate::member::start_error::StartError;
 
 /// Pause before a server is asked again.
@@ -113,16 +114,16 @@ fn temporary(error: StartError) -> Result<String, StartError> {
     }
 }
 
-/// Asks the member at this position of the list, after a pause.
+/// Asks the server at `endpoint`, after a pause. Also returns its `position` among all that are asked.
 async fn ask(
     formation: Arc<Formation>,
-    position: usize,
+    (position, endpoint): (usize, String),
     pause: Duration,
 ) -> (usize, Result<FoundServer, Error>) {
     tokio::time::sleep(pause).await;
-    let Formation { secret, endpoints, own } = &*formation;
-    let own = own.map(|own| (endpoints.as_slice(), own));
-    (position, find_cluster(secret, &endpoints[position], own).await)
+    let Formation { secret, endpoints, own, can_create } = &*formation;
+    let announcement = own.map(|position| Announcement { endpoints, position, can_create: *can_create });
+    (position, find_cluster(secret, &endpoint, announcement).await)
 }
 
 /// Why this member has not joined the cluster of a server of the list.
@@ -141,19 +142,19 @@ pub(super) async fn form_cluster(
     token: &ClusterToken,
     endpoints: &[String],
 ) -> Result<Option<(NodeKey, Joined)>, StartError> {
+    if endpoints.is_empty() {
+        return Err(Rejection::invalid("endpoints", "none is given; list the members of the cluster").into());
+    }
     if let Some(twice) = (1..endpoints.len()).find(|at| endpoints[..*at].contains(&endpoints[*at])) {
         let why = format!("{} is in the list twice", endpoints[twice]);
         return Err(Rejection::invalid("endpoints", why).into());
     }
-    let own = endpoints.iter().position(|endpoint| *endpoint == new.addr);
-    if new.other_endpoints(endpoints).is_empty() {
-        tracing::warn!(
-            "creating a new cluster, because --join lists no other member. If this member belongs to an \
-             existing cluster, stop it now, empty its data directory, and add the other members to --join"
-        );
-        return Ok(None);
-    }
-    let formation = Arc::new(Formation { secret: token.secret(), endpoints: endpoints.to_vec(), own });
+    let formation = Arc::new(Formation {
+        secret: token.secret(),
+        endpoints: endpoints.to_vec(),
+        own: endpoints.iter().position(|endpoint| *endpoint == new.addr).filter(|_| !new.config.no_create),
+        can_create: new.config.kind.is_none(),
+    });
     let listener = FormingListener::open(new.config.listen_addr, formation.clone())?;
     let joined = join_or_create(new, &formation, &listener).await;
     // This member will listen on the same port.
@@ -166,22 +167,45 @@ async fn join_or_create(
     formation: &Arc<Formation>,
     listener: &FormingListener,
 ) -> Result<Option<(NodeKey, Joined)>, StartError> {
-    let (endpoints, own) = (&formation.endpoints, formation.own);
+    // The members of the list, and then those that have called.
+    let mut servers = formation.endpoints.clone();
+    let listed = servers.len();
+    let mut obstacles: Vec<Option<Obstacle>> = servers.iter().map(|_| None).collect();
     let mut asked = JoinSet::new();
-    for position in (0..endpoints.len()).filter(|position| Some(*position) != own) {
-        asked.spawn(ask(formation.clone(), position, Duration::ZERO));
+    for server in servers.iter().cloned().enumerate().filter(|(_, server)| *server != new.addr) {
+        asked.spawn(ask(formation.clone(), server, Duration::ZERO));
     }
-    let mut obstacles: Vec<Option<Obstacle>> = endpoints.iter().map(|_| None).collect();
-    let (mut found_cluster, mut log) = (false, WaitLog::new());
+    let listens_until = Instant::now() + new.config.tuning.listen_before_create;
+    let mut found_cluster = false;
+    let mut log = WaitLog::new();
     loop {
-        let answered = tokio::select! {
-            biased;
-            answered = asked.join_next() => answered,
-            () = listener.all_announced(), if own == Some(0) && !found_cluster => {
-                return Ok(None);
+        for caller in listener.callers().iter().map(ToString::to_string) {
+            if !servers.contains(&caller) {
+                asked.spawn(ask(formation.clone(), (servers.len(), caller.clone()), Duration::ZERO));
+                servers.push(caller);
+                obstacles.push(None);
+            }
+        }
+        let has_listened = Instant::now() >= listens_until && obstacles[listed..].iter().all(Option::is_some);
+        if has_listened && !found_cluster && listener.is_creator() {
+            if listed == 1 {
+                tracing::warn!(
+                    "creating a new cluster, because --join lists no other member and none has called. If this \
+                     member belongs to an existing cluster, stop it now, empty its data directory, and add the \
+                     other members to --join"
+                );
+            }
+            return Ok(None);
+        }
+        let (position, found) = tokio::select! {
+            Some(answered) = asked.join_next() => answered.expect("no task panics"),
+            () = tokio::time::sleep(PAUSE / 10) => {
+                if asked.is_empty() {
+                    log.write(|| describe_wait(formation, &new.addr, &[], std::iter::empty()));
+                }
+                continue;
             }
         };
-        let (position, found) = answered.expect("each server is always asked").expect("no task panics");
         obstacles[position] = Some(match found {
             Ok(FoundServer::Member(connection)) => {
                 // From now on, this member only joins, even if that is not possible yet.
@@ -201,50 +225,57 @@ async fn join_or_create(
             Err(Error::NotDone(why)) => Obstacle::Temporary(why.to_string()),
             Err(error) => Obstacle::Temporary(error.to_string()),
         });
-        asked.spawn(ask(formation.clone(), position, PAUSE));
-        let is_other = |position: usize| Some(position) != own;
-        if obstacles.iter().enumerate().any(|(position, obstacle)| is_other(position) && obstacle.is_none()) {
+        asked.spawn(ask(formation.clone(), (position, servers[position].clone()), PAUSE));
+        if (0..listed).any(|position| servers[position] != new.addr && obstacles[position].is_none()) {
             continue;
         }
-        // All servers were asked, and none of them belongs to a cluster that knows the token.
-        let other_token = obstacles.iter().flatten().find_map(|obstacle| match obstacle {
+        // All members of the list were asked, and none of them belongs to a cluster that knows the token.
+        let other_token = obstacles[..listed].iter().flatten().find_map(|obstacle| match obstacle {
             Obstacle::OtherToken(rejection) => Some(rejection.clone()),
             _ => None,
         });
         if let Some(rejection) = other_token.filter(|_| !found_cluster) {
             return Err(rejection.into());
         }
-        log.write(|| describe_wait(formation, &new.addr, &listener.missing(), &obstacles));
+        log.write(|| {
+            describe_wait(formation, &new.addr, &listener.missing(), servers.iter().zip(&obstacles))
+        });
     }
 }
 
 /// What a member waits for that has neither joined nor created a cluster.
-fn describe_wait(
-    Formation { endpoints, own, .. }: &Formation,
+fn describe_wait<'a>(
+    Formation { endpoints, own, can_create, .. }: &Formation,
     addr: &str,
     missing: &[usize],
-    obstacles: &[Option<Obstacle>],
+    obstacles: impl Iterator<Item = (&'a String, &'a Option<Obstacle>)>,
 ) -> String {
-    let reason = |(position, obstacle): (usize, &Option<Obstacle>)| {
+    let reason = |(position, (server, obstacle)): (usize, (&String, &Option<Obstacle>))| {
         let why = match obstacle.as_ref()? {
-            Obstacle::NoData if *own == Some(0) && missing.contains(&position) => {
-                format!(
-                    "it has no data, but can't reach this member at {addr}, or --join lacks its own address"
-                )
-            }
+            Obstacle::NoData if own.is_some() && missing.contains(&position) => format!(
+                "it has no data, but can't reach this member at {addr}, has --no-create, or --join lacks its own \
+                 address"
+            ),
             Obstacle::NoData => "it has no data yet".to_owned(),
             Obstacle::OtherToken(rejection) => rejection.to_string(),
             Obstacle::Temporary(why) => why.clone(),
         };
-        Some(format!("{}: {why}", endpoints[position]))
+        Some(format!("{server}: {why}"))
     };
-    let reasons: Vec<String> = obstacles.iter().enumerate().filter_map(reason).collect();
+    let reasons: Vec<String> = obstacles.enumerate().filter_map(reason).collect();
     let what = match own {
-        Some(0) => "all members of the list, to join their cluster or to create one".to_owned(),
-        Some(_) => format!("a cluster, which {} creates when all members of the list run", endpoints[0]),
+        Some(0) if *can_create => {
+            "all members of the list, to join their cluster or to create one".to_owned()
+        }
+        Some(_) => {
+            "a cluster, which the first ordinary voter of the list creates when all members run".to_owned()
+        }
+        None if endpoints.iter().any(|endpoint| endpoint == addr) => {
+            "a cluster to join; this member creates none, because of --no-create".to_owned()
+        }
         None => format!("a cluster; this member can't take part in creating it, because --join lacks {addr}"),
     };
-    format!("{what} ({})", reasons.join("; "))
+    if reasons.is_empty() { what } else { format!("{what} ({})", reasons.join("; ")) }
 }
 
 /// Rejects a member that has a cluster of its own, although its settings name the members of another one.
@@ -294,7 +325,7 @@ fn is_started_too_early(
     })
 }
 
-/// The number of voters with which a new cluster accepts changes: the first member, and a majority of
+/// The number of voters and standbys with which a new cluster accepts changes: the first member, and a majority of
 /// the others. `members` is the length of the list.
 pub(super) fn voters_of_new_cluster(members: usize) -> usize {
     if members < 2 { 1 } else { (members - 1) / 2 + 2 }
@@ -307,7 +338,7 @@ pub(super) async fn wait_until_formed(node: Node) -> Result<Node, StartError> {
     let formed = async {
         let mut log = WaitLog::new();
         while let Ok(Some(voters)) = member.read(raft_kv_store::read::forming) {
-            log.write(|| format!("more members: the new cluster accepts changes when {voters} of them vote"));
+            log.write(|| format!("more members: the new cluster accepts changes when it has {voters}"));
             tokio::time::sleep(PAUSE / 10).await;
         }
     };
@@ -351,15 +382,16 @@ mod tests {
     fn waiting_members_say_what_is_missing() {
         let check = |own: Option<usize>, missing: &[usize], expect: &[&str]| {
             let endpoints = ["a:1", "b:1", "c:1"].map(String::from).to_vec();
-            let formation = Formation { secret: ClusterToken::generate().secret(), endpoints, own };
+            let formation =
+                Formation { secret: ClusterToken::generate().secret(), endpoints, own, can_create: true };
             let obstacles =
                 [None, Some(Obstacle::NoData), Some(Obstacle::Temporary("there is no response".into()))];
-            let text = describe_wait(&formation, "x:1", missing, &obstacles);
+            let text = describe_wait(&formation, "x:1", missing, formation.endpoints.iter().zip(&obstacles));
             assert!(expect.iter().all(|part| text.contains(part)), "{text}");
         };
         check(Some(0), &[1, 2], &["b:1: it has no data, but can't reach", "c:1: there is no response"]);
         check(Some(0), &[2], &["b:1: it has no data yet; c:1: there"]);
-        check(Some(1), &[0, 1, 2], &["which a:1 creates", "b:1: it has no data yet"]);
+        check(Some(1), &[0, 1, 2], &["which the first ordinary voter", "b:1: it has no data yet"]);
         check(None, &[0, 1, 2], &["--join lacks x:1"]);
     }
 }

@@ -16,7 +16,6 @@ use raft_kv_types::Header;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::log_limit::LogLimit;
-use tokio::sync::Notify;
 use tokio::task::JoinSet;
 
 use super::connection::send_response;
@@ -27,14 +26,14 @@ const ANNOUNCEMENT_VALIDITY: Duration = Duration::from_secs(5);
 /// How long to wait until the port is free after the listener was closed.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// When each member of the list last announced that it has no data, by position.
-struct Announcements(Vec<Option<Instant>>);
+/// When each member of the list last announced that it has no data, and whether it can create a cluster, by position.
+struct Announcements(Vec<Option<(Instant, bool)>>);
 
 impl Announcements {
-    fn add(&mut self, position: u64, now: Instant) {
+    fn add(&mut self, position: u64, can_create: bool, now: Instant) {
         let member = usize::try_from(position).ok().and_then(|position| self.0.get_mut(position));
         if let Some(last) = member {
-            *last = Some(now);
+            *last = Some((now, can_create));
         }
     }
 
@@ -43,9 +42,17 @@ impl Announcements {
         if crate::mutation!(CreateWithoutOthers) {
             return Vec::new();
         }
-        let is_recent = |at: &Instant| now.saturating_duration_since(*at) < ANNOUNCEMENT_VALIDITY;
+        let is_recent =
+            |(at, _): &(Instant, bool)| now.saturating_duration_since(*at) < ANNOUNCEMENT_VALIDITY;
         let is_missing = |position: &usize| !self.0[*position].as_ref().is_some_and(is_recent);
         (0..self.0.len()).filter(|position| Some(*position) != own).filter(is_missing).collect()
+    }
+
+    /// Whether no member before the position `own` can create a cluster, and none is missing.
+    fn leave_creation_to(&self, own: usize, now: Instant) -> bool {
+        let is_first =
+            self.0.iter().take(own).all(|earlier| earlier.is_some_and(|(_, can_create)| !can_create));
+        is_first && self.missing(Some(own), now).is_empty()
     }
 }
 
@@ -53,15 +60,16 @@ impl Announcements {
 pub(super) struct Formation {
     pub(super) secret: JoinSecret,
     pub(super) endpoints: Vec<String>,
-    /// The position of this member among them.
+    /// The position of this member among them, if it takes part in creating a cluster.
     pub(super) own: Option<usize>,
+    /// Whether it is an ordinary voter.
+    pub(super) can_create: bool,
 }
 
 /// What the listener knows.
 struct FormingMembers {
     formation: Arc<Formation>,
     announcements: Mutex<Announcements>,
-    announced: Notify,
 }
 
 /// The listener of a member that waits for its cluster.
@@ -76,7 +84,7 @@ impl FormingListener {
     pub(super) fn open(listen: SocketAddr, formation: Arc<Formation>) -> Result<Self, Error> {
         let endpoint = Endpoint::bind(listen, LiveTrust::untrusted()?)?;
         let announcements = Mutex::new(Announcements(vec![None; formation.endpoints.len()]));
-        let members = Arc::new(FormingMembers { formation, announcements, announced: Notify::new() });
+        let members = Arc::new(FormingMembers { formation, announcements });
         let mut task = JoinSet::new();
         task.spawn(log_panic("forming-listener", serve(endpoint.clone(), members.clone())));
         Ok(Self { endpoint, members, task })
@@ -87,15 +95,16 @@ impl FormingListener {
         self.members.announcements.lock().missing(self.members.formation.own, Instant::now())
     }
 
-    /// Waits until no announcement is missing. Cancel safe.
-    pub(super) async fn all_announced(&self) {
-        loop {
-            let announced = self.members.announced.notified();
-            if self.missing().is_empty() {
-                return;
-            }
-            announced.await;
-        }
+    /// Whether it is up to this member to create the cluster, as far as the list is concerned.
+    pub(super) fn is_creator(&self) -> bool {
+        let Formation { own, can_create, .. } = *self.members.formation;
+        let announcements = self.members.announcements.lock();
+        can_create && own.is_some_and(|own| announcements.leave_creation_to(own, Instant::now()))
+    }
+
+    /// The addresses of members that may have lost this one, and look for it.
+    pub(super) fn callers(&self) -> Vec<SocketAddr> {
+        if crate::mutation!(CreateWithoutListening) { Vec::new() } else { self.endpoint.peer_callers() }
     }
 
     /// Closes the listener and waits until its port is free.
@@ -153,13 +162,12 @@ impl FormingMembers {
             let why = "it was started with another cluster token; give all members the same";
             return Err(Error::NotDone(NotDone::Unreachable(why.into())));
         }
-        let Some(WaitingMember { endpoints, position }) = new_member else {
+        let Some(WaitingMember { endpoints, position, can_create }) = new_member else {
             return Ok(Response::NoCluster { same_endpoints: true });
         };
         let same_endpoints = secret.verify(TokenClaim::Endpoints(own_list), session, &endpoints);
         if same_endpoints {
-            self.announcements.lock().add(position, now);
-            self.announced.notify_waiters();
+            self.announcements.lock().add(position, can_create, now);
         } else {
             self.report_other_list(from);
         }
@@ -190,8 +198,8 @@ mod tests {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut announcements = Announcements(vec![None; 3]);
-        announced.iter().for_each(|(position, seconds)| announcements.add(*position, at(*seconds)));
-        announcements.missing(Some(0), at(now)).is_empty()
+        announced.iter().for_each(|(position, seconds)| announcements.add(*position, true, at(*seconds)));
+        announcements.leave_creation_to(0, at(now))
     }
 
     #[test]
@@ -210,9 +218,8 @@ mod tests {
     fn another_token_does_not_end_the_wait_of_others() {
         let secret = ClusterToken::generate().secret();
         let members = FormingMembers {
-            formation: Arc::new(Formation { secret, endpoints: Vec::new(), own: None }),
+            formation: Arc::new(Formation { secret, endpoints: Vec::new(), own: None, can_create: true }),
             announcements: Mutex::new(Announcements(Vec::new())),
-            announced: Notify::new(),
         };
         let session = TlsSessionId([7; 32]);
         let proof = ClusterToken::generate().secret().prove(TokenClaim::Node, &session);

@@ -102,6 +102,59 @@ async fn the_first_member_returns_with_an_empty_disk() {
     shut_down([a, b, c]).await;
 }
 
+/// Whether a member that is alone in its list finds its cluster again, of which only others have the data.
+async fn finds_members_that_are_not_listed() -> bool {
+    let dir = tempfile::tempdir().unwrap();
+    let first = configs(dir.path(), &["a"]).remove(0);
+    let a = started(&first).await;
+    let unlisted = ["b", "c"].map(|name| Config { join: first.join.clone(), ..config(dir.path(), name) });
+    let (b, c) = tokio::join!(started(&unlisted[0]), started(&unlisted[1]));
+    have_joined(&[&a, &b, &c]).await;
+    a.shutdown().await.unwrap();
+    fs::remove_dir_all(&first.data_dir).unwrap();
+    let a = started(&first.tuning(tuning().listen_before_create(crate::limits::LISTEN_BEFORE_CREATE))).await;
+    let is_same = a.cluster() == b.cluster();
+    end([a, b, c]).await;
+    is_same
+}
+
+#[test]
+fn a_member_listens_for_its_cluster_before_it_creates_one() {
+    let finds = || super::support::block_on(finds_members_that_are_not_listed());
+    assert!(finds() && !crate::mutation::with(Some(crate::mutation::CreateWithoutListening), finds));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_create_forbids_a_cluster_also_to_the_others() {
+    let dir = tempfile::tempdir().unwrap();
+    let alone = Node::start(config(dir.path(), "alone").no_create(true)).await.unwrap_err();
+    assert!(alone.to_string().contains("--no-create"), "{alone}");
+    for forbidding in [0, 1] {
+        let mut configs = configs(&dir.path().join(forbidding.to_string()), &["a", "b"]);
+        configs[forbidding].no_create = true;
+        tokio::select! {
+            started = futures_util::future::join_all(configs.iter().map(started)) => panic!("{started:?}"),
+            () = tokio::time::sleep(std::time::Duration::from_secs(2)) => {}
+        }
+        assert!(!configs.iter().any(|config| holds_member(&config.data_dir)));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_cluster_forms_whatever_kinds_come_first_in_the_list() {
+    use crate::MemberKind::{Replica, Witness};
+    for kinds in [[Some(Witness), None, None], [Some(Replica), None, None]] {
+        let dir = tempfile::tempdir().unwrap();
+        let configs = configs(dir.path(), &["a", "b", "c"]);
+        let configs: Vec<_> =
+            configs.into_iter().zip(kinds).map(|(config, kind)| config.kind(kind)).collect();
+        let nodes = futures_util::future::join_all(configs.iter().map(started)).await;
+        eventually("a write succeeds", async || nodes[1].client().put("k", "v").await.ok()).await;
+        assert!(nodes.iter().all(|node| node.cluster() == nodes[0].cluster()));
+        end(nodes).await;
+    }
+}
+
 /// Tells the first member of the list that the one at `position` has no data.
 async fn announce(config: &Config, position: u64, endpoints: &[String]) -> Result<Response, Error> {
     let first = config.listen_addr.to_string();
@@ -134,7 +187,10 @@ async fn announce_on(
     let session = connection.session_id();
     let endpoints = secret.prove(TokenClaim::Endpoints(endpoints), &session);
     let proof = secret.prove(TokenClaim::Node, &session);
-    let request = Request::FindCluster { proof, new_member: Some(WaitingMember { endpoints, position }) };
+    let request = Request::FindCluster {
+        proof,
+        new_member: Some(WaitingMember { endpoints, position, can_create: true }),
+    };
     let answered = connection.call(request.to_bytes()).await?;
     Ok(ServiceResult::from_bytes(answered).unwrap()?.1)
 }

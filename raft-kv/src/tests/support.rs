@@ -15,7 +15,7 @@ use crate::{
 };
 
 pub fn tuning() -> Tuning {
-    Tuning::default().log_segment_bytes(1024 * 1024)
+    Tuning::default().log_segment_bytes(1024 * 1024).listen_before_create(Duration::ZERO)
 }
 
 pub fn config(dir: &Path, name: &str) -> Config {

@@ -133,6 +133,7 @@ fn notify_systemd(state: NotifyState<'_>) {
 fn new_member(settings: &Settings) -> Result<Config, Failure> {
     let config = config(&settings.data_dir, &settings.listen, &settings.signer)?
         .custom_root(check::custom_root(settings)?)
+        .no_create(settings.no_create)
         .kind(check::kind(settings).map_err(Failure::usage)?)
         .labels(Labels::from_iter(settings.label.clone()))
         .tuning(tuning(settings));

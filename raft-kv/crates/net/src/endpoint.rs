@@ -59,6 +59,7 @@ struct EndpointInner {
     registry: Arc<Mutex<ConnectionRegistry>>,
     accepted: tokio::sync::Mutex<mpsc::Receiver<AcceptedConnection>>,
     panics: TaskPanics,
+    peer_callers: Arc<Mutex<Vec<SocketAddr>>>,
 }
 
 impl Drop for EndpointInner {
@@ -136,7 +137,9 @@ impl Endpoint {
         let quinn = socket.and_then(open).map_err(|error| listen_rejection(listen, &error))?;
         let (sender, accepted) = mpsc::channel(limits::ACCEPT_QUEUE);
         let registry = Arc::new(Mutex::new(ConnectionRegistry::default()));
+        let peer_callers = Arc::new(Mutex::new(Vec::new()));
         let listener = ConnectionAcceptor {
+            peer_callers: peer_callers.clone(),
             runtime,
             peer_handshakes: Arc::new(Semaphore::new(MAX_PEER_HANDSHAKES)),
             live: live.clone(),
@@ -151,11 +154,24 @@ impl Endpoint {
         let listening = listen_on(quinn.clone(), Arc::new(listener));
         let accepted = tokio::sync::Mutex::new(accepted);
         let peer_runtime = peer_runtime.clone();
-        let inner =
-            EndpointInner { quinn, peer_runtime, live, registry, accepted, panics: TaskPanics::default() };
+        let inner = EndpointInner {
+            quinn,
+            peer_runtime,
+            live,
+            registry,
+            accepted,
+            panics: TaskPanics::default(),
+            peer_callers,
+        };
         let endpoint = Self { inner: Arc::new(inner) };
         endpoint.start_task("handshakes", listening);
         Ok(endpoint)
+    }
+
+    /// The first few addresses from which a connection for Raft messages was attempted. Members keep dialing one that
+    /// they have lost, from the address at which they listen. Anyone can forge such an attempt.
+    pub fn peer_callers(&self) -> Vec<SocketAddr> {
+        self.inner.peer_callers.lock().clone()
     }
 
     /// Starts a task on [`peer_runtime`](Self::peer_runtime) that the node can't work without.
@@ -328,6 +344,7 @@ struct ConnectionAcceptor {
     /// The runtime of all connections that are not for Raft messages.
     runtime: Handle,
     peer_handshakes: Arc<Semaphore>,
+    peer_callers: Arc<Mutex<Vec<SocketAddr>>>,
     live: LiveTrust,
     registry: Arc<Mutex<ConnectionRegistry>>,
     accepted: mpsc::Sender<AcceptedConnection>,
@@ -369,6 +386,13 @@ impl ConnectionAcceptor {
     /// Starts a task for a new connection. The connection stays on the runtime where this happens.
     fn start_handshake(self: Arc<Self>, incoming: quinn::Incoming, turn: BudgetShare<IpAddr>) {
         let is_for_peers = incoming.orig_dst_cid().len() == PEER_CONNECTION_ID_BYTES;
+        if is_for_peers {
+            let (from, mut callers) = (incoming.remote_address(), self.peer_callers.lock());
+            let from = SocketAddr::new(from.ip().to_canonical(), from.port());
+            if callers.len() < MAX_PEER_HANDSHAKES && !callers.contains(&from) {
+                callers.push(from);
+            }
+        }
         let peer_handshake =
             if is_for_peers { self.peer_handshakes.clone().try_acquire_owned().ok() } else { None };
         let runtime = self.runtime.clone();

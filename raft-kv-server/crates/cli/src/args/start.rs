@@ -93,6 +93,10 @@ pub struct Settings {
     /// itself]
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
+    /// Never create a cluster: with an empty data directory, wait for the existing one. Set this once
+    /// the cluster runs
+    #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
+    pub no_create: bool,
     /// Let a new member join as a read replica, which serves clients but never votes
     #[arg(long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true")]
     pub replica: bool,

@@ -273,5 +273,7 @@ pub struct WaitingMember {
     pub endpoints: Bytes,
     /// The position of its own address among its endpoints.
     pub position: u64,
+    /// Whether it is an ordinary voter, which can be the first member of a cluster.
+    pub can_create: bool,
 }
-wire_struct!(WaitingMember { endpoints, position });
+wire_struct!(WaitingMember { endpoints, position, can_create });

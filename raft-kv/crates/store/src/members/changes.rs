@@ -6,6 +6,7 @@
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
     ConfChange, ConfState, Labels, MemberKind, MemberRecord, NodeId, Placement, Placements, SnapshotMeta,
+    kind_in,
 };
 
 use super::{placements, runs};
@@ -33,14 +34,21 @@ pub fn config(
         batch.overlay.put(Table::Members, member_key(record.id), record);
     }
     batch.conf = after;
-    if forming(batch.view())?.is_some_and(|voters| batch.conf.voters.len() as u64 >= voters) {
-        batch.overlay.remove(Table::Meta, meta::FORMING);
-    }
     let present = ids(&batch.conf);
     change_placements(batch, |placements| {
         place(placements, change);
         placements.retain(|id, _| present.contains(id));
     })?;
+    if let Some(needed) = forming(batch.view())? {
+        // Read replicas and spares never become voters by joining.
+        let placements = placements::placements(batch.view())?;
+        let is_standby =
+            |id: &&NodeId| kind_in(&placements, **id).is_some_and(|kind| kind != MemberKind::Witness);
+        if (batch.conf.voters.len() + batch.conf.learners.iter().filter(is_standby).count()) as u64 >= needed
+        {
+            batch.overlay.remove(Table::Meta, meta::FORMING);
+        }
+    }
     for record in records(batch.view())? {
         if !present.contains(&record.id) {
             batch.overlay.remove(Table::Members, member_key(record.id));

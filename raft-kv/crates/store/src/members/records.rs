@@ -43,7 +43,7 @@ pub fn list(view: &dyn StateView, conf: &ConfState) -> Result<Vec<Member>, Stora
     Ok(members.into_iter().map(|record| Member { role: role(record.id), record }).collect())
 }
 
-/// The number of voters with which a new cluster begins to accept changes; `None` since it does.
+/// The number of voters and standbys with which a new cluster begins to accept changes; `None` since it does.
 pub fn forming(view: &dyn StateView) -> Result<Option<u64>, StorageFailure> {
     let voters = load(view, Table::Meta, meta::FORMING)?;
     Ok(voters.filter(|_| !mutation!(AcceptChangesEarly)))

@@ -53,6 +53,8 @@ raft_kv_types::mutations! {
     CreateWithoutOthers,
     /// A member creates a cluster although members of an existing one look for it.
     CreateWithoutListening,
+    /// A restored member serves at once, although it was given a list of members.
+    ServeRestoredAlone,
     /// The errors of a background task do not affect its health.
     IgnoreTaskErrors,
 }

@@ -249,6 +249,8 @@ async fn make(
         raise_term,
     };
     let RestoreResult { applied, revision, before: from, .. } = StateMachine::restore(&state, &restore)??;
+    // Its start decides how many.
+    raft_kv_store::await_members(&state, u64::MAX)?;
     drop(state);
     create_log(dir.path(), &config.tuning, log::LogIdentity { cluster, node }, applied)?;
     let locked = new_cluster.keys.unlock.is_some();

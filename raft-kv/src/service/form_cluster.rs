@@ -333,7 +333,7 @@ pub(super) fn voters_of_new_cluster(members: usize) -> usize {
 
 /// Waits until the cluster accepts changes, if this member knows that it is a new one. If that never
 /// happens, the operator notices it before there is any data.
-pub(super) async fn wait_until_formed(node: Node) -> Result<Node, StartError> {
+pub(super) async fn wait_until_formed(node: &Node) -> Result<(), StartError> {
     let member = &node.service.member;
     let formed = async {
         let mut log = WaitLog::new();
@@ -344,10 +344,9 @@ pub(super) async fn wait_until_formed(node: Node) -> Result<Node, StartError> {
     };
     tokio::select! {
         biased;
-        () = formed => {}
-        error = node.stopped() => return Err(error.into()),
+        () = formed => Ok(()),
+        error = node.stopped() => Err(error.into()),
     }
-    Ok(node)
 }
 
 impl Service {

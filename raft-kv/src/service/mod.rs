@@ -26,6 +26,7 @@ pub(crate) mod ranges;
 pub(crate) mod rate_limits;
 pub(crate) mod renewals;
 pub(crate) mod reserved_keys;
+mod restored_member;
 mod retention;
 pub(crate) mod rollback_points;
 pub(crate) mod server;

@@ -25,6 +25,7 @@ use super::login_limiter::LoginLimiter;
 use super::node::Node;
 use super::point_space::PointSpaceTask;
 use super::rate_limits::TenantRates;
+use super::restored_member::{await_list, find_rival};
 use super::retention::RetentionTask;
 use super::token_uses::TokenUses;
 use super::{rollback_points, server};
@@ -183,7 +184,9 @@ impl Node {
         formation: Option<(&ClusterToken, usize)>,
     ) -> Result<Self, StartError> {
         let (node_config, keystore) = new.create_cluster(formation).await?;
-        wait_until_formed(Self::run(Startup::of_new_member(new, None), node_config, keystore).await?).await
+        let node = Self::run(Startup::of_new_member(new, None), node_config, keystore).await?;
+        wait_until_formed(&node).await?;
+        Ok(node)
     }
 
     /// Joins the cluster that `token` belongs to, through any of `endpoints` (`host:port`), and
@@ -248,6 +251,8 @@ impl Node {
             node_config.is_addr_set = overrides.advertise_addr.is_some();
         }
         // Members can be given the list of all of them.
+        let earlier =
+            overrides.endpoints.iter().take_while(|addr| **addr != node_config.advertise_addr).count();
         overrides.endpoints.retain(|endpoint| *endpoint != node_config.advertise_addr);
         if overrides.advertise_addr.is_some() {
             // The address is announced, even if it is the one that the cluster last had.
@@ -258,8 +263,15 @@ impl Node {
         node_config.client = client_endpoint.addresses.clone();
         dir.write_config(&node_config)?;
         let Overrides { endpoints, readmission, labels, .. } = overrides;
+        let (others, token) = (endpoints.clone(), readmission.as_ref().map(|it| it.token.clone()));
         let startup = Startup { dir, tuning, client_endpoint, signer, endpoints, readmission, labels };
-        wait_until_formed(Self::run(startup, node_config, keystore).await?).await
+        let node = Self::run(startup, node_config, keystore).await?;
+        tokio::select! {
+            biased;
+            formed = wait_until_formed(&node) => formed?,
+            rival = find_rival(&node, &others, earlier, token.as_ref().map(|token| &*token.0)) => return Err(rival),
+        }
+        Ok(node)
     }
 
     /// Opens the log and the state, binds the socket, and starts the threads and tasks.
@@ -272,6 +284,7 @@ impl Node {
         let (parts, node, keystore) =
             open_parts(&dir, node, &tuning, credentials, keystore, &endpoints, token.as_ref()).await?;
         check_own_cluster(dir.path(), &parts.state, &keystore.keyring(), &endpoints, token.as_ref())?;
+        await_list(&parts.state, endpoints.len())?;
         // Load them again: a rejoin under a new id has replaced them.
         let credentials =
             renew_invalid(&keystore, signer.as_ref(), &parts.state, &node, &tuning, token.is_some()).await?;

@@ -495,3 +495,38 @@ async fn members_join_a_restored_cluster_with_the_cluster_token() {
     assert_eq!(value(&a.client(), "k").await.as_deref(), Some("v"));
     shut_down([a, b, c]).await;
 }
+
+/// Restores a backup on all three members, as etcd's guide says. Returns whether that ends with one cluster.
+async fn restores_on_every_member_give_one_cluster() -> bool {
+    let dir = tempfile::tempdir().unwrap();
+    let old = started(&config(dir.path(), "old")).await;
+    eventually("a write succeeds", async || old.client().put("k", "v").await.ok()).await;
+    let file = dir.path().join("backup");
+    old.client().backup(&file, None, false).await.unwrap();
+    shut_down([old]).await;
+    let configs = configs(dir.path(), &["a", "b", "c"]);
+    let token: ClusterToken = configs[0].join.as_ref().unwrap().0.0.parse().unwrap();
+    let plan = RestorePlan::default().cluster_token(token);
+    for config in &configs {
+        restore_backup(config.clone(), &file, &plan).await.unwrap();
+    }
+    let follow_advice = async |config: &Config| match Node::start(config.clone()).await {
+        Ok(node) => node,
+        Err(error) => {
+            assert!(error.to_string().contains("empty the data directory of this member"), "{error}");
+            retried(async || fs::remove_dir_all(&config.data_dir)).await;
+            started(config).await
+        }
+    };
+    let nodes = futures_util::future::join_all(configs.iter().map(follow_advice)).await;
+    let is_one = nodes.iter().all(|node| node.cluster() == nodes[0].cluster());
+    assert_eq!(value(&nodes[0].client(), "k").await.as_deref(), Some("v"));
+    end(nodes).await;
+    is_one
+}
+
+#[test]
+fn a_restore_on_every_member_makes_no_second_cluster() {
+    let is_one = || super::support::block_on(restores_on_every_member_give_one_cluster());
+    assert!(is_one() && !crate::mutation::with(Some(crate::mutation::ServeRestoredAlone), is_one));
+}

@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 
+use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{ClusterId, ConfState, NodeId, Placements, Revision, SnapshotMeta};
@@ -22,7 +23,7 @@ use crate::limits::MAX_RAISED_REVISION;
 use crate::machine::PreparedBatch;
 use crate::quota::{active_alarms, alarm};
 use crate::tables::format::{load_meta, member_key, members_end, meta};
-use crate::tables::{STORE, StateStore, Table};
+use crate::tables::{STORE, StateBatch, StateStore, Table};
 use crate::{StateMachine, auth, mutation, read, trust};
 
 /// How many changes of users and roles the original cluster may have made after the copy.
@@ -48,6 +49,15 @@ pub fn check_raise(revision: Revision, raise: Revision) -> Result<Revision, Reje
         let most = MAX_RAISED_REVISION.saturating_sub(revision);
         Rejection::invalid("revision increase", format!("{raise} is not from 1 to {most}"))
     })
+}
+
+/// Lets a restored cluster accept changes only once it has this many voters and standbys. Nothing else may use the
+/// store. Flushes it.
+pub fn await_members(store: &impl StateStore, members: u64) -> Result<(), StorageFailure> {
+    let value = (members > 1).then(|| members.to_bytes());
+    store
+        .write(StateBatch { writes: vec![(Table::Meta, bytes::Bytes::from_static(meta::FORMING), value)] })?;
+    store.flush()
 }
 
 impl<S: StateStore> StateMachine<S> {

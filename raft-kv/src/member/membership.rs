@@ -34,9 +34,7 @@ pub(super) const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// and say so.
 ///
 /// After a recovery the surviving member has another ID, so any member at a known address or at
-/// `endpoints` is asked as well. Its response stops this member only if there was no leader since
-/// the start. Otherwise a short time without a leader could stop members of an epoch that still has
-/// a quorum.
+/// `endpoints` is asked as well.
 pub(crate) async fn detect_removal(
     member: Arc<MemberContext>,
     transport: Arc<MemberTransport>,
@@ -44,13 +42,11 @@ pub(crate) async fn detect_removal(
     endpoints: Vec<String>,
 ) {
     let mut leadership = member.runtime.leadership();
-    let mut had_leader = false;
     loop {
         let led = leadership.wait_for(|leadership| leadership.leader.is_some());
         let led = tokio::time::timeout(LEADERLESS_TIMEOUT, led).await.map(|led| led.map(drop));
         match led {
             Ok(Ok(())) => {
-                had_leader = true;
                 let pause = LEADERLESS_TIMEOUT + Duration::from_millis(rand::rng().random_range(0..500));
                 tokio::time::sleep(pause).await;
                 continue;
@@ -64,7 +60,7 @@ pub(crate) async fn detect_removal(
             let endpoint = endpoint.clone();
             asked.spawn(async move {
                 (id.is_some() && reports_removal(&endpoint, &addr, id).await)
-                    || (reports_removal(&endpoint, &addr, None).await && !had_leader)
+                    || reports_removal(&endpoint, &addr, None).await
             });
         }
         while let Some(is_removed) = asked.join_next().await {

@@ -167,6 +167,20 @@ async fn one_survivor_recovers_the_cluster() {
     end(joined).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_that_still_runs_stops_after_a_recovery() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = cluster(dir.path(), &["a", "b", "c"]).await;
+    let running = nodes.pop().unwrap();
+    end(nodes).await;
+    recovered(&dir.path().join("a")).await;
+    let survivor = opened(&dir.path().join("a")).await;
+    let ended =
+        tokio::time::timeout(test_kit::LIMIT, running.stopped()).await.expect("it learns of the new epoch");
+    assert!(matches!(&ended, Error::Stopped(why) if why.contains("join again")), "{ended}");
+    end([running, survivor]).await;
+}
+
 /// The two lost members run again. They have a majority of the old epoch and serve their data. The
 /// two epochs reject each other, and no data passes between them.
 async fn check_old_members_are_excluded(client: &Client, addr: &str, dirs: [&Path; 2]) {

@@ -299,13 +299,7 @@ impl SeedRun {
         backup.into_iter().for_each(|delay| self.start_timer(delay, RunTimer::Backup));
         loss.into_iter().for_each(|delay| self.start_timer(delay, RunTimer::Lose));
         self.run_until(ends, |_| false)?;
-        match self.heal() {
-            Err(violation) if violation.check == PROGRESS && self.cluster.has_excluded_newest_log() => {
-                self.stops.add("clusters with a witness whose newest log was excluded", 1);
-                return Ok(());
-            }
-            healed => healed?,
-        }
+        self.heal()?;
         self.finish()?;
         let (newest, revoked) = (self.cluster.hosts()[0].store(), &self.invariants.revocations.revoked);
         if let Some(store) = self.archiver.restore(newest, revoked)? {
@@ -705,10 +699,8 @@ impl SeedRun {
     }
 }
 
-const PROGRESS: &str = "the cluster makes progress";
-
 fn blocked(what: &str) -> CheckResult {
-    Err(Violation::new(PROGRESS, what))
+    Err(Violation::new("the cluster makes progress", what))
 }
 
 #[cfg(test)]

@@ -62,19 +62,6 @@ impl Cluster {
         others.all(|other| ends.iter().all(|end| end.is_some_and(|end| end <= self.hosts[other].promise())))
     }
 
-    /// Whether the witness has entries that only members have whose certificate it no longer accepts. The cluster
-    /// then rightly stops, as if those members were gone.
-    pub(crate) fn has_excluded_newest_log(&self) -> bool {
-        let Some(witness) = self.witness_host() else { return false };
-        let Some(trust) = self.trust_settings(witness) else { return false };
-        let voters = (0..witness).filter(|host| !self.standbys.by_host.contains_key(host));
-        let newest =
-            voters.map(|host| &self.hosts[host]).filter(|it| it.log_end() >= self.hosts[witness].log_end());
-        let accepted: Vec<_> =
-            newest.filter_map(|it| Some(trust.accepts(&it.credentials()?.certificate))).collect();
-        !accepted.is_empty() && !accepted.contains(&true)
-    }
-
     /// Takes in the replacements among committed entries.
     pub(crate) fn note_replacements(&mut self, entries: &[CommittedEntry]) {
         for entry in entries {

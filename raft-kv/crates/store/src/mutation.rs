@@ -184,6 +184,8 @@ raft_kv_types::mutations! {
     /// After a rotation because of a stolen key, certificates that it has signed are still
     /// accepted.
     AcceptStolenRoot,
+    /// A rotation because of a stolen key may exclude the only member that is as far as the witness.
+    CountWitnessAfterTheft,
     /// A new cluster accepts changes before enough members vote.
     AcceptChangesEarly,
 }

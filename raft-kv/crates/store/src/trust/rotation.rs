@@ -14,7 +14,7 @@ use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_seconds, to_seconds};
 use raft_kv_types::{
     CLUSTER_TOKEN_ID, CaRotation, CertificateAuthority, ConfState, NodeId, RootDigest, RotationPhase,
-    SealedSecret, SnapshotMeta, TokenRecord, TrustState,
+    SealedSecret, SnapshotMeta, TokenRecord, TrustState, witness_in,
 };
 
 use super::nodes;
@@ -24,6 +24,7 @@ use crate::apply::error::ApplyError;
 use crate::limits::{
     MAX_CERTIFICATE_BYTES, MAX_INTERMEDIATES, MAX_MISSED_ROTATIONS, MAX_REVOKED_KEYS, MAX_TRUSTED_ROOTS,
 };
+use crate::members::placements::placements;
 use crate::tables::format::{load_meta, meta};
 use crate::tables::{StateView, Table};
 
@@ -243,8 +244,14 @@ fn next_action(
     }
     let behind = nodes::pending_nodes(view, rotation.target, rotation.aborting, now)?;
     let pending: Vec<NodeId> = behind.iter().map(|record| record.id).collect();
-    let quorum =
-        conf.is_quorum(|id| !pending.contains(&id) && node(view, id).is_ok_and(|node| node.is_some()));
+    let is_ready = |id| !pending.contains(&id) && node(view, id).is_ok_and(|node| node.is_some());
+    // The witness votes only for a log as new as its own, which may be that of an excluded member alone. So the
+    // members that remain must be able to elect a leader without it.
+    let witness = witness_in(&placements(view)?)
+        .filter(|_| rotation.stolen && !crate::mutation!(CountWitnessAfterTheft));
+    let keeps_newest_log = conf.all_voters().all(|id| is_ready(id) || Some(id) == witness)
+        || conf.is_quorum(|id| is_ready(id) && Some(id) != witness);
+    let quorum = conf.is_quorum(is_ready) && keeps_newest_log;
     let due = now >= to_seconds(rotation.deadline);
     if quorum && (pending.is_empty() || rotation.stolen || due) {
         return Ok(RotationAction::Settle { id: rotation.id, pending });

@@ -239,6 +239,8 @@ pub const PARTIAL_SNAPSHOT_RETENTION: Duration = Duration::from_secs(600);
 
 // Data on disk
 
+/// How often the leader compares the keys of all members.
+pub const COMPARE_INTERVAL: Duration = Duration::from_secs(3600);
 /// An archive or an incremental backup is written only while the clocks of its client and of a member differ by at
 /// most this much. A restore rejects backups that are further in the future.
 pub const MAX_BACKUP_CLOCK_SKEW: Duration = Duration::from_secs(10);

@@ -177,6 +177,26 @@ groups:
             but others do not. New features stay off until you upgrade them too.
           runbook: docs/src/operate/members.md#upgrade
 
+      - alert: RaftKvDataDiffers
+        expr: max by (job, namespace) (raft_kv_alerts{cause="data-differs"}) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: A member has other keys than the others.
+          description: >-
+            `raft-kv info` names the member of the cluster {{ $labels.job }}, and how to replace it.
+          runbook: docs/src/operate/repair.md#members-are-compared
+
+      - alert: RaftKvPointsNearLimit
+        expr: max by (job, namespace) (raft_kv_alerts{cause="points-near-limit"}) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: The oldest rollback points will soon be removed.
+          description: >-
+            The rollback points of the cluster {{ $labels.job }} keep nearly as much as their limit allows.
+          runbook: docs/src/operate/rollback.md#what-it-costs
+
       - alert: RaftKvFeedStalled
         expr: max by (job, namespace, cause) (raft_kv_alerts{cause=~"feed-expired|feed-holds-history"}) > 0
         for: 5m

@@ -349,6 +349,11 @@ impl LocalMember {
         self.here.service().is_ok_and(|service| service.member.runtime.is_log_stalled())
     }
 
+    /// On the leader: the members whose keys differ from those of others, with the text of the alert.
+    pub(crate) fn differing_members(&self) -> std::collections::BTreeMap<NodeId, String> {
+        self.here.service().map(|service| service.member.differing_members.lock().clone()).unwrap_or_default()
+    }
+
     /// On the leader: the limit on what rollback points keep, in bytes, while they are near it.
     pub(crate) fn points_near_limit(&self) -> Option<u64> {
         *self.here.service().ok()?.member.points_near_limit.lock()

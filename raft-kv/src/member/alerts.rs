@@ -38,7 +38,7 @@ impl MemberContext {
         match self.runtime.current_leadership().leader {
             None => Err(Error::NotDone(NotDone::NoLeader)),
             Some(leader) if leader == self.me => Ok(self.alerts_in_memory()),
-            Some(leader) => self.ask_member(leader, call::UnstoredAlerts).await.map_err(|error| {
+            Some(leader) => self.ask_member(leader, call::UnstoredAlerts, TIMEOUT).await.map_err(|error| {
                 Error::NotDone(NotDone::Unreachable(format!(
                     "some alerts are only in the memory of the leader, and this member can't get them ({error}); \
                      try again, or connect to the leader"
@@ -49,12 +49,17 @@ impl MemberContext {
 
     /// The failing background tasks of another member.
     pub(crate) async fn failures_of(&self, id: NodeId) -> Result<Vec<BackgroundFailure>, Error> {
-        Ok(self.ask_member(id, call::Info).await?.background_failures)
+        Ok(self.ask_member(id, call::Info, TIMEOUT).await?.background_failures)
     }
 
-    async fn ask_member<C: Call>(&self, id: NodeId, request: C) -> Result<C::Response, Error> {
+    pub(crate) async fn ask_member<C: Call>(
+        &self,
+        id: NodeId,
+        request: C,
+        timeout: Duration,
+    ) -> Result<C::Response, Error> {
         let others = self.others.upgrade().ok_or(Error::NotDone(NotDone::ShuttingDown))?;
         let record = self.recorded(id)?.ok_or(Error::NotDone(NotDone::NoState))?;
-        send_request(others.dialer(&record.addr, id), request, TIMEOUT).await
+        send_request(others.dialer(&record.addr, id), request, timeout).await
     }
 }

@@ -162,6 +162,8 @@ pub struct Tuning {
     pub scrub_bytes_per_second: u64,
     /// How often the whole disk is read again.
     pub scrub_every: Duration,
+    /// How often the leader compares the keys of all members.
+    pub compare_every: Duration,
     /// Total rate of outgoing snapshots in bytes per second; 0 for no limit, otherwise at least
     /// [`limits::MIN_SNAPSHOT_RATE`]. Not stored: set it at each start.
     pub snapshot_rate: u64,
@@ -193,6 +195,7 @@ setters!(Tuning {
     free_space: FreeSpace,
     scrub_bytes_per_second: u64,
     scrub_every: Duration,
+    compare_every: Duration,
     snapshot_rate: u64,
     log_retention: LogRetention,
     max_lag: impl Into<Option<Duration>>,
@@ -257,6 +260,7 @@ impl Default for Tuning {
             free_space: FreeSpace::FileSystem,
             scrub_bytes_per_second: limits::SCRUB_BYTES_PER_SECOND,
             scrub_every: limits::SCRUB_INTERVAL,
+            compare_every: limits::COMPARE_INTERVAL,
             snapshot_rate: 0,
             log_retention: LogRetention::default(),
             max_lag: None,

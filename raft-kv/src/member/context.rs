@@ -60,6 +60,8 @@ pub(crate) struct MemberContext {
     pub(crate) disk: Arc<DiskMonitor>,
     /// On the leader: the limit on what rollback points keep, in bytes, while they are near it.
     pub(crate) points_near_limit: Mutex<Option<u64>>,
+    /// On the leader: the members whose keys differed at their last comparison, with the text of the alert.
+    pub(crate) differing_members: Mutex<BTreeMap<NodeId, String>>,
     /// How far its state may be behind.
     pub(crate) freshness: Arc<Freshness>,
     /// Snapshots sent and received.

@@ -6,6 +6,7 @@ pub(crate) mod alerts;
 pub(crate) mod background_tasks;
 pub(crate) mod client_endpoint;
 pub(crate) mod clock;
+pub(crate) mod compare_data;
 pub(crate) mod config;
 pub(crate) mod context;
 pub(crate) mod data_dir;

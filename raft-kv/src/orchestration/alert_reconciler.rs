@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The kinds of alerts that are raised here. The orchestrator raises all others.
-const KINDS: [AlertKind; 11] = [
+const KINDS: [AlertKind; 12] = [
     AlertKind::NodeDown,
     AlertKind::MemberDown,
     AlertKind::MemberLagging,
@@ -35,6 +35,7 @@ const KINDS: [AlertKind; 11] = [
     AlertKind::FeedExpired,
     AlertKind::FeedHoldsHistory,
     AlertKind::PointsNearLimit,
+    AlertKind::DataDiffers,
 ];
 /// A follower counts as not responding only if it was inactive at the beginning and at the end of
 /// this time: the leader resets this information regularly.
@@ -108,6 +109,10 @@ impl AlertReconciler {
         self.ask_for_failures(&up).await;
         active.extend(self.task_alerts(&info, &members));
         active.extend(self.feed_alerts().await?);
+        let mut differing = self.leader.differing_members();
+        differing.retain(|id, _| members.iter().any(|member| member.record.id == *id));
+        active
+            .extend(differing.into_iter().map(|(id, text)| ((AlertKind::DataDiffers, id.to_string()), text)));
         if let Some(limit) = self.leader.points_near_limit() {
             let text = format!(
                 "rollback points keep more than 80 % of their limit of {} MiB, at which the oldest ones are \

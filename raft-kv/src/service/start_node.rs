@@ -40,6 +40,7 @@ use crate::limits;
 use crate::member::addresses::advertised;
 use crate::member::background_tasks::{BackgroundTasks, TaskRegistry};
 use crate::member::client_endpoint::ClientEndpoint;
+use crate::member::compare_data::{CompareTask, HASH_TIMEOUT};
 use crate::member::config::{Config, Overrides, Readmission, Tuning};
 use crate::member::context::MemberContext;
 use crate::member::data_dir::{DataDir, holds_member, read_config_from};
@@ -326,6 +327,7 @@ impl Node {
             transfers: transport.transfers(),
             unstored_alerts: Mutex::default(),
             points_near_limit: Mutex::default(),
+            differing_members: Mutex::default(),
         });
         let service = Arc::new(new_service(&member, signer, &dir, &tuning)?);
         let ca = &service.ca;
@@ -399,6 +401,8 @@ fn spawn_maintenance_tasks(tasks: &mut BackgroundTasks, service: &Service, dir: 
     tasks.repeat("disk-space", DiskAlarm::new(member.clone()), |alarm| alarm.round().boxed());
     tasks.repeat("reclaim", ReclaimTask::new(member.clone()), |task| task.round().boxed());
     tasks.repeat("log-writes", member.clone(), |member| member.check_log_writes().boxed());
+    let comparison = CompareTask::new(member.clone(), tuning.compare_every);
+    tasks.repeat_within(2 * HASH_TIMEOUT, "compare-data", comparison, |task| task.round().boxed());
     tasks.serve("damage", damage::guard(member.clone(), dir.clone()));
     scrub::start(tasks, member.clone(), service.scrub_status.clone(), dir, tuning);
     tasks.once("partial-snapshot", remove_partial_snapshot_later(member.runtime.incoming(), 0));

@@ -334,3 +334,29 @@ async fn a_member_recovers_while_clients_use_its_certificate() {
         asking.await.unwrap();
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_with_another_value_is_named() {
+    use raft_kv_store::{StateBatch, StateStore, Table};
+
+    let dir = tempfile::tempdir().unwrap();
+    let often = tuning().compare_every(Duration::from_millis(100));
+    let nodes = super::support::cluster_with(dir.path(), &["a", "b", "c"], &often).await;
+    nodes[0].client().put("k", "good").await.unwrap();
+    assert_eq!(value(&nodes[2].client(), "k").await.unwrap(), "good");
+    let state = nodes[2].service().member.runtime.state();
+    let good = state.view(|view| view.get(Table::Live, b"k")).unwrap().unwrap();
+    let mut evil = good.to_vec();
+    let at = good.windows(4).position(|part| part == b"good").unwrap();
+    evil[at..at + 4].copy_from_slice(b"evil");
+    let write =
+        |record| state.write(StateBatch { writes: vec![(Table::Live, "k".into(), Some(record))] }).unwrap();
+    let differing = || Vec::from_iter(nodes.iter().flat_map(|node| node.local().differing_members()));
+    write(evil.into());
+    until("the member is named", async || !differing().is_empty()).await;
+    let [(id, text)] = &differing()[..] else { panic!("{:?}", differing()) };
+    assert!(*id == nodes[2].id() && text.contains("`raft-kv member rm c`"), "{text}");
+    write(good);
+    until("it agrees again", async || differing().is_empty()).await;
+    shut_down(nodes).await;
+}

@@ -307,6 +307,7 @@ pub fn to_cause(cause: i32) -> Read<AlertKind> {
         Ok(AlertCause::AlertFeedExpired) => AlertKind::FeedExpired,
         Ok(AlertCause::AlertFeedHoldsHistory) => AlertKind::FeedHoldsHistory,
         Ok(AlertCause::AlertPointsNearLimit) => AlertKind::PointsNearLimit,
+        Ok(AlertCause::AlertDataDiffers) => AlertKind::DataDiffers,
         Err(_) => return Err(Rejection::invalid("cause", format!("unknown value {cause}"))),
     })
 }
@@ -326,6 +327,7 @@ pub fn cause(kind: AlertKind) -> AlertCause {
         AlertKind::FeedExpired => AlertCause::AlertFeedExpired,
         AlertKind::FeedHoldsHistory => AlertCause::AlertFeedHoldsHistory,
         AlertKind::PointsNearLimit => AlertCause::AlertPointsNearLimit,
+        AlertKind::DataDiffers => AlertCause::AlertDataDiffers,
     }
 }
 

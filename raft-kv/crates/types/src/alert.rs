@@ -31,16 +31,18 @@ pub enum AlertKind {
     FeedHoldsHistory,
     /// Rollback points keep nearly as much as their limit allows.
     PointsNearLimit,
+    /// A member has other keys than the others at the same revision.
+    DataDiffers,
 }
 wire_enum!(AlertKind {
     0 => NoCapacity, 1 => NodeDown, 2 => MemberLagging, 3 => CertificateExpires, 4 => DiskLow,
     5 => MemberDown, 6 => CaRotationBlocked, 7 => QuotaNearlyReached, 8 => BackgroundTaskFailing,
-    9 => FeedExpired, 10 => FeedHoldsHistory, 11 => PointsNearLimit,
+    9 => FeedExpired, 10 => FeedHoldsHistory, 11 => PointsNearLimit, 12 => DataDiffers,
 });
 
 impl AlertKind {
     /// All kinds.
-    pub const ALL: [Self; 12] = [
+    pub const ALL: [Self; 13] = [
         Self::NoCapacity,
         Self::NodeDown,
         Self::MemberLagging,
@@ -53,6 +55,7 @@ impl AlertKind {
         Self::FeedExpired,
         Self::FeedHoldsHistory,
         Self::PointsNearLimit,
+        Self::DataDiffers,
     ];
 
     /// The name on command lines.
@@ -70,6 +73,7 @@ impl AlertKind {
             Self::FeedExpired => "feed-expired",
             Self::FeedHoldsHistory => "feed-holds-history",
             Self::PointsNearLimit => "points-near-limit",
+            Self::DataDiffers => "data-differs",
         }
     }
 }

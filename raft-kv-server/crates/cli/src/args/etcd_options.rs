@@ -97,7 +97,7 @@ pub const OPTIONS: &[(&[&str], Treatment)] = &[
             "compact-hash-check-enabled",
             "compact-hash-check-time",
         ],
-        NoEffect("members always check their data"),
+        NoEffect("the leader compares the keys of all members every hour"),
     ),
     (
         &[

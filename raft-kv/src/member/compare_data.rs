@@ -1,0 +1,89 @@
+//! The leader compares the keys of all members at a common revision. Checksums find a damaged disk, but not a member
+//! that has computed or stored something else, because of a bug or of faulty memory.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use raft_kv_formats::messages::call;
+use raft_kv_store::read;
+use raft_kv_types::error::Error;
+use raft_kv_types::{Member, MemberRole, StateHash};
+
+use super::background_tasks::{NextRound, RoundResult};
+use super::context::MemberContext;
+
+/// A member may take this long to read all its keys.
+pub(crate) const HASH_TIMEOUT: Duration = Duration::from_secs(3600);
+/// A comparison that did not include all members that respond is repeated after this part of the interval.
+const RETRY_DIVISOR: u32 = 12;
+
+pub(crate) struct CompareTask {
+    member: Arc<MemberContext>,
+    interval: Duration,
+    /// It also passes on a follower, so that frequent elections do not prevent comparisons.
+    due: Instant,
+}
+
+impl CompareTask {
+    pub(crate) fn new(member: Arc<MemberContext>, interval: Duration) -> Self {
+        Self { member, interval, due: Instant::now() + interval }
+    }
+
+    pub(crate) async fn round(&mut self) -> RoundResult {
+        if !self.member.leads() {
+            self.member.differing_members.lock().clear();
+        } else if Instant::now() >= self.due {
+            let is_complete = self.compare().await?;
+            self.due =
+                Instant::now() + if is_complete { self.interval } else { self.interval / RETRY_DIVISOR };
+        }
+        Ok(NextRound::after(self.interval.min(Duration::from_secs(1))))
+    }
+
+    /// Returns whether all hashes could be compared. A compaction between them prevents that.
+    async fn compare(&self) -> Result<bool, Error> {
+        let (mut members, revision) =
+            self.member.read(|view| Ok((read::members(view)?, read::current_revision(view)?)))?;
+        members.retain(|member| !matches!(member.role, MemberRole::Witness | MemberRole::Learner));
+        if members.len() < 2 {
+            return Ok(true);
+        }
+        let ask =
+            |member: &Member| self.member.ask_member(member.record.id, call::HashKv(revision), HASH_TIMEOUT);
+        let hashes = join_all(members.iter().map(ask)).await;
+        let mut by_compaction: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for (member, hash) in members.iter().zip(hashes) {
+            if let Ok(StateHash { hash, compacted, .. }) = hash {
+                by_compaction.entry(compacted).or_default().push((member, hash));
+            }
+        }
+        let is_complete = by_compaction.len() == 1;
+        let mut differing = self.member.differing_members.lock();
+        for hashes in by_compaction.values().filter(|hashes| hashes.len() > 1) {
+            let votes = |hash: u32| hashes.iter().filter(|(_, other)| *other == hash).count();
+            let has_majority = hashes.iter().any(|(_, hash)| 2 * votes(*hash) > hashes.len());
+            for (member, hash) in hashes {
+                if 2 * votes(*hash) > hashes.len() {
+                    differing.remove(&member.record.id);
+                } else {
+                    let text = describe(&member.record.name, revision, has_majority);
+                    tracing::error!("{text}");
+                    differing.insert(member.record.id, text);
+                }
+            }
+        }
+        Ok(is_complete)
+    }
+}
+
+fn describe(name: &str, revision: i64, has_majority: bool) -> String {
+    let repair = format!("`raft-kv member rm {name}`, and start it with an empty data directory");
+    let which = if has_majority {
+        "Stop it"
+    } else {
+        "No majority agrees, so compare it with a backup. If it is wrong, stop it"
+    };
+    format!("member {name} has other keys than other members at revision {revision}. {which}, run {repair}")
+}

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use raft_kv_formats::messages::call;
 use raft_kv_store::read;
 use raft_kv_types::error::Error;
-use raft_kv_types::{Member, MemberRole, StateHash};
+use raft_kv_types::{Member, MemberRole, NodeId, Revision, StateHash};
 
 use super::background_tasks::{NextRound, RoundResult};
 use super::context::MemberContext;
@@ -50,9 +50,7 @@ impl CompareTask {
         if members.len() < 2 {
             return Ok(true);
         }
-        let ask =
-            |member: &Member| self.member.ask_member(member.record.id, call::HashKv(revision), HASH_TIMEOUT);
-        let hashes = join_all(members.iter().map(ask)).await;
+        let hashes = join_all(members.iter().map(|member| self.hash_of(member.record.id, revision))).await;
         let mut by_compaction: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (member, hash) in members.iter().zip(hashes) {
             if let Ok(StateHash { hash, compacted, .. }) = hash {
@@ -76,9 +74,18 @@ impl CompareTask {
         }
         Ok(is_complete)
     }
+
+    async fn hash_of(&self, id: NodeId, revision: Revision) -> Result<StateHash, Error> {
+        if id != self.member.me {
+            return self.member.ask_member(id, call::HashKv(revision), HASH_TIMEOUT).await;
+        }
+        let runtime = self.member.runtime.clone();
+        let own = tokio::task::spawn_blocking(move || runtime.read(|view| read::hash_kv(view, revision)));
+        Ok(own.await.expect("reading does not panic")??)
+    }
 }
 
-fn describe(name: &str, revision: i64, has_majority: bool) -> String {
+fn describe(name: &str, revision: Revision, has_majority: bool) -> String {
     let repair = format!("`raft-kv member rm {name}`, and start it with an empty data directory");
     let which = if has_majority {
         "Stop it"

@@ -99,6 +99,21 @@ tests:
           - labels: ALERTS{alertname="RaftKvFeedStalled", alertstate="firing", job="x", cause="feed-expired", severity="warning"}
             value: 1
 
+  - name: a member differs, and rollback points are near their limit
+    interval: 1m
+    input_series:
+      - {series: 'raft_kv_alerts{job="x", instance="a", cause="data-differs"}', values: 0 1}
+      - {series: 'raft_kv_alerts{job="x", instance="a", cause="points-near-limit"}', values: 0 1}
+    promql_expr_test:
+      - {expr: ALERTS, eval_time: 0m}
+      - expr: ALERTS
+        eval_time: 1m
+        exp_samples:
+          - labels: ALERTS{alertname="RaftKvDataDiffers", alertstate="firing", job="x", severity="critical"}
+            value: 1
+          - labels: ALERTS{alertname="RaftKvPointsNearLimit", alertstate="firing", job="x", severity="warning"}
+            value: 1
+
   - name: a member remains a learner
     interval: 5m
     input_series:

@@ -243,9 +243,10 @@ fn sweep_key(
     }
     let previous = period(pins, segment);
     if previous > 0 && !mutation!(DropSegment) {
-        if rewritten(view, key, previous, None)?.is_some() {
-            writes.push((Table::Changed, changed_key(previous, key), Some(().to_bytes())));
-        } else if let Some(deleted) = last_change(view, key, compacted, Revision::MAX)?
+        let is_needed = rewritten(view, key, previous, None)?.is_some();
+        writes.push((Table::Changed, changed_key(previous, key), is_needed.then(|| ().to_bytes())));
+        if !is_needed
+            && let Some(deleted) = last_change(view, key, compacted, Revision::MAX)?
             // Otherwise a later segment has the key.
             && period(pins, deleted) == previous
         {

@@ -19,7 +19,7 @@ impl<L: LogView> Replica<L> {
     /// After a heartbeat of the leader. A read replica sends no reports, because it never leads or votes.
     pub(crate) fn report_health(&mut self, now: Duration, out: &mut ReplicaOutput<L::Write>) {
         if let Some(leader) = self.leadership.leader.filter(|leader| *leader != self.me)
-            && kind_in(&self.placements, self.me) != Some(MemberKind::Replica)
+            && (kind_in(&self.placements, self.me) != Some(MemberKind::Replica) || mutation!(PromoteReplica))
             && let Some(health) = self.health.report(now, self.applied.index)
         {
             out.frames.push((leader, PeerFrame::Health(health)));

@@ -80,7 +80,7 @@ fn table() -> Vec<(Error, Code, &'static str)> {
             ResourceExhausted,
             "[the prefix a/ would have too many keys (the limit is 5)",
         ),
-        (Rejection::FenceClosed { held: 2 }, Aborted, "[the cluster was restored or recovered"),
+        (Rejection::FenceClosed { held: 2 }, Aborted, "[this term has not acquired the fence"),
         (Rejection::Fenced { term: 1, held: 2 }, Aborted, "[this write comes from the leader of term 1"),
         (Rejection::Exists { what: "a".into() }, AlreadyExists, "[a exists already"),
         (Rejection::ObjectNotFound { what: "a".into() }, NotFound, "[there is no a"),

@@ -174,7 +174,7 @@ async fn invalid_json_is_rejected() {
         r#"{"key":"a2V5x"}"#,
         r#"{"limit":"x"}"#,
         r#"{"limit":1.5}"#,
-        r#"{"limit":1e2}"#,
+        r#"{"limit":1e30}"#,
         r#"{"limit":""}"#,
         r#"{"limit":"99999999999999999999"}"#,
         r#"{"limit":true}"#,

@@ -21,6 +21,9 @@ use crate::api::{EtcdApi, RpcResult, Sender};
 /// Maximum number of concurrent renewals of one stream. The responses keep the order of the
 /// requests.
 const RENEWALS: usize = 64;
+/// Sends a client to another member. It is not etcd's text, at which the Go client would give up its leases: see
+/// [`departure`](crate::api::departure).
+const LEAVE: &str = "etcdserver: no leader at this member; renew at another one";
 /// Pause before a renewal is retried because the member was overloaded.
 const PAUSE: Duration = Duration::from_millis(20);
 
@@ -51,7 +54,11 @@ impl Lease for EtcdApi {
         request: Request<Streaming<LeaseKeepAliveRequest>>,
     ) -> RpcResult<Self::LeaseKeepAliveStream> {
         self.check_learner(false)?;
-        self.check_leader(Sender::of(&request))?;
+        // A short election must not cost the leases: see `LEAVE`.
+        let checked = self.check_leader(Sender::of(&request));
+        checked.map_err(|no_leader| {
+            if self.own_client().is_lagging() { no_leader } else { Status::unavailable(LEAVE) }
+        })?;
         let needs_leader = Sender::of(&request).needs_leader();
         // The stream may last for months, so the caller is identified again for each renewal.
         let (etcd, identity) = (self.clone(), self.identify(&request));
@@ -92,8 +99,7 @@ impl Lease for EtcdApi {
     }
 }
 
-/// Ends `responses` with an error when `leaderless` completes. Its text is not etcd's, so that the Go client
-/// keeps the leases: see [`departure`](crate::api::departure).
+/// Ends `responses` with an error when `leaderless` completes.
 fn until_leaderless<T>(
     responses: impl Stream<Item = Result<T, Status>>,
     leaderless: impl Future<Output = ()>,
@@ -102,9 +108,7 @@ fn until_leaderless<T>(
         let (mut responses, mut leaderless) = open?;
         tokio::select! {
             response = responses.next() => Some((response?, Some((responses, leaderless)))),
-            () = &mut leaderless => {
-                Some((Err(Status::unavailable("etcdserver: no leader at this member; renew at another one")), None))
-            }
+            () = &mut leaderless => Some((Err(Status::unavailable(LEAVE)), None)),
         }
     })
 }

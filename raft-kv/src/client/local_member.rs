@@ -344,6 +344,11 @@ impl LocalMember {
         self.here.service()?.member.read(read::alarms)
     }
 
+    /// Whether this member is [`lagging`](Self::lagging) now.
+    pub fn is_lagging(&self) -> bool {
+        self.here.service().is_ok_and(|service| service.member.freshness.is_lagging())
+    }
+
     /// Whether this member's disk has not completed a write of the log for two election timeouts.
     pub fn is_disk_stalled(&self) -> bool {
         self.here.service().is_ok_and(|service| service.member.runtime.is_log_stalled())

@@ -63,6 +63,11 @@ impl Freshness {
         Error::NotDone(NotDone::Lagging { max_lag: self.max_stream_lag })
     }
 
+    /// Whether streams leave this member now.
+    pub(crate) fn is_lagging(&self) -> bool {
+        *self.is_lagging.borrow()
+    }
+
     /// Finds out whether the state of `runtime` is complete now.
     pub(crate) async fn renew(&self, runtime: &NodeRuntime) -> RoundResult {
         let (began, max_lag) = (Instant::now(), self.max_stream_lag);

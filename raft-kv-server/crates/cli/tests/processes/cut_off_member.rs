@@ -136,7 +136,10 @@ fn grpc_clients_are_sent_elsewhere() {
         let ended = end_of(renewals).await;
         assert_eq!(ended.code(), Code::Unavailable);
         assert_ne!(ended.message(), "etcdserver: no leader", "etcd's Go client would give up its leases");
-        assert_eq!(renew().await.unwrap_err().message(), "etcdserver: no leader");
+        // It gets that text only when the member lags.
+        while renew().await.unwrap_err().message() != "etcdserver: no leader" {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
         let ended = [
             locking.await.unwrap().unwrap_err(),
             campaigning.await.unwrap().unwrap_err(),

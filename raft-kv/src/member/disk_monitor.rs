@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use raft_kv_replica::flush_schedule::LogRetention;
+use raft_kv_rocks::state::StateOptions;
 use raft_kv_types::error::Rejection;
 
 use super::config::{FreeSpace, Tuning};
@@ -45,6 +46,11 @@ impl DiskStatus {
     /// Whether what is only kept for convenience should be given up, so that the alarm is not raised.
     pub(crate) fn is_short(self) -> bool {
         self.free < self.reserve.saturating_mul(2)
+    }
+
+    /// The options of the state for this disk, so that a compaction fits into its reserve.
+    pub(crate) fn limit_state(self, wanted: StateOptions) -> StateOptions {
+        wanted.with_room(self.share / 5 * 4)
     }
 
     /// The limits on the log for this disk.

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use raft_kv_rocks::state::{ReclaimStep, StateDb};
 use raft_kv_store::read;
+use raft_kv_types::Revision;
 use raft_kv_types::error::{Error, StorageFailure};
 
 use super::background_tasks::{NextRound, RoundResult};
@@ -14,8 +15,6 @@ use super::context::MemberContext;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Less than this is not worth the work.
 const MIN_GAIN: u64 = 8 << 20;
-/// The most that one step writes before it removes the old files.
-const MAX_STEP_BYTES: u64 = 512 << 20;
 /// The size of a key's records besides the key and the value.
 const KEY_OVERHEAD: u64 = 64;
 
@@ -25,18 +24,20 @@ pub(crate) struct ReclaimTask {
     /// What the state needed at the last attempt, and the size of its files afterwards.
     last_needed: u64,
     last_files: u64,
+    /// The revisions of the rollback points then. What they keep is not known.
+    last_pins: Vec<Revision>,
 }
 
 impl ReclaimTask {
     pub(crate) fn new(member: Arc<MemberContext>) -> Self {
-        Self { member, steps: VecDeque::new(), last_needed: 0, last_files: 0 }
+        Self { member, steps: VecDeque::new(), last_needed: 0, last_files: 0, last_pins: Vec::new() }
     }
 
     pub(crate) async fn round(&mut self) -> RoundResult {
         let disk =
             self.member.disk.last().filter(|disk| disk.is_short() && self.member.check_has_keys().is_ok());
         let Some(disk) = disk else {
-            self.steps.clear();
+            *self = Self::new(self.member.clone());
             return Ok(NextRound::after(CHECK_INTERVAL));
         };
         let state = self.member.runtime.state().clone();
@@ -49,19 +50,23 @@ impl ReclaimTask {
             ))
         })?;
         let files = state.disk_bytes();
-        let needed = usage.bytes + usage.keys * KEY_OVERHEAD + history.bytes + points.at_most;
+        let needed = usage.bytes + usage.keys * KEY_OVERHEAD + history.bytes;
         // A write that fails would stop the member.
-        if needed.min(files).min(MAX_STEP_BYTES) + state.unflushed_bytes() + MIN_GAIN > disk.free {
-            self.steps.clear();
+        let most_written = needed.saturating_add(points.at_most).min(files).min(disk.reserve / 2);
+        if most_written + state.unflushed_bytes() + MIN_GAIN > disk.free {
+            *self = Self::new(self.member.clone());
         } else if let Some(step) = self.steps.pop_front() {
             blocking(&state, move |state| state.reclaim(&step)).await?;
             self.last_files = state.disk_bytes();
             return Ok(NextRound::now());
         } else {
-            let has_changed = needed + MIN_GAIN <= self.last_needed || files >= self.last_files + MIN_GAIN;
+            let has_changed = needed + MIN_GAIN <= self.last_needed
+                || files >= self.last_files + MIN_GAIN
+                || self.last_pins.iter().any(|pin| !points.pins.contains(pin));
             if is_collected && has_changed && files >= needed + MIN_GAIN {
                 self.steps = blocking(&state, StateDb::reclaim_steps).await?.into();
                 self.last_needed = needed;
+                self.last_pins = points.pins;
                 return Ok(NextRound::now());
             }
         }

@@ -196,8 +196,11 @@ fn open_disk(dir: &DataDir, node: &NodeConfig, tuning: &Tuning) -> Result<Runtim
     if let Some(damage) = damage::recorded_damage(dir.path()) {
         return Err(damage.into());
     }
+    // A background task reports a disk that can't be measured.
+    let disk = DiskMonitor::new(dir.path(), tuning).measure().ok();
+    let options = disk.map_or(state_options(tuning), |disk| disk.limit_state(state_options(tuning)));
     // Clients and threads may use the disk for a short time after the node has ended.
-    let state = StateDb::open(&dir.join("state"), state_options(tuning))?.with_lock(dir.lock());
+    let state = StateDb::open(&dir.join("state"), options)?.with_lock(dir.lock());
     let files = log_files(dir.path())?.with_lock(dir.lock());
     let applied = StateMachine::open(state.clone())?.map(|machine| machine.applied());
     let is_witness = applied.is_some() && state.view(|view| witness::is_witness(view, node.node))?;
@@ -218,8 +221,6 @@ fn open_disk(dir: &DataDir, node: &NodeConfig, tuning: &Tuning) -> Result<Runtim
         election_timeout: tuning.election_timeout,
     };
     let folder = dir.path().to_path_buf();
-    // A background task reports a disk that can't be measured.
-    let disk = DiskMonitor::new(&folder, tuning).measure();
     let log_retention = disk.map_or(tuning.log_retention, |disk| disk.limit_log(tuning.log_retention));
     Ok(RuntimeParts { identity, log, writer, state, folder, log_retention })
 }

@@ -57,11 +57,29 @@ pub struct StateOptions {
     pub write_buffer_bytes: usize,
     /// Threads for flushes and compactions.
     pub background_jobs: i32,
+    /// The size of a table's first level after level 0, in bytes. A compaction usually needs less than three times as much
+    /// free space.
+    pub level_bytes: u64,
+}
+
+impl StateOptions {
+    /// The same for a small disk, on which a compaction may take about `bytes` until it removes the old files.
+    #[must_use]
+    pub fn with_room(self, bytes: u64) -> Self {
+        let level_bytes = self.level_bytes.min((bytes / 4).max(8 << 20));
+        let write_buffer_bytes = self.write_buffer_bytes.min(level_bytes as usize / 2);
+        Self { level_bytes, write_buffer_bytes, ..self }
+    }
 }
 
 impl Default for StateOptions {
     fn default() -> Self {
-        Self { block_cache_bytes: 64 << 20, write_buffer_bytes: 48 << 20, background_jobs: 2 }
+        Self {
+            block_cache_bytes: 64 << 20,
+            write_buffer_bytes: 48 << 20,
+            background_jobs: 2,
+            level_bytes: 256 << 20,
+        }
     }
 }
 
@@ -160,9 +178,13 @@ impl DatabaseSetup {
         options.set_level_zero_file_num_compaction_trigger(compaction_trigger(table));
         options.set_level_zero_slowdown_writes_trigger(limit);
         options.set_level_zero_stop_writes_trigger(limit + SPARE_FILES);
-        if table == Table::Past {
-            options.set_max_bytes_for_level_base(1 << 30);
-        }
+        let level_bytes = self.options.level_bytes;
+        options.set_max_bytes_for_level_base(if table == Table::Past {
+            4 * level_bytes
+        } else {
+            level_bytes
+        });
+        options.set_target_file_size_base(level_bytes / 4);
         if table == Table::Trust {
             // Data sealed with a retired key must disappear as soon as no reader needs it.
             return options;

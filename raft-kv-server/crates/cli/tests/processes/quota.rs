@@ -137,8 +137,8 @@ fn writes_stop_on_a_full_disk_and_resume_with_tools() {
 }
 
 #[test]
-fn a_small_disk_serves_a_hot_key_with_tools() {
-    let name = "quota::a_small_disk_serves_a_hot_key_with_tools";
+fn a_small_disk_serves_a_hot_key_and_recovers_with_tools() {
+    let name = "quota::a_small_disk_serves_a_hot_key_and_recovers_with_tools";
     with_small_disk(name, 320, |disk| {
         let member = Member::init(disk);
         let mut value = vec![0_u8; 1 << 20];
@@ -154,6 +154,21 @@ fn a_small_disk_serves_a_hot_key_with_tools() {
                 tokio::time::timeout(test_kit::LIMIT, put).await.expect("writes continue");
             }
         });
+        crate::process::with_client(&member.data_dir, None, async |client| {
+            // Live keys fill the disk. Their space must return without any further write.
+            for number in 0.. {
+                if let Err(error) = client.put(format!("big/{number:04}"), value.clone()).await {
+                    assert!(error.to_string().contains("nearly full"), "{error}");
+                    break;
+                }
+            }
+        });
+        member.cli(&["del", "big/", "--prefix"]).assert_success();
+        member.cli(&["compact", &member.revision().to_string()]).assert_success();
+        wait_until("the space is free", || {
+            member.cli(&["info"]).json()["state_bytes"].as_u64() < Some(32 << 20)
+        });
+        crate::process::wait_for_success("writes continue", || member.cli(&["put", "k", "v"]));
         let info = member.cli(&["info"]).json();
         assert!((1..128 << 20).contains(&info["log_bytes"].as_u64().unwrap()), "{info}");
     });

@@ -15,7 +15,7 @@ use crate::check::check_files;
 use crate::mutation;
 
 pub(crate) fn small() -> StateOptions {
-    StateOptions { block_cache_bytes: 1 << 20, write_buffer_bytes: 1 << 20, background_jobs: 2 }
+    StateOptions { block_cache_bytes: 1 << 20, write_buffer_bytes: 1 << 20, ..StateOptions::default() }
 }
 
 pub(crate) fn open(dir: &Path) -> StateDb {

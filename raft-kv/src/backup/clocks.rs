@@ -3,6 +3,7 @@
 
 use std::ops::RangeInclusive;
 
+use raft_kv_types::Revision;
 use raft_kv_types::error::StorageFailure;
 
 use super::incremental::time_text;
@@ -41,6 +42,19 @@ pub(crate) fn check_past(dated: i64, now: i64, next: &str) -> Result<(), Storage
     Err(wrong_clock(format!("it shows {}, but the backups reach {}", time_text(now), time_text(dated)), next))
 }
 
+/// The warning for a revision that its leader has given the time `stamped`, if it can only have existed at about
+/// `dated`.
+pub(crate) fn misdated(revision: Revision, stamped: i64, dated: i64) -> Option<String> {
+    (stamped.abs_diff(dated) > SKEW.unsigned_abs()).then(|| {
+        format!(
+            "the leader has dated revision {revision} at {}, which is impossible, so the archive has it at {}; \
+             correct the leader's clock, and restore the changes from there on only with --to-revision",
+            time_text(stamped),
+            time_text(dated)
+        )
+    })
+}
+
 fn wrong_clock(why: String, next: &str) -> StorageFailure {
     StorageFailure { file: "the clock of this machine".into(), why, next: next.into() }
 }
@@ -58,6 +72,7 @@ mod tests {
         assert_eq!(agreed_time(NOW..=NOW + 5, NOW + SKEW), Ok(NOW + 5));
         assert_eq!(agreed_time(NOW..=NOW + DAY, NOW + 2), Ok(NOW + 2), "it jumps during the request");
         assert_eq!(check_past(NOW + SKEW, NOW, ""), Ok(()));
+        assert!(misdated(7, NOW + SKEW, NOW).is_none() && misdated(7, NOW + DAY, NOW).is_some());
         let rejected = || {
             let own = [NOW + DAY, NOW - DAY].map(|own| agreed_time(own..=own, NOW).is_err());
             [own[0], own[1], check_past(NOW + DAY, NOW, "").is_err()]

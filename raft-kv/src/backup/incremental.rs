@@ -81,7 +81,7 @@ pub(crate) enum Assembled {
 }
 
 impl RevisionAssembler {
-    /// No revision gets a time after `now`.
+    /// A revision whose time is not known gets `now`.
     pub(crate) fn take(&mut self, batch: Option<AuthoredBatch>, now: i64) -> Assembled {
         let Some(AuthoredBatch { batch, authors }) = batch else { return Assembled::Gone };
         self.authors.extend(authors);
@@ -112,7 +112,7 @@ impl RevisionAssembler {
             WatchBatch::Compacted(_) => return Assembled::Gone,
         }
         let with_time = |events: RevisionEvents| {
-            let time = self.authors.remove(&events.revision).map_or(now, |by| now.min(to_millis(by.time)));
+            let time = self.authors.remove(&events.revision).map_or(now, |by| to_millis(by.time));
             (events, time)
         };
         Assembled::Whole(whole.into_iter().map(with_time).collect())

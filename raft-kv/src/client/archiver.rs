@@ -26,7 +26,7 @@ use super::watch::Watch;
 use crate::backup::archive::catalog::{ArchiveFile, Catalog};
 use crate::backup::archive::folder::{ArchiveFolder, ArchiveTail, WrittenFull, create_partial_file};
 use crate::backup::archive::plan::{ArchiveEvent, ArchivePlan, ArchiveStatus, FullReason};
-use crate::backup::clocks::agreed_time;
+use crate::backup::clocks::{agreed_time, misdated};
 use crate::backup::incremental::{Assembled, RevisionAssembler, StoredChange, current_revision_request};
 use crate::backup::location::{Location, invalid_backup};
 use crate::backup::partial_file::check_encrypted;
@@ -285,6 +285,7 @@ impl Client {
             waiting: PendingChanges::default(),
             target: None,
             full: None,
+            has_reported_clock: false,
             on_event,
         };
         loop {
@@ -356,6 +357,8 @@ struct ArchiveSession<'a, F> {
     target: Option<Target>,
     /// A full backup that gets its name when the changes that lead to it are in a file.
     full: Option<WrittenFull>,
+    /// Whether a revision with an impossible time was reported.
+    has_reported_clock: bool,
     on_event: &'a mut F,
 }
 
@@ -457,7 +460,11 @@ impl<F: FnMut(&ArchiveEvent)> ArchiveSession<'_, F> {
         };
         for (events, time) in changes {
             let (revision, latest) = (events.revision, self.target.as_ref().map_or(i64::MAX, |it| it.time));
-            let at = time.min(latest).max(self.last().1);
+            let at = time.min(latest).min(self.archive.now()).max(self.last().1);
+            if let Some(why) = misdated(revision, time, at).filter(|_| !self.has_reported_clock) {
+                self.has_reported_clock = true;
+                (self.on_event)(&ArchiveEvent::Failed { why });
+            }
             let block = StoredChange::Revision { at, events }.block();
             self.waiting.bytes += block.len() as u64;
             self.waiting.revisions.push((revision, at, block));

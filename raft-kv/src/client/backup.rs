@@ -121,6 +121,7 @@ impl Client {
             };
             for (events, time) in whole.into_iter().filter(|(events, _)| events.revision <= last) {
                 at = events.revision;
+                let time = time.min(target.time);
                 for block in target.records_before(at, time) {
                     send(block).await;
                 }

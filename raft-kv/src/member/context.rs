@@ -38,6 +38,8 @@ pub(crate) struct MemberContext {
     /// The address that it was started with. The cluster may have recorded another one since: see
     /// [`record`](Self::record).
     pub(crate) addr: String,
+    /// The addresses of other members that it was started with.
+    pub(crate) listed: Vec<String>,
     /// The URL of its etcd API; empty if it has none.
     pub(crate) client_url: String,
     /// Whether the cluster has recorded `addr`, so that a different record is newer.

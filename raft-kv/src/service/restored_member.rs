@@ -3,8 +3,8 @@
 //! etcd's guide restores a snapshot on every member. Here each restore makes a cluster of its own, and all of them
 //! would serve the same clients.
 //!
-//! **Property:** at most one of them accepts a change. Like a new cluster, a restored one accepts none until a majority
-//! of the other members of the list have joined it; see `form_cluster.rs`. A member that finds another cluster earlier
+//! **Property:** at most one of them accepts a change. A restored cluster accepts none until it has a majority
+//! of the list, and each member belongs to one cluster. Only listed members can join until then. A member that finds another cluster earlier
 //! in the list also stops, so that the operator can let it join.
 
 use std::time::Duration;
@@ -14,7 +14,6 @@ use raft_kv_rocks::state::StateDb;
 use raft_kv_store::{StateStore, StateView, read};
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
 
-use super::form_cluster::voters_of_new_cluster;
 use super::node::Node;
 use crate::member::find_cluster::{FoundServer, find_cluster};
 use crate::member::start_error::StartError;
@@ -34,11 +33,11 @@ pub(super) fn await_list(state: &StateDb, others: usize) -> Result<(), StorageFa
     if !state.view(|view| Ok::<_, StorageFailure>(is_waiting(view)? && read::members(view)?.len() == 1))? {
         return Ok(());
     }
-    let members = if mutation!(ServeRestoredAlone) { 1 } else { voters_of_new_cluster(others + 1) };
+    let members = if mutation!(ServeRestoredAlone) { 1 } else { others.div_ceil(2) + 1 };
     if members > 1 {
         tracing::info!(
-            "the restored cluster waits for the other members in --join; start them with empty data directories, \
-             or start this member without --join to let it serve alone"
+            "the restored cluster waits for a majority of the members in --join; start them with empty data directories, \
+             or start this member without --join, before any has joined, to let it serve alone"
         );
     }
     raft_kv_store::await_members(state, members as u64)
@@ -64,7 +63,7 @@ pub(super) async fn find_rival(
             let why = |to_empty: &str| {
                 format!(
                     "this member was restored from a backup, but {addr} belongs to another cluster. Restore on one \
-                     member only: empty the data directory of {to_empty}, and it joins. If {addr} is a member of the \
+                     member only: empty the data directory of {to_empty}, unless it serves already, and it joins. If {addr} is a member of the \
                      old cluster, stop it and empty its directory"
                 )
             };

@@ -238,6 +238,8 @@ async fn serve_join_request(
     is_listed: &mut bool,
     call: Request,
 ) -> ServiceResult {
+    // With a join token or with --no-create, a node says nothing about a list.
+    *is_listed |= matches!(&call, Request::Join(join) if service.member.listed.contains(&join.addr));
     if matches!(call, Request::Join(_) | Request::Enroll(_)) && !*is_listed {
         // Only members of the list count as voters of a new cluster.
         service.wait_for_voters(DEFAULT_REQUEST_TIMEOUT).await?;

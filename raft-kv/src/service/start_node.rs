@@ -313,6 +313,7 @@ impl Node {
             me: node.node,
             name: node.name.clone(),
             addr: node.advertise_addr.clone(),
+            listed: endpoints.clone(),
             client_url: client_endpoint.url(),
             announced: AtomicBool::new(node.is_announced()),
             formed: AtomicBool::default(),

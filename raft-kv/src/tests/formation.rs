@@ -504,7 +504,8 @@ async fn restores_on_every_member_give_one_cluster() -> bool {
     let file = dir.path().join("backup");
     old.client().backup(&file, None, false).await.unwrap();
     shut_down([old]).await;
-    let configs = configs(dir.path(), &["a", "b", "c"]);
+    let configs =
+        Vec::from_iter(configs(dir.path(), &["a", "b", "c"]).into_iter().map(|it| it.no_create(true)));
     let token: ClusterToken = configs[0].join.as_ref().unwrap().0.0.parse().unwrap();
     let plan = RestorePlan::default().cluster_token(token);
     for config in &configs {

@@ -9,15 +9,15 @@ use futures_util::future::join_all;
 use raft_kv_formats::messages::call;
 use raft_kv_store::read;
 use raft_kv_types::error::Error;
-use raft_kv_types::{Member, MemberRole, NodeId, Revision, StateHash};
+use raft_kv_types::{MemberRole, NodeId, Revision, StateHash};
 
 use super::background_tasks::{NextRound, RoundResult};
 use super::context::MemberContext;
 
 /// A member may take this long to read all its keys.
 pub(crate) const HASH_TIMEOUT: Duration = Duration::from_secs(3600);
-/// A comparison that did not include all members that respond is repeated after this part of the interval.
-const RETRY_DIVISOR: u32 = 12;
+/// A comparison that did not include all members is repeated after this part of the interval.
+const RETRY_DIVISOR: u32 = 4;
 
 pub(crate) struct CompareTask {
     member: Arc<MemberContext>,
@@ -42,7 +42,7 @@ impl CompareTask {
         Ok(NextRound::after(self.interval.min(Duration::from_secs(1))))
     }
 
-    /// Returns whether all hashes could be compared. A compaction between them prevents that.
+    /// Returns whether all hashes could be compared. A member may be down, or compact in between.
     async fn compare(&self) -> Result<bool, Error> {
         let (mut members, revision) =
             self.member.read(|view| Ok((read::members(view)?, read::current_revision(view)?)))?;
@@ -53,11 +53,16 @@ impl CompareTask {
         let hashes = join_all(members.iter().map(|member| self.hash_of(member.record.id, revision))).await;
         let mut by_compaction: BTreeMap<_, Vec<_>> = BTreeMap::new();
         for (member, hash) in members.iter().zip(hashes) {
-            if let Ok(StateHash { hash, compacted, .. }) = hash {
-                by_compaction.entry(compacted).or_default().push((member, hash));
+            match hash {
+                Ok(StateHash { hash, compacted, .. }) => {
+                    by_compaction.entry(compacted).or_default().push((member, hash))
+                }
+                Err(error) => {
+                    tracing::warn!(member = member.record.name, %error, "the keys of a member were not compared")
+                }
             }
         }
-        let is_complete = by_compaction.len() == 1;
+        let is_complete = by_compaction.values().any(|hashes| hashes.len() == members.len());
         let mut differing = self.member.differing_members.lock();
         for hashes in by_compaction.values().filter(|hashes| hashes.len() > 1) {
             let votes = |hash: u32| hashes.iter().filter(|(_, other)| *other == hash).count();

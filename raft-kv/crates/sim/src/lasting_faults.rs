@@ -14,7 +14,7 @@ use rand::Rng;
 use crate::HostId;
 use crate::checks::{CheckResult, Violation, violation};
 use crate::member::Speed;
-use crate::run::{RECOVERY, SeedRun};
+use crate::run::{RECOVERY, SETTLING, SeedRun};
 use crate::scheduler::{pick, stream};
 
 const CHECK: &str = "a lasting fault stops nobody else";
@@ -56,11 +56,15 @@ impl SeedRun {
     /// In half of all seeds, injects a lasting fault into the healed cluster and checks the other members.
     pub(crate) fn outlast_fault(&mut self) -> CheckResult {
         let mut random = stream(self.seed, "lasting faults");
+        if self.options.intensity == 0.0 || random.random_bool(0.5) {
+            return Ok(());
+        }
+        // A member that is still catching up would be a second fault.
+        self.run_until(self.cluster.now() + SETTLING, |_| false)?;
         let hosts = self.cluster.hosts();
-        // A member that finds old damage stops, which would be a second fault.
+        // So would one that finds old damage and stops.
         let is_sound = hosts.iter().all(|host| !host.is_disk_damaged() && !host.has_damaged_state());
-        let is_chosen = self.options.intensity > 0.0 && random.random_bool(0.5);
-        let leader = self.cluster.leader().filter(|_| is_chosen && is_sound && self.cluster.is_complete());
+        let leader = self.cluster.leader().filter(|_| is_sound && self.cluster.is_complete());
         let Some(leader) = leader else { return Ok(()) };
         let victim = if random.random_bool(0.6) { leader } else { random.random_range(0..hosts.len()) };
         let fault = pick(&mut random, &LastingFault::ALL).expect("there are faults");

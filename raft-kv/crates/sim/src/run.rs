@@ -117,7 +117,7 @@ pub(crate) const RECOVERY: Duration =
 /// After the faults end, all members must be voters again within this time.
 const REJOINING: Duration = Duration::from_secs(60);
 /// How long clients continue after all members are back.
-const SETTLING: Duration = Duration::from_secs(3);
+pub(crate) const SETTLING: Duration = Duration::from_secs(3);
 /// How long the cluster is idle at the end. Every lease expires in this time.
 const QUIET: Duration = Duration::from_secs(12);
 /// Interval of the checks which members accept each other's certificates.

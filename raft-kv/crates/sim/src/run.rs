@@ -530,7 +530,9 @@ impl SeedRun {
             ClusterEvent::Stopped(host, why) => self.stopped(host, &why),
             ClusterEvent::PartiallyApplied(host) => {
                 self.workload.read_during_rollback(&self.cluster, host)?;
+                // As all faults, these begin when the cluster has formed.
                 if !self.healthy
+                    && self.nemesis.ends != Duration::MAX
                     && let Some(micros) = self.workload.point_clients.crashes()
                 {
                     let delay = Duration::from_micros(micros);

@@ -358,7 +358,8 @@ impl Service {
             }
         };
         tokio::time::timeout(timeout, formed).await.map_err(|_| {
-            let why = "the cluster is new and accepts no changes until more of its members vote; start them";
+            let why = "the cluster is new or restored, and accepts no changes until more of its members vote; start \
+                       them with empty data directories";
             Error::NotDone(NotDone::Unreachable(why.into()))
         })
     }

@@ -60,18 +60,21 @@ pub(super) async fn find_rival(
         let asked = unknown.iter().map(|(_, addr)| is_other_cluster(node, addr, &secret));
         let answers = futures_util::future::join_all(asked).await;
         for ((position, addr), is_other) in std::mem::take(&mut unknown).into_iter().zip(answers) {
-            let why = |to_empty: &str| {
+            let why = |advice: &str| {
                 format!(
                     "this member was restored from a backup, but {addr} belongs to another cluster. Restore on one \
-                     member only: empty the data directory of {to_empty}, unless it serves already, and it joins. If {addr} is a member of the \
-                     old cluster, stop it and empty its directory"
+                     member only: {advice}. If {addr} is a member of the old cluster, stop it and empty its directory"
                 )
             };
+            let join = "empty the data directory of this member, and it joins";
             match is_other {
                 true if position < earlier => {
-                    return StartError::data_dir(node.data_dir(), why("this member"));
+                    return StartError::data_dir(node.data_dir(), why(join));
                 }
-                true => tracing::error!("{}", why(addr)),
+                true => tracing::error!(
+                    "{}",
+                    why(&format!("if {addr} accepts writes, {join}; otherwise, empty that one"))
+                ),
                 false => unknown.push((position, addr)),
             }
         }

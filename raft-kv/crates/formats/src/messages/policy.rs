@@ -61,7 +61,7 @@ pub struct RequestPolicy<'a> {
     /// Whether it needs a part of the state that a witness does not have.
     pub needs_keys: bool,
     /// Whether a new cluster serves it only when enough members vote: it changes something, but not the
-    /// members.
+    /// members or the tokens that admit them.
     pub needs_voters: bool,
 }
 
@@ -94,6 +94,11 @@ pub(super) fn write(permission: AccessRequest<'_>, authorize_on: AuthorizeOn) ->
 impl RequestPolicy<'_> {
     pub(super) fn on_witness(self) -> Self {
         Self { needs_keys: false, ..self }
+    }
+
+    /// A restored cluster may need a token before its members can join.
+    pub(super) fn admits_members(self) -> Self {
+        Self { needs_voters: false, ..self }
     }
 
     pub(super) fn changes_members(self) -> Self {

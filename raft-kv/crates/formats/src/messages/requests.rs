@@ -228,15 +228,17 @@ fn ca_policy(request: &CaRequest) -> RequestPolicy<'_> {
         CaRequest::FindMember(_) => read(Admin, UpToDate).role(Role::Manager),
         CaRequest::Rotate { .. }
         | CaRequest::Abort
-        | CaRequest::TokenAdd(_)
         | CaRequest::TokenRotate(_)
         | CaRequest::TokenRevoke(_)
         | CaRequest::NodeRemove(_)
         | CaRequest::NodeReadmit(_)
         | CaRequest::Autolock(_)
         | CaRequest::UnlockKeyRotate => write(Admin, UpToDate).current_certificate(),
+        CaRequest::TokenAdd(_) => write(Admin, UpToDate).current_certificate().admits_members(),
         // If the response was lost, nobody has the secret of the first token.
-        CaRequest::TokenCreate { .. } => repeatable_write(Admin, UpToDate).current_certificate(),
+        CaRequest::TokenCreate { .. } => {
+            repeatable_write(Admin, UpToDate).current_certificate().admits_members()
+        }
         // It checks the key of the certificate itself. A repeat with the same new key gets
         // another certificate for that key.
         CaRequest::Renew { .. } => {

@@ -268,7 +268,8 @@ impl<'a> RotationFollower<'a> {
 
 fn blocked_error(progress: &RotationProgress) -> String {
     format!(
-        "deadline exceeded: too few members are ready; pending: {}; start these members, remove them with \
+        "deadline exceeded, and the old root is still trusted: too few members are ready (after a theft, a \
+         witness does not count); pending: {}; start these members, remove them with \
          `raft-kv member rm`, or run `raft-kv ca abort`",
         progress.pending.join(", ")
     )

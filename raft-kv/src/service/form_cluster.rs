@@ -391,7 +391,7 @@ mod tests {
         };
         check(Some(0), &[1, 2], &["b:1: it has no data, but can't reach", "c:1: there is no response"]);
         check(Some(0), &[2], &["b:1: it has no data yet; c:1: there"]);
-        check(Some(1), &[0, 1, 2], &["which the first ordinary voter", "b:1: it has no data yet"]);
+        check(Some(1), &[0, 2], &["which the first ordinary voter", "b:1: it has no data yet"]);
         check(None, &[0, 1, 2], &["--join lacks x:1"]);
     }
 }

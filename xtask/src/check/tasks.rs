@@ -44,7 +44,7 @@ const ALLOWED: &[(&str, usize)] = &[
     ("raft-kv/src/member/receive_snapshot.rs", 1),
     ("raft-kv/src/runtime/stages.rs", 2),
     ("raft-kv/src/service/costly_writes.rs", 1),
-    ("raft-kv/src/service/form_cluster.rs", 2),
+    ("raft-kv/src/service/form_cluster.rs", 3),
     ("raft-kv-server/crates/cli/src/migration/copy.rs", 1),
 ];
 

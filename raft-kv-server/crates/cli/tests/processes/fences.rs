@@ -28,7 +28,7 @@ impl Manager {
         block_on(async { TasksClient::new(self.0.channel(&[member])).create(request).await.map(drop) })
     }
 
-    fn acquire(&self, member: &Member, name: &str, term: u64) -> Result<(), Status> {
+    pub fn acquire(&self, member: &Member, name: &str, term: u64) -> Result<(), Status> {
         let request = AcquireFenceRequest { name: name.into(), term };
         block_on(async { StateClient::new(self.0.channel(&[member])).acquire_fence(request).await.map(drop) })
     }

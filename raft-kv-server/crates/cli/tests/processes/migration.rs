@@ -326,7 +326,7 @@ fn reserved_keys_are_neither_imported_nor_overwritten_with_tools() {
     let folder = tempfile::tempdir().unwrap();
     let etcd = SourceEtcd::start(folder.path(), false);
     let member = Member::init(folder.path());
-    Manager::new(&member, folder.path()).write(&member, "scheduler", 5).unwrap();
+    Manager::new(&member, folder.path()).acquire(&member, "scheduler", 5).unwrap();
     let mut expected = keys_of(&member);
     assert!(expected.contains_key(&b"_rk/f/scheduler"[..]));
     let import = ["import", "--from", &etcd.url, "--overwrite"];

@@ -209,8 +209,8 @@ fn check_full_disk(disk: &Path) {
     ended.assert_fails(5, &["No space left on device", "free some space"]);
     filler.remove();
     let member = Member::restart(&data_dir);
-    wait_until("writes are accepted", || !is_disk_low(&member));
-    member.cli(&["put", "after", "v"]).assert_success();
+    // The alarm returns from the log for a moment.
+    crate::process::wait_for_success("writes are accepted", || member.cli(&["put", "after", "v"]));
     for (key, count) in [("before", 0), ("k", 1), ("after", 1)] {
         assert_eq!(member.cli(&["get", key, "--count-only"]).json()["count"], count, "{key}");
     }

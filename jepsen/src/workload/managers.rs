@@ -11,7 +11,7 @@ use raft_kv::{Client, Error, Header, RangeRequest, Rejection};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::change::Change;
 use raft_kv_grpc::raftkv::state_client::StateClient;
-use raft_kv_grpc::raftkv::{self, ApplyRequest, DeleteObjectRequest};
+use raft_kv_grpc::raftkv::{self, AcquireFenceRequest, ApplyRequest, DeleteObjectRequest};
 use raft_kv_grpc::v3electionpb::CampaignRequest;
 use raft_kv_grpc::v3electionpb::election_client::ElectionClient;
 use rand::Rng;
@@ -84,6 +84,12 @@ async fn write(client: &mut RecordingClient, term: u64) {
             }
             Some(object) => Change::Update(messages::object(Object { spec: spec.into(), ..object })),
         };
+        // A former leader can't acquire the fence, and tries its change all the same.
+        let acquire = AcquireFenceRequest { term, ..Default::default() };
+        match grpc(StateClient::new(channel.clone()).acquire_fence(acquire)).await {
+            Ok(_) | Err(Error::Rejected(Rejection::Fenced { .. })) => {}
+            Err(error) => return Err(error),
+        }
         Ok((Header::default(), apply(channel, term, change).await?))
     };
     let invoke = Event::new(Function::Fenced).with_detail(&term);

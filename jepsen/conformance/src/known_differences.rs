@@ -129,7 +129,7 @@ pub const KNOWN_DIFFERENCES: &[KnownDifference] = &[
         name: PERMISSION_REVOKED,
         difference: "a watch ends on raft-kv when the user loses the permission or the password changes; \
                      on etcd it continues",
-        reason: "a user who may not read a key must not receive its events either",
+        reason: "events require read permission for their key",
         matches: |case| streams::matches(case, PERMISSION_REVOKED),
     },
     KnownDifference {

@@ -170,7 +170,8 @@ pub struct Tuning {
     /// When the state is flushed, and how much of the log is kept for other members.
     pub log_retention: LogRetention,
     /// Rejects serializable reads while the member may lack writes that were acknowledged longer ago than
-    /// this; at least [`limits::MIN_MAX_LAG`]. It also replaces [`limits::MAX_STREAM_LAG`]. Not stored: set it at each start.
+    /// this; at least [`limits::MIN_MAX_LAG`]. It also replaces [`limits::MAX_STREAM_LAG`]. Not stored: set
+    /// it at each start.
     pub max_lag: Option<Duration>,
     /// How long the member waits for its leader before it starts an election, from [`limits::ELECTION_TIMEOUT`] to
     /// [`limits::MAX_ELECTION_TIMEOUT`]. Choose more than twice the time of a slow sync, and the same on all

@@ -13,9 +13,9 @@
 //! 2. A new cluster accepts no changes until a majority of the other members of the list have joined. Each
 //!    of them belongs to one cluster, so that is true for one cluster at most.
 //!
-//! A cluster may also live on in members that are not in the list, such as spares. These keep dialing the members
-//! that they have lost. So a member listens for a while before it creates a cluster, and asks all who call it.
-//! That can't find members that are off or cut off; only `Config::no_create` is safe against those.
+//! A cluster may also live on in members that are not in the list, such as spares. These keep reconnecting
+//! to the listed addresses. Cluster creation therefore waits for incoming connections, and queries their source
+//! addresses. This does not detect members that are down or partitioned; only `Config::no_create` covers those.
 //!
 //! What happens after a fault:
 //!

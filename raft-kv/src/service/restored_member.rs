@@ -3,9 +3,9 @@
 //! etcd's guide restores a snapshot on every member. Here each restore makes a cluster of its own, and all of them
 //! would serve the same clients.
 //!
-//! **Property:** at most one of them accepts a change. A restored cluster accepts none until it has a majority
-//! of the list, and each member belongs to one cluster. Only listed members can join until then. A member that finds another cluster earlier
-//! in the list also stops, so that the operator can let it join.
+//! **Property:** at most one of them accepts a change. A restored cluster accepts none until it has a
+//! majority of the list, and each member belongs to one cluster. Only listed members can join until then. A
+//! member that finds another cluster earlier in the list also stops, so that the operator can let it join.
 
 use std::time::Duration;
 

@@ -84,8 +84,8 @@ impl<L: LogView> Replica<L> {
     fn last_unneeded(&self, now: Duration, flushed: Index) -> Index {
         let LogRetention { keep_for_followers, keep_at_most, keep_at_most_bytes, .. } =
             self.flushes.retention;
-        // Entries sealed with a retired key are not kept for members that might return.
         let is_disk_low = self.health.is_disk_low && !mutation!(KeepLogOnFullDisk);
+        // Entries are not kept for members that might return if their key is retired, or the disk is nearly full.
         let keeps_little = self.must_erase() || is_disk_low;
         let keep = if keeps_little { 0 } else { keep_for_followers };
         let beyond = |bytes| self.core.log().first_within(bytes).saturating_sub(1).min(flushed);

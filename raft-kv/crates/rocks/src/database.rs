@@ -57,8 +57,8 @@ pub struct StateOptions {
     pub write_buffer_bytes: usize,
     /// Threads for flushes and compactions.
     pub background_jobs: i32,
-    /// The size of a table's first level after level 0, in bytes. A compaction usually needs less than three times as much
-    /// free space.
+    /// The size of a table's first level after level 0, in bytes. A compaction usually needs less than three
+    /// times as much free space.
     pub level_bytes: u64,
 }
 

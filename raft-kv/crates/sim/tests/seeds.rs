@@ -1,4 +1,5 @@
-//! Tests of the simulator: seeds pass, a seed always gives the same trace, and mutations are found. `cargo xtask sim` runs many more seeds.
+//! Tests of the simulator: seeds pass, a seed always gives the same trace, and mutations are found. `cargo
+//! xtask sim` runs many more seeds.
 
 use std::time::Duration;
 

@@ -24,7 +24,8 @@ setters!(Retention { age: impl Into<Option<Duration>>, revisions: impl Into<Opti
 /// The limit on the size of the history. One revision may exceed it until others have taken its place.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum HistoryBytes {
-    /// As much as the quota, or less if the disk is small or nearly full; within [`MIN_HISTORY_BYTES`] and [`MAX_AUTO_HISTORY_BYTES`].
+    /// As much as the quota, or less if the disk is small or nearly full; within [`MIN_HISTORY_BYTES`] and
+    /// [`MAX_AUTO_HISTORY_BYTES`].
     Auto,
     /// This many bytes; at least [`MIN_HISTORY_BYTES`].
     AtMost(u64),

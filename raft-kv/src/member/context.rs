@@ -197,6 +197,11 @@ impl MemberContext {
         let leadership = self.runtime.current_leadership();
         leadership.leader == Some(self.me) && leadership.ready
     }
+
+    /// Like [`Self::leads`], but false on a witness, which has no keys to manage.
+    pub(crate) fn leads_with_keys(&self) -> bool {
+        self.leads() && self.check_has_keys().is_ok()
+    }
 }
 
 /// A random number other than 0.

@@ -198,7 +198,12 @@ fn open_disk(dir: &DataDir, node: &NodeConfig, tuning: &Tuning) -> Result<Runtim
     }
     // A background task reports a disk that can't be measured.
     let disk = DiskMonitor::new(dir.path(), tuning).measure().ok();
-    let options = disk.map_or(state_options(tuning), |disk| disk.limit_state(state_options(tuning)));
+    let mut options = state_options(tuning);
+    let mut log_retention = tuning.log_retention;
+    if let Some(disk) = disk {
+        options = disk.limit_state(options);
+        log_retention = disk.limit_log(log_retention);
+    }
     // Clients and threads may use the disk for a short time after the node has ended.
     let state = StateDb::open(&dir.join("state"), options)?.with_lock(dir.lock());
     let files = log_files(dir.path())?.with_lock(dir.lock());
@@ -221,7 +226,6 @@ fn open_disk(dir: &DataDir, node: &NodeConfig, tuning: &Tuning) -> Result<Runtim
         election_timeout: tuning.election_timeout,
     };
     let folder = dir.path().to_path_buf();
-    let log_retention = disk.map_or(tuning.log_retention, |disk| disk.limit_log(tuning.log_retention));
     Ok(RuntimeParts { identity, log, writer, state, folder, log_retention })
 }
 

@@ -34,7 +34,7 @@ impl PointSpaceTask {
     }
 
     pub(super) async fn round(&mut self) -> RoundResult {
-        let leads = self.member.leads() && self.member.check_has_keys().is_ok();
+        let leads = self.member.leads_with_keys();
         let space = if leads { self.member.read(read::point_space)? } else { PointSpace::default() };
         let (limit, near) = (space.limit, space.limit / 5 * 4);
         if space.at_most <= near {

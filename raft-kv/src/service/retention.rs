@@ -70,8 +70,7 @@ async fn report_options(member: &MemberContext, retention: Retention) -> Result<
 
 /// As the leader: sizes the history by its own disk, and gives it up before writes would stop.
 async fn report_disk_share(member: &MemberContext) -> Result<(), Error> {
-    let leads = member.leads() && member.check_has_keys().is_ok();
-    let Some(disk) = member.disk.last().filter(|_| leads) else { return Ok(()) };
+    let Some(disk) = member.disk.last().filter(|_| member.leads_with_keys()) else { return Ok(()) };
     let (stops_writes, stored) = member.read(|view| {
         let is_disk_low = alarms(view)?.iter().any(|(_, kind)| *kind == AlarmKind::DiskLow);
         Ok((is_disk_low && is_space_low(view)?, RetentionRecord::load(view)?.disk_share))

@@ -102,7 +102,7 @@ impl RequestPolicy<'_> {
     }
 
     pub(super) fn changes_members(self) -> Self {
-        Self { needs_voters: false, ..self }.on_witness()
+        self.admits_members().on_witness()
     }
 
     pub(super) fn role(self, role: Role) -> Self {

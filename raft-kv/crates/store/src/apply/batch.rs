@@ -107,6 +107,7 @@ pub struct AppliedState {
 impl AppliedState {
     /// Reads it from the store.
     pub fn load(view: &dyn StateView) -> Result<Self, StorageFailure> {
+        let RetentionRecord { retention, disk_share, .. } = RetentionRecord::load(view)?;
         Ok(Self {
             applied: load_meta(view, meta::APPLIED)?,
             revision: load_meta(view, meta::REVISION)?,
@@ -114,8 +115,8 @@ impl AppliedState {
             pins: Arc::new(points::pins(view)?),
             used: load_meta(view, meta::USED)?,
             quota: load_meta(view, meta::QUOTA)?,
-            retention: RetentionRecord::load(view)?.retention,
-            disk_share: RetentionRecord::load(view)?.disk_share,
+            retention,
+            disk_share,
             tenants: Arc::new(Tenants::load(view)?),
             cluster_version: load_meta(view, meta::CLUSTER_VERSION)?,
         })

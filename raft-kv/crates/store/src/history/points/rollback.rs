@@ -96,10 +96,12 @@ fn rollback_step(
     for (at, (key, found)) in keys.into_iter().enumerate() {
         partial_entry.place = key.clone();
         partial_entry.compared += 1;
-        match found.are_equal(batch.view(), &key)? {
-            false if found.is_rolled_back() => bytes += restore_key(batch, key, found)?,
-            false => partial_entry.kept.add(found.class),
-            true => {}
+        if !found.are_equal(batch.view(), &key)? {
+            if found.is_rolled_back() {
+                bytes += restore_key(batch, key, found)?;
+            } else {
+                partial_entry.kept.add(found.class);
+            }
         }
         if bytes >= ROLLBACK_STEP_BYTES && at + 1 < many {
             more = true;

@@ -211,6 +211,7 @@ fn check_full_disk(disk: &Path) {
     let member = Member::restart(&data_dir);
     // The alarm returns from the log for a moment.
     crate::process::wait_for_success("writes are accepted", || member.cli(&["put", "after", "v"]));
+    wait_until("the alarm is cleared", || !is_disk_low(&member));
     for (key, count) in [("before", 0), ("k", 1), ("after", 1)] {
         assert_eq!(member.cli(&["get", key, "--count-only"]).json()["count"], count, "{key}");
     }

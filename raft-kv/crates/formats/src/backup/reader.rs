@@ -121,6 +121,12 @@ impl<R: Read> BackupReader<R> {
             BackupError::damaged(16, format!("its header can't be decoded: {}", error.what))
         })?;
         let encrypted = !salt.is_empty();
+        // Everyone can write a file without encryption, so its header must not turn the check off.
+        if !encrypted && key.is_some() {
+            let why = "the file is not encrypted, so the key does not prove where it comes from; if you trust \
+                       it, omit --key-file and RAFT_KV_BACKUP_KEY";
+            return Err(BackupError::Rejected(Rejection::invalid("backup", why)));
+        }
         let cipher = if encrypted { Some(cipher_of(&salt, &check, key)?) } else { None };
         let raw = [&raw[..], &crc32c::crc32c(&raw).to_le_bytes()].concat();
         let mut digest = Context::new(&SHA256);

@@ -80,8 +80,8 @@ fn encrypted_files_need_their_key() {
         let Err(BackupError::Rejected(rejection)) = read(&file, wrong) else { panic!("it opened") };
         assert!(rejection.to_string().contains("key"), "{rejection}");
     }
-    // A key is ignored for a file without encryption.
-    assert_eq!(read(&written(&content, BackupEncoding::Compressed), Some(&key)).unwrap(), content);
+    let forged = read(&written(&content, BackupEncoding::Compressed), Some(&key));
+    assert!(matches!(forged, Err(BackupError::Rejected(_))), "with a key, every file must be encrypted");
 }
 
 /// The checksums are recomputed, as an attacker without the key could do.

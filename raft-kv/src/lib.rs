@@ -83,7 +83,7 @@ pub use client::{Candidate, CandidateKey, Election};
 pub use client::{Client, LocalMember, RangeStream, Watch};
 // Change feeds.
 pub use client::{FeedBatch, FeedReader};
-pub use client::{NewRotation, RenewalStatus, enroll, readmit, readmit_in, renew_once};
+pub use client::{NewRotation, RenewalStatus, enroll, enroll_unlocked, readmit, readmit_in, renew_once};
 pub use member::addresses::check_advertised;
 pub use member::config::{Config, ExternalSigner, FreeSpace, Overrides, Readmission, Tuning, UnlockMode};
 pub use member::data_dir::holds_member;

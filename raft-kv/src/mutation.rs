@@ -20,6 +20,8 @@ raft_kv_types::mutations! {
     LeakErrorsToWorkers,
     /// Confidential CA data is returned to any certificate of a node.
     SkipRequesterKeyCheck,
+    /// A token for members is sufficient although autolock is on.
+    AdmitWithoutUnlockKey,
     /// External clients can write raw keys of tasks and state.
     OpenReservedPrefix,
     /// An archiver resumes one revision too late.

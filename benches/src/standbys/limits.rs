@@ -69,7 +69,8 @@ fn micros_per_request(began: Instant) -> f64 {
 async fn get(node: &Node) -> Result<f64, Error> {
     // Requests of the process itself are not limited.
     let identity = Identity { cluster: node.cluster(), node: node.id(), role: Role::Manager };
-    let client = node.local().with_certificate(&ClientCertificate::new(identity)).client();
+    let client =
+        node.local().with_certificate(&ClientCertificate::new(identity, Default::default())).client();
     let began = Instant::now();
     for _ in 0..REQUESTS {
         client.range(RangeRequest::key("key/1").serializable()).await?;

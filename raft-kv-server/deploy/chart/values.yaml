@@ -24,6 +24,7 @@ tokenSecret: ""
 settings: {}
 
 # Secrets with files for the settings. `unlock: my-secret` mounts my-secret at /etc/raft-kv/unlock.
+# With autolock, use this name and set `unlock-key-file`: new members and the chart's jobs need the key.
 secrets: {}
 
 # Secret with `tls.crt`, `tls.key` and `ca.crt`, as cert-manager creates it. Members then present this

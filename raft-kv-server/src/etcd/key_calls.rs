@@ -227,7 +227,7 @@ mod tests {
         let tonic = crate::listener::routes::grpc(one.etcd.clone()).prepare().into_axum_router();
         let calls = KeyCalls::new(one.etcd.clone(), tonic.clone());
         let identity = Identity { cluster: one.etcd.cluster(), node: one.etcd.member(), role: Role::Manager };
-        let certificate = ClientCertificate::new(identity);
+        let certificate = ClientCertificate::new(identity, Default::default());
         let key = |number: usize| Bytes::from(format!("k{number}"));
         for number in 0..9 {
             let value = "v".repeat(number * number * 100).into();

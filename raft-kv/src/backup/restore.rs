@@ -18,7 +18,7 @@ use raft_kv_consensus::check::Severity;
 use raft_kv_consensus::log;
 use raft_kv_formats::backup::BackupError;
 use raft_kv_formats::node_config::NodeConfig;
-use raft_kv_net::pki::{BackupKey, ClusterToken, DataKeyCipher, Keyring, UnlockKey};
+use raft_kv_net::pki::{BackupKey, ClusterToken, DataKeyCipher, Keyring, MemberToken, UnlockKey};
 use raft_kv_net::write_private;
 use raft_kv_rocks::check::check_files;
 use raft_kv_rocks::state::StateDb;
@@ -30,7 +30,6 @@ use raft_kv_types::{
     CertificateAuthority, ClusterId, DataKey, DataKeyId, MemberRecord, NodeId, Revision, Role, SealingKeys,
     SealingState, Term, TrustState, setters,
 };
-use rand::RngCore;
 use serde::Serialize;
 use zeroize::Zeroizing;
 
@@ -41,12 +40,11 @@ use super::incremental::RestoreTo;
 use super::location::{Location, blocking};
 use super::replay::{LaterState, Replayed};
 use super::summary::{BackupSummary, backup_error};
-use crate::ca::data_keys::{TOKEN_KEY, UNLOCK_KEY};
+use crate::ca::data_keys::{TOKEN_KEY, UNLOCK_KEY, new_token_key};
 use crate::ca::external_signer::Signer;
 use crate::ca::initial::initial_authority;
 use crate::ca::issue::{LeafSigner, root_key, roots_of};
-use crate::ca::tokens::cluster_token_record;
-use crate::limits::TOKEN_KEY_BYTES;
+use crate::ca::tokens::{belongs_to_cluster, cluster_token_record};
 use crate::member::client_endpoint::ClientEndpoint;
 use crate::member::clock::now_millis;
 use crate::member::config::{Config, Tuning, state_options, validate_config};
@@ -75,6 +73,9 @@ pub struct RestorePlan {
     /// Whether what was revoked after that point is valid again. Otherwise the revocations that the backups
     /// know of are kept, and the restore is rejected if one can't be.
     pub undo_revocations: bool,
+    /// Whether the secrets in the backup are left out, because a thief may know them. The new cluster gets a new
+    /// root and new data keys. It has no nodes, tokens or passwords, and autolock is off.
+    pub new_secrets: bool,
     /// Nodes of the backup whose certificates are revoked, each by its name, its ID or the beginning of that.
     pub without: Vec<String>,
     /// The cluster token with which other members can join.
@@ -87,6 +88,7 @@ setters!(RestorePlan {
     changes: Vec<Location>,
     to: RestoreTo,
     undo_revocations: bool,
+    new_secrets: bool,
     without: Vec<String>,
     cluster_token: impl Into<Option<ClusterToken>>,
 });
@@ -99,6 +101,7 @@ impl Default for RestorePlan {
             changes: Vec::new(),
             to: RestoreTo::End,
             undo_revocations: false,
+            new_secrets: false,
             without: Vec::new(),
             cluster_token: None,
         }
@@ -150,7 +153,8 @@ pub struct RestoredCluster {
 /// [`Node::open`](crate::Node::open) then starts it. No member is contacted. `file` is a backup, or an
 /// archive from which the needed files are selected.
 ///
-/// If the backup is encrypted, the cluster's root CA and secrets are kept. Otherwise the cluster
+/// If the backup is encrypted, the cluster's root CA and secrets are kept. Otherwise, and with
+/// [`RestorePlan::new_secrets`], the cluster
 /// gets a new root CA (or that in [`Config::custom_root`]), all nodes need new certificates, and
 /// users have no passwords until new ones are set. Join tokens for members are removed in both cases,
 /// and the cluster token is replaced by that of `plan`.
@@ -234,14 +238,12 @@ async fn make(
     let clusters = (cluster, &new_cluster.predecessors[..]);
     let (credentials, record) =
         leaf_signer.first_member(&new_cluster.authority, &new_cluster.roots, clusters, &member).await?;
-    let mut token_key = Zeroizing::new([0; TOKEN_KEY_BYTES]);
-    rand::rng().fill_bytes(token_key.as_mut());
     let token = plan.cluster_token.as_ref().map(|token| cluster_token_record(token, &new_cluster.keyring));
     let restore = RestoreOptions {
         cluster,
         member,
         node: record,
-        token_key: new_cluster.keyring.seal(TOKEN_KEY, token_key.as_ref()),
+        token_key: new_cluster.keyring.seal(TOKEN_KEY, new_token_key().as_ref()),
         tokens: token.into_iter().collect(),
         fresh: new_cluster.fresh.clone(),
         without: removed.keys().copied().collect(),
@@ -373,8 +375,26 @@ fn rebuild(
     }
     let alive = files.alive.as_ref().map(|alive| (alive.revision, alive.term));
     let end = later.end.max(alive.unwrap_or_default());
+    if let Some(old) = keys.take_if(|_| plan.new_secrets) {
+        reject_old_token(&state, old, plan.cluster_token.as_ref())?;
+    }
     let revocations = replayed.finish(later, keys.is_some(), plan.undo_revocations)?;
     Ok(Rebuilt { backup, state, keys, time, records_time, revocations, end })
+}
+
+/// Rejects the cluster token of the old cluster, whose data keys are `keys`.
+fn reject_old_token(
+    state: &StateDb,
+    keys: SealingKeys,
+    token: Option<&ClusterToken>,
+) -> Result<(), StartError> {
+    let Some(token) = token else { return Ok(()) };
+    let (token, keyring) = (MemberToken::Cluster(token.clone()), Keyring::from_keys(keys.keys, keys.active)?);
+    if state.view(|view| belongs_to_cluster(&token, view, &keyring))? {
+        let why = "it is a secret of the old cluster; create another one with `raft-kv token generate`";
+        return Err(Rejection::invalid("cluster token", why).into());
+    }
+    Ok(())
 }
 
 /// Extracts the state from the backup into the folder `root` and checks all of it.
@@ -440,8 +460,7 @@ fn new_cluster(
 ) -> Result<NewCluster, StartError> {
     let OldCluster { sealing, trusted, mut predecessors, .. } = old_cluster;
     let Some(mut keys) = keys else {
-        let used = sealing.next.as_ref().map_or(sealing.active, |next| next.id.max(sealing.active));
-        let id = used + 1;
+        let id = sealing.newest + 1;
         let keyring = Keyring::from_keys(vec![DataKey::generate(id)], id)?;
         let authority = initial_authority(config, cluster, &keyring)?;
         let (roots, fresh) = (vec![authority.root.clone()], Some((authority.clone(), id)));
@@ -449,8 +468,8 @@ fn new_cluster(
         return Ok(NewCluster { keys, keyring, authority, roots, fresh, predecessors: Vec::new() });
     };
     if config.custom_root.is_some() {
-        let why = "the cluster keeps the root CA of the backup; replace it with `raft-kv ca rotate` after \
-                   the start";
+        let why = "the cluster keeps the root CA of the backup; add --new-secrets, or replace the root with \
+                   `raft-kv ca rotate` after the start";
         return Err(Rejection::invalid("root", why).into());
     }
     // Keys that were retired by then, or made later, stay off the new member's disk.

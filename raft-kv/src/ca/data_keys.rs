@@ -5,23 +5,24 @@
 use std::time::Duration;
 
 use raft_kv_formats::messages::call;
+use raft_kv_net::connect_first;
 use raft_kv_net::pki::{DataKeyCipher, UnlockKey};
 use raft_kv_store::DataKeyAction;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 use raft_kv_types::{
-    AutolockStatus, CaRequest, CaResponse, DataKey, DataKeyId, MemberRecord, PendingDataKey, ResealedSecret,
-    SealingKeys, SealingState, SecretLocation, TrustChange,
+    AutolockStatus, CaRequest, CaResponse, DataKey, DataKeyId, MemberRecord, NodeId, PendingDataKey,
+    ResealedSecret, SealingKeys, SealingState, SecretLocation, TrustChange,
 };
 use zeroize::Zeroizing;
 
 use super::issue::{CA_KEY, Ca, TOKEN_SECRET};
-use crate::limits::MAX_RESEALED_SECRETS_PER_CHANGE;
+use crate::limits::{MAX_RESEALED_SECRETS_PER_CHANGE, NEXT_ENDPOINT_DELAY, TOKEN_KEY_BYTES};
 use crate::member::background_tasks::{NextRound, RoundResult};
 use crate::member::clock::now_seconds;
 use crate::member::keystore::Keystore;
 use crate::member::outgoing::{send_request, unexpected};
 
-/// The encryption context of a data key, which the previous data key encrypts.
+/// The name of a data key in errors.
 const DATA_KEY: &str = "data key";
 /// The encryption context of the unlock key.
 pub(crate) const UNLOCK_KEY: &str = "unlock key";
@@ -39,12 +40,16 @@ pub(crate) fn password_of(user: &str) -> String {
     format!("password of {user}")
 }
 
+/// Generates a key that signs users' tokens.
+pub(crate) fn new_token_key() -> Zeroizing<[u8; TOKEN_KEY_BYTES]> {
+    Zeroizing::new(rand::random())
+}
+
 fn encryption_context(place: &SecretLocation) -> String {
     match place {
         SecretLocation::Authority(_) => CA_KEY.into(),
         SecretLocation::Token(_) => TOKEN_SECRET.into(),
         SecretLocation::User(name) => password_of(name),
-        SecretLocation::TokenKey => TOKEN_KEY.into(),
         SecretLocation::UnlockKey => UNLOCK_KEY.into(),
     }
 }
@@ -61,7 +66,7 @@ impl Ca {
         let sealing = self.member.read(raft_kv_store::read::sealing)?;
         let missing = |id: DataKeyId| !self.member.keyring.holds(id);
         if missing(sealing.active) || sealing.old.is_some_and(missing) {
-            self.fetch_keys(&sealing).await?;
+            self.fetch_key(sealing.active, |_| true).await?;
         }
         if self.member.keyring.active() < sealing.active {
             self.on_disk(|keystore| keystore.activate(sealing.active))?;
@@ -74,9 +79,11 @@ impl Ca {
             self.on_disk(|keystore| keystore.relock(sealing.version, unlock.as_ref(), &credentials))?;
             tracing::info!(autolock = unlock.is_some(), "encrypted this member's keys again");
         }
-        if let Some(next) = &sealing.next {
-            self.store_next(next).await?;
-        }
+        // If the next key is lost, the leader must still get to replace it.
+        let stored = match &sealing.next {
+            Some(next) => self.store_next(next).await,
+            None => Ok(()),
+        };
         let oldest = sealing.old.unwrap_or(sealing.active);
         if self.member.keyring.handed().keys.iter().any(|key| key.id < oldest) {
             self.on_disk(|keystore| keystore.forget_before(oldest))?;
@@ -84,6 +91,7 @@ impl Ca {
         if self.member.leads() {
             self.advance_key_replacement().await?;
         }
+        stored?;
         Ok(NextRound::on_change(changes, if sealing.is_settled() { IDLE_INTERVAL } else { BUSY_INTERVAL }))
     }
 
@@ -103,10 +111,10 @@ impl Ca {
     /// Stores the next data key and then reports it to the cluster.
     async fn store_next(&self, next: &PendingDataKey) -> Result<(), Error> {
         if !self.member.keyring.holds(next.id) {
-            let key = Zeroizing::new(self.member.keyring.open(DATA_KEY, &next.key)?);
-            let unfit = |_| Rejection::invalid(DATA_KEY, "it does not have 32 bytes");
-            let key = Zeroizing::new(<[u8; 32]>::try_from(key.as_slice()).map_err(unfit)?);
-            self.on_disk(|keystore| keystore.add(&[DataKey { id: next.id, key }]))?;
+            if next.stored.is_empty() {
+                return Ok(());
+            }
+            self.fetch_key(next.id, |member| next.stored.contains(&member)).await?;
         }
         if !next.stored.contains(&self.member.me) {
             self.propose_trust(TrustChange::KeyStored { id: next.id, node: self.member.me }).await?;
@@ -114,22 +122,22 @@ impl Ca {
         Ok(())
     }
 
-    /// Fetches data keys that this member has missed from the other members.
-    async fn fetch_keys(&self, sealing: &SealingState) -> Result<(), Error> {
-        let members = self.member.read(raft_kv_store::read::members)?;
-        let mut last = Rejection::invalid(DATA_KEY, "no other member returned it").into();
-        for member in members.into_iter().filter(|member| member.record.id != self.member.me) {
-            match self.ask_for_keys(&member.record).await {
-                Ok(keys) if keys.keys.iter().any(|key| key.id == sealing.active) => {
-                    self.on_disk(|keystore| keystore.add(&keys.keys))?;
-                    tracing::info!(from = %member.record.id, "fetched missing data keys from another member");
-                    return Ok(());
-                }
-                Ok(_) => {}
-                Err(error) => last = error,
-            }
-        }
-        Err(last)
+    /// Fetches a data key, and the earlier ones in use, from the first of the members that has it.
+    async fn fetch_key(&self, id: DataKeyId, may_have_it: impl Fn(NodeId) -> bool) -> Result<(), Error> {
+        let mut members = self.member.read(raft_kv_store::read::members)?;
+        members.retain(|member| member.record.id != self.member.me && may_have_it(member.record.id));
+        let missing = || Error::from(Rejection::invalid(DATA_KEY, "no other member returned it"));
+        let members = &members;
+        let ask = |at: usize| async move {
+            let mut keys = self.ask_for_keys(&members[at].record).await?.keys;
+            keys.retain(|key| key.id <= id);
+            if keys.iter().any(|key| key.id == id) { Ok(keys) } else { Err(missing()) }
+        };
+        let keys = connect_first(members.len(), NEXT_ENDPOINT_DELAY, ask).await;
+        let keys = keys.map_err(|mut errors| errors.pop().unwrap_or_else(missing))?;
+        self.on_disk(|keystore| keystore.add(&keys))?;
+        tracing::info!(key = id, "fetched a data key from another member");
+        Ok(())
     }
 
     async fn ask_for_keys(&self, member: &MemberRecord) -> Result<SealingKeys, Error> {
@@ -150,7 +158,12 @@ impl Ca {
             .read(|view| raft_kv_store::read::seal_step(view, now, MAX_RESEALED_SECRETS_PER_CHANGE))?
         {
             DataKeyAction::Settled | DataKeyAction::Wait { .. } => Ok(()),
-            DataKeyAction::Activate(id) => self.propose_trust(TrustChange::KeyActivate { id }).await,
+            DataKeyAction::Activate(id) => {
+                // Otherwise this member is still fetching it.
+                let Some(key) = self.member.keyring.key(id) else { return Ok(()) };
+                let token_key = key.seal(TOKEN_KEY, new_token_key().as_ref());
+                self.propose_trust(TrustChange::KeyActivate { id, token_key }).await
+            }
             DataKeyAction::Reseal(secrets) => {
                 let active = self.member.read(raft_kv_store::read::sealing)?.active;
                 if self.member.keyring.active() != active {
@@ -170,27 +183,25 @@ impl Ca {
                 tracing::info!(key = id, "all secrets are encrypted with the new data key");
                 Ok(())
             }
-            DataKeyAction::Again(_) => self.replace_data_key().await,
+            DataKeyAction::Create(id) => self.create_data_key(id).await,
         }
     }
 
-    /// Starts the replacement of the data key.
-    async fn replace_data_key(&self) -> Result<(), Error> {
-        let sealing = self.member.read(raft_kv_store::read::sealing)?;
-        if self.member.keyring.active() != sealing.active {
-            return Err(Rejection::invalid(
-                DATA_KEY,
-                "this member does not have the newest one yet; try again",
-            )
-            .into());
+    /// Creates the next data key, with at least the number `id`. It is stored only once the log has given it
+    /// that number, so that no two keys have the same.
+    async fn create_data_key(&self, id: DataKeyId) -> Result<(), Error> {
+        // The disk must be locked first.
+        if self.member.keystore.version() < self.member.read(raft_kv_store::read::sealing)?.version {
+            return Ok(());
         }
-        let key = DataKey::generate(sealing.active + 1);
-        let sealed = self.member.keyring.seal(DATA_KEY, key.key.as_ref());
-        self.propose_trust(TrustChange::KeyNext { id: key.id, key: sealed, now: now_seconds() }).await
+        // After a recovery without the log, the keyring may be ahead of the state.
+        let id = self.member.keyring.handed().keys.iter().map(|key| key.id + 1).fold(id, DataKeyId::max);
+        self.propose_trust(TrustChange::KeyNext { id, now: now_seconds() }).await?;
+        self.on_disk(|keystore| keystore.add(&[DataKey::generate(id)]))
     }
 
     /// Decrypts the unlock key in the state.
-    fn unlock_key(&self, sealing: &SealingState) -> Result<Option<UnlockKey>, Error> {
+    pub(super) fn unlock_key(&self, sealing: &SealingState) -> Result<Option<UnlockKey>, Error> {
         let Some(sealed) = &sealing.unlock else { return Ok(None) };
         let bytes = Zeroizing::new(self.member.keyring.open(UNLOCK_KEY, sealed)?);
         let damaged = || Rejection::invalid(UNLOCK_KEY, "the stored key is damaged; rotate it");

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use raft_kv_formats::node_config::check_name;
 use raft_kv_net::pki;
-use raft_kv_net::pki::{Identity, Sha256Digest};
+use raft_kv_net::pki::{Identity, Sha256Digest, TlsSessionId};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
     CLUSTER_TOKEN_ID, CaResponse, CertifiedNode, EnrollRequest, IssuedFor, KeyDigest, NodeId, ReadmitRequest,
@@ -28,7 +28,12 @@ impl Ca {
     /// Issues the first certificate of a client or worker, for a token of that role. The cluster
     /// token enrolls administrators, because its owner could also add a member, which may do
     /// everything.
-    pub(crate) async fn enroll(&self, from: IpAddr, request: EnrollRequest) -> Result<CaResponse, Error> {
+    pub(crate) async fn enroll(
+        &self,
+        from: IpAddr,
+        session: &TlsSessionId,
+        request: EnrollRequest,
+    ) -> Result<CaResponse, Error> {
         let manager = "it is for the role manager; use it with `raft-kv start`, or enroll with a token for \
                        the role client or worker";
         let unfit = |id: &str, role| {
@@ -36,7 +41,10 @@ impl Ca {
             is_for_members.then(|| manager.to_owned())
         };
         let token = self.check_token(from, &request.secret, unfit).await?;
-        let EnrollRequest { request, name, .. } = request;
+        let EnrollRequest { request, name, unlock_proof, .. } = request;
+        if token.role == Role::Manager {
+            self.check_unlock_proof(from, session, unlock_proof.as_deref())?;
+        }
         check_name(&name)?;
         pki::request_public_key(&request)?;
         let (role, issued_for, id) = match token.role {

@@ -8,7 +8,8 @@ use raft_kv_net::pki::{
     Credentials, NodeKey, RootKey, Sha256Digest, Subject, certificate_serial, key_digest_of,
 };
 use raft_kv_net::{check_chain, pki};
-use raft_kv_store::Command;
+use raft_kv_replica::request::NodeRequest;
+use raft_kv_store::{Command, Origin};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
     CaResponse, CertificateAuthority, CertifiedNode, ClusterId, IssuedFor, KeyDigest, MemberRecord, NodeId,
@@ -17,7 +18,6 @@ use raft_kv_types::{
 
 use super::external_signer::{LeafRequest, Signer};
 use super::join_rate_limit::JoinRateLimiter;
-use crate::limits::DEFAULT_REQUEST_TIMEOUT;
 use crate::member::addresses::hosts_of;
 use crate::member::clock::now_seconds;
 use crate::member::context::MemberContext;
@@ -32,14 +32,17 @@ const MIN_LEFT: Duration = Duration::from_secs(60);
 const TRIES: usize = 3;
 
 /// The cluster's certificate authority on this member.
+#[derive(Clone)]
 pub(crate) struct Ca {
     pub(crate) member: Arc<MemberContext>,
     /// Failed joins at this member.
-    pub(crate) join_limiter: JoinRateLimiter,
+    pub(crate) join_limiter: Arc<JoinRateLimiter>,
     /// Validity of certificates issued here.
     pub(crate) leaf_validity: Duration,
     /// Signs certificates if the cluster's signing key is kept outside the cluster.
     pub(crate) external_signer: Option<Signer>,
+    /// The sender of the changes that it proposes.
+    pub(crate) origin: Origin,
 }
 
 /// A certificate to issue.
@@ -329,6 +332,7 @@ impl Ca {
 
     /// Proposes a change of the certificate authority and waits until it is applied here.
     pub(crate) async fn propose_trust(&self, change: TrustChange) -> Result<(), Error> {
-        self.member.apply(Command::Trust(change), DEFAULT_REQUEST_TIMEOUT).await.map(drop)
+        let request = NodeRequest::Command { command: Command::Trust(change), origin: self.origin.clone() };
+        self.member.apply(request, self.member.runtime.request_timeout()).await.map(drop)
     }
 }

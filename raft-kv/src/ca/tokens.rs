@@ -125,6 +125,30 @@ impl Ca {
         Ok(AcceptedToken { id, role: record.role, issued_for: record.issued_for, secret })
     }
 
+    /// While autolock is on, rejects a node with a token for members that has not proven the unlock key. Such a
+    /// token gives all secrets, and is stored on the disks that autolock protects.
+    pub(crate) fn check_unlock_proof(
+        &self,
+        from: IpAddr,
+        session: &TlsSessionId,
+        proof: Option<&[u8]>,
+    ) -> Result<(), Error> {
+        let Some(key) = self.unlock_key(&self.member.read(raft_kv_store::read::sealing)?)? else {
+            return Ok(());
+        };
+        let why = match proof {
+            Some(proof) if key.verify(session, proof) => return Ok(()),
+            _ if crate::mutation!(AdmitWithoutUnlockKey) => return Ok(()),
+            Some(_) => "it is not the current one of the cluster",
+            None => {
+                "autolock is on, so this token is only valid together with it; give it with --unlock-key-file or \
+                 RAFT_KV_UNLOCK_KEY"
+            }
+        };
+        self.record_failed_proof(from);
+        Err(Rejection::invalid("unlock key", why).into())
+    }
+
     /// Proves to a node that this cluster knows its cluster token, if the node proves the same.
     ///
     /// An outdated state is sufficient for that, because the token is [checked](Self::check_token)

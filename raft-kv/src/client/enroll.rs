@@ -6,7 +6,7 @@
 use std::path::Path;
 
 use raft_kv_formats::messages::call;
-use raft_kv_net::pki::{Credentials, MemberToken, NodeKey};
+use raft_kv_net::pki::{Credentials, MemberToken, NodeKey, UnlockKey};
 use raft_kv_net::{read_credentials_in, replace_credentials};
 use raft_kv_types::EnrollRequest;
 #[cfg(doc)]
@@ -17,7 +17,7 @@ use super::renewal::{forget_key, next_key};
 use super::renewal_status::RenewalStatus;
 use crate::ca::readmit::{credentials_from, request_readmission};
 use crate::member::find_cluster::connect_with_token;
-use crate::member::outgoing::{JOIN_TIMEOUT, send_request};
+use crate::member::outgoing::{JOIN_TIMEOUT, send_with_proof};
 
 /// Requests the first certificate of a client or worker with a token of that role, from a member at
 /// one of `endpoints` (`host:port`). With the cluster token, the client is an administrator. The key
@@ -39,11 +39,31 @@ use crate::member::outgoing::{JOIN_TIMEOUT, send_request};
 /// user; [`NotDone::TooManyJoinFailures`](raft_kv_types::error::NotDone::TooManyJoinFailures). After
 /// [`Error::Unknown`] one use of the token may have been consumed.
 pub async fn enroll(token: &str, endpoints: &[String], name: &str) -> Result<Credentials, Error> {
+    enroll_unlocked(token, None, endpoints, name).await
+}
+
+/// Like [`enroll`]. While autolock is on, the cluster token is only valid together with the `unlock` key, which
+/// is not sent.
+///
+/// # Errors
+/// Those of [`enroll`].
+pub async fn enroll_unlocked(
+    token: &str,
+    unlock: Option<&UnlockKey>,
+    endpoints: &[String],
+    name: &str,
+) -> Result<Credentials, Error> {
     let (token, key) = (token.parse::<MemberToken>()?, NodeKey::generate());
-    let secret = token.secret().to_text().into();
-    let request = EnrollRequest { secret, request: key.request().into(), name: name.into() };
+    let request = |session: &_| {
+        call::Enroll(EnrollRequest {
+            secret: token.secret().to_text().into(),
+            request: key.request().into(),
+            name: name.into(),
+            unlock_proof: unlock.map(|key| key.prove(session)),
+        })
+    };
     let connecting = connect_with_token(&token, endpoints);
-    credentials_from(send_request(connecting, call::Enroll(request), JOIN_TIMEOUT).await?, &key)
+    credentials_from(send_with_proof(connecting, request, JOIN_TIMEOUT).await?, &key)
 }
 
 /// Requests a new certificate for a node whose certificate is no longer trusted, with a token of

@@ -29,7 +29,7 @@ mod weak_service;
 pub use certificates::NewRotation;
 pub use client::Client;
 pub use election::{Candidate, CandidateKey, Election};
-pub use enroll::{enroll, readmit, readmit_in};
+pub use enroll::{enroll, enroll_unlocked, readmit, readmit_in};
 pub use feeds::{FeedBatch, FeedReader};
 pub use local_member::{AdminAction, LocalMember};
 pub use range_stream::RangeStream;

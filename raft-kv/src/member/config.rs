@@ -67,6 +67,8 @@ pub struct Config {
     /// Forbids a new member to create a cluster, or to take part in that. Set it once the cluster exists: a member
     /// that has lost its disk then waits for the others, however long they are away.
     pub no_create: bool,
+    /// The cluster's unlock key. While autolock is on, a member needs it to join and to start again.
+    pub unlock_key: Option<UnlockKey>,
     /// Lets a new member join as a read replica, a spare or a witness. Ignored when it is started
     /// again.
     pub kind: Option<MemberKind>,
@@ -84,6 +86,7 @@ setters!(Config {
     custom_root: impl Into<Option<CustomRoot>>,
     external_signer: impl Into<Option<ExternalSigner>>,
     no_create: bool,
+    unlock_key: impl Into<Option<UnlockKey>>,
     kind: impl Into<Option<MemberKind>>,
     labels: impl Into<Labels>,
     tuning: Tuning,
@@ -104,6 +107,7 @@ impl Config {
             external_signer: None,
             join: None,
             no_create: false,
+            unlock_key: None,
             kind: None,
             labels: Labels::new(),
             tuning: Tuning::default(),

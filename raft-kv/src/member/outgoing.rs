@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_kv_formats::messages::{Call, FromResponse, ServiceResult};
 use raft_kv_net::MemberConnection;
+use raft_kv_net::pki::TlsSessionId;
 use raft_kv_types::Header;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, Rejection, Unknown};
@@ -18,9 +19,19 @@ pub(crate) async fn send_request<C: Call>(
     request: C,
     timeout: Duration,
 ) -> Result<C::Response, Error> {
+    send_with_proof(connecting, |_| request, timeout).await
+}
+
+/// Sends a request on a new connection. It is made for the ID of the connection's TLS session.
+pub(crate) async fn send_with_proof<C: Call>(
+    connecting: impl Future<Output = Result<MemberConnection, Error>>,
+    request: impl FnOnce(&TlsSessionId) -> C,
+    timeout: Duration,
+) -> Result<C::Response, Error> {
     let asked = async {
         let connection = connecting.await?;
-        Ok(content_of(decode_response(connection.call(request.into().to_bytes()).await?))?.1)
+        let request = request(&connection.session_id()).into();
+        Ok(content_of(decode_response(connection.call(request.to_bytes()).await?))?.1)
     };
     tokio::time::timeout(timeout, asked).await.map_err(|_| Error::Unknown(Unknown::Deadline))?
 }

@@ -231,7 +231,8 @@ async fn failed_logins_are_logged_without_passwords() {
         node.client().auth_change(change).await.unwrap();
     }
     let identity = Identity { cluster: node.cluster(), node: OTHER, role: Role::Client };
-    let certificate = ClientCertificate::new(identity).received_from("192.0.2.7:4000".parse().unwrap());
+    let certificate =
+        ClientCertificate::new(identity, Default::default()).received_from("192.0.2.7:4000".parse().unwrap());
     let client = node.local().acting_as(Caller::Anonymous).with_certificate(&certificate);
     log.take();
     let (caller, from) = (("caller", "node (000000000000004d)"), ("from", "192.0.2.7:4000"));

@@ -18,15 +18,14 @@ use raft_kv_types::{
     AuthChange, AuthQuery, Caller, DeleteRequest, Header, IssuedFor, KeyRange, PasswordHash, Role,
     SealedSecret,
 };
-use rand::RngCore;
 use zeroize::Zeroizing;
 
 use super::auth_token::{Claims, Token, sign};
 use super::context::{RequestOrigin, Service};
 use super::reserved_keys;
 use super::token_uses::TokenInUse;
-use crate::ca::data_keys::{TOKEN_KEY, password_of};
-use crate::limits::{MAX_BCRYPT_COST, MAX_PASSWORD_BYTES, TOKEN_KEY_BYTES};
+use crate::ca::data_keys::{TOKEN_KEY, new_token_key, password_of};
+use crate::limits::{MAX_BCRYPT_COST, MAX_PASSWORD_BYTES};
 use crate::member::clock::now_millis;
 use crate::member::read_limiter::read_state;
 
@@ -122,16 +121,19 @@ impl Service {
         resolved.inspect_err(|error| self.audit_token(origin, error))
     }
 
-    /// Rejects a request that its caller has no permission for, unless that is checked when the
-    /// request is served.
+    /// Rejects a request that its certificate does not allow, or that its caller has no permission for, unless
+    /// that is checked when the request is served. This is the only such check, for all protocols.
     pub(crate) async fn admit(
         &self,
         origin: &RequestOrigin,
         call: &Request,
         timeout: Duration,
     ) -> Result<(), Error> {
-        let RequestPolicy { permission, authorize_on, .. } = call.policy();
+        let RequestPolicy { permission, authorize_on, current_certificate, .. } = call.policy();
         let caller = &origin.caller;
+        if current_certificate {
+            Box::pin(self.require_current_certificate(origin, timeout)).await?;
+        }
         // A client of the etcd API may have no certificate.
         if let Request::Command { command, .. } = call
             && (origin.node.is_some() || *caller != Caller::Internal)
@@ -240,9 +242,7 @@ impl Service {
     fn seal_secrets(&self, change: &mut AuthChange) -> Result<(), Rejection> {
         match change {
             AuthChange::Enable { token_key } => {
-                let mut drawn = Zeroizing::new([0; TOKEN_KEY_BYTES]);
-                rand::rng().fill_bytes(drawn.as_mut());
-                *token_key = self.member.keyring.seal(TOKEN_KEY, drawn.as_ref());
+                *token_key = self.member.keyring.seal(TOKEN_KEY, new_token_key().as_ref());
             }
             AuthChange::UserAdd { name, password } | AuthChange::UserPassword { name, password } => {
                 match password {
@@ -330,8 +330,13 @@ impl Service {
             return Err(AuthRejection::Failed.into());
         }
         // If the password has changed in the meantime, the token is already invalid.
-        let claims =
-            Claims { user: name, password_revision, revision: status.revision, created: now_millis() };
+        let claims = Claims {
+            user: name,
+            password_revision,
+            revision: status.revision,
+            key: status.token_key.key().unwrap_or_default(),
+            created: now_millis(),
+        };
         let token = sign(&self.token_key(&status)?, &claims);
         Ok((self.member.now()?, Response::Token(token.into())))
     }
@@ -403,8 +408,9 @@ impl Service {
             };
             Ok((status, held))
         })?;
-        if claims.is_some_and(|claims| claims.revision > status.revision) {
-            // The token may depend on changes of users that this member has not applied yet.
+        let key = status.token_key.key().unwrap_or_default();
+        if claims.is_some_and(|claims| claims.revision > status.revision || claims.key > key) {
+            // The token may depend on changes of users or keys that this member has not applied yet.
             return Ok(Some(Caller::Bearer { token: text.to_owned() }));
         }
         if !status.enabled {

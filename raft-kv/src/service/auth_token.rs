@@ -3,14 +3,14 @@
 //!
 //! A token is self-contained and signed with a key that only members have, so members store no
 //! tokens. It becomes invalid when its user's password changes, when the user is deleted, when
-//! authentication is disabled, or when it [is not used](super::token_uses). Its content must not be used
+//! authentication is disabled, when the data key is replaced, or when it [is not used](super::token_uses). Its content must not be used
 //! before the signature is checked.
 
 use aws_lc_rs::hmac;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use raft_kv_types::codec::Wire;
-use raft_kv_types::wire_struct;
+use raft_kv_types::{DataKeyId, wire_struct};
 
 use crate::limits::MAX_TOKEN_BYTES;
 
@@ -26,10 +26,12 @@ pub(crate) struct Claims {
     pub(crate) password_revision: u64,
     /// The revision of users and roles at which the token was created.
     pub(crate) revision: u64,
+    /// The data key that has come with the key that signs it.
+    pub(crate) key: DataKeyId,
     /// When it was created, in milliseconds since 1970.
     pub(crate) created: i64,
 }
-wire_struct!(Claims { user, password_revision, revision, created });
+wire_struct!(Claims { user, password_revision, revision, key, created });
 
 /// A decoded token whose signature has not been checked yet.
 pub(crate) struct Token {
@@ -74,7 +76,7 @@ mod tests {
 
     fn token() -> String {
         let user = "alice".to_owned();
-        sign(KEY, &Claims { user, password_revision: 3, revision: 5, created: 7 })
+        sign(KEY, &Claims { user, password_revision: 3, revision: 5, key: 1, created: 7 })
     }
 
     #[test]

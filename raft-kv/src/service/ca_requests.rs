@@ -9,40 +9,46 @@ use raft_kv_types::error::Error;
 use raft_kv_types::time::from_seconds;
 use raft_kv_types::{CaRequest, CaResponse, CaRotation, CaStatus, TrustState};
 
-use super::context::Service;
+use super::context::{RequestOrigin, Service};
 use crate::ca::issue::roots_of;
 use crate::member::clock::now_seconds;
 
 impl Service {
     /// Handles a request to the certificate authority. Certificate renewals and the stream of
     /// changes are handled elsewhere, because they depend on the certificate of the connection.
-    pub(crate) async fn trust_call(&self, call: CaRequest, timeout: Duration) -> ServiceResult {
+    pub(crate) async fn trust_call(
+        &self,
+        origin: &RequestOrigin,
+        call: CaRequest,
+        timeout: Duration,
+    ) -> ServiceResult {
         self.member.barrier(timeout).await?;
+        let ca = self.ca_for(origin);
         let reply = match call {
             CaRequest::Status => CaResponse::Status(self.ca_status()?),
             CaRequest::Rotate { new, deadline, stolen } => {
-                self.ca.rotate(new, deadline, stolen).await?;
+                ca.rotate(new, deadline, stolen).await?;
                 CaResponse::Done
             }
             CaRequest::Abort => {
-                self.ca.abort_rotation().await?;
+                ca.abort_rotation().await?;
                 CaResponse::Done
             }
-            CaRequest::AutolockStatus => self.ca.lock_status(false)?,
-            CaRequest::Autolock(on) => self.ca.autolock(on, timeout).await?,
-            CaRequest::UnlockKey => self.ca.lock_status(true)?,
-            CaRequest::UnlockKeyRotate => self.ca.rotate_unlock_key(timeout).await?,
-            CaRequest::Keys => CaResponse::Keys(self.ca.handed_keys()?),
-            CaRequest::Tokens => self.ca.token_list()?,
+            CaRequest::AutolockStatus => ca.lock_status(false)?,
+            CaRequest::Autolock(on) => ca.autolock(on, timeout).await?,
+            CaRequest::UnlockKey => ca.lock_status(true)?,
+            CaRequest::UnlockKeyRotate => ca.rotate_unlock_key(timeout).await?,
+            CaRequest::Keys => CaResponse::Keys(ca.handed_keys()?),
+            CaRequest::Tokens => ca.token_list()?,
             CaRequest::TokenCreate { role, issued_for, label, ttl, uses } => {
-                self.ca.token_create(role, issued_for, label, ttl, uses).await?
+                ca.token_create(role, issued_for, label, ttl, uses).await?
             }
-            CaRequest::TokenAdd(text) => self.ca.token_add(&text).await?,
-            CaRequest::TokenRotate(id) => self.ca.token_rotate(id).await?,
-            CaRequest::TokenRevoke(id) => self.ca.token_revoke(id).await?,
-            CaRequest::Token(id) => self.ca.with_text(id)?,
-            CaRequest::NodeRemove(id) => self.ca.node_remove(id).await?,
-            CaRequest::NodeReadmit(id) => self.ca.node_readmit(id).await?,
+            CaRequest::TokenAdd(text) => ca.token_add(&text).await?,
+            CaRequest::TokenRotate(id) => ca.token_rotate(id).await?,
+            CaRequest::TokenRevoke(id) => ca.token_revoke(id).await?,
+            CaRequest::Token(id) => ca.with_text(id)?,
+            CaRequest::NodeRemove(id) => ca.node_remove(id).await?,
+            CaRequest::NodeReadmit(id) => ca.node_readmit(id).await?,
             CaRequest::FindMember(_) | CaRequest::Renew { .. } | CaRequest::Watch => {
                 unreachable!("served elsewhere")
             }

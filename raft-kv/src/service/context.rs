@@ -12,7 +12,7 @@ use raft_kv_replica::request::NodeRequest;
 use raft_kv_store::{Command, CommandResponse, Origin};
 use raft_kv_types::error::Error;
 use raft_kv_types::log_limit::LogLimit;
-use raft_kv_types::{Annotation, CaResponse, Caller, Header, NodeId};
+use raft_kv_types::{Annotation, CaResponse, Caller, Header, KeyDigest, NodeId};
 
 use super::login_limiter::LoginLimiter;
 use super::rate_limits::{Counted, TenantRates};
@@ -88,6 +88,12 @@ impl Service {
             .await
     }
 
+    /// The certificate authority for a request. Its changes are rejected if the sender has lost its access
+    /// by the time that they are applied.
+    pub(crate) fn ca_for(&self, origin: &RequestOrigin) -> Ca {
+        Ca { origin: origin.for_log(self.member.me), ..Ca::clone(&self.ca) }
+    }
+
     /// Adds the current header to a response of the certificate authority.
     pub(crate) fn ca_response(&self, response: CaResponse) -> ServiceResult {
         Ok((self.member.now()?, Response::Trust(response)))
@@ -102,6 +108,8 @@ pub(crate) struct RequestOrigin {
     /// The node whose certificate the request was received with; `None` for a request of this
     /// process. The nodes share the limits of this member.
     pub(crate) node: Option<NodeId>,
+    /// The public key in that certificate, if it is one of the cluster.
+    pub(crate) key: Option<KeyDigest>,
     /// The remote address; `None` for a request of this process. Only for the log and for limits.
     pub(crate) from: Option<SocketAddr>,
     /// The common name in a certificate of the client CA; `None` for a certificate of the cluster. In
@@ -119,7 +127,8 @@ impl RequestOrigin {
         let node = certificate.map(|certificate| certificate.identity().node);
         let common_name = certificate.and_then(ClientCertificate::common_name).cloned();
         let from = certificate.and_then(ClientCertificate::remote_addr);
-        Self { caller, node, from, common_name, ..Self::default() }
+        let key = certificate.and_then(ClientCertificate::key);
+        Self { caller, node, key, from, common_name, ..Self::default() }
     }
 
     /// What the log has to say about the author besides its node and user, if anything.
@@ -168,7 +177,7 @@ mod tests {
             origin.for_log(me).node
         };
         assert_eq!(sender(None), None);
-        assert_eq!(sender(Some(ClientCertificate::new(identity))), Some(node));
+        assert_eq!(sender(Some(ClientCertificate::new(identity, Default::default()))), Some(node));
         assert_eq!(sender(Some(ClientCertificate::of_client_ca(identity, "app".into()))), Some(me));
     }
 }

@@ -26,7 +26,7 @@ use crate::member::context::random;
 use crate::member::data_dir::{DataDir, create_log, log_files, save_credentials};
 use crate::member::disk_monitor::DiskMonitor;
 use crate::member::keystore::Keystore;
-use crate::member::outgoing::{JOIN_TIMEOUT, send_request};
+use crate::member::outgoing::{JOIN_TIMEOUT, send_request, send_with_proof};
 use crate::member::start_error::StartError;
 use crate::recovery::damage;
 use crate::runtime::RuntimeParts;
@@ -69,15 +69,19 @@ impl NewMember {
         connecting: impl Future<Output = Result<MemberConnection, Error>>,
     ) -> Result<(NodeKey, Joined), StartError> {
         let key = NodeKey::generate();
-        let request = JoinRequest {
-            secret: secret.to_text().into(),
-            request: key.request().into(),
-            name: self.config.name.clone(),
-            addr: self.addr.clone(),
-            client_url: self.client_endpoint.url(),
-            kind: self.config.kind,
+        let request = |session: &_| {
+            call::Join(JoinRequest {
+                secret: secret.to_text().into(),
+                request: key.request().into(),
+                name: self.config.name.clone(),
+                addr: self.addr.clone(),
+                client_url: self.client_endpoint.url(),
+                kind: self.config.kind,
+                unlock_proof: self.config.unlock_key.as_ref().map(|key| key.prove(session)),
+            })
         };
-        Ok((key, send_request(connecting, call::Join(request), JOIN_TIMEOUT).await?))
+        let joined = send_with_proof(connecting, request, JOIN_TIMEOUT).await?;
+        Ok((key, joined))
     }
 
     /// The content of its file `node`, as long as it knows no other members.

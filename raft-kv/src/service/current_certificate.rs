@@ -6,11 +6,9 @@
 
 use std::time::{Duration, SystemTime};
 
-use raft_kv_net::RequestStream;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 
-use super::context::Service;
-use crate::limits::DEFAULT_REQUEST_TIMEOUT;
+use super::context::{RequestOrigin, Service};
 
 /// The time after which a node must use its newest certificate.
 const SWITCH_PERIOD: Duration = Duration::from_secs(10);
@@ -21,15 +19,18 @@ impl Service {
     /// # Errors
     /// [`Rejection::CertificateRejected`]; [`NotDone::Busy`] if the current one was issued only
     /// seconds ago.
-    pub(crate) async fn require_current_certificate(&self, stream: &RequestStream) -> Result<(), Error> {
-        let Some(identity) = stream.identity else { return Ok(()) };
-        self.member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
-        let Some(record) = self.member.read(|view| raft_kv_store::read::node(view, identity.node))? else {
+    pub(crate) async fn require_current_certificate(
+        &self,
+        origin: &RequestOrigin,
+        timeout: Duration,
+    ) -> Result<(), Error> {
+        let (Some(node), Some(key)) = (origin.node, origin.key) else { return Ok(()) };
+        self.member.barrier(timeout).await?;
+        let Some(record) = self.member.read(|view| raft_kv_store::read::node(view, node))? else {
             let why = "the cluster has no record of the client's certificate".into();
             return Err(Rejection::CertificateRejected { why }.into());
         };
-        let is_current = stream.key().is_some_and(|key| record.uses_key(&key));
-        if is_current || crate::mutation!(SkipRequesterKeyCheck) {
+        if record.uses_key(&key) || crate::mutation!(SkipRequesterKeyCheck) {
             return Ok(());
         }
         if SystemTime::now().duration_since(record.issued).unwrap_or_default() < SWITCH_PERIOD {

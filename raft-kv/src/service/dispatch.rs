@@ -157,7 +157,7 @@ impl Service {
                 let wanted =
                     CertificateSpec { issued_for, ..CertificateSpec::new(NodeId(random()), role, name) };
                 let IssuedCertificate { chain, roots, .. } =
-                    Box::pin(self.ca.issue_request(&wanted, &request)).await?;
+                    Box::pin(self.ca_for(origin).issue_request(&wanted, &request)).await?;
                 Ok((self.member.now()?, Response::Certificate { chain, roots }))
             }
             Request::MoveLeader(to) => {
@@ -203,7 +203,7 @@ impl Service {
                 self.tenants()
             }
             Request::ChangeTenant(change) => Box::pin(self.change_tenants(origin, change, timeout)).await,
-            Request::Trust(call) => Box::pin(self.trust_call(call, timeout)).await,
+            Request::Trust(call) => Box::pin(self.trust_call(origin, call, timeout)).await,
             Request::Backup { .. }
             | Request::Watch { .. }
             | Request::Join(_)

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use raft_kv_formats::messages::{JoinRequest, Joined, Response, ServiceResult};
 use raft_kv_formats::node_config::{check_addr, check_client_url, check_name};
 use raft_kv_net::RequestStream;
+use raft_kv_net::pki::TlsSessionId;
 use raft_kv_store::Command;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{
@@ -26,12 +27,18 @@ use crate::member::context::{MemberContext, random};
 const REJOIN_TRIES: u32 = 20;
 const REJOIN_PAUSE: Duration = Duration::from_millis(500);
 
-pub(crate) async fn join(service: &Arc<Service>, from: IpAddr, request: JoinRequest) -> ServiceResult {
+pub(crate) async fn join(
+    service: &Arc<Service>,
+    from: IpAddr,
+    session: &TlsSessionId,
+    request: JoinRequest,
+) -> ServiceResult {
     let unfit = |_: &str, role| {
         let why = format!("it is for the role {role}; a member needs a token for the role manager");
         (role != Role::Manager).then_some(why)
     };
     let token = service.ca.check_token(from, &request.secret, unfit).await?;
+    service.ca.check_unlock_proof(from, session, request.unlock_proof.as_deref())?;
     let requested =
         RequestedMember { name: request.name, addr: request.addr, client_url: request.client_url };
     let admitted =

@@ -10,7 +10,7 @@ use raft_kv_net::{
     AcceptedConnection, ClientConn, Endpoint, FairQueue, JoinConn, PeerNet, RequestStream, Turn,
 };
 use raft_kv_types::codec::Wire;
-use raft_kv_types::error::{Error, Rejection};
+use raft_kv_types::error::{AuthRejection, Error, Rejection};
 use raft_kv_types::{CaRequest, Caller, NodeId, WatchBatch, WatchRequest};
 
 use super::connection::{caller, origin, send_response, sender};
@@ -93,7 +93,7 @@ async fn serve_request(
         Err(error) => Err(error),
     };
     let checked = match &call {
-        Ok(call) => check_certificate(&service, &stream, call).await,
+        Ok(call) => check_worker(&service, &stream, call),
         Err(_) => Ok(()),
     };
     let call = checked.and(call);
@@ -124,7 +124,12 @@ async fn serve_request(
         Ok(ref call @ Request::Rejoin { ref request, ref name, ref addr, ref client_url }) => {
             let requested =
                 RequestedMember { name: name.clone(), addr: addr.clone(), client_url: client_url.clone() };
-            let rejoined = rejoin(&service, &stream, request.clone(), requested, &mut rejoining);
+            let rejoined = async {
+                service
+                    .admit(&origin(&service, &stream)?, call, service.member.runtime.request_timeout())
+                    .await?;
+                rejoin(&service, &stream, request.clone(), requested, &mut rejoining).await
+            };
             service.audited(&sender(&service, &stream), call, rejoined).await
         }
         Ok(call) => carry_out(&service, &stream, call).await,
@@ -133,13 +138,9 @@ async fn serve_request(
     send_response(&mut stream, answered).await;
 }
 
-/// Rejects a request that the certificate of its sender does not allow: workers may send only a few,
-/// and some need the newest certificate of the node.
-async fn check_certificate(service: &Service, stream: &RequestStream, call: &Request) -> Result<(), Error> {
-    let mut checked = worker_access::admit(stream.identity, call);
-    if checked.is_ok() && call.policy().current_certificate {
-        checked = service.require_current_certificate(stream).await;
-    }
+/// Rejects a request that a worker may not send.
+fn check_worker(service: &Service, stream: &RequestStream, call: &Request) -> Result<(), Error> {
+    let checked = worker_access::admit(stream.identity, call);
     if checked.is_err() {
         service.audit(&sender(service, stream), call).end(&checked);
     }
@@ -148,7 +149,15 @@ async fn check_certificate(service: &Service, stream: &RequestStream, call: &Req
 
 async fn carry_out(service: &Service, stream: &RequestStream, call: Request) -> ServiceResult {
     let origin = origin(service, stream)?;
-    service.call_as(&origin, call, service.member.runtime.request_timeout()).await
+    let timeout = service.member.runtime.request_timeout();
+    let repeat = matches!(origin.caller, Caller::User { .. }).then(|| call.clone());
+    match (service.call_as(&origin, call, timeout).await, repeat) {
+        // Users or roles have changed in the meantime. The certificate says which user it is now.
+        (Err(Error::Rejected(Rejection::Auth(AuthRejection::OldRevision))), Some(call)) => {
+            Box::pin(service.call_as(&self::origin(service, stream)?, call, timeout)).await
+        }
+        (answered, _) => answered,
+    }
 }
 
 async fn serve_watch(
@@ -245,8 +254,8 @@ async fn serve_join_request(
         service.wait_for_voters(DEFAULT_REQUEST_TIMEOUT).await?;
     }
     match call {
-        Request::Join(request) => join(service, from, request).await,
-        Request::Enroll(request) => service.ca_response(service.ca.enroll(from, request).await?),
+        Request::Join(request) => join(service, from, session, request).await,
+        Request::Enroll(request) => service.ca_response(service.ca.enroll(from, session, request).await?),
         Request::Readmit(request) => service.ca_response(service.ca.readmit(from, request).await?),
         Request::FindCluster { proof, new_member } => {
             let response = service.ca.prove_token(from, session, &proof).await?;

@@ -41,7 +41,7 @@ use crate::member::addresses::advertised;
 use crate::member::background_tasks::{BackgroundTasks, TaskRegistry};
 use crate::member::client_endpoint::ClientEndpoint;
 use crate::member::compare_data::{CompareTask, HASH_TIMEOUT};
-use crate::member::config::{Config, Overrides, Readmission, Tuning};
+use crate::member::config::{Config, Overrides, Readmission, Tuning, UnlockMode};
 use crate::member::context::MemberContext;
 use crate::member::data_dir::{DataDir, holds_member, read_config_from};
 use crate::member::disk_alarm::DiskAlarm;
@@ -85,8 +85,7 @@ impl Startup {
 impl Node {
     /// Starts a member. If the data directory holds one, it is opened again with the addresses in
     /// `config`. Otherwise a new member joins the cluster given by [`Config::join`], or creates a
-    /// cluster. A process can therefore make the same call at each start. Only [`open`](Self::open)
-    /// can unlock a member.
+    /// cluster. A process can therefore make the same call at each start.
     ///
     /// Members can be started in any order: while the cluster to join does not respond, this waits,
     /// without a time limit. To give up, drop the future; another attempt is possible afterwards.
@@ -129,6 +128,7 @@ impl Node {
                 readmission: token.map(|token| Readmission { token }),
                 external_signer: config.external_signer,
                 labels: config.labels,
+                unlocking: config.unlock_key.map_or(UnlockMode::Fail, UnlockMode::Key),
                 ..Overrides::default()
             };
             return Self::open(&config.data_dir, overrides, config.tuning).await;
@@ -417,9 +417,10 @@ fn new_service(
 ) -> Result<Service, StartError> {
     let ca = Arc::new(Ca {
         member: member.clone(),
-        join_limiter: JoinRateLimiter::default(),
+        join_limiter: Arc::new(JoinRateLimiter::default()),
         leaf_validity: tuning.leaf_validity,
         external_signer,
+        origin: raft_kv_store::Origin::default(),
     });
     Ok(Service {
         member: member.clone(),

@@ -75,7 +75,7 @@ mod tests {
     const HOUR: i64 = 3_600_000;
 
     fn claims(user: &str, created: i64) -> Claims {
-        Claims { user: user.into(), password_revision: 1, revision: 1, created }
+        Claims { user: user.into(), password_revision: 1, revision: 1, key: 1, created }
     }
 
     /// Whether a token with a time to live of 12 hours is accepted at each of these hours after its creation.

@@ -174,7 +174,7 @@ async fn announce_others(first: &Config, list: &[String]) {
 fn join_request(secret: &JoinSecret, key: &NodeKey, addr: &str) -> Request {
     let (secret, request) = (secret.to_text().into(), key.request().into());
     let (name, addr, client_url) = ("b".into(), addr.into(), String::new());
-    Request::Join(JoinRequest { secret, request, name, addr, client_url, kind: None })
+    Request::Join(JoinRequest { secret, request, name, addr, client_url, kind: None, unlock_proof: None })
 }
 
 async fn announce_on(

@@ -28,3 +28,4 @@ mod snapshots;
 mod standbys;
 pub(crate) mod support;
 mod tenants;
+mod theft;

@@ -576,7 +576,7 @@ async fn requests_of_one_node_leave_room_for_others() {
     let (flooding, other) = (NodeId(1), node.id());
     let from = |id| {
         let identity = Identity { cluster: node.cluster(), node: id, role: Role::Manager };
-        node.local().with_certificate(&ClientCertificate::new(identity))
+        node.local().with_certificate(&ClientCertificate::new(identity, Default::default()))
     };
     let requests = &node.service().requests;
     let size = MAX_WAITING_BYTES / 64;

@@ -68,7 +68,7 @@ async fn check_rollback_of_a_bad_deployment(client: &Client) {
 
 async fn check_raw_writes_are_rejected(node: &Node) {
     let identity = Identity { cluster: node.cluster(), node: node.id(), role: Role::Manager };
-    let other = node.local().with_certificate(&ClientCertificate::new(identity));
+    let other = node.local().with_certificate(&ClientCertificate::new(identity, Default::default()));
     let all = RangeRequest::prefix(ORCHESTRATION_PREFIX);
     let before = other.range(all.clone()).await.unwrap().1;
     assert!(before.kvs.len() > 10);

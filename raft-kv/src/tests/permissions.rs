@@ -57,7 +57,7 @@ fn acting(node: &Node, token: Option<&str>, certificate: Option<&ClientCertifica
 
 /// A certificate as a listener sees it.
 async fn certificate(node: &Node, issued_for: IssuedFor) -> ClientCertificate {
-    ClientCertificate::new(issued(node, "tool", issued_for).await.identity().unwrap())
+    ClientCertificate::from_leaf(&issued(node, "tool", issued_for).await.chain[0]).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -51,17 +51,16 @@ pub async fn start(settings: Settings, output: &mut Output) -> Result<(), Failur
         check::listeners(&settings).map_err(Failure::usage)?;
     }
     let mut monitoring = open_monitoring(&settings.monitoring).await?;
-    let mut key_from_input = None;
+    let unlock_key = unlock_key(&settings, is_new)?;
+    let is_from_input = settings.unlock_key_file.as_deref() == Some(Path::new("-"));
+    let key_from_input = unlock_key.clone().filter(|_| is_from_input);
     let started = if is_new {
         if !settings.join.is_empty() {
             monitoring.set_reason("the member is joining a cluster, or waits for one to join");
         }
-        signals.until_signal(Node::start(new_member(&settings)?)).await
+        signals.until_signal(Node::start(new_member(&settings)?.unlock_key(unlock_key))).await
     } else {
         check::member_name(&settings)?;
-        let unlock_key = unlock_key(&settings)?;
-        let is_from_input = settings.unlock_key_file.as_deref() == Some(Path::new("-"));
-        key_from_input = unlock_key.clone().filter(|_| is_from_input);
         let unlocking = unlocking(data_dir, unlock_key, &monitoring, output)?;
         let overrides = overrides(&settings)?.unlocking(unlocking);
         signals.until_signal(Node::open(data_dir, overrides, tuning(&settings))).await
@@ -203,11 +202,14 @@ fn readmission(settings: &Settings) -> Option<Readmission> {
 }
 
 /// The unlock key, if the member may need it.
-fn unlock_key(settings: &Settings) -> Result<Option<UnlockKey>, Failure> {
-    match is_locked(&settings.data_dir) {
-        Ok(false) => Ok(None),
-        _ => read_unlock_key(settings.unlock_key_file.as_deref()),
-    }
+fn unlock_key(settings: &Settings, is_new: bool) -> Result<Option<UnlockKey>, Failure> {
+    let file = settings.unlock_key_file.as_deref();
+    let may_be_needed = match is_new {
+        // The file may be configured before autolock is turned on.
+        true => !settings.join.is_empty() && file.is_none_or(|file| file == Path::new("-") || file.exists()),
+        false => is_locked(&settings.data_dir).unwrap_or(true),
+    };
+    if may_be_needed { read_unlock_key(file) } else { Ok(None) }
 }
 
 /// How the member is unlocked: with the given key, or else by `raft-kv unlock`. In the second case,

@@ -104,7 +104,15 @@ securityContext:
     - --endpoints={{ include "raft-kv.endpoints" . }}
     - --name={{ include "raft-kv.name" . }}-admin
     - --out=/run/raft-kv/admin
+    {{- with index .Values.settings "unlock-key-file" }}
+    - --unlock-key-file={{ . }}
+    {{- end }}
   volumeMounts:
+    {{- if .Values.secrets.unlock }}
+    - name: unlock
+      mountPath: /etc/raft-kv/unlock
+      readOnly: true
+    {{- end }}
     - name: token
       mountPath: /etc/raft-kv/token
       readOnly: true
@@ -118,6 +126,12 @@ securityContext:
   secret:
     secretName: {{ include "raft-kv.tokenSecret" . }}
     defaultMode: 0440
+{{- with .Values.secrets.unlock }}
+- name: unlock
+  secret:
+    secretName: {{ . }}
+    defaultMode: 0440
+{{- end }}
 - name: certificate
   emptyDir:
     medium: Memory

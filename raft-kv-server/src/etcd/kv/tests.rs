@@ -79,7 +79,7 @@ pub(crate) async fn enable_auth(client: &Client, range: KeyRange) -> ClientCerti
 pub(crate) async fn certificate_of(client: &Client, user: &str) -> ClientCertificate {
     let (request, issued_for) = (NodeKey::generate().request().into(), IssuedFor::user(user));
     let (chain, _) = client.issue_certificate("tool", Role::Client, issued_for, request).await.unwrap();
-    ClientCertificate::new(Identity::from_cert(&chain[0]).unwrap())
+    ClientCertificate::from_leaf(&chain[0]).unwrap()
 }
 
 /// A request that arrived with this certificate.
@@ -92,7 +92,7 @@ pub(crate) fn by<T>(certificate: &ClientCertificate, message: T) -> Request<T> {
 /// A request that arrived with the member's own certificate, which allows everything.
 pub(crate) fn by_member<T>(etcd: &EtcdApi, message: T) -> Request<T> {
     let identity = Identity { cluster: etcd.cluster(), node: etcd.member(), role: Role::Manager };
-    by(&ClientCertificate::new(identity), message)
+    by(&ClientCertificate::new(identity, Default::default()), message)
 }
 
 /// The code and the text of a rejected call.

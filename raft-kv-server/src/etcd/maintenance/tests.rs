@@ -259,7 +259,7 @@ async fn snapshots_of_one_caller_leave_some_to_others() {
     assert_eq!(third.code(), Code::ResourceExhausted);
     assert!(third.message().contains("its share of the backups"), "{third}");
     let identity = Identity { cluster: one.etcd.cluster(), node: NodeId(77), role: Role::Manager };
-    let other = by(&ClientCertificate::new(identity), SnapshotRequest {});
+    let other = by(&ClientCertificate::new(identity, Default::default()), SnapshotRequest {});
     drop(maintenance.snapshot(other).await.expect("another caller gets one"));
     drop(first);
     drop(in_turn(maintenance).await);

@@ -4,29 +4,39 @@
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
-use raft_kv_types::IssuedFor;
+use raft_kv_types::error::Rejection;
+use raft_kv_types::{IssuedFor, KeyDigest};
 
-use crate::pki::Identity;
+use crate::pki::{Identity, key_digest_of};
 
 /// A client certificate that was verified in a handshake. Clones belong to the same connection.
 #[derive(Clone, Debug)]
 pub struct ClientCertificate {
     identity: Identity,
+    key: KeyDigest,
     common_name: Option<Arc<str>>,
     issued_for: Arc<OnceLock<IssuedFor>>,
     remote: Option<SocketAddr>,
 }
 
 impl ClientCertificate {
-    /// The certificate with this identity, which must have been verified.
-    pub fn new(identity: Identity) -> Self {
-        Self { identity, common_name: None, issued_for: Arc::default(), remote: None }
+    /// The certificate with this identity and public key, which must have been verified.
+    pub fn new(identity: Identity, key: KeyDigest) -> Self {
+        Self { identity, key, common_name: None, issued_for: Arc::default(), remote: None }
+    }
+
+    /// The certificate `leaf` (DER), which must have been verified.
+    ///
+    /// # Errors
+    /// [`Rejection::CertificateRejected`] if it is not that of a node.
+    pub fn from_leaf(leaf: &[u8]) -> Result<Self, Rejection> {
+        Ok(Self::new(Identity::from_cert(leaf)?, key_digest_of(leaf)?))
     }
 
     /// A certificate of the client CA with this common name, which is empty if it has none. Limits
     /// apply to `identity`, which is no node of the cluster.
     pub fn of_client_ca(identity: Identity, common_name: Arc<str>) -> Self {
-        Self { common_name: Some(common_name), ..Self::new(identity) }
+        Self { common_name: Some(common_name), ..Self::new(identity, KeyDigest::default()) }
     }
 
     /// The same certificate, with the address of the client that presented it.
@@ -43,6 +53,11 @@ impl ClientCertificate {
     /// The node that the certificate was issued to.
     pub fn identity(&self) -> Identity {
         self.identity
+    }
+
+    /// The digest of the public key in a certificate of the cluster; `None` for one of the client CA.
+    pub fn key(&self) -> Option<KeyDigest> {
+        self.common_name.is_none().then_some(self.key)
     }
 
     /// The common name in a certificate of the client CA, empty if it has none. `None` for a

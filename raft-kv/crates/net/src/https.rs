@@ -161,7 +161,7 @@ impl LiveTrust {
         let key = key_digest_of(leaf).map_err(unfit)?;
         let expires = certificate_validity(leaf).map_err(unfit)?.1;
         let certificate = match Identity::from_cert(leaf) {
-            Ok(identity) => ClientCertificate::new(identity),
+            Ok(identity) => ClientCertificate::new(identity, key),
             // The handshake has admitted it, so the client CA has issued it.
             Err(_) => {
                 let name = common_name_of(leaf).unwrap_or_default();

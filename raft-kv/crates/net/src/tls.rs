@@ -65,8 +65,8 @@ impl VerifiedPeer {
         let chain = chain.downcast::<Vec<CertificateDer<'static>>>().expect("the type that rustls returns");
         let leaf = chain.first().ok_or_else(|| bad("there is no certificate"))?;
         let identity = Identity::from_cert(leaf)?;
-        let certificate = ClientCertificate::new(identity).received_from(connection.remote_address());
         let key = key_digest_of(leaf)?;
+        let certificate = ClientCertificate::new(identity, key).received_from(connection.remote_address());
         Ok(Some(Self { identity, certificate, key, chain: (*chain).into() }))
     }
 

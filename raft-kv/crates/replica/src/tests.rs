@@ -633,13 +633,13 @@ fn a_second_snapshot_may_arrive_before_the_first_is_installed() {
 
 /// Activates a new data key and retires the previous one. `pass` lets time pass.
 fn replace_data_key(cluster: &mut TestCluster, pass: impl Fn(&mut TestCluster)) {
-    let sealed = |key| SealedSecret([&SealedSecret::head(key)[..], b"a data key"].concat().into());
+    let sealed = |key| SealedSecret([&SealedSecret::head(key)[..], b"a token key"].concat().into());
     let stored = |node| TrustChange::KeyStored { id: 2, node: NodeId(node) };
     let changes = [
-        TrustChange::KeyNext { id: 2, key: sealed(1), now: 1 },
+        TrustChange::KeyNext { id: 2, now: 1 },
         stored(1),
         stored(2),
-        TrustChange::KeyActivate { id: 2 },
+        TrustChange::KeyActivate { id: 2, token_key: sealed(2) },
         TrustChange::KeySettle { id: 2 },
     ];
     let leader = cluster.leader().unwrap();

@@ -95,7 +95,9 @@ pub const MAX_RESEALED_SECRETS_PER_CHANGE: usize = 256;
 pub const MAX_SEALED_BYTES: usize = 8 * 1024;
 /// How long a new data key waits for members that have not stored it and are not needed for a
 /// quorum, in seconds.
-pub const DATA_KEY_STORE_TIMEOUT: i64 = 5;
+pub const DATA_KEY_STORE_TIMEOUT: u64 = 5;
+/// After how many seconds another data key replaces a new one that no quorum has stored.
+pub const DATA_KEY_LOST_TIMEOUT: u64 = 15;
 /// Maximum length of the last error of a node, in bytes.
 pub const MAX_NODE_ERROR_BYTES: usize = 512;
 /// Maximum number of former clusters, in a chain of restores, whose client and worker certificates

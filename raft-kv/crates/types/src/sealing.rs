@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 use crate::codec::{Malformed, Reader, Wire, malformed};
 use crate::{NodeId, RootDigest, SealedSecret, SecretString, wire_enum, wire_struct};
 
-/// The number of a data key. The first one is 1, and each new one is one higher.
+/// The number of a data key. The first one is 1, and each new one is higher.
 pub type DataKeyId = u64;
 
 /// The prefix of every sealed secret. Data without it was never sealed.
@@ -73,19 +73,18 @@ impl SealedSecret {
     }
 }
 
-/// The next data key, while the members store it.
+/// The next data key, while the members store it. They fetch it from each other: it is never in the log, so no
+/// key reveals a later one.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PendingDataKey {
     /// The number of the key.
     pub id: DataKeyId,
-    /// The key, sealed with its predecessor.
-    pub key: SealedSecret,
     /// The members that have stored the key on disk.
     pub stored: Vec<NodeId>,
     /// When the key was created, in seconds since 1970.
     pub made: i64,
 }
-wire_struct!(PendingDataKey { id, key, stored, made });
+wire_struct!(PendingDataKey { id, stored, made });
 
 /// The data keys in use, and the state of autolock.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -96,6 +95,8 @@ pub struct SealingState {
     pub old: Option<DataKeyId>,
     /// The next key, while the members store it.
     pub next: Option<PendingDataKey>,
+    /// The highest number that a key was given.
+    pub newest: DataKeyId,
     /// The cluster's unlock key; `None` while autolock is disabled.
     pub unlock: Option<SealedSecret>,
     /// Increases with each change of `unlock`.
@@ -103,12 +104,20 @@ pub struct SealingState {
     /// Whether another rotation was requested during the current one.
     pub rotation_requested: bool,
 }
-wire_struct!(SealingState { active, old, next, unlock, version, rotation_requested });
+wire_struct!(SealingState { active, old, next, newest, unlock, version, rotation_requested });
 
 impl Default for SealingState {
     /// The state of a new cluster.
     fn default() -> Self {
-        Self { active: 1, old: None, next: None, unlock: None, version: 0, rotation_requested: false }
+        Self {
+            active: 1,
+            old: None,
+            next: None,
+            newest: 1,
+            unlock: None,
+            version: 0,
+            rotation_requested: false,
+        }
     }
 }
 
@@ -133,13 +142,11 @@ pub enum SecretLocation {
     Token(String),
     /// The password hash of a user.
     User(String),
-    /// The key that signs users' tokens.
-    TokenKey,
     /// The cluster's unlock key.
     UnlockKey,
 }
 wire_enum!(SecretLocation {
-    1 => Authority(digest), 2 => Token(id), 3 => User(name), 4 => TokenKey, 5 => UnlockKey,
+    1 => Authority(digest), 2 => Token(id), 3 => User(name), 5 => UnlockKey,
 });
 
 /// A secret that was sealed with the active key. It replaces `old` if that has not changed.

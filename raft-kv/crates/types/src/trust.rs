@@ -300,7 +300,8 @@ pub struct CertifiedNode {
     pub issued: SystemTime,
     /// When the validity of its newest certificate begins. That of a renewed one begins later.
     pub valid_from: SystemTime,
-    /// Whether this record is from a backup, and the node has neither used its key here nor renewed it.
+    /// Whether this record is from a backup, and the node has neither used its key here nor renewed it. Never
+    /// set for an administrator.
     pub is_restored: bool,
     /// When its newest certificate expires; `None` if that is not known.
     pub expires: Option<SystemTime>,
@@ -528,13 +529,11 @@ pub enum TrustChange {
         /// The time at the proposer.
         now: i64,
     },
-    /// Distributes the next data key to the members, which store it. During a rotation of data
-    /// keys, this requests another rotation after it.
+    /// Announces the next data key, which the proposer has. It replaces an earlier one that has not become
+    /// active.
     KeyNext {
-        /// The number of the key: one higher than that of the active one.
+        /// The number of the key, which must be higher than all earlier ones.
         id: DataKeyId,
-        /// The key, sealed with the active one.
-        key: SealedSecret,
         /// The time at the proposer.
         now: i64,
     },
@@ -549,6 +548,8 @@ pub enum TrustChange {
     KeyActivate {
         /// The number of the key.
         id: DataKeyId,
+        /// The new key that signs users' tokens, sealed with this data key.
+        token_key: SealedSecret,
     },
     /// Replaces secrets that were sealed with the active key.
     Reseal {
@@ -575,7 +576,7 @@ wire_enum!(TrustChange {
     8 => TokenCreate { id, token, now }, 9 => TokenRotate { id, secret, now }, 10 => TokenRevoke { id },
     11 => NodeRemove { id, now }, 12 => NodeRole { id, role }, 13 => Readmit { id, until },
     14 => Tidy { now }, 15 => VerifiedCertificates { nodes }, 16 => Confirmed { nodes, now },
-    30 => KeyNext { id, key, now }, 31 => KeyStored { id, node }, 32 => KeyActivate { id },
+    30 => KeyNext { id, now }, 31 => KeyStored { id, node }, 32 => KeyActivate { id, token_key },
     33 => Reseal { items }, 34 => KeySettle { id }, 35 => Unlock { key, version },
 });
 
@@ -799,8 +800,10 @@ pub struct EnrollRequest {
     pub request: Bytes,
     /// The requested name.
     pub name: String,
+    /// The proof that the node knows the unlock key, if it has one.
+    pub unlock_proof: Option<Bytes>,
 }
-wire_struct!(EnrollRequest { secret, request, name });
+wire_struct!(EnrollRequest { secret, request, name, unlock_proof });
 
 /// A request to rejoin by a node whose certificate is no longer trusted.
 #[derive(Clone, PartialEq, Eq, Debug)]

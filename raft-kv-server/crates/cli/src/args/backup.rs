@@ -129,6 +129,10 @@ pub struct BackupRestoreArgs {
     /// deleted user [default: keep these revocations, or fail if one can't be kept]
     #[arg(long)]
     pub undo_revocations: bool,
+    /// Restore the data without the secrets in the backup, because a thief may know them: the root is new, and
+    /// no old certificate, token or password is valid
+    #[arg(long)]
+    pub new_secrets: bool,
     /// Number to add to the revision; must be larger than the number of writes since the backup
     /// [default: take a higher one from the clock]
     #[arg(long, value_name = "N")]
@@ -140,8 +144,8 @@ pub struct BackupRestoreArgs {
     /// Name or ID of a node of the backup that is to be removed; can be repeated
     #[arg(long, value_name = "NODE")]
     pub without: Vec<String>,
-    /// File with the certificate chain of a custom CA (PEM), as for `raft-kv start`, if the backup
-    /// has no secrets [default: generate a root]
+    /// File with the certificate chain of a custom CA (PEM), as for `raft-kv start`, with
+    /// --new-secrets or if the backup has no secrets [default: generate a root]
     #[arg(long, value_name = "FILE")]
     pub ca_cert: Option<PathBuf>,
     /// File with the private key of the signing certificate (PEM, PKCS #8); not needed with

@@ -127,6 +127,10 @@ pub struct EnrollArgs {
     /// RAFT_KV_TOKEN, the token itself]
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
+    /// File with the unlock key, which the cluster token needs while autolock is on [env: RAFT_KV_UNLOCK_KEY,
+    /// the key itself]
+    #[arg(long, value_name = "FILE")]
+    pub unlock_key_file: Option<PathBuf>,
     /// Comma-separated list of members to contact, as HOST:PORT [env: RAFT_KV_ENDPOINTS]
     #[arg(long, global = true, value_name = "LIST")]
     pub endpoints: Option<String>,

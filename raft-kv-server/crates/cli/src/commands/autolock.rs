@@ -28,7 +28,13 @@ pub async fn autolock(args: &AutolockArgs, output: &mut Output) -> Result<(), Fa
         AutolockAction::On => client.autolock(true).await?,
         AutolockAction::Off => client.autolock(false).await?,
     };
-    print(status, secret_output, output)
+    print(status, secret_output, output)?;
+    if matches!(args.action, AutolockAction::On) {
+        output.advise(
+            "The cluster token and join tokens for members are now only valid together with the unlock key.",
+        );
+    }
+    Ok(())
 }
 
 /// Prints the status, which contains the unlock key if the command is there to show it. The key

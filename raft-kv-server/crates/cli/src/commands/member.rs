@@ -3,8 +3,8 @@
 //! run on its machine, without a token.
 
 use raft_kv::{
-    Client, Info, Member, MemberRecord, MemberRole, NodeId, Placements, Rejection, check_addr, check_name,
-    check_room,
+    CLUSTER_TOKEN_ID, Client, Info, Member, MemberRecord, MemberRole, NodeId, Placements, Rejection,
+    check_addr, check_name, check_room,
 };
 
 use crate::args::{ConnectArgs, MemberArgs, MemberCommand, parse_endpoint};
@@ -56,6 +56,13 @@ pub async fn run(args: &MemberArgs, output: &mut Output) -> Result<(), Failure> 
                 let (_, remaining) = client.member_remove(id, *force).await?;
                 let what = "is permanently removed; its data directory can be deleted";
                 print_change(&client, id, what, &remaining, output).await?;
+            }
+            // The member may have removed itself.
+            if client.tokens().await.is_ok_and(|tokens| tokens.iter().any(|(id, _)| id == CLUSTER_TOKEN_ID)) {
+                output.advise(
+                    "The cluster token stays valid, and the machine may have a copy of it. If you do not trust the \
+                     machine, run `raft-kv ca rotate --stolen`.",
+                );
             }
             Ok(())
         }

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use raft_kv::limits::JOIN_TOKEN_VALIDITY;
 use raft_kv::unix_time::to_seconds;
 use raft_kv::{
-    CLUSTER_TOKEN_ID, Client, ClusterToken, IssuedFor, Role, TokenRecord, enroll as request_certificate,
+    CLUSTER_TOKEN_ID, Client, ClusterToken, IssuedFor, Role, TokenRecord, enroll_unlocked,
     replace_credentials, write_credentials,
 };
 use serde::Serialize;
@@ -96,9 +96,10 @@ pub async fn enroll(args: &EnrollArgs, output: &mut Output) -> Result<(), Failur
         Failure::usage("--endpoints (or RAFT_KV_ENDPOINTS) is missing: it lists the members to contact")
     })?;
     let token = read_join_token(args.token_file.as_deref())?;
+    let unlock = crate::secret::read_unlock_key(args.unlock_key_file.as_deref())?;
     // Check the directory before the token is used: without its files a certificate is useless.
     let folder = create_directory(&args.out)?;
-    let credentials = request_certificate(&token, &endpoints, &args.name).await?;
+    let credentials = enroll_unlocked(&token, unlock.as_ref(), &endpoints, &args.name).await?;
     if folder.join("key.pem").exists() {
         replace_credentials(&folder, &credentials)?;
     } else {

@@ -2,7 +2,7 @@
 //! up.
 
 use base64::Engine;
-use raft_kv::{Config, Identity, IssuedFor, Node, NodeKey, PutRequest, Role, Tuning, hash_password};
+use raft_kv::{Config, IssuedFor, Node, NodeKey, PutRequest, Role, Tuning, hash_password};
 use raft_kv_grpc::authpb::{self, Permission, UserAddOptions};
 use raft_kv_grpc::etcdserverpb::auth_server::Auth;
 use raft_kv_grpc::etcdserverpb::*;
@@ -23,7 +23,7 @@ async fn member(folder: &std::path::Path) -> Node {
 async fn certificate(node: &Node, issued_for: IssuedFor) -> ClientCertificate {
     let (own, request) = (node.client(), NodeKey::generate().request().into());
     let (chain, _) = own.issue_certificate("x", Role::Client, issued_for, request).await.unwrap();
-    ClientCertificate::new(Identity::from_cert(&chain[0]).unwrap())
+    ClientCertificate::from_leaf(&chain[0]).unwrap()
 }
 
 /// A request with the certificate of its connection.

@@ -305,7 +305,8 @@ fn offline_member_receives_rotated_keys() {
     let dir = folder.path().join("four");
     let manager = text_field(&cli(&third, &second, &["join-token", "manager"]).json(), "token");
     let first_member = start(&gone, &second).unwrap();
-    let four = members[0].join_command("four", &manager, &["--etcd-addr", "off"]);
+    let mut four = members[0].join_command("four", &manager, &["--etcd-addr", "off"]);
+    four.env(KEY, &second);
     let four = Member::start_command(four, &dir).unwrap();
     assert!(!dir.join("cert").join("key.pem").exists());
     let four = four.stop();

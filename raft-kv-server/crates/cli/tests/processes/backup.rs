@@ -249,3 +249,38 @@ fn killed_restore_can_be_repeated() {
         fs::remove_dir_all(&dir).unwrap();
     }
 }
+
+#[test]
+fn with_a_key_an_unencrypted_backup_is_rejected() {
+    let (folder, one) = one_member();
+    let (file, key) = (folder.path().join("forged"), key_in(folder.path()));
+    one.cli(&["backup", "create", path_str(&file)]).assert_success();
+    verify(&file, &[]).assert_success();
+    let with_key = ["--key-file", path_str(&key)];
+    verify(&file, &with_key).assert_fails(1, &["not encrypted", "omit --key-file"]);
+    let (dir, listen) = (folder.path().join("new"), free_address());
+    raft_kv(&[&restore_args(&file, &dir, &listen)[..], &with_key].concat())
+        .assert_fails(1, &["not encrypted"]);
+}
+
+#[test]
+fn a_backup_is_restored_without_its_secrets() {
+    let (folder, one) = one_member();
+    let (file, key) = (folder.path().join("nightly"), key_in(folder.path()));
+    let token = crate::process::token_file(folder.path(), &raft_kv::ClusterToken::generate().to_string());
+    one.cli(&["token", "add", "--token-file", &token]).assert_success();
+    let admin = ClientFiles::issue(&one, "admin", folder.path(), &["--admin"]);
+    one.put("k", "v");
+    one.cli(&["backup", "create", path_str(&file), "--key-file", path_str(&key)]).assert_success();
+    let (dir, listen) = (folder.path().join("new"), free_address());
+    let restore =
+        [&restore_args(&file, &dir, &listen)[..], &["--new-secrets", "--key-file", path_str(&key)]].concat();
+    raft_kv(&[&restore[..], &["--token-file", &token]].concat())
+        .assert_fails(1, &["secret of the old cluster"]);
+    assert_eq!(raft_kv(&restore).json()["kept_root"], false);
+    let new = Member::restart(&dir);
+    assert_eq!(new.value("k"), "v");
+    assert_ne!(new.cli(&["ca", "status"]).json()["roots"], one.cli(&["ca", "status"]).json()["roots"]);
+    assert_eq!(new.cli(&["token", "ls"]).json()["tokens"], serde_json::json!([]));
+    admin.cli(&new.addr, &["get", "k"]).assert_fails(1, &["certificate"]);
+}

@@ -287,7 +287,7 @@ async fn metadata_and_certificate_reach_the_service() {
             .header("Authorization", "token.1")
             .header("Grpc-Metadata-HasLeader", "true")
             .header("token", "not metadata")
-            .extension(ClientCertificate::new(identity))
+            .extension(ClientCertificate::new(identity, Default::default()))
             .body(Body::from("{}"))
             .unwrap();
         send_request(&fakes, request).await;

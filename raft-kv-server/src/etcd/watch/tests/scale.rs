@@ -49,8 +49,12 @@ async fn ten_thousand_watchers_share_one_stream() {
 async fn a_caller_leaves_watchers_to_others() {
     let member = TestMember::new().await;
     let cluster = member.node.as_ref().unwrap().cluster();
-    let [one, other] = [1, 2]
-        .map(|node| ClientCertificate::new(Identity { cluster, node: NodeId(node), role: Role::Client }));
+    let [one, other] = [1, 2].map(|node| {
+        ClientCertificate::new(
+            Identity { cluster, node: NodeId(node), role: Role::Client },
+            Default::default(),
+        )
+    });
     let mut stream = member.open_as(CallerIdentity::of(&by(&one, ())));
     stream.created(watch("first")).await;
     let mut rest = member.kv.clone().with_certificate(&one).watch_set().unwrap();

@@ -264,8 +264,10 @@ pub struct JoinRequest {
     pub client_url: String,
     /// Set for a read replica, a spare or a witness.
     pub kind: Option<MemberKind>,
+    /// The proof that the member knows the unlock key, if it has one.
+    pub unlock_proof: Option<Bytes>,
 }
-wire_struct!(JoinRequest { secret, request, name, addr, client_url, kind });
+wire_struct!(JoinRequest { secret, request, name, addr, client_url, kind, unlock_proof });
 
 /// A new member that waits for its cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -22,6 +22,7 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
     let command = Command::Put(PutRequest::new("user/key", "x"));
     let record = MemberRecord { id: other, name: name.clone(), addr: addr.clone(), ..Default::default() };
     let join = JoinRequest {
+        unlock_proof: None,
         secret: secret.into(),
         request: request.clone(),
         name: name.clone(),
@@ -29,7 +30,12 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         client_url: client_url.clone(),
         kind: None,
     };
-    let enroll = EnrollRequest { secret: secret.into(), request: request.clone(), name: name.clone() };
+    let enroll = EnrollRequest {
+        secret: secret.into(),
+        request: request.clone(),
+        name: name.clone(),
+        unlock_proof: None,
+    };
     let (old, proof) = (Bytes::new(), Bytes::new());
     let readmit = ReadmitRequest { secret: secret.into(), request: request.clone(), old, proof };
     let trust = [

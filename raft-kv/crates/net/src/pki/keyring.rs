@@ -109,6 +109,11 @@ impl Keyring {
         key.expect("the active key is in the ring").seal(what, plain)
     }
 
+    /// The key with this number, if the keyring contains it.
+    pub fn key(&self, id: DataKeyId) -> Option<DataKey> {
+        self.0.read().keys.iter().find(|key| key.id == id).cloned()
+    }
+
     /// Decrypts a secret that was sealed for the purpose `what`.
     ///
     /// # Errors

@@ -13,6 +13,7 @@ use aws_lc_rs::hmac;
 use bytes::{Bytes, BytesMut};
 use raft_kv_types::codec::Wire;
 
+use super::keyring::UnlockKey;
 use super::token::JoinSecret;
 
 /// Separates these MACs from others with the same key.
@@ -62,6 +63,23 @@ impl JoinSecret {
 
     fn proof_key(&self) -> hmac::Key {
         hmac::Key::new(hmac::HMAC_SHA256, self.bytes())
+    }
+}
+
+impl UnlockKey {
+    /// Proves on the connection with this ID that the connecting node knows this key. The key itself is never
+    /// sent, because a thief with the token can pose as the server.
+    pub fn prove(&self, session: &TlsSessionId) -> Bytes {
+        Bytes::copy_from_slice(hmac::sign(&self.proof_key(), &proven(TokenClaim::Node, session)).as_ref())
+    }
+
+    /// Whether `proof` was created with this key and on the connection with this ID.
+    pub fn verify(&self, session: &TlsSessionId, proof: &[u8]) -> bool {
+        hmac::verify(&self.proof_key(), &proven(TokenClaim::Node, session), proof).is_ok()
+    }
+
+    fn proof_key(&self) -> hmac::Key {
+        hmac::Key::new(hmac::HMAC_SHA256, self.as_bytes())
     }
 }
 

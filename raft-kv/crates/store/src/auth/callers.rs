@@ -71,6 +71,17 @@ pub fn named_user(view: &dyn StateView, name: &str) -> Result<Caller, StorageFai
     Ok(Caller::User { name: name.to_owned(), revision: status.revision })
 }
 
+/// Whether a certificate with these rights is that of an administrator, or of a user with the role root.
+pub fn administers(view: &dyn StateView, issued_for: &IssuedFor) -> Result<bool, StorageFailure> {
+    Ok(match issued_for {
+        IssuedFor::Anyone => false,
+        IssuedFor::Administrator => true,
+        IssuedFor::User { name, created } => {
+            user(view, name)?.is_some_and(|user| user.created == *created && user.is_root())
+        }
+    })
+}
+
 /// Completes the rights that are requested for a certificate. A user must exist.
 pub fn issued_for(view: &dyn StateView, requested: IssuedFor) -> StateResult<IssuedFor> {
     let IssuedFor::User { name, .. } = requested else { return Ok(Ok(requested)) };

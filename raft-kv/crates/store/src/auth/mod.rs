@@ -15,8 +15,8 @@ mod reserved_keys;
 
 pub use authorizer::{AccessRequest, Authorizer};
 pub use callers::{
-    admit, authorize, certificate_user, is_administrator, is_limited, issued_for, named_user, refreshed,
-    still_authorized,
+    administers, admit, authorize, certificate_user, is_administrator, is_limited, issued_for, named_user,
+    refreshed, still_authorized,
 };
 pub use change::{change, validate};
 pub(crate) use key_range_set::KeyRangeSet;

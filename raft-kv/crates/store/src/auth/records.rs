@@ -28,7 +28,7 @@ pub struct AuthStatus {
     /// disabled. Starts at 1.
     pub revision: u64,
     /// The key that signs users' tokens. It is secret, and replaced whenever authentication is
-    /// enabled.
+    /// enabled, and with every data key.
     pub token_key: SealedSecret,
     /// The number of users.
     pub users: u64,

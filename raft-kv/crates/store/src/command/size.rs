@@ -83,13 +83,13 @@ fn trust_change_size(change: &TrustChange) -> usize {
         }
         TrustChange::TokenRotate { id, secret, .. } => id.len() + secret.0.len(),
         TrustChange::TokenRevoke { id } => id.len(),
-        TrustChange::KeyNext { key, .. } => key.0.len(),
+        TrustChange::KeyActivate { token_key, .. } => token_key.0.len(),
         TrustChange::Unlock { key, .. } => key.as_ref().map_or(0, |key| key.0.len()),
         TrustChange::Reseal { items } => {
             items.iter().map(|item| item.old.0.len() + item.new.0.len() + 256).sum()
         }
         TrustChange::KeyStored { .. }
-        | TrustChange::KeyActivate { .. }
+        | TrustChange::KeyNext { .. }
         | TrustChange::KeySettle { .. }
         | TrustChange::Reissue { .. }
         | TrustChange::Abort { .. }

@@ -12,8 +12,12 @@ use super::*;
 
 pub const SEEDS: u64 = 60;
 
-fn with_key(key: DataKeyId, text: &str) -> SealedSecret {
+pub(super) fn with_key(key: DataKeyId, text: &str) -> SealedSecret {
     SealedSecret([&SealedSecret::head(key)[..], text.as_bytes()].concat().into())
+}
+
+pub(super) fn activation(id: DataKeyId) -> TrustChange {
+    TrustChange::KeyActivate { id, token_key: with_key(id, "token key") }
 }
 
 fn learner(id: u64) -> Command {
@@ -31,18 +35,17 @@ impl Bench {
     }
 
     fn next_key(&mut self) -> Result<CommandResponse, Rejection> {
-        let active = self.sealing().active;
-        self.trust(TrustChange::KeyNext { id: active + 1, key: with_key(active, "next"), now: 10 })
+        self.trust(TrustChange::KeyNext { id: self.sealing().newest + 1, now: 10 })
     }
 
     /// Executes the leader's steps until nothing is left to do.
     fn drive(&mut self) {
         loop {
-            let change = match self.step(i64::MAX) {
+            let change = match self.step(10) {
                 DataKeyAction::Settled | DataKeyAction::Wait { .. } => return,
-                DataKeyAction::Activate(id) => TrustChange::KeyActivate { id },
+                DataKeyAction::Activate(id) => activation(id),
                 DataKeyAction::Settle(id) => TrustChange::KeySettle { id },
-                DataKeyAction::Again(_) => {
+                DataKeyAction::Create(_) => {
                     self.next_key().unwrap();
                     continue;
                 }
@@ -70,23 +73,23 @@ fn a_data_key_rotation_seals_every_secret_again() {
     bench.trust(TrustChange::TokenCreate { id: "t2".into(), token: secret, now: 1 }).unwrap();
     bench.trust(TrustChange::Unlock { key: Some(sealed("unlock")), version: 0 }).unwrap();
     assert!(bench.trust(TrustChange::Unlock { key: None, version: 0 }).is_err(), "of another version");
-    assert_eq!(bench.step(0), DataKeyAction::Again(2), "another lock, another data key");
+    assert_eq!(bench.step(0), DataKeyAction::Create(2), "another lock, another data key");
 
     bench.next_key().unwrap();
     assert_eq!(bench.step(10), DataKeyAction::Wait { pending: vec![VOTER] });
-    assert!(bench.trust(TrustChange::KeyActivate { id: 2 }).is_err(), "on nobody's disk");
+    assert!(bench.trust(activation(2)).is_err(), "on nobody's disk");
     bench.trust(TrustChange::KeyStored { id: 2, node: NodeId(99) }).unwrap();
-    assert!(bench.trust(TrustChange::KeyActivate { id: 2 }).is_err(), "a stranger does not count");
+    assert!(bench.trust(activation(2)).is_err(), "a stranger does not count");
     bench.trust(TrustChange::KeyStored { id: 2, node: VOTER }).unwrap();
     assert_eq!(bench.step(10), DataKeyAction::Activate(2));
-    bench.trust(TrustChange::KeyActivate { id: 2 }).unwrap();
+    bench.trust(activation(2)).unwrap();
     assert!(bench.trust(TrustChange::KeySettle { id: 2 }).is_err(), "something is sealed with the old one");
     // A rotation that is requested in the meantime starts afterwards.
-    bench.next_key().unwrap();
-    assert!(bench.sealing().rotation_requested && bench.sealing().next.is_none());
+    assert!(bench.next_key().is_err());
+    bench.trust(TrustChange::Unlock { key: Some(with_key(2, "unlock")), version: 1 }).unwrap();
     // A secret that changes while it is being sealed again keeps its new value.
     let DataKeyAction::Reseal(secrets) = bench.step(10) else { panic!("{:?}", bench.step(10)) };
-    assert_eq!(secrets.len(), 3);
+    assert_eq!(secrets.len(), 2);
     bench.trust(TrustChange::TokenRotate { id: "t2".into(), secret: with_key(2, "new"), now: 1 }).unwrap();
     let items =
         secrets.into_iter().map(|(place, old)| ResealedSecret { place, old, new: with_key(2, "new") });
@@ -97,21 +100,34 @@ fn a_data_key_rotation_seals_every_secret_again() {
     assert!(applied.outcomes[0].result.is_ok() && applied.forget_log);
     let pending = AuthChange::UserAdd { name: "v".into(), password: Some(PasswordHash::Sealed(sealed("h"))) };
     assert!(bench.ask(Command::Auth(pending)).is_err(), "sealed with a key that was given up");
-    assert_eq!(bench.step(10), DataKeyAction::Again(3));
+    assert_eq!(bench.step(10), DataKeyAction::Create(3));
+}
+
+#[test]
+fn a_lost_data_key_is_replaced_and_its_number_is_not_used_again() {
+    let mut bench = Bench::new();
+    bench.next_key().unwrap();
+    let lost = 10 + crate::limits::DATA_KEY_LOST_TIMEOUT as i64;
+    assert_eq!(bench.step(lost - 1), DataKeyAction::Wait { pending: vec![VOTER] });
+    assert_eq!(bench.step(lost), DataKeyAction::Create(3));
+    assert!(bench.trust(TrustChange::KeyNext { id: 2, now: lost }).is_err());
+    bench.next_key().unwrap();
+    bench.trust(TrustChange::KeyStored { id: 2, node: VOTER }).unwrap();
+    assert!(bench.trust(activation(2)).is_err() && bench.trust(activation(3)).is_err());
 }
 
 #[test]
 fn unsealed_or_too_many_secrets_are_rejected() {
     let mut bench = Bench::new();
     let clear = SealedSecret(bytes("clear"));
-    assert!(bench.trust(TrustChange::KeyNext { id: 2, key: clear.clone(), now: 1 }).is_err());
     assert!(bench.trust(TrustChange::Unlock { key: Some(clear), version: 0 }).is_err());
-    assert!(bench.trust(TrustChange::KeyNext { id: 3, key: sealed("k"), now: 1 }).is_err());
-    assert!(bench.trust(TrustChange::KeyNext { id: 2, key: with_key(2, "k"), now: 1 }).is_err());
-    let item = ResealedSecret { place: SecretLocation::TokenKey, old: sealed("a"), new: sealed("b") };
+    for id in [1, u64::MAX] {
+        assert!(bench.trust(TrustChange::KeyNext { id, now: 1 }).is_err());
+    }
+    let item = ResealedSecret { place: SecretLocation::UnlockKey, old: sealed("a"), new: sealed("b") };
     let items = vec![item; crate::limits::MAX_RESEALED_SECRETS_PER_CHANGE + 1];
     assert!(bench.trust(TrustChange::Reseal { items }).is_err());
-    assert!(bench.trust(TrustChange::KeyActivate { id: 1 }).is_err());
+    assert!(bench.trust(activation(1)).is_err());
     assert!(bench.trust(TrustChange::KeySettle { id: 1 }).is_err());
 }
 
@@ -124,7 +140,7 @@ pub fn run(seed: u64) {
     let mut disks: BTreeMap<NodeId, BTreeSet<DataKeyId>> = BTreeMap::from([(VOTER, BTreeSet::from([1]))]);
     for step in 0..60 {
         let sealing = bench.sealing();
-        let key = (1..=sealing.active + 1).choose(&mut random).unwrap();
+        let key = (1..=sealing.newest + 1).choose(&mut random).unwrap();
         let _ = match random.random_range(0..9) {
             0 => bench.next_key(),
             1 => {
@@ -134,7 +150,7 @@ pub fn run(seed: u64) {
             2 => {
                 bench.trust(TrustChange::TokenRotate { id: "t1".into(), secret: with_key(key, "s"), now: 1 })
             }
-            3 => bench.trust(TrustChange::KeyActivate { id: sealing.active + 1 }),
+            3 => bench.trust(activation(sealing.newest)),
             4 => bench.trust(TrustChange::KeySettle { id: sealing.active }),
             5 => {
                 let unlock = random.random_bool(0.7).then(|| with_key(key, "u"));

@@ -33,9 +33,9 @@ pub fn change(batch: &mut ApplyBatch, change: &TrustChange) -> Result<CommandRes
         TrustChange::NodeRole { id, role } => nodes::set_role(batch, *id, *role),
         TrustChange::Readmit { id, until } => nodes::readmit(batch, *id, *until),
         TrustChange::Tidy { now } => nodes::remove_expired(batch, *now),
-        TrustChange::KeyNext { id, key, now } => sealing::next(batch, *id, key, *now),
+        TrustChange::KeyNext { id, now } => sealing::next(batch, *id, *now),
         TrustChange::KeyStored { id, node } => sealing::stored(batch, *id, *node),
-        TrustChange::KeyActivate { id } => sealing::activate(batch, *id),
+        TrustChange::KeyActivate { id, token_key } => sealing::activate(batch, *id, token_key),
         TrustChange::Reseal { items } => sealing::reseal(batch, items),
         TrustChange::KeySettle { id } => sealing::settle(batch, *id),
         TrustChange::Unlock { key, version } => sealing::unlock(batch, key, *version),
@@ -69,9 +69,10 @@ pub fn validate(change: &TrustChange) -> Result<(), Rejection> {
         TrustChange::TokenRotate { secret, .. } if secret.0.len() > crate::limits::MAX_SECRET_BYTES => {
             Err(Rejection::invalid("token secret", "it is too long"))
         }
-        TrustChange::KeyNext { .. } | TrustChange::Reseal { .. } | TrustChange::Unlock { .. } => {
-            sealing::validate(change)
+        TrustChange::KeyActivate { token_key, .. } if token_key.0.len() > crate::limits::MAX_SECRET_BYTES => {
+            Err(Rejection::invalid("token key", "it is too long"))
         }
+        TrustChange::Reseal { .. } | TrustChange::Unlock { .. } => sealing::validate(change),
         _ => Ok(()),
     }
 }

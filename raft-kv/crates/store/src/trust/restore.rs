@@ -15,9 +15,9 @@ use super::{nodes, sealing};
 use crate::apply::batch::ApplyBatch;
 use crate::limits::MAX_PREDECESSORS;
 use crate::members::genesis::RestoreOptions;
-use crate::mutation;
 use crate::tables::format::load;
 use crate::tables::{StateView, Table};
+use crate::{auth, mutation};
 
 const PREDECESSORS: &[u8] = b"predecessors";
 
@@ -93,7 +93,9 @@ fn reject(
             // The root of its certificate is no longer trusted.
             nodes::forget(batch, node)?;
         } else {
-            nodes::put(batch, &CertifiedNode { is_restored: true, ..node.clone() })?;
+            // With a stolen root key, everyone can make a certificate that looks like a later one.
+            let is_restored = !auth::administers(batch.view(), &node.issued_for)?;
+            nodes::put(batch, &CertifiedNode { is_restored, ..node.clone() })?;
         }
     }
     for id in gone.iter().filter(|id| !known.iter().any(|node| node.id == **id)) {

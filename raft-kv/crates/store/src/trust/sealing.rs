@@ -16,13 +16,18 @@ use raft_kv_types::{
 use super::records::{token, token_key, tokens, trusted, trusted_key};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
-use crate::limits::{DATA_KEY_STORE_TIMEOUT, MAX_RESEALED_SECRETS_PER_CHANGE, MAX_SEALED_BYTES};
+use crate::limits::{
+    DATA_KEY_LOST_TIMEOUT, DATA_KEY_STORE_TIMEOUT, MAX_RESEALED_SECRETS_PER_CHANGE, MAX_SEALED_BYTES,
+};
 use crate::tables::format::{load, load_meta, meta};
 use crate::tables::{StateView, Table};
 use crate::{auth, members, mutation};
 
 /// The key of the record with the numbers of the data keys.
 pub const SEALING: &[u8] = b"sealing";
+
+/// A new key can skip so many numbers. No member can use them all up.
+const MAX_SKIPPED_KEYS: DataKeyId = 1 << 16;
 
 /// The leader's next step in a rotation of data keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -40,8 +45,8 @@ pub enum DataKeyAction {
     Reseal(Vec<(SecretLocation, SealedSecret)>),
     /// Give up the previous key, which is no longer needed.
     Settle(DataKeyId),
-    /// Start another rotation, which was requested during the last one.
-    Again(DataKeyId),
+    /// Create a key with this number or a higher one. A rotation was requested, or the next key is lost.
+    Create(DataKeyId),
 }
 
 /// Returns the data keys in use and the state of autolock.
@@ -67,14 +72,13 @@ pub fn check_key(batch: &ApplyBatch, secret: &SealedSecret) -> Result<(), ApplyE
     }
 }
 
-/// Returns the secrets that a change adds to the state.
+/// Returns the secrets that a change adds to the state, as far as a key that is in use must seal them.
 pub(super) fn secrets_of(change: &TrustChange) -> Vec<&SealedSecret> {
     match change {
         TrustChange::Rotate { authority, .. } => authority.key.iter().collect(),
         TrustChange::Settle { tokens, .. } => tokens.iter().map(|(_, secret)| secret).collect(),
         TrustChange::TokenCreate { token, .. } => vec![&token.secret],
         TrustChange::TokenRotate { secret, .. } => vec![secret],
-        TrustChange::KeyNext { key, .. } => vec![key],
         TrustChange::Reseal { items } => items.iter().map(|item| &item.new).collect(),
         TrustChange::Unlock { key, .. } => key.iter().collect(),
         TrustChange::Reissue { .. }
@@ -88,6 +92,7 @@ pub(super) fn secrets_of(change: &TrustChange) -> Vec<&SealedSecret> {
         | TrustChange::NodeRole { .. }
         | TrustChange::Readmit { .. }
         | TrustChange::Tidy { .. }
+        | TrustChange::KeyNext { .. }
         | TrustChange::KeyStored { .. }
         | TrustChange::KeyActivate { .. }
         | TrustChange::KeySettle { .. } => Vec::new(),
@@ -108,23 +113,17 @@ pub(super) fn validate(change: &TrustChange) -> Result<(), Rejection> {
     }
 }
 
-pub(super) fn next(
-    batch: &mut ApplyBatch,
-    id: DataKeyId,
-    key: &SealedSecret,
-    now: i64,
-) -> Result<(), ApplyError> {
+pub(super) fn next(batch: &mut ApplyBatch, id: DataKeyId, now: i64) -> Result<(), ApplyError> {
     let mut sealing = sealing(batch.view())?;
-    if sealing.next.is_some() || sealing.old.is_some() {
-        sealing.rotation_requested = true;
-        put(batch, &sealing);
-        return Ok(());
-    }
-    if id != sealing.active + 1 || key.key() != Some(sealing.active) {
+    if id <= sealing.newest || sealing.old.is_some() {
         return Err(reject("another one was created in the meantime; try again"));
     }
+    if id - sealing.newest > MAX_SKIPPED_KEYS {
+        return Err(reject("its number is too high"));
+    }
     sealing.rotation_requested = false;
-    sealing.next = Some(PendingDataKey { id, key: key.clone(), stored: Vec::new(), made: now });
+    sealing.newest = id;
+    sealing.next = Some(PendingDataKey { id, stored: Vec::new(), made: now });
     put(batch, &sealing);
     Ok(())
 }
@@ -142,7 +141,11 @@ pub(super) fn stored(batch: &mut ApplyBatch, id: DataKeyId, node: NodeId) -> Res
     Ok(())
 }
 
-pub(super) fn activate(batch: &mut ApplyBatch, id: DataKeyId) -> Result<(), ApplyError> {
+pub(super) fn activate(
+    batch: &mut ApplyBatch,
+    id: DataKeyId,
+    token_key: &SealedSecret,
+) -> Result<(), ApplyError> {
     let mut sealing = sealing(batch.view())?;
     let Some(next) = sealing.next.take().filter(|next| next.id == id) else {
         return Err(reject("it is not the next one"));
@@ -150,13 +153,22 @@ pub(super) fn activate(batch: &mut ApplyBatch, id: DataKeyId) -> Result<(), Appl
     if !batch.conf.is_quorum(|id| next.stored.contains(&id)) && !mutation!(SealWithUnsavedKey) {
         return Err(reject("a quorum of the members has not stored it yet"));
     }
+    if token_key.key() != Some(id) {
+        return Err(reject("it does not seal the new token key"));
+    }
+    // The previous data key has sealed the key for tokens, so a thief of one has both.
+    let mut status = auth::status(batch.view())?;
+    if status.enabled || !status.token_key.0.is_empty() {
+        status.token_key = token_key.clone();
+        batch.overlay.put(Table::Trust, auth::status_key(), &status);
+    }
     sealing.old = Some(sealing.active);
     sealing.active = id;
     put(batch, &sealing);
     Ok(())
 }
 
-/// Returns all secrets in the state and where they are stored.
+/// Returns the secrets that a new data key seals again, and where they are stored.
 pub fn secrets(view: &dyn StateView) -> Result<Vec<(SecretLocation, SealedSecret)>, StorageFailure> {
     let mut all = Vec::new();
     for root in trusted(view)?.roots {
@@ -167,10 +179,6 @@ pub fn secrets(view: &dyn StateView) -> Result<Vec<(SecretLocation, SealedSecret
     }
     for (name, record) in auth::users(view)? {
         all.extend(record.password.map(|hash| (SecretLocation::User(name), hash)));
-    }
-    let token_key = auth::status(view)?.token_key;
-    if !token_key.0.is_empty() {
-        all.push((SecretLocation::TokenKey, token_key));
     }
     all.extend(sealing(view)?.unlock.map(|key| (SecretLocation::UnlockKey, key)));
     Ok(all)
@@ -214,12 +222,6 @@ pub(super) fn reseal(batch: &mut ApplyBatch, items: &[ResealedSecret]) -> Result
                     && record.password.as_mut().is_some_and(swap)
                 {
                     batch.overlay.put(Table::Trust, auth::user_key(name), &record);
-                }
-            }
-            SecretLocation::TokenKey => {
-                let mut status = auth::status(batch.view())?;
-                if swap(&mut status.token_key) {
-                    batch.overlay.put(Table::Trust, auth::status_key(), &status);
                 }
             }
             SecretLocation::UnlockKey => {
@@ -272,8 +274,13 @@ pub(super) fn restore(batch: &mut ApplyBatch, fresh: Option<DataKeyId>) -> Resul
     let mut sealing = sealing(batch.view())?;
     match fresh {
         Some(active) => {
-            assert!(active > sealing.active, "the number of a data key is never reused");
-            sealing = SealingState { active, version: sealing.version + 1, ..SealingState::default() };
+            assert!(active > sealing.newest, "the number of a data key is never reused");
+            sealing = SealingState {
+                active,
+                newest: active,
+                version: sealing.version + 1,
+                ..SealingState::default()
+            };
         }
         // Members of the original cluster do not store keys for this one.
         None => sealing.next.iter_mut().for_each(|next| next.stored.clear()),
@@ -291,9 +298,16 @@ pub fn seal_step(view: &dyn StateView, now: i64, most: usize) -> Result<DataKeyA
         let members: BTreeSet<NodeId> =
             members::list(view, &conf)?.iter().map(|member| member.record.id).collect();
         let pending: Vec<NodeId> = members.into_iter().filter(|id| !next.stored.contains(id)).collect();
-        let waited = now.saturating_sub(next.made) >= DATA_KEY_STORE_TIMEOUT;
-        let may = conf.is_quorum(|id| next.stored.contains(&id)) && (pending.is_empty() || waited);
-        return Ok(if may { DataKeyAction::Activate(next.id) } else { DataKeyAction::Wait { pending } });
+        // A time in the future is that of another leader's clock.
+        let waited = now.abs_diff(next.made);
+        return Ok(match conf.is_quorum(|id| next.stored.contains(&id)) {
+            true if pending.is_empty() || waited >= DATA_KEY_STORE_TIMEOUT => {
+                DataKeyAction::Activate(next.id)
+            }
+            // The members that have the key may be gone.
+            false if waited >= DATA_KEY_LOST_TIMEOUT => DataKeyAction::Create(sealing.newest + 1),
+            _ => DataKeyAction::Wait { pending },
+        });
     }
     if sealing.old.is_some() {
         let mut outdated = outdated(view, sealing.active)?;
@@ -304,7 +318,7 @@ pub fn seal_step(view: &dyn StateView, now: i64, most: usize) -> Result<DataKeyA
         });
     }
     Ok(if sealing.rotation_requested {
-        DataKeyAction::Again(sealing.active + 1)
+        DataKeyAction::Create(sealing.newest + 1)
     } else {
         DataKeyAction::Settled
     })

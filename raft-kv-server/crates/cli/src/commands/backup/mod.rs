@@ -113,6 +113,7 @@ async fn run_restore(args: BackupRestoreArgs, output: &mut Output) -> Result<(),
         .changes(changes)
         .to(to)
         .undo_revocations(args.undo_revocations)
+        .new_secrets(args.new_secrets)
         .cluster_token(token);
     let custom_root = args.ca_cert.as_deref();
     let custom_root =
@@ -145,8 +146,8 @@ fn restored_text(made: &RestoredCluster, data_dir: &Path) -> String {
         "the cluster keeps the root of that time: the certificates and join tokens that clients and workers had \
          then stay valid, but not those of members"
     } else {
-        "the backup does not include the key to the cluster's secrets: the root is new, every node needs a new \
-         certificate, and users have no password until one is set"
+        "no secret of the old cluster was restored: the root is new, every node needs a new certificate, users \
+         have no password until one is set, and autolock is off"
     }));
     lines.extend(made.removed_nodes.iter().map(|node| format!("removed {node}")));
     lines.extend(made.kept_revocations.iter().map(|what| format!("later revocation kept: {what}")));

@@ -332,11 +332,13 @@ async fn check_names_and_sizes(at: &[String], tokens: &[(Role, JoinToken)]) {
 
 fn enroll_request(token: &JoinToken, request: Vec<u8>, name: &str) -> Bytes {
     let secret = token.secret.to_text().into();
-    Request::Enroll(EnrollRequest { secret, request: request.into(), name: name.into() }).to_bytes()
+    Request::Enroll(EnrollRequest { secret, request: request.into(), name: name.into(), unlock_proof: None })
+        .to_bytes()
 }
 
 fn join_request(token: &JoinToken, name: &str, addr: &str, request: Vec<u8>) -> Bytes {
     Request::Join(JoinRequest {
+        unlock_proof: None,
         secret: token.secret.to_text().into(),
         request: request.into(),
         name: name.into(),

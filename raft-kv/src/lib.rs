@@ -124,8 +124,8 @@ pub use raft_kv_types::{
     Attribution, Author, AuthorKind, AutolockStatus, CLUSTER_TOKEN_ID, CaRotation, CaStatus, CertifiedNode,
     CustomRoot, DataKeyId, DiffCounts, DiffPage, DiffRequest, Feed, FeedList, FeedState, HistoryPage,
     HistoryRequest, IssuedFor, KeyChange, KeyDigest, Leadership, Moment, PointList, PointOrigin,
-    PointSchedule, RaftRole, RollbackPoint, RollbackResult, RootDigest, RotationPhase, ScheduleStatus,
-    SecretString, TokenRecord, UndoPreview, UndoRequest,
+    PointSchedule, Purge, PurgeReport, RaftRole, Replacement, ReportedNode, RollbackPoint, RollbackResult,
+    RootDigest, RotationPhase, ScheduleStatus, Secret, SecretString, TokenRecord, UndoPreview, UndoRequest,
 };
 // Keys and values.
 pub use raft_kv_types::{

@@ -11,7 +11,7 @@ use raft_kv_store::DataKeyAction;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 use raft_kv_types::{
     AutolockStatus, CaRequest, CaResponse, DataKey, DataKeyId, MemberRecord, NodeId, PendingDataKey,
-    ResealedSecret, SealingKeys, SealingState, SecretLocation, TrustChange,
+    ResealedSecret, SealingKeys, SealingState, SecretLocation, SecretString, TrustChange,
 };
 use zeroize::Zeroizing;
 
@@ -165,16 +165,23 @@ impl Ca {
                 self.propose_trust(TrustChange::KeyActivate { id, token_key }).await
             }
             DataKeyAction::Reseal(secrets) => {
-                let active = self.member.read(raft_kv_store::read::sealing)?.active;
-                if self.member.keyring.active() != active {
-                    // This member will activate the key soon.
+                let SealingState { active, old, .. } = self.member.read(raft_kv_store::read::sealing)?;
+                if self.member.keyring.active() != active
+                    || old.is_some_and(|old| !self.member.keyring.holds(old))
+                {
+                    // This member will have both keys soon.
                     return Ok(());
                 }
                 let mut items = Vec::with_capacity(secrets.len());
                 for (place, old) in secrets {
                     let what = encryption_context(&place);
-                    let plain = Zeroizing::new(self.member.keyring.open(&what, &old)?);
-                    items.push(ResealedSecret { place, new: self.member.keyring.seal(&what, &plain), old });
+                    // One that can't be decrypted is lost. It must not keep a stolen key in use.
+                    let plain = self.member.keyring.open(&what, &old).unwrap_or_else(|error| {
+                        tracing::error!(secret = place.secret().name(), %error, "a damaged secret is replaced by random bytes");
+                        rand::random::<[u8; 32]>().to_vec()
+                    });
+                    let new = self.member.keyring.seal(&what, &Zeroizing::new(plain));
+                    items.push(ResealedSecret { place, old, new });
                 }
                 self.propose_trust(TrustChange::Reseal { items }).await
             }
@@ -226,28 +233,33 @@ impl Ca {
             return self.lock_status(on);
         }
         if on {
-            return self.lock_with_new_key(&sealing, timeout).await;
+            return self.lock_with(UnlockKey::generate(), &sealing, timeout).await;
         }
         self.propose_trust(TrustChange::Unlock { key: None, version: sealing.version }).await?;
         self.lock_status(false)
     }
 
     /// Replaces the cluster's unlock key.
-    pub(crate) async fn rotate_unlock_key(&self, timeout: Duration) -> Result<CaResponse, Error> {
+    pub(crate) async fn rotate_unlock_key(
+        &self,
+        key: Option<SecretString>,
+        timeout: Duration,
+    ) -> Result<CaResponse, Error> {
         let sealing = self.member.read(raft_kv_store::read::sealing)?;
         if sealing.unlock.is_none() {
             let why = "there is none, because autolock is off; `raft-kv autolock on` creates one";
             return Err(Rejection::invalid(UNLOCK_KEY, why).into());
         }
-        self.lock_with_new_key(&sealing, timeout).await
+        let key = key.map_or_else(|| Ok(UnlockKey::generate()), |key| key.0.parse())?;
+        self.lock_with(key, &sealing, timeout).await
     }
 
-    async fn lock_with_new_key(
+    async fn lock_with(
         &self,
+        key: UnlockKey,
         sealing: &SealingState,
         timeout: Duration,
     ) -> Result<CaResponse, Error> {
-        let key = UnlockKey::generate();
         let sealed = self.member.keyring.seal(UNLOCK_KEY, key.as_bytes());
         let change = TrustChange::Unlock { key: Some(sealed), version: sealing.version };
         let mut changes = self.member.runtime.trust_changes();

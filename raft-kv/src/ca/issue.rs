@@ -125,6 +125,8 @@ fn record_of(
     let record = CertifiedNode::new(wanted.node, wanted.role, wanted.name.as_str(), issuer);
     let key = KeyDigest::of(public_key);
     Ok(CertifiedNode {
+        // For the first member of a cluster or an epoch. Otherwise the log decides.
+        enrolled: SystemTime::now(),
         key,
         previous_key: wanted.replaces.filter(|previous| *previous != key),
         serial: certificate_serial(leaf)?.into(),

@@ -168,9 +168,14 @@ impl MemberRenewer {
         }
         if self.ca.member.leads() {
             self.ca.advance_rotation().await?;
+            self.ca.complete_purge().await?;
         }
         self.confirm_new_keys().await?;
-        Ok(if trusted.rotation.is_some() { ROTATION_INTERVAL } else { IDLE_INTERVAL })
+        Ok(if trusted.rotation.is_some() || trusted.rotation_requested {
+            ROTATION_INTERVAL
+        } else {
+            IDLE_INTERVAL
+        })
     }
 
     /// Issues a new certificate for this member's key if the current one is not valid now. It has

@@ -280,31 +280,31 @@ impl Ca {
 
     /// Stores a cluster token, which replaces the previous one.
     pub(crate) async fn token_add(&self, text: &SecretString) -> Result<CaResponse, Error> {
-        let token: ClusterToken = text.0.parse()?;
-        let (id, token) = cluster_token_record(&token, &self.member.keyring);
+        self.store_cluster_token(&text.0.parse()?).await?;
+        Ok(CaResponse::Done)
+    }
+
+    async fn store_cluster_token(&self, token: &ClusterToken) -> Result<(), Error> {
+        let (id, token) = cluster_token_record(token, &self.member.keyring);
         let now = now_seconds();
         let change = match self.member.read(|view| raft_kv_store::read::token(view, &id))? {
             Some(_) => TrustChange::TokenRotate { id, secret: token.secret, now },
             None => TrustChange::TokenCreate { id, token, now },
         };
-        self.propose_trust(change).await?;
-        Ok(CaResponse::Done)
+        self.propose_trust(change).await
     }
 
-    /// Replaces the secret of a token.
+    /// Replaces the secret of a token. The cluster token is created if a purge or a restore has deleted it.
     pub(crate) async fn token_rotate(&self, id: String) -> Result<CaResponse, Error> {
-        // The members' configuration has a cluster token, so that is replaced by another one.
-        let cluster_token = (id == CLUSTER_TOKEN_ID).then(ClusterToken::generate);
-        let secret = match &cluster_token {
-            Some(token) => cluster_token_record(token, &self.member.keyring).1.secret,
-            None => self.fresh_secret(),
-        };
-        let change = TrustChange::TokenRotate { id: id.clone(), secret, now: now_seconds() };
-        self.propose_trust(change).await?;
-        match cluster_token {
-            Some(token) => Ok(CaResponse::Token { id, text: token.to_string().into() }),
-            None => self.with_text(id),
+        if id == CLUSTER_TOKEN_ID {
+            let token = ClusterToken::generate();
+            self.store_cluster_token(&token).await?;
+            return Ok(CaResponse::Token { id, text: token.to_string().into() });
         }
+        let change =
+            TrustChange::TokenRotate { id: id.clone(), secret: self.fresh_secret(), now: now_seconds() };
+        self.propose_trust(change).await?;
+        self.with_text(id)
     }
 
     pub(crate) async fn token_revoke(&self, id: String) -> Result<CaResponse, Error> {

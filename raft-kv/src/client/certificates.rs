@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raft_kv_formats::messages::{FromResponse, Request, call};
-use raft_kv_net::pki::ClusterToken;
+use raft_kv_net::pki::{ClusterToken, UnlockKey};
 #[cfg(doc)]
 use raft_kv_types::CLUSTER_TOKEN_ID;
 use raft_kv_types::error::Error;
@@ -12,8 +12,8 @@ use raft_kv_types::error::Error;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::time::seconds_rounded_up;
 use raft_kv_types::{
-    AutolockStatus, CaRequest, CaResponse, CaStatus, CustomRoot, Header, IssuedFor, NodeId, Role,
-    TokenRecord, setters,
+    AutolockStatus, CaRequest, CaResponse, CaStatus, CustomRoot, Header, IssuedFor, NodeId, Purge,
+    PurgeReport, Role, TokenRecord, setters,
 };
 
 use super::client::Client;
@@ -30,7 +30,7 @@ pub struct NewRotation {
     /// zero for 30 seconds. These nodes can use their certificates until they expire.
     pub deadline: Option<Duration>,
     /// Complete as soon as most members have new certificates, and exclude all other nodes, because
-    /// the key of the old root was stolen.
+    /// the key of the old root was stolen. This replaces no other secret; see [`Client::purge`].
     pub stolen: bool,
 }
 
@@ -77,6 +77,27 @@ impl Client {
         let NewRotation { root: new, deadline, stolen } = new;
         let deadline = deadline.map_or(0, seconds_rounded_up);
         self.change(CaRequest::Rotate { new, deadline, stolen }).await
+    }
+
+    /// Takes the cluster back from a thief. When this returns, the thief's nodes, all tokens and all logins are
+    /// invalid. The cluster then replaces its data key and its root by itself; [`ca_status`](Self::ca_status) shows
+    /// the progress. If autolock is on, [replace the unlock key](Self::set_unlock_key) after that.
+    ///
+    /// It can be repeated.
+    ///
+    /// # Errors
+    /// See [`Error`]; [`Rejection::ObjectNotFound`] for an unknown node or user; [`Rejection::Invalid`] if the
+    /// member that receives the request would be removed, or if too few voters stay.
+    pub async fn purge(&self, purge: Purge) -> Result<PurgeReport, Error> {
+        self.ca_request(CaRequest::Purge(purge)).await
+    }
+
+    /// What [`purge`](Self::purge) would do. Changes nothing.
+    ///
+    /// # Errors
+    /// Those of [`purge`](Self::purge), except that the voters are not counted.
+    pub async fn purge_plan(&self, purge: Purge) -> Result<PurgeReport, Error> {
+        self.ca_request(CaRequest::PurgePlan(purge)).await
     }
 
     /// Aborts a CA rotation and returns to the active root.
@@ -237,6 +258,14 @@ impl Client {
     /// # Errors
     /// [`Rejection::Invalid`] while autolock is off, and see [`Error`].
     pub async fn rotate_unlock_key(&self) -> Result<AutolockStatus, Error> {
-        self.ca_request(CaRequest::UnlockKeyRotate).await
+        self.ca_request(CaRequest::UnlockKeyRotate(None)).await
+    }
+
+    /// Replaces the unlock key by `key`. The caller can store it first, so that a lost response does not lose it.
+    ///
+    /// # Errors
+    /// Those of [`rotate_unlock_key`](Self::rotate_unlock_key).
+    pub async fn set_unlock_key(&self, key: &UnlockKey) -> Result<AutolockStatus, Error> {
+        self.ca_request(CaRequest::UnlockKeyRotate(Some(key.to_text().into()))).await
     }
 }

@@ -563,7 +563,7 @@ mod tests {
             Request::Trust(CaRequest::TokenRevoke("t".into())),
             Request::Trust(CaRequest::NodeReadmit(NodeId(1))),
             Request::Trust(CaRequest::Autolock(true)),
-            Request::Trust(CaRequest::UnlockKeyRotate),
+            Request::Trust(CaRequest::UnlockKeyRotate(None)),
         ] {
             received.store(0, Ordering::SeqCst);
             let answered = remote.call(request.clone(), Duration::from_secs(1)).await;

@@ -218,7 +218,7 @@ impl PeerTransport for MemberTransport {
 
 /// The error that a removed member gets.
 pub(crate) fn removed_message() -> String {
-    "this member was removed from the cluster by `raft-kv member rm`, or by a recovery that started a new \
+    "this member was removed from the cluster by `raft-kv member rm`, after a theft, or by a recovery that started a new \
      epoch without it; to join again, move or empty its data directory and use a join token"
         .into()
 }
@@ -267,5 +267,9 @@ pub(crate) async fn evict(member: Arc<MemberContext>, endpoint: Endpoint) {
     while changes.changed().await.is_ok() {
         member.trust.note_change();
         member.recheck(&endpoint);
+        // After a purge, the others no longer send it the entry that removes it.
+        if member.read(read::revoked_members).is_ok_and(|revoked| revoked.contains(&member.me)) {
+            member.runtime.fail(Error::Stopped(removed_message()));
+        }
     }
 }

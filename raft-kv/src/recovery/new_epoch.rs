@@ -181,7 +181,7 @@ impl StoppedMember {
         let log = look_at_log(dir, &node_config, &state, options)?;
         let (conf, members) = follow(&log, &state, members)?;
         let quorum = conf.voters == [node_config.node] && !conf.is_joint();
-        let alone = quorum && !options.without_log;
+        let alone = quorum && !options.without_log && options.purge.is_none();
         let (own, others): (Vec<_>, Vec<_>) =
             members.into_iter().partition(|member| member.record.id == node_config.node);
         let recovery = Recovery {
@@ -202,6 +202,7 @@ impl StoppedMember {
             new_revision: 0,
             closed_fences: fences,
             set_aside: String::new(),
+            purged: None,
         };
         Ok(Self { node_config, keystore, log, alone, is_key_external, recovery })
     }
@@ -306,7 +307,11 @@ async fn build(
     let revision = raised(kept, options)?;
     let term = unused_term(found.log.hard.term.max(found.log.last.term), SystemTime::now());
     let epoch = NewEpoch { member: me.clone(), node, term, revision, last_committed: sure };
-    let boundary = machine.begin_epoch(&epoch)?;
+    let purged = match &options.purge {
+        Some(purge) => Some(machine.begin_epoch_after_theft(&epoch, purge)??),
+        None => machine.begin_epoch(&epoch).map(|_| None)?,
+    };
+    let boundary = machine.applied();
     step("new epoch")?;
     let closed_fences = state.view(read::fence_count)?;
     drop((machine, state));
@@ -317,6 +322,7 @@ async fn build(
         kept_revision: kept,
         new_revision: revision,
         closed_fences,
+        purged,
         set_aside: replace_directory::free_name(dir, found.recovery.epoch),
         ..found.recovery
     })

@@ -1,7 +1,9 @@
 //! Options and results of a recovery.
 
 use raft_kv_net::pki::UnlockKey;
-use raft_kv_types::{ClusterId, Index, Member, MemberRole, NodeId, Revision, Term, setters, wire_struct};
+use raft_kv_types::{
+    ClusterId, Index, Member, MemberRole, NodeId, Purge, PurgeReport, Revision, Term, setters, wire_struct,
+};
 
 use crate::member::config::{ExternalSigner, Tuning};
 
@@ -20,6 +22,9 @@ pub struct RecoverOptions {
     /// Continue with the state alone if the log is damaged. Entries that exist only in the log are
     /// lost, possibly including acknowledged writes. Rejected if the log is intact.
     pub without_log: bool,
+    /// Also takes all access away from a thief, like [`Client::purge`](crate::Client::purge). The member replaces the
+    /// data key and the root when it starts.
+    pub purge: Option<Purge>,
     /// Settings of the member.
     pub tuning: Tuning,
 }
@@ -29,6 +34,7 @@ setters!(RecoverOptions {
     external_signer: impl Into<Option<ExternalSigner>>,
     revisions: impl Into<Option<Revision>>,
     without_log: bool,
+    purge: impl Into<Option<Purge>>,
     tuning: Tuning,
 });
 
@@ -70,6 +76,8 @@ pub struct Recovery {
     pub closed_fences: u64,
     /// The folder in the data directory with the old content; empty before the recovery.
     pub set_aside: String,
+    /// What [`RecoverOptions::purge`] has done; `None` before the recovery.
+    pub purged: Option<PurgeReport>,
 }
 wire_struct!(Recovery {
     cluster,
@@ -88,7 +96,8 @@ wire_struct!(Recovery {
     kept_revision,
     new_revision,
     closed_fences,
-    set_aside
+    set_aside,
+    purged
 });
 
 impl Recovery {

@@ -334,6 +334,8 @@ impl Service {
             CaRequest::Rotate { stolen, .. } => {
                 ("ca-rotate", if *stolen { "the old key was stolen".into() } else { none() })
             }
+            CaRequest::Purge(purge) => ("purge", purge.remove.join(", ")),
+            CaRequest::PurgePlan(_) => ("purge-plan", none()),
             CaRequest::Abort => ("ca-abort", none()),
             CaRequest::Tokens => ("token-ls", none()),
             CaRequest::TokenCreate { role, issued_for, .. } => {
@@ -352,7 +354,7 @@ impl Service {
             CaRequest::Autolock(true) => ("autolock-on", none()),
             CaRequest::Autolock(false) => ("autolock-off", none()),
             CaRequest::UnlockKey => ("unlock-key-show", none()),
-            CaRequest::UnlockKeyRotate => ("unlock-key-rotate", none()),
+            CaRequest::UnlockKeyRotate(_) => ("unlock-key-rotate", none()),
             CaRequest::Keys => ("data-keys", none()),
         }
     }

@@ -282,6 +282,18 @@ impl Service {
         Ok(self.member.keyring.open(TOKEN_KEY, &status.token_key)?)
     }
 
+    /// Waits until this member can sign tokens. After a purge, that needs the next data key.
+    async fn wait_for_token_key(&self, timeout: Duration) -> Result<(), Error> {
+        let mut changes = self.member.runtime.trust_changes();
+        let deadline = tokio::time::Instant::now() + timeout;
+        while self.member.read(status).map(|status| status.enabled && status.token_key.0.is_empty())? {
+            if !matches!(tokio::time::timeout_at(deadline, changes.changed()).await, Ok(Ok(()))) {
+                return Err(Error::NotDone(NotDone::Busy));
+            }
+        }
+        Ok(())
+    }
+
     /// Changes users, roles or permissions.
     pub(crate) async fn auth_change(
         &self,
@@ -310,6 +322,7 @@ impl Service {
         timeout: Duration,
     ) -> ServiceResult {
         self.member.barrier(timeout).await?;
+        self.wait_for_token_key(timeout).await?;
         let (status, user) = self.member.read(|view| Ok((status(view)?, user(view, &name)?)))?;
         if !status.enabled {
             return Err(AuthRejection::NotEnabled.into());
@@ -433,7 +446,7 @@ impl Service {
     }
 
     fn use_token(&self, token: &Token, status: &AuthStatus) -> Result<Option<TokenInUse>, Error> {
-        let is_signed = token.is_signed_with(&self.token_key(status)?);
+        let is_signed = !status.token_key.0.is_empty() && token.is_signed_with(&self.token_key(status)?);
         Ok(is_signed.then(|| self.token_uses.begin(&token.claims, now_millis())).flatten())
     }
 }

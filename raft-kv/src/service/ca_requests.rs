@@ -37,7 +37,9 @@ impl Service {
             CaRequest::AutolockStatus => ca.lock_status(false)?,
             CaRequest::Autolock(on) => ca.autolock(on, timeout).await?,
             CaRequest::UnlockKey => ca.lock_status(true)?,
-            CaRequest::UnlockKeyRotate => ca.rotate_unlock_key(timeout).await?,
+            CaRequest::UnlockKeyRotate(key) => ca.rotate_unlock_key(key, timeout).await?,
+            CaRequest::PurgePlan(purge) => CaResponse::Purge(ca.purge_plan(&purge)?.into()),
+            CaRequest::Purge(purge) => CaResponse::Purge(ca.purge(purge, timeout).await?.into()),
             CaRequest::Keys => CaResponse::Keys(ca.handed_keys()?),
             CaRequest::Tokens => ca.token_list()?,
             CaRequest::TokenCreate { role, issued_for, label, ttl, uses } => {
@@ -100,6 +102,7 @@ pub(super) fn status_without_nodes(trusted: TrustState, now: SystemTime) -> Resu
         expires: pki::latest_leaf_expiry(trusted.active_root())?,
         external: trusted.issuing_root().key.is_none(),
         rotation: trusted.rotation,
+        rotation_requested: trusted.rotation_requested,
         nodes: Vec::new(),
         pending: Vec::new(),
         renewing: Vec::new(),

@@ -12,7 +12,8 @@ use raft_kv_net::pki::TlsSessionId;
 use raft_kv_store::Command;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{
-    ConfChange, Member, MemberKind, MemberRecord, MemberRole, NodeId, Placement, Role, TrustChange, kind_in,
+    ConfChange, DataKeyId, Member, MemberKind, MemberRecord, MemberRole, NodeId, NodeStanding, Placement,
+    Role, TrustChange, kind_in,
 };
 
 use super::context::Service;
@@ -93,6 +94,13 @@ pub(crate) async fn rejoin(
         () = stream.stopped() => return Err(Error::NotDone(NotDone::Deadline)),
         confirmed = service.member.barrier(DEFAULT_REQUEST_TIMEOUT) => confirmed?,
     }
+    let (standing, sealing) = service.member.read(|view| {
+        Ok((raft_kv_store::read::standing(view, identity.node)?, raft_kv_store::read::sealing(view)?))
+    })?;
+    if standing == NodeStanding::Removed {
+        return Err(purged());
+    }
+    let old = OldMember { id: identity.node, stolen: sealing.stolen };
     // The connection must stay open until the node has its new ID.
     *rejoining = Some(RejoinGuard::new(&service.member, identity.node));
     // A read replica, a spare or a witness stays one.
@@ -100,8 +108,7 @@ pub(crate) async fn rejoin(
     let Placement { kind, labels } = placement.unwrap_or_default();
     let mut tries = 0;
     loop {
-        let answered =
-            admit_member(service, &request, requested.clone(), kind, None, Some(identity.node)).await;
+        let answered = admit_member(service, &request, requested.clone(), kind, None, Some(old)).await;
         if let Ok((_, Response::Joined(joined))) = &answered
             && !labels.is_empty()
         {
@@ -122,6 +129,19 @@ pub(crate) async fn rejoin(
         tries += 1;
         tokio::time::sleep(REJOIN_PAUSE).await;
     }
+}
+
+/// A member that asks for a new ID.
+#[derive(Clone, Copy)]
+struct OldMember {
+    id: NodeId,
+    /// [`SealingState::stolen`](raft_kv_types::SealingState::stolen) when it asked.
+    stolen: DataKeyId,
+}
+
+fn purged() -> Error {
+    let why = "this node was removed from the cluster in the meantime; let it join again with a token".into();
+    Rejection::CertificateRejected { why }.into()
 }
 
 /// Name and addresses that a new member asks for.
@@ -152,14 +172,14 @@ async fn remove_replaced(service: &Service, old: &MemberRecord) -> Result<(), Er
     }
 }
 
-/// Adds a member under a new ID. `old` is its previous ID.
+/// Adds a member under a new ID. `old` is what it was before.
 async fn admit_member(
     service: &Arc<Service>,
     request: &[u8],
     requested: RequestedMember,
     kind: Option<MemberKind>,
     token: Option<AcceptedToken>,
-    old: Option<NodeId>,
+    old: Option<OldMember>,
 ) -> ServiceResult {
     let RequestedMember { name, addr, client_url } = requested;
     check_name(&name)?;
@@ -182,7 +202,7 @@ async fn admit_member(
     };
     let (node, hosts) = (NodeId(random()), hosts_of(&addr, &client_url));
     let change = ConfChange::add(MemberRecord { id: node, name: name.clone(), addr, client_url }, kind);
-    if let Some(old) = old.filter(is_known) {
+    if let Some(old) = old.map(|old| old.id).filter(is_known) {
         service.member.change_membership(ConfChange::Remove(old), DEFAULT_REQUEST_TIMEOUT).await?;
     } else if let Some(replaced) = replaced {
         let id = replaced.record.id;
@@ -202,7 +222,12 @@ async fn admit_member(
     if let Some(token) = &token {
         service.ca.confirm_token(node, token).await?;
     }
-    let added = service.member.change_membership(change, DEFAULT_REQUEST_TIMEOUT).await;
+    // A purge can't see a member between its two IDs.
+    let stolen = service.member.read(raft_kv_store::read::sealing)?.stolen;
+    let added = match old.is_some_and(|old| old.stolen != stolen) {
+        true => Err(purged()),
+        false => service.member.change_membership(change, DEFAULT_REQUEST_TIMEOUT).await,
+    };
     if added.is_err() {
         // Nobody has received the certificate. If the node was added after all, this request is
         // rejected.
@@ -211,6 +236,10 @@ async fn admit_member(
     }
     let (_, members) = added?;
     let keys = service.ca.handed_keys()?;
+    // After a purge, these may already be the new keys.
+    if service.member.read(|view| raft_kv_store::read::removed(view, node))? {
+        return Err(purged());
+    }
     let joined = Joined { cluster: service.member.cluster, node, chain, roots, members, keys };
     Ok((service.member.now()?, Response::Joined(joined)))
 }

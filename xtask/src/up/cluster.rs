@@ -128,6 +128,11 @@ impl Cluster {
         Ok(run(&self.client_command(endpoints, words), &[])?.result()?)
     }
 
+    /// Runs a command that has its own options for the connection.
+    pub fn call_with(&self, words: &[&str]) -> Result<Value, String> {
+        Ok(run(Command::new(&self.binary).args(words).arg("--json"), &[])?.result()?)
+    }
+
     /// Runs a command with the certificate of the first member.
     pub fn call_as_member(&self, words: &[&str]) -> Result<Value, String> {
         let mut command = Command::new(&self.binary);

@@ -69,7 +69,9 @@ const WORKER_STEPS: &[TourStep] = &[
     ("kill the leading manager; all tasks keep running", Tour::kill_manager),
     ("deploy a broken release", |tour| tour.workers.bad_deploy(&tour.cluster)),
     ("roll it back", |tour| tour.workers.roll_back(&tour.cluster)),
-    ("rotate the CA", |tour| tour.workers.rotate(&tour.cluster)),
+    ("a thief enrolls with a stolen token; one command replaces all secrets", |tour| {
+        tour.workers.take_back(&tour.cluster)
+    }),
 ];
 
 /// Runs the tour. With `check` it stops the members at the end; otherwise the cluster runs until

@@ -140,26 +140,31 @@ impl Workers {
         ))
     }
 
-    /// Rotates the CA while managers and workers are running.
-    pub fn rotate(&mut self, cluster: &Cluster) -> Result<String, String> {
+    /// Lets a thief become an administrator, and takes the cluster back while managers and workers are running.
+    pub fn take_back(&mut self, cluster: &Cluster) -> Result<String, String> {
         let before = self.running(cluster, 0, 10, |_| true)?;
-        let old = cluster.call_as_member(&["ca", "status"])?["roots"].clone();
-        cluster.call_as_member(&["ca", "rotate", "--yes", "--detach"])?;
-        // The tour's own client has its certificate in files, which are not renewed automatically.
-        wait_for("the client's certificate is renewed", LIMIT, || {
-            Ok(cluster.call(&cluster.endpoints(None), &["cert", "renew"]).ok().map(drop))
-        })?;
-        let mut last = Value::Null;
-        wait_for("the new root is the only one", LIMIT, || {
-            last = cluster.call_as_member(&["ca", "status"]).unwrap_or_default();
-            let alone = last["roots"].as_array().is_some_and(|roots| roots.len() == 1);
-            Ok((alone && last["roots"] != old && last["rotation"].is_null()).then_some(()))
-        })
-        .map_err(|why| format!("{why}; pending nodes: {}", last["pending"]))?;
+        let (token, thief) = (self.dir.join("stolen-token"), self.dir.join("thief"));
+        let (token, thief) = (token.display().to_string(), thief.display().to_string());
+        cluster.call_as_member(&["token", "create", "client", "--admin", "--out", &token])?;
+        let as_thief =
+            |words: &[&str]| cluster.call_with(&[words, &["--endpoints", &cluster.endpoints(None)]].concat());
+        as_thief(&["enroll", "--token-file", &token, "--name", "thief", "--out", &thief])?;
+        as_thief(&["member", "ls", "--cert-dir", &thief])?;
+
+        // The tour's own client runs the command, so it is the only administrator that stays.
+        let command =
+            cluster.client_command(&cluster.endpoints(None), &["ca", "rotate", "--stolen", "--yes"]);
+        let ended = test_kit::run(&command, &[])?;
+        if ended.code != Some(0) {
+            return Err(format!("`ca rotate --stolen` has failed: {}", ended.stderr));
+        }
+        if as_thief(&["member", "ls", "--cert-dir", &thief]).is_ok() {
+            return Err("the thief still has access".into());
+        }
         self.run_command(cluster, 2, &["scale", "tour_web=11"])?;
         let tasks = self.running(cluster, 1, 11, |tasks| before.is_subset(tasks))?;
         Ok(format!(
-            "all managers and workers have new certificates; 10 tasks unaffected, 1 added: {}",
+            "the thief is locked out, managers and workers have new certificates; 10 tasks unaffected, 1 added: {}",
             spread(&tasks)
         ))
     }

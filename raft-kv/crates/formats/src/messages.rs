@@ -112,7 +112,7 @@ mod tests {
         let mut requests = requests();
         assert_eq!(tags(0, &requests), Vec::from_iter((1..=11).chain(13..=32).chain(34..=47)));
         requests.retain(|request| matches!(request, Request::Trust(_)));
-        assert_eq!(tags(1, &requests), Vec::from_iter((1..=9).chain(12..=16).chain(30..=34)));
+        assert_eq!(tags(1, &requests), Vec::from_iter((1..=9).chain(12..=16).chain(30..=36)));
     }
 
     /// Other tests send the samples, so a new request is tested as soon as it is added there.

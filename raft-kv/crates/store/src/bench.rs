@@ -80,10 +80,13 @@ impl Bench {
     /// Applies several entries in one batch. Each entry has a list of commands.
     pub fn entries(&mut self, entries: &[Vec<impl Into<Proposal> + Clone>]) -> ApplyOutput {
         let first = self.machine.applied().index + 1;
+        // The changes of a removed member are rejected.
+        let conf = self.machine.applied().conf;
+        let member = conf.voters.first().copied().filter(|_| !conf.votes(VOTER)).unwrap_or(VOTER);
         let entries = (first..).zip(entries).map(|(index, commands)| CommittedEntry {
             index,
             term: self.term,
-            payload: payload(commands, index),
+            payload: payload_of(member, commands, index),
         });
         self.machine.apply(entries.collect()).unwrap()
     }
@@ -149,7 +152,11 @@ impl Bench {
 
 /// The payload of the entry `index`, with requests of [`VOTER`]. Its time is ten times its index.
 pub fn payload(commands: &[impl Into<Proposal> + Clone], index: Index) -> CommittedPayload {
-    let request = |seq| RequestId { member: VOTER, boot: BOOT, seq };
+    payload_of(VOTER, commands, index)
+}
+
+fn payload_of(member: NodeId, commands: &[impl Into<Proposal> + Clone], index: Index) -> CommittedPayload {
+    let request = |seq| RequestId { member, boot: BOOT, seq };
     let proposals =
         (0..).zip(commands).map(|(seq, it)| Proposal { request: request(seq), ..it.clone().into() });
     CommittedPayload::Proposals(

@@ -93,6 +93,8 @@ pub const MAX_VERIFIED_NODES_PER_CHANGE: usize = 256;
 pub const MAX_RESEALED_SECRETS_PER_CHANGE: usize = 256;
 /// Maximum size of a sealed secret, in bytes. The signing key of a root is the largest.
 pub const MAX_SEALED_BYTES: usize = 8 * 1024;
+/// The number of nodes and users that a purge can name.
+pub const MAX_PURGE_NAMES: usize = 1024;
 /// How long a new data key waits for members that have not stored it and are not needed for a
 /// quorum, in seconds.
 pub const DATA_KEY_STORE_TIMEOUT: u64 = 5;

@@ -186,6 +186,18 @@ raft_kv_types::mutations! {
     AcceptStolenRoot,
     /// A rotation because of a stolen key may exclude the only member that is as far as the witness.
     CountWitnessAfterTheft,
+    /// A purge keeps the nodes that have joined since the theft.
+    PurgeKeepsNewNodes,
+    /// A purge keeps a node whose key a stolen member has replaced.
+    PurgeTrustsRenewals,
+    /// A purge keeps the join tokens.
+    PurgeKeepsTokens,
+    /// A purge keeps the key that signs users' tokens.
+    PurgeKeepsLogins,
+    /// A new secret is sealed with a data key that a thief has.
+    SealWithStolenKey,
+    /// A change of trust is applied although its proposer was removed.
+    ObeyRemovedMember,
     /// A new cluster accepts changes before enough members vote.
     AcceptChangesEarly,
 }

@@ -49,8 +49,8 @@ pub use crate::quota::tenants::{is_near_limit, miscounted_tenant};
 use crate::tables::format::{load, load_meta, meta};
 use crate::tables::{StateView, Table};
 pub use crate::trust::{
-    had_other_members, node, nodes, predecessors, revocation, rotation_action, seal_step, sealing, standing,
-    token, tokens, trusted,
+    had_other_members, node, nodes, predecessors, purge_plan, revocation, revoked_members, rotation_action,
+    seal_step, sealing, standing, token, tokens, trusted,
 };
 use crate::{history, members, trust};
 

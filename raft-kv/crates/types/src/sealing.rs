@@ -97,6 +97,8 @@ pub struct SealingState {
     pub next: Option<PendingDataKey>,
     /// The highest number that a key was given.
     pub newest: DataKeyId,
+    /// A thief may know the keys up to this number; 0 if there was no theft. Every purge raises it.
+    pub stolen: DataKeyId,
     /// The cluster's unlock key; `None` while autolock is disabled.
     pub unlock: Option<SealedSecret>,
     /// Increases with each change of `unlock`.
@@ -104,7 +106,7 @@ pub struct SealingState {
     /// Whether another rotation was requested during the current one.
     pub rotation_requested: bool,
 }
-wire_struct!(SealingState { active, old, next, newest, unlock, version, rotation_requested });
+wire_struct!(SealingState { active, old, next, newest, stolen, unlock, version, rotation_requested });
 
 impl Default for SealingState {
     /// The state of a new cluster.
@@ -114,6 +116,7 @@ impl Default for SealingState {
             old: None,
             next: None,
             newest: 1,
+            stolen: 0,
             unlock: None,
             version: 0,
             rotation_requested: false,

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use crate::codec::{Malformed, Reader, Wire};
 use crate::limits::{MAX_CLOCK_DIFFERENCE, REPLACED_CERTIFICATE_GRACE};
 use crate::{
-    AutolockStatus, DataKeyId, MemberRecord, NodeId, ResealedSecret, Role, SealingKeys, wire_enum,
-    wire_struct,
+    AutolockStatus, DataKeyId, MemberRecord, NodeId, Purge, PurgeReport, ResealedSecret, Role, SealingKeys,
+    wire_enum, wire_struct,
 };
 
 macro_rules! digest {
@@ -208,8 +208,10 @@ pub struct TrustState {
     /// Replaced roots, the newest first, without their keys. They are not trusted: a certificate of
     /// such a root is accepted only while it is the newest one of its node.
     pub replaced: Vec<CertificateAuthority>,
+    /// Whether a purge has requested a rotation that has not begun yet, because it needs a new data key.
+    pub rotation_requested: bool,
 }
-wire_struct!(TrustState { trust_revision, roots, rotation, revoked_keys, replaced });
+wire_struct!(TrustState { trust_revision, roots, rotation, revoked_keys, replaced, rotation_requested });
 
 impl TrustState {
     /// Whether a node whose newest certificate was issued by this root is accepted.
@@ -296,6 +298,11 @@ pub struct CertifiedNode {
     pub replaced: Option<SystemTime>,
     /// The serial number of its newest certificate.
     pub serial: Bytes,
+    /// When it got its first certificate, by the leader's clock.
+    pub enrolled: SystemTime,
+    /// The other members that have renewed its certificate, each with the last time in milliseconds since 1970.
+    /// Only such a member has checked that the new key is the node's. The ID 0 stands for all former members.
+    pub renewed_by: Vec<(NodeId, i64)>,
     /// When its newest certificate was issued.
     pub issued: SystemTime,
     /// When the validity of its newest certificate begins. That of a renewed one begins later.
@@ -329,6 +336,8 @@ wire_struct!(CertifiedNode {
     previous_key,
     replaced as seconds_or_zero,
     serial,
+    enrolled as millis,
+    renewed_by,
     issued as seconds,
     valid_from as seconds,
     is_restored,
@@ -447,8 +456,8 @@ pub enum TrustChange {
         /// The time at the proposer.
         now: i64,
     },
-    /// Records a certificate that is about to be issued to a new or a known node. `verified`,
-    /// `error` and `readmit` of the record are ignored.
+    /// Records a certificate that is about to be issued to a new or a known node. `enrolled`,
+    /// `renewed_by`, `verified`, `error` and `readmit` of the record are ignored.
     Issue {
         /// The new record of the node.
         node: Box<CertifiedNode>,
@@ -568,6 +577,8 @@ pub enum TrustChange {
         /// The version of the current unlock key. Of two concurrent changes, one is rejected.
         version: u64,
     },
+    /// Takes all access away from a thief, and requests a new data key and a new root.
+    Purge(Box<Purge>),
 }
 wire_enum!(TrustChange {
     1 => Rotate { id, authority, deadline, stolen, now }, 2 => Reissue { id },
@@ -577,7 +588,7 @@ wire_enum!(TrustChange {
     11 => NodeRemove { id, now }, 12 => NodeRole { id, role }, 13 => Readmit { id, until },
     14 => Tidy { now }, 15 => VerifiedCertificates { nodes }, 16 => Confirmed { nodes, now },
     30 => KeyNext { id, now }, 31 => KeyStored { id, node }, 32 => KeyActivate { id, token_key },
-    33 => Reseal { items }, 34 => KeySettle { id }, 35 => Unlock { key, version },
+    33 => Reseal { items }, 34 => KeySettle { id }, 35 => Unlock { key, version }, 36 => Purge(purge),
 });
 
 impl TrustChange {
@@ -673,17 +684,22 @@ pub enum CaRequest {
     Autolock(bool),
     /// Returns the unlock key.
     UnlockKey,
-    /// Replaces the unlock key. The data keys are rotated.
-    UnlockKeyRotate,
+    /// Replaces the unlock key by this one, or by one that the cluster generates. The data keys are rotated.
+    UnlockKeyRotate(Option<SecretString>),
     /// Returns the data keys. Only for members.
     Keys,
+    /// Takes all access away from a thief.
+    Purge(Purge),
+    /// Returns what this purge would do.
+    PurgePlan(Purge),
 }
 wire_enum!(CaRequest {
     1 => Status, 2 => Rotate { new, deadline, stolen }, 3 => Abort, 4 => Tokens,
     5 => TokenCreate { role, issued_for, label, ttl, uses }, 6 => TokenRotate(id), 7 => TokenRevoke(id),
     8 => Token(id), 9 => NodeRemove(id), 12 => NodeReadmit(id), 13 => Renew { request }, 14 => Watch,
     15 => FindMember(id), 16 => TokenAdd(text),
-    30 => AutolockStatus, 31 => Autolock(on), 32 => UnlockKey, 33 => UnlockKeyRotate, 34 => Keys,
+    30 => AutolockStatus, 31 => Autolock(on), 32 => UnlockKey, 33 => UnlockKeyRotate(key), 34 => Keys,
+    35 => Purge(purge), 36 => PurgePlan(purge),
 });
 
 /// The response to a [`CaRequest`].
@@ -720,11 +736,13 @@ pub enum CaResponse {
     Lock(AutolockStatus),
     /// The data keys.
     Keys(SealingKeys),
+    /// What a purge has done, or would do.
+    Purge(Box<PurgeReport>),
 }
 wire_enum!(CaResponse {
     1 => Status(status), 2 => Tokens(tokens), 3 => Token { id, text },
     4 => Certificate { chain, roots, issuing }, 5 => Done, 6 => Member(record),
-    30 => Lock(status), 31 => Keys(keys),
+    30 => Lock(status), 31 => Keys(keys), 32 => Purge(report),
 });
 
 /// The state of the certificate authority, as shown by `ca status`.
@@ -746,6 +764,8 @@ pub struct CaStatus {
     pub external: bool,
     /// The rotation in progress, if any.
     pub rotation: Option<CaRotation>,
+    /// Whether a purge has requested a rotation that has not begun yet.
+    pub rotation_requested: bool,
     /// All nodes that have a certificate, ordered by ID. Members are listed by the membership.
     pub nodes: Vec<CertifiedNode>,
     /// Nodes that must still migrate before the rotation settles.
@@ -764,6 +784,7 @@ wire_struct!(CaStatus + Default {
     expires as seconds,
     external,
     rotation,
+    rotation_requested,
     nodes,
     pending,
     renewing,
@@ -833,6 +854,8 @@ impl CertifiedNode {
             previous_key: None,
             replaced: None,
             serial: Bytes::new(),
+            enrolled: SystemTime::UNIX_EPOCH,
+            renewed_by: Vec::new(),
             issued: SystemTime::UNIX_EPOCH,
             valid_from: SystemTime::UNIX_EPOCH,
             is_restored: false,

@@ -1,11 +1,11 @@
 //! The options of `ca`.
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand};
 
-use super::{ConnectArgs, parse_period};
+use super::{ConnectArgs, parse_past, parse_period};
 
 #[derive(Args, Debug)]
 pub struct CaArgs {
@@ -19,7 +19,7 @@ pub struct CaArgs {
 pub enum CaCommand {
     /// Replace the cluster's root certificate without downtime, and wait until the old root is no
     /// longer trusted
-    Rotate(RotateArgs),
+    Rotate(Box<RotateArgs>),
     /// Show the trusted roots, the progress of a rotation, and every node with a certificate
     Status {
         /// Print a line for each change until no rotation is in progress
@@ -53,15 +53,38 @@ pub struct RotateArgs {
     /// until these expire
     #[arg(long, value_name = "TIME", value_parser = parse_period, default_value = "30s")]
     pub deadline: Duration,
-    /// Complete as soon as most members have new certificates, and exclude all other nodes; use
-    /// this if the key of the old root was stolen
-    #[arg(long)]
-    pub stolen: bool,
-    /// Start even if some nodes do not renew their certificates by themselves; without this option,
-    /// the command then lists them and changes nothing
+    #[command(flatten)]
+    pub theft: TheftArgs,
+    /// With --stolen and autolock: write the new unlock key to this file, which only you can read, instead of
+    /// printing it
+    #[arg(long, value_name = "FILE", requires = "stolen")]
+    pub out: Option<PathBuf>,
+    /// Start even with --stolen, or if some nodes do not renew their certificates by themselves; without this
+    /// option, the command then shows what it would do and changes nothing
     #[arg(long)]
     pub yes: bool,
     /// Return as soon as the rotation has started
-    #[arg(long)]
+    #[arg(long, conflicts_with = "stolen")]
     pub detach: bool,
+}
+
+#[derive(Args, Debug)]
+pub struct TheftArgs {
+    /// Take the cluster back after a disk, a token or a key was stolen: remove the thief's nodes and all
+    /// administrators that are not kept, and replace every secret
+    #[arg(long)]
+    pub stolen: bool,
+    /// With --stolen: remove the nodes and users that were added since this time: 2h for the last two hours, or a
+    /// time such as 2026-11-22T10:00Z
+    #[arg(long, value_name = "TIME", value_parser = parse_past, requires = "stolen")]
+    pub since: Option<SystemTime>,
+    /// With --stolen: name or ID of a member or client whose disk or key was stolen; can be repeated
+    #[arg(long, value_name = "NODE", requires = "stolen")]
+    pub remove: Vec<String>,
+    /// With --stolen: name or ID of an administrator or a new node that you trust; can be repeated
+    #[arg(long, value_name = "NODE", requires = "stolen")]
+    pub keep: Vec<String>,
+    /// With --stolen: a user that you trust although it is new, changed or has the role root; can be repeated
+    #[arg(long, value_name = "USER", requires = "stolen")]
+    pub keep_user: Vec<String>,
 }

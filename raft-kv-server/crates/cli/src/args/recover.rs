@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 
-use super::{DATA_DIR_VARIABLE, DEFAULT_DATA_DIR, SignerArgs};
+use super::{DATA_DIR_VARIABLE, DEFAULT_DATA_DIR, SignerArgs, TheftArgs};
 
 #[derive(Args, Debug)]
 pub struct RecoverArgs {
@@ -29,6 +29,8 @@ pub struct RecoverArgs {
     /// itself]
     #[arg(long, value_name = "FILE")]
     pub unlock_key_file: Option<PathBuf>,
+    #[command(flatten)]
+    pub theft: TheftArgs,
     #[command(flatten)]
     pub signer: SignerArgs,
 }

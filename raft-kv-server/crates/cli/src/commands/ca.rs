@@ -1,48 +1,38 @@
-//! `ca`: shows the cluster's root certificates and follows their rotation. All decisions are made
-//! by the cluster.
-
-use std::collections::BTreeSet;
-use std::time::{Duration, Instant};
+//! `ca`: shows the cluster's root certificates and starts their rotation. All decisions are made by the cluster.
 
 use bytes::Bytes;
-use futures_util::future::join_all;
-use raft_kv::unix_time::to_seconds;
-use raft_kv::{
-    CaRotation, CaStatus, CertifiedNode, Client, Credentials, Error, NewRotation, NodeId, Rejection, Role,
-    RootDigest, read_custom_root,
-};
+use raft_kv::{CaStatus, Credentials, NewRotation, RootDigest, read_custom_root};
 use serde::Serialize;
 
-use super::node::{CertificateJson, certificate_json};
-use crate::args::{CaArgs, CaCommand, ConnectArgs, RotateArgs};
-use crate::connect::{connect_for_long, connect_members};
-use crate::failure::{Failure, Kind};
+use super::ca_status::{RotationFollower, UnattendedNodes, status_json, status_text};
+use super::theft;
+use crate::args::{CaArgs, CaCommand, RotateArgs};
+use crate::connect::connect_for_long;
+use crate::failure::Failure;
 use crate::output::Output;
-use crate::output::progress::Progress;
-use crate::output::text::{date, short_digest};
-
-/// Interval between two requests for the status of a rotation.
-const POLL_INTERVAL: Duration = Duration::from_millis(150);
-/// How long each member has to respond before a rotation. One that does not is taken for stopped.
-const MEMBER_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long requests are retried while the cluster does not respond.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub async fn run(args: &CaArgs, output: &mut Output) -> Result<(), Failure> {
     let connect = &args.connect;
     let client = connect_for_long(connect).await?;
     match &args.command {
         CaCommand::Rotate(rotate) => {
-            let RotateArgs { deadline, stolen, detach, yes, .. } = *rotate;
+            let RotateArgs { deadline, detach, yes, .. } = **rotate;
             let (key, cross) = (rotate.ca_key.as_deref(), rotate.cross_cert.as_deref());
             let new = rotate.ca_cert.as_deref().map(|cert| read_custom_root(cert, key, cross)).transpose()?;
+            if let Some(purge) = theft::purge_of(&rotate.theft)? {
+                return theft::run(connect, client, rotate, (purge, new), output).await;
+            }
             let before = client.ca_status().await?;
             if !yes {
-                require_confirmation(connect, &client, &before, stolen, output).await?;
+                let unattended = UnattendedNodes::find(connect, &client, &before).await?;
+                if !unattended.is_empty() {
+                    let plan = CaJson::Plan { phase: "planned", unattended: &unattended };
+                    output.print(|| plan, || unattended.text(false))?;
+                    return Err(Failure::rejected("nothing was changed; add --yes to rotate the root"));
+                }
             }
-            client.ca_rotate(NewRotation::default().root(new).deadline(deadline).stolen(stolen)).await?;
-            let excluded = Some(RotationProgress::of(&before, None).excluded);
-            RotationFollower { excluded, ..RotationFollower::new(connect, client) }.run(!detach, output).await
+            client.ca_rotate(NewRotation::default().root(new).deadline(deadline)).await?;
+            RotationFollower::after(connect, client, &before).run(!detach, output).await
         }
         CaCommand::Abort { detach } => {
             client.ca_abort().await?;
@@ -60,241 +50,12 @@ pub async fn run(args: &CaArgs, output: &mut Output) -> Result<(), Failure> {
     }
 }
 
-/// Lists the nodes that a rotation would leave behind, and fails if there are any.
-async fn require_confirmation(
-    connect: &ConnectArgs,
-    client: &Client,
-    status: &CaStatus,
-    stolen: bool,
-    output: &mut Output,
-) -> Result<(), Failure> {
-    let (_, members) = client.members().await?;
-    let connected = connect_members(connect, members.iter()).await?;
-    // Each member knows only its own clients.
-    let responses = join_all(connected.iter().map(|(info, member)| async move {
-        let status = tokio::time::timeout(MEMBER_TIMEOUT, member.ca_status()).await.ok()?.ok()?;
-        Some([vec![info.member], status.renewing].concat())
-    }));
-    let renewing = responses.await.into_iter().flatten().flatten().collect();
-    let unattended = unattended_nodes(status, &renewing);
-    if unattended.is_empty() {
-        return Ok(());
-    }
-    output.print(|| unattended_json(&unattended, stolen), || unattended_text(&unattended, stolen))?;
-    Err(Failure::rejected("nothing was changed; add --yes to rotate the root"))
-}
-
-/// The nodes with a valid certificate that are not in `renewing`.
-fn unattended_nodes<'a>(status: &'a CaStatus, renewing: &BTreeSet<NodeId>) -> Vec<&'a CertifiedNode> {
-    let is_valid = |node: &CertifiedNode| {
-        node.expires.is_none_or(|expires| expires > status.now) && !status.is_excluded(node)
-    };
-    status.nodes.iter().filter(|node| is_valid(node) && !renewing.contains(&node.id)).collect()
-}
-
 #[derive(Serialize)]
 #[serde(untagged)]
 enum CaJson<'a> {
-    Plan { phase: &'a str, stolen: bool, unattended: Vec<Self> },
-    Unattended { id: NodeId, name: &'a str, role: Role, expires: Option<i64> },
+    Plan { phase: &'a str, unattended: &'a UnattendedNodes },
     Roots { trust_revision: u64, external: bool, roots: Vec<Self> },
     Root { digest: RootDigest, pem: String },
-}
-
-fn unattended_json<'a>(nodes: &[&'a CertifiedNode], stolen: bool) -> CaJson<'a> {
-    let unattended = nodes.iter().map(|&&CertifiedNode { id, ref name, role, expires, .. }| {
-        CaJson::Unattended { id, name, role, expires: expires.map(to_seconds) }
-    });
-    CaJson::Plan { phase: "planned", stolen, unattended: unattended.collect() }
-}
-
-fn unattended_text(nodes: &[&CertifiedNode], stolen: bool) -> String {
-    let mut text = "These nodes are stopped, or do not renew their certificates by themselves. ".to_owned();
-    text.push_str(match stolen {
-        true => "They would lose their access\nat once, and each would have to be readmitted:\n",
-        false => "They would keep their\naccess until their certificates expire:\n",
-    });
-    for node in nodes {
-        let expires = node.expires.map_or("unknown".into(), date);
-        text.push_str(&format!("  {}, valid until {expires}\n", node_label(node)));
-    }
-    text
-}
-
-/// Follows a rotation to its end, even if members leave or the client's certificate is replaced.
-struct RotationFollower<'a> {
-    connect: &'a ConnectArgs,
-    client: Client,
-    /// The target root of the rotation at the last request.
-    target: Option<RootDigest>,
-    /// The nodes that earlier rotations have excluded; `None` before the first request.
-    excluded: Option<Vec<String>>,
-    shown: Option<RotationProgress>,
-}
-
-/// The state of a rotation. A line is printed whenever it changes.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize)]
-struct RotationProgress {
-    phase: &'static str,
-    target: RootDigest,
-    /// Nodes without a new certificate.
-    pending: Vec<String>,
-    /// Nodes that this or an earlier rotation excluded.
-    excluded: Vec<String>,
-    nodes: usize,
-    blocked: bool,
-}
-
-impl RotationProgress {
-    fn of(status: &CaStatus, target: Option<RootDigest>) -> Self {
-        let active_root = status.digests.first().copied().unwrap_or_default();
-        let named = |which: &dyn Fn(&CertifiedNode) -> bool| {
-            status.nodes.iter().filter(|node| which(node)).map(node_label).collect()
-        };
-        let pending = match &status.rotation {
-            Some(_) => pending_names(status),
-            None => named(&|node| status.replaced.contains(&node.root_in_use())),
-        };
-        let excluded = named(&|node| status.is_excluded(node));
-        let nodes = status.nodes.len();
-        match &status.rotation {
-            None => {
-                let phase = match target {
-                    Some(target) if target != active_root => "aborted",
-                    Some(_) => "settled",
-                    None => "stable",
-                };
-                Self { phase, target: active_root, pending, excluded, nodes, blocked: false }
-            }
-            Some(rotation) => {
-                let phase = if rotation.aborting { "aborting" } else { rotation.phase.as_str() };
-                let blocked = status.is_blocked();
-                Self { phase, target: rotation.target, pending, excluded, nodes, blocked }
-            }
-        }
-    }
-
-    /// The number of nodes with a new certificate.
-    fn ready(&self) -> usize {
-        self.nodes.saturating_sub(self.pending.len())
-    }
-
-    fn text(&self) -> String {
-        let root = short_digest(&self.target);
-        let list = |what: &str, names: &[String]| match names {
-            [] => String::new(),
-            names => format!("; {what}: {}", names.join(", ")),
-        };
-        match self.phase {
-            "stable" => format!("stable     root {root}\n"),
-            phase @ ("settled" | "aborted") => {
-                let kept = list("still with an old certificate", &self.pending);
-                let excluded = list("excluded", &self.excluded);
-                format!("{phase}    only root {root} is trusted{kept}{excluded}\n")
-            }
-            phase => {
-                let (ready, nodes, pending) = (self.ready(), self.nodes, list("pending", &self.pending));
-                let blocked = if self.blocked { "; blocked: too few members are ready" } else { "" };
-                format!("{phase:<10} root {root}: {ready} of {nodes} nodes are ready{pending}{blocked}\n")
-            }
-        }
-    }
-}
-
-impl<'a> RotationFollower<'a> {
-    fn new(connect: &'a ConnectArgs, client: Client) -> Self {
-        Self { connect, client, target: None, excluded: None, shown: None }
-    }
-
-    async fn run(mut self, wait: bool, output: &mut Output) -> Result<(), Failure> {
-        let mut aborting = false;
-        let mut bar = Progress::new(output.json());
-        loop {
-            let status = self.status().await?;
-            if let Some(rotation) = &status.rotation {
-                (self.target, aborting) = (Some(rotation.target), rotation.aborting);
-            }
-            let progress = RotationProgress::of(&status, self.target);
-            let excluded_before = self.excluded.get_or_insert_with(|| progress.excluded.clone());
-            let excluded = progress.excluded.iter().filter(|name| !excluded_before.contains(name));
-            let excluded: Vec<_> = excluded.cloned().collect();
-            if self.shown.as_ref() != Some(&progress) {
-                bar.clear();
-                output.print(|| &progress, || progress.text())?;
-            }
-            if progress.blocked && wait {
-                return Err(Failure::new(Kind::NotDone, blocked_error(&progress)));
-            }
-            if status.rotation.is_none() && progress.phase == "aborted" && !aborting {
-                let why = "another command aborted the rotation; `raft-kv ca status` shows the trusted roots";
-                return Err(Failure::rejected(why));
-            }
-            if !excluded.is_empty() {
-                return Err(Failure::new(Kind::Incomplete, excluded_error(&excluded)));
-            }
-            if status.rotation.is_none() || !wait {
-                return Ok(());
-            }
-            if !output.json() {
-                bar.count(progress.phase, progress.ready() as u64, Some(progress.nodes as u64));
-            }
-            self.shown = Some(progress);
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    /// Requests the status, and retries failures for a while: a rotation also replaces the
-    /// certificates of the member and of this client.
-    async fn status(&mut self) -> Result<CaStatus, Failure> {
-        let until = Instant::now() + RETRY_TIMEOUT;
-        loop {
-            let failure: Failure = match self.client.ca_status().await {
-                Ok(status) => return Ok(status),
-                Err(error @ Error::Rejected(Rejection::CertificateRejected { .. }))
-                | Err(error @ (Error::NotDone(_) | Error::Unknown(_) | Error::Stopped(_))) => error.into(),
-                Err(error) => return Err(error.into()),
-            };
-            if Instant::now() >= until {
-                return Err(failure);
-            }
-            tokio::time::sleep(POLL_INTERVAL).await;
-            // Connects again with the current certificate files.
-            if let Ok(client) = connect_for_long(self.connect).await {
-                self.client = client;
-            }
-        }
-    }
-}
-
-fn blocked_error(progress: &RotationProgress) -> String {
-    format!(
-        "deadline exceeded, and the old root is still trusted: too few members are ready (after a theft, a \
-         witness does not count); pending: {}; start these members, remove them with \
-         `raft-kv member rm`, or run `raft-kv ca abort`",
-        progress.pending.join(", ")
-    )
-}
-
-fn excluded_error(excluded: &[String]) -> String {
-    format!(
-        "the root was replaced without {}; allow them to return with `raft-kv node readmit`, or remove \
-         them with `raft-kv node rm`. `raft-kv ca status` shows if one may have received a new \
-         certificate at the last moment, with which it can still connect",
-        excluded.join(", ")
-    )
-}
-
-fn node_label(node: &CertifiedNode) -> String {
-    if node.name.is_empty() {
-        format!("{} ({})", node.id, node.role)
-    } else {
-        format!("{} ({} {})", node.name, node.role, node.id)
-    }
-}
-
-fn pending_names(status: &CaStatus) -> Vec<String> {
-    let name = |id| status.nodes.iter().find(|node| node.id == id).map_or(id.to_string(), node_label);
-    status.pending.iter().map(|id| name(*id)).collect()
 }
 
 fn pem(roots: &[Bytes]) -> String {
@@ -306,200 +67,4 @@ fn roots_json(status: &CaStatus) -> CaJson<'_> {
     let roots = status.roots.chunks(1).zip(&status.digests);
     let roots = roots.map(|(root, &digest)| CaJson::Root { digest, pem: pem(root) }).collect();
     CaJson::Roots { trust_revision: status.trust_revision, external: status.external, roots }
-}
-
-#[derive(Serialize)]
-struct StatusJson<'a> {
-    trust_revision: u64,
-    phase: &'a str,
-    external: bool,
-    expires: i64,
-    roots: &'a [RootDigest],
-    replaced: &'a [RootDigest],
-    rotation: Option<RotationJson>,
-    pending: Vec<String>,
-    nodes: Vec<CertificateJson<'a>>,
-}
-
-#[derive(Serialize)]
-struct RotationJson {
-    id: u64,
-    phase: &'static str,
-    target: RootDigest,
-    started: i64,
-    deadline: i64,
-    stolen: bool,
-    aborting: bool,
-    blocked: bool,
-}
-
-fn status_json(status: &CaStatus) -> StatusJson<'_> {
-    let RotationProgress { phase, pending, blocked, .. } = RotationProgress::of(status, None);
-    let rotation = status.rotation.as_ref().map(|rotation| {
-        let CaRotation { id, phase, target, stolen, aborting, .. } = *rotation;
-        let (started, deadline) = (to_seconds(rotation.started), to_seconds(rotation.deadline));
-        RotationJson { id, phase: phase.as_str(), target, started, deadline, stolen, aborting, blocked }
-    });
-    let CaStatus { trust_revision, external, digests: ref roots, ref replaced, .. } = *status;
-    let nodes = status.nodes.iter().map(|node| certificate_json(status, node)).collect();
-    let expires = to_seconds(status.expires);
-    StatusJson { trust_revision, phase, external, expires, roots, replaced, rotation, pending, nodes }
-}
-
-fn status_text(status: &CaStatus) -> String {
-    let mut text = RotationProgress::of(status, None).text();
-    for (at, digest) in status.digests.iter().enumerate() {
-        match at {
-            0 => text.push_str(&format!("root       {digest} active, until {}\n", date(status.expires))),
-            _ => text.push_str(&format!("root       {digest} introduced\n")),
-        }
-    }
-    for digest in &status.replaced {
-        text.push_str(&format!("root       {digest} replaced\n"));
-    }
-    let line = |node: &CertifiedNode| {
-        let verified = match node.verified {
-            Some(root) if root == node.issuer => "verified",
-            _ => "not verified yet",
-        };
-        let expires = node.expires.map_or("unknown".into(), date);
-        let pending = match status.pending.contains(&node.id) {
-            true => "  PENDING".to_owned(),
-            false if status.is_excluded(node) => {
-                let may_connect =
-                    status.digests.contains(&node.issuer) || status.replaced.contains(&node.issuer);
-                let unless = if may_connect { " unless it has received this certificate" } else { "" };
-                format!(
-                    "  EXCLUDED{unless}: run `raft-kv node readmit {}`, then rejoin with a token",
-                    node.id
-                )
-            }
-            false => String::new(),
-        };
-        let error = if node.error.is_empty() { String::new() } else { format!("  {}", node.error) };
-        format!(
-            "node       {}  issuer {}, {verified}, until {expires}{pending}{error}\n",
-            node_label(node),
-            short_digest(&node.issuer)
-        )
-    };
-    text.extend(status.nodes.iter().map(line));
-    text
-}
-
-#[cfg(test)]
-mod tests {
-    use raft_kv::unix_time::from_seconds;
-    use raft_kv::{CaRotation, Role, RotationPhase};
-    use serde_json::{Value, json};
-
-    use super::*;
-    use crate::output::json::value as to_json;
-
-    fn status() -> CaStatus {
-        let [old, new] = [1, 2].map(|byte| RootDigest([byte; 32]));
-        let rotation = CaRotation {
-            id: 3,
-            phase: RotationPhase::Reissue,
-            target: new,
-            started: from_seconds(100),
-            deadline: from_seconds(200),
-            stolen: false,
-            aborting: false,
-        };
-        let mut moved = CertifiedNode::new(NodeId(1), Role::Manager, "one", new);
-        moved.verified = Some(new);
-        let mut pending = CertifiedNode::new(NodeId(2), Role::Client, "build", old);
-        (pending.error, pending.expires) = ("no key".into(), Some(from_seconds(1_767_225_600)));
-        CaStatus {
-            trust_revision: 4,
-            roots: vec![Bytes::from_static(b"a"), Bytes::from_static(b"b")],
-            digests: vec![old, new],
-            expires: from_seconds(2_082_585_600),
-            rotation: Some(rotation),
-            nodes: vec![moved, pending],
-            pending: vec![NodeId(2)],
-            now: from_seconds(150),
-            ..CaStatus::default()
-        }
-    }
-
-    #[test]
-    fn status_lists_pending_nodes_and_their_errors() {
-        let text = status_text(&status());
-        let lines: Vec<&str> = text.lines().collect();
-        assert_eq!(
-            lines[0],
-            "reissue    root 020202020202: 1 of 2 nodes are ready; pending: build (client 0000000000000002)"
-        );
-        assert!(lines[1].ends_with("01 active, until 2035-12-30"), "{text}");
-        assert!(lines[2].ends_with("02 introduced"), "{text}");
-        assert_eq!(
-            lines[3],
-            "node       one (manager 0000000000000001)  issuer 020202020202, verified, until unknown"
-        );
-        assert_eq!(
-            lines[4],
-            "node       build (client 0000000000000002)  issuer 010101010101, not verified yet, until \
-             2026-01-01  PENDING  no key"
-        );
-        let json = to_json(status_json(&status()));
-        assert_eq!(json["nodes"][1]["pending"], true);
-        assert_eq!(json["nodes"][0]["expires"], Value::Null);
-        assert_eq!((&json["phase"], &json["rotation"]["blocked"]), (&json!("reissue"), &json!(false)));
-    }
-
-    #[test]
-    fn overdue_rotation_is_blocked_and_completed_one_has_a_result() {
-        let mut status = status();
-        status.now = from_seconds(206);
-        let progress = RotationProgress::of(&status, None);
-        assert!(progress.blocked && progress.text().contains("blocked"), "{progress:?}");
-        assert!(blocked_error(&progress).contains("build"));
-        let (old, new) = (status.digests[0], status.digests[1]);
-        status.rotation = None;
-        for (target, expect) in [(None, "stable"), (Some(old), "settled"), (Some(new), "aborted")] {
-            assert_eq!(RotationProgress::of(&status, target).phase, expect);
-        }
-    }
-
-    #[test]
-    fn unattended_nodes_are_listed_with_the_end_of_their_certificates() {
-        let mut status = status();
-        let unattended = unattended_nodes(&status, &BTreeSet::from([NodeId(1)]));
-        assert_eq!(unattended.iter().map(|node| node.id).collect::<Vec<_>>(), [NodeId(2)]);
-        let text = |stolen| unattended_text(&unattended, stolen);
-        assert!(text(false).contains("until their certificates expire"), "{}", text(false));
-        assert!(text(true).contains("readmitted"), "{}", text(true));
-        assert!(text(true).ends_with("  build (client 0000000000000002), valid until 2026-01-01\n"));
-        let json = to_json(unattended_json(&unattended, true));
-        assert_eq!(
-            (&json["stolen"], &json["unattended"][0]["expires"]),
-            (&json!(true), &json!(1_767_225_600))
-        );
-        assert!(unattended_nodes(&status, &BTreeSet::from([NodeId(1), NodeId(2)])).is_empty());
-        // An expired certificate, and one that is no longer accepted.
-        status.nodes[0].expires = Some(status.now);
-        status.digests.remove(0);
-        assert!(unattended_nodes(&status, &BTreeSet::new()).is_empty());
-    }
-
-    #[test]
-    fn completed_rotation_names_old_certificates_and_excluded_nodes() {
-        let mut status = status();
-        let old = status.digests.remove(0);
-        (status.rotation, status.pending) = (None, Vec::new());
-        let text = |status: &CaStatus| RotationProgress::of(status, Some(status.digests[0])).text();
-        assert!(
-            text(&status).ends_with("; excluded: build (client 0000000000000002)\n"),
-            "{}",
-            text(&status)
-        );
-        status.replaced.push(old);
-        assert!(
-            text(&status).ends_with("certificate: build (client 0000000000000002)\n"),
-            "{}",
-            text(&status)
-        );
-    }
 }

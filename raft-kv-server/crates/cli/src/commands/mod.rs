@@ -4,6 +4,7 @@
 pub mod autolock;
 pub mod backup;
 pub mod ca;
+mod ca_status;
 pub mod cert;
 pub mod check;
 pub mod cluster;
@@ -25,6 +26,7 @@ pub mod quota;
 pub mod ready;
 pub mod recover;
 pub mod rollback;
+mod theft;
 pub mod token;
 pub mod txn;
 pub mod watch;

@@ -74,6 +74,7 @@ struct NodeJson<'a> {
     user: Option<&'a str>,
     member: Option<&'a str>,
     leader: bool,
+    enrolled: i64,
     serial: String,
     token: &'a str,
     readmit: Option<i64>,
@@ -183,6 +184,7 @@ impl NodeList {
             user: json::unless_empty(record.issued_for.user_name()),
             member: node.member.map(role_word),
             leader: self.leader == Some(node.id()),
+            enrolled: to_seconds(record.enrolled),
             serial: to_hex(&record.serial),
             token: &record.token,
             readmit: record.readmit.map(to_seconds),
@@ -200,12 +202,13 @@ impl NodeList {
                 node.name().to_owned(),
                 role_text(node.role(), &node.record.issued_for),
                 self.state(node),
+                relative_time(node.record.enrolled, self.status.now),
                 relative_time(node.record.expires, self.status.now),
                 short_digest(&node.record.issuer),
                 node.record.verified.map_or("-".to_owned(), |root| short_digest(&root)),
             ]
         };
-        let header = ["ID", "NAME", "ROLE", "STATUS", "EXPIRES", "ROOT", "VERIFIED"];
+        let header = ["ID", "NAME", "ROLE", "STATUS", "JOINED", "EXPIRES", "ROOT", "VERIFIED"];
         table(header, self.nodes.iter().map(row))
     }
 
@@ -220,6 +223,7 @@ impl NodeList {
             ("root", record.issuer.to_string()),
             ("verified", seen),
             ("serial", to_hex(&record.serial)),
+            ("joined", both_times(record.enrolled, now)),
             ("issued", both_times(record.issued, now)),
             ("expires", both_times(record.expires, now)),
             ("token", text_or(&record.token, "none")),
@@ -304,10 +308,10 @@ mod tests {
         assert_eq!(
             nodes().text().render(false),
             "\
-             ID                NAME    ROLE                 STATUS            EXPIRES         ROOT          VERIFIED\n\
-             a100000000000000  one     manager              leader            in 3 days       abababababab  -\n\
-             a200000000000000  deploy  client (user alice)  valid             in 3 days       abababababab  -\n\
-             000000000000b200  rack7   worker               pending, expired  10 minutes ago  abababababab  -\n"
+             ID                NAME    ROLE                 STATUS            JOINED          EXPIRES         ROOT          VERIFIED\n\
+             a100000000000000  one     manager              leader            16 minutes ago  in 3 days       abababababab  -\n\
+             a200000000000000  deploy  client (user alice)  valid             16 minutes ago  in 3 days       abababababab  -\n\
+             000000000000b200  rack7   worker               pending, expired  16 minutes ago  10 minutes ago  abababababab  -\n"
         );
         let json = to_json(nodes().json());
         assert_eq!(json["nodes"][0]["member"], "voter");

@@ -5,12 +5,13 @@
 use std::path::Path;
 
 use raft_kv::{
-    ClusterId, Index, Member, MemberRole, NodeId, RecoverOptions, RecoverStatus, Recovery, Revision, Term,
-    recover_from_quorum_loss, survey_recovery,
+    ClusterId, Index, Member, MemberRole, NodeId, PurgeReport, RecoverOptions, RecoverStatus, Recovery,
+    Revision, Term, recover_from_quorum_loss, survey_recovery,
 };
 use serde::Serialize;
 
-use crate::args::RecoverArgs;
+use super::theft;
+use crate::args::{RecoverArgs, TheftArgs};
 use crate::failure::Failure;
 use crate::output::printed_commands::data_dir_option;
 use crate::output::text::closed_fences;
@@ -23,19 +24,44 @@ pub async fn run(args: RecoverArgs, output: &mut Output) -> Result<(), Failure> 
         .unlock(read_unlock_key(args.unlock_key_file.as_deref())?)
         .external_signer(signer(&args.signer)?)
         .revisions(args.margin)
-        .without_log(args.without_log);
+        .without_log(args.without_log)
+        .purge(theft::purge_of(&args.theft)?);
     let (data_dir, margin) = (args.data_dir.as_path(), args.margin);
     let status = match args.yes {
         true => recover_from_quorum_loss(data_dir, &options).await?,
         false => survey_recovery(data_dir, &options)?,
     };
-    output.print(|| as_json(&status, data_dir), || as_text(&status, data_dir, margin))?;
+    output.print(
+        || as_json(&status, data_dir),
+        || as_text(&status, data_dir, margin) + &theft_text(&status, &args.theft),
+    )?;
     match status {
         RecoverStatus::Possible(_) | RecoverStatus::Unfinished(_) if !args.dry_run => {
             Err(Failure::rejected("nothing was changed; add --yes to perform the recovery"))
         }
         _ => Ok(()),
     }
+}
+
+/// What `--stolen` has done, or would do.
+fn theft_text(status: &RecoverStatus, args: &TheftArgs) -> String {
+    let Some(report) = &parts(status).1.purged else {
+        let text = "With --stolen, all tokens and logins would be invalid, and so would administrators, the nodes of \
+                    --remove, and the nodes and users that were added since the time of --since, unless they are \
+                    kept.\n";
+        return if args.stolen && matches!(status, RecoverStatus::Possible(_)) {
+            text.into()
+        } else {
+            String::new()
+        };
+    };
+    let unlock_key = if report.autolock { " Then run `raft-kv unlock-key rotate`." } else { "" };
+    format!(
+        "When it starts, the member replaces the data key and the root; `raft-kv ca status --watch` waits for \
+         that.{unlock_key}\n{}{}",
+        theft::removed_text(report, "removed"),
+        theft::advice_text(report, args.since)
+    )
 }
 
 fn parts(status: &RecoverStatus) -> (&'static str, &Recovery) {
@@ -57,6 +83,7 @@ struct RecoveryJson<'a> {
     old: OldEpochJson<'a>,
     new: Option<NewEpochJson>,
     closed_fences: u64,
+    purged: Option<&'a PurgeReport>,
 }
 
 #[derive(Serialize)]
@@ -124,6 +151,7 @@ fn as_json<'a>(status: &'a RecoverStatus, data_dir: &Path) -> RecoveryJson<'a> {
         old,
         new,
         closed_fences: recovery.closed_fences,
+        purged: recovery.purged.as_ref(),
     }
 }
 
@@ -234,6 +262,7 @@ mod tests {
         let record =
             MemberRecord { id: NodeId(2), name: "b".into(), addr: "b:1".into(), ..MemberRecord::default() };
         Recovery {
+            purged: None,
             cluster: ClusterId(7),
             name: "a".into(),
             addr: "a:1".into(),

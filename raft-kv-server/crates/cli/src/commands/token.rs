@@ -52,7 +52,8 @@ pub async fn run(args: &TokenArgs, output: &mut Output) -> Result<(), Failure> {
         TokenCommand::Rotate { token, to, connection } => {
             let secret_output = SecretOutput::open(to.out.as_deref())?;
             let client = connect(connection).await?;
-            let role = role_of_token(&client, token).await?;
+            let role =
+                if token == CLUSTER_TOKEN_ID { Role::Manager } else { role_of_token(&client, token).await? };
             let (id, text) = client.token_rotate(token).await?;
             print_token(&client, &id, role, &text, secret_output, output).await
         }

@@ -59,6 +59,7 @@ mod standbys;
 mod start;
 mod stolen_root_key;
 mod tenants;
+mod theft;
 mod tokens;
 mod traces;
 mod usage;

@@ -12,6 +12,7 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::{Effect, KeyFamily, Operation, StateClass};
 
 use crate::process::{cluster_of, raft_kv};
+use raft_kv_types::{Replacement, Secret};
 
 const PAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/src/reference/");
 const ERRORS: &str = include_str!("../../../../../raft-kv/crates/types/src/error.rs");
@@ -85,6 +86,26 @@ fn classes_of_state() {
         table(["operation", "note"], notes),
     );
     check("state.md", &page);
+}
+
+#[test]
+fn threat_model() {
+    let secrets =
+        Secret::ALL.iter().map(|it| [it.name(), it.gives(), it.holders(), it.place()].map(str::to_owned));
+    let replacements = Secret::ALL.iter().map(|secret| match secret.replacement() {
+        Replacement::Automatic(how) => [secret.name(), "the command", how].map(str::to_owned),
+        Replacement::ByOwner(how) => [secret.name(), "you", how].map(str::to_owned),
+    });
+    let page = format!(
+        "# Threat model\n\nThese are all secrets of a cluster. A thief of a member's disk has those that members \
+         hold, unless [autolock](../operate/encryption.md) is on. A thief of a running member has them in any \
+         case. Keys and values are readable on every disk.\n\n{}\n\
+         ## After a theft\n\n[`raft-kv ca rotate --stolen`](../operate/theft.md) replaces all secrets that it \
+         can. No old secret reveals a new one.\n\n{}",
+        table(["secret", "a thief can", "held by", "stored in"], secrets),
+        table(["secret", "replaced by", "how"], replacements),
+    );
+    check("threat-model.md", &page);
 }
 
 #[test]

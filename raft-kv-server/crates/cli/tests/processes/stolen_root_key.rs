@@ -85,13 +85,13 @@ async fn listener_responds(member: &Member, own: &Credentials, attacker: &Attack
 }
 
 /// A legitimate client that writes continuously and renews its certificate automatically.
-struct LegitimateClient {
+pub struct LegitimateClient {
     end: Arc<AtomicBool>,
     writer: tokio::task::JoinHandle<u64>,
 }
 
 impl LegitimateClient {
-    async fn start(members: &[Member], files: &Path) -> Self {
+    pub async fn start(members: &[Member], files: &Path) -> Self {
         let client = Client::connect_renewing(&endpoints_of(members), files).await.unwrap();
         let end = Arc::new(AtomicBool::new(false));
         let ends = end.clone();
@@ -107,7 +107,7 @@ impl LegitimateClient {
         Self { end, writer }
     }
 
-    async fn stop(self) -> u64 {
+    pub async fn stop(self) -> u64 {
         self.end.store(true, Ordering::Relaxed);
         self.writer.await.unwrap()
     }
@@ -152,7 +152,7 @@ async fn stolen_root_key_gives_no_access() {
     connect(&members[0], &control).await.expect("control: only the key is wrong");
     assert!(listener_responds(&members[0], &control, &attacker).await, "control: only the key is wrong");
 
-    members[0].cli(&["ca", "rotate", "--stolen", "--yes"]).assert_success();
+    members[0].cli(&["ca", "rotate", "--stolen", "--keep", "alice", "--yes"]).assert_success();
     for own in [&as_alice, &as_member] {
         assert_no_access(&members, own, &attacker, "root").await;
     }

@@ -281,7 +281,9 @@ fn member_excluded_from_a_rotation_is_readmitted() {
     // Without confirmation, the command only names the nodes that would lose their access.
     let planned = members[0].cli(&["ca", "rotate", "--stolen"]);
     planned.assert_fails(1, &["--yes"]);
-    assert!(planned.stdout.contains(&third.id) && !planned.stdout.contains(&members[1].id), "{planned:?}");
+    let unattended =
+        serde_json::from_str::<serde_json::Value>(&planned.stdout).unwrap()["unattended"].to_string();
+    assert!(unattended.contains(&third.id) && !unattended.contains(&members[1].id), "{planned:?}");
     members[0].cli(&["ca", "rotate", "--stolen", "--yes"]).assert_fails(7, &[&third.id]);
     let token = members[0].token();
     assert_ne!(token, stolen);

@@ -222,7 +222,7 @@ fn auth_policy(query: &AuthQuery) -> RequestPolicy<'_> {
 fn ca_policy(request: &CaRequest) -> RequestPolicy<'_> {
     match request {
         CaRequest::Status => read(Admin, UpToDate).role(Role::Worker),
-        CaRequest::Tokens | CaRequest::AutolockStatus => read(Admin, UpToDate),
+        CaRequest::Tokens | CaRequest::AutolockStatus | CaRequest::PurgePlan(_) => read(Admin, UpToDate),
         CaRequest::Token(_) | CaRequest::UnlockKey => read(Admin, UpToDate).current_certificate(),
         CaRequest::Keys => read(Admin, UpToDate).role(Role::Manager).current_certificate(),
         CaRequest::FindMember(_) => read(Admin, UpToDate).role(Role::Manager),
@@ -233,7 +233,8 @@ fn ca_policy(request: &CaRequest) -> RequestPolicy<'_> {
         | CaRequest::NodeRemove(_)
         | CaRequest::NodeReadmit(_)
         | CaRequest::Autolock(_)
-        | CaRequest::UnlockKeyRotate => write(Admin, UpToDate).current_certificate(),
+        | CaRequest::Purge(_)
+        | CaRequest::UnlockKeyRotate(_) => write(Admin, UpToDate).current_certificate(),
         CaRequest::TokenAdd(_) => write(Admin, UpToDate).current_certificate().admits_members(),
         // If the response was lost, nobody has the secret of the first token.
         CaRequest::TokenCreate { .. } => {

@@ -115,6 +115,7 @@ contents! {
     CaStatus: Response::Trust(CaResponse::Status(status)) => status;
     Vec<(String, TokenRecord)>: Response::Trust(CaResponse::Tokens(tokens)) => tokens;
     (String, String): Response::Trust(CaResponse::Token { id, text }) => (id, text.0);
+    raft_kv_types::PurgeReport: Response::Trust(CaResponse::Purge(report)) => *report;
     AutolockStatus: Response::Trust(CaResponse::Lock(status)) => status;
 }
 

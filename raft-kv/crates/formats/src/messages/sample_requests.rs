@@ -62,8 +62,11 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         CaRequest::AutolockStatus,
         CaRequest::Autolock(true),
         CaRequest::UnlockKey,
-        CaRequest::UnlockKeyRotate,
+        CaRequest::UnlockKeyRotate(None),
         CaRequest::Keys,
+        // Tests send these requests to running members, which must stay as they are.
+        CaRequest::Purge(raft_kv_types::Purge::default().keep(vec!["no such node".into()])),
+        CaRequest::PurgePlan(raft_kv_types::Purge::default()),
     ];
     let mut all = vec![
         Request::Range(RangeRequest::new(KeyRange::all())),

@@ -144,6 +144,8 @@ pub struct ApplyBatch<'a> {
     pub clients: Option<(NodeId, u64)>,
     /// The node that sent the current command over the network, if any.
     pub sender: Option<NodeId>,
+    /// The member that has proposed the current command. The leader has verified that.
+    pub proposer: NodeId,
     /// Whether the caller of the current command [is limited](Authorizer::is_limited).
     pub is_limited: bool,
     /// What the results of the ranges in the current command are needed for.
@@ -210,6 +212,7 @@ impl<'a> ApplyBatch<'a> {
             step_keys: crate::limits::ROLLBACK_STEP_KEYS,
             clients: None,
             sender: None,
+            proposer: NodeId(0),
             is_limited: false,
             read_results: ReadResults::Ignored,
             cluster_version: state.cluster_version,

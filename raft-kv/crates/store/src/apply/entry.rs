@@ -77,6 +77,7 @@ fn apply_proposal(batch: &mut ApplyBatch, proposal: &Proposal) -> Result<Proposa
     batch.authors.identify(proposal, |node| trust::node(&batch.overlay, node))?;
     batch.overlay.begin();
     batch.sender = origin.node;
+    batch.proposer = request.member;
     batch.lease_holders = tenants::lease_holders(batch.view(), &batch.tenants, origin, command)?;
     batch.read_results = match origin.idempotency_key {
         Some(_) => ReadResults::Stored,
@@ -208,6 +209,10 @@ pub fn apply_command(batch: &mut ApplyBatch, command: &Command) -> Result<Comman
 }
 
 fn execute(batch: &mut ApplyBatch, command: &Command) -> Result<CommandResponse, ApplyError> {
+    // These give access that would outlast the removal of a member.
+    if matches!(command, Command::Trust(_) | Command::Auth(_) | Command::MemberUpdate(_)) {
+        trust::admit_proposer(batch)?;
+    }
     let budget = &mut RequestBudget::for_write(batch.is_limited);
     match command {
         Command::Put(request) => {

@@ -114,7 +114,8 @@ pub fn later_revocations(
 fn keys(then: &dyn StateView, later: &dyn StateView, found: Found) -> Result<(), StorageFailure> {
     let (old, new) = (trust::trusted(then)?, trust::trusted(later)?);
     let stays = |state: &TrustState, digest| {
-        let is_stolen = state.rotation.as_ref().is_some_and(|it| it.stolen && it.target != digest);
+        let is_stolen = state.rotation_requested
+            || state.rotation.as_ref().is_some_and(|it| it.stolen && it.target != digest);
         !is_stolen && state.roots.iter().any(|root| root.digest == digest)
     };
     for digest in old.roots.iter().map(|root| root.digest) {

@@ -40,13 +40,14 @@ pub fn is_limited(view: &dyn StateView, caller: &Caller) -> Result<bool, Storage
 }
 
 /// The caller with the current revision of users and roles. The revision stays the old one, and so
-/// is rejected, if another user has the name since then.
+/// is rejected, after a purge, or if another user has the name since then.
 pub fn refreshed(view: &dyn StateView, caller: &Caller) -> Result<Caller, StorageFailure> {
     let Caller::User { name, revision } = caller else { return Ok(caller.clone()) };
-    if user(view, name)?.is_some_and(|user| user.created > *revision) {
+    let status = status(view)?;
+    if status.purged > *revision || user(view, name)?.is_some_and(|user| user.created > *revision) {
         return Ok(caller.clone());
     }
-    Ok(Caller::User { name: name.clone(), revision: status(view)?.revision })
+    Ok(Caller::User { name: name.clone(), revision: status.revision })
 }
 
 /// The user that a certificate was issued for, who was added at the revision `created`. The caller

@@ -5,7 +5,7 @@
 //! change without effect does not increase the revision of users and roles.
 
 use raft_kv_types::error::{AuthRejection, Rejection};
-use raft_kv_types::{AuthChange, KeyRange, PasswordHash, Permission, SealedSecret};
+use raft_kv_types::{AuthChange, KeyRange, PasswordHash, Permission, PurgeReport, SealedSecret};
 
 use super::records::{
     AuthStatus, ROOT, RoleRecord, UserRecord, role, role_key, status, status_key, user, user_key, users,
@@ -128,12 +128,41 @@ pub fn change(batch: &mut ApplyBatch, change: &AuthChange) -> Result<CommandResp
         AuthChange::RoleRevoke { role, range } => role_revoke(batch, role, range)?,
     };
     if changed {
-        status.revision += 1;
-        batch.overlay.put(Table::Trust, status_key(), &status);
-        batch.authorizers.clear();
-        batch.output.auth_changed = Some(status.revision);
+        advance(batch, status);
     }
     Ok(CommandResponse::Done)
+}
+
+/// Deletes the users and passwords that a purge has listed, and ends all logins.
+pub(crate) fn purge(batch: &mut ApplyBatch, report: &PurgeReport) -> Result<(), ApplyError> {
+    let mut status = status(batch.view())?;
+    for name in &report.deleted_users {
+        user_delete(batch, &mut status, name)?;
+    }
+    for name in &report.disabled_passwords {
+        let record = existing_user(batch, name)?.without_password();
+        batch.overlay.put(Table::Trust, user_key(name), &record);
+    }
+    if !mutation!(PurgeKeepsLogins) {
+        // A new key would have to be sealed with a data key that the thief has.
+        status.token_key = SealedSecret::default();
+        status.purged = status.revision + 1;
+    }
+    advance(batch, status);
+    Ok(())
+}
+
+/// Stores the status with the next revision.
+fn advance(batch: &mut ApplyBatch, mut status: AuthStatus) {
+    status.revision += 1;
+    batch.overlay.put(Table::Trust, status_key(), &status);
+    batch.authorizers.clear();
+    batch.output.auth_changed = Some(status.revision);
+}
+
+/// The time of the current entry.
+fn now(batch: &ApplyBatch) -> i64 {
+    batch.authors.time().unwrap_or_default()
 }
 
 fn enable(batch: &ApplyBatch, status: &mut AuthStatus, token_key: &SealedSecret) -> ChangeResult {
@@ -173,7 +202,14 @@ fn user_add(
     status.users += 1;
     let created = status.revision + 1;
     let password = stored(batch, password)?;
-    let record = UserRecord { password, created, password_revision: created, roles: Vec::new() };
+    let record = UserRecord {
+        password,
+        created,
+        password_revision: created,
+        roles: Vec::new(),
+        added_at: now(batch),
+        changed_at: now(batch),
+    };
     batch.overlay.put(Table::Trust, user_key(name), &record);
     Ok(true)
 }
@@ -202,6 +238,7 @@ fn user_password(
         record.password = stored(batch, password)?;
     }
     record.password_revision = status.revision + 1;
+    record.changed_at = now(batch);
     batch.overlay.put(Table::Trust, user_key(name), &record);
     Ok(true)
 }
@@ -219,6 +256,7 @@ fn user_grant(batch: &mut ApplyBatch, name: &str, granted: &str) -> ChangeResult
         return Err(full("the user's roles", MAX_USER_ROLES as u64));
     }
     record.roles.insert(at, granted.to_owned());
+    record.changed_at = now(batch);
     batch.overlay.put(Table::Trust, user_key(name), &record);
     Ok(true)
 }
@@ -247,7 +285,8 @@ fn role_add(batch: &mut ApplyBatch, status: &mut AuthStatus, name: &str) -> Chan
         return Err(full("roles", MAX_ROLES));
     }
     status.roles += 1;
-    batch.overlay.put(Table::Trust, role_key(name), &RoleRecord::default());
+    let record = RoleRecord { permissions: Vec::new(), changed_at: now(batch) };
+    batch.overlay.put(Table::Trust, role_key(name), &record);
     Ok(true)
 }
 
@@ -282,6 +321,7 @@ fn role_grant(batch: &mut ApplyBatch, name: &str, permission: &Permission) -> Ch
         }
         Err(at) => record.permissions.insert(at, permission.clone()),
     }
+    record.changed_at = now(batch);
     batch.overlay.put(Table::Trust, role_key(name), &record);
     Ok(true)
 }

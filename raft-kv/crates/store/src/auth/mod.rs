@@ -18,8 +18,9 @@ pub use callers::{
     administers, admit, authorize, certificate_user, is_administrator, is_limited, issued_for, named_user,
     refreshed, still_authorized,
 };
+pub(crate) use change::purge;
 pub use change::{change, validate};
 pub(crate) use key_range_set::KeyRangeSet;
 pub use query::query;
 pub use records::{AuthStatus, UserRecord, status, user};
-pub(crate) use records::{names, role, status_key, user_key, users};
+pub(crate) use records::{ROOT, names, role, status_key, user_key, users};

@@ -28,18 +28,27 @@ pub struct AuthStatus {
     /// disabled. Starts at 1.
     pub revision: u64,
     /// The key that signs users' tokens. It is secret, and replaced whenever authentication is
-    /// enabled, and with every data key.
+    /// enabled, and with every data key. It is empty from a purge until the next data key.
     pub token_key: SealedSecret,
+    /// The revision of the last purge; 0 if there was none. Callers that were identified before it are invalid.
+    pub purged: u64,
     /// The number of users.
     pub users: u64,
     /// The number of roles.
     pub roles: u64,
 }
-wire_struct!(AuthStatus { enabled, revision, token_key, users, roles });
+wire_struct!(AuthStatus { enabled, revision, token_key, purged, users, roles });
 
 impl Default for AuthStatus {
     fn default() -> Self {
-        Self { enabled: false, revision: 1, token_key: SealedSecret::default(), users: 0, roles: 0 }
+        Self {
+            enabled: false,
+            revision: 1,
+            token_key: SealedSecret::default(),
+            purged: 0,
+            users: 0,
+            roles: 0,
+        }
     }
 }
 
@@ -47,7 +56,7 @@ impl Default for AuthStatus {
 #[derive(Clone, PartialEq, Eq)]
 pub struct UserRecord {
     /// The sealed bcrypt hash of the password. `None` for a user that authenticates only by
-    /// certificate, and empty if a restore has removed it.
+    /// certificate, and empty if a restore or a purge has removed it.
     pub password: Option<SealedSecret>,
     /// The revision of users and roles that added the user. A user who was deleted and added again
     /// is another one.
@@ -57,8 +66,12 @@ pub struct UserRecord {
     pub password_revision: u64,
     /// The names of the roles, in ascending order.
     pub roles: Vec<String>,
+    /// When the user was added, in milliseconds since 1970.
+    pub added_at: i64,
+    /// When it was added, or last got a password or a role.
+    pub changed_at: i64,
 }
-wire_struct!(UserRecord { password, created, password_revision, roles });
+wire_struct!(UserRecord { password, created, password_revision, roles, added_at, changed_at });
 
 impl UserRecord {
     /// The hash that a login is checked against, if there is one.
@@ -82,8 +95,10 @@ impl UserRecord {
 pub struct RoleRecord {
     /// The permissions, ordered by range. No range occurs twice.
     pub permissions: Vec<Permission>,
+    /// When the role was added, or last got a permission, in milliseconds since 1970.
+    pub changed_at: i64,
 }
-wire_struct!(RoleRecord { permissions });
+wire_struct!(RoleRecord { permissions, changed_at });
 
 /// The key of the state of authentication.
 pub fn status_key() -> Bytes {

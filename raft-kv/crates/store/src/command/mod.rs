@@ -193,11 +193,13 @@ pub enum CommandResponse {
     },
     /// The feed that was created.
     Feed(Box<Feed>),
+    /// What a purge has done.
+    Purged(Box<raft_kv_types::PurgeReport>),
 }
 wire_enum!(CommandResponse {
     1 => Put(response), 2 => Delete(response), 3 => Txn(response), 4 => Lease { id, ttl },
     5 => Members(members), 6 => Done, 7 => Point(reply), 8 => TooLarge, 9 => Undone { keys },
-    10 => Feed(feed),
+    10 => Feed(feed), 11 => Purged(report),
 });
 
 impl Command {

@@ -83,6 +83,9 @@ fn trust_change_size(change: &TrustChange) -> usize {
         }
         TrustChange::TokenRotate { id, secret, .. } => id.len() + secret.0.len(),
         TrustChange::TokenRevoke { id } => id.len(),
+        TrustChange::Purge(purge) => {
+            purge.remove.iter().chain(&purge.keep).chain(&purge.keep_users).map(|name| name.len() + 4).sum()
+        }
         TrustChange::KeyActivate { token_key, .. } => token_key.0.len(),
         TrustChange::Unlock { key, .. } => key.as_ref().map_or(0, |key| key.0.len()),
         TrustChange::Reseal { items } => {

@@ -11,11 +11,13 @@
 
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::time::to_millis;
-use raft_kv_types::{CertifiedNode, ConfState, MemberRecord, Placements, Revision, SnapshotMeta, Term};
+use raft_kv_types::{
+    CertifiedNode, ConfState, MemberRecord, Placements, Purge, PurgeReport, Revision, SnapshotMeta, Term,
+};
 
 use super::{changes, runs};
 use crate::apply::batch::ApplyBatch;
-use crate::apply::error::split_rejection;
+use crate::apply::error::{ApplyError, StateResult, split_rejection};
 use crate::history::points;
 use crate::kv::fences;
 use crate::machine::PreparedBatch;
@@ -54,6 +56,20 @@ impl<S: StateStore> StateMachine<S> {
     /// If the ID of the member is known, the revision or the term is not higher than the current
     /// one, or an entry is partially applied. The caller must check this.
     pub fn begin_epoch(&mut self, new: &NewEpoch) -> Result<SnapshotMeta, StorageFailure> {
+        self.begin_epoch_with(new, |_| Ok(()))?.expect("only a purge can be rejected");
+        Ok(self.applied())
+    }
+
+    /// Like [`begin_epoch`](Self::begin_epoch), together with a purge. If that is rejected, nothing is changed.
+    pub fn begin_epoch_after_theft(&mut self, new: &NewEpoch, purge: &Purge) -> StateResult<PurgeReport> {
+        self.begin_epoch_with(new, |batch| trust::purge(batch, purge, new.member.id))
+    }
+
+    fn begin_epoch_with<T>(
+        &mut self,
+        new: &NewEpoch,
+        then: impl FnOnce(&mut ApplyBatch) -> Result<T, ApplyError>,
+    ) -> StateResult<T> {
         let is_partial = self.store.view(read::is_partially_applied)?;
         assert!(!is_partial, "no entry is partially applied");
         let known = self.store.view(|view| trust::standing(view, new.member.id))?;
@@ -68,11 +84,16 @@ impl<S: StateStore> StateMachine<S> {
             let mut batch = self.new_batch(view);
             remove_members(&mut batch)?;
             start_epoch(&mut batch, new)?;
-            Ok(PreparedBatch::of(batch, applied.index + 1, new.term))
+            let result = split_rejection(then(&mut batch))?;
+            Ok(result.map(|result| (PreparedBatch::of(batch, applied.index + 1, new.term), result)))
         })?;
+        let (prepared, result) = match prepared {
+            Ok(prepared) => prepared,
+            Err(rejection) => return Ok(Err(rejection)),
+        };
         self.write_batch(prepared, &mut ApplyOutput::default())?;
         self.store.flush()?;
-        Ok(self.applied())
+        Ok(Ok(result))
     }
 }
 

@@ -142,7 +142,7 @@ fn replace_cluster(batch: &mut ApplyBatch, plan: &RestoreOptions) -> Result<(), 
 fn users(batch: &mut ApplyBatch, plan: &RestoreOptions) -> Result<(), StorageFailure> {
     let mut status = auth::status(batch.view())?;
     status.revision += AUTH_CHANGES;
-    if !status.token_key.0.is_empty() {
+    if status.enabled || !status.token_key.0.is_empty() {
         status.token_key = plan.token_key.clone();
     }
     if plan.fresh.is_some() {

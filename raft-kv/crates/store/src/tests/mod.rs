@@ -14,6 +14,7 @@ mod mutations;
 mod nodes;
 mod points;
 mod points_rules;
+mod purge;
 mod quota;
 mod random;
 mod ranges;

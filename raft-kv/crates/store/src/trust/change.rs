@@ -4,7 +4,7 @@ use raft_kv_types::TrustChange;
 use raft_kv_types::error::Rejection;
 
 use super::sealing::check_key;
-use super::{nodes, rotation, sealing, tokens};
+use super::{nodes, purge, rotation, sealing, tokens};
 use crate::apply::batch::ApplyBatch;
 use crate::apply::error::ApplyError;
 use crate::command::CommandResponse;
@@ -12,9 +12,14 @@ use crate::command::CommandResponse;
 /// Applies a change.
 pub fn change(batch: &mut ApplyBatch, change: &TrustChange) -> Result<CommandResponse, ApplyError> {
     for secret in sealing::secrets_of(change) {
-        check_key(batch, secret)?;
+        match change {
+            // It reveals nothing new, and a rotation of data keys must end before the next one begins.
+            TrustChange::Reseal { .. } => sealing::check_key_in_use(batch, secret)?,
+            _ => check_key(batch, secret)?,
+        }
     }
     batch.node_checks.clear();
+    let mut response = CommandResponse::Done;
     match change {
         TrustChange::Rotate { id, authority, deadline, stolen, now } => {
             rotation::rotate(batch, *id, authority, *deadline, *stolen, *now)
@@ -39,9 +44,14 @@ pub fn change(batch: &mut ApplyBatch, change: &TrustChange) -> Result<CommandRes
         TrustChange::Reseal { items } => sealing::reseal(batch, items),
         TrustChange::KeySettle { id } => sealing::settle(batch, *id),
         TrustChange::Unlock { key, version } => sealing::unlock(batch, key, *version),
+        TrustChange::Purge(wanted) => {
+            let sender = batch.sender.unwrap_or(batch.proposer);
+            purge::purge(batch, wanted, sender)
+                .map(|report| response = CommandResponse::Purged(report.into()))
+        }
     }?;
     batch.output.trust_changed = true;
-    Ok(CommandResponse::Done)
+    Ok(response)
 }
 
 /// Rejects a change that exceeds a limit.
@@ -52,6 +62,7 @@ pub fn validate(change: &TrustChange) -> Result<(), Rejection> {
             Err(Rejection::invalid("tokens", "there are more than the limit"))
         }
         TrustChange::Issue { node, .. } => nodes::validate(node),
+        TrustChange::Purge(wanted) => purge::validate(wanted),
         TrustChange::VerifiedCertificates { nodes }
             if nodes.len() > crate::limits::MAX_VERIFIED_NODES_PER_CHANGE =>
         {

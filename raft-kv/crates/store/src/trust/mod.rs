@@ -8,6 +8,7 @@
 
 mod change;
 mod nodes;
+mod purge;
 mod records;
 mod restore;
 mod rotation;
@@ -16,7 +17,9 @@ mod tokens;
 
 pub use change::{change, validate};
 pub use nodes::{EXPIRY_TIME, check_node, standing};
-pub(crate) use nodes::{admit, revoke_member, revoke_remaining_managers, store_epoch_member};
+pub(crate) use nodes::{admit, admit_proposer, revoke_member, revoke_remaining_managers, store_epoch_member};
+pub(crate) use purge::purge;
+pub use purge::{purge_plan, revoked_members};
 pub use records::{
     ends_key, had_other_members, node, node_key, nodes, revocation, token, token_key, tokens, trusted,
     trusted_key,

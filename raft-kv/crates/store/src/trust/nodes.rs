@@ -5,9 +5,11 @@
 //! removed when its newest certificate expires, and its revocation when its last certificate has
 //! expired.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
-use raft_kv_types::time::{from_seconds, to_seconds, to_seconds_or_max};
+use raft_kv_types::time::{from_millis, from_seconds, to_seconds, to_seconds_or_max};
 use raft_kv_types::{CertifiedNode, KeyDigest, NodeId, NodeStanding, Revocation, Role, RootDigest};
 
 use super::records::{ENDS, ends_key, node, node_key, nodes, revocation, revoked_key, trusted};
@@ -121,14 +123,35 @@ pub(super) fn issue(
     });
     // A node that returns with a token is no longer excluded.
     let verified = verified.filter(|root| new.token.is_empty() || trusted.accepts(*root));
-    // A renewal gives no other rights.
-    let (token, issued_for) = match known {
-        Some(known) => (known.token, known.issued_for),
-        None => (new.token.clone(), new.issued_for.clone()),
+    let record = CertifiedNode { verified, error: String::new(), readmit: None, ..new.clone() };
+    let time = batch.authors.time().unwrap_or_default();
+    let record = match known {
+        // A renewal gives no other rights.
+        Some(known) => CertifiedNode {
+            renewed_by: with_renewal(batch, &known, time)?,
+            token: known.token,
+            issued_for: known.issued_for,
+            enrolled: known.enrolled,
+            ..record
+        },
+        None => CertifiedNode { enrolled: from_millis(time), renewed_by: Vec::new(), ..record },
     };
-    let record =
-        CertifiedNode { verified, token, issued_for, error: String::new(), readmit: None, ..new.clone() };
     Ok(put(batch, &record)?)
+}
+
+/// Adds the current proposer to [`CertifiedNode::renewed_by`].
+fn with_renewal(
+    batch: &ApplyBatch,
+    known: &CertifiedNode,
+    time: i64,
+) -> Result<Vec<(NodeId, i64)>, StorageFailure> {
+    let this = (batch.proposer != known.id).then_some((batch.proposer, time));
+    let mut last = BTreeMap::new();
+    for (member, at) in known.renewed_by.iter().copied().chain(this) {
+        let member = if crate::members::is_member(batch.view(), member)? { member } else { NodeId(0) };
+        last.entry(member).and_modify(|last: &mut i64| *last = at.max(*last)).or_insert(at);
+    }
+    Ok(last.into_iter().collect())
 }
 
 /// Rejects a node that was excluded by a CA rotation and has not been readmitted.
@@ -250,6 +273,15 @@ pub fn admit(batch: &mut ApplyBatch, id: NodeId) -> Result<(), ApplyError> {
     Ok(known?)
 }
 
+/// Rejects a command of a member that was removed after it had proposed the command.
+pub fn admit_proposer(batch: &ApplyBatch) -> Result<(), ApplyError> {
+    if revocation(batch.view(), batch.proposer)?.is_some() && !crate::mutation!(ObeyRemovedMember) {
+        let why = "the member that has received this request was removed from the cluster".into();
+        return Err(Rejection::CertificateRejected { why }.into());
+    }
+    Ok(())
+}
+
 /// Whether a node with a valid certificate chain may connect, and with which role. Called in every
 /// handshake.
 pub fn standing(view: &dyn StateView, id: NodeId) -> Result<NodeStanding, StorageFailure> {
@@ -273,7 +305,7 @@ pub fn check_node(view: &dyn StateView, id: NodeId) -> Result<(), ApplyError> {
             true => Ok(()),
             false => bad("the root of this node's certificate was replaced; renew the certificate"),
         },
-        None if crate::members::is_member(view, id)? => Ok(()),
+        None if standing(view, id)? == NodeStanding::Known(Role::Manager) => Ok(()),
         None => bad("this node was removed from the cluster, or never joined it; let it join again"),
     }
 }
@@ -282,7 +314,10 @@ pub fn check_node(view: &dyn StateView, id: NodeId) -> Result<(), ApplyError> {
 pub(crate) fn revoke_member(batch: &mut ApplyBatch, id: NodeId, name: &str) -> Result<(), StorageFailure> {
     batch.output.trust_changed = true;
     match node(batch.view(), id)? {
-        Some(record) => revoke(batch, &record),
+        Some(record) if name.is_empty() => revoke(batch, &record),
+        // A member may have been renamed.
+        Some(record) => revoke(batch, &CertifiedNode { name: name.into(), ..record }),
+        None if revocation(batch.view(), id)?.is_some() => Ok(()),
         None => {
             let revoked = Revocation { until: i64::MAX, role: Role::Manager, name: name.into() };
             batch.revoked = true;

@@ -91,16 +91,23 @@ pub fn revocation(view: &dyn StateView, id: NodeId) -> Result<Option<Revocation>
     load(view, Table::Trust, &revoked_key(id))
 }
 
+/// Returns all revocations, ordered by ID.
+pub(super) fn revocations(view: &dyn StateView) -> Result<Vec<(NodeId, Revocation)>, StorageFailure> {
+    view.scan(Table::Trust, REVOKED, Some(&prefix_end(REVOKED)))
+        .map(|pair| {
+            let (key, value) = pair?;
+            let id = key[REVOKED.len()..]
+                .try_into()
+                .map_err(|_| damaged(Table::Trust, "a node ID is cut short"))?;
+            Ok((NodeId(u64::from_be_bytes(id)), decode(Table::Trust, value)?))
+        })
+        .collect()
+}
+
 /// Whether the cluster had other members, whose certificates may still be valid: they were removed, or it
 /// is a new epoch, or a restored copy.
 pub fn had_other_members(view: &dyn StateView) -> Result<bool, StorageFailure> {
-    for pair in view.scan(Table::Trust, REVOKED, Some(&prefix_end(REVOKED))) {
-        let revoked: Revocation = decode(Table::Trust, pair?.1)?;
-        if revoked.role == Role::Manager {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+    Ok(revocations(view)?.iter().any(|(_, revoked)| revoked.role == Role::Manager))
 }
 
 pub(super) fn put_trusted(batch: &mut ApplyBatch, mut trusted: TrustState) {

@@ -51,7 +51,10 @@ pub fn restore(
         Some((authority, _)) => {
             before.clear();
             let (roots, replaced) = (vec![authority.clone()], Vec::new());
-            put_trusted(batch, TrustState { roots, rotation: None, replaced, ..trust_state });
+            put_trusted(
+                batch,
+                TrustState { roots, rotation: None, rotation_requested: false, replaced, ..trust_state },
+            );
         }
         None => {
             before.push(old);

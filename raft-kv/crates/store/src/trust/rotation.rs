@@ -89,7 +89,10 @@ pub(super) fn rotate(
     if trusted.revoked_keys.iter().any(|(key, _)| *key == authority.signer) {
         return Err(reject("the key of this root was revoked recently; use another one"));
     }
-    if trusted.roots.len() >= MAX_TRUSTED_ROOTS || trusted.revoked_keys.len() >= MAX_REVOKED_KEYS {
+    // A thief must not prevent the rotation after a purge by using up the limits.
+    let is_after_purge = std::mem::take(&mut trusted.rotation_requested);
+    let is_full = trusted.roots.len() >= MAX_TRUSTED_ROOTS || trusted.revoked_keys.len() >= MAX_REVOKED_KEYS;
+    if is_full && !(is_after_purge && trusted.roots.len() < 2 * MAX_TRUSTED_ROOTS) {
         return Err(reject("too many rotations are in progress; wait until one settles, or abort it"));
     }
     // The number is derived from the trust revision that the leader read. If the trust state has
@@ -102,7 +105,8 @@ pub(super) fn rotate(
     let cross = authority.cross.clone().filter(|_| !crate::mutation!(SkipCrossSigning));
     trusted.roots.push(CertificateAuthority { cross, ..authority.clone() });
     // This rotation also replaces the root of the one in progress, whose key may be the stolen one.
-    let stolen = stolen || trusted.rotation.as_ref().is_some_and(|rotation| rotation.stolen);
+    let stolen =
+        stolen || is_after_purge || trusted.rotation.as_ref().is_some_and(|rotation| rotation.stolen);
     let (phase, target) = (RotationPhase::Introduce, authority.digest);
     let (started, deadline) = (from_seconds(now), from_seconds(deadline));
     trusted.rotation = Some(CaRotation { id, phase, target, started, deadline, stolen, aborting: false });

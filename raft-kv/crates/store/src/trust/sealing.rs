@@ -62,8 +62,25 @@ fn reject(why: &str) -> ApplyError {
     Rejection::invalid("data key", why).into()
 }
 
-/// Rejects a secret that is sealed with a key which is no longer in use.
+/// Rejects a new secret that is sealed with a key which is no longer in use, or which a thief may know.
 pub fn check_key(batch: &ApplyBatch, secret: &SealedSecret) -> Result<(), ApplyError> {
+    let stolen = sealing(batch.view())?.stolen;
+    if secret.key().is_some_and(|key| key <= stolen) && !mutation!(SealWithStolenKey) {
+        return Err(reject("it was stolen, and is being replaced; try again in a few seconds"));
+    }
+    check_key_in_use(batch, secret)
+}
+
+/// Marks all data keys as stolen, also one that is not active yet, and requests a new one.
+pub(super) fn mark_stolen(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
+    let sealing = sealing(batch.view())?;
+    let newest = sealing.newest + 1;
+    put(batch, &SealingState { next: None, newest, stolen: newest, rotation_requested: true, ..sealing });
+    Ok(())
+}
+
+/// Rejects a secret that is sealed with a key which is no longer in use.
+pub(super) fn check_key_in_use(batch: &ApplyBatch, secret: &SealedSecret) -> Result<(), ApplyError> {
     match secret.key() {
         Some(key) if !sealing(batch.view())?.takes(key) => {
             Err(reject("it was rotated in the meantime; try again"))
@@ -92,6 +109,7 @@ pub(super) fn secrets_of(change: &TrustChange) -> Vec<&SealedSecret> {
         | TrustChange::NodeRole { .. }
         | TrustChange::Readmit { .. }
         | TrustChange::Tidy { .. }
+        | TrustChange::Purge(_)
         | TrustChange::KeyNext { .. }
         | TrustChange::KeyStored { .. }
         | TrustChange::KeyActivate { .. }

@@ -1,0 +1,246 @@
+//! The purge: one entry after which no credential of a thief is valid.
+//!
+//! It revokes nodes, deletes all tokens, ends all logins, and marks the data keys as stolen. From then on, those
+//! keys seal nothing new. The leader does the rest: it removes the revoked members from the configuration,
+//! replaces the data key, and only then the root. So no new secret reaches a node that the purge has removed.
+//!
+//! Whatever the thief has added is newer than the theft, so no record needs to name its creator. The times
+//! are those of the log entries, which only the leader sets.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
+
+use raft_kv_types::error::{Rejection, StorageFailure};
+use raft_kv_types::time::to_millis;
+use raft_kv_types::{CertifiedNode, IssuedFor, NodeId, Purge, PurgeReport, ReportedNode, Role};
+
+use super::records::{node, nodes, put_trusted, revocation, revocations, token_key, tokens, trusted};
+use super::{nodes as certified, sealing};
+use crate::apply::batch::ApplyBatch;
+use crate::apply::error::{ApplyError, StateResult, split_rejection};
+use crate::limits::{MAX_AUTH_NAME_BYTES, MAX_PURGE_NAMES};
+use crate::tables::{StateView, Table};
+use crate::{auth, members, mutation};
+
+pub(super) fn validate(purge: &Purge) -> Result<(), Rejection> {
+    let mut names = purge.remove.iter().chain(&purge.keep).chain(&purge.keep_users);
+    if names.clone().count() > MAX_PURGE_NAMES || names.any(|name| name.len() > MAX_AUTH_NAME_BYTES) {
+        let why = format!("give at most {MAX_PURGE_NAMES}, each of at most {MAX_AUTH_NAME_BYTES} bytes");
+        return Err(Rejection::invalid("names", why));
+    }
+    Ok(())
+}
+
+/// Returns what `purge` would do if the node `sender` sent it.
+pub fn purge_plan(view: &dyn StateView, purge: &Purge, sender: NodeId) -> StateResult<PurgeReport> {
+    split_rejection(plan(view, purge, sender))
+}
+
+/// Returns the members that a purge has revoked, and that the leader has not removed yet.
+pub fn revoked_members(view: &dyn StateView) -> Result<Vec<NodeId>, StorageFailure> {
+    let mut revoked = Vec::new();
+    for member in members::records(view)? {
+        revoked.extend(revocation(view, member.id)?.map(|_| member.id));
+    }
+    Ok(revoked)
+}
+
+/// Applies a purge of the node `sender`.
+pub(crate) fn purge(
+    batch: &mut ApplyBatch,
+    purge: &Purge,
+    sender: NodeId,
+) -> Result<PurgeReport, ApplyError> {
+    let report = plan(batch.view(), purge, sender)?;
+    for removed in &report.removed {
+        certified::revoke_member(batch, removed.id, &removed.name)?;
+    }
+    let revoked = revoked_members(batch.view())?;
+    if !batch.conf.is_quorum(|id| !revoked.contains(&id)) {
+        let why =
+            "the voters that stay are no majority; run `raft-kv recover --stolen` on one that you trust";
+        return Err(Rejection::invalid("members to remove", why).into());
+    }
+    // The thief may have allowed a node to return, and can make a certificate that looks like a later one.
+    for record in nodes(batch.view())?.into_iter().filter(|it| it.readmit.is_some() || it.is_restored) {
+        certified::put(batch, &CertifiedNode { readmit: None, is_restored: false, ..record })?;
+    }
+    for id in report.tokens.iter().filter(|_| !mutation!(PurgeKeepsTokens)) {
+        batch.overlay.remove(Table::Trust, token_key(id));
+    }
+    auth::purge(batch, &report)?;
+    sealing::mark_stolen(batch)?;
+    let mut trusted = trusted(batch.view())?;
+    trusted.rotation_requested = !purge.has_custom_root;
+    put_trusted(batch, trusted);
+    batch.revoked = true;
+    Ok(report)
+}
+
+fn plan(view: &dyn StateView, purge: &Purge, sender: NodeId) -> Result<PurgeReport, ApplyError> {
+    validate(purge)?;
+    let mut report = PurgeReport {
+        tokens: tokens(view)?.into_iter().map(|(id, _)| id).collect(),
+        authentication: auth::status(view)?.enabled,
+        autolock: sealing::sealing(view)?.unlock.is_some(),
+        ..PurgeReport::default()
+    };
+    plan_users(view, purge, &mut report)?;
+    let mut all = nodes(view)?;
+    let names: BTreeMap<_, _> = members::records(view)?.into_iter().map(|it| (it.id, it.name)).collect();
+    for node in &mut all {
+        if let Some(name) = names.get(&node.id) {
+            node.name.clone_from(name);
+        }
+    }
+    let mut suspects = Suspects::new(view, purge, sender, &all)?;
+    suspects.find(&all)?;
+    for node in &all {
+        let reported = |reason: &str| ReportedNode {
+            id: node.id,
+            name: node.name.clone(),
+            role: node.role,
+            reason: reason.into(),
+        };
+        // The time of a certificate has whole seconds.
+        let is_renewed = purge.since.is_some_and(|since| node.issued + Duration::from_secs(1) > since);
+        match suspects.removed.get(&node.id) {
+            Some(reason) => report.removed.push(reported(reason)),
+            None if node.id == sender => report.kept.push(reported("runs this command")),
+            None if suspects.trusted.contains(&node.id) => report.kept.push(reported("named")),
+            None if names.contains_key(&node.id) => report.kept.push(reported("member")),
+            None if auth::administers(view, &node.issued_for)? => {
+                report.kept.push(reported("its user is kept"))
+            }
+            None if is_renewed => report.kept.push(reported("renewed its certificate since the theft")),
+            None => report.other_nodes += 1,
+        }
+    }
+    Ok(report)
+}
+
+fn plan_users(view: &dyn StateView, purge: &Purge, report: &mut PurgeReport) -> Result<(), ApplyError> {
+    let is_recent = |at: i64| purge.since.is_some_and(|since| at >= to_millis(since));
+    for name in &purge.keep_users {
+        if auth::user(view, name)?.is_none() {
+            return Err(Rejection::ObjectNotFound { what: format!("user {name:?}") }.into());
+        }
+    }
+    for (name, user) in auth::users(view)? {
+        let is_kept = purge.keep_users.contains(&name);
+        // Authentication needs the user root.
+        if is_recent(user.added_at) && !is_kept && name != auth::ROOT {
+            report.deleted_users.push(name);
+            continue;
+        }
+        if is_recent(user.changed_at) {
+            report.changed_users.push(name.clone());
+        }
+        match user.usable_password() {
+            Some(_) if !is_kept && (user.is_root() || is_recent(user.changed_at)) => {
+                report.disabled_passwords.push(name);
+            }
+            Some(_) => report.remaining_passwords.push(name),
+            None => {}
+        }
+    }
+    for name in auth::names(view, false)? {
+        if auth::role(view, &name)?.is_some_and(|role| is_recent(role.changed_at)) {
+            report.changed_roles.push(name);
+        }
+    }
+    Ok(())
+}
+
+/// Decides which nodes are removed.
+struct Suspects<'a> {
+    view: &'a dyn StateView,
+    purge: &'a Purge,
+    /// The sender, and the nodes that it keeps.
+    trusted: BTreeSet<NodeId>,
+    /// The nodes to remove, with the reasons.
+    removed: BTreeMap<NodeId, &'static str>,
+}
+
+impl<'a> Suspects<'a> {
+    /// Begins with the nodes that the purge names.
+    fn new(
+        view: &'a dyn StateView,
+        purge: &'a Purge,
+        sender: NodeId,
+        all: &[CertifiedNode],
+    ) -> Result<Self, ApplyError> {
+        let mut trusted = BTreeSet::from([sender]);
+        for given in &purge.keep {
+            trusted.insert(select(given, all)?.ok_or_else(|| not_found(given))?);
+        }
+        let (mut removed, revoked) = (BTreeMap::new(), revocations(view)?);
+        for given in &purge.remove {
+            match select(given, all)? {
+                Some(id) if trusted.contains(&id) => {
+                    let why = format!("{given:?} is to be kept, or its certificate is used for this command");
+                    return Err(Rejection::invalid("node to remove", why).into());
+                }
+                Some(id) => drop(removed.insert(id, "named")),
+                // An earlier run has removed it.
+                None if !NodeId::select(given, &revoked, |(id, it)| (*id, &it.name)).is_empty() => {}
+                None => return Err(not_found(given)),
+            }
+        }
+        Ok(Self { view, purge, trusted, removed })
+    }
+
+    /// Adds all other suspects. Each member among them makes those suspect that it has certified.
+    fn find(&mut self, all: &[CertifiedNode]) -> Result<(), StorageFailure> {
+        let mut has_new_member = true;
+        while std::mem::take(&mut has_new_member) {
+            for node in all {
+                let is_decided = self.trusted.contains(&node.id) || self.removed.contains_key(&node.id);
+                if !is_decided && let Some(reason) = self.suspicion(node)? {
+                    self.removed.insert(node.id, reason);
+                    has_new_member |= node.role == Role::Manager;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn suspicion(&self, record: &CertifiedNode) -> Result<Option<&'static str>, StorageFailure> {
+        let since = self.purge.since.filter(|_| !mutation!(PurgeKeepsNewNodes));
+        if since.is_some_and(|since: SystemTime| to_millis(record.enrolled) >= to_millis(since)) {
+            return Ok(Some("joined since the theft"));
+        }
+        if record.role == Role::Manager && !members::is_member(self.view, record.id)? {
+            return Ok(Some("has not finished joining"));
+        }
+        let is_kept_user = matches!(&record.issued_for, IssuedFor::User { name, .. } if self.purge.keep_users.contains(name));
+        if !is_kept_user && auth::administers(self.view, &record.issued_for)? {
+            return Ok(Some("administrator"));
+        }
+        // A member can record any key as that of a node.
+        for (member, at) in record.renewed_by.iter().filter(|_| !mutation!(PurgeTrustsRenewals)) {
+            let is_gone = self.removed.contains_key(member) || node(self.view, *member)?.is_none();
+            if is_gone && since.is_some_and(|since| *at >= to_millis(since)) {
+                return Ok(Some("got a certificate from a removed member since the theft"));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// The only node with this name, ID or beginning of an ID.
+fn select(given: &str, all: &[CertifiedNode]) -> Result<Option<NodeId>, Rejection> {
+    match &NodeId::select(given, all, |node| (node.id, &node.name))[..] {
+        [] => Ok(None),
+        [node] => Ok(Some(node.id)),
+        several => {
+            let ids: Vec<String> = several.iter().take(10).map(|node| node.id.to_string()).collect();
+            let why = format!("{given:?} matches several nodes; give one of the IDs {}", ids.join(", "));
+            Err(Rejection::invalid("node", why))
+        }
+    }
+}
+
+fn not_found(given: &str) -> ApplyError {
+    Rejection::ObjectNotFound { what: format!("node {given:?}; `raft-kv node ls` lists all nodes") }.into()
+}

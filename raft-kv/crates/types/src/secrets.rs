@@ -1,0 +1,162 @@
+//! The inventory of all secrets: what each one protects, where it is, and how it is replaced after a theft.
+//!
+//! The page docs/src/reference/threat-model.md is generated from it. The process test `theft` does not compile
+//! until it tries a new secret.
+
+use crate::SecretLocation;
+
+/// How a secret is replaced after a theft.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Replacement {
+    /// `raft-kv ca rotate --stolen` does it in this way.
+    Automatic(&'static str),
+    /// Only its owner can do it, in this way.
+    ByOwner(&'static str),
+}
+
+macro_rules! secrets {
+    ($($variant:ident {
+        name: $name:literal,
+        gives: $gives:literal,
+        holders: $holders:literal,
+        place: $place:literal,
+        replacement: $replacement:expr,
+    })*) => {
+        /// A kind of secret.
+        #[derive(Clone, Copy, PartialEq, Eq, Debug)]
+        pub enum Secret {
+            $(#[doc = concat!("The ", $name, ".")] $variant,)*
+        }
+
+        impl Secret {
+            /// All of them.
+            pub const ALL: &[Self] = &[$(Self::$variant),*];
+
+            /// The name, as people see it.
+            pub fn name(self) -> &'static str {
+                match self { $(Self::$variant => $name,)* }
+            }
+
+            /// What a thief can do with it.
+            pub fn gives(self) -> &'static str {
+                match self { $(Self::$variant => $gives,)* }
+            }
+
+            /// The nodes and people that have it.
+            pub fn holders(self) -> &'static str {
+                match self { $(Self::$variant => $holders,)* }
+            }
+
+            /// Where it is stored.
+            pub fn place(self) -> &'static str {
+                match self { $(Self::$variant => $place,)* }
+            }
+
+            /// How it is replaced.
+            pub fn replacement(self) -> Replacement {
+                use Replacement::{Automatic, ByOwner};
+                match self { $(Self::$variant => $replacement,)* }
+            }
+        }
+    };
+}
+
+secrets! {
+    RootKey {
+        name: "root key",
+        gives: "pose as a member towards clients",
+        holders: "members, or an external signer",
+        place: "the state, encrypted with the data key",
+        replacement: Automatic("a new root; nothing that the old one has signed is accepted"),
+    }
+    DataKey {
+        name: "data key",
+        gives: "decrypt the secrets in a copy of the log, the state or a backup",
+        holders: "members",
+        place: "the file `keyring`, and encrypted backups",
+        replacement: Automatic("a new key, which is never in the log"),
+    }
+    MemberKey {
+        name: "member key",
+        gives: "decrypt the file `keyring` of one member",
+        holders: "that member",
+        place: "the same file; with autolock, encrypted with the unlock key",
+        replacement: Automatic("the member is removed, and its file gets no new keys"),
+    }
+    NodeKey {
+        name: "certificate key",
+        gives: "all that its node may do; with that of a member, everything",
+        holders: "its node",
+        place: "the file `key.pem`; with autolock, a member has it only in `keyring`",
+        replacement: Automatic("named nodes and administrators are removed; the others get new keys"),
+    }
+    ClusterToken {
+        name: "cluster token",
+        gives: "add members and administrators; with autolock, only together with the unlock key",
+        holders: "members and operators",
+        place: "the members' token files, and the state, encrypted with the data key",
+        replacement: Automatic("it is deleted"),
+    }
+    JoinToken {
+        name: "join token",
+        gives: "add nodes of its role; with autolock, members only together with the unlock key",
+        holders: "members, and machines that join",
+        place: "the state, encrypted with the data key",
+        replacement: Automatic("all are deleted"),
+    }
+    LoginKey {
+        name: "login key",
+        gives: "sign the token of any user, also of root",
+        holders: "members",
+        place: "the state, encrypted with the data key",
+        replacement: Automatic("it is deleted at once, and a new one comes with the data key"),
+    }
+    UnlockKey {
+        name: "unlock key",
+        gives: "decrypt the disks of all members",
+        holders: "operators, and running members",
+        place: "outside the cluster, and the state, encrypted with the data key",
+        replacement: Automatic("a new key, which the command prints"),
+    }
+    Password {
+        name: "password",
+        gives: "log in as its user; the hash lets a thief guess it",
+        holders: "its user; members have the hash",
+        place: "the state, encrypted with the data key",
+        replacement: ByOwner("set new ones with `etcdctl user passwd`"),
+    }
+    BackupKey {
+        name: "backup key",
+        gives: "read backups with all their secrets, and forge backups",
+        holders: "operators and archivers",
+        place: "a file of your choice",
+        replacement: ByOwner("create one with `raft-kv backup key`, and start a new archive with it"),
+    }
+    ExternalCredential {
+        name: "credential of another system",
+        gives: "use an external signer or object storage, or pose as a member with the key of `etcd-key`",
+        holders: "the members and archivers that are configured with it",
+        place: "their settings and environment",
+        replacement: ByOwner("replace those that were on a stolen machine"),
+    }
+    StoredSecret {
+        name: "secret in a value or an object",
+        gives: "whatever it is for",
+        holders: "members, and clients that may read it",
+        place: "the log, the state and backups, without encryption",
+        replacement: ByOwner("replace them at their source, also objects of the kind `secret`"),
+    }
+}
+
+impl SecretLocation {
+    /// The kind of secret that is stored here.
+    pub fn secret(&self) -> Secret {
+        match self {
+            Self::Authority(_) => Secret::RootKey,
+            Self::Token(id) if id == crate::CLUSTER_TOKEN_ID => Secret::ClusterToken,
+            Self::Token(_) => Secret::JoinToken,
+            Self::User(_) => Secret::Password,
+            Self::UnlockKey => Secret::UnlockKey,
+        }
+    }
+}

@@ -137,6 +137,15 @@ impl KeyValueStore for TestStore {
     async fn lease_revoke(&self, _: LeaseId) -> Result<(), Error> {
         Ok(())
     }
+
+    /// Without keys, it inverts the bits.
+    async fn seal_secret(&self, _: &str, plain: bytes::Bytes) -> Result<bytes::Bytes, Error> {
+        Ok(plain.iter().map(|byte| !byte).collect())
+    }
+
+    async fn open_secret(&self, id: &str, sealed: bytes::Bytes) -> Result<Option<bytes::Bytes>, Error> {
+        self.seal_secret(id, sealed).await.map(Some)
+    }
 }
 
 struct NoEvents;

@@ -90,7 +90,7 @@ pub use member::data_dir::holds_member;
 // What a member measures.
 pub use member::metrics::MemberMetrics;
 pub use member::start_error::StartError;
-pub use member::unlock::{is_locked, unlock};
+pub use member::unlock::{is_locked, running_unlock_key, unlock};
 pub use object_store;
 pub use raft_kv_consensus::check::{Problem, Severity};
 pub use raft_kv_consensus::log::LogSummary;

@@ -90,7 +90,9 @@ mod system_clock;
 
 use std::time::Duration;
 
+use bytes::Bytes;
 pub use leader_tasks::start_leader_tasks;
+use raft_kv_formats::messages::call;
 pub use raft_kv_orchestration::{
     Alert, AlertKind, Alerts, Availability, Change, ChangeStep, ChangeStream, Changed, Clock, Fence,
     FollowTarget, KeyValueStore, Labels, LeaderContext, ListPage, NodeRecord, NodeState, Object, ObjectBy,
@@ -101,11 +103,12 @@ use raft_kv_store::Command;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::time::lease_seconds;
 use raft_kv_types::{
-    Header, LeaseId, RangeRequest, RangeResponse, Txn, TxnResponse, WatchBatch, WatchRequest,
+    Header, LeaseId, RangeRequest, RangeResponse, SecretBytes, Txn, TxnResponse, WatchBatch, WatchRequest,
 };
 pub use system_clock::SystemClock;
 
 use crate::client::{Client, Watch};
+use crate::member::outgoing::unexpected;
 
 impl KeyValueStore for Client {
     type Watch = Watch;
@@ -135,6 +138,18 @@ impl KeyValueStore for Client {
 
     async fn lease_revoke(&self, id: LeaseId) -> Result<(), Error> {
         Client::lease_revoke(self, id).await.map(drop)
+    }
+
+    async fn seal_secret(&self, id: &str, plain: Bytes) -> Result<Bytes, Error> {
+        let (_, sealed) =
+            self.send(call::SealSecret { id: id.into(), plain: SecretBytes { bytes: plain } }).await?;
+        sealed.map(|sealed| sealed.bytes).ok_or_else(|| unexpected(&"no ciphertext"))
+    }
+
+    async fn open_secret(&self, id: &str, sealed: Bytes) -> Result<Option<Bytes>, Error> {
+        let (_, plain) =
+            self.send(call::OpenSecret { id: id.into(), sealed: SecretBytes { bytes: sealed } }).await?;
+        Ok(plain.map(|plain| plain.bytes))
     }
 }
 

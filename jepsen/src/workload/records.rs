@@ -25,12 +25,12 @@ pub async fn read(client: &Client) -> Result<(Header, Records), Error> {
     let trust = client.ca_status().await?;
     records.insert(ROTATION.to_owned(), trust.rotation.is_some().to_string());
     records.extend(trust.digests.iter().map(|digest| (format!("root {digest}"), String::new())));
-    for node in trust.nodes.iter().filter(|node| node.role != Role::Manager) {
+    for node in trust.nodes.iter().filter(|node| !node.role.is_member()) {
         // A restore keeps later renewals, so the certificate may differ.
         let description = (&node.name, node.role, &node.issued_for);
         records.insert(format!("node {}", node.id), format!("{description:?}"));
     }
-    for (id, token) in client.tokens().await?.iter().filter(|(_, token)| token.role != Role::Manager) {
+    for (id, token) in client.tokens().await?.iter().filter(|(_, token)| !token.role.is_member()) {
         records.insert(format!("token {id}"), format!("{:?}", (&token.label, token.created, token.uses)));
     }
     for name in names(client, AuthQuery::Users).await? {

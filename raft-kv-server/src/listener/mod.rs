@@ -450,7 +450,7 @@ async fn serve(
     let mut task = ConnectionTask::new(started.clone());
     let (mut http, _window) = http_with_window(&shared, caller.node, role, started.clone());
     let requests = match role {
-        Role::Worker => shared.worker_requests.clone(),
+        Role::Worker | Role::Witness => shared.worker_requests.clone(),
         Role::Manager | Role::Client => shared.requests.clone(),
     };
     let (grpc, pages, metrics) = (shared.grpc.clone(), shared.pages.clone(), shared.metrics.clone());
@@ -625,12 +625,12 @@ enum RequestTarget {
 }
 
 /// Workers can only open sessions, and only workers can. All other requests of a worker are
-/// rejected in the same way, whether the path exists or not.
+/// rejected in the same way, whether the path exists or not. So are all requests of the witness.
 fn request_target(role: Role, is_grpc: bool, path: &str) -> RequestTarget {
     let for_workers = path.starts_with("/raftkv.Worker/");
     match role {
         Role::Worker if is_grpc && path == "/raftkv.Worker/Session" => RequestTarget::Workers,
-        Role::Worker => RequestTarget::Rejected,
+        Role::Worker | Role::Witness => RequestTarget::Rejected,
         Role::Manager | Role::Client if for_workers => RequestTarget::Rejected,
         Role::Manager | Role::Client if is_grpc => {
             KeyCall::of(path).map_or(RequestTarget::Grpc, RequestTarget::Key)
@@ -649,7 +649,7 @@ fn http_with_window(
 ) -> (auto::Builder<RequestStarter>, Option<BudgetShare<NodeId>>) {
     let smallest = limits::UNVERIFIED_WINDOW_BYTES;
     let share = match role {
-        Role::Worker => None,
+        Role::Worker | Role::Witness => None,
         Role::Manager | Role::Client => {
             shared.windows.take_up_to(node, CONNECTION_WINDOW as usize, smallest as usize)
         }

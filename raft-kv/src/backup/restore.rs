@@ -18,7 +18,7 @@ use raft_kv_consensus::check::Severity;
 use raft_kv_consensus::log;
 use raft_kv_formats::backup::BackupError;
 use raft_kv_formats::node_config::NodeConfig;
-use raft_kv_net::pki::{BackupKey, ClusterToken, DataKeyCipher, Keyring, MemberToken, UnlockKey};
+use raft_kv_net::pki::{BackupKey, ClusterToken, DataKeyCipher, Keyring, UnlockKey};
 use raft_kv_net::write_private;
 use raft_kv_rocks::check::check_files;
 use raft_kv_rocks::state::StateDb;
@@ -27,8 +27,8 @@ use raft_kv_store::{RestoreOptions, RestoreResult, StateMachine, StateStore, che
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::{from_millis, serialize_seconds, to_millis};
 use raft_kv_types::{
-    CertificateAuthority, ClusterId, DataKey, DataKeyId, MemberRecord, NodeId, Revision, Role, SealingKeys,
-    SealingState, Term, TrustState, setters,
+    CertificateAuthority, ClusterId, DataKey, DataKeyId, MemberRecord, NodeId, Revision, Role, SealedSecret,
+    SealingKeys, SealingState, Term, TrustState, setters,
 };
 use serde::Serialize;
 use zeroize::Zeroizing;
@@ -40,11 +40,11 @@ use super::incremental::RestoreTo;
 use super::location::{Location, blocking};
 use super::replay::{LaterState, Replayed};
 use super::summary::{BackupSummary, backup_error};
-use crate::ca::data_keys::{TOKEN_KEY, UNLOCK_KEY, new_token_key};
+use crate::ca::data_keys::{OBJECT_KEY, TOKEN_KEY, UNLOCK_KEY, new_token_key};
 use crate::ca::external_signer::Signer;
 use crate::ca::initial::initial_authority;
 use crate::ca::issue::{LeafSigner, root_key, roots_of};
-use crate::ca::tokens::{belongs_to_cluster, cluster_token_record};
+use crate::ca::tokens::cluster_token_record;
 use crate::member::client_endpoint::ClientEndpoint;
 use crate::member::clock::now_millis;
 use crate::member::config::{Config, Tuning, state_options, validate_config};
@@ -74,7 +74,8 @@ pub struct RestorePlan {
     /// know of are kept, and the restore is rejected if one can't be.
     pub undo_revocations: bool,
     /// Whether the secrets in the backup are left out, because a thief may know them. The new cluster gets a new
-    /// root and new data keys. It has no nodes, tokens or passwords, and autolock is off.
+    /// root and new data keys. It has no nodes, tokens or passwords, and autolock is off. It excludes
+    /// `cluster_token`.
     pub new_secrets: bool,
     /// Nodes of the backup whose certificates are revoked, each by its name, its ID or the beginning of that.
     pub without: Vec<String>,
@@ -145,6 +146,8 @@ pub struct RestoredCluster {
     pub revision: Revision,
     /// Whether the root CA was kept. If so, clients and workers keep their certificates.
     pub kept_root: bool,
+    /// Whether objects of the kind `secret` have lost their content, because the backup has no keys.
+    pub has_lost_secrets: bool,
     /// Whether the member's disk is locked with the cluster's unlock key.
     pub locked: bool,
 }
@@ -167,6 +170,10 @@ pub async fn restore_backup(
     file: impl Into<Location>,
     plan: &RestorePlan,
 ) -> Result<RestoredCluster, StartError> {
+    if plan.new_secrets && plan.cluster_token.is_some() {
+        let why = "it may be a stolen one; restore without it, start the member, and run `raft-kv token rotate cluster`";
+        return Err(Rejection::invalid("cluster token", why).into());
+    }
     let files = select_files(file.into(), &plan.changes, plan.to, plan.key.as_ref()).await?;
     let addr = validate_config(&config)?;
     let client_endpoint = ClientEndpoint::for_new_member(&config, &addr)?;
@@ -211,7 +218,7 @@ async fn make(
     signer: Option<&Signer>,
 ) -> Result<RestoredCluster, StartError> {
     let (root, tuning, owned) = (dir.join("state"), config.tuning.clone(), plan.clone());
-    let Rebuilt { backup, state, keys, time, records_time, revocations, end } =
+    let Rebuilt { backup, state, keys, old_keys, time, records_time, revocations, end } =
         blocking(move || rebuild(&root, &tuning, &files, &owned)).await?;
     let removed = plan.without.iter().map(|given| find_node(&state, given));
     let removed = removed.collect::<Result<BTreeMap<_, _>, _>>()?;
@@ -226,7 +233,15 @@ async fn make(
     let raise_term = unused_term(end.1.max(*term), now) - *term;
     check_raise(*revision, raise)?;
     let (cluster, node) = (ClusterId(random()), NodeId(random()));
+    let old_object_keys = old_cluster.sealing.object_keys.clone();
+    let has_lost_secrets = keys.is_none() && old_keys.is_none() && !old_object_keys.is_empty();
     let new_cluster = new_cluster(config, cluster, old_cluster, keys)?;
+    // Secret objects are data, and need their keys.
+    let carry_over = |sealed: &SealedSecret| {
+        let key = Zeroizing::new(old_keys.as_ref()?.open(OBJECT_KEY, sealed).ok()?);
+        Some(new_cluster.keyring.seal(OBJECT_KEY, &key))
+    };
+    let object_keys = old_object_keys.iter().map(|key| carry_over(key).unwrap_or_default()).collect();
     let member = MemberRecord {
         id: node,
         name: config.name.clone(),
@@ -246,6 +261,7 @@ async fn make(
         token_key: new_cluster.keyring.seal(TOKEN_KEY, new_token_key().as_ref()),
         tokens: token.into_iter().collect(),
         fresh: new_cluster.fresh.clone(),
+        object_keys,
         without: removed.keys().copied().collect(),
         raise,
         raise_term,
@@ -288,6 +304,7 @@ async fn make(
         closed_fences,
         revision,
         kept_root,
+        has_lost_secrets,
         locked,
     })
 }
@@ -323,6 +340,8 @@ struct Rebuilt {
     state: StateDb,
     /// The data keys of all files, if the full backup has them.
     keys: Option<SealingKeys>,
+    /// The same, if the new cluster must not get them.
+    old_keys: Option<Keyring>,
     time: SystemTime,
     records_time: Option<SystemTime>,
     /// The later revocations, which are kept or undone as the plan says.
@@ -375,26 +394,10 @@ fn rebuild(
     }
     let alive = files.alive.as_ref().map(|alive| (alive.revision, alive.term));
     let end = later.end.max(alive.unwrap_or_default());
-    if let Some(old) = keys.take_if(|_| plan.new_secrets) {
-        reject_old_token(&state, old, plan.cluster_token.as_ref())?;
-    }
+    let old_keys =
+        keys.take_if(|_| plan.new_secrets).map(|old| Keyring::from_keys(old.keys, old.active)).transpose()?;
     let revocations = replayed.finish(later, keys.is_some(), plan.undo_revocations)?;
-    Ok(Rebuilt { backup, state, keys, time, records_time, revocations, end })
-}
-
-/// Rejects the cluster token of the old cluster, whose data keys are `keys`.
-fn reject_old_token(
-    state: &StateDb,
-    keys: SealingKeys,
-    token: Option<&ClusterToken>,
-) -> Result<(), StartError> {
-    let Some(token) = token else { return Ok(()) };
-    let (token, keyring) = (MemberToken::Cluster(token.clone()), Keyring::from_keys(keys.keys, keys.active)?);
-    if state.view(|view| belongs_to_cluster(&token, view, &keyring))? {
-        let why = "it is a secret of the old cluster; create another one with `raft-kv token generate`";
-        return Err(Rejection::invalid("cluster token", why).into());
-    }
-    Ok(())
+    Ok(Rebuilt { backup, state, keys, old_keys, time, records_time, revocations, end })
 }
 
 /// Extracts the state from the backup into the folder `root` and checks all of it.

@@ -2,6 +2,8 @@
 //! old ones, and locks its disk if autolock is on. The leader also advances the replacement of data
 //! keys, whose rules are in the store's `trust/sealing`.
 
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use raft_kv_formats::messages::call;
@@ -11,7 +13,7 @@ use raft_kv_store::DataKeyAction;
 use raft_kv_types::error::{Error, NotDone, Rejection, StorageFailure};
 use raft_kv_types::{
     AutolockStatus, CaRequest, CaResponse, DataKey, DataKeyId, MemberRecord, NodeId, PendingDataKey,
-    ResealedSecret, SealingKeys, SealingState, SecretLocation, SecretString, TrustChange,
+    ResealedSecret, SealingKeys, SealingState, SecretLocation, SecretString, TrustChange, witness_in,
 };
 use zeroize::Zeroizing;
 
@@ -21,6 +23,7 @@ use crate::member::background_tasks::{NextRound, RoundResult};
 use crate::member::clock::now_seconds;
 use crate::member::keystore::Keystore;
 use crate::member::outgoing::{send_request, unexpected};
+use crate::member::unlock::serve_key;
 
 /// The name of a data key in errors.
 const DATA_KEY: &str = "data key";
@@ -28,6 +31,8 @@ const DATA_KEY: &str = "data key";
 pub(crate) const UNLOCK_KEY: &str = "unlock key";
 /// The encryption context of the key that signs authentication tokens.
 pub(crate) const TOKEN_KEY: &str = "token key";
+/// The encryption context of a key for secret objects.
+pub(crate) const OBJECT_KEY: &str = "object key";
 /// Interval between checks while a change is in progress.
 const BUSY_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between checks otherwise.
@@ -51,12 +56,16 @@ fn encryption_context(place: &SecretLocation) -> String {
         SecretLocation::Token(_) => TOKEN_SECRET.into(),
         SecretLocation::User(name) => password_of(name),
         SecretLocation::UnlockKey => UNLOCK_KEY.into(),
+        SecretLocation::ObjectKey(_) => OBJECT_KEY.into(),
     }
 }
 
 impl Ca {
     /// Does everything that is due.
     pub(crate) async fn update_data_keys(&self) -> RoundResult {
+        if self.member.is_witness() {
+            return Ok(NextRound::never());
+        }
         let mut changes = self.member.runtime.trust_changes();
         changes.mark_unchanged();
         // A member that has just joined needs its keys as soon as it has a state.
@@ -72,13 +81,9 @@ impl Ca {
             self.on_disk(|keystore| keystore.activate(sealing.active))?;
             tracing::info!(key = sealing.active, "activated a new data key");
         }
-        // Lock the disk before storing the next key, so that the key is never on it in plaintext.
-        if self.member.keystore.version() < sealing.version {
-            let unlock = self.unlock_key(&sealing)?;
-            let credentials = self.member.trust.credentials();
-            self.on_disk(|keystore| keystore.relock(sealing.version, unlock.as_ref(), &credentials))?;
-            tracing::info!(autolock = unlock.is_some(), "encrypted this member's keys again");
-        }
+        // Lock the disk before storing the next key, so that the key is never on it in plaintext. A damaged
+        // unlock key must not keep a stolen data key in use, though.
+        let locked = self.lock_disk(&sealing);
         // If the next key is lost, the leader must still get to replace it.
         let stored = match &sealing.next {
             Some(next) => self.store_next(next).await,
@@ -89,10 +94,21 @@ impl Ca {
             self.on_disk(|keystore| keystore.forget_before(oldest))?;
         }
         if self.member.leads() {
-            self.advance_key_replacement().await?;
+            self.advance_key_replacement(sealing.version).await?;
         }
-        stored?;
+        locked.and(stored)?;
         Ok(NextRound::on_change(changes, if sealing.is_settled() { IDLE_INTERVAL } else { BUSY_INTERVAL }))
+    }
+
+    /// Locks or unlocks this member's disk if the unlock key has changed.
+    fn lock_disk(&self, sealing: &SealingState) -> Result<(), Error> {
+        if self.member.keystore.version() < sealing.version {
+            let unlock = self.unlock_key(sealing)?;
+            let credentials = self.member.trust.credentials();
+            self.on_disk(|keystore| keystore.relock(sealing.version, unlock.as_ref(), &credentials))?;
+            tracing::info!(autolock = unlock.is_some(), "encrypted this member's keys again");
+        }
+        Ok(())
     }
 
     /// Changes this member's keystore. The member stops if that fails.
@@ -125,7 +141,11 @@ impl Ca {
     /// Fetches a data key, and the earlier ones in use, from the first of the members that has it.
     async fn fetch_key(&self, id: DataKeyId, may_have_it: impl Fn(NodeId) -> bool) -> Result<(), Error> {
         let mut members = self.member.read(raft_kv_store::read::members)?;
-        members.retain(|member| member.record.id != self.member.me && may_have_it(member.record.id));
+        let witness = witness_in(&self.member.read(raft_kv_store::read::placements)?);
+        members.retain(|member| {
+            let id = member.record.id;
+            id != self.member.me && Some(id) != witness && may_have_it(id)
+        });
         let missing = || Error::from(Rejection::invalid(DATA_KEY, "no other member returned it"));
         let members = &members;
         let ask = |at: usize| async move {
@@ -150,8 +170,9 @@ impl Ca {
         }
     }
 
-    /// As the leader: advances the replacement of a data key.
-    async fn advance_key_replacement(&self) -> Result<(), Error> {
+    /// As the leader: advances the replacement of a data key. `locked` is the version of the unlock key that this
+    /// round has dealt with.
+    async fn advance_key_replacement(&self, locked: u64) -> Result<(), Error> {
         let now = now_seconds();
         match self
             .member
@@ -190,15 +211,17 @@ impl Ca {
                 tracing::info!(key = id, "all secrets are encrypted with the new data key");
                 Ok(())
             }
-            DataKeyAction::Create(id) => self.create_data_key(id).await,
+            DataKeyAction::Create(id) => self.create_data_key(id, locked).await,
         }
     }
 
     /// Creates the next data key, with at least the number `id`. It is stored only once the log has given it
     /// that number, so that no two keys have the same.
-    async fn create_data_key(&self, id: DataKeyId) -> Result<(), Error> {
-        // The disk must be locked first.
-        if self.member.keystore.version() < self.member.read(raft_kv_store::read::sealing)?.version {
+    async fn create_data_key(&self, id: DataKeyId, locked: u64) -> Result<(), Error> {
+        let sealing = self.member.read(raft_kv_store::read::sealing)?;
+        // The disk must be locked first. A key that this member has is not lost, and only waits for others.
+        let is_waiting = sealing.next.is_some_and(|next| self.member.keyring.holds(next.id));
+        if locked < sealing.version || is_waiting {
             return Ok(());
         }
         // After a recovery without the log, the keyring may be ahead of the state.
@@ -208,11 +231,26 @@ impl Ca {
     }
 
     /// Decrypts the unlock key in the state.
-    pub(super) fn unlock_key(&self, sealing: &SealingState) -> Result<Option<UnlockKey>, Error> {
+    pub(crate) fn unlock_key(&self, sealing: &SealingState) -> Result<Option<UnlockKey>, Error> {
         let Some(sealed) = &sealing.unlock else { return Ok(None) };
         let bytes = Zeroizing::new(self.member.keyring.open(UNLOCK_KEY, sealed)?);
         let damaged = || Rejection::invalid(UNLOCK_KEY, "the stored key is damaged; rotate it");
         Ok(Some(UnlockKey::from_bytes(&bytes).ok_or_else(damaged)?))
+    }
+
+    /// Once autolock is on, tells the owner of the data directory `dir` the unlock key.
+    pub(crate) async fn serve_unlock_key(self: Arc<Self>, dir: PathBuf) {
+        let current = || self.unlock_key(&self.member.read(raft_kv_store::read::sealing).ok()?).ok()?;
+        let mut changes = self.member.runtime.trust_changes();
+        while current().is_none() {
+            // The data key for it may arrive without another change.
+            if let Ok(Err(_)) = tokio::time::timeout(IDLE_INTERVAL, changes.changed()).await {
+                return;
+            }
+        }
+        if let Err(error) = serve_key(&dir, current).await {
+            tracing::warn!(%error, "`raft-kv unlock-key show` needs a certificate, because the local socket has failed");
+        }
     }
 
     /// The keys for a new member.

@@ -34,10 +34,10 @@ impl Ca {
         session: &TlsSessionId,
         request: EnrollRequest,
     ) -> Result<CaResponse, Error> {
-        let manager = "it is for the role manager; use it with `raft-kv start`, or enroll with a token for \
+        let manager = "it is for members; use it with `raft-kv start`, or enroll with a token for \
                        the role client or worker";
-        let unfit = |id: &str, role| {
-            let is_for_members = role == Role::Manager && id != CLUSTER_TOKEN_ID;
+        let unfit = |id: &str, role: Role| {
+            let is_for_members = role.is_member() && id != CLUSTER_TOKEN_ID;
             is_for_members.then(|| manager.to_owned())
         };
         let token = self.check_token(from, &request.secret, unfit).await?;
@@ -84,7 +84,7 @@ impl Ca {
                 return Err(error);
             }
         };
-        if record.role != token.role {
+        if record.role != token.role && (token.role, record.role) != (Role::Manager, Role::Witness) {
             let why = format!(
                 "it is for the role {}; this node needs a token for the role {}",
                 token.role, record.role

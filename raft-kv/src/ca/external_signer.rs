@@ -111,7 +111,7 @@ impl Signer {
         let mut fields = subject_fields(subject);
         let names = pki::leaf_host_names(&subject.hosts);
         let alternative: Vec<String> = names.iter().map(|name| openssl_name(name)).collect();
-        let usages = if subject.role == Role::Manager { "clientAuth,serverAuth" } else { "clientAuth" };
+        let usages = if subject.role.is_member() { "clientAuth,serverAuth" } else { "clientAuth" };
         let written: String = fields.iter().map(|(field, value)| format!("/{field}={value}")).collect();
         fields.push(("text", written));
         let fields: Vec<_> = fields.iter().map(|(field, value)| (*field, quoted(value))).collect();

@@ -245,7 +245,7 @@ impl LeafSigner<'_> {
         let trusted_root = Credentials { roots: vec![authority.root.to_vec()], ..Credentials::default() };
         let chain: Vec<Vec<u8>> =
             [&leaf].into_iter().chain(&authority.via).map(|cert| cert.to_vec()).collect();
-        check_chain(&trusted_root, &chain, subject.role == Role::Manager).map_err(|rejection| {
+        check_chain(&trusted_root, &chain, subject.role.is_member()).map_err(|rejection| {
             let why = format!("the newly issued certificate is not accepted: {rejection}");
             Rejection::CertificateRejected { why }
         })?;
@@ -286,7 +286,10 @@ impl Ca {
     ) -> Result<IssuedCertificate, Error> {
         let public_key = &pki::request_public_key(request)?;
         let CertificateSpec { node, role, name, mut hosts, .. } = wanted.clone();
-        if role == Role::Manager {
+        if role == Role::Witness {
+            // No client may take it for a member with data.
+            hosts.clear();
+        } else if role == Role::Manager {
             hosts.extend(
                 self.member
                     .read(raft_kv_store::read::predecessors)?

@@ -79,7 +79,8 @@ impl Ca {
             member.change_membership(ConfChange::Remove(id), member.runtime.request_timeout()).await?;
         }
         let (trusted, sealing) = member.read(|view| Ok((read::trusted(view)?, read::sealing(view)?)))?;
-        if trusted.rotation_requested && sealing.is_settled() && member.keyring.active() == sealing.active {
+        let is_due = trusted.rotation_requested && !trusted.awaits_custom_root;
+        if is_due && sealing.is_settled() && member.keyring.active() == sealing.active {
             self.rotate(None, 0, true).await?;
         }
         Ok(())

@@ -7,20 +7,23 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use raft_kv_formats::messages::call;
 use raft_kv_formats::node_config::NodeConfig;
 use raft_kv_net::pki::{Credentials, Identity, NodeKey, Subject};
-use raft_kv_net::{Endpoint, SeenCertificate, check_chain, pki};
+use raft_kv_net::{Endpoint, MemberConnection, SeenCertificate, check_chain, pki};
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::StateStore;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{
-    CertificateAuthority, CertifiedNode, Role, RootDigest, RotationPhase, TrustChange, TrustState,
+    CaRequest, CertificateAuthority, CertifiedNode, MemberRole, Role, RootDigest, RotationPhase, TrustChange,
+    TrustState, witness_in,
 };
 use rand::Rng;
+use rand::seq::SliceRandom;
 
 use super::external_signer::Signer;
 use super::issue::{Ca, CertificateSpec, LeafSigner};
-use super::readmit::{LOST_CLUSTER, ReadmissionToken};
+use super::readmit::{LOST_CLUSTER, ReadmissionToken, next_credentials_from};
 use crate::limits::{MAX_NODE_ERROR_BYTES, MAX_VERIFIED_NODES_PER_CHANGE};
 use crate::member::addresses::{client_url, hosts_of};
 use crate::member::background_tasks::{NextRound, RoundResult};
@@ -28,6 +31,7 @@ use crate::member::clock::now_seconds;
 use crate::member::config::Tuning;
 use crate::member::context::CATCH_UP_PAUSE;
 use crate::member::keystore::Keystore;
+use crate::member::outgoing::{JOIN_TIMEOUT, send_request};
 use crate::member::start_error::StartError;
 use crate::mutation;
 
@@ -163,6 +167,15 @@ impl MemberRenewer {
         let trusted = self.ca.member.read(raft_kv_store::read::trusted)?;
         self.update_roots(&trusted)?;
         self.renew(&trusted).await?;
+        let pause = if trusted.rotation.is_some() || trusted.rotation_requested {
+            ROTATION_INTERVAL
+        } else {
+            IDLE_INTERVAL
+        };
+        // What the witness says about other nodes does not count.
+        if self.ca.member.is_witness() {
+            return Ok(pause);
+        }
         if trusted.rotation.is_some() {
             self.report(&trusted).await?;
         }
@@ -171,11 +184,7 @@ impl MemberRenewer {
             self.ca.complete_purge().await?;
         }
         self.confirm_new_keys().await?;
-        Ok(if trusted.rotation.is_some() || trusted.rotation_requested {
-            ROTATION_INTERVAL
-        } else {
-            IDLE_INTERVAL
-        })
+        Ok(pause)
     }
 
     /// Issues a new certificate for this member's key if the current one is not valid now. It has
@@ -185,7 +194,8 @@ impl MemberRenewer {
         let member = &self.ca.member;
         let credentials = member.trust.credentials();
         // Without data, it has no signing key.
-        let is_possible = member.now().is_ok() && tokio::time::Instant::now() >= self.not_before;
+        let is_possible =
+            member.now().is_ok() && !member.is_witness() && tokio::time::Instant::now() >= self.not_before;
         if is_valid_now(&credentials) || !is_possible {
             return;
         }
@@ -262,10 +272,11 @@ impl MemberRenewer {
         let wanted = authority.digest;
         // The last issued certificate may never have arrived here, so compare with the certificate
         // in use.
-        let issuer = record.as_ref().map(|record| (record.issuer, record.serial.to_vec()));
-        let moved = issuer == Some((wanted, pki::certificate_serial(&leaf)?));
+        let issuer = record.as_ref().map(|record| (record.issuer, record.serial.to_vec(), record.key));
+        let moved = issuer == Some((wanted, pki::certificate_serial(&leaf)?, pki::key_digest_of(&leaf)?));
         let own = self.ca.member.record()?;
-        let hosts = hosts_of(&own.addr, &own.client_url);
+        let hosts =
+            if self.ca.member.is_witness() { Vec::new() } else { hosts_of(&own.addr, &own.client_url) };
         // The chain also contains the certificates with host names.
         let is_named = |name| credentials.chain.iter().any(|cert| pki::has_alternative_name(cert, name));
         let named = pki::leaf_host_names(&hosts).iter().all(|name| is_named(name));
@@ -337,12 +348,30 @@ impl MemberRenewer {
 
     async fn renewed(&self, old: Credentials, hosts: Vec<String>, keep_key: bool) -> Result<(), Error> {
         let ca = &self.ca;
+        if ca.member.is_witness() {
+            return self.renewed_by_voter(old).await;
+        }
         let key = if keep_key { NodeKey::from_der(&old.key)? } else { NodeKey::generate() };
         let own = CertificateSpec::new(ca.member.me, Role::Manager, ca.member.name.clone());
         let wanted = CertificateSpec { hosts, replaces: Some(pki::key_digest_of(&old.chain[0])?), ..own };
         let issued = ca.issue_request(&wanted, &key.request()).await?;
         let chain = issued.chain.iter().map(|cert| cert.to_vec()).collect();
         self.apply_credentials(Credentials { chain, key: key.der().to_vec(), ..old })
+    }
+
+    /// The witness has no signing key, and asks for its certificates like a client.
+    async fn renewed_by_voter(&self, old: Credentials) -> Result<(), Error> {
+        let members = self.ca.member.read(raft_kv_store::read::members)?;
+        let voters = members.into_iter().filter(|member| member.role == MemberRole::Voter);
+        let mut endpoints: Vec<String> = voters.map(|member| member.record.addr).collect();
+        // One of them may be cut off from the others.
+        endpoints.shuffle(&mut rand::rng());
+        let key = self.ca.on_disk(|keystore| keystore.next_key(&old.key))?;
+        let request = call::Trust(CaRequest::Renew { request: key.request().into() });
+        let response =
+            send_request(MemberConnection::to_manager(&endpoints, &old), request, JOIN_TIMEOUT).await?;
+        let Credentials { chain, key, .. } = next_credentials_from(response, &key, &old)?;
+        self.apply_credentials(Credentials { chain, key, ..old })
     }
 
     /// Records in the log which nodes use their newest certificates, so that the previous ones
@@ -374,9 +403,12 @@ impl MemberRenewer {
     async fn report(&self, trusted: &TrustState) -> Result<(), Error> {
         self.endpoint.record_certificate();
         let mut seen = self.ca.member.trust.take_seen_certificates();
-        // In a cluster of one member, no other member can verify its certificate.
-        let members = self.ca.member.read(raft_kv_store::read::members)?;
-        if members.len() == 1 {
+        // If it is alone, or alone with the witness, no other member can report its certificate.
+        let (members, placements) = self
+            .ca
+            .member
+            .read(|view| Ok((raft_kv_store::read::members(view)?, raft_kv_store::read::placements(view)?)))?;
+        if members.len() == 1 + usize::from(witness_in(&placements).is_some()) {
             let record = self.ca.member.read(|view| raft_kv_store::read::node(view, self.ca.member.me))?;
             let leaf = self.ca.member.trust.credentials().chain.first().cloned().unwrap_or_default();
             if let Some(record) =
@@ -476,7 +508,12 @@ pub(crate) async fn renew_invalid(
             Ok(None)
         }
     };
-    let trusted = if is_valid_now(&credentials) { None } else { state.view(held)? };
+    // The witness can't issue certificates.
+    let trusted = if is_valid_now(&credentials) || credentials.identity()?.role == Role::Witness {
+        None
+    } else {
+        state.view(held)?
+    };
     let authority = trusted.as_ref().map(TrustState::issuing_root);
     let has_external_key = authority.is_some_and(|authority| authority.key.is_none());
     let Some(authority) = authority.filter(|_| !has_external_key || external.is_some()) else {

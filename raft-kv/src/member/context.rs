@@ -14,7 +14,7 @@ use raft_kv_store::count_cache::CountCache;
 use raft_kv_store::{CommandResponse, StateView};
 use raft_kv_types::error::{Error, NotDone, StorageFailure};
 use raft_kv_types::{
-    Alert, CertifiedNode, ClusterId, ConfChange, Header, Member, MemberRecord, NodeId, Revision,
+    Alert, CertifiedNode, ClusterId, ConfChange, Header, Member, MemberRecord, NodeId, Revision, Role,
 };
 use rand::RngCore;
 
@@ -141,6 +141,11 @@ impl MemberContext {
         }
         self.check_has_keys()?;
         if linearizable { Ok(()) } else { self.freshness.check() }
+    }
+
+    /// Whether this member's certificate is that of the witness.
+    pub(crate) fn is_witness(&self) -> bool {
+        self.trust.identity().role == Role::Witness
     }
 
     /// Fails if this member is a witness, or has no state yet.

@@ -74,7 +74,8 @@ impl MemberContext {
         // Also without a state: a new member would be promoted before it can raise the alarm.
         self.runtime.set_disk_low(low);
         alarms?;
-        if low == raised {
+        // The witness may not stop the writes of the others.
+        if low == raised || self.is_witness() {
             return Ok(());
         }
         let folder = self.disk.folder.display();

@@ -11,6 +11,7 @@ use raft_kv_net::pki::{JoinSecret, MemberToken, TokenClaim};
 use raft_kv_net::{MemberConnection, connect_first};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::one_line;
 
 use super::outgoing::{decode_response, unexpected};
 use crate::limits::{DEFAULT_REQUEST_TIMEOUT, NEXT_ENDPOINT_DELAY};
@@ -60,7 +61,7 @@ pub(crate) async fn find_cluster(
             can_create,
         });
         let request = Request::FindCluster { proof, new_member };
-        let (_, response) = decode_response(connection.call(request.to_bytes()).await?)?;
+        let (_, response) = decode_response(connection.call(request.to_bytes()).await?).map_err(printable)?;
         match response {
             Response::FoundCluster { proof } if secret.verify(TokenClaim::Member, &session, &proof) => {
                 Ok(FoundServer::Member(connection))
@@ -75,6 +76,14 @@ pub(crate) async fn find_cluster(
     };
     let no_response = |_| Err(Error::NotDone(NotDone::Unreachable("there is no response".into())));
     tokio::time::timeout(TIMEOUT, asked).await.unwrap_or_else(no_response)
+}
+
+/// The error of a server that is not trusted yet. Its text must not forge a line of the log.
+fn printable(error: Error) -> Error {
+    match error.to_string() {
+        text if text.contains(char::is_control) => Error::NotDone(NotDone::Unreachable(one_line(&text))),
+        _ => error,
+    }
 }
 
 /// Connects to a member at one of `endpoints` that belongs to the cluster of `token`. The secret of

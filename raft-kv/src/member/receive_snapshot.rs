@@ -9,6 +9,7 @@ use raft_kv_net::{BulkConn, PeerEvent};
 use raft_kv_replica::wire::PeerFrame;
 use raft_kv_rocks::check::check_files;
 use raft_kv_types::NodeId;
+use raft_kv_types::Role;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::log_limit::LogLimit;
@@ -30,12 +31,16 @@ pub(crate) async fn forward_frames(member: Weak<MemberContext>, mut events: mpsc
     while let Some(event) = events.recv().await {
         let Some(member) = member.upgrade() else { return };
         match event {
-            PeerEvent::Frame { from, frame } => {
+            PeerEvent::Frame { from, role, frame } => {
                 let bytes = frame.len();
                 match PeerFrame::from_bytes(frame) {
                     // A snapshot has a stream of its own, with its files.
                     Ok(PeerFrame::Raft(message)) if message.is_snapshot() => {
                         warn_of_invalid_frame(from, "it is a snapshot message without files");
+                    }
+                    // The certificate decides, because a new member has no state that names the witness.
+                    Ok(frame) if role == Role::Witness && !frame.may_come_from_witness(from) => {
+                        warn_of_invalid_frame(from, "a witness may not send it");
                     }
                     Ok(frame) => member.runtime.frame(from, frame, bytes).await,
                     Err(error) => warn_of_invalid_frame(from, error.what),

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use raft_kv_consensus::raft::PeerMessage;
 use raft_kv_net::{
-    BulkError, ConnectionInfo, Endpoint, FramePriority, SnapshotTransfers, TransferRateLimit, VerifiedPeer,
-    connect_first, process_has_exited,
+    BulkError, ConnectionInfo, ConnectionPurpose, Endpoint, FramePriority, SnapshotTransfers,
+    TransferRateLimit, VerifiedPeer, connect_first, process_has_exited,
 };
 use raft_kv_replica::wire::PeerFrame;
 use raft_kv_store::{read, witness};
@@ -247,7 +247,7 @@ impl MemberContext {
         let live = endpoint.live();
         let keep_open = |info: &ConnectionInfo| {
             let Some(identity) = info.peer.as_ref().map(VerifiedPeer::identity) else { return true };
-            rejoining.contains_key(&identity.node)
+            info.purpose == ConnectionPurpose::Client && rejoining.contains_key(&identity.node)
                 || !chains && live.standing(&identity) != NodeStanding::Removed
         };
         let ended = endpoint.recheck(keep_open);
@@ -264,7 +264,14 @@ impl MemberContext {
 /// anything slow.
 pub(crate) async fn evict(member: Arc<MemberContext>, endpoint: Endpoint) {
     let mut changes = member.runtime.trust_changes();
+    let last_purge = || member.read(read::sealing).map(|sealing| sealing.stolen).ok();
+    let mut known_purge = last_purge();
     while changes.changed().await.is_ok() {
+        // A thief could keep a connection open with a request that it never completes.
+        let purge = last_purge();
+        if std::mem::replace(&mut known_purge, purge) != purge {
+            member.rejoining.lock().clear();
+        }
         member.trust.note_change();
         member.recheck(&endpoint);
         // After a purge, the others no longer send it the entry that removes it.

@@ -19,7 +19,7 @@ use crate::limits::{
 use crate::member::alerts::{ALERTS_TASK, task_alert};
 use crate::{
     BackgroundFailure, CaStatus, Client, Error, FeedState, Follower, Info, LocalMember, Member, NodeId,
-    NotDone, Role, Usage,
+    NotDone, Usage,
 };
 
 /// The kinds of alerts that are raised here. The orchestrator raises all others.
@@ -268,7 +268,7 @@ fn expiring_certificates(status: &CaStatus) -> ActiveAlerts {
         let expires = node.expires?;
         let left = expires.duration_since(status.now).unwrap_or_default();
         let valid = expires.duration_since(node.issued).unwrap_or_default();
-        let is_due = left < valid / 5 && (!left.is_zero() || node.role == Role::Manager);
+        let is_due = left < valid / 5 && (!left.is_zero() || node.role.is_member());
         let (role, name, hours) = (node.role, named(&node.name, node.id), left.as_secs() / 3600);
         let text = format!("the certificate of {role} {name} expires in {hours} h and was not renewed");
         is_due.then(|| (node.id.to_string(), text))
@@ -290,6 +290,7 @@ fn expiring_ca(status: &CaStatus) -> Option<((AlertKind, String), String)> {
 
 #[cfg(test)]
 mod tests {
+    use raft_kv_types::Role;
     use raft_kv_types::time::from_seconds;
 
     use super::*;

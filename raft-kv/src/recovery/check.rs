@@ -19,10 +19,11 @@ use crate::member::local_socket::MONITORING_SOCKET;
 use crate::member::metadata_copies;
 use crate::member::metadata_copies::COPIES_FILE;
 use crate::member::start_error::StartError;
+use crate::member::unlock;
 
 /// Expected names in a data directory.
-const KNOWN_NAMES: [&str; 8] =
-    ["cert", "log", "state", "lock", NODE_FILE, KEYRING_FILE, COPIES_FILE, MONITORING_SOCKET];
+const KNOWN_NAMES: [&str; 9] =
+    ["cert", "log", "state", "lock", NODE_FILE, KEYRING_FILE, COPIES_FILE, MONITORING_SOCKET, unlock::SOCKET];
 /// The message about an incomplete recovery.
 const INTERRUPTED_RECOVERY: &str = "a recovery was interrupted, and the member can't start until it is completed; run \
                          `raft-kv recover --data-dir DIR --yes`";

@@ -60,7 +60,16 @@ pub fn survey_recovery(data_dir: &Path, options: &RecoverOptions) -> Result<Reco
         return Ok(RecoverStatus::Alone(found.recovery));
     }
     external_signer(found.is_key_external, options)?;
-    Ok(RecoverStatus::Possible(found.recovery))
+    let mut recovery = found.recovery;
+    if let Some(purge) = &options.purge {
+        let others = recovery.others.iter().map(|member| member.record.id.to_string());
+        let purge = purge.clone().remove(purge.remove.iter().cloned().chain(others).collect());
+        // The log is not applied yet, so a node that is named may be unknown so far.
+        let planned =
+            checkpoint::inspect(&dir.join("state"), |view| read::purge_plan(view, &purge, recovery.old_id));
+        recovery.purged = planned?.transpose()?.and_then(Result::ok);
+    }
+    Ok(RecoverStatus::Possible(recovery))
 }
 
 /// Creates a new epoch of the cluster with only the member in `data_dir`, or completes an
@@ -295,6 +304,11 @@ async fn build(
                    another member, or restore a backup";
         return Err(StartError::data_dir(dir.path(), why));
     }
+    if !found.keystore.keyring().holds(state.view(read::sealing)?.active) {
+        let why =
+            "this member has not received the newest data key; recover another member, or restore a backup";
+        return Err(StartError::data_dir(dir.path(), why));
+    }
     step("carried out")?;
     let me = MemberRecord {
         id: NodeId(random()),
@@ -308,7 +322,7 @@ async fn build(
     let term = unused_term(found.log.hard.term.max(found.log.last.term), SystemTime::now());
     let epoch = NewEpoch { member: me.clone(), node, term, revision, last_committed: sure };
     let purged = match &options.purge {
-        Some(purge) => Some(machine.begin_epoch_after_theft(&epoch, purge)??),
+        Some(purge) => Some(machine.begin_epoch_after_theft(&epoch, purge, found.node_config.node)??),
         None => machine.begin_epoch(&epoch).map(|_| None)?,
     };
     let boundary = machine.applied();

@@ -76,7 +76,8 @@ pub struct Recovery {
     pub closed_fences: u64,
     /// The folder in the data directory with the old content; empty before the recovery.
     pub set_aside: String,
-    /// What [`RecoverOptions::purge`] has done; `None` before the recovery.
+    /// What [`RecoverOptions::purge`] has done. Before the recovery, what it would do as far as the state tells
+    /// without the log.
     pub purged: Option<PurgeReport>,
 }
 wire_struct!(Recovery {

@@ -2,17 +2,17 @@
 //! gets a certificate. `docs/src/operate/monitoring.md` describes it for operators.
 //!
 //! The policy of a request decides whether it has a line. The member that receives a request writes it,
-//! when the outcome is known. A line never contains a password, a token or a key.
+//! when the outcome is known. The store's `audit` adds the lines that all members write. A line never contains a password, a token or a key.
 
 use raft_kv_formats::messages::{Request, Response, ServiceResult};
 use raft_kv_net::pki::Identity;
 use raft_kv_store::Command;
+use raft_kv_store::audit::auth_action;
 use raft_kv_types::error::{AuthRejection, Error};
 use raft_kv_types::log_limit::LogLimit;
 use raft_kv_types::{
-    AlarmRequest, AuthChange, AuthQuery, CLUSTER_TOKEN_ID, CaRequest, CaResponse, Caller, FeedChange,
-    HistoryBytes, IssuedFor, KeyRange, MemberKind, NodeId, PointChange, QuotaRequest, Retention, Role,
-    TenantChange, TenantLimits, readable,
+    AlarmRequest, AuthQuery, CLUSTER_TOKEN_ID, CaRequest, CaResponse, Caller, FeedChange, HistoryBytes,
+    IssuedFor, MemberKind, NodeId, PointChange, QuotaRequest, Retention, Role, TenantChange, TenantLimits,
 };
 use tracing::Level;
 
@@ -135,11 +135,6 @@ fn owner(issued_for: &IssuedFor, kind: &str, name: &str) -> String {
     if name.is_empty() { owner } else { format!("{owner} {name}") }
 }
 
-fn range_text(range: &KeyRange) -> String {
-    let (key, end) = (readable(&range.key), readable(&range.end));
-    if range.end.is_empty() { key } else { format!("{key}..{end}") }
-}
-
 fn limits_text(limits: &TenantLimits) -> String {
     let TenantLimits { bytes, keys, leases, reads, writes } = *limits;
     let all =
@@ -157,6 +152,11 @@ impl Service {
         if is_internal && level == Level::DEBUG && described.permission.is_privileged() {
             return AuditEntry(None);
         }
+        let is_root = |name| matches!(self.member.read(|view| raft_kv_store::auth::user(view, name)), Ok(Some(user)) if user.is_root());
+        let level = match request {
+            Request::Authenticate { name, .. } if is_root(name) => Level::INFO,
+            _ => level,
+        };
         let (action, object) = self.action(request);
         let limit = match request {
             Request::Authenticate { .. } => &self.audit_limits.logins,
@@ -364,27 +364,5 @@ impl Service {
     fn user_label(&self, name: &str) -> String {
         let known = self.member.read(|view| raft_kv_store::auth::user(view, name));
         if matches!(known, Ok(Some(_))) { name.to_owned() } else { "unknown user".into() }
-    }
-}
-
-/// The name and object of a change of users and roles. The names are those of `etcdctl`.
-fn auth_action(change: &AuthChange) -> (&'static str, String) {
-    match change {
-        AuthChange::Enable { .. } => ("auth-enable", String::new()),
-        AuthChange::Disable => ("auth-disable", String::new()),
-        AuthChange::UserAdd { name, .. } => ("user-add", name.clone()),
-        AuthChange::UserDelete { name } => ("user-delete", name.clone()),
-        AuthChange::UserPassword { name, .. } => ("user-passwd", name.clone()),
-        AuthChange::UserGrant { name, role } => ("user-grant-role", format!("{name}, role {role}")),
-        AuthChange::UserRevoke { name, role } => ("user-revoke-role", format!("{name}, role {role}")),
-        AuthChange::RoleAdd { role } => ("role-add", role.clone()),
-        AuthChange::RoleDelete { role } => ("role-delete", role.clone()),
-        AuthChange::RoleGrant { role, permission } => {
-            let kind = format!("{:?}", permission.kind).to_lowercase();
-            ("role-grant-permission", format!("{role}, {kind} {}", range_text(&permission.range)))
-        }
-        AuthChange::RoleRevoke { role, range } => {
-            ("role-revoke-permission", format!("{role}, {}", range_text(range)))
-        }
     }
 }

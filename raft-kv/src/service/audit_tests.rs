@@ -246,7 +246,7 @@ async fn failed_logins_are_logged_without_passwords() {
     }
     let (_, token) = client.authenticate("root", "tr0ub4dor").await.unwrap();
     let line = log.take_one();
-    assert_eq!((line.level, line.get("result")), (Level::DEBUG, "ok"));
+    assert_eq!((line.level, line.get("result")), (Level::INFO, "ok"));
     assert!(!format!("{line:?}").contains(&token), "{line:?}");
 
     // Further failures are only counted.

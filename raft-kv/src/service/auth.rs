@@ -387,8 +387,10 @@ impl Service {
             return self.member.read(|view| named_user(view, name));
         }
         let identity = certificate.identity();
-        if identity.role == Role::Manager {
-            return Ok(Caller::Internal);
+        match identity.role {
+            Role::Manager => return Ok(Caller::Internal),
+            Role::Witness => return Err(Rejection::NotAllowed { role: identity.role.to_string() }.into()),
+            Role::Client | Role::Worker => {}
         }
         let issued_for = match certificate.issued_for().get() {
             Some(known) => known,

@@ -40,7 +40,7 @@ impl Service {
             CaRequest::UnlockKeyRotate(key) => ca.rotate_unlock_key(key, timeout).await?,
             CaRequest::PurgePlan(purge) => CaResponse::Purge(ca.purge_plan(&purge)?.into()),
             CaRequest::Purge(purge) => CaResponse::Purge(ca.purge(purge, timeout).await?.into()),
-            CaRequest::Keys => CaResponse::Keys(ca.handed_keys()?),
+            CaRequest::Keys => CaResponse::Keys(self.member.keyring.handed()),
             CaRequest::Tokens => ca.token_list()?,
             CaRequest::TokenCreate { role, issued_for, label, ttl, uses } => {
                 ca.token_create(role, issued_for, label, ttl, uses).await?

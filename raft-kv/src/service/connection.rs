@@ -29,6 +29,8 @@ pub(crate) fn sender(service: &Service, stream: &RequestStream) -> RequestOrigin
 pub(crate) fn caller(service: &Service, stream: &RequestStream) -> Result<Caller, Error> {
     match stream.identity.map(|identity| identity.role) {
         Some(Role::Manager | Role::Client) => service.caller(None, stream.certificate.as_ref()),
+        // The policy of a request says whether it gets here.
+        Some(Role::Witness) => Ok(Caller::Internal),
         Some(Role::Worker) => Err(Rejection::NotAllowed { role: Role::Worker.to_string() }.into()),
         None => Err(Rejection::NotAllowed { role: "missing".into() }.into()),
     }

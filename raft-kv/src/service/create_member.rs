@@ -6,7 +6,7 @@ use raft_kv_consensus::log;
 use raft_kv_consensus::log::{OpenedLog, RaftLog};
 use raft_kv_formats::messages::{JoinRequest, Joined, call};
 use raft_kv_formats::node_config::NodeConfig;
-use raft_kv_net::pki::{ClusterToken, ConnectionPurpose, Credentials, JoinSecret, Keyring, NodeKey};
+use raft_kv_net::pki::{ClusterToken, Credentials, JoinSecret, Keyring, NodeKey};
 use raft_kv_net::{MemberConnection, check_listen_addr};
 use raft_kv_replica::replica::ReplicaIdentity;
 use raft_kv_rocks::state::StateDb;
@@ -255,7 +255,7 @@ async fn rejoin(
         client_url: client_url(node.client.as_ref()),
     };
     let ask = || async {
-        let connecting = MemberConnection::connect(&endpoints, &credentials, ConnectionPurpose::Client);
+        let connecting = MemberConnection::to_manager(&endpoints, &credentials);
         Ok(send_request(connecting, request.clone(), damage::REJOIN_TIMEOUT).await?)
     };
     let joined = damage::retry(ask).await?;

@@ -17,7 +17,7 @@ use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 use raft_kv_types::{
     AlarmKind, Annotation, CaRequest, CaResponse, Caller, ConfChange, Header, KeyCollector, KeyFamily,
     KeyRange, LeaseId, LeaseStatus, Member, NodeId, PointChange, RangeRequest, RangeResponse, Revision, Role,
-    TransferCounts, TreeRequest, Txn, TxnOp,
+    TransferCounts, TreeRequest, TrustChange, Txn, TxnOp,
 };
 
 use super::auth::read_authorized;
@@ -125,10 +125,12 @@ impl Service {
             }
             Request::LocalMembers => self.members(),
             Request::MemberPromote(id) => {
+                Box::pin(self.record_member_request(origin, id, false)).await?;
                 let promoted = Box::pin(self.member.change_membership(ConfChange::Promote(id), timeout));
                 promoted.await.map(|(header, members)| (header, Response::Members(members)))
             }
             Request::MemberRemove { id, force } => {
+                Box::pin(self.record_member_request(origin, id, true)).await?;
                 let (header, members) = Box::pin(self.member.remove_member(id, force, timeout)).await?;
                 Ok((header, Response::Members(members)))
             }
@@ -203,6 +205,12 @@ impl Service {
                 self.tenants()
             }
             Request::ChangeTenant(change) => Box::pin(self.change_tenants(origin, change, timeout)).await,
+            Request::SealSecret { id, plain } => {
+                Box::pin(self.seal_secret(origin, &id, &plain.bytes, timeout)).await
+            }
+            Request::OpenSecret { id, sealed } => {
+                Box::pin(self.open_secret(origin, &id, sealed.bytes, timeout)).await
+            }
             Request::Trust(call) => Box::pin(self.trust_call(origin, call, timeout)).await,
             Request::Backup { .. }
             | Request::Watch { .. }
@@ -211,6 +219,20 @@ impl Service {
             | Request::Enroll(_)
             | Request::Readmit(_)
             | Request::FindCluster { .. } => unreachable!("served by a connection"),
+        }
+    }
+
+    /// Has all members log the client that asks for a membership change.
+    async fn record_member_request(
+        &self,
+        origin: &RequestOrigin,
+        id: NodeId,
+        is_removal: bool,
+    ) -> Result<(), Error> {
+        match self.ca_for(origin).propose_trust(TrustChange::MemberRequest { id, is_removal }).await {
+            // The change itself has not been proposed.
+            Err(Error::Unknown(_)) => Err(Error::NotDone(NotDone::Deadline)),
+            recorded => recorded,
         }
     }
 
@@ -275,7 +297,10 @@ impl Service {
             | Command::Noop => {}
             _ => return Err(Rejection::invalid("command", "clients can't send this command").into()),
         }
-        self.limit_rates(origin, &AccessRequest::Command(&command), Duration::ZERO)?;
+        let admission = self.limit_rates(origin, &AccessRequest::Command(&command), Duration::ZERO)?;
+        if !admission.is_empty() {
+            Box::pin(self.charge_work(&admission, origin, &command, timeout)).await;
+        }
         let annotation = origin.annotation().map(Box::new);
         let logged = Origin { idempotency_key, annotation, ..origin.for_log(self.member.me) };
         logged.validate()?;

@@ -8,12 +8,12 @@ use bytes::Bytes;
 use raft_kv_formats::messages::{JoinRequest, Joined, Response, ServiceResult};
 use raft_kv_formats::node_config::{check_addr, check_client_url, check_name};
 use raft_kv_net::RequestStream;
-use raft_kv_net::pki::TlsSessionId;
+use raft_kv_net::pki::{DataKeyCipher, TlsSessionId};
 use raft_kv_store::Command;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{
-    ConfChange, DataKeyId, Member, MemberKind, MemberRecord, MemberRole, NodeId, NodeStanding, Placement,
-    Role, TrustChange, kind_in,
+    ConfChange, DataKey, DataKeyId, Member, MemberKind, MemberRecord, MemberRole, NodeId, NodeStanding,
+    Placement, Role, SealingKeys, TrustChange, kind_in,
 };
 
 use super::context::Service;
@@ -34,12 +34,22 @@ pub(crate) async fn join(
     session: &TlsSessionId,
     request: JoinRequest,
 ) -> ServiceResult {
-    let unfit = |_: &str, role| {
-        let why = format!("it is for the role {role}; a member needs a token for the role manager");
-        (role != Role::Manager).then_some(why)
+    let unfit = |_: &str, role| match role {
+        Role::Manager => None,
+        Role::Witness if request.kind == Some(MemberKind::Witness) => None,
+        Role::Witness => Some("it admits only a witness; add --witness".into()),
+        _ => Some(format!("it is for the role {role}; a member needs a token for the role manager")),
     };
     let token = service.ca.check_token(from, &request.secret, unfit).await?;
-    service.ca.check_unlock_proof(from, session, request.unlock_proof.as_deref())?;
+    if token.role == Role::Manager {
+        service.ca.check_unlock_proof(from, session, request.unlock_proof.as_deref())?;
+        if request.kind == Some(MemberKind::Witness) {
+            tracing::warn!(
+                token = token.id,
+                "the witness has a token that also admits full members; give it one of `raft-kv join-token witness`"
+            );
+        }
+    }
     let requested =
         RequestedMember { name: request.name, addr: request.addr, client_url: request.client_url };
     let admitted =
@@ -47,6 +57,8 @@ pub(crate) async fn join(
     if let Err(Error::Rejected(Rejection::MemberConflict { owner, .. })) = admitted
         && let (Some(owner), _) = service.member.node_records(owner)?
         && (&owner.name, &owner.addr) == (&requested.name, &requested.addr)
+        && (request.kind != Some(MemberKind::Witness)
+            || service.member.read(|view| raft_kv_store::witness::is_witness(view, owner.id))?)
         && !service.member.responds(&owner).await
     {
         // An interrupted attempt of the same member was completed in the meantime. The next one
@@ -84,7 +96,7 @@ pub(crate) async fn rejoin(
     requested: RequestedMember,
     rejoining: &mut Option<RejoinGuard>,
 ) -> ServiceResult {
-    let identity = stream.identity.filter(|identity| identity.role == Role::Manager);
+    let identity = stream.identity.filter(|identity| identity.role.is_member());
     let Some(identity) = identity else {
         return Err(Rejection::NotAllowed { role: "client".into() }.into());
     };
@@ -106,6 +118,8 @@ pub(crate) async fn rejoin(
     // A read replica, a spare or a witness stays one.
     let placement = service.member.read(raft_kv_store::read::placements)?.remove(&identity.node);
     let Placement { kind, labels } = placement.unwrap_or_default();
+    // Another request may just have removed the placement.
+    let kind = if identity.role == Role::Witness { Some(MemberKind::Witness) } else { kind };
     let mut tries = 0;
     loop {
         let answered = admit_member(service, &request, requested.clone(), kind, None, Some(old)).await;
@@ -200,6 +214,10 @@ async fn admit_member(
         Some(replaced) => kind_in(&service.member.read(raft_kv_store::read::placements)?, replaced.record.id),
         None => kind,
     };
+    let role = if kind == Some(MemberKind::Witness) { Role::Witness } else { Role::Manager };
+    // A witness must not push a member with data out. Its name and address are then simply taken.
+    let placements = service.member.read(raft_kv_store::read::placements)?;
+    let replaced = replaced.filter(|it| role != Role::Witness || kind_in(&placements, it.record.id) == kind);
     let (node, hosts) = (NodeId(random()), hosts_of(&addr, &client_url));
     let change = ConfChange::add(MemberRecord { id: node, name: name.clone(), addr, client_url }, kind);
     if let Some(old) = old.map(|old| old.id).filter(is_known) {
@@ -213,8 +231,7 @@ async fn admit_member(
     // check below.
     service.member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
     let token_id = token.as_ref().map_or(String::new(), |token| token.id.clone());
-    let wanted =
-        CertificateSpec { hosts, token: token_id, ..CertificateSpec::new(node, Role::Manager, name) };
+    let wanted = CertificateSpec { hosts, token: token_id, ..CertificateSpec::new(node, role, name) };
     service.member.read(|view| raft_kv_store::read::admit_change(view, &change))??;
     // Record the certificate before the member is added: other members may connect to it at once
     // and must trust it.
@@ -235,7 +252,11 @@ async fn admit_member(
         let _ = service.ca.propose_trust(forget).await;
     }
     let (_, members) = added?;
-    let keys = service.ca.handed_keys()?;
+    let keys = match role {
+        // A keyring can't be empty. This key seals nothing.
+        Role::Witness => SealingKeys { keys: vec![DataKey::generate(0)], active: 0, unlock: None },
+        _ => service.ca.handed_keys()?,
+    };
     // After a purge, these may already be the new keys.
     if service.member.read(|view| raft_kv_store::read::removed(view, node))? {
         return Err(purged());

@@ -29,6 +29,7 @@ pub(crate) mod reserved_keys;
 mod restored_member;
 mod retention;
 pub(crate) mod rollback_points;
+mod secret_objects;
 pub(crate) mod server;
 pub(crate) mod snapshot;
 pub(crate) mod start_node;

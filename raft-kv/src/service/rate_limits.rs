@@ -45,7 +45,6 @@ impl Default for TenantRates {
 
 /// The rates that a request is within: their tenants, and the time that it uses of each.
 #[derive(Default)]
-#[must_use = "the request does not count until it is charged"]
 pub(crate) struct Admission(BTreeMap<(TenantId, KeyAccess), Duration>);
 
 impl Admission {
@@ -79,10 +78,10 @@ impl TenantRates {
         Err(NotDone::RateLimited { tenant: Box::new(tenant.clone()), retry_after })
     }
 
-    /// Counts a request.
-    pub(super) fn charge(&self, admission: Admission, now: Instant) {
-        for (key, cost) in admission.0 {
-            self.used.charge(key, cost, now);
+    /// Counts a request as so many, even if that exceeds a rate. Later ones then have to wait.
+    pub(super) fn charge(&self, admission: &Admission, requests: u32, now: Instant) {
+        for (key, cost) in &admission.0 {
+            self.used.charge(*key, *cost * requests, now);
         }
     }
 }
@@ -104,7 +103,7 @@ mod tests {
             // A request with two keys of a tenant counts once.
             let admitted =
                 (0..2).try_for_each(|_| limiter.admit(&mut admission, &(tenant.clone(), record), rate, now));
-            limiter.charge(admission, now);
+            limiter.charge(&admission, 1, now);
             match admitted {
                 Err(NotDone::RateLimited { retry_after, .. }) => retry_after.as_millis(),
                 other => other.map(|()| 0).unwrap(),

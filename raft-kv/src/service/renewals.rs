@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use raft_kv_formats::messages::{Response, ServiceResult};
 use raft_kv_net::{RequestStream, pki};
-use raft_kv_types::NodeId;
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::{NodeId, Role};
 use tokio::sync::Semaphore;
 
 use super::context::Service;
@@ -52,7 +52,7 @@ impl Service {
         pki::request_public_key(request)?;
         self.member.barrier(DEFAULT_REQUEST_TIMEOUT).await?;
         let (member, record) = self.member.node_records(identity.node)?;
-        if member.is_some() {
+        if member.is_some() && identity.role != Role::Witness {
             return rejected("a member renews its own certificate while it is running");
         }
         let Some(record) = record else {

@@ -4,14 +4,15 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use raft_kv_formats::messages::policy::ServedBy;
 use raft_kv_formats::messages::{Request, Response, ServiceResult, WatchAuthors};
 use raft_kv_net::pki::{Identity, TlsSessionId};
 use raft_kv_net::{
     AcceptedConnection, ClientConn, Endpoint, FairQueue, JoinConn, PeerNet, RequestStream, Turn,
 };
 use raft_kv_types::codec::Wire;
-use raft_kv_types::error::{AuthRejection, Error, Rejection};
-use raft_kv_types::{CaRequest, Caller, NodeId, WatchBatch, WatchRequest};
+use raft_kv_types::error::{AuthRejection, Error, NotDone, Rejection};
+use raft_kv_types::{CaRequest, Caller, NodeId, Role, WatchBatch, WatchRequest};
 
 use super::connection::{caller, origin, send_response, sender};
 use super::context::{RequestOrigin, Service};
@@ -93,7 +94,7 @@ async fn serve_request(
         Err(error) => Err(error),
     };
     let checked = match &call {
-        Ok(call) => check_worker(&service, &stream, call),
+        Ok(call) => check_role(&service, &stream, call),
         Err(_) => Ok(()),
     };
     let call = checked.and(call);
@@ -138,9 +139,21 @@ async fn serve_request(
     send_response(&mut stream, answered).await;
 }
 
-/// Rejects a request that a worker may not send.
-fn check_worker(service: &Service, stream: &RequestStream, call: &Request) -> Result<(), Error> {
-    let checked = worker_access::admit(stream.identity, call);
+/// Rejects a request that a worker or the witness may not send, or that the witness can't serve on a connection.
+fn check_role(service: &Service, stream: &RequestStream, call: &Request) -> Result<(), Error> {
+    let policy = call.policy();
+    if service.member.is_witness() && policy.needs_keys && policy.served_by != ServedBy::Dispatch {
+        return Err(Error::NotDone(NotDone::Witness));
+    }
+    let checked = match stream.identity {
+        // The witness itself has nothing to give away, and says what it lacks.
+        Some(Identity { role: role @ Role::Witness, node, .. })
+            if !policy.from_witness && node != service.member.me =>
+        {
+            Err(Rejection::NotAllowed { role: role.to_string() }.into())
+        }
+        identity => worker_access::admit(identity, call),
+    };
     if checked.is_err() {
         service.audit(&sender(service, stream), call).end(&checked);
     }
@@ -247,6 +260,9 @@ async fn serve_join_request(
     is_listed: &mut bool,
     call: Request,
 ) -> ServiceResult {
+    if service.member.is_witness() {
+        return Err(Error::NotDone(NotDone::Witness));
+    }
     // With a join token or with --no-create, a node says nothing about a list.
     *is_listed |= matches!(&call, Request::Join(join) if service.member.listed.contains(&join.addr));
     if matches!(call, Request::Join(_) | Request::Enroll(_)) && !*is_listed {
@@ -271,7 +287,7 @@ mod tests {
     use std::pin::pin;
     use std::task::{Context, Poll, Waker};
 
-    use raft_kv_types::{ClusterId, Role};
+    use raft_kv_types::ClusterId;
 
     use super::*;
 

@@ -335,6 +335,7 @@ impl Node {
         transport.connect(&member);
         let has_external_key = |trusted: raft_kv_types::TrustState| trusted.issuing_root().key.is_none();
         if ca.external_signer.is_none()
+            && !member.is_witness()
             && state.view(raft_kv_store::read::trusted).is_ok_and(has_external_key)
         {
             tracing::warn!(
@@ -393,6 +394,7 @@ fn spawn_membership_tasks(
 fn spawn_maintenance_tasks(tasks: &mut BackgroundTasks, service: &Service, dir: PathBuf, tuning: Tuning) {
     let member = &service.member;
     tasks.repeat("data-keys", service.ca.clone(), |ca| ca.update_data_keys().boxed());
+    tasks.once("unlock-key", service.ca.clone().serve_unlock_key(dir.clone()));
     tasks.repeat("rollback-points", member.clone(), |member| rollback_points::run_schedules(member).boxed());
     tasks.repeat("point-space", PointSpaceTask::new(member.clone()), |task| task.round().boxed());
     tasks.repeat("retention", RetentionTask::new(member.clone(), tuning.retention), |task| {

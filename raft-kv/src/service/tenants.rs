@@ -5,13 +5,14 @@ use std::time::{Duration, Instant};
 
 use raft_kv_formats::messages::{Response, ServiceResult};
 use raft_kv_store::auth::{AccessRequest, is_administrator, still_authorized};
-use raft_kv_store::{Command, Tenants, read};
+use raft_kv_store::{Command, StateView, Tenants, read};
 use raft_kv_types::error::Error;
 use raft_kv_types::{Caller, KeyAccess, KeyRange, PointChange, TenantChange};
 
 use super::context::{RequestOrigin, Service};
 use super::rate_limits::{Admission, Counted};
-use crate::limits::MAX_CONNECTIONS;
+use crate::limits::{MAX_CONNECTIONS, REQUEST_WORK_BYTES};
+use crate::member::read_limiter::read_state;
 
 impl Service {
     /// Lists the tenants in this member's state.
@@ -47,18 +48,18 @@ impl Service {
         origin: &RequestOrigin,
         request: &AccessRequest,
         slack: Duration,
-    ) -> Result<(), Error> {
+    ) -> Result<Admission, Error> {
         let tenants = self.member.runtime.tenants();
         let is_own = origin.node.is_none() && origin.caller == Caller::Internal;
         if tenants.all.is_empty() || is_own || origin.counted == Counted::All {
-            return Ok(());
+            return Ok(Admission::default());
         }
         // A tenant that uses up its rate must not keep an administrator from reverting its changes.
         if let AccessRequest::Command(Command::Undo(_) | Command::Point(PointChange::Rollback { .. })) =
             request
             && self.member.read(|view| is_administrator(view, &origin.caller))?
         {
-            return Ok(());
+            return Ok(Admission::default());
         }
         let user = if let Caller::User { name, .. } = &origin.caller { Some(name.as_str()) } else { None };
         let callers = match origin.counted {
@@ -84,7 +85,7 @@ impl Service {
             _ => {}
         }
         if result.is_ok() && admission.is_empty() {
-            return Ok(());
+            return Ok(Admission::default());
         }
         // Commands are authorized by now. Reads are authorized when they are served, which would be too late.
         let is_unchecked = !matches!(request, AccessRequest::Command(_)) && !origin.caller.is_unrestricted();
@@ -92,9 +93,30 @@ impl Service {
             && self.member.runtime.auth_enabled()
             && self.member.read(|view| still_authorized(view, &origin.caller, request))?.is_err()
         {
-            return Ok(());
+            return Ok(Admission::default());
         }
-        result.map(|()| self.rates.charge(admission, now)).map_err(Error::NotDone)
+        result.map_err(Error::NotDone)?;
+        self.rates.charge(&admission, 1, now);
+        Ok(admission)
+    }
+
+    /// Counts an admitted command once more for every [`REQUEST_WORK_BYTES`] of its work.
+    pub(crate) async fn charge_work(
+        &self,
+        admission: &Admission,
+        origin: &RequestOrigin,
+        command: &Command,
+        timeout: Duration,
+    ) {
+        let mut bytes = command.size() as u64;
+        if read::has_hidden_work(command) && raft_kv_store::validate(command).is_ok() {
+            let (caller, command) = (origin.caller.clone(), command.clone());
+            let work = move |view: &dyn StateView| read::hidden_work(view, &caller, &command);
+            // If the command is rejected, it causes no work.
+            bytes += read_state(&self.member.runtime, origin.node, timeout, work).await.unwrap_or_default();
+        }
+        let requests = u32::try_from(bytes / REQUEST_WORK_BYTES).unwrap_or(u32::MAX);
+        self.rates.charge(admission, requests, Instant::now());
     }
 
     /// The name in the caller's certificate, if any tenant is a certificate.

@@ -116,3 +116,29 @@ async fn writes_above_a_limit_do_not_reach_the_log() {
     app.lease_revoke(lease).await.unwrap();
     app.lease_grant(ttl).await.unwrap();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_small_request_that_writes_much_counts_as_many() {
+    let dir = tempfile::tempdir().unwrap();
+    let node = cluster(dir.path(), &["one"]).await.remove(0);
+    let (app, own) = (new_client(&node, "app", IssuedFor::Anyone).await, node.client());
+    let large = vec![7; 1024 * 1024];
+    for prefix in ["put/", "copy/", "undo/", "rollback/"] {
+        let (key, tenant) = (format!("{prefix}k"), Tenant::Prefix(prefix.into()));
+        own.put(&key, &large).await.unwrap();
+        own.point_create(&prefix[..3], NewPoint::default()).await.unwrap();
+        let revision = if prefix == "copy/" { 0 } else { own.put(&key, "small").await.unwrap() };
+        own.limit_set(tenant.clone(), TenantLimits::default().writes(1)).await.unwrap();
+        let copy = crate::PutRequest { key: key.clone().into(), ignore_value: true, ..Default::default() };
+        match prefix {
+            "put/" => drop(app.put(&key, &large).await.unwrap()),
+            "copy/" => drop(app.put_with(copy).await.unwrap()),
+            "undo/" => {
+                app.undo(UndoRequest::new(revision).range(KeyRange::prefix(prefix))).await.map(drop).unwrap()
+            }
+            _ => drop(app.rollback("rol", Some(prefix.into())).await.unwrap()),
+        }
+        let wait = exhaust(&tenant, async || app.put(&key, "v").await).await;
+        assert!(wait > Duration::from_secs(5), "{prefix}: {wait:?}");
+    }
+}

@@ -1,11 +1,12 @@
-//! What a thief gets from a token, a replaced certificate or a login.
+//! What a thief gets from a token, a replaced certificate or a login, and a client from a secret object.
 
 use raft_kv_net::ClientCertificate;
 use raft_kv_types::error::{AuthRejection, Error};
-use raft_kv_types::{AuthChange, IssuedFor, Role};
+use raft_kv_types::{AuthChange, IssuedFor, RangeRequest, Role};
 
-use super::support::{block_on, cluster, config, issued, until};
+use super::support::{block_on, cluster, config, issued, new_client, until};
 use crate::mutation::{self, with};
+use crate::orchestration::{KeyValueStore, Object, ObjectBy, ObjectKey, Orchestrator, Page, SystemClock};
 use crate::{
     Client, ClusterToken, Node, UnlockKey, enroll, enroll_unlocked, hash_password, read_credentials_in,
     renew_once, write_credentials,
@@ -81,4 +82,45 @@ async fn a_new_data_key_ends_all_logins() {
     assert_eq!(own.caller(Some(&old), None), Err(Error::from(AuthRejection::InvalidToken)));
     let (_, new) = own.authenticate("root", "p").await.unwrap();
     own.caller(Some(&new), None).unwrap();
+}
+
+fn secret(spec: &'static str) -> Object {
+    Object::new(ObjectKey::new("secret", "db"), "db", spec)
+}
+
+/// Whether a secret can be found in the stored keys or their history.
+async fn a_secret_is_readable() -> bool {
+    let dir = tempfile::tempdir().unwrap();
+    let nodes = cluster(dir.path(), &["a"]).await;
+    let client = new_client(&nodes[0], "app", IssuedFor::Anyone).await;
+    let manager = Orchestrator::new(nodes[0].client(), SystemClock);
+    let first = manager.create(secret("hunter2")).await.unwrap();
+    // An update without a spec keeps it, also across a new data key.
+    manager.update(Object { version: first.version, name: "database".into(), ..secret("") }).await.unwrap();
+    for revision in [first.version, 0] {
+        let request = RangeRequest { revision, ..RangeRequest::prefix("_rk/o/") };
+        let stored = client.range(request).await.unwrap().1.kvs;
+        assert!(!stored.is_empty());
+        if stored.iter().any(|kv| kv.value.windows(7).any(|part| part == b"hunter2")) {
+            return true;
+        }
+    }
+    assert!(nodes[0].client().autolock(true).await.unwrap().settled);
+    let admin = new_client(&nodes[0], "manager", IssuedFor::Administrator).await;
+    for (reader, expect) in [(nodes[0].client(), "hunter2"), (admin, "hunter2"), (client.clone(), "")] {
+        let reader = Orchestrator::new(reader, SystemClock);
+        assert_eq!(reader.object(&first.key).await.unwrap().unwrap().spec, expect);
+        assert_eq!(reader.objects("secret", ObjectBy::All, Page::all()).await.unwrap().items[0].spec, expect);
+    }
+    client.seal_secret("db", "forged".into()).await.unwrap_err();
+    let sealed = nodes[0].client().seal_secret("db", "text".into()).await.unwrap();
+    assert_eq!(nodes[0].client().open_secret("other", sealed).await.unwrap(), None);
+    false
+}
+
+#[test]
+fn only_managers_read_a_secret() {
+    assert!(!block_on(a_secret_is_readable()));
+    let plain = raft_kv_orchestration::mutation::StorePlainSecret;
+    assert!(with(Some(plain), || block_on(a_secret_is_readable())));
 }

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use clap::Args;
 
 use crate::failure::Failure;
+use crate::terminal_text::{hidden, push_hex};
 
 /// The encoding of keys and values on the command line.
 #[derive(Args, Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -130,31 +131,6 @@ pub fn escape(bytes: &[u8]) -> String {
     out
 }
 
-/// Text of several lines for a terminal. Line ends and tabs stay as they are; other hidden characters
-/// become escape sequences.
-pub fn escape_hidden(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for character in text.chars() {
-        if hidden(character) && !matches!(character, '\n' | '\t') {
-            character.encode_utf8(&mut [0; 4]).bytes().for_each(|byte| push_hex(&mut out, byte));
-        } else {
-            out.push(character);
-        }
-    }
-    out
-}
-
-/// Characters that a terminal does not show as themselves: control characters, and marks that
-/// reorder or hide the text after them.
-fn hidden(character: char) -> bool {
-    character.is_control()
-        || matches!(character, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
-}
-
-fn push_hex(out: &mut String, byte: u8) {
-    out.push_str(&format!("\\x{byte:02x}"));
-}
-
 pub fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
@@ -214,11 +190,6 @@ mod tests {
         ] {
             assert_eq!(escape(bytes), expect);
         }
-    }
-
-    #[test]
-    fn text_of_several_lines_is_safe_for_terminals() {
-        assert_eq!(escape_hidden("a\tb\\\n\u{1b}[2Jä\r\u{9b}\n"), "a\tb\\\n\\x1b[2Jä\\x0d\\xc2\\x9b\n");
     }
 
     proptest! {

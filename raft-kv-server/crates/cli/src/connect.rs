@@ -323,6 +323,11 @@ fn read_identity(identity: &ClientIdentity) -> Result<(Credentials, Option<Strin
     }
 }
 
+/// The data directory of the member whose certificate is to be used, if it is one of a member.
+pub fn member_dir(args: &ConnectArgs) -> Option<PathBuf> {
+    if let ClientIdentity::Member(dir) = plan(args).ok()?.identity { Some(dir) } else { None }
+}
+
 fn plan(args: &ConnectArgs) -> Result<ConnectionPlan, Failure> {
     // An empty directory is that of a package, in which no member was started.
     let is_used = std::fs::read_dir(DEFAULT_DATA_DIR).map(|mut entries| entries.next().is_some());

@@ -86,7 +86,7 @@ impl Failure {
     /// The line for standard error.
     pub fn render(&self, json: bool) -> String {
         if !json {
-            return format!("raft-kv: {}", self.message);
+            return format!("raft-kv: {}", crate::terminal_text::escape_hidden(&self.message));
         }
         let error =
             FailureJson { kind: self.kind.name(), message: &self.message, retry: self.kind == Kind::NotDone };

@@ -40,6 +40,7 @@ mod self_restart;
 mod serve;
 mod settings;
 mod signals;
+mod terminal_text;
 
 use std::process::ExitCode;
 

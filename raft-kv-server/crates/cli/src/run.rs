@@ -13,7 +13,6 @@ use tracing_subscriber::fmt::{FmtContext, FormatEvent};
 use tracing_subscriber::{EnvFilter, Registry};
 
 use crate::args::{Cli, Command};
-use crate::bytes_arg::escape_hidden;
 use crate::commands::{
     autolock, backup, ca, cert, check, cluster, completion, config, endpoint, feed, history, import, kv,
     lease, limit, member, mirror, node, orchestration, quota, ready, recover, rollback, token, txn, watch,
@@ -21,6 +20,7 @@ use crate::commands::{
 use crate::failure::{Failure, Kind};
 use crate::output::Output;
 use crate::secret::reject_in;
+use crate::terminal_text::{escape_hidden, escape_line};
 use crate::{console, serve, settings};
 
 pub fn main() -> ExitCode {
@@ -145,7 +145,8 @@ pub fn log_to_stderr(filter: Option<&str>, level: &str, json: bool) {
     if json { log.json().init() } else { log.with_ansi(false).map_event_format(WithPriority).init() }
 }
 
-/// Log lines that begin with their priority, if they go to the journal.
+/// Log lines that begin with their priority, if they go to the journal. Each event has one line, whatever text
+/// from other nodes it contains.
 struct WithPriority(Format);
 
 impl FormatEvent<Registry, DefaultFields> for WithPriority {
@@ -156,7 +157,9 @@ impl FormatEvent<Registry, DefaultFields> for WithPriority {
         event: &Event<'_>,
     ) -> fmt::Result {
         writer.write_str(priority(*event.metadata().level()))?;
-        self.0.format_event(context, writer, event)
+        let mut line = String::new();
+        self.0.format_event(context, Writer::new(&mut line), event)?;
+        writeln!(writer, "{}", escape_line(line.trim_end_matches('\n')))
     }
 }
 
@@ -238,6 +241,18 @@ mod tests {
     use tracing::enabled;
 
     use super::*;
+
+    #[test]
+    fn foreign_text_stays_on_its_line() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let log = tracing_subscriber::fmt().with_writer(file.reopen().unwrap()).with_ansi(false);
+        tracing::subscriber::with_default(log.map_event_format(WithPriority).finish(), || {
+            let reason = "no\r\n2026-12-28T10:00:00Z  INFO audit: forged";
+            tracing::warn!(%reason, "failed: {reason}");
+        });
+        let written = std::fs::read_to_string(file.path()).unwrap();
+        assert!(written.lines().count() == 1 && !written.contains('\r'), "{written}");
+    }
 
     #[test]
     fn own_messages_are_logged_and_warnings_of_other_libraries_are_not() {

@@ -68,6 +68,9 @@ pub async fn start(settings: Settings, output: &mut Output) -> Result<(), Failur
     let Some(started) = started else { return Ok(()) };
     let node = started?;
     client_tls.keep_current(&node);
+    if settings.hide_addresses {
+        node.trust().hide_addresses();
+    }
     warn_of_ignored_settings(&node, &settings).await;
     let etcd = etcd_api(&node, &settings);
     let listener = open_listener(&node, etcd.clone(), &settings)?;

@@ -15,7 +15,9 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::sign::CertifiedKey;
 use rustls::{CertificateError, RootCertStore};
 
-use crate::pki::{Credentials, Identity, RootDigest, Sha256Digest, TLS_NAME, has_alternative_name};
+use crate::pki::{
+    Credentials, Identity, RootDigest, Sha256Digest, TLS_NAME, has_alternative_name, has_ip_address,
+};
 
 pub(crate) fn bad(why: impl Into<String>) -> Rejection {
     Rejection::CertificateRejected { why: why.into() }
@@ -99,14 +101,17 @@ impl TlsCredentials {
 
     /// The certificate for a client that checks host names. `name` is the name that it asks for;
     /// `None` if it connects to an address. Others see no host names.
-    pub(crate) fn key_for_host(&self, name: Option<&str>) -> Arc<CertifiedKey> {
+    pub(crate) fn key_for_host(&self, name: Option<&str>, hides_addresses: bool) -> Arc<CertifiedKey> {
         let has_name = |key: &&Arc<CertifiedKey>| {
             let leaf = key.cert.first();
             name.is_none_or(|name| leaf.is_some_and(|leaf| has_alternative_name(leaf, name)))
         };
         // Every certificate contains the name that the cluster's own nodes ask for.
         let mut hosts = self.host_keys.iter().filter(|_| name != Some(TLS_NAME));
-        hosts.find(has_name).unwrap_or(&self.key).clone()
+        let is_hidden = |key: &&Arc<CertifiedKey>| {
+            hides_addresses && key.cert.first().is_some_and(|leaf| has_ip_address(leaf))
+        };
+        hosts.find(|key| has_name(key) && !is_hidden(key)).unwrap_or(&self.key).clone()
     }
 }
 

@@ -63,9 +63,9 @@ impl ConnectionSlots {
     /// Takes a place for a connection from this address. A joining node has no role.
     pub(crate) fn try_take(&self, from: IpAddr, role: Option<Role>) -> Option<BudgetShare<SlotOwner>> {
         // Operators on a member's machine use its certificate as well.
-        let is_member = role == Some(Role::Manager);
+        let is_member = role.is_some_and(Role::is_member);
         let slots = match role {
-            Some(Role::Manager | Role::Client) => &self.clients,
+            Some(Role::Manager | Role::Witness | Role::Client) => &self.clients,
             Some(Role::Worker) => &self.workers,
             None => &self.joining,
         };

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use quinn::{ConnectionError, SendStream};
 use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
+use raft_kv_types::one_line;
 use raft_kv_types::{KeyDigest, NodeId};
 use tokio::time::Instant;
 
@@ -42,7 +43,9 @@ pub(crate) fn rejection_in(error: &ConnectionError) -> Option<Rejection> {
             if close.error_code.into_inner() == u64::from(CLOSE_REFUSED) =>
         {
             let unclear = || Rejection::CertificateRejected { why: "the peer gave no reason".into() };
-            Some(Rejection::from_bytes(close.reason.clone()).unwrap_or_else(|_| unclear()))
+            let rejection = Rejection::from_bytes(close.reason.clone()).ok();
+            // No member's reason has a line break, and a stranger's could forge a line of the log.
+            Some(rejection.filter(|it| !it.to_string().contains(char::is_control)).unwrap_or_else(unclear))
         }
         ConnectionError::ConnectionClosed(close) => {
             u64::from(close.error_code).checked_sub(CRYPTO_ERROR).and_then(alert_rejection)
@@ -55,6 +58,10 @@ pub(crate) fn rejection_in(error: &ConnectionError) -> Option<Rejection> {
 }
 
 fn failed(error: &ConnectionError, verifier: &DialVerifier) -> Error {
+    if let Some(Rejection::NotAllowed { .. }) = verifier.rejection() {
+        // Another member may respond later.
+        return Error::NotDone(NotDone::Witness);
+    }
     if let Some(rejection) = verifier.rejection().or_else(|| rejection_in(error)) {
         return Error::Rejected(rejection);
     }
@@ -70,7 +77,8 @@ fn failed(error: &ConnectionError, verifier: &DialVerifier) -> Error {
         {
             Error::NotDone(NotDone::Busy)
         }
-        other => unreachable(other.to_string()),
+        // It can contain the reason that the peer has given.
+        other => unreachable(one_line(&other.to_string())),
     }
 }
 
@@ -246,7 +254,8 @@ impl MemberConnection {
         credentials: &Credentials,
         purpose: ConnectionPurpose,
     ) -> Result<Self, Error> {
-        let expect = || ExpectedServer::member(credentials, None);
+        // Only an operator who names nothing but the witness means it.
+        let expect = || ExpectedServer::member(credentials, endpoints.len() == 1);
         Self::first(endpoints, purpose, Some(credentials), expect).await
     }
 
@@ -320,6 +329,15 @@ impl MemberConnection {
             Ok(connection) => Ok(Self::new(connection, endpoint, registry)),
             Err(mut errors) => Err(errors.pop().expect("a name has at least one address")),
         }
+    }
+
+    /// Like [`connect`](Self::connect) for requests, but never to the witness.
+    ///
+    /// # Errors
+    /// Those of [`connect`](Self::connect).
+    pub async fn to_manager(endpoints: &[String], credentials: &Credentials) -> Result<Self, Error> {
+        let expect = || ExpectedServer::member(credentials, false);
+        Self::first(endpoints, ConnectionPurpose::Client, Some(credentials), expect).await
     }
 
     /// The ID of the TLS session, with which both ends prove that they know a token.
@@ -445,6 +463,6 @@ pub(crate) async fn without_certificate(
     trusting: &Credentials,
     purpose: ConnectionPurpose,
 ) -> Result<MemberConnection, Error> {
-    MemberConnection::first(&[addr.to_owned()], purpose, None, || ExpectedServer::member(trusting, None))
+    MemberConnection::first(&[addr.to_owned()], purpose, None, || ExpectedServer::member(trusting, true))
         .await
 }

@@ -476,7 +476,7 @@ impl ConnectionAcceptor {
         let largest = limits::VERIFIED_WINDOW_BYTES as usize;
         let smallest = limits::UNVERIFIED_WINDOW_BYTES as usize;
         match peer.map(VerifiedPeer::identity) {
-            Some(peer) if peer.role == Role::Manager => (largest, None),
+            Some(peer) if peer.role.is_member() => (largest, None),
             Some(peer) if peer.role == Role::Client => {
                 let share = self.windows.take_up_to(peer.node, largest, smallest);
                 (share.as_ref().map_or(smallest, BudgetShare::amount), share)

@@ -289,7 +289,7 @@ impl ResolvesServerCert for HttpsServerTls {
         match self.0.etcd_client_tls().server_key() {
             // Workers ask for this name. They know only the cluster's root.
             Some(key) if name != Some(TLS_NAME) => Some(key.clone()),
-            _ => Some(self.0.current().key_for_host(name)),
+            _ => Some(self.0.current().key_for_host(name, self.0.hides_addresses())),
         }
     }
 }

@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use arc_swap::ArcSwap;
@@ -60,6 +61,8 @@ pub struct LiveTrust {
     is_predecessor: Arc<ArcSwap<PredecessorCheck>>,
     record: Arc<ArcSwap<RecordLookup>>,
     etcd_clients: Arc<ArcSwap<EtcdClientTls>>,
+    /// Whether the listener for etcd clients keeps this member's IP addresses to itself.
+    hides_addresses: Arc<AtomicBool>,
     /// Verified certificates, collected while more than one root is trusted.
     seen: Arc<Mutex<BTreeSet<SeenCertificate>>>,
     /// Nodes that were seen with the key of their newest certificate for the first time.
@@ -113,6 +116,7 @@ impl LiveTrust {
             is_predecessor: Arc::new(ArcSwap::from_pointee(is_predecessor)),
             record: Arc::new(ArcSwap::from_pointee(record)),
             etcd_clients: Arc::default(),
+            hides_addresses: Arc::default(),
             seen: Arc::default(),
             new_keys: Arc::default(),
             unknown_managers: Arc::default(),
@@ -164,6 +168,16 @@ impl LiveTrust {
         self.note_change();
     }
 
+    /// Shows no client the certificate with this member's IP addresses. Clients that check host names must then
+    /// connect to a name.
+    pub fn hide_addresses(&self) {
+        self.hides_addresses.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn hides_addresses(&self) -> bool {
+        self.hides_addresses.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn etcd_client_tls(&self) -> Arc<EtcdClientTls> {
         self.etcd_clients.load_full()
     }
@@ -186,11 +200,11 @@ impl LiveTrust {
     /// member's confirmation.
     pub fn standing(&self, identity: &Identity) -> NodeStanding {
         match (self.standing.load())(identity) {
-            NodeStanding::Unknown if identity.role == Role::Manager && self.is_vouched(identity.node) => {
+            NodeStanding::Unknown if identity.role.is_member() && self.is_vouched(identity.node) => {
                 if crate::mutation!(IgnoreMemberLookup) {
                     NodeStanding::Unknown
                 } else {
-                    NodeStanding::Known(Role::Manager)
+                    NodeStanding::Known(identity.role)
                 }
             }
             standing => standing,
@@ -233,7 +247,7 @@ impl LiveTrust {
         // Forged IDs must not displace the members.
         let known = self.record(identity.node).is_some();
         let mut waiting = self.unknown_managers.waiting.lock();
-        if identity.role == Role::Manager
+        if identity.role.is_member()
             && (known || waiting.len() < MAX_UNKNOWN_MANAGERS)
             && waiting.insert(identity.node)
         {

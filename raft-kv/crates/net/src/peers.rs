@@ -13,6 +13,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use quinn::ConnectionError;
 use raft_kv_types::NodeId;
+use raft_kv_types::Role;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use rand::Rng;
 use tokio::sync::{Notify, mpsc};
@@ -49,11 +50,13 @@ const ROUND_TRIP_INTERVAL: Duration = Duration::from_secs(1);
 /// Events from the connections to and from peers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PeerEvent {
-    /// A frame arrived. `from` is the ID in the verified certificate, which belongs to a manager of
+    /// A frame arrived. `from` is the ID in the verified certificate, which belongs to a member of
     /// this cluster. Whether it is a member of the Raft group is checked later.
     Frame {
         /// The peer whose certificate the connection uses.
         from: NodeId,
+        /// The role in that certificate.
+        role: Role,
         /// The frame, at most [`MAX_FRAME_BYTES`] long.
         frame: Bytes,
     },
@@ -248,7 +251,7 @@ impl PeerNet {
     /// Reads the frames of a peer's connection until it ends. Older connections from the same peer
     /// are closed, and their frames are no longer delivered.
     pub fn receive(&self, connection: PeerConn) {
-        let from = connection.identity().node;
+        let (from, role) = (connection.identity().node, connection.identity().role);
         let connection = connection.0;
         let sequence = self.inner.latest.begin(from, &connection);
         // The peer is alive: connect to it immediately instead of waiting.
@@ -257,6 +260,7 @@ impl PeerNet {
         }
         let incoming = PeerReceiver {
             from,
+            role,
             sequence,
             connection,
             events: self.inner.events.clone(),
@@ -533,6 +537,7 @@ impl LatestConnections {
 
 struct PeerReceiver {
     from: NodeId,
+    role: Role,
     sequence: u64,
     connection: Arc<RegisteredConnection>,
     events: mpsc::Sender<PeerEvent>,
@@ -588,7 +593,7 @@ impl PeerReceiver {
         {
             from = NodeId(u64::from_le_bytes(*claim));
         }
-        permit.send(PeerEvent::Frame { from, frame });
+        permit.send(PeerEvent::Frame { from, role: self.role, frame });
         true
     }
 }

@@ -9,6 +9,7 @@ use std::time::SystemTime;
 
 use parking_lot::Mutex;
 use quinn::crypto::rustls::{HandshakeData, QuicClientConfig, QuicServerConfig};
+use raft_kv_types::Role;
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{ClusterId, KeyDigest, NodeId};
 use rustls::client::danger::{ServerCertVerified, ServerCertVerifier};
@@ -196,8 +197,14 @@ impl ClientCertVerifier for ClientVerifier {
 #[derive(Debug)]
 pub(crate) enum ExpectedServer {
     /// A chain to a trusted root, the same cluster, and this node if given. With `successors`,
-    /// clusters that were restored from this one are accepted too.
-    Member { trust: Arc<ChainVerifier>, cluster: ClusterId, node: Option<NodeId>, successors: bool },
+    /// clusters that were restored from this one are accepted too, and with `witness` the witness is.
+    Member {
+        trust: Arc<ChainVerifier>,
+        cluster: ClusterId,
+        node: Option<NodeId>,
+        successors: bool,
+        witness: bool,
+    },
     /// A chain to the root that a join token pins.
     Pinned(RootDigest),
     /// Any server. It is not trusted, and gets no secret.
@@ -205,19 +212,20 @@ pub(crate) enum ExpectedServer {
 }
 
 impl ExpectedServer {
-    pub(crate) fn member(credentials: &Credentials, node: Option<NodeId>) -> Result<Self, Rejection> {
+    pub(crate) fn member(credentials: &Credentials, witness: bool) -> Result<Self, Rejection> {
         let cluster = credentials.identity()?.cluster;
         Ok(Self::Member {
             trust: Arc::new(ChainVerifier::new(credentials)?),
             cluster,
-            node,
+            node: None,
             successors: true,
+            witness,
         })
     }
 
     pub(crate) fn member_of(trust: &TlsCredentials, node: Option<NodeId>) -> Self {
         let cluster = trust.identity.cluster;
-        Self::Member { trust: trust.verifier.clone(), cluster, node, successors: false }
+        Self::Member { trust: trust.verifier.clone(), cluster, node, successors: false, witness: true }
     }
 }
 
@@ -251,7 +259,7 @@ impl DialVerifier {
         now: UnixTime,
     ) -> Result<(), Rejection> {
         let (trust, cluster, node) = match &self.expect {
-            ExpectedServer::Member { trust, cluster, node, successors } => {
+            ExpectedServer::Member { trust, cluster, node, successors, .. } => {
                 let succeeds = *successors && has_alternative_name(leaf, &predecessor_dns_name(*cluster));
                 (trust.clone(), Some(*cluster).filter(|_| !succeeds), *node)
             }
@@ -277,7 +285,15 @@ impl DialVerifier {
             };
             bad(format!("the server's certificate {why}{advice}"))
         })?;
-        check_server_identity(&Identity::from_cert(leaf)?, cluster, node)
+        let server = Identity::from_cert(leaf)?;
+        check_server_identity(&server, cluster, node)?;
+        // It is not trusted with tokens, data, or the issuing of certificates.
+        if server.role == Role::Witness
+            && !matches!(self.expect, ExpectedServer::Member { witness: true, .. })
+        {
+            return Err(Rejection::NotAllowed { role: server.role.to_string() });
+        }
+        Ok(())
     }
 }
 

@@ -10,6 +10,7 @@ use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{Event, KeyRange, Revision, WatchBatch, WatchRequest};
 
 use crate::limits::{MAX_OBJECTS_PER_WATCH_STEP, ORCHESTRATION_WATCH_RETRY_PAUSE};
+use crate::object_records::opened;
 use crate::orchestrator::Orchestrator;
 use crate::page::Page;
 use crate::store::{Clock, KeyValueStore, WatchStream};
@@ -204,7 +205,9 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
                 let found = page::read_all(store, &keys, at).await?;
                 for (id, pair) in ids.iter().zip(found.chunks(2)) {
                     match pair {
-                        [Some(kv), status] => followed.objects.push(object_of(kv, status.as_ref())?),
+                        [Some(kv), status] => {
+                            followed.objects.push(opened(store, object_of(kv, status.as_ref())?).await?)
+                        }
                         _ => followed.removed_objects.push(of(id)),
                     }
                 }

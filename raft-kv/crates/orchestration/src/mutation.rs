@@ -9,6 +9,8 @@ raft_kv_types::mutations! {
     ReassignTask,
     /// An update keeps the object's previous index entries.
     KeepStaleIndex,
+    /// The spec of a secret is stored as it is.
+    StorePlainSecret,
     /// An update or delete ignores the given version.
     IgnoreVersion,
     /// The changes of a replaced leader are executed.

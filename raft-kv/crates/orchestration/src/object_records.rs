@@ -16,6 +16,7 @@ fn what(key: &ObjectKey) -> String {
     format!("{} {}", key.kind, key.id)
 }
 
+/// Reads an object as it is stored.
 pub async fn read<S: KeyValueStore>(
     txn: &mut TxnBuilder<'_, S>,
     key: &ObjectKey,
@@ -57,11 +58,36 @@ async fn check_refs<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, object: &Obje
     Ok(())
 }
 
-fn write<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, object: &Object) {
-    txn.put(layout::object(&object.key), object_bytes(object));
+/// Writes an object. `before` is its stored spec, which a secret keeps if it gets no other.
+async fn write<S: KeyValueStore>(
+    txn: &mut TxnBuilder<'_, S>,
+    object: &Object,
+    before: Bytes,
+) -> Result<(), Error> {
+    let spec = match object.key.is_secret() && !crate::mutation!(StorePlainSecret) {
+        true if object.spec.is_empty() => before,
+        true => txn.store().seal_secret(&object.key.id, object.spec.clone()).await?,
+        false => object.spec.clone(),
+    };
+    txn.put(layout::object(&object.key), object_bytes(&Object { spec, ..object.clone() }));
     for key in indexes(object) {
         txn.put(key, Bytes::new());
     }
+    Ok(())
+}
+
+/// The spec of a stored object, decrypted; `None` if it is a secret that this caller does not get.
+pub async fn plain_spec<S: KeyValueStore>(store: &S, object: &Object) -> Result<Option<Bytes>, Error> {
+    match object.key.is_secret() && !object.spec.is_empty() {
+        true => store.open_secret(&object.key.id, object.spec.clone()).await,
+        false => Ok(Some(object.spec.clone())),
+    }
+}
+
+/// A stored object as callers get it.
+pub async fn opened<S: KeyValueStore>(store: &S, object: Object) -> Result<Object, Error> {
+    let spec = plain_spec(store, &object).await?.unwrap_or_default();
+    Ok(Object { spec, ..object })
 }
 
 pub async fn create<S: KeyValueStore>(
@@ -77,7 +103,7 @@ pub async fn create<S: KeyValueStore>(
     reserve_name(txn, &object).await?;
     check_refs(txn, &object).await?;
     (object.created, object.updated, object.version) = (now, now, CHANGED);
-    write(txn, &object);
+    write(txn, &object, Bytes::new()).await?;
     match object.status.is_empty() {
         true => txn.remove(layout::object_status(&object.key)),
         false => txn.put(layout::object_status(&object.key), object.status.clone()),
@@ -105,7 +131,7 @@ pub async fn update<S: KeyValueStore>(
             txn.remove(key);
         }
     }
-    write(txn, &object);
+    write(txn, &object, before.spec).await?;
     Ok(object)
 }
 

@@ -5,7 +5,7 @@ use raft_kv_types::Revision;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 
 use crate::limits::{MAX_OBJECT_STATUS_BYTES, MAX_ORCHESTRATION_ATTEMPTS};
-use crate::object_records::{needed, read};
+use crate::object_records::{needed, opened, read};
 use crate::orchestrator::{Change, Orchestrator};
 use crate::page::{ListPage, Page};
 use crate::store::{Clock, KeyValueStore};
@@ -81,7 +81,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     pub async fn object(&self, key: &ObjectKey) -> Result<Option<Object>, Error> {
         let mut txn = TxnBuilder::new(&self.store);
         txn.fetch(vec![layout::object(key), layout::object_status(key)]).await?;
-        read(&mut txn, key).await
+        let Some(object) = read(&mut txn, key).await? else { return Ok(None) };
+        opened(&self.store, object).await.map(Some)
     }
 
     /// Returns the object with this name.
@@ -94,7 +95,8 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         let id = String::from_utf8_lossy(&kv.value).into_owned();
         let key = ObjectKey { kind: kind.into(), id };
         txn.fetch(vec![layout::object(&key), layout::object_status(&key)]).await?;
-        read(&mut txn, &key).await
+        let Some(object) = read(&mut txn, &key).await? else { return Ok(None) };
+        opened(&self.store, object).await.map(Some)
     }
 
     /// Lists objects of a kind, ordered by ID.
@@ -118,7 +120,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         let mut items = Vec::with_capacity(ids.len());
         for pair in found.chunks(2) {
             if let [Some(kv), status] = pair {
-                items.push(object_of(kv, status.as_ref())?);
+                items.push(opened(&self.store, object_of(kv, status.as_ref())?).await?);
             }
         }
         Ok(ListPage { items, revision, next })

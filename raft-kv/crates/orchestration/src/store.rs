@@ -3,6 +3,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use bytes::Bytes;
 use raft_kv_types::error::Error;
 use raft_kv_types::{
     Header, LeaseId, RangeRequest, RangeResponse, Txn, TxnResponse, WatchBatch, WatchRequest,
@@ -38,6 +39,16 @@ pub trait KeyValueStore: Clone + Send + Sync + 'static {
 
     /// Revokes a lease and deletes its keys.
     fn lease_revoke(&self, id: LeaseId) -> impl Future<Output = Result<(), Error>> + Send;
+
+    /// Encrypts the spec of the [secret](crate::ObjectKey::is_secret) with this ID.
+    fn seal_secret(&self, id: &str, plain: Bytes) -> impl Future<Output = Result<Bytes, Error>> + Send;
+
+    /// Decrypts it. Returns `None` if the caller is no manager, or if a restore has lost the key.
+    fn open_secret(
+        &self,
+        id: &str,
+        sealed: Bytes,
+    ) -> impl Future<Output = Result<Option<Bytes>, Error>> + Send;
 }
 
 /// The changes that a watch receives.

@@ -38,6 +38,10 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
         Self { store, serializable: false, revision: 0, read, writes, unchanged_keys, unchanged_ranges }
     }
 
+    pub fn store(&self) -> &'a S {
+        self.store
+    }
+
     /// Creates a transaction that reads the state of the local member, without a round trip to the
     /// leader. Such reads may be out of date: compare everything when committing, and never reject
     /// a request because of them.

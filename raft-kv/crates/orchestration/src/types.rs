@@ -21,6 +21,12 @@ pub struct ObjectKey {
 wire_struct!(ObjectKey { kind, id });
 
 impl ObjectKey {
+    /// Whether its kind is `secret`. The spec of such an object is stored encrypted. Only managers, and workers
+    /// whose tasks refer to it, get it; for others it is empty. An update with an empty spec keeps it.
+    pub fn is_secret(&self) -> bool {
+        self.kind == "secret"
+    }
+
     /// Identifies an object.
     pub fn new(kind: impl Into<String>, id: impl Into<String>) -> Self {
         Self { kind: kind.into(), id: id.into() }

@@ -6,7 +6,9 @@
 use std::sync::Arc;
 
 use raft_kv_store::archive::Journal;
-use raft_kv_store::{ApplyProgress, LeaseChange, ProposalResult, StateMachine, StateStore, Tenants};
+use raft_kv_store::{
+    ApplyProgress, AuditEvent, LeaseChange, ProposalResult, StateMachine, StateStore, Tenants,
+};
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{
     ClusterVersion, CommittedEntry, Index, Member, MemberRun, NodeId, Placements, Revision, RevisionEvents,
@@ -222,6 +224,11 @@ impl<S: StateStore> Applier<S> {
         applied: raft_kv_store::ApplyOutput,
         bytes: usize,
     ) -> Result<(ApplyReport, Vec<RevisionEvents>), StorageFailure> {
+        for AuditEvent { index, action, caller, through, object } in &applied.audit {
+            // As text and not with `%`, because only text is escaped: names can contain line breaks.
+            let object = Some(object.as_str()).filter(|object| !object.is_empty());
+            tracing::info!(target: "audit", action, caller = caller.as_str(), through = through.as_str(), object, index);
+        }
         let members =
             if applied.members_changed { Some(self.store.view(raft_kv_store::read::members)?) } else { None };
         let placements = if applied.members_changed {

@@ -59,6 +59,8 @@ raft_kv_types::mutations! {
     WitnessFollowsLeavingLeader,
     /// The last voter with data can be removed if a witness remains.
     LeaveWitnessAlone,
+    /// Members accept every frame from the witness.
+    ObeyWitness,
     /// A received snapshot replaces the state although the sender's files were damaged.
     InstallDamaged,
     /// A leader proposes a request that its sender has cancelled.

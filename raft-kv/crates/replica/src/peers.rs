@@ -138,7 +138,8 @@ impl<L: LogView> Replica<L> {
         for proposal in proposals {
             // A member forwards requests of its own clients only, within the same limits.
             let speaks_for_itself = proposal.request.member == from;
-            match request::admit_command(&proposal.origin, &proposal.command) {
+            let admitted = request::admit_command(&proposal.origin, &proposal.command);
+            match admitted.and_then(|()| request::admit_forwarded(from, &proposal.command)) {
                 // The request came too late. Its sender retries it under another number.
                 Ok(()) if self.forward_retry.is_closed(&proposal.request) => {}
                 Ok(()) if speaks_for_itself => self.forwarded.push_back(proposal),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use raft_kv_store::{Command, CommandResponse, Origin, validate, validate_kind, validate_repeatable};
 use raft_kv_types::error::{Error, Rejection};
-use raft_kv_types::{ConfChange, LeaseId, LeaseStatus, NodeId, Revision, Term};
+use raft_kv_types::{ConfChange, LeaseId, LeaseStatus, NodeId, Revision, Term, TrustChange};
 
 use crate::limits;
 use crate::membership::automatic_change;
@@ -99,6 +99,21 @@ pub fn admit_command(origin: &Origin, command: &Command) -> Result<(), Rejection
         return Err(Rejection::RequestTooLarge { len: len as u64, max: limits::MAX_REQUEST_BYTES as u64 });
     }
     Ok(())
+}
+
+/// Rejects a command that the member `from` may not forward. With these, a stolen member could replace secrets
+/// without a trace, or make them unreadable.
+pub(crate) fn admit_forwarded(from: NodeId, command: &Command) -> Result<(), Rejection> {
+    use TrustChange::{KeyActivate, KeyNext, KeySettle, KeyStored, Reseal};
+    match command {
+        Command::Trust(KeyNext { .. } | KeyActivate { .. } | Reseal { .. } | KeySettle { .. }) => {
+            Err(Rejection::invalid("command", "only the leader replaces the data key"))
+        }
+        Command::Trust(KeyStored { node, .. }) if *node != from => {
+            Err(Rejection::invalid("command", "a member reports only the keys that it has stored itself"))
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Checks a request against the limits before anything is done for it.

@@ -654,6 +654,17 @@ fn replace_data_key(cluster: &mut TestCluster, pass: impl Fn(&mut TestCluster)) 
 }
 
 #[test]
+fn a_follower_does_not_replace_the_data_key() {
+    let mut cluster = TestCluster::new(3);
+    let leader = cluster.leader().unwrap();
+    let follower = *cluster.members.keys().find(|id| **id != leader).unwrap();
+    for change in [TrustChange::KeyNext { id: 2, now: 1 }, TrustChange::KeyStored { id: 2, node: leader }] {
+        let result = cluster.ask(follower, NodeRequest::from(Command::Trust(change)));
+        assert!(matches!(result, Err(Error::Rejected(_))), "{result:?}");
+    }
+}
+
+#[test]
 fn the_log_erases_data_sealed_with_a_retired_key() {
     let mut cluster = TestCluster::new(3);
     let leader = cluster.leader().unwrap();

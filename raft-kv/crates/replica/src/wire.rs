@@ -4,11 +4,11 @@
 //! used. Tags are part of the protocol between versions and never change their meaning.
 
 use raft_kv_consensus::raft::{MessagePriority, PeerMessage, ReadContext, RelayOrder, WitnessAppend};
-use raft_kv_store::Proposal;
+use raft_kv_store::{Command, Origin, Proposal};
 use raft_kv_types::error::Error;
 use raft_kv_types::{
     ClusterVersion, ConfProposal, ConfState, Index, LeaseId, LeaseStatus, MemberRun, NodeId, RequestId,
-    StaleDirectory, Term, wire_enum,
+    StaleDirectory, Term, TrustChange, wire_enum,
 };
 
 use crate::health::Health;
@@ -152,6 +152,41 @@ wire_enum!(PeerFrame {
 });
 
 impl PeerFrame {
+    /// Whether the witness `id` has a reason to send this. It responds to the leader and to candidates, and keeps
+    /// its own record up to date.
+    pub fn may_come_from_witness(&self, id: NodeId) -> bool {
+        let is_about_itself = |proposal: &Proposal| {
+            let about = match &proposal.command {
+                Command::MemberUpdate(record) => record.id,
+                Command::MemberLabels { id, .. } | Command::Trust(TrustChange::Failed { id, .. }) => *id,
+                _ => return false,
+            };
+            about == id && proposal.origin == Origin::default()
+        };
+        match self {
+            _ if crate::mutation!(ObeyWitness) => true,
+            Self::Raft(message) => message.is_response(),
+            Self::Forward { proposals, .. } => proposals.iter().all(is_about_itself),
+            Self::ReadIndex { .. }
+            | Self::AnnounceRun { .. }
+            | Self::RunReply { .. }
+            | Self::LastPromise { .. }
+            | Self::CloseRequests { .. }
+            | Self::SupportedVersion { .. }
+            | Self::Health(_) => true,
+            Self::ForwardConf { .. }
+            | Self::Declined { .. }
+            | Self::ReadConfirmed { .. }
+            | Self::LeaseCall { .. }
+            | Self::LeaseReply { .. }
+            | Self::Transfer { .. }
+            | Self::RequestsClosed { .. }
+            | Self::Relay(_)
+            | Self::Relayed(_)
+            | Self::Positions(_) => false,
+        }
+    }
+
     /// Whether the frame must not wait behind bulk data: everything except entries and forwarded
     /// requests.
     pub fn urgent(&self) -> bool {

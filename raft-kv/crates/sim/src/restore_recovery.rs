@@ -170,6 +170,7 @@ impl RestoreRecovery {
             without: Vec::new(),
             raise: RECOVERY_REVISIONS,
             raise_term: 1 << 20,
+            object_keys: Vec::new(),
         };
         let restored = match StateMachine::restore(store, &plan).map_err(storage_failure)? {
             Ok(restored) => restored,

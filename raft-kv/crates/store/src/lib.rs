@@ -51,7 +51,8 @@ mod tests;
 mod trust;
 pub mod watch;
 
-pub use apply::batch::ApplyOutput;
+pub use apply::audit;
+pub use apply::batch::{ApplyOutput, AuditEvent};
 pub use apply::error::StateResult;
 #[cfg(any(test, feature = "test-hooks"))]
 pub use command::FutureValue;

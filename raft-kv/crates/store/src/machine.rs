@@ -256,6 +256,7 @@ impl<S: StateStore> StateMachine<S> {
         all.trust_changed |= output.trust_changed;
         all.alarms_changed |= output.alarms_changed;
         all.runs_changed |= output.runs_changed;
+        all.audit.extend(output.audit);
         all.forget_log |= output.forget_log;
         let points_changed = !Arc::ptr_eq(&state.pins, &self.state.pins) && !crate::mutation!(KeepGarbage);
         self.garbage |= state.compacted != self.state.compacted || points_changed;

@@ -11,7 +11,7 @@ use raft_kv_types::{
     TxnResponse, UndoPreview, UndoRequest,
 };
 
-pub use crate::apply::cost_check::{check_cost, depends_on_keys};
+pub use crate::apply::cost_check::{check_cost, depends_on_keys, has_hidden_work, hidden_work};
 use crate::apply::error::{ApplyError, StateResult, split_rejection};
 pub use crate::apply::idempotency::is_repeated;
 pub use crate::apply::limited_view::read_limited;

@@ -94,6 +94,15 @@ pub type Index = u64;
 /// The cluster version: what the builds of all members support.
 pub type ClusterVersion = u32;
 
+/// Escapes the control characters in a text, so that text from another node can't forge a line of a log.
+pub fn one_line(text: &str) -> String {
+    let mut line = String::with_capacity(text.len());
+    for character in text.chars() {
+        if character.is_control() { line.extend(character.escape_default()) } else { line.push(character) }
+    }
+    line
+}
+
 macro_rules! hex_id {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*

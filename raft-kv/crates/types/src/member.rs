@@ -113,33 +113,39 @@ pub enum Role {
     Client,
     /// A worker; may access only its own tasks.
     Worker,
+    /// The member that only votes. It has no secrets of the cluster, and may neither read nor change keys.
+    Witness,
 }
-wire_enum!(Role { 1 => Manager, 2 => Client, 3 => Worker });
+wire_enum!(Role { 1 => Manager, 2 => Client, 3 => Worker, 4 => Witness });
 
 impl Role {
+    /// All roles.
+    pub const ALL: [Self; 4] = [Self::Manager, Self::Witness, Self::Client, Self::Worker];
+
     /// The name of the role in certificates (OU) and on the command line.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Manager => "manager",
             Self::Client => "client",
             Self::Worker => "worker",
+            Self::Witness => "witness",
         }
     }
 
     /// Whether a node with this role may present a certificate with the role `shown`, which must
     /// have the same or fewer rights.
     pub fn covers(self, shown: Self) -> bool {
-        let power = |role| match role {
-            Self::Manager => 2,
-            Self::Client => 1,
-            Self::Worker => 0,
-        };
-        power(self) >= power(shown)
+        self == shown || matches!((self, shown), (Self::Manager, _) | (Self::Client, Self::Worker))
+    }
+
+    /// Whether it is the role of a member: a manager or the witness.
+    pub fn is_member(self) -> bool {
+        matches!(self, Self::Manager | Self::Witness)
     }
 
     /// Parses the name of a role.
     pub fn parse(word: &str) -> Option<Self> {
-        [Self::Manager, Self::Client, Self::Worker].into_iter().find(|role| role.as_str() == word)
+        Self::ALL.into_iter().find(|role| role.as_str() == word)
     }
 }
 

@@ -99,6 +99,11 @@ pub struct SealingState {
     pub newest: DataKeyId,
     /// A thief may know the keys up to this number; 0 if there was no theft. Every purge raises it.
     pub stolen: DataKeyId,
+    /// The keys that encrypt objects of the kind `secret`, oldest first. They are never removed, because the history
+    /// and backups need them. One is empty if a restore has lost it.
+    pub object_keys: Vec<SealedSecret>,
+    /// How many of these encrypt nothing new, because a thief may know them.
+    pub retired_object_keys: u64,
     /// The cluster's unlock key; `None` while autolock is disabled.
     pub unlock: Option<SealedSecret>,
     /// Increases with each change of `unlock`.
@@ -106,7 +111,18 @@ pub struct SealingState {
     /// Whether another rotation was requested during the current one.
     pub rotation_requested: bool,
 }
-wire_struct!(SealingState { active, old, next, newest, stolen, unlock, version, rotation_requested });
+wire_struct!(SealingState {
+    active,
+    old,
+    next,
+    newest,
+    stolen,
+    object_keys,
+    retired_object_keys,
+    unlock,
+    version,
+    rotation_requested
+});
 
 impl Default for SealingState {
     /// The state of a new cluster.
@@ -117,6 +133,8 @@ impl Default for SealingState {
             next: None,
             newest: 1,
             stolen: 0,
+            object_keys: Vec::new(),
+            retired_object_keys: 0,
             unlock: None,
             version: 0,
             rotation_requested: false,
@@ -128,6 +146,11 @@ impl SealingState {
     /// Whether the state may contain secrets that are sealed with this key.
     pub fn takes(&self, key: DataKeyId) -> bool {
         key == self.active || self.old == Some(key)
+    }
+
+    /// The number of the key for new secret objects; `None` if one must be added first.
+    pub fn object_key(&self) -> Option<u64> {
+        (self.object_keys.len() as u64).checked_sub(1).filter(|last| *last >= self.retired_object_keys)
     }
 
     /// Whether no rotation of data keys is in progress.
@@ -147,9 +170,11 @@ pub enum SecretLocation {
     User(String),
     /// The cluster's unlock key.
     UnlockKey,
+    /// A key for objects of the kind `secret`.
+    ObjectKey(u64),
 }
 wire_enum!(SecretLocation {
-    1 => Authority(digest), 2 => Token(id), 3 => User(name), 5 => UnlockKey,
+    1 => Authority(digest), 2 => Token(id), 3 => User(name), 5 => UnlockKey, 6 => ObjectKey(number),
 });
 
 /// A secret that was sealed with the active key. It replaces `old` if that has not changed.

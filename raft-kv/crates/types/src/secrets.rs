@@ -3,7 +3,7 @@
 //! The page docs/src/reference/threat-model.md is generated from it. The process test `theft` does not compile
 //! until it tries a new secret.
 
-use crate::SecretLocation;
+use crate::{Role, SecretLocation};
 
 /// How a secret is replaced after a theft.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -85,7 +85,7 @@ secrets! {
     }
     NodeKey {
         name: "certificate key",
-        gives: "all that its node may do; with that of a member, everything",
+        gives: "all that its node may do",
         holders: "its node",
         place: "the file `key.pem`; with autolock, a member has it only in `keyring`",
         replacement: Automatic("named nodes and administrators are removed; the others get new keys"),
@@ -118,6 +118,13 @@ secrets! {
         place: "outside the cluster, and the state, encrypted with the data key",
         replacement: Automatic("a new key, which the command prints"),
     }
+    ObjectKey {
+        name: "object key",
+        gives: "decrypt objects of the kind `secret`",
+        holders: "members",
+        place: "the state, encrypted with the data key",
+        replacement: Automatic("a new key encrypts what is written from then on"),
+    }
     Password {
         name: "password",
         gives: "log in as its user; the hash lets a thief guess it",
@@ -142,9 +149,36 @@ secrets! {
     StoredSecret {
         name: "secret in a value or an object",
         gives: "whatever it is for",
-        holders: "members, and clients that may read it",
-        place: "the log, the state and backups, without encryption",
+        holders: "members and clients that may read it; for an object of the kind `secret`, only managers and its workers",
+        place: "the log, the state and backups; only objects of the kind `secret` are encrypted",
         replacement: ByOwner("replace them at their source, also objects of the kind `secret`"),
+    }
+}
+
+impl Role {
+    /// The nodes that have this role, for people.
+    pub fn holders(self) -> &'static str {
+        match self {
+            Self::Manager => "voter, read replica or spare",
+            role => role.as_str(),
+        }
+    }
+
+    /// What the thief of such a node can do until the node is removed.
+    pub fn thief_can(self) -> &'static str {
+        match self {
+            Self::Manager => "everything: all of them are fully trusted, and hold all data and secrets",
+            Self::Witness => {
+                "see the members, nodes, users and roles, but no key, value or secret, and change only its own \
+                 record. With a changed program, it can lie as a voter: that can stop the cluster, or lose \
+                 acknowledged writes if a member fails, too. If it can redirect traffic, it can pose as a member \
+                 towards clients"
+            }
+            Self::Client => "what the certificate was issued for; as an administrator, everything",
+            Self::Worker => {
+                "read its own tasks and the objects that they refer to, and report false statuses of them"
+            }
+        }
     }
 }
 
@@ -157,6 +191,7 @@ impl SecretLocation {
             Self::Token(_) => Secret::JoinToken,
             Self::User(_) => Secret::Password,
             Self::UnlockKey => Secret::UnlockKey,
+            Self::ObjectKey(_) => Secret::ObjectKey,
         }
     }
 }

@@ -83,6 +83,21 @@ impl fmt::Debug for SealedSecret {
     }
 }
 
+/// The content of a secret object. [`Debug`](fmt::Debug) does not show it.
+#[derive(Clone, PartialEq, Eq)]
+pub struct SecretBytes {
+    /// The content, encrypted or not.
+    pub bytes: Bytes,
+}
+wire_struct!(SecretBytes { bytes });
+
+impl fmt::Debug for SecretBytes {
+    /// Prints nothing of the secret.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Hidden(..)")
+    }
+}
+
 /// A token, key or password as text. [`Debug`](fmt::Debug) does not show it.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct SecretString(pub String);
@@ -210,8 +225,18 @@ pub struct TrustState {
     pub replaced: Vec<CertificateAuthority>,
     /// Whether a purge has requested a rotation that has not begun yet, because it needs a new data key.
     pub rotation_requested: bool,
+    /// Whether that rotation waits for the operator's root, so that the leader generates none.
+    pub awaits_custom_root: bool,
 }
-wire_struct!(TrustState { trust_revision, roots, rotation, revoked_keys, replaced, rotation_requested });
+wire_struct!(TrustState {
+    trust_revision,
+    roots,
+    rotation,
+    revoked_keys,
+    replaced,
+    rotation_requested,
+    awaits_custom_root
+});
 
 impl TrustState {
     /// Whether a node whose newest certificate was issued by this root is accepted.
@@ -298,7 +323,7 @@ pub struct CertifiedNode {
     pub replaced: Option<SystemTime>,
     /// The serial number of its newest certificate.
     pub serial: Bytes,
-    /// When it got its first certificate, by the leader's clock.
+    /// When it got its first certificate, or later another role or name, by the leader's clock.
     pub enrolled: SystemTime,
     /// The other members that have renewed its certificate, each with the last time in milliseconds since 1970.
     /// Only such a member has checked that the new key is the node's. The ID 0 stands for all former members.
@@ -404,6 +429,11 @@ wire_struct!(TokenRecord {
 });
 
 impl TokenRecord {
+    /// Whether a node with this role can use the token.
+    pub fn admits(&self, role: Role) -> bool {
+        self.role == role || (self.role, role) == (Role::Manager, Role::Witness)
+    }
+
     /// Whether the token can't be used any more at `now`. This includes a token that expires and
     /// was created while a clock was ahead: it would be valid for too long.
     pub fn has_expired(&self, now: SystemTime) -> bool {
@@ -579,6 +609,21 @@ pub enum TrustChange {
     },
     /// Takes all access away from a thief, and requests a new data key and a new root.
     Purge(Box<Purge>),
+    /// Changes nothing, but has all members log the client that asks to remove or promote a member. The entry of a
+    /// membership change has no author.
+    MemberRequest {
+        /// The member.
+        id: NodeId,
+        /// Whether it is to be removed.
+        is_removal: bool,
+    },
+    /// Adds a key for objects of the kind `secret`.
+    ObjectKey {
+        /// Its position in [`SealingState::object_keys`](crate::SealingState::object_keys).
+        number: u64,
+        /// The key.
+        key: SealedSecret,
+    },
 }
 wire_enum!(TrustChange {
     1 => Rotate { id, authority, deadline, stolen, now }, 2 => Reissue { id },
@@ -589,6 +634,7 @@ wire_enum!(TrustChange {
     14 => Tidy { now }, 15 => VerifiedCertificates { nodes }, 16 => Confirmed { nodes, now },
     30 => KeyNext { id, now }, 31 => KeyStored { id, node }, 32 => KeyActivate { id, token_key },
     33 => Reseal { items }, 34 => KeySettle { id }, 35 => Unlock { key, version }, 36 => Purge(purge),
+    37 => MemberRequest { id, is_removal }, 38 => ObjectKey { number, key },
 });
 
 impl TrustChange {

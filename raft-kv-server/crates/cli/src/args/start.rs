@@ -80,6 +80,10 @@ pub struct Settings {
     /// File with the private key of --etcd-cert (PEM). Read again when it changes
     #[arg(long, value_name = "FILE")]
     pub etcd_key: Option<PathBuf>,
+    /// Show no client a certificate with this member's IP addresses, so that workers behind a proxy can't learn
+    /// them. etcd clients must then connect to a host name
+    #[arg(long)]
+    pub hide_addresses: bool,
     #[command(flatten)]
     pub monitoring: MonitoringArgs,
     #[command(flatten)]

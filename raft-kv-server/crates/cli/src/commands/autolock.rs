@@ -7,7 +7,7 @@ use raft_kv::{AutolockStatus, DataKeyId, NodeId, UnlockKey};
 use serde::Serialize;
 
 use crate::args::{AutolockAction, AutolockArgs, UnlockArgs, UnlockKeyArgs, UnlockKeyCommand};
-use crate::connect::connect;
+use crate::connect::{connect, member_dir};
 use crate::failure::Failure;
 use crate::output::secret_output::SecretOutput;
 use crate::output::{Output, json};
@@ -75,7 +75,17 @@ pub async fn unlock(args: &UnlockArgs, output: &mut Output) -> Result<(), Failur
 pub async fn unlock_key(args: &UnlockKeyArgs, output: &mut Output) -> Result<(), Failure> {
     let (UnlockKeyCommand::Show { to } | UnlockKeyCommand::Rotate { to }) = &args.command;
     let secret_output = SecretOutput::open(to.out.as_deref())?;
-    let client = connect(&args.connect).await?;
+    let connected = connect(&args.connect).await;
+    // The member's certificate is locked with the key that is asked for.
+    if let (Err(_), UnlockKeyCommand::Show { .. }, Some(dir)) =
+        (&connected, &args.command, member_dir(&args.connect))
+        && let Some(key) = raft_kv::running_unlock_key(&dir).await
+    {
+        let text = key.to_text();
+        let shown = (!secret_output.write(&text)?).then_some(text);
+        return output.print(|| json::field("unlock_key", &shown), || shown.clone().unwrap_or_default());
+    }
+    let client = connected?;
     let status = match args.command {
         UnlockKeyCommand::Show { .. } => client.unlock_key().await?,
         UnlockKeyCommand::Rotate { .. } => client.rotate_unlock_key().await?,

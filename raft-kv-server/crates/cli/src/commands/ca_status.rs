@@ -169,7 +169,7 @@ impl RotationProgress {
             names => format!("; {what}: {}", names.join(", ")),
         };
         match self.phase {
-            "waiting" => format!("waiting    root {root} was stolen; the data key is replaced first\n"),
+            "waiting" => format!("waiting    root {root} was stolen; its rotation has not begun yet\n"),
             "stable" => format!("stable     root {root}\n"),
             phase @ ("settled" | "aborted") => {
                 let kept = list("still with an old certificate", &self.pending);

@@ -13,7 +13,7 @@ use raft_kv::{
 use serde::Serialize;
 
 use crate::args::{DiffArgs, HistoryArgs, UndoArgs};
-use crate::bytes_arg::{BytesEncoding, escape, escape_hidden, to_hex};
+use crate::bytes_arg::{BytesEncoding, escape, to_hex};
 use crate::connect::connect;
 use crate::failure::Failure;
 use crate::output::json::{self, BytesField, Summary};
@@ -21,6 +21,7 @@ use crate::output::kept_keys::{KeptJson, kept_json, kept_summary, kept_text};
 use crate::output::text::{count, relative_time, timestamp};
 use crate::output::value_diff::{ChangeKind, MAX_PARTS, Part, parts_of};
 use crate::output::{Output, lease_json};
+use crate::terminal_text::escape_hidden;
 
 /// Differences are sorted by key in groups of this size, in bytes.
 const SORT_BYTES: usize = 64 << 20;

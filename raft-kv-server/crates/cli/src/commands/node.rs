@@ -98,7 +98,7 @@ impl NodeView {
     }
 
     pub fn role(&self) -> Role {
-        if self.member.is_some() { Role::Manager } else { self.record.role }
+        self.record.role
     }
 }
 

@@ -160,9 +160,14 @@ struct ObjectJson<'a> {
     updated: i64,
 }
 
+/// Commands never show the content of a secret.
+fn shown_spec(object: &Object) -> &[u8] {
+    if object.key.is_secret() { &[] } else { &object.spec }
+}
+
 fn object_json(object: &Object) -> ObjectJson<'_> {
     let Object { ref key, ref name, version, ref labels, ref refs, .. } = *object;
-    let (spec, status) = (json::bytes("spec", &object.spec), json::bytes("status", &object.status));
+    let (spec, status) = (json::bytes("spec", shown_spec(object)), json::bytes("status", &object.status));
     let (created, updated) = (to_millis(object.created), to_millis(object.updated));
     ObjectJson { key, name, version, labels: labels_json(labels), refs, spec, status, created, updated }
 }
@@ -177,7 +182,8 @@ fn objects_text(objects: &[Object]) -> Text {
 fn object_text(object: &Object) -> String {
     let Object { key: ObjectKey { kind, id }, name, version, .. } = object;
     let (labels, status, spec) =
-        (labels_text(object.labels.clone()), escape(&object.status), escape(&object.spec));
+        (labels_text(object.labels.clone()), escape(&object.status), escape(shown_spec(object)));
+    let spec = if object.key.is_secret() { "(hidden)".into() } else { spec };
     format!("{kind} {name} ({id}), version {version}\nlabels  {labels}\nstatus  {status}\nspec    {spec}\n")
 }
 

@@ -45,15 +45,14 @@ pub async fn run(args: RecoverArgs, output: &mut Output) -> Result<(), Failure> 
 
 /// What `--stolen` has done, or would do.
 fn theft_text(status: &RecoverStatus, args: &TheftArgs) -> String {
-    let Some(report) = &parts(status).1.purged else {
-        let text = "With --stolen, all tokens and logins would be invalid, and so would administrators, the nodes of \
-                    --remove, and the nodes and users that were added since the time of --since, unless they are \
-                    kept.\n";
-        return if args.stolen && matches!(status, RecoverStatus::Possible(_)) {
-            text.into()
-        } else {
-            String::new()
-        };
+    let report = match (status, &parts(status).1.purged) {
+        (RecoverStatus::Done(_), Some(report)) => report,
+        (RecoverStatus::Possible(_), plan) if args.stolen => {
+            let known = plan.as_ref().map_or(String::new(), |plan| theft::removed_text(plan, "to remove"));
+            return known
+                + "The rules of --stolen also apply to the latest changes, which only the log has.\n";
+        }
+        _ => return String::new(),
     };
     let unlock_key = if report.autolock { " Then run `raft-kv unlock-key rotate`." } else { "" };
     format!(

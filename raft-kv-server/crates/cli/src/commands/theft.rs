@@ -6,8 +6,7 @@
 use std::time::{Instant, SystemTime};
 
 use raft_kv::{
-    CLUSTER_TOKEN_ID, Client, CustomRoot, NewRotation, Purge, PurgeReport, Replacement, ReportedNode, Secret,
-    UnlockKey,
+    Client, CustomRoot, NewRotation, Purge, PurgeReport, Replacement, ReportedNode, Secret, UnlockKey,
 };
 use serde::Serialize;
 
@@ -53,6 +52,12 @@ pub(super) async fn run(
     let (since, purge) = (purge.since, purge.has_custom_root(root.is_some()));
     let plan = client.purge_plan(purge.clone()).await?;
     let before = client.ca_status().await?;
+    if root.as_ref().is_some_and(|root| before.roots.contains(&root.root)) {
+        let why = "rejected: the cluster knows this root already, so its key counts as stolen; give another one. If \
+                   an earlier run has introduced it, that rotation completes by itself: wait with `raft-kv ca status \
+                   --watch`, and with autolock then run `raft-kv unlock-key rotate`";
+        return Err(Failure::rejected(why));
+    }
     let unattended = match args.yes {
         true => None,
         false => Some(UnattendedNodes::find(connect, &client, &before).await?.without(|id| plan.removes(id))),
@@ -193,10 +198,7 @@ pub(super) fn advice_text(report: &PurgeReport, since: Option<SystemTime>) -> St
             _ => format!("  {}: {how}\n", secret.name()),
         };
     }
-    if report.tokens.iter().any(|id| id == CLUSTER_TOKEN_ID) {
-        text +=
-            "  cluster token: `raft-kv token rotate cluster --out FILE`, and copy the file to all members\n";
-    }
+    text += "  cluster token, if you use one: `raft-kv token rotate cluster --out FILE`, and copy the file to all members\n";
     let switch = |is_on| if is_on { "on" } else { "off" };
     let since = since.map_or("TIME".into(), timestamp);
     format!(

@@ -7,9 +7,10 @@ use http::StatusCode;
 use maud::{DOCTYPE, Markup, html};
 
 use super::context::Console;
-use crate::bytes_arg::{escape, escape_hidden};
+use crate::bytes_arg::escape;
 use crate::failure::{Failure, Kind};
 use crate::output::text::{Tone, relative_time, timestamp, tone};
+use crate::terminal_text::escape_hidden;
 
 /// A part of the navigation: its page and its name.
 pub type Section = (&'static str, &'static str);

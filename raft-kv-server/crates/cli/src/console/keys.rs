@@ -11,10 +11,11 @@ use raft_kv::{Compare, HistoryRequest, KeyRange, KeyValue, PutRequest, TreeEntry
 use super::changes::revision_link;
 use super::context::{Console, Fields, Shared};
 use super::html::{KEYS, hidden, input, key_link, link, table, text};
-use crate::bytes_arg::{BytesEncoding, escape, escape_hidden};
+use crate::bytes_arg::{BytesEncoding, escape};
 use crate::failure::Failure;
 use crate::output::lease_text;
 use crate::output::text::size;
+use crate::terminal_text::escape_hidden;
 
 /// The most requests for one page of a search. Each reads 100,000 keys.
 const MAX_SEARCH_REQUESTS: usize = 10;

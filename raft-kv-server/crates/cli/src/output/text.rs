@@ -10,7 +10,8 @@ use raft_kv::RootDigest;
 use raft_kv::unix_time::to_seconds;
 use time::OffsetDateTime;
 
-use crate::bytes_arg::{escape, escape_hidden};
+use crate::bytes_arg::escape;
+use crate::terminal_text::escape_hidden;
 
 /// The most characters in a line of prose.
 const WIDTH: usize = 100;

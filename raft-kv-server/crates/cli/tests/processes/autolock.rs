@@ -231,9 +231,13 @@ fn locked_member_waits_for_its_unlock_key() {
     // The certificate can't be used without the unlock key.
     wait_until("the member is locked", || one.cli(&["autolock"]).stderr.contains("is locked"));
     one.cli(&["autolock"]).assert_fails(1, &["is locked", KEY]);
+    // The running member tells it the owner of its directory.
+    let shown = wait_for_success("the key is shown", || one.cli(&["unlock-key", "show"]));
+    assert_eq!(shown.json()["unlock_key"], key);
     assert_eq!(cli(&one, &key, &["autolock", "on"]).json()["unlock_key"], key, "the key does not change");
     assert_eq!(text_field(&cli(&one, &key, &["unlock-key", "show"]).json(), "unlock_key"), key);
     let data_dir = one.stop();
+    crate::process::cli_on(&data_dir, &["unlock-key", "show"]).assert_fails(1, &["is locked"]);
 
     let mut waiting = spawn(command_on(&data_dir, &["start"]));
     assert_eq!(waiting.next_json().unwrap()["event"], "locked");

@@ -529,7 +529,8 @@ fn removal_of_a_member_through_itself_is_answered() {
         assert!(answer.starts_with("HTTP/1.1 200"), "{name}: {answer:?}");
         let ended = member.running.finish().unwrap();
         assert_ne!(ended.code, Some(0));
-        let line = ended.stderr.lines().find(|line| line.contains("\"action\":\"member-rm\""));
+        let mut removals = ended.stderr.lines().filter(|line| line.contains("\"action\":\"member-rm\""));
+        let line = removals.find(|line| line.contains("\"result\":"));
         let line: Value = serde_json::from_str(line.expect("the audit log shows the removal")).unwrap();
         let begins = |field: &str, with: &str| text_field(&line["fields"], field).starts_with(with);
         assert!(line["target"] == "audit" && begins("result", "ok"), "{line}");

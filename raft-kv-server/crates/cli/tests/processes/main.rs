@@ -58,6 +58,7 @@ mod stale_directory;
 mod standbys;
 mod start;
 mod stolen_root_key;
+mod stolen_witness;
 mod tenants;
 mod theft;
 mod tokens;

@@ -12,7 +12,7 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::{Effect, KeyFamily, Operation, StateClass};
 
 use crate::process::{cluster_of, raft_kv};
-use raft_kv_types::{Replacement, Secret};
+use raft_kv_types::{Replacement, Role, Secret};
 
 const PAGES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/src/reference/");
 const ERRORS: &str = include_str!("../../../../../raft-kv/crates/types/src/error.rs");
@@ -98,12 +98,16 @@ fn threat_model() {
     });
     let page = format!(
         "# Threat model\n\nThese are all secrets of a cluster. A thief of a member's disk has those that members \
-         hold, unless [autolock](../operate/encryption.md) is on. A thief of a running member has them in any \
+         hold (here, the witness does not count as one), unless [autolock](../operate/encryption.md) is on. A thief of a running member has them in any \
          case. Keys and values are readable on every disk.\n\n{}\n\
          ## After a theft\n\n[`raft-kv ca rotate --stolen`](../operate/theft.md) replaces all secrets that it \
-         can. No old secret reveals a new one.\n\n{}",
+         can. No old secret reveals a new one.\n\n{}\n## What a thief of a node can do\n\n{}",
         table(["secret", "a thief can", "held by", "stored in"], secrets),
         table(["secret", "replaced by", "how"], replacements),
+        table(
+            ["node", "its thief can"],
+            Role::ALL.map(|role| [role.holders(), role.thief_can()].map(str::to_owned))
+        ),
     );
     check("threat-model.md", &page);
 }

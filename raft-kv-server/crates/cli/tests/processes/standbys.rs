@@ -79,7 +79,8 @@ fn two_members_and_a_witness_survive_each_loss_with_tools() {
     }
     assert_eq!(members[1].revision(), 5);
     let witness = members.pop().unwrap();
-    Etcdctl::of(&witness, folder.path())
+    Etcdctl::of(&members[0], folder.path())
+        .at(&witness)
         .run(&["--command-timeout=2s", "put", "k", "v"])
         .assert_fails(1, &["witness"]);
     witness.cli(&["get", "before"]).assert_fails(3, &["witness"]);

@@ -6,6 +6,7 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use memchr::memmem;
+use raft_kv::orchestration::KeyValueStore;
 use raft_kv::{
     AuthChange, Client, ClusterToken, Credentials, KeyRange, NodeKey, Permission, PermissionKind, Role,
     Secret, UnlockKey, credentials_of, credentials_unlocked, enroll, hash_password,
@@ -153,6 +154,7 @@ async fn one_command_takes_the_cluster_back() {
     let app = ClientFiles::issue(&members[0], "app", folder, &["--user", "app"]);
     let laptop = ClientFiles::issue(&members[0], "laptop", folder, &["--admin"]);
 
+    let sealed_before = own.seal_secret("s", "text".into()).await.unwrap();
     let (since, disk, three) = (now(), folder.join("disk"), members.pop().unwrap().stop());
     copy(&three, &disk);
     let mut three = Member::restart(&three);
@@ -229,6 +231,10 @@ async fn one_command_takes_the_cluster_back() {
             }
             // The next test replaces it.
             Secret::UnlockKey => false,
+            Secret::ObjectKey => {
+                // The header names the key.
+                own.seal_secret("s", "text".into()).await.unwrap()[..12] == sealed_before[..12]
+            }
             // The report names these.
             Secret::BackupKey | Secret::ExternalCredential | Secret::StoredSecret => false,
         };

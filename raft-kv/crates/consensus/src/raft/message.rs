@@ -87,6 +87,17 @@ impl PeerMessage {
         matches!(self.0.get_msg_type(), MessageType::MsgHeartbeat | MessageType::MsgHeartbeatResponse)
     }
 
+    /// Whether it is the response to an append, a heartbeat or a request for a vote.
+    pub fn is_response(&self) -> bool {
+        use MessageType::{
+            MsgAppendResponse, MsgHeartbeatResponse, MsgRequestPreVoteResponse, MsgRequestVoteResponse,
+        };
+        matches!(
+            self.0.get_msg_type(),
+            MsgAppendResponse | MsgHeartbeatResponse | MsgRequestPreVoteResponse | MsgRequestVoteResponse
+        )
+    }
+
     /// Whether it grants the receiver the sender's vote in the message's term.
     pub fn grants_vote(&self) -> bool {
         self.0.get_msg_type() == MessageType::MsgRequestVoteResponse && !self.0.get_reject()

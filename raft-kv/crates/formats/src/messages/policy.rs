@@ -58,7 +58,9 @@ pub struct RequestPolicy<'a> {
     /// administrator have one: at the level `info` if they change something, grant access or reveal
     /// a secret.
     pub audit: Option<Level>,
-    /// Whether it needs a part of the state that a witness does not have.
+    /// Whether the witness may send it to other members.
+    pub from_witness: bool,
+    /// Whether it needs what a witness does not have: keys, secrets, or the right to propose.
     pub needs_keys: bool,
     /// Whether a new cluster serves it only when enough members vote: it changes something, but not the
     /// members or the tokens that admit them.
@@ -86,6 +88,7 @@ pub(super) fn write(permission: AccessRequest<'_>, authorize_on: AuthorizeOn) ->
         role: Role::Client,
         current_certificate: false,
         served_by: ServedBy::Dispatch,
+        from_witness: false,
         needs_keys: true,
         needs_voters: true,
     }
@@ -101,8 +104,8 @@ impl RequestPolicy<'_> {
         Self { needs_voters: false, ..self }
     }
 
-    pub(super) fn changes_members(self) -> Self {
-        self.admits_members().on_witness()
+    pub(super) fn for_witness(self) -> Self {
+        Self { from_witness: true, ..self }
     }
 
     pub(super) fn role(self, role: Role) -> Self {
@@ -205,6 +208,9 @@ mod tests {
         ("ClusterVersions", Allowed::Users),
         ("MemberAddresses", Allowed::Members),
         ("UnstoredAlerts", Allowed::Users),
+        // Their handlers check the permission.
+        ("SealSecret", Allowed::All),
+        ("OpenSecret", Allowed::All),
     ];
 
     fn may(bench: &Bench, caller: &Caller, request: &Request) -> bool {

@@ -12,8 +12,8 @@ use raft_kv_types::{
     DiffPage, DiffRequest, EnrollRequest, FeedList, HistoryPage, HistoryRequest, HistoryUsage,
     IdempotencyKey, IssuedFor, LeaseId, LeaseStatus, Member, MemberKind, MemberRecord, NodeId, Placements,
     PointList, QuotaRequest, RangeRequest, RangeResponse, ReadmitRequest, Retention, Revision, Role,
-    SecretString, StateHash, TenantChange, TenantStatus, TreePage, TreeRequest, Txn, TxnResponse,
-    UndoPreview, UndoRequest, Usage, WatchRequest, wire_enum, wire_struct,
+    SecretBytes, SecretString, StateHash, TenantChange, TenantStatus, TreePage, TreeRequest, Txn,
+    TxnResponse, UndoPreview, UndoRequest, Usage, WatchRequest, wire_enum, wire_struct,
 };
 use tracing::Level;
 
@@ -104,53 +104,53 @@ requests! {
     /// All leases.
     7 => Leases -> Vec<(LeaseId, u64)> = read(AccessRequest::Leases, Served);
     /// The members.
-    8 => Members -> Vec<Member> = read(Named, UpToDate).on_witness();
+    8 => Members -> Vec<Member> = read(Named, UpToDate).on_witness().for_witness();
     /// Makes a learner a voter.
-    9 => MemberPromote(id: NodeId) -> Vec<Member> = write(Admin, UpToDate).changes_members();
+    9 => MemberPromote(id: NodeId) -> Vec<Member> = write(Admin, UpToDate).admits_members();
     /// Removes a member permanently. A voter that responds is removed only with `force`.
-    10 => MemberRemove { id: NodeId, force: bool } -> Vec<Member> = write(Admin, UpToDate).changes_members();
+    10 => MemberRemove { id: NodeId, force: bool } -> Vec<Member> = write(Admin, UpToDate).admits_members();
     /// The responding member and its view of the cluster. Works without a leader.
-    11 => Info -> Box<Info> = read(Named, Current).on_witness();
+    11 => Info -> Box<Info> = read(Named, Current).on_witness().for_witness();
     /// A certificate for a client, for the public key in the certificate signing `request` (DER).
     13 => IssueCertificate { name: String, role: Role, issued_for: IssuedFor, request: Bytes }
-        -> (Vec<Bytes>, Vec<Bytes>) = write(Admin, UpToDate).current_certificate().on_witness();
+        -> (Vec<Bytes>, Vec<Bytes>) = write(Admin, UpToDate).current_certificate();
     /// Moves leadership to a member, or to the most up-to-date one.
-    14 => MoveLeader(to: Option<NodeId>) -> () = write(Admin, UpToDate).changes_members();
+    14 => MoveLeader(to: Option<NodeId>) -> () = write(Admin, UpToDate).admits_members();
     /// Watches keys. The response is a stream, with the authors of the changes if they are wanted.
     15 => Watch { request: WatchRequest, authors: WatchAuthors } -> AuthoredBatch =
         read(AccessRequest::Watch(&request.range), Current).served_by(Connection);
     /// A new member joins the cluster with a token instead of a certificate.
-    16 => Join(request: JoinRequest) -> Joined = write(Admin, Current).served_by(JoinConnection).on_witness();
+    16 => Join(request: JoinRequest) -> Joined = write(Admin, Current).served_by(JoinConnection);
     /// A member that has lost its log asks to be added again under a new ID. Its certificate proves its old
     /// ID. The fields are those of [`JoinRequest`].
     17 => Rejoin { request: Bytes, name: String, addr: String, client_url: String } -> Joined =
-        write(Admin, Current).role(Role::Manager).current_certificate().served_by(Connection).on_witness();
+        write(Admin, Current).role(Role::Manager).current_certificate().served_by(Connection).for_witness();
     /// Changes users, roles or permissions.
-    18 => Auth(change: AuthChange) -> () = write(Admin, Current).current_certificate().on_witness();
+    18 => Auth(change: AuthChange) -> () = write(Admin, Current).current_certificate();
     /// Reads users, roles or permissions.
     19 => AuthQuery(query: raft_kv_types::AuthQuery) -> AuthQueryResponse = auth_policy(query).on_witness();
     /// Creates a token for a user with a password. It changes no state.
     20 => Authenticate { name: String, password: SecretString } -> SecretString =
-        read(Open, Current).audit(Level::DEBUG).on_witness();
+        read(Open, Current).audit(Level::DEBUG);
     /// Raises, clears or lists alarms.
     21 => Alarm(request: AlarmRequest) -> Vec<(NodeId, AlarmKind)> = match request {
-        AlarmRequest::List(_) => read(Named, UpToDate).on_witness(),
-        AlarmRequest::Activate(..) | AlarmRequest::Deactivate(..) => write(Admin, Current).on_witness(),
+        AlarmRequest::List(_) => read(Named, UpToDate).on_witness().for_witness(),
+        AlarmRequest::Activate(..) | AlarmRequest::Deactivate(..) => write(Admin, Current),
     };
     /// The responding member's checksum of its key space at a revision; 0 means the current one.
     22 => HashKv(revision: Revision) -> StateHash = read(Admin, Current);
     /// Changes a member's name or address.
-    23 => MemberUpdate(record: MemberRecord) -> Vec<Member> = write(Admin, Current).changes_members();
+    23 => MemberUpdate(record: MemberRecord) -> Vec<Member> = write(Admin, Current).admits_members();
     /// Raises the store's revision to at least this, and removes all history.
     24 => RaiseRevision(to: Revision) -> () = write(Admin, UpToDate);
     /// A request to the cluster's certificate authority.
-    25 => Trust(request: CaRequest) -> CaResponse = ca_policy(request).on_witness();
+    25 => Trust(request: CaRequest) -> CaResponse = ca_policy(request);
     /// A client or worker requests its first certificate with a token instead of a certificate.
     26 => Enroll(request: EnrollRequest) -> CaResponse =
-        write(Admin, Current).served_by(JoinConnection).on_witness();
+        write(Admin, Current).served_by(JoinConnection);
     /// A node whose certificate is no longer trusted requests a new one with a token.
     27 => Readmit(request: ReadmitRequest) -> CaResponse =
-        write(Admin, Current).served_by(JoinConnection).on_witness();
+        write(Admin, Current).served_by(JoinConnection);
     /// Lists the rollback points and schedules: only names and times, no keys.
     28 => Points -> PointList = read(Named, UpToDate);
     /// A backup of all keys and values, as a stream. With the data encryption `keys`, it can decrypt all of
@@ -176,18 +176,18 @@ requests! {
         Some(_) => write(Admin, Current),
     };
     /// The cluster version, and the version that the responding member supports.
-    34 => ClusterVersions -> ClusterVersions = read(Named, Current).on_witness();
+    34 => ClusterVersions -> ClusterVersions = read(Named, Current).on_witness().for_witness();
     /// A member that can't find the others asks for their addresses and sends those that it knows: its own,
     /// and those of connected members. Members without a leader repeat it.
     35 => MemberAddresses(addresses: Vec<(NodeId, String)>) -> Vec<(NodeId, String)> =
-        repeatable_write(Admin, Current).role(Role::Manager).audit(Level::DEBUG).changes_members();
+        repeatable_write(Admin, Current).role(Role::Manager).audit(Level::DEBUG).admits_members().on_witness().for_witness();
     /// The members in the responding member's own state, which may be outdated. Works without a leader.
-    36 => LocalMembers -> Vec<Member> = read(Named, Current).on_witness();
+    36 => LocalMembers -> Vec<Member> = read(Named, Current).on_witness().for_witness();
     /// A node with a cluster token asks whether the responding member's cluster knows the token. The node
     /// can't verify the member yet, so it sends no secret, but the `proof` of
     /// [`TokenClaim::Node`](raft_kv_net::pki::TokenClaim::Node). A member without data sets `new_member`.
     37 => FindCluster { proof: Bytes, new_member: Option<WaitingMember> } -> Response =
-        read(Admin, Current).served_by(JoinConnection).on_witness();
+        read(Admin, Current).served_by(JoinConnection);
     /// The alerts that the leader keeps in memory. The handler checks the range of the stored alerts.
     38 => UnstoredAlerts -> Vec<Alert> = read(Named, Current).on_witness();
     /// A page of the changes of keys. The handler checks their range.
@@ -199,7 +199,7 @@ requests! {
     /// A page of the differences between two moments. The handler checks their range.
     42 => Diff(request: DiffRequest) -> DiffPage = read(Open, Served);
     /// The placements in the responding member's own state, which may be outdated. Works without a leader.
-    43 => Placements -> Placements = read(Named, Current).on_witness();
+    43 => Placements -> Placements = read(Named, Current).on_witness().for_witness();
     /// Lists the tenants.
     44 => Tenants -> Vec<TenantStatus> = read(Admin, UpToDate);
     /// Changes the limits of a tenant. The response lists that tenant.
@@ -208,6 +208,10 @@ requests! {
     46 => UndoPreview(request: UndoRequest) -> Box<UndoPreview> = read(Open, Served);
     /// Whether a rollback would be accepted. The handler checks the permissions that the rollback needs.
     47 => RollbackCheck { point: String, prefix: Option<Bytes> } -> () = read(Open, Served);
+    /// Encrypts the content of the secret object `id`. The handler checks that the caller is a manager.
+    48 => SealSecret { id: String, plain: SecretBytes } -> Option<SecretBytes> = read(Open, Served);
+    /// Decrypts it. The response is `None` if the caller is no manager, or if the key is lost.
+    49 => OpenSecret { id: String, sealed: SecretBytes } -> Option<SecretBytes> = read(Open, Served);
 }
 
 fn auth_policy(query: &AuthQuery) -> RequestPolicy<'_> {
@@ -221,21 +225,22 @@ fn auth_policy(query: &AuthQuery) -> RequestPolicy<'_> {
 
 fn ca_policy(request: &CaRequest) -> RequestPolicy<'_> {
     match request {
-        CaRequest::Status => read(Admin, UpToDate).role(Role::Worker),
+        CaRequest::Status => read(Admin, UpToDate).role(Role::Worker).on_witness().for_witness(),
         CaRequest::Tokens | CaRequest::AutolockStatus | CaRequest::PurgePlan(_) => read(Admin, UpToDate),
         CaRequest::Token(_) | CaRequest::UnlockKey => read(Admin, UpToDate).current_certificate(),
         CaRequest::Keys => read(Admin, UpToDate).role(Role::Manager).current_certificate(),
-        CaRequest::FindMember(_) => read(Admin, UpToDate).role(Role::Manager),
+        CaRequest::FindMember(_) => read(Admin, UpToDate).role(Role::Manager).on_witness().for_witness(),
         CaRequest::Rotate { .. }
         | CaRequest::Abort
-        | CaRequest::TokenRotate(_)
         | CaRequest::TokenRevoke(_)
         | CaRequest::NodeRemove(_)
         | CaRequest::NodeReadmit(_)
         | CaRequest::Autolock(_)
         | CaRequest::Purge(_)
         | CaRequest::UnlockKeyRotate(_) => write(Admin, UpToDate).current_certificate(),
-        CaRequest::TokenAdd(_) => write(Admin, UpToDate).current_certificate().admits_members(),
+        CaRequest::TokenAdd(_) | CaRequest::TokenRotate(_) => {
+            write(Admin, UpToDate).current_certificate().admits_members()
+        }
         // If the response was lost, nobody has the secret of the first token.
         CaRequest::TokenCreate { .. } => {
             repeatable_write(Admin, UpToDate).current_certificate().admits_members()
@@ -244,7 +249,7 @@ fn ca_policy(request: &CaRequest) -> RequestPolicy<'_> {
         // another certificate for that key.
         CaRequest::Renew { .. } => {
             let renewal = repeatable_write(Open, Current).audit(Level::DEBUG);
-            renewal.role(Role::Worker).served_by(Connection)
+            renewal.role(Role::Worker).served_by(Connection).for_witness()
         }
         CaRequest::Watch => read(Open, Current).role(Role::Worker).served_by(Connection),
     }

@@ -144,6 +144,8 @@ pub fn sample_requests(other: NodeId, secret: &str) -> Vec<Request> {
         Request::ChangeTenant(TenantChange::Remove(Tenant::User("u".into()))),
         Request::UndoPreview(UndoRequest::new(2)),
         Request::RollbackCheck { point: "p".into(), prefix: None },
+        Request::SealSecret { id: "s".into(), plain: raft_kv_types::SecretBytes { bytes: "plain".into() } },
+        Request::OpenSecret { id: "s".into(), sealed: raft_kv_types::SecretBytes { bytes: "sealed".into() } },
     ]);
     all
 }

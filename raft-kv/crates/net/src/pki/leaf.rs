@@ -129,7 +129,7 @@ pub fn issue(
     params.use_authority_key_identifier_extension = true;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    if subject.role == Role::Manager {
+    if subject.role.is_member() {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
     }
     params.subject_alt_names = alternative_names(&subject.hosts);
@@ -220,7 +220,7 @@ fn check_usage(cert: &X509Certificate<'_>, role: Role) -> Result<(), Rejection> 
         || usage.time_stamping
         || usage.ocsp_signing
         || !usage.other.is_empty();
-    if !usage.client_auth || usage.server_auth != (role == Role::Manager) || more {
+    if !usage.client_auth || usage.server_auth != (role.is_member()) || more {
         return Err(bad(
             "its extendedKeyUsage must contain only clientAuth, and for a manager also serverAuth",
         ));
@@ -310,6 +310,14 @@ pub fn has_alternative_name(cert_der: &[u8], name: &str) -> bool {
     let Ok(Some(names)) = cert.subject_alternative_name() else { return false };
     let mut found = names.value.general_names.iter().filter_map(plain_general_name);
     found.any(|found| found.eq_ignore_ascii_case(name))
+}
+
+/// Whether a certificate has an IP address among its subject alternative names.
+pub fn has_ip_address(cert_der: &[u8]) -> bool {
+    let Ok((_, cert)) = X509Certificate::from_der(cert_der) else { return false };
+    let Ok(Some(names)) = cert.subject_alternative_name() else { return false };
+    let mut found = names.value.general_names.iter().filter_map(plain_general_name);
+    found.any(|found| found.parse::<std::net::IpAddr>().is_ok())
 }
 
 #[cfg(test)]

@@ -28,8 +28,8 @@ pub use custom_root::{
 pub use identity::{Credentials, Identity, PemFiles, client_name_of, common_name_of};
 pub use keyring::{DataKeyCipher, Keyring, UnlockKey};
 pub use leaf::{
-    Subject, check_external_leaf, has_alternative_name, is_renewal_due, issue, leaf_host_names,
-    request_public_key, split_hosts,
+    Subject, check_external_leaf, has_alternative_name, has_ip_address, is_renewal_due, issue,
+    leaf_host_names, request_public_key, split_hosts,
 };
 pub use node_key::NodeKey;
 pub use possession::{sign_possession_proof, verify_possession_proof};

@@ -48,7 +48,9 @@ impl ConnectionPurpose {
 
     fn allows(self, role: Role) -> bool {
         match self {
-            Self::Peer | Self::Bulk => role == Role::Manager,
+            Self::Peer => role.is_member(),
+            // A witness never leads, so it sends no snapshots.
+            Self::Bulk => role == Role::Manager,
             // What a worker may request is checked for each request: renewing its certificate, and
             // little else.
             Self::Client | Self::Join => true,
@@ -69,7 +71,7 @@ pub fn admit(
     cluster: ClusterId,
     is_predecessor: impl FnOnce(ClusterId) -> bool,
 ) -> Result<(), Rejection> {
-    let kept = identity.role != Role::Manager || crate::mutation!(AdmitFormerManager);
+    let kept = !identity.role.is_member() || crate::mutation!(AdmitFormerManager);
     if identity.cluster != cluster && !(kept && is_predecessor(identity.cluster)) {
         return Err(Rejection::CertificateRejected { why: "it belongs to another cluster".into() });
     }
@@ -79,7 +81,7 @@ pub fn admit(
     Ok(())
 }
 
-/// Whether a connecting node accepts the listener `identity`: it must be a manager, of `cluster` if
+/// Whether a connecting node accepts the listener `identity`: it must be a member, of `cluster` if
 /// given, and have the ID `node` if given.
 ///
 /// # Errors
@@ -93,7 +95,7 @@ pub fn check_server_identity(
     if cluster.is_some_and(|cluster| cluster != identity.cluster) {
         return bad("the server belongs to another cluster".into());
     }
-    if identity.role != Role::Manager {
+    if !identity.role.is_member() {
         return bad(format!("the server has a {} certificate", identity.role));
     }
     match node {

@@ -152,7 +152,7 @@ fn a_replaced_certificate_is_rejected_after_a_while() {
 const HOSTS: [&str; 4] = ["kv.internal", "10.0.0.1", "localhost", "node-1.internal"];
 
 /// The hosts in the certificates that a member shows to clients which connect to each of `hosts`.
-fn shown_names(hosts: [&'static str; 3]) -> [Vec<&'static str>; 3] {
+fn shown_names(hosts: [&'static str; 3], prepare: fn(&LiveTrust)) -> [Vec<&'static str>; 3] {
     let ours = TestCa::new(CLUSTER);
     let (key, now) = (NodeKey::generate(), SystemTime::now());
     let leaf = |hosts| {
@@ -167,6 +167,7 @@ fn shown_names(hosts: [&'static str; 3]) -> [Vec<&'static str>; 3] {
         ..Credentials::default()
     };
     let (live, worker) = (LiveTrust::new(credentials).unwrap(), ours.node(2, Role::Worker));
+    prepare(&live);
     hosts.map(|host| {
         let (_, shown) = handshake_with(&live, &worker, host).unwrap();
         HOSTS.into_iter().filter(|name| has_alternative_name(&shown, name)).collect()
@@ -175,9 +176,17 @@ fn shown_names(hosts: [&'static str; 3]) -> [Vec<&'static str>; 3] {
 
 #[test]
 fn host_names_are_shown_only_to_clients_that_ask_for_one() {
-    let [plain, address, name] = shown_names([TLS_NAME, "10.0.0.1", "KV.internal"]);
+    let [plain, address, name] = shown_names([TLS_NAME, "10.0.0.1", "KV.internal"], |_| {});
     assert_eq!(plain, Vec::<&str>::new());
     assert_eq!(address, ["10.0.0.1", "localhost"]);
+    assert_eq!(name, ["kv.internal", "node-1.internal"]);
+}
+
+#[test]
+fn hidden_addresses_are_shown_to_nobody() {
+    let [plain, address, name] =
+        shown_names([TLS_NAME, "10.0.0.1", "kv.internal"], LiveTrust::hide_addresses);
+    assert!(plain.is_empty() && address.is_empty(), "{plain:?} {address:?}");
     assert_eq!(name, ["kv.internal", "node-1.internal"]);
 }
 
@@ -185,7 +194,7 @@ fn host_names_are_shown_only_to_clients_that_ask_for_one() {
 fn showing_host_names_is_detected() {
     use crate::mutation;
 
-    let shown = mutation::with(Some(mutation::ShowHostNames), || shown_names([TLS_NAME; 3]));
+    let shown = mutation::with(Some(mutation::ShowHostNames), || shown_names([TLS_NAME; 3], |_| {}));
     assert_eq!(shown[0].len(), 4);
 }
 

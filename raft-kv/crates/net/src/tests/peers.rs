@@ -36,7 +36,7 @@ impl TestMember {
 
     async fn frame(&mut self) -> (NodeId, Bytes) {
         loop {
-            if let PeerEvent::Frame { from, frame } = self.events.recv().await.expect("open") {
+            if let PeerEvent::Frame { from, frame, .. } = self.events.recv().await.expect("open") {
                 return (from, frame);
             }
         }

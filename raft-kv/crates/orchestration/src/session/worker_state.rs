@@ -11,8 +11,10 @@ use raft_kv_types::{KeyRange, KeyValue, NodeId, RangeRequest, Revision, Txn, Txn
 
 use super::token::SyncPosition;
 use super::types::{AssignedTask, RequiredObject, SessionSettings};
+use crate::object_records::plain_spec;
 use crate::store::KeyValueStore;
 use crate::stored::{object_of, task_of};
+use crate::types::Object;
 use crate::types::ObjectKey;
 use crate::{layout, mutation};
 
@@ -237,10 +239,17 @@ async fn read_objects<S: KeyValueStore>(
     revision: Revision,
 ) -> Result<Vec<Option<RequiredObject>>, Error> {
     let found = read(store, keys.iter().map(layout::object), revision, false).await?;
-    found
-        .iter()
-        .map(|kv| kv.as_ref().map(|kv| object_of(kv, None).map(RequiredObject::of)).transpose())
-        .collect()
+    let mut objects = Vec::with_capacity(found.len());
+    for kv in &found {
+        let Some(object) = kv.as_ref().map(|kv| object_of(kv, None)).transpose()? else {
+            objects.push(None);
+            continue;
+        };
+        // A secret whose key is lost counts as missing.
+        let spec = plain_spec(store, &object).await?;
+        objects.push(spec.map(|spec| RequiredObject::of(Object { spec, ..object })));
+    }
+    Ok(objects)
 }
 
 /// Returns the existing objects among `keys` with the revision of their last change.

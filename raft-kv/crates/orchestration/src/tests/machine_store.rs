@@ -91,6 +91,15 @@ impl KeyValueStore for MachineStore {
     async fn lease_revoke(&self, _: LeaseId) -> Result<(), Error> {
         unreachable!("the typed layer uses no leases")
     }
+
+    /// Without keys, it inverts the bits.
+    async fn seal_secret(&self, _: &str, plain: bytes::Bytes) -> Result<bytes::Bytes, Error> {
+        Ok(plain.iter().map(|byte| !byte).collect())
+    }
+
+    async fn open_secret(&self, id: &str, sealed: bytes::Bytes) -> Result<Option<bytes::Bytes>, Error> {
+        self.seal_secret(id, sealed).await.map(Some)
+    }
 }
 
 pub struct EmptyWatch;

@@ -176,3 +176,34 @@ fn mutations_are_detected() {
     assert!(!with(Some(mutation::WitnessFollowsLeavingLeader), removed_member_takes_no_entries_along));
     assert!(!with(Some(mutation::LeaveWitnessAlone), last_member_with_data_stays));
 }
+
+/// A change of a key, of another member, or of trust.
+fn frames_of_a_thief() -> Vec<crate::wire::PeerFrame> {
+    use raft_kv_types::{ConfProposal, MemberRecord, PutRequest, TrustChange};
+
+    let forward = |command: Command| PeerFrame::Forward { term: 1, proposals: vec![command.into()] };
+    vec![
+        forward(Command::Put(PutRequest::default())),
+        forward(Command::MemberUpdate(MemberRecord { id: NodeId(1), ..MemberRecord::default() })),
+        forward(Command::Trust(TrustChange::TokenRevoke { id: "cluster".into() })),
+        PeerFrame::ForwardConf {
+            term: 1,
+            proposal: ConfProposal { change: ConfChange::Remove(NodeId(1)), request: None },
+        },
+        PeerFrame::Transfer { to: None },
+        PeerFrame::Raft(raft_kv_consensus::raft::PeerMessage::snapshot(
+            NodeId(3),
+            NodeId(1),
+            9,
+            &Default::default(),
+        )),
+    ]
+}
+
+#[test]
+fn a_witness_can_neither_lead_nor_propose() {
+    let is_any_accepted =
+        || frames_of_a_thief().iter().any(|frame| frame.may_come_from_witness(raft_kv_types::NodeId(3)));
+    assert!(!is_any_accepted());
+    assert!(crate::mutation::with(Some(crate::mutation::ObeyWitness), is_any_accepted));
+}

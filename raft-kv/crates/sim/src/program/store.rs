@@ -97,6 +97,15 @@ impl KeyValueStore for MemberStore {
     async fn lease_revoke(&self, id: LeaseId) -> Result<(), Error> {
         self.change(Command::LeaseRevoke { id }).await.map(drop)
     }
+
+    /// Without keys, it inverts the bits.
+    async fn seal_secret(&self, _: &str, plain: bytes::Bytes) -> Result<bytes::Bytes, Error> {
+        Ok(plain.iter().map(|byte| !byte).collect())
+    }
+
+    async fn open_secret(&self, id: &str, sealed: bytes::Bytes) -> Result<Option<bytes::Bytes>, Error> {
+        self.seal_secret(id, sealed).await.map(Some)
+    }
 }
 
 /// Receives changes of keys that a program watches.

@@ -77,6 +77,23 @@ pub struct ApplyOutput {
     /// Whether the log up to this point must be erased, because it contains secrets that are sealed
     /// with a retired key.
     pub forget_log: bool,
+    /// The changes for the audit log.
+    pub audit: Vec<AuditEvent>,
+}
+
+/// An applied change, for the audit log.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct AuditEvent {
+    /// Its log entry. After a restart, a member may apply an entry again.
+    pub index: raft_kv_types::Index,
+    /// Its name, which is that of a command if there is one.
+    pub action: &'static str,
+    /// Its author.
+    pub caller: String,
+    /// The member that has received the request.
+    pub through: String,
+    /// What it is about; empty if that is the cluster.
+    pub object: String,
 }
 
 /// What the state machine keeps in memory of its store. It equals the records in the `Meta` table.
@@ -168,6 +185,8 @@ pub struct ApplyBatch<'a> {
     pub prefix_usage: PrefixUsage,
     /// The tenants of the current command's caller, if it grants a lease.
     pub lease_holders: Vec<(Tenant, TenantRecord)>,
+    /// The index of the current entry.
+    pub index: raft_kv_types::Index,
     /// The term of the current entry.
     pub term: Term,
     /// The authors in the current entry.
@@ -213,6 +232,7 @@ impl<'a> ApplyBatch<'a> {
             clients: None,
             sender: None,
             proposer: NodeId(0),
+            index: 0,
             is_limited: false,
             read_results: ReadResults::Ignored,
             cluster_version: state.cluster_version,

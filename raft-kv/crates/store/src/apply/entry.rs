@@ -6,8 +6,8 @@ use raft_kv_types::{CommittedEntry, CommittedPayload, Index, Term};
 
 use super::batch::{ApplyBatch, ReadResults};
 use super::error::{ApplyError, split_rejection};
-use super::idempotency;
 use super::request_budget::RequestBudget;
+use super::{audit, idempotency};
 use crate::command::proposal::{EntryData, Origin, Proposal, ProposalResult};
 use crate::command::validate::{validate, validate_repeatable};
 use crate::command::{Command, CommandResponse};
@@ -33,6 +33,7 @@ pub fn apply_entry(
     batch: &mut ApplyBatch,
     entry: CommittedEntry,
 ) -> Result<Option<MultiBatchEntry>, StorageFailure> {
+    batch.index = entry.index;
     match entry.payload {
         CommittedPayload::Proposals(data) if data.is_empty() => {}
         CommittedPayload::Proposals(data) => {
@@ -56,6 +57,7 @@ pub fn apply_entry(
             // Which alarms are effective depends on the voters.
             (batch.alarms, batch.output.alarms_changed) = (None, true);
             let result = split_rejection(members::changes::config(batch, &change, after))?;
+            audit::membership(batch, &change, request.map(|request| request.member))?;
             if let Some(request) = request {
                 let revision = batch.revision;
                 batch.output.outcomes.push(ProposalResult { request, revision, result });
@@ -111,6 +113,7 @@ pub fn apply_step(
     if first && let Some(outcome) = result_without_execution(batch, proposal)? {
         return Ok(Some(outcome));
     }
+    batch.index = *index;
     batch.authors.begin(*time);
     batch.authors.identify(proposal, |node| trust::node(&batch.overlay, node))?;
     batch.overlay.begin();
@@ -185,7 +188,10 @@ fn finish_proposal(
     result: Result<CommandResponse, Rejection>,
 ) -> Result<ProposalResult, StorageFailure> {
     match &result {
-        Ok(_) => batch.seal(),
+        Ok(response) => {
+            batch.seal();
+            audit::command(batch, &proposal.command, response)?;
+        }
         Err(_) => batch.revert()?,
     }
     batch.may_change_points = false;

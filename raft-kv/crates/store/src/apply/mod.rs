@@ -1,6 +1,7 @@
 //! How log entries are applied: the batch that collects their writes, the steps that every command
 //! takes, and the checks of cost and space that a member makes before it proposes one.
 
+pub mod audit;
 pub(crate) mod batch;
 pub(crate) mod cost_check;
 mod entry;

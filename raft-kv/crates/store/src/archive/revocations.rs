@@ -6,7 +6,7 @@
 
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::{
-    AuthChange, CertifiedNode, NodeId, Permission, PermissionKind, Role, SealedSecret, TrustState,
+    AuthChange, CertifiedNode, NodeId, Permission, PermissionKind, SealedSecret, TrustState,
 };
 
 use crate::apply::batch::ApplyBatch;
@@ -136,7 +136,7 @@ fn keys(then: &dyn StateView, later: &dyn StateView, found: Found) -> Result<(),
 fn nodes_and_tokens(then: &dyn StateView, later: &dyn StateView, found: Found) -> Result<(), StorageFailure> {
     let certificate = |node: &CertifiedNode| (node.key, node.is_unconfirmed());
     let trusted = trust::trusted(then)?;
-    for node in trust::nodes(then)?.into_iter().filter(|node| node.role != Role::Manager) {
+    for node in trust::nodes(then)?.into_iter().filter(|node| !node.role.is_member()) {
         let label = format!("{} {:?} ({})", node.role, node.name, node.id);
         if trust::revocation(later, node.id)?.is_some() {
             found(format!("{label} was removed"), Remedy::RemoveNode(node.id));
@@ -154,7 +154,7 @@ fn nodes_and_tokens(then: &dyn StateView, later: &dyn StateView, found: Found) -
         }
     }
     let tokens = trust::tokens(then)?.into_iter();
-    for (id, old) in tokens.filter(|(_, token)| token.role != Role::Manager && token.uses != Some(0)) {
+    for (id, old) in tokens.filter(|(_, token)| !token.role.is_member() && token.uses != Some(0)) {
         // A rotation of the data keys changes the sealed form of the same secret.
         let is_other = |new: &SealedSecret| new.key() == old.secret.key() && *new != old.secret;
         let what = match trust::token(later, &id)? {

@@ -82,6 +82,7 @@ fn trust_change_size(change: &TrustChange) -> usize {
             texts + token.secret.0.len() + 64
         }
         TrustChange::TokenRotate { id, secret, .. } => id.len() + secret.0.len(),
+        TrustChange::ObjectKey { key, .. } => key.0.len(),
         TrustChange::TokenRevoke { id } => id.len(),
         TrustChange::Purge(purge) => {
             purge.remove.iter().chain(&purge.keep).chain(&purge.keep_users).map(|name| name.len() + 4).sum()
@@ -99,6 +100,7 @@ fn trust_change_size(change: &TrustChange) -> usize {
         | TrustChange::NodeRemove { .. }
         | TrustChange::NodeRole { .. }
         | TrustChange::Readmit { .. }
+        | TrustChange::MemberRequest { .. }
         | TrustChange::Tidy { .. } => 0,
     }
 }

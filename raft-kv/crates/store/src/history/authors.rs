@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{Attribution, Author, AuthorKind, CertifiedNode, NodeId, Revision, Role};
+use raft_kv_types::{Attribution, Author, AuthorKind, CertifiedNode, NodeId, Revision};
 
 use crate::command::Command;
 use crate::command::proposal::Proposal;
@@ -71,7 +71,7 @@ impl EntryAuthors {
         let (kind, name) = match node.map(read_node).transpose()? {
             None if has_expired => (AuthorKind::LeaseExpiry, String::new()),
             None => (AuthorKind::ExternalClient, common_name.to_owned()),
-            Some(Some(record)) if record.role == Role::Manager => (AuthorKind::Member, record.name),
+            Some(Some(record)) if record.role.is_member() => (AuthorKind::Member, record.name),
             Some(Some(record)) => (AuthorKind::Client, record.name),
             // The node was removed while the request was on its way.
             Some(None) => (AuthorKind::Client, String::new()),
@@ -79,6 +79,11 @@ impl EntryAuthors {
         self.current = self.known.len();
         self.known.push(Author { kind, user: user.into(), name, node, member, reason: reason.into() });
         Ok(())
+    }
+
+    /// The author that was [identified](Self::identify) last.
+    pub fn current(&self) -> &Author {
+        &self.known[self.current]
     }
 
     /// Notes that the current author has made a revision.

@@ -113,10 +113,14 @@ pub fn set_labels(
 /// Changes the name or address of a member. The address may be in use: members that exchange their
 /// addresses announce them one after the other.
 pub fn update(batch: &mut ApplyBatch, record: &MemberRecord) -> Result<CommandResponse, ApplyError> {
-    if load::<MemberRecord>(batch.view(), Table::Members, &member_key(record.id))?.is_none() {
+    let Some(old) = load::<MemberRecord>(batch.view(), Table::Members, &member_key(record.id))? else {
         return Err(Rejection::MemberNotFound { id: record.id }.into());
-    }
+    };
     check_name(batch.view(), record)?;
+    // A stolen member must not escape a purge by exchanging its name with another one.
+    if old.name != record.name {
+        trust::count_as_new(batch, record.id)?;
+    }
     batch.overlay.put(Table::Members, member_key(record.id), record);
     batch.output.members_changed = true;
     Ok(CommandResponse::Members(list(batch.view(), &batch.conf)?))

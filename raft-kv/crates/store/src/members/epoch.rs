@@ -12,7 +12,8 @@
 use raft_kv_types::error::StorageFailure;
 use raft_kv_types::time::to_millis;
 use raft_kv_types::{
-    CertifiedNode, ConfState, MemberRecord, Placements, Purge, PurgeReport, Revision, SnapshotMeta, Term,
+    CertifiedNode, ConfState, MemberRecord, NodeId, Placements, Purge, PurgeReport, Revision, SnapshotMeta,
+    Term,
 };
 
 use super::{changes, runs};
@@ -60,9 +61,15 @@ impl<S: StateStore> StateMachine<S> {
         Ok(self.applied())
     }
 
-    /// Like [`begin_epoch`](Self::begin_epoch), together with a purge. If that is rejected, nothing is changed.
-    pub fn begin_epoch_after_theft(&mut self, new: &NewEpoch, purge: &Purge) -> StateResult<PurgeReport> {
-        self.begin_epoch_with(new, |batch| trust::purge(batch, purge, new.member.id))
+    /// Like [`begin_epoch`](Self::begin_epoch), together with a purge that trusts the member with the previous ID
+    /// `old_id`. If that is rejected, nothing is changed.
+    pub fn begin_epoch_after_theft(
+        &mut self,
+        new: &NewEpoch,
+        purge: &Purge,
+        old_id: NodeId,
+    ) -> StateResult<PurgeReport> {
+        self.begin_epoch_with(new, |batch| trust::purge(batch, purge, new.member.id, Some(old_id)))
     }
 
     fn begin_epoch_with<T>(

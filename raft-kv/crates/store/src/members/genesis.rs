@@ -40,6 +40,8 @@ pub struct RestoreOptions {
     pub tokens: Vec<(String, TokenRecord)>,
     /// A new root and data key if the secrets in the copy cannot be decrypted; otherwise `None`.
     pub fresh: Option<(CertificateAuthority, DataKeyId)>,
+    /// With `fresh`: the keys of secret objects, sealed with the new data key; empty if they are lost.
+    pub object_keys: Vec<SealedSecret>,
     /// Nodes that were removed after the copy was made.
     pub without: Vec<NodeId>,
     /// By how much the revision is raised.

@@ -136,12 +136,34 @@ fn a_rejected_purge_changes_nothing() {
         (purge.clone().remove(names(&["client21"])), "to be kept"),
         (purge.clone().remove(vec![VOTER.to_string()]), "used for this command"),
         (purge.clone().keep(names(&["0000"])), "several nodes"),
+        (purge.clone().keep(names(&["client30"])), "give its ID"),
         (purge.clone().keep_users(names(&["nobody"])), "nobody"),
     ] {
         let why = bench.purge(&purge).unwrap_err().to_string();
         assert!(why.contains(expect), "{why}");
         assert_eq!((bench.view(read::nodes).unwrap(), bench.view(read::sealing).unwrap()), before);
     }
+}
+
+/// A changed program on the stolen member can propose more than a client can ask for.
+#[test]
+fn a_stolen_member_leaves_no_other_member_or_key_behind() {
+    let (mut bench, purge) = after_a_theft();
+    let after = ConfState { learners: vec![NodeId(40)], ..bench.machine.applied().conf };
+    bench.configure(ConfChange::AddLearner(member(NodeId(40), "without-record")), after);
+    let plan = |bench: &Bench| bench.view(|view| read::purge_plan(view, &purge, VOTER)).unwrap();
+    assert!(plan(&bench).unwrap().removes(NodeId(40)));
+
+    bench.ask(Command::MemberUpdate(member(STOLEN, "other"))).unwrap();
+    bench.ask(Command::MemberUpdate(member(NodeId(40), "n9"))).unwrap();
+    let renamed = bench.view(|view| read::purge_plan(view, &purge.clone().remove(Vec::new()), VOTER));
+    assert!(renamed.unwrap().unwrap().removes(STOLEN));
+    bench.ask(Command::MemberUpdate(member(NodeId(40), "without-record"))).unwrap();
+    bench.ask(Command::MemberUpdate(member(STOLEN, "n9"))).unwrap();
+
+    let node = CertifiedNode { key: KeyDigest([6; 32]), ..bench.node(VOTER.0).unwrap() };
+    bench.proposed_by(STOLEN, TrustChange::Issue { node: node.into(), renewal: true, now: 0 }).unwrap();
+    assert!(plan(&bench).unwrap_err().to_string().contains("the thief may have its key"));
 }
 
 #[test]

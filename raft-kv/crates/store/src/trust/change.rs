@@ -44,9 +44,11 @@ pub fn change(batch: &mut ApplyBatch, change: &TrustChange) -> Result<CommandRes
         TrustChange::Reseal { items } => sealing::reseal(batch, items),
         TrustChange::KeySettle { id } => sealing::settle(batch, *id),
         TrustChange::Unlock { key, version } => sealing::unlock(batch, key, *version),
+        TrustChange::MemberRequest { .. } => Ok(()),
+        TrustChange::ObjectKey { number, key } => sealing::add_object_key(batch, *number, key),
         TrustChange::Purge(wanted) => {
             let sender = batch.sender.unwrap_or(batch.proposer);
-            purge::purge(batch, wanted, sender)
+            purge::purge(batch, wanted, sender, None)
                 .map(|report| response = CommandResponse::Purged(report.into()))
         }
     }?;
@@ -83,7 +85,9 @@ pub fn validate(change: &TrustChange) -> Result<(), Rejection> {
         TrustChange::KeyActivate { token_key, .. } if token_key.0.len() > crate::limits::MAX_SECRET_BYTES => {
             Err(Rejection::invalid("token key", "it is too long"))
         }
-        TrustChange::Reseal { .. } | TrustChange::Unlock { .. } => sealing::validate(change),
+        TrustChange::Reseal { .. } | TrustChange::ObjectKey { .. } | TrustChange::Unlock { .. } => {
+            sealing::validate(change)
+        }
         _ => Ok(()),
     }
 }

@@ -17,7 +17,9 @@ mod tokens;
 
 pub use change::{change, validate};
 pub use nodes::{EXPIRY_TIME, check_node, standing};
-pub(crate) use nodes::{admit, admit_proposer, revoke_member, revoke_remaining_managers, store_epoch_member};
+pub(crate) use nodes::{
+    admit, admit_proposer, count_as_new, revoke_member, revoke_remaining_managers, store_epoch_member,
+};
 pub(crate) use purge::purge;
 pub use purge::{purge_plan, revoked_members};
 pub use records::{

@@ -289,7 +289,8 @@ pub fn standing(view: &dyn StateView, id: NodeId) -> Result<NodeStanding, Storag
         return Ok(NodeStanding::Removed);
     }
     if crate::members::is_member(view, id)? {
-        return Ok(NodeStanding::Known(raft_kv_types::Role::Manager));
+        let role = node(view, id)?.map(|node| node.role).filter(|role| role.is_member());
+        return Ok(NodeStanding::Known(role.unwrap_or(Role::Manager)));
     }
     Ok(node(view, id)?.map_or(NodeStanding::Unknown, |node| NodeStanding::Known(node.role)))
 }
@@ -331,7 +332,7 @@ pub(crate) fn revoke_member(batch: &mut ApplyBatch, id: NodeId, name: &str) -> R
 /// members.
 pub(crate) fn revoke_remaining_managers(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
     batch.output.trust_changed = true;
-    for record in nodes(batch.view())?.into_iter().filter(|record| record.role == Role::Manager) {
+    for record in nodes(batch.view())?.into_iter().filter(|record| record.role.is_member()) {
         revoke(batch, &record)?;
     }
     Ok(())
@@ -352,7 +353,14 @@ pub(super) fn set_role(batch: &mut ApplyBatch, id: NodeId, role: Role) -> Result
         let why = "is a member, which always has the role manager; remove it from the cluster first";
         return Err(Rejection::InvalidMemberChange { id, why: why.into() }.into());
     }
-    Ok(put(batch, &CertifiedNode { role, ..record })?)
+    put(batch, &CertifiedNode { role, ..record })?;
+    Ok(count_as_new(batch, id)?)
+}
+
+/// Lets a node count as one that has joined now, because an operator would not recognize it any more.
+pub(crate) fn count_as_new(batch: &mut ApplyBatch, id: NodeId) -> Result<(), StorageFailure> {
+    let enrolled = from_millis(batch.authors.time().unwrap_or_default());
+    node(batch.view(), id)?.map_or(Ok(()), |record| put(batch, &CertifiedNode { enrolled, ..record }))
 }
 
 pub(super) fn readmit(batch: &mut ApplyBatch, id: NodeId, until: i64) -> Result<(), ApplyError> {

@@ -8,7 +8,7 @@
 //! are those of the log entries, which only the leader sets.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::time::to_millis;
@@ -33,7 +33,7 @@ pub(super) fn validate(purge: &Purge) -> Result<(), Rejection> {
 
 /// Returns what `purge` would do if the node `sender` sent it.
 pub fn purge_plan(view: &dyn StateView, purge: &Purge, sender: NodeId) -> StateResult<PurgeReport> {
-    split_rejection(plan(view, purge, sender))
+    split_rejection(plan(view, purge, sender, None))
 }
 
 /// Returns the members that a purge has revoked, and that the leader has not removed yet.
@@ -45,13 +45,14 @@ pub fn revoked_members(view: &dyn StateView) -> Result<Vec<NodeId>, StorageFailu
     Ok(revoked)
 }
 
-/// Applies a purge of the node `sender`.
+/// Applies a purge of the node `sender`. In a recovery, `former` is the ID that it had before.
 pub(crate) fn purge(
     batch: &mut ApplyBatch,
     purge: &Purge,
     sender: NodeId,
+    former: Option<NodeId>,
 ) -> Result<PurgeReport, ApplyError> {
-    let report = plan(batch.view(), purge, sender)?;
+    let report = plan(batch.view(), purge, sender, former)?;
     for removed in &report.removed {
         certified::revoke_member(batch, removed.id, &removed.name)?;
     }
@@ -71,13 +72,19 @@ pub(crate) fn purge(
     auth::purge(batch, &report)?;
     sealing::mark_stolen(batch)?;
     let mut trusted = trusted(batch.view())?;
-    trusted.rotation_requested = !purge.has_custom_root;
+    trusted.rotation_requested = true;
+    trusted.awaits_custom_root = purge.has_custom_root;
     put_trusted(batch, trusted);
     batch.revoked = true;
     Ok(report)
 }
 
-fn plan(view: &dyn StateView, purge: &Purge, sender: NodeId) -> Result<PurgeReport, ApplyError> {
+fn plan(
+    view: &dyn StateView,
+    purge: &Purge,
+    sender: NodeId,
+    former: Option<NodeId>,
+) -> Result<PurgeReport, ApplyError> {
     validate(purge)?;
     let mut report = PurgeReport {
         tokens: tokens(view)?.into_iter().map(|(id, _)| id).collect(),
@@ -93,8 +100,16 @@ fn plan(view: &dyn StateView, purge: &Purge, sender: NodeId) -> Result<PurgeRepo
             node.name.clone_from(name);
         }
     }
-    let mut suspects = Suspects::new(view, purge, sender, &all)?;
+    let mut suspects = Suspects::new(view, purge, (sender, former), &all)?;
     suspects.find(&all)?;
+    suspects.check_trusted(&all)?;
+    // Nothing says which key such a member has, or since when it is there.
+    for (id, name) in &names {
+        if node(view, *id)?.is_none() && revocation(view, *id)?.is_none() {
+            let reason = "has no recorded certificate".into();
+            report.removed.push(ReportedNode { id: *id, name: name.clone(), role: Role::Manager, reason });
+        }
+    }
     for node in &all {
         let reported = |reason: &str| ReportedNode {
             id: node.id,
@@ -107,7 +122,12 @@ fn plan(view: &dyn StateView, purge: &Purge, sender: NodeId) -> Result<PurgeRepo
         match suspects.removed.get(&node.id) {
             Some(reason) => report.removed.push(reported(reason)),
             None if node.id == sender => report.kept.push(reported("runs this command")),
-            None if suspects.trusted.contains(&node.id) => report.kept.push(reported("named")),
+            None if suspects.trusted.contains(&node.id) => {
+                let doubt = suspects
+                    .suspicion(node)?
+                    .map_or(String::new(), |why| format!("; otherwise removed: {why}"));
+                report.kept.push(reported(&format!("named{doubt}")));
+            }
             None if names.contains_key(&node.id) => report.kept.push(reported("member")),
             None if auth::administers(view, &node.issued_for)? => {
                 report.kept.push(reported("its user is kept"))
@@ -120,7 +140,7 @@ fn plan(view: &dyn StateView, purge: &Purge, sender: NodeId) -> Result<PurgeRepo
 }
 
 fn plan_users(view: &dyn StateView, purge: &Purge, report: &mut PurgeReport) -> Result<(), ApplyError> {
-    let is_recent = |at: i64| purge.since.is_some_and(|since| at >= to_millis(since));
+    let is_recent = |at| is_since(purge, at);
     for name in &purge.keep_users {
         if auth::user(view, name)?.is_none() {
             return Err(Rejection::ObjectNotFound { what: format!("user {name:?}") }.into());
@@ -167,12 +187,20 @@ impl<'a> Suspects<'a> {
     fn new(
         view: &'a dyn StateView,
         purge: &'a Purge,
-        sender: NodeId,
+        (sender, former): (NodeId, Option<NodeId>),
         all: &[CertifiedNode],
     ) -> Result<Self, ApplyError> {
-        let mut trusted = BTreeSet::from([sender]);
+        let mut trusted = BTreeSet::from_iter([sender].into_iter().chain(former));
         for given in &purge.keep {
-            trusted.insert(select(given, all)?.ok_or_else(|| not_found(given))?);
+            let id = select(given, all)?.ok_or_else(|| not_found(given))?;
+            // The thief may have replaced the node by one with the same name.
+            let is_new = node(view, id)?.is_some_and(|node| is_since(purge, to_millis(node.enrolled)));
+            if is_new && *given != id.to_string() {
+                let why =
+                    format!("{given:?} has joined since the theft; if you are sure of it, give its ID {id}");
+                return Err(Rejection::invalid("node to keep", why).into());
+            }
+            trusted.insert(id);
         }
         let (mut removed, revoked) = (BTreeMap::new(), revocations(view)?);
         for given in &purge.remove {
@@ -198,34 +226,62 @@ impl<'a> Suspects<'a> {
                 let is_decided = self.trusted.contains(&node.id) || self.removed.contains_key(&node.id);
                 if !is_decided && let Some(reason) = self.suspicion(node)? {
                     self.removed.insert(node.id, reason);
-                    has_new_member |= node.role == Role::Manager;
+                    has_new_member |= node.role.is_member();
                 }
             }
         }
         Ok(())
     }
 
-    fn suspicion(&self, record: &CertifiedNode) -> Result<Option<&'static str>, StorageFailure> {
-        let since = self.purge.since.filter(|_| !mutation!(PurgeKeepsNewNodes));
-        if since.is_some_and(|since: SystemTime| to_millis(record.enrolled) >= to_millis(since)) {
-            return Ok(Some("joined since the theft"));
-        }
-        if record.role == Role::Manager && !members::is_member(self.view, record.id)? {
-            return Ok(Some("has not finished joining"));
-        }
-        let is_kept_user = matches!(&record.issued_for, IssuedFor::User { name, .. } if self.purge.keep_users.contains(name));
-        if !is_kept_user && auth::administers(self.view, &record.issued_for)? {
-            return Ok(Some("administrator"));
-        }
-        // A member can record any key as that of a node.
-        for (member, at) in record.renewed_by.iter().filter(|_| !mutation!(PurgeTrustsRenewals)) {
-            let is_gone = self.removed.contains_key(member) || node(self.view, *member)?.is_none();
-            if is_gone && since.is_some_and(|since| *at >= to_millis(since)) {
-                return Ok(Some("got a certificate from a removed member since the theft"));
+    /// Rejects a purge that would keep a member or an administrator whose key may be the thief's.
+    fn check_trusted(&self, all: &[CertifiedNode]) -> Result<(), ApplyError> {
+        for node in all.iter().filter(|node| self.trusted.contains(&node.id)) {
+            let administers = node.role == Role::Manager || auth::administers(self.view, &node.issued_for)?;
+            if administers && self.is_certified_by_suspect(node)? {
+                let why = format!(
+                    "{:?} got a certificate from a removed member since the theft, so the thief may have its key; do \
+                     not keep it, and run the command on another member, or run `raft-kv recover --stolen`",
+                    node.name
+                );
+                return Err(Rejection::invalid("node to keep", why).into());
             }
         }
-        Ok(None)
+        Ok(())
     }
+
+    fn suspicion(&self, record: &CertifiedNode) -> Result<Option<&'static str>, StorageFailure> {
+        let is_kept_user = match &record.issued_for {
+            IssuedFor::User { name, .. } => self.purge.keep_users.contains(name),
+            IssuedFor::Anyone | IssuedFor::Administrator => false,
+        };
+        Ok(if is_since(self.purge, to_millis(record.enrolled)) && !mutation!(PurgeKeepsNewNodes) {
+            Some("joined since the theft")
+        } else if record.role.is_member() != members::is_member(self.view, record.id)? {
+            Some("has not joined in the regular way")
+        } else if self.is_certified_by_suspect(record)? {
+            Some("got a certificate from a removed member since the theft")
+        } else if !is_kept_user && auth::administers(self.view, &record.issued_for)? {
+            Some("administrator")
+        } else {
+            None
+        })
+    }
+
+    /// A member can record any key as that of a node.
+    fn is_certified_by_suspect(&self, record: &CertifiedNode) -> Result<bool, StorageFailure> {
+        for (member, at) in &record.renewed_by {
+            let is_gone = self.removed.contains_key(member) || node(self.view, *member)?.is_none();
+            if is_gone && !self.trusted.contains(member) && is_since(self.purge, *at) {
+                return Ok(!mutation!(PurgeTrustsRenewals));
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// Whether the thief may have had access at this time, which is in milliseconds since 1970.
+fn is_since(purge: &Purge, at: i64) -> bool {
+    purge.since.is_some_and(|since| at >= to_millis(since))
 }
 
 /// The only node with this name, ID or beginning of an ID.

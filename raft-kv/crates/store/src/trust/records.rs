@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{CertifiedNode, NodeId, Revocation, Role, TokenRecord, TrustState};
+use raft_kv_types::{CertifiedNode, NodeId, Revocation, TokenRecord, TrustState};
 
 use crate::apply::batch::ApplyBatch;
 use crate::tables::format::{damaged, decode, load};
@@ -107,7 +107,7 @@ pub(super) fn revocations(view: &dyn StateView) -> Result<Vec<(NodeId, Revocatio
 /// Whether the cluster had other members, whose certificates may still be valid: they were removed, or it
 /// is a new epoch, or a restored copy.
 pub fn had_other_members(view: &dyn StateView) -> Result<bool, StorageFailure> {
-    Ok(revocations(view)?.iter().any(|(_, revoked)| revoked.role == Role::Manager))
+    Ok(revocations(view)?.iter().any(|(_, revoked)| revoked.role.is_member()))
 }
 
 pub(super) fn put_trusted(batch: &mut ApplyBatch, mut trusted: TrustState) {

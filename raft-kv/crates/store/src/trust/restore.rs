@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use raft_kv_types::error::StorageFailure;
-use raft_kv_types::{CertifiedNode, ClusterId, NodeId, Role, TrustState};
+use raft_kv_types::{CertifiedNode, ClusterId, NodeId, TrustState};
 
 use super::records::{REVOKED, node, prefix_end, put_trusted, token_key, tokens, trusted};
 use super::{nodes, sealing};
@@ -36,7 +36,7 @@ pub fn restore(
     gone: &BTreeSet<NodeId>,
 ) -> Result<(), StorageFailure> {
     for (id, token) in tokens(batch.view())? {
-        if token.role == Role::Manager || plan.fresh.is_some() {
+        if token.role.is_member() || plan.fresh.is_some() {
             batch.overlay.remove(Table::Trust, token_key(&id));
         }
     }
@@ -65,7 +65,7 @@ pub fn restore(
     }
     nodes::reject_later_keys_of_excluded(batch)?;
     batch.overlay.put(Table::Trust, Bytes::from_static(PREDECESSORS), &before);
-    sealing::restore(batch, plan.fresh.as_ref().map(|(_, key)| *key))
+    sealing::restore(batch, plan.fresh.as_ref().map(|(_, key)| *key), &plan.object_keys)
 }
 
 /// Records the newest certificate of a node from a later state, so that those before it are rejected. The
@@ -88,7 +88,7 @@ fn reject(
     gone: &BTreeSet<NodeId>,
 ) -> Result<(), StorageFailure> {
     let known = nodes(batch.view())?;
-    let is_gone = |node: &CertifiedNode| node.role == Role::Manager || gone.contains(&node.id);
+    let is_gone = |node: &CertifiedNode| node.role.is_member() || gone.contains(&node.id);
     for node in &known {
         if is_gone(node) {
             nodes::revoke(batch, node)?;

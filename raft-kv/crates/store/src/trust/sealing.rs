@@ -9,8 +9,8 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
-    DataKeyId, NodeId, PendingDataKey, ResealedSecret, SealedSecret, SealingState, SecretLocation,
-    SnapshotMeta, TrustChange,
+    ConfState, DataKeyId, NodeId, PendingDataKey, ResealedSecret, SealedSecret, SealingState, SecretLocation,
+    SnapshotMeta, TrustChange, witness_in,
 };
 
 use super::records::{token, token_key, tokens, trusted, trusted_key};
@@ -19,6 +19,7 @@ use crate::apply::error::ApplyError;
 use crate::limits::{
     DATA_KEY_LOST_TIMEOUT, DATA_KEY_STORE_TIMEOUT, MAX_RESEALED_SECRETS_PER_CHANGE, MAX_SEALED_BYTES,
 };
+use crate::members::placements::placements;
 use crate::tables::format::{load, load_meta, meta};
 use crate::tables::{StateView, Table};
 use crate::{auth, members, mutation};
@@ -74,8 +75,18 @@ pub fn check_key(batch: &ApplyBatch, secret: &SealedSecret) -> Result<(), ApplyE
 /// Marks all data keys as stolen, also one that is not active yet, and requests a new one.
 pub(super) fn mark_stolen(batch: &mut ApplyBatch) -> Result<(), StorageFailure> {
     let sealing = sealing(batch.view())?;
-    let newest = sealing.newest + 1;
-    put(batch, &SealingState { next: None, newest, stolen: newest, rotation_requested: true, ..sealing });
+    let (newest, retired_object_keys) = (sealing.newest + 1, sealing.object_keys.len() as u64);
+    put(
+        batch,
+        &SealingState {
+            next: None,
+            newest,
+            stolen: newest,
+            rotation_requested: true,
+            retired_object_keys,
+            ..sealing
+        },
+    );
     Ok(())
 }
 
@@ -97,6 +108,7 @@ pub(super) fn secrets_of(change: &TrustChange) -> Vec<&SealedSecret> {
         TrustChange::TokenCreate { token, .. } => vec![&token.secret],
         TrustChange::TokenRotate { secret, .. } => vec![secret],
         TrustChange::Reseal { items } => items.iter().map(|item| &item.new).collect(),
+        TrustChange::ObjectKey { key, .. } => vec![key],
         TrustChange::Unlock { key, .. } => key.iter().collect(),
         TrustChange::Reissue { .. }
         | TrustChange::Abort { .. }
@@ -110,6 +122,7 @@ pub(super) fn secrets_of(change: &TrustChange) -> Vec<&SealedSecret> {
         | TrustChange::Readmit { .. }
         | TrustChange::Tidy { .. }
         | TrustChange::Purge(_)
+        | TrustChange::MemberRequest { .. }
         | TrustChange::KeyNext { .. }
         | TrustChange::KeyStored { .. }
         | TrustChange::KeyActivate { .. }
@@ -168,7 +181,7 @@ pub(super) fn activate(
     let Some(next) = sealing.next.take().filter(|next| next.id == id) else {
         return Err(reject("it is not the next one"));
     };
-    if !batch.conf.is_quorum(|id| next.stored.contains(&id)) && !mutation!(SealWithUnsavedKey) {
+    if !is_safely_stored(batch.view(), &batch.conf, &next)? && !mutation!(SealWithUnsavedKey) {
         return Err(reject("a quorum of the members has not stored it yet"));
     }
     if token_key.key() != Some(id) {
@@ -186,6 +199,31 @@ pub(super) fn activate(
     Ok(())
 }
 
+/// Whether every quorum has a member with the key. The witness gets no keys.
+fn is_safely_stored(
+    view: &dyn StateView,
+    conf: &ConfState,
+    key: &PendingDataKey,
+) -> Result<bool, StorageFailure> {
+    let witness = witness_in(&placements(view)?);
+    let has_it = |id| key.stored.contains(&id);
+    Ok(conf.is_quorum(has_it) || conf.all_voters().all(|id| has_it(id) || Some(id) == witness))
+}
+
+pub(super) fn add_object_key(
+    batch: &mut ApplyBatch,
+    number: u64,
+    key: &SealedSecret,
+) -> Result<(), ApplyError> {
+    let mut sealing = sealing(batch.view())?;
+    // Otherwise another member has just added one.
+    if sealing.object_key().is_none() && number == sealing.object_keys.len() as u64 {
+        sealing.object_keys.push(key.clone());
+        put(batch, &sealing);
+    }
+    Ok(())
+}
+
 /// Returns the secrets that a new data key seals again, and where they are stored.
 pub fn secrets(view: &dyn StateView) -> Result<Vec<(SecretLocation, SealedSecret)>, StorageFailure> {
     let mut all = Vec::new();
@@ -198,7 +236,9 @@ pub fn secrets(view: &dyn StateView) -> Result<Vec<(SecretLocation, SealedSecret
     for (name, record) in auth::users(view)? {
         all.extend(record.password.map(|hash| (SecretLocation::User(name), hash)));
     }
-    all.extend(sealing(view)?.unlock.map(|key| (SecretLocation::UnlockKey, key)));
+    let SealingState { unlock, object_keys, .. } = sealing(view)?;
+    all.extend(unlock.map(|key| (SecretLocation::UnlockKey, key)));
+    all.extend((0..).map(SecretLocation::ObjectKey).zip(object_keys));
     Ok(all)
 }
 
@@ -240,6 +280,12 @@ pub(super) fn reseal(batch: &mut ApplyBatch, items: &[ResealedSecret]) -> Result
                     && record.password.as_mut().is_some_and(swap)
                 {
                     batch.overlay.put(Table::Trust, auth::user_key(name), &record);
+                }
+            }
+            SecretLocation::ObjectKey(number) => {
+                let mut sealing = sealing(batch.view())?;
+                if sealing.object_keys.get_mut(*number as usize).is_some_and(swap) {
+                    put(batch, &sealing);
                 }
             }
             SecretLocation::UnlockKey => {
@@ -288,15 +334,25 @@ pub(super) fn unlock(
 
 /// Sets the data keys of a restored cluster: those of the copy, or a new one if they are not
 /// available.
-pub(super) fn restore(batch: &mut ApplyBatch, fresh: Option<DataKeyId>) -> Result<(), StorageFailure> {
+pub(super) fn restore(
+    batch: &mut ApplyBatch,
+    fresh: Option<DataKeyId>,
+    object_keys: &[SealedSecret],
+) -> Result<(), StorageFailure> {
     let mut sealing = sealing(batch.view())?;
     match fresh {
         Some(active) => {
             assert!(active > sealing.newest, "the number of a data key is never reused");
+            // Those that are lost keep their numbers.
+            let mut object_keys = object_keys.to_vec();
+            object_keys.resize(sealing.object_keys.len(), SealedSecret::default());
+            let retired_object_keys = object_keys.len() as u64;
             sealing = SealingState {
                 active,
                 newest: active,
                 version: sealing.version + 1,
+                object_keys,
+                retired_object_keys,
                 ..SealingState::default()
             };
         }
@@ -315,10 +371,12 @@ pub fn seal_step(view: &dyn StateView, now: i64, most: usize) -> Result<DataKeyA
         let conf = load_meta::<SnapshotMeta>(view, meta::APPLIED)?.conf;
         let members: BTreeSet<NodeId> =
             members::list(view, &conf)?.iter().map(|member| member.record.id).collect();
-        let pending: Vec<NodeId> = members.into_iter().filter(|id| !next.stored.contains(id)).collect();
+        let witness = witness_in(&placements(view)?);
+        let is_pending = |id: &NodeId| !next.stored.contains(id) && Some(*id) != witness;
+        let pending: Vec<NodeId> = members.into_iter().filter(is_pending).collect();
         // A time in the future is that of another leader's clock.
         let waited = now.abs_diff(next.made);
-        return Ok(match conf.is_quorum(|id| next.stored.contains(&id)) {
+        return Ok(match is_safely_stored(view, &conf, next)? {
             true if pending.is_empty() || waited >= DATA_KEY_STORE_TIMEOUT => {
                 DataKeyAction::Activate(next.id)
             }

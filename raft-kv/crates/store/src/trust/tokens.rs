@@ -94,7 +94,7 @@ pub(super) fn take(batch: &mut ApplyBatch, id: &str, role: Role, now: i64) -> Re
     let Some(record) = token(batch.view(), id)? else {
         return Err(bad("it was revoked; request a new one"));
     };
-    if record.role != role {
+    if !record.admits(role) {
         return Err(bad("it is for another role"));
     }
     if record.has_expired(from_seconds(now)) {

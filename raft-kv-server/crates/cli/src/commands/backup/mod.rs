@@ -149,6 +149,9 @@ fn restored_text(made: &RestoredCluster, data_dir: &Path) -> String {
         "no secret of the old cluster was restored: the root is new, every node needs a new certificate, users \
          have no password until one is set, and autolock is off"
     }));
+    if made.has_lost_secrets {
+        lines.push("warning: objects of the kind `secret` have lost their content; write them again".into());
+    }
     lines.extend(made.removed_nodes.iter().map(|node| format!("removed {node}")));
     lines.extend(made.kept_revocations.iter().map(|what| format!("later revocation kept: {what}")));
     lines.extend(

@@ -319,7 +319,7 @@ async fn check_names_and_sizes(at: &[String], tokens: &[(Role, JoinToken)]) {
         assert_rejected(&format!("the name {:.20?}", name), &outcome, "name");
     }
     let outcome = send_with_retry(at, manager, enroll_request(manager, good(), "x")).await;
-    assert_rejected("a manager's token", &outcome, "for the role manager");
+    assert_rejected("a manager's token", &outcome, "it is for members");
     // A frame of 1 MiB, which a member must not buffer for an unknown sender.
     let outcome = send_with_retry(at, client, enroll_request(client, vec![0x30; 1024 * 1024], "huge")).await;
     assert!(outcome.is_err(), "a request of 1 MiB was accepted");

@@ -258,6 +258,15 @@ impl KeyValueStore for TestStore {
         self.end_lease(id);
         Ok(())
     }
+
+    /// Without keys, it inverts the bits.
+    async fn seal_secret(&self, _: &str, plain: bytes::Bytes) -> Result<bytes::Bytes, Error> {
+        Ok(plain.iter().map(|byte| !byte).collect())
+    }
+
+    async fn open_secret(&self, id: &str, sealed: bytes::Bytes) -> Result<Option<bytes::Bytes>, Error> {
+        self.seal_secret(id, sealed).await.map(Some)
+    }
 }
 
 pub struct MemoryWatch {

@@ -36,12 +36,13 @@ pub fn growth(view: &dyn StateView, change: &PointChange) -> Result<i128, Storag
 }
 
 /// Rejects a rollback that is too large for a client that is not an administrator, because all other
-/// writes wait for it. Reads a limited number of records.
+/// writes wait for it. Returns its number of keys, where every [`VALUE_READ_BYTES`] of a value count as another.
+/// Reads a limited number of records.
 pub fn check_client_rollback(
     view: &dyn StateView,
     name: &str,
     prefix: Option<&Bytes>,
-) -> Result<(), ApplyError> {
+) -> Result<u64, ApplyError> {
     let pin = known(view, name)?.revision;
     let count = |view: &dyn StateView| {
         let mut keys = 0;
@@ -59,10 +60,8 @@ pub fn check_client_rollback(
     };
     // A key is recorded once for each later point since which it changed.
     let mut records = MAX_CLIENT_CHANGED_KEYS * SKIPPED_KEYS_PER_READ;
-    if read_limited(view, &mut records, count)?.is_some_and(|keys| keys <= MAX_CLIENT_CHANGED_KEYS) {
-        return Ok(());
-    }
-    Err(too_many_changes("rollback", "roll back longer prefixes one by one").into())
+    let keys = read_limited(view, &mut records, count)?.filter(|keys| *keys <= MAX_CLIENT_CHANGED_KEYS);
+    keys.ok_or_else(|| too_many_changes("rollback", "roll back longer prefixes one by one").into())
 }
 
 /// Rejects a new point at the revision `at` if too many changes since then have to be recorded for it.

@@ -1,0 +1,42 @@
+//! Makes foreign text safe for a terminal or a log.
+
+/// Text of several lines for a terminal. Line ends and tabs stay as they are; other hidden characters
+/// become escape sequences.
+pub fn escape_hidden(text: &str) -> String {
+    let mut out = String::with_capacity(text.len());
+    for character in text.chars() {
+        if hidden(character) && !matches!(character, '\n' | '\t') {
+            character.encode_utf8(&mut [0; 4]).bytes().for_each(|byte| push_hex(&mut out, byte));
+        } else {
+            out.push(character);
+        }
+    }
+    out
+}
+
+/// Like [`escape_hidden`], for text that must stay on one line.
+pub fn escape_line(text: &str) -> String {
+    escape_hidden(text).replace('\n', "\\n")
+}
+
+/// Characters that a terminal does not show as themselves: control characters, and marks that
+/// reorder or hide the text after them.
+pub fn hidden(character: char) -> bool {
+    character.is_control()
+        || matches!(character, '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
+}
+
+/// Appends the escape sequence of a byte.
+pub fn push_hex(out: &mut String, byte: u8) {
+    out.push_str(&format!("\\x{byte:02x}"));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_of_several_lines_is_safe_for_terminals() {
+        assert_eq!(escape_hidden("a\tb\\\n\u{1b}[2Jä\r\u{9b}\n"), "a\tb\\\n\\x1b[2Jä\\x0d\\xc2\\x9b\n");
+    }
+}

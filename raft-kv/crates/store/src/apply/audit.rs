@@ -1,0 +1,179 @@
+//! The lines of the audit log that every member writes when it applies a change of trust, users or members, a
+//! rollback or a compaction. So the member that has received the request can't hide it.
+//!
+//! A line never contains a password, a token or a key.
+
+use raft_kv_types::error::StorageFailure;
+use raft_kv_types::{
+    AuthChange, Author, AuthorKind, ConfChange, IssuedFor, KeyRange, NodeId, PointChange, TrustChange,
+    readable,
+};
+
+use super::batch::{ApplyBatch, AuditEvent};
+use crate::command::{Command, CommandResponse};
+use crate::tables::StateView;
+use crate::{members, trust};
+
+/// Adds the event of a command that has succeeded, if it has one.
+pub(super) fn command(
+    batch: &mut ApplyBatch,
+    command: &Command,
+    response: &CommandResponse,
+) -> Result<(), StorageFailure> {
+    let view = batch.view();
+    let (action, object) = match (command, response) {
+        (_, CommandResponse::Purged(report)) => {
+            let removed: Vec<_> = report.removed.iter().map(|node| node.id.to_string()).collect();
+            ("purge", removed.join(" "))
+        }
+        (Command::Trust(change), _) => match trust_action(view, change)? {
+            Some(described) => described,
+            None => return Ok(()),
+        },
+        (Command::Auth(change), _) => auth_action(change),
+        (Command::MemberUpdate(record), _) => {
+            ("member-update", format!("{}, new address {}", label(view, record.id)?, record.addr))
+        }
+        (Command::Point(PointChange::Rollback { point, prefix, .. }), _) => {
+            let prefix =
+                prefix.as_ref().map_or(String::new(), |prefix| format!(", prefix {}", readable(prefix)));
+            ("rollback", format!("{point}{prefix}"))
+        }
+        (Command::Compact { revision }, _) => ("compact", revision.to_string()),
+        (Command::RaiseRevision { to }, _) => ("raise-revision", to.to_string()),
+        _ => return Ok(()),
+    };
+    let author = batch.authors.current();
+    let (caller, through) = (caller(view, author)?, label(view, author.member)?);
+    batch.output.audit.push(AuditEvent { index: batch.index, action, caller, through, object });
+    Ok(())
+}
+
+/// Adds the event of a membership change that the member `proposer` has asked for, or else the leader. The
+/// client behind it has an event before: see [`TrustChange::MemberRequest`].
+pub(super) fn membership(
+    batch: &mut ApplyBatch,
+    change: &ConfChange,
+    proposer: Option<NodeId>,
+) -> Result<(), StorageFailure> {
+    let view = batch.view();
+    let (action, object) = match change {
+        ConfChange::AddLearner(record) | ConfChange::AddAs(record, _) => {
+            ("member-add", format!("{}, address {}", label(view, record.id)?, record.addr))
+        }
+        ConfChange::Promote(id) => ("member-promote", label(view, *id)?),
+        ConfChange::Remove(id) => ("member-rm", label(view, *id)?),
+        ConfChange::Replace { spare, voter } => {
+            ("member-replace", format!("{} by {}", label(view, *voter)?, label(view, *spare)?))
+        }
+        ConfChange::LeaveJoint => return Ok(()),
+    };
+    let through = proposer.map_or(Ok("the leader".into()), |id| label(view, id))?;
+    batch.output.audit.push(AuditEvent {
+        index: batch.index,
+        action,
+        caller: through.clone(),
+        through,
+        object,
+    });
+    Ok(())
+}
+
+fn caller(view: &dyn StateView, author: &Author) -> Result<String, StorageFailure> {
+    let node = match author.node {
+        Some(id) => label(view, id)?,
+        None if author.kind == AuthorKind::ExternalClient => format!("client {} (client CA)", author.name),
+        None => String::new(),
+    };
+    Ok(if author.user.is_empty() { node } else { format!("user {}, {node}", author.user) })
+}
+
+/// A node with its ID, for example `administrator laptop (5d1c0a72e94b3f86)`.
+fn label(view: &dyn StateView, id: NodeId) -> Result<String, StorageFailure> {
+    if let Some(member) = members::records(view)?.into_iter().find(|member| member.id == id) {
+        return Ok(format!("member {} ({id})", member.name));
+    }
+    Ok(match (trust::node(view, id)?, trust::revocation(view, id)?) {
+        (Some(node), _) => format!("{} {} ({id})", rights(node.role.as_str(), &node.issued_for), node.name),
+        (None, Some(removed)) => format!("{} {} ({id})", removed.role, removed.name),
+        (None, None) => format!("node ({id})"),
+    })
+}
+
+fn rights(role: &str, issued_for: &IssuedFor) -> String {
+    match issued_for {
+        IssuedFor::Anyone => role.into(),
+        IssuedFor::Administrator => "administrator".into(),
+        IssuedFor::User { name, .. } => format!("{role} of the user {name}:"),
+    }
+}
+
+/// The name and the object of a change; `None` for the steps that members take by themselves and that grant nothing.
+fn trust_action(
+    view: &dyn StateView,
+    change: &TrustChange,
+) -> Result<Option<(&'static str, String)>, StorageFailure> {
+    Ok(Some(match change {
+        TrustChange::Rotate { authority, .. } => ("ca-rotate", format!("root {}", authority.digest)),
+        TrustChange::Abort { .. } => ("ca-abort", String::new()),
+        TrustChange::Settle { .. } => {
+            ("ca-settle", format!("root {}", trust::trusted(view)?.active_root().digest))
+        }
+        TrustChange::Issue { node, renewal, .. } => {
+            let token = if node.token.is_empty() { String::new() } else { format!(", token {}", node.token) };
+            (if *renewal { "cert-renew" } else { "cert-issue" }, format!("{}{token}", label(view, node.id)?))
+        }
+        TrustChange::TokenCreate { id, token, .. } => (
+            "token-create",
+            format!("{id} ({})", rights(token.role.as_str(), &token.issued_for).trim_end_matches(':')),
+        ),
+        TrustChange::TokenRotate { id, .. } => ("token-rotate", id.clone()),
+        TrustChange::TokenRevoke { id } => ("token-revoke", id.clone()),
+        TrustChange::NodeRemove { id, .. } => ("node-rm", label(view, *id)?),
+        TrustChange::NodeRole { id, .. } => ("node-role", label(view, *id)?),
+        TrustChange::Readmit { id, .. } => ("node-readmit", label(view, *id)?),
+        TrustChange::KeyActivate { id, .. } => ("data-key-rotate", id.to_string()),
+        TrustChange::Unlock { key: Some(_), .. } => ("unlock-key-set", String::new()),
+        TrustChange::Unlock { key: None, .. } => ("autolock-off", String::new()),
+        TrustChange::MemberRequest { id, is_removal: true } => ("member-rm-request", label(view, *id)?),
+        TrustChange::MemberRequest { id, is_removal: false } => ("member-promote-request", label(view, *id)?),
+        TrustChange::Purge(_)
+        | TrustChange::Reissue { .. }
+        | TrustChange::VerifiedCertificates { .. }
+        | TrustChange::Confirmed { .. }
+        | TrustChange::Failed { .. }
+        | TrustChange::Tidy { .. }
+        | TrustChange::KeyNext { .. }
+        | TrustChange::KeyStored { .. }
+        | TrustChange::Reseal { .. }
+        | TrustChange::KeySettle { .. }
+        | TrustChange::ObjectKey { .. } => return Ok(None),
+    }))
+}
+
+fn range_text(range: &KeyRange) -> String {
+    let (key, end) = (readable(&range.key), readable(&range.end));
+    if range.end.is_empty() { key } else { format!("{key}..{end}") }
+}
+
+/// The name and object of a change of users and roles. The names are those of `etcdctl`.
+pub fn auth_action(change: &AuthChange) -> (&'static str, String) {
+    match change {
+        AuthChange::Enable { .. } => ("auth-enable", String::new()),
+        AuthChange::Disable => ("auth-disable", String::new()),
+        AuthChange::UserAdd { name, .. } => ("user-add", name.clone()),
+        AuthChange::UserDelete { name } => ("user-delete", name.clone()),
+        AuthChange::UserPassword { name, .. } => ("user-passwd", name.clone()),
+        AuthChange::UserGrant { name, role } => ("user-grant-role", format!("{name}, role {role}")),
+        AuthChange::UserRevoke { name, role } => ("user-revoke-role", format!("{name}, role {role}")),
+        AuthChange::RoleAdd { role } => ("role-add", role.clone()),
+        AuthChange::RoleDelete { role } => ("role-delete", role.clone()),
+        AuthChange::RoleGrant { role, permission } => {
+            let kind = format!("{:?}", permission.kind).to_lowercase();
+            ("role-grant-permission", format!("{role}, {kind} {}", range_text(&permission.range)))
+        }
+        AuthChange::RoleRevoke { role, range } => {
+            ("role-revoke-permission", format!("{role}, {}", range_text(range)))
+        }
+    }
+}

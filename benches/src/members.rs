@@ -3,7 +3,8 @@
 use std::path::Path;
 use std::time::Duration;
 
-use raft_kv::{Config, MemberRole, Node, RaftRole, Role};
+use raft_kv::cluster::{MemberRole, RaftRole};
+use raft_kv::{Config, Node, Role};
 use test_kit::free_addr;
 
 use crate::error::Result;

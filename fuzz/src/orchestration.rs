@@ -13,8 +13,8 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use raft_kv_orchestration::session::{Dispatcher, SessionSettings};
 use raft_kv_orchestration::{
-    AlertKind, Alerts, Change, Clock, Fence, KeyValueStore, NodeState, Object, ObjectBy, ObjectKey,
-    Orchestrator, Page, Queue, Reported, Task, TaskBy, TaskState, TaskStatus, WatchStream,
+    AlertKind, Alerts, Change, Clock, Fence, KeyValueStore, Object, ObjectBy, ObjectKey, Orchestrator, Page,
+    Queue, Reported, Task, TaskBy, TaskState, TaskStatus, WatchStream, WorkerState,
 };
 use raft_kv_sim::limits::ORCHESTRATION_PREFIX;
 use raft_kv_types::error::{Error, Rejection};
@@ -122,6 +122,18 @@ impl KeyValueStore for TestStore {
         Ok((state.header(), answer))
     }
 
+    async fn txn_once(
+        &self,
+        _: raft_kv_types::IdempotencyKey,
+        request: Txn,
+    ) -> Result<(Header, TxnResponse), Error> {
+        self.txn(request).await
+    }
+
+    async fn hand_over(&self) -> Result<(), Error> {
+        Ok(())
+    }
+
     async fn watch(&self, _: WatchRequest) -> Result<NoEvents, Error> {
         Ok(NoEvents)
     }
@@ -212,7 +224,7 @@ fn filled() -> (TestStore, Orch) {
     keys.set("_rk/k", &[7; 32]);
     done(orch.create(object("o"))).expect("there is no conflict");
     done(orch.create_task(task("t"))).expect("there is no conflict");
-    done(orch.describe_node(NODE, "n".into(), "d".into())).expect("there is no conflict");
+    done(orch.describe_worker(NODE, "n".into(), "d".into())).expect("there is no conflict");
     done(Alerts::new(keys.clone(), StoppedClock).raise(AlertKind::NoCapacity, "s", "t"))
         .expect("there is no conflict");
     (keys, orch)
@@ -257,11 +269,11 @@ fn exercise(keys: &TestStore, orch: &Orch) {
             assert_eq!(changed, read);
         }
     }
-    for by in [TaskBy::All, TaskBy::Node(NODE), TaskBy::Service("web".into())] {
+    for by in [TaskBy::All, TaskBy::Worker(NODE), TaskBy::Service("web".into())] {
         let _ = done(orch.tasks(by, Page::first(3)));
     }
-    let _ = done(orch.set_node_state(NODE, NodeState::Down));
-    let _ = done(orch.nodes(Page::all()));
+    let _ = done(orch.set_worker_state(NODE, WorkerState::Down));
+    let _ = done(orch.workers(Page::all()));
     let alerts = Alerts::new(keys.clone(), StoppedClock);
     let _ = (done(alerts.all()), done(alerts.raise(AlertKind::NoCapacity, "s", "again")));
     let _ = run(Queue::new(keys.clone(), "work", "_rk/t/").next());
@@ -299,9 +311,9 @@ fn cursor(bytes: &[u8]) {
         what();
     };
     within("_rk/t/", &|| drop(done(orch.tasks(TaskBy::All, page()))));
-    within("_rk/tn/0000000000000005/", &|| drop(done(orch.tasks(TaskBy::Node(NODE), page()))));
+    within("_rk/tn/0000000000000005/", &|| drop(done(orch.tasks(TaskBy::Worker(NODE), page()))));
     within("_rk/o/secret/", &|| drop(done(orch.objects("secret", ObjectBy::All, page()))));
-    within("_rk/w/", &|| drop(done(orch.nodes(page()))));
+    within("_rk/w/", &|| drop(done(orch.workers(page()))));
 }
 
 /// Uses the input as the session token of a worker. The session must continue where the token says
@@ -339,7 +351,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     done(orch.create_task(task("u"))).expect("there is no conflict");
     let listed = done(orch.tasks(TaskBy::All, Page::first(1))).expect("the store responds");
     seeds.push([&[1][..], &listed.next.expect("there is another page")].concat());
-    let listed = done(orch.tasks(TaskBy::Node(NODE), Page::first(1))).expect("the store responds");
+    let listed = done(orch.tasks(TaskBy::Worker(NODE), Page::first(1))).expect("the store responds");
     seeds.push([&[1][..], &listed.next.expect("there is another page")].concat());
     let opened = done(Dispatcher::new(orch, SessionSettings::default()).open(NODE, None));
     let update = run(opened.expect("the store responds").next()).expect("the first update is ready at once");

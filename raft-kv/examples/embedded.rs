@@ -7,7 +7,8 @@ use std::net::UdpSocket;
 use std::path::Path;
 use std::time::Duration;
 
-use raft_kv::{Client, Compare, Config, MemberRole, Node, Role, Txn, TxnOp};
+use raft_kv::cluster::MemberRole;
+use raft_kv::{Client, Compare, Config, Node, Role, Txn, TxnOp};
 
 type Failure = Box<dyn std::error::Error + Send + Sync>;
 
@@ -58,7 +59,7 @@ async fn main() -> Result<(), Failure> {
     second.client().put("services/web", "replicas=3").await?;
     let web = third.client().get("services/web").await?.ok_or("a read must see an earlier write")?;
     println!("manager-3 reads services/web = {}", web.value.escape_ascii());
-    for event in changes.next().await?.into_iter().flat_map(|batch| batch.events()) {
+    if let Some(event) = changes.next().await.transpose()? {
         println!("manager-3 is notified of {}", event.kv.key.escape_ascii());
     }
 

@@ -22,19 +22,24 @@
 //! * [`Client`] reads, writes and watches keys, from the member's process or from anywhere else
 //!   ([`Client::connect`]). [`LocalMember`] offers what only works in the member's process.
 //! * [`Error`] says whether a request was rejected, certainly not done, or has an unknown outcome.
-//! * [`enroll`] gets a client or worker its certificate. [`Client::backup`], [`restore_backup`] and
-//!   [`recover_from_quorum_loss`] protect the data.
-//! * [`orchestration`]: tasks and desired state of a container orchestrator, on top of the store.
+//! * [`orchestration`]: objects, tasks and controllers of an orchestrator, on top of the store.
+//! * [`locks`]: sessions, locks and elections. [`testing`]: a cluster in one line.
+//! * [`enroll`] gets a client its certificate; [`certificates`] has the rest. [`backups`], [`history`] and
+//!   [`repair`] protect the data.
 //! * [`serving`]: parts for a program that serves its own API on a member, as `raft-kv start` does.
 //!
-//! The crate `raft-kv-sim` runs your programs on a simulated cluster, where crashes, partitions and
-//! wrong clocks become unit tests. `docs/src/get-started/link.md` in the repository shows how to set up
-//! a project.
+//! The crate `raft-kv-server` serves workers and etcd clients, and workers link `raft-kv-worker`. The crate
+//! `raft-kv-sim` runs your programs on a simulated cluster, where crashes, partitions and wrong clocks become unit
+//! tests.
+//!
+//! Building it needs a C++ compiler and libclang, for RocksDB. A panic in one of the member's own threads aborts the
+//! process.
 
 // This crate connects the inner crates in `crates/` to threads, disk and network. Each module imports
 // only from those below it:
 //
 //   tests          several members in one process
+//   testing        a cluster for the tests of users
 //   orchestration  the typed layer of that crate, on a `Client`
 //   client         `Client` and `LocalMember`
 //   service        permissions and handlers of all requests; `Node`, which runs a member
@@ -60,99 +65,157 @@ pub mod orchestration;
 mod recovery;
 mod runtime;
 mod service;
+pub mod testing;
 #[cfg(test)]
 mod tests;
 mod text;
 
-// Backups, archives and recovery.
-pub use backup::archive::plan::{ArchiveEvent, ArchivePlan, ArchiveStatus, FullReason};
-pub use backup::archive::read::{ArchiveGap, ArchiveSummary, verify_archive};
-pub use backup::incremental::RestoreTo;
-pub use backup::location::Location;
-pub use backup::object::ObjectLocation;
-pub use backup::restore::{RestorePlan, RestoredCluster, restore_backup};
-pub use backup::summary::BackupSummary;
-pub use backup::verify::verify_backup;
-// Certificates, join tokens and autolock.
-pub use ca::custom_root::read_custom_root;
-// Rollback points.
-pub use client::NewPoint;
-// Locks and elections.
-pub use client::{Candidate, CandidateKey, Election};
-// Members and clients.
-pub use client::{Client, LocalMember, RangeStream, Watch};
-// Change feeds.
-pub use client::{FeedBatch, FeedReader};
-pub use client::{NewRotation, RenewalStatus, enroll, enroll_unlocked, readmit, readmit_in, renew_once};
-pub use member::addresses::check_advertised;
-pub use member::config::{Config, ExternalSigner, FreeSpace, Overrides, Readmission, Tuning, UnlockMode};
-pub use member::data_dir::holds_member;
-// What a member measures.
-pub use member::metrics::MemberMetrics;
+pub use bytes::Bytes;
+pub use client::{Client, Events, LocalMember, Watch};
+pub use member::config::{Config, Tuning};
 pub use member::start_error::StartError;
-pub use member::unlock::{is_locked, running_unlock_key, unlock};
-pub use object_store;
-pub use raft_kv_consensus::check::{Problem, Severity};
-pub use raft_kv_consensus::log::LogSummary;
-pub use raft_kv_formats::info::{BackgroundFailure, ClusterVersions, Follower, Info, ScrubStatus};
-pub use raft_kv_formats::messages::BackupInfo;
-// Checks that a program can make before it starts a member or sends a request.
-pub use raft_kv_formats::node_config::{NodeConfig, check_addr, check_name};
-pub use raft_kv_net::pki::{
-    BackupKey, ClusterToken, Credentials, Identity, MemberToken, NodeKey, PemFiles, UnlockKey,
-};
-pub use raft_kv_net::{
-    LiveTrust, PeerTraffic, read_credentials, read_credentials_in, replace_credentials, write_credentials,
-};
-pub use raft_kv_replica::flush_schedule::LogRetention;
-pub use raft_kv_replica::pending_requests::ProposalCounts;
-pub use raft_kv_rocks::check::StateSummary;
-pub use raft_kv_rocks::state::StateDurations;
-pub use raft_kv_store::read::RangeMeasure;
-pub use raft_kv_store::{check_room, validate_labels};
-// Errors.
-pub use raft_kv_types::error::{AuthRejection, Error, NotDone, Rejection, StorageFailure, Unknown};
-pub use raft_kv_types::histogram::Histogram;
+pub use raft_kv_net::pki::Credentials;
+pub use raft_kv_remote::enroll::enroll;
+pub use raft_kv_types::error::{Error, NotDone, Rejection, Unknown};
 pub(crate) use raft_kv_types::is_mutated as mutation;
-// The cluster, its users and its quota.
 pub use raft_kv_types::{
-    AlarmKind, AlarmRequest, AuthChange, AuthQuery, AuthQueryResponse, Caller, ClusterVersion, Index, Member,
-    MemberRecord, MemberRole, PasswordHash, Permission, PermissionKind, Role, StateHash, Term,
-    TransferCounts, TransferStatus, Usage,
+    ClusterId, Compare, DeleteRequest, DeleteResponse, Event, EventKind, Header, KeyRange, KeyValue,
+    Leadership, LeaseId, NodeId, PutRequest, PutResponse, RangeRequest, RangeResponse, Revision, Role, Term,
+    Txn, TxnOp, TxnOpResponse, TxnResponse, WatchBatch, WatchRequest,
 };
-pub use raft_kv_types::{
-    Attribution, Author, AuthorKind, AutolockStatus, CLUSTER_TOKEN_ID, CaRotation, CaStatus, CertifiedNode,
-    CustomRoot, DataKeyId, DiffCounts, DiffPage, DiffRequest, Feed, FeedList, FeedState, HistoryPage,
-    HistoryRequest, IssuedFor, KeyChange, KeyDigest, Leadership, Moment, PointList, PointOrigin,
-    PointSchedule, Purge, PurgeReport, RaftRole, Replacement, ReportedNode, RollbackPoint, RollbackResult,
-    RootDigest, RotationPhase, ScheduleStatus, Secret, SecretString, TokenRecord, UndoPreview, UndoRequest,
-};
-// Keys and values.
-pub use raft_kv_types::{
-    ClusterId, Compare, CompareField, CompareOp, CompareTarget, DeleteRequest, DeleteResponse, Event,
-    EventKind, Header, IdempotencyKey, KeyCollector, KeyRange, KeyValue, KeyValueRef, LeaseId, LeaseStatus,
-    NodeId, PutRequest, PutResponse, RangeRequest, RangeResponse, Revision, RevisionEvents, SortOrder,
-    SortTarget, TreeEntry, TreePage, TreeRequest, Txn, TxnOp, TxnOpResponse, TxnResponse, WatchBatch,
-    WatchRequest,
-};
-// The limits on the history.
-pub use raft_kv_types::{HistoryBytes, HistoryUsage, Retention};
-// The classes of state.
-pub use raft_kv_types::{KeptCounts, KeptKey, StateClass, is_imported};
-// Read replicas, spares, witnesses and zones.
-pub use raft_kv_types::{Labels, MemberKind, Placement, Placements, ZONE_LABEL};
-// The limits of tenants.
-pub use raft_kv_types::{Tenant, TenantLimits, TenantStatus, TenantUsage};
-pub use recovery::check::{CheckReport, check_data_dir};
-pub use recovery::new_epoch::{recover_from_quorum_loss, survey_recovery};
-pub use recovery::report::{RecoverOptions, RecoverStatus, Recovery};
-pub use runtime::StageDurations;
-pub use service::auth::hash_password;
-pub use service::node::{Node, credentials_of, credentials_unlocked, stored_config};
-pub use service::ranges::RangeChunk;
-pub use service::snapshot::Snapshot;
-pub use service::token_uses::TokenInUse;
-pub use service::watch_set::WatchSet;
+pub use service::node::Node;
+
+/// Users, roles and permissions.
+pub mod auth {
+    pub use crate::service::auth::hash_password;
+    pub use crate::service::token_uses::TokenInUse;
+    pub use raft_kv_types::error::AuthRejection;
+    pub use raft_kv_types::{
+        AuthChange, AuthQuery, AuthQueryResponse, Caller, PasswordHash, Permission, PermissionKind,
+    };
+}
+
+/// Backups and archives: their locations and plans, and how to verify and restore them.
+/// [`Client::backup`](crate::Client::backup) makes one.
+pub mod backups {
+    pub use crate::backup::archive::plan::{ArchiveEvent, ArchivePlan, ArchiveStatus, FullReason};
+    pub use crate::backup::archive::read::{ArchiveGap, ArchiveSummary, verify_archive};
+    pub use crate::backup::incremental::RestoreTo;
+    pub use crate::backup::location::Location;
+    pub use crate::backup::object::ObjectLocation;
+    pub use crate::backup::restore::{RestorePlan, RestoredCluster, restore_backup};
+    pub use crate::backup::summary::BackupSummary;
+    pub use crate::backup::verify::verify_backup;
+    pub use crate::service::snapshot::Snapshot;
+    pub use object_store;
+    pub use raft_kv_formats::messages::BackupInfo;
+    pub use raft_kv_net::pki::BackupKey;
+    pub use raft_kv_types::{KeptCounts, KeptKey};
+}
+
+/// Certificates and their files, join tokens, CA rotations and autolock.
+pub mod certificates {
+    pub use crate::ca::custom_root::read_custom_root;
+    pub use crate::client::NewRotation;
+    pub use crate::member::unlock::{is_locked, running_unlock_key, unlock};
+    pub use crate::service::node::{credentials_of, credentials_unlocked};
+    pub use raft_kv_net::pki::{ClusterToken, Identity, MemberToken, NodeKey, PemFiles, UnlockKey};
+    pub use raft_kv_net::{
+        LiveTrust, read_credentials, read_credentials_in, replace_credentials, write_credentials,
+    };
+    pub use raft_kv_remote::enroll::{enroll_unlocked, readmit, readmit_in};
+    pub use raft_kv_remote::renewal::renew_once;
+    pub use raft_kv_remote::renewal_status::RenewalStatus;
+    pub use raft_kv_types::{
+        AutolockStatus, CLUSTER_TOKEN_ID, CaRotation, CaStatus, CertifiedNode, CustomRoot, DataKeyId,
+        IssuedFor, KeyDigest, Purge, PurgeReport, Replacement, ReportedNode, RootDigest, RotationPhase,
+        Secret, SecretString, TokenRecord,
+    };
+}
+
+/// The members of a cluster, their roles and their zones.
+pub mod cluster {
+    pub use raft_kv_formats::info::ClusterVersions;
+    pub use raft_kv_store::validate_labels;
+    pub use raft_kv_types::{
+        ClusterVersion, Index, Member, MemberKind, MemberLabels, MemberRecord, MemberRole, Placement,
+        Placements, RaftRole, ZONE_LABEL,
+    };
+}
+
+/// The less common settings of a member, and checks that a program can make before it starts one.
+pub mod config {
+    pub use crate::member::addresses::check_advertised;
+    pub use crate::member::config::{ExternalSigner, FreeSpace, Overrides, Readmission, UnlockMode};
+    pub use crate::member::data_dir::holds_member;
+    pub use crate::service::node::stored_config;
+    pub use raft_kv_formats::node_config::{NodeConfig, check_addr, check_name};
+    pub use raft_kv_replica::flush_schedule::LogRetention;
+}
+
+/// Change feeds: durable subscriptions that deliver each change at least once.
+pub mod feeds {
+    pub use crate::client::{FeedBatch, FeedReader};
+    pub use raft_kv_types::{Feed, FeedList, FeedState};
+}
+
+/// The history of keys with its authors, differences, undo, and rollback points.
+pub mod history {
+    pub use crate::client::NewPoint;
+    pub use raft_kv_types::{
+        Attribution, Author, AuthorKind, DiffCounts, DiffPage, DiffRequest, HistoryBytes, HistoryPage,
+        HistoryRequest, HistoryUsage, KeyChange, Moment, PointList, PointOrigin, PointSchedule, Retention,
+        RollbackPoint, RollbackResult, ScheduleStatus, StateClass, UndoPreview, UndoRequest, is_imported,
+    };
+}
+
+/// The less common parts of requests for keys and leases, and of their responses.
+pub mod kv {
+    pub use crate::client::RangeStream;
+    pub use crate::service::ranges::RangeChunk;
+    pub use crate::service::watch_set::WatchSet;
+    pub use raft_kv_store::read::RangeMeasure;
+    pub use raft_kv_types::{
+        CompareField, CompareOp, CompareTarget, IdempotencyKey, KeyCollector, KeyValueRef, LeaseStatus,
+        RevisionEvents, SortOrder, SortTarget, TreeEntry, TreePage, TreeRequest,
+    };
+}
+
+/// Sessions, locks and elections. Begin with [`Client::session`](crate::Client::session).
+pub mod locks {
+    pub use crate::client::{Candidate, CandidateKey, Election, Lock, Session};
+}
+
+/// What a member reports about itself, and what it measures.
+pub mod monitoring {
+    pub use crate::member::metrics::MemberMetrics;
+    pub use crate::runtime::StageDurations;
+    pub use raft_kv_formats::info::{BackgroundFailure, Follower, Info, ScrubStatus};
+    pub use raft_kv_net::PeerTraffic;
+    pub use raft_kv_replica::pending_requests::ProposalCounts;
+    pub use raft_kv_rocks::state::StateDurations;
+    pub use raft_kv_types::histogram::Histogram;
+    pub use raft_kv_types::{StateHash, TransferCounts, TransferStatus};
+}
+
+/// The quota of a cluster, its alarms, and the limits of tenants.
+pub mod quota {
+    pub use raft_kv_store::check_room;
+    pub use raft_kv_types::{
+        AlarmKind, AlarmRequest, Tenant, TenantLimits, TenantStatus, TenantUsage, Usage,
+    };
+}
+
+/// Checks of a data directory, and the recovery from the loss of a quorum.
+pub mod repair {
+    pub use crate::recovery::check::{CheckReport, check_data_dir};
+    pub use crate::recovery::new_epoch::{recover_from_quorum_loss, survey_recovery};
+    pub use crate::recovery::report::{RecoverOptions, RecoverStatus, Recovery};
+    pub use raft_kv_consensus::check::{Problem, Severity};
+    pub use raft_kv_consensus::log::LogSummary;
+    pub use raft_kv_rocks::check::StateSummary;
+    pub use raft_kv_types::error::StorageFailure;
+}
 
 /// Conversions between [`SystemTime`](std::time::SystemTime) and numbers since 1970.
 pub mod unix_time {

@@ -1,12 +1,10 @@
 //! The deliberate bugs of this crate and of those below it. A test must detect each of them.
 
 #[cfg(test)]
-pub use raft_kv_net::mutation::*;
+pub use raft_kv_remote::mutation::*;
 pub use raft_kv_replica::mutation::*;
 
 raft_kv_types::mutations! {
-    /// A client continues to use its previous certificate.
-    KeepOldCredentials,
     /// A watch that is resumed on another member starts at the last event that was already
     /// delivered.
     RepeatLastEvent,

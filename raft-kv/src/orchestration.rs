@@ -10,49 +10,44 @@
 //! client and simulated time. The code must never read a clock, generate a random number or wait in
 //! any other way.
 //!
-//! docs/src/orchestrate/tasks.md describes the keys, the rules, the costs, and how to roll back a
-//! bad deployment.
+//! | to | use |
+//! |---|---|
+//! | describe objects as Rust types, with indexes | [`Kind`] |
+//! | read, decide and write atomically | [`Orchestrator::transact`] |
+//! | react to changes on the leader | [`Controller`], from [`Node::controller`] |
+//! | keep a copy of the state in memory | [`Orchestrator::cache`] |
 //!
 //! ```no_run
-//! # async fn example(
-//! #     node: raft_kv::Node, leader: raft_kv::orchestration::LeaderContext,
-//! # ) -> Result<(), raft_kv::Error> {
-//! use raft_kv::orchestration::{Object, ObjectKey, Orchestrator, Page, SystemClock, Task};
+//! use raft_kv::orchestration::{Kind, Leader, Next, Task};
+//! use raft_kv::{Error, Node};
 //!
-//! // `run_while_leader` provides `leader`. Once there is a later one, these writes are rejected.
-//! let orchestrator = Orchestrator::new(node.client(), SystemClock).fenced(leader.fence);
-//!
-//! let web = Object::new(ObjectKey::new("service", "1"), "web", "image: web:1");
-//! let mut web = orchestrator.create(web.labels(vec![("tier".into(), "front".into())])).await?;
-//! // Rejected with `VersionConflict` if the object was changed in the meantime.
-//! web.spec = "image: web:2".into();
-//! let web = orchestrator.update(web).await?;
-//!
-//! let task = orchestrator.create_task(Task::new(web.key.id, 1, web.spec)).await?;
-//! if let Some(worker) = orchestrator.nodes(Page::all()).await?.items.first() {
-//!     orchestrator.assign(&task.id, worker.id).await?;
+//! #[derive(serde::Serialize, serde::Deserialize)]
+//! struct Job {
+//!     image: String,
 //! }
-//! # Ok(())
-//! # }
-//! ```
 //!
-//! # Control loops on the leader
+//! impl Kind for Job {
+//!     const NAME: &str = "job";
+//! }
 //!
-//! ```no_run
-//! # async fn example(node: raft_kv::Node) {
-//! use raft_kv::orchestration::{Orchestrator, SystemClock, run_while_leader};
-//!
-//! let client = node.client();
-//! run_while_leader(node.leadership(), client.clone(), SystemClock, "scheduler", |leader| {
-//!     let orchestrator = Orchestrator::new(client.clone(), SystemClock).fenced(leader.fence);
-//!     async move {
-//!         // Read, decide, and write with `orchestrator`.
-//!         std::future::pending::<()>().await;
-//!         drop(orchestrator);
+//! /// Gives each job one task, once there is a worker.
+//! async fn reconcile(leader: Leader, id: String) -> Result<Next, Error> {
+//!     let state = leader.state();
+//!     let waiting = state.get::<Job>(&id)?.filter(|_| state.tasks_of(&id).is_empty());
+//!     if let Some((job, worker)) = waiting.zip(state.workers().next()) {
+//!         let start = leader.transact(async |tx| {
+//!             let task = tx.create_task(Task::new(&id, 1, job.spec.image.clone())).await?;
+//!             tx.assign(&task, worker.id).await
+//!         });
+//!         start.await?;
 //!     }
-//! })
-//! .await;
-//! # }
+//!     Ok(Next::Idle)
+//! }
+//!
+//! async fn start(node: &Node) -> Result<(), Error> {
+//!     node.controller("scheduler").objects::<Job>().tasks().workers().spawn(reconcile);
+//!     node.orchestrator().save("backup", &Job { image: "backup:1".into() }).await.map(drop)
+//! }
 //! ```
 //!
 //! # A work queue
@@ -94,21 +89,43 @@ use bytes::Bytes;
 pub use leader_tasks::start_leader_tasks;
 use raft_kv_formats::messages::call;
 pub use raft_kv_orchestration::{
-    Alert, AlertKind, Alerts, Availability, Change, ChangeStep, ChangeStream, Changed, Clock, Fence,
-    FollowTarget, KeyValueStore, Labels, LeaderContext, ListPage, NodeRecord, NodeState, Object, ObjectBy,
-    ObjectCounts, ObjectKey, Orchestrator, Page, Queue, QueueItem, Reported, Task, TaskBy, TaskState,
-    TaskStatus, WatchStream, run_while_leader, session,
+    Alert, AlertKind, Alerts, Availability, Cache, CachedState, Change, ChangeStep, ChangeStream, Changed,
+    ChangedItem, Clock, Controller, Fence, FollowTarget, Index, KeyValueStore, Kind, Labels, LeaderContext,
+    ListPage, Next, Object, ObjectBy, ObjectCounts, ObjectKey, Orchestrator, Page, Queue, QueueItem,
+    Reported, Task, TaskBy, TaskState, TaskStatus, Transaction, Typed, WatchStream, Worker, WorkerState,
+    run_while_leader, session,
 };
 use raft_kv_store::Command;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::time::lease_seconds;
 use raft_kv_types::{
-    Header, LeaseId, RangeRequest, RangeResponse, SecretBytes, Txn, TxnResponse, WatchBatch, WatchRequest,
+    Header, IdempotencyKey, LeaseId, RangeRequest, RangeResponse, SecretBytes, Txn, TxnResponse, WatchBatch,
+    WatchRequest,
 };
 pub use system_clock::SystemClock;
 
 use crate::client::{Client, Watch};
-use crate::member::outgoing::unexpected;
+use crate::service::node::Node;
+use raft_kv_remote::outgoing::unexpected;
+
+/// What a [`Controller`] works with. It has all methods of an [`Orchestrator`], with fenced writes, and:
+///
+/// - `state()`: the [`CachedState`] when the call began;
+/// - `fence()`: the [`Fence`], for writes that do not use the orchestrator.
+pub type Leader<S = Client, C = SystemClock> = raft_kv_orchestration::Leader<S, C>;
+
+impl Node {
+    /// The tasks and state in this member's cluster. Keep it and clone it: clones share what they need to repeat
+    /// a transaction.
+    pub fn orchestrator(&self) -> Orchestrator<Client, SystemClock> {
+        Orchestrator::new(self.client(), SystemClock)
+    }
+
+    /// A controller that runs while this member leads. Use the same `name` on all members.
+    pub fn controller(&self, name: &str) -> Controller<Client, SystemClock> {
+        Controller::new(name, self.orchestrator(), self.leadership())
+    }
+}
 
 impl KeyValueStore for Client {
     type Watch = Watch;
@@ -119,6 +136,14 @@ impl KeyValueStore for Client {
 
     async fn txn(&self, request: Txn) -> Result<(Header, TxnResponse), Error> {
         Client::txn(self, request).await
+    }
+
+    async fn txn_once(&self, key: IdempotencyKey, request: Txn) -> Result<(Header, TxnResponse), Error> {
+        Client::txn_once(self, key, request).await
+    }
+
+    async fn hand_over(&self) -> Result<(), Error> {
+        self.move_leader(None).await.map(drop)
     }
 
     async fn watch(&self, request: WatchRequest) -> Result<Watch, Error> {

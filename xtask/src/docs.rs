@@ -29,7 +29,7 @@ pub fn build(workspace: &Workspace) -> Result<PathBuf, String> {
 pub fn linked_program(workspace: &Workspace) -> Result<Command, String> {
     let read = |path: &str| files::read(&workspace.root.join(path));
     let block = |page: &str, language: &str, part: &str| {
-        let page = format!("docs/src/{page}.md");
+        let page = if page == "README" { "README.md".into() } else { format!("docs/src/{page}.md") };
         let found = code_blocks(&read(&page)?)
             .into_iter()
             .find(|(info, code)| info.starts_with(language) && code.contains(part));
@@ -38,7 +38,7 @@ pub fn linked_program(workspace: &Workspace) -> Result<Command, String> {
     let root = format!("{}/", workspace.root.display());
     let dependencies = [
         block("get-started/link", "toml", "[dependencies]")?,
-        block("get-started/link", "toml", "raft-kv-server")?,
+        block("orchestrate/workers", "toml", "raft-kv-worker")?,
         block("orchestrate/testing", "toml", "[dev-dependencies]")?,
     ];
     let dependencies = dependencies.concat().replace("../raft-kv/", &root);
@@ -49,15 +49,16 @@ pub fn linked_program(workspace: &Workspace) -> Result<Command, String> {
     let package = "[package]\nname = \"manager\"\nedition = \"2024\"\n\n[workspace]\n";
     let project = workspace.target.join("linked-program");
     let write = |path: &str, text: &str| files::write(&project.join(path), text);
-    files::create(&project.join("src"))?;
+    files::create(&project.join("src/bin"))?;
     files::create(&project.join("tests"))?;
     write("Cargo.toml", &format!("{package}\n{dependencies}\n{profiles}"))?;
     write("Cargo.lock", &read("Cargo.lock")?)?;
     write("src/main.rs", &block("get-started/link", "rust", "fn main()")?)?;
+    write("src/bin/readme.rs", &block("README", "rust", "fn main()")?)?;
     write("src/listener.rs", &block("get-started/link", "rust", "ClientListener")?)?;
     write("src/tasks.rs", &block("orchestrate/tasks", "rust", "Orchestrator")?)?;
-    write("src/worker.rs", &block("orchestrate/workers", "rust", "WorkerClient")?)?;
-    let scheduler = block("orchestrate/services", "rust", "run_while_leader")?;
+    write("src/worker.rs", &block("orchestrate/workers", "rust", "Agent")?)?;
+    let scheduler = block("orchestrate/services", "rust", "controller")?;
     write("src/lib.rs", &format!("pub mod listener;\npub mod tasks;\npub mod worker;\n\n{scheduler}"))?;
     write("tests/simulation.rs", &block("orchestrate/testing", "rust", "Simulation")?)?;
     let mut command = workspace.cargo();

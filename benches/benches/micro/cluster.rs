@@ -5,7 +5,9 @@ use std::hint::black_box;
 use std::time::{Duration, Instant};
 
 use criterion::{Criterion, criterion_group};
-use raft_kv::{Client, NewPoint, NewRotation, PutRequest};
+use raft_kv::certificates::NewRotation;
+use raft_kv::history::NewPoint;
+use raft_kv::{Client, PutRequest};
 use raft_kv_benches::host::bench_folder;
 use raft_kv_benches::members;
 use tokio::runtime::Runtime;

@@ -7,7 +7,8 @@ use std::io::{Read, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use raft_kv::{BackupKey, BackupSummary, Config, RestorePlan, restore_backup, verify_backup};
+use raft_kv::Config;
+use raft_kv::backups::{BackupKey, BackupSummary, RestorePlan, restore_backup, verify_backup};
 use rand::RngCore;
 use serde_json::{Value, json};
 use test_kit::free_addr;

@@ -5,7 +5,8 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use raft_kv::{DiffRequest, PutRequest, RollbackResult};
+use raft_kv::PutRequest;
+use raft_kv::history::{DiffRequest, RollbackResult};
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::{Command, CommandResponse, StateMachine, StateStore, read};
 use raft_kv_types::{PointChange, PointChangeResponse};

@@ -7,7 +7,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use raft_kv::{Client, NewPoint, Node};
+use raft_kv::history::NewPoint;
+use raft_kv::{Client, Node};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 

@@ -116,7 +116,7 @@ async fn measure(args: &Args, dir: &Path) -> Result<Value> {
     let mut nodes = start(dir, 3).await?;
     let mut listeners = Vec::new();
     for node in &nodes {
-        listeners.push(ClientListener::open(TcpListener::bind("127.0.0.1:0")?, node)?);
+        listeners.push(ClientListener::builder(node).socket(TcpListener::bind("127.0.0.1:0")?).open()?);
     }
     let first = leader(&nodes).await?;
     let client = nodes[first].client();
@@ -199,7 +199,7 @@ async fn find(args: &Args, orch: &Orch) -> Result<Vec<Value>> {
     for (at, &count) in args.found.iter().enumerate() {
         let (mut listed, mut sent) = (Vec::new(), Vec::new());
         for _ in 0..ROUNDS {
-            let (tasks, took) = timed(orch.tasks(TaskBy::Node(extra_node(at)), Page::all())).await?;
+            let (tasks, took) = timed(orch.tasks(TaskBy::Worker(extra_node(at)), Page::all())).await?;
             listed.push(micros(took));
             let tasks = tasks.items.len() as u64;
             let mut session = dispatcher.open(extra_node(at), None).await?;
@@ -259,7 +259,7 @@ async fn reports(
     eprintln!("workers: {} reports a second for {} s", args.rate, args.seconds);
     // Warms up the connections: each worker sends a report within the first second.
     worker_process.ask::<Value>(Order::Report { rate: args.rate, seconds: 1 })?;
-    let revision = async || orch.tasks(TaskBy::Node(NodeId(1)), Page::first(1)).await.map(|it| it.revision);
+    let revision = async || orch.tasks(TaskBy::Worker(NodeId(1)), Page::first(1)).await.map(|it| it.revision);
     let (first, before) = (revision().await?, Usage::of(nodes));
     let mut seen: Value = worker_process.ask(Order::Report { rate: args.rate, seconds: args.seconds })?;
     let used = Usage::of(nodes).since(&before);

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use raft_kv::LogRetention;
+use raft_kv::config::LogRetention;
 
 use super::clusters::Server;
 use super::keys::ready;

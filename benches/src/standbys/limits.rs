@@ -5,7 +5,9 @@ use std::hint::black_box;
 use std::path::Path;
 use std::time::Instant;
 
-use raft_kv::{Error, Identity, Node, RangeRequest, Role, Tenant, TenantLimits};
+use raft_kv::certificates::Identity;
+use raft_kv::quota::{Tenant, TenantLimits};
+use raft_kv::{Error, Node, RangeRequest, Role};
 use raft_kv_net::ClientCertificate;
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::{Command, StateMachine, StateStore, Tenants, read};

@@ -8,7 +8,8 @@ use std::process::Command;
 use std::sync::Arc;
 
 use parking_lot::RwLock;
-use raft_kv::{Client, NodeId, read_credentials_in};
+use raft_kv::certificates::read_credentials_in;
+use raft_kv::{Client, NodeId};
 use raft_kv_grpc::worker_client::channel;
 use tonic::transport::Channel;
 

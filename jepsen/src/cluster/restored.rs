@@ -3,7 +3,8 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use raft_kv::{Client, Credentials, KeyRange, KeyValue, RangeRequest, credentials_of};
+use raft_kv::certificates::credentials_of;
+use raft_kv::{Client, Credentials, KeyRange, KeyValue, RangeRequest};
 use raft_kv_grpc::worker_client::channel;
 use serde_json::Value;
 use test_kit::{CommandOutput, LIMIT, Process, free_addr, run};

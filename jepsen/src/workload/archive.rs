@@ -7,8 +7,9 @@
 
 use std::time::{Duration, SystemTime};
 
+use raft_kv::certificates::read_credentials_in;
 use raft_kv::orchestration::{Object, ObjectKey};
-use raft_kv::{Client, Error, PutRequest, Rejection, read_credentials_in};
+use raft_kv::{Client, Error, PutRequest, Rejection};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::AcquireFenceRequest;
 use raft_kv_grpc::raftkv::change::Change;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use raft_kv::Feed;
+use raft_kv::feeds::Feed;
 use rand::Rng;
 use serde_json::Value;
 use test_kit::Process;

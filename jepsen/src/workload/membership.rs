@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use raft_kv::{Client, Member};
+use raft_kv::Client;
+use raft_kv::cluster::Member;
 use tokio::time::sleep;
 
 use super::{RunState, Runner, Workload};

@@ -5,9 +5,10 @@
 //! detail of `range` is the [`RangeQuery`] and, at the end, the [`RangeResult`]. The detail of
 //! `compact` is the revision.
 
+use raft_kv::kv::{SortOrder, SortTarget};
 use raft_kv::{
-    Client, DeleteRequest, Error, Header, KeyRange, RangeRequest, RangeResponse, Rejection, SortOrder,
-    SortTarget, Txn, TxnOp, TxnOpResponse, TxnResponse,
+    Client, DeleteRequest, Error, Header, KeyRange, RangeRequest, RangeResponse, Rejection, Txn, TxnOp,
+    TxnOpResponse, TxnResponse,
 };
 use rand::Rng;
 

@@ -1,9 +1,11 @@
 //! Reads and changes the state of a cluster that is no key, as an administrator does.
 
-use raft_kv::{
-    AuthChange, AuthQuery, AuthQueryResponse, Client, Error, Header, IssuedFor, KeyRange, NodeKey,
-    PasswordHash, Permission, PermissionKind, Role, Tenant, TenantLimits, hash_password,
+use raft_kv::auth::{
+    AuthChange, AuthQuery, AuthQueryResponse, PasswordHash, Permission, PermissionKind, hash_password,
 };
+use raft_kv::certificates::{IssuedFor, NodeKey};
+use raft_kv::quota::{Tenant, TenantLimits};
+use raft_kv::{Client, Error, Header, KeyRange, Role};
 use tokio::task::block_in_place;
 
 use crate::checker::workloads::Records;

@@ -6,7 +6,8 @@
 
 use std::time::Duration;
 
-use raft_kv::{Client, Header, StateHash};
+use raft_kv::monitoring::StateHash;
+use raft_kv::{Client, Header};
 use tokio::time::{Instant, sleep};
 
 use super::{RunState, Runner, Workload};

@@ -6,7 +6,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use raft_kv::{Client, DeleteRequest, Error, KeyRange, NewPoint, PutRequest, UndoRequest, Unknown};
+use raft_kv::history::{NewPoint, UndoRequest};
+use raft_kv::{Client, DeleteRequest, Error, KeyRange, PutRequest, Unknown};
 use rand::Rng;
 use tokio::time::{sleep, timeout};
 
@@ -154,7 +155,7 @@ async fn back(client: &mut RecordingClient, point: &str, prefix: &'static str) -
         let done = timeout(TIMEOUT, connection.rollback(point, (!prefix.is_empty()).then(|| prefix.into())));
         done.await.unwrap_or(Err(Error::Unknown(Unknown::Deadline)))
     };
-    let answer = |end: &mut Event, done: raft_kv::RollbackResult| {
+    let answer = |end: &mut Event, done: raft_kv::history::RollbackResult| {
         (end.revision, end.detail) = (Some(done.revision), detail(done.to, done.events));
         before = done.undo;
     };

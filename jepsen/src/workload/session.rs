@@ -4,8 +4,9 @@
 use std::path::PathBuf;
 use std::time::SystemTime;
 
+use raft_kv::certificates::write_credentials;
 use raft_kv::orchestration::{TaskState, TaskStatus};
-use raft_kv::{Client, Credentials, Error, NodeId, Role, Unknown, write_credentials};
+use raft_kv::{Client, Credentials, Error, NodeId, Role, Unknown};
 use raft_kv_grpc::raftkv::worker_client::WorkerClient;
 use raft_kv_grpc::raftkv::worker_says::Says;
 use raft_kv_grpc::raftkv::{

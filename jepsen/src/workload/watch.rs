@@ -4,7 +4,8 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use raft_kv::{Client, EventKind, KeyRange, RevisionEvents, WatchBatch, WatchRequest};
+use raft_kv::kv::RevisionEvents;
+use raft_kv::{Client, EventKind, KeyRange, WatchBatch, WatchRequest};
 use tokio::time::{sleep, timeout};
 
 use super::{RunState, Runner, Workload};

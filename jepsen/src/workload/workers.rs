@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use raft_kv::orchestration::{AlertKind, Alerts, NodeState, Orchestrator, SystemClock};
+use raft_kv::orchestration::{AlertKind, Alerts, Orchestrator, SystemClock, WorkerState};
 use raft_kv::{Client, Error, Header, NodeId, RangeRequest};
 use tokio::time::sleep;
 
@@ -54,14 +54,17 @@ async fn run(mut client: RecordingClient) {
 async fn is_back(client: &mut RecordingClient, worker: &mut Worker) -> bool {
     let Some(connection) = client.connection().await else { return false };
     worker.heartbeat().await.is_ok()
-        && matches!(presence(connection, worker.id).await, Ok((NodeState::Ready | NodeState::Unknown, false)))
+        && matches!(
+            presence(connection, worker.id).await,
+            Ok((WorkerState::Ready | WorkerState::Unknown, false))
+        )
 }
 
 async fn is_reported(client: &mut RecordingClient, id: NodeId) -> bool {
     let operation = async |connection: Client| {
         // Its header shows the checker that a leader serves.
         let (header, _) = connection.range(RangeRequest::key("presence")).await?;
-        Ok((header, presence(connection, id).await? == (NodeState::Down, true)))
+        Ok((header, presence(connection, id).await? == (WorkerState::Down, true)))
     };
     let invoke = Event::new(Function::Presence).with_key(id.to_string());
     let end = client.operate(invoke, operation, |end, is_reported| end.swapped = Some(is_reported)).await;
@@ -69,9 +72,9 @@ async fn is_reported(client: &mut RecordingClient, id: NodeId) -> bool {
 }
 
 /// The state of a worker, and whether an alert says that it is down.
-async fn presence(connection: Client, id: NodeId) -> Result<(NodeState, bool), Error> {
-    let record = Orchestrator::new(connection.clone(), SystemClock).node(id).await?;
+async fn presence(connection: Client, id: NodeId) -> Result<(WorkerState, bool), Error> {
+    let record = Orchestrator::new(connection.clone(), SystemClock).worker(id).await?;
     let (alerts, subject) = (Alerts::new(connection, SystemClock).all().await?, id.to_string());
     let mut active = alerts.iter().filter(|alert| alert.kind == AlertKind::NodeDown && alert.ended.is_none());
-    Ok((record.map_or(NodeState::Unknown, |it| it.state), active.any(|alert| alert.subject == subject)))
+    Ok((record.map_or(WorkerState::Unknown, |it| it.state), active.any(|alert| alert.subject == subject)))
 }

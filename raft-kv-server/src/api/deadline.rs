@@ -66,12 +66,19 @@ pub fn timeout(headers: &HeaderMap) -> Result<Option<Duration>, String> {
 pub struct Deadlines<S> {
     inner: S,
     read: Duration,
+    /// Whether any call may have a stream of requests.
+    is_streaming: bool,
 }
 
 impl<S> Deadlines<S> {
     /// Wraps a service.
     pub fn new(inner: S) -> Self {
-        Self { inner, read: REQUEST_READ_TIMEOUT }
+        Self { inner, read: REQUEST_READ_TIMEOUT, is_streaming: false }
+    }
+
+    /// Wraps a service whose methods are not known, so that each may have a stream of requests.
+    pub fn streaming(inner: S) -> Self {
+        Self { is_streaming: true, ..Self::new(inner) }
     }
 }
 
@@ -97,7 +104,7 @@ where
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         // An invalid header means no deadline.
         let caller_timeout = timeout(request.headers()).ok().flatten();
-        let streams = STREAMS.contains(&request.uri().path());
+        let streams = self.is_streaming || STREAMS.contains(&request.uri().path());
         let request = if streams {
             let memory = request.extensions().get().cloned();
             // A worker has only one session, and its long reports must not keep others from connecting.
@@ -240,9 +247,10 @@ mod tests {
     use http_body::Frame;
     use http_body_util::{BodyExt, StreamBody};
     use prost::Message;
+    use raft_kv::certificates::Identity;
     use raft_kv::limits::OPEN_REQUEST_BYTES;
     use raft_kv::serving::FairBudget;
-    use raft_kv::{ClusterId, Identity, NodeId, Role};
+    use raft_kv::{ClusterId, NodeId, Role};
     use raft_kv_grpc::etcdserverpb::PutRequest;
     use raft_kv_grpc::etcdserverpb::kv_server::KvServer;
     use raft_kv_grpc::v3lockpb::LockRequest;
@@ -291,7 +299,7 @@ mod tests {
                 .body(Body::new(body))
                 .unwrap();
             let kv = KvServer::new(KvService::new(one.etcd.clone()));
-            let mut kv = Deadlines { inner: kv, read: Duration::from_millis(30) };
+            let mut kv = Deadlines { is_streaming: false, inner: kv, read: Duration::from_millis(30) };
             let response = kv.ready().await.unwrap().call(request);
             let response = tokio::time::timeout(Duration::from_secs(20), response).await.expect("it ends");
             assert_eq!(response.unwrap().headers()["grpc-status"], "4");

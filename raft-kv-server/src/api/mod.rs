@@ -13,9 +13,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use http::HeaderMap;
+use raft_kv::auth::{Caller, TokenInUse};
+use raft_kv::cluster::RaftRole;
 use raft_kv::limits::{MAX_PENDING_RESPONSE_BYTES, WATCH_PROGRESS_INTERVALS};
 use raft_kv::tls::ClientCertificate;
-use raft_kv::{Caller, ClusterId, Leadership, LocalMember, NodeId, RaftRole, TokenInUse};
+use raft_kv::{ClusterId, Leadership, LocalMember, NodeId};
 use tokio::sync::watch::Receiver;
 use tonic::{Request, Status};
 

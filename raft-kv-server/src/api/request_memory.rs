@@ -12,9 +12,10 @@ use http::{HeaderMap, HeaderName, HeaderValue, Request, Response};
 use http_body::{Frame, SizeHint};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
+use raft_kv::certificates::Identity;
 use raft_kv::limits::OPEN_REQUEST_BYTES;
 use raft_kv::serving::{BudgetShare, FairBudget};
-use raft_kv::{Error, Identity, NodeId, NotDone, Role};
+use raft_kv::{Error, NodeId, NotDone, Role};
 use tonic::Status;
 
 use crate::api::guarded_body::{Guard, GuardedBody, NextFrame};

@@ -4,7 +4,9 @@
 //! An error without an equivalent in etcd gets the closest code and its own text. No text may
 //! contain the address of a member.
 
-use raft_kv::{AlarmKind, AuthRejection, Error, NotDone, Rejection, Unknown};
+use raft_kv::auth::AuthRejection;
+use raft_kv::quota::AlarmKind;
+use raft_kv::{Error, NotDone, Rejection, Unknown};
 use tonic::{Code, Status};
 
 /// Error texts of etcd that services use directly.

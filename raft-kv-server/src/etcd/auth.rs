@@ -5,11 +5,12 @@ use std::sync::Arc;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use raft_kv::serving::AdminAction;
-use raft_kv::{
-    AuthChange, AuthQuery, AuthQueryResponse, AuthRejection, Header, KeyRange, LocalMember, PasswordHash,
-    Permission, PermissionKind as Kind, Rejection, hash_password,
+use raft_kv::auth::{
+    AuthChange, AuthQuery, AuthQueryResponse, AuthRejection, PasswordHash, Permission,
+    PermissionKind as Kind, hash_password,
 };
+use raft_kv::serving::AdminAction;
+use raft_kv::{Header, KeyRange, LocalMember, Rejection};
 use raft_kv_grpc::authpb;
 use raft_kv_grpc::etcdserverpb::auth_server::Auth;
 use raft_kv_grpc::etcdserverpb::*;

@@ -1,8 +1,9 @@
 //! The Cluster service: the members of the cluster. Members join with a token (`raft-kv start`), so
 //! `MemberAdd` is rejected with an error that explains how to add one.
 
+use raft_kv::cluster::{Member, MemberRecord, MemberRole};
 use raft_kv::serving::AdminAction;
-use raft_kv::{Error, LocalMember, Member, MemberRecord, MemberRole, NodeId, Rejection};
+use raft_kv::{Error, LocalMember, NodeId, Rejection};
 use raft_kv_grpc::etcdserverpb::cluster_server::Cluster;
 use raft_kv_grpc::etcdserverpb::{
     self as pb, MemberAddRequest, MemberAddResponse, MemberListRequest, MemberListResponse,

@@ -1,8 +1,9 @@
 //! What the services for locks and elections have in common: etcd's errors, and what ends the wait of a
-//! caller. [`raft_kv::Election`] keeps the queue.
+//! caller. [`raft_kv::locks::Election`] keeps the queue.
 
 use bytes::Bytes;
-use raft_kv::{Candidate, Error, Header, KeyRange};
+use raft_kv::locks::Candidate;
+use raft_kv::{Error, Header, KeyRange};
 use tokio::sync::watch;
 use tonic::{Code, Request, Status};
 

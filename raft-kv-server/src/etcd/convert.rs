@@ -2,11 +2,11 @@
 //! crate's types cannot express is rejected with etcd's code and text. The checks run in the same
 //! order as in etcd.
 
+use raft_kv::kv::{CompareOp, CompareTarget, SortOrder, SortTarget};
 use raft_kv::limits::MAX_TXN_OPS;
 use raft_kv::{
-    Compare, CompareOp, CompareTarget, DeleteRequest, DeleteResponse, Event, EventKind, Header, KeyRange,
-    KeyValue, PutRequest, PutResponse, RangeRequest, RangeResponse, Revision, SortOrder, SortTarget, Txn,
-    TxnOp, TxnOpResponse, TxnResponse,
+    Compare, DeleteRequest, DeleteResponse, Event, EventKind, Header, KeyRange, KeyValue, PutRequest,
+    PutResponse, RangeRequest, RangeResponse, Revision, Txn, TxnOp, TxnOpResponse, TxnResponse,
 };
 use raft_kv_grpc::etcdserverpb::compare::{CompareResult, CompareTarget as Target, TargetUnion};
 use raft_kv_grpc::etcdserverpb::{self as pb, ResponseHeader, request_op, response_op};
@@ -271,15 +271,17 @@ fn within(responses: Vec<TxnOpResponse>, at: &mut Revision, after: Revision) -> 
 }
 
 /// The numbers of the keys that a rollback or an undo leaves as they are.
-pub fn kept_counts(counts: raft_kv::KeptCounts) -> Option<raft_kv_grpc::raftkv::KeptCounts> {
-    let raft_kv::KeptCounts { leased, observed, control } = counts;
+pub fn kept_counts(counts: raft_kv::backups::KeptCounts) -> Option<raft_kv_grpc::raftkv::KeptCounts> {
+    let raft_kv::backups::KeptCounts { leased, observed, control } = counts;
     Some(raft_kv_grpc::raftkv::KeptCounts { leased, observed, control })
 }
 
 /// These keys.
-pub fn kept_keys(keys: Vec<raft_kv::KeptKey>) -> Vec<raft_kv_grpc::raftkv::KeptKey> {
-    let message =
-        |raft_kv::KeptKey { key, class }| raft_kv_grpc::raftkv::KeptKey { key, class: class.name().into() };
+pub fn kept_keys(keys: Vec<raft_kv::backups::KeptKey>) -> Vec<raft_kv_grpc::raftkv::KeptKey> {
+    let message = |raft_kv::backups::KeptKey { key, class }| raft_kv_grpc::raftkv::KeptKey {
+        key,
+        class: class.name().into(),
+    };
     keys.into_iter().map(message).collect()
 }
 

@@ -1,7 +1,8 @@
 //! The Election service.
 
 use futures_util::FutureExt;
-use raft_kv::{CandidateKey, Election, Header, KeyValue};
+use raft_kv::locks::{CandidateKey, Election};
+use raft_kv::{Header, KeyValue};
 use raft_kv_grpc::v3electionpb::{
     CampaignRequest, CampaignResponse, LeaderKey, LeaderRequest, LeaderResponse, ProclaimRequest,
     ProclaimResponse, ResignRequest, ResignResponse, election_server,

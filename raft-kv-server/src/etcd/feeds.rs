@@ -4,7 +4,9 @@ use std::time::Duration;
 
 use futures_util::stream::{self, StreamExt};
 use prost::Message;
-use raft_kv::{Attribution, Event, Feed, FeedReader, FeedState, KeyRange, Revision};
+use raft_kv::feeds::{Feed, FeedReader, FeedState};
+use raft_kv::history::Attribution;
+use raft_kv::{Event, KeyRange, Revision};
 use raft_kv_grpc::raftkv as pb;
 use raft_kv_grpc::raftkv::feeds_server::Feeds;
 use tonic::{Request, Response, Status};

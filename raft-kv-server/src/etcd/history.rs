@@ -2,10 +2,11 @@
 //! This file only converts messages.
 
 use bytes::Bytes;
-use raft_kv::unix_time::{from_millis, to_millis};
-use raft_kv::{
-    Attribution, AuthorKind, DiffRequest, HistoryRequest, KeyChange, KeyRange, Moment, UndoRequest,
+use raft_kv::KeyRange;
+use raft_kv::history::{
+    Attribution, AuthorKind, DiffRequest, HistoryRequest, KeyChange, Moment, UndoRequest,
 };
+use raft_kv::unix_time::{from_millis, to_millis};
 use raft_kv_grpc::raftkv as pb;
 use raft_kv_grpc::raftkv::history_server::History;
 use tonic::{Request, Response};

@@ -190,7 +190,8 @@ fn encode<M: Message>((message, permit): (M, BudgetPermit)) -> (Bytes, BudgetPer
 
 #[cfg(test)]
 mod tests {
-    use raft_kv::{Identity, Role};
+    use raft_kv::Role;
+    use raft_kv::certificates::Identity;
     use raft_kv_grpc::etcdserverpb as pb;
     use tonic::Code;
 

@@ -1,11 +1,9 @@
 //! The KV service: keys, transactions and compaction.
 
 use futures_util::{Stream, StreamExt, stream};
+use raft_kv::kv::{KeyCollector, RangeChunk, RangeStream};
 use raft_kv::limits::{RANGE_CHUNK_BYTES, SMALL_RESPONSE_BYTES};
-use raft_kv::{
-    Error, Header, KeyCollector, KeyValue, LocalMember, RangeChunk, RangeResponse, RangeStream, Rejection,
-    TxnOpResponse, Unknown,
-};
+use raft_kv::{Error, Header, KeyValue, LocalMember, RangeResponse, Rejection, TxnOpResponse, Unknown};
 use raft_kv_grpc::etcdserverpb::kv_server::Kv;
 use raft_kv_grpc::etcdserverpb::{
     CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, PutRequest, PutResponse,

@@ -1,7 +1,8 @@
 //! The Lock service. A lock is an election without values.
 
 use bytes::Bytes;
-use raft_kv::{DeleteRequest, Election};
+use raft_kv::DeleteRequest;
+use raft_kv::locks::Election;
 use raft_kv_grpc::v3lockpb::lock_server::Lock;
 use raft_kv_grpc::v3lockpb::{LockRequest, LockResponse, UnlockRequest, UnlockResponse};
 use tonic::{Request, Response, Status};

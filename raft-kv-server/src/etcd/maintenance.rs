@@ -5,8 +5,10 @@ use std::pin::Pin;
 
 use bytes::Bytes;
 use futures_util::{Stream, stream};
+use raft_kv::backups::Snapshot;
+use raft_kv::quota::AlarmKind;
 use raft_kv::serving::AdminAction;
-use raft_kv::{AlarmKind, Error, Header, NodeId, Rejection, Snapshot};
+use raft_kv::{Error, Header, NodeId, Rejection};
 use raft_kv_grpc::etcdserverpb::maintenance_server::Maintenance;
 use raft_kv_grpc::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, AlarmType, DefragmentRequest, DefragmentResponse,
@@ -55,7 +57,7 @@ fn alarms(raised: impl IntoIterator<Item = (NodeId, AlarmKind)>) -> Vec<AlarmMem
 impl Maintenance for EtcdApi {
     async fn alarm(&self, request: Request<AlarmRequest>) -> RpcResult<AlarmResponse> {
         use alarm_request::AlarmAction as Action;
-        use raft_kv::AlarmRequest as StoreAlarm;
+        use raft_kv::quota::AlarmRequest as StoreAlarm;
         let client = self.client_of(&request)?;
         let request = request.into_inner();
         let (member, kind) = (NodeId(request.member_id), kind(request.alarm)?);

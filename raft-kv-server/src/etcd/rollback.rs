@@ -4,10 +4,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_kv::history::{DiffPage, NewPoint, PointOrigin, PointSchedule, RollbackPoint, ScheduleStatus};
 use raft_kv::unix_time::{from_millis, to_millis};
-use raft_kv::{
-    DiffPage, Header, LocalMember, NewPoint, PointOrigin, PointSchedule, RollbackPoint, ScheduleStatus,
-};
+use raft_kv::{Header, LocalMember};
 use raft_kv_grpc::raftkv::rollback_server::Rollback;
 use raft_kv_grpc::raftkv::{
     CreatePointRequest, CreatePointResponse, DiffRequest, DiffResponse, Difference, ListPointsRequest,
@@ -74,7 +73,7 @@ fn given(prefix: Bytes) -> Option<Bytes> {
 /// Sends the differences in parts. The next part is read after the previous one was taken.
 async fn send_all(
     client: LocalMember,
-    mut request: raft_kv::DiffRequest,
+    mut request: raft_kv::history::DiffRequest,
     parts: mpsc::Sender<Result<DiffResponse, Status>>,
 ) {
     loop {
@@ -136,7 +135,7 @@ impl Rollback for EtcdApi {
     async fn diff(&self, request: Request<DiffRequest>) -> RpcResult<Self::DiffStream> {
         let client = self.client_of(&request)?;
         let DiffRequest { point, prefix, count_only } = request.into_inner();
-        let request = raft_kv::DiffRequest::since_point(point, given(prefix)).count_only(count_only);
+        let request = raft_kv::history::DiffRequest::since_point(point, given(prefix)).count_only(count_only);
         let (parts, taken) = mpsc::channel(1);
         tokio::spawn(send_all(client, request, parts));
         Ok(Response::new(ReceiverStream::new(taken)))

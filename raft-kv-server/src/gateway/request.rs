@@ -169,8 +169,9 @@ mod tests {
     use std::convert::Infallible;
 
     use futures_util::{FutureExt, StreamExt, stream};
+    use raft_kv::certificates::Identity;
     use raft_kv::serving::FairBudget;
-    use raft_kv::{ClusterId, Identity, NodeId, Role};
+    use raft_kv::{ClusterId, NodeId, Role};
     use raft_kv_grpc::etcdserverpb::RangeRequest;
     use tonic::Code;
 

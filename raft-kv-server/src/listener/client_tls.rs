@@ -6,9 +6,10 @@ use std::thread;
 use std::time::{Duration, SystemTime};
 
 use futures_util::FutureExt;
+use raft_kv::certificates::LiveTrust;
 use raft_kv::serving::{NextRound, RoundResult, TaskError};
 use raft_kv::tls::EtcdClientTls;
-use raft_kv::{LiveTrust, Node, Rejection};
+use raft_kv::{Node, Rejection};
 use tokio::sync::mpsc;
 use zeroize::Zeroizing;
 

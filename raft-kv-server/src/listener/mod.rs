@@ -13,6 +13,7 @@ mod connection_task;
 mod header_timer;
 pub mod monitoring;
 pub mod open_files;
+mod own_services;
 pub mod routes;
 
 use std::convert::Infallible;
@@ -32,10 +33,11 @@ use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use parking_lot::Mutex;
+use raft_kv::certificates::LiveTrust;
 use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::serving::{BackgroundTasks, BudgetShare, FairBudget, KnownSources, LogLimit};
 use raft_kv::tls::{HandshakeError, HttpsPeer, REPLACED, UNKNOWN_ROOT};
-use raft_kv::{Leadership, LiveTrust, Node, NodeId, Role, limits};
+use raft_kv::{Leadership, Node, NodeId, Role, limits};
 use raft_kv_grpc::write_coalescing::{CoalescingStream, InFlight};
 use rustix::net::sockopt;
 use tokio::net::{TcpListener, TcpStream};
@@ -43,12 +45,16 @@ use tokio::sync::{Notify, watch};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tonic::Status;
+use tonic::body::Body;
+use tonic::server::NamedService;
 use tonic::service::Routes;
 use tower::ServiceExt;
 
 use self::client_limits::{ConnectionSlot, ConnectionSlots, HandshakeQueue, TOO_MANY};
 use self::connection_task::{ConnectionTask, RequestStarter};
 use self::header_timer::HeaderTimer;
+pub use self::own_services::caller;
+use self::own_services::{Access, OwnServices};
 use crate::api::EtcdApi;
 use crate::api::deadline::Deadlines;
 use crate::api::request_memory::{RequestMemory, until_sent};
@@ -100,75 +106,23 @@ enum ListenerState {
 }
 
 impl ClientListener {
-    /// Serves the clients of `node` on `listener`. Call it within a tokio runtime.
+    /// Serves the clients of `node` on the address in its `Config::client_addr`. Call it within a tokio runtime.
     ///
     /// # Errors
-    /// The system's error if the socket cannot be used.
-    pub fn open(listener: std::net::TcpListener, node: &Node) -> io::Result<Self> {
-        Self::open_with(listener, node, SessionSettings::default())
+    /// As [`ListenerBuilder::open`].
+    pub fn open(node: &Node) -> io::Result<Self> {
+        Self::builder(node).open()
     }
 
-    /// Like [`open`](Self::open), with other settings for worker sessions.
-    ///
-    /// # Errors
-    /// As [`open`](Self::open).
-    pub fn open_with(
-        listener: std::net::TcpListener,
-        node: &Node,
-        workers: SessionSettings,
-    ) -> io::Result<Self> {
-        let etcd = EtcdApi::new(node.local(), node.cluster(), node.id());
-        Self::open_for(listener, etcd, node.trust(), workers)
-    }
-
-    /// Like [`open_with`](Self::open_with), for clients that `trust` admits.
-    ///
-    /// # Errors
-    /// As [`open`](Self::open).
-    pub fn open_for(
-        listener: std::net::TcpListener,
-        etcd: EtcdApi,
-        trust: LiveTrust,
-        workers: SessionSettings,
-    ) -> io::Result<Self> {
-        listener.set_nonblocking(true)?;
-        // The standard library lets only 128 clients wait. The others would try again a second
-        // later, or more.
-        rustix::net::listen(&listener, limits::MAX_UNACCEPTED_CLIENTS)?;
-        let listener = TcpListener::from_std(listener)?;
-        let addr = listener.local_addr()?;
-        let json_api = routes::json(&etcd);
-        let (stage, _) = watch::channel(ListenerState::Open);
-        let max_connections = open_files::max_client_connections(open_files::raise_limit());
-        let connections = ConnectionSlots::new(max_connections);
-        let mut tasks = start_leader_tasks(&etcd, workers.clone());
-        let worker = WorkerService::new(etcd.clone(), workers);
-        tasks.repeat("worker-sessions", worker.clone(), |worker| worker.notify_sessions().boxed());
-        let recent = pages::RecentMetrics::default();
-        recent.collect(&mut tasks, etcd.clone());
-        let grpc = routes::grpc(etcd.clone()).prepare().into_axum_router();
-        let shared = Arc::new(ListenerContext {
-            workers: Routes::new(Deadlines::new(worker.server())).prepare().into_axum_router(),
-            acceptor: TlsAcceptor::from(trust.https_config(&[b"h2", b"http/1.1"])),
-            trust,
-            keys: Arc::new(KeyCalls::new(etcd.clone(), grpc.clone())),
-            grpc,
-            tracer: etcd.tracer().cloned(),
-            metrics: etcd.metrics().clone(),
-            pages: pages::router(etcd, recent, json_api),
-            stage: stage.subscribe(),
-            connections: connections.clone(),
-            worker_connections: FairBudget::new(max_connections / 2, 0),
-            requests: FairBudget::new(limits::MAX_OPEN_REQUEST_BYTES, limits::MAX_OPEN_REQUEST_BYTES / 8),
-            worker_requests: FairBudget::new(limits::MAX_WORKER_REQUEST_BYTES, 0),
-            windows: FairBudget::new(limits::MAX_UNREAD_BYTES, 0),
-            known: KnownSources::default(),
-            handshakes: HandshakeQueue::new(max_connections),
-            exhausted: Notify::new(),
-            notified: Mutex::new(None),
-        });
-        tasks.serve("client-listener", accept(shared, listener));
-        Ok(Self { addr, stage, connections, tasks })
+    /// Prepares a listener with other settings, or with services of your own.
+    pub fn builder(node: &Node) -> ListenerBuilder {
+        ListenerBuilder {
+            socket: node.client_listener(),
+            etcd: EtcdApi::new(node.local(), node.cluster(), node.id()),
+            trust: node.trust(),
+            workers: SessionSettings::default(),
+            own: OwnServices::default(),
+        }
     }
 
     /// The address of the listener.
@@ -191,6 +145,118 @@ impl ClientListener {
     }
 }
 
+/// The settings of a [`ClientListener`] that is not open yet.
+///
+/// ```no_run
+/// # use tonic_health::pb::health_server::{Health as Logs, HealthServer as LogsServer};
+/// # fn example(node: &raft_kv::Node, logs: impl Logs) -> std::io::Result<()> {
+/// use raft_kv::Role;
+/// use raft_kv_server::listener::ClientListener;
+///
+/// // `LogsServer` is generated by tonic. Only workers can call it.
+/// let listener = ClientListener::builder(node).grpc(LogsServer::new(logs), &[Role::Worker]).open()?;
+/// # Ok(())
+/// # }
+/// ```
+#[must_use]
+pub struct ListenerBuilder {
+    socket: Option<std::net::TcpListener>,
+    etcd: EtcdApi,
+    trust: LiveTrust,
+    workers: SessionSettings,
+    own: OwnServices,
+}
+
+impl ListenerBuilder {
+    /// Sets the intervals and limits of the workers' sessions. Use the same on all members.
+    pub fn workers(self, workers: SessionSettings) -> Self {
+        Self { workers, ..self }
+    }
+
+    /// Also serves a gRPC service of your own, to callers whose certificate has one of `roles`. Others get
+    /// `PermissionDenied`. [`caller`] tells a handler who is calling.
+    ///
+    /// The limits on connections and memory apply as for the built-in services. Users and their permissions do not:
+    /// [`EtcdApi::client_of`] returns a client that has those of the caller.
+    pub fn grpc<S>(mut self, service: S, roles: &[Role]) -> Self
+    where
+        S: tower::Service<Request<Body>, Response = Response<Body>, Error = Infallible> + NamedService,
+        S: Clone + Send + Sync + 'static,
+        S::Future: Send + 'static,
+    {
+        let router = Routes::new(Deadlines::streaming(service)).prepare().into_axum_router();
+        self.own.add(S::NAME, roles, router);
+        self
+    }
+
+    /// Uses this socket instead of the member's.
+    pub fn socket(self, socket: std::net::TcpListener) -> Self {
+        Self { socket: Some(socket), ..self }
+    }
+
+    /// Uses this context for the built-in services, for example one with a tracer.
+    pub fn api(self, etcd: EtcdApi) -> Self {
+        Self { etcd, ..self }
+    }
+
+    /// Admits the clients that `trust` admits, instead of those that the member trusts.
+    pub fn trust(self, trust: LiveTrust) -> Self {
+        Self { trust, ..self }
+    }
+
+    /// Begins to serve. Call it within a tokio runtime.
+    ///
+    /// # Errors
+    /// The member has no client address, or has had a listener before; two services have the same name; the
+    /// system's error if the socket cannot be used.
+    pub fn open(self) -> io::Result<ClientListener> {
+        let Self { socket, etcd, trust, workers, own } = self;
+        own.check_names()?;
+        let no_socket =
+            "the member has no socket for clients; set `Config::client_addr`, and open only one listener";
+        let listener = socket.ok_or_else(|| io::Error::other(no_socket))?;
+        listener.set_nonblocking(true)?;
+        // The standard library lets only 128 clients wait. The others would try again a second
+        // later, or more.
+        rustix::net::listen(&listener, limits::MAX_UNACCEPTED_CLIENTS)?;
+        let listener = TcpListener::from_std(listener)?;
+        let addr = listener.local_addr()?;
+        let json_api = routes::json(&etcd);
+        let (stage, _) = watch::channel(ListenerState::Open);
+        let max_connections = open_files::max_client_connections(open_files::raise_limit());
+        let connections = ConnectionSlots::new(max_connections);
+        let mut tasks = start_leader_tasks(&etcd, workers.clone());
+        let worker = WorkerService::new(etcd.clone(), workers);
+        tasks.repeat("worker-sessions", worker.clone(), |worker| worker.notify_sessions().boxed());
+        let recent = pages::RecentMetrics::default();
+        recent.collect(&mut tasks, etcd.clone());
+        let grpc = routes::grpc(etcd.clone()).prepare().into_axum_router();
+        let shared = Arc::new(ListenerContext {
+            workers: Routes::new(Deadlines::new(worker.server())).prepare().into_axum_router(),
+            acceptor: TlsAcceptor::from(trust.https_config(&[b"h2", b"http/1.1"])),
+            trust,
+            keys: Arc::new(KeyCalls::new(etcd.clone(), grpc.clone())),
+            grpc,
+            own: Arc::new(own),
+            tracer: etcd.tracer().cloned(),
+            metrics: etcd.metrics().clone(),
+            pages: pages::router(etcd, recent, json_api),
+            stage: stage.subscribe(),
+            connections: connections.clone(),
+            worker_connections: FairBudget::new(max_connections / 2, 0),
+            requests: FairBudget::new(limits::MAX_OPEN_REQUEST_BYTES, limits::MAX_OPEN_REQUEST_BYTES / 8),
+            worker_requests: FairBudget::new(limits::MAX_WORKER_REQUEST_BYTES, 0),
+            windows: FairBudget::new(limits::MAX_UNREAD_BYTES, 0),
+            known: KnownSources::default(),
+            handshakes: HandshakeQueue::new(max_connections),
+            exhausted: Notify::new(),
+            notified: Mutex::new(None),
+        });
+        tasks.serve("client-listener", accept(shared, listener));
+        Ok(ClientListener { addr, stage, connections, tasks })
+    }
+}
+
 impl Drop for ClientListener {
     fn drop(&mut self) {
         self.tasks.abort();
@@ -205,6 +271,7 @@ struct ListenerContext {
     keys: Arc<KeyCalls>,
     grpc: axum::Router,
     workers: axum::Router,
+    own: Arc<OwnServices>,
     pages: axum::Router,
     metrics: Arc<Metrics>,
     tracer: Option<Tracer>,
@@ -455,6 +522,7 @@ async fn serve(
     };
     let (grpc, pages, metrics) = (shared.grpc.clone(), shared.pages.clone(), shared.metrics.clone());
     let (keys, workers, tracer) = (shared.keys.clone(), shared.workers.clone(), shared.tracer.clone());
+    let own = shared.own.clone();
     let in_flight = InFlight::default();
     let stream = CoalescingStream::new(stream, in_flight.clone());
     http.http1().timer(HeaderTimer(stream.has_unanswered_data()));
@@ -473,7 +541,13 @@ async fn serve(
     let respond = move |mut request: Request<Incoming>| {
         used.store(true, Ordering::Relaxed);
         let is_grpc = is_grpc(request.headers().get(header::CONTENT_TYPE));
+        let own_service = own.find(role, request.uri().path()).filter(|_| is_grpc);
         let target = request_target(role, is_grpc, request.uri().path());
+        let target = match own_service {
+            Some(Access::Granted(service)) => RequestTarget::Own(service),
+            Some(Access::Denied) => RequestTarget::Rejected,
+            None => target,
+        };
         let counted = is_grpc && target != RequestTarget::Rejected;
         let rpc = if counted { metrics.rpcs.begin(request.uri().path()) } else { None };
         let trace = tracer.as_ref().and_then(|tracer| tracer.sample(&request, is_grpc));
@@ -510,6 +584,7 @@ async fn serve(
                         Either::Left(grpc.clone().oneshot(request))
                     }
                     RequestTarget::Workers => Either::Left(workers.clone().oneshot(request)),
+                    RequestTarget::Own(service) => Either::Left(own.router(service).oneshot(request)),
                     RequestTarget::Pages => Either::Left(pages.clone().oneshot(request)),
                     RequestTarget::Rejected => at_once(rejection(is_grpc)),
                 };
@@ -620,6 +695,8 @@ enum RequestTarget {
     Key(KeyCall),
     Grpc,
     Workers,
+    /// The service of the linking program with this number.
+    Own(usize),
     Pages,
     Rejected,
 }
@@ -692,7 +769,7 @@ mod tests {
     use http_body_util::{BodyExt, Full};
     use hyper::service::service_fn;
     use hyper_util::rt::TokioExecutor;
-    use raft_kv::RaftRole;
+    use raft_kv::cluster::RaftRole;
     use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream};
 
     use super::*;

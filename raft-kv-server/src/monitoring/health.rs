@@ -13,8 +13,9 @@ use axum::extract::RawQuery;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use http::{StatusCode, header};
+use raft_kv::quota::AlarmKind;
 use raft_kv::serving::LogLimit;
-use raft_kv::{AlarmKind, Error, NotDone, RangeRequest};
+use raft_kv::{Error, NotDone, RangeRequest};
 use serde::Serialize;
 
 use super::shared_result::SharedResult;

@@ -4,8 +4,9 @@
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
+use raft_kv::NodeId;
+use raft_kv::monitoring::{MemberMetrics, PeerTraffic};
 use raft_kv::unix_time::to_seconds;
-use raft_kv::{MemberMetrics, NodeId, PeerTraffic};
 
 use crate::telemetry::metrics::{Durations, Labeled, counter, gauge};
 

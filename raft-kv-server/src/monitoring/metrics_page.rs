@@ -11,9 +11,11 @@ use http::header;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
+use raft_kv::certificates::RotationPhase;
+use raft_kv::monitoring::{Info, TransferCounts};
 use raft_kv::orchestration::{AlertKind, Alerts, SystemClock};
+use raft_kv::quota::{TenantLimits, TenantStatus};
 use raft_kv::unix_time::to_seconds;
-use raft_kv::{Info, RotationPhase, TenantLimits, TenantStatus, TransferCounts};
 use rustix::process::{Resource, getrlimit};
 
 use super::measured_metrics::measured;

@@ -2,7 +2,7 @@
 //! `raft-kv` enforces the rules.
 
 use raft_kv::Rejection;
-use raft_kv::orchestration::{Change, Changed, FollowTarget, NodeRecord, Task, TaskBy};
+use raft_kv::orchestration::{Change, Changed, FollowTarget, Task, TaskBy, Worker};
 use raft_kv_grpc::orchestration_messages as messages;
 use raft_kv_grpc::raftkv::list_tasks_request::By;
 use raft_kv_grpc::raftkv::tasks_server::Tasks;
@@ -22,14 +22,14 @@ fn task_response(task: Task) -> Response<TaskResponse> {
     Response::new(TaskResponse { task: Some(messages::task(task)) })
 }
 
-fn node_response(node: NodeRecord) -> Response<NodeResponse> {
+fn node_response(node: Worker) -> Response<NodeResponse> {
     Response::new(NodeResponse { node: Some(messages::node(node)) })
 }
 
 fn by(by: Option<By>) -> Result<TaskBy, Rejection> {
     Ok(match by {
         None => TaskBy::All,
-        Some(By::Node(id)) => TaskBy::Node(messages::to_node(&id)?),
+        Some(By::Node(id)) => TaskBy::Worker(messages::to_node(&id)?),
         Some(By::Service(service)) => TaskBy::Service(service),
         Some(By::Slot(slot)) => TaskBy::Slot(slot.service, slot.slot),
         Some(By::Desired(number)) => TaskBy::Desired(messages::to_state(number)?),
@@ -120,7 +120,7 @@ impl Tasks for EtcdApi {
     async fn get_node(&self, request: Request<GetNodeRequest>) -> RpcResult<NodeResponse> {
         let orchestrator = service::reading(self, &request)?;
         let id = messages::to_node(&request.into_inner().id).map_err(rejected)?;
-        let found = orchestrator.node(id).await.map_err(status)?;
+        let found = orchestrator.worker(id).await.map_err(status)?;
         found
             .map(node_response)
             .ok_or_else(|| rejected(Rejection::ObjectNotFound { what: format!("node {id}") }))
@@ -129,7 +129,7 @@ impl Tasks for EtcdApi {
     async fn list_nodes(&self, request: Request<ListNodesRequest>) -> RpcResult<ListNodesResponse> {
         let orchestrator = service::reading(self, &request)?;
         let ListNodesRequest { after, limit } = request.into_inner();
-        let listed = orchestrator.nodes(service::page(after, limit)).await.map_err(status)?;
+        let listed = orchestrator.workers(service::page(after, limit)).await.map_err(status)?;
         Ok(Response::new(ListNodesResponse {
             nodes: listed.items.into_iter().map(messages::node).collect(),
             revision: listed.revision,
@@ -140,13 +140,13 @@ impl Tasks for EtcdApi {
     async fn update_node(&self, request: Request<UpdateNodeRequest>) -> RpcResult<NodeResponse> {
         let orchestrator = service::changing(self, &request).await?;
         let record = messages::to_node_record(request.into_inner().node).map_err(rejected)?;
-        orchestrator.update_node(record).await.map(node_response).map_err(status)
+        orchestrator.update_worker(record).await.map(node_response).map_err(status)
     }
 
     async fn delete_node(&self, request: Request<DeleteNodeRequest>) -> RpcResult<StateResponse> {
         let orchestrator = service::changing(self, &request).await?;
         let id = messages::to_node(&request.into_inner().id).map_err(rejected)?;
-        orchestrator.delete_node(id).await.map_err(status)?;
+        orchestrator.delete_worker(id).await.map_err(status)?;
         Ok(Response::new(StateResponse {}))
     }
 }

@@ -3,11 +3,12 @@
 
 use std::time::Duration;
 
+use raft_kv::certificates::Identity;
 use raft_kv::orchestration::session::{self, Dispatcher, SessionHandle, SessionSettings, TOKEN_BYTES};
 use raft_kv::orchestration::{Orchestrator, SystemClock};
 use raft_kv::serving::{LogLimit, NextRound, RoundResult};
 use raft_kv::tls::ClientCertificate;
-use raft_kv::{Client, Error, Identity, NodeId, NotDone, Rejection, Role};
+use raft_kv::{Client, Error, NodeId, NotDone, Rejection, Role};
 use raft_kv_grpc::raftkv::manager_says::Says as ManagerMessage;
 use raft_kv_grpc::raftkv::worker_says::Says;
 use raft_kv_grpc::raftkv::worker_server::{Worker, WorkerServer};

@@ -36,9 +36,9 @@ const METADATA_SERVICE: &str = "169.254.169.254";
 ///
 /// ```no_run
 /// # use std::sync::Arc;
-/// # use raft_kv::object_store::ObjectStore;
+/// # use raft_kv::backups::object_store::ObjectStore;
 /// # async fn example(client: raft_kv::Client, bucket: Arc<dyn ObjectStore>) -> Result<(), raft_kv::StartError> {
-/// use raft_kv::{BackupKey, Location, ObjectLocation};
+/// use raft_kv::backups::{BackupKey, Location, ObjectLocation};
 ///
 /// let object = ObjectLocation::new(bucket, "nightly.rkb".into(), "s3://backups/nightly.rkb");
 /// client.backup(Location::Object(object), Some(&BackupKey::generate()), false).await?;

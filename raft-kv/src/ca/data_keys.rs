@@ -22,8 +22,8 @@ use crate::limits::{MAX_RESEALED_SECRETS_PER_CHANGE, NEXT_ENDPOINT_DELAY, TOKEN_
 use crate::member::background_tasks::{NextRound, RoundResult};
 use crate::member::clock::now_seconds;
 use crate::member::keystore::Keystore;
-use crate::member::outgoing::{send_request, unexpected};
 use crate::member::unlock::serve_key;
+use raft_kv_remote::outgoing::{send_request, unexpected};
 
 /// The name of a data key in errors.
 const DATA_KEY: &str = "data key";

@@ -2,14 +2,12 @@
 
 use std::time::{Duration, SystemTime};
 
-use raft_kv_formats::messages::call;
+use raft_kv_net::MemberConnection;
 use raft_kv_net::pki::{ConnectionPurpose, Credentials, MemberToken, NodeKey};
-use raft_kv_net::{MemberConnection, pki};
+use raft_kv_remote::enroll::request_readmission;
+use raft_kv_remote::find_cluster::{FoundServer, connect_with_token, find_cluster};
+use raft_kv_types::SecretString;
 use raft_kv_types::error::{Error, Rejection};
-use raft_kv_types::{CaResponse, ReadmitRequest, SecretString};
-
-use crate::member::find_cluster::{FoundServer, connect_with_token, find_cluster};
-use crate::member::outgoing::{JOIN_TIMEOUT, send_request};
 
 /// How long to wait for a member that accepts or rejects a certificate.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
@@ -17,53 +15,6 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 /// Why a member stops that [has no cluster](ReadmissionToken::finds_no_cluster).
 pub(crate) const LOST_CLUSTER: &str =
     "the cluster that this member had joined no longer exists; restart it, and it joins the others again";
-
-/// Converts a response with a certificate for `key` to credentials.
-pub(crate) fn credentials_from(reply: CaResponse, key: &NodeKey) -> Result<Credentials, Error> {
-    let CaResponse::Certificate { chain, roots, .. } = reply else {
-        return Err(Rejection::Malformed { what: "the response is not a certificate".into() }.into());
-    };
-    let credentials = Credentials::new(key, &chain, &roots);
-    credentials.check()?;
-    Ok(credentials)
-}
-
-/// Like [`credentials_from`], for the next certificate of the node that has `old`.
-///
-/// Only the ID of the node stays the same. The root changes with a rotation, and the cluster's ID with a
-/// restore. The handshake has verified that the response comes from the right cluster.
-pub(crate) fn next_credentials_from(
-    reply: CaResponse,
-    key: &NodeKey,
-    old: &Credentials,
-) -> Result<Credentials, Error> {
-    let new = credentials_from(reply, key)?;
-    if new.identity()?.node != old.identity()?.node {
-        let why = "the cluster returned a certificate of another node";
-        return Err(Rejection::CertificateRejected { why: why.into() }.into());
-    }
-    Ok(new)
-}
-
-/// Requests a certificate for `key`, for the node with the credentials `old`.
-pub(crate) async fn request_readmission(
-    old: &Credentials,
-    key: &NodeKey,
-    token: &str,
-    endpoints: &[String],
-) -> Result<Credentials, Error> {
-    let token: MemberToken = token.parse()?;
-    let request = key.request();
-    let readmission = ReadmitRequest {
-        secret: token.secret().to_text().into(),
-        proof: pki::sign_possession_proof(&old.key, &request)?.into(),
-        old: old.chain.first().cloned().unwrap_or_default().into(),
-        request: request.into(),
-    };
-    let connecting = connect_with_token(&token, endpoints);
-    let requested = send_request(connecting, call::Readmit(readmission), JOIN_TIMEOUT);
-    next_credentials_from(requested.await?, key, old)
-}
 
 /// The token that a member was started with. If the other members do not accept its certificate, it gets
 /// another one, and keeps its ID and data.
@@ -121,7 +72,7 @@ mod tests {
     use raft_kv_net::pki::ClusterToken;
 
     use super::*;
-    use crate::member::find_cluster::tests::{Server, serve};
+    use raft_kv_remote::fake_server::{Server, serve};
 
     /// Regression test: a member with data could not start while the others waited for a cluster.
     #[tokio::test]

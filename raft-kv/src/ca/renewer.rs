@@ -18,12 +18,11 @@ use raft_kv_types::{
     CaRequest, CertificateAuthority, CertifiedNode, MemberRole, Role, RootDigest, RotationPhase, TrustChange,
     TrustState, witness_in,
 };
-use rand::Rng;
 use rand::seq::SliceRandom;
 
 use super::external_signer::Signer;
 use super::issue::{Ca, CertificateSpec, LeafSigner};
-use super::readmit::{LOST_CLUSTER, ReadmissionToken, next_credentials_from};
+use super::readmit::{LOST_CLUSTER, ReadmissionToken};
 use crate::limits::{MAX_NODE_ERROR_BYTES, MAX_VERIFIED_NODES_PER_CHANGE};
 use crate::member::addresses::{client_url, hosts_of};
 use crate::member::background_tasks::{NextRound, RoundResult};
@@ -31,9 +30,11 @@ use crate::member::clock::now_seconds;
 use crate::member::config::Tuning;
 use crate::member::context::CATCH_UP_PAUSE;
 use crate::member::keystore::Keystore;
-use crate::member::outgoing::{JOIN_TIMEOUT, send_request};
 use crate::member::start_error::StartError;
 use crate::mutation;
+use raft_kv_remote::certificate_response::next_credentials_from;
+use raft_kv_remote::outgoing::{JOIN_TIMEOUT, send_request};
+use raft_kv_remote::renewal::due;
 
 /// Interval between checks during a CA rotation.
 const ROTATION_INTERVAL: Duration = Duration::from_millis(50);
@@ -44,15 +45,6 @@ const FIRST_PAUSE: Duration = Duration::from_millis(500);
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 /// Interval between warnings about an expiring certificate.
 const WARN_PAUSE: Duration = Duration::from_secs(3600);
-
-/// When to renew a certificate: at a random time between 50 and 80 % of its lifetime.
-pub(crate) fn due(from: SystemTime, until: SystemTime) -> SystemTime {
-    // The lifetime starts when the certificate is issued, which is later than its start of
-    // validity. External signers may not back-date certificates.
-    let from = if from + pki::BACK_DATE < until { from + pki::BACK_DATE } else { from };
-    let life = until.duration_since(from).unwrap_or_default();
-    from + life.mul_f64(rand::rng().random_range(0.5..0.8))
-}
 
 /// The background task for certificates.
 pub(crate) struct MemberRenewer {

@@ -20,8 +20,8 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::member::context::MemberContext;
-use crate::member::outgoing::{send_request, unexpected};
 use crate::member::transport::MemberTransport;
+use raft_kv_remote::outgoing::{send_request, unexpected};
 
 /// Timeout for asking one member.
 const TIMEOUT: Duration = Duration::from_secs(2);

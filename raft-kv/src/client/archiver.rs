@@ -86,7 +86,7 @@ impl Client {
     /// full backup, followed by files with the changes, or continues where the existing files end.
     /// The folder is created if it does not exist.
     ///
-    /// [`restore_backup`](crate::restore_backup) and [`verify_archive`](crate::verify_archive)
+    /// [`restore_backup`](crate::backups::restore_backup) and [`verify_archive`](crate::backups::verify_archive)
     /// read archives. Only one archiver can use a folder, but several can use the same prefix in object
     /// storage; each then writes all changes. Events are passed to `on_event`. Requires the same
     /// permissions as [`backup`](Self::backup). Later failures of the disk, the object storage or the
@@ -96,7 +96,7 @@ impl Client {
     /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::StartError> {
     /// use std::path::Path;
     ///
-    /// use raft_kv::{ArchiveEvent, ArchivePlan};
+    /// use raft_kv::backups::{ArchiveEvent, ArchivePlan};
     ///
     /// let stop = async { tokio::signal::ctrl_c().await.unwrap() };
     /// client

@@ -32,7 +32,8 @@ impl Client {
     /// # async fn example(client: raft_kv::Client) -> Result<(), Box<dyn std::error::Error>> {
     /// use std::path::Path;
     ///
-    /// use raft_kv::{BackupKey, Config, Node, RestorePlan, restore_backup};
+    /// use raft_kv::backups::{BackupKey, RestorePlan, restore_backup};
+    /// use raft_kv::{Config, Node};
     ///
     /// let (file, key) = (Path::new("cluster.backup"), BackupKey::generate());
     /// client.backup(file, Some(&key), false).await?;

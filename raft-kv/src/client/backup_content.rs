@@ -8,9 +8,9 @@ use raft_kv_types::error::{Error, NotDone, Unknown};
 use tokio::time::{Instant, timeout};
 
 use super::client::{Client, ClientBackend};
-use super::remote::OpenStream;
-use crate::member::outgoing::{decode_response, unexpected};
 use crate::service::backup::BlockReceiver;
+use raft_kv_remote::connection::OpenStream;
+use raft_kv_remote::outgoing::{decode_response, unexpected};
 
 /// A transfer without progress for this long is aborted.
 const STALL_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);

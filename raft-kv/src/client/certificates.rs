@@ -18,7 +18,7 @@ use raft_kv_types::{
 
 use super::client::Client;
 use crate::limits::JOIN_TOKEN_VALIDITY;
-use crate::member::outgoing::content_of;
+use raft_kv_remote::outgoing::content_of;
 
 /// Options of a CA rotation.
 #[derive(Clone, Debug, Default)]
@@ -64,7 +64,7 @@ impl Client {
     ///
     /// ```no_run
     /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
-    /// client.ca_rotate(raft_kv::NewRotation::default()).await?;
+    /// client.ca_rotate(raft_kv::certificates::NewRotation::default()).await?;
     /// let status = client.ca_status().await?;
     /// println!("{} nodes need a new certificate", status.pending.len());
     /// # Ok(())

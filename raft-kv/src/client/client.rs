@@ -11,6 +11,7 @@ use raft_kv_formats::messages::{Call, FromResponse, Request, ServiceResult, Watc
 use raft_kv_net::pki::Credentials;
 use raft_kv_net::read_credentials_in;
 use raft_kv_store::Command;
+use raft_kv_store::auth::refreshed;
 use raft_kv_types::error::Error;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
@@ -19,16 +20,17 @@ use raft_kv_types::{
     RangeRequest, RangeResponse, Revision, TreePage, TreeRequest, Txn, TxnResponse, WatchRequest,
 };
 
+use super::events::Events;
 use super::opaque::Opaque;
 use super::range_stream::RangeStream;
-use super::remote::{RemoteConnection, follow_members};
-use super::renewal;
-use super::renewal_status::{RENEWAL_ADVICE, RenewalStatus};
 use super::watch::Watch;
 use super::weak_service::WeakService;
 use crate::limits;
-use crate::member::outgoing::content_of;
 use crate::service::context::RequestOrigin;
+use raft_kv_remote::connection::{RemoteConnection, follow_members};
+use raft_kv_remote::outgoing::content_of;
+use raft_kv_remote::renewal;
+use raft_kv_remote::renewal_status::{RENEWAL_ADVICE, RenewalStatus};
 
 /// How much longer a client waits than the member that serves its request. Otherwise, the client's own
 /// timeout would hide the member's error, which says more.
@@ -150,7 +152,7 @@ impl Client {
         Ok(client)
     }
 
-    /// Lets this client and its clones prefer the members whose [zone](crate::ZONE_LABEL) is `zone`, even if
+    /// Lets this client and its clones prefer the members whose [zone](crate::cluster::ZONE_LABEL) is `zone`, even if
     /// they are not among its endpoints. It uses the others only while none of these responds. Has no effect on a
     /// client of the member in this process.
     ///
@@ -206,6 +208,17 @@ impl Client {
     /// The caller that the client acts for.
     pub(crate) fn acts_for(&self) -> &Caller {
         &self.origin.caller
+    }
+
+    /// The same client with the current revision of users and roles. A member elsewhere looks them up for each
+    /// request.
+    pub(super) fn with_current_caller(&self) -> Result<Self, Error> {
+        let mut client = self.clone();
+        if let (ClientBackend::Local(here), caller @ Caller::User { .. }) = (self.backend(), self.acts_for())
+        {
+            client.origin.caller = here.service()?.member.read(|view| refreshed(view, caller))?;
+        }
+        Ok(client)
     }
 
     /// Sends a request and returns the content of its response.
@@ -279,8 +292,8 @@ impl Client {
     ///
     /// # Errors
     /// Those of [`watch`](Self::watch).
-    pub async fn watch_key(&self, key: impl AsRef<[u8]>) -> Result<Watch, Error> {
-        self.watch(WatchRequest::key(bytes(key))).await
+    pub async fn watch_key(&self, key: impl AsRef<[u8]>) -> Result<Events, Error> {
+        Ok(self.watch(WatchRequest::key(bytes(key))).await?.into_events())
     }
 
     /// Watches the keys that start with `prefix` from now on.
@@ -288,10 +301,8 @@ impl Client {
     /// ```no_run
     /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
     /// let mut changes = client.watch_prefix("services/").await?;
-    /// while let Some(batch) = changes.next().await? {
-    ///     for event in batch.events() {
-    ///         println!("{:?} {}", event.kind, event.kv.key.escape_ascii());
-    ///     }
+    /// while let Some(event) = changes.next().await.transpose()? {
+    ///     println!("{:?} {}", event.kind, event.kv.key.escape_ascii());
     /// }
     /// # Ok(())
     /// # }
@@ -299,8 +310,8 @@ impl Client {
     ///
     /// # Errors
     /// Those of [`watch`](Self::watch).
-    pub async fn watch_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<Watch, Error> {
-        self.watch(WatchRequest::prefix(bytes(prefix))).await
+    pub async fn watch_prefix(&self, prefix: impl AsRef<[u8]>) -> Result<Events, Error> {
+        Ok(self.watch(WatchRequest::prefix(bytes(prefix))).await?.into_events())
     }
 
     /// Reads keys. Reads are linearizable unless the request is serializable.
@@ -424,7 +435,7 @@ impl Client {
         Ok(self.send(call::RaiseRevision(to)).await?.0)
     }
 
-    /// Watches keys.
+    /// Watches keys, with all options. The changes arrive grouped by revision; see also [`Watch::into_events`].
     ///
     /// # Errors
     /// [`Rejection::EmptyRange`], [`Rejection::NegativeRevision`], and see [`Error`].

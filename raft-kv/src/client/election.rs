@@ -14,7 +14,6 @@ use raft_kv_types::{
 };
 
 use super::client::Client;
-use super::local_member::LocalMember;
 use super::watch::Watch;
 use crate::runtime::stages::StageRecorder;
 use crate::service::rate_limits::Counted;
@@ -29,9 +28,12 @@ const PAUSE: Duration = Duration::from_millis(5);
 const MAX_LOOKUPS: usize = 200;
 
 /// An election or a lock. The value of the leader's key is its proclamation.
+///
+/// Use it to look up or [observe](Self::observe) the leader. To take part, a
+/// [`Session`](crate::locks::Session) is simpler.
 #[derive(Clone, Debug)]
 pub struct Election {
-    member: LocalMember,
+    client: Client,
     /// The keys of all candidates.
     keys: KeyRange,
 }
@@ -57,13 +59,13 @@ pub struct Candidate {
     pub header: Header,
     /// The value of the key, if another call with the same lease has created it.
     pub earlier_value: Option<Bytes>,
-    kept: bool,
+    pub(super) kept: bool,
 }
 
 impl Election {
-    /// The election `name`, with the permissions of the caller of `member`.
-    pub fn new(member: LocalMember, name: &[u8]) -> Self {
-        Self { member, keys: KeyRange::prefix([name, b"/"].concat()) }
+    /// The election `name`, with the permissions of `client`.
+    pub fn new(client: impl Into<Client>, name: impl AsRef<[u8]>) -> Self {
+        Self { client: client.into(), keys: KeyRange::prefix([name.as_ref(), b"/"].concat()) }
     }
 
     /// The keys of all candidates.
@@ -89,19 +91,21 @@ impl Election {
     }
 
     async fn create_lease_and_key(&self, value: Bytes) -> Result<Candidate, Error> {
-        let lease = self.member.lease_grant(LEASE_TTL).await?;
+        let lease = self.client.lease_grant(LEASE_TTL).await?;
         let joined = self.already_counted(Counted::Caller).create_key(lease, value).await;
         if joined.is_err() {
             // The lease counts for the caller's limit, and has the key if the outcome is unknown. If this
             // fails, it expires.
-            let send = |member: LocalMember, lease| async move { member.lease_revoke(lease).await };
+            let send = |client: Client, lease| async move { client.lease_revoke(lease).await };
             let _ = self.with_current_auth(lease, send).await;
         }
         joined
     }
 
     fn already_counted(&self, counted: Counted) -> Self {
-        Self { member: self.member.clone().already_counted(counted), keys: self.keys.clone() }
+        let mut election = self.clone();
+        election.client.origin.counted = counted;
+        election
     }
 
     async fn create_key(&self, lease: LeaseId, value: Bytes) -> Result<Candidate, Error> {
@@ -112,7 +116,7 @@ impl Election {
             failure: vec![TxnOp::Range(RangeRequest::key(key.key.clone()))],
             ..key.if_unchanged(TxnOp::Put(put))
         };
-        let send = |member: LocalMember, request| async move { member.txn(request).await };
+        let send = |client: Client, request| async move { client.txn(request).await };
         let (header, mut response) = self.with_current_auth(request, send).await?;
         let earlier = match response.responses.pop() {
             Some(TxnOpResponse::Range(range)) => range.kvs.into_iter().next(),
@@ -170,13 +174,13 @@ impl Election {
     }
 
     async fn first_key(&self, request: RangeRequest) -> Result<(Header, Option<KeyValue>), Error> {
-        let send = |member: LocalMember, request| async move { member.range(request).await };
+        let send = |client: Client, request| async move { client.range(request).await };
         let (header, response) = self.with_current_auth(request, send).await?;
         Ok((header, response.kvs.into_iter().next()))
     }
 
     async fn watch_after(&self, read: Header, request: WatchRequest) -> Result<Watch, Error> {
-        let send = |member: LocalMember, request| async move { member.watch(request).await };
+        let send = |client: Client, request| async move { client.watch(request).await };
         self.with_current_auth(WatchRequest { start_revision: read.revision + 1, ..request }, send).await
     }
 
@@ -185,13 +189,13 @@ impl Election {
     async fn with_current_auth<R: Clone, T, F>(
         &self,
         request: R,
-        send: impl Fn(LocalMember, R) -> F,
+        send: impl Fn(Client, R) -> F,
     ) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
     {
         for _ in 1..MAX_LOOKUPS {
-            match send(self.member.refresh_caller()?, request.clone()).await {
+            match send(self.client.with_current_caller()?, request.clone()).await {
                 Err(Error::Rejected(Rejection::Auth(AuthRejection::OldRevision))) => {}
                 done => return done,
             }
@@ -229,7 +233,7 @@ impl CandidateKey {
 impl Candidate {
     /// Like [`CandidateKey::proclaim`], as a part of joining.
     pub async fn proclaim(&self, value: Bytes) -> Result<Option<Header>, Error> {
-        self.key.proclaim(&self.election.member, value).await
+        self.key.proclaim(&self.election.client, value).await
     }
 
     /// Waits until no older candidate is left. Returns `None` if its own key is gone then, because
@@ -263,7 +267,7 @@ impl Drop for Candidate {
         }
         let (election, delete) = (self.election.clone(), self.key.delete());
         tokio::spawn(async move {
-            let send = |member: LocalMember, request| async move { member.txn(request).await };
+            let send = |client: Client, request| async move { client.txn(request).await };
             // If this fails, the key is deleted when the lease expires.
             let _ = election.with_current_auth(delete, send).await;
         });

@@ -37,7 +37,8 @@ impl Client {
     /// keep.
     ///
     /// ```no_run
-    /// # use raft_kv::{Client, HistoryRequest, KeyRange};
+    /// # use raft_kv::history::HistoryRequest;
+    /// # use raft_kv::{Client, KeyRange};
     /// # async fn example(client: Client) -> Result<(), raft_kv::Error> {
     /// let (_, page) = client.history(HistoryRequest::new(KeyRange::key("services/web")).limit(10)).await?;
     /// for change in page.changes {
@@ -81,7 +82,8 @@ impl Client {
     /// A key returns to its lease if that still exists and the caller may use it. Otherwise it has none.
     ///
     /// ```no_run
-    /// # use raft_kv::{Client, UndoRequest};
+    /// # use raft_kv::history::UndoRequest;
+    /// # use raft_kv::Client;
     /// # async fn example(client: Client) -> Result<(), raft_kv::Error> {
     /// let mistake = client.put("services/web", "replicas=0").await?;
     /// client.undo(UndoRequest::new(mistake)).await?;

@@ -8,7 +8,6 @@ use std::time::Duration;
 use raft_kv_formats::info::BackgroundFailure;
 use raft_kv_formats::messages::Request;
 use raft_kv_net::ClientCertificate;
-use raft_kv_store::auth::refreshed;
 use raft_kv_store::read;
 use raft_kv_store::read::RangeMeasure;
 use raft_kv_types::error::Error;
@@ -28,7 +27,6 @@ use crate::member::background_tasks::BackgroundTasks;
 use crate::member::metrics::MemberMetrics;
 use crate::service::context::RequestOrigin;
 use crate::service::node::Node;
-use crate::service::rate_limits::Counted;
 use crate::service::snapshot::Snapshot;
 use crate::service::token_uses::TokenInUse;
 use crate::service::watch_set::WatchSet;
@@ -121,12 +119,6 @@ impl LocalMember {
         self
     }
 
-    /// The same member for the later requests of a call.
-    pub(super) fn already_counted(mut self, counted: Counted) -> Self {
-        self.client.origin.counted = counted;
-        self
-    }
-
     /// A client with all permissions of this member, whose changes still have the caller as their author.
     /// Use it after you have checked the caller's permissions yourself.
     pub fn unrestricted(&self) -> Client {
@@ -173,11 +165,7 @@ impl LocalMember {
     /// # Errors
     /// [`NotDone::NoState`], [`Error::Stopped`].
     pub fn refresh_caller(&self) -> Result<Self, Error> {
-        let Caller::User { .. } = self.acts_for() else {
-            return Ok(self.clone());
-        };
-        let caller = self.here.service()?.member.read(|view| refreshed(view, self.acts_for()))?;
-        Ok(self.clone().acting_as(caller))
+        Ok(Self { client: self.client.with_current_caller()?, here: self.here.clone() })
     }
 
     /// The same member once its caller's token can be checked: waits until this member has applied

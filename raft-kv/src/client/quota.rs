@@ -48,7 +48,7 @@ impl Client {
     /// ```no_run
     /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
     /// let month = std::time::Duration::from_secs(30 * 24 * 3600);
-    /// client.retention_set(raft_kv::Retention::default().age(month)).await?;
+    /// client.retention_set(raft_kv::history::Retention::default().age(month)).await?;
     /// # Ok(())
     /// # }
     /// ```

@@ -8,9 +8,9 @@ use raft_kv_store::count_cache::range_after;
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{Header, KeyRange, KeyValue, RangeRequest, RangeResponse};
 
-use super::remote::RemoteConnection;
-use crate::member::outgoing::content_of;
 use crate::service::ranges::{LocalRange, RangeChunk, RangeCursor, check_streamed};
+use raft_kv_remote::connection::RemoteConnection;
+use raft_kv_remote::outgoing::content_of;
 
 enum RangeSource {
     Local(LocalRange),

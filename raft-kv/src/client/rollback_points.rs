@@ -39,7 +39,8 @@ impl Client {
     /// removed.
     ///
     /// ```no_run
-    /// # use raft_kv::{Client, NewPoint};
+    /// # use raft_kv::history::NewPoint;
+    /// # use raft_kv::Client;
     /// # async fn example(client: Client) -> Result<(), raft_kv::Error> {
     /// client.point_create("before-upgrade", NewPoint::default()).await?;
     /// // … and if it went wrong:
@@ -99,7 +100,7 @@ impl Client {
     /// a lease, tasks, workers, alerts, cursors and fences stay as they are, and are counted in the result.
     ///
     /// This creates one new revision whose events are exactly the
-    /// [differences](crate::DiffRequest::since_point). The duration depends on the amount of changes
+    /// [differences](crate::history::DiffRequest::since_point). The duration depends on the amount of changes
     /// since the point.
     ///
     /// # Errors

@@ -26,7 +26,7 @@ impl Client {
     ///
     /// ```no_run
     /// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
-    /// use raft_kv::{Tenant, TenantLimits};
+    /// use raft_kv::quota::{Tenant, TenantLimits};
     ///
     /// let limits = TenantLimits::default().bytes(2 << 30).writes(500);
     /// client.limit_set(Tenant::Prefix("tenant-a/".into()), limits).await?;

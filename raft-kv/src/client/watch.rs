@@ -16,9 +16,9 @@ use raft_kv_types::{Revision, RevisionEvents, WatchBatch, WatchRequest};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::remote::{OpenStream, RemoteConnection};
-use crate::member::outgoing::decode_response;
 use crate::service::watch::LocalWatch;
+use raft_kv_remote::connection::{OpenStream, RemoteConnection};
+use raft_kv_remote::outgoing::decode_response;
 
 /// How long a broken watch looks for a member that serves it.
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -8,7 +8,7 @@ use raft_kv_types::error::{Error, NotDone};
 use raft_kv_types::{Alert, AlertKind, NodeId};
 
 use super::context::MemberContext;
-use super::outgoing::send_request;
+use raft_kv_remote::outgoing::send_request;
 
 /// The name of the background task that raises alerts.
 pub(crate) const ALERTS_TASK: &str = "alerts";

@@ -13,7 +13,7 @@ use raft_kv_replica::flush_schedule::LogRetention;
 use raft_kv_rocks::state::StateOptions;
 use raft_kv_store::{validate_kind, validate_labels};
 use raft_kv_types::error::Rejection;
-use raft_kv_types::{CustomRoot, Labels, MemberKind, Retention, SecretString, setters};
+use raft_kv_types::{CustomRoot, MemberKind, MemberLabels, Retention, SecretString, setters};
 
 use super::addresses::advertised;
 use super::start_error::StartError;
@@ -54,7 +54,7 @@ pub struct Config {
     /// The address (`host:port`) that clients of the etcd API connect to. The default is the host
     /// of the advertised address.
     pub advertise_client_addr: Option<String>,
-    /// The root CA of a new cluster, as read by [`read_custom_root`](crate::read_custom_root). By default
+    /// The root CA of a new cluster, as read by [`read_custom_root`](crate::certificates::read_custom_root). By default
     /// the cluster generates one. Ignored when joining.
     pub custom_root: Option<CustomRoot>,
     /// Signs certificates if the cluster's signing key is kept outside the cluster. Not stored: set
@@ -72,9 +72,9 @@ pub struct Config {
     /// Lets a new member join as a read replica, a spare or a witness. Ignored when it is started
     /// again.
     pub kind: Option<MemberKind>,
-    /// Its labels, such as its [zone](crate::ZONE_LABEL); at most [`limits::MAX_MEMBER_LABELS`]. Without any, a member
+    /// Its labels, such as its [zone](crate::cluster::ZONE_LABEL); at most [`limits::MAX_MEMBER_LABELS`]. Without any, a member
     /// that is started again keeps those that it has.
-    pub labels: Labels,
+    pub labels: MemberLabels,
     /// Sizes and rates. The defaults suit most clusters.
     pub tuning: Tuning,
 }
@@ -88,7 +88,7 @@ setters!(Config {
     no_create: bool,
     unlock_key: impl Into<Option<UnlockKey>>,
     kind: impl Into<Option<MemberKind>>,
-    labels: impl Into<Labels>,
+    labels: impl Into<MemberLabels>,
     tuning: Tuning,
 });
 
@@ -109,7 +109,7 @@ impl Config {
             no_create: false,
             unlock_key: None,
             kind: None,
-            labels: Labels::new(),
+            labels: MemberLabels::new(),
             tuning: Tuning::default(),
         }
     }
@@ -117,7 +117,7 @@ impl Config {
     /// Lets [`Node::start`](crate::Node::start) join an existing cluster instead of creating one:
     /// with a [join token](crate::Client::join_token), through any of `endpoints` (`host:port`).
     ///
-    /// With a [`ClusterToken`](crate::ClusterToken), the cluster need not exist yet. Give all its
+    /// With a [`ClusterToken`](crate::certificates::ClusterToken), the cluster need not exist yet. Give all its
     /// members the same token and the same list of their advertised addresses. The first ordinary voter of
     /// the list creates the cluster as soon as all others run and have no data either. The cluster
     /// accepts changes when most of the others have joined. If [`advertise_addr`](Self::advertise_addr) is
@@ -329,7 +329,7 @@ pub struct Overrides {
     /// See [`Config::external_signer`].
     pub external_signer: Option<ExternalSigner>,
     /// See [`Config::labels`].
-    pub labels: Labels,
+    pub labels: MemberLabels,
 }
 
 setters!(Overrides {
@@ -341,7 +341,7 @@ setters!(Overrides {
     unlocking: UnlockMode,
     readmission: impl Into<Option<Readmission>>,
     external_signer: impl Into<Option<ExternalSigner>>,
-    labels: impl Into<Labels>,
+    labels: impl Into<MemberLabels>,
 });
 
 /// How a member whose certificate is no longer trusted gets a new one.
@@ -369,7 +369,7 @@ pub enum UnlockMode {
     Fail,
     /// It uses this key.
     Key(UnlockKey),
-    /// It waits until [`unlock`](crate::unlock) provides the key.
+    /// It waits until [`unlock`](crate::certificates::unlock) provides the key.
     Wait,
 }
 

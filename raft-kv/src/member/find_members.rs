@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 
 use super::context::MemberContext;
 use super::other_members::OtherMembers;
-use super::outgoing::send_request;
+use raft_kv_remote::outgoing::send_request;
 
 /// How long a member is without a leader before it asks for addresses: longer than an election.
 const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(2);

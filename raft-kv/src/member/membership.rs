@@ -11,7 +11,7 @@ use raft_kv_formats::node_config::NodeConfig;
 use raft_kv_net::Endpoint;
 use raft_kv_store::Command;
 use raft_kv_types::error::{Error, NotDone, Rejection};
-use raft_kv_types::{ConfChange, Header, Labels, Member, MemberRecord, NodeId};
+use raft_kv_types::{ConfChange, Header, Member, MemberLabels, MemberRecord, NodeId};
 use rand::Rng;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -19,10 +19,10 @@ use tokio::task::JoinSet;
 use super::background_tasks::{NextRound, RoundResult};
 use super::context::{CATCH_UP_PAUSE, MemberContext};
 use super::data_dir::write_config_in;
-use super::outgoing::send_request;
 use super::task_health::TaskError;
 use super::transport::{MemberTransport, removed_message};
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
+use raft_kv_remote::outgoing::send_request;
 
 /// A member that needs longer for a response counts as down, and can be removed without force.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -140,7 +140,7 @@ impl MemberContext {
     }
 
     /// Records this member's labels in the cluster.
-    pub(crate) async fn announce_labels(&self, labels: &Labels) -> RoundResult {
+    pub(crate) async fn announce_labels(&self, labels: &MemberLabels) -> RoundResult {
         if !self.catches_up().await {
             return Ok(NextRound::after(CATCH_UP_PAUSE));
         }

@@ -10,17 +10,19 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::join_all;
-use raft_kv_orchestration::{Alert, AlertKind, Alerts, Fence, NodeState, Orchestrator, Page};
+use raft_kv_orchestration::{Alert, AlertKind, Alerts, Fence, Orchestrator, Page, WorkerState};
 
 use super::SystemClock;
+use crate::certificates::CaStatus;
+use crate::cluster::Member;
+use crate::feeds::FeedState;
 use crate::limits::{
     MAX_ALERTS, MAX_KEYS_PER_LIST_STEP, MAX_SEPARATE_NODE_ALERTS, MEMBER_LAG_ENTRIES, TASK_ROUND_TIMEOUT,
 };
 use crate::member::alerts::{ALERTS_TASK, task_alert};
-use crate::{
-    BackgroundFailure, CaStatus, Client, Error, FeedState, Follower, Info, LocalMember, Member, NodeId,
-    NotDone, Usage,
-};
+use crate::monitoring::{BackgroundFailure, Follower, Info};
+use crate::quota::Usage;
+use crate::{Client, Error, LocalMember, NodeId, NotDone};
 
 /// The kinds of alerts that are raised here. The orchestrator raises all others.
 const KINDS: [AlertKind; 12] = [
@@ -210,8 +212,8 @@ fn combine(kind: AlertKind, each: Vec<(String, String)>, all: &str, see: &str) -
 async fn down_nodes(orchestrator: &ClusterOrchestrator) -> Result<ActiveAlerts, Error> {
     let (mut down, mut page) = (Vec::new(), Page::first(MAX_KEYS_PER_LIST_STEP));
     loop {
-        let listed = orchestrator.nodes(page).await?;
-        for node in listed.items.into_iter().filter(|node| node.state == NodeState::Down) {
+        let listed = orchestrator.workers(page).await?;
+        for node in listed.items.into_iter().filter(|node| node.state == WorkerState::Down) {
             let text = format!("node {} has stopped sending heartbeats", named(&node.name, node.id));
             down.push((node.id.to_string(), text));
         }
@@ -294,8 +296,11 @@ mod tests {
     use raft_kv_types::time::from_seconds;
 
     use super::*;
+    use crate::Rejection;
+    use crate::certificates::{CertifiedNode, RootDigest};
+    use crate::feeds::Feed;
+    use crate::history::Retention;
     use crate::tests::support::{cluster, shut_down};
-    use crate::{CertifiedNode, Feed, Rejection, Retention, RootDigest};
 
     #[tokio::test]
     async fn alerts_that_the_store_rejects_are_kept_in_memory() {

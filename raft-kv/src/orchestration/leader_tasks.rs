@@ -10,10 +10,11 @@ use raft_kv_types::KeyFamily;
 
 use super::SystemClock;
 use super::alert_reconciler::AlertReconciler;
+use crate::cluster::RaftRole;
 use crate::limits::ALERT_CHECK_INTERVAL;
 use crate::member::alerts::ALERTS_TASK;
 use crate::member::background_tasks::{BackgroundTasks, NextRound, RoundResult};
-use crate::{Client, Error, LocalMember, RaftRole, RangeRequest, Revision, Term, WatchRequest};
+use crate::{Client, Error, LocalMember, RangeRequest, Revision, Term, WatchRequest};
 
 /// Starts the tasks that do the leader's work whenever this member leads: they mark workers without heartbeats
 /// as down, and raise and end the alerts about the cluster.

@@ -59,7 +59,7 @@ impl CheckReport {
 ///
 /// ```no_run
 /// # fn example() -> Result<(), raft_kv::StartError> {
-/// let report = raft_kv::check_data_dir("data/manager-1".as_ref(), None)?;
+/// let report = raft_kv::repair::check_data_dir("data/manager-1".as_ref(), None)?;
 /// for problem in &report.problems {
 ///     println!("{problem}");
 /// }

@@ -80,7 +80,7 @@ pub fn survey_recovery(data_dir: &Path, options: &RecoverOptions) -> Result<Reco
 /// # async fn example() -> Result<(), raft_kv::StartError> {
 /// use std::path::Path;
 ///
-/// use raft_kv::{RecoverOptions, RecoverStatus, recover_from_quorum_loss, survey_recovery};
+/// use raft_kv::repair::{RecoverOptions, RecoverStatus, recover_from_quorum_loss, survey_recovery};
 ///
 /// let (dir, options) = (Path::new("data/manager-1"), RecoverOptions::default());
 /// if let RecoverStatus::Possible(recovery) = survey_recovery(dir, &options)? {

@@ -24,7 +24,7 @@ use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::Layer;
 use tracing_subscriber::layer::{Context, SubscriberExt};
 
-use crate::client::enroll;
+use crate::enroll;
 use crate::service::auth::hash_password;
 use crate::service::node::Node;
 use crate::tests::support::{config, logs, wait_for_leader};

@@ -26,10 +26,10 @@ use crate::member::context::random;
 use crate::member::data_dir::{DataDir, create_log, log_files, save_credentials};
 use crate::member::disk_monitor::DiskMonitor;
 use crate::member::keystore::Keystore;
-use crate::member::outgoing::{JOIN_TIMEOUT, send_request, send_with_proof};
 use crate::member::start_error::StartError;
 use crate::recovery::damage;
 use crate::runtime::RuntimeParts;
+use raft_kv_remote::outgoing::{JOIN_TIMEOUT, send_request, send_with_proof};
 
 /// A new member, which has no data yet. While this value exists, no other process can put data into
 /// its directory.

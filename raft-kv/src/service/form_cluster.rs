@@ -59,8 +59,8 @@ use super::wait_log::WaitLog;
 use crate::ca::readmit::ReadmissionToken;
 use crate::ca::tokens::belongs_to_cluster;
 use crate::member::addresses::own_endpoint;
-use crate::member::find_cluster::{Announcement, FoundServer, find_cluster};
 use crate::member::start_error::StartError;
+use raft_kv_remote::find_cluster::{Announcement, FoundServer, find_cluster};
 
 /// Pause before a server is asked again.
 const PAUSE: Duration = Duration::from_millis(500);

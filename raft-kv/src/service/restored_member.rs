@@ -15,9 +15,9 @@ use raft_kv_store::{StateStore, StateView, read};
 use raft_kv_types::error::{Error, Rejection, StorageFailure};
 
 use super::node::Node;
-use crate::member::find_cluster::{FoundServer, find_cluster};
 use crate::member::start_error::StartError;
 use crate::mutation;
+use raft_kv_remote::find_cluster::{FoundServer, find_cluster};
 
 /// Pause between two rounds of questions.
 const PAUSE: Duration = Duration::from_secs(1);

@@ -12,7 +12,7 @@ use raft_kv_net::pki::{ClusterToken, Credentials, MemberToken, NodeKey};
 use raft_kv_net::{Endpoint, FairBudget, FairQueue, LiveTrust, PeerNet, pki};
 use raft_kv_rocks::state::StateDb;
 use raft_kv_store::StateStore;
-use raft_kv_types::{Labels, NodeStanding};
+use raft_kv_types::{MemberLabels, NodeStanding};
 use tokio::sync::mpsc;
 
 use super::context::{AuditLimits, Service};
@@ -46,7 +46,6 @@ use crate::member::context::MemberContext;
 use crate::member::data_dir::{DataDir, holds_member, read_config_from};
 use crate::member::disk_alarm::DiskAlarm;
 use crate::member::disk_monitor::DiskMonitor;
-use crate::member::find_cluster::connect_with_token;
 use crate::member::find_members::find_members;
 use crate::member::freshness::Freshness;
 use crate::member::keystore::Keystore;
@@ -61,6 +60,7 @@ use crate::member::unlock::open_keystore;
 use crate::member::{membership, metadata_copies, transport};
 use crate::recovery::{damage, scrub};
 use crate::runtime::{NodeRuntime, PeerRuntime};
+use raft_kv_remote::find_cluster::connect_with_token;
 
 /// What a member was started with.
 struct Startup {
@@ -72,7 +72,7 @@ struct Startup {
     endpoints: Vec<String>,
     readmission: Option<Readmission>,
     /// Replace the member's labels, unless there are none.
-    labels: Labels,
+    labels: MemberLabels,
 }
 
 impl Startup {

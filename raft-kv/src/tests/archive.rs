@@ -12,11 +12,14 @@ use tokio::time::timeout;
 
 use super::backup::{all, replayed, writer};
 use super::support::{cluster, config, connect, end, eventually, issued, open, until};
-use crate::{
-    ArchiveEvent, ArchivePlan, AuthChange, BackupKey, Client, Credentials, Feed, FullReason, IssuedFor,
-    NewRotation, Node, RestorePlan, RestoreTo, RestoredCluster, Revision, StartError, restore_backup,
-    verify_archive,
+use crate::auth::AuthChange;
+use crate::backups::{
+    ArchiveEvent, ArchivePlan, BackupKey, FullReason, RestorePlan, RestoreTo, RestoredCluster,
+    restore_backup, verify_archive,
 };
+use crate::certificates::{IssuedFor, NewRotation};
+use crate::feeds::Feed;
+use crate::{Client, Credentials, Node, Revision, StartError};
 
 /// Timeout for each step.
 const DEADLINE: Duration = Duration::from_secs(60);
@@ -257,9 +260,9 @@ async fn changes_without_a_revision_are_restored_and_later_revocations_are_kept(
 /// Renews a client's certificate, and uses the new one.
 async fn renewed(node: &Node, old: &Credentials) -> Credentials {
     let files = tempfile::tempdir().unwrap();
-    crate::write_credentials(files.path(), old).unwrap();
-    crate::renew_once(&[node.addr().to_owned()], files.path()).await.unwrap();
-    let new = crate::read_credentials_in(files.path()).unwrap();
+    crate::certificates::write_credentials(files.path(), old).unwrap();
+    crate::certificates::renew_once(&[node.addr().to_owned()], files.path()).await.unwrap();
+    let new = crate::certificates::read_credentials_in(files.path()).unwrap();
     assert!(admits(node, &new).await);
     new
 }
@@ -372,7 +375,7 @@ async fn an_archiver_that_falls_behind_the_retention_starts_again() {
     for key in ["a", "b", "c", "d"] {
         client.put(key, "v").await.unwrap();
     }
-    let retention = crate::Retention::UNLIMITED.revisions(1);
+    let retention = crate::history::Retention::UNLIMITED.revisions(1);
     let last = client.retention_set(retention).await.unwrap().0.revision;
     let mut archiver = Archiver::start(&client, &folder, plan(None));
     archiver.full(FullReason::Gap).await;

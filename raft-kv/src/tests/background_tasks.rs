@@ -8,11 +8,12 @@ use futures_util::FutureExt;
 use tokio::sync::Notify;
 
 use super::support::{cluster, eventually, new_client, shut_down, until};
+use crate::certificates::IssuedFor;
 use crate::member::alerts::ALERTS_TASK;
 use crate::orchestration::session::SessionSettings;
 use crate::orchestration::{AlertKind, start_leader_tasks};
 use crate::serving::{BackgroundTasks, NextRound, TaskError};
-use crate::{Error, IssuedFor, Node, Rejection};
+use crate::{Error, Node, Rejection};
 
 /// Starts a task that hangs until it is notified.
 fn hang(tasks: &mut BackgroundTasks, name: &'static str) -> Arc<Notify> {

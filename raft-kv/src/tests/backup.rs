@@ -10,10 +10,12 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 
 use super::support::{cluster, config, connect, end, eventually, issued, open, put, tuning, value};
+use crate::backups::{BackupKey, RestorePlan, RestoreTo, restore_backup, verify_backup};
+use crate::certificates::IssuedFor;
+use crate::config::Overrides;
 use crate::{
-    BackupKey, Client, Credentials, DeleteRequest, Error, EventKind, IssuedFor, KeyRange, KeyValue, Node,
-    Overrides, RangeRequest, RestorePlan, RestoreTo, Revision, Role, StartError, WatchBatch, WatchRequest,
-    restore_backup, verify_backup,
+    Client, Credentials, DeleteRequest, Error, EventKind, KeyRange, KeyValue, Node, RangeRequest, Revision,
+    Role, StartError, WatchBatch, WatchRequest,
 };
 
 fn plan(key: Option<&BackupKey>) -> RestorePlan {
@@ -165,7 +167,7 @@ async fn an_encrypted_backup_keeps_the_root_and_known_clients() {
     let summary = own.backup(&file, Some(&key), false).await.unwrap();
     assert!(summary.encrypted && summary.info.keys);
     let unknown = issued(&nodes[0], "unknown", IssuedFor::Anyone).await;
-    let old_member = crate::credentials_of(nodes[1].data_dir()).unwrap().0;
+    let old_member = crate::certificates::credentials_of(nodes[1].data_dir()).unwrap().0;
 
     let place = config(dir.path(), "new");
     let wrong = restore_backup(place.clone(), &file, &plan(Some(&BackupKey::generate()))).await.unwrap_err();
@@ -207,9 +209,9 @@ async fn an_encrypted_backup_keeps_the_root_and_known_clients() {
     // A certificate of the old cluster can be renewed. The new one belongs to the new cluster.
     let files = dir.path().join("files");
     fs::create_dir(&files).unwrap();
-    crate::write_credentials(&files, &kept).unwrap();
-    crate::renew_once(&endpoints, &files).await.unwrap();
-    let renewed = crate::read_credentials_in(&files).unwrap();
+    crate::certificates::write_credentials(&files, &kept).unwrap();
+    crate::certificates::renew_once(&endpoints, &files).await.unwrap();
+    let renewed = crate::certificates::read_credentials_in(&files).unwrap();
     let (old, new) = (kept.identity().unwrap(), renewed.identity().unwrap());
     assert_eq!((new.cluster, new.node), (restored.cluster, old.node));
     connect(&second, &renewed).await.unwrap();
@@ -267,7 +269,8 @@ async fn damaged_backups_are_rejected_and_existing_data_is_kept() {
 /// locked.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_locked_cluster_stays_locked_and_users_keep_their_passwords() {
-    use crate::{AuthChange, UnlockMode, hash_password};
+    use crate::auth::{AuthChange, hash_password};
+    use crate::config::UnlockMode;
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
     let client = nodes[0].client();
@@ -281,7 +284,7 @@ async fn a_locked_cluster_stays_locked_and_users_keep_their_passwords() {
     client.auth_change(AuthChange::enable()).await.unwrap();
     let (_, old_token) = client.authenticate("root", "secret").await.unwrap();
     let unlock = client.autolock(true).await.unwrap().key.unwrap();
-    let unlock: crate::UnlockKey = unlock.0.parse().unwrap();
+    let unlock: crate::certificates::UnlockKey = unlock.0.parse().unwrap();
     eventually("the keys are replaced", async || {
         let status = client.lock_status().await.ok()?;
         (status.settled && status.locked).then_some(())
@@ -323,7 +326,8 @@ async fn a_locked_cluster_stays_locked_and_users_keep_their_passwords() {
 /// The full backup has none of the data keys that the secrets are sealed with in the end.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_incremental_backup_has_the_data_keys_and_changes_without_a_revision() {
-    use crate::{AuthChange, UnlockMode, hash_password};
+    use crate::auth::{AuthChange, hash_password};
+    use crate::config::UnlockMode;
     let dir = tempfile::tempdir().unwrap();
     let nodes = cluster(dir.path(), &["a"]).await;
     let (client, key) = (nodes[0].client(), BackupKey::generate());

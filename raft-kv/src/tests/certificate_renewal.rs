@@ -11,11 +11,13 @@ use super::load::Load;
 use super::support::{
     block_on, cluster, config, eventually, issued, join, open, retried, shut_down, tuning, wait_for_voters,
 };
-use crate::{
-    BackupKey, Client, Credentials, IssuedFor, Node, NodeKey, Overrides, RecoverOptions, RecoverStatus,
-    RestorePlan, Role, read_credentials_in, readmit_in, recover_from_quorum_loss, renew_once, restore_backup,
-    write_credentials,
+use crate::backups::{BackupKey, RestorePlan, restore_backup};
+use crate::certificates::{
+    IssuedFor, NodeKey, read_credentials_in, readmit_in, renew_once, write_credentials,
 };
+use crate::config::Overrides;
+use crate::repair::{RecoverOptions, RecoverStatus, recover_from_quorum_loss};
+use crate::{Client, Credentials, Node, Role};
 
 /// The pause of a writer after each write.
 const PAUSE: Duration = Duration::from_millis(5);

@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use super::support::{cluster, committed, put, shut_down};
+use crate::kv::{CompareOp, CompareTarget};
 use crate::{
-    Compare, CompareOp, CompareTarget, DeleteRequest, Error, KeyRange, Node, RangeRequest, Rejection, Txn,
-    TxnOp, TxnOpResponse,
+    Compare, DeleteRequest, Error, KeyRange, Node, RangeRequest, Rejection, Txn, TxnOp, TxnOpResponse,
 };
 
 /// More keys than one transaction may read.

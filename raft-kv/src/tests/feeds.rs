@@ -1,8 +1,11 @@
 //! A feed delivers a large rollback completely and with its author, in this process and over QUIC.
 
 use super::support::{cluster, new_client, shut_down};
+use crate::certificates::IssuedFor;
+use crate::feeds::Feed;
+use crate::history::NewPoint;
 use crate::limits::{MAX_FEED_BATCH_EVENTS, MAX_TXN_OPS, ROLLBACK_STEP_KEYS};
-use crate::{DeleteRequest, Feed, IssuedFor, NewPoint, Txn, TxnOp};
+use crate::{DeleteRequest, Txn, TxnOp};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rollback_in_several_steps_is_delivered_completely() {

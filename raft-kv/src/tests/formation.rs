@@ -19,10 +19,10 @@ use super::support::{
     cluster, config, end, eventually, free_space, logs, make_leader, retried, shut_down, tuning, until,
     value, wait_for_leader, wait_for_voters,
 };
-use crate::{
-    Client, ClusterToken, Config, Credentials, Error, FreeSpace, Node, NodeId, NodeKey, Rejection,
-    RestorePlan, Role, StartError, credentials_of, enroll, holds_member, readmit, restore_backup,
-};
+use crate::backups::{RestorePlan, restore_backup};
+use crate::certificates::{ClusterToken, NodeKey, credentials_of, readmit};
+use crate::config::{FreeSpace, holds_member};
+use crate::{Client, Config, Credentials, Error, Node, NodeId, Rejection, Role, StartError, enroll};
 
 /// The configurations of members that form a cluster.
 fn configs(dir: &Path, names: &[&str]) -> Vec<Config> {
@@ -142,7 +142,7 @@ async fn no_create_forbids_a_cluster_also_to_the_others() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_forms_whatever_kinds_come_first_in_the_list() {
-    use crate::MemberKind::{Replica, Witness};
+    use crate::cluster::MemberKind::{Replica, Witness};
     for kinds in [[Some(Witness), None, None], [Some(Replica), None, None]] {
         let dir = tempfile::tempdir().unwrap();
         let configs = configs(dir.path(), &["a", "b", "c"]);

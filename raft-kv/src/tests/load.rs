@@ -23,7 +23,7 @@ impl Load {
         let (end, written) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
         let mut watching = Vec::new();
         for client in watchers {
-            let mut watch = client.watch_prefix("load/").await.unwrap();
+            let mut watch = client.watch(crate::WatchRequest::prefix("load/")).await.unwrap();
             watching.push(tokio::spawn(async move {
                 let mut seen = Vec::new();
                 while let Some(batch) = watch.next().await? {

@@ -5,7 +5,9 @@ use std::fs;
 use test_kit::copy;
 
 use super::support::{cluster, config, eventually, join, make_leader, open, tuning, value, wait_for_voters};
-use crate::{Error, MemberRole, Node, Overrides, Role};
+use crate::cluster::MemberRole;
+use crate::config::Overrides;
+use crate::{Error, Node, Role};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_member_stops_with_a_reason() {

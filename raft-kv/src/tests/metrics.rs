@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use super::support::{cluster, until};
-use crate::{Histogram, Node};
+use crate::Node;
+use crate::monitoring::Histogram;
 
 fn count(histogram: &Histogram) -> u64 {
     histogram.buckets().iter().map(|(_, count)| count).sum()

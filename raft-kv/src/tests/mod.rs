@@ -9,6 +9,8 @@ mod costly_requests;
 mod feeds;
 mod formation;
 mod load;
+mod locks;
+mod managers;
 mod member_failures;
 mod metrics;
 mod moved_members;

@@ -8,7 +8,9 @@ use raft_kv_types::CaRequest;
 use test_kit::free_addr;
 
 use super::support::{cluster, end, eventually, retried, shut_down, tuning, until, value};
-use crate::{Client, MemberRecord, Node, NodeId, Overrides};
+use crate::cluster::MemberRecord;
+use crate::config::Overrides;
+use crate::{Client, Node, NodeId};
 
 /// The host of members that have moved. The others are at 127.0.0.1, which is in every certificate.
 const NEW_HOST: [u8; 4] = [127, 0, 0, 2];

@@ -17,7 +17,6 @@ use crate::limits::MAX_WAITING_BYTES;
 use crate::member::clock::now_seconds;
 use crate::member::config::{Overrides, Readmission};
 use crate::member::data_dir::DataDir;
-use crate::member::find_cluster::connect_with_token;
 use crate::member::keystore::Keystore;
 use crate::member::metadata_copies::COPIES_FILE;
 use crate::service::create_member::{NewMember, store_joined_member};
@@ -26,6 +25,7 @@ use crate::tests::support;
 use crate::tests::support::{
     block_on, config, connect, end, eventually, join, open, put, retried, tuning, until, voters,
 };
+use raft_kv_remote::find_cluster::connect_with_token;
 
 /// The documented limit is one second. Loaded machines get more time.
 const SHORT_TIME: Duration = Duration::from_secs(5);

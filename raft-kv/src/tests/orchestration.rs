@@ -88,7 +88,7 @@ async fn check_raw_writes_are_rejected(node: &Node) {
     let all = DeleteRequest::new(KeyRange::all());
     assert_eq!(other.delete_with(all).await.unwrap().1.deleted, before.count - 1, "the fence stays");
     // A client of the etcd API needs no certificate.
-    let anonymous = node.local().acting_as(crate::Caller::Anonymous);
+    let anonymous = node.local().acting_as(crate::auth::Caller::Anonymous);
     assert_eq!(anonymous.put("_rk/t/1", "x").await.unwrap_err(), reserved);
 }
 

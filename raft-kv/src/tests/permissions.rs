@@ -10,11 +10,17 @@ use raft_kv_store::Command;
 use super::support::{
     cluster, config, eventually, issued, new_client, open, put, shut_down, value, wait_for_leader,
 };
+use crate::auth::{
+    AuthChange, AuthQuery, AuthQueryResponse, AuthRejection, Caller, Permission, PermissionKind,
+    hash_password,
+};
+use crate::certificates::{Identity, IssuedFor, NodeKey};
+use crate::cluster::MemberRecord;
+use crate::history::{DiffRequest, HistoryRequest, Moment, NewPoint, UndoRequest};
+use crate::kv::TreeRequest;
+use crate::quota::{AlarmKind, AlarmRequest};
 use crate::{
-    AlarmKind, AlarmRequest, AuthChange, AuthQuery, AuthQueryResponse, AuthRejection, Caller, Client,
-    DeleteRequest, DiffRequest, Error, HistoryRequest, Identity, IssuedFor, KeyRange, LocalMember,
-    MemberRecord, Moment, NewPoint, Node, NodeId, NodeKey, Permission, PermissionKind, Rejection, Role,
-    TreeRequest, UndoRequest, WatchRequest, hash_password,
+    Client, DeleteRequest, Error, KeyRange, LocalMember, Node, NodeId, Rejection, Role, WatchRequest,
 };
 
 fn refused<T: std::fmt::Debug>(result: Result<T, Error>, expect: AuthRejection) {

@@ -11,7 +11,8 @@ use raft_kv_store::{Command, CommandResponse};
 use raft_kv_types::error::Error;
 use raft_kv_types::*;
 
-use crate::client::{Client, NewPoint, Watch, enroll};
+use crate::client::{Client, NewPoint, Watch};
+use crate::enroll;
 use crate::service::node::Node;
 use crate::tests::support::{cluster, connect, end};
 

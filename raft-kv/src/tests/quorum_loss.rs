@@ -12,11 +12,13 @@ use raft_kv_net::{ConnectionPurpose, MemberConnection};
 use super::support::{
     cluster, config, end, eventually, issued, put, retried, tuning, until, value, wait_for_voters,
 };
+use crate::certificates::{IssuedFor, credentials_of};
+use crate::config::Overrides;
 use crate::limits::DEFAULT_REQUEST_TIMEOUT;
+use crate::repair::{RecoverOptions, RecoverStatus, Recovery, recover_from_quorum_loss};
 use crate::{
-    Client, Credentials, Error, IssuedFor, KeyRange, Node, NotDone, Overrides, RangeRequest, RecoverOptions,
-    RecoverStatus, Recovery, Rejection, Revision, Role, WatchBatch, WatchRequest, credentials_of,
-    recover_from_quorum_loss,
+    Client, Credentials, Error, KeyRange, Node, NotDone, RangeRequest, Rejection, Revision, Role, WatchBatch,
+    WatchRequest,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -8,11 +8,12 @@ use std::time::Duration;
 use super::support::{
     cluster, cluster_of, committed, config, eventually, free_space, put, shut_down, tuning, value,
 };
+use crate::config::{FreeSpace, Overrides};
+use crate::history::{NewPoint, UndoRequest};
+use crate::kv::IdempotencyKey;
 use crate::orchestration::KeyValueStore;
-use crate::{
-    AlarmKind, AlarmRequest, Client, Config, DeleteRequest, Error, FreeSpace, IdempotencyKey, NewPoint, Node,
-    Overrides, PutRequest, Rejection, Txn, TxnOp, UndoRequest, Usage,
-};
+use crate::quota::{AlarmKind, AlarmRequest, Usage};
+use crate::{Client, Config, DeleteRequest, Error, Node, PutRequest, Rejection, Txn, TxnOp};
 
 async fn usage(client: &Client) -> Usage {
     client.quota().await.unwrap().1

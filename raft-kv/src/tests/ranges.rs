@@ -2,10 +2,9 @@
 //! in this process and over the network.
 
 use super::support::{cluster, eventually, put, shut_down};
-use crate::{
-    Client, DeleteRequest, Error, KeyRange, KeyValue, RangeChunk, RangeRequest, Rejection, SortOrder, Txn,
-    TxnOp, credentials_of,
-};
+use crate::certificates::credentials_of;
+use crate::kv::{RangeChunk, SortOrder};
+use crate::{Client, DeleteRequest, Error, KeyRange, KeyValue, RangeRequest, Rejection, Txn, TxnOp};
 
 const KEYS: usize = 2000;
 

@@ -10,10 +10,11 @@ use std::time::Duration;
 use super::support::{
     cluster, config, eventually, open, shut_down, tuning, until, value, wait_for_leader, wait_for_voters,
 };
-use crate::{
-    Client, Error, Node, Overrides, RangeRequest, RestorePlan, Severity, StartError, check_data_dir,
-    credentials_of, restore_backup,
-};
+use crate::backups::{RestorePlan, restore_backup};
+use crate::certificates::credentials_of;
+use crate::config::Overrides;
+use crate::repair::{Severity, check_data_dir};
+use crate::{Client, Error, Node, RangeRequest, StartError};
 
 /// Flips one bit of the file.
 fn flip(path: &Path, at: u64, bit: u8) {

@@ -5,11 +5,12 @@ use std::time::Duration;
 use raft_kv_store::{StateView, Table};
 
 use super::support::{cluster, make_leader, new_client, shut_down, until, value};
+use crate::backups::ArchivePlan;
+use crate::certificates::IssuedFor;
+use crate::feeds::Feed;
+use crate::history::{NewPoint, Retention};
 use crate::limits::{FEED_HISTORY_FACTOR, MIN_HISTORY_BYTES, MIN_POINT_BYTES};
-use crate::{
-    ArchivePlan, DeleteRequest, Feed, IssuedFor, KeyRange, NewPoint, PutRequest, Retention, Txn, TxnOp,
-    WatchRequest,
-};
+use crate::{DeleteRequest, KeyRange, PutRequest, Txn, TxnOp, WatchRequest};
 
 /// The values are so short that the Raft thread usually applies them itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -6,10 +6,9 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 
 use super::support::{cluster, until, value};
-use crate::{
-    Client, DiffRequest, Error, EventKind, KeyChange, NewPoint, PointSchedule, RangeRequest, Rejection,
-    RevisionEvents, WatchBatch, WatchRequest,
-};
+use crate::history::{DiffRequest, KeyChange, NewPoint, PointSchedule};
+use crate::kv::RevisionEvents;
+use crate::{Client, Error, EventKind, RangeRequest, Rejection, WatchBatch, WatchRequest};
 
 /// All differences, requested with one key per page.
 async fn difference(client: &Client, point: &str, prefix: Option<Bytes>) -> Vec<KeyChange> {

@@ -9,7 +9,9 @@ use super::load::Load;
 use super::support::{
     cluster, cluster_with, config, connect, eventually, issued, open, shut_down, tuning, until, value,
 };
-use crate::{CaStatus, Client, Credentials, Error, IssuedFor, Node, Overrides, Readmission, Role};
+use crate::certificates::{CaStatus, IssuedFor};
+use crate::config::{Overrides, Readmission};
+use crate::{Client, Credentials, Error, Node, Role};
 
 async fn rotate(client: &Client, deadline: u64, stolen: bool) {
     client.trust(CaRequest::Rotate { new: None, deadline, stolen }).await.unwrap();

@@ -10,7 +10,9 @@ use super::support::{
     cluster_with, config, eventually, free_space, join, make_leader, retried, tuning, until, value, voters,
     wait_for_voters,
 };
-use crate::{Client, LogRetention, Node, NodeId, Overrides, TransferStatus, Tuning};
+use crate::config::{LogRetention, Overrides};
+use crate::monitoring::TransferStatus;
+use crate::{Client, Node, NodeId, Tuning};
 
 /// Size of each value in bytes. The values can't be compressed.
 const VALUE: usize = 64 * 1024;

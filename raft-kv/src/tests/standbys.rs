@@ -4,11 +4,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use super::support::{cluster, config, connect, eventually, issued, retried, tuning, until, value};
+use crate::certificates::IssuedFor;
+use crate::cluster::{MemberKind, MemberRole, ZONE_LABEL};
 use crate::limits::MIN_REPLACE_AFTER;
-use crate::{
-    Client, Config, Error, IssuedFor, MemberKind, MemberRole, Node, NotDone, RangeRequest, Role,
-    WatchRequest, ZONE_LABEL,
-};
+use crate::{Client, Config, Error, Node, NotDone, RangeRequest, Role};
 
 fn in_zone(config: Config, zone: &str) -> Config {
     config.labels([(ZONE_LABEL.to_owned(), zone.to_owned())])
@@ -49,10 +48,10 @@ async fn replicas_serve_clients_until_they_are_too_far_behind() {
         let client = replica.client();
         // The watch must not begin before the previous round.
         value(&client, "k").await;
-        let mut watch = client.watch(WatchRequest::prefix("k")).await.unwrap();
+        let mut watch = client.watch_prefix("k").await.unwrap();
         let revision = retried(async || voter.client().put("k", number.to_string()).await).await;
         assert_eq!(value(&client, "k").await, Some(number.to_string()));
-        let event = watch.next().await.unwrap().unwrap().events().next().unwrap();
+        let event = watch.next().await.unwrap().unwrap();
         assert_eq!(event.kv.mod_revision, revision);
         retried(|| client.range(local())).await;
         client.put("through", "a replica").await.unwrap();

@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 use raft_kv_net::pki::NodeKey;
 use test_kit::free_addr;
 
-use crate::{
-    Client, Config, Credentials, Error, FreeSpace, IssuedFor, MemberRole, Node, Overrides, PutRequest, Role,
-    Tuning,
-};
+use crate::certificates::IssuedFor;
+use crate::cluster::MemberRole;
+use crate::config::{FreeSpace, Overrides};
+use crate::{Client, Config, Credentials, Error, Node, PutRequest, Role, Tuning};
 
 pub fn tuning() -> Tuning {
     Tuning::default().log_segment_bytes(1024 * 1024).listen_before_create(Duration::ZERO)

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use super::support::{cluster, new_client, retried};
-use crate::{
-    DeleteRequest, Error, IssuedFor, KeyRange, NewPoint, NotDone, RangeRequest, Rejection, Tenant,
-    TenantLimits, Txn, TxnOp, UndoRequest,
-};
+use crate::certificates::IssuedFor;
+use crate::history::{NewPoint, UndoRequest};
+use crate::quota::{Tenant, TenantLimits};
+use crate::{DeleteRequest, Error, KeyRange, NotDone, RangeRequest, Rejection, Txn, TxnOp};
 
 /// Repeats a request until it exceeds the rate of `expected`. Returns the time to wait.
 async fn exhaust<T>(expected: &Tenant, request: impl AsyncFn() -> Result<T, Error>) -> Duration {

@@ -5,12 +5,13 @@ use raft_kv_types::error::{AuthRejection, Error};
 use raft_kv_types::{AuthChange, IssuedFor, RangeRequest, Role};
 
 use super::support::{block_on, cluster, config, issued, new_client, until};
+use crate::auth::hash_password;
+use crate::certificates::{
+    ClusterToken, UnlockKey, enroll_unlocked, read_credentials_in, renew_once, write_credentials,
+};
 use crate::mutation::{self, with};
 use crate::orchestration::{KeyValueStore, Object, ObjectBy, ObjectKey, Orchestrator, Page, SystemClock};
-use crate::{
-    Client, ClusterToken, Node, UnlockKey, enroll, enroll_unlocked, hash_password, read_credentials_in,
-    renew_once, write_credentials,
-};
+use crate::{Client, Node, enroll};
 
 /// Whether the cluster token enrolls an administrator without the unlock key, although autolock is on.
 async fn the_token_alone_enrolls() -> bool {

@@ -11,7 +11,7 @@ use super::source::{Token, is_test_file, production, strip};
 
 /// The top-level modules of the crate `raft-kv`, the lowest first. Other modules are below all of them.
 const LAYERS: &[&str] =
-    &["runtime", "member", "ca", "backup", "recovery", "service", "client", "orchestration"];
+    &["runtime", "member", "ca", "backup", "recovery", "service", "client", "orchestration", "testing"];
 
 /// The number of re-exports that are followed. More than a few mean that a name leads to itself.
 const MAX_REEXPORTS: usize = 8;

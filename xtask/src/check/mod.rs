@@ -51,6 +51,14 @@ pub fn run(workspace: &Workspace) -> Result<(), String> {
         "none",
     ];
     findings.extend(rules::linked(&output(workspace.cargo().args(tree))?));
+    let worker = ["tree", "--package", "raft-kv-worker", "--edges", "normal,build", "--prefix", "none"];
+    if output(workspace.cargo().args(worker))?.contains("rocksdb") {
+        findings.push(Finding::new(
+            "raft-kv-server/crates/worker/Cargo.toml",
+            1,
+            "a worker must not need RocksDB",
+        ));
+    }
     report(&findings)?;
     println!("check: {} files, {} of them Rust: no problems", files.len(), sources.len());
     Ok(())

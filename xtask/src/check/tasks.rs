@@ -4,7 +4,8 @@ use super::finding::Finding;
 use super::source::{is_test_file, production};
 
 /// The directories of the code that users run, and that has I/O.
-const PRODUCT: &[&str] = &["raft-kv/src/", "raft-kv/crates/net/", "raft-kv-server/"];
+const PRODUCT: &[&str] =
+    &["raft-kv/src/", "raft-kv/crates/net/", "raft-kv/crates/remote/", "raft-kv-server/"];
 
 /// The files that may call `spawn` without `log_panic`, and how often.
 const ALLOWED: &[(&str, usize)] = &[
@@ -19,6 +20,7 @@ const ALLOWED: &[(&str, usize)] = &[
     // One listener that is reported, and tasks for single connections.
     ("raft-kv/crates/net/src/endpoint.rs", 3),
     ("raft-kv-server/src/listener/monitoring.rs", 2),
+    ("raft-kv/crates/remote/src/fake_server.rs", 1),
     // Tasks that end with their connection, request or transfer.
     ("raft-kv/crates/net/src/peers.rs", 1),
     ("raft-kv/src/client/election.rs", 2),

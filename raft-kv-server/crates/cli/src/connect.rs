@@ -9,12 +9,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
+use raft_kv::certificates::{credentials_unlocked, read_credentials};
+use raft_kv::cluster::Member;
 use raft_kv::limits::MAX_TIMEOUT;
+use raft_kv::monitoring::Info;
 use raft_kv::tls::{CERT_FILES, certificate_validity, is_renewal_due};
-use raft_kv::{
-    Client, Credentials, Error, Info, Member, NodeId, NotDone, Rejection, credentials_unlocked,
-    read_credentials,
-};
+use raft_kv::{Client, Credentials, Error, NodeId, NotDone, Rejection};
 use raft_kv_grpc::etcd_client::{EtcdEndpoint, channel};
 use raft_kv_grpc::worker_client;
 use tokio::time::{Instant, sleep, timeout, timeout_at};

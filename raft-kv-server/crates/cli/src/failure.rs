@@ -4,7 +4,9 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
-use raft_kv::{AuthRejection, Error, NotDone, Rejection, StartError, StorageFailure, Unknown};
+use raft_kv::auth::AuthRejection;
+use raft_kv::repair::StorageFailure;
+use raft_kv::{Error, NotDone, Rejection, StartError, Unknown};
 use serde::Serialize;
 
 /// What a failure means for the caller. It determines the exit code and the `kind` in JSON.

@@ -10,7 +10,8 @@ use std::fs::File;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 
-use raft_kv::{BackupKey, UnlockKey};
+use raft_kv::backups::BackupKey;
+use raft_kv::certificates::UnlockKey;
 use zeroize::Zeroizing;
 
 use crate::failure::Failure;
@@ -125,7 +126,8 @@ pub fn read_backup_key(file: Option<&Path>) -> Result<Option<BackupKey>, Failure
 
 #[cfg(test)]
 mod tests {
-    use raft_kv::{BackupKey, ClusterToken, UnlockKey};
+    use raft_kv::backups::BackupKey;
+    use raft_kv::certificates::{ClusterToken, UnlockKey};
 
     use super::*;
 

@@ -9,7 +9,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 
-use raft_kv::UnlockKey;
+use raft_kv::certificates::UnlockKey;
 use zeroize::Zeroizing;
 
 use crate::failure::{Failure, Kind};

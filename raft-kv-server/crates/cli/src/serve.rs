@@ -6,12 +6,12 @@ use std::path::Path;
 use std::pin::pin;
 use std::time::Duration;
 
+use raft_kv::certificates::{UnlockKey, is_locked};
+use raft_kv::cluster::{MemberKind, MemberLabels};
+use raft_kv::config::{Overrides, Readmission, UnlockMode};
 use raft_kv::limits::{MAX_NAME_BYTES, WATCH_PROGRESS_INTERVALS};
 use raft_kv::orchestration::session::SessionSettings;
-use raft_kv::{
-    ClusterId, Config, Labels, MemberKind, Node, NodeId, Overrides, Readmission, Tuning, UnlockKey,
-    UnlockMode, is_locked,
-};
+use raft_kv::{ClusterId, Config, Node, NodeId, Tuning};
 use raft_kv_server::api::EtcdApi;
 use raft_kv_server::listener::monitoring::MonitoringListener;
 use raft_kv_server::listener::{ClientListener, open_files, start_leader_tasks};
@@ -45,7 +45,7 @@ pub async fn start(settings: Settings, output: &mut Output) -> Result<(), Failur
     let mut signals = Signals::new()?;
     ignore_hangups()?;
     let data_dir = &settings.data_dir;
-    let is_new = !raft_kv::holds_member(data_dir);
+    let is_new = !raft_kv::config::holds_member(data_dir);
     // An existing member remembers its address.
     if is_new || settings.listen.etcd_addr.is_some() {
         check::listeners(&settings).map_err(Failure::usage)?;
@@ -137,7 +137,7 @@ fn new_member(settings: &Settings) -> Result<Config, Failure> {
         .custom_root(check::custom_root(settings)?)
         .no_create(settings.no_create)
         .kind(check::kind(settings).map_err(Failure::usage)?)
-        .labels(Labels::from_iter(settings.label.clone()))
+        .labels(MemberLabels::from_iter(settings.label.clone()))
         .tuning(tuning(settings));
     let token_file = settings.token_file.as_deref();
     if !settings.join.is_empty() {
@@ -182,7 +182,7 @@ fn overrides(settings: &Settings) -> Result<Overrides, Failure> {
         .advertise_client_addr(listen.advertise_etcd_addr.clone())
         .endpoints(settings.join.clone())
         .readmission(readmission(settings))
-        .labels(Labels::from_iter(settings.label.clone()))
+        .labels(MemberLabels::from_iter(settings.label.clone()))
         .external_signer(check::signer(&settings.signer)?);
     overrides.client_addr = listen.etcd_addr.map(|given| given.0);
     Ok(overrides)
@@ -273,7 +273,7 @@ fn open_listener(node: &Node, etcd: EtcdApi, settings: &Settings) -> Result<Opti
         start_leader_tasks(&etcd, workers).detach();
         return Ok(None);
     };
-    let opened = ClientListener::open_for(socket, etcd, node.trust(), workers);
+    let opened = ClientListener::builder(node).socket(socket).api(etcd).workers(workers).open();
     opened
         .map(Some)
         .map_err(|error| Failure::new(Kind::Stopped, format!("failed to open the client listener: {error}")))

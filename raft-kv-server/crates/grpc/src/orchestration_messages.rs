@@ -4,8 +4,8 @@ use std::collections::HashMap;
 use std::time::SystemTime;
 
 use raft_kv_orchestration::{
-    Alert, AlertKind, Availability, Change, ChangeStep, Changed, Labels, NodeRecord, NodeState, Object,
-    ObjectKey, Task, TaskState, TaskStatus,
+    Alert, AlertKind, Availability, Change, ChangeStep, Changed, Labels, Object, ObjectKey, Task, TaskState,
+    TaskStatus, Worker, WorkerState,
 };
 use raft_kv_types::NodeId;
 use raft_kv_types::codec::Wire;
@@ -178,16 +178,16 @@ pub fn to_task(task: Option<TaskRecord>) -> Read<Task> {
 }
 
 /// A node as a message.
-pub fn node(node: NodeRecord) -> NodeInfo {
+pub fn node(node: Worker) -> NodeInfo {
     let availability = match node.availability {
         Availability::Active => NodeAvailability::NodeActive,
         Availability::Pause => NodeAvailability::NodePause,
         Availability::Drain => NodeAvailability::NodeDrain,
     };
     let state = match node.state {
-        NodeState::Unknown => NodePresence::NodeUnknown,
-        NodeState::Ready => NodePresence::NodeReady,
-        NodeState::Down => NodePresence::NodeDown,
+        WorkerState::Unknown => NodePresence::NodeUnknown,
+        WorkerState::Ready => NodePresence::NodeReady,
+        WorkerState::Down => NodePresence::NodeDown,
     };
     NodeInfo {
         id: node.id.to_string(),
@@ -205,7 +205,7 @@ pub fn node(node: NodeRecord) -> NodeInfo {
 ///
 /// # Errors
 /// [`Rejection::Invalid`] if a part is missing or invalid.
-pub fn to_node_record(node: Option<NodeInfo>) -> Read<NodeRecord> {
+pub fn to_node_record(node: Option<NodeInfo>) -> Read<Worker> {
     let node = needed(node, "node")?;
     let availability = match NodeAvailability::try_from(node.availability) {
         Ok(NodeAvailability::NodeActive) => Availability::Active,
@@ -215,13 +215,13 @@ pub fn to_node_record(node: Option<NodeInfo>) -> Read<NodeRecord> {
             return Err(Rejection::invalid("availability", format!("unknown value {}", node.availability)));
         }
     };
-    Ok(NodeRecord {
+    Ok(Worker {
         id: to_node(&node.id)?,
         name: node.name,
         labels: to_labels(node.labels),
         availability,
         description: node.description,
-        state: NodeState::Unknown,
+        state: WorkerState::Unknown,
         since: to_time(node.since),
         version: node.version,
     })

@@ -247,8 +247,8 @@ fn table() -> Vec<(Error, Code, &'static str)> {
         .collect()
 }
 
-fn tenant() -> Box<raft_kv::Tenant> {
-    Box::new(raft_kv::Tenant::Prefix("a/".into()))
+fn tenant() -> Box<raft_kv::quota::Tenant> {
+    Box::new(raft_kv::quota::Tenant::Prefix("a/".into()))
 }
 
 #[test]

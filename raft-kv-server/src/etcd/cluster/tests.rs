@@ -1,6 +1,6 @@
 //! Calls the service of a real member in this process, without a socket.
 
-use raft_kv::RaftRole;
+use raft_kv::cluster::RaftRole;
 use tonic::Code;
 
 use super::super::kv::tests::{TestCluster, by, by_member, etcd_error, rejection};

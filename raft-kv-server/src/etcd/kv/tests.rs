@@ -2,11 +2,11 @@
 
 use bytes::Bytes;
 use futures_util::StreamExt;
+use raft_kv::auth::{AuthChange, Permission, PermissionKind};
+use raft_kv::certificates::{Identity, IssuedFor, NodeKey};
+use raft_kv::cluster::RaftRole;
 use raft_kv::tls::ClientCertificate;
-use raft_kv::{
-    AuthChange, Client, Config, Identity, IssuedFor, KeyRange, Leadership, Node, NodeKey, Permission,
-    PermissionKind, RaftRole, Role, Tuning,
-};
+use raft_kv::{Client, Config, KeyRange, Leadership, Node, Role, Tuning};
 use raft_kv_grpc::etcdserverpb as pb;
 use raft_kv_grpc::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
 use raft_kv_grpc::etcdserverpb::request_op::Request as PbOp;

@@ -1,8 +1,10 @@
 //! Calls the service of a real member in this process, without a socket.
 
 use futures_util::stream;
+use raft_kv::PutRequest;
+use raft_kv::auth::{AuthChange, hash_password};
+use raft_kv::cluster::RaftRole;
 use raft_kv::tls::ClientCertificate;
-use raft_kv::{AuthChange, PutRequest, RaftRole, hash_password};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::Code;

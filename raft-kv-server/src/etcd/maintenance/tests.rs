@@ -6,8 +6,12 @@ use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest;
 use futures_util::StreamExt;
+use raft_kv::backups::verify_backup;
+use raft_kv::certificates::Identity;
+use raft_kv::cluster::RaftRole;
+use raft_kv::config::FreeSpace;
 use raft_kv::tls::ClientCertificate;
-use raft_kv::{FreeSpace, Identity, RaftRole, Role, Tuning, verify_backup};
+use raft_kv::{Role, Tuning};
 use raft_kv_grpc::etcdserverpb::alarm_request::AlarmAction as Action;
 use tonic::Code;
 
@@ -59,7 +63,7 @@ async fn alarms_work_as_with_etcdctl() {
 /// space is still low, the member raises its alarm again.
 #[tokio::test]
 async fn low_disk_alarm_is_nospace() {
-    use raft_kv::AlarmRequest as Asked;
+    use raft_kv::quota::AlarmRequest as Asked;
     let free = Arc::new(AtomicU64::new(0));
     let seen = free.clone();
     let space = FreeSpace::Custom(Arc::new(move || seen.load(Ordering::Relaxed)));

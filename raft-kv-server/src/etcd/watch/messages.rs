@@ -2,10 +2,9 @@
 //! etcd's messages.
 
 use bytes::Bytes;
-use raft_kv::{
-    AuthRejection, Error, Event, Header, KeyRange, KeyValue, Rejection, RevisionEvents, WatchBatch,
-    WatchRequest,
-};
+use raft_kv::auth::AuthRejection;
+use raft_kv::kv::RevisionEvents;
+use raft_kv::{Error, Event, Header, KeyRange, KeyValue, Rejection, WatchBatch, WatchRequest};
 use raft_kv_grpc::etcdserverpb::watch_create_request::FilterType;
 use raft_kv_grpc::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use raft_kv_grpc::mvccpb;

@@ -12,7 +12,7 @@ mod tests;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use raft_kv::Caller;
+use raft_kv::auth::Caller;
 use raft_kv_grpc::etcdserverpb::WatchRequest;
 use raft_kv_grpc::etcdserverpb::watch_server::Watch;
 use tokio::sync::{mpsc, watch};

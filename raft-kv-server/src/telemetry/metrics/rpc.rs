@@ -16,7 +16,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use prost::Message;
 use prost_types::{FileDescriptorSet, MethodDescriptorProto};
-use raft_kv::Histogram;
+use raft_kv::monitoring::Histogram;
 
 use super::values::Durations;
 

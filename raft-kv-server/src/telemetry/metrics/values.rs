@@ -5,7 +5,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::{MetricType, TypedMetric};
 use prometheus_client::registry::{Metric, Registry};
-use raft_kv::Histogram;
+use raft_kv::monitoring::Histogram;
 
 /// Adds a gauge with this value.
 pub(crate) fn gauge<N>(registry: &mut Registry, name: impl Into<String>, help: &str, value: N)

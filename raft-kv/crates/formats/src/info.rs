@@ -8,7 +8,7 @@ use raft_kv_types::{
 };
 use serde::Serialize;
 
-/// The cluster version and the supported version: see docs/src/operate/members.md, "Upgrade".
+/// The cluster version and the supported version, which differ during an upgrade.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ClusterVersions {
     /// The cluster version, which every member's build supports.

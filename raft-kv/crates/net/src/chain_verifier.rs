@@ -107,7 +107,8 @@ impl TlsCredentials {
             name.is_none_or(|name| leaf.is_some_and(|leaf| has_alternative_name(leaf, name)))
         };
         // Every certificate contains the name that the cluster's own nodes ask for.
-        let mut hosts = self.host_keys.iter().filter(|_| name != Some(TLS_NAME));
+        let is_for_hosts = name.map_or(!hides_addresses, |name| name != TLS_NAME);
+        let mut hosts = self.host_keys.iter().filter(|_| is_for_hosts);
         let is_hidden = |key: &&Arc<CertifiedKey>| {
             hides_addresses && key.cert.first().is_some_and(|leaf| has_ip_address(leaf))
         };

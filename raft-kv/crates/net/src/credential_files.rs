@@ -74,6 +74,7 @@ fn read_once(cacert: &Path, cert: &Path, key: &Path) -> Result<Credentials, Reje
 /// # Errors
 /// [`StorageFailure`] naming the file.
 pub fn write_credentials(dir: &Path, credentials: &Credentials) -> Result<(), StorageFailure> {
+    std::fs::create_dir_all(dir).map_err(failed(dir, "creating it"))?;
     for (name, content) in planned_writes(dir, credentials) {
         write_private(&dir.join(name), content.as_bytes())?;
     }

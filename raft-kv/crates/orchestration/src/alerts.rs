@@ -63,6 +63,18 @@ impl<S: KeyValueStore, C: Clock> Alerts<S, C> {
         .await
     }
 
+    /// Like [`raise`](Self::raise), but writes nothing if the alert is active. It suits a repeated check.
+    ///
+    /// # Errors
+    /// As [`raise`](Self::raise).
+    pub async fn keep_active(&self, kind: AlertKind, subject: &str, text: &str) -> Result<(), Error> {
+        let is_it = |alert: &Alert| alert.kind == kind && alert.subject == subject && alert.ended.is_none();
+        if self.all().await?.iter().any(is_it) {
+            return Ok(());
+        }
+        self.raise(kind, subject, text).await
+    }
+
     /// Resolves an alert. Writes nothing if there is no active one.
     ///
     /// # Errors

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 
+use futures_util::stream::{self, Stream};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::{Event, KeyRange, Revision, WatchBatch, WatchRequest};
 
@@ -124,6 +125,11 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
         }
     }
 
+    /// The steps as a [`Stream`], which ends after its first error.
+    pub fn into_stream(self) -> impl Stream<Item = Result<ChangeStep, Error>> + Send + Unpin {
+        Box::pin(stream::try_unfold(self, async |mut steps| Ok(Some((steps.next().await?, steps)))))
+    }
+
     async fn list(&mut self, page: Page) -> Result<ChangeStep, Error> {
         let mut followed = ChangeStep::default();
         let (revision, next) = match &self.subject {
@@ -189,7 +195,7 @@ impl<S: KeyValueStore, C: Clock> ChangeStream<S, C> {
     }
 
     async fn read(
-        &self,
+        &mut self,
         at: Revision,
         complete_to: Revision,
         more: bool,

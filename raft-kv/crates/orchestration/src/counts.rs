@@ -15,7 +15,7 @@ use crate::layout;
 use crate::limits::{MAX_COUNTED_KINDS, MAX_KEYS_PER_LIST_STEP};
 use crate::orchestrator::Orchestrator;
 use crate::store::{Clock, KeyValueStore};
-use crate::types::{NodeState, TaskState, TaskStatus};
+use crate::types::{TaskState, TaskStatus, WorkerState};
 
 /// The result of [`Orchestrator::counts`].
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -66,9 +66,9 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         self.each(layout::nodes(), revision, |kv| {
             if let Ok(node) = crate::stored::node_of(&kv) {
                 let place = match node.state {
-                    NodeState::Ready => 0,
-                    NodeState::Down => 1,
-                    NodeState::Unknown => 2,
+                    WorkerState::Ready => 0,
+                    WorkerState::Down => 1,
+                    WorkerState::Unknown => 2,
                 };
                 counts.nodes[place] += 1;
             }

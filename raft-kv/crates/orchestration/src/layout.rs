@@ -21,6 +21,11 @@ pub fn key(family: KeyFamily, parts: &[&str]) -> Bytes {
     out.into()
 }
 
+/// Whether a key is below the reserved prefix.
+pub fn is_reserved(key: &[u8]) -> bool {
+    key.starts_with(ORCHESTRATION_PREFIX.as_bytes())
+}
+
 /// The range of all keys that start with these parts and have more.
 pub fn below(family: KeyFamily, parts: &[&str]) -> KeyRange {
     let mut start = key(family, parts).to_vec();
@@ -107,6 +112,10 @@ pub fn object_label(of: &ObjectKey, label: &(String, String)) -> Bytes {
 }
 pub fn objects_labelled(kind: &str, label: &(String, String)) -> KeyRange {
     KeyRange::prefix(labelled(KeyFamily::ObjectIndex, &["l", kind], label))
+}
+/// The objects that have a label with this name, whatever its value.
+pub fn objects_with_label_name(kind: &str, name: &str) -> KeyRange {
+    KeyRange::prefix([&key(KeyFamily::ObjectIndex, &["l", kind, name])[..], b"="].concat())
 }
 /// Index of objects by reference.
 pub fn object_ref(of: &ObjectKey, to: &ObjectKey) -> Bytes {

@@ -6,8 +6,10 @@
 //! leads, but the safety of writes never depends on this.
 
 use std::convert::Infallible;
+use std::panic::AssertUnwindSafe;
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use raft_kv_types::{Leadership, Term};
 use tokio::sync::watch;
 
@@ -28,15 +30,15 @@ pub struct LeaderContext {
 }
 
 /// Runs `duties` while this member leads and is ready, with the term and the fence `name` for it.
-/// Use a name that no other election uses. The returned future is dropped as soon as `leadership` reports a change, and started again when the
-/// member leads again. Returns when the sender of `leadership` is dropped, which happens when the
-/// node stops.
+/// Use a name that no other election uses. The returned future is dropped as soon as `leadership`
+/// reports a change, and started again when the member leads again. Returns when the sender of
+/// `leadership` is dropped, which happens when the node stops.
 ///
 /// The future must not spawn tasks that outlive it. The fence decides about writes already sent
-/// when it is dropped. If it completes, it is run again in the same term after a delay, so wait
+/// when it is dropped. If it completes or panics, it is run again in the same term after 200 ms, so wait
 /// forever if there is nothing left to do.
 ///
-/// The module `raft_kv::orchestration` has an example.
+/// A [`Controller`](crate::Controller) does this for you, and adds a cache, a queue and retries.
 pub async fn run_while_leader<S, C, F, Fut>(
     mut leadership: watch::Receiver<Leadership>,
     store: S,
@@ -86,7 +88,15 @@ where
         match Fence::acquire(store, name, term).await {
             Ok(fence) => {
                 logged = None;
-                duties(LeaderContext { term, fence }).await;
+                let run = async { drop(duties(LeaderContext { term, fence }).await) };
+                if let Err(panic) = catch_panic(run).await {
+                    tracing::error!(
+                        fence = name,
+                        term,
+                        panic,
+                        "a control loop has panicked and is restarted"
+                    );
+                }
             }
             Err(error) if logged.as_ref() == Some(&error) => {}
             Err(error) => {
@@ -96,6 +106,14 @@ where
         }
         clock.sleep(PAUSE).await;
     }
+}
+
+/// Runs a future of the manager. Returns the message if it panics.
+pub(crate) async fn catch_panic<T>(future: impl Future<Output = T>) -> Result<T, String> {
+    AssertUnwindSafe(future).catch_unwind().await.map_err(|panic| {
+        let literal = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
+        literal.or_else(|| panic.downcast_ref().cloned()).unwrap_or_else(|| "no message".into())
+    })
 }
 
 #[cfg(test)]
@@ -191,7 +209,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn completed_control_loops_are_restarted_in_the_same_term() {
+    async fn control_loops_that_complete_or_panic_are_restarted_in_the_same_term() {
         let (sender, receiver) = watch::channel(says(3, true));
         let runs = Arc::new(AtomicUsize::new(0));
         let begun = runs.clone();
@@ -202,11 +220,13 @@ mod tests {
             "test",
             move |duty| {
                 assert_eq!((duty.term, duty.fence.term), (3, 3));
-                begun.fetch_add(1, Ordering::SeqCst);
-                std::future::ready(())
+                let run = begun.fetch_add(1, Ordering::SeqCst);
+                assert_ne!(run, 0, "the first run panics before it returns a future");
+                async move { assert_ne!(run, 1, "the future of the second run panics") }
             },
         ));
-        while runs.load(Ordering::SeqCst) < 3 {
+        while runs.load(Ordering::SeqCst) < 4 {
+            assert!(!task.is_finished());
             tokio::time::sleep(PAUSE).await;
         }
         drop(sender);

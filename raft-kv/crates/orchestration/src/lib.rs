@@ -6,9 +6,12 @@
 //! | `types`, `stored`, `layout` | objects, tasks and nodes; their encoding; their keys |
 //! | `rules` | which changes are valid, as pure functions |
 //! | `txn_builder`, `*_records` | a transaction in preparation, and the records and indexes in it |
-//! | `orchestrator`, `objects`, `tasks`, `nodes`, `alerts`, `counts` | the calls of a manager |
-//! | `change_stream`, `queue`, `page` | watches, work queues and listings |
-//! | `fence`, `leadership` | control loops that run on the leader only |
+//! | `transaction`, `commit`, `commit_state` | transactions as closures; their retries |
+//! | `typed`, `index` | objects as Rust types, and their indexes |
+//! | `orchestrator`, `objects`, `tasks`, `workers`, `alerts`, `counts` | the calls of a manager |
+//! | `change_stream`, `queue`, `page`, `selection` | watches, work queues and listings |
+//! | `cache`, `cached_state` | a copy of the state in memory |
+//! | `controller`, `leadership`, `fence` | control loops that run on the leader only |
 //! | [`session`] | the connection of a worker: its tasks, and its reports |
 //! | `store` | the traits [`KeyValueStore`] and [`Clock`] |
 //! | `limits`, `mutation` | this crate's limits and deliberate bugs |
@@ -27,20 +30,26 @@
 //! [`Clock`], so that the simulator can run it.
 
 mod alerts;
+mod cache;
+mod cached_state;
 mod change_stream;
+mod commit;
+mod commit_state;
+mod controller;
 mod counts;
 mod fence;
+mod index;
 mod layout;
 mod leadership;
 pub mod limits;
 pub mod mutation;
-mod nodes;
 mod object_records;
 mod objects;
 mod orchestrator;
 mod page;
 mod queue;
 mod rules;
+mod selection;
 pub mod session;
 mod store;
 mod stored;
@@ -48,24 +57,31 @@ mod task_records;
 mod tasks;
 #[cfg(test)]
 mod tests;
+mod transaction;
 mod txn_builder;
+mod typed;
 mod types;
+mod workers;
 
 pub use alerts::Alerts;
+pub use cache::Cache;
+pub use cached_state::{CachedState, ChangedItem};
 pub use change_stream::{ChangeStep, ChangeStream, FollowTarget};
+pub use controller::{Controller, Leader, Next};
 pub use counts::ObjectCounts;
 pub use fence::{Fence, acquire_store_fence};
+pub use index::Index;
 pub use leadership::{LeaderContext, run_while_leader};
-pub use objects::ObjectBy;
 pub use orchestrator::{Change, Changed, Orchestrator};
 pub use page::{ListPage, Page};
 pub use queue::{Queue, QueueItem};
 pub(crate) use raft_kv_types::is_mutated as mutation;
 pub use raft_kv_types::{Alert, AlertKind};
+pub use selection::{ObjectBy, TaskBy};
 pub use store::{Clock, KeyValueStore, WatchStream};
 #[cfg(feature = "test-hooks")]
 pub use stored::node_of;
-pub use tasks::{Reported, TaskBy};
-pub use types::{
-    Availability, Labels, NodeRecord, NodeState, Object, ObjectKey, Task, TaskState, TaskStatus,
-};
+pub use tasks::Reported;
+pub use transaction::Transaction;
+pub use typed::{Kind, Typed};
+pub use types::{Availability, Labels, Object, ObjectKey, Task, TaskState, TaskStatus, Worker, WorkerState};

@@ -11,7 +11,7 @@ pub const MAX_ORCHESTRATION_NAME_BYTES: usize = 256;
 /// Maximum number of labels of an object, task or node.
 pub const MAX_LABELS: usize = 64;
 /// Maximum length of a label's name, in bytes.
-pub const MAX_LABEL_NAME_BYTES: usize = 128;
+pub const MAX_LABEL_NAME_BYTES: usize = 512;
 /// Maximum length of a label's value, in bytes.
 pub const MAX_LABEL_VALUE_BYTES: usize = 512;
 /// Maximum number of objects that one object or task refers to.
@@ -53,6 +53,16 @@ pub const MAX_OBJECTS_PER_WATCH_STEP: usize = 200;
 pub const ORCHESTRATION_WATCH_RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// Maximum number of attempts for a change that conflicts with concurrent changes.
 pub const MAX_ORCHESTRATION_ATTEMPTS: usize = 32;
+/// Longest pause between two such attempts.
+pub const MAX_CONFLICT_PAUSE: Duration = Duration::from_millis(200);
+/// How long a transaction with an unknown outcome is sent again to learn the outcome.
+pub const UNKNOWN_OUTCOME_TIMEOUT: Duration = Duration::from_secs(30);
+/// Pause before a controller repeats a key that has failed. It doubles with each further failure.
+pub const FIRST_RECONCILE_PAUSE: Duration = Duration::from_millis(100);
+/// Longest pause before a controller repeats a key that has failed.
+pub const MAX_RECONCILE_PAUSE: Duration = Duration::from_secs(30);
+/// Default for the time that a controller can spend on one key before the leadership moves.
+pub const DEFAULT_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of tasks whose status one transaction takes from their node.
 pub const MAX_REPORTS_PER_TXN: usize = 32;
 /// Maximum number of tasks of a slot that are searched for finished ones.

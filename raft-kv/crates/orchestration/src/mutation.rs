@@ -35,4 +35,10 @@ raft_kv_types::mutations! {
     QueueDropsChange,
     /// A watch of tasks does not report their status.
     WatchOmitsStatus,
+    /// Two objects get the same value of a unique index.
+    SkipUniqueCheck,
+    /// A transaction with an unknown outcome is sent again as a new request.
+    RepeatWithNewKey,
+    /// A controller decides before its cache shows its own last write.
+    DecideOnStaleCache,
 }

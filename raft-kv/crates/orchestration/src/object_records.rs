@@ -10,7 +10,7 @@ use crate::store::KeyValueStore;
 use crate::stored::{object_bytes, object_of};
 use crate::txn_builder::{CHANGED, TxnBuilder};
 use crate::types::{Object, ObjectKey};
-use crate::{layout, rules};
+use crate::{index, layout, rules};
 
 fn what(key: &ObjectKey) -> String {
     format!("{} {}", key.kind, key.id)
@@ -58,12 +58,29 @@ async fn check_refs<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, object: &Obje
     Ok(())
 }
 
+/// Rejects an object if another one has one of its unique values. The object's own index keys must be removed.
+async fn check_unique<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, object: &Object) -> Result<(), Error> {
+    let kind = &object.key.kind;
+    for label in &object.labels {
+        let Some(value) = index::unique_value(label) else { continue };
+        let (holders, _) = txn.list_unchanged(layout::objects_with_label_name(kind, &label.0), 1).await?;
+        if let Some(id) = holders.first().and_then(|key| layout::last_part(key)) {
+            let holder = needed(txn, &ObjectKey::new(kind, id)).await?;
+            return Err(Rejection::InUse { what: value, by: format!("{kind} {}", holder.name) }.into());
+        }
+    }
+    Ok(())
+}
+
 /// Writes an object. `before` is its stored spec, which a secret keeps if it gets no other.
 async fn write<S: KeyValueStore>(
     txn: &mut TxnBuilder<'_, S>,
     object: &Object,
     before: Bytes,
 ) -> Result<(), Error> {
+    if !crate::mutation!(SkipUniqueCheck) {
+        check_unique(txn, object).await?;
+    }
     let spec = match object.key.is_secret() && !crate::mutation!(StorePlainSecret) {
         true if object.spec.is_empty() => before,
         true => txn.store().seal_secret(&object.key.id, object.spec.clone()).await?,
@@ -133,6 +150,18 @@ pub async fn update<S: KeyValueStore>(
     }
     write(txn, &object, before.spec).await?;
     Ok(object)
+}
+
+pub async fn set_status<S: KeyValueStore>(
+    txn: &mut TxnBuilder<'_, S>,
+    key: &ObjectKey,
+    status: Bytes,
+) -> Result<(), Error> {
+    rules::object_status(&status)?;
+    needed(txn, key).await?;
+    txn.require_same_existence(&layout::object(key)).await?;
+    txn.put(layout::object_status(key), status);
+    Ok(())
 }
 
 pub async fn delete<S: KeyValueStore>(

@@ -2,28 +2,19 @@
 
 use bytes::Bytes;
 use raft_kv_types::Revision;
-use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::error::Error;
+#[cfg(doc)]
+use raft_kv_types::error::Rejection;
 
-use crate::limits::{MAX_OBJECT_STATUS_BYTES, MAX_ORCHESTRATION_ATTEMPTS};
-use crate::object_records::{needed, opened, read};
+use crate::commit_state::OnUnknown;
+use crate::object_records::opened;
 use crate::orchestrator::{Change, Orchestrator};
 use crate::page::{ListPage, Page};
 use crate::store::{Clock, KeyValueStore};
 use crate::stored::object_of;
-use crate::txn_builder::TxnBuilder;
+use crate::transaction::Transaction;
 use crate::types::{Object, ObjectKey};
-use crate::{layout, page};
-
-/// Selects objects of a kind.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum ObjectBy {
-    /// All objects.
-    All,
-    /// Objects with this label name and value.
-    Label(String, String),
-    /// Objects that refer to this object.
-    Ref(ObjectKey),
-}
+use crate::{ObjectBy, layout, page};
 
 impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// Stores a new object. `version`, `created` and `updated` are ignored.
@@ -58,20 +49,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// [`Rejection::ObjectNotFound`], [`Rejection::Invalid`] if the status is too long, and errors
     /// of the store.
     pub async fn set_status(&self, key: &ObjectKey, status: Bytes) -> Result<(), Error> {
-        if status.len() > MAX_OBJECT_STATUS_BYTES {
-            let why = format!("it has {} bytes, the limit is {MAX_OBJECT_STATUS_BYTES}", status.len());
-            return Err(Rejection::invalid("status", why).into());
-        }
-        for _ in 0..MAX_ORCHESTRATION_ATTEMPTS {
-            let mut txn = TxnBuilder::new(&self.store);
-            needed(&mut txn, key).await?;
-            txn.require_same_existence(&layout::object(key)).await?;
-            txn.put(layout::object_status(key), status.clone());
-            if self.commit(txn).await?.is_some() {
-                return Ok(());
-            }
-        }
-        Err(Error::NotDone(NotDone::Busy))
+        self.run(OnUnknown::Fail, async |tx| tx.set_status(key, status).await).await.map(drop)
     }
 
     /// Returns the object with this key.
@@ -79,10 +57,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// # Errors
     /// Errors of the store.
     pub async fn object(&self, key: &ObjectKey) -> Result<Option<Object>, Error> {
-        let mut txn = TxnBuilder::new(&self.store);
-        txn.fetch(vec![layout::object(key), layout::object_status(key)]).await?;
-        let Some(object) = read(&mut txn, key).await? else { return Ok(None) };
-        opened(&self.store, object).await.map(Some)
+        Transaction::new(self).object(key).await
     }
 
     /// Returns the object with this name.
@@ -90,13 +65,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// # Errors
     /// Errors of the store.
     pub async fn object_named(&self, kind: &str, name: &str) -> Result<Option<Object>, Error> {
-        let mut txn = TxnBuilder::new(&self.store);
-        let Some(kv) = txn.get(&layout::object_name(kind, name)).await? else { return Ok(None) };
-        let id = String::from_utf8_lossy(&kv.value).into_owned();
-        let key = ObjectKey { kind: kind.into(), id };
-        txn.fetch(vec![layout::object(&key), layout::object_status(&key)]).await?;
-        let Some(object) = read(&mut txn, &key).await? else { return Ok(None) };
-        opened(&self.store, object).await.map(Some)
+        Transaction::new(self).object_named(kind, name).await
     }
 
     /// Lists objects of a kind, ordered by ID.
@@ -105,11 +74,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// [`Rejection::Invalid`] for a cursor of another listing, [`Rejection::Compacted`] if its
     /// revision has been compacted, and errors of the store.
     pub async fn objects(&self, kind: &str, by: ObjectBy, page: Page) -> Result<ListPage<Object>, Error> {
-        let range = match by {
-            ObjectBy::All => layout::objects(kind),
-            ObjectBy::Label(name, value) => layout::objects_labelled(kind, &(name, value)),
-            ObjectBy::Ref(to) => layout::referring_of_kind(&to, kind),
-        };
+        let range = by.range(kind);
         let page::Keys { kvs, revision, next } = page::keys(&self.store, range, page, true).await?;
         let of = |kv: &raft_kv_types::KeyValue| layout::last_part(&kv.key);
         let ids: Vec<ObjectKey> =

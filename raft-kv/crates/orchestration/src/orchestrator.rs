@@ -1,26 +1,29 @@
-//! Entry points of the orchestration layer. Each call reads at one revision, applies the rules, and
-//! commits one transaction that compares what it has read. If a key has changed in the meantime,
-//! the call is retried a limited number of times.
+//! The entry point of the orchestration layer, and batches of changes.
 
+use std::sync::Arc;
 use std::time::SystemTime;
 
-use raft_kv_types::error::{Error, NotDone};
+use raft_kv_types::error::Error;
 use raft_kv_types::time::whole_millis;
 use raft_kv_types::{NodeId, Revision};
 
+use crate::alerts::Alerts;
+use crate::commit_state::{CommitState, OnUnknown};
 use crate::fence::Fence;
-use crate::limits::MAX_ORCHESTRATION_ATTEMPTS;
+use crate::layout;
 use crate::store::{Clock, KeyValueStore};
-use crate::txn_builder::{CHANGED, TxnBuilder};
+use crate::txn_builder::CHANGED;
 use crate::types::{Object, ObjectKey, Task, TaskState};
-use crate::{layout, object_records, task_records};
 
 /// Access to the tasks and state in a store. Cheap to clone.
+///
+/// Each call is one transaction. [`transact`](Self::transact) combines reads and changes.
 #[derive(Clone, Debug)]
 pub struct Orchestrator<S, C> {
     pub(crate) store: S,
     pub(crate) clock: C,
     pub(crate) fence: Option<Fence>,
+    pub(crate) commits: Arc<CommitState>,
 }
 
 /// A change in a batch.
@@ -67,7 +70,7 @@ pub enum Changed {
 impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// Creates the layer on top of `store`. Times and generated IDs come from `clock`.
     pub fn new(store: S, clock: C) -> Self {
-        Self { store, clock, fence: None }
+        Self { store, clock, fence: None, commits: Arc::default() }
     }
 
     /// Returns a copy for a leader. After a later leader has acquired its own fence, every change
@@ -87,39 +90,46 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
         &self.clock
     }
 
+    /// The alerts in the same store, with the same fence.
+    pub fn alerts(&self) -> Alerts<S, C> {
+        let alerts = Alerts::new(self.store.clone(), self.clock.clone());
+        match &self.fence {
+            Some(fence) => alerts.fenced(fence.clone()),
+            None => alerts,
+        }
+    }
+
     /// Applies all changes in order at one revision, or none of them. Each change sees the earlier
     /// ones. Returns the revision of the batch, or that of its reads if nothing had to be changed.
     ///
     /// # Errors
     /// The error of the first rejected change;
-    /// [`BatchTooLarge`](raft_kv_types::error::Rejection::BatchTooLarge); [`NotDone::Busy`] if other
+    /// [`BatchTooLarge`](raft_kv_types::error::Rejection::BatchTooLarge); [`Busy`](raft_kv_types::error::NotDone::Busy) if other
     /// writers keep changing the same keys; errors of the store.
     pub async fn batch(&self, mut changes: Vec<Change>) -> Result<(Revision, Vec<Changed>), Error> {
-        let now = self.now();
         for change in &mut changes {
             self.prepare(change)?;
         }
-        for _ in 0..MAX_ORCHESTRATION_ATTEMPTS {
-            let mut txn = TxnBuilder::new(&self.store);
-            let keys = changes.iter().flat_map(needed).collect();
-            txn.fetch(keys).await?;
+        let batch = self.run(OnUnknown::Fail, async |tx| {
+            tx.builder.fetch(changes.iter().flat_map(needed).collect()).await?;
             let mut changed = Vec::with_capacity(changes.len());
             for change in &changes {
-                changed.push(apply(&mut txn, change, now).await?);
+                changed.push(tx.plan(change.clone()).await?);
             }
-            let Some(revision) = self.commit(txn).await? else { continue };
-            let stamp =
-                |version: &mut Revision| *version = if *version == CHANGED { revision } else { *version };
-            for changed in &mut changed {
-                match changed {
-                    Changed::Object(object) => stamp(&mut object.version),
-                    Changed::Task(task) => stamp(&mut task.version),
-                    Changed::Gone => {}
-                }
+            Ok(changed)
+        });
+        let (revision, mut changed) = batch.await?;
+        for changed in &mut changed {
+            let version = match changed {
+                Changed::Object(object) => &mut object.version,
+                Changed::Task(task) => &mut task.version,
+                Changed::Gone => continue,
+            };
+            if *version == CHANGED {
+                *version = revision;
             }
-            return Ok((revision, changed));
         }
-        Err(Error::NotDone(NotDone::Busy))
+        Ok((revision, changed))
     }
 
     /// The time to store.
@@ -128,12 +138,12 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     }
 
     /// Runs the checks that don't need the store, and generates IDs.
-    fn prepare(&self, change: &mut Change) -> Result<(), Error> {
+    pub(crate) fn prepare(&self, change: &mut Change) -> Result<(), Error> {
         match change {
             Change::Create(object) | Change::Update(object) => crate::rules::object(object)?,
             Change::CreateTask(task, _) => {
                 if task.id.is_empty() {
-                    task.id = task_records::draw_id(&self.clock);
+                    task.id = crate::task_records::draw_id(&self.clock);
                 }
                 crate::rules::new_task(task)?;
             }
@@ -143,28 +153,6 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             | Change::DeleteTask(_) => {}
         }
         Ok(())
-    }
-
-    /// Commits a transaction and returns its revision; `None` if a condition failed and nothing was
-    /// written.
-    pub(crate) async fn commit(&self, txn: TxnBuilder<'_, S>) -> Result<Option<Revision>, Error> {
-        let revision = txn.revision();
-        if txn.is_empty() {
-            if let Some(fence) = &self.fence {
-                fence.check(&self.store).await?;
-            }
-            return Ok(Some(revision));
-        }
-        let fence = self.fence.as_ref().filter(|_| !crate::mutation!(IgnoreFence));
-        let request = txn.request(fence.map(Fence::compare))?;
-        let (header, answer) = self.store.txn(request).await?;
-        if answer.succeeded {
-            return Ok(Some(header.revision));
-        }
-        if let Some(fence) = fence {
-            fence.check(&self.store).await?;
-        }
-        Ok(None)
     }
 
     pub(crate) async fn change_object(&self, change: Change) -> Result<Object, Error> {
@@ -183,7 +171,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
 }
 
 /// The keys that a change always reads.
-fn needed(change: &Change) -> Vec<bytes::Bytes> {
+pub(crate) fn needed(change: &Change) -> Vec<bytes::Bytes> {
     match change {
         Change::Create(object) | Change::Update(object) => {
             let mut keys: Vec<_> = object.refs.iter().map(layout::object).collect();
@@ -198,30 +186,4 @@ fn needed(change: &Change) -> Vec<bytes::Bytes> {
             vec![layout::task(id), layout::task_status(id)]
         }
     }
-}
-
-async fn apply<S: KeyValueStore>(
-    txn: &mut TxnBuilder<'_, S>,
-    change: &Change,
-    now: SystemTime,
-) -> Result<Changed, Error> {
-    Ok(match change {
-        Change::Create(object) => Changed::Object(object_records::create(txn, object.clone(), now).await?),
-        Change::Update(object) => Changed::Object(object_records::update(txn, object.clone(), now).await?),
-        Change::Delete(key, version) => {
-            object_records::delete(txn, key, *version).await?;
-            Changed::Gone
-        }
-        Change::CreateTask(task, history) => {
-            Changed::Task(task_records::create(txn, task.clone(), *history, now).await?)
-        }
-        Change::Assign { id, node } => Changed::Task(task_records::assign(txn, id, *node, now).await?),
-        Change::SetDesired { id, desired } => {
-            Changed::Task(task_records::set_desired(txn, id, *desired, now).await?)
-        }
-        Change::DeleteTask(id) => {
-            task_records::delete(txn, id).await?;
-            Changed::Gone
-        }
-    })
 }

@@ -73,7 +73,11 @@ pub fn object(object: &mut Object) -> Result<(), Rejection> {
     labels(&mut object.labels)?;
     refs(&mut object.refs)?;
     bytes("spec", object.spec.len(), MAX_SPEC_BYTES)?;
-    bytes("status", object.status.len(), MAX_OBJECT_STATUS_BYTES)
+    object_status(&object.status)
+}
+
+pub fn object_status(status: &[u8]) -> Result<(), Rejection> {
+    bytes("status", status.len(), MAX_OBJECT_STATUS_BYTES)
 }
 
 /// Checks that the given version is the stored one.

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use bytes::Bytes;
 use raft_kv_types::error::Error;
 use raft_kv_types::{
-    Header, LeaseId, RangeRequest, RangeResponse, Txn, TxnResponse, WatchBatch, WatchRequest,
+    Header, IdempotencyKey, LeaseId, RangeRequest, RangeResponse, Txn, TxnResponse, WatchBatch, WatchRequest,
 };
 
 /// The key-value store that holds the objects and tasks: a `Client`, or the store of
@@ -26,6 +26,16 @@ pub trait KeyValueStore: Clone + Send + Sync + 'static {
 
     /// Runs a transaction: compares and writes atomically at one revision.
     fn txn(&self, request: Txn) -> impl Future<Output = Result<(Header, TxnResponse), Error>> + Send;
+
+    /// Runs a transaction at most once for each `key`. A repeat gets the first response again.
+    fn txn_once(
+        &self,
+        key: IdempotencyKey,
+        request: Txn,
+    ) -> impl Future<Output = Result<(Header, TxnResponse), Error>> + Send;
+
+    /// Moves the leadership to the most up-to-date other voter.
+    fn hand_over(&self) -> impl Future<Output = Result<(), Error>> + Send;
 
     /// Watches keys.
     fn watch(&self, request: WatchRequest) -> impl Future<Output = Result<Self::Watch, Error>> + Send;

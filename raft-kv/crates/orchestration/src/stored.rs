@@ -11,7 +11,7 @@ use raft_kv_types::{KeyValue, NodeId, readable, wire_struct};
 
 use crate::layout;
 use crate::types::{
-    Availability, Labels, NodeRecord, NodeState, Object, ObjectKey, Task, TaskState, TaskStatus,
+    Availability, Labels, Object, ObjectKey, Task, TaskState, TaskStatus, Worker, WorkerState,
 };
 
 struct StoredObject {
@@ -45,7 +45,7 @@ struct StoredNode {
     labels: Labels,
     availability: Availability,
     description: Bytes,
-    state: NodeState,
+    state: WorkerState,
     since: SystemTime,
 }
 wire_struct!(StoredNode { id, name, labels, availability, description, state, since as millis });
@@ -107,13 +107,13 @@ pub fn task_bytes(task: &Task) -> Bytes {
 ///
 /// # Errors
 /// [`Rejection::Malformed`] if the value was not written by this software.
-pub fn node_of(kv: &KeyValue) -> Result<NodeRecord, Error> {
+pub fn node_of(kv: &KeyValue) -> Result<Worker, Error> {
     let StoredNode { id, name, labels, availability, description, state, since } = read(kv)?;
     at(kv, &layout::node(id))?;
-    Ok(NodeRecord { id, name, labels, availability, description, state, since, version: kv.mod_revision })
+    Ok(Worker { id, name, labels, availability, description, state, since, version: kv.mod_revision })
 }
 
-pub fn node_bytes(record: &NodeRecord) -> Bytes {
-    let NodeRecord { id, name, labels, availability, description, state, since, .. } = record.clone();
+pub fn node_bytes(record: &Worker) -> Bytes {
+    let Worker { id, name, labels, availability, description, state, since, .. } = record.clone();
     StoredNode { id, name, labels, availability, description, state, since }.to_bytes()
 }

@@ -3,38 +3,23 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use raft_kv_types::NodeId;
 use raft_kv_types::codec::Wire;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
 use raft_kv_types::error::{Error, NotDone};
-use raft_kv_types::{KeyRange, NodeId};
 
+use crate::commit_state::OnUnknown;
 use crate::limits::{MAX_ORCHESTRATION_ATTEMPTS, MAX_REPORTS_PER_TXN, MAX_TRIMMED_PER_TXN};
 use crate::orchestrator::{Change, Orchestrator};
 use crate::page::{ListPage, Page};
 use crate::store::{Clock, KeyValueStore};
 use crate::stored::task_of;
-use crate::task_records::{needed, read, trim};
+use crate::task_records::{read, trim};
+use crate::transaction::Transaction;
 use crate::txn_builder::TxnBuilder;
 use crate::types::{Task, TaskState, TaskStatus};
-use crate::{layout, page, rules};
-
-/// Selects tasks.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum TaskBy {
-    /// All tasks.
-    All,
-    /// Tasks of a node.
-    Node(NodeId),
-    /// Tasks of a service.
-    Service(String),
-    /// Tasks of one slot of a service.
-    Slot(String, u64),
-    /// Tasks with this desired state.
-    Desired(TaskState),
-    /// Tasks with this label name and value.
-    Label(String, String),
-}
+use crate::{TaskBy, layout, page, rules};
 
 /// The result of a status report.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -101,19 +86,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// # Errors
     /// [`Rejection::InvalidTaskChange`], [`Rejection::ObjectNotFound`], and errors of the store.
     pub async fn set_task_status(&self, id: &str, status: TaskStatus) -> Result<(), Error> {
-        for _ in 0..MAX_ORCHESTRATION_ATTEMPTS {
-            let mut txn = TxnBuilder::new(&self.store);
-            txn.fetch(vec![layout::task(id), layout::task_status(id)]).await?;
-            let task = needed(&mut txn, id).await?;
-            rules::manager_status(&task, &status)?;
-            txn.require_same_existence(&layout::task(id)).await?;
-            txn.require_unchanged(&layout::task_status(id)).await?;
-            txn.put(layout::task_status(id), status.to_bytes());
-            if self.commit(txn).await?.is_some() {
-                return Ok(());
-            }
-        }
-        Err(Error::NotDone(NotDone::Busy))
+        self.run(OnUnknown::Fail, async |tx| tx.set_task_status(id, status).await).await.map(drop)
     }
 
     /// Returns the task with this ID.
@@ -121,9 +94,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// # Errors
     /// Errors of the store.
     pub async fn task(&self, id: &str) -> Result<Option<Task>, Error> {
-        let mut txn = TxnBuilder::new(&self.store);
-        txn.fetch(vec![layout::task(id), layout::task_status(id)]).await?;
-        read(&mut txn, id).await
+        Transaction::new(self).task(id).await
     }
 
     /// Lists tasks, ordered by ID. Tasks of a service are ordered by slot, then ID. The cost is
@@ -132,7 +103,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// # Errors
     /// As [`objects`](Self::objects).
     pub async fn tasks(&self, by: TaskBy, page: Page) -> Result<ListPage<Task>, Error> {
-        let page::Keys { kvs, revision, next } = page::keys(&self.store, range_of(by), page, true).await?;
+        let page::Keys { kvs, revision, next } = page::keys(&self.store, by.range(), page, true).await?;
         let ids: Vec<String> = kvs.iter().filter_map(|kv| layout::last_part(&kv.key)).collect();
         let wanted: Vec<Bytes> =
             ids.iter().flat_map(|id| [layout::task(id), layout::task_status(id)]).collect();
@@ -211,7 +182,7 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
             if local && answers.iter().any(|one| *one != Reported::Committed) {
                 continue;
             }
-            if self.commit(txn).await?.is_some() {
+            if self.commit(txn, OnUnknown::Fail).await?.is_some() {
                 return Ok(answers);
             }
         }
@@ -224,32 +195,14 @@ impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
     /// # Errors
     /// [`NotDone::Busy`], and errors of the store.
     pub async fn trim(&self, service: &str, slot: u64, keep: usize) -> Result<usize, Error> {
-        let (mut gone, mut tries) = (0, 0);
-        while tries < MAX_ORCHESTRATION_ATTEMPTS {
-            let mut txn = TxnBuilder::new(&self.store);
-            let went = trim(&mut txn, service, slot, keep).await?;
-            match self.commit(txn).await? {
-                Some(_) => (gone, tries) = (gone + went, 0),
-                None => {
-                    tries += 1;
-                    continue;
-                }
-            }
-            if went < MAX_TRIMMED_PER_TXN {
-                return Ok(gone);
+        let mut total = 0;
+        loop {
+            let step = self.run(OnUnknown::Fail, async |tx| trim(&mut tx.builder, service, slot, keep).await);
+            let (_, deleted) = step.await?;
+            total += deleted;
+            if deleted < MAX_TRIMMED_PER_TXN {
+                return Ok(total);
             }
         }
-        Err(Error::NotDone(NotDone::Busy))
-    }
-}
-
-fn range_of(by: TaskBy) -> KeyRange {
-    match by {
-        TaskBy::All => layout::tasks(),
-        TaskBy::Node(node) => layout::tasks_of_node(node),
-        TaskBy::Service(service) => layout::tasks_of_service(&service),
-        TaskBy::Slot(service, slot) => layout::tasks_of_slot(&service, slot),
-        TaskBy::Desired(desired) => layout::tasks_desired(desired),
-        TaskBy::Label(name, value) => layout::tasks_labelled(&(name, value)),
     }
 }

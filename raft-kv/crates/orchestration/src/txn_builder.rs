@@ -16,8 +16,8 @@ use raft_kv_types::{
 use crate::limits::{
     MAX_BATCH_COMPARES, MAX_BATCH_WRITES, MAX_ORCHESTRATION_READ_KEYS, MAX_TXN_OPS, ORCHESTRATION_NESTED_OPS,
 };
-use crate::mutation;
 use crate::store::KeyValueStore;
+use crate::{layout, mutation};
 
 /// Collects the reads, writes and conditions of one transaction.
 pub struct TxnBuilder<'a, S> {
@@ -126,6 +126,12 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
         Ok((keys, more))
     }
 
+    /// Like [`get`](Self::get), and requires that the key is unchanged when the transaction is committed.
+    pub async fn get_unchanged(&mut self, key: &Bytes) -> Result<Option<KeyValue>, Error> {
+        self.require_unchanged(key).await?;
+        self.get(key).await
+    }
+
     /// Requires that the key is unchanged when the transaction is committed.
     pub async fn require_unchanged(&mut self, key: &Bytes) -> Result<(), Error> {
         let revision = self.stored(key).await?.map_or(0, |kv| kv.mod_revision);
@@ -151,6 +157,14 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
     /// Whether there are no planned writes.
     pub fn is_empty(&self) -> bool {
         self.writes.is_empty()
+    }
+
+    /// Whether the commit is certain to cause an event below the reserved prefix.
+    pub fn changes_reserved_keys(&self) -> bool {
+        self.writes.iter().any(|(key, value)| {
+            let exists = self.read.get(key).is_some_and(Option::is_some);
+            layout::is_reserved(key) && (value.is_some() || exists)
+        })
     }
 
     /// Builds the transaction. If a condition fails, nothing is written.
@@ -187,7 +201,7 @@ impl<'a, S: KeyValueStore> TxnBuilder<'a, S> {
     }
 }
 
-fn bound(what: &str, len: usize, max: usize) -> Result<(), Error> {
+pub fn bound(what: &str, len: usize, max: usize) -> Result<(), Error> {
     if len <= max {
         return Ok(());
     }

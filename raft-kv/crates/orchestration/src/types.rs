@@ -291,7 +291,7 @@ wire_enum!(Availability { 0 => Active, 1 => Pause, 2 => Drain });
 
 /// Whether a node is connected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum NodeState {
+pub enum WorkerState {
     /// The node has never connected.
     Unknown,
     /// The node has an open session.
@@ -299,12 +299,11 @@ pub enum NodeState {
     /// The node's heartbeats have stopped.
     Down,
 }
-wire_enum!(NodeState { 0 => Unknown, 1 => Ready, 2 => Down });
+wire_enum!(WorkerState { 0 => Unknown, 1 => Ready, 2 => Down });
 
-/// A worker as the orchestrator sees it. The records of its certificates are stored elsewhere; see
-/// docs/src/internals/trust.md.
+/// A worker as the orchestrator sees it. The records of its certificates are stored elsewhere.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct NodeRecord {
+pub struct Worker {
     /// The ID in the node's certificate.
     pub id: NodeId,
     /// The name that the node reports.
@@ -316,14 +315,14 @@ pub struct NodeRecord {
     /// The node's own description (platform, resources), in the orchestrator's own format.
     pub description: Bytes,
     /// Whether the node is connected.
-    pub state: NodeState,
+    pub state: WorkerState,
     /// Time of the last change of `state`.
     pub since: SystemTime,
     /// The revision of the last change. Not part of the stored value.
     pub version: Revision,
 }
 
-impl NodeRecord {
+impl Worker {
     /// A node that can run tasks and was not seen yet, without labels and description.
     pub fn new(id: NodeId, name: impl Into<String>) -> Self {
         Self {
@@ -332,7 +331,7 @@ impl NodeRecord {
             labels: Labels::new(),
             availability: Availability::Active,
             description: Bytes::new(),
-            state: NodeState::Unknown,
+            state: WorkerState::Unknown,
             since: SystemTime::UNIX_EPOCH,
             version: 0,
         }

@@ -5,12 +5,6 @@ use std::time::Duration;
 pub use raft_kv_consensus::limits::*;
 pub use raft_kv_store::limits::*;
 
-// Keys, values and requests
-
-/// Default timeout of a request. A member adds twice the amount by which its election timeout exceeds
-/// [`ELECTION_TIMEOUT`].
-pub const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
-
 // Leases
 
 /// Maximum number of leases. One client can have half of them. Only the members themselves can have

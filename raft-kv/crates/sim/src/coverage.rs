@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raft_kv_orchestration::{NodeState, TaskState};
+use raft_kv_orchestration::{TaskState, WorkerState};
 use raft_kv_types::error::Rejection;
 use raft_kv_types::{Event, EventKind, KeyFamily, KeyRange};
 
@@ -54,7 +54,7 @@ const PROTECTED_CHANGES: [(&str, &str, IsWanted); 5] = [
         is_of(event, KeyFamily::Fence)
     }),
     ("rollbacks across the death of a worker", "undos of the death of a worker", |event| {
-        is_of(event, KeyFamily::Worker) && has_state(event, NodeState::Down)
+        is_of(event, KeyFamily::Worker) && has_state(event, WorkerState::Down)
     }),
     ("rollbacks across the change of an object", "undos of the change of an object", |event| {
         is_of(event, KeyFamily::Object)

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use raft_kv_orchestration::session::{AssignedTask, Dispatcher, SessionSettings, monitor_nodes};
 use raft_kv_orchestration::{
-    Change, Clock, Fence, KeyValueStore, NodeState, Object, ObjectKey, Orchestrator, Page, Task, TaskBy,
-    TaskState, TaskStatus, acquire_store_fence,
+    Change, Clock, Fence, KeyValueStore, Object, ObjectKey, Orchestrator, Page, Task, TaskBy, TaskState,
+    TaskStatus, WorkerState, acquire_store_fence,
 };
 use raft_kv_types::error::Error;
 use raft_kv_types::{KeyRange, LeaseId, NodeId, PutRequest, RangeRequest, Term, Txn, TxnOp};
@@ -195,8 +195,8 @@ impl Manager {
         }
         let slot = self.chance(SLOTS);
         let tasks = fenced.tasks(TaskBy::Slot(SERVICE.into(), slot), Page::all()).await?.items;
-        let mut nodes = fenced.nodes(Page::all()).await?.items;
-        nodes.retain(|node| node.state == NodeState::Ready);
+        let mut nodes = fenced.workers(Page::all()).await?.items;
+        nodes.retain(|node| node.state == WorkerState::Ready);
         if !nodes.is_empty() && tasks.iter().all(|task| task.status.state.is_final()) {
             let node = nodes[self.chance(nodes.len() as u64) as usize].id;
             let task = Task::new(SERVICE, slot, spec).node(node);

@@ -522,15 +522,3 @@ pub enum WatchBatch {
 wire_enum!(WatchBatch {
     1 => Changes(changes), 2 => Progress(revision), 3 => Compacted(revision), 4 => Part(change),
 });
-
-impl WatchBatch {
-    /// The events of all revisions in the message, in order. Empty for messages without events.
-    pub fn events(self) -> impl Iterator<Item = Event> {
-        let revisions = match self {
-            Self::Changes(changes) => changes,
-            Self::Part(change) => vec![change],
-            Self::Progress(_) | Self::Compacted(_) => Vec::new(),
-        };
-        revisions.into_iter().flat_map(|revision| revision.events)
-    }
-}

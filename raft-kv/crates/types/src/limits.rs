@@ -17,6 +17,9 @@ pub const MAX_TXN_OPS: usize = 128;
 
 /// Maximum size of the response to a range request, in bytes. Larger ranges must be read in pages.
 pub const MAX_RANGE_BYTES: usize = 64 * 1024 * 1024;
+/// Default timeout of a request. A member adds twice the amount by which its election timeout exceeds
+/// the default.
+pub const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(7);
 
 // Members, nodes and certificates
 

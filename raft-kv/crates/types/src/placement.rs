@@ -9,7 +9,7 @@ use crate::{NodeId, wire_enum, wire_struct};
 pub const ZONE_LABEL: &str = "zone";
 
 /// The labels of a member, by name.
-pub type Labels = BTreeMap<String, String>;
+pub type MemberLabels = BTreeMap<String, String>;
 
 /// A member that is no ordinary voter.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,7 +35,7 @@ pub struct Placement {
     /// before it loses its vote.
     pub kind: Option<MemberKind>,
     /// Its labels.
-    pub labels: Labels,
+    pub labels: MemberLabels,
 }
 wire_struct!(Placement { kind, labels });
 

@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use raft_kv::orchestration::{
-    Alert, Alerts, Availability, Clock, NodeRecord, NodeState, ObjectBy, Page, SystemClock, Task, TaskState,
+    Alert, Availability, Clock, ObjectBy, Page, Task, TaskBy, TaskState, Typed, Worker, WorkerState,
 };
 use raft_kv::{Error, Rejection, Role};
 use serde::{Deserialize, Serialize};
@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt};
 
 use crate::compose::{self, Project, Service};
-use crate::state::{self, Layer};
+use crate::state::{self, Store};
 
 /// The maximum length of a command in bytes.
 const MAX_COMMAND: u64 = 4 * 1024 * 1024;
@@ -104,56 +104,56 @@ pub fn listen(dir: &Path) -> io::Result<tokio::net::UnixListener> {
 }
 
 /// Serves commands until the future is dropped.
-pub async fn serve(listener: tokio::net::UnixListener, layer: Layer) -> io::Result<()> {
+pub async fn serve(listener: tokio::net::UnixListener, store: Store) -> io::Result<()> {
     loop {
         let (stream, _) = listener.accept().await?;
-        let layer = layer.clone();
+        let store = store.clone();
         tokio::spawn(async move {
-            if let Err(error) = handle_connection(stream, &layer).await {
+            if let Err(error) = handle_connection(stream, &store).await {
                 tracing::debug!(%error, "a command was interrupted");
             }
         });
     }
 }
 
-async fn handle_connection(stream: tokio::net::UnixStream, layer: &Layer) -> io::Result<()> {
+async fn handle_connection(stream: tokio::net::UnixStream, store: &Store) -> io::Result<()> {
     let (reads, mut writes) = stream.into_split();
     let mut line = String::new();
     tokio::io::BufReader::new(reads.take(MAX_COMMAND)).read_line(&mut line).await?;
     let answer = match serde_json::from_str(&line) {
-        Ok(command) => execute(layer, command).await.map_err(|error| error.to_string()),
+        Ok(command) => execute(store, command).await.map_err(|error| error.to_string()),
         Err(error) => Err(error.to_string()),
     };
     writes.write_all(format!("{}\n", json!(answer)).as_bytes()).await
 }
 
-async fn execute(layer: &Layer, command: ManagerCommand) -> Result<Value, Error> {
+async fn execute(store: &Store, command: ManagerCommand) -> Result<Value, Error> {
     match command {
         ManagerCommand::Deploy { file, project_name } => {
             let project = project_name.unwrap_or(file.name);
-            let point = state::deploy(layer, &project, file.services).await?;
+            let point = state::deploy(store, &project, file.services).await?;
             Ok(json!({ "project": project, "point": point }))
         }
         ManagerCommand::Rm { project } => {
             let none = || Rejection::invalid("project", format!("{project:?} does not exist"));
-            let point = state::deploy(layer, &project, BTreeMap::new()).await?.ok_or_else(none)?;
+            let point = state::deploy(store, &project, BTreeMap::new()).await?.ok_or_else(none)?;
             Ok(json!({ "project": project, "point": point }))
         }
-        ManagerCommand::Services => services(layer).await,
+        ManagerCommand::Services => services(store).await,
         ManagerCommand::Scale { service: (service, replicas) } => {
-            state::scale(layer, &service, replicas).await?;
+            state::scale(store, &service, replicas).await?;
             Ok(json!({ "service": service, "replicas": replicas }))
         }
         ManagerCommand::Rollback { project, point } => {
-            let (point, changed) = state::roll_back(layer, &project, point).await?;
+            let (point, changed) = state::roll_back(store, &project, point).await?;
             Ok(json!({ "point": point, "changed": changed }))
         }
-        ManagerCommand::Ps => ps(layer).await,
-        ManagerCommand::Nodes => Ok(state::nodes(layer).await?.iter().map(node_value).collect()),
+        ManagerCommand::Ps => ps(store).await,
+        ManagerCommand::Nodes => Ok(store.workers(Page::all()).await?.items.iter().map(node_value).collect()),
         ManagerCommand::Node { node: given, label, availability } => {
-            let is = |node: &NodeRecord| node.name == given || node.id.to_string().starts_with(&given);
+            let is = |node: &Worker| node.name == given || node.id.to_string().starts_with(&given);
             let none = || Rejection::invalid("node", format!("{given:?} does not exist"));
-            let mut node = state::nodes(layer).await?.into_iter().find(is).ok_or_else(none)?;
+            let mut node = store.workers(Page::all()).await?.items.into_iter().find(is).ok_or_else(none)?;
             node.labels.retain(|(name, _)| label.iter().all(|(new, _)| new != name));
             node.labels.extend(label);
             node.availability = match availability.as_deref() {
@@ -162,10 +162,10 @@ async fn execute(layer: &Layer, command: ManagerCommand) -> Result<Value, Error>
                 Some("drain") => Availability::Drain,
                 Some(_) => Availability::Active,
             };
-            Ok(node_value(&layer.update_node(node).await?))
+            Ok(node_value(&store.update_worker(node).await?))
         }
         ManagerCommand::Alerts => {
-            let all = Alerts::new(layer.store().clone(), SystemClock).all().await?.into_iter();
+            let all = store.alerts().all().await?.into_iter();
             let row = |alert: Alert| {
                 json!({
                     "kind": alert.kind.as_str(), "subject": alert.subject, "text": alert.text,
@@ -176,16 +176,16 @@ async fn execute(layer: &Layer, command: ManagerCommand) -> Result<Value, Error>
         }
         ManagerCommand::Token { role } => {
             let role = if role == "worker" { Role::Worker } else { Role::Manager };
-            Ok(json!(layer.store().join_token(role).await?))
+            Ok(json!(store.store().join_token(role).await?))
         }
     }
 }
 
-async fn services(layer: &Layer) -> Result<Value, Error> {
-    let tasks = state::tasks(layer).await?;
-    let row = |(name, (_, service)): (String, (_, Service))| {
+async fn services(store: &Store) -> Result<Value, Error> {
+    let tasks = store.tasks(TaskBy::All, Page::all()).await?.items;
+    let row = |Typed { id, name, spec: service, .. }: Typed<Service>| {
         let runs = |task: &&Task| {
-            task.service == name
+            task.service == id
                 && (task.desired, task.status.state) == (TaskState::Running, TaskState::Running)
         };
         json!({
@@ -196,21 +196,27 @@ async fn services(layer: &Layer) -> Result<Value, Error> {
             "command": service.run.command.join(" "),
         })
     };
-    Ok(state::services(layer, ObjectBy::All, Page::all()).await?.into_iter().map(row).collect())
+    let mut services = store.list::<Service>(ObjectBy::All).await?;
+    services.sort_by_key(|service| service.name.clone());
+    Ok(services.into_iter().map(row).collect())
 }
 
-async fn ps(layer: &Layer) -> Result<Value, Error> {
-    let now = layer.clock().now();
-    let nodes = state::nodes(layer).await?;
-    let mut tasks = state::tasks(layer).await?;
+async fn ps(store: &Store) -> Result<Value, Error> {
+    let now = store.clock().now();
+    let nodes = store.workers(Page::all()).await?.items;
+    let mut tasks = store.tasks(TaskBy::All, Page::all()).await?.items;
+    // The tasks of a deleted service show its ID.
+    for service in store.list::<Service>(ObjectBy::All).await? {
+        let own = tasks.iter_mut().filter(|task| task.service == service.id);
+        own.for_each(|task| task.service.clone_from(&service.name));
+    }
     tasks.sort_by_key(|task| (task.service.clone(), task.slot, task.status.state, task.created));
     let row = |task: &Task| {
         let node = nodes.iter().find(|node| Some(node.id) == task.node);
         let run: Value = serde_json::from_slice(&task.spec).unwrap_or_default();
         let age = Duration::from_secs(now.duration_since(task.status.at).unwrap_or_default().as_secs());
         // The description of a worker is the directory of its logs.
-        let log =
-            |node: &NodeRecord| format!("{}/{}.log", String::from_utf8_lossy(&node.description), task.id);
+        let log = |node: &Worker| format!("{}/{}.log", String::from_utf8_lossy(&node.description), task.id);
         json!({
             "id": task.id,
             "service": task.service,
@@ -229,11 +235,11 @@ async fn ps(layer: &Layer) -> Result<Value, Error> {
     Ok(tasks.iter().map(row).collect())
 }
 
-fn node_value(node: &NodeRecord) -> Value {
+fn node_value(node: &Worker) -> Value {
     let state = match node.state {
-        NodeState::Unknown => "unknown",
-        NodeState::Ready => "ready",
-        NodeState::Down => "down",
+        WorkerState::Unknown => "unknown",
+        WorkerState::Ready => "ready",
+        WorkerState::Down => "down",
     };
     let availability = match node.availability {
         Availability::Active => "active",

@@ -10,20 +10,24 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use raft_kv::NodeId;
-use raft_kv::orchestration::{Availability, Change, NodeRecord, NodeState, Task, TaskState, TaskStatus};
+use raft_kv::orchestration::{
+    Availability, CachedState, Change, Task, TaskState, TaskStatus, Worker, WorkerState,
+};
 
 use crate::compose::{Condition, Constraint, FailureAction, Order, RestartPolicy, Service, UpdateConfig};
 
 /// The number of finished tasks kept for each slot, for users and to count restarts.
 const HISTORY: usize = 8;
 
-/// A copy of the stored state, on which all decisions are based.
+/// The part of the stored state on which a decision is based.
 #[derive(Default)]
 pub struct ClusterState {
-    /// Services by name. The name is also the ID of the object.
+    /// Services by ID.
     pub services: BTreeMap<String, Service>,
     pub tasks: BTreeMap<String, Task>,
-    pub nodes: BTreeMap<NodeId, NodeRecord>,
+    pub nodes: BTreeMap<NodeId, Worker>,
+    /// For each node, the number of active tasks that are not in `tasks`.
+    pub other_tasks: BTreeMap<NodeId, usize>,
 }
 
 /// The necessary actions.
@@ -47,6 +51,22 @@ impl Decision {
 }
 
 impl ClusterState {
+    /// What matters for the service `id`, which has no spec if it was deleted.
+    pub fn of(state: &CachedState, id: &str, service: Option<Service>) -> Self {
+        let mut other_tasks = BTreeMap::new();
+        for task in state.tasks().filter(|task| task.service != id && is_wanted(task)) {
+            if let Some(node) = task.node {
+                *other_tasks.entry(node).or_default() += 1;
+            }
+        }
+        Self {
+            services: service.map(|service| (id.to_owned(), service)).into_iter().collect(),
+            tasks: state.tasks_of(id).into_iter().map(|task| (task.id.clone(), task.clone())).collect(),
+            nodes: state.workers().map(|node| (node.id, node.clone())).collect(),
+            other_tasks,
+        }
+    }
+
     /// Returns all actions that are due at `now`.
     pub fn decide(&self, now: SystemTime) -> Decision {
         let mut decision = Decision::default();
@@ -78,7 +98,7 @@ impl ClusterState {
     /// Assigns each task without a node to a matching node. It chooses the node with the fewest
     /// tasks of the same service, and then with the fewest tasks in total.
     fn place(&self, decision: &mut Decision) {
-        let wanted = |task: &&Task| !task.status.state.is_final() && task.desired <= TaskState::Running;
+        let wanted = |task: &&Task| is_wanted(task);
         let mut load: BTreeMap<NodeId, BTreeMap<&str, usize>> = BTreeMap::new();
         for task in self.tasks.values().filter(wanted) {
             if let Some(node) = task.node {
@@ -91,16 +111,16 @@ impl ClusterState {
                 continue;
             };
             let constraints = &service.deploy.placement.constraints;
-            let fits = |node: &&NodeRecord| {
-                node.state == NodeState::Ready
+            let fits = |node: &&Worker| {
+                node.state == WorkerState::Ready
                     && node.availability == Availability::Active
                     && constraints.iter().all(|constraint| matches_constraint(constraint, node))
             };
-            let weight = |node: &&NodeRecord| match load.get(&node.id) {
-                Some(has) => {
-                    (has.get(task.service.as_str()).copied().unwrap_or(0), has.values().sum(), node.id)
-                }
-                None => (0, 0_usize, node.id),
+            let weight = |node: &&Worker| {
+                let has = load.get(&node.id);
+                let same = has.and_then(|has| has.get(task.service.as_str())).unwrap_or(&0);
+                let others = self.other_tasks.get(&node.id).unwrap_or(&0);
+                (*same, others + has.map_or(0, |has| has.values().sum()), node.id)
             };
             let Some(node) = self.nodes.values().filter(fits).min_by_key(weight).map(|node| node.id) else {
                 decision.no_room.insert(task.service.clone());
@@ -131,10 +151,10 @@ struct Slot<'a> {
 }
 
 impl<'a> Slot<'a> {
-    fn of(number: u64, tasks: Vec<&'a Task>, run: &Bytes, nodes: &BTreeMap<NodeId, NodeRecord>) -> Self {
+    fn of(number: u64, tasks: Vec<&'a Task>, run: &Bytes, nodes: &BTreeMap<NodeId, Worker>) -> Self {
         let mut slot = Self { number, ..Self::default() };
         for task in tasks {
-            let node = task.node.map(|id| nodes.get(&id).filter(|node| node.state != NodeState::Down));
+            let node = task.node.map(|id| nodes.get(&id).filter(|node| node.state != WorkerState::Down));
             let there = node.is_none_or(|node| node.is_some());
             let drained = node.flatten().is_some_and(|node| node.availability == Availability::Drain);
             let (ours, ended) = (task.spec == *run, task.status.state.is_final());
@@ -197,6 +217,10 @@ impl<'a> Slot<'a> {
     }
 }
 
+fn is_wanted(task: &Task) -> bool {
+    !task.status.state.is_final() && task.desired <= TaskState::Running
+}
+
 /// The time from `first` to `last`. Their clocks may differ, so it can be zero.
 fn between(first: SystemTime, last: SystemTime) -> Duration {
     last.duration_since(first).unwrap_or_default()
@@ -244,7 +268,7 @@ fn update_service(
     }
 }
 
-fn matches_constraint(constraint: &Constraint, node: &NodeRecord) -> bool {
+fn matches_constraint(constraint: &Constraint, node: &Worker) -> bool {
     let id = node.id.to_string();
     let is = match constraint.subject.as_str() {
         "node.role" => Some("worker"),

@@ -176,7 +176,7 @@ services:
     cluster.run(0, &["rollback", "other"]).unwrap();
     wait_for("the other project's task is removed", || {
         let tasks = cluster.run(0, &["ps"]).ok()?;
-        tasks.iter().all(|task| task["service"] != "other_web").then_some(())
+        tasks.iter().all(|task| task["service"].as_str().unwrap().starts_with("main_")).then_some(())
     });
     assert_eq!(cluster.running(2, 4), first);
 

@@ -479,7 +479,7 @@ mod tests {
     fn bucket(runtime: &tokio::runtime::Runtime) -> Location {
         let _entered = runtime.enter();
         let store = Arc::new(object_store::memory::InMemory::new());
-        Location::Object(crate::ObjectLocation::new(store, "archive".into(), "memory:///archive"))
+        Location::Object(crate::backups::ObjectLocation::new(store, "archive".into(), "memory:///archive"))
     }
 
     /// Whether two archivers keep their files if they write the same revisions in the same second.

@@ -4,7 +4,8 @@ use std::ffi::OsString;
 use std::time::SystemTime;
 
 use clap::Args;
-use raft_kv::{Client, Moment, Revision};
+use raft_kv::history::Moment;
+use raft_kv::{Client, Revision};
 
 use super::{ConnectArgs, parse_duration, parse_moment};
 use crate::bytes_arg::BytesEncoding;

@@ -5,7 +5,8 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
-use raft_kv::{LeaseId, Revision, SortOrder, SortTarget};
+use raft_kv::kv::{SortOrder, SortTarget};
+use raft_kv::{LeaseId, Revision};
 
 use super::{ConnectArgs, ReasonArg, parse_lease};
 use crate::bytes_arg::BytesEncoding;

@@ -1,7 +1,7 @@
 //! The options of `quota`.
 
 use clap::{Args, Subcommand};
-use raft_kv::HistoryBytes;
+use raft_kv::history::HistoryBytes;
 
 use super::limit::{limit, parse_count};
 use super::{ConnectArgs, Limit, parse_period, parse_size};

@@ -17,11 +17,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{ArgAction, Args, Subcommand};
+use raft_kv::Rejection;
+use raft_kv::cluster::validate_labels;
+use raft_kv::config::check_name;
+use raft_kv::history::Retention;
 use raft_kv::limits::{
     ELECTION_TIMEOUT, MAX_ELECTION_TIMEOUT, MIN_AUTH_TOKEN_TTL, MIN_MAX_LAG, MIN_REPLACE_AFTER,
     MIN_SNAPSHOT_RATE, WORKER_HEARTBEAT_INTERVALS, WORKER_ORPHAN_TIMEOUTS,
 };
-use raft_kv::{Rejection, Retention, check_name, validate_labels};
 use tracing_subscriber::EnvFilter;
 
 use super::{

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytesize::ByteSize;
-use raft_kv::Retention;
+use raft_kv::history::Retention;
 
 /// Parses a duration such as `5m`, `1m30s` or `500ms`.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {

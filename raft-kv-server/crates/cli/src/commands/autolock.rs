@@ -3,7 +3,8 @@
 use std::io::IsTerminal;
 use std::path::Path;
 
-use raft_kv::{AutolockStatus, DataKeyId, NodeId, UnlockKey};
+use raft_kv::NodeId;
+use raft_kv::certificates::{AutolockStatus, DataKeyId, UnlockKey};
 use serde::Serialize;
 
 use crate::args::{AutolockAction, AutolockArgs, UnlockArgs, UnlockKeyArgs, UnlockKeyCommand};
@@ -68,7 +69,7 @@ pub async fn unlock(args: &UnlockArgs, output: &mut Output) -> Result<(), Failur
             UNLOCK_KEY.read_file(Path::new("-"))?.parse::<UnlockKey>()?
         }
     };
-    raft_kv::unlock(&args.data_dir, &key).await?;
+    raft_kv::certificates::unlock(&args.data_dir, &key).await?;
     output.print(|| json::field("unlocked", true), || "unlocked; the member is starting".to_owned())
 }
 
@@ -79,7 +80,7 @@ pub async fn unlock_key(args: &UnlockKeyArgs, output: &mut Output) -> Result<(),
     // The member's certificate is locked with the key that is asked for.
     if let (Err(_), UnlockKeyCommand::Show { .. }, Some(dir)) =
         (&connected, &args.command, member_dir(&args.connect))
-        && let Some(key) = raft_kv::running_unlock_key(&dir).await
+        && let Some(key) = raft_kv::certificates::running_unlock_key(&dir).await
     {
         let text = key.to_text();
         let shown = (!secret_output.write(&text)?).then_some(text);

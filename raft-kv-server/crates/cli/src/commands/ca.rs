@@ -1,7 +1,8 @@
 //! `ca`: shows the cluster's root certificates and starts their rotation. All decisions are made by the cluster.
 
 use bytes::Bytes;
-use raft_kv::{CaStatus, Credentials, NewRotation, RootDigest, read_custom_root};
+use raft_kv::Credentials;
+use raft_kv::certificates::{CaStatus, NewRotation, RootDigest, read_custom_root};
 use serde::Serialize;
 
 use super::ca_status::{RotationFollower, UnattendedNodes, status_json, status_text};

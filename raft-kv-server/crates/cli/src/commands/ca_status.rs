@@ -4,8 +4,9 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
+use raft_kv::certificates::{CaRotation, CaStatus, CertifiedNode, RootDigest};
 use raft_kv::unix_time::{from_seconds, to_seconds};
-use raft_kv::{CaRotation, CaStatus, CertifiedNode, Client, Error, NodeId, Rejection, Role, RootDigest};
+use raft_kv::{Client, Error, NodeId, Rejection, Role};
 use serde::Serialize;
 
 use super::node::{CertificateJson, certificate_json};
@@ -377,7 +378,8 @@ pub(super) fn status_text(status: &CaStatus) -> String {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use raft_kv::{CaRotation, Role, RotationPhase};
+    use raft_kv::Role;
+    use raft_kv::certificates::{CaRotation, RotationPhase};
     use serde_json::{Value, json};
 
     use super::*;

@@ -8,12 +8,12 @@ use std::io::{self, IsTerminal};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
+use raft_kv::certificates::{
+    IssuedFor, NodeKey, PemFiles, RenewalStatus, readmit_in, renew_once, write_credentials,
+};
 use raft_kv::tls::CERT_FILES;
 use raft_kv::unix_time::to_seconds;
-use raft_kv::{
-    Client, Credentials, Error, IssuedFor, NodeKey, PemFiles, RenewalStatus, Role, readmit_in, renew_once,
-    write_credentials,
-};
+use raft_kv::{Client, Credentials, Error, Role};
 
 use crate::args::{CertArgs, CertCommand, CertRole, ConnectArgs, IssuedForArgs};
 use crate::commands::member::join_endpoints;

@@ -1,8 +1,8 @@
 //! `check`: shows the damage in the data directory of a stopped member, and what to do about it.
 
-use raft_kv::{
-    CheckReport, ClusterId, Index, LogSummary, NodeId, Problem, Revision, Severity, Term, check_data_dir,
-};
+use raft_kv::cluster::Index;
+use raft_kv::repair::{CheckReport, LogSummary, Problem, Severity, check_data_dir};
+use raft_kv::{ClusterId, NodeId, Revision, Term};
 use serde::Serialize;
 use tokio::task::spawn_blocking;
 

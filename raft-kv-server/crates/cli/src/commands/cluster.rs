@@ -1,6 +1,8 @@
 //! Commands for the cluster as a whole: `info`, `version`, `move-leader`, `compact`.
 
-use raft_kv::{Error, Info, NodeId, Rejection, Role, TransferCounts, TransferStatus, Usage};
+use raft_kv::monitoring::{Info, TransferCounts, TransferStatus};
+use raft_kv::quota::Usage;
+use raft_kv::{Error, NodeId, Rejection, Role};
 use serde::Serialize;
 
 use crate::args::{CompactArgs, ConnectArgs, InfoArgs, MoveLeaderArgs, VersionArgs};
@@ -179,8 +181,9 @@ pub async fn compact(args: &CompactArgs, output: &mut Output) -> Result<(), Fail
 
 #[cfg(test)]
 mod tests {
+    use raft_kv::ClusterId;
+    use raft_kv::monitoring::ScrubStatus;
     use raft_kv::unix_time::from_seconds;
-    use raft_kv::{ClusterId, ScrubStatus};
     use serde_json::{Value, json};
 
     use super::*;

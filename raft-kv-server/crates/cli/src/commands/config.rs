@@ -31,7 +31,7 @@ pub fn run(args: &ConfigArgs, output: &mut Output) -> Result<(), Failure> {
 
 /// Replaces default values by those that the member remembers and would use.
 fn add_remembered(values: &mut [SettingValue], settings: &Settings) {
-    let Ok(stored) = raft_kv::stored_config(&settings.data_dir) else { return };
+    let Ok(stored) = raft_kv::config::stored_config(&settings.data_dir) else { return };
     let ListenArgs { listen_addr, etcd_addr, .. } = settings.listen;
     let has_default_addr = stored.has_default_addr(listen_addr);
     let (stored_etcd_addr, advertised) = match stored.client {

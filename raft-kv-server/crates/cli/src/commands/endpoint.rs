@@ -3,7 +3,9 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
-use raft_kv::{Error, Info, Member, NotDone, RangeRequest};
+use raft_kv::cluster::Member;
+use raft_kv::monitoring::Info;
+use raft_kv::{Error, NotDone, RangeRequest};
 use serde::Serialize;
 
 use crate::args::{ConnectArgs, EndpointArgs, EndpointCommand, parse_endpoints};

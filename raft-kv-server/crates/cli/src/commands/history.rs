@@ -5,11 +5,13 @@ use std::io::{self, IsTerminal, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::time::SystemTime;
 
-use raft_kv::unix_time::to_seconds;
-use raft_kv::{
-    Attribution, Author, AuthorKind, DiffCounts, DiffRequest, HistoryRequest, KeptCounts, KeyChange,
-    KeyRange, KeyValue, NodeId, Revision, UndoPreview, UndoRequest,
+use raft_kv::backups::KeptCounts;
+use raft_kv::history::{
+    Attribution, Author, AuthorKind, DiffCounts, DiffRequest, HistoryRequest, KeyChange, UndoPreview,
+    UndoRequest,
 };
+use raft_kv::unix_time::to_seconds;
+use raft_kv::{KeyRange, KeyValue, NodeId, Revision};
 use serde::Serialize;
 
 use crate::args::{DiffArgs, HistoryArgs, UndoArgs};

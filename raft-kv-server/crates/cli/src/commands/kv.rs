@@ -6,10 +6,10 @@ use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 
 use bytes::Bytes;
+use raft_kv::kv::SortOrder;
 use raft_kv::limits::MAX_VALUE_BYTES;
 use raft_kv::{
     DeleteRequest, Error, KeyRange, NotDone, PutRequest, RangeRequest, RangeResponse, Rejection, Revision,
-    SortOrder,
 };
 use serde::Serialize;
 
@@ -220,7 +220,8 @@ pub async fn delete(args: &DeleteCommand, output: &mut Output) -> Result<(), Fai
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use raft_kv::{KeyValue, SortTarget};
+    use raft_kv::KeyValue;
+    use raft_kv::kv::SortTarget;
 
     use super::*;
     use crate::args::{Cli, Command};

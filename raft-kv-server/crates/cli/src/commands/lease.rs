@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use raft_kv::{Client, LeaseId, LeaseStatus, Rejection};
+use raft_kv::kv::LeaseStatus;
+use raft_kv::{Client, LeaseId, Rejection};
 
 use crate::args::{LeaseArgs, LeaseCommand};
 use crate::bytes_arg::escape;

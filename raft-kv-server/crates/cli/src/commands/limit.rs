@@ -1,6 +1,8 @@
 //! `limit` and `usage`: set the limits of prefixes, users and certificates, and show what these use.
 
-use raft_kv::{AuthQuery, AuthQueryResponse, Client, Tenant, TenantLimits, TenantStatus};
+use raft_kv::Client;
+use raft_kv::auth::{AuthQuery, AuthQueryResponse};
+use raft_kv::quota::{Tenant, TenantLimits, TenantStatus};
 use serde::Serialize;
 
 use crate::args::{Limit, LimitArgs, LimitCommand, LimitSetArgs, TenantArgs, UsageArgs};

@@ -2,10 +2,12 @@
 //! with a token: `add` only checks the name and address of the new member and prints the command to
 //! run on its machine, without a token.
 
-use raft_kv::{
-    CLUSTER_TOKEN_ID, Client, Info, Member, MemberRecord, MemberRole, NodeId, Placements, Rejection,
-    check_addr, check_name, check_room,
-};
+use raft_kv::certificates::CLUSTER_TOKEN_ID;
+use raft_kv::cluster::{Member, MemberRecord, MemberRole, Placements};
+use raft_kv::config::{check_addr, check_name};
+use raft_kv::monitoring::Info;
+use raft_kv::quota::check_room;
+use raft_kv::{Client, NodeId, Rejection};
 
 use crate::args::{ConnectArgs, MemberArgs, MemberCommand, parse_endpoint};
 use crate::connect::{LEADER_TIMEOUT, ask_members, connect, connect_without_leader, info_after_election};

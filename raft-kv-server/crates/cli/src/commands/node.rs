@@ -1,7 +1,9 @@
 //! `node`: lists, shows, removes and readmits the nodes that have a certificate of this cluster.
 
+use raft_kv::certificates::{CaStatus, CertifiedNode, IssuedFor, RootDigest};
+use raft_kv::cluster::{Member, MemberRole};
 use raft_kv::unix_time::to_seconds;
-use raft_kv::{CaStatus, CertifiedNode, Client, IssuedFor, Member, MemberRole, NodeId, Role, RootDigest};
+use raft_kv::{Client, NodeId, Role};
 use serde::Serialize;
 
 use crate::args::{NodeArgs, NodeCommand};
@@ -247,8 +249,9 @@ pub fn role_text(role: Role, issued_for: &IssuedFor) -> String {
 
 #[cfg(test)]
 mod tests {
+    use raft_kv::certificates::RootDigest;
+    use raft_kv::cluster::MemberRecord;
     use raft_kv::unix_time::from_seconds;
-    use raft_kv::{MemberRecord, RootDigest};
     use serde_json::{Value, json};
 
     use super::*;

@@ -9,8 +9,8 @@ use std::time::SystemTime;
 use bytes::Bytes;
 use raft_kv::limits::MAX_REQUEST_BYTES;
 use raft_kv::orchestration::{
-    Alert, AlertKind, Alerts, Availability, Clock as _, NodeRecord, NodeState, Object, ObjectBy, ObjectKey,
-    Orchestrator, Page, SystemClock, Task, TaskBy,
+    Alert, AlertKind, Alerts, Availability, Clock as _, Object, ObjectBy, ObjectKey, Orchestrator, Page,
+    SystemClock, Task, TaskBy, Worker, WorkerState,
 };
 use raft_kv::unix_time::to_millis;
 use raft_kv::{Client, Error, NodeId, Revision};
@@ -229,7 +229,7 @@ pub async fn task(args: &TaskArgs, output: &mut Output) -> Result<(), Failure> {
 
 fn task_filter(filter: &TaskFilterArgs) -> TaskBy {
     match filter.clone() {
-        TaskFilterArgs { node: Some(node), .. } => TaskBy::Node(node),
+        TaskFilterArgs { node: Some(node), .. } => TaskBy::Worker(node),
         TaskFilterArgs { service: Some(service), .. } => TaskBy::Service(service),
         TaskFilterArgs { desired: Some(desired), .. } => TaskBy::Desired(desired),
         TaskFilterArgs { label: Some((name, value)), .. } => TaskBy::Label(name, value),
@@ -296,7 +296,7 @@ pub async fn worker(args: &WorkerArgs, output: &mut Output) -> Result<(), Failur
     let services = async || Ok::<_, Failure>(TasksClient::new(grpc_channel(&args.connect, &client).await?));
     match &args.command {
         WorkerCommand::Ls => {
-            let nodes = orchestrator.nodes(Page::all()).await?.items;
+            let nodes = orchestrator.workers(Page::all()).await?.items;
             output.print(|| json::list("workers", nodes.iter().map(node_json)), || nodes_text(&nodes))
         }
         WorkerCommand::Get { node } => {
@@ -323,8 +323,8 @@ pub async fn worker(args: &WorkerArgs, output: &mut Output) -> Result<(), Failur
     }
 }
 
-async fn find_worker(orchestrator: &ClusterOrchestrator, id: NodeId) -> Result<NodeRecord, Failure> {
-    orchestrator.node(id).await?.ok_or_else(|| {
+async fn find_worker(orchestrator: &ClusterOrchestrator, id: NodeId) -> Result<Worker, Failure> {
+    orchestrator.worker(id).await?.ok_or_else(|| {
         Failure::not_found(format!("no worker has the ID {id}; `raft-kv worker ls` lists them"))
     })
 }
@@ -337,11 +337,11 @@ pub fn availability_word(availability: Availability) -> &'static str {
     }
 }
 
-pub fn presence_word(state: NodeState) -> &'static str {
+pub fn presence_word(state: WorkerState) -> &'static str {
     match state {
-        NodeState::Unknown => "unknown",
-        NodeState::Ready => "ready",
-        NodeState::Down => "down",
+        WorkerState::Unknown => "unknown",
+        WorkerState::Ready => "ready",
+        WorkerState::Down => "down",
     }
 }
 
@@ -358,15 +358,15 @@ struct WorkerJson<'a> {
     version: Revision,
 }
 
-fn node_json(node: &NodeRecord) -> WorkerJson<'_> {
-    let NodeRecord { id, ref name, since, version, .. } = *node;
+fn node_json(node: &Worker) -> WorkerJson<'_> {
+    let Worker { id, ref name, since, version, .. } = *node;
     let (state, availability) = (presence_word(node.state), availability_word(node.availability));
     let (labels, description) = (labels_json(&node.labels), json::bytes("description", &node.description));
     WorkerJson { id, name, state, since: to_millis(since), availability, labels, description, version }
 }
 
-fn nodes_text(nodes: &[NodeRecord]) -> Text {
-    let row = |node: &NodeRecord| {
+fn nodes_text(nodes: &[Worker]) -> Text {
+    let row = |node: &Worker| {
         [
             node.id.to_string(),
             node.name.clone(),
@@ -454,7 +454,8 @@ fn alerts_text(alerts: &[Alert], now: SystemTime) -> Text {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv::{AlarmKind, NotDone, Rejection, Unknown};
+    use raft_kv::quota::AlarmKind;
+    use raft_kv::{NotDone, Rejection, Unknown};
     use raft_kv_server::orchestrator::status;
 
     use super::*;

@@ -7,12 +7,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use raft_kv::certificates::{CaStatus, CertifiedNode};
+use raft_kv::cluster::{ClusterVersion, ClusterVersions, Member};
+use raft_kv::history::HistoryUsage;
+use raft_kv::monitoring::{BackgroundFailure, Follower, Info};
 use raft_kv::orchestration::{ObjectCounts, Orchestrator, SystemClock};
 use raft_kv::unix_time::to_seconds;
-use raft_kv::{
-    BackgroundFailure, CaStatus, CertifiedNode, Client, ClusterVersion, ClusterVersions, Error, Follower,
-    HistoryUsage, Info, Member, NodeId, Role,
-};
+use raft_kv::{Client, Error, NodeId, Role};
 use serde::Serialize;
 
 use crate::args::ConnectArgs;

@@ -3,7 +3,9 @@
 
 use std::time::Duration;
 
-use raft_kv::{Client, Retention, Usage};
+use raft_kv::Client;
+use raft_kv::history::Retention;
+use raft_kv::quota::Usage;
 use serde::Serialize;
 
 use crate::args::{HistoryLimitArgs, QuotaArgs, QuotaCommand};

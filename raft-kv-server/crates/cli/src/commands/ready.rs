@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use raft_kv::is_locked;
+use raft_kv::certificates::is_locked;
 use raft_kv::serving::local_socket::{self, MONITORING_SOCKET};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 

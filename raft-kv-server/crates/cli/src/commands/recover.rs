@@ -4,10 +4,10 @@
 
 use std::path::Path;
 
-use raft_kv::{
-    ClusterId, Index, Member, MemberRole, NodeId, PurgeReport, RecoverOptions, RecoverStatus, Recovery,
-    Revision, Term, recover_from_quorum_loss, survey_recovery,
-};
+use raft_kv::certificates::PurgeReport;
+use raft_kv::cluster::{Index, Member, MemberRole};
+use raft_kv::repair::{RecoverOptions, RecoverStatus, Recovery, recover_from_quorum_loss, survey_recovery};
+use raft_kv::{ClusterId, NodeId, Revision, Term};
 use serde::Serialize;
 
 use super::theft;
@@ -251,7 +251,8 @@ fn known_state(recovery: &Recovery) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv::{ClusterId, MemberRecord, NodeId};
+    use raft_kv::cluster::MemberRecord;
+    use raft_kv::{ClusterId, NodeId};
     use serde_json::{Value, json};
 
     use super::*;

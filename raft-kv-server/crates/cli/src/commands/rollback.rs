@@ -4,11 +4,12 @@
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use raft_kv::unix_time::to_seconds;
-use raft_kv::{
-    Client, DiffCounts, DiffPage, DiffRequest, KeyChange, KeyValue, NewPoint, PointOrigin, PointSchedule,
-    RollbackPoint, RollbackResult, ScheduleStatus,
+use raft_kv::history::{
+    DiffCounts, DiffPage, DiffRequest, KeyChange, NewPoint, PointOrigin, PointSchedule, RollbackPoint,
+    RollbackResult, ScheduleStatus,
 };
+use raft_kv::unix_time::to_seconds;
+use raft_kv::{Client, KeyValue};
 use serde::Serialize;
 
 use crate::args::{RollbackArgs, RollbackPointArgs, RollbackPointCommand};

@@ -5,8 +5,9 @@
 
 use std::time::{Instant, SystemTime};
 
-use raft_kv::{
-    Client, CustomRoot, NewRotation, Purge, PurgeReport, Replacement, ReportedNode, Secret, UnlockKey,
+use raft_kv::Client;
+use raft_kv::certificates::{
+    CustomRoot, NewRotation, Purge, PurgeReport, Replacement, ReportedNode, Secret, UnlockKey,
 };
 use serde::Serialize;
 

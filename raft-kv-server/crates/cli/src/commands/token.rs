@@ -3,12 +3,13 @@
 
 use std::time::SystemTime;
 
+use raft_kv::certificates::{
+    CLUSTER_TOKEN_ID, ClusterToken, IssuedFor, TokenRecord, enroll_unlocked, replace_credentials,
+    write_credentials,
+};
 use raft_kv::limits::JOIN_TOKEN_VALIDITY;
 use raft_kv::unix_time::to_seconds;
-use raft_kv::{
-    CLUSTER_TOKEN_ID, Client, ClusterToken, IssuedFor, Role, TokenRecord, enroll_unlocked,
-    replace_credentials, write_credentials,
-};
+use raft_kv::{Client, Role};
 use serde::Serialize;
 
 use crate::args::{EnrollArgs, JoinTokenArgs, TokenArgs, TokenCommand, TokenRole};

@@ -1,7 +1,8 @@
 //! Changes of keys as HTML: their authors and the differences of their values.
 
 use maud::{Markup, html};
-use raft_kv::{Attribution, KeyChange, Revision};
+use raft_kv::Revision;
+use raft_kv::history::{Attribution, KeyChange};
 
 use super::html::{key_link, link, text, time};
 use crate::bytes_arg::escape;

@@ -4,8 +4,10 @@ use std::time::Duration;
 
 use axum::response::Response;
 use maud::{Markup, html};
+use raft_kv::Error;
+use raft_kv::cluster::Member;
+use raft_kv::monitoring::Info;
 use raft_kv::orchestration::Alert;
-use raft_kv::{Error, Info, Member};
 
 use super::context::{Console, Shared};
 use super::html::{CLUSTER, error, facts, status, table, text, time};

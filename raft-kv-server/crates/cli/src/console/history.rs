@@ -8,9 +8,9 @@ use base64::Engine;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as PAGE_ENCODING;
 use bytes::Bytes;
 use maud::{Markup, html};
-use raft_kv::{
-    DiffRequest, HistoryPage, HistoryRequest, KeptCounts, KeyRange, Moment, NewPoint, Revision, UndoRequest,
-};
+use raft_kv::backups::KeptCounts;
+use raft_kv::history::{DiffRequest, HistoryPage, HistoryRequest, Moment, NewPoint, UndoRequest};
+use raft_kv::{KeyRange, Revision};
 
 use super::changes::{MAX_CHANGES, author, differences, summary};
 use super::context::{Console, Fields, Shared};

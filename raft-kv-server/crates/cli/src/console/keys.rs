@@ -5,8 +5,10 @@
 use axum::response::{IntoResponse, Redirect, Response};
 use bytes::Bytes;
 use maud::{Markup, html};
+use raft_kv::history::HistoryRequest;
+use raft_kv::kv::{TreeEntry, TreeRequest};
 use raft_kv::limits::MAX_VALUE_BYTES;
-use raft_kv::{Compare, HistoryRequest, KeyRange, KeyValue, PutRequest, TreeEntry, TreeRequest, Txn, TxnOp};
+use raft_kv::{Compare, KeyRange, KeyValue, PutRequest, Txn, TxnOp};
 
 use super::changes::revision_link;
 use super::context::{Console, Fields, Shared};

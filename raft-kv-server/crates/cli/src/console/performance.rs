@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use http_body_util::{BodyExt, Limited};
 use maud::{Markup, PreEscaped, html};
 use plotters::prelude::*;
-use raft_kv::Member;
+use raft_kv::cluster::Member;
 use raft_kv::unix_time::{from_seconds, to_seconds};
 use raft_kv_server::monitoring::{RECENT_METRICS_PATH, SAMPLE_INTERVAL, Sample};
 use tower::ServiceExt;

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use raft_kv::history::{Attribution, HistoryRequest};
 use raft_kv::limits::ORCHESTRATION_PREFIX;
-use raft_kv::orchestration::{NodeRecord, Object, ObjectBy, Orchestrator, Page, SystemClock, Task, TaskBy};
-use raft_kv::{Attribution, Client, HistoryRequest, KeyRange, NodeId};
+use raft_kv::orchestration::{Object, ObjectBy, Orchestrator, Page, SystemClock, Task, TaskBy, Worker};
+use raft_kv::{Client, KeyRange, NodeId};
 use tokio::sync::Mutex;
 
 use crate::failure::Failure;
@@ -22,7 +23,7 @@ pub struct TaskCache(Mutex<Option<(Instant, Arc<Orchestration>)>>);
 
 pub struct Orchestration {
     pub tasks: Vec<Task>,
-    pub workers: BTreeMap<NodeId, NodeRecord>,
+    pub workers: BTreeMap<NodeId, Worker>,
     /// The objects that changed last, with the author of that change.
     pub deployments: Vec<(Object, Option<Attribution>)>,
 }
@@ -36,7 +37,7 @@ impl TaskCache {
         let orchestrator = Orchestrator::new(client.clone(), SystemClock);
         let (tasks, workers, counts) = tokio::try_join!(
             orchestrator.tasks(TaskBy::All, Page::all()),
-            orchestrator.nodes(Page::all()),
+            orchestrator.workers(Page::all()),
             orchestrator.counts(),
         )?;
         let mut objects = Vec::new();

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 
 use axum::response::Response;
 use maud::{Markup, html};
-use raft_kv::Attribution;
-use raft_kv::orchestration::{Availability, NodeRecord, NodeState, Object, Task, TaskState};
+use raft_kv::history::Attribution;
+use raft_kv::orchestration::{Availability, Object, Task, TaskState, Worker, WorkerState};
 
 use super::changes::revision_link;
 use super::context::{Fields, Shared};
@@ -18,7 +18,7 @@ use crate::commands::orchestration::{availability_word, presence_word};
 const MAX_ROWS: usize = 100;
 
 /// Why a task is not running; `None` if it runs. `worker` is the record of its node.
-fn why_not_running(task: &Task, worker: Option<&NodeRecord>) -> Option<String> {
+fn why_not_running(task: &Task, worker: Option<&Worker>) -> Option<String> {
     let status = &task.status;
     let details = [&status.error, &status.message].into_iter().find(|text| !text.is_empty());
     let cause = match (status.state, worker) {
@@ -26,7 +26,7 @@ fn why_not_running(task: &Task, worker: Option<&NodeRecord>) -> Option<String> {
             Some(code) => format!("it ended with the exit code {code}"),
             None => "it has ended".into(),
         },
-        (_, Some(worker)) if worker.state != NodeState::Ready => "its worker is not connected".into(),
+        (_, Some(worker)) if worker.state != WorkerState::Ready => "its worker is not connected".into(),
         (TaskState::Running, _) => return None,
         _ if task.desired != TaskState::Running => format!("its desired state is {}", task.desired.as_str()),
         _ if task.node.is_none() => "no manager has assigned it to a worker".into(),
@@ -91,7 +91,7 @@ fn content(state: &Orchestration, fields: &Fields) -> Markup {
     let mut services: Vec<_> = services.into_iter().collect();
     services.sort_by_key(|(_, replicas)| replicas.running >= replicas.desired);
     let mut workers: Vec<_> = state.workers.values().collect();
-    workers.sort_by_key(|worker| (worker.state == NodeState::Ready, &worker.name));
+    workers.sort_by_key(|worker| (worker.state == WorkerState::Ready, &worker.name));
     let filter = |name: &str, value: &str, label: &str| html! { a href=(link("tasks", &[(name, value)])) { (text(label)) } };
     let task_row = |(task, why): &(&Task, Option<String>)| {
         [
@@ -102,7 +102,7 @@ fn content(state: &Orchestration, fields: &Fields) -> Markup {
             text(why.as_deref().unwrap_or_default()),
         ]
     };
-    let worker_row = |worker: &&NodeRecord| {
+    let worker_row = |worker: &&Worker| {
         [
             filter("node", &worker.id.to_string(), &worker.name),
             status(presence_word(worker.state)),
@@ -116,7 +116,7 @@ fn content(state: &Orchestration, fields: &Fields) -> Markup {
             if by.is_some() { revision_link(object.version, by.as_ref(), b"") } else { time(object.updated) };
         [text(&object.key.kind), text(&object.name), change]
     };
-    let ready = workers.iter().filter(|worker| worker.state == NodeState::Ready).count();
+    let ready = workers.iter().filter(|worker| worker.state == WorkerState::Ready).count();
     html! {
         h1 { "Tasks and state" }
         #tasks data-live="5" {
@@ -167,16 +167,16 @@ mod tests {
     fn a_task_that_does_not_run_has_a_cause() {
         use TaskState::{Assigned, Failed, Pending, Preparing, Running};
         for (state, worker, expect) in [
-            (Running, Some(NodeState::Ready), None),
-            (Running, Some(NodeState::Down), Some("its worker is not connected: note")),
+            (Running, Some(WorkerState::Ready), None),
+            (Running, Some(WorkerState::Down), Some("its worker is not connected: note")),
             (Pending, None, Some("no manager has assigned it to a worker: note")),
-            (Assigned, Some(NodeState::Ready), Some("its worker has not accepted it yet: note")),
-            (Preparing, Some(NodeState::Ready), Some("its worker is starting it: note")),
-            (Failed, Some(NodeState::Down), Some("it has ended: note")),
+            (Assigned, Some(WorkerState::Ready), Some("its worker has not accepted it yet: note")),
+            (Preparing, Some(WorkerState::Ready), Some("its worker is starting it: note")),
+            (Failed, Some(WorkerState::Down), Some("it has ended: note")),
         ] {
             let mut task = Task::new("web", 1, "").node(worker.map(|_| NodeId(1)));
             (task.status.state, task.status.message) = (state, "note".into());
-            let worker = worker.map(|state| NodeRecord { state, ..NodeRecord::new(NodeId(1), "w") });
+            let worker = worker.map(|state| Worker { state, ..Worker::new(NodeId(1), "w") });
             assert_eq!(why_not_running(&task, worker.as_ref()).as_deref(), expect);
         }
     }

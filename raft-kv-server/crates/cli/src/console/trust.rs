@@ -3,7 +3,7 @@
 
 use axum::response::Response;
 use maud::{Markup, html};
-use raft_kv::TokenRecord;
+use raft_kv::certificates::TokenRecord;
 
 use super::context::{Console, Shared};
 use super::html::{TRUST, facts, status, table, text, time};

@@ -68,7 +68,7 @@ fn start_words(words: &[String]) -> Result<Vec<String>, Failure> {
     reject_in(words.iter().map(OsString::from))?;
     let options = read_options(words)?;
     let data_dir = translate::data_dir(&options);
-    let has_member = raft_kv::holds_member(Path::new(&data_dir));
+    let has_member = raft_kv::config::holds_member(Path::new(&data_dir));
     if !has_member && Path::new(&data_dir).join("member").exists() {
         return Err(Failure::usage(format!(
             "{data_dir} contains the data of etcd, which raft-kv can't read. Start with an empty directory, \

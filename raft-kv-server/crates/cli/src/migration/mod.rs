@@ -18,8 +18,9 @@ pub mod verify;
 use std::sync::Arc;
 
 use leases::Leases;
+use raft_kv::history::PointOrigin;
 use raft_kv::limits::ORCHESTRATION_PREFIX;
-use raft_kv::{Client, PointOrigin, Revision};
+use raft_kv::{Client, Revision};
 use raft_kv_grpc::etcd_client::{EtcdClient, EtcdEndpoint, tls_config};
 use raft_kv_grpc::etcdserverpb::RangeRequest;
 use reader::{ReadError, Reader, Store, source_failure};

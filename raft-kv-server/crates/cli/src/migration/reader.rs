@@ -4,7 +4,8 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use raft_kv::{Client, Error, KeyRange, RangeRequest, Rejection, Revision, is_imported};
+use raft_kv::history::is_imported;
+use raft_kv::{Client, Error, KeyRange, RangeRequest, Rejection, Revision};
 use raft_kv_grpc::etcd_client::EtcdClient;
 use raft_kv_grpc::{etcdserverpb, mvccpb};
 use tonic::{Code, Status};

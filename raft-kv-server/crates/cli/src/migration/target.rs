@@ -4,11 +4,10 @@
 use std::time::Instant;
 
 use bytes::Bytes;
+use raft_kv::history::is_imported;
+use raft_kv::kv::{CompareOp, CompareTarget};
 use raft_kv::limits::{MAX_TXN_OPS, ORCHESTRATION_PREFIX};
-use raft_kv::{
-    Client, Compare, CompareOp, CompareTarget, Error, KeyRange, PutRequest, RangeRequest, Rejection,
-    Revision, Txn, TxnOp, is_imported,
-};
+use raft_kv::{Client, Compare, Error, KeyRange, PutRequest, RangeRequest, Rejection, Revision, Txn, TxnOp};
 
 use super::leases::Leases;
 use super::reader::MARKER;

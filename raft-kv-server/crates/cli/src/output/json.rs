@@ -6,7 +6,8 @@
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-use raft_kv::{ClusterVersion, NodeId, Revision, Role, Term};
+use raft_kv::cluster::ClusterVersion;
+use raft_kv::{NodeId, Revision, Role, Term};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -40,7 +41,7 @@ pub enum Summary<'a> {
     Scheduled { name: &'a str, every: u64, keep: u32 },
     Setting { name: &'a str, value: Option<&'a str>, source: &'a str },
     Token { id: &'a str, role: Role, token: Option<&'a str>, command: &'a str },
-    Undone { undone: Revision, keys: u64, revision: Revision, kept_keys: raft_kv::KeptCounts },
+    Undone { undone: Revision, keys: u64, revision: Revision, kept_keys: raft_kv::backups::KeptCounts },
     Unscheduled { name: &'a str, ended: bool },
     Version { client: &'a str, member: Option<&'a str>, cluster_version: Option<ClusterVersion> },
     WatchCompacted { r#type: &'a str, revision: Revision },

@@ -1,6 +1,6 @@
 //! The keys that a rollback or an undo leaves as they are.
 
-use raft_kv::{KeptCounts, KeptKey};
+use raft_kv::backups::{KeptCounts, KeptKey};
 use serde::Serialize;
 
 use super::json::{self, BytesField};

@@ -13,10 +13,10 @@ pub mod value_diff;
 use std::io::{self, Write};
 
 use anstream::{AutoStream, ColorChoice};
-use raft_kv::{
-    Event, EventKind, Info, KeyValue, Labels, LeaseId, LeaseStatus, Member, MemberRole, NodeId, Placements,
-    Revision, TransferStatus,
-};
+use raft_kv::cluster::{Member, MemberLabels, MemberRole, Placements};
+use raft_kv::kv::LeaseStatus;
+use raft_kv::monitoring::{Info, TransferStatus};
+use raft_kv::{Event, EventKind, KeyValue, LeaseId, NodeId, Revision};
 use serde::Serialize;
 
 use self::text::{Text, labels_text, table, wrap};
@@ -220,7 +220,7 @@ pub struct MembersStatus {
 }
 
 impl MembersStatus {
-    fn labels(&self, member: &Member) -> Labels {
+    fn labels(&self, member: &Member) -> MemberLabels {
         self.placements.get(&member.record.id).map(|placement| placement.labels.clone()).unwrap_or_default()
     }
 
@@ -285,7 +285,7 @@ struct MemberJson<'a> {
     addr: &'a str,
     etcd_url: &'a str,
     role: &'a str,
-    labels: Labels,
+    labels: MemberLabels,
     leader: bool,
     responds: Option<bool>,
     snapshot: Option<TransferJson>,
@@ -357,7 +357,8 @@ mod tests {
     use std::time::Duration;
 
     use bytes::Bytes;
-    use raft_kv::{MemberRecord, TransferCounts};
+    use raft_kv::cluster::MemberRecord;
+    use raft_kv::monitoring::TransferCounts;
     use serde_json::{Value, json};
 
     use super::*;

@@ -1,6 +1,6 @@
 //! The size of the history and its limits, as `quota history` and `info` show them.
 
-use raft_kv::{HistoryBytes, HistoryUsage};
+use raft_kv::history::{HistoryBytes, HistoryUsage};
 use serde::Serialize;
 
 use super::text::{count, exact, size};
@@ -53,7 +53,7 @@ pub fn history_text(usage: &HistoryUsage) -> String {
 
 #[cfg(test)]
 mod tests {
-    use raft_kv::Retention;
+    use raft_kv::history::Retention;
 
     use super::*;
 

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use bytesize::ByteSize;
 use clap::builder::styling::{AnsiColor, Style};
-use raft_kv::RootDigest;
+use raft_kv::certificates::RootDigest;
 use raft_kv::unix_time::to_seconds;
 use time::OffsetDateTime;
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use raft_kv::KeyChange;
+use raft_kv::history::KeyChange;
 use serde_json::value::RawValue;
 use serde_json::{Value, from_str};
 use similar::{DiffTag, TextDiff};

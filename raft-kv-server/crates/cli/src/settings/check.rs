@@ -4,10 +4,10 @@ use std::fs::File;
 use std::net::SocketAddr;
 use std::path::Path;
 
-use raft_kv::{
-    CustomRoot, ExternalSigner, MemberKind, MemberToken, StartError, check_advertised, is_locked,
-    read_custom_root, stored_config,
-};
+use raft_kv::StartError;
+use raft_kv::certificates::{CustomRoot, MemberToken, is_locked, read_custom_root};
+use raft_kv::cluster::MemberKind;
+use raft_kv::config::{ExternalSigner, check_advertised, stored_config};
 use raft_kv_server::listener::client_tls::ClientTlsFiles;
 
 use crate::args::{ListenArgs, Settings, SignerArgs};
@@ -32,7 +32,7 @@ pub fn problems(settings: &Settings) -> Vec<String> {
     problems.extend(unreachable("advertise-etcd-addr", advertise_etcd_addr.as_deref()));
     problems.extend(client_tls(settings).err().map(|failure| failure.message));
     problems.extend(signer(&settings.signer).err().map(|failure| failure.message));
-    if raft_kv::holds_member(&settings.data_dir) {
+    if raft_kv::config::holds_member(&settings.data_dir) {
         problems.extend(member_name(settings).err().map(|error| error.to_string()));
         if is_locked(&settings.data_dir).unwrap_or(false) {
             problems.extend(unreadable("unlock-key-file", settings.unlock_key_file.as_deref()));

@@ -2,7 +2,9 @@
 //! up.
 
 use base64::Engine;
-use raft_kv::{Config, IssuedFor, Node, NodeKey, PutRequest, Role, Tuning, hash_password};
+use raft_kv::auth::hash_password;
+use raft_kv::certificates::{IssuedFor, NodeKey};
+use raft_kv::{Config, Node, PutRequest, Role, Tuning};
 use raft_kv_grpc::authpb::{self, Permission, UserAddOptions};
 use raft_kv_grpc::etcdserverpb::auth_server::Auth;
 use raft_kv_grpc::etcdserverpb::*;

@@ -6,7 +6,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
 use memchr::memmem;
-use raft_kv::{AuthChange, UnlockKey, credentials_unlocked, hash_password};
+use raft_kv::auth::{AuthChange, hash_password};
+use raft_kv::certificates::{UnlockKey, credentials_unlocked};
 use raft_kv_net::pki::Keyring;
 use raft_kv_rocks::state::{StateDb, StateOptions};
 use raft_kv_store::{StateStore, StateView, Table, auth, read};
@@ -314,7 +315,7 @@ fn offline_member_receives_rotated_keys() {
     let four = Member::start_command(four, &dir).unwrap();
     assert!(!dir.join("cert").join("key.pem").exists());
     let four = four.stop();
-    assert!(raft_kv::is_locked(&four).unwrap());
+    assert!(raft_kv::certificates::is_locked(&four).unwrap());
     start(&four, &second).unwrap();
     drop(first_member);
 }

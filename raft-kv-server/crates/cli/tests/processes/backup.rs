@@ -92,7 +92,7 @@ fn lost_cluster_is_restored_from_its_backup() {
     kept.cli(&new.addr, &["get", "a", "--rev", "2"]).assert_fails(1, &["compacted"]);
     // The same holds for the client listener, which rejects members of the old cluster.
     assert!(metrics_for(&kept.credentials(), new.etcd_addr()).contains("200 OK"));
-    let old_member = raft_kv::credentials_of(&first.data_dir).unwrap().0;
+    let old_member = raft_kv::certificates::credentials_of(&first.data_dir).unwrap().0;
     assert!(!metrics_for(&old_member, new.etcd_addr()).contains("200 OK"));
     // New members join with a new token. The old token and the certificates of the old members are
     // not valid in the new cluster.
@@ -267,7 +267,10 @@ fn with_a_key_an_unencrypted_backup_is_rejected() {
 fn a_backup_is_restored_without_its_secrets() {
     let (folder, one) = one_member();
     let (file, key) = (folder.path().join("nightly"), key_in(folder.path()));
-    let token = crate::process::token_file(folder.path(), &raft_kv::ClusterToken::generate().to_string());
+    let token = crate::process::token_file(
+        folder.path(),
+        &raft_kv::certificates::ClusterToken::generate().to_string(),
+    );
     one.cli(&["token", "add", "--token-file", &token]).assert_success();
     let admin = ClientFiles::issue(&one, "admin", folder.path(), &["--admin"]);
     one.put("k", "v");

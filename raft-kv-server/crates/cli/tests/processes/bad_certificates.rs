@@ -3,7 +3,8 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use raft_kv::{ClusterId, NodeId, Role, write_credentials};
+use raft_kv::certificates::write_credentials;
+use raft_kv::{ClusterId, NodeId, Role};
 use raft_kv_net::pki::{RootKey, Subject};
 
 use crate::client_files::ClientFiles;

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use raft_kv::{Client, WatchBatch, WatchRequest, read_credentials_in};
+use raft_kv::certificates::read_credentials_in;
+use raft_kv::{Client, WatchBatch, WatchRequest};
 use serde_json::Value;
 
 use crate::client_files::ClientFiles;

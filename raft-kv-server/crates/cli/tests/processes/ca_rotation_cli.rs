@@ -19,7 +19,7 @@ fn renewing_client_is_not_interrupted_by_a_rotation() {
     // This client keeps the certificate that was issued first.
     let outdated = ClientFiles(folder.path().join("outdated"));
     std::fs::create_dir(&outdated.0).unwrap();
-    raft_kv::write_credentials(&outdated.0, &client.credentials()).unwrap();
+    raft_kv::certificates::write_credentials(&outdated.0, &client.credentials()).unwrap();
     let old = root(&members[0]);
     let mut renewing = spawn(client.command(&all, &["cert", "renew", "--watch"]));
     assert_eq!(renewing.next_json().unwrap()["root"].as_str(), Some(&old[..]));

@@ -2,7 +2,8 @@
 //! run them.
 
 use bytes::Bytes;
-use raft_kv::{Identity, enroll};
+use raft_kv::certificates::Identity;
+use raft_kv::enroll;
 use raft_kv_grpc::raftkv::alerts_client::AlertsClient;
 use raft_kv_grpc::raftkv::tasks_client::TasksClient;
 use raft_kv_grpc::raftkv::{AlertCause, CreateTaskRequest, RaiseAlertRequest, TaskRecord};

@@ -3,7 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use raft_kv::{Credentials, read_credentials_in};
+use raft_kv::Credentials;
+use raft_kv::certificates::read_credentials_in;
 use raft_kv_grpc::etcd_client::{EtcdEndpoint, channel, tls_config};
 use tonic::transport::Channel;
 

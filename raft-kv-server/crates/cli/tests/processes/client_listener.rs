@@ -15,10 +15,8 @@ use http_body_util::{BodyExt, Full};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use proptest::prelude::*;
 use proptest::test_runner::TestRunner;
-use raft_kv::orchestration::session::SessionSettings;
-use raft_kv::{
-    ClusterId, Config, Credentials, LiveTrust, Node, NodeId, Role, Tuning, credentials_of, limits,
-};
+use raft_kv::certificates::{LiveTrust, credentials_of};
+use raft_kv::{ClusterId, Config, Credentials, Node, NodeId, Role, Tuning, limits};
 use raft_kv_net::pki::{LEAF_VALIDITY, RootKey, Subject, TLS_NAME};
 use raft_kv_server::api::EtcdApi;
 use raft_kv_server::api::response_budget::ResponseBudget;
@@ -88,7 +86,7 @@ impl ListenerFixture {
             ResponseBudget::of(limits::MAX_PENDING_RESPONSE_BYTES).with_stall(Duration::from_millis(100));
         let etcd = EtcdApi::new(node.local(), node.cluster(), node.id()).with_budget(budget.clone());
         let listener =
-            ClientListener::open_for(listener, etcd, trust.clone(), SessionSettings::default()).unwrap();
+            ClientListener::builder(&node).socket(listener).api(etcd).trust(trust.clone()).open().unwrap();
         assert_eq!(node.client_url(), format!("https://{}", listener.addr()));
         node.leadership().wait_for(|leadership| leadership.ready).await.unwrap();
         Self { authority, trust, listener, budget, node, folder }

@@ -7,7 +7,8 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use raft_kv::{CaStatus, Client, Credentials, credentials_of, read_custom_root};
+use raft_kv::certificates::{CaStatus, credentials_of, read_custom_root};
+use raft_kv::{Client, Credentials};
 use raft_kv_formats::messages::{Request, Response};
 use raft_kv_net::pki::{RootDigest, Sha256Digest, certificate_validity};
 use raft_kv_types::time::to_seconds;

@@ -36,7 +36,7 @@ fn post_as(
 }
 
 fn post(member: &Member, path: &str, body: &Value) -> impl Iterator<Item = Value> + use<> {
-    post_as(&raft_kv::credentials_of(&member.data_dir).unwrap().0, member, path, body)
+    post_as(&raft_kv::certificates::credentials_of(&member.data_dir).unwrap().0, member, path, body)
 }
 
 fn feed(member: &Member) -> Value {

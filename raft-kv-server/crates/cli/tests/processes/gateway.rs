@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use axum::body::Body;
 use http_body_util::BodyExt;
-use raft_kv::{ClusterId, Identity, NodeId, Role};
+use raft_kv::certificates::Identity;
+use raft_kv::{ClusterId, NodeId, Role};
 use raft_kv_net::ClientCertificate;
 use serde_json::{Value, json};
 use tonic::{Code, Status};

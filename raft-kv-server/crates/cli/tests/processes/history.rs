@@ -108,7 +108,8 @@ fn rollback_points_keep_authors_and_expired_leases_are_authors() {
 #[test]
 fn the_gateway_records_reasons_and_undoes() {
     let (_folder, member) = one_member();
-    let config = Arc::new(tls_config_for(&raft_kv::credentials_of(&member.data_dir).unwrap().0));
+    let config =
+        Arc::new(tls_config_for(&raft_kv::certificates::credentials_of(&member.data_dir).unwrap().0));
     let post = |path: &str, body: Value| {
         let tls = rustls::ClientConnection::new(config.clone(), TLS_NAME.try_into().unwrap()).unwrap();
         let (mut stream, body) =

@@ -15,11 +15,11 @@ use bytes::Bytes;
 use http_body::Frame;
 use http_body_util::{BodyExt, Full, StreamBody};
 use prost::Message;
+use raft_kv::certificates::IssuedFor;
 use raft_kv::orchestration::session::{Dispatcher, SessionSettings};
 use raft_kv::orchestration::{Task, TaskState, TaskStatus};
 use raft_kv::{
-    Client, Config, Credentials, Error, IssuedFor, KeyRange, Node, NodeId, PutRequest, RangeRequest,
-    Rejection, Role,
+    Client, Config, Credentials, Error, KeyRange, Node, NodeId, PutRequest, RangeRequest, Rejection, Role,
 };
 use raft_kv_formats::messages::Request;
 use raft_kv_formats::messages::sample_requests::sample_requests;
@@ -70,7 +70,7 @@ impl HostileWorkerFixture {
         let orch = &first.orch;
         orch.create_task(task("mine", id)).await.unwrap();
         orch.create_task(task("theirs", other)).await.unwrap();
-        orch.describe_node(other, "victim-of-it".into(), Bytes::from_static(b"kept")).await.unwrap();
+        orch.describe_worker(other, "victim-of-it".into(), Bytes::from_static(b"kept")).await.unwrap();
         let client = first.node.client();
         client.put_with(PutRequest::new("user/key", "user-value")).await.unwrap();
         client.token_create(Role::Manager, IssuedFor::Anyone, "new-manager", None, None).await.unwrap();
@@ -223,7 +223,7 @@ async fn handshakes_reveal_no_names_of_members() {
         .client_addr(SocketAddr::from(([127, 0, 0, 1], 0)))
         .advertise_client_addr("entry-one.internal:2379".to_owned());
     let node = Node::create(config).await.unwrap();
-    let listener = ClientListener::open(node.client_listener().unwrap(), &node).unwrap();
+    let listener = ClientListener::open(&node).unwrap();
     let token = node.client().join_token(Role::Worker).await.unwrap();
     let own = raft_kv::enroll(&token, &[listen.to_string()], "hostile").await.unwrap();
     let (own, tcp) = (PresentedCertificate::from(&own), listener.addr());
@@ -406,7 +406,7 @@ async fn worker_sessions_reveal_nothing_of_others() {
     assert_eq!(fixture.stored_by_others().await, before, "data of others was changed");
     let stored = fixture.first.orch.task("theirs").await.unwrap().unwrap();
     assert_eq!((stored.status.state, stored.node), (TaskState::Assigned, Some(fixture.other)));
-    let record = fixture.first.orch.node(fixture.other).await.unwrap().unwrap();
+    let record = fixture.first.orch.worker(fixture.other).await.unwrap().unwrap();
     assert_eq!((record.name.as_str(), record.description.as_ref()), ("victim-of-it", &b"kept"[..]));
     fixture.first.end().await;
 }

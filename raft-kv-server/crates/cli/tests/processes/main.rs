@@ -4,6 +4,7 @@
 //! The name of a test that needs etcd, `etcdctl`, `openssl` or a mount ends with `with_tools`. Only
 //! `cargo xtask test --ci` runs those.
 
+mod agents;
 mod archive;
 mod auth_service;
 mod autolock;

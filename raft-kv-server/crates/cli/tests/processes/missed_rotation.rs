@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use raft_kv::credentials_of;
+use raft_kv::certificates::credentials_of;
 
 use crate::client_files::ClientFiles;
 use crate::custom_root::CustomRoot;

@@ -4,7 +4,7 @@ use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-use raft_kv::credentials_of;
+use raft_kv::certificates::credentials_of;
 use raft_kv::limits::MAX_PROBE_CONNECTIONS;
 use rustls::ClientConfig;
 

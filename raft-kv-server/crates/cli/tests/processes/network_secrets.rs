@@ -12,7 +12,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::{Request, StatusCode};
 use http_body_util::Full;
-use raft_kv::{UnlockKey, credentials_unlocked};
+use raft_kv::certificates::{UnlockKey, credentials_unlocked};
 use raft_kv_grpc::etcdserverpb::auth_client::AuthClient;
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use raft_kv_grpc::etcdserverpb::maintenance_client::MaintenanceClient;

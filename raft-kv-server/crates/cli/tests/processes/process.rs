@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Instant;
 
-use raft_kv::{Client, Credentials, UnlockKey, credentials_of, credentials_unlocked};
+use raft_kv::certificates::{UnlockKey, credentials_of, credentials_unlocked};
+use raft_kv::{Client, Credentials};
 use raft_kv_net::pki::TLS_NAME;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName};
 use serde_json::Value;

@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use raft_kv::ClusterToken;
+use raft_kv::certificates::ClusterToken;
 use test_kit::{Process, Signal};
 
 use crate::process::{

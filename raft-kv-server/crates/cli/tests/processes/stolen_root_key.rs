@@ -8,10 +8,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
-use raft_kv::{
-    Client, ClusterId, Credentials, Error, Identity, NodeId, NodeKey, Role, read_credentials_in, readmit,
-    renew_once, write_credentials,
-};
+use raft_kv::certificates::{Identity, NodeKey, read_credentials_in, readmit, renew_once, write_credentials};
+use raft_kv::{Client, ClusterId, Credentials, Error, NodeId, Role};
 use raft_kv_net::pki::{LEAF_VALIDITY, RootKey, Subject, issue};
 use raft_kv_net::{ConnectionPurpose, MemberConnection};
 use rustls::pki_types::ServerName;

@@ -1,7 +1,8 @@
 //! A thief has the witness: its directory, its token, and its running process. Nothing can be read or changed with
 //! them. What others change, every member logs.
 
-use raft_kv::{Client, Error, Rejection, Role, credentials_of, enroll};
+use raft_kv::certificates::credentials_of;
+use raft_kv::{Client, Error, Rejection, Role, enroll};
 use raft_kv_formats::messages::sample_requests::sample_requests;
 use raft_kv_formats::messages::{Request, ServiceResult};
 use raft_kv_net::{ConnectionPurpose, MemberConnection};
@@ -70,7 +71,7 @@ async fn a_stolen_witness_reads_and_changes_nothing() {
                 | Request::Placements
                 | Request::Info
                 | Request::ClusterVersions
-                | Request::Alarm(raft_kv::AlarmRequest::List(_))
+                | Request::Alarm(raft_kv::quota::AlarmRequest::List(_))
                 | Request::MemberAddresses(_)
                 | Request::Rejoin { .. }
                 | Request::Trust(CaRequest::Status | CaRequest::FindMember(_) | CaRequest::Renew { .. })
@@ -99,7 +100,7 @@ async fn a_stolen_witness_reads_and_changes_nothing() {
     // It needs no unlock key, and still completes a quorum.
     let key = text_field(&one.cli(&["autolock", "on"]).json(), "unlock_key").parse().unwrap();
     let _witness = Member::restart(&witness.stop());
-    let (credentials, addr) = raft_kv::credentials_unlocked(&one.data_dir, Some(&key)).unwrap();
+    let (credentials, addr) = raft_kv::certificates::credentials_unlocked(&one.data_dir, Some(&key)).unwrap();
     let client = Client::connect(&[addr], credentials).await.unwrap();
     client.move_leader(Some(one.id.parse().unwrap())).await.unwrap();
     let mut members = members;

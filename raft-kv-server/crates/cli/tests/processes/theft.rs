@@ -6,11 +6,10 @@ use std::path::Path;
 use std::time::SystemTime;
 
 use memchr::memmem;
+use raft_kv::auth::{AuthChange, Permission, PermissionKind, hash_password};
+use raft_kv::certificates::{ClusterToken, NodeKey, Secret, UnlockKey, credentials_of, credentials_unlocked};
 use raft_kv::orchestration::KeyValueStore;
-use raft_kv::{
-    AuthChange, Client, ClusterToken, Credentials, KeyRange, NodeKey, Permission, PermissionKind, Role,
-    Secret, UnlockKey, credentials_of, credentials_unlocked, enroll, hash_password,
-};
+use raft_kv::{Client, Credentials, KeyRange, Role, enroll};
 use raft_kv_formats::backup::BackupReader;
 use raft_kv_grpc::etcdserverpb::RangeRequest;
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;

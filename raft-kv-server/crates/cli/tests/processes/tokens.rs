@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Stdio;
 
-use raft_kv::{ClusterToken, credentials_of};
+use raft_kv::certificates::{ClusterToken, credentials_of};
 use serde_json::{Value, json};
 
 use crate::client_files::ClientFiles;
@@ -316,7 +316,7 @@ fn old_certificates_are_renewed_only_with_their_key() {
     enroll(&one, &token, "other", &other).json();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let endpoints = [one.addr.clone()];
-    let again = |files: &Path| runtime.block_on(raft_kv::readmit_in(files, &token, &endpoints));
+    let again = |files: &Path| runtime.block_on(raft_kv::certificates::readmit_in(files, &token, &endpoints));
     let before = one.cli(&["node", "inspect", "own"]).json();
     again(&own).unwrap();
     let after = one.cli(&["node", "inspect", "own"]).json();
@@ -329,9 +329,9 @@ fn old_certificates_are_renewed_only_with_their_key() {
     assert!(last["id"] == after["id"] && last["serial"] != after["serial"], "{last}");
     cli_with_files(&one, &own, &["put", "k", "v"]).json();
     // The certificate of another node, and one of a removed node.
-    let read = |files: &Path| raft_kv::read_credentials_in(files).unwrap();
+    let read = |files: &Path| raft_kv::certificates::read_credentials_in(files).unwrap();
     let mixed = raft_kv::Credentials { key: read(&own).key, ..read(&other) };
-    let refused = runtime.block_on(raft_kv::readmit(&mixed, &token, &endpoints)).unwrap_err();
+    let refused = runtime.block_on(raft_kv::certificates::readmit(&mixed, &token, &endpoints)).unwrap_err();
     assert!(refused.to_string().contains("does not have the key"), "{refused}");
     one.cli(&["node", "rm", "other"]).json();
     let refused = again(&other).unwrap_err();

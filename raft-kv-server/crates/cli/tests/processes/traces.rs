@@ -11,8 +11,9 @@ use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::KeyValue;
 use opentelemetry_proto::tonic::trace::v1::{Span, Status};
 use prost::Message;
-use raft_kv::orchestration::session::SessionSettings;
-use raft_kv::{Config, Leadership, Node, RaftRole, Role, Tuning, credentials_of};
+use raft_kv::certificates::credentials_of;
+use raft_kv::cluster::RaftRole;
+use raft_kv::{Config, Leadership, Node, Role, Tuning};
 use raft_kv_grpc::etcdserverpb::kv_client::KvClient;
 use raft_kv_grpc::etcdserverpb::{PutRequest, RangeRequest};
 use raft_kv_server::api::EtcdApi;
@@ -71,7 +72,7 @@ fn listen(node: &Node, trace_endpoint: &str, trace_ratio: f64) -> ClientListener
     let tracer = Tracer::start(trace_endpoint.parse().unwrap(), trace_ratio, node);
     let etcd = EtcdApi::new(node.local(), node.cluster(), node.id()).with_tracer(Some(tracer));
     let socket = TcpListener::bind("127.0.0.1:0").unwrap();
-    ClientListener::open_for(socket, etcd, node.trust(), SessionSettings::default()).unwrap()
+    ClientListener::builder(node).socket(socket).api(etcd).open().unwrap()
 }
 
 fn certificate(node: &Node) -> PresentedCertificate {

@@ -5,11 +5,13 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raft_kv::certificates::Identity;
+use raft_kv::cluster::MemberRole;
 use raft_kv::orchestration::session::SessionSettings;
 use raft_kv::orchestration::{
-    NodeState, Object, ObjectKey, Orchestrator, SystemClock, Task, TaskState, TaskStatus,
+    Object, ObjectKey, Orchestrator, SystemClock, Task, TaskState, TaskStatus, WorkerState,
 };
-use raft_kv::{Client, Config, Credentials, Identity, MemberRole, Node, NodeId, Role};
+use raft_kv::{Client, Config, Credentials, Node, NodeId, Role};
 use raft_kv_grpc::raftkv::manager_says::Says as FromManager;
 use raft_kv_grpc::raftkv::worker_client::WorkerClient as Stub;
 use raft_kv_grpc::raftkv::worker_says::Says;
@@ -43,7 +45,7 @@ impl FirstMember {
         let config = Config::new(folder.path().join("one"), "first-member", free_address().parse().unwrap());
         let config = config.client_addr(SocketAddr::from(([127, 0, 0, 1], 0)));
         let node = Node::create(config).await.unwrap();
-        let listener = ClientListener::open_with(node.client_listener().unwrap(), &node, settings).unwrap();
+        let listener = ClientListener::builder(&node).workers(settings).open().unwrap();
         node.leadership().wait_for(|leadership| leadership.ready).await.unwrap();
         let orch = Orchestrator::new(node.client(), SystemClock);
         Self { node, listener, orch, folder }
@@ -180,15 +182,15 @@ async fn tasks_of_a_failed_node_are_orphaned() {
     first.assign_task("a", node, Vec::new()).await;
     let is = async |state| {
         let has_state =
-            async || first.orch.node(node).await.unwrap().is_some_and(|record| record.state == state);
+            async || first.orch.worker(node).await.unwrap().is_some_and(|record| record.state == state);
         poll_until("the node's state", has_state).await;
     };
     let mut worker = client(&[first.entry()], &own);
     process_until("its task", &mut worker, |worker| worker.tasks().len() == 1).await;
-    is(NodeState::Ready).await;
-    assert_eq!(first.orch.node(node).await.unwrap().unwrap().name, "rack7");
+    is(WorkerState::Ready).await;
+    assert_eq!(first.orch.worker(node).await.unwrap().unwrap().name, "rack7");
     drop(worker);
-    is(NodeState::Down).await;
+    is(WorkerState::Down).await;
     let state = async || first.orch.task("a").await.unwrap().unwrap().status.state;
     poll_until("its task is orphaned", async || state().await == TaskState::Orphaned).await;
     let mut worker = client(&[first.entry()], &own);
@@ -196,7 +198,7 @@ async fn tasks_of_a_failed_node_are_orphaned() {
         worker.tasks().get("a").is_some_and(|task| task.desired == TaskState::Shutdown)
     })
     .await;
-    is(NodeState::Ready).await;
+    is(WorkerState::Ready).await;
     drop(worker);
     first.end().await;
 }
@@ -290,7 +292,7 @@ async fn hostile_worker_sessions_are_rejected_uniformly() {
     let (older, _) = RawSession::opened(&entry, &own, Bytes::new()).await;
     let (_newer, _) = RawSession::opened(&entry, &own, Bytes::new()).await;
     older.assert_ended(WorkerEndedWhy::WorkerEndedTaken).await;
-    let (manager, _) = raft_kv::credentials_of(first.node.data_dir()).unwrap();
+    let (manager, _) = raft_kv::certificates::credentials_of(first.node.data_dir()).unwrap();
     let mut stub = Stub::new(channel(&entry, &manager).await.unwrap());
     let rejected = stub.session(tokio_stream::empty()).await.unwrap_err();
     assert_eq!(rejected.code(), Code::PermissionDenied);

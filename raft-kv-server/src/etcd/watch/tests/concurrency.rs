@@ -1,6 +1,7 @@
 //! Tests of locks and elections with a real member.
 
-use raft_kv::{AuthChange, Tenant, TenantLimits};
+use raft_kv::auth::AuthChange;
+use raft_kv::quota::{Tenant, TenantLimits};
 use raft_kv_grpc::v3electionpb::election_server::Election;
 use raft_kv_grpc::v3electionpb::{CampaignRequest, LeaderKey, LeaderRequest, ProclaimRequest, ResignRequest};
 use raft_kv_grpc::v3lockpb::lock_server::Lock;

@@ -11,9 +11,8 @@ mod transport;
 use std::path::Path;
 use std::time::Duration;
 
-use raft_kv::{
-    Config, DeleteRequest, KeyRange, LocalMember, Node, Overrides, PutRequest, Revision, Tuning, Txn, TxnOp,
-};
+use raft_kv::config::Overrides;
+use raft_kv::{Config, DeleteRequest, KeyRange, LocalMember, Node, PutRequest, Revision, Tuning, Txn, TxnOp};
 use raft_kv_grpc::etcdserverpb::watch_request::RequestUnion;
 use raft_kv_grpc::etcdserverpb::{
     WatchCancelRequest, WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,

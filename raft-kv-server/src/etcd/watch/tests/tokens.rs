@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use parking_lot::Mutex;
-use raft_kv::{AuthChange, hash_password};
+use raft_kv::auth::{AuthChange, hash_password};
 use tonic::{Code, Request};
 
 use super::*;

@@ -1,6 +1,7 @@
 //! The Watch service over HTTP/2 in memory, and its behavior without a leader.
 
-use raft_kv::{Leadership, NodeId, RaftRole};
+use raft_kv::cluster::RaftRole;
+use raft_kv::{Leadership, NodeId};
 use raft_kv_grpc::etcdserverpb::watch_client::WatchClient;
 use raft_kv_grpc::etcdserverpb::watch_server::WatchServer;
 use tokio::sync::watch as channel;

@@ -151,8 +151,8 @@ fn a_replaced_certificate_is_rejected_after_a_while() {
 
 const HOSTS: [&str; 4] = ["kv.internal", "10.0.0.1", "localhost", "node-1.internal"];
 
-/// The hosts in the certificates that a member shows to clients which connect to each of `hosts`.
-fn shown_names(hosts: [&'static str; 3], prepare: fn(&LiveTrust)) -> [Vec<&'static str>; 3] {
+/// A member with certificates for [`HOSTS`], and a worker of its cluster.
+fn member_with_hosts() -> (LiveTrust, Credentials) {
     let ours = TestCa::new(CLUSTER);
     let (key, now) = (NodeKey::generate(), SystemTime::now());
     let leaf = |hosts| {
@@ -166,17 +166,22 @@ fn shown_names(hosts: [&'static str; 3], prepare: fn(&LiveTrust)) -> [Vec<&'stat
         roots: vec![ours.root.cert_der().to_vec()],
         ..Credentials::default()
     };
-    let (live, worker) = (LiveTrust::new(credentials).unwrap(), ours.node(2, Role::Worker));
-    prepare(&live);
-    hosts.map(|host| {
-        let (_, shown) = handshake_with(&live, &worker, host).unwrap();
-        HOSTS.into_iter().filter(|name| has_alternative_name(&shown, name)).collect()
-    })
+    (LiveTrust::new(credentials).unwrap(), ours.node(2, Role::Worker))
+}
+
+fn hosts_in(certificate: &[u8]) -> Vec<&'static str> {
+    HOSTS.into_iter().filter(|name| has_alternative_name(certificate, name)).collect()
+}
+
+/// The hosts in the certificates that a member shows to clients which connect to each of `hosts`.
+fn shown_names(hosts: [&'static str; 3]) -> [Vec<&'static str>; 3] {
+    let (live, worker) = member_with_hosts();
+    hosts.map(|host| hosts_in(&handshake_with(&live, &worker, host).unwrap().1))
 }
 
 #[test]
 fn host_names_are_shown_only_to_clients_that_ask_for_one() {
-    let [plain, address, name] = shown_names([TLS_NAME, "10.0.0.1", "KV.internal"], |_| {});
+    let [plain, address, name] = shown_names([TLS_NAME, "10.0.0.1", "KV.internal"]);
     assert_eq!(plain, Vec::<&str>::new());
     assert_eq!(address, ["10.0.0.1", "localhost"]);
     assert_eq!(name, ["kv.internal", "node-1.internal"]);
@@ -184,17 +189,17 @@ fn host_names_are_shown_only_to_clients_that_ask_for_one() {
 
 #[test]
 fn hidden_addresses_are_shown_to_nobody() {
-    let [plain, address, name] =
-        shown_names([TLS_NAME, "10.0.0.1", "kv.internal"], LiveTrust::hide_addresses);
-    assert!(plain.is_empty() && address.is_empty(), "{plain:?} {address:?}");
-    assert_eq!(name, ["kv.internal", "node-1.internal"]);
+    let (live, _) = member_with_hosts();
+    let shown = |name| hosts_in(&live.current().key_for_host(name, true).cert[0]);
+    assert!([None, Some("localhost"), Some(TLS_NAME)].map(shown).iter().all(Vec::is_empty));
+    assert_eq!(shown(Some("kv.internal")), ["kv.internal", "node-1.internal"]);
 }
 
 #[test]
 fn showing_host_names_is_detected() {
     use crate::mutation;
 
-    let shown = mutation::with(Some(mutation::ShowHostNames), || shown_names([TLS_NAME; 3], |_| {}));
+    let shown = mutation::with(Some(mutation::ShowHostNames), || shown_names([TLS_NAME; 3]));
     assert_eq!(shown[0].len(), 4);
 }
 

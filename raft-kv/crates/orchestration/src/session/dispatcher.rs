@@ -15,7 +15,7 @@ use super::registry::{SessionId, SessionRegistry};
 use super::report_queue::ReportQueue;
 use super::types::SessionSettings;
 use super::worker_session::Session;
-use super::worker_state::WorkerState;
+use super::worker_state::WorkerView;
 use super::write_limiter::WriteLimiter;
 use crate::store::{Clock, KeyValueStore, WatchStream};
 use crate::{Orchestrator, layout};
@@ -68,13 +68,13 @@ impl<S: KeyValueStore, C: Clock> Dispatcher<S, C> {
         // From here on, dropping the session also removes it from the registry, for example after
         // an error.
         let mut session = Session::new(inner.clone(), sealer.clone(), node, id, signal);
-        if inner.orchestrator.node(node).await?.is_none() {
-            inner.orchestrator.describe_node(node, String::new(), Bytes::new()).await?;
+        if inner.orchestrator.worker(node).await?.is_none() {
+            inner.orchestrator.describe_worker(node, String::new(), Bytes::new()).await?;
         }
         session.holds(inner.take_over(node, id).await?);
         let position = resume.and_then(|token| Some((sealer.open(node, &token)?, token)));
         if let Some((position, token)) = position.filter(|(position, _)| position.base > 0) {
-            match WorkerState::at(inner.orchestrator.store(), node, position).await {
+            match WorkerView::at(inner.orchestrator.store(), node, position).await {
                 Ok(held) => session.has(position, token, held),
                 Err(Error::Rejected(_)) => {}
                 Err(error) => return Err(error),

@@ -7,7 +7,7 @@
 //! size of the cluster, not even through IDs, revisions or counts. Requests for missing tasks and
 //! for tasks of other nodes get the same response.
 //!
-//! docs/src/orchestrate/workers.md describes the protocol.
+//! The crate `raft-kv-worker` is the other end of a session.
 
 mod dispatcher;
 mod dispatcher_state;

@@ -13,7 +13,7 @@ use raft_kv_types::{EventKind, NodeId, RangeRequest, WatchBatch, WatchRequest};
 
 use super::types::SessionSettings;
 use crate::store::{Clock, KeyValueStore, WatchStream};
-use crate::types::{NodeState, Task, TaskState, TaskStatus};
+use crate::types::{Task, TaskState, TaskStatus, WorkerState};
 use crate::{Orchestrator, Page, TaskBy, layout};
 
 /// Maximum number of nodes or tasks in one read.
@@ -22,7 +22,7 @@ const PAGE: usize = 500;
 /// may be from before an outage or a restore, and its worker could not connect in the meantime.
 const RECONNECT_TIMEOUTS: u32 = 2;
 
-/// Sets the state of nodes to [`Ready`](NodeState::Ready) or [`Down`](NodeState::Down). Tasks on a
+/// Sets the state of nodes to [`Ready`](WorkerState::Ready) or [`Down`](WorkerState::Down). Tasks on a
 /// node that is down for longer than [`SessionSettings::orphan_after`] become
 /// [`Orphaned`](TaskState::Orphaned). Their desired state is set to shut down, in case the node
 /// returns. No task is given up before workers have had time to connect.
@@ -106,12 +106,12 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
             found.kvs.iter().filter_map(|kv| layout::alive_node_of(&kv.key)).collect();
         let mut page = Page::first(PAGE);
         loop {
-            let listed = self.orchestrator.nodes(page).await?;
+            let listed = self.orchestrator.workers(page).await?;
             for record in listed.items {
                 match record.state {
-                    NodeState::Ready => drop(self.ready.insert(record.id)),
-                    NodeState::Down => drop(self.down.insert(record.id, record.since)),
-                    NodeState::Unknown => drop(self.unknown.insert(record.id, record.since)),
+                    WorkerState::Ready => drop(self.ready.insert(record.id)),
+                    WorkerState::Down => drop(self.down.insert(record.id, record.since)),
+                    WorkerState::Unknown => drop(self.unknown.insert(record.id, record.since)),
                 }
             }
             let Some(next) = listed.next else { break };
@@ -132,7 +132,7 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
         self.orphaned.remove(&node);
         self.unknown.remove(&node);
         self.down.remove(&node);
-        if !self.ready.contains(&node) && self.write(node, NodeState::Ready).await?.is_some() {
+        if !self.ready.contains(&node) && self.write(node, WorkerState::Ready).await?.is_some() {
             self.ready.insert(node);
         }
         Ok(())
@@ -141,15 +141,15 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
     async fn node_disconnected(&mut self, node: NodeId) -> Result<(), Error> {
         self.ready.remove(&node);
         self.unknown.remove(&node);
-        if let Some(since) = self.write(node, NodeState::Down).await? {
+        if let Some(since) = self.write(node, WorkerState::Down).await? {
             self.down.insert(node, since);
         }
         Ok(())
     }
 
     /// Returns the time of the last state change; `None` if the node has no record.
-    async fn write(&mut self, node: NodeId, state: NodeState) -> Result<Option<SystemTime>, Error> {
-        match self.orchestrator.set_node_state(node, state).await {
+    async fn write(&mut self, node: NodeId, state: WorkerState) -> Result<Option<SystemTime>, Error> {
+        match self.orchestrator.set_worker_state(node, state).await {
             Ok(record) => Ok(Some(record.since)),
             Err(error) => ignore_missing(error).map(|()| None),
         }
@@ -182,7 +182,7 @@ impl<S: KeyValueStore, C: Clock> NodeMonitor<S, C> {
         for node in overdue {
             let mut page = Page::first(PAGE);
             loop {
-                let listed = self.orchestrator.tasks(TaskBy::Node(node), page).await?;
+                let listed = self.orchestrator.tasks(TaskBy::Worker(node), page).await?;
                 for task in &listed.items {
                     self.orphan(task, now).await?;
                 }

@@ -13,7 +13,7 @@ use super::dispatcher_state::{DispatcherInner, NOTHING};
 use super::registry::{SessionId, SessionSignal};
 use super::token::{SyncPosition, TokenSealer};
 use super::types::{SessionSettings, SessionUpdate};
-use super::worker_state::WorkerState;
+use super::worker_state::WorkerView;
 use crate::store::{Clock, KeyValueStore};
 use crate::types::TaskStatus;
 use crate::{Reported, layout, rules};
@@ -31,7 +31,7 @@ pub struct Session<S: KeyValueStore, C: Clock> {
     signal: watch::Receiver<SessionSignal>,
     position: SyncPosition,
     token: Bytes,
-    held: WorkerState,
+    held: WorkerView,
     seen_changes: u64,
     more: bool,
     begun: bool,
@@ -89,7 +89,7 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
             signal,
             position: NOTHING,
             token: Bytes::new(),
-            held: WorkerState::default(),
+            held: WorkerView::default(),
             seen_changes: 0,
             more: false,
             begun: false,
@@ -101,7 +101,7 @@ impl<S: KeyValueStore, C: Clock> Session<S, C> {
         *self.handle.0.lease.lock() = SessionLease { lease, renewed: self.clock().now() };
     }
 
-    pub(super) fn has(&mut self, position: SyncPosition, token: Bytes, held: WorkerState) {
+    pub(super) fn has(&mut self, position: SyncPosition, token: Bytes, held: WorkerView) {
         (self.position, self.token, self.held) = (position, token, held);
         self.update_needs();
     }
@@ -317,7 +317,7 @@ impl<S: KeyValueStore, C: Clock> SessionHandle<S, C> {
             if admitted.is_ok() { waiting.take() } else { None }
         };
         let Some(newest) = newest else { return Ok(()) };
-        let stored = inner.orchestrator.describe_node(*node, newest.0.clone(), newest.1.clone()).await;
+        let stored = inner.orchestrator.describe_worker(*node, newest.0.clone(), newest.1.clone()).await;
         if stored.is_err() {
             description.lock().get_or_insert(newest);
         }

@@ -33,7 +33,7 @@ struct SentTask {
 
 /// The tasks and objects that a worker has, with their revisions.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct WorkerState {
+pub struct WorkerView {
     tasks: BTreeMap<String, SentTask>,
     /// Revision of each object's last change; 0 if the worker's version is unknown.
     objects: BTreeMap<ObjectKey, Revision>,
@@ -55,10 +55,10 @@ pub struct StateChanges {
     /// Removed objects.
     pub removed_objects: Vec<ObjectKey>,
     /// What the worker has after this update.
-    pub held: WorkerState,
+    pub held: WorkerView,
 }
 
-impl WorkerState {
+impl WorkerView {
     /// The objects that the worker's tasks refer to, including those that do not exist.
     pub fn needed(&self) -> impl Iterator<Item = &ObjectKey> {
         self.tasks.values().flat_map(|task| &task.refs)

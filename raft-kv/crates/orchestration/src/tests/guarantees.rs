@@ -13,7 +13,7 @@ use super::{Orch, key, labels, object, orchestrator, status, task};
 use crate::limits::{MAX_LABELS, MAX_REFS, MAX_SPEC_BYTES, MAX_STATUS_TEXT_BYTES, TASK_ID_LEN};
 use crate::mutation::{self, with};
 use crate::stored::{node_of, object_of, task_of};
-use crate::types::{Availability, NodeState, Object, Task, TaskState};
+use crate::types::{Availability, Object, Task, TaskState, WorkerState};
 use crate::{Change, Changed, Fence, ObjectBy, Page, Reported, TaskBy, layout};
 
 fn calls<T>(world: &MachineStore, call: impl Future<Output = T>) -> (T, (usize, usize)) {
@@ -80,7 +80,7 @@ fn generated_ids_are_unique() {
 
 fn check_former_leader_changes_nothing() {
     let (world, orch) = orchestrator();
-    run(orch.describe_node(NodeId(1), "n".into(), Bytes::new())).unwrap();
+    run(orch.describe_worker(NodeId(1), "n".into(), Bytes::new())).unwrap();
     let old = run(Fence::acquire(&world, "test", 3)).unwrap();
     assert_eq!(run(Fence::acquire(&world, "test", 3)).unwrap(), old);
     let stale = orch.fenced(old);
@@ -92,7 +92,7 @@ fn check_former_leader_changes_nothing() {
     assert_eq!(run(stale.create(object("b", "b"))).unwrap_err(), fenced);
     assert_eq!(run(stale.create_task(task("t", "a", 1, None))).unwrap_err(), fenced);
     assert_eq!(run(stale.set_status(&key("service", "a"), "x".into())).unwrap_err(), fenced);
-    assert_eq!(run(stale.set_node_state(NodeId(1), NodeState::Down)).unwrap_err(), fenced);
+    assert_eq!(run(stale.set_worker_state(NodeId(1), WorkerState::Down)).unwrap_err(), fenced);
     assert_eq!(world.revision(), before);
     // Another election has a fence of its own, and so has the store.
     run(Fence::acquire(&world, "other", 500)).unwrap();
@@ -226,26 +226,26 @@ fn limits_are_inclusive() {
 fn nodes_and_managers_change_different_fields_of_a_record() {
     let (_, orch) = orchestrator();
     let id = NodeId(5);
-    let made = run(orch.describe_node(id, "w5".into(), "linux".into())).unwrap();
-    assert_eq!((made.state, made.availability), (NodeState::Unknown, Availability::Active));
-    let drained = crate::NodeRecord {
+    let made = run(orch.describe_worker(id, "w5".into(), "linux".into())).unwrap();
+    assert_eq!((made.state, made.availability), (WorkerState::Unknown, Availability::Active));
+    let drained = crate::Worker {
         availability: Availability::Drain,
         labels: labels(&[("disk", "ssd")]),
         name: "not by managers".into(),
         ..made.clone()
     };
-    let drained = run(orch.update_node(drained)).unwrap();
+    let drained = run(orch.update_worker(drained)).unwrap();
     assert_eq!((drained.name.as_str(), drained.availability), ("w5", Availability::Drain));
-    assert!(matches!(run(orch.update_node(made)), Err(Error::Rejected(Rejection::VersionConflict { .. }))));
-    let ready = run(orch.set_node_state(id, NodeState::Ready)).unwrap();
-    assert_eq!(run(orch.set_node_state(id, NodeState::Ready)).unwrap(), ready);
-    assert_eq!(run(orch.nodes(Page::all())).unwrap().items, [ready]);
+    assert!(matches!(run(orch.update_worker(made)), Err(Error::Rejected(Rejection::VersionConflict { .. }))));
+    let ready = run(orch.set_worker_state(id, WorkerState::Ready)).unwrap();
+    assert_eq!(run(orch.set_worker_state(id, WorkerState::Ready)).unwrap(), ready);
+    assert_eq!(run(orch.workers(Page::all())).unwrap().items, [ready]);
     run(orch.create_task(task("t", "web", 1, Some(5)))).unwrap();
-    assert!(matches!(run(orch.delete_node(id)), Err(Error::Rejected(Rejection::InUse { .. }))));
+    assert!(matches!(run(orch.delete_worker(id)), Err(Error::Rejected(Rejection::InUse { .. }))));
     run(orch.report(id, vec![("t".into(), status(TaskState::Failed))])).unwrap();
-    run(orch.delete_node(id)).unwrap();
-    assert_eq!(run(orch.node(id)).unwrap(), None);
-    assert!(matches!(run(orch.delete_node(id)), Err(Error::Rejected(Rejection::ObjectNotFound { .. }))));
+    run(orch.delete_worker(id)).unwrap();
+    assert_eq!(run(orch.worker(id)).unwrap(), None);
+    assert!(matches!(run(orch.delete_worker(id)), Err(Error::Rejected(Rejection::ObjectNotFound { .. }))));
 }
 
 fn bulk(orch: &Orch, count: u64) {

@@ -10,10 +10,10 @@ use std::time::{Duration, SystemTime};
 use parking_lot::Mutex;
 use raft_kv_store::bench::Bench;
 use raft_kv_store::{Command, CommandResponse, read};
-use raft_kv_types::error::Error;
+use raft_kv_types::error::{Error, Unknown};
 use raft_kv_types::{
-    ClusterId, Header, LeaseId, NodeId, RangeRequest, RangeResponse, Revision, Txn, TxnResponse, WatchBatch,
-    WatchRequest,
+    ClusterId, Header, IdempotencyKey, LeaseId, NodeId, RangeRequest, RangeResponse, Revision, Txn,
+    TxnResponse, WatchBatch, WatchRequest,
 };
 
 use crate::{Clock, KeyValueStore, WatchStream};
@@ -23,11 +23,17 @@ pub struct MachineStore {
     pub bench: Arc<Mutex<Bench>>,
     /// Number of reads and of transactions.
     pub calls: Arc<Mutex<(usize, usize)>>,
+    /// Number of transactions with an idempotency key that will be executed, but not answered.
+    pub lost_responses: Arc<Mutex<usize>>,
 }
 
 impl MachineStore {
     pub fn new() -> Self {
-        Self { bench: Arc::new(Mutex::new(Bench::new())), calls: Arc::default() }
+        Self {
+            bench: Arc::new(Mutex::new(Bench::new())),
+            calls: Arc::default(),
+            lost_responses: Arc::default(),
+        }
     }
 
     pub fn ask(&self, command: Command) -> CommandResponse {
@@ -74,6 +80,22 @@ impl KeyValueStore for MachineStore {
         let answer = self.bench.lock().ask(Command::Txn(request))?;
         let CommandResponse::Txn(answer) = answer else { unreachable!("a transaction answered {answer:?}") };
         Ok((self.header(), answer))
+    }
+
+    async fn txn_once(&self, key: IdempotencyKey, request: Txn) -> Result<(Header, TxnResponse), Error> {
+        YieldOnce(false).await;
+        let answer = self.bench.lock().ask_with_key(key.client, key.seq, Command::Txn(request))?;
+        let CommandResponse::Txn(answer) = answer else { unreachable!("a transaction answered {answer:?}") };
+        let mut lost = self.lost_responses.lock();
+        if *lost > 0 {
+            *lost -= 1;
+            return Err(Error::Unknown(Unknown::LeaderChanged));
+        }
+        Ok((self.header(), answer))
+    }
+
+    async fn hand_over(&self) -> Result<(), Error> {
+        unreachable!("no controller runs on this store")
     }
 
     async fn watch(&self, _: WatchRequest) -> Result<EmptyWatch, Error> {

@@ -5,13 +5,30 @@ mod guarantees;
 mod invariants;
 mod machine_store;
 mod random_calls;
+mod transactions;
 
 use machine_store::{CountingClock, MachineStore};
 use raft_kv_types::NodeId;
 use raft_kv_types::time::from_millis;
 
 use crate::types::{Object, ObjectKey, Task, TaskState, TaskStatus};
-use crate::{Orchestrator, types};
+use crate::{Index, Kind, Orchestrator, types};
+
+/// A typed object.
+#[derive(Clone, PartialEq, Debug, Default, serde::Serialize, serde::Deserialize)]
+pub struct Service {
+    team: String,
+    ports: Vec<u16>,
+}
+
+impl Kind for Service {
+    const NAME: &str = "service";
+
+    fn index(&self, index: &mut Index) {
+        index.add("team", &self.team);
+        self.ports.iter().for_each(|port| index.unique("port", port));
+    }
+}
 
 type Orch = Orchestrator<MachineStore, CountingClock>;
 

@@ -152,9 +152,9 @@ async fn make(orch: &Orch, call: &Call, before: &StoredState) -> Outcome {
         Call::Trim { slot, keep } => orch.trim("w/eb", slot, keep).await.map(|_| none),
         Call::Batch { id, name, to } => orch.batch(batch(before, id, name, to)).await.map(|_| none),
         Call::Describe { node } => {
-            orch.describe_node(NodeId(node), "n".into(), Bytes::new()).await.map(|_| none)
+            orch.describe_worker(NodeId(node), "n".into(), Bytes::new()).await.map(|_| none)
         }
-        Call::DeleteNode { node } => orch.delete_node(NodeId(node)).await.map(|()| none),
+        Call::DeleteNode { node } => orch.delete_worker(NodeId(node)).await.map(|()| none),
     }
 }
 
@@ -312,7 +312,7 @@ fn fail(why: impl std::fmt::Display) -> TestCaseError {
 fn check_listings(orch: &Orch, seen: &StoredState) -> Result<(), TestCaseError> {
     for limit in [1, 3, usize::MAX] {
         let mut queries = vec![TaskBy::All, TaskBy::Service("w/eb".into()), TaskBy::Service("w".into())];
-        queries.extend([0, 1, 2].map(|node| TaskBy::Node(NodeId(node))));
+        queries.extend([0, 1, 2].map(|node| TaskBy::Worker(NodeId(node))));
         queries.extend([0, 1, 2].map(|slot| TaskBy::Slot("w/eb".into(), slot)));
         queries.extend(TaskState::ALL.map(TaskBy::Desired));
         queries.extend(LABELS.map(|(name, value)| TaskBy::Label(name.into(), value.into())));
@@ -339,6 +339,7 @@ fn check_listings(orch: &Orch, seen: &StoredState) -> Result<(), TestCaseError> 
                 ObjectBy::All => true,
                 ObjectBy::Label(name, value) => object.labels.contains(&(name.clone(), value.clone())),
                 ObjectBy::Ref(to) => object.refs.contains(to),
+                ObjectBy::Index(..) => unreachable!("the model has no typed objects"),
             });
             let mut found = Vec::new();
             let mut page = Page::first(limit);
@@ -363,7 +364,7 @@ fn check_listings(orch: &Orch, seen: &StoredState) -> Result<(), TestCaseError> 
 fn fits(task: &Task, by: &TaskBy) -> bool {
     match by {
         TaskBy::All => true,
-        TaskBy::Node(node) => task.node == Some(*node),
+        TaskBy::Worker(node) => task.node == Some(*node),
         TaskBy::Service(service) => task.service == *service,
         TaskBy::Slot(service, slot) => task.service == *service && task.slot == *slot,
         TaskBy::Desired(desired) => task.desired == *desired,

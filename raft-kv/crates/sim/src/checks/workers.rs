@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv_orchestration::{NodeState, node_of};
+use raft_kv_orchestration::{WorkerState, node_of};
 use raft_kv_types::{Event, EventKind, KeyFamily};
 
 use super::{CheckResult, violation};
@@ -24,7 +24,7 @@ pub struct WorkerCheck {
 }
 
 /// Whether this change of a worker's record leaves it in `state`.
-pub fn has_state(event: &Event, state: NodeState) -> bool {
+pub fn has_state(event: &Event, state: WorkerState) -> bool {
     node_of(&event.kv).is_ok_and(|node| node.state == state)
 }
 
@@ -33,7 +33,7 @@ impl WorkerCheck {
     pub fn changed(&mut self, event: &Event) {
         let key = &event.kv.key;
         let (set, contains) = match KeyFamily::of(key) {
-            Some(KeyFamily::Worker) => (&mut self.ready, has_state(event, NodeState::Ready)),
+            Some(KeyFamily::Worker) => (&mut self.ready, has_state(event, WorkerState::Ready)),
             Some(KeyFamily::Session) => (&mut self.sessions, event.kind == EventKind::Put),
             _ => return,
         };

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use raft_kv_orchestration::{KeyValueStore, WatchStream};
 use raft_kv_replica::request::{NodeRequest, NodeResponse};
-use raft_kv_store::{Command, CommandResponse};
+use raft_kv_store::{Command, CommandResponse, Origin};
 use raft_kv_types::error::{Error, Rejection};
 use raft_kv_types::time::lease_seconds;
 use raft_kv_types::{
-    Header, LeaseId, RangeRequest, RangeResponse, Txn, TxnResponse, WatchBatch, WatchRequest,
+    Header, IdempotencyKey, LeaseId, RangeRequest, RangeResponse, Txn, TxnResponse, WatchBatch, WatchRequest,
 };
 use rand::RngCore;
 use tokio::sync::{mpsc, oneshot};
@@ -37,10 +37,17 @@ impl MemberStore {
         self.call(|reply| ProgramRequest::Ask(self.process, what, reply)).await
     }
 
-    async fn change(&self, command: Command) -> Result<(Header, CommandResponse), Error> {
-        match self.ask(NodeRequest::from(command)).await? {
+    async fn change(&self, command: impl Into<NodeRequest>) -> Result<(Header, CommandResponse), Error> {
+        match self.ask(command.into()).await? {
             (header, NodeResponse::Applied { answer, .. }) => Ok((header, answer)),
             (_, response) => unreachable!("a command was answered by {response:?}"),
+        }
+    }
+
+    async fn commit(&self, request: Txn, origin: Origin) -> Result<(Header, TxnResponse), Error> {
+        match self.change(NodeRequest::Command { command: Command::Txn(request), origin }).await? {
+            (header, CommandResponse::Txn(response)) => Ok((header, response)),
+            (_, answer) => unreachable!("a transaction was answered by {answer:?}"),
         }
     }
 
@@ -69,10 +76,15 @@ impl KeyValueStore for MemberStore {
     }
 
     async fn txn(&self, request: Txn) -> Result<(Header, TxnResponse), Error> {
-        match self.change(Command::Txn(request)).await? {
-            (header, CommandResponse::Txn(response)) => Ok((header, response)),
-            (_, answer) => unreachable!("a transaction was answered by {answer:?}"),
-        }
+        self.commit(request, Origin::default()).await
+    }
+
+    async fn txn_once(&self, key: IdempotencyKey, request: Txn) -> Result<(Header, TxnResponse), Error> {
+        self.commit(request, Origin { idempotency_key: Some(key), ..Origin::default() }).await
+    }
+
+    async fn hand_over(&self) -> Result<(), Error> {
+        self.ask(NodeRequest::Transfer { to: None }).await.map(drop)
     }
 
     async fn watch(&self, request: WatchRequest) -> Result<MemberEvents, Error> {

@@ -7,8 +7,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use raft_kv_orchestration::session::{Dispatcher, SessionSettings, SessionUpdate, monitor_nodes};
 use raft_kv_orchestration::{
-    Change, Clock, FollowTarget, LeaderContext, NodeState, Object, ObjectKey, Orchestrator, Page, Queue,
-    QueueItem, Reported, Task, TaskBy, TaskState, TaskStatus, run_while_leader,
+    Change, Clock, FollowTarget, LeaderContext, Object, ObjectKey, Orchestrator, Page, Queue, QueueItem,
+    Reported, Task, TaskBy, TaskState, TaskStatus, WorkerState, run_while_leader,
 };
 use raft_kv_sim::{Connection, MemberStore, ProgramClock, ProgramEnv};
 use raft_kv_types::NodeId;
@@ -166,9 +166,9 @@ async fn reconcile(orch: &Orch, service: &str) -> Result<(), Error> {
     let Some(object) = orch.object(&key).await? else { return Ok(()) };
     let tasks = orch.tasks(TaskBy::All, Page::all()).await?.items;
     let lives = |task: &&Task| task.desired <= TaskState::Running && !task.status.state.is_final();
-    let nodes = orch.nodes(Page::all()).await?.items;
+    let nodes = orch.workers(Page::all()).await?.items;
     let mut load: BTreeMap<NodeId, usize> =
-        nodes.iter().filter(|node| node.state == NodeState::Ready).map(|node| (node.id, 0)).collect();
+        nodes.iter().filter(|node| node.state == WorkerState::Ready).map(|node| (node.id, 0)).collect();
     for node in tasks.iter().filter(lives).filter_map(|task| task.node) {
         load.entry(node).and_modify(|load| *load += 1);
     }

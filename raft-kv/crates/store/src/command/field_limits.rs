@@ -2,7 +2,7 @@
 
 use raft_kv_types::error::Rejection;
 pub use raft_kv_types::validate::key_len;
-use raft_kv_types::{Labels, MemberKind, MemberRecord, NodeId};
+use raft_kv_types::{MemberKind, MemberLabels, MemberRecord, NodeId};
 
 use crate::limits::{MAX_ADDR_BYTES, MAX_MEMBER_LABELS, MAX_NAME_BYTES, MIN_REPLACE_AFTER};
 
@@ -33,7 +33,7 @@ pub fn member(record: &MemberRecord) -> Result<(), Rejection> {
 }
 
 /// Rejects invalid labels of a member.
-pub fn labels(labels: &Labels) -> Result<(), Rejection> {
+pub fn labels(labels: &MemberLabels) -> Result<(), Rejection> {
     if labels.len() > MAX_MEMBER_LABELS {
         return Err(Rejection::invalid(
             "labels",

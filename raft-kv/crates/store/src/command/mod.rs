@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use raft_kv_types::{
     AlarmRequest, AuthChange, ClusterVersion, DeleteRequest, DeleteResponse, Feed, FeedChange, KeyAccess,
-    KeyRange, Labels, LeaseId, Member, MemberRecord, MemberRun, NodeId, PointChange, PointChangeResponse,
-    PutRequest, PutResponse, Retention, Revision, TenantChange, Term, TrustChange, Txn, TxnResponse,
-    UndoRequest, point_range, wire_enum,
+    KeyRange, LeaseId, Member, MemberLabels, MemberRecord, MemberRun, NodeId, PointChange,
+    PointChangeResponse, PutRequest, PutResponse, Retention, Revision, TenantChange, Term, TrustChange, Txn,
+    TxnResponse, UndoRequest, point_range, wire_enum,
 };
 
 /// A command that changes the state machine. It has the same result on every member. The tags are
@@ -108,7 +108,7 @@ pub enum Command {
         /// The member.
         id: NodeId,
         /// Its labels.
-        labels: Labels,
+        labels: MemberLabels,
     },
     /// Changes the limits of a tenant.
     Tenant(TenantChange),

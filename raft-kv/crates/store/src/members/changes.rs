@@ -5,8 +5,8 @@
 
 use raft_kv_types::error::{Rejection, StorageFailure};
 use raft_kv_types::{
-    ConfChange, ConfState, Labels, MemberKind, MemberRecord, NodeId, Placement, Placements, SnapshotMeta,
-    kind_in,
+    ConfChange, ConfState, MemberKind, MemberLabels, MemberRecord, NodeId, Placement, Placements,
+    SnapshotMeta, kind_in,
 };
 
 use super::{placements, runs};
@@ -101,7 +101,7 @@ fn place(placements: &mut Placements, change: &ConfChange) {
 pub fn set_labels(
     batch: &mut ApplyBatch,
     id: NodeId,
-    labels: &Labels,
+    labels: &MemberLabels,
 ) -> Result<CommandResponse, ApplyError> {
     if load::<MemberRecord>(batch.view(), Table::Members, &member_key(id))?.is_none() {
         return Err(Rejection::MemberNotFound { id }.into());

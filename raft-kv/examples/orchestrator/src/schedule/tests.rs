@@ -18,10 +18,10 @@ struct Simulation {
     most: usize,
 }
 
-fn node(number: u8, labels: &[(&str, &str)]) -> NodeRecord {
-    let mut node = NodeRecord::new(NodeId(number.into()), format!("node-{number}"));
+fn node(number: u8, labels: &[(&str, &str)]) -> Worker {
+    let mut node = Worker::new(NodeId(number.into()), format!("node-{number}"));
     node.labels = labels.iter().map(|(name, value)| ((*name).into(), (*value).into())).collect();
-    node.state = NodeState::Ready;
+    node.state = WorkerState::Ready;
     node
 }
 
@@ -49,7 +49,7 @@ impl Simulation {
         self.settle()
     }
 
-    fn node(&mut self, number: u8) -> &mut NodeRecord {
+    fn node(&mut self, number: u8) -> &mut Worker {
         self.known.nodes.get_mut(&NodeId(number.into())).unwrap()
     }
 
@@ -113,7 +113,7 @@ impl Simulation {
     fn work(&mut self) -> bool {
         let mut did = false;
         for task in self.known.tasks.values_mut() {
-            let here = |node: &NodeRecord| Some(node.id) == task.node && node.state == NodeState::Ready;
+            let here = |node: &Worker| Some(node.id) == task.node && node.state == WorkerState::Ready;
             if task.status.state.is_final() || !self.known.nodes.values().any(here) {
                 continue;
             }
@@ -151,8 +151,9 @@ impl Simulation {
 
     /// All tasks that run on available nodes.
     fn running(&self) -> Vec<&Task> {
-        let there =
-            |id| self.known.nodes.values().any(|node| Some(node.id) == id && node.state == NodeState::Ready);
+        let there = |id| {
+            self.known.nodes.values().any(|node| Some(node.id) == id && node.state == WorkerState::Ready)
+        };
         let runs = |task: &&Task| task.status.state == TaskState::Running && there(task.node);
         self.known.tasks.values().filter(runs).collect()
     }
@@ -187,10 +188,10 @@ fn tasks_are_spread_over_matching_nodes() {
 fn tasks_move_from_failed_and_drained_nodes() {
     let mut simulation = Simulation::new();
     simulation.deploy("{a: {command: x, deploy: {replicas: 3}}}");
-    simulation.node(2).state = NodeState::Down;
+    simulation.node(2).state = WorkerState::Down;
     assert_eq!(simulation.settle().places(), "1@1 2@1 3@3");
     // After its return, the node is told to stop tasks that were replaced.
-    simulation.node(2).state = NodeState::Ready;
+    simulation.node(2).state = WorkerState::Ready;
     assert_eq!(simulation.settle().places(), "1@1 2@1 3@3");
     simulation.node(1).availability = Availability::Drain;
     assert_eq!(simulation.settle().places(), "1@2 2@2 3@3");

@@ -4,11 +4,12 @@
 use std::fmt::Display;
 use std::path::Path;
 
-use raft_kv::unix_time::to_seconds;
-use raft_kv::{
+use raft_kv::Revision;
+use raft_kv::backups::{
     ArchiveEvent, ArchivePlan, ArchiveStatus, ArchiveSummary, BackupKey, BackupSummary, FullReason, Location,
-    Revision, verify_archive,
+    verify_archive,
 };
+use raft_kv::unix_time::to_seconds;
 use serde::Serialize;
 use tokio::task::spawn_blocking;
 

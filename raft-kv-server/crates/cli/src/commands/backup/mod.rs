@@ -7,11 +7,9 @@ mod summary;
 
 use std::path::Path;
 
+use raft_kv::backups::{BackupKey, RestorePlan, RestoreTo, RestoredCluster, restore_backup, verify_backup};
+use raft_kv::certificates::{ClusterToken, read_custom_root};
 use raft_kv::tls::write_private;
-use raft_kv::{
-    BackupKey, ClusterToken, RestorePlan, RestoreTo, RestoredCluster, read_custom_root, restore_backup,
-    verify_backup,
-};
 use serde::Serialize;
 use tokio::task::spawn_blocking;
 use zeroize::Zeroizing;

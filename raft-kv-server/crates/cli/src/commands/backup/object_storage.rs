@@ -9,7 +9,7 @@ use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::azure::MicrosoftAzureBuilder;
 use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::{ClientConfigKey, ObjectStore, RetryConfig};
-use raft_kv::{Location, ObjectLocation};
+use raft_kv::backups::{Location, ObjectLocation};
 
 use crate::failure::Failure;
 

@@ -1,6 +1,6 @@
 //! The description of a backup, as JSON and as text.
 
-use raft_kv::{BackupInfo, BackupSummary, Location};
+use raft_kv::backups::{BackupInfo, BackupSummary, Location};
 
 use crate::output::text::{Text, fields, size, timestamp};
 

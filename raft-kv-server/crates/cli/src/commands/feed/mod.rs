@@ -6,7 +6,9 @@ mod webhook;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raft_kv::{Attribution, Client, Error, Event, Feed, FeedBatch, Rejection, Revision};
+use raft_kv::feeds::{Feed, FeedBatch};
+use raft_kv::history::Attribution;
+use raft_kv::{Client, Error, Event, Rejection, Revision};
 use serde::Serialize;
 
 use self::webhook::Webhook;

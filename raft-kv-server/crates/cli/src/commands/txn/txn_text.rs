@@ -7,7 +7,8 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 
 use bytes::Bytes;
 use clap::Parser;
-use raft_kv::{Compare, CompareOp, CompareTarget, KeyRange, Txn, TxnOp};
+use raft_kv::kv::{CompareOp, CompareTarget};
+use raft_kv::{Compare, KeyRange, Txn, TxnOp};
 
 use crate::args::{DeleteArgs, GetArgs, PutArgs, parse_lease};
 use crate::bytes_arg::{BytesEncoding, unescape};

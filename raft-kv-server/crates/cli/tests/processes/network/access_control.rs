@@ -8,7 +8,8 @@ use std::net::{Shutdown, SocketAddr, TcpStream, UdpSocket};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use raft_kv::{ClusterId, Credentials, Identity, LiveTrust, NodeId, NodeKey, Role};
+use raft_kv::certificates::{Identity, LiveTrust, NodeKey};
+use raft_kv::{ClusterId, Credentials, NodeId, Role};
 use raft_kv_net::pki::{ConnectionPurpose, LEAF_VALIDITY, RootKey, Subject, issue};
 use raft_kv_net::{Endpoint, MemberConnection};
 use rcgen::{
@@ -259,7 +260,7 @@ fn certificates(
 ) -> Vec<(&'static str, Option<PresentedCertificate>, [bool; 5])> {
     let root = &recorded.root;
     let of = |own: &Credentials| own.identity().unwrap();
-    let files = |name: &str| raft_kv::read_credentials_in(&recorded.path(name)).unwrap();
+    let files = |name: &str| raft_kv::certificates::read_credentials_in(&recorded.path(name)).unwrap();
     let (member, tester, worker) = (recorded.credentials(0), files("tester"), files("worker"));
     let subject = |identity: Identity, name: &str| Subject {
         cluster: identity.cluster,
@@ -424,7 +425,7 @@ fn ports_accept_only_tls_1_3_with_valid_certificates() {
     recorded.cli(0, &["put", "k", VALUE], false);
     let out = recorded.path("gone").to_str().unwrap().to_owned();
     recorded.cli(0, &["cert", "issue", "gone", "--out", &out], false);
-    let removed = raft_kv::read_credentials_in(&recorded.path("gone")).unwrap();
+    let removed = raft_kv::certificates::read_credentials_in(&recorded.path("gone")).unwrap();
     recorded.cli(0, &["node", "rm", "gone"], false);
     for member in [0, 1] {
         let (quic, tcp) = ports(&recorded, member);

@@ -2,7 +2,8 @@
 
 use std::path::PathBuf;
 
-use raft_kv::{Client, Credentials, UnlockKey, credentials_unlocked};
+use raft_kv::certificates::{UnlockKey, credentials_unlocked};
+use raft_kv::{Client, Credentials};
 use raft_kv_formats::messages::{Request, Response};
 use raft_kv_net::pki::{Keyring, RootKey};
 use raft_kv_types::{CaRequest, CaResponse, DataKey};
@@ -146,7 +147,7 @@ impl RecordedCluster {
             self.secrets.add_key("a member's private key", &key);
         }
         for folder in ["tester", "worker"] {
-            let own = raft_kv::read_credentials_in(&self.path(folder)).unwrap();
+            let own = raft_kv::certificates::read_credentials_in(&self.path(folder)).unwrap();
             self.secrets.add_key("a client's private key", &own.key);
         }
     }

@@ -3,8 +3,9 @@
 //! cluster's own values, or an error with the reason.
 
 use bytes::Bytes;
+use raft_kv::certificates::{Identity, IssuedFor, NodeKey};
 use raft_kv::limits::{MAX_CSR_BYTES, MAX_JOIN_FRAME_BYTES};
-use raft_kv::{Client, ClusterId, Identity, IssuedFor, NodeKey, Role};
+use raft_kv::{Client, ClusterId, Role};
 use raft_kv_formats::messages::{JoinRequest, Request, Response, ServiceResult};
 use raft_kv_net::MemberConnection;
 use raft_kv_net::pki::{JoinToken, certificate_validity, client_name_of};
@@ -373,7 +374,7 @@ async fn check_joins(at: &[String], token: &JoinToken) {
 /// Renewals, and requests for certificates of other nodes, by nodes that have a certificate.
 fn check_certified_nodes(recorded: &RecordedCluster, cluster: ClusterId) {
     let at = vec![recorded.members[0].quic.addr.to_string()];
-    let tester = raft_kv::read_credentials_in(&recorded.path("tester")).unwrap();
+    let tester = raft_kv::certificates::read_credentials_in(&recorded.path("tester")).unwrap();
     let was = tester.identity().unwrap();
     block_on(async {
         let manager = Client::connect(&at, recorded.credentials(0)).await.unwrap();

@@ -19,7 +19,7 @@ use super::{
     AssignedTask, Dispatcher, RequiredObject, Session, SessionSettings, SessionUpdate, monitor_nodes,
 };
 use crate::store::KeyValueStore;
-use crate::types::{NodeState, Object, ObjectKey, Task, TaskState, TaskStatus};
+use crate::types::{Object, ObjectKey, Task, TaskState, TaskStatus, WorkerState};
 use crate::{Orchestrator, Reported};
 
 type Orch = Orchestrator<TestStore, TestClock>;
@@ -58,7 +58,7 @@ pub(crate) fn task(id: &str, refs: &[u8]) -> Task {
 
 /// The state of a worker.
 #[derive(Clone, Default, Debug)]
-struct Worker {
+struct TestWorker {
     tasks: BTreeMap<String, AssignedTask>,
     objects: BTreeMap<ObjectKey, RequiredObject>,
     token: Bytes,
@@ -66,7 +66,7 @@ struct Worker {
     sent: usize,
 }
 
-impl Worker {
+impl TestWorker {
     fn take(&mut self, update: SessionUpdate) -> Result<(), String> {
         if update.applies_to.is_empty() {
             self.tasks.clear();
@@ -169,7 +169,7 @@ struct Model {
 async fn history(steps: &[Step]) -> Result<(), String> {
     let (world, orch) = orchestrator();
     let mut model = Model::default();
-    let mut worker = Worker::default();
+    let mut worker = TestWorker::default();
     let mut session: Option<Opened> = None;
     for step in steps {
         world.fail(0);
@@ -224,7 +224,7 @@ async fn history(steps: &[Step]) -> Result<(), String> {
     Ok(())
 }
 
-async fn reopen(orch: &Orch, worker: &Worker) -> Result<Opened, String> {
+async fn reopen(orch: &Orch, worker: &TestWorker) -> Result<Opened, String> {
     let dispatcher = Dispatcher::new(orch.clone(), small());
     // Retry if the store fails.
     for _ in 0..100 {
@@ -237,7 +237,7 @@ async fn reopen(orch: &Orch, worker: &Worker) -> Result<Opened, String> {
     Err("the session can't be opened".into())
 }
 
-fn check_foreign(worker: &Worker, model: &Model) -> Result<(), String> {
+fn check_foreign(worker: &TestWorker, model: &Model) -> Result<(), String> {
     for id in worker.tasks.keys() {
         if model.tasks.get(id).is_some_and(|task| task.0 != NODE) {
             return Err(format!("task {id} is another node's"));
@@ -354,7 +354,7 @@ async fn a_session_resumed_on_any_member_sends_only_changes() {
     for number in 0..50 {
         give(&orch, &format!("t{number:02}"), NODE, &[]).await;
     }
-    let mut worker = Worker::default();
+    let mut worker = TestWorker::default();
     let mut session = member(&orch).open(NODE, None).await.unwrap();
     worker.catch_up(&mut session).await.unwrap();
     assert_eq!((worker.whole, worker.sent), (1, 50));
@@ -395,7 +395,7 @@ async fn changes_are_batched_and_idle_sessions_get_new_tokens() {
     let dispatcher = member(&orch);
     let running = dispatcher.clone();
     let task = tokio::spawn(async move { running.run().await });
-    let mut worker = Worker::default();
+    let mut worker = TestWorker::default();
     let mut session = dispatcher.open(NODE, None).await.unwrap();
     worker.catch_up(&mut session).await.unwrap();
     assert_eq!(worker.objects.len(), 1);
@@ -454,7 +454,7 @@ async fn a_session_whose_records_were_deleted_ends_and_the_next_one_restores_the
     let session = dispatcher.open(NODE, None).await.unwrap();
     tokio::time::sleep(Duration::from_secs(5)).await;
     session.handle().heartbeat().await.unwrap();
-    assert!(orch.node(NODE).await.unwrap().is_some());
+    assert!(orch.worker(NODE).await.unwrap().is_some());
 }
 
 #[tokio::test(start_paused = true)]
@@ -473,7 +473,7 @@ async fn a_node_can_report_only_its_own_tasks() {
     assert!(session.handle().describe(String::new(), vec![0; 70_000].into()).await.is_err());
     assert!(session.handle().describe("a\u{1b}[2J\nb".into(), Bytes::new()).await.is_err());
     session.handle().describe("rack7".into(), "linux".into()).await.unwrap();
-    assert_eq!(orch.node(NODE).await.unwrap().unwrap().name, "rack7");
+    assert_eq!(orch.worker(NODE).await.unwrap().unwrap().name, "rack7");
 }
 
 #[tokio::test(start_paused = true)]
@@ -497,23 +497,23 @@ async fn node_states_are_recorded_and_lost_tasks_orphaned() {
     let duty = tokio::spawn(monitor_nodes(orch.clone(), settings));
     let until = async |state| {
         for _ in 0..1000 {
-            if orch.node(NODE).await.unwrap().unwrap().state == state {
+            if orch.worker(NODE).await.unwrap().unwrap().state == state {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         panic!("it does not become {state:?}");
     };
-    until(NodeState::Ready).await;
+    until(WorkerState::Ready).await;
     world.expire_leases();
-    until(NodeState::Down).await;
+    until(WorkerState::Down).await;
     tokio::time::sleep(Duration::from_secs(20)).await;
     assert_eq!(orch.task("a").await.unwrap().unwrap().status.state, TaskState::Assigned);
     tokio::time::sleep(Duration::from_secs(20)).await;
     let task = orch.task("a").await.unwrap().unwrap();
     assert_eq!((task.status.state, task.desired), (TaskState::Orphaned, TaskState::Shutdown));
     session.handle().heartbeat().await.unwrap();
-    until(NodeState::Ready).await;
+    until(WorkerState::Ready).await;
     duty.abort();
 }
 
@@ -523,7 +523,7 @@ async fn a_new_monitor_lets_workers_reconnect_before_it_orphans_tasks() {
     for (id, node) in [("returns", NODE), ("lost", NODES[1])] {
         give(&orch, id, node, &[]).await;
         drop(member(&orch).open(node, None).await.unwrap());
-        orch.set_node_state(node, NodeState::Down).await.unwrap();
+        orch.set_worker_state(node, WorkerState::Down).await.unwrap();
     }
     world.expire_leases();
     let settings = SessionSettings { orphan_after: Duration::from_secs(60), ..Default::default() };
@@ -546,7 +546,7 @@ async fn an_object_that_returns_is_sent_at_once() {
     let dispatcher = member(&orch);
     let running = dispatcher.clone();
     let task = tokio::spawn(async move { running.run().await });
-    let mut worker = Worker::default();
+    let mut worker = TestWorker::default();
     let mut session = dispatcher.open(NODE, None).await.unwrap();
     worker.catch_up(&mut session).await.unwrap();
     for exists in [true, false, true] {
@@ -571,7 +571,7 @@ async fn a_worker_that_died_before_any_monitor_saw_it_is_reported() {
     world.expire_leases();
     let duty = tokio::spawn(monitor_nodes(orch.clone(), SessionSettings::default()));
     tokio::time::sleep(3 * SessionSettings::default().ttl()).await;
-    assert_eq!(orch.node(NODE).await.unwrap().unwrap().state, NodeState::Down);
+    assert_eq!(orch.worker(NODE).await.unwrap().unwrap().state, WorkerState::Down);
     duty.abort();
 }
 
@@ -592,7 +592,7 @@ async fn a_worker_cannot_fill_the_history() {
         tokio::time::sleep(Duration::from_secs(5)).await;
         worker.heartbeat().await.unwrap();
     }
-    assert_eq!(orch.node(NODE).await.unwrap().unwrap().description, description(499));
+    assert_eq!(orch.worker(NODE).await.unwrap().unwrap().description, description(499));
     assert_eq!(world.revision() - before, written + 1);
     worker.describe("rack7".into(), description(499)).await.unwrap();
     assert_eq!(world.revision() - before, written + 1, "an unchanged description is not stored again");

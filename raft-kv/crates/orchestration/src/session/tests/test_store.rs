@@ -1,6 +1,6 @@
 //! An in-memory key-value store with history, and a clock controlled by tests.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -8,9 +8,9 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::{
-    ClusterId, Compare, CompareOp, CompareTarget, Event, EventKind, Header, KeyRange, KeyValue, LeaseId,
-    NodeId, PutRequest, RangeRequest, RangeResponse, Revision, RevisionEvents, Txn, TxnOp, TxnOpResponse,
-    TxnResponse, WatchBatch, WatchRequest,
+    ClusterId, Compare, CompareOp, CompareTarget, Event, EventKind, Header, IdempotencyKey, KeyRange,
+    KeyValue, LeaseId, NodeId, PutRequest, RangeRequest, RangeResponse, Revision, RevisionEvents, Txn, TxnOp,
+    TxnOpResponse, TxnResponse, WatchBatch, WatchRequest,
 };
 use tokio::sync::watch;
 
@@ -33,6 +33,11 @@ struct TestStoreState {
     takes: Duration,
     /// Revision of serializable reads; 0 for the current one.
     behind_at: Revision,
+    /// Time until a watch learns of a change.
+    watch_delay: Duration,
+    /// Whether watches deliver each event as a part.
+    delivers_parts: bool,
+    handovers: usize,
 }
 
 impl TestStore {
@@ -62,6 +67,19 @@ impl TestStore {
     /// Sets the revision that serializable reads return; 0 for the current one.
     pub fn fall_behind(&self, at: Revision) {
         self.0.lock().behind_at = at;
+    }
+
+    pub fn delay_watches(&self, delay: Duration) {
+        self.0.lock().watch_delay = delay;
+    }
+
+    pub fn deliver_parts(&self) {
+        self.0.lock().delivers_parts = true;
+    }
+
+    /// How often a handover of the leadership was requested.
+    pub fn handovers(&self) -> usize {
+        self.0.lock().handovers
     }
 
     async fn on_the_way(&self) {
@@ -232,12 +250,29 @@ impl KeyValueStore for TestStore {
         Ok((state.header()?, answer))
     }
 
+    /// It loses no response, so no request is repeated.
+    async fn txn_once(&self, _: IdempotencyKey, request: Txn) -> Result<(Header, TxnResponse), Error> {
+        self.txn(request).await
+    }
+
+    async fn hand_over(&self) -> Result<(), Error> {
+        self.0.lock().handovers += 1;
+        Ok(())
+    }
+
     async fn watch(&self, request: WatchRequest) -> Result<MemoryWatch, Error> {
         let next = match request.start_revision {
             0 => self.0.lock().revision + 1,
             from => from,
         };
-        Ok(MemoryWatch { world: self.clone(), range: request.range, next, changed: self.1.subscribe() })
+        let changed = self.1.subscribe();
+        Ok(MemoryWatch {
+            world: self.clone(),
+            range: request.range,
+            next,
+            changed,
+            in_transit: VecDeque::new(),
+        })
     }
 
     async fn session_lease_grant(&self, ttl: Duration) -> Result<LeaseId, Error> {
@@ -274,10 +309,40 @@ pub struct MemoryWatch {
     range: KeyRange,
     next: Revision,
     changed: watch::Receiver<Revision>,
+    /// Batches, and when they arrive.
+    in_transit: VecDeque<(WatchBatch, tokio::time::Instant)>,
 }
 
 impl WatchStream for MemoryWatch {
     async fn next(&mut self) -> Result<Option<WatchBatch>, Error> {
+        if self.in_transit.is_empty() {
+            let Some(batch) = self.next_batch().await? else { return Ok(None) };
+            let state = self.world.0.lock();
+            let arrives = tokio::time::Instant::now() + state.watch_delay;
+            let batches = if state.delivers_parts { parts_of(batch) } else { vec![batch] };
+            self.in_transit.extend(batches.into_iter().map(|batch| (batch, arrives)));
+        }
+        let (_, arrives) = self.in_transit[0];
+        if arrives > tokio::time::Instant::now() {
+            tokio::time::sleep_until(arrives).await;
+        }
+        Ok(self.in_transit.pop_front().map(|(batch, _)| batch))
+    }
+}
+
+fn parts_of(batch: WatchBatch) -> Vec<WatchBatch> {
+    let WatchBatch::Changes(changes) = batch else { return vec![batch] };
+    let mut parts = Vec::new();
+    for RevisionEvents { revision, events } in changes {
+        let part = |event| WatchBatch::Part(RevisionEvents { revision, events: vec![event] });
+        parts.extend(events.into_iter().map(part));
+        parts.push(WatchBatch::Progress(revision));
+    }
+    parts
+}
+
+impl MemoryWatch {
+    async fn next_batch(&mut self) -> Result<Option<WatchBatch>, Error> {
         loop {
             self.changed.borrow_and_update();
             {

@@ -17,9 +17,9 @@ use tokio::sync::{RwLock, watch};
 use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::renewal_status::RenewalStatus;
-use crate::limits::DEFAULT_REQUEST_TIMEOUT;
-use crate::member::outgoing::{content_of, decode_response, unexpected};
+use crate::outgoing::{content_of, decode_response, unexpected};
+use crate::renewal_status::RenewalStatus;
+use raft_kv_types::limits::DEFAULT_REQUEST_TIMEOUT;
 
 /// Pause before the endpoints are tried again.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -45,7 +45,7 @@ const LEADER_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 ///
 /// Its certificate can be replaced while it is in use. Requests in progress complete on the old
 /// connection, which exists until the last of them ends. Later requests use a new connection.
-pub(crate) struct RemoteConnection {
+pub struct RemoteConnection {
     /// In the order in which they are tried. Those that failed lately come last.
     endpoints: Mutex<Vec<String>>,
     /// The zone whose members are preferred.
@@ -64,12 +64,15 @@ pub(crate) struct RemoteConnection {
 }
 
 /// An open response stream.
-pub(crate) struct OpenStream {
-    pub(crate) stream: ResponseStream,
-    pub(crate) header: Header,
-    pub(crate) first: Response,
+pub struct OpenStream {
+    /// The messages after the first.
+    pub stream: ResponseStream,
+    /// The header of the first message.
+    pub header: Header,
+    /// Its content.
+    pub first: Response,
     /// The connection, so that it can be closed if the stream fails.
-    pub(crate) dialer: Arc<MemberConnection>,
+    pub dialer: Arc<MemberConnection>,
 }
 
 /// Converts `https://host:port` or `host:port` to `host:port`.
@@ -85,7 +88,8 @@ fn host_port(endpoint: &str) -> Result<String, Rejection> {
 }
 
 impl RemoteConnection {
-    pub(crate) async fn connect(endpoints: &[String], credentials: Credentials) -> Result<Self, Error> {
+    /// Connects to the first of `endpoints` that responds.
+    pub async fn connect(endpoints: &[String], credentials: Credentials) -> Result<Self, Error> {
         let endpoints =
             endpoints.iter().map(|endpoint| host_port(endpoint)).collect::<Result<Vec<_>, _>>()?;
         let remote = Self {
@@ -141,7 +145,7 @@ impl RemoteConnection {
     }
 
     /// Discards a failed connection. The next request tries the other endpoints first.
-    pub(crate) fn discard(&self, dialer: &Arc<MemberConnection>) {
+    pub fn discard(&self, dialer: &Arc<MemberConnection>) {
         let mut current = self.current.lock();
         if current.as_ref().is_some_and(|now| Arc::ptr_eq(now, dialer)) {
             *current = None;
@@ -150,7 +154,7 @@ impl RemoteConnection {
     }
 
     /// Uses another endpoint from the next request on.
-    pub(crate) fn leave_endpoint(&self) {
+    pub fn leave_endpoint(&self) {
         let current = self.current.lock().clone();
         if let Some(current) = current {
             self.discard(&current);
@@ -158,7 +162,7 @@ impl RemoteConnection {
     }
 
     /// Prefers the members of a zone from now on.
-    pub(crate) async fn prefer_zone(&self, zone: String) -> Result<(), Error> {
+    pub async fn prefer_zone(&self, zone: String) -> Result<(), Error> {
         *self.zone.lock() = Some(zone);
         let listed = self.call(Request::LocalMembers, DEFAULT_REQUEST_TIMEOUT).await;
         self.move_to_zone(&content_of::<Vec<Member>>(listed)?.1).await
@@ -197,18 +201,18 @@ impl RemoteConnection {
     }
 
     /// The current credentials.
-    pub(crate) fn credentials(&self) -> Credentials {
+    pub fn credentials(&self) -> Credentials {
         self.credentials.lock().clone()
     }
 
     /// Changes each time the certificate is replaced.
-    pub(crate) fn certificates(&self) -> watch::Receiver<u64> {
+    pub fn certificates(&self) -> watch::Receiver<u64> {
         self.certificates.subscribe()
     }
 
     /// Switches to `credentials`. Waits for a short time for requests in progress. New requests
     /// wait as well, and use the new connection.
-    pub(crate) async fn switch_credentials(&self, credentials: Credentials) {
+    pub async fn switch_credentials(&self, credentials: Credentials) {
         if crate::mutation!(KeepOldCredentials) {
             return;
         }
@@ -228,11 +232,12 @@ impl RemoteConnection {
     }
 
     /// Registers the task that keeps the certificate current. It is aborted when this value is dropped.
-    pub(crate) fn set_renewer(&self, renewer: AbortHandle, renewals: watch::Receiver<RenewalStatus>) {
+    pub fn set_renewer(&self, renewer: AbortHandle, renewals: watch::Receiver<RenewalStatus>) {
         *self.renewer.lock() = Some((renewer, renewals));
     }
 
-    pub(crate) fn renewals(&self) -> Option<watch::Receiver<RenewalStatus>> {
+    /// The status of the task that keeps the certificate current, if there is one.
+    pub fn renewals(&self) -> Option<watch::Receiver<RenewalStatus>> {
         self.renewer.lock().as_ref().map(|(_, renewals)| renewals.clone())
     }
 
@@ -248,7 +253,8 @@ impl RemoteConnection {
         }
     }
 
-    pub(crate) async fn call(&self, call: Request, timeout: Duration) -> ServiceResult {
+    /// Sends a request and waits for its single response.
+    pub async fn call(&self, call: Request, timeout: Duration) -> ServiceResult {
         let deadline = Instant::now() + timeout;
         let repeatable = call.policy().effect != Effect::Write;
         let request = call.to_bytes();
@@ -345,12 +351,7 @@ impl RemoteConnection {
 
     /// Like [`call`](Self::call), for a request that changes nothing. Gives up once the member has
     /// had no leader for `limit`.
-    pub(crate) async fn read_with_leader(
-        &self,
-        call: Request,
-        timeout: Duration,
-        limit: Duration,
-    ) -> ServiceResult {
+    pub async fn read_with_leader(&self, call: Request, timeout: Duration, limit: Duration) -> ServiceResult {
         let leaderless = async {
             let mut since = None;
             while since.is_none_or(|since: Instant| since.elapsed() < limit) {
@@ -380,7 +381,7 @@ impl RemoteConnection {
     }
 
     /// Sends a read-only request with a streamed response, and waits for the first message.
-    pub(crate) async fn open(&self, call: &Request, deadline: Instant) -> Result<OpenStream, Error> {
+    pub async fn open(&self, call: &Request, deadline: Instant) -> Result<OpenStream, Error> {
         let request = call.to_bytes();
         let mut first_rejection = None;
         loop {
@@ -420,7 +421,7 @@ impl RemoteConnection {
 /// Replaces the endpoints of members that get new addresses, for as long as the client exists.
 /// Otherwise, a client would lose the cluster when the last member has moved. Also returns to the
 /// preferred zone.
-pub(crate) fn follow_members(remote: &Arc<RemoteConnection>) {
+pub fn follow_members(remote: &Arc<RemoteConnection>) {
     let remote = Arc::downgrade(remote);
     tokio::spawn(log_panic("member-addresses", async move {
         let (mut known, mut failures) = (Vec::new(), 0_u64);

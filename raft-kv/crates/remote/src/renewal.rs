@@ -11,7 +11,7 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use raft_kv_formats::messages::{Request, Response};
-use raft_kv_net::pki::{Credentials, NodeKey, certificate_validity};
+use raft_kv_net::pki::{BACK_DATE, Credentials, NodeKey, certificate_validity};
 use raft_kv_net::{
     ResponseStream, direct_root_of, lock_credentials, log_panic, read_credentials_in, update_credentials,
     write_private,
@@ -22,12 +22,11 @@ use rand::Rng;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::remote::RemoteConnection;
-use super::renewal_status::{RENEWAL_ADVICE, RenewalStatus};
-use crate::ca::readmit::next_credentials_from;
-use crate::ca::renewer::due;
-use crate::limits::DEFAULT_REQUEST_TIMEOUT;
-use crate::member::outgoing::{content_of, decode_response, unexpected};
+use crate::certificate_response::next_credentials_from;
+use crate::connection::RemoteConnection;
+use crate::outgoing::{content_of, decode_response, unexpected};
+use crate::renewal_status::{RENEWAL_ADVICE, RenewalStatus};
+use raft_kv_types::limits::DEFAULT_REQUEST_TIMEOUT;
 
 /// The key of the next certificate.
 const NEXT_KEY: &str = "next-key.pem";
@@ -46,8 +45,8 @@ const SPREAD: Duration = Duration::from_millis(200);
 /// Renews the certificate in `dir` once, through a member at one of `endpoints`.
 ///
 /// # Errors
-/// Those of [`Client::connect_renewing`](crate::Client::connect_renewing); [`Error::Stopped`] if
-/// files can't be written.
+/// [`Error::Rejected`] if the certificate or an endpoint is invalid; [`Error::NotDone`] if no endpoint
+/// responds; [`Error::Stopped`] if files can't be written.
 pub async fn renew_once(endpoints: &[String], dir: &Path) -> Result<RenewalStatus, Error> {
     let credentials = read_credentials_in(dir)?;
     credentials.check_date(SystemTime::now(), RENEWAL_ADVICE)?;
@@ -59,7 +58,7 @@ pub async fn renew_once(endpoints: &[String], dir: &Path) -> Result<RenewalStatu
 }
 
 /// Renews the certificate of `remote` in the files in `dir` until `remote` is dropped.
-pub(crate) fn start(remote: &Arc<RemoteConnection>, dir: PathBuf) -> Result<(), Rejection> {
+pub fn start(remote: &Arc<RemoteConnection>, dir: PathBuf) -> Result<(), Rejection> {
     let credentials = remote.credentials();
     let (status, renewals) = watch::channel(RenewalStatus::of(&credentials, 0)?);
     let (pause, due) = (FIRST_PAUSE, renewal_time(&credentials)?);
@@ -70,7 +69,7 @@ pub(crate) fn start(remote: &Arc<RemoteConnection>, dir: PathBuf) -> Result<(), 
 }
 
 /// Uses the credentials that `load` returns, whenever they change, until `remote` is dropped.
-pub(crate) fn reload(
+pub fn reload(
     remote: &Arc<RemoteConnection>,
     load: impl Fn() -> Option<Credentials> + Send + 'static,
 ) -> Result<(), Rejection> {
@@ -99,6 +98,15 @@ pub(crate) fn reload(
     }));
     remote.set_renewer(task.abort_handle(), renewals);
     Ok(())
+}
+
+/// When to renew a certificate: at a random time between 50 and 80 % of its lifetime.
+pub fn due(from: SystemTime, until: SystemTime) -> SystemTime {
+    // The lifetime starts when the certificate is issued, which is later than its start of
+    // validity. External signers may not back-date certificates.
+    let from = if from + BACK_DATE < until { from + BACK_DATE } else { from };
+    let life = until.duration_since(from).unwrap_or_default();
+    from + life.mul_f64(rand::rng().random_range(0.5..0.8))
 }
 
 fn renewal_time(credentials: &Credentials) -> Result<SystemTime, Rejection> {
@@ -311,10 +319,9 @@ mod tests {
     use raft_kv_net::pki::{LEAF_VALIDITY, RootKey, Subject, issue, request_public_key};
     use raft_kv_net::{AcceptedConnection, Endpoint, LiveTrust, write_credentials};
     use raft_kv_types::codec::Wire;
-    use raft_kv_types::{ClusterId, Header, IssuedFor, NodeId, Role};
+    use raft_kv_types::{ClusterId, Header, NodeId, Role};
 
     use super::*;
-    use crate::tests::support::{cluster, issued, shut_down};
 
     fn leaf(root: &RootKey, role: Role, public_key: &[u8], now: SystemTime) -> Vec<u8> {
         let node = NodeId(if role == Role::Manager { 1 } else { 2 });
@@ -322,9 +329,8 @@ mod tests {
         issue(root, &subject, public_key, now, LEAF_VALIDITY, &mut rand::rng()).unwrap()
     }
 
-    /// Renews a certificate through a member whose clock is ahead. Returns whether the client uses
-    /// the new certificate.
-    async fn is_renewed(ahead: Duration) -> bool {
+    /// Starts a member whose clock is ahead. Returns its address, and the credentials of a client.
+    fn member(ahead: Duration) -> (String, Credentials) {
         let now = SystemTime::now();
         let root = RootKey::generate(ClusterId(1), now);
         let credentials = |role| {
@@ -334,26 +340,42 @@ mod tests {
         let (member, old) = (credentials(Role::Manager), credentials(Role::Client));
         let endpoint = Endpoint::bind(([127, 0, 0, 1], 0).into(), LiveTrust::new(member).unwrap()).unwrap();
         let addr = endpoint.local_addr().to_string();
-        let member = tokio::spawn(async move {
+        let respond = move |request| {
+            let chain = match request {
+                Request::Trust(CaRequest::Renew { request }) => {
+                    vec![
+                        leaf(&root, Role::Client, &request_public_key(&request).unwrap(), now + ahead).into(),
+                    ]
+                }
+                Request::Trust(CaRequest::Watch) => Vec::new(),
+                other => panic!("{other:?}"),
+            };
+            let roots = vec![root.cert_der().to_vec().into()];
+            let reply = CaResponse::Certificate { chain, roots, issuing: root.digest() };
+            ServiceResult::Ok((Header::default(), Response::Trust(reply))).to_bytes()
+        };
+        tokio::spawn(async move {
             while let Some(AcceptedConnection::Client(connection)) = endpoint.accept().await {
-                let Some(mut stream) = connection.next_stream().await else { continue };
-                let request = Request::from_bytes(stream.recv().await.unwrap().unwrap()).unwrap();
-                let Request::Trust(CaRequest::Renew { request }) = request else { panic!("{request:?}") };
-                let new = leaf(&root, Role::Client, &request_public_key(&request).unwrap(), now + ahead);
-                let (chain, roots) = (vec![new.into()], vec![root.cert_der().to_vec().into()]);
-                let reply = CaResponse::Certificate { chain, roots, issuing: root.digest() };
-                let answered: ServiceResult = Ok((Header::default(), Response::Trust(reply)));
-                stream.send(answered.to_bytes()).await.unwrap();
-                stream.finish();
-                stream.stopped().await;
+                while let Some(mut stream) = connection.next_stream().await {
+                    let request = Request::from_bytes(stream.recv().await.unwrap().unwrap()).unwrap();
+                    stream.send(respond(request)).await.unwrap();
+                    stream.finish();
+                    stream.stopped().await;
+                }
             }
         });
+        (addr, old)
+    }
+
+    /// Renews a certificate through a member whose clock is ahead. Returns whether the client uses
+    /// the new certificate.
+    async fn is_renewed(ahead: Duration) -> bool {
+        let (addr, old) = member(ahead);
         let dir = tempfile::tempdir().unwrap();
         write_credentials(dir.path(), &old).unwrap();
         let renewed = renew_once(&[addr], dir.path()).await;
         let replaced = read_credentials_in(dir.path()).unwrap().chain != old.chain;
         assert_eq!(renewed.is_ok(), replaced, "{renewed:?}");
-        member.abort();
         replaced
     }
 
@@ -366,16 +388,14 @@ mod tests {
     #[tokio::test]
     async fn the_pause_grows_while_only_the_renewal_fails() {
         let dir = tempfile::tempdir().unwrap();
-        let nodes = cluster(dir.path(), &["a"]).await;
-        let credentials = issued(&nodes[0], "tool", IssuedFor::Anyone).await;
+        let (addr, credentials) = member(Duration::ZERO);
         let status = watch::Sender::new(RenewalStatus::of(&credentials, 0).unwrap());
-        let endpoints = [nodes[0].addr().to_owned()];
+        let endpoints = [addr];
         let remote = Arc::new(RemoteConnection::connect(&endpoints, credentials).await.unwrap());
         let (dir, due) = (dir.path().join("missing"), SystemTime::UNIX_EPOCH);
         let mut renewer =
             ClientRenewer { remote: Arc::downgrade(&remote), dir, status, due, pause: FIRST_PAUSE };
         assert!(renewer.round().await && renewer.round().await);
         assert_eq!(renewer.pause, 4 * FIRST_PAUSE);
-        shut_down(nodes).await;
     }
 }

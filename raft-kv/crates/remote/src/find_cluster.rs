@@ -13,8 +13,8 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, NotDone, Rejection};
 use raft_kv_types::one_line;
 
-use super::outgoing::{decode_response, unexpected};
-use crate::limits::{DEFAULT_REQUEST_TIMEOUT, NEXT_ENDPOINT_DELAY};
+use crate::outgoing::{decode_response, unexpected};
+use raft_kv_net::limits::{DEFAULT_REQUEST_TIMEOUT, NEXT_ENDPOINT_DELAY};
 
 /// Timeout for one server. A member that does not know the token first waits until its state is up
 /// to date.
@@ -22,7 +22,7 @@ const TIMEOUT: Duration = DEFAULT_REQUEST_TIMEOUT.saturating_add(Duration::from_
 
 /// What the server at an endpoint has said.
 #[derive(Debug)]
-pub(crate) enum FoundServer {
+pub enum FoundServer {
     /// Its cluster knows the token. Requests can be sent on this connection to it.
     Member(MemberConnection),
     /// It waits for the cluster as well.
@@ -33,10 +33,13 @@ pub(crate) enum FoundServer {
 }
 
 /// What a new member announces; see [`WaitingMember`].
-pub(crate) struct Announcement<'a> {
-    pub(crate) endpoints: &'a [String],
-    pub(crate) position: usize,
-    pub(crate) can_create: bool,
+pub struct Announcement<'a> {
+    /// The addresses of all members.
+    pub endpoints: &'a [String],
+    /// Its own position among them.
+    pub position: usize,
+    /// Whether it may create the cluster.
+    pub can_create: bool,
 }
 
 /// Asks the server at `endpoint` whether its cluster knows `secret`. A member without data says so
@@ -46,7 +49,7 @@ pub(crate) struct Announcement<'a> {
 /// [`Rejection::InvalidJoinToken`] if the server's cluster does not know the secret,
 /// [`NotDone::Unreachable`] if there is no response that can be trusted, or the server waits with another
 /// secret.
-pub(crate) async fn find_cluster(
+pub async fn find_cluster(
     secret: &JoinSecret,
     endpoint: &str,
     new_member: Option<Announcement<'_>>,
@@ -88,7 +91,7 @@ fn printable(error: Error) -> Error {
 
 /// Connects to a member at one of `endpoints` that belongs to the cluster of `token`. The secret of
 /// the token can be sent on this connection.
-pub(crate) async fn connect_with_token(
+pub async fn connect_with_token(
     token: &MemberToken,
     endpoints: &[String],
 ) -> Result<MemberConnection, Error> {
@@ -119,59 +122,15 @@ async fn connect(secret: &JoinSecret, endpoints: &[String]) -> Result<MemberConn
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
-    use raft_kv_formats::messages::ServiceResult;
+mod tests {
     use raft_kv_net::pki::ClusterToken;
-    use raft_kv_net::{AcceptedConnection, Endpoint, LiveTrust};
-    use raft_kv_types::Header;
 
     use super::*;
-
-    pub(crate) enum Server {
-        /// It proves to every client that it knows this secret, without checking the client's proof.
-        Member(JoinSecret),
-        /// It waits for its cluster.
-        Waiting,
-        /// A man in the middle, which forwards all messages to this member and back.
-        Middle(String),
-    }
-
-    /// Starts a server and returns its address.
-    pub(crate) fn serve(server: Server) -> String {
-        let trust = LiveTrust::untrusted().unwrap();
-        let endpoint = Endpoint::bind("127.0.0.1:0".parse().unwrap(), trust).unwrap();
-        let addr = endpoint.local_addr().to_string();
-        tokio::spawn(async move {
-            while let Some(AcceptedConnection::Join(connection)) = endpoint.accept().await {
-                while let Some(mut stream) = connection.next_stream().await {
-                    let request = stream.recv().await.unwrap().unwrap();
-                    let response = match &server {
-                        Server::Member(secret) => {
-                            let proof = secret.prove(TokenClaim::Member, &connection.session_id());
-                            let response = Response::FoundCluster { proof };
-                            ServiceResult::Ok((Header::default(), response)).to_bytes()
-                        }
-                        Server::Waiting => {
-                            let response = Response::NoCluster { same_endpoints: true };
-                            ServiceResult::Ok((Header::default(), response)).to_bytes()
-                        }
-                        Server::Middle(member) => {
-                            let connection = MemberConnection::unverified(member).await.unwrap();
-                            connection.call(request).await.unwrap()
-                        }
-                    };
-                    stream.send(response).await.unwrap();
-                    stream.finish();
-                    stream.stopped().await;
-                }
-            }
-        });
-        addr
-    }
+    use crate::fake_server::{Server, serve};
 
     /// Whether a node trusts a member that it reaches directly, or through a man in the middle.
     fn ask(through_middle: bool) -> Result<(), Error> {
-        crate::tests::support::block_on(async {
+        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
             let secret = ClusterToken::generate().secret();
             let member = serve(Server::Member(secret.clone()));
             let server = if through_middle { serve(Server::Middle(member)) } else { member };

@@ -6,33 +6,24 @@
 use std::path::Path;
 
 use raft_kv_formats::messages::call;
-use raft_kv_net::pki::{Credentials, MemberToken, NodeKey, UnlockKey};
+use raft_kv_net::pki::{self, Credentials, MemberToken, NodeKey, UnlockKey};
 use raft_kv_net::{read_credentials_in, replace_credentials};
-use raft_kv_types::EnrollRequest;
 #[cfg(doc)]
 use raft_kv_types::error::Rejection;
 use raft_kv_types::error::{Error, StorageFailure};
+use raft_kv_types::{EnrollRequest, ReadmitRequest};
 
-use super::renewal::{forget_key, next_key};
-use super::renewal_status::RenewalStatus;
-use crate::ca::readmit::{credentials_from, request_readmission};
-use crate::member::find_cluster::connect_with_token;
-use crate::member::outgoing::{JOIN_TIMEOUT, send_with_proof};
+use crate::certificate_response::{credentials_from, next_credentials_from};
+use crate::find_cluster::connect_with_token;
+use crate::outgoing::{JOIN_TIMEOUT, send_request, send_with_proof};
+use crate::renewal::{forget_key, next_key};
+use crate::renewal_status::RenewalStatus;
 
 /// Requests the first certificate of a client or worker with a token of that role, from a member at
 /// one of `endpoints` (`host:port`). With the cluster token, the client is an administrator. The key
 /// is generated locally.
 ///
-/// ```no_run
-/// # async fn example(token: &str) -> Result<(), raft_kv::Error> {
-/// use raft_kv::{Client, enroll};
-///
-/// let endpoints = ["192.0.2.1:2380".to_owned()];
-/// let credentials = enroll(token, &endpoints, "billing").await?;
-/// let client = Client::connect(&endpoints, credentials).await?;
-/// # Ok(())
-/// # }
-/// ```
+/// Pass the result to `Client::connect`, or store it with `write_credentials`.
 ///
 /// # Errors
 /// [`Rejection::InvalidJoinToken`]; [`Rejection::Invalid`] for an invalid name or the name of a
@@ -96,4 +87,24 @@ pub async fn readmit_in(dir: &Path, token: &str, endpoints: &[String]) -> Result
     replace_credentials(dir, &credentials).map_err(unwritable)?;
     forget_key(dir, key.der()).map_err(unwritable)?;
     Ok(RenewalStatus::of(&credentials, 1)?)
+}
+
+/// Requests a certificate for `key`, for the node with the credentials `old`.
+pub async fn request_readmission(
+    old: &Credentials,
+    key: &NodeKey,
+    token: &str,
+    endpoints: &[String],
+) -> Result<Credentials, Error> {
+    let token: MemberToken = token.parse()?;
+    let request = key.request();
+    let readmission = ReadmitRequest {
+        secret: token.secret().to_text().into(),
+        proof: pki::sign_possession_proof(&old.key, &request)?.into(),
+        old: old.chain.first().cloned().unwrap_or_default().into(),
+        request: request.into(),
+    };
+    let connecting = connect_with_token(&token, endpoints);
+    let requested = send_request(connecting, call::Readmit(readmission), JOIN_TIMEOUT);
+    next_credentials_from(requested.await?, key, old)
 }

@@ -10,7 +10,7 @@ use raft_kv_types::time::serialize_seconds;
 use serde::Serialize;
 
 /// Advice for an expired certificate.
-pub(crate) const RENEWAL_ADVICE: &str = "get a new one with `raft-kv enroll` and a token, or with `raft-kv cert \
+pub const RENEWAL_ADVICE: &str = "get a new one with `raft-kv enroll` and a token, or with `raft-kv cert \
                                 issue NAME --out DIR --data-dir D` on the machine of a member; `raft-kv \
                                 cert renew --watch` then renews it automatically";
 
@@ -33,6 +33,7 @@ pub struct RenewalStatus {
 }
 
 impl RenewalStatus {
+    /// The status of `credentials` after this number of renewals.
     pub(crate) fn of(credentials: &Credentials, renewed: u64) -> Result<Self, Rejection> {
         let leaf = credentials.chain.first().map(Vec::as_slice).unwrap_or_default();
         let (expires, root) = (certificate_validity(leaf)?.1, direct_root_of(credentials)?);

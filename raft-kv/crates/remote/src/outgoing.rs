@@ -11,10 +11,10 @@ use raft_kv_types::codec::Wire;
 use raft_kv_types::error::{Error, Rejection, Unknown};
 
 /// Timeout of a request with a token.
-pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+pub const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Sends a request on a new connection.
-pub(crate) async fn send_request<C: Call>(
+pub async fn send_request<C: Call>(
     connecting: impl Future<Output = Result<MemberConnection, Error>>,
     request: C,
     timeout: Duration,
@@ -23,7 +23,7 @@ pub(crate) async fn send_request<C: Call>(
 }
 
 /// Sends a request on a new connection. It is made for the ID of the connection's TLS session.
-pub(crate) async fn send_with_proof<C: Call>(
+pub async fn send_with_proof<C: Call>(
     connecting: impl Future<Output = Result<MemberConnection, Error>>,
     request: impl FnOnce(&TlsSessionId) -> C,
     timeout: Duration,
@@ -37,19 +37,19 @@ pub(crate) async fn send_with_proof<C: Call>(
 }
 
 /// Decodes a response of a member.
-pub(crate) fn decode_response(bytes: Bytes) -> ServiceResult {
+pub fn decode_response(bytes: Bytes) -> ServiceResult {
     ServiceResult::from_bytes(bytes)
         .unwrap_or_else(|error| Err(Rejection::Malformed { what: error.to_string() }.into()))
 }
 
 /// The error for a response of the wrong kind. The other side has a bug or a newer version.
-pub(crate) fn unexpected(reply: &impl std::fmt::Debug) -> Error {
+pub fn unexpected(reply: &impl std::fmt::Debug) -> Error {
     let what = format!("unexpected response: {reply:?}");
     Error::Rejected(Rejection::Malformed { what: what.chars().take(200).collect() })
 }
 
 /// The header and the content of a response, or the error for a response of another kind.
-pub(crate) fn content_of<T: FromResponse>(answered: ServiceResult) -> Result<(Header, T), Error> {
+pub fn content_of<T: FromResponse>(answered: ServiceResult) -> Result<(Header, T), Error> {
     let (header, response) = answered?;
     Ok((header, T::from_response(response).map_err(|other| unexpected(&other))?))
 }

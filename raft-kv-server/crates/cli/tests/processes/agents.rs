@@ -1,0 +1,105 @@
+//! Workers of the crate `raft-kv-worker`, and a gRPC service of a manager's own.
+
+use std::convert::Infallible;
+use std::task::{Context, Poll};
+use std::time::SystemTime;
+
+use raft_kv::certificates::{NewRotation, credentials_of};
+use raft_kv::orchestration::Task;
+use raft_kv::{Role, testing};
+use raft_kv_grpc::worker_client::channel;
+use raft_kv_server::listener::{ClientListener, caller};
+use raft_kv_worker::{Agent, Config, TaskState, TaskStatus};
+use tonic::Status;
+use tonic::body::Body;
+use tonic::transport::Channel;
+use tower::ServiceExt;
+
+use crate::process::with_deadline;
+
+/// Responds to every call with the ID of the caller as the message of its status.
+#[derive(Clone)]
+struct WhoAmI;
+
+impl tonic::server::NamedService for WhoAmI {
+    const NAME: &str = "example.WhoAmI";
+}
+
+impl tower::Service<http::Request<Body>> for WhoAmI {
+    type Response = http::Response<Body>;
+    type Error = Infallible;
+    type Future = std::future::Ready<Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, request: http::Request<Body>) -> Self::Future {
+        let id = caller(&tonic::Request::from_http(request)).unwrap().node;
+        std::future::ready(Ok(Status::ok(id.to_string()).into_http()))
+    }
+}
+
+async fn call(channel: Channel, path: &str) -> Status {
+    let request = http::Request::post(path).header("content-type", "application/grpc").body(Body::empty());
+    Status::from_header_map(channel.oneshot(request.unwrap()).await.unwrap().headers()).unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_worker_enrolls_follows_a_rotation_and_calls_its_manager() {
+    let cluster = testing::cluster(1).await.unwrap();
+    let node = cluster.node(0);
+    let (client, orchestrator) = (node.client(), node.orchestrator());
+    let listener = ClientListener::builder(node).grpc(WhoAmI, &[Role::Worker]).open().unwrap();
+    let addr = listener.addr().to_string();
+    let dir = tempfile::tempdir().unwrap();
+    let config = Config::new(dir.path().join("new/worker"), "one").manager(node.addr(), &addr);
+    let wrong = config.clone().token(client.join_token(Role::Client).await.unwrap());
+    assert!(Agent::start(wrong).await.unwrap_err().to_string().contains("for the role client"));
+    let token = client.join_token(Role::Worker).await.unwrap();
+    let id = Agent::start(config.clone().token(token)).await.unwrap().id();
+    let mut agent = Agent::start(config).await.unwrap();
+    assert_eq!(agent.id(), id);
+
+    let own = agent.connect(&addr).await.unwrap();
+    assert_eq!(call(own.clone(), "/example.WhoAmI/Get").await.message(), id.to_string());
+    assert_eq!(call(own, "/etcdserverpb.KV/Range").await.code(), tonic::Code::PermissionDenied);
+    let other = channel(&addr, &credentials_of(node.data_dir()).unwrap().0).await.unwrap();
+    assert_eq!(call(other, "/example.WhoAmI/Get").await.code(), tonic::Code::PermissionDenied);
+
+    let working = tokio::spawn(async move {
+        loop {
+            let changes = match agent.next().await {
+                Ok(changes) => changes,
+                Err(error) => return error,
+            };
+            for id in changes.tasks {
+                agent.reporter().report(id, TaskStatus::new(TaskState::Running, SystemTime::now()));
+            }
+        }
+    });
+    let mut cache = orchestrator.cache().await.unwrap();
+    client.ca_rotate(NewRotation::default()).await.unwrap();
+    with_deadline("the worker runs a task with a certificate of the new root", async {
+        while client.ca_status().await.unwrap().rotation.is_some() {
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
+        let task = orchestrator.create_task(Task::new("web", 1, "")).await.unwrap();
+        orchestrator.assign(&task.id, id).await.unwrap();
+        while !cache.state().tasks().any(|task| task.status.state == TaskState::Running) {
+            cache.changed().await.unwrap();
+        }
+    })
+    .await;
+
+    client.node_remove(id).await.unwrap();
+    let ended = with_deadline("a removed worker ends", working).await.unwrap();
+    assert!(ended.to_string().contains("was removed"), "{ended}");
+}
+
+#[tokio::test]
+async fn a_service_name_is_used_once() {
+    let cluster = testing::cluster(1).await.unwrap();
+    let twice = ClientListener::builder(cluster.node(0)).grpc(WhoAmI, &[]).grpc(WhoAmI, &[Role::Worker]);
+    assert!(twice.open().unwrap_err().to_string().contains("example.WhoAmI is taken"));
+}

@@ -1,0 +1,69 @@
+//! The gRPC services that a linking program adds to the client listener, and who may call them.
+
+use std::io;
+
+use raft_kv::Role;
+use raft_kv::certificates::Identity;
+use raft_kv::tls::ClientCertificate;
+use tonic::Status;
+
+/// The packages of the built-in services.
+const RESERVED_PACKAGES: [&str; 6] =
+    ["etcdserverpb.", "v3lockpb.", "v3electionpb.", "raftkv.", "grpc.health.", "grpc.reflection."];
+
+/// The node that has sent a request to a service of [`ListenerBuilder::grpc`](super::ListenerBuilder::grpc), by its
+/// verified certificate. The ID of a worker is the one that its tasks have.
+///
+/// # Errors
+/// `Unauthenticated` if the request has not come through a client listener.
+pub fn caller<T>(request: &tonic::Request<T>) -> Result<Identity, Status> {
+    let certificate = request.extensions().get::<ClientCertificate>();
+    certificate
+        .map(ClientCertificate::identity)
+        .ok_or_else(|| Status::unauthenticated("there is no certificate"))
+}
+
+#[derive(Default)]
+pub(super) struct OwnServices(Vec<OwnService>);
+
+struct OwnService {
+    name: &'static str,
+    roles: Vec<Role>,
+    router: axum::Router,
+}
+
+/// Whether a caller may use a service.
+pub(super) enum Access {
+    /// With the number of the service.
+    Granted(usize),
+    Denied,
+}
+
+impl OwnServices {
+    pub fn add(&mut self, name: &'static str, roles: &[Role], router: axum::Router) {
+        self.0.push(OwnService { name, roles: roles.to_vec(), router });
+    }
+
+    /// Fails if a service would hide another one.
+    pub fn check_names(&self) -> io::Result<()> {
+        for (number, OwnService { name, .. }) in self.0.iter().enumerate() {
+            let is_reserved = RESERVED_PACKAGES.iter().any(|package| name.starts_with(package));
+            if is_reserved || self.0[..number].iter().any(|earlier| earlier.name == *name) {
+                let why = format!("the name of the gRPC service {name} is taken; use a package of your own");
+                return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if `path` belongs to none of these services.
+    pub fn find(&self, role: Role, path: &str) -> Option<Access> {
+        let name = path.split('/').nth(1)?;
+        let number = self.0.iter().position(|service| service.name == name)?;
+        Some(if self.0[number].roles.contains(&role) { Access::Granted(number) } else { Access::Denied })
+    }
+
+    pub fn router(&self, number: usize) -> axum::Router {
+        self.0[number].router.clone()
+    }
+}

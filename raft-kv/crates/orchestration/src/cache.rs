@@ -1,0 +1,171 @@
+//! Keeps a [`CachedState`] current with one listing and one watch. The state only ever shows complete revisions.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::FutureExt;
+use raft_kv_types::error::Error;
+use raft_kv_types::{Event, EventKind, Revision, WatchBatch, WatchRequest};
+
+use crate::cached_state::FAMILIES;
+use crate::limits::{ORCHESTRATION_PREFIX, ORCHESTRATION_WATCH_RETRY_PAUSE};
+use crate::store::{Clock, KeyValueStore, WatchStream};
+use crate::{CachedState, ChangedItem, Orchestrator, Page, page};
+
+/// Maximum number of waiting watch batches that one call of [`Cache::catch_up`] takes.
+const MAX_WAITING_BATCHES: usize = 64;
+
+/// A copy of all objects, tasks and workers in memory, with their status. It changes only during a call of
+/// [`changed`](Self::changed) or [`catch_up`](Self::catch_up). After a compaction it lists everything again, and
+/// reports the differences.
+///
+/// ```no_run
+/// # use raft_kv_orchestration::{Clock, KeyValueStore, Orchestrator};
+/// # use raft_kv_types::error::Error;
+/// # async fn example(orchestrator: Orchestrator<impl KeyValueStore, impl Clock>) -> Result<(), Error> {
+/// let mut cache = orchestrator.cache().await?;
+/// loop {
+///     println!("{} tasks on {} workers", cache.state().tasks().count(), cache.state().workers().count());
+///     cache.changed().await?;
+/// }
+/// # }
+/// ```
+pub struct Cache<S: KeyValueStore, C> {
+    orchestrator: Orchestrator<S, C>,
+    state: Arc<CachedState>,
+    /// Whether the changes after the state's revision are no longer available.
+    needs_listing: bool,
+    watch: Option<S::Watch>,
+    /// The events of a revision that the watch has not delivered completely.
+    held_back: Vec<Event>,
+    /// What has changed, and was not returned yet.
+    unreported: BTreeSet<ChangedItem>,
+}
+
+impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
+    /// Reads all objects, tasks and workers into a cache.
+    ///
+    /// # Errors
+    /// Errors of the store.
+    pub async fn cache(&self) -> Result<Cache<S, C>, Error> {
+        let mut cache = Cache {
+            orchestrator: self.clone(),
+            state: Arc::default(),
+            needs_listing: true,
+            watch: None,
+            held_back: Vec::new(),
+            unreported: BTreeSet::new(),
+        };
+        cache.list().await?;
+        cache.unreported.clear();
+        Ok(cache)
+    }
+}
+
+impl<S: KeyValueStore, C: Clock> Cache<S, C> {
+    /// The current copy. While a clone of the `Arc` exists, the next change copies the whole state.
+    pub fn state(&self) -> &Arc<CachedState> {
+        &self.state
+    }
+
+    /// Waits until something has changed, updates the state, and returns what it was. Cancel safe.
+    ///
+    /// # Errors
+    /// Errors of the store. Call again to continue.
+    pub async fn changed(&mut self) -> Result<BTreeSet<ChangedItem>, Error> {
+        while self.unreported.is_empty() {
+            self.step().await?;
+        }
+        Ok(std::mem::take(&mut self.unreported))
+    }
+
+    /// Waits until the state shows all writes of the cache's orchestrator and its clones, and takes other changes
+    /// that have arrived. Returns what has changed. Call it between two decisions, or one is made twice. Cancel safe.
+    ///
+    /// # Errors
+    /// As for [`changed`](Self::changed).
+    pub async fn catch_up(&mut self) -> Result<BTreeSet<ChangedItem>, Error> {
+        let written = self.orchestrator.commits.last_revision();
+        while self.watch.is_none() || self.state.revision() < written && !crate::mutation!(DecideOnStaleCache)
+        {
+            self.step().await?;
+        }
+        for _ in 0..MAX_WAITING_BATCHES {
+            let Some(next) = self.watch.as_mut().and_then(|watch| watch.next().now_or_never()) else { break };
+            self.receive(next)?;
+        }
+        Ok(std::mem::take(&mut self.unreported))
+    }
+
+    /// Lists the keys, opens the watch, or waits for it, whichever is next.
+    async fn step(&mut self) -> Result<(), Error> {
+        if self.needs_listing {
+            return self.list().await;
+        }
+        let Some(watch) = &mut self.watch else {
+            let request = WatchRequest::prefix(ORCHESTRATION_PREFIX).from_revision(self.state.revision() + 1);
+            self.held_back.clear();
+            self.watch = Some(self.orchestrator.store().watch(request).await?);
+            return Ok(());
+        };
+        let next = watch.next().await;
+        let has_ended = matches!(next, Ok(None));
+        self.receive(next)?;
+        if has_ended {
+            self.orchestrator.clock().sleep(ORCHESTRATION_WATCH_RETRY_PAUSE).await;
+        }
+        Ok(())
+    }
+
+    async fn list(&mut self) -> Result<(), Error> {
+        let store = self.orchestrator.store();
+        let mut revision = 0;
+        let mut listed = Vec::new();
+        for family in FAMILIES {
+            let page = if revision == 0 { Page::all() } else { Page::at(revision) };
+            let found = page::keys(store, family.keys(), page, true).await?;
+            revision = found.revision;
+            let keys: Vec<Bytes> = found.kvs.into_iter().map(|kv| kv.key).collect();
+            listed.extend(page::read_all(store, &keys, revision).await?.into_iter().flatten());
+        }
+        self.unreported.extend(Arc::make_mut(&mut self.state).replace(revision, listed));
+        self.needs_listing = false;
+        Ok(())
+    }
+
+    fn receive(&mut self, next: Result<Option<WatchBatch>, Error>) -> Result<(), Error> {
+        match next.inspect_err(|_| self.watch = None)? {
+            Some(WatchBatch::Part(part)) => self.held_back.extend(part.events),
+            Some(WatchBatch::Changes(changes)) => {
+                for change in changes {
+                    self.held_back.extend(change.events);
+                    self.complete(change.revision);
+                }
+            }
+            Some(WatchBatch::Progress(revision)) => self.complete(revision),
+            Some(WatchBatch::Compacted(_)) => {
+                self.watch = None;
+                self.needs_listing = true;
+            }
+            None => self.watch = None,
+        }
+        Ok(())
+    }
+
+    /// Applies the events up to `revision`, which have all arrived.
+    fn complete(&mut self, revision: Revision) {
+        if revision <= self.state.revision() {
+            return;
+        }
+        let write = |event: Event| (event.kv.key.clone(), (event.kind == EventKind::Put).then_some(event.kv));
+        let writes = self.held_back.drain(..).map(write);
+        self.unreported.extend(Arc::make_mut(&mut self.state).advance(revision, writes));
+    }
+}
+
+impl<S: KeyValueStore, C> std::fmt::Debug for Cache<S, C> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Cache").field("revision", &self.state.revision()).finish_non_exhaustive()
+    }
+}

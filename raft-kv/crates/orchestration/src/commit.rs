@@ -1,0 +1,114 @@
+//! Runs a transaction until it commits: again after a conflict, and, if its outcome is unknown, as the
+//! same request until the store tells the outcome.
+
+use std::time::Duration;
+
+use raft_kv_types::error::{Error, NotDone, Rejection};
+use raft_kv_types::{Header, IdempotencyKey, Revision, Txn, TxnResponse};
+
+use crate::commit_state::OnUnknown;
+use crate::limits::{MAX_CONFLICT_PAUSE, MAX_ORCHESTRATION_ATTEMPTS, UNKNOWN_OUTCOME_TIMEOUT};
+use crate::store::{Clock, KeyValueStore};
+use crate::txn_builder::TxnBuilder;
+use crate::{Fence, Orchestrator, Transaction, mutation};
+
+/// Pause before a request with an unknown outcome is sent again.
+const REPEAT_PAUSE: Duration = Duration::from_secs(1);
+/// Number of attempts that follow each other without a pause.
+const IMMEDIATE_ATTEMPTS: usize = 3;
+
+impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
+    /// Runs `body` until its changes are committed. Returns the revision of the commit, or that of the reads if
+    /// there were no changes.
+    // With `AsyncFnMut`, the compiler can't prove that the future is `Send`.
+    pub(crate) async fn run<T>(
+        &self,
+        on_unknown: OnUnknown,
+        body: impl AsyncFnOnce(&mut Transaction<'_, S, C>) -> Result<T, Error> + Clone,
+    ) -> Result<(Revision, T), Error> {
+        for attempt in 0..MAX_ORCHESTRATION_ATTEMPTS {
+            if attempt >= IMMEDIATE_ATTEMPTS {
+                self.clock.sleep(self.conflict_pause(attempt)).await;
+            }
+            let mut tx = Transaction::new(self);
+            let value = match body.clone()(&mut tx).await {
+                Ok(value) => value,
+                Err(Error::Rejected(Rejection::Compacted { requested, .. }))
+                    if requested == tx.builder.revision() =>
+                {
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
+            if let Some(revision) = self.commit(tx.finish()?, on_unknown).await? {
+                return Ok((revision, value));
+            }
+        }
+        Err(Error::NotDone(NotDone::Busy))
+    }
+
+    /// A random time below a bound that doubles with each attempt.
+    fn conflict_pause(&self, attempt: usize) -> Duration {
+        let bound = Duration::from_millis(1 << attempt).min(MAX_CONFLICT_PAUSE);
+        Duration::from_micros(self.clock.random() % bound.as_micros() as u64)
+    }
+
+    /// Commits a transaction and returns its revision; `None` if a condition failed and nothing was
+    /// written.
+    pub(crate) async fn commit(
+        &self,
+        txn: TxnBuilder<'_, S>,
+        on_unknown: OnUnknown,
+    ) -> Result<Option<Revision>, Error> {
+        if txn.is_empty() {
+            if let Some(fence) = &self.fence {
+                fence.check(&self.store).await?;
+            }
+            return Ok(Some(txn.revision()));
+        }
+        let changes_reserved_keys = txn.changes_reserved_keys();
+        let fence = self.fence.as_ref().filter(|_| !mutation!(IgnoreFence));
+        let request = txn.request(fence.map(Fence::compare))?;
+        let (header, response) = match on_unknown {
+            OnUnknown::Fail => self.store.txn(request).await?,
+            OnUnknown::Resolve => self.send_until_known(request).await?,
+        };
+        if !response.succeeded {
+            if let Some(fence) = fence {
+                fence.check(&self.store).await?;
+            }
+            return Ok(None);
+        }
+        if changes_reserved_keys {
+            self.commits.changed_reserved_keys(header.revision);
+        }
+        Ok(Some(header.revision))
+    }
+
+    async fn send_until_known(&self, request: Txn) -> Result<(Header, TxnResponse), Error> {
+        let key = self.commits.take_key(&self.clock);
+        let result = match self.store.txn_once(key, request.clone()).await {
+            Err(unknown @ Error::Unknown(_)) => Ok(self.repeat(key, request).await.ok_or(unknown)?),
+            known => known,
+        };
+        self.commits.return_key(key);
+        result
+    }
+
+    /// Returns the response to a request that may have been executed. An error of a repeat says nothing about
+    /// the first attempt, because it can occur before the key is looked up.
+    async fn repeat(&self, mut key: IdempotencyKey, request: Txn) -> Option<(Header, TxnResponse)> {
+        if mutation!(RepeatWithNewKey) {
+            key.client = self.clock.random();
+        }
+        let deadline = self.clock.now() + UNKNOWN_OUTCOME_TIMEOUT;
+        loop {
+            match self.store.txn_once(key, request.clone()).await {
+                Ok(response) => return Some(response),
+                Err(Error::NotDone(_) | Error::Unknown(_)) if self.clock.now() < deadline => {}
+                Err(_) => return None,
+            }
+            self.clock.sleep(REPEAT_PAUSE).await;
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! What the clones of an orchestrator know about their commits.
+
+use std::sync::atomic::{AtomicI64, Ordering};
+
+use parking_lot::Mutex;
+use raft_kv_types::{IdempotencyKey, Revision};
+
+use crate::store::Clock;
+
+/// What to do if the outcome of a commit is unknown.
+#[derive(Clone, Copy)]
+pub enum OnUnknown {
+    /// Return the error. This saves the stored response.
+    Fail,
+    /// Send the request again with the same idempotency key.
+    Resolve,
+}
+
+#[derive(Debug, Default)]
+pub struct CommitState {
+    /// The revision of the latest commit that changed a reserved key.
+    last: AtomicI64,
+    /// Keys that no call is using. They are reused because the store remembers a limited number of clients.
+    idle_keys: Mutex<Vec<IdempotencyKey>>,
+}
+
+impl CommitState {
+    /// A revision that a watch of the reserved keys will deliver, or 0.
+    pub fn last_revision(&self) -> Revision {
+        self.last.load(Ordering::Relaxed)
+    }
+
+    pub fn changed_reserved_keys(&self, revision: Revision) {
+        self.last.fetch_max(revision, Ordering::Relaxed);
+    }
+
+    /// Returns a key for one request.
+    pub fn take_key(&self, clock: &impl Clock) -> IdempotencyKey {
+        let idle = self.idle_keys.lock().pop();
+        idle.unwrap_or_else(|| IdempotencyKey { client: clock.random(), seq: 1 })
+    }
+
+    /// Takes back a key whose request has a known outcome.
+    pub fn return_key(&self, key: IdempotencyKey) {
+        self.idle_keys.lock().push(IdempotencyKey { seq: key.seq + 1, ..key });
+    }
+}

@@ -1,0 +1,170 @@
+//! Controllers and their cache, on a store in memory and with simulated time.
+
+use parking_lot::Mutex;
+use raft_kv_types::{NodeId, RaftRole};
+use tokio::time::{Instant, sleep};
+
+use super::*;
+use crate::session::tests::run;
+use crate::session::tests::test_store::{TestClock, TestStore};
+use crate::tests::Service;
+use crate::{Object, ObjectKey, Page, Task, TaskBy, TaskState, TaskStatus, mutation};
+
+type TestLeader = Leader<TestStore, TestClock>;
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+struct Manager {
+    orchestrator: Orchestrator<TestStore, TestClock>,
+    leadership: watch::Sender<Leadership>,
+    /// The key and the time of each call.
+    calls: Arc<Mutex<Vec<(String, Instant)>>>,
+}
+
+impl Manager {
+    fn new() -> Self {
+        let leads = Leadership { term: 1, role: RaftRole::Leader, leader: None, ready: true };
+        let orchestrator = Orchestrator::new(TestStore::new(), TestClock::new());
+        Self { orchestrator, leadership: watch::Sender::new(leads), calls: Arc::default() }
+    }
+
+    fn start<Fut>(&self, reconcile: impl Fn(TestLeader, String) -> Fut + Send + Sync + 'static)
+    where
+        Fut: Future<Output = Result<Next, Error>> + Send + 'static,
+    {
+        let calls = self.calls.clone();
+        let controller = Controller::new("test", self.orchestrator.clone(), self.leadership.subscribe());
+        tokio::spawn(controller.objects::<Service>().tasks().workers().run(move |leader, key| {
+            calls.lock().push((key.clone(), Instant::now()));
+            reconcile(leader, key)
+        }));
+    }
+
+    async fn deploy(&self, name: &str) -> String {
+        self.orchestrator.save(name, &Service::default()).await.unwrap()
+    }
+
+    /// Waits a minute, and returns the keys that were processed since the last call.
+    async fn keys(&self) -> Vec<String> {
+        sleep(MINUTE).await;
+        self.calls.lock().drain(..).map(|(key, _)| key).collect()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_key_is_processed_after_each_kind_of_change() {
+    let manager = Manager::new();
+    let orchestrator = &manager.orchestrator;
+    let web = manager.deploy("web").await;
+    manager.start(async |_, _| Ok(Next::Idle));
+    assert_eq!(manager.keys().await, [web.as_str()]);
+    orchestrator.set_status(&ObjectKey::new("service", &web), "up".into()).await.unwrap();
+    assert_eq!(manager.keys().await, [web.as_str()]);
+    orchestrator.create(Object::new(ObjectKey::new("network", "1"), "front", "")).await.unwrap();
+    assert!(manager.keys().await.is_empty());
+
+    let task = orchestrator.create_task(Task::new("deleted", 1, "")).await.unwrap();
+    orchestrator.assign(&task.id, NodeId(5)).await.unwrap();
+    assert_eq!(manager.keys().await, ["deleted"]);
+    let running = TaskStatus::new(TaskState::Running, orchestrator.clock().now());
+    orchestrator.report(NodeId(5), vec![(task.id, running)]).await.unwrap();
+    assert_eq!(manager.keys().await, ["deleted"]);
+    orchestrator.describe_worker(NodeId(5), "five".into(), "".into()).await.unwrap();
+    assert_eq!(BTreeSet::from_iter(manager.keys().await), ["deleted".into(), web.clone()].into());
+    orchestrator.transact(async |tx| tx.remove::<Service>("web").await).await.unwrap();
+    assert_eq!(manager.keys().await, [web]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failing_key_is_repeated_with_growing_pauses_and_delays_no_other() {
+    let manager = Manager::new();
+    let bad = Object::new(ObjectKey::new("service", "bad"), "bad", "image: yaml");
+    manager.orchestrator.create(bad).await.unwrap();
+    let panics = manager.deploy("panics").await;
+    let ticks = manager.deploy("ticks").await;
+    manager.start(async |leader, id| {
+        assert_ne!(leader.state().get::<Service>(&id)?.unwrap().name, "panics");
+        Ok(Next::After(Duration::from_secs(25)))
+    });
+    sleep(2 * MINUTE).await;
+    let pauses = |key: &str| -> Vec<u128> {
+        let times: Vec<_> =
+            manager.calls.lock().iter().filter(|(of, _)| of == key).map(|(_, at)| *at).collect();
+        times.windows(2).map(|pair| (pair[1] - pair[0]).as_millis()).collect()
+    };
+    let growing = [100, 200, 400, 800, 1_600, 3_200, 6_400, 12_800, 25_600, 30_000, 30_000];
+    assert_eq!(pauses("bad"), growing);
+    assert_eq!(pauses(&panics), growing);
+    assert_eq!(pauses(&ticks), [25_000; 4]);
+}
+
+/// The number of tasks after a controller has made sure that there is one, while watches are slow.
+async fn tasks_with_a_slow_watch() -> usize {
+    let manager = Manager::new();
+    manager.orchestrator.store().delay_watches(Duration::from_secs(1));
+    manager.deploy("web").await;
+    manager.start(async |leader, id| {
+        if leader.state().tasks_of(&id).is_empty() {
+            leader.create_task(Task::new(id, 1, "")).await?;
+        }
+        Ok(Next::After(Duration::from_millis(300)))
+    });
+    sleep(Duration::from_secs(3)).await;
+    manager.orchestrator.tasks(TaskBy::All, Page::all()).await.unwrap().items.len()
+}
+
+#[test]
+fn no_decision_is_made_twice() {
+    assert_eq!(run(tasks_with_a_slow_watch()), 1);
+    assert!(mutation::with(Some(mutation::DecideOnStaleCache), || run(tasks_with_a_slow_watch())) > 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_stalled_call_moves_the_leadership() {
+    let manager = Manager::new();
+    manager.deploy("web").await;
+    manager.start(|_, _| std::future::pending());
+    sleep(DEFAULT_STALL_TIMEOUT - Duration::from_secs(1)).await;
+    assert_eq!(manager.orchestrator.store().handovers(), 0);
+    sleep(Duration::from_secs(2)).await;
+    assert_eq!(manager.orchestrator.store().handovers(), 1);
+    // Nobody has taken over, so the key is repeated here.
+    assert_eq!(manager.calls.lock().len(), 2);
+    manager.leadership.send_modify(|now| now.ready = false);
+    sleep(5 * MINUTE).await;
+    assert_eq!(manager.orchestrator.store().handovers(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cache_reports_what_a_compaction_has_hidden() {
+    let manager = Manager::new();
+    let orchestrator = &manager.orchestrator;
+    manager.deploy("unchanged").await;
+    let removed = manager.deploy("removed").await;
+    let mut cache = orchestrator.cache().await.unwrap();
+    orchestrator.transact(async |tx| tx.remove::<Service>("removed").await).await.unwrap();
+    let task = orchestrator.create_task(Task::new("job", 1, "")).await.unwrap();
+    orchestrator.store().compact();
+    let expected = [
+        ChangedItem::Object(ObjectKey::new("service", removed)),
+        ChangedItem::Task { id: task.id.clone(), service: "job".into() },
+    ];
+    assert_eq!(cache.changed().await.unwrap(), expected.into());
+    assert_eq!(cache.state().tasks_of("job"), [&task]);
+    assert_eq!(cache.state().list::<Service>().unwrap().len(), 1);
+    assert_eq!(cache.state().revision(), orchestrator.store().revision());
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_cache_shows_no_part_of_a_revision() {
+    let orchestrator = Manager::new().orchestrator;
+    orchestrator.store().deliver_parts();
+    let mut cache = orchestrator.cache().await.unwrap();
+    let deploy = orchestrator.transact(async |tx| {
+        let id = tx.save("web", &Service::default()).await?;
+        tx.create_task(Task::new(id, 1, "")).await
+    });
+    let id = deploy.await.unwrap();
+    assert_eq!(cache.changed().await.unwrap().len(), 2);
+    assert_eq!(cache.state().task(&id), orchestrator.task(&id).await.unwrap().as_ref());
+}

@@ -1,0 +1,141 @@
+//! The records of workers.
+
+use bytes::Bytes;
+use raft_kv_types::NodeId;
+use raft_kv_types::error::{Error, Rejection};
+
+use crate::commit_state::OnUnknown;
+use crate::limits::MAX_NODE_TASK_SCAN;
+use crate::orchestrator::Orchestrator;
+use crate::page::{ListPage, Page};
+use crate::store::{Clock, KeyValueStore};
+use crate::stored::{node_bytes, node_of};
+use crate::transaction::Transaction;
+use crate::txn_builder::TxnBuilder;
+use crate::types::{Worker, WorkerState};
+use crate::{layout, page, rules, task_records};
+
+impl<S: KeyValueStore, C: Clock> Orchestrator<S, C> {
+    /// Returns a worker's record.
+    ///
+    /// # Errors
+    /// Errors of the store.
+    pub async fn worker(&self, id: NodeId) -> Result<Option<Worker>, Error> {
+        Transaction::new(self).worker(id).await
+    }
+
+    /// Returns all workers, ordered by ID.
+    ///
+    /// # Errors
+    /// As for [`objects`](Self::objects).
+    pub async fn workers(&self, page: Page) -> Result<ListPage<Worker>, Error> {
+        let found = page::keys(&self.store, layout::nodes(), page, false).await?;
+        let items = found.kvs.iter().map(node_of).collect::<Result<_, _>>()?;
+        Ok(ListPage { items, revision: found.revision, next: found.next })
+    }
+
+    /// Changes a worker's labels and availability. `version` of the record must be the stored one.
+    ///
+    /// # Errors
+    /// [`Rejection::VersionConflict`], [`Rejection::ObjectNotFound`], [`Rejection::Invalid`], and
+    /// errors of the store.
+    pub async fn update_worker(&self, mut record: Worker) -> Result<Worker, Error> {
+        rules::labels(&mut record.labels)?;
+        self.change_worker(record.id, |before| {
+            let before = before.ok_or_else(|| not_there(record.id))?;
+            rules::version(|| what(record.id), record.version, before.version)?;
+            Ok(Worker { labels: record.labels.clone(), availability: record.availability, ..before })
+        })
+        .await
+    }
+
+    /// Stores the name and description that a worker reports. Creates the worker's record if necessary.
+    ///
+    /// # Errors
+    /// [`Rejection::Invalid`], and errors of the store.
+    pub async fn describe_worker(
+        &self,
+        id: NodeId,
+        name: String,
+        description: Bytes,
+    ) -> Result<Worker, Error> {
+        rules::description(&name, &description)?;
+        self.change_worker(id, |before| {
+            let before = before.unwrap_or_else(|| Worker { since: self.now(), ..Worker::new(id, "") });
+            Ok(Worker { name: name.clone(), description: description.clone(), ..before })
+        })
+        .await
+    }
+
+    /// Sets whether a worker is connected. This is called by the leader. Writes nothing if the state
+    /// is unchanged.
+    ///
+    /// # Errors
+    /// [`Rejection::ObjectNotFound`], and errors of the store.
+    pub async fn set_worker_state(&self, id: NodeId, state: WorkerState) -> Result<Worker, Error> {
+        self.change_worker(id, |before| {
+            let before = before.ok_or_else(|| not_there(id))?;
+            let since = if before.state == state { before.since } else { self.now() };
+            Ok(Worker { state, since, ..before })
+        })
+        .await
+    }
+
+    /// Deletes a worker's record.
+    ///
+    /// # Errors
+    /// [`Rejection::InUse`] while it has tasks that have not ended, [`Rejection::ObjectNotFound`],
+    /// and errors of the store.
+    pub async fn delete_worker(&self, id: NodeId) -> Result<(), Error> {
+        self.run(OnUnknown::Fail, async |tx| delete(&mut tx.builder, id).await).await.map(drop)
+    }
+
+    async fn change_worker(
+        &self,
+        id: NodeId,
+        change: impl Fn(Option<Worker>) -> Result<Worker, Rejection> + Send + Sync,
+    ) -> Result<Worker, Error> {
+        if id == NodeId(0) {
+            return Err(Rejection::invalid("node", "it must not be 0").into());
+        }
+        let plan = self.run(OnUnknown::Fail, async |tx| {
+            let before = tx.worker(id).await?;
+            let after = change(before.clone())?;
+            let is_changed = before.as_ref() != Some(&after);
+            if is_changed {
+                tx.builder.put(layout::node(id), node_bytes(&after));
+            }
+            Ok((after, is_changed))
+        });
+        let (revision, (after, is_changed)) = plan.await?;
+        Ok(Worker { version: if is_changed { revision } else { after.version }, ..after })
+    }
+}
+
+async fn delete<S: KeyValueStore>(txn: &mut TxnBuilder<'_, S>, id: NodeId) -> Result<(), Error> {
+    let key = layout::node(id);
+    txn.get_unchanged(&key).await?.ok_or_else(|| not_there(id))?;
+    let (keys, more) = txn.list_unchanged(layout::tasks_of_node(id), MAX_NODE_TASK_SCAN).await?;
+    let tasks: Vec<String> = keys.iter().filter_map(|key| layout::last_part(key)).collect();
+    txn.fetch(tasks.iter().flat_map(|id| [layout::task(id), layout::task_status(id)]).collect()).await?;
+    for task in &tasks {
+        let task = task_records::read(txn, task).await?;
+        if let Some(task) = task.filter(|task| !task.status.state.is_final()) {
+            return Err(Rejection::InUse { what: what(id), by: format!("task {}", task.id) }.into());
+        }
+    }
+    if more {
+        let by = format!("more than {MAX_NODE_TASK_SCAN} tasks");
+        return Err(Rejection::InUse { what: what(id), by }.into());
+    }
+    txn.remove(key);
+    Ok(())
+}
+
+fn what(id: NodeId) -> String {
+    format!("node {id}")
+}
+
+fn not_there(id: NodeId) -> Rejection {
+    Rejection::ObjectNotFound { what: what(id) }
+}

@@ -1,0 +1,8 @@
+//! The deliberate bugs of this crate and of those below it. A test must detect each of them.
+
+pub use raft_kv_net::mutation::*;
+
+raft_kv_types::mutations! {
+    /// A client continues to use its previous certificate.
+    KeepOldCredentials,
+}

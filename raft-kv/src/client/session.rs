@@ -1,0 +1,271 @@
+//! Sessions, and the locks that they hold. The keys are those of etcd's recipes; see `election.rs`.
+//!
+//! A session outlives failed requests, so a key that it leaves behind would block a lock for good. Therefore the
+//! key is created and deleted by tasks of their own, which repeat the request until it succeeds or the lease ends.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use bytes::Bytes;
+use parking_lot::Mutex;
+use raft_kv_net::log_panic;
+use raft_kv_types::error::{Error, Rejection, Unknown};
+use raft_kv_types::{Compare, LeaseId, RangeRequest, WatchBatch, WatchRequest};
+use tokio::runtime::Handle;
+use tokio::sync::{OwnedMutexGuard, oneshot, watch};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+use super::client::Client;
+use super::election::{Candidate, CandidateKey, Election};
+
+/// Pause before a failed request is repeated.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
+
+/// Lets one user of a session at a time take part in an election. All of them would have the same key.
+type Turn = tokio::sync::Mutex<()>;
+
+/// A lease that renews itself, and holds locks. It is revoked when the last clone and the last [`Lock`] are dropped.
+///
+/// Locks and elections use the keys of etcd's clients, so both exclude each other.
+///
+/// ```no_run
+/// # async fn example(client: raft_kv::Client) -> Result<(), raft_kv::Error> {
+/// use std::time::Duration;
+///
+/// use raft_kv::{Txn, TxnOp};
+///
+/// let session = client.session(Duration::from_secs(10)).await?;
+/// let lock = session.lock("gc").await?;
+/// // Not executed if the lock was lost, for example while this process was paused.
+/// let (_, response) = client.txn(Txn::new().when([lock.fence()]).then([TxnOp::put("gc-state", "done")])).await?;
+/// println!("written: {}", response.succeeded);
+/// lock.unlock().await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Session(Arc<SessionState>);
+
+#[derive(Debug)]
+struct SessionState {
+    client: Client,
+    lease: LeaseId,
+    /// Its sender is dropped when the lease has ended. Dropping this receiver ends the lease.
+    alive: watch::Receiver<()>,
+    turns: Mutex<HashMap<Vec<u8>, Weak<Turn>>>,
+    /// For work that begins in `drop`.
+    runtime: Handle,
+}
+
+/// A lock, or the leadership in an election. It is released in the background when it is dropped.
+#[derive(Debug)]
+#[must_use = "the lock is released when it is dropped"]
+pub struct Lock {
+    session: Session,
+    candidate: Candidate,
+    /// `None` once the key is deleted.
+    turn: Option<OwnedMutexGuard<()>>,
+}
+
+impl Client {
+    /// Starts a session. If this process dies or is cut off, its locks are released after `ttl`, which is rounded
+    /// as by [`lease_grant_with`](Self::lease_grant_with). Call it within a Tokio runtime.
+    ///
+    /// # Errors
+    /// Those of [`lease_grant_with`](Self::lease_grant_with).
+    pub async fn session(&self, ttl: Duration) -> Result<Session, Error> {
+        let asked = Instant::now();
+        let (_, lease, ttl) = self.lease_grant_with(0, ttl).await?;
+        let (sender, alive) = watch::channel(());
+        let client = self.clone();
+        tokio::spawn(log_panic("session", async move {
+            tokio::select! {
+                () = renew(&client, lease, ttl, asked) => {}
+                () = sender.closed() => {}
+            }
+            drop(sender);
+            // If this fails, the lease expires.
+            let _ = client.lease_revoke(lease).await;
+        }));
+        let runtime = Handle::current();
+        Ok(Session(Arc::new(SessionState {
+            client: self.clone(),
+            lease,
+            alive,
+            turns: Mutex::default(),
+            runtime,
+        })))
+    }
+}
+
+/// Returns when the lease may have ended. `renewed` is when the last successful request was sent, so this is not
+/// later than its end in the cluster.
+async fn renew(client: &Client, lease: LeaseId, ttl: Duration, mut renewed: Instant) {
+    loop {
+        sleep_until(renewed + ttl / 3).await;
+        let asked = Instant::now();
+        let renewal = async { client.with_current_caller()?.lease_keep_alive(lease).await };
+        match timeout_at(renewed + ttl, renewal).await {
+            Ok(Ok(_)) => renewed = asked,
+            Ok(Err(Error::Rejected(Rejection::LeaseNotFound { .. }))) => return,
+            Ok(Err(_)) if Instant::now() + RETRY_PAUSE < renewed + ttl => sleep(RETRY_PAUSE).await,
+            Ok(Err(_)) | Err(_) => return,
+        }
+    }
+}
+
+impl Session {
+    /// The lease. Attach keys to it that are to end with the session.
+    pub fn lease(&self) -> LeaseId {
+        self.0.lease
+    }
+
+    /// Waits until the lease was revoked, or could not be renewed in time. The session can't be used after that.
+    pub async fn lost(&self) {
+        let _ = self.0.alive.clone().changed().await;
+    }
+
+    /// Waits for the lock `name`, in the order of arrival and through changes of the cluster's leader. Drop the
+    /// future to leave the queue. Users of one session exclude each other, too.
+    ///
+    /// # Errors
+    /// [`Rejection::LeaseNotFound`] if the session is [lost](Self::lost); missing permissions for the keys
+    /// below `name/`.
+    pub async fn lock(&self, name: impl AsRef<[u8]>) -> Result<Lock, Error> {
+        self.campaign(name, "").await
+    }
+
+    /// Waits until this session leads the election `name`. [`Election::leader`] then returns `value`. Otherwise
+    /// like [`lock`](Self::lock).
+    ///
+    /// # Errors
+    /// As for [`lock`](Self::lock).
+    pub async fn campaign(&self, name: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Lock, Error> {
+        let turn = self.while_alive(self.turn(name.as_ref()).lock_owned()).await?;
+        let election = Election::new(self.0.client.clone(), name);
+        let value = Bytes::copy_from_slice(value.as_ref());
+        let (sender, joined) = oneshot::channel();
+        let session = self.clone();
+        self.0.runtime.spawn(log_panic("lock", async move {
+            let candidate = session.persist(|| election.join(session.lease(), value.clone())).await;
+            // If the caller has left, the lock is dropped here.
+            let _ = sender.send(candidate.map(|candidate| Lock::new(session, candidate, turn)));
+        }));
+        let lock = joined.await.map_err(|_| Error::Unknown(Unknown::ShuttingDown))??;
+        match self.persist(|| lock.candidate.wait_until_first()).await? {
+            Some(_) => Ok(lock),
+            None => Err(self.ended()),
+        }
+    }
+
+    fn turn(&self, name: &[u8]) -> Arc<Turn> {
+        let mut turns = self.0.turns.lock();
+        turns.retain(|_, turn| turn.strong_count() > 0);
+        let turn = turns.get(name).and_then(Weak::upgrade).unwrap_or_default();
+        turns.insert(name.to_vec(), Arc::downgrade(&turn));
+        turn
+    }
+
+    fn ended(&self) -> Error {
+        Rejection::LeaseNotFound { id: self.lease() }.into()
+    }
+
+    async fn while_alive<T>(&self, work: impl Future<Output = T>) -> Result<T, Error> {
+        tokio::select! {
+            biased;
+            () = self.lost() => Err(self.ended()),
+            value = work => Ok(value),
+        }
+    }
+
+    /// Repeats a request until its outcome is known, or the session is lost.
+    async fn persist<T, F>(&self, request: impl Fn() -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        loop {
+            match self.while_alive(request()).await? {
+                Err(Error::NotDone(_) | Error::Unknown(_)) => {}
+                known => return known,
+            }
+            sleep(RETRY_PAUSE).await;
+        }
+    }
+
+    async fn release(&self, key: &CandidateKey) -> Result<(), Error> {
+        self.persist(|| async { key.resign(&self.0.client.with_current_caller()?).await }).await.map(drop)
+    }
+}
+
+impl Lock {
+    fn new(session: Session, mut candidate: Candidate, turn: OwnedMutexGuard<()>) -> Self {
+        candidate.kept = true;
+        Self { session, candidate, turn: Some(turn) }
+    }
+
+    /// A condition that holds as long as the lock is held. Add it to the transactions that the lock protects.
+    pub fn fence(&self) -> Compare {
+        let CandidateKey { key, created, .. } = &self.candidate.key;
+        Compare::create_revision(key.clone()).equals(*created)
+    }
+
+    /// A number that is greater for each later holder, also after a restore. Use it as the term of a
+    /// [`Fence`](crate::orchestration::Fence), or as a fencing token in other systems.
+    pub fn term(&self) -> u64 {
+        self.candidate.key.created.unsigned_abs()
+    }
+
+    /// Replaces the value that observers of the election get. Returns `false` if the lock was lost.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn proclaim(&self, value: impl AsRef<[u8]>) -> Result<bool, Error> {
+        Ok(self.candidate.proclaim(Bytes::copy_from_slice(value.as_ref())).await?.is_some())
+    }
+
+    /// Waits until the lock may belong to someone else: the session is lost, or the key was deleted or can't be
+    /// read any more.
+    pub async fn lost(&self) {
+        let _ = self.session.persist(|| self.deleted()).await;
+    }
+
+    async fn deleted(&self) -> Result<(), Error> {
+        let CandidateKey { key, created, .. } = &self.candidate.key;
+        loop {
+            let client = self.session.0.client.with_current_caller()?;
+            let (header, found) = client.range(RangeRequest::key(key.clone())).await?;
+            if found.kvs.first().is_none_or(|kv| kv.create_revision != *created) {
+                return Ok(());
+            }
+            let mut watch =
+                client.watch(WatchRequest::key(key.clone()).from_revision(header.revision + 1)).await?;
+            while let Some(WatchBatch::Progress(_)) = watch.next().await? {}
+        }
+    }
+
+    /// Releases the lock, and waits until that is committed.
+    ///
+    /// # Errors
+    /// [`Rejection::LeaseNotFound`] if the session is lost, which releases the lock, too.
+    pub async fn unlock(mut self) -> Result<(), Error> {
+        let released = self.session.release(&self.candidate.key).await;
+        self.turn = None;
+        released
+    }
+}
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        let Some(turn) = self.turn.take() else { return };
+        let session = self.session.clone();
+        let key = self.candidate.key.clone();
+        self.session.0.runtime.spawn(log_panic("unlock", async move {
+            match session.release(&key).await {
+                Ok(()) | Err(Error::Rejected(Rejection::LeaseNotFound { .. })) => {}
+                Err(error) => tracing::warn!(%error, "a lock can't be released; it ends with its session"),
+            }
+            drop(turn);
+        }));
+    }
+}

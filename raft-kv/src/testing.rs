@@ -1,0 +1,145 @@
+//! A real cluster in the process of a test, on the loopback interface and in a temporary directory.
+//!
+//! ```
+//! # #[tokio::main]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let mut cluster = raft_kv::testing::cluster(3).await?;
+//! cluster.node(0).client().put("services/web", "replicas=3").await?;
+//!
+//! let leader = cluster.leader().await;
+//! cluster.crash(leader);
+//! let leader = cluster.leader().await;
+//! assert!(cluster.node(leader).client().get("services/web").await?.is_some());
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! For partitions, wrong clocks and runs that repeat exactly, use the crate `raft-kv-sim`.
+
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use raft_kv_types::{MemberRole, Role};
+use tempfile::TempDir;
+use tokio::time::{Instant, sleep};
+
+use crate::member::config::{Config, Tuning};
+use crate::member::start_error::StartError;
+use crate::service::node::Node;
+
+/// How long a start or an election may take on a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+type Failure = Box<dyn std::error::Error + Send + Sync>;
+
+/// The members of a [`cluster`], numbered from 0. Dropping it stops them and deletes their data.
+#[derive(Debug)]
+pub struct TestCluster {
+    /// `None` for a member that has crashed.
+    nodes: Vec<Option<Node>>,
+    addrs: Vec<SocketAddr>,
+    dir: TempDir,
+}
+
+/// Starts a cluster, and waits until all its members vote. Each has a free port for a `ClientListener`.
+///
+/// # Errors
+/// What has kept a member from starting or voting for a minute.
+pub async fn cluster(members: usize) -> std::io::Result<TestCluster> {
+    let mut cluster = TestCluster { nodes: Vec::new(), addrs: Vec::new(), dir: tempfile::tempdir()? };
+    for number in 0..members {
+        let deadline = Instant::now() + TIMEOUT;
+        // Another process can take the free port first.
+        while let Err(error) = cluster.add(number).await {
+            pause_before(deadline).await.ok_or_else(|| std::io::Error::other(error))?;
+        }
+        while cluster.voters().await <= number {
+            pause_before(deadline)
+                .await
+                .ok_or_else(|| std::io::Error::other("a new member does not vote"))?;
+        }
+    }
+    Ok(cluster)
+}
+
+/// Pauses before another attempt. Returns `None` if there is no time for one.
+async fn pause_before(deadline: Instant) -> Option<()> {
+    sleep(POLL_INTERVAL).await;
+    (Instant::now() < deadline).then_some(())
+}
+
+impl TestCluster {
+    /// The member with this number.
+    ///
+    /// # Panics
+    /// If there is none, or if it has crashed.
+    pub fn node(&self, number: usize) -> &Node {
+        self.nodes[number].as_ref().expect("the member has crashed; restart it first")
+    }
+
+    /// The members that are running.
+    pub fn nodes(&self) -> impl Iterator<Item = &Node> {
+        self.nodes.iter().flatten()
+    }
+
+    /// Waits until a running member leads, and returns its number.
+    ///
+    /// # Panics
+    /// If there is no leader for a minute.
+    pub async fn leader(&self) -> usize {
+        let deadline = Instant::now() + TIMEOUT;
+        let leads = |node: &Option<Node>| node.as_ref().is_some_and(|node| node.leadership().borrow().ready);
+        loop {
+            if let Some(number) = self.nodes.iter().position(leads) {
+                return number;
+            }
+            pause_before(deadline).await.expect("there is no leader; a majority of the members must run");
+        }
+    }
+
+    /// Stops a member without telling the others. Its controllers end.
+    pub fn crash(&mut self, number: usize) {
+        self.nodes[number] = None;
+    }
+
+    /// Starts a member again, with its data. If it is running, it crashes first.
+    ///
+    /// # Errors
+    /// What has kept it from starting for a minute.
+    pub async fn restart(&mut self, number: usize) -> Result<&Node, StartError> {
+        self.crash(number);
+        let deadline = Instant::now() + TIMEOUT;
+        loop {
+            // The directory and the port are in use for a moment after a crash.
+            match Node::start(self.config(number, self.addrs[number])).await {
+                Ok(node) => return Ok(self.nodes[number].insert(node)),
+                Err(error) => pause_before(deadline).await.ok_or(error)?,
+            }
+        }
+    }
+
+    async fn add(&mut self, number: usize) -> Result<(), Failure> {
+        let addr = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
+        let mut config = self.config(number, addr);
+        if number > 0 {
+            let first = self.node(0);
+            config = config.join(first.client().join_token(Role::Manager).await?, [first.addr()]);
+        }
+        self.nodes.push(Some(Node::start(config).await?));
+        self.addrs.push(addr);
+        Ok(())
+    }
+
+    fn config(&self, number: usize, addr: SocketAddr) -> Config {
+        let name = format!("member-{number}");
+        Config::new(self.dir.path().join(&name), name, addr)
+            .client_addr(SocketAddr::from((Ipv4Addr::LOCALHOST, 0)))
+            .tuning(Tuning::default().log_segment_bytes(1024 * 1024))
+    }
+
+    async fn voters(&self) -> usize {
+        let members = self.node(0).client().members().await.map(|(_, members)| members).unwrap_or_default();
+        members.iter().filter(|member| member.role == MemberRole::Voter).count()
+    }
+}
